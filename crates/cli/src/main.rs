@@ -158,6 +158,7 @@ impl Command {
 }
 
 fn main() -> ExitCode {
+    quorate_script::run_if_child();
     let cli = Cli::parse();
     let filter = cli.log.as_deref().unwrap_or(cli.command.default_log());
     let started = match cli.command.log_format() {

@@ -1,0 +1,88 @@
+//! Reads the arguments of a command.
+
+use bytes::Bytes;
+
+use crate::Error;
+
+/// The longest part of a word that is compared with options, or shown in an error, in bytes.
+const SHOWN_BYTES_MAX: usize = 64;
+
+/// Reads a number as Redis does: without a plus sign, spaces and leading zeros.
+#[must_use]
+pub fn number(text: &[u8]) -> Option<i64> {
+    let is_canonical = matches!(text, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
+    let text = Some(text).filter(|text| is_canonical && text.len() <= 20)?;
+    std::str::from_utf8(text).ok()?.parse().ok()
+}
+
+/// The beginning of a word, as text. A client can send words of many megabytes.
+#[must_use]
+pub fn shown(word: &[u8]) -> String {
+    String::from_utf8_lossy(&word[..word.len().min(SHOWN_BYTES_MAX)]).into_owned()
+}
+
+/// The arguments of a command that were not read yet.
+#[derive(Clone, Debug)]
+pub struct Arguments<'a> {
+    name: &'static str,
+    rest: &'a [Bytes],
+}
+
+impl<'a> Arguments<'a> {
+    /// The arguments of the command with this name.
+    #[must_use]
+    pub fn new(name: &'static str, rest: &'a [Bytes]) -> Self {
+        Arguments { name, rest }
+    }
+
+    /// The name of the command, in small letters.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        self.name
+    }
+
+    /// The arguments that are left.
+    #[must_use]
+    pub fn rest(&self) -> &'a [Bytes] {
+        self.rest
+    }
+
+    /// Takes the next argument.
+    ///
+    /// # Errors
+    /// If there is none.
+    pub fn word(&mut self) -> Result<&'a Bytes, Error> {
+        self.rest.split_off_first().ok_or(Error::SYNTAX)
+    }
+
+    /// Takes the next argument as a number.
+    ///
+    /// # Errors
+    /// If there is none, or if it is no number of 64 bits.
+    pub fn integer(&mut self) -> Result<i64, Error> {
+        number(self.word()?).ok_or(Error::NOT_INTEGER)
+    }
+
+    /// Takes the next argument as an option or a subcommand, in small letters.
+    pub fn option(&mut self) -> Option<String> {
+        Some(shown(self.word().ok()?).to_ascii_lowercase())
+    }
+
+    /// Takes the next argument as the cursor of a scan.
+    ///
+    /// # Errors
+    /// If there is none, or if it is no number.
+    pub fn cursor(&mut self) -> Result<u64, Error> {
+        let cursor = shown(self.word()?).parse();
+        cursor.map_err(|_| Error::invalid("invalid cursor"))
+    }
+
+    /// Takes the next argument as the `COUNT` of a scan.
+    ///
+    /// # Errors
+    /// If there is none, or if it is no positive number.
+    pub fn count(&mut self) -> Result<usize, Error> {
+        let count = usize::try_from(self.integer()?).ok();
+        count.filter(|count| *count > 0).ok_or(Error::SYNTAX)
+    }
+}

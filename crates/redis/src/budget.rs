@@ -1,0 +1,75 @@
+//! Limits the work and the memory of one request.
+
+use crate::Error;
+
+/// The steps of a request. They take about 20 ms.
+const STEPS: usize = 1 << 23;
+
+/// What a request may still spend: bytes of replies, and steps.
+///
+/// A step takes 2 to 3 ns. It compares one byte with a pattern, or copies [`Budget::BYTES_PER_STEP`]
+/// bytes. Work in proportion to the size of the request itself is not counted, because that size
+/// has its own limit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Budget {
+    bytes: usize,
+    steps: usize,
+}
+
+impl Budget {
+    /// How many bytes are copied in one step.
+    pub const BYTES_PER_STEP: usize = 16;
+    /// The steps for handling one command, field or element.
+    pub const STEPS_PER_ITEM: usize = 64;
+
+    /// The budget of a request whose replies may have so many bytes together.
+    #[must_use]
+    pub fn new(bytes: usize) -> Budget {
+        Budget {
+            bytes,
+            steps: STEPS,
+        }
+    }
+
+    /// The budget of a request on a value that may have so many bytes. A merge can make a value
+    /// larger than its limit, and clients must still be able to read it.
+    #[must_use]
+    pub fn for_values(bytes_max: usize) -> Budget {
+        Budget::new(bytes_max.max(1 << 20).saturating_mul(3))
+    }
+
+    /// Spends bytes.
+    ///
+    /// # Errors
+    /// [`Error::OverBudget`], if fewer are left.
+    pub fn spend_bytes(&mut self, bytes: usize) -> Result<(), Error> {
+        self.bytes = self.bytes.checked_sub(bytes).ok_or(Error::OverBudget)?;
+        Ok(())
+    }
+
+    /// Spends steps.
+    ///
+    /// # Errors
+    /// [`Error::OverBudget`], if fewer are left.
+    pub fn spend_steps(&mut self, steps: usize) -> Result<(), Error> {
+        self.steps = self.steps.checked_sub(steps).ok_or(Error::OverBudget)?;
+        Ok(())
+    }
+
+    /// The bytes that are left.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The steps that are left.
+    #[must_use]
+    pub fn steps(&self) -> usize {
+        self.steps
+    }
+
+    /// Allows so many bytes again, because the replies so far were dropped.
+    pub(crate) fn set_bytes(&mut self, bytes: usize) {
+        self.bytes = bytes;
+    }
+}

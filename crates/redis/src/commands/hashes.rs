@@ -1,0 +1,158 @@
+//! Commands for hashes.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::sets::Scan;
+use crate::Effect::{Adds, Counts, Reads, ReadsNamed, Removes};
+use crate::Run::OneKey;
+use crate::table::row;
+use crate::{Arguments, Budget, Command, Draft, Error, FieldChange, RedisValue, Reply, number};
+
+#[rustfmt::skip]
+pub(crate) const ROWS: &[Command] = &[
+    row("hget",     3, ReadsNamed, OneKey(hget)),
+    row("hmget",   -3, ReadsNamed, OneKey(hmget)),
+    row("hexists",  3, ReadsNamed, OneKey(hexists)),
+    row("hlen",     2, Reads,      OneKey(|d, _, _| Ok(Reply::count(fields_of(d)?.len())))),
+    row("hgetall",  2, Reads,      OneKey(hgetall)),
+    row("hkeys",    2, Reads,      OneKey(hkeys)),
+    row("hvals",    2, Reads,      OneKey(hvals)),
+    row("hscan",   -3, Reads,      OneKey(hscan)),
+    row("hset",    -4, Adds,       OneKey(|d, a, _| assign(d, &a).map(Reply::count))),
+    row("hmset",   -4, Adds,       OneKey(|d, a, _| assign(d, &a).map(|_| Reply::ok()))),
+    row("hsetnx",   4, Adds,       OneKey(hsetnx)),
+    row("hincrby",  4, Counts,     OneKey(hincrby)),
+    row("hdel",    -3, Removes,    OneKey(hdel)),
+];
+
+/// The fields of a key. It has none if it has no value.
+fn fields_of(draft: &Draft) -> Result<&BTreeMap<Bytes, Bytes>, Error> {
+    static NONE: BTreeMap<Bytes, Bytes> = BTreeMap::new();
+    match &draft.value {
+        None => Ok(&NONE),
+        Some(RedisValue::Hash(fields)) => Ok(fields),
+        Some(_) => Err(Error::WrongType),
+    }
+}
+
+/// Stores texts in fields, if the hash stays within its limits. Returns how many fields are new.
+fn store(draft: &mut Draft, texts: &BTreeMap<&Bytes, &Bytes>) -> Result<usize, Error> {
+    let present = fields_of(draft)?;
+    let (mut added, mut bytes) = (0, draft.bytes);
+    for (name, text) in texts {
+        match present.get(*name) {
+            Some(before) => bytes -= before.len(),
+            None => (added, bytes) = (added + 1, bytes + name.len()),
+        }
+        bytes += text.len();
+    }
+    draft.check_size(present.len() + added, bytes)?;
+    draft.bytes = bytes;
+    if let RedisValue::Hash(fields) = draft.value_or(RedisValue::Hash(BTreeMap::new())) {
+        for (name, text) in texts {
+            fields.insert((*name).clone(), (*text).clone());
+        }
+    }
+    Ok(added)
+}
+
+/// Sets the fields that the arguments name. Returns how many of them are new.
+fn assign(draft: &mut Draft, arguments: &Arguments<'_>) -> Result<usize, Error> {
+    let (pairs, []) = arguments.rest().as_chunks() else {
+        return Err(Error::wrong_number(arguments.name()));
+    };
+    // Of several texts for a field, the last one counts.
+    let texts = pairs.iter().map(|[name, text]| (name, text)).collect();
+    let added = store(draft, &texts)?;
+    let changes = texts
+        .keys()
+        .map(|name| ((*name).clone(), FieldChange::Assigned));
+    draft.changes.fields.extend(changes);
+    Ok(added)
+}
+
+fn hget(
+    draft: &mut Draft,
+    mut arguments: Arguments<'_>,
+    budget: &mut Budget,
+) -> Result<Reply, Error> {
+    Reply::part(fields_of(draft)?.get(arguments.word()?), budget)
+}
+
+fn hmget(draft: &mut Draft, arguments: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+    let (fields, names) = (fields_of(draft)?, arguments.rest().iter());
+    let texts = names.map(|name| Reply::part(fields.get(name), budget));
+    texts.collect::<Result<_, _>>().map(Reply::Array)
+}
+
+fn hexists(
+    draft: &mut Draft,
+    mut arguments: Arguments<'_>,
+    _: &mut Budget,
+) -> Result<Reply, Error> {
+    let name = arguments.word()?;
+    Ok(Reply::flag(fields_of(draft)?.contains_key(name)))
+}
+
+fn hgetall(draft: &mut Draft, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+    let parts = fields_of(draft)?.iter().flat_map(<[&Bytes; 2]>::from);
+    Reply::parts(parts, budget).map(Reply::Map)
+}
+
+fn hkeys(draft: &mut Draft, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+    Reply::parts(fields_of(draft)?.keys(), budget).map(Reply::Array)
+}
+
+fn hvals(draft: &mut Draft, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+    Reply::parts(fields_of(draft)?.values(), budget).map(Reply::Array)
+}
+
+fn hscan(draft: &mut Draft, arguments: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+    let scan = Scan::new(arguments, budget)?;
+    let fields = fields_of(draft)?.iter();
+    scan.reply(fields.map(|(name, text)| (name, Some(text))), budget)
+}
+
+fn hsetnx(draft: &mut Draft, arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+    match fields_of(draft)?.contains_key(arguments.clone().word()?) {
+        true => Ok(Reply::Int(0)),
+        false => assign(draft, &arguments).map(Reply::count),
+    }
+}
+
+fn hincrby(
+    draft: &mut Draft,
+    mut arguments: Arguments<'_>,
+    _: &mut Budget,
+) -> Result<Reply, Error> {
+    let (name, by) = (arguments.word()?, arguments.integer()?);
+    let text = fields_of(draft)?.get(name);
+    let before = text.map_or(Some(0), |text| number(text));
+    let before = before.ok_or(Error::invalid("hash value is not an integer"))?;
+    let sum = before.checked_add(by).ok_or(Error::OVERFLOW)?;
+    store(draft, &BTreeMap::from([(name, &sum.to_string().into())]))?;
+    let change = draft.changes.fields.entry(name.clone());
+    match change.or_insert(FieldChange::Added(0)) {
+        FieldChange::Added(added) => *added += i128::from(by),
+        // An earlier command of this request has assigned or removed it.
+        change => *change = FieldChange::Assigned,
+    }
+    Ok(Reply::Int(sum))
+}
+
+fn hdel(draft: &mut Draft, arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+    let before = fields_of(draft)?.len();
+    if let Some(RedisValue::Hash(fields)) = &mut draft.value {
+        for name in arguments.rest() {
+            if let Some(text) = fields.remove(name) {
+                draft.bytes -= name.len() + text.len();
+                let changes = &mut draft.changes.fields;
+                changes.insert(name.clone(), FieldChange::Removed);
+            }
+        }
+    }
+    draft.drop_if_empty();
+    Ok(Reply::count(before - draft.items()))
+}

@@ -1,0 +1,167 @@
+//! Commands for keys of any type, and for their deadlines.
+
+use crate::Effect::{Adds, Reads, ReadsNamed, Removes, Replaces};
+use crate::Run::{EachKey, OneKey, Port};
+use crate::draft::check_limit;
+use crate::table::row;
+use crate::{Arguments, Budget, Command, Draft, Error, Join, PortCommand, RedisValue, Reply};
+
+#[rustfmt::skip]
+pub(crate) const ROWS: &[Command] = &[
+    row("del",         -2, Removes,    EachKey(del, Join::Sum)),
+    row("unlink",      -2, Removes,    EachKey(del, Join::Sum)),
+    row("exists",      -2, ReadsNamed, EachKey(exists, Join::Sum)),
+    row("touch",       -2, ReadsNamed, EachKey(exists, Join::Sum)),
+    row("type",         2, ReadsNamed, OneKey(type_name)),
+    row("ttl",          2, ReadsNamed, OneKey(|d, _, _| ttl(d, Time::IN_S))),
+    row("pttl",         2, ReadsNamed, OneKey(|d, _, _| ttl(d, Time::IN_MS))),
+    row("expiretime",   2, ReadsNamed, OneKey(|d, _, _| ttl(d, Time::AT_S))),
+    row("pexpiretime",  2, ReadsNamed, OneKey(|d, _, _| ttl(d, Time::AT_MS))),
+    row("expire",      -3, Removes,    OneKey(|d, a, _| expire(d, a, Time::IN_S))),
+    row("pexpire",     -3, Removes,    OneKey(|d, a, _| expire(d, a, Time::IN_MS))),
+    row("expireat",    -3, Removes,    OneKey(|d, a, _| expire(d, a, Time::AT_S))),
+    row("pexpireat",   -3, Removes,    OneKey(|d, a, _| expire(d, a, Time::AT_MS))),
+    row("persist",      2, Removes,    OneKey(persist)),
+    row("rename",       3, Adds,       Port(PortCommand::Rename)),
+    row("scan",        -2, Reads,      Port(PortCommand::Scan)),
+    row("keys",         2, Reads,      Port(PortCommand::Keys)),
+    row("dbsize",       1, Reads,      Port(PortCommand::DbSize)),
+    row("flushdb",     -1, Removes,    Port(PortCommand::FlushDb)),
+    row("flushall",    -1, Removes,    Port(PortCommand::FlushAll)),
+];
+
+/// Replaces a whole value. This row is not in the table, so clients and scripts cannot reach it.
+pub(crate) static RESTORE: Command = row("restore", 3, Replaces(|_| true), OneKey(restore));
+
+/// A restored value may have so many times the items of other values, because several regions may
+/// have filled it.
+const RESTORE_ITEMS_FACTOR: usize = 4;
+
+/// How a command writes a deadline.
+#[derive(Clone, Copy)]
+pub(crate) struct Time {
+    unit_ms: i64,
+    /// Whether it counts from now, and not from the Unix epoch.
+    is_relative: bool,
+}
+
+impl Time {
+    pub(crate) const IN_S: Time = Time::of(1_000, true);
+    pub(crate) const IN_MS: Time = Time::of(1, true);
+    pub(crate) const AT_S: Time = Time::of(1_000, false);
+    pub(crate) const AT_MS: Time = Time::of(1, false);
+
+    const fn of(unit_ms: i64, is_relative: bool) -> Time {
+        Time {
+            unit_ms,
+            is_relative,
+        }
+    }
+
+    fn start_ms(self, draft: &Draft) -> u64 {
+        if self.is_relative { draft.now_ms } else { 0 }
+    }
+
+    /// Takes a deadline of at least `min` units from the arguments. Returns it in milliseconds since
+    /// the Unix epoch.
+    pub(crate) fn take(
+        self,
+        draft: &Draft,
+        arguments: &mut Arguments<'_>,
+        min: i64,
+    ) -> Result<u64, Error> {
+        let time = Some(arguments.integer()?).filter(|time| *time >= min);
+        let ms = time.and_then(|time| time.checked_mul(self.unit_ms));
+        match ms.and_then(|ms| ms.checked_add_unsigned(self.start_ms(draft))) {
+            Some(end_ms) => Ok(u64::try_from(end_ms).unwrap_or(0)),
+            None => Err(Error::Invalid(
+                format!("invalid expire time in '{}' command", arguments.name()).into(),
+            )),
+        }
+    }
+}
+
+fn del(draft: &mut Draft, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+    let was_there = draft.value.is_some();
+    draft.delete();
+    Ok(Reply::flag(was_there))
+}
+
+fn exists(draft: &mut Draft, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+    Ok(Reply::flag(draft.value.is_some()))
+}
+
+fn type_name(draft: &mut Draft, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+    let name = draft.value.as_ref().map_or("none", RedisValue::type_name);
+    Ok(Reply::Simple(name.to_owned()))
+}
+
+fn ttl(draft: &Draft, time: Time) -> Result<Reply, Error> {
+    Ok(Reply::Int(match (&draft.value, draft.expires_ms) {
+        (None, _) => -2,
+        (_, None) => -1,
+        (_, Some(end_ms)) => {
+            let ms = end_ms.saturating_sub(time.start_ms(draft));
+            // Rounded, as Redis does.
+            let units = (i128::from(ms) + i128::from(time.unit_ms / 2)) / i128::from(time.unit_ms);
+            i64::try_from(units).unwrap_or(i64::MAX)
+        }
+    }))
+}
+
+fn expire(draft: &mut Draft, mut arguments: Arguments<'_>, time: Time) -> Result<Reply, Error> {
+    let new = time.take(draft, &mut arguments, i64::MIN)?;
+    let [mut nx, mut xx, mut gt, mut lt] = [false; 4];
+    while let Ok(word) = arguments.clone().word() {
+        match arguments.option().as_deref() {
+            Some("nx") => nx = true,
+            Some("xx") => xx = true,
+            Some("gt") => gt = true,
+            Some("lt") => lt = true,
+            _ => {
+                let why = format!("Unsupported option {}", crate::shown(word));
+                return Err(Error::Invalid(why.into()));
+            }
+        }
+    }
+    if nx && (xx || gt || lt) {
+        let why = "NX and XX, GT or LT options at the same time are not compatible";
+        return Err(Error::invalid(why));
+    }
+    if gt && lt {
+        let why = "GT and LT options at the same time are not compatible";
+        return Err(Error::invalid(why));
+    }
+    // A value without a deadline ends later than any other.
+    let is_allowed = match draft.expires_ms {
+        None => !xx && !gt,
+        Some(present) => !nx && (!gt || new > present) && (!lt || new < present),
+    };
+    let is_set = is_allowed && draft.value.is_some();
+    if is_set {
+        draft.set_end(Some(new));
+    }
+    Ok(Reply::flag(is_set))
+}
+
+fn persist(draft: &mut Draft, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+    let had_end = draft.expires_ms.is_some();
+    draft.set_end(None);
+    Ok(Reply::flag(had_end))
+}
+
+fn restore(
+    draft: &mut Draft,
+    mut arguments: Arguments<'_>,
+    budget: &mut Budget,
+) -> Result<Reply, Error> {
+    let encoded = arguments.word()?;
+    let unreadable = |_| Error::invalid("the value to restore cannot be read");
+    let items = RedisValue::items_in(encoded.clone()).map_err(unreadable)?;
+    let items_max = draft.limits.items_max.saturating_mul(RESTORE_ITEMS_FACTOR);
+    check_limit("items", items, items_max, 0)?;
+    budget.spend_steps(items * Budget::STEPS_PER_ITEM)?;
+    let value = RedisValue::decode(encoded.clone()).map_err(unreadable)?;
+    draft.renew(value, draft.default_end());
+    Ok(Reply::ok())
+}

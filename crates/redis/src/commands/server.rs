@@ -1,0 +1,172 @@
+//! Commands for the connection, for scripts and for the server.
+
+use crate::PortCommand as P;
+use crate::Run::{Alone, Port};
+use crate::table::row;
+use crate::{Arguments, Budget, Command, Effect, Error, Pattern, Reply, shown};
+
+#[rustfmt::skip]
+pub(crate) const ROWS: &[Command] = &[
+    row("eval",        -3, Effect::Adds, Port(P::Eval)),
+    row("evalsha",     -3, Effect::Adds, Port(P::EvalSha)),
+    row("script",      -2, Effect::None, Port(P::Script)),
+    row("hello",       -1, Effect::None, Port(P::Hello)),
+    row("auth",        -2, Effect::None, Port(P::Auth)),
+    row("select",       2, Effect::None, Port(P::Select)),
+    row("client",      -2, Effect::None, Port(P::Client)),
+    row("quit",        -1, Effect::None, Port(P::Quit)),
+    row("reset",        1, Effect::None, Port(P::Reset)),
+    row("multi",        1, Effect::None, Port(P::Multi)),
+    row("exec",         1, Effect::None, Port(P::Exec)),
+    row("discard",      1, Effect::None, Port(P::Discard)),
+    row("unwatch",      1, Effect::None, Port(P::Unwatch)),
+    row("subscribe",   -2, Effect::None, Port(P::Subscribe)),
+    row("unsubscribe", -1, Effect::None, Port(P::Unsubscribe)),
+    row("wait",         3, Effect::None, Port(P::Wait)),
+    row("ping",        -1, Effect::None, Port(P::Ping)),
+    row("time",         1, Effect::None, Port(P::Time)),
+    row("info",        -1, Effect::None, Port(P::Info)),
+    row("echo",         2, Effect::None, Alone(|mut a, b| Reply::part(Some(a.word()?), b))),
+    row("command",     -1, Effect::None, Alone(command)),
+    row("config",      -2, Effect::None, Alone(config)),
+    row("function",    -2, Effect::None, Alone(function)),
+    row("cluster",     -2, Effect::None, Alone(cluster)),
+    row("readonly",     1, Effect::None, Alone(cluster)),
+    row("readwrite",    1, Effect::None, Alone(cluster)),
+];
+
+/// Clients use what this version of Redis has.
+pub const REDIS_VERSION: &str = "7.2.0";
+
+/// The number of databases. Each of them is a bucket.
+pub const DATABASES: u16 = 16;
+
+/// Settings that clients read, with values that are true here.
+const SETTINGS: &[(&str, &str)] = &[
+    ("appendonly", "yes"),
+    ("databases", "16"),
+    ("maxmemory", "0"),
+    ("maxmemory-policy", "noeviction"),
+    ("notify-keyspace-events", ""),
+    ("proto-max-bulk-len", "8388608"),
+    ("replica-read-only", "yes"),
+    ("requirepass", ""),
+    ("save", ""),
+    ("slave-read-only", "yes"),
+    ("timeout", "0"),
+];
+
+/// The beginnings of the names of settings that change no answer, so a client may set them.
+const HARMLESS: &[&str] = &[
+    "active-",
+    "activedefrag",
+    "activerehashing",
+    "appendfsync",
+    "client-",
+    "hash-max-",
+    "hz",
+    "io-threads",
+    "latency-",
+    "lazyfree-",
+    "lfu-",
+    "list-",
+    "loglevel",
+    "lua-",
+    "repl-",
+    "replica-lazy",
+    "save",
+    "set-max-",
+    "slowlog-",
+    "stop-writes-",
+    "stream-",
+    "tcp-keepalive",
+    "zset-max-",
+];
+
+fn config(mut arguments: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+    let subcommand = arguments.option().unwrap_or_default();
+    budget.spend_steps(arguments.rest().len() * HARMLESS.len() * Budget::STEPS_PER_ITEM)?;
+    match (&subcommand[..], arguments.rest().len()) {
+        ("get", 1..) => {
+            let mut is_asked = [false; SETTINGS.len()];
+            while let Some(pattern) = arguments.option() {
+                let pattern = Pattern::new(pattern.as_bytes(), budget)?;
+                for (is_asked, (name, _)) in is_asked.iter_mut().zip(SETTINGS) {
+                    *is_asked |= pattern.matches(name.as_bytes(), budget)?;
+                }
+            }
+            let asked = SETTINGS
+                .iter()
+                .zip(is_asked)
+                .filter(|(_, is_asked)| *is_asked);
+            let words = asked.flat_map(|((name, value), _)| [*name, *value]);
+            Ok(Reply::Map(words.map(Reply::bulk).collect()))
+        }
+        ("set", count @ 2..) if count % 2 == 0 => {
+            while let (Some(name), Some(value)) = (arguments.option(), arguments.option()) {
+                let is_same = SETTINGS.contains(&(&name, &value));
+                if !is_same && !HARMLESS.iter().any(|known| name.starts_with(known)) {
+                    let why = format!(
+                        "CONFIG SET failed - '{name}' cannot be changed here: see the \
+                         configuration of the node, and the properties of the bucket"
+                    );
+                    return Err(Error::Unsupported(why.into()));
+                }
+            }
+            Ok(Reply::ok())
+        }
+        ("resetstat" | "rewrite", 0) => Ok(Reply::ok()),
+        _ => Err(Error::unknown_subcommand("CONFIG", &subcommand)),
+    }
+}
+
+/// A row of the table, as `COMMAND` shows it.
+fn describe(command: &Command, budget: &mut Budget) -> Result<Reply, Error> {
+    budget.spend_steps(10 * Budget::STEPS_PER_ITEM)?;
+    let flag = match command.effect {
+        Effect::None => None,
+        _ if command.writes() => Some("write"),
+        _ => Some("readonly"),
+    };
+    let flag = flag.map(|flag| Reply::Simple(flag.to_owned()));
+    let mut parts = vec![
+        Reply::bulk(command.name),
+        Reply::Int(command.arity.into()),
+        Reply::Set(flag.into_iter().collect()),
+    ];
+    parts.extend(command.key_positions().map(Reply::Int));
+    // Categories, tips, specifications of keys, and subcommands.
+    parts.push(Reply::Set(Vec::new()));
+    parts.extend([const { Reply::Array(Vec::new()) }; 3]);
+    Ok(Reply::Array(parts))
+}
+
+fn command(mut arguments: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+    let described: Result<Vec<Reply>, Error> = match arguments.option().as_deref() {
+        None => Command::all().map(|row| describe(row, budget)).collect(),
+        Some("list") => Ok(Command::all().map(|row| Reply::bulk(row.name)).collect()),
+        Some("info") => {
+            budget.spend_steps(arguments.rest().len() * Budget::STEPS_PER_ITEM)?;
+            let rows = arguments.rest().iter().map(|name| Command::named(name));
+            let rows = rows.map(|row| row.map_or(Ok(Reply::Nil), |row| describe(row, budget)));
+            rows.collect()
+        }
+        Some("count") => return Ok(Reply::count(Command::all().count())),
+        Some("docs") => return Ok(Reply::Map(Vec::new())),
+        Some(other) => Err(Error::unknown_subcommand("COMMAND", other)),
+    };
+    described.map(Reply::Array)
+}
+
+/// Quorate has no functions, so there is nothing to delete.
+fn function(mut arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+    match arguments.word()? {
+        subcommand if subcommand.eq_ignore_ascii_case(b"flush") => Ok(Reply::ok()),
+        subcommand => Err(Error::unknown_subcommand("FUNCTION", &shown(subcommand))),
+    }
+}
+
+/// Some clients find out by this error that they need no mode for Redis Cluster.
+fn cluster(_: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+    Err(Error::invalid("This instance has cluster support disabled"))
+}

@@ -1,0 +1,214 @@
+//! Commands for strings, and for the numbers in them.
+
+use bytes::{Bytes, BytesMut};
+
+use super::keys::Time;
+use crate::Effect::{Adds, Counts, ReadsNamed, Removes, Replaces};
+use crate::Run::{EachKey, OneKey};
+use crate::table::row;
+use crate::{Arguments, Budget, Command, Draft, Error, Join, RedisValue, Reply, number};
+
+#[rustfmt::skip]
+pub(crate) const ROWS: &[Command] = &[
+    row("get",       2, ReadsNamed,         OneKey(get)),
+    row("mget",     -2, ReadsNamed,         EachKey(get, Join::List)),
+    row("strlen",    2, ReadsNamed,         OneKey(strlen)),
+    row("getrange",  4, ReadsNamed,         OneKey(getrange)),
+    row("substr",    4, ReadsNamed,         OneKey(getrange)),
+    row("getdel",    2, Removes,            OneKey(getdel)),
+    row("getex",    -2, Removes,            OneKey(getex)),
+    row("set",      -3, Replaces(is_plain), OneKey(set)),
+    row("mset",     -3, Replaces(|_| true), EachKey(set, Join::Pairs)),
+    row("setex",     4, Replaces(|_| true), OneKey(|d, a, _| setex(d, a, Time::IN_S))),
+    row("psetex",    4, Replaces(|_| true), OneKey(|d, a, _| setex(d, a, Time::IN_MS))),
+    row("setnx",     3, Adds,               OneKey(setnx)),
+    row("getset",    3, Adds,               OneKey(getset)),
+    row("append",    3, Adds,               OneKey(append)),
+    row("incr",      2, Counts,             OneKey(|d, _, _| add(d, 1))),
+    row("decr",      2, Counts,             OneKey(|d, _, _| add(d, -1))),
+    row("incrby",    3, Counts,             OneKey(|d, mut a, _| add(d, a.integer()?))),
+    row("decrby",    3, Counts,             OneKey(decrby)),
+];
+
+/// The string of a key, if it has a value.
+fn text_of(draft: &Draft) -> Result<Option<&Bytes>, Error> {
+    match &draft.value {
+        None => Ok(None),
+        Some(RedisValue::String(text)) => Ok(Some(text)),
+        Some(_) => Err(Error::WrongType),
+    }
+}
+
+/// Replaces the value by a string.
+fn store(draft: &mut Draft, text: &Bytes, expires_ms: Option<u64>) -> Result<(), Error> {
+    draft.check_size(1, text.len())?;
+    draft.renew(RedisValue::String(text.clone()), expires_ms);
+    Ok(())
+}
+
+/// Takes the deadline that follows the option `EX`, `PX`, `EXAT` or `PXAT`.
+fn end_after(option: &str, draft: &Draft, arguments: &mut Arguments<'_>) -> Result<u64, Error> {
+    let time = match option {
+        "ex" => Time::IN_S,
+        "px" => Time::IN_MS,
+        "exat" => Time::AT_S,
+        "pxat" => Time::AT_MS,
+        _ => return Err(Error::SYNTAX),
+    };
+    time.take(draft, arguments, 1)
+}
+
+fn get(draft: &mut Draft, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+    Reply::part(text_of(draft)?, budget)
+}
+
+fn strlen(draft: &mut Draft, _: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+    Ok(Reply::count(text_of(draft)?.map_or(0, Bytes::len)))
+}
+
+/// Negative positions count from the end.
+fn getrange(
+    draft: &mut Draft,
+    mut arguments: Arguments<'_>,
+    budget: &mut Budget,
+) -> Result<Reply, Error> {
+    let (from, to) = (arguments.integer()?, arguments.integer()?);
+    let text = text_of(draft)?.cloned().unwrap_or_default();
+    let len = i64::try_from(text.len()).unwrap_or(i64::MAX);
+    let position = |at: i64| if at < 0 { (at + len).max(0) } else { at };
+    let is_reversed = from < 0 && to < 0 && from > to;
+    let (from, to) = (position(from), position(to).min(len - 1));
+    let part = match is_reversed || from > to {
+        true => Bytes::new(),
+        false => text.slice(from as usize..=to as usize),
+    };
+    Reply::part(Some(&part), budget)
+}
+
+fn getdel(draft: &mut Draft, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
+    let before = Reply::part(text_of(draft)?, budget)?;
+    draft.delete();
+    Ok(before)
+}
+
+fn getex(
+    draft: &mut Draft,
+    mut arguments: Arguments<'_>,
+    budget: &mut Budget,
+) -> Result<Reply, Error> {
+    let new_end = match arguments.option().as_deref() {
+        None => None,
+        Some("persist") => Some(None),
+        Some(option) => Some(Some(end_after(option, draft, &mut arguments)?)),
+    };
+    if !arguments.rest().is_empty() {
+        return Err(Error::SYNTAX);
+    }
+    let text = Reply::part(text_of(draft)?, budget)?;
+    if let Some(end) = new_end.filter(|_| draft.value.is_some()) {
+        draft.set_end(end);
+    }
+    Ok(text)
+}
+
+/// Whether the options of a `SET` do not depend on the present value.
+fn is_plain(arguments: &[Bytes]) -> bool {
+    // The only option with an argument is the deadline.
+    matches!(arguments, [_]) || matches!(arguments, [_, _, time] if number(time).is_some())
+}
+
+fn set(
+    draft: &mut Draft,
+    mut arguments: Arguments<'_>,
+    budget: &mut Budget,
+) -> Result<Reply, Error> {
+    let text = arguments.word()?;
+    let (mut end, mut must_exist, mut returns_old) = (None, None, false);
+    while let Some(option) = arguments.option() {
+        let contradicts = match &option[..] {
+            "nx" => must_exist.replace(false) == Some(true),
+            "xx" => must_exist.replace(true) == Some(false),
+            "get" => {
+                returns_old = true;
+                false
+            }
+            "keepttl" => end.replace(draft.kept_end()).is_some(),
+            option => {
+                let new = end_after(option, draft, &mut arguments)?;
+                end.replace(Some(new)).is_some()
+            }
+        };
+        if contradicts {
+            return Err(Error::SYNTAX);
+        }
+    }
+    let holds = must_exist.is_none_or(|must_exist| must_exist == draft.value.is_some());
+    let reply = match (returns_old, holds) {
+        (true, _) => Reply::part(text_of(draft)?, budget)?,
+        (false, true) => Reply::ok(),
+        (false, false) => Reply::Nil,
+    };
+    if holds {
+        store(draft, text, end.unwrap_or(draft.default_end()))?;
+    }
+    Ok(reply)
+}
+
+fn setex(draft: &mut Draft, mut arguments: Arguments<'_>, time: Time) -> Result<Reply, Error> {
+    let end = time.take(draft, &mut arguments, 1)?;
+    store(draft, arguments.word()?, Some(end))?;
+    Ok(Reply::ok())
+}
+
+fn setnx(draft: &mut Draft, mut arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+    let is_new = draft.value.is_none();
+    if is_new {
+        store(draft, arguments.word()?, draft.default_end())?;
+    }
+    Ok(Reply::flag(is_new))
+}
+
+fn getset(
+    draft: &mut Draft,
+    mut arguments: Arguments<'_>,
+    budget: &mut Budget,
+) -> Result<Reply, Error> {
+    let before = Reply::part(text_of(draft)?, budget)?;
+    store(draft, arguments.word()?, draft.default_end())?;
+    Ok(before)
+}
+
+fn append(
+    draft: &mut Draft,
+    mut arguments: Arguments<'_>,
+    budget: &mut Budget,
+) -> Result<Reply, Error> {
+    let more = arguments.word()?;
+    let text = text_of(draft)?;
+    let len = text.map_or(0, Bytes::len) + more.len();
+    if text.is_none() || !more.is_empty() {
+        draft.check_size(1, len)?;
+        budget.spend_steps(len / Budget::BYTES_PER_STEP)?;
+        let mut longer = BytesMut::with_capacity(len);
+        longer.extend_from_slice(text.map_or(&[], |text| &text[..]));
+        longer.extend_from_slice(more);
+        draft.renew(RedisValue::String(longer.freeze()), draft.kept_end());
+    }
+    Ok(Reply::count(len))
+}
+
+fn decrby(draft: &mut Draft, mut arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+    let by = arguments.integer()?.checked_neg();
+    add(draft, by.ok_or(Error::invalid("decrement would overflow"))?)
+}
+
+fn add(draft: &mut Draft, by: i64) -> Result<Reply, Error> {
+    let before = text_of(draft)?.map_or(Some(0), |text| number(text));
+    let sum = before.ok_or(Error::NOT_INTEGER)?.checked_add(by);
+    let sum = sum.ok_or(Error::OVERFLOW)?;
+    let text = Bytes::from(sum.to_string());
+    draft.bytes = text.len();
+    *draft.value_or(RedisValue::String(Bytes::new())) = RedisValue::String(text);
+    *draft.changes.added.get_or_insert(0) += i128::from(by);
+    Ok(Reply::Int(sum))
+}

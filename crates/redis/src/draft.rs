@@ -1,0 +1,223 @@
+//! A value in memory on which commands run, exactly as in Redis. A [`Draft`] also notes what has
+//! changed, so that only this is stored.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::{Arguments, Budget, Error, KeyCommand, RedisValue, Reply};
+
+/// A value in memory, on which commands run one after the other.
+#[derive(Clone, Debug)]
+pub struct Draft {
+    pub(crate) value: Option<RedisValue>,
+    /// When the value ends, in milliseconds since the Unix epoch.
+    pub(crate) expires_ms: Option<u64>,
+    pub(crate) now_ms: u64,
+    /// The size of the value in bytes.
+    pub(crate) bytes: usize,
+    pub(crate) limits: ValueLimits,
+    pub(crate) changes: Changes,
+}
+
+/// The limits of a value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ValueLimits {
+    /// The maximum number of fields or elements.
+    pub items_max: usize,
+    /// The maximum size in bytes.
+    pub bytes_max: usize,
+    /// The time to live of a new value for which no command sets one, in milliseconds.
+    pub ttl_ms: Option<u64>,
+}
+
+/// What commands have changed.
+#[derive(Clone, Default, PartialEq, Eq, Debug)]
+pub struct Changes {
+    /// Whether the value was replaced as a whole, or deleted. Everything below then belongs to the
+    /// new value. A delete also counts if the key had no value.
+    pub is_renewed: bool,
+    /// Whether a value began because there was none, or because the last part was removed.
+    pub has_begun: bool,
+    /// What was added to the number in a string.
+    pub added: Option<i128>,
+    /// The changes of each field of a hash.
+    pub fields: BTreeMap<Bytes, FieldChange>,
+    /// Elements that were added (`true`) or removed.
+    pub elements: BTreeMap<Bytes, bool>,
+    /// Whether the deadline has changed.
+    pub has_new_end: bool,
+}
+
+/// What commands have done to a field of a hash.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FieldChange {
+    /// It has a new text.
+    Assigned,
+    /// This was added to its number.
+    Added(i128),
+    /// It was removed.
+    Removed,
+}
+
+impl Draft {
+    /// A draft that begins with this value, without limits. `expires_ms` is its deadline and
+    /// `now_ms` the time of day, both in milliseconds since the Unix epoch.
+    #[must_use]
+    pub fn new(value: Option<RedisValue>, expires_ms: Option<u64>, now_ms: u64) -> Draft {
+        Draft {
+            expires_ms: expires_ms.filter(|_| value.is_some()),
+            bytes: value.as_ref().map_or(0, RedisValue::bytes),
+            value,
+            now_ms,
+            limits: ValueLimits {
+                items_max: usize::MAX,
+                bytes_max: usize::MAX,
+                ttl_ms: None,
+            },
+            changes: Changes::default(),
+        }
+    }
+
+    /// The same draft with these limits.
+    #[must_use]
+    pub fn with_limits(self, limits: ValueLimits) -> Draft {
+        Draft { limits, ..self }
+    }
+
+    /// The present value.
+    #[must_use]
+    pub fn value(&self) -> Option<&RedisValue> {
+        self.value.as_ref()
+    }
+
+    /// When the present value ends, in milliseconds since the Unix epoch.
+    #[must_use]
+    pub fn expires_ms(&self) -> Option<u64> {
+        self.expires_ms
+    }
+
+    /// What the commands so far have changed.
+    #[must_use]
+    pub fn changes(&self) -> &Changes {
+        &self.changes
+    }
+
+    /// Runs a command, and returns its reply. After an error, the value is as before.
+    pub fn run(&mut self, command: &KeyCommand, budget: &mut Budget) -> Reply {
+        let arguments = Arguments::new(command.command().name, command.arguments());
+        let spent = budget.spend_steps(Budget::STEPS_PER_ITEM);
+        let reply = spent.and_then(|()| command.function()(self, arguments, budget));
+        reply.into()
+    }
+
+    /// Runs commands, one after the other, as far as the budget covers them. The caller must send
+    /// the rest in another request. The first command always gets a reply.
+    pub fn run_some<'a>(
+        &mut self,
+        commands: impl IntoIterator<Item = &'a KeyCommand>,
+        mut budget: Budget,
+    ) -> Vec<Reply> {
+        let mut replies = Vec::new();
+        for command in commands {
+            let reply = self.run(command, &mut budget);
+            let is_over = reply.error() == Some(&Error::OverBudget);
+            if !is_over || replies.is_empty() {
+                replies.push(reply);
+            }
+            if is_over {
+                break;
+            }
+        }
+        replies
+    }
+
+    /// Runs a command whose reply is dropped before the next one runs. So only its steps are gone
+    /// from the budget afterwards.
+    pub fn run_briefly(&mut self, command: &KeyCommand, budget: &mut Budget) -> Reply {
+        let bytes = budget.bytes();
+        let reply = self.run(command, budget);
+        budget.set_bytes(bytes);
+        reply
+    }
+
+    /// The deadline of a new value for which no command sets one.
+    pub(crate) fn default_end(&self) -> Option<u64> {
+        let ttl_ms = self.limits.ttl_ms;
+        ttl_ms.map(|ttl_ms| self.now_ms.saturating_add(ttl_ms))
+    }
+
+    /// The deadline that the value keeps if a command replaces only its content.
+    pub(crate) fn kept_end(&self) -> Option<u64> {
+        match self.value {
+            Some(_) => self.expires_ms,
+            None => self.default_end(),
+        }
+    }
+
+    /// Replaces the whole value.
+    pub(crate) fn renew(&mut self, value: RedisValue, expires_ms: Option<u64>) {
+        self.delete();
+        if expires_ms.is_none_or(|end| end > self.now_ms) {
+            (self.bytes, self.expires_ms) = (value.bytes(), expires_ms);
+            self.value = Some(value);
+        }
+    }
+
+    /// The value. If there is none, `empty` begins, and does not hide what other regions begin at
+    /// the same time.
+    pub(crate) fn value_or(&mut self, empty: RedisValue) -> &mut RedisValue {
+        if self.value.is_none() {
+            self.changes.has_begun = true;
+            self.expires_ms = self.default_end();
+        }
+        self.value.get_or_insert(empty)
+    }
+
+    pub(crate) fn delete(&mut self) {
+        (self.value, self.bytes, self.expires_ms) = (None, 0, None);
+        self.changes = Changes {
+            is_renewed: true,
+            ..Changes::default()
+        };
+    }
+
+    /// A value without fields or elements does not exist.
+    pub(crate) fn drop_if_empty(&mut self) {
+        if self.items() == 0 {
+            (self.value, self.expires_ms) = (None, None);
+        }
+    }
+
+    /// Changes the deadline. If it has passed, the value is deleted.
+    pub(crate) fn set_end(&mut self, expires_ms: Option<u64>) {
+        if expires_ms.is_some_and(|end| end <= self.now_ms) {
+            return self.delete();
+        }
+        self.changes.has_new_end |= expires_ms.or(self.expires_ms).is_some();
+        self.expires_ms = expires_ms;
+    }
+
+    /// The number of fields or elements.
+    pub(crate) fn items(&self) -> usize {
+        self.value.as_ref().map_or(0, RedisValue::items)
+    }
+
+    /// Checks the new size of the value. If two regions have filled it beyond the limit, it may
+    /// still change as long as it does not grow.
+    pub(crate) fn check_size(&self, items: usize, bytes: usize) -> Result<(), Error> {
+        check_limit("items", items, self.limits.items_max, self.items())?;
+        check_limit("bytes", bytes, self.limits.bytes_max, self.bytes)
+    }
+}
+
+/// Checks the new size of a value in some unit. It may stay as large as it is at `present`.
+pub(crate) fn check_limit(unit: &str, new: usize, max: usize, present: usize) -> Result<(), Error> {
+    if new <= max.max(present) {
+        return Ok(());
+    }
+    let why = format!(
+        "the value would have {new} {unit}, and the limit is {max}: spread it over several keys"
+    );
+    Err(Error::TooLarge(why.into()))
+}

@@ -1,0 +1,302 @@
+//! How commands, values and replies travel between nodes. Lengths and counts take four bytes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+
+use crate::{Error, KeyCommand, RedisValue, Reply};
+
+/// The encoder has not written these bytes. The text says what is wrong.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Malformed(pub &'static str);
+
+impl From<bytes::TryGetError> for Malformed {
+    fn from(_: bytes::TryGetError) -> Malformed {
+        TRUNCATED
+    }
+}
+
+const TRUNCATED: Malformed = Malformed("it ends too early");
+
+/// How deep replies are nested at most. The deepest is that of a scan, a list in a list.
+const DEPTH_MAX: usize = 4;
+
+// The types of values.
+const STRING: u8 = 1;
+const HASH: u8 = 2;
+const SET: u8 = 3;
+
+fn put_count(out: &mut BytesMut, count: usize) {
+    out.put_u32(u32::try_from(count).expect("no request has 4 GiB"));
+}
+
+fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
+    put_count(out, bytes.len());
+    out.put_slice(bytes);
+}
+
+/// Takes the number of things or bytes that follow. Each of them has at least one byte.
+fn take_count(rest: &mut Bytes) -> Result<usize, Malformed> {
+    let count = rest.try_get_u32()? as usize;
+    (count <= rest.len()).then_some(count).ok_or(TRUNCATED)
+}
+
+fn take_bytes(rest: &mut Bytes) -> Result<Bytes, Malformed> {
+    let len = take_count(rest)?;
+    Ok(rest.split_to(len))
+}
+
+fn take_text(rest: &mut Bytes) -> Result<String, Malformed> {
+    Ok(String::from_utf8_lossy(&take_bytes(rest)?).into_owned())
+}
+
+/// Returns what was decoded, if nothing is left.
+fn whole<T>(decoded: T, rest: &Bytes) -> Result<T, Malformed> {
+    match rest.is_empty() {
+        true => Ok(decoded),
+        false => Err(Malformed("bytes are left over")),
+    }
+}
+
+impl KeyCommand {
+    /// Appends the encoded command.
+    pub fn encode(&self, out: &mut BytesMut) {
+        put_bytes(out, self.command().name.as_bytes());
+        put_count(out, self.arguments().len());
+        for argument in self.arguments() {
+            put_bytes(out, argument);
+        }
+    }
+
+    /// The size of the encoded command, in bytes.
+    #[must_use]
+    pub fn encoded_len(&self) -> usize {
+        let arguments = self.arguments().iter().map(|argument| 4 + argument.len());
+        8 + self.command().name.len() + arguments.sum::<usize>()
+    }
+
+    /// Decodes the output of [`KeyCommand::encode`]. The command shares the memory of `bytes`.
+    ///
+    /// # Errors
+    /// If the bytes are no command on a key, or if it has more than `arguments_max` arguments.
+    pub fn decode(mut bytes: Bytes, arguments_max: usize) -> Result<KeyCommand, Malformed> {
+        let name = take_bytes(&mut bytes)?;
+        let count = take_count(&mut bytes)?;
+        if count > arguments_max {
+            return Err(Malformed("it has too many arguments"));
+        }
+        let arguments = (0..count).map(|_| take_bytes(&mut bytes));
+        let command = KeyCommand::new(&name, arguments.collect::<Result<_, _>>()?);
+        whole(command.ok_or(Malformed("an unknown command"))?, &bytes)
+    }
+}
+
+impl RedisValue {
+    /// Appends the encoded value. Nothing may follow it, because a string has no length.
+    pub fn encode(&self, out: &mut BytesMut) {
+        out.reserve(self.bytes() + 8 * self.items() + 5);
+        match self {
+            RedisValue::String(text) => {
+                out.put_u8(STRING);
+                out.put_slice(text);
+            }
+            RedisValue::Hash(fields) => {
+                out.put_u8(HASH);
+                put_count(out, fields.len());
+                for (field, text) in fields {
+                    put_bytes(out, field);
+                    put_bytes(out, text);
+                }
+            }
+            RedisValue::Set(elements) => {
+                out.put_u8(SET);
+                put_count(out, elements.len());
+                elements.iter().for_each(|element| put_bytes(out, element));
+            }
+        }
+    }
+
+    /// The number of fields or elements that an encoded value announces, or 1 for a string.
+    pub(crate) fn items_in(mut bytes: Bytes) -> Result<usize, Malformed> {
+        match bytes.try_get_u8()? {
+            STRING => Ok(1),
+            _ => take_count(&mut bytes),
+        }
+    }
+
+    /// Decodes the output of [`RedisValue::encode`]. The value shares the memory of `bytes`.
+    ///
+    /// # Errors
+    /// If the bytes are no value.
+    pub fn decode(mut bytes: Bytes) -> Result<RedisValue, Malformed> {
+        let rest = &mut bytes;
+        let value = match rest.try_get_u8()? {
+            STRING => return Ok(RedisValue::String(bytes)),
+            HASH => {
+                let count = take_count(rest)?;
+                let fields = (0..count).map(|_| Ok((take_bytes(rest)?, take_bytes(rest)?)));
+                RedisValue::Hash(fields.collect::<Result<BTreeMap<_, _>, Malformed>>()?)
+            }
+            SET => {
+                let elements = (0..take_count(rest)?).map(|_| take_bytes(rest));
+                RedisValue::Set(elements.collect::<Result<BTreeSet<_>, _>>()?)
+            }
+            _ => return Err(Malformed("a value of unknown type")),
+        };
+        match value.items() {
+            0 => Err(Malformed("an empty hash or set")),
+            _ => whole(value, rest),
+        }
+    }
+}
+
+impl Reply {
+    /// Encodes the replies to several commands. Errors that no command on a value returns keep only
+    /// their text.
+    #[must_use]
+    pub fn encode(replies: &[Reply]) -> Bytes {
+        let mut out = BytesMut::new();
+        put_replies(&mut out, replies);
+        out.freeze()
+    }
+
+    /// Decodes the output of [`Reply::encode`]. The replies share the memory of `bytes`.
+    ///
+    /// # Errors
+    /// If the bytes are no replies.
+    pub fn decode(bytes: &Bytes) -> Result<Vec<Reply>, Malformed> {
+        let rest = &mut bytes.clone();
+        whole(take_replies(rest, 0)?, rest)
+    }
+}
+
+fn put_replies(out: &mut BytesMut, replies: &[Reply]) {
+    put_count(out, replies.len());
+    replies.iter().for_each(|reply| put_reply(out, reply));
+}
+
+/// The first byte is the one that RESP3 has for the type. Errors have letters.
+fn put_reply(out: &mut BytesMut, reply: &Reply) {
+    let text = |out: &mut BytesMut, mark, text: &[u8]| {
+        out.put_u8(mark);
+        put_bytes(out, text);
+    };
+    let list = |out: &mut BytesMut, mark, all: &[Reply]| {
+        out.put_u8(mark);
+        put_replies(out, all);
+    };
+    match reply {
+        Reply::Nil => out.put_u8(b'_'),
+        Reply::Bool(is_set) => out.put_slice(&[b'#', u8::from(*is_set)]),
+        Reply::Int(number) => {
+            out.put_u8(b':');
+            out.put_i64(*number);
+        }
+        Reply::Double(number) => {
+            out.put_u8(b',');
+            out.put_f64(*number);
+        }
+        Reply::Simple(simple) => text(out, b'+', simple.as_bytes()),
+        Reply::Bulk(bytes) => text(out, b'$', bytes),
+        Reply::Array(all) => list(out, b'*', all),
+        Reply::Map(all) => list(out, b'%', all),
+        Reply::Set(all) => list(out, b'~', all),
+        Reply::Error(Error::WrongType) => out.put_u8(b'W'),
+        Reply::Error(Error::OverBudget) => out.put_u8(b'B'),
+        Reply::Error(Error::Invalid(sentence)) => text(out, b'I', sentence.as_bytes()),
+        Reply::Error(Error::TooLarge(sentence)) => text(out, b'L', sentence.as_bytes()),
+        Reply::Error(other) => text(out, b'-', other.to_string().as_bytes()),
+    }
+}
+
+fn take_replies(rest: &mut Bytes, depth: usize) -> Result<Vec<Reply>, Malformed> {
+    if depth > DEPTH_MAX {
+        return Err(Malformed("replies nested too deep"));
+    }
+    let replies = (0..take_count(rest)?).map(|_| take_reply(rest, depth));
+    replies.collect()
+}
+
+fn take_reply(rest: &mut Bytes, depth: usize) -> Result<Reply, Malformed> {
+    Ok(match rest.try_get_u8()? {
+        b'_' => Reply::Nil,
+        b'#' => Reply::Bool(rest.try_get_u8()? != 0),
+        b':' => Reply::Int(rest.try_get_i64()?),
+        b',' => Reply::Double(rest.try_get_f64()?),
+        b'+' => Reply::Simple(take_text(rest)?),
+        b'$' => Reply::Bulk(take_bytes(rest)?),
+        b'*' => Reply::Array(take_replies(rest, depth + 1)?),
+        b'%' => Reply::Map(take_replies(rest, depth + 1)?),
+        b'~' => Reply::Set(take_replies(rest, depth + 1)?),
+        b'W' => Reply::Error(Error::WrongType),
+        b'B' => Reply::Error(Error::OverBudget),
+        b'I' => Reply::Error(Error::Invalid(take_text(rest)?.into())),
+        b'L' => Reply::Error(Error::TooLarge(take_text(rest)?.into())),
+        b'-' => Reply::Error(Error::from_text(take_text(rest)?)),
+        _ => return Err(Malformed("a reply of unknown type")),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn encoded(value: &RedisValue) -> Bytes {
+        let mut out = BytesMut::new();
+        value.encode(&mut out);
+        out.freeze()
+    }
+
+    #[test]
+    fn values_round_trip() {
+        let bytes = Bytes::from_static;
+        for value in [
+            RedisValue::String(Bytes::new()),
+            RedisValue::String(bytes(b"\xff\0")),
+            RedisValue::Hash(BTreeMap::from([(bytes(b"f"), bytes(b""))])),
+            RedisValue::Set(BTreeSet::from([bytes(b"b"), bytes(b"a")])),
+        ] {
+            assert_eq!(RedisValue::decode(encoded(&value)), Ok(value));
+        }
+        assert!(RedisValue::decode(encoded(&RedisValue::Set(BTreeSet::new()))).is_err());
+    }
+
+    #[test]
+    fn commands_round_trip() {
+        let command = KeyCommand::parse("HSET f v").unwrap();
+        let mut out = BytesMut::new();
+        command.encode(&mut out);
+        assert_eq!(out.len(), command.encoded_len());
+        assert!(KeyCommand::decode(out.clone().freeze(), 1).is_err());
+        assert_eq!(KeyCommand::decode(out.freeze(), 2), Ok(command));
+    }
+
+    #[test]
+    fn replies_round_trip() {
+        let errors = [
+            Error::SYNTAX,
+            Error::WrongType,
+            Error::OverBudget,
+            Error::TooLarge("no".into()),
+            Error::from_text("MY words".to_owned()),
+        ];
+        let replies = vec![
+            Reply::Nil,
+            Reply::ok(),
+            Reply::Int(-7),
+            Reply::Double(0.5),
+            Reply::Bool(true),
+            Reply::bulk("a\r\n\0"),
+            Reply::Array(vec![Reply::Map(vec![Reply::bulk("f"), Reply::Nil])]),
+            Reply::Set(errors.map(Reply::Error).into()),
+        ];
+        assert_eq!(Reply::decode(&Reply::encode(&replies)), Ok(replies));
+    }
+
+    #[test]
+    fn replies_nested_too_deep_are_refused() {
+        let deep = (0..10).fold(Reply::Nil, |deep, _| Reply::Array(vec![deep]));
+        assert!(Reply::decode(&Reply::encode(&[deep])).is_err());
+    }
+}

@@ -1,0 +1,108 @@
+//! What a command does to one key.
+
+use bytes::{Bytes, BytesMut};
+
+use crate::commands::keys::RESTORE;
+use crate::table::OnValue;
+use crate::{Command, Effect, Join, RedisValue, Run};
+
+/// What a command does to one key: its row of the table, and its arguments without the key. This is
+/// what the port sends to a replica. The arguments are checked when it runs.
+#[derive(Clone, Debug)]
+pub struct KeyCommand {
+    command: &'static Command,
+    arguments: Vec<Bytes>,
+}
+
+impl PartialEq for KeyCommand {
+    fn eq(&self, other: &Self) -> bool {
+        (self.command.name, &self.arguments) == (other.command.name, &other.arguments)
+    }
+}
+
+impl Eq for KeyCommand {}
+
+impl KeyCommand {
+    pub(crate) fn of(command: &'static Command, arguments: Vec<Bytes>) -> KeyCommand {
+        KeyCommand { command, arguments }
+    }
+
+    /// `None` if no command on a key has this name and so many arguments.
+    pub(crate) fn new(name: &[u8], arguments: Vec<Bytes>) -> Option<KeyCommand> {
+        let internal = (name == RESTORE.name.as_bytes()).then_some(&RESTORE);
+        let command = internal.or_else(|| Command::named(name))?;
+        let fits = match command.run {
+            Run::OneKey(_) => command.allows(arguments.len() + 2),
+            Run::EachKey(_, join) => arguments.len() == usize::from(join == Join::Pairs),
+            Run::Alone(_) | Run::Port(_) => false,
+        };
+        fits.then_some(KeyCommand { command, arguments })
+    }
+
+    /// Reads a name and arguments with spaces between them, such as `EXPIRE 60 NX`. `None` if there
+    /// is no such command on a key.
+    #[must_use]
+    pub fn parse(line: &str) -> Option<KeyCommand> {
+        let mut words = line.split(' ').map(str::as_bytes);
+        let name = words.next()?;
+        KeyCommand::new(name, words.map(Bytes::copy_from_slice).collect())
+    }
+
+    /// Replaces the whole value, for example by one from a backup. Clients and scripts cannot send
+    /// this command, because it is not in the table.
+    #[must_use]
+    pub fn restore(value: &RedisValue) -> KeyCommand {
+        let mut encoded = BytesMut::new();
+        value.encode(&mut encoded);
+        KeyCommand::of(&RESTORE, vec![encoded.freeze()])
+    }
+
+    /// Its row of the table.
+    #[must_use]
+    pub fn command(&self) -> &'static Command {
+        self.command
+    }
+
+    /// Its arguments, without the key.
+    #[must_use]
+    pub fn arguments(&self) -> &[Bytes] {
+        &self.arguments
+    }
+
+    pub(crate) fn function(&self) -> OnValue {
+        match self.command.run {
+            Run::OneKey(function) | Run::EachKey(function, _) => function,
+            Run::Alone(_) | Run::Port(_) => unreachable!("it was made from a command on keys"),
+        }
+    }
+
+    /// Whether the command never changes anything.
+    #[must_use]
+    pub fn only_reads(&self) -> bool {
+        !self.command.writes()
+    }
+
+    /// The only fields or elements that the command needs of a value. `None` if it needs all.
+    #[must_use]
+    pub fn named_parts(&self) -> Option<&[Bytes]> {
+        matches!(self.command.effect, Effect::ReadsNamed).then_some(&self.arguments)
+    }
+
+    /// Whether the command may add data.
+    #[must_use]
+    pub fn adds(&self) -> bool {
+        self.command.writes() && !matches!(self.command.effect, Effect::Removes)
+    }
+
+    /// Whether the command adds to a number.
+    #[must_use]
+    pub fn counts(&self) -> bool {
+        matches!(self.command.effect, Effect::Counts)
+    }
+
+    /// Whether the effect and the reply are the same whatever the key has.
+    #[must_use]
+    pub fn is_blind(&self) -> bool {
+        matches!(self.command.effect, Effect::Replaces(is_blind) if is_blind(&self.arguments))
+    }
+}

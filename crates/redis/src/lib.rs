@@ -1,0 +1,52 @@
+//! The commands of Redis clients: their table, their wire format, and what they do to a value in
+//! memory. This crate knows nothing of replication, sockets or clocks.
+//!
+//! A command is one row of the table ([`Command`]) and one function. Both are in the file of its
+//! type in `commands/`. The port, scripts, `COMMAND`, metrics and replicas all use this table.
+//!
+//! ```
+//! use bytes::Bytes;
+//! use quorate_redis::{Budget, Command, Draft, Reply};
+//!
+//! let words = ["INCRBY", "visits", "5"].map(Bytes::from);
+//! let command = Command::of(&words)?;
+//! let (key, on_key) = command.on_keys(&words[1..]).next().unwrap();
+//! assert_eq!(key, "visits");
+//!
+//! // The key has no value yet.
+//! let mut draft = Draft::new(None, None, 1_800_000_000_000);
+//! assert_eq!(draft.run(&on_key, &mut Budget::new(1_000)), Reply::Int(5));
+//! assert_eq!(draft.changes().added, Some(5));
+//! # Ok::<(), quorate_redis::Error>(())
+//! ```
+//!
+//! *Invariant:* a command spends its [`Budget`] before it does the work. After an error, the value
+//! is as before.
+
+mod arguments;
+mod budget;
+mod commands;
+mod draft;
+mod encoding;
+mod error;
+mod key_command;
+mod pattern;
+mod refused;
+mod reply;
+mod table;
+mod value;
+mod wire;
+
+pub use arguments::{Arguments, number, shown};
+pub use budget::Budget;
+pub use commands::server::{DATABASES, REDIS_VERSION};
+pub use draft::{Changes, Draft, FieldChange, ValueLimits};
+pub use encoding::Malformed;
+pub use error::Error;
+pub use key_command::KeyCommand;
+pub use pattern::Pattern;
+pub use reply::Reply;
+pub use table::{Command, Effect, Join, PortCommand, Run};
+pub use value::RedisValue;
+pub use wire::reader::{CommandReader, Limits, ProtocolError, WORD_BYTES};
+pub use wire::writer::{ReplyWriter, Version};

@@ -1,0 +1,132 @@
+//! The commands of Redis that Quorate does not have.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+
+use crate::table::by_name;
+use crate::{Error, shown};
+
+/// Commands of Redis that Quorate refuses, and why.
+const REFUSED: &[(&str, &str)] = &[
+    (
+        "blmove blmpop blpop brpop brpoplpush lindex linsert llen lmove lmpop lpop lpos lpush \
+         lpushx lrange lrem lset ltrim rpop rpoplpush rpush rpushx",
+        "Quorate has no lists, because two regions would take the same element",
+    ),
+    (
+        "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup \
+         xrevrange xsetid xtrim",
+        "Quorate has no streams, because two regions would run the same job",
+    ),
+    (
+        "bzmpop bzpopmax bzpopmin zadd zcard zcount zdiff zdiffstore zincrby zinter zintercard \
+         zinterstore zlexcount zmpop zmscore zpopmax zpopmin zrandmember zrange zrangebylex \
+         zrangebyscore zrangestore zrank zrem zremrangebylex zremrangebyrank zremrangebyscore \
+         zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion zunionstore",
+        "Quorate has no sorted sets",
+    ),
+    (
+        "psubscribe publish pubsub punsubscribe spublish ssubscribe sunsubscribe",
+        "Quorate delivers no messages to other clients",
+    ),
+    (
+        "geoadd geodist geohash geopos georadius georadiusbymember geosearch geosearchstore",
+        "Quorate has no places",
+    ),
+    (
+        "hexpire hexpireat hexpiretime hgetdel hgetex hpersist hpexpire hpexpireat hpexpiretime \
+         hpttl hsetex httl",
+        "a deadline belongs to a whole key",
+    ),
+    ("fcall fcall_ro", "Quorate has no functions: use EVAL"),
+    ("acl", "Quorate has tokens: see `quorate access list`"),
+    (
+        "bgrewriteaof bgsave lastsave save",
+        "Quorate has every write on disk: `quorate backup create` makes a copy",
+    ),
+    (
+        "failover psync replicaof role sentinel slaveof sync",
+        "Quorate has no master: `quorate status` shows the nodes",
+    ),
+    (
+        "latency monitor slowlog",
+        "the metrics of each node count commands, and its log has the slow requests",
+    ),
+    (
+        "debug memory object",
+        "Quorate keeps values on disk: `quorate get BUCKET KEY --explain` shows the copies of a \
+         key, and `quorate status` the disks",
+    ),
+    ("shutdown", "stop the process of a node with SIGTERM"),
+    (
+        "dump restore migrate move swapdb",
+        "use `quorate export` and `quorate import`, or a backup, to copy data",
+    ),
+    (
+        "watch",
+        "Quorate has no WATCH: use a script, which runs again if its key has changed",
+    ),
+    (
+        "incrbyfloat hincrbyfloat",
+        "Quorate adds only whole numbers, because sums of fractions depend on their order",
+    ),
+    (
+        "bitcount bitfield bitfield_ro bitop bitpos getbit setbit pfadd pfcount pfmerge",
+        "Quorate has no operations on bits",
+    ),
+    (
+        "sdiff sdiffstore sinter sintercard sinterstore smove sunion sunionstore msetnx renamenx \
+         copy sort sort_ro",
+        "Quorate changes and combines only one key at a time",
+    ),
+    (
+        "spop srandmember randomkey hrandfield",
+        "Quorate returns no random elements",
+    ),
+];
+
+/// The name of a command, and the reason against it.
+type Refused = (&'static str, &'static str);
+
+static BY_NAME: LazyLock<BTreeMap<&[u8], Refused>> = LazyLock::new(|| {
+    let all = REFUSED.iter().flat_map(|(names, why)| {
+        let names = names.split_ascii_whitespace();
+        names.map(|name| (name.as_bytes(), (name, *why)))
+    });
+    all.collect()
+});
+
+/// The refused command with this name, in small or capital letters.
+pub(crate) fn find(name: &[u8]) -> Option<Refused> {
+    by_name(name, |name| BY_NAME.get(name).copied())
+}
+
+/// The error for a command that is not in the table.
+pub(crate) fn error(name: &[u8], arguments: &[Bytes]) -> Error {
+    let more = match find(name) {
+        Some((_, why)) => format!(": {why}"),
+        None => {
+            let first = arguments.iter().take(8);
+            let first: String = first.map(|word| format!("'{}' ", shown(word))).collect();
+            format!(", with args beginning with: {first}")
+        }
+    };
+    Error::Unsupported(format!("unknown command '{}'{more}", shown(name)).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Command;
+
+    #[test]
+    fn no_command_is_both_refused_and_in_the_table() {
+        for (name, _) in BY_NAME.values() {
+            assert!(Command::named(name.as_bytes()).is_none(), "{name}");
+            assert_eq!(Command::label(name.to_uppercase().as_bytes()), *name);
+        }
+        assert_eq!(Command::label(b"invented"), "unknown");
+    }
+}

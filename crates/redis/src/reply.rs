@@ -1,0 +1,106 @@
+//! The answers to commands.
+
+use bytes::Bytes;
+
+use crate::{Budget, Error};
+
+/// The answer to one command. The port writes it in the version of the protocol that its client
+/// speaks.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Reply {
+    /// There is no value.
+    Nil,
+    /// A short text without line breaks, such as `OK`.
+    Simple(String),
+    /// The command has failed.
+    Error(Error),
+    /// A whole number.
+    Int(i64),
+    /// A number with a fraction. Clients of the older protocol get it as text.
+    Double(f64),
+    /// True or false. Clients of the older protocol get 1 or 0.
+    Bool(bool),
+    /// Bytes.
+    Bulk(Bytes),
+    /// A list.
+    Array(Vec<Reply>),
+    /// A list of pairs: keys and values in turn. Clients of the older protocol get a flat list.
+    Map(Vec<Reply>),
+    /// A list without an order.
+    Set(Vec<Reply>),
+}
+
+impl From<Result<Reply, Error>> for Reply {
+    fn from(result: Result<Reply, Error>) -> Reply {
+        result.unwrap_or_else(Reply::Error)
+    }
+}
+
+impl Reply {
+    /// What each reply and each of its elements takes besides its text, in bytes: its place in
+    /// memory, and its head on the wire.
+    pub const BYTES: usize = 64;
+
+    /// `OK`.
+    #[must_use]
+    pub fn ok() -> Reply {
+        Reply::Simple("OK".to_owned())
+    }
+
+    /// 1 for true, and 0 for false.
+    #[must_use]
+    pub fn flag(is_set: bool) -> Reply {
+        Reply::Int(is_set.into())
+    }
+
+    /// The number of things.
+    #[must_use]
+    pub fn count(count: usize) -> Reply {
+        Reply::Int(i64::try_from(count).unwrap_or(i64::MAX))
+    }
+
+    /// These bytes.
+    #[must_use]
+    pub fn bulk(bytes: impl Into<Bytes>) -> Reply {
+        Reply::Bulk(bytes.into())
+    }
+
+    /// A part of a value, or [`Reply::Nil`]. Commands build their replies with this function, so
+    /// that the budget covers each part before the next one is added.
+    pub(crate) fn part(part: Option<&Bytes>, budget: &mut Budget) -> Result<Reply, Error> {
+        budget.spend_bytes(Reply::BYTES + part.map_or(0, Bytes::len))?;
+        Ok(part.cloned().map_or(Reply::Nil, Reply::Bulk))
+    }
+
+    /// Several parts of a value. See [`Reply::part`].
+    pub(crate) fn parts<'a>(
+        parts: impl Iterator<Item = &'a Bytes>,
+        budget: &mut Budget,
+    ) -> Result<Vec<Reply>, Error> {
+        parts.map(|part| Reply::part(Some(part), budget)).collect()
+    }
+
+    /// The error, if the command has failed.
+    #[must_use]
+    pub fn error(&self) -> Option<&Error> {
+        match self {
+            Reply::Error(error) => Some(error),
+            _ => None,
+        }
+    }
+
+    /// The memory that it takes at most, in bytes.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        Reply::BYTES
+            + match self {
+                Reply::Nil | Reply::Int(_) | Reply::Double(_) | Reply::Bool(_) => 0,
+                Reply::Simple(text) => text.len(),
+                Reply::Error(error) => error.len(),
+                Reply::Bulk(bytes) => bytes.len(),
+                Reply::Array(all) | Reply::Map(all) | Reply::Set(all) => {
+                    all.iter().map(Reply::size).sum()
+                }
+            }
+    }
+}

@@ -1,0 +1,251 @@
+//! The table of commands.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+
+use crate::commands::{hashes, keys, server, sets, strings};
+use crate::{Arguments, Budget, Draft, Error, KeyCommand, Reply, refused};
+
+/// The rows of all commands that clients can send.
+const ROWS: [&[Command]; 5] = [
+    strings::ROWS,
+    hashes::ROWS,
+    sets::ROWS,
+    keys::ROWS,
+    server::ROWS,
+];
+
+static BY_NAME: LazyLock<BTreeMap<&[u8], &Command>> = LazyLock::new(|| {
+    Command::all()
+        .map(|row| (row.name.as_bytes(), row))
+        .collect()
+});
+
+/// No command has a longer name.
+const NAME_BYTES_MAX: usize = 24;
+
+/// A row of the table.
+#[derive(Debug)]
+pub struct Command {
+    /// In small letters.
+    pub name: &'static str,
+    /// The number of words, with the name and the keys. Negative for a minimum.
+    pub arity: i8,
+    /// What the command may do to data.
+    pub effect: Effect,
+    /// Which keys the command has, and what carries it out.
+    pub run: Run,
+}
+
+/// What a command may do to data.
+#[derive(Clone, Copy, Debug)]
+pub enum Effect {
+    /// It uses no data.
+    None,
+    /// It reads only a string, the type, the deadline, or the fields and elements that its
+    /// arguments name.
+    ReadsNamed,
+    /// It reads all of a value, or many keys.
+    Reads,
+    /// It removes data, or changes a deadline. So it also works on a full disk.
+    Removes,
+    /// It adds data.
+    Adds,
+    /// It adds to a number.
+    Counts,
+    /// It replaces the value. The function says whether, with these arguments, the effect and the
+    /// reply are the same whatever the key has.
+    Replaces(fn(&[Bytes]) -> bool),
+}
+
+/// Carries out a command on the value of its key. The arguments do not contain the key.
+pub(crate) type OnValue = fn(&mut Draft, Arguments<'_>, &mut Budget) -> Result<Reply, Error>;
+
+/// Which keys a command has, and what carries it out.
+#[derive(Clone, Copy, Debug)]
+pub enum Run {
+    /// The first argument is the key. The function runs on its value.
+    OneKey(OnValue),
+    /// All arguments are keys, or pairs of a key and a word. The function runs on each value.
+    EachKey(OnValue, Join),
+    /// The function needs nothing but the arguments.
+    Alone(fn(Arguments<'_>, &mut Budget) -> Result<Reply, Error>),
+    /// The port carries it out, because it needs the connection, the clock, or many keys.
+    Port(PortCommand),
+}
+
+/// How the replies for several keys become one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Join {
+    /// The numbers are added.
+    Sum,
+    /// The replies become a list, with nothing for keys of other types.
+    List,
+    /// The arguments are pairs, and the reply is `OK`.
+    Pairs,
+}
+
+/// A command that the port carries out. Most variants have the name of their command.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[expect(missing_docs, reason = "the names are those of the commands")]
+pub enum PortCommand {
+    Auth,
+    Client,
+    DbSize,
+    Discard,
+    Eval,
+    EvalSha,
+    Exec,
+    FlushAll,
+    FlushDb,
+    Hello,
+    Info,
+    Keys,
+    Multi,
+    Ping,
+    Quit,
+    Rename,
+    Reset,
+    Scan,
+    Script,
+    Select,
+    Subscribe,
+    Time,
+    Unsubscribe,
+    Unwatch,
+    Wait,
+}
+
+/// A row of the table.
+pub(crate) const fn row(name: &'static str, arity: i8, effect: Effect, run: Run) -> Command {
+    Command {
+        name,
+        arity,
+        effect,
+        run,
+    }
+}
+
+/// Calls `find` with a name in small letters. `None` if no command has such a long name.
+pub(crate) fn by_name<T>(name: &[u8], find: impl FnOnce(&[u8]) -> Option<T>) -> Option<T> {
+    let mut buffer = [0; NAME_BYTES_MAX];
+    let lower = buffer.get_mut(..name.len())?;
+    lower.copy_from_slice(name);
+    lower.make_ascii_lowercase();
+    find(lower)
+}
+
+impl Command {
+    /// All commands that clients can send.
+    pub fn all() -> impl Iterator<Item = &'static Command> {
+        ROWS.into_iter().flatten()
+    }
+
+    /// The command with this name, in small or capital letters.
+    #[must_use]
+    pub fn named(name: &[u8]) -> Option<&'static Command> {
+        by_name(name, |name| BY_NAME.get(name).copied())
+    }
+
+    /// The name under which a command is counted: its own if Quorate or Redis has it, and otherwise
+    /// `unknown`. So clients cannot invent names.
+    #[must_use]
+    pub fn label(name: &[u8]) -> &'static str {
+        let known = Command::named(name).map(|command| command.name);
+        let refused = || refused::find(name).map(|(name, _)| name);
+        known.or_else(refused).unwrap_or("unknown")
+    }
+
+    /// The command that a client or a script has sent. Its name is the first word.
+    ///
+    /// # Errors
+    /// If Quorate has no such command, or if it has too few or too many words.
+    pub fn of(words: &[Bytes]) -> Result<&'static Command, Error> {
+        let (name, arguments) = words.split_first().ok_or(Error::SYNTAX)?;
+        let command = Command::named(name).ok_or_else(|| refused::error(name, arguments))?;
+        let has_pairs = matches!(command.run, Run::EachKey(_, Join::Pairs));
+        match command.allows(words.len()) && !(has_pairs && arguments.len() % 2 == 1) {
+            true => Ok(command),
+            false => Err(Error::wrong_number(command.name)),
+        }
+    }
+
+    /// Whether the command may have so many words.
+    pub(crate) fn allows(&self, words: usize) -> bool {
+        let arity = usize::from(self.arity.unsigned_abs());
+        words == arity || (self.arity < 0 && words > arity)
+    }
+
+    /// Whether the command may change data.
+    #[must_use]
+    pub fn writes(&self) -> bool {
+        !matches!(
+            self.effect,
+            Effect::None | Effect::ReadsNamed | Effect::Reads
+        )
+    }
+
+    /// The positions of the first and the last key among the words, and the step between keys, as
+    /// `COMMAND` shows them.
+    pub(crate) fn key_positions(&self) -> [i64; 3] {
+        match self.run {
+            Run::OneKey(_) => [1, 1, 1],
+            Run::EachKey(_, Join::Pairs) => [1, -1, 2],
+            Run::EachKey(..) => [1, -1, 1],
+            Run::Port(PortCommand::Rename) => [1, 2, 1],
+            Run::Alone(_) | Run::Port(_) => [0, 0, 0],
+        }
+    }
+
+    /// What the command does to each of its keys. Empty if it does not run on values.
+    pub fn on_keys<'a>(
+        &'static self,
+        arguments: &'a [Bytes],
+    ) -> impl ExactSizeIterator<Item = (&'a Bytes, KeyCommand)> {
+        let (arguments, words_per_key) = match self.run {
+            Run::OneKey(_) => (arguments, arguments.len().max(1)),
+            Run::EachKey(_, Join::Pairs) => (arguments, 2),
+            Run::EachKey(..) => (arguments, 1),
+            Run::Alone(_) | Run::Port(_) => (&[][..], 1),
+        };
+        let parts = arguments.chunks(words_per_key);
+        parts.map(move |part| (&part[0], KeyCommand::of(self, part[1..].to_vec())))
+    }
+
+    /// Combines the replies for the keys of [`Command::on_keys`].
+    #[must_use]
+    pub fn join(&self, mut replies: Vec<Reply>) -> Reply {
+        let Run::EachKey(_, join) = self.run else {
+            return replies.pop().unwrap_or(Reply::Nil);
+        };
+        if join == Join::List {
+            let of_other_types = replies.iter_mut();
+            let of_other_types = of_other_types.filter(|r| r.error() == Some(&Error::WrongType));
+            of_other_types.for_each(|reply| *reply = Reply::Nil);
+        }
+        if let Some(error) = self.error_among(&replies) {
+            return Reply::Error(error);
+        }
+        match join {
+            Join::List => Reply::Array(replies),
+            Join::Pairs => Reply::ok(),
+            Join::Sum => Reply::count(replies.iter().filter(|r| **r == Reply::Int(1)).count()),
+        }
+    }
+
+    /// The error of a command on several keys, if it has failed for some of them.
+    fn error_among(&self, replies: &[Reply]) -> Option<Error> {
+        let errors = || replies.iter().filter_map(Reply::error);
+        let unconfirmed = errors().find(|error| matches!(error, Error::Unconfirmed(_)));
+        let error = unconfirmed.or(errors().next())?;
+        let (failed, all) = (errors().count(), replies.len());
+        if failed == all || !self.writes() {
+            return Some(error.clone());
+        }
+        let done = all - failed;
+        let why = format!("{done} of {all} keys were written. One of the others got: {error}");
+        Some(Error::Unconfirmed(why.into()))
+    }
+}

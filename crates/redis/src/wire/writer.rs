@@ -1,0 +1,167 @@
+//! Writes replies in both versions of the protocol.
+
+use std::fmt::{Display, Write as _};
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+
+use crate::Reply;
+
+/// The size of a piece, in bytes. A longer text is a piece of its own, and is not copied.
+const PIECE_BYTES: usize = 64 << 10;
+
+/// The version of the protocol that a client speaks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Version {
+    /// RESP2.
+    #[default]
+    Two,
+    /// RESP3.
+    Three,
+}
+
+/// Writes replies. It is an iterator over pieces of their bytes, and the work for one piece is
+/// bounded. It frees each reply as soon as it is written.
+#[derive(Debug)]
+pub struct ReplyWriter {
+    version: Version,
+    /// Whether the next list is a message that no command has asked for.
+    is_push: bool,
+    /// What is left of the replies, and of the lists that are being written. The innermost is last.
+    lists: Vec<std::vec::IntoIter<Reply>>,
+    /// A long text, which follows the last piece.
+    text: Option<Bytes>,
+    out: BytesMut,
+}
+
+impl ReplyWriter {
+    /// Writes these replies. `is_push` says whether the first list is a message of a subscription.
+    #[must_use]
+    pub fn new(replies: Vec<Reply>, version: Version, is_push: bool) -> ReplyWriter {
+        ReplyWriter {
+            version,
+            is_push,
+            lists: vec![replies.into_iter()],
+            text: None,
+            out: BytesMut::new(),
+        }
+    }
+
+    fn put(&mut self, reply: Reply) {
+        let is_new = self.version == Version::Three;
+        match reply {
+            Reply::Nil if is_new => self.line('_', ""),
+            Reply::Nil => self.line('$', -1),
+            Reply::Simple(text) => self.line('+', text),
+            Reply::Error(error) => self.line('-', error),
+            Reply::Int(number) => self.line(':', number),
+            Reply::Bool(is_set) if is_new => self.line('#', if is_set { 't' } else { 'f' }),
+            Reply::Bool(is_set) => self.line(':', u8::from(is_set)),
+            Reply::Double(number) if is_new => self.line(',', double_text(number)),
+            Reply::Double(number) => self.put(Reply::bulk(double_text(number))),
+            Reply::Bulk(bytes) => {
+                self.line('$', bytes.len());
+                if bytes.len() > PIECE_BYTES {
+                    self.text = Some(bytes);
+                } else {
+                    self.out.put_slice(&bytes);
+                    self.out.put_slice(b"\r\n");
+                }
+            }
+            Reply::Array(all) if is_new && self.is_push => self.list('>', all.len(), all),
+            Reply::Map(all) if is_new => self.list('%', all.len() / 2, all),
+            Reply::Set(all) if is_new => self.list('~', all.len(), all),
+            Reply::Array(all) | Reply::Map(all) | Reply::Set(all) => self.list('*', all.len(), all),
+        }
+    }
+
+    fn list(&mut self, mark: char, count: usize, all: Vec<Reply>) {
+        self.is_push = false;
+        self.line(mark, count);
+        self.lists.push(all.into_iter());
+    }
+
+    fn line(&mut self, mark: char, text: impl Display) {
+        let start = self.out.len();
+        write!(self.out, "{mark}{text}").expect("the buffer grows");
+        // A line break would end the reply.
+        let breaks = self.out[start..].iter_mut();
+        let breaks = breaks.filter(|byte| matches!(byte, b'\r' | b'\n'));
+        breaks.for_each(|byte| *byte = b' ');
+        self.out.put_slice(b"\r\n");
+    }
+}
+
+fn double_text(number: f64) -> String {
+    match number.is_nan() {
+        true => "nan".to_owned(),
+        false => number.to_string(),
+    }
+}
+
+impl Iterator for ReplyWriter {
+    type Item = Bytes;
+
+    fn next(&mut self) -> Option<Bytes> {
+        if let Some(text) = self.text.take() {
+            self.out.put_slice(b"\r\n");
+            return Some(text);
+        }
+        while self.text.is_none()
+            && self.out.len() < PIECE_BYTES
+            && let Some(list) = self.lists.last_mut()
+        {
+            match list.next() {
+                Some(reply) => self.put(reply),
+                None => _ = self.lists.pop(),
+            }
+        }
+        (!self.out.is_empty()).then(|| self.out.split().freeze())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Error;
+
+    fn pieces(reply: Reply, version: Version) -> Vec<Bytes> {
+        ReplyWriter::new(vec![reply], version, false).collect()
+    }
+
+    #[test]
+    fn replies_depend_on_the_version() {
+        let reply = Reply::Array(vec![
+            Reply::Nil,
+            Reply::Map(vec![Reply::bulk("a"), Reply::Double(-1.5)]),
+            Reply::Set(vec![Reply::Bool(true)]),
+            Reply::Error(Error::invalid("a\nb")),
+        ]);
+        for (version, expected) in [
+            (
+                Version::Two,
+                "*4\r\n$-1\r\n*2\r\n$1\r\na\r\n$4\r\n-1.5\r\n*1\r\n:1\r\n-ERR a b\r\n",
+            ),
+            (
+                Version::Three,
+                "*4\r\n_\r\n%1\r\n$1\r\na\r\n,-1.5\r\n~1\r\n#t\r\n-ERR a b\r\n",
+            ),
+        ] {
+            assert_eq!(pieces(reply.clone(), version), [expected]);
+        }
+    }
+
+    #[test]
+    fn a_long_text_is_not_copied() {
+        let text = Bytes::from(vec![b'x'; 100_000]);
+        let pieces = pieces(Reply::Bulk(text.clone()), Version::Two);
+        assert_eq!(pieces, ["$100000\r\n".into(), text.clone(), "\r\n".into()]);
+        assert_eq!(pieces[1].as_ptr(), text.as_ptr());
+    }
+
+    #[test]
+    fn a_long_list_is_written_in_pieces() {
+        let pieces = pieces(Reply::Array(vec![Reply::Int(1); 100_000]), Version::Two);
+        assert!(pieces.iter().all(|piece| piece.len() < PIECE_BYTES + 10));
+        assert_eq!(pieces.concat().len(), "*100000\r\n".len() + 400_000);
+    }
+}

@@ -1,0 +1,202 @@
+//! Runs the commands of the table on values in memory. `scripts/check-valkey-suite` compares their
+//! replies with those of Valkey.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::select;
+use quorate_redis::{
+    Budget, Command, Draft, Error, FieldChange, KeyCommand, RedisValue, Reply, Run, ValueLimits,
+};
+
+const NOW_MS: u64 = 1_800_000_000_000;
+const LIMITS: ValueLimits = ValueLimits {
+    items_max: 100,
+    bytes_max: 1 << 20,
+    ttl_ms: None,
+};
+
+fn words(line: &str) -> Vec<Bytes> {
+    let words = line.split(' ').map(str::as_bytes);
+    words.map(Bytes::copy_from_slice).collect()
+}
+
+fn empty() -> Draft {
+    Draft::new(None, None, NOW_MS).with_limits(LIMITS)
+}
+
+fn budget() -> Budget {
+    Budget::for_values(LIMITS.bytes_max)
+}
+
+fn run(draft: &mut Draft, line: &str) -> Reply {
+    draft.run(&KeyCommand::parse(line).unwrap(), &mut budget())
+}
+
+#[test]
+fn each_command_has_one_row() {
+    for row in Command::all() {
+        let found = Command::named(row.name.to_uppercase().as_bytes());
+        assert!(std::ptr::eq(found.unwrap(), row), "{}", row.name);
+    }
+}
+
+#[test]
+fn what_is_refused_has_a_reason() {
+    for (line, expected) in [
+        (
+            "LPUSH k v",
+            "ERR unknown command 'LPUSH': Quorate has no lists",
+        ),
+        (
+            "NONSENSE a b",
+            "ERR unknown command 'NONSENSE', with args beginning with: 'a' 'b' ",
+        ),
+        (
+            "restore k v",
+            "ERR unknown command 'restore': use `quorate export`",
+        ),
+        (
+            "MEMORY USAGE k",
+            "ERR unknown command 'MEMORY': Quorate keeps values on disk: `quorate g",
+        ),
+        ("GET", "ERR wrong number of arguments for 'get' command"),
+        (
+            "MSET a 1 b",
+            "ERR wrong number of arguments for 'mset' command",
+        ),
+    ] {
+        let error = Command::of(&words(line)).unwrap_err().to_string();
+        assert!(error.starts_with(expected), "{error}");
+    }
+}
+
+#[test]
+fn only_a_set_without_conditions_is_blind() {
+    let is_blind = |line| KeyCommand::parse(line).unwrap().is_blind();
+    for line in ["SET v", "SET NX", "SET v EX 5", "SETEX 5 v", "MSET v"] {
+        assert!(is_blind(line), "{line}");
+    }
+    for line in [
+        "SET v NX",
+        "SET v NX GET",
+        "SET v KEEPTTL",
+        "SET v EX 5 XX",
+        "DEL",
+    ] {
+        assert!(!is_blind(line), "{line}");
+    }
+}
+
+#[test]
+fn the_sum_of_increments_may_exceed_64_bits() {
+    let (min, max) = (Bytes::from(i64::MIN.to_string()), i64::MAX);
+    let mut string = Draft::new(Some(RedisValue::String(min.clone())), None, NOW_MS);
+    let hash = RedisValue::Hash([("f".into(), min)].into());
+    let mut hash = Draft::new(Some(hash), None, NOW_MS);
+    for _ in 0..2 {
+        run(&mut string, &format!("INCRBY {max}"));
+        run(&mut hash, &format!("HINCRBY f {max}"));
+    }
+    let sum = 2 * i128::from(max);
+    assert_eq!(string.changes().added, Some(sum));
+    assert_eq!(hash.changes().fields[&b"f"[..]], FieldChange::Added(sum));
+}
+
+/// JavaScript programs write "for ever" like this.
+#[test]
+fn a_deadline_may_be_very_far_away() {
+    let mut draft = empty();
+    run(&mut draft, "SET v");
+    assert_eq!(run(&mut draft, "EXPIRE 9007199254740992"), Reply::Int(1));
+    assert_eq!(run(&mut draft, "TTL"), Reply::Int(9_007_199_254_740_992));
+    assert!(run(&mut draft, "EXPIRE 9223372036854775").error().is_some());
+}
+
+#[test]
+fn a_restored_value_has_a_limit() {
+    let set = |count: usize| {
+        let elements = (0..count).map(|number| Bytes::from(number.to_string()));
+        KeyCommand::restore(&RedisValue::Set(elements.collect()))
+    };
+    assert_eq!(empty().run(&set(400), &mut budget()), Reply::ok());
+    let reply = empty().run(&set(401), &mut budget());
+    assert!(matches!(reply, Reply::Error(Error::TooLarge(_))));
+}
+
+#[test]
+fn a_field_cannot_be_read_a_thousand_times_in_one_request() {
+    let mut draft = empty();
+    run(&mut draft, &format!("HSET f {}", "x".repeat(500_000)));
+    let reply = run(&mut draft, &format!("HMGET{}", " f".repeat(1_000)));
+    assert_eq!(reply, Reply::Error(Error::OverBudget));
+    let gets = vec![KeyCommand::parse("HGET f").unwrap(); 1_000];
+    assert_eq!(draft.run_some(&gets, budget()).len(), 6);
+}
+
+#[test]
+fn a_command_on_several_keys_says_if_some_were_written() {
+    let lost = || Reply::Error(Error::NoReplicas("nothing was done".into()));
+    let join = |name: &[u8], replies| Command::named(name).unwrap().join(replies);
+    assert_eq!(join(b"del", vec![lost(), lost()]), lost());
+    assert_eq!(join(b"exists", vec![Reply::Int(1), lost()]), lost());
+    for name in [&b"del"[..], b"mset"] {
+        let reply = join(name, vec![Reply::Int(1), lost()]);
+        let says = |why: &str| why.starts_with("1 of 2 keys were written");
+        assert!(matches!(reply, Reply::Error(Error::Unconfirmed(why)) if says(&why)));
+    }
+}
+
+/// Any command on a key, with arguments that are often valid and sometimes large.
+fn any_command() -> impl Strategy<Value = Vec<Bytes>> {
+    let rows = Command::all().filter(|row| matches!(row.run, Run::OneKey(_) | Run::EachKey(..)));
+    let names: Vec<Bytes> = rows.map(|row| Bytes::from(row.name)).collect();
+    let mut arguments = words("a b 0 1 -1 60 9223372036854775807 -9223372036854775808 * NX XX");
+    arguments.extend(words("GET EX PXAT KEEPTTL PERSIST GT MATCH COUNT NOVALUES"));
+    arguments.push("a".repeat(400_000).into());
+    arguments.push(format!("*{}b", "a".repeat(2_000)).into());
+    let arguments = (vec(select(arguments), 0..5), select(&[1, 1, 1, 300]));
+    (select(names), arguments).prop_map(|(name, (arguments, times))| {
+        let repeated = arguments.iter().cycle().take(arguments.len() * times);
+        let head = [name, Bytes::from("key")].into_iter();
+        head.chain(repeated.cloned()).collect()
+    })
+}
+
+proptest! {
+    #[test]
+    fn every_command_keeps_the_promises_of_its_row(lines in vec(any_command(), 1..40)) {
+        let mut draft = empty();
+        for words in &lines {
+            let Ok(row) = Command::of(words) else { continue };
+            let (_, command) = row.on_keys(&words[1..]).next().unwrap();
+            let (before, mut left) = (draft.clone(), budget());
+            let reply = draft.run(&command, &mut left);
+            let state = |d: &Draft| (d.value().cloned(), d.expires_ms(), d.changes().clone());
+            let bytes = |d: &Draft| d.value().map_or(0, RedisValue::bytes);
+            // The budget has covered all of the reply but its frame.
+            prop_assert!(reply.size() <= budget().bytes() - left.bytes() + 400, "{}", row.name);
+            prop_assert!(bytes(&draft) <= LIMITS.bytes_max, "{}", row.name);
+            prop_assert!(command.adds() || bytes(&draft) <= bytes(&before), "{}", row.name);
+            if command.only_reads() || reply.error().is_some() {
+                prop_assert!(state(&draft) == state(&before), "{}", row.name);
+            }
+            if command.is_blind() {
+                prop_assert!(empty().run(&command, &mut budget()) == reply, "{}", row.name);
+            }
+            if let Some(names) = command.named_parts() {
+                let names: BTreeSet<&Bytes> = names.iter().collect();
+                let mut part = before.value().cloned();
+                match &mut part {
+                    Some(RedisValue::Hash(fields)) => fields.retain(|f, _| names.contains(f)),
+                    Some(RedisValue::Set(elements)) => elements.retain(|e| names.contains(e)),
+                    _ => {}
+                }
+                let mut part = Draft::new(part, before.expires_ms(), NOW_MS);
+                prop_assert!(part.run(&command, &mut budget()) == reply, "{}", row.name);
+            }
+        }
+    }
+}

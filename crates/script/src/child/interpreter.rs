@@ -1,0 +1,149 @@
+//! One Lua state, which runs many scripts.
+
+use std::hash::{BuildHasher as _, RandomState};
+
+use bytes::Bytes;
+use mlua::chunk::ChunkMode;
+use mlua::{Function, Lua, LuaOptions, LuaString, StdLib, Table, Value};
+use quorate_redis::REDIS_VERSION;
+
+use super::{Limits, convert, fail, receive, send};
+use crate::Failure;
+use crate::wire::{Writer, kind};
+
+/// Returns the function that runs a script with fresh globals.
+const PRELUDE: &str = include_str!("prelude.lua");
+/// The name of every script in errors.
+const NAME: &str = "@user_script";
+/// How much garbage a script may leave to the next one, in bytes. Garbage counts towards the limit,
+/// because Lua 5.1 does not collect it when an allocation fails.
+const GARBAGE_BYTES_MAX: usize = 1 << 20;
+/// The maximum length of the compiler's error, in characters. It quotes a token of any length.
+const ERROR_CHARS_MAX: usize = 500;
+
+pub(super) struct Interpreter {
+    lua: Lua,
+    limits: Limits,
+    run: Function,
+    /// The compiled scripts, with their digests for errors.
+    scripts: Vec<(Function, LuaString)>,
+    /// The memory in use after the last full collection, in bytes.
+    live_bytes: usize,
+    /// The parser does not protect the name of a script from the garbage collector
+    /// (CVE-2025-49844). Lua keeps equal strings once, so this reference protects it.
+    _name: LuaString,
+}
+
+impl From<mlua::Error> for Failure {
+    fn from(error: mlua::Error) -> Failure {
+        match error {
+            mlua::Error::MemoryError(_) => Failure::Memory,
+            mlua::Error::SyntaxError { message, .. } => {
+                Failure::DoesNotCompile(message.chars().take(ERROR_CHARS_MAX).collect())
+            }
+            _ => Failure::Crashed,
+        }
+    }
+}
+
+impl Interpreter {
+    pub(super) fn new(limits: Limits) -> Result<Interpreter, Failure> {
+        let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH;
+        let lua = Lua::new_with(libraries, LuaOptions::new())?;
+        lua.set_memory_limit(limits.memory)?;
+        let call = lua.create_function(move |lua, (words, count, is_resp3)| {
+            Ok(call(lua, limits, &words, count, is_resp3).unwrap_or_else(|why| fail(&why)))
+        })?;
+        let digest = |_: &Lua, text: LuaString| Ok(crate::script::digest(&text.as_bytes()));
+        let digest = lua.create_function(digest)?;
+        let seed = lua.create_function(|_, ()| Ok(RandomState::new().hash_one(()) as i32))?;
+        let prelude = lua.load(PRELUDE).set_name("@prelude");
+        Ok(Interpreter {
+            run: prelude.call((call, digest, seed, REDIS_VERSION))?,
+            scripts: Vec::new(),
+            live_bytes: lua.used_memory(),
+            _name: lua.create_string(NAME)?,
+            limits,
+            lua,
+        })
+    }
+
+    /// Compiles a script, which gets the next number.
+    pub(super) fn load(&mut self, digest: &[u8], code: &[u8]) -> Result<(), Failure> {
+        // Lua does not check byte code.
+        let script = self.lua.load(code).set_name(NAME).set_mode(ChunkMode::Text);
+        let script = script.into_function()?;
+        self.scripts.push((script, self.lua.create_string(digest)?));
+        Ok(())
+    }
+
+    /// Forgets all scripts.
+    pub(super) fn forget(&mut self) -> Result<(), Failure> {
+        self.scripts.clear();
+        self.collect()
+    }
+
+    /// Runs a script. Returns the frame with its reply.
+    pub(super) fn run(
+        &self,
+        number: usize,
+        keys: Vec<Bytes>,
+        arguments: Vec<Bytes>,
+    ) -> Result<Writer, Failure> {
+        let (script, digest) = self.scripts.get(number).ok_or(Failure::Crashed)?;
+        let (keys, arguments) = (self.list(keys)?, self.list(arguments)?);
+        let (value, is_resp3, is_out_of_memory): (Value, bool, bool) =
+            self.run.call((script, digest, keys, arguments))?;
+        match is_out_of_memory {
+            true => Err(Failure::Memory),
+            false => convert::reply_frame(&value, is_resp3, self.limits.reply),
+        }
+    }
+
+    fn list(&self, words: Vec<Bytes>) -> mlua::Result<Table> {
+        let list = self.lua.create_table_with_capacity(words.len(), 0)?;
+        for (index, word) in words.into_iter().enumerate() {
+            list.raw_seti(index + 1, self.lua.create_string(word)?)?;
+        }
+        Ok(list)
+    }
+
+    /// Frees what the last script has left, if it is much.
+    pub(super) fn tidy(&mut self) -> Result<(), Failure> {
+        match self.lua.used_memory() > self.live_bytes + GARBAGE_BYTES_MAX {
+            true => self.collect(),
+            false => Ok(()),
+        }
+    }
+
+    fn collect(&mut self) -> Result<(), Failure> {
+        self.lua.gc_collect()?;
+        self.live_bytes = self.lua.used_memory();
+        Ok(())
+    }
+}
+
+/// `redis.pcall`: asks the parent. The words come in a table, because Rust can refer to only a few
+/// thousand values of Lua at a time.
+fn call(
+    lua: &Lua,
+    limits: Limits,
+    words: &Table,
+    count: usize,
+    is_resp3: bool,
+) -> Result<Value, Failure> {
+    if count == 0 {
+        let why = "ERR Please specify at least one argument for this redis.call()";
+        return Ok(convert::field(lua, "err", why)?);
+    }
+    let Some(frame) = convert::call_frame(words, count, limits.call)? else {
+        let why = "ERR Lua redis lib command arguments must be strings or integers";
+        return Ok(convert::field(lua, "err", why)?);
+    };
+    send(frame);
+    let mut answer = receive();
+    match answer.byte()? {
+        kind::ANSWER => Ok(convert::value_of(lua, &answer.reply(0)?, is_resp3)?),
+        _ => Err(Failure::Crashed),
+    }
+}

@@ -1,0 +1,160 @@
+//! The program of a child: it confines itself, and then runs scripts until its input ends.
+
+mod convert;
+mod interpreter;
+
+use std::env;
+use std::io::{self, Read as _};
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::{self, Command};
+
+use bytes::Bytes;
+
+use self::interpreter::Interpreter;
+use crate::wire::{HEADER, Reader, Writer, kind};
+use crate::{Failure, Settings, system};
+
+/// The first argument of a child. It sets its limits, and executes itself with [`SERVE`]. The
+/// second start is needed because the allocator reserves a gigabyte before `main` begins, and a
+/// later limit would not apply within this space.
+const START: &str = "--start-script-child";
+const SERVE: &str = "--serve-scripts";
+/// The address space of a child beside the data of scripts, in bytes: the program, its libraries,
+/// the stack, and what the allocator loses by alignment.
+const PROGRAM_BYTES: usize = 256 << 20;
+
+/// The limits that a child applies by itself, in bytes.
+#[derive(Clone, Copy)]
+pub(crate) struct Limits {
+    memory: usize,
+    call: usize,
+    reply: usize,
+}
+
+impl Limits {
+    fn command(self, program: &Path, stage: &str) -> Command {
+        let mut command = Command::new(program);
+        command.arg0("quorate-script").arg(stage).env_clear();
+        command.args([self.memory, self.call, self.reply].map(|limit| limit.to_string()));
+        command
+    }
+
+    fn from_arguments() -> Option<Limits> {
+        let mut numbers = env::args().skip(2).map(|number| number.parse().ok());
+        Some(Limits {
+            memory: numbers.next()??,
+            call: numbers.next()??,
+            reply: numbers.next()??,
+        })
+    }
+
+    /// A buffer that grows exists twice for a moment.
+    fn address_space(self) -> u64 {
+        (PROGRAM_BYTES + 2 * (self.memory + self.call + self.reply)) as u64
+    }
+}
+
+/// The command that starts a child.
+pub(crate) fn command(settings: &Settings) -> Command {
+    let limits = Limits {
+        memory: settings.memory_bytes_max,
+        call: settings.call_bytes_max,
+        reply: settings.reply_bytes_max,
+    };
+    limits.command(&settings.program, START)
+}
+
+/// If a [`Pool`](crate::Pool) has started this process, runs its scripts and never returns. Call
+/// it first in `main`, before any thread is started.
+pub fn run_if_child() {
+    let stage = env::args_os().nth(1).unwrap_or_default();
+    if stage != START && stage != SERVE {
+        return;
+    }
+    let Some(limits) = Limits::from_arguments() else {
+        process::exit(2);
+    };
+    if stage == START {
+        let why = system::limit(limits.address_space()).err();
+        fail(&Failure::CannotConfine(why.unwrap_or_else(|| {
+            let error = limits.command(Path::new("/proc/self/exe"), SERVE).exec();
+            format!("/proc/self/exe: {error}")
+        })));
+    }
+    let Err(failure) = serve(limits);
+    fail(&failure)
+}
+
+fn serve(limits: Limits) -> Result<std::convert::Infallible, Failure> {
+    system::confine().map_err(Failure::CannotConfine)?;
+    let mut interpreter = Interpreter::new(limits)?;
+    send(Writer::new(kind::READY));
+    loop {
+        let mut request = receive();
+        let answer = match request.byte()? {
+            kind::LOAD => {
+                if request.byte()? != 0 {
+                    interpreter.forget()?;
+                }
+                match interpreter.load(&request.bytes()?, &request.bytes()?) {
+                    Ok(()) => Writer::new(kind::READY),
+                    Err(failure @ Failure::DoesNotCompile(_)) => frame_of(&failure),
+                    Err(failure) => return Err(failure),
+                }
+            }
+            kind::RUN => interpreter.run(request.count()?, request.words()?, request.words()?)?,
+            _ => return Err(Failure::Crashed),
+        };
+        send(answer);
+        interpreter.tidy()?;
+    }
+}
+
+fn frame_of(failure: &Failure) -> Writer {
+    let (kind, why) = match failure {
+        Failure::CannotConfine(why) => (kind::CANNOT_CONFINE, Some(why)),
+        Failure::DoesNotCompile(why) => (kind::DOES_NOT_COMPILE, Some(why)),
+        Failure::Memory => (kind::MEMORY, None),
+        Failure::CallTooLarge => (kind::CALL_TOO_LARGE, None),
+        Failure::ReplyTooLarge => (kind::REPLY_TOO_LARGE, None),
+        _ => process::exit(1),
+    };
+    let mut frame = Writer::new(kind);
+    if let Some(why) = why {
+        frame.bytes(why.as_bytes());
+    }
+    frame
+}
+
+/// Tells the parent, and ends. So a script cannot catch the failure.
+fn fail(failure: &Failure) -> ! {
+    send(frame_of(failure));
+    process::exit(1)
+}
+
+/// Writes a frame, usually with one system call. The buffer of `Stdout` would split it into lines.
+fn send(frame: Writer) {
+    let frame = frame.finish();
+    let mut rest = &frame[..];
+    while !rest.is_empty() {
+        match rustix::io::retry_on_intr(|| rustix::io::write(io::stdout(), rest)) {
+            Ok(written) => rest = &rest[written..],
+            Err(_) => process::exit(0),
+        }
+    }
+}
+
+/// Reads a frame. Ends the process if the parent has closed the pipe.
+fn receive() -> Reader {
+    let read = |buffer: &mut [u8]| {
+        if io::stdin().read_exact(buffer).is_err() {
+            process::exit(0);
+        }
+    };
+    let mut header = [0; HEADER];
+    read(&mut header);
+    let mut frame = vec![0; u32::from_le_bytes(header) as usize];
+    read(&mut frame);
+    Reader::trusting(Bytes::from(frame))
+}

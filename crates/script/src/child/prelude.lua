@@ -1,0 +1,122 @@
+-- Returns the function that runs a script.
+--
+-- Scripts share one Lua state, but no script can reach a table that another one sees. It gets its
+-- own globals, and its own copy of each library that it uses. `getfenv` and `setfenv` are absent,
+-- because they would reach the real globals.
+local send, sha1hex, random_seed, version = ...
+local major, minor, patch = version:match('(%d+)%.(%d+)%.(%d+)')
+
+-- Whether the running script has called `redis.setresp(3)`.
+local is_resp3 = false
+
+local redis = {
+    sha1hex = sha1hex,
+    REDIS_VERSION = version, REDIS_VERSION_NUM = major * 65536 + minor * 256 + patch,
+    REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
+    LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
+}
+
+function redis.pcall(...)
+    return send({...}, select('#', ...), is_resp3)
+end
+
+-- A command that fails raises its reply, which is a table. So a script can catch it, and what it
+-- does not catch becomes its own reply.
+function redis.call(...)
+    local reply = send({...}, select('#', ...), is_resp3)
+    if type(reply) == 'table' and reply.err then
+        error(reply)
+    end
+    return reply
+end
+
+function redis.setresp(protocol)
+    protocol = tonumber(protocol)
+    if protocol ~= 2 and protocol ~= 3 then
+        error('RESP version must be 2 or 3.', 2)
+    end
+    is_resp3 = protocol == 3
+end
+
+function redis.error_reply(text) return {err = text} end
+function redis.status_reply(text) return {ok = text} end
+
+-- Older versions of Redis needed these. Here, a script is always stored by its effects.
+function redis.replicate_commands() return true end
+function redis.set_repl() end
+function redis.log() end
+
+-- Lua's own `unpack` overflows when it counts the elements (CVE-2025-46817). Within these bounds,
+-- it cannot. The comparisons also refuse NaN.
+local function safe_unpack(list, first, last)
+    if type(list) ~= 'table' then
+        error("bad argument #1 to 'unpack' (table expected, got " .. type(list) .. ')', 2)
+    end
+    first, last = tonumber(first or 1), tonumber(last or #list)
+    if not (first and last) then
+        error("bad argument to 'unpack' (number expected)", 2)
+    end
+    if not (first > -1e9 and first < 1e9 and last > -1e9 and last < 1e9) then
+        error('too many results to unpack', 2)
+    end
+    return unpack(list, first, last)
+end
+
+-- All strings share one metatable, which leads to the real library.
+getmetatable('').__metatable = false
+string.dump, string.gfind = nil, nil
+
+local libraries = {redis = redis, server = redis, string = string, table = table, math = math}
+local shared = {
+    assert = assert, error = error, getmetatable = getmetatable, ipairs = ipairs, next = next,
+    pairs = pairs, pcall = pcall, rawequal = rawequal, rawget = rawget, rawset = rawset,
+    select = select, setmetatable = setmetatable, tonumber = tonumber, tostring = tostring,
+    type = type, unpack = safe_unpack, xpcall = xpcall, _VERSION = _VERSION,
+}
+
+-- Fills the globals of a script as it uses them. As in Redis, a misspelt variable is an error.
+local on_demand = {__metatable = false}
+function on_demand.__index(globals, name)
+    local value, library = shared[name], libraries[name]
+    if library then
+        value = {}
+        for key, member in next, library do
+            value[key] = member
+        end
+        if library == math then
+            -- An earlier script may have set the seed.
+            math.randomseed(random_seed())
+        end
+    elseif not value then
+        name = tostring(name)
+        error("Script attempted to access nonexistent global variable '" .. name .. "'", 2)
+    end
+    globals[name] = value
+    return value
+end
+
+local function refuse_global(_, name)
+    error("Attempt to modify a readonly table: declare '" .. tostring(name) .. "' as local", 2)
+end
+
+local no_globals = {}
+
+-- Returns the reply, whether it follows the rules of RESP3, and whether the memory ran out.
+return function(script, digest, keys, arguments)
+    is_resp3 = false
+    local environment = {}
+    local globals = setmetatable({KEYS = keys, ARGV = arguments, _G = environment}, on_demand)
+    setmetatable(environment, {__index = globals, __newindex = refuse_global})
+    local is_done, result = pcall(setfenv(script, environment))
+    -- The compiled script stays, and must not keep the arguments alive.
+    setfenv(script, no_globals)
+    if is_done or type(result) == 'table' and type(rawget(result, 'err')) == 'string' then
+        return result, is_resp3, false
+    elseif result == 'not enough memory' then
+        return nil, false, true
+    elseif type(result) ~= 'string' and type(result) ~= 'number' then
+        -- Errors of functions in Rust are userdata.
+        result = type(result) == 'userdata' and tostring(result):match('[^\n]*') or 'unknown error'
+    end
+    return {err = 'ERR ' .. result .. ' script: ' .. digest}, false, false
+end

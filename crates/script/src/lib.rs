@@ -1,0 +1,50 @@
+//! Runs the Lua scripts of Redis clients in confined child processes.
+//!
+//! Lua 5.1 is C code that was not written for hostile input, and the process of a node has the
+//! node's keys. So a script runs in a child, which can only compute and use its two pipes. The
+//! parent answers each `redis.call`, kills the child at the deadline, and trusts nothing that the
+//! child sends. This crate knows nothing of values, roles and replication: the caller's function
+//! decides what a command does.
+//!
+//! ```no_run
+//! # use bytes::Bytes;
+//! # use quorate_redis::Reply;
+//! # use quorate_script::{Failure, Owner, Pool, Script, Settings};
+//! # async fn example() -> Result<(), Failure> {
+//! // The first line of `main`, because a child is the same program.
+//! quorate_script::run_if_child();
+//!
+//! let pool = Pool::new(Settings::default());
+//! let owner = Owner { credential: None, bucket: "redis-0".into() };
+//! let script = Script::new(Bytes::from("return redis.call('GET', KEYS[1]) + 1"))?;
+//! let mut runner = pool.runner(&owner).await?;
+//! let reply = runner.run(&script, &["k".into()], &[], &mut |_words| Reply::Int(41)).await?;
+//! assert_eq!(reply, Reply::Int(42));
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! `pool` is the parent's side, `child` the child's, and `wire` has the frames between them.
+//! `system` has everything that only Linux can do. `docs/decisions/0038-scripts-in-children.md`
+//! gives the reasons.
+
+mod child;
+mod failure;
+mod pool;
+mod script;
+#[cfg_attr(not(target_os = "linux"), path = "system/other.rs")]
+#[cfg_attr(target_os = "linux", path = "system/linux.rs")]
+mod system;
+mod wire;
+
+pub use child::run_if_child;
+pub use failure::Failure;
+pub use pool::{Owner, Pool, Runner, Settings};
+pub use script::Script;
+
+/// The parts that tests and fuzzers attack directly.
+#[doc(hidden)]
+pub mod internals {
+    pub use crate::system::confine;
+    pub use crate::wire::{ELEMENTS_MAX, FromChild};
+}

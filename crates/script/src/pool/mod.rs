@@ -1,0 +1,256 @@
+//! The children of one port, and who gets one next.
+
+mod process;
+mod turns;
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use quorate_redis::Reply;
+
+use self::process::{Call, Process};
+use self::turns::{Turn, Turns};
+use crate::{Failure, Script};
+
+/// How long a runner keeps its turn for further scripts while others wait.
+const TURN: Duration = Duration::from_millis(20);
+
+/// The limits of a [`Pool`].
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The program of a child. It must call [`run_if_child`](crate::run_if_child). The default is
+    /// `/proc/self/exe`, which stays the same program if a package replaces the file.
+    pub program: PathBuf,
+    /// The maximum number of children, and so of scripts that run at the same time.
+    pub children_max: usize,
+    /// How long a script may take, with its calls. Waiting for a child does not count.
+    pub time_max: Duration,
+    /// A child ends after it was idle for this time, or for twice as long at the latest.
+    pub idle_max: Duration,
+    /// The maximum memory of Lua in a child, in bytes.
+    pub memory_bytes_max: usize,
+    /// The maximum size of a script's text, of its keys and arguments, and of each of its commands,
+    /// in bytes.
+    pub call_bytes_max: usize,
+    /// The maximum size of what a script returns, in bytes.
+    pub reply_bytes_max: usize,
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings {
+            program: PathBuf::from("/proc/self/exe"),
+            children_max: 8,
+            time_max: Duration::from_secs(1),
+            idle_max: Duration::from_secs(60),
+            // These hold several values of the largest size, 8 MiB.
+            memory_bytes_max: 64 << 20,
+            call_bytes_max: 32 << 20,
+            reply_bytes_max: 32 << 20,
+        }
+    }
+}
+
+/// Whose scripts a child runs. A script that takes over its child sees only later scripts of the
+/// same owner.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub struct Owner {
+    /// The name of the client's credential. `None` if the port needs none.
+    pub credential: Option<Arc<str>>,
+    /// The bucket that the scripts use.
+    pub bucket: Arc<str>,
+}
+
+/// Starts children when scripts need them, and keeps them for the next scripts. All children end
+/// when the pool is dropped.
+pub struct Pool {
+    settings: Settings,
+    turns: Turns,
+    children: Arc<Children>,
+}
+
+#[derive(Default)]
+struct Children {
+    /// The child that has been idle for the longest time is the first.
+    idle: Mutex<Vec<Idle>>,
+    /// Each child holds a clone, from before its start until it is told to end.
+    census: Arc<()>,
+}
+
+struct Idle {
+    owner: Owner,
+    process: Box<Process>,
+    since: Instant,
+}
+
+impl Children {
+    fn idle(&self) -> MutexGuard<'_, Vec<Idle>> {
+        // Nothing panics under this lock.
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Pool {
+    /// A pool without children.
+    #[must_use]
+    pub fn new(settings: Settings) -> Pool {
+        Pool {
+            turns: Turns::new(settings.children_max),
+            children: Arc::default(),
+            settings,
+        }
+    }
+
+    /// The number of children.
+    #[must_use]
+    pub fn children(&self) -> usize {
+        Arc::strong_count(&self.children.census) - 1
+    }
+
+    /// Waits for a turn, and takes a child. The credentials that wait are served in turn. The
+    /// future can be dropped at any time.
+    ///
+    /// # Errors
+    /// [`Failure::CannotConfine`] if no child can be started.
+    pub async fn runner(&self, owner: &Owner) -> Result<Runner<'_>, Failure> {
+        let mut runner = Runner {
+            pool: self,
+            owner: owner.clone(),
+            held: None,
+        };
+        runner.held = Some(runner.take().await?);
+        Ok(runner)
+    }
+
+    /// An idle child of this owner, or a new one. The caller has a turn.
+    async fn process(&self, owner: &Owner) -> Result<Box<Process>, Failure> {
+        let counted = {
+            let mut idle = self.children.idle();
+            while let Some(place) = idle.iter().rposition(|idle| idle.owner == *owner) {
+                let process = idle.remove(place).process;
+                if process.is_waiting() {
+                    return Ok(process);
+                }
+            }
+            if self.children() >= self.settings.children_max && !idle.is_empty() {
+                idle.remove(0);
+            }
+            Arc::clone(&self.children.census)
+        };
+        let (children, idle_max) = (Arc::downgrade(&self.children), self.settings.idle_max);
+        let end_idle = move || {
+            if let Some(children) = children.upgrade() {
+                children
+                    .idle()
+                    .retain(|idle| idle.since.elapsed() < idle_max);
+            }
+        };
+        // Starts are rare, and their future is large.
+        Box::pin(Process::start(&self.settings, counted, end_idle)).await
+    }
+}
+
+/// Runs the scripts of one owner, one after the other. It holds a child until it is dropped. But
+/// after a failure, or if it has held the child for long while others wait, its next script waits
+/// for a new turn.
+pub struct Runner<'a> {
+    pool: &'a Pool,
+    owner: Owner,
+    held: Option<Held<'a>>,
+}
+
+/// The child is dropped before the turn, so that there are never more children than turns.
+struct Held<'a> {
+    process: Box<Process>,
+    turn: Turn<'a>,
+}
+
+impl<'a> Runner<'a> {
+    /// Compiles a script without running it.
+    ///
+    /// # Errors
+    /// [`Failure::DoesNotCompile`], or a limit.
+    pub async fn compile(&mut self, script: &Script) -> Result<(), Failure> {
+        self.ask(script, None).await.map(drop)
+    }
+
+    /// Runs a script with fresh globals. `call` answers each `redis.call` and `redis.pcall`. It
+    /// gets at least one word, and must check them as if the client had sent them. Dropping the
+    /// future kills the child.
+    ///
+    /// An error of the script is `Ok(Reply::Error(_))`. As in Redis, its earlier writes stay. The
+    /// script chooses the code of this error, so the caller must not act on it.
+    ///
+    /// # Errors
+    /// If the script does not compile, reaches a limit or crashes its child. The caller must
+    /// discard its writes. The runner can go on with other scripts.
+    pub async fn run(
+        &mut self,
+        script: &Script,
+        keys: &[Bytes],
+        arguments: &[Bytes],
+        call: &mut (dyn FnMut(Vec<Bytes>) -> Reply + Send),
+    ) -> Result<Reply, Failure> {
+        let call = Call {
+            keys,
+            arguments,
+            answer: call,
+        };
+        self.ask(script, Some(call)).await
+    }
+
+    /// The process ID of the child, if the runner holds one.
+    #[must_use]
+    pub fn process_id(&self) -> Option<u32> {
+        self.held.as_ref().map(|held| held.process.id())
+    }
+
+    async fn ask(&mut self, script: &Script, call: Option<Call<'_>>) -> Result<Reply, Failure> {
+        let Pool {
+            settings, turns, ..
+        } = self.pool;
+        // The child belongs to this future until it has answered.
+        let mut held = self.take().await?;
+        let result = held.process.ask(script, call, settings, turns).await;
+        if held.process.is_waiting() {
+            self.held = Some(held);
+        }
+        result
+    }
+
+    async fn take(&mut self) -> Result<Held<'a>, Failure> {
+        let turns = &self.pool.turns;
+        let is_over = |held: &Held<'_>| turns.is_awaited() && held.turn.age() > TURN;
+        if self.held.as_ref().is_some_and(is_over) {
+            self.give_back();
+        }
+        if let Some(held) = self.held.take() {
+            return Ok(held);
+        }
+        let turn = turns.next(&self.owner.credential).await;
+        let process = self.pool.process(&self.owner).await?;
+        Ok(Held {
+            process,
+            turn: turn.begin(),
+        })
+    }
+
+    fn give_back(&mut self) {
+        if let Some(Held { process, turn }) = self.held.take() {
+            self.pool.children.idle().push(Idle {
+                owner: self.owner.clone(),
+                process,
+                since: Instant::now(),
+            });
+            drop(turn);
+        }
+    }
+}
+
+impl Drop for Runner<'_> {
+    fn drop(&mut self) {
+        self.give_back();
+    }
+}

@@ -1,0 +1,98 @@
+//! Decides who may use a child next.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+type Credential = Option<Arc<str>>;
+type Gate = tokio::sync::Mutex<()>;
+
+/// A limited number of turns. Tokio's locks serve in the order of arrival. Each credential has a
+/// gate that lets one of its requests wait for a turn, so the credentials alternate.
+pub(super) struct Turns {
+    free: Semaphore,
+    /// Half of the turns may be used by slow scripts while others wait.
+    slow: Semaphore,
+    gates: Mutex<HashMap<Credential, Weak<Gate>>>,
+    waiting: AtomicUsize,
+}
+
+/// The right to use a child.
+pub(super) struct Turn<'a> {
+    _permit: SemaphorePermit<'a>,
+    since: Instant,
+}
+
+impl Turn<'_> {
+    /// Counts the age from now, because the start of a child is not the work of its runner.
+    pub(super) fn begin(mut self) -> Self {
+        self.since = Instant::now();
+        self
+    }
+
+    pub(super) fn age(&self) -> Duration {
+        self.since.elapsed()
+    }
+}
+
+/// Counts a request as waiting, until it has its turn or gives up.
+struct Waiting<'a>(&'a AtomicUsize);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Turns {
+    pub(super) fn new(count: usize) -> Turns {
+        Turns {
+            free: Semaphore::new(count.max(1)),
+            slow: Semaphore::new((count / 2).max(1)),
+            gates: Mutex::default(),
+            waiting: AtomicUsize::new(0),
+        }
+    }
+
+    /// Whether a request waits for a turn.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.waiting.load(Ordering::Relaxed) > 0
+    }
+
+    /// The right of a slow script to run until its deadline, if few others have it.
+    pub(super) fn allow_slow(&self) -> Option<SemaphorePermit<'_>> {
+        self.slow.try_acquire().ok()
+    }
+
+    pub(super) async fn next(&self, credential: &Credential) -> Turn<'_> {
+        let turn = |permit| Turn {
+            _permit: permit,
+            since: Instant::now(),
+        };
+        if !self.is_awaited()
+            && let Ok(permit) = self.free.try_acquire()
+        {
+            return turn(permit);
+        }
+        self.waiting.fetch_add(1, Ordering::Relaxed);
+        let _waiting = Waiting(&self.waiting);
+        let gate = self.gate(credential);
+        let _first = gate.lock().await;
+        turn(self.free.acquire().await.expect("it is never closed"))
+    }
+
+    fn gate(&self, credential: &Credential) -> Arc<Gate> {
+        // Nothing panics under this lock.
+        let mut gates = self.gates.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(gate) = gates.get(credential).and_then(Weak::upgrade) {
+            return gate;
+        }
+        gates.retain(|_, gate| gate.strong_count() > 0);
+        let gate = Arc::default();
+        gates.insert(credential.clone(), Arc::downgrade(&gate));
+        gate
+    }
+}

@@ -1,0 +1,104 @@
+//! The text of a script, and what can be known of it without Lua.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::Failure;
+
+/// The maximum length of a first line that begins with `#!`, in bytes.
+const SHEBANG_BYTES_MAX: usize = 256;
+
+/// A script of a client. It is cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Script(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    text: Bytes,
+    digest: String,
+    /// Where the Lua code begins in `text`.
+    code_start: usize,
+    may_write: bool,
+}
+
+impl Script {
+    /// Copies the text, so that the script does not keep a larger buffer alive. Only a child can
+    /// tell whether the text compiles.
+    ///
+    /// # Errors
+    /// [`Failure::Shebang`] if a first line such as `#!lua flags=no-writes` is wrong.
+    pub fn new(text: Bytes) -> Result<Script, Failure> {
+        let (code_start, may_write) = read_shebang(&text).map_err(Failure::Shebang)?;
+        Ok(Script(Arc::new(Inner {
+            digest: digest(&text),
+            text: Bytes::copy_from_slice(&text),
+            code_start,
+            may_write,
+        })))
+    }
+
+    /// The SHA-1 digest of the text in lower case, by which clients name the script.
+    #[must_use]
+    pub fn digest(&self) -> &str {
+        &self.0.digest
+    }
+
+    /// The text, as the client has sent it.
+    #[must_use]
+    pub fn text(&self) -> &Bytes {
+        &self.0.text
+    }
+
+    /// False if the script has the flag `no-writes`. The caller must refuse its writes.
+    #[must_use]
+    pub fn may_write(&self) -> bool {
+        self.0.may_write
+    }
+
+    /// The text without the shebang. Its line break stays, so that errors name the right line.
+    pub(crate) fn code(&self) -> &[u8] {
+        &self.0.text[self.0.code_start..]
+    }
+}
+
+pub(crate) fn digest(text: &[u8]) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, text);
+    let mut digits = String::with_capacity(40);
+    for byte in digest.as_ref() {
+        let _ = write!(digits, "{byte:02x}");
+    }
+    digits
+}
+
+/// Returns the length of the shebang, and whether the script may write. The errors are those of
+/// Redis.
+fn read_shebang(text: &[u8]) -> Result<(usize, bool), String> {
+    if !text.starts_with(b"#!") {
+        return Ok((0, true));
+    }
+    let mut start = text.iter().take(SHEBANG_BYTES_MAX);
+    let end = start.position(|byte| *byte == b'\n');
+    let end = end.ok_or("Invalid script shebang")?;
+    let line = String::from_utf8_lossy(&text[..end]);
+    let mut words = line.split_whitespace();
+    let engine = words.next().unwrap_or_default();
+    if engine != "#!lua" {
+        return Err(format!("Unexpected engine in script shebang: {engine}"));
+    }
+    let mut may_write = true;
+    for option in words {
+        let flags = option.strip_prefix("flags=");
+        let flags = flags.ok_or_else(|| format!("Unknown lua shebang option: {option}"))?;
+        for flag in flags.split_terminator(',') {
+            match flag {
+                "no-writes" => may_write = false,
+                // These concern states and modes of Redis that Quorate does not have.
+                "allow-oom" | "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
+                _ => return Err(format!("Unexpected flag in script shebang: {flag}")),
+            }
+        }
+    }
+    Ok((end, may_write))
+}

@@ -1,0 +1,10 @@
+//! Tests with real child processes.
+
+#![cfg(target_os = "linux")]
+
+mod children;
+mod common;
+mod hostile_children;
+mod hostile_scripts;
+mod lua;
+mod turns;
