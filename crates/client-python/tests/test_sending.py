@@ -189,6 +189,18 @@ def test_no_proxy_is_used_for_this_machine(
             client.bucket("client-test").get(key)
 
 
+@pytest.mark.parametrize("proxy", ["socks5://127.0.0.1:9", "socks4://127.0.0.1:9"])
+def test_a_socks_proxy_does_not_matter_for_this_machine(
+    proxy: str, url: str, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("ALL_PROXY", "all_proxy"):
+        monkeypatch.setenv(name, proxy)
+    monkeypatch.delenv("NO_PROXY", raising=False)
+    monkeypatch.delenv("no_proxy", raising=False)
+    with Client(url) as client:
+        assert not client.bucket("client-test").get(key)
+
+
 @pytest.mark.parametrize("timeout", [2, timedelta(seconds=2), None])
 def test_a_timeout_is_in_seconds_or_a_timedelta(timeout: Any) -> None:
     nodes = Nodes(STORED)

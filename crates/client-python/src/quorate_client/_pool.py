@@ -101,7 +101,11 @@ def http_options(given: Mapping[str, Any], urls: Sequence[str]) -> dict[str, Any
     """
     options = {**given, "verify": httpx.create_ssl_context(verify=given.get("verify", True))}
     if not given.get("proxy"):
-        local = filter(_is_loopback, (urlsplit(url).hostname or "" for url in urls))
+        hosts = [urlsplit(url).hostname or "" for url in urls]
+        if all(map(_is_loopback, hosts)):
+            # `httpx` prepares every proxy of the environment, and fails if it cannot use one.
+            options.setdefault("trust_env", False)
+        local = filter(_is_loopback, hosts)
         direct = {f"all://[{host}]" if ":" in host else f"all://{host}": None for host in local}
         options["mounts"] = {**direct, **(given.get("mounts") or {})}
     return options
