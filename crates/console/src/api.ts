@@ -52,6 +52,15 @@ export interface Traffic {
   requests_by_minute: number[];
   p99_us_by_minute: number[];
   slow: { ended_s: number; operation: string; bucket: string; took_us: number; reason: string }[];
+  /** Only nodes with a port for Redis clients have it. */
+  redis?: RedisTraffic;
+}
+
+export interface RedisTraffic {
+  connections: number;
+  commands: number;
+  refused: number;
+  refusals: { command: string; outcome: string; count: number; ago_s: number }[];
 }
 
 export interface RegionLink {

@@ -107,6 +107,7 @@ export function Traffic({ overview, history }: { overview: Overview; history: Hi
           </table>
         </div>
       </section>
+      <RedisClients overview={overview} />
       <section class="card" aria-labelledby="slow">
         <h2 id="slow">Slow requests</h2>
         {slow.length === 0 ? (
@@ -125,6 +126,66 @@ export function Traffic({ overview, history }: { overview: Overview; history: Hi
         )}
       </section>
     </>
+  );
+}
+
+/** What the outcomes of refused commands mean. */
+const REASONS: Record<string, string> = {
+  unsupported: "Quorate has no such command",
+  denied: "the token does not allow it",
+  over_limit: "over a limit of size, memory or disk",
+  unavailable: "too few replicas have answered",
+};
+
+/** The ports for Redis clients, and the commands that they have refused. */
+function RedisClients({ overview }: { overview: Overview }) {
+  const ports = overview.nodes.flatMap(({ name, traffic }, index) =>
+    traffic?.redis ? [{ ...traffic.redis, name, hue: hueOf(index), seconds: Math.max(1, traffic.seconds) }] : [],
+  );
+  if (ports.length === 0) return null;
+  const refusals = ports
+    .flatMap((port) => port.refusals.map((refusal) => ({ ...refusal, node: port.name })))
+    .sort((one, other) => other.count - one.count);
+  return (
+    <section class="card" aria-labelledby="redis">
+      <h2 id="redis">Redis clients</h2>
+      <div class="scroll" tabIndex={0} role="region" aria-label="Redis clients of each node">
+        <table>
+          <thead>
+            <tr>
+              <th scope="col">Node</th>
+              <th scope="col">Connections</th>
+              <th scope="col">Commands / s</th>
+              <th scope="col">Refused / s</th>
+            </tr>
+          </thead>
+          <tbody>
+            {ports.map((port) => (
+              <tr key={port.name}>
+                <th scope="row">
+                  <span class="swatch" style={{ "--hue": port.hue }} /> {port.name}
+                </th>
+                <td>{port.connections.toLocaleString("en")}</td>
+                <td>{rate(port.commands / port.seconds)}</td>
+                <td>{rate(port.refused / port.seconds)}</td>
+              </tr>
+            ))}
+          </tbody>
+        </table>
+      </div>
+      {refusals.length === 0 ? (
+        <p class="muted">No command was refused in the last hour.</p>
+      ) : (
+        <ul class="concerns">
+          {refusals.map(({ node, command, outcome, count, ago_s }) => (
+            <li key={`${node} ${command} ${outcome}`}>
+              {node} has refused {count.toLocaleString("en")} <strong>{command.toUpperCase()}</strong>, the last one{" "}
+              {span(ago_s)} ago: {REASONS[outcome] ?? outcome}.
+            </li>
+          ))}
+        </ul>
+      )}
+    </section>
   );
 }
 

@@ -107,9 +107,11 @@ export async function startDev(...args) {
     stdio: ["ignore", "pipe", "ignore"],
   });
   const [line] = await once(createInterface(dev.stdout), "line");
-  const urls = JSON.parse(line).nodes.map((node) => node.url);
+  const { nodes } = JSON.parse(line);
+  const urls = nodes.map((node) => node.url);
+  const redis = nodes.map((node) => node.redis);
   await Promise.all(urls.map((url) => until(`${url} is ready`, () => isReady(url))));
-  return { urls, stop: () => (dev.kill("SIGTERM"), once(dev, "exit")) };
+  return { urls, redis, stop: () => (dev.kill("SIGTERM"), once(dev, "exit")) };
 }
 
 function browserPath() {

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
 import { createRequire } from "node:module";
+import { connect } from "node:net";
 import { after, before, test } from "node:test";
 import { gzipSync } from "node:zlib";
 import { Cluster, startBrowser, startDev, storeExamples, until } from "./cluster.mjs";
@@ -272,6 +273,23 @@ test("the charts begin with the last hour", async () => {
   await page.getByRole("link", { name: "Traffic" }).click();
   await page.getByRole("img", { name: /^Requests per second in the last (59 min|1 h): up to 59/ }).waitFor();
   await page.close();
+});
+
+test("the traffic page names the commands of Redis clients that were refused", async () => {
+  const dev = await startDev();
+  try {
+    const [host, port] = dev.redis[1].split(":");
+    const client = connect(port, host).resume();
+    client.write(`${"LPUSH jobs 1\r\n".repeat(1000)}QUIT\r\n`);
+    const page = await open("traffic", {}, dev.urls[0]);
+    await page.getByText("node-2 has refused 1,000 LPUSH").waitFor();
+    await page.evaluate(axe);
+    const { violations } = await page.evaluate(() => globalThis.axe.run());
+    assert.deepEqual([...violations, ...page.errors], []);
+    await page.close();
+  } finally {
+    await dev.stop();
+  }
 });
 
 test("a newcomer stops a node, and lets two clients write at the same time", async () => {

@@ -328,18 +328,25 @@ impl Restricted {
         &self,
         wanted: Option<Experiment>,
     ) -> Result<Experiment, Refusal> {
-        if let Some(credential) = self.credential()? {
-            credential.check_metrics()?;
-        }
+        self.check_metrics()?;
         self.backend.experiment(wanted).await
     }
 
     /// The metrics, if the token allows reading them.
     pub(crate) fn metrics(&self) -> Result<String, Refusal> {
-        if let Some(credential) = self.credential()? {
-            credential.check_metrics()?;
-        }
+        self.check_metrics()?;
         self.backend.metrics()
+    }
+
+    /// Checks that the token allows reading metrics.
+    pub(crate) fn check_metrics(&self) -> Result<(), Refusal> {
+        let credential = self.credential()?;
+        credential.map_or(Ok(()), |credential| credential.check_metrics())
+    }
+
+    /// Whether the token allows this request.
+    pub(crate) fn allows(&self, request: &Request) -> bool {
+        self.admit(&mut Header::default(), request).is_ok()
     }
 }
 

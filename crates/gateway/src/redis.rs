@@ -17,21 +17,23 @@ mod commands;
 mod connection;
 mod inbox;
 mod info;
+mod info_text;
 mod keys;
 mod lua;
 mod scan;
 mod script;
 mod session;
+mod stats;
 mod write;
 
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
 
 use crate::access::{AccessRules, Restricted};
@@ -39,9 +41,10 @@ use crate::min_rate::MinRateStream;
 use crate::quotas::Quotas;
 use crate::serve::{DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, accept};
 use crate::shares::{Client, Shares};
-use crate::{Backend, ConnectionStats, Limits, Tls};
+use crate::{Backend, Limits, Listener, Tls};
 use connection::Connection;
 use script::Scripts;
+pub use stats::{CommandCount, Outcome, RedisStats};
 
 /// How long a connection may be silent before the system checks whether the client still exists.
 /// Clients keep idle connections open, so they are not closed.
@@ -71,8 +74,7 @@ struct Port {
     /// Only one bucket is created at a time.
     creating: tokio::sync::Mutex<()>,
     scripts: Scripts,
-    stats: Arc<ConnectionStats>,
-    began: Instant,
+    stats: Arc<RedisStats>,
     /// The TCP port.
     number: u16,
     next_client: AtomicU64,
@@ -83,16 +85,17 @@ struct Port {
 /// The other parameters are those of [`serve`](crate::serve) and [`router`](crate::router). It
 /// needs a tokio runtime with I/O and timer enabled.
 pub async fn serve_redis<F>(
-    listener: TcpListener,
+    listener: impl Into<Listener>,
     tls: Option<Arc<Tls>>,
     backend: Arc<dyn Backend>,
     limits: Limits,
     rules: AccessRules,
-    stats: Arc<ConnectionStats>,
+    stats: Arc<RedisStats>,
     shutdown: F,
 ) where
     F: Future<Output = ()> + Send + 'static,
 {
+    let listener = listener.into();
     let port = Arc::new(Port {
         restricted: Restricted::new(Arc::clone(&backend), limits.requests()),
         backend,
@@ -106,7 +109,6 @@ pub async fn serve_redis<F>(
         creating: tokio::sync::Mutex::default(),
         scripts: Scripts::default(),
         stats,
-        began: Instant::now(),
         number: listener.local_addr().map_or(0, |address| address.port()),
         next_client: AtomicU64::new(1),
     });
@@ -119,7 +121,7 @@ pub async fn serve_redis<F>(
     accept(
         listener,
         &port.limits,
-        &port.stats,
+        port.stats.connections(),
         too_many,
         shutdown,
         connect,

@@ -7,7 +7,7 @@ use std::net::Shutdown;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::body::Body;
@@ -20,14 +20,14 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tower::ServiceExt as _;
 
 use crate::min_rate::MinRateStream;
 use crate::shares::{Client, Share};
 use crate::tls::{self, Tls};
-use crate::{Limits, http2};
+use crate::{Limits, Listener, http2};
 
 /// How long current requests may continue after a shutdown begins. This is longer than the default
 /// timeout of a request, so that ordinary requests can end. It is limited, because a client that
@@ -42,6 +42,9 @@ const IDLE_TIME_MAX: Duration = Duration::from_millis(500);
 /// The pause after `accept` has failed because no file descriptor is free. The connection stays in
 /// the system's queue, so without a pause the next attempt would fail at once.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// A port logs at most one refused connection in this time.
+const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long a client may take for the TLS handshake.
 pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
@@ -59,6 +62,7 @@ const TOO_MANY: &str = "HTTP/1.1 503 Service Unavailable\r\n\
 #[derive(Debug, Default)]
 pub struct ConnectionStats {
     open: AtomicUsize,
+    accepted: AtomicU64,
     refused: AtomicU64,
     timed_out: AtomicU64,
     response_bytes: AtomicUsize,
@@ -69,6 +73,12 @@ impl ConnectionStats {
     #[must_use]
     pub fn open(&self) -> usize {
         self.open.load(Ordering::Relaxed)
+    }
+
+    /// How many connections were accepted.
+    #[must_use]
+    pub fn accepted(&self) -> u64 {
+        self.accepted.load(Ordering::Relaxed)
     }
 
     /// How many connections were refused because the limit was reached.
@@ -119,14 +129,16 @@ impl Drop for OpenConnection {
 /// `None` if clients expect TLS, because they could not read it. After an error of `accept` (too
 /// many open files), it pauses and tries again.
 pub(crate) async fn accept(
-    listener: TcpListener,
+    listener: impl Into<Listener>,
     limits: &Limits,
     stats: &Arc<ConnectionStats>,
     too_many: Option<&str>,
     shutdown: impl Future<Output = ()>,
     mut connect: impl FnMut(TcpStream, Client, OpenConnection),
 ) {
+    let mut listener = listener.into();
     let slots = limits.connections();
+    let mut logged_at: Option<Instant> = None;
     let mut shutdown = pin!(shutdown);
     loop {
         let accepted = tokio::select! {
@@ -145,6 +157,11 @@ pub(crate) async fn accept(
         let mut slot = slots.share(Some(client));
         if !slot.grow(1) {
             stats.refused.fetch_add(1, Ordering::Relaxed);
+            if logged_at.is_none_or(|at| at.elapsed() >= REFUSAL_LOG_INTERVAL) {
+                logged_at = Some(Instant::now());
+                let is_full = !slots.share(None).grow(1);
+                log_refusal(&listener, client, limits, is_full);
+            }
             if let Some(text) = too_many {
                 refuse(stream, text);
             }
@@ -155,9 +172,28 @@ pub(crate) async fn accept(
             tracing::debug!(%error, "TCP_NODELAY could not be set");
         }
         stats.open.fetch_add(1, Ordering::Relaxed);
+        stats.accepted.fetch_add(1, Ordering::Relaxed);
         let stats = Arc::clone(stats);
         connect(stream, client, OpenConnection { _slot: slot, stats });
     }
+}
+
+/// Logs a refused connection, with the setting that has caused it. `is_full` says whether the limit
+/// of the whole port was reached, and not only that of the client.
+fn log_refusal(listener: &Listener, client: Client, limits: &Limits, is_full: bool) {
+    let why = match is_full {
+        true => "the port has too many: see http_connections_max and the limit of open files",
+        false => {
+            "one address has too many: if it is a load balancer, set http_client_percent = 100"
+        }
+    };
+    tracing::warn!(
+        port = listener.local_addr().map_or(0, |address| address.port()),
+        %client,
+        connections_max = limits.connections_max,
+        client_percent = limits.client_percent,
+        "connections are refused, because {why} (logged once a minute)"
+    );
 }
 
 /// Accepts connections and serves them until `shutdown` completes. Then it accepts no more, and
@@ -169,7 +205,7 @@ pub(crate) async fn accept(
 ///
 /// Pass the same `limits` as to the router. It needs a tokio runtime with I/O and timer enabled.
 pub async fn serve<F>(
-    listener: TcpListener,
+    listener: impl Into<Listener>,
     tls: Option<Arc<Tls>>,
     router: Router,
     limits: Limits,

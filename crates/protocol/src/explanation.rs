@@ -219,6 +219,10 @@ pub struct Traffic {
     /// The latest slow requests since its start, the newest first. The setting `slow_request`
     /// decides what is slow.
     pub slow: Vec<SlowReport>,
+    /// What Redis clients do. Absent if the node has no port for them. Their requests to the store
+    /// also count in the other numbers.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub redis: Option<crate::RedisTraffic>,
 }
 
 /// A slow request of a client.

@@ -22,6 +22,7 @@ mod message;
 mod openapi;
 mod overview;
 mod progress;
+mod redis_traffic;
 mod regions;
 mod repair;
 mod request;
@@ -74,6 +75,7 @@ pub use message::{
 pub use openapi::OptionalQuorum;
 pub use overview::{NodeOverview, NodeState, Overview, ReportedStatus};
 pub use progress::{LayoutProgress, NodeProgress, Part as LayoutPart, Stage as LayoutStage};
+pub use redis_traffic::{RedisRefusal, RedisTraffic};
 pub use regions::{RegionLink, RegionOverview, RegionReplicas, RegionState};
 pub use repair::{KEYS_WITH_TOMBSTONES_MAX, MaintenanceStatus, OldestExchange, Repair, Repaired};
 pub use request::{

@@ -200,6 +200,7 @@ impl Overview {
         let here = here.map_or("", |spec| spec.region.as_str());
         let regions = regions::overview(&nodes, &links, here);
         let last_backup = concerns::backups::last(&nodes);
+        let refusals = crate::redis_traffic::refusals(&nodes);
         let mut concerns = concerns::concerns(&nodes, (&regions, &links), status, now_s);
         concerns.splice(0..0, regions::concerns(&regions, &links, &status.node));
         Overview {
@@ -214,6 +215,7 @@ impl Overview {
             notes: others
                 .map(note)
                 .chain(last_backup)
+                .chain(refusals)
                 .chain(missing_upgrade(status, layout))
                 .collect(),
             non_members: status.non_members.clone(),

@@ -6,7 +6,7 @@ mod experiments;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::{Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
@@ -164,7 +164,7 @@ pub struct DevCluster {
 
 impl DevCluster {
     /// Starts a cluster, and creates its files first if there are none. The nodes listen on
-    /// 127.0.0.1 and connect with each other within a second.
+    /// 127.0.0.1, for HTTP and Redis clients also on `::1`. They connect within a second.
     ///
     /// # Errors
     ///
@@ -175,22 +175,7 @@ impl DevCluster {
                 "0 nodes: a cluster has at least one".into(),
             ));
         }
-        let redis_port = options.redis_port.unwrap_or_else(|| {
-            let mut all = (REDIS_PORT..).take(options.nodes.into());
-            let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
-            match options.http_port != 0 && all.all(is_free) {
-                true => REDIS_PORT,
-                false => 0,
-            }
-        });
-        for port in [options.http_port, redis_port] {
-            if port.checked_add(options.nodes - 1).is_none() {
-                return Err(DevError::Options(format!(
-                    "port {port} leaves no room for {} nodes: ports end at 65535",
-                    options.nodes
-                )));
-            }
-        }
+        let redis_port = first_redis_port(&options)?;
         let distances = match &options.latency {
             Some(given) => distances::of_all(&options.regions, given)?,
             None => Vec::new(),
@@ -243,6 +228,7 @@ impl DevCluster {
             }
             let file = dir.join(format!("{}.toml", spec.name));
             let mut config = NodeConfig::load(&file, [], overrides)?;
+            config.http.adds_ipv6_loopback = true;
             config.experiments = Some(ExperimentClient::new(&spec.name, &sender, &experiment));
             configs.push(config);
         }
@@ -354,6 +340,41 @@ impl DevCluster {
     pub fn stop(self) -> Result<(), NodeFailure> {
         self.running.stop()
     }
+}
+
+/// Chooses the first port for Redis clients, and checks that all nodes can have their ports.
+fn first_redis_port(options: &DevOptions) -> Result<u16, DevError> {
+    let (nodes, http) = (options.nodes, options.http_port);
+    let overlaps = |redis: u16| http != 0 && redis != 0 && http.abs_diff(redis) < nodes;
+    let redis = options.redis_port.unwrap_or_else(|| {
+        let mut all = (REDIS_PORT..=u16::MAX).take(nodes.into());
+        match http != 0 && !overlaps(REDIS_PORT) && all.all(is_free) {
+            true => REDIS_PORT,
+            false => 0,
+        }
+    });
+    let last = |port: u16| {
+        port.checked_add(nodes - 1).ok_or_else(|| {
+            DevError::Options(format!(
+                "port {port} leaves no room for {nodes} nodes: ports end at 65535"
+            ))
+        })
+    };
+    let (last_http, last_redis) = (last(http)?, last(redis)?);
+    if overlaps(redis) {
+        return Err(DevError::Options(format!(
+            "the HTTP ports {http} to {last_http} and the Redis ports {redis} to {last_redis} \
+             overlap, because each node has its own: choose another --http-port or --redis-port"
+        )));
+    }
+    Ok(redis)
+}
+
+/// Whether no process has this TCP port at a loopback address. The machine may have no IPv6.
+fn is_free(port: u16) -> bool {
+    let ipv6 = TcpListener::bind((Ipv6Addr::LOCALHOST, port));
+    let is_taken = ipv6.is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
+    !is_taken && TcpListener::bind(("127.0.0.1", port)).is_ok()
 }
 
 /// An HTTP port can be chosen on the command line, so the error names the option.

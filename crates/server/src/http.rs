@@ -1,10 +1,13 @@
 //! Serves HTTP.
 
-use std::net::SocketAddr;
+use std::io;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_gateway::{AccessRules, Backend, ConnectionStats, Limits, Routes, Tls};
+use quorate_gateway::{
+    AccessRules, Backend, ConnectionStats, Limits, Listener, RedisStats, Routes, Tls,
+};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
@@ -20,44 +23,67 @@ const CHECK_EVERY: Duration = Duration::from_secs(60);
 /// that clients cannot shut out an administrator.
 const ADMIN_CONNECTIONS_MAX: usize = 64;
 
+/// What the ports for HTTP and for Redis clients count.
+#[derive(Debug, Default)]
+pub(crate) struct PortStats {
+    pub(crate) http: Arc<ConnectionStats>,
+    pub(crate) redis: Arc<RedisStats>,
+}
+
 /// The sockets on which a node listens for HTTP and for Redis clients.
 #[derive(Debug)]
 pub(crate) struct Listeners {
-    clients: TcpListener,
+    clients: Listener,
     /// `None` if the other one serves administrators too.
-    admin: Option<TcpListener>,
+    admin: Option<Listener>,
     /// For Redis clients, if they are served.
-    redis: Option<TcpListener>,
+    redis: Option<Listener>,
 }
 
 impl Listeners {
     pub(crate) async fn bind(config: &HttpConfig) -> Result<Listeners, StartError> {
         let listen_if_set = async |address: Option<SocketAddr>| match address {
-            Some(address) => listen(address).await.map(Some),
+            Some(address) => listen(address, config).await.map(Some),
             None => Ok(None),
         };
         Ok(Listeners {
-            clients: listen(config.listen).await?,
+            clients: listen(config.listen, config).await?,
             admin: listen_if_set(config.admin_listen).await?,
             redis: listen_if_set(config.redis_listen).await?,
         })
     }
 
     /// The address for clients.
-    pub(crate) fn local_addr(&self) -> std::io::Result<SocketAddr> {
+    pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
         self.clients.local_addr()
     }
 
     /// The address for Redis clients, if they are served.
-    pub(crate) fn redis_addr(&self) -> std::io::Result<Option<SocketAddr>> {
-        self.redis.as_ref().map(TcpListener::local_addr).transpose()
+    pub(crate) fn redis_addr(&self) -> io::Result<Option<SocketAddr>> {
+        self.redis.as_ref().map(Listener::local_addr).transpose()
     }
 }
 
-async fn listen(address: SocketAddr) -> Result<TcpListener, StartError> {
+async fn listen(address: SocketAddr, config: &HttpConfig) -> Result<Listener, StartError> {
     let address = bindable(address);
     let bound = TcpListener::bind(address).await;
-    bound.map_err(|source| StartError::Http { address, source })
+    let mut listener =
+        Listener::from(bound.map_err(|source| StartError::Http { address, source })?);
+    if config.adds_ipv6_loopback
+        && let Ok(bound) = listener.local_addr()
+    {
+        let address = SocketAddr::from((Ipv6Addr::LOCALHOST, bound.port()));
+        match TcpListener::bind(address).await {
+            Ok(socket) => listener.add(socket),
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => tracing::warn!(
+                %address,
+                "another process has this address, and may get the clients of `localhost`: use \
+                 127.0.0.1"
+            ),
+            Err(error) => tracing::debug!(%address, %error, "this machine has no IPv6"),
+        }
+    }
+    Ok(listener)
 }
 
 /// Serves HTTP and Redis clients in a task of its own until `closes` is true.
@@ -66,7 +92,7 @@ pub(crate) fn spawn(
     config: &HttpConfig,
     tls: Option<Arc<Tls>>,
     backend: Arc<dyn Backend>,
-    stats: Arc<ConnectionStats>,
+    stats: &PortStats,
     closes: watch::Receiver<bool>,
 ) -> JoinHandle<()> {
     let Listeners {
@@ -87,13 +113,13 @@ pub(crate) fn spawn(
             Arc::clone(&backend),
             config.limits.clone(),
             config.access.clone(),
-            Arc::clone(&stats),
+            Arc::clone(&stats.redis),
             async move {
                 let _ = closes.wait_for(|closes| *closes).await;
             },
         )
     });
-    let serve = |listener, tls, limits: &Limits, routes| {
+    let serve = |listener: Listener, tls, limits: &Limits, routes| {
         let access = AccessRules {
             routes,
             ..config.access.clone()
@@ -104,7 +130,7 @@ pub(crate) fn spawn(
             let _ = closes.wait_for(|closes| *closes).await;
         };
         let router = quorate_gateway::router(Arc::clone(&backend), limits.clone(), access);
-        let stats = Arc::clone(&stats);
+        let stats = Arc::clone(&stats.http);
         quorate_gateway::serve(listener, tls, router, limits.clone(), stats, closed)
     };
     let routes = match admin {

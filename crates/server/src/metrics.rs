@@ -13,6 +13,7 @@ mod gossip;
 mod http;
 mod maintenance;
 mod make;
+mod redis;
 mod regions;
 mod spans;
 mod traffic;
@@ -29,7 +30,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
-use quorate_gateway::ConnectionStats;
+use quorate_gateway::RedisStats;
 use quorate_node::Event;
 use quorate_protocol::{
     Answer, BackupStatus, CertificateTimes, KeyAnswer, KeyContent, LargestPartition,
@@ -38,6 +39,7 @@ use quorate_protocol::{
 use quorate_storage::Stats;
 use quorate_storage::rocks::{Counters, Distribution};
 
+use crate::http::PortStats;
 pub(crate) use gateway::GatewayMetrics;
 use make::{Label, Maker, Number, Seconds, Sizes};
 
@@ -218,6 +220,8 @@ pub(crate) struct Metrics {
     hints: Family<PeerLabel, Gauge>,
     hint_bytes: Family<PeerLabel, Gauge>,
     samples: Mutex<traffic::Samples>,
+    redis: Arc<RedisStats>,
+    redis_samples: Mutex<redis::Samples>,
 }
 
 struct Gauges {
@@ -246,11 +250,7 @@ struct Gauges {
 
 type PeerLabel = [(&'static str, String); 1];
 impl Metrics {
-    pub(crate) fn new(
-        labels: NodeLabels,
-        storage: Arc<Counters>,
-        traffic: &Arc<ConnectionStats>,
-    ) -> Self {
+    pub(crate) fn new(labels: NodeLabels, storage: Arc<Counters>, traffic: &PortStats) -> Self {
         let mut make = Maker(Registry::with_prefix("quorate"));
         let info = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
         make.0.register("build", "The running release", info);
@@ -295,6 +295,8 @@ impl Metrics {
         let metrics = Metrics {
             hints_of: Mutex::default(),
             samples: Mutex::default(),
+            redis: Arc::clone(&traffic.redis),
+            redis_samples: Mutex::default(),
             hints,
             hint_bytes,
             requests,
@@ -353,7 +355,7 @@ impl Metrics {
                 "Requests from other nodes that had timed out before their turn came, and were not \
                  executed",
             ),
-            http: http::Http::new(&mut make, traffic),
+            http: http::Http::new(&mut make, &traffic.http),
             backup_failures: make.counter(
                 "backup_failures",
                 "Scheduled backups of this node that failed",
@@ -432,6 +434,7 @@ impl Metrics {
             },
             registry: {
                 storage_counters(&mut make, &storage);
+                redis::register(&mut make, &traffic.redis);
                 process(&mut make);
                 make.0
             },

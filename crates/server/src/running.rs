@@ -9,7 +9,6 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use quorate_causal::ContextKey;
-use quorate_gateway::ConnectionStats;
 use quorate_gossip::Gossip;
 use quorate_node::{Config, Limits, Node};
 use quorate_protocol::{Answer, Refusal, SIBLINGS_BYTES_FACTOR, request_bytes_max};
@@ -515,7 +514,7 @@ async fn serve(
         region: own.region.clone(),
         zone: own.zone.clone(),
     };
-    let traffic = Arc::new(ConnectionStats::default());
+    let traffic = http::PortStats::default();
     let metrics = Arc::new(Metrics::new(labels, counters, &traffic));
     let (tracer, exporter) = telemetry::start(checked, &metrics);
     let redials = Redials::default();
@@ -625,7 +624,7 @@ async fn serve(
     tasks.spawn(access_reader.run(ask));
     let (close_http, closes) = watch::channel(false);
     let tls = checked.tls.clone();
-    let mut gateway = http::spawn(http, &config.http, tls, Arc::new(backend), traffic, closes);
+    let mut gateway = http::spawn(http, &config.http, tls, Arc::new(backend), &traffic, closes);
     let check_https = Arc::new(Notify::new());
     tasks.spawn(http::keep_certificate_current(
         own.name.clone(),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_access::{Credential, Denied};
 use quorate_client::Client;
 use quorate_client::internal::Described;
-use quorate_gateway::{Backend, BoxFuture, ConnectionStats};
+use quorate_gateway::{Backend, BoxFuture};
 use quorate_protocol::{Answer, Header, Refusal, Request};
 use tokio::sync::{Notify, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -57,7 +57,7 @@ impl StandaloneGateway {
         let redis = listeners.redis_addr();
         let redis = redis.map_err(|error| StartError::Internal(error.to_string()))?;
         let (access_reader, access) = Access::new(None);
-        let traffic = Arc::new(ConnectionStats::default());
+        let traffic = http::PortStats::default();
         let cluster = RemoteCluster {
             client: Arc::default(),
             readiness: Readiness::new(),
@@ -76,7 +76,7 @@ impl StandaloneGateway {
             &config,
             tls,
             Arc::new(cluster.clone()),
-            traffic,
+            &traffic,
             closing,
         );
         Ok(StandaloneGateway {

@@ -24,6 +24,7 @@ mod machines;
 mod membership;
 mod operations;
 mod redis;
+mod redis_operators;
 mod region_status;
 mod regions;
 mod releases;

@@ -127,6 +127,8 @@ Any node answers these requests.
         quorate_protocol::LargestGroup,
         quorate_protocol::SlowReport,
         quorate_protocol::Traffic,
+        quorate_protocol::RedisTraffic,
+        quorate_protocol::RedisRefusal,
     )),
     tags(
         (name = "keys", description = "Keys and values"),

@@ -206,6 +206,12 @@ pub(super) fn reason_against(name: &str) -> Option<&'static str> {
     REFUSED.iter().find(is_in).map(|(_, why)| *why)
 }
 
+/// The name of a refused command, in lower case.
+pub(super) fn refused_name(word: &[u8]) -> Option<&'static str> {
+    let mut names = REFUSED.iter().flat_map(|(names, _)| names.split(' '));
+    names.find(|name| word.eq_ignore_ascii_case(name.as_bytes()))
+}
+
 /// The error for a command that the port does not have.
 fn unknown(name: &str, arguments: &[Bytes]) -> String {
     if let Some(why) = reason_against(name) {

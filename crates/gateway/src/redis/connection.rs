@@ -9,13 +9,13 @@ use quorate_crdt::redis::Reply;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
-use super::Port;
 use super::batch::{Batch, prevent_repetition};
 use super::commands::{self, Command, Described, StoreCommand};
 use super::inbox::Inbox;
 use super::keys::{Caller, bucket_of, error_of};
 use super::session::Session;
 use super::write;
+use super::{Outcome, Port};
 use crate::shares::Client;
 use quorate_protocol::{Answer, BucketAction, BucketRequest, Refusal, Request};
 
@@ -132,6 +132,7 @@ impl Connection {
         if let Some(credential) = &self.session.credential {
             self.port().quotas.charge_bytes(credential, out.len());
         }
+        self.port().stats.sent(out.len());
         out
     }
 
@@ -176,10 +177,25 @@ impl Connection {
                 quotas.charge_bytes(credential, size_of(&words));
             }
             batch.bytes += size_of(&words);
+            self.count(&described, &words);
             self.take(described, words, batch).await;
             inbox.queued = self.queue.as_ref().map_or(0, |queue| queue.bytes);
             if is_alone {
                 return;
+            }
+        }
+    }
+
+    fn count(&self, described: &Result<&'static Described, String>, words: &[Bytes]) {
+        let stats = &self.port().stats;
+        stats.received(words.iter().map(Bytes::len).sum());
+        match described {
+            Ok(command) => stats.count(command.name, Outcome::Ok),
+            Err(_) => {
+                let name = commands::refused_name(&words[0]).unwrap_or("unknown");
+                stats.count(name, Outcome::Unsupported);
+                let why = commands::reason_against(name).unwrap_or("unknown command");
+                stats.log_first_refusal(name, Outcome::Unsupported, &why);
             }
         }
     }

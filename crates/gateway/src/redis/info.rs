@@ -1,19 +1,10 @@
-//! What the port says about itself: `INFO`, `CONFIG` and `COMMAND`.
-
-use std::fmt::Write as _;
-use std::process;
+//! What the port says about itself: `CONFIG` and `COMMAND`.
 
 use bytes::Bytes;
 use quorate_crdt::redis::{Reply, matches};
 
-use super::Port;
 use super::commands::{COMMANDS, Described};
-
-/// Clients use what this version of Redis has.
-pub(super) const REDIS_VERSION: &str = "7.2.0";
-
-/// The number of databases. Each of them is a bucket.
-pub(super) const DATABASES: u16 = 16;
+pub(super) use super::info_text::{DATABASES, REDIS_VERSION};
 
 /// Settings that clients read, with values that are true here.
 const SETTINGS: &[(&str, &str)] = &[
@@ -59,52 +50,6 @@ const HARMLESS: &[&str] = &[
 
 fn bulk(text: impl Into<Bytes>) -> Reply {
     Reply::Bulk(text.into())
-}
-
-/// `INFO`, with the names of sections.
-pub(super) fn info(port: &Port, sections: &[Bytes]) -> Reply {
-    let sections = sections
-        .iter()
-        .map(|name| String::from_utf8_lossy(name).to_lowercase());
-    let sections: Vec<String> = sections.collect();
-    let is_general = |name: &String| ["all", "default", "everything"].contains(&&name[..]);
-    let is_asked =
-        |name: &str| sections.is_empty() || sections.iter().any(|s| s == name || is_general(s));
-    let seconds = port.began.elapsed().as_secs();
-    let mut text = String::new();
-    let all = [
-        (
-            "Server",
-            format!(
-                "redis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\n\
-                 server_name:quorate\r\nquorate_version:{}\r\nos:{}\r\narch_bits:64\r\n\
-                 process_id:{}\r\nrun_id:{:040x}\r\ntcp_port:{}\r\nuptime_in_seconds:{seconds}\r\n\
-                 uptime_in_days:{}\r\n",
-                env!("CARGO_PKG_VERSION"),
-                std::env::consts::OS,
-                process::id(),
-                process::id(),
-                port.number,
-                seconds / 86_400,
-            ),
-        ),
-        (
-            "Clients",
-            format!("connected_clients:{}\r\n", port.stats.open()),
-        ),
-        ("Persistence", "loading:0\r\n".to_owned()),
-        (
-            "Replication",
-            "role:master\r\nconnected_slaves:0\r\n".to_owned(),
-        ),
-        ("Cluster", "cluster_enabled:0\r\n".to_owned()),
-    ];
-    for (name, content) in all {
-        if is_asked(&name.to_lowercase()) {
-            let _ = write!(text, "# {name}\r\n{content}\r\n");
-        }
-    }
-    bulk(text)
 }
 
 /// `CONFIG`, with its arguments.

@@ -81,7 +81,11 @@ impl Session {
             ("hello", words) => self.hello(words).await,
             ("client", [subcommand, words @ ..]) => self.client(subcommand, words),
             ("config", words) => info::config(words),
-            ("info", sections) => Ok(info::info(&self.caller.port, sections)),
+            ("info", sections) => {
+                let Caller { port, backend, .. } = &self.caller;
+                let text = super::info_text::info(&port.stats, backend, port.number, sections);
+                Ok(Reply::Bulk(text.await.into()))
+            }
             ("command", words) => info::command(words),
             ("cluster" | "readonly" | "readwrite", _) => {
                 Err("ERR This instance has cluster support disabled".to_owned())

@@ -10,6 +10,7 @@ mod connections;
 mod listing;
 mod openapi;
 mod redis;
+mod redis_info;
 mod requests;
 mod response_memory;
 mod sessions;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_access::Role;
-use quorate_gateway::{AccessRules, ConnectionStats, Limits, serve_redis};
+use quorate_gateway::{AccessRules, Limits, RedisStats, serve_redis};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
@@ -37,7 +37,7 @@ impl Port {
             let _ = stopped.await;
         };
         let backend = Arc::new(store.clone());
-        let stats = Arc::new(ConnectionStats::default());
+        let stats = Arc::new(RedisStats::default());
         let serving = serve_redis(
             listener,
             None,

@@ -22,6 +22,9 @@ pub struct HttpConfig {
     /// The TCP address for Redis clients, if there is one. Everything else here applies to them,
     /// too.
     pub redis_listen: Option<SocketAddr>,
+    /// Whether the same ports are also served at `::1`, because many clients use this address for
+    /// `localhost`. Only `quorate dev` sets it.
+    pub(crate) adds_ipv6_loopback: bool,
     /// Which clients may send requests.
     pub access: AccessRules,
     /// The certificate chain for HTTPS. `None` for plain HTTP.
@@ -94,6 +97,7 @@ impl Values<'_> {
             listen,
             admin_listen,
             redis_listen,
+            adds_ipv6_loopback: false,
             access,
             certificate,
             key,

@@ -141,6 +141,7 @@ impl Driver {
         if let Some(largest) = self.node.largest_partition() {
             self.metrics.largest_partition(&largest);
         }
+        let serves_redis = self.config.http.redis_listen.is_some();
         self.input(Input::HostStats(Box::new(HostStats {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_s: uptime.as_secs(),
@@ -153,6 +154,7 @@ impl Driver {
             links,
             traffic: Traffic {
                 slow: self.slow_log.latest(),
+                redis: serves_redis.then(|| self.metrics.recent_redis_traffic()),
                 ..self.metrics.recent_traffic()
             },
             backup,

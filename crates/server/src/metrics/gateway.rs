@@ -1,16 +1,14 @@
 //! The metrics of a gateway without a node.
 
-use std::sync::Arc;
-
 use prometheus_client::encoding::text;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
-use quorate_gateway::ConnectionStats;
 
 use super::http::Http;
 use super::make::Maker;
+use crate::http::PortStats;
 
-/// The metrics of the HTTP API and of the process.
+/// The metrics of the HTTP API, of the port for Redis clients, and of the process.
 #[derive(Debug)]
 pub(crate) struct GatewayMetrics {
     registry: Registry,
@@ -18,11 +16,12 @@ pub(crate) struct GatewayMetrics {
 }
 
 impl GatewayMetrics {
-    pub(crate) fn new(traffic: &Arc<ConnectionStats>) -> GatewayMetrics {
+    pub(crate) fn new(traffic: &PortStats) -> GatewayMetrics {
         let mut make = Maker(Registry::with_prefix("quorate"));
         let info = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
         make.0.register("build", "The running release", info);
-        let http = Http::new(&mut make, traffic);
+        let http = Http::new(&mut make, &traffic.http);
+        super::redis::register(&mut make, &traffic.redis);
         super::process(&mut make);
         GatewayMetrics {
             registry: make.0,

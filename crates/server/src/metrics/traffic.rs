@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use quorate_protocol::Traffic;
+use quorate_protocol::{RedisTraffic, Traffic};
 
 use super::{Metrics, OPERATIONS, OUTCOMES};
 
@@ -12,7 +12,7 @@ const WRITES: [&str; 5] = ["put", "delete", "change", "expire", "batch"];
 const FAILURES: [&str; 2] = ["refused", "quorum_timeout"];
 
 /// How many seconds the recent numbers cover, with one sample for each second.
-const SECONDS: usize = 10;
+pub(super) const SECONDS: usize = 10;
 /// How many minutes the node remembers.
 const MINUTES: usize = 60;
 
@@ -85,6 +85,7 @@ impl Samples {
             requests_by_minute: self.minutes.iter().map(|minute| minute.0).collect(),
             p99_us_by_minute: self.minutes.iter().map(|minute| minute.1).collect(),
             slow: Vec::new(),
+            redis: None,
         }
     }
 }
@@ -96,6 +97,12 @@ impl Metrics {
         let mut samples = self.samples.lock().unwrap_or_else(|e| e.into_inner());
         samples.push(self.sample());
         samples.traffic()
+    }
+
+    /// The same for the commands of Redis clients.
+    pub(crate) fn recent_redis_traffic(&self) -> RedisTraffic {
+        let mut samples = self.redis_samples.lock().unwrap_or_else(|e| e.into_inner());
+        samples.take(&self.redis)
     }
 
     fn sample(&self) -> Sample {

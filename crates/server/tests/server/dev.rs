@@ -1,5 +1,7 @@
 //! A cluster in one process.
 
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientConfig};
@@ -113,6 +115,38 @@ fn a_taken_http_port_names_the_flag() {
     .unwrap_err();
     let words = error.to_string();
     assert!(words.contains("give another with --http-port"), "{words}");
+}
+
+#[test]
+fn ports_that_overlap_are_named() {
+    for (http_port, redis_port) in [(9000, 8999), (9000, 9002)] {
+        let error = DevCluster::start(DevOptions {
+            http_port,
+            redis_port: Some(redis_port),
+            ..options()
+        });
+        let words = error.unwrap_err().to_string();
+        let last = redis_port + 2;
+        let ports = format!("9000 to 9002 and the Redis ports {redis_port} to {last} overlap");
+        assert!(words.contains(&ports), "{words}");
+    }
+}
+
+#[test]
+fn clients_can_use_both_loopback_addresses() {
+    if std::net::TcpListener::bind("[::1]:0").is_err() {
+        return eprintln!("skipped, because this machine has no IPv6");
+    }
+    let cluster = DevCluster::start(options()).unwrap();
+    for node in cluster.nodes() {
+        for host in ["[::1]", "127.0.0.1"] {
+            let url = format!("{}/healthz", node.url.replace("127.0.0.1", host));
+            assert_eq!(ask("GET", &url, &[], "").status, 200);
+            let mut redis = TcpStream::connect(node.redis.replace("127.0.0.1", host)).unwrap();
+            redis.write_all(b"QUIT\r\n").unwrap();
+            assert_eq!(std::io::read_to_string(redis).unwrap(), "+OK\r\n");
+        }
+    }
 }
 
 #[test]

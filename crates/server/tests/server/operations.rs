@@ -362,6 +362,7 @@ fn the_documentation_lists_what_is_exported_and_nothing_else() {
         labels,
         BTreeSet::from([
             "class",
+            "command",
             "from_region",
             "kind",
             "le",

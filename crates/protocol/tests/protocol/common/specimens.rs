@@ -105,6 +105,7 @@ fn node_status() -> NodeStatus {
                 took_us: 600_000,
                 reason: text("why"),
             }],
+            redis: None,
         },
         id: 1,
         name: text("n1"),

@@ -1,0 +1,105 @@
+//! `INFO`: what it shows to whom, and what it costs.
+
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use quorate_access::Role;
+use quorate_gateway::{AccessRules, Limits, Outcome, RedisStats, serve_redis};
+use quorate_protocol::{Answer, Listing};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+
+use crate::access::grant;
+use crate::common::Store;
+
+/// Starts a port. Each of its databases has three keys.
+async fn start(stats: Arc<RedisStats>) -> (Store, SocketAddr) {
+    let store = Store::default();
+    store.script(Answer::Listed(Listing {
+        keys: ["a", "b", "c"].map(String::from).into(),
+        ..Listing::default()
+    }));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let (backend, rules) = (Arc::new(store.clone()), AccessRules::default());
+    let (limits, never) = (Limits::default(), std::future::pending());
+    tokio::spawn(serve_redis(
+        listener, None, backend, limits, rules, stats, never,
+    ));
+    (store, address)
+}
+
+async fn ask(address: SocketAddr, commands: &str) -> String {
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    let commands = format!("{commands}\r\nQUIT\r\n");
+    stream.write_all(commands.as_bytes()).await.unwrap();
+    let mut replies = String::new();
+    let _ = stream.read_to_string(&mut replies).await.unwrap();
+    replies
+}
+
+#[tokio::test]
+async fn info_has_the_fields_that_tools_read() {
+    let stats = Arc::new(RedisStats::default());
+    for outcome in Outcome::ALL {
+        stats.count("set", outcome);
+    }
+    for is_hit in [true, true, false] {
+        stats.read_key(is_hit);
+    }
+    let (_store, address) = start(stats).await;
+    let info = ask(address, "INFO all").await;
+    for line in [
+        "connected_clients:1",
+        "blocked_clients:0",
+        "maxmemory_policy:noeviction",
+        "loading:0",
+        "total_connections_received:1",
+        "keyspace_hits:2",
+        "keyspace_misses:1",
+        "total_error_replies:5",
+        "cmdstat_set:calls=4,usec=nan,usec_per_call=nan,rejected_calls=2,failed_calls=3",
+        "db15:keys=3,expires=nan,avg_ttl=nan",
+    ] {
+        assert!(info.contains(&format!("\r\n{line}\r\n")), "{line}: {info}");
+    }
+    let used = info.lines().find_map(|l| l.strip_prefix("used_memory:"));
+    assert!(used.unwrap().parse::<u64>().unwrap() > 1 << 20, "{info}");
+}
+
+#[tokio::test]
+async fn info_shows_only_what_the_token_allows() {
+    let (store, address) = start(Arc::default()).await;
+    // The port remembers the numbers of keys from now on.
+    assert!(ask(address, "INFO").await.contains("db0:keys=3"));
+    let reader = store.token("reader", grant(&[Role::Read], Some("redis-1")));
+    let info = ask(address, &format!("AUTH {reader}\r\nINFO all")).await;
+    let databases = info.lines().filter(|line| line.starts_with("db"));
+    let databases: Vec<&str> = databases.collect();
+    assert_eq!(databases, ["db1:keys=3,expires=nan,avg_ttl=nan"]);
+    assert!(!info.contains("Commandstats"), "{info}");
+    let watcher = store.token("watcher", grant(&[Role::Metrics], None));
+    let info = ask(address, &format!("AUTH {watcher}\r\nINFO all")).await;
+    assert!(info.contains("# Commandstats") && !info.contains(":keys="));
+}
+
+#[tokio::test]
+async fn many_names_of_sections_cause_no_more_work() {
+    let (store, address) = start(Arc::default()).await;
+    let info = ask(address, "INFO SERVER memory").await;
+    assert_eq!((info.matches("# ").count(), store.calls().len()), (2, 0));
+    let mut command = "*10001\r\n$4\r\nINFO".to_owned();
+    (0..10_000).for_each(|_| write!(command, "\r\n$8\r\nkeyspace").unwrap());
+    let info = ask(address, &command).await;
+    assert_eq!((info.matches("# ").count(), store.calls().len()), (1, 16));
+}
+
+#[tokio::test]
+async fn a_node_that_is_not_ready_does_not_look_empty() {
+    let (store, address) = start(Arc::default()).await;
+    store.unready("starting");
+    let info = ask(address, "INFO").await;
+    assert!(info.contains("loading:1") && info.contains("db0:keys=nan"));
+    assert!(store.calls().is_empty());
+}

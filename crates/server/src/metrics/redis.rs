@@ -1,0 +1,167 @@
+//! The metrics of the port for Redis clients, and its part of the node's status.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::sync::Arc;
+
+use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
+use prometheus_client::metrics::MetricType;
+use quorate_gateway::{CommandCount, Outcome, RedisStats};
+use quorate_protocol::{RedisRefusal, RedisTraffic};
+
+use super::make::{Maker, Number};
+use super::traffic::SECONDS;
+
+/// The status names a refusal for so many seconds after it last occurred.
+const REFUSAL_AGE_S_MAX: u64 = 3_600;
+/// The status names at most so many kinds of refusals, the most frequent ones.
+const REFUSALS_MAX: usize = 20;
+
+pub(super) fn register(make: &mut Maker, stats: &Arc<RedisStats>) {
+    make.0.register(
+        "redis_commands",
+        "Commands of Redis clients, by name and outcome",
+        Commands(Arc::clone(stats)),
+    );
+    let mut counter = |name, help, number: fn(&RedisStats) -> u64| {
+        let stats = Arc::clone(stats);
+        make.at_scrape(name, help, move || Number::Counter(number(&stats) as f64));
+    };
+    counter(
+        "redis_connections_accepted",
+        "Connections that Redis clients have opened",
+        |stats| stats.connections().accepted(),
+    );
+    counter(
+        "redis_connections_refused",
+        "Connections of Redis clients that were closed at once, because the limit for this node \
+         or for the client was reached",
+        |stats| stats.connections().refused(),
+    );
+    counter(
+        "redis_received_bytes",
+        "Bytes that Redis clients have sent",
+        RedisStats::received_bytes,
+    );
+    counter(
+        "redis_sent_bytes",
+        "Bytes of replies to Redis clients",
+        RedisStats::sent_bytes,
+    );
+    counter(
+        "redis_hits",
+        "Reads of Redis clients that found a value",
+        RedisStats::hits,
+    );
+    counter(
+        "redis_misses",
+        "Reads of Redis clients that found no value",
+        RedisStats::misses,
+    );
+    let stats = Arc::clone(stats);
+    make.at_scrape(
+        "redis_connections",
+        "Open connections of Redis clients",
+        move || Number::Gauge(stats.connections().open() as i64),
+    );
+}
+
+/// A counter for each name and outcome that has occurred.
+#[derive(Debug)]
+struct Commands(Arc<RedisStats>);
+
+impl EncodeMetric for Commands {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        // This one is always there, so that queries find the metric on an idle node.
+        let mut counts = BTreeMap::from([(("unknown", Outcome::Unsupported), 0)]);
+        let counted = self.0.commands().into_iter();
+        counts.extend(counted.map(|c| ((c.name, c.outcome), c.count)));
+        for ((name, outcome), count) in counts {
+            let labels = [("command", name), ("outcome", outcome.name())];
+            let mut series = encoder.encode_family(&labels)?;
+            series.encode_counter::<NoLabelSet, u64, f64>(&count, None)?;
+        }
+        Ok(())
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Counter
+    }
+}
+
+/// What the port had counted in earlier seconds.
+#[derive(Debug, Default)]
+pub(super) struct Samples {
+    /// The number of samples so far.
+    second: u64,
+    /// All commands and the refused ones, at the latest samples, the oldest first.
+    latest: VecDeque<(u64, u64)>,
+    /// The count of each kind of refusal, and the second in which it last grew.
+    refusals: BTreeMap<(&'static str, Outcome), (u64, u64)>,
+}
+
+impl Samples {
+    /// Takes a sample, and returns what the status shows. Call this once a second.
+    pub(super) fn take(&mut self, stats: &RedisStats) -> RedisTraffic {
+        self.second += 1;
+        let (mut commands, mut refused, mut refusals) = (0, 0, Vec::new());
+        for counted in stats.commands() {
+            commands += counted.count;
+            if counted.outcome.is_refusal() {
+                refused += counted.count;
+                refusals.extend(self.if_recent(counted));
+            }
+        }
+        refusals.sort_by_key(|refusal| Reverse(refusal.count));
+        refusals.truncate(REFUSALS_MAX);
+        self.latest.push_back((commands, refused));
+        if self.latest.len() > SECONDS + 1 {
+            self.latest.pop_front();
+        }
+        RedisTraffic {
+            connections: stats.connections().open() as u64,
+            commands: commands - self.latest[0].0,
+            refused: refused - self.latest[0].1,
+            refusals,
+        }
+    }
+
+    fn if_recent(&mut self, counted: CommandCount) -> Option<RedisRefusal> {
+        let kind = (counted.name, counted.outcome);
+        let (count, grew) = self.refusals.entry(kind).or_default();
+        if *count < counted.count {
+            (*count, *grew) = (counted.count, self.second);
+        }
+        let ago_s = self.second - *grew;
+        (ago_s < REFUSAL_AGE_S_MAX).then(|| RedisRefusal {
+            command: counted.name.to_owned(),
+            outcome: counted.outcome.name().to_owned(),
+            count: counted.count,
+            ago_s,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_status_names_a_refusal_for_an_hour() {
+        let (stats, mut samples) = (RedisStats::default(), Samples::default());
+        samples.take(&stats);
+        stats.count("get", Outcome::Ok);
+        stats.count("get", Outcome::Invalid);
+        stats.count("lpush", Outcome::Unsupported);
+        let now = samples.take(&stats);
+        assert_eq!((now.commands, now.refused, now.refusals.len()), (3, 1, 1));
+        let later = (1..REFUSAL_AGE_S_MAX).map(|_| samples.take(&stats));
+        let later = later.last().unwrap();
+        assert_eq!((later.commands, later.refused), (0, 0));
+        assert_eq!(later.refusals[0].ago_s, REFUSAL_AGE_S_MAX - 1);
+        assert_eq!(samples.take(&stats).refusals, []);
+        stats.count("lpush", Outcome::Unsupported);
+        assert_eq!(samples.take(&stats).refusals[0].count, 2);
+    }
+}

@@ -1,0 +1,88 @@
+//! What operators see of Redis clients: metrics, the log, and `quorate status`.
+
+use std::io::Write as _;
+use std::net::TcpStream;
+
+use quorate_tests::{Cluster, START_MAX, free_base_port, http, wait_until};
+
+/// Starts one node with these options. Returns the address for Redis clients.
+fn start(options: &[&str]) -> (Cluster, String) {
+    let mut cluster = Cluster::init(1);
+    let address = format!("127.0.0.1:{}", free_base_port(1) + 1);
+    let mut node = cluster.server(1);
+    cluster.start_node_as(1, node.args(["--redis-listen", &address]).args(options));
+    cluster.await_all();
+    (cluster, address)
+}
+
+/// Sends these commands, and returns all replies.
+fn ask(address: &str, commands: &str) -> String {
+    let mut client = TcpStream::connect(address).unwrap();
+    client.set_read_timeout(Some(START_MAX)).unwrap();
+    let commands = format!("{commands}QUIT\r\n");
+    client.write_all(commands.as_bytes()).unwrap();
+    std::io::read_to_string(client).unwrap()
+}
+
+fn commands_total(command: &str, outcome: &str) -> String {
+    format!(r#"quorate_redis_commands_total{{command="{command}",outcome="{outcome}"}}"#)
+}
+
+#[test]
+fn refused_commands_are_in_the_metrics_the_log_and_the_status() {
+    let (mut cluster, address) = start(&[]);
+    let _idle: Vec<_> = (0..20).map(|_| TcpStream::connect(&address)).collect();
+    let _ = ask(&address, &"LPUSH jobs secret\r\n".repeat(1_000));
+    let _ = ask(&address, "SET a 1\r\nNONSENSE secret\r\nMORE-NONSENSE\r\n");
+    let counted = |command, outcome| cluster.metric(1, &commands_total(command, outcome));
+    assert_eq!(counted("lpush", "unsupported"), Some(1_000));
+    assert_eq!(counted("unknown", "unsupported"), Some(2));
+    assert_eq!(counted("set", "ok"), Some(1));
+    assert!(cluster.metric(1, "quorate_redis_connections") >= Some(20));
+    assert!(cluster.metric(1, "quorate_http_connections") < Some(20));
+    assert!(cluster.metric(1, "quorate_redis_received_bytes_total") > Some(15_000));
+    assert!(cluster.metric(1, "quorate_redis_sent_bytes_total") > Some(15_000));
+
+    let status = || cluster.cli(&["status"]).expect(0).text().to_owned();
+    let named = "1000 LPUSH (unsupported), 2 UNKNOWN (unsupported).";
+    let is_named = wait_until(START_MAX, || status().contains(named));
+    assert!(is_named, "{}", status());
+    // Otherwise any client could hold up an update.
+    assert!(!status().contains("! Commands"), "{}", status());
+
+    let log = cluster.node(1).log();
+    let logged = log.matches("a command of a Redis client was refused");
+    assert_eq!(logged.count(), 2, "{log}");
+    assert!(log.contains("no lists"), "{log}");
+    assert!(!log.contains("'secret'"), "a value is in the log: {log}");
+}
+
+#[test]
+fn a_gateway_counts_its_own_redis_clients() {
+    let cluster = Cluster::start(1);
+    let redis = format!("127.0.0.1:{}", free_base_port(1) + 1);
+    let options = ["--redis-listen", &redis];
+    let (_gateway, address) = crate::gateway::start(&cluster, &["read"], &options);
+    let _ = ask(&redis, "ZADD a 1 b\r\n");
+    let metrics = http().get(format!("http://{address}/metrics")).call();
+    let metrics = metrics.unwrap().body_mut().read_to_string().unwrap();
+    let line = format!("{} 1\n", commands_total("zadd", "unsupported"));
+    assert!(metrics.contains(&line), "{metrics}");
+}
+
+#[test]
+fn each_port_logs_its_refused_connections_once_with_the_setting() {
+    let (mut cluster, redis) = start(&["--http-connections-max", "20"]);
+    for address in [redis, cluster.address(1)] {
+        let connect = |_| TcpStream::connect(&address).unwrap();
+        let mut clients: Vec<TcpStream> = (0..50).map(connect).collect();
+        // The port has handled all others before it refuses the last one.
+        let last = clients.pop().unwrap();
+        last.set_read_timeout(Some(START_MAX)).unwrap();
+        assert_ne!(std::io::read_to_string(last).unwrap(), "");
+    }
+    let log = cluster.node(1).log();
+    let logged = log.lines().filter(|l| l.contains("http_client_percent"));
+    let logged = logged.filter(|line| line.contains("127.0.0.1"));
+    assert_eq!(logged.count(), 2, "{log}");
+}
