@@ -35,11 +35,7 @@ fn messages() -> Vec<(&'static str, Message)> {
         context: Some(context.clone()),
         ..KeyWrite::new(&bucket, &key, Action::put(value.clone()))
     });
-    let get = Get {
-        bucket,
-        key: key.clone(),
-        options: Options::default(),
-    };
+    let get = Get::new(bucket, key.clone(), Options::default());
     let record = vec![b'r'; VALUE_BYTES + 100].into();
     let merge = Merge::new(vnode, BucketId::new("carts", 0), key.clone().into(), record);
     let read = Read {

@@ -73,11 +73,7 @@ mod tests {
                 options: Options::default(),
             })
         };
-        let get = Request::Get(Get {
-            bucket: CLUSTER_BUCKET.to_owned(),
-            key: "k".to_owned(),
-            options: Options::default(),
-        });
+        let get = Request::Get(Get::new(CLUSTER_BUCKET, "k", Options::default()));
         let drop = bucket(BucketAction::Drop);
         assert_eq!(changes(&drop), [("drop the bucket", Some("b"), None)]);
         let of_cluster = (

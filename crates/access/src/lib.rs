@@ -33,7 +33,7 @@ mod table;
 pub use audit::audit;
 pub use grant::{BucketPattern, Grant};
 pub use role::Role;
-pub use table::{AccessTable, Credential, CredentialKind, Denied};
+pub use table::{AccessTable, Credential, CredentialKind, Denied, TOKEN_PREFIX};
 
 /// The key of the cluster's own bucket ([`CLUSTER_BUCKET`](quorate_protocol::CLUSTER_BUCKET)) that
 /// has the access table.

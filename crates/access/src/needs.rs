@@ -36,6 +36,8 @@ pub(crate) fn needs(request: &Request) -> Vec<Need<'_>> {
         Request::Get(get) if (&*get.bucket, &*get.key) == (CLUSTER_BUCKET, ACCESS_KEY) => {
             return vec![of_cluster(&[Role::Operator, Role::Metrics])];
         }
+        // A turn delays the writes of others.
+        Request::Get(get) if get.options.turn.is_some() => &[Role::Write],
         Request::Get(_) | Request::List(_) => &[Role::Read],
         Request::Write(_) => &[Role::Write],
         Request::Bucket(bucket) if bucket.action == BucketAction::Show => {

@@ -16,7 +16,7 @@ use crate::needs::{Need, Scope, needs};
 use crate::role::Role;
 
 /// The prefix of bearer tokens. Programs that look for secrets in source code can recognise it.
-const TOKEN_PREFIX: &str = "quorate-access-1.";
+pub const TOKEN_PREFIX: &str = "quorate-access-1.";
 
 /// The maximum number of credentials. The table is one value, and every node reads it regularly.
 const CREDENTIALS_MAX: usize = 10_000;
@@ -584,11 +584,7 @@ mod tests {
         let token = table.add_token("shop", limited, 1, None, [1; 32]).unwrap();
         let shop = table.holder_of_token(&token, 1).unwrap();
         assert!(shop.check(&put("carts")).is_ok());
-        let get = Get {
-            bucket: "carts".to_owned(),
-            key: "k".to_owned(),
-            options: Default::default(),
-        };
+        let get = Get::new("carts", "k", Default::default());
         assert!(shop.check(&Request::Get(get)).is_ok());
         let refusal = shop.check(&put("users")).unwrap_err().to_string();
         assert!(

@@ -413,18 +413,19 @@ impl Digest {
 
     /// The digest of these dots, which must come in ascending order.
     pub(crate) fn of<'a>(values: impl Iterator<Item = (Dot, &'a Expiry)>) -> Self {
-        let mut hasher = blake3::Hasher::new();
+        // The hash of one long text takes a fraction of the time for many short ones.
+        let mut all = Vec::with_capacity(40 * values.size_hint().1.unwrap_or(0));
         for (dot, expiry) in values {
-            hasher.update(&dot.actor.0.to_be_bytes());
-            hasher.update(&dot.counter.to_be_bytes());
+            all.extend_from_slice(&dot.actor.0.to_be_bytes());
+            all.extend_from_slice(&dot.counter.to_be_bytes());
             let deadline = expiry.deadline;
             if deadline != Deadline::default() {
-                hasher.update(&deadline.shortened.to_be_bytes());
-                hasher.update(&deadline.end_ms.to_be_bytes());
+                all.extend_from_slice(&deadline.shortened.to_be_bytes());
+                all.extend_from_slice(&deadline.end_ms.to_be_bytes());
             }
         }
         let mut digest = [0; 16];
-        digest.copy_from_slice(&hasher.finalize().as_bytes()[..16]);
+        digest.copy_from_slice(&blake3::hash(&all).as_bytes()[..16]);
         Digest(digest)
     }
 }

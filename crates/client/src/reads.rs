@@ -190,11 +190,7 @@ pub type ShowRequest = GetRequest<Shown>;
 
 impl<T> GetRequest<T> {
     fn new(bucket: &Bucket, key: String, to_result: fn(Entry) -> Result<T, Error>) -> Self {
-        let request = Get {
-            bucket: bucket.name.clone(),
-            key,
-            options: Options::default(),
-        };
+        let request = Get::new(bucket.name.clone(), key, Options::default());
         let draft = Draft::new(bucket.client.clone(), request);
         let ttl = None;
         GetRequest(draft, Reading { ttl, to_result })

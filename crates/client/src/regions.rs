@@ -327,11 +327,7 @@ mod tests {
     }
 
     fn get(key: u32) -> Request {
-        Request::Get(Get {
-            bucket: "b".into(),
-            key: key.to_string(),
-            options: Options::default(),
-        })
+        Request::Get(Get::new("b", key.to_string(), Options::default()))
     }
 
     /// A client and the round trips from it to the regions.

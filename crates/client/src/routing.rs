@@ -303,11 +303,7 @@ mod tests {
     }
 
     fn get() -> Request {
-        Request::Get(Get {
-            bucket: "b".into(),
-            key: "k".into(),
-            options: Options::default(),
-        })
+        Request::Get(Get::new("b", "k", Options::default()))
     }
 
     fn put() -> Request {

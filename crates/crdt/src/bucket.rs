@@ -13,7 +13,7 @@ use crate::item::{is_removal, is_shown};
 use crate::lww::{self, Latest};
 use crate::obsolete::obsolete;
 use crate::operation::Operation;
-use crate::redis::{self, RedisCommand};
+use crate::redis;
 use crate::register;
 use crate::seen::Seen;
 use crate::stamp::Stamp;
@@ -176,7 +176,7 @@ impl ValueKind {
                         (commands.collect(), change.deadline)
                     }
                     Action::Delete => {
-                        delete = RedisCommand::delete();
+                        delete = redis::delete();
                         (vec![&delete], None)
                     }
                     Action::Expire(deadline) => {

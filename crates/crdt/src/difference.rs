@@ -6,7 +6,7 @@ use thiserror::Error;
 
 use crate::field::Field;
 use crate::operation::Operation;
-use crate::redis::RedisCommand;
+use crate::redis::KeyCommand;
 use crate::value::Value;
 
 /// The difference between a counter and its new total does not fit into one operation.
@@ -65,7 +65,7 @@ impl Value {
             }
             (Value::Flag, _) => Operation::Flag(true),
             (Value::Register(text), _) => Operation::Assign(text.clone()),
-            (Value::Redis(value), _) => Operation::Redis(RedisCommand::restore(value.clone())),
+            (Value::Redis(value), _) => Operation::Redis(KeyCommand::restore(value)),
         }))
     }
 }

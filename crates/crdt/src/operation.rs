@@ -6,8 +6,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, Reader, put_varint};
 
 use crate::field::{Field, Kind};
-use crate::redis::RedisCommand;
-use crate::wire::{put_signed, put_text, signed, text};
+use crate::redis::KeyCommand;
+use crate::wire::{malformed, put_signed, put_text, rest, signed, text};
 
 /// How deep maps may be nested.
 pub const DEPTH_MAX: usize = 8;
@@ -59,7 +59,7 @@ pub enum Operation {
     /// Removes everything that the client has seen of a key.
     Delete,
     /// Runs a Redis command on a value of kind `redis`.
-    Redis(RedisCommand),
+    Redis(KeyCommand),
 }
 
 /// A bound of a counter.
@@ -204,8 +204,7 @@ impl Operation {
                 let within: usize = update.values().map(Operation::named).sum();
                 update.len() + remove.len() + within
             }
-            // Without its name.
-            Operation::Redis(command) => command.words().len() - 1,
+            Operation::Redis(command) => command.arguments().len().max(1),
             _ => 0,
         }
     }
@@ -280,7 +279,7 @@ impl Operation {
             Operation::Delete => out.put_u8(DELETE),
             Operation::Redis(command) => {
                 out.put_u8(REDIS);
-                command.put(out);
+                command.encode(out);
             }
         }
     }
@@ -325,9 +324,9 @@ impl Operation {
             SET => Operation::Flag(true),
             CLEAR => Operation::Flag(false),
             DELETE => Operation::Delete,
-            // One value has half as many fields, each with a text. The rest is for the name of the
-            // command and its options.
-            REDIS if depth == 0 => Operation::Redis(RedisCommand::read(reader, *room + 8)?),
+            REDIS if depth == 0 => {
+                Operation::Redis(KeyCommand::decode(rest(reader)?, *room).map_err(malformed)?)
+            }
             _ => return Err(DecodeError::NotCanonical("an operation of unknown type")),
         })
     }

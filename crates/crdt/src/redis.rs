@@ -1,7 +1,8 @@
 //! Values that Redis clients use: buckets of kind `redis`.
 //!
 //! A key has a string, a hash or a set. Its record consists of small items, as for counters, sets
-//! and maps, and clients change it by commands. These rules decide what clients see:
+//! and maps. Clients change it by commands, which `quorate_redis` runs on the value in memory.
+//! These rules decide what clients see:
 //!
 //! - Each item belongs to an *epoch*, a number. `SET` and `DEL` begin an epoch, and hide everything
 //!   in earlier ones. So what a region adds to a value that was deleted elsewhere stays hidden,
@@ -18,29 +19,23 @@
 //! repeats which epochs were gone when it was written (its *floor*). So no record needs a trace of
 //! a deleted value once there is a new one.
 
-mod command;
-mod draft;
 mod epoch;
 mod item;
 mod key_name;
-mod pattern;
-mod reply;
 mod state;
 #[cfg(test)]
 mod tests;
-mod value;
 mod writer;
 
-use quorate_causal::{DecodeError, Dot, DotSet, Record};
+use std::collections::BTreeSet;
 
-pub use command::{RedisCommand, wrong_number};
-pub use draft::Draft;
+use quorate_causal::{DecodeError, Dot, DotSet, Record};
+use quorate_redis::{Budget, Draft, ValueLimits};
+
 pub use item::is_item;
 pub(crate) use item::is_removal;
 pub use key_name::{from_text, to_text};
-pub use pattern::matches;
-pub use reply::Reply;
-pub use value::RedisValue;
+pub use quorate_redis::{KeyCommand, RedisValue, Reply};
 
 use crate::bucket::{Content as ShownContent, Shown};
 use crate::deadline::{DeadlineRule, NewDeadline};
@@ -49,7 +44,6 @@ use crate::seen::Seen;
 use crate::stamp::{DRIFT_MAX_MS, Stamp};
 use crate::value::Value;
 use crate::write::{Change, Known, NextDot, Refusal};
-use command::{ExpireIf, NewEnd};
 use epoch::began_ms;
 use item::Content;
 use state::State;
@@ -65,16 +59,36 @@ pub(crate) fn show(record: &Record, now_ms: u64) -> Result<Option<Shown>, Decode
 }
 
 pub(crate) fn has_value(record: &Record, now_ms: u64) -> Result<bool, DecodeError> {
-    Ok(State::of(record, now_ms)?.value().is_some())
+    Ok(State::of(record, now_ms)?.has_value())
 }
 
 /// The dots of what clients see. Empty if the key has no value.
 pub(crate) fn shown_dots(record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError> {
     let state = State::of(record, now_ms)?;
-    Ok(match state.value() {
-        Some(_) => state.dots(),
-        None => Vec::new(),
+    Ok(match state.has_value() {
+        true => state.dots(),
+        false => Vec::new(),
     })
+}
+
+/// Runs commands that only read, as far as the budget of a request covers them. Builds only the
+/// part of the value that they need. `bytes_max` is the limit of a value.
+///
+/// # Errors
+/// If the record does not belong to a bucket of kind `redis`.
+pub fn read(
+    record: &Record,
+    commands: &[KeyCommand],
+    now_ms: u64,
+    bytes_max: usize,
+) -> Result<Vec<Reply>, DecodeError> {
+    let state = State::of(record, now_ms)?;
+    let named: Option<Vec<_>> = commands.iter().map(KeyCommand::named_parts).collect();
+    let named: Option<BTreeSet<&[u8]>> =
+        named.map(|all| all.into_iter().flatten().map(|name| &name[..]).collect());
+    let value = state.part_of_value(|name| named.as_ref().is_none_or(|all| all.contains(name)));
+    let mut draft = Draft::new(value, state.end_ms(), now_ms);
+    Ok(draft.run_some(commands, Budget::for_values(bytes_max)))
 }
 
 /// The context of an answer that shows this record. In place of the latest stamp, it has the
@@ -98,22 +112,32 @@ pub(crate) fn ahead(record: &Record, now_ms: u64) -> Result<Option<Stamp>, Decod
 }
 
 /// The command that sets a deadline.
-pub(crate) fn expire(deadline: NewDeadline) -> RedisCommand {
-    let end = deadline.at_ms.map_or(NewEnd::Never, |ms| {
-        NewEnd::At(i64::try_from(ms).unwrap_or(i64::MAX))
-    });
-    let conditions = match deadline.rule {
-        DeadlineRule::Set => vec![],
-        DeadlineRule::IfNew => vec![ExpireIf::HasNone],
-        DeadlineRule::AtLeast => vec![ExpireIf::IsLater],
+pub(crate) fn expire(deadline: NewDeadline) -> KeyCommand {
+    let at_ms = deadline.at_ms.map(|ms| ms.min(i64::MAX as u64));
+    let line = match (at_ms, deadline.rule) {
+        (Some(ms), DeadlineRule::Set) => format!("PEXPIREAT {ms}"),
+        (Some(ms), DeadlineRule::IfNew) => format!("PEXPIREAT {ms} NX"),
+        (Some(ms), DeadlineRule::AtLeast) => format!("PEXPIREAT {ms} GT"),
+        (None, DeadlineRule::Set | DeadlineRule::AtLeast) => "PERSIST".to_owned(),
+        // A value without a deadline stays as it is.
+        (None, DeadlineRule::IfNew) => "EXISTS".to_owned(),
     };
-    RedisCommand::expire(end, conditions)
+    KeyCommand::parse(&line).expect("the table has these commands")
+}
+
+/// The command that deletes a key.
+#[must_use]
+pub fn delete() -> KeyCommand {
+    KeyCommand::parse("DEL").expect("the table has this command")
 }
 
 /// Runs commands on a value, one after the other. `ttl` is the deadline of a value that begins now
 /// and for which no command sets one.
+///
+/// The commands of a write with a condition come from scripts, which have seen the replies already.
+/// So all of them run or none, and the only reply is `OK` or the first error.
 pub(crate) fn change(
-    commands: &[&RedisCommand],
+    commands: &[&KeyCommand],
     ttl: Option<NewDeadline>,
     known: Known<'_>,
     next_dot: NextDot<'_>,
@@ -124,20 +148,28 @@ pub(crate) fn change(
     let state = State::of(&all, now_ms)?;
     // The deadline may have passed on the way here. Then the new value ends at once.
     let ttl_ms = ttl.and_then(|ttl| Some(ttl.at_ms?.saturating_sub(now_ms)));
-    let mut draft = Draft::new(state.value(), state.end_ms(), now_ms);
-    draft.ttl_ms = ttl_ms;
-    draft.limits = known.limits;
-    draft.has_expired = state.has_expired();
-    // A script has seen what all of its commands return, so none may be missing.
-    let bytes_max = match known.is_conditional {
-        true => usize::MAX,
-        false => known.limits.bytes_max,
+    let mut draft = Draft::new(state.value(), state.end_ms(), now_ms).with_limits(ValueLimits {
+        items_max: known.limits.items_max,
+        bytes_max: known.limits.bytes_max,
+        ttl_ms,
+    });
+    let mut budget = Budget::for_values(known.limits.bytes_max);
+    let replies = if known.is_conditional {
+        let mut replies = commands.iter().map(|c| draft.run_briefly(c, &mut budget));
+        if let Some(error) = replies.find(|reply| reply.error().is_some()) {
+            return Ok(Change {
+                replies: vec![error],
+                ..Change::default()
+            });
+        }
+        vec![Reply::ok()]
+    } else {
+        draft.run_some(commands.iter().copied(), budget)
     };
-    let replies = draft.run_all(commands, bytes_max);
     let change = Writer::new(&state, &draft, known, next_dot).write();
     // The replies are based on the removals that this replica or the read has found. So the
     // replicas that acknowledge this write must know them.
-    let removes = |command: &&RedisCommand| !command.adds() && !command.only_reads();
+    let removes = |command: &&KeyCommand| !command.adds() && !command.only_reads();
     let follows_read = known.was_read && !change.is_empty();
     // A client repeats a delete if its outcome was unknown.
     let may_be_repeated = change.is_empty() && commands.iter().any(removes);

@@ -11,7 +11,7 @@ use crate::operation::{DEPTH_MAX, put_field, read_field};
 use crate::redis::RedisValue;
 use crate::stamp::Stamp;
 use crate::view::View;
-use crate::wire::{put_text, put_wide, text, wide};
+use crate::wire::{malformed, put_text, put_wide, rest, text, wide};
 
 /// The format version of [`Value::encode`].
 const FORMAT: u8 = 1;
@@ -155,7 +155,7 @@ impl Value {
             }
             Value::Flag => {}
             Value::Register(text) => put_text(out, text),
-            Value::Redis(value) => value.put(out),
+            Value::Redis(value) => value.encode(out),
         }
     }
 
@@ -197,7 +197,7 @@ impl Value {
             }
             Kind::Flag => Value::Flag,
             Kind::Register => Value::Register(text(reader)?.to_owned()),
-            Kind::Redis => Value::Redis(RedisValue::read(reader)?),
+            Kind::Redis => Value::Redis(RedisValue::decode(rest(reader)?).map_err(malformed)?),
         })
     }
 }

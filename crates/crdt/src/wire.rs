@@ -56,6 +56,16 @@ pub(crate) fn as_text(bytes: &[u8]) -> Result<&str, DecodeError> {
     std::str::from_utf8(bytes).map_err(|_| DecodeError::NotCanonical("a text that is not UTF-8"))
 }
 
+/// Takes a copy of all bytes that are left.
+pub(crate) fn rest(reader: &mut Reader<'_>) -> Result<bytes::Bytes, DecodeError> {
+    let rest = reader.bytes(reader.remaining() as u64)?;
+    Ok(bytes::Bytes::copy_from_slice(rest))
+}
+
+pub(crate) fn malformed(error: quorate_redis::Malformed) -> DecodeError {
+    DecodeError::NotCanonical(error.0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

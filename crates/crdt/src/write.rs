@@ -121,7 +121,7 @@ impl Default for Limits {
 }
 
 /// The change that a write makes.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Debug, Default)]
 pub struct Change {
     /// The record that all replicas merge.
     pub record: Record,

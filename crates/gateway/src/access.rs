@@ -53,6 +53,8 @@ pub struct AccessRules {
     pub origins: Vec<String>,
     /// Which routes this address serves.
     pub routes: Routes,
+    /// Whether the scripts of Redis clients are refused.
+    pub refuses_scripts: bool,
 }
 
 /// The routes that an address serves. Every address also serves the public ones. The routes of
@@ -279,9 +281,15 @@ impl Restricted {
         self.backend.ready()
     }
 
-    /// Whether the sender's token is still valid.
-    pub(crate) fn check(&self) -> Result<(), Refusal> {
-        self.credential().map(drop)
+    /// Why the sender's token is not accepted now, if it has sent one.
+    pub(crate) fn denied(&self) -> Option<Denied> {
+        self.backend.credential(&self.sender.as_ref()?.token).err()
+    }
+
+    /// Checks that the token allows a request.
+    pub(crate) fn check_request(&self, request: &Request) -> Result<(), Refusal> {
+        let credential = self.credential()?;
+        credential.map_or(Ok(()), |credential| credential.check(request))
     }
 
     fn credential(&self) -> Result<Option<Arc<Credential>>, Refusal> {
@@ -342,11 +350,6 @@ impl Restricted {
     pub(crate) fn check_metrics(&self) -> Result<(), Refusal> {
         let credential = self.credential()?;
         credential.map_or(Ok(()), |credential| credential.check_metrics())
-    }
-
-    /// Whether the token allows this request.
-    pub(crate) fn allows(&self, request: &Request) -> bool {
-        self.admit(&mut Header::default(), request).is_ok()
     }
 }
 

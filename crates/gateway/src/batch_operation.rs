@@ -71,11 +71,7 @@ pub(crate) fn read(sent: Json, options: Options) -> Result<(Operation, Request),
         "get" => {
             let SentGet { bucket, key } = parse(members)?;
             key_path::check(&bucket, &key)?;
-            let get = Get {
-                bucket,
-                key,
-                options,
-            };
+            let get = Get::new(bucket, key, options);
             return Ok((Operation::Get, Request::Get(get)));
         }
         "put" => (Operation::Put, put(parse(members)?)?),

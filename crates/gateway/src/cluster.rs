@@ -170,11 +170,7 @@ async fn staged_changes(
             other => return Err(unexpected_answer(other)),
         };
         for key in listing.keys {
-            let get = Request::Get(Get {
-                bucket: CLUSTER_BUCKET.to_owned(),
-                key: key.clone(),
-                options: Options::default(),
-            });
+            let get = Request::Get(Get::new(CLUSTER_BUCKET, key.clone(), Options::default()));
             let siblings = match backend.call(header.clone(), get).await.of_key() {
                 Ok(KeyAnswer::Found(KeyContent::Values { siblings, .. })) => siblings,
                 Ok(KeyAnswer::Absent) => continue,

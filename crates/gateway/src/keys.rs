@@ -71,11 +71,7 @@ pub(crate) async fn on_key(
     };
     let options = params.options;
     let request = match action {
-        None => Request::Get(Get {
-            bucket,
-            key,
-            options,
-        }),
+        None => Request::Get(Get::new(bucket, key, options)),
         Some(action) => Request::Write(Write {
             keys: vec![KeyWrite {
                 bucket,

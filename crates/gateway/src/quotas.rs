@@ -79,6 +79,11 @@ impl Quotas {
         taken.map_err(|(rate, wait)| exceeded(credential, rate, wait))
     }
 
+    /// Charges one request. Returns false if the credential has used up an allowance.
+    pub(crate) fn try_admit(&self, credential: &str) -> bool {
+        self.take(credential).is_ok()
+    }
+
     /// Charges one request, once the allowances of the credential cover it.
     pub(crate) async fn wait(&self, credential: &str) {
         while let Err((_, wait)) = self.take(credential) {

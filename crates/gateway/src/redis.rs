@@ -1,37 +1,43 @@
 //! The port for Redis clients.
 //!
-//! A number of `SELECT` stands for a bucket of kind `redis`. Each command on a key becomes a
-//! request of the store:
+//! A number of `SELECT` stands for a bucket of kind `redis`. `quorate_redis` has the table of
+//! commands. A command on a key travels to the node that coordinates the key, which runs it and
+//! returns the reply.
 //!
-//! - A write carries the command itself. The replica that coordinates the write runs it, and
-//!   returns the reply (`quorate_crdt::redis`).
-//! - A read gets the value, and the command runs here.
+//! - `inbox` reads commands, and `connection` decides what to do with each of them. `session` and
+//!   `transaction` have what a connection remembers.
+//! - `batch` combines the commands that a client has sent together: those on one key become one
+//!   request, and different keys are handled at the same time.
+//! - `store` sends these requests. `databases` and `scan` have the commands on whole buckets.
+//! - `scripts` knows the scripts, and `rounds` runs them in child processes.
+//! - `budget` counts memory and time, and `stats` counts for operators.
 //!
-//! `batch` combines the commands that a client has sent together: those on one key become one
-//! request, and different keys are handled at the same time. Scripts run here (`script`).
+//! *Invariant:* a command that is not in the table is refused, and changes nothing.
 //!
-//! *Invariant:* a command that this port does not know is refused, and changes nothing.
+//! *Invariant:* the port takes memory before a client makes it keep something, and lets other tasks
+//! run after each slice of work.
 
 mod batch;
-mod commands;
+mod budget;
 mod connection;
+mod databases;
+mod errors;
 mod inbox;
-mod info;
 mod info_text;
-mod keys;
-mod lua;
+mod rounds;
 mod scan;
-mod script;
+mod scripts;
 mod session;
 mod stats;
-mod write;
+mod store;
+mod transaction;
 
-use std::collections::BTreeSet;
 use std::future::Future;
-use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
 use std::time::Duration;
 
+use quorate_redis::Reply;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
@@ -43,7 +49,9 @@ use crate::serve::{DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, accept};
 use crate::shares::{Client, Shares};
 use crate::{Backend, Limits, Listener, Tls};
 use connection::Connection;
-use script::Scripts;
+use databases::Databases;
+use scan::Scans;
+use scripts::Scripts;
 pub use stats::{CommandCount, Outcome, RedisStats};
 
 /// How long a connection may be silent before the system checks whether the client still exists.
@@ -63,21 +71,30 @@ struct Port {
     rules: AccessRules,
     limits: Limits,
     quotas: Arc<Quotas>,
-    /// Clients wait if the store handles too many requests of this port.
-    at_once: Semaphore,
+    /// A place for each request that the store handles. Clients wait if none is free.
+    places: Arc<Semaphore>,
     /// The memory for unfinished commands.
     received: Arc<Shares>,
     /// The memory for replies.
     replies: Arc<Shares>,
-    /// The buckets that are known to exist and to have the kind `redis`.
-    buckets: Mutex<BTreeSet<String>>,
-    /// Only one bucket is created at a time.
-    creating: tokio::sync::Mutex<()>,
+    databases: Databases,
+    scans: Scans,
     scripts: Scripts,
     stats: Arc<RedisStats>,
     /// The TCP port.
     number: u16,
-    next_client: AtomicU64,
+    next_client: AtomicI64,
+}
+
+impl Port {
+    /// Counts a command that has got this reply. Logs the first refusal of each kind.
+    fn count(&self, name: &'static str, reply: &Reply) {
+        let outcome = reply.error().map_or(Outcome::Ok, errors::outcome_of);
+        self.stats.count(name, outcome);
+        if let Some(error) = reply.error().filter(|_| outcome.is_refusal()) {
+            self.stats.log_first_refusal(name, outcome, error);
+        }
+    }
 }
 
 /// Serves Redis clients until `shutdown` completes, and then waits for their current commands.
@@ -101,16 +118,18 @@ pub async fn serve_redis<F>(
         backend,
         rules,
         quotas: Quotas::new(&limits),
-        at_once: Semaphore::new(REQUESTS_MAX.min(limits.requests_max / 2).max(1)),
+        places: Arc::new(Semaphore::new(
+            REQUESTS_MAX.min(limits.requests_max / 2).max(1),
+        )),
         received: limits.bodies(),
         replies: limits.responses(),
         limits,
-        buckets: Mutex::default(),
-        creating: tokio::sync::Mutex::default(),
-        scripts: Scripts::default(),
+        databases: Databases::default(),
+        scans: Scans::default(),
+        scripts: Scripts::new(quorate_script::Settings::default()),
         stats,
         number: listener.local_addr().map_or(0, |address| address.port()),
-        next_client: AtomicU64::new(1),
+        next_client: AtomicI64::new(1),
     });
     let (closes, closing) = watch::channel(false);
     let connect = |stream, client, place| {

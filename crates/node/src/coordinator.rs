@@ -14,7 +14,7 @@
 //! - `bucket_change`, `listing`, `repair` and `status` have the steps of requests that concern many
 //!   keys or nodes.
 //! - `layout_change` adapts the requests under way to new layouts.
-//! - `session` and `explain` have what only some requests need.
+//! - `session`, `turns` and `explain` have what only some requests need.
 //!
 //! [`Coordinator`] owns the requests under way, their timers, the budget for hedges and the limits
 //! on read repair.
@@ -48,13 +48,14 @@ pub(crate) mod session;
 pub(crate) mod sloppy;
 pub(crate) mod status;
 pub(crate) mod steps;
+pub(crate) mod turns;
 pub(crate) mod write;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use quorate_protocol::{Answer, BucketRequest, Request, RequestId, Trace};
+use quorate_protocol::{Answer, BucketRequest, RequestId, Trace};
 use quorate_ring::NodeId;
 
 use crate::api::RequestLogConfig;
@@ -70,6 +71,7 @@ use crate::coordinator::read::ReadState;
 use crate::coordinator::repair::RepairState;
 use crate::coordinator::repairs::Repairs;
 use crate::coordinator::status::StatusState;
+use crate::coordinator::turns::Turns;
 use crate::coordinator::write::WriteState;
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -91,6 +93,7 @@ pub(crate) struct Coordinator {
     timers: BTreeSet<(Time, RequestId, Timer)>,
     hedging: Hedging,
     repairs: Repairs,
+    turns: Turns,
     /// The number of hints that fallbacks were asked to store, and that they have not acknowledged.
     hint_writes: usize,
     is_draining: bool,
@@ -110,6 +113,7 @@ impl Coordinator {
             timers: BTreeSet::new(),
             hedging,
             repairs: Repairs::default(),
+            turns: Turns::default(),
             hint_writes: 0,
             is_draining: false,
             request_log: RequestLogConfig::default(),
@@ -252,6 +256,8 @@ pub(crate) enum Timer {
     Reconnect,
     /// A read repair has waited long enough, and can be sent.
     Repair,
+    /// The write that would end a turn has not arrived in time.
+    Turn,
 }
 
 impl Kind {
@@ -260,17 +266,10 @@ impl Kind {
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Kind::Write(write) => write.bytes,
-            Kind::Forward(forward) => match &forward.request {
-                Request::Write(write) => write.bytes(),
-                _ => 0,
-            },
+            Kind::Forward(forward) => forward.request.bytes(),
+            Kind::Read(read) => read.purpose.bytes(),
             Kind::Prepare(state) => state.writing.bytes,
-            Kind::Read(_)
-            | Kind::Change(_)
-            | Kind::List(_)
-            | Kind::Status(_)
-            | Kind::Repair(_)
-            | Kind::Apply => 0,
+            Kind::Change(_) | Kind::List(_) | Kind::Status(_) | Kind::Repair(_) | Kind::Apply => 0,
         }
     }
 }

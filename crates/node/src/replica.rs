@@ -82,6 +82,8 @@ pub(crate) struct VnodeWrite {
     pub(crate) not_before_ms: u64,
     /// The maximum total size of the siblings of a key after the write, in bytes.
     pub(crate) siblings_bytes_max: usize,
+    /// The memory that the client has for the replies to its commands, in bytes.
+    pub(crate) answer_bytes_max: Option<u32>,
 }
 
 /// The result of a write to one key.

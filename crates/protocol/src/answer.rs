@@ -36,8 +36,7 @@ pub enum KeyAnswer {
     Found(KeyContent),
     /// The key has no value.
     Absent,
-    /// The replies to the Redis commands of a write: an encoded list of
-    /// `quorate_crdt::redis::Reply`.
+    /// The replies to the Redis commands of a request: an encoded list of `quorate_redis::Reply`.
     Replies(Bytes),
 }
 

@@ -193,6 +193,14 @@ pub struct Options {
     /// will check the condition also coordinates the read, so that one clock decides whether the
     /// value has expired. `None` means no.
     pub before_write: Option<bool>,
+    /// A random number that joins a read with `before_write` and the write after it. Between the
+    /// two, the coordinator holds back other exclusive requests for the key, for a short time. A
+    /// client asks for this after its condition has failed, so that it succeeds on a busy key.
+    pub turn: Option<u32>,
+    /// In a bucket of kind `redis`: the memory that the client has for the answer, in bytes. If the
+    /// answer needs more, the request is refused with [`TooLarge`](crate::Refusal::TooLarge), which
+    /// says how much. `None` for no limit.
+    pub answer_bytes_max: Option<u32>,
 }
 
 /// The condition of a conditional write.
@@ -254,6 +262,22 @@ pub struct Get {
     pub key: String,
     /// The quorums and other options.
     pub options: Options,
+    /// In a bucket of kind `redis`: commands that only read, each an encoded
+    /// `quorate_crdt::Operation`. The answer then has their replies in place of the value.
+    pub commands: Option<Vec<Bytes>>,
+}
+
+impl Get {
+    /// Reads the whole value of a key.
+    #[must_use]
+    pub fn new(bucket: impl Into<String>, key: impl Into<String>, options: Options) -> Get {
+        Get {
+            bucket: bucket.into(),
+            key: key.into(),
+            options,
+            commands: None,
+        }
+    }
 }
 
 impl Request {
@@ -316,6 +340,16 @@ impl Request {
             | Request::Buckets
             | Request::Status
             | Request::Repair(_) => false,
+        }
+    }
+
+    /// The size of the values and operations in the request, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        match self {
+            Request::Write(write) => write.bytes(),
+            Request::Get(get) => get.commands.iter().flatten().map(Bytes::len).sum(),
+            _ => 0,
         }
     }
 

@@ -7,9 +7,9 @@ const STEPS: usize = 1 << 23;
 
 /// What a request may still spend: bytes of replies, and steps.
 ///
-/// A step takes 2 to 3 ns. It compares one byte with a pattern, or copies [`Budget::BYTES_PER_STEP`]
-/// bytes. Work in proportion to the size of the request itself is not counted, because that size
-/// has its own limit.
+/// A step takes 2 to 3 ns. It compares one byte with a pattern, or copies a few bytes. Work in
+/// proportion to the size of the request itself is not counted, because that size has its own
+/// limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Budget {
     bytes: usize,

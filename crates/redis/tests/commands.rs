@@ -60,7 +60,7 @@ fn what_is_refused_has_a_reason() {
         ),
         (
             "MEMORY USAGE k",
-            "ERR unknown command 'MEMORY': Quorate keeps values on disk: `quorate g",
+            "ERR unknown command 'MEMORY': Quorate keeps values on disk",
         ),
         ("GET", "ERR wrong number of arguments for 'get' command"),
         (
@@ -70,6 +70,26 @@ fn what_is_refused_has_a_reason() {
     ] {
         let error = Command::of(&words(line)).unwrap_err().to_string();
         assert!(error.starts_with(expected), "{error}");
+    }
+}
+
+#[test]
+fn malformed_arguments_are_refused_as_in_redis() {
+    for (line, expected) in [
+        ("SET a EX 0", "ERR invalid expire time in 'set' command"),
+        ("SET a EX x", "ERR value is not an integer or out of range"),
+        ("SET a NX XX", "ERR syntax error"),
+        (
+            "HSET a 1 b",
+            "ERR wrong number of arguments for 'hset' command",
+        ),
+        ("EXPIRE 5 AB", "ERR Unsupported option AB"),
+    ] {
+        let reply = run(&mut empty(), line);
+        assert_eq!(reply.error().unwrap().to_string(), expected);
+    }
+    for line in ["GET a", "HSET a", "LPUSH a", "SCAN 0"] {
+        assert_eq!(KeyCommand::parse(line), None);
     }
 }
 

@@ -361,16 +361,16 @@ async fn read(
         is_command: true,
         ..Header::default()
     };
-    let request = Request::Get(Get {
-        bucket: CLUSTER_BUCKET.to_owned(),
-        key: ACCESS_KEY.to_owned(),
-        options: Options {
+    let request = Request::Get(Get::new(
+        CLUSTER_BUCKET,
+        ACCESS_KEY,
+        Options {
             r,
             // A fallback without a hint would answer that there is no table.
             sloppy: Some(false),
             ..Options::default()
         },
-    });
+    ));
     match ask(header, request).await.of_key() {
         Ok(KeyAnswer::Found(KeyContent::Values { siblings, .. })) => {
             Ok(siblings.into_iter().map(|found| found.value.data).collect())

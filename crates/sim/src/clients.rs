@@ -299,11 +299,7 @@ impl Client {
         };
         self.explains = options.explain;
         let write_key = |action| KeyWrite::new(BUCKET, &key, action);
-        let get = Request::Get(Get {
-            bucket: BUCKET.to_owned(),
-            key: key.clone(),
-            options,
-        });
+        let get = Request::Get(Get::new(BUCKET, key.clone(), options));
         self.page = None;
         self.extra_values = 0;
         let regroups = workload.has_groups && (id == 0 || rng.random_bool(REGROUPS));

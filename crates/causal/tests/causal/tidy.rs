@@ -5,8 +5,8 @@ use std::fs;
 use std::path::Path;
 
 /// Crates that must make the same decisions in two runs with the same seed.
-const PURE: [&str; 9] = [
-    "causal", "crdt", "merkle", "protocol", "ring", "storage", "node", "gossip", "sim",
+const PURE: [&str; 10] = [
+    "causal", "crdt", "redis", "merkle", "protocol", "ring", "storage", "node", "gossip", "sim",
 ];
 
 /// Random iteration order, clocks and threads must not influence a decision. A clock may be

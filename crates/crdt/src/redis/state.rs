@@ -13,11 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_causal::{Actor, DecodeError, Dot, DotRange, DotSet, Record, Sibling};
+use quorate_redis::{RedisValue, number};
 
-use super::command::number;
 use super::epoch::began_ms;
 use super::item::{Content, Item, Total, epoch_of};
-use super::value::RedisValue;
 use crate::seen::Seen;
 use crate::stamp::Stamp;
 
@@ -217,12 +216,6 @@ impl<'a> State<'a> {
         last.map(|part| part.item.epoch)
     }
 
-    /// Whether a value has expired here. Another region may have extended it.
-    pub(super) fn has_expired(&self) -> bool {
-        let mut parts = self.parts.iter();
-        parts.any(|part| part.is_expired && !part.is_hidden)
-    }
-
     /// The items that later epochs hide, with the deadlines that nothing needs any more.
     pub(super) fn hidden(&self) -> DotSet {
         let parts = self.parts.iter().filter(|part| part.is_hidden);
@@ -324,28 +317,38 @@ impl<'a> State<'a> {
         self.cells.get(&field)
     }
 
-    /// The value that clients see. If regions have created values of several types at the same
-    /// time, a string counts before a hash, and a hash before a set.
+    /// Whether clients see a value.
+    pub(super) fn has_value(&self) -> bool {
+        self.visible().next().is_some()
+    }
+
+    /// The value that clients see.
     pub(super) fn value(&self) -> Option<RedisValue> {
-        let mut fields = BTreeMap::new();
-        for (field, cell) in &self.cells {
-            match (field, cell.text()) {
-                (_, None) => {}
-                (None, Some(text)) => return Some(RedisValue::String(text)),
-                (Some(name), Some(text)) => {
-                    fields.insert(Bytes::copy_from_slice(name), text);
-                }
-            }
+        self.part_of_value(|_| true)
+    }
+
+    /// The value with only some of its fields or elements, which may be none. If regions have
+    /// created values of several types at the same time, a string counts before a hash, and a hash
+    /// before a set.
+    pub(super) fn part_of_value(&self, is_wanted: impl Fn(&[u8]) -> bool) -> Option<RedisValue> {
+        if let Some(text) = self.cell(None).and_then(Cell::text) {
+            return Some(RedisValue::String(text));
         }
-        if !fields.is_empty() {
-            return Some(RedisValue::Hash(fields));
+        if self.cells.values().any(Cell::has_text) {
+            let fields = self.cells.iter().filter_map(|(name, cell)| {
+                let name = name.filter(|name| is_wanted(name))?;
+                Some((Bytes::copy_from_slice(name), cell.text()?))
+            });
+            return Some(RedisValue::Hash(fields.collect()));
         }
         let elements = self.visible().filter_map(|part| match part.item.content {
-            Content::Element(element) => Some(part.sibling.payload.slice_ref(element)),
+            Content::Element(element) if is_wanted(element) => {
+                Some(part.sibling.payload.slice_ref(element))
+            }
             _ => None,
         });
-        let elements: BTreeSet<Bytes> = elements.collect();
-        (!elements.is_empty()).then_some(RedisValue::Set(elements))
+        self.has_value()
+            .then(|| RedisValue::Set(elements.collect()))
     }
 }
 
@@ -384,6 +387,10 @@ impl<'a> Cell<'a> {
         let stamp = self.assigned.map_or(Stamp::default(), |one| one.stamp);
         let sums = self.totals.values();
         sums.filter(move |sum| sum.total.base >= stamp)
+    }
+
+    fn has_text(&self) -> bool {
+        self.assigned.is_some_and(|one| one.text.is_some()) || self.sums().next().is_some()
     }
 
     fn text(&self) -> Option<Bytes> {

@@ -1,7 +1,6 @@
 //! A record with epochs and garbage collection must answer like a value in memory. What pruning
 //! removes must make no difference to clients, now or later.
 
-use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -37,12 +36,8 @@ const COMMANDS: &[&str] = &[
     "SREM x y",
 ];
 
-fn command(line: &str) -> RedisCommand {
-    let words = line.split(' ');
-    let words: Vec<Bytes> = words
-        .map(|word| Bytes::copy_from_slice(word.as_bytes()))
-        .collect();
-    RedisCommand::parse(&words).unwrap().unwrap()
+fn command(line: &str) -> KeyCommand {
+    KeyCommand::parse(line).unwrap()
 }
 
 /// A replica, which begins without a value.
@@ -54,7 +49,7 @@ struct Replica {
 }
 
 impl Replica {
-    fn run(&mut self, commands: &[&RedisCommand], now_ms: u64) -> Vec<Reply> {
+    fn run(&mut self, commands: &[&KeyCommand], now_ms: u64) -> Vec<Reply> {
         let mut next_dot = || {
             self.last_counter += 1;
             DotRange::single(Dot {
@@ -115,15 +110,21 @@ proptest! {
             if end_ms.is_some_and(|end_ms| end_ms <= now_ms) {
                 (value, end_ms) = (None, None);
             }
-            let commands: Vec<RedisCommand> = lines.iter().map(|line| command(line)).collect();
+            let commands: Vec<KeyCommand> = lines.iter().map(|line| command(line)).collect();
             let mut memory = Draft::new(value, end_ms, now_ms);
-            let expected: Vec<Reply> = commands.iter().map(|command| memory.run(command)).collect();
-            (value, end_ms) = (memory.value, memory.expires_ms);
-            let commands: Vec<&RedisCommand> = commands.iter().collect();
+            let expected: Vec<Reply> = memory.run_some(&commands, Budget::for_values(0));
+            (value, end_ms) = (memory.value().cloned(), memory.expires_ms());
+            let commands: Vec<&KeyCommand> = commands.iter().collect();
             prop_assert_eq!(replica.run(&commands, now_ms), expected, "{:?}", lines);
             let state = State::of(&replica.record, now_ms).unwrap();
             let shown = (state.value(), state.end_ms());
             prop_assert_eq!(shown, (value.clone(), end_ms), "{:?}", lines);
+            for line in ["TYPE", "PTTL", "GET", "HMGET a z", "HLEN", "SISMEMBER y", "SMEMBERS"] {
+                let command = [command(line)];
+                let expected = memory.run_some(&command, Budget::for_values(0));
+                let replies = read(&replica.record, &command, now_ms, 0).unwrap();
+                prop_assert_eq!(replies, expected, "{}", line);
+            }
         }
     }
 
@@ -143,7 +144,7 @@ proptest! {
         let mut now_ms = 1_800_000_000_000;
         for (pause_ms, at, lines, meet) in steps {
             now_ms += pause_ms;
-            let commands: Vec<RedisCommand> = lines.iter().map(|line| command(line)).collect();
+            let commands: Vec<KeyCommand> = lines.iter().map(|line| command(line)).collect();
             replicas[at].run(&commands.iter().collect::<Vec<_>>(), now_ms);
             if !meet {
                 continue;

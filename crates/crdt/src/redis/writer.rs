@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 
 use quorate_causal::{Deadline, DotRange, DotSet, Expiry, Record, Sibling};
+use quorate_redis::{Changes, Draft, FieldChange, RedisValue};
 
-use super::draft::{Changes, Draft, FieldChange};
 use super::epoch;
 use super::item::{Content, Item, Total, name_of};
 use super::state::{State, start_of};
-use super::value::RedisValue;
 use crate::stamp::Stamp;
 use crate::write::{Known, NextDot};
 
@@ -35,7 +34,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         next_dot: NextDot<'n>,
     ) -> Self {
         let now_ms = known.now_ms;
-        let is_renewed = draft.changes.is_renewed;
+        let is_renewed = draft.changes().is_renewed;
         // A clock may have jumped, and then the last epoch is far ahead. Its successor need not be
         // later if it removes everything.
         let latest = match is_renewed && start_of(state.latest).is_ahead(now_ms) {
@@ -45,7 +44,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         let next = epoch::after(latest, now_ms, known.random);
         let (epoch, floor) = match state.epoch_of_changes() {
             _ if is_renewed => (next, next),
-            Some(present) if !draft.changes.has_begun => (present, state.floor),
+            Some(present) if !draft.changes().has_begun => (present, state.floor),
             // There is no value, or its last part was removed.
             _ => (next, state.floor),
         };
@@ -64,7 +63,7 @@ impl<'a, 'n> Writer<'a, 'n> {
     }
 
     pub(super) fn write(mut self) -> Record {
-        let changes = &self.draft.changes;
+        let changes = self.draft.changes();
         if *changes == Changes::default() {
             return Record::new();
         }
@@ -80,7 +79,7 @@ impl<'a, 'n> Writer<'a, 'n> {
     }
 
     fn remove_hidden(&mut self) {
-        if self.draft.changes.is_renewed {
+        if self.draft.changes().is_renewed {
             self.removed.join(&self.state.everything());
             return;
         }
@@ -100,7 +99,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         let item = Item {
             epoch: self.epoch,
             floor: self.floor,
-            end_ms: self.draft.expires_ms,
+            end_ms: self.draft.expires_ms(),
             content,
         };
         self.live.push(Sibling {
@@ -111,7 +110,7 @@ impl<'a, 'n> Writer<'a, 'n> {
     }
 
     fn write_all(&mut self) {
-        match &self.draft.value {
+        match self.draft.value() {
             None => self.put(Content::Mark),
             Some(RedisValue::String(text)) => self.put(Content::String(text)),
             Some(RedisValue::Hash(fields)) => {
@@ -129,12 +128,12 @@ impl<'a, 'n> Writer<'a, 'n> {
 
     fn write_changes(&mut self) {
         let draft = self.draft;
-        if let Some(by) = draft.changes.added {
+        if let Some(by) = draft.changes().added {
             self.add(None, by);
         }
         let had_totals = self.remove_changed();
-        for (name, change) in &draft.changes.fields {
-            let text = match &draft.value {
+        for (name, change) in &draft.changes().fields {
+            let text = match draft.value() {
                 Some(RedisValue::Hash(fields)) => fields.get(name),
                 _ => None,
             };
@@ -148,7 +147,7 @@ impl<'a, 'n> Writer<'a, 'n> {
                 (_, None) => {}
             }
         }
-        let elements = draft.changes.elements.iter();
+        let elements = draft.changes().elements.iter();
         let added = elements.filter(|(_, is_added)| **is_added);
         added.for_each(|(element, _)| self.put(Content::Element(element)));
         let mut kept = self.state.current();
@@ -164,8 +163,8 @@ impl<'a, 'n> Writer<'a, 'n> {
     /// removes everything: other regions may have created values of other types. Returns the fields
     /// that had totals.
     fn remove_changed(&mut self) -> BTreeSet<&'a [u8]> {
-        let (changes, mut had_totals) = (&self.draft.changes, BTreeSet::new());
-        let is_over = self.draft.value.is_none() || changes.has_begun;
+        let (changes, mut had_totals) = (self.draft.changes(), BTreeSet::new());
+        let is_over = self.draft.value().is_none() || changes.has_begun;
         for part in self.state.current() {
             let content = part.item.content;
             let is_changed = match (content, content.field()) {
@@ -187,7 +186,7 @@ impl<'a, 'n> Writer<'a, 'n> {
     }
 
     /// Adds to a number: to the total of this actor (rule R7).
-    fn add(&mut self, field: Option<&'a [u8]>, by: i64) {
+    fn add(&mut self, field: Option<&'a [u8]>, by: i128) {
         let range = (self.next_dot)();
         let cell = self.state.cell(field);
         let text = cell.and_then(|cell| cell.assigned);
@@ -208,7 +207,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             total = own.total;
             self.removed.insert_range(own.sibling.range);
         }
-        total.sum = total.sum.saturating_add(by.into());
+        total.sum = total.sum.saturating_add(by);
         self.put_at(range, Content::Total(total));
         // A replica that lacks the text would show a wrong number.
         self.live.extend(text.map(|text| text.sibling.clone()));
@@ -216,25 +215,25 @@ impl<'a, 'n> Writer<'a, 'n> {
 
     fn write_deadlines(&mut self) {
         let (draft, now_ms) = (self.draft, self.known.now_ms);
-        if draft.value.is_none() {
+        if draft.value().is_none() {
             return;
         }
         if self.is_new {
-            if draft.expires_ms.is_some() {
-                let deadline = Deadline::new(draft.expires_ms);
+            if draft.expires_ms().is_some() {
+                let deadline = Deadline::new(draft.expires_ms());
                 let expiry = Expiry::of_value(name_of(self.epoch), deadline, now_ms);
                 self.put_deadline(None, expiry);
             }
             return;
         }
-        if !draft.changes.has_new_end {
+        if !draft.changes().has_new_end {
             return;
         }
         for epoch in self.state.epochs() {
             let stored = self.state.deadline(epoch);
             let present = stored.map_or(Deadline::default(), |s| s.expiry.deadline());
             let since_ms = stored.map_or(now_ms, |s| s.expiry.since_ms());
-            let deadline = present.changed(draft.expires_ms);
+            let deadline = present.changed(draft.expires_ms());
             let expiry = Expiry::of_value(name_of(epoch), deadline, since_ms);
             // The primaries may delete a deadline before they get the hint of a fallback. So a
             // fallback adds a new one, in place of its last one.

@@ -3,8 +3,9 @@
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_crdt::redis::{RedisCommand, RedisValue, Reply};
+use quorate_crdt::redis::{KeyCommand, RedisValue, Reply};
 use quorate_crdt::{Action, Content, Operation, Operations, Value, ValueKind, Write};
+use quorate_redis::Error;
 
 use crate::common::{Replica, START_MS};
 
@@ -27,12 +28,6 @@ fn clocks() -> [[Region; 2]; 3] {
     })
 }
 
-fn words(line: &str) -> Vec<Bytes> {
-    line.split(' ')
-        .map(|word| Bytes::copy_from_slice(word.as_bytes()))
-        .collect()
-}
-
 fn bulk(text: &str) -> Reply {
     Reply::Bulk(Bytes::copy_from_slice(text.as_bytes()))
 }
@@ -41,7 +36,7 @@ impl Region {
     /// Runs commands, which are separated by `;`, at this time after the start. Returns the last
     /// reply, and the change for the other region.
     fn run(&mut self, at_ms: u64, commands: &str) -> (Reply, Record) {
-        let command = |line: &str| RedisCommand::parse(&words(line)).unwrap().unwrap();
+        let command = |line: &str| KeyCommand::parse(line).unwrap();
         let operations = commands
             .split("; ")
             .map(|line| Operation::Redis(command(line)));
@@ -362,7 +357,7 @@ fn commands_answer_as_redis_does() {
         .into_iter()
         .next()
         .unwrap();
-    let error = |text: &str| Reply::Error(text.to_owned());
+    let error = |text| Reply::Error(Error::invalid(text));
     for (commands, reply) in [
         ("GET", Reply::Nil),
         ("SET v NX", Reply::ok()),
@@ -371,17 +366,14 @@ fn commands_answer_as_redis_does() {
         ("SET x EX 100", Reply::ok()),
         ("SET y KEEPTTL; TTL", Reply::Int(100)),
         ("SET z; TTL", Reply::Int(-1)),
-        ("INCR", error("ERR value is not an integer or out of range")),
-        (
-            "HGET f",
-            error("WRONGTYPE Operation against a key holding the wrong kind of value"),
-        ),
+        ("INCR", error("value is not an integer or out of range")),
+        ("HGET f", Reply::Error(Error::WrongType)),
         ("APPEND 12", Reply::Int(3)),
         ("GETRANGE -2 -1", bulk("12")),
         ("GETRANGE 5 9", bulk("")),
         (
             "SET 9223372036854775807; INCR",
-            error("ERR increment or decrement would overflow"),
+            error("increment or decrement would overflow"),
         ),
         ("DEL; TTL", Reply::Int(-2)),
         ("DEL", Reply::Int(0)),
@@ -397,18 +389,4 @@ fn commands_answer_as_redis_does() {
     ] {
         assert_eq!(region.reply(0, commands), reply, "{commands}");
     }
-    for (line, why) in [
-        ("GET a", "ERR wrong number of arguments for 'get' command"),
-        ("SET a EX 0", "ERR invalid expire time in 'set' command"),
-        ("SET a EX x", "ERR value is not an integer or out of range"),
-        ("SET a NX XX", "ERR syntax error"),
-        ("HSET a", "ERR wrong number of arguments for 'hset' command"),
-    ] {
-        assert_eq!(
-            RedisCommand::parse(&words(line)).unwrap(),
-            Err(why.to_owned()),
-            "{line}"
-        );
-    }
-    assert!(RedisCommand::parse(&words("LPUSH a")).is_none());
 }

@@ -1,33 +1,41 @@
 //! Runs the commands that a client has sent together.
 //!
-//! Commands on different keys run at the same time. Those on one key become one request, so they
-//! reach each replica in one piece.
+//! Commands and scripts on different keys run at the same time. Those on one key run in order, and
+//! neighbouring commands become one request, so that they reach each replica in one piece.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use quorate_crdt::redis::{RedisCommand, Reply};
+use futures_util::stream::FuturesUnordered;
+use quorate_redis::{Command, Error, KeyCommand, Reply};
 
-use super::commands::Join;
-use super::keys::Caller;
-use crate::shares::Share;
+use super::Port;
+use super::budget::{Memory, Pace};
+use super::rounds::{self, Call};
+use super::store::{Caller, Store};
+use crate::shares::Client;
 
-/// How many keys of one client are handled at the same time.
-const KEYS_AT_ONCE: usize = 512;
 /// A batch takes no further command if it has so many, or if they have so many bytes.
 const COMMANDS_MAX: usize = 1_000;
 const BYTES_MAX: usize = 1 << 20;
-/// Replies up to this size are not counted, in bytes.
-const SMALL_BYTES: usize = 64;
+/// The same for a client that must send a token first.
+const STRANGER_COMMANDS_MAX: usize = 8;
+/// So many steps are collected before they run. One command or transaction may have more.
+const STEPS_MAX: usize = quorate_crdt::NAMED_MAX;
+/// The memory for replies that every batch has.
+const OWN_BYTES: usize = 64 << 10;
+/// The memory of a command on a key with a small reply, and that of a script that waits.
+const COMMAND_BYTES: usize = 256;
+const SCRIPT_BYTES: usize = 4 << 10;
 
 /// Commands whose replies the client awaits in this order.
 pub(super) struct Batch {
+    port: Arc<Port>,
     slots: Vec<Slot>,
-    /// The keys in the order of their first commands, with their positions.
-    keys: Vec<(Caller, Bytes, Vec<Part>)>,
-    /// The position of a database and a key in `keys`.
-    known: HashMap<(u16, Bytes), usize>,
+    /// What has not run yet.
+    waiting: Option<Waiting>,
     /// The size of the commands, in bytes.
     pub(super) bytes: usize,
     /// Whether the replies are sent before the next command.
@@ -35,34 +43,51 @@ pub(super) struct Batch {
     /// Whether the reply is a message about a subscription.
     pub(super) is_push: bool,
     /// The memory for the replies.
-    memory: Share,
+    pub(super) memory: Memory,
+    pace: Pace,
 }
 
 enum Slot {
-    Ready(Reply),
+    /// The reply, with the name under which its command is counted, if it is.
+    Ready(Option<&'static str>, Reply),
     /// The replies that have arrived, one for each key of the command.
-    Waiting(Vec<Reply>, Join),
+    OnKeys(&'static Command, Vec<Reply>),
     /// The last replies, as a list.
     Last(usize),
 }
 
-struct Part {
-    slot: usize,
-    /// The position among the keys of the command.
-    at: usize,
-    command: RedisCommand,
+/// Steps of one caller. So after `AUTH` or `SELECT`, no step runs together with an earlier one.
+struct Waiting {
+    caller: Arc<Caller>,
+    /// The keys in the order of their first steps. A script may have no key.
+    keys: Vec<(Option<Bytes>, Steps)>,
+    /// The index of each key in `keys`.
+    index: HashMap<Option<Bytes>, usize>,
+    steps: usize,
 }
 
+enum Step {
+    Command(KeyCommand),
+    Script(Box<Call>),
+}
+
+/// Where a reply belongs: its slot, and its place among the keys of the command.
+type Position = (usize, usize);
+
+/// The steps on one key, in order.
+type Steps = Vec<(Position, Step)>;
+
 impl Batch {
-    pub(super) fn new(memory: Share) -> Batch {
+    pub(super) fn new(port: &Arc<Port>, client: Client) -> Batch {
         Batch {
+            port: Arc::clone(port),
             slots: Vec::new(),
-            keys: Vec::new(),
-            known: HashMap::new(),
+            waiting: None,
             bytes: 0,
             is_full: false,
             is_push: false,
-            memory,
+            memory: Memory::new(port.replies.share(Some(client)), OWN_BYTES),
+            pace: Pace::default(),
         }
     }
 
@@ -70,8 +95,9 @@ impl Batch {
         self.slots.is_empty()
     }
 
-    pub(super) fn has_room(&self) -> bool {
-        !self.is_full && !self.is_large()
+    pub(super) fn has_room(&self, is_stranger: bool) -> bool {
+        let is_enough = is_stranger && self.slots.len() >= STRANGER_COMMANDS_MAX;
+        !self.is_full && !self.is_large() && !is_enough
     }
 
     /// Whether the client has probably sent further commands, which belong to another batch.
@@ -79,10 +105,20 @@ impl Batch {
         self.slots.len() >= COMMANDS_MAX || self.bytes >= BYTES_MAX
     }
 
-    /// Adds a reply that is known already.
-    pub(super) fn reply(&mut self, reply: Reply) {
-        let reply = self.keep(reply, false);
-        self.slots.push(Slot::Ready(reply));
+    /// Adds a reply that is known already. `name` is the name under which its command is counted.
+    pub(super) async fn reply(&mut self, name: Option<&'static str>, reply: Reply) {
+        let bytes = reply.size();
+        let reply = match bytes <= COMMAND_BYTES {
+            true => reply,
+            false => self.memory.take(bytes).map(|()| reply).into(),
+        };
+        self.slots.push(Slot::Ready(name, reply));
+        self.pace.spend(bytes).await;
+    }
+
+    /// Counts work besides that for the commands and their replies, in steps.
+    pub(super) async fn spend(&mut self, steps: usize) {
+        self.pace.spend(steps).await;
     }
 
     /// The replies to the last commands become a list.
@@ -90,95 +126,178 @@ impl Batch {
         self.slots.push(Slot::Last(count));
     }
 
-    /// Adds a command on keys.
-    pub(super) fn add(&mut self, caller: &Caller, parts: Vec<(Bytes, RedisCommand)>, join: Join) {
-        let slot = self.slots.len();
-        self.slots
-            .push(Slot::Waiting(vec![Reply::Nil; parts.len()], join));
-        for (at, (key, command)) in parts.into_iter().enumerate() {
-            let next = self.keys.len();
-            let position = *self
-                .known
-                .entry((caller.database, key.clone()))
-                .or_insert(next);
-            if position == next {
-                self.keys.push((caller.clone(), key, Vec::new()));
-            }
-            self.keys[position].2.push(Part { slot, at, command });
+    /// Adds a command on keys. Each key counts as a request for the caller's rate.
+    pub(super) async fn add(
+        &mut self,
+        caller: &Arc<Caller>,
+        command: &'static Command,
+        arguments: &[Bytes],
+    ) {
+        let parts = command.on_keys(arguments);
+        if let Err(error) = self.memory.take(parts.len() * COMMAND_BYTES) {
+            return self.reply(Some(command.name), Reply::Error(error)).await;
         }
+        let slot = self.slots.len();
+        let replies = vec![Reply::Nil; parts.len()];
+        self.slots.push(Slot::OnKeys(command, replies));
+        for (at, (key, part)) in parts.enumerate() {
+            if at > 0 && !caller.admit() {
+                self.run().await;
+                caller.wait_for_quota().await;
+            }
+            let step = ((slot, at), Step::Command(part));
+            self.add_step(caller, Some(key.clone()), step).await;
+        }
+    }
+
+    /// Adds a script.
+    pub(super) async fn add_script(&mut self, command: &'static Command, call: Call) {
+        if let Err(error) = self.memory.take(SCRIPT_BYTES) {
+            return self.reply(Some(command.name), Reply::Error(error)).await;
+        }
+        let position = (self.slots.len(), 0);
+        self.slots.push(Slot::OnKeys(command, vec![Reply::Nil]));
+        let (caller, key) = (Arc::clone(&call.caller), call.key.clone());
+        let step = (position, Step::Script(Box::new(call)));
+        self.add_step(&caller, key, step).await;
+    }
+
+    async fn add_step(&mut self, caller: &Arc<Caller>, key: Option<Bytes>, step: (Position, Step)) {
+        let must_run = |all: &Waiting| all.steps >= STEPS_MAX || !Arc::ptr_eq(&all.caller, caller);
+        if self.waiting.as_ref().is_some_and(must_run) {
+            self.run().await;
+        }
+        let bytes = COMMAND_BYTES + key.as_ref().map_or(0, Bytes::len);
+        let waiting = self.waiting.get_or_insert_with(|| Waiting {
+            caller: Arc::clone(caller),
+            keys: Vec::new(),
+            index: HashMap::new(),
+            steps: 0,
+        });
+        let at = *waiting.index.entry(key.clone()).or_insert_with(|| {
+            waiting.keys.push((key, Vec::new()));
+            waiting.keys.len() - 1
+        });
+        waiting.keys[at].1.push(step);
+        waiting.steps += 1;
+        self.pace.spend(bytes).await;
     }
 
     /// Runs all commands. Afterwards, all replies are known.
     pub(super) async fn run(&mut self) {
-        self.known.clear();
-        let keys = std::mem::take(&mut self.keys).into_iter();
-        let running = keys.map(|(caller, key, parts)| async move {
-            let (places, commands): (Vec<_>, Vec<_>) = parts
-                .into_iter()
-                .map(|part| ((part.slot, part.at), part.command))
-                .unzip();
-            let replies = caller.run(&key, &commands).await;
-            (places, commands, replies)
-        });
-        let mut running = futures_util::stream::iter(running).buffer_unordered(KEYS_AT_ONCE);
-        while let Some((places, commands, replies)) = running.next().await {
-            for (((slot, at), command), reply) in places.into_iter().zip(&commands).zip(replies) {
-                let reply = self.keep(reply, command.only_reads());
-                if let Slot::Waiting(waiting, _) = &mut self.slots[slot] {
-                    waiting[at] = reply;
+        let Some(Waiting { caller, keys, .. }) = self.waiting.take() else {
+            return;
+        };
+        let (slots, mut running) = (&mut self.slots, FuturesUnordered::new());
+        let mut keep = |replies: Vec<(Position, Reply)>| {
+            for ((slot, at), reply) in replies {
+                if let Slot::OnKeys(_, replies) = &mut slots[slot] {
+                    replies[at] = reply;
                 }
             }
+        };
+        // A key begins only when the store has a place for it. So the port has no more keys under
+        // way than places.
+        for (key, steps) in keys {
+            let mut entering = std::pin::pin!(caller.enter());
+            let store = loop {
+                tokio::select! {
+                    biased;
+                    store = &mut entering => break store,
+                    Some(replies) = running.next() => keep(replies),
+                }
+            };
+            running.push(run_key(&caller, store, key, steps, &self.memory));
+            self.pace.spend(COMMAND_BYTES).await;
         }
-    }
-
-    /// Returns a reply, or an error if there is no memory for it.
-    fn keep(&mut self, reply: Reply, only_reads: bool) -> Reply {
-        match reply.size() <= SMALL_BYTES || self.memory.grow(reply.size()) {
-            true => reply,
-            false => no_room(only_reads),
+        while let Some(replies) = running.next().await {
+            keep(replies);
         }
     }
 
     /// Runs all commands, and returns their replies in order, with their memory.
-    pub(super) async fn finish(mut self) -> (Vec<Reply>, Share) {
+    pub(super) async fn finish(mut self) -> (Vec<Reply>, Memory) {
         self.run().await;
         let mut replies = Vec::with_capacity(self.slots.len());
         for slot in self.slots {
-            let reply = match slot {
-                Slot::Ready(reply) => reply,
-                Slot::Waiting(replies, join) => join.reply(replies),
-                Slot::Last(count) => Reply::Array(replies.split_off(replies.len() - count)),
+            let (name, reply) = match slot {
+                Slot::Ready(name, reply) => (name, reply),
+                Slot::OnKeys(command, replies) => (Some(command.name), command.join(replies)),
+                Slot::Last(count) => {
+                    let last = replies.split_off(replies.len() - count);
+                    (Some("exec"), Reply::Array(last))
+                }
             };
+            if let Some(name) = name {
+                self.port.count(name, &reply);
+            }
             replies.push(reply);
+            self.pace.spend(Reply::BYTES).await;
         }
         (replies, self.memory)
     }
 }
 
-fn no_room(only_reads: bool) -> Reply {
-    Reply::Error(match only_reads {
-        true => "OOM too many replies are in memory: send fewer commands at once".to_owned(),
-        false => "ERR the command was carried out, but too many replies are in memory to return \
-                  its own"
-            .to_owned(),
-    })
+/// Runs the steps on one key in order.
+async fn run_key(
+    caller: &Arc<Caller>,
+    store: Result<Store, Error>,
+    key: Option<Bytes>,
+    steps: Steps,
+    memory: &Memory,
+) -> Vec<(Position, Reply)> {
+    let (positions, steps): (Vec<_>, Vec<_>) = steps.into_iter().unzip();
+    let (mut steps, mut first) = (steps.into_iter().peekable(), Some(store));
+    let mut replies = Vec::with_capacity(positions.len());
+    while let Some(is_script) = steps.peek().map(Step::is_script) {
+        let (mut commands, mut scripts) = (Vec::new(), Vec::new());
+        while let Some(step) = steps.next_if(|step| step.is_script() == is_script) {
+            match step {
+                Step::Command(command) => commands.push(command),
+                Step::Script(call) => scripts.push(*call),
+            }
+        }
+        let store = first.take();
+        let Some(key) = key.as_ref().filter(|_| !is_script) else {
+            // A script has no place while it waits for others.
+            drop(store);
+            replies.extend(Box::pin(rounds::run(scripts, memory)).await);
+            continue;
+        };
+        let store = match store {
+            Some(store) => store,
+            None => caller.enter().await,
+        };
+        replies.extend(match store {
+            Ok(store) => store.run(key, &commands, memory).await,
+            Err(error) => vec![Reply::Error(error); commands.len()],
+        });
+    }
+    positions.into_iter().zip(replies).collect()
 }
 
-/// Some clients send all commands again if the first reply has one of these codes. That must not
-/// happen if another command was carried out. `is_all` says whether the client has sent no others.
+impl Step {
+    fn is_script(&self) -> bool {
+        matches!(self, Step::Script(_))
+    }
+}
+
+/// Some clients send all commands again if the first reply has the code `LOADING` or `NOREPLICAS`.
+/// That must not happen if another command was carried out. `is_all` says whether the client has
+/// sent no others.
 pub(super) fn prevent_repetition(replies: &mut [Reply], is_all: bool) {
-    let code_of = |reply: &Reply| match reply {
-        Reply::Error(error) => ["LOADING", "NOREPLICAS"]
-            .into_iter()
-            .find(|code| error.starts_with(code)),
-        _ => None,
+    let is_repeated = |reply: &Reply| {
+        matches!(
+            reply.error(),
+            Some(Error::Loading(_) | Error::NoReplicas(_))
+        )
     };
-    if is_all && replies.iter().all(|reply| code_of(reply).is_some()) {
+    if is_all && replies.iter().all(is_repeated) {
         return;
     }
     for reply in replies {
-        if let (Some(code), Reply::Error(error)) = (code_of(reply), &mut *reply) {
-            *error = format!("ERR{}", &error[code.len()..]);
+        if let Reply::Error(Error::Loading(why) | Error::NoReplicas(why)) = reply {
+            *reply = Reply::Error(Error::Unavailable(std::mem::take(why)));
         }
     }
 }
@@ -189,12 +308,15 @@ mod tests {
 
     #[test]
     fn a_pipeline_is_repeated_only_as_a_whole() {
-        let lost = || Reply::Error("NOREPLICAS nobody is there".to_owned());
+        let lost = || Reply::Error(Error::NoReplicas("no node is there".into()));
         let mut failed = vec![lost(), lost()];
         prevent_repetition(&mut failed, true);
         assert_eq!(failed, [lost(), lost()]);
         let mut mixed = vec![lost(), Reply::Int(1)];
         prevent_repetition(&mut mixed, true);
-        assert_eq!(mixed[0], Reply::Error("ERR nobody is there".to_owned()));
+        assert_eq!(
+            mixed[0].error().unwrap().to_string(),
+            "ERR no node is there"
+        );
     }
 }

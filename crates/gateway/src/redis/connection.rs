@@ -2,86 +2,63 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use bytes::{Bytes, BytesMut};
-use quorate_crdt::redis::Reply;
+use bytes::Bytes;
+use quorate_redis::{
+    Arguments, Budget, Command, Error, PortCommand, Reply, ReplyWriter, Run, shown,
+};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
 use super::batch::{Batch, prevent_repetition};
-use super::commands::{self, Command, Described, StoreCommand};
+use super::budget::size_of;
 use super::inbox::Inbox;
-use super::keys::{Caller, bucket_of, error_of};
-use super::session::Session;
-use super::write;
-use super::{Outcome, Port};
+use super::session::{self, Session};
+use super::transaction::Transaction;
+use super::{Outcome, Port, info_text};
 use crate::shares::Client;
-use quorate_protocol::{Answer, BucketAction, BucketRequest, Refusal, Request};
 
-/// The maximum size of a command in bytes. It may have many values.
-const COMMAND_BYTES_MAX: usize = 64 << 20;
-/// The limits for clients that have not sent a token yet, but must.
-const STRANGERS: quorate_resp::Limits = quorate_resp::Limits {
-    words_max: 10,
-    bytes_max: 16 << 10,
-};
 /// The first words of the lines of an HTTP request.
 const BROWSER: [&[u8]; 2] = [b"post", b"host:"];
 
 /// A connection of a Redis client.
 pub(super) struct Connection {
+    port: Arc<Port>,
     session: Session,
     client: Client,
     /// The commands after `MULTI`.
-    queue: Option<Queue>,
+    transaction: Option<Transaction>,
     /// Whether the client has sent a `WATCH`, which was refused. Some clients go on with `MULTI`,
     /// and would take the transaction for a success.
     has_watched: bool,
     is_over: bool,
 }
 
-#[derive(Default)]
-struct Queue {
-    commands: Vec<(&'static Described, Vec<Bytes>)>,
-    /// The size of the commands.
-    bytes: usize,
-    has_failed: bool,
+/// Whether a client without a token may send a command, although it needs one.
+fn is_open(command: &Command) -> bool {
+    use PortCommand::{Auth, Hello, Quit, Reset};
+    matches!(command.run, Run::Port(Auth | Hello | Quit | Reset))
 }
 
-fn size_of(words: &[Bytes]) -> usize {
-    words.iter().map(|word| word.len() + 32).sum()
+/// Whether the reply to a command is sent alone. It may have another version than those before.
+fn is_alone(command: &Command) -> bool {
+    use PortCommand::{Hello, Reset, Subscribe, Unsubscribe};
+    matches!(
+        command.run,
+        Run::Port(Hello | Reset | Subscribe | Unsubscribe)
+    )
 }
 
 impl Connection {
     pub(super) fn new(port: Arc<Port>, client: Client) -> Connection {
-        let id = port.next_client.fetch_add(1, Ordering::Relaxed);
-        let caller = Caller {
-            backend: port.restricted.of(None, Some(client)),
-            port,
-            database: 0,
-        };
         Connection {
-            session: Session::new(caller, id),
+            session: Session::new(&port, client),
+            port,
             client,
-            queue: None,
+            transaction: None,
             has_watched: false,
             is_over: false,
         }
-    }
-
-    fn limits(&self) -> quorate_resp::Limits {
-        match self.session.needs_token() {
-            true => STRANGERS,
-            false => quorate_resp::Limits {
-                bytes_max: COMMAND_BYTES_MAX.max(2 * self.port().limits.value_bytes_max),
-                ..quorate_resp::Limits::default()
-            },
-        }
-    }
-
-    fn port(&self) -> &Port {
-        &self.session.caller.port
     }
 
     /// Serves the client until it leaves, or until the port closes and all replies are sent.
@@ -90,50 +67,40 @@ impl Connection {
         stream: S,
         mut closing: watch::Receiver<bool>,
     ) -> io::Result<()> {
-        let port = Arc::clone(&self.session.caller.port);
+        let port = Arc::clone(&self.port);
         let (from, mut to) = tokio::io::split(stream);
-        let mut inbox = Inbox::new(from, port.received.share(Some(self.client)));
+        let mut inbox = Inbox::new(from, Arc::clone(&port), self.client);
         while !self.is_over {
-            let mut batch = Batch::new(port.replies.share(Some(self.client)));
+            let mut batch = Batch::new(&port, self.client);
             self.take_commands(&mut inbox, &mut batch).await;
             if !batch.is_empty() {
-                let is_push = batch.is_push;
+                let (is_push, is_large) = (batch.is_push, batch.is_large());
                 // The memory of the replies is free after they were sent.
-                let is_large = batch.is_large();
                 let (mut replies, _memory) = batch.finish().await;
+                inbox.taken_bytes = self.transaction.as_ref().map_or(0, Transaction::bytes);
                 prevent_repetition(&mut replies, !is_large && inbox.has_nothing_more());
-                let replies = self.write(&replies, is_push);
-                inbox.send(&mut to, &replies).await?;
+                let pieces = ReplyWriter::new(replies, self.session.version, is_push);
+                let sent = inbox.send(&mut to, pieces).await?;
+                port.stats.sent(sent);
+                self.session.caller.charge_bytes(sent);
                 // Commands that were not read yet have not run.
                 self.is_over |= *closing.borrow();
                 continue;
             }
             let is_idle = inbox.is_empty();
-            let (idle_max, is_stranger) = (port.limits.idle_max, self.session.needs_token());
-            let is_over = tokio::select! {
-                biased;
-                more = inbox.wait(&port.limits) => !more?,
-                _ = closing.wait_for(|closes| *closes), if is_idle => true,
-                () = tokio::time::sleep(idle_max), if is_stranger => true,
-            };
-            self.is_over |= is_over;
+            let has_token = self.session.caller.credential.is_some();
+            let is_stranger = self.session.needs_token();
+            self.is_over = self.is_over
+                || tokio::select! {
+                    biased;
+                    more = inbox.wait() => !more?,
+                    _ = closing.wait_for(|closes| *closes), if is_idle => true,
+                    () = tokio::time::sleep(port.limits.idle_max), if is_stranger || has_token => {
+                        is_stranger || self.session.check_token().is_err()
+                    }
+                };
         }
         inbox.close(to).await
-    }
-
-    fn write(&self, replies: &[Reply], is_push: bool) -> BytesMut {
-        let (mut out, version) = (BytesMut::new(), self.session.version);
-        for reply in replies {
-            match reply {
-                Reply::Array(parts) if is_push => write::push(&mut out, parts, version),
-                reply => write::put(&mut out, reply, version),
-            }
-        }
-        if let Some(credential) = &self.session.credential {
-            self.port().quotas.charge_bytes(credential, out.len());
-        }
-        self.port().stats.sent(out.len());
-        out
     }
 
     /// Takes the commands that have arrived.
@@ -142,14 +109,20 @@ impl Connection {
         inbox: &mut Inbox<R>,
         batch: &mut Batch,
     ) {
-        while batch.has_room() && !self.is_over {
-            let words = match inbox.next(&self.limits()) {
-                Ok(Some(words)) => words,
+        while batch.has_room(inbox.is_stranger) && !self.is_over {
+            let next = match inbox.next().await {
+                Ok(Some(words)) if batch.is_empty() => self.session.check_token().map(|()| words),
+                Ok(Some(words)) => Ok(words),
                 Ok(None) => return,
+                // The batch releases its memory when it has run.
+                Err(Error::NoRoom(_)) if !batch.is_empty() => return,
+                Err(error) => Err(error),
+            };
+            let words = match next {
+                Ok(words) => words,
                 Err(error) => {
-                    batch.reply(Reply::Error(error));
                     self.is_over = true;
-                    return;
+                    return batch.reply(Some("unknown"), Reply::Error(error)).await;
                 }
             };
             // A web page can send requests to this port. Their bodies may contain commands.
@@ -157,202 +130,196 @@ impl Connection {
                 .iter()
                 .any(|word| words[0].eq_ignore_ascii_case(word))
             {
-                tracing::warn!("a web browser tried to use the port for Redis clients");
+                let why =
+                    "a web browser or another HTTP client has used the port for Redis clients";
+                self.port.stats.count("http", Outcome::Denied);
+                self.port
+                    .stats
+                    .log_first_refusal("http", Outcome::Denied, &why);
                 self.is_over = true;
                 return;
             }
-            let described = commands::check(&words);
-            let is_alone = described.as_ref().is_ok_and(|command| command.is_alone());
-            if is_alone && !batch.is_empty() {
+            let command = Command::of(&words);
+            let is_alone = command.as_ref().is_ok_and(|command| is_alone(command));
+            let caller = &self.session.caller;
+            if batch.is_empty() {
+                caller.wait_for_quota().await;
+            } else if is_alone || !caller.admit() {
+                // The commands before it must not wait.
                 return inbox.put_back(words);
             }
-            if let Some(credential) = &self.session.credential {
-                let quotas = &self.port().quotas;
-                if batch.is_empty() {
-                    quotas.wait(credential).await;
-                } else if quotas.admit(credential).is_err() {
-                    // The commands before it must not wait.
-                    return inbox.put_back(words);
-                }
-                quotas.charge_bytes(credential, size_of(&words));
-            }
-            batch.bytes += size_of(&words);
-            self.count(&described, &words);
-            self.take(described, words, batch).await;
-            inbox.queued = self.queue.as_ref().map_or(0, |queue| queue.bytes);
-            if is_alone {
-                return;
-            }
-        }
-    }
-
-    fn count(&self, described: &Result<&'static Described, String>, words: &[Bytes]) {
-        let stats = &self.port().stats;
-        stats.received(words.iter().map(Bytes::len).sum());
-        match described {
-            Ok(command) => stats.count(command.name, Outcome::Ok),
-            Err(_) => {
-                let name = commands::refused_name(&words[0]).unwrap_or("unknown");
-                stats.count(name, Outcome::Unsupported);
-                let why = commands::reason_against(name).unwrap_or("unknown command");
-                stats.log_first_refusal(name, Outcome::Unsupported, &why);
-            }
+            let bytes = size_of(&words);
+            caller.charge_bytes(bytes);
+            batch.bytes += bytes;
+            batch.is_full |= is_alone;
+            inbox.taken_bytes += bytes;
+            self.take(command, words, inbox.limits(), batch).await;
+            inbox.is_stranger = self.session.needs_token();
         }
     }
 
     /// Takes a command. Most commands only join the batch.
     async fn take(
         &mut self,
-        described: Result<&'static Described, String>,
+        command: Result<&'static Command, Error>,
         words: Vec<Bytes>,
+        limits: quorate_redis::Limits,
         batch: &mut Batch,
     ) {
-        let is_open = described.as_ref().is_ok_and(|command| command.is_open());
-        if self.session.needs_token() && !is_open {
-            return batch.reply(Reply::Error("NOAUTH Authentication required.".to_owned()));
+        let name = match &command {
+            Ok(command) => command.name,
+            Err(_) => Command::label(&words[0]),
+        };
+        if self.session.needs_token() && !command.as_ref().is_ok_and(|command| is_open(command)) {
+            // A load balancer has no token, and must still see whether the node works.
+            let not_ready = (name == "ping").then(|| self.session.check_ready().err());
+            let no_token = Error::NoAuth("Authentication required.".into());
+            let error = not_ready.flatten().unwrap_or(no_token);
+            return batch.reply(Some(name), Reply::Error(error)).await;
         }
-        let ends_transaction = |command: &&Described| command.ends_transaction();
-        if let Some(queue) = &mut self.queue
-            && !described.as_ref().is_ok_and(ends_transaction)
+        if name == "unknown" {
+            // The error shows arguments, which do not belong in the log.
+            let why = format!("Redis has no command '{}'", shown(&words[0]).escape_debug());
+            self.port
+                .stats
+                .log_first_refusal(name, Outcome::Unsupported, &why);
+        }
+        if let Some(transaction) = &mut self.transaction
+            && command
+                .as_ref()
+                .map_or(true, |command| Transaction::takes(command))
         {
-            return batch.reply(queue.add(described, words).unwrap_or_else(Reply::Error));
+            return match transaction.add(command, words, limits) {
+                Ok(()) => batch.reply(None, Reply::Simple("QUEUED".to_owned())).await,
+                Err(error) => batch.reply(Some(name), Reply::Error(error)).await,
+            };
         }
-        self.has_watched |= words[0].eq_ignore_ascii_case(b"watch");
-        let command = described.and_then(|described| commands::parse(described, &words));
-        if let Ok(Command::Exec) = command
-            && let Some(queue) = self.queue.take()
-        {
-            return self.execute(queue, batch).await;
+        self.has_watched |= name == "watch";
+        match command {
+            Ok(command) if matches!(command.run, Run::Port(PortCommand::Exec)) => {
+                if let Err(error) = self.execute(batch).await {
+                    batch.reply(Some(name), Reply::Error(error)).await;
+                }
+            }
+            Ok(command) => self.run(command, &words[1..], batch).await,
+            Err(error) => batch.reply(Some(name), Reply::Error(error)).await,
         }
-        self.run(command, batch).await;
     }
 
     /// `EXEC`: runs the commands of a transaction.
-    async fn execute(&mut self, queue: Queue, batch: &mut Batch) {
-        let why = match (std::mem::take(&mut self.has_watched), queue.has_failed) {
+    async fn execute(&mut self, batch: &mut Batch) -> Result<(), Error> {
+        let transaction = self.transaction.take();
+        let commands = transaction
+            .ok_or(Error::invalid("EXEC without MULTI"))?
+            .finish();
+        let why = match (std::mem::take(&mut self.has_watched), commands) {
             (true, _) => "WATCH was refused before it",
-            (_, true) => "of previous errors.",
-            _ => {
-                let count = queue.commands.len();
-                for (described, words) in queue.commands {
-                    // As in Redis, a malformed argument is an error only now.
-                    self.run(commands::parse(described, &words), batch).await;
+            (_, None) => "of previous errors.",
+            (_, Some(commands)) => {
+                let count = commands.len();
+                for (command, words) in commands {
+                    self.run(command, &words[1..], batch).await;
                 }
-                return batch.join_last(count);
+                batch.join_last(count);
+                return Ok(());
             }
         };
         let error = format!("EXECABORT Transaction discarded because {why}");
-        batch.reply(Reply::Error(error));
+        Err(Error::from_text(error))
     }
 
     /// Runs a command, or adds it to the batch.
-    async fn run(&mut self, command: Result<Command, String>, batch: &mut Batch) {
-        let reply = match command {
-            Ok(Command::OnKeys(parts, join)) => {
-                return batch.add(&self.session.caller, parts, join);
+    async fn run(&mut self, command: &'static Command, words: &[Bytes], batch: &mut Batch) {
+        let (caller, arguments) = (&self.session.caller, Arguments::new(command.name, words));
+        let reply = match command.run {
+            Run::OneKey(_) | Run::EachKey(..) => return batch.add(caller, command, words).await,
+            Run::Alone(function) => {
+                let mut budget = Budget::for_values(self.port.limits.value_bytes_max);
+                let steps = budget.steps();
+                let reply = function(arguments, &mut budget);
+                batch.spend(steps - budget.steps()).await;
+                reply
             }
-            Ok(Command::OnStore(command)) => {
-                batch.run().await;
-                batch.is_full = true;
-                run_on_store(&self.session.caller, command).await
-            }
-            Ok(Command::OnSession(name, words)) => {
-                batch.is_push = name.ends_with("subscribe");
-                if name == "wait" {
-                    batch.run().await;
+            Run::Port(how @ (PortCommand::Eval | PortCommand::EvalSha)) => {
+                match caller.script_call(arguments, how == PortCommand::EvalSha) {
+                    Ok(call) => return batch.add_script(command, call).await,
+                    Err(error) => Err(error),
                 }
-                self.session.answer(name, &words).await
             }
-            Ok(Command::Multi) => {
-                self.queue = Some(Queue::default());
+            Run::Port(other) => Box::pin(self.run_here(other, arguments, batch)).await,
+        };
+        batch.reply(Some(command.name), reply.into()).await;
+    }
+
+    /// Carries out a command on the connection, on the server, or on a whole database.
+    async fn run_here(
+        &mut self,
+        command: PortCommand,
+        mut arguments: Arguments<'_>,
+        batch: &mut Batch,
+    ) -> Result<Reply, Error> {
+        use PortCommand as P;
+        if let P::Scan | P::Keys | P::DbSize | P::Rename | P::FlushDb | P::FlushAll | P::Wait =
+            command
+        {
+            // It sees the effect of all commands before it.
+            batch.run().await;
+            batch.is_full = true;
+        }
+        let caller = Arc::clone(&self.session.caller);
+        let session = &mut self.session;
+        match command {
+            P::Scan => caller.scan(arguments, &batch.memory).await,
+            P::Keys => caller.keys(arguments.word()?, &batch.memory).await,
+            P::DbSize => caller.count_keys().await.map(Reply::count),
+            P::Rename => {
+                let (from, to) = (arguments.word()?, arguments.word()?);
+                caller.enter().await?.rename(from, to, &batch.memory).await
+            }
+            P::FlushDb | P::FlushAll => {
+                let store = caller.enter().await?;
+                store.flush(arguments, command == P::FlushAll).await
+            }
+            P::Wait => {
+                arguments.integer()?;
+                caller.enter().await?.other_copies().await
+            }
+            P::Script => caller.script(arguments).await,
+            P::Info => {
+                let (port, sections) = (&self.port, arguments.rest());
+                let text = info_text::info(&port.stats, &caller.backend, port.number, sections);
+                Ok(Reply::bulk(text.await))
+            }
+            P::Time => Ok(session::time()),
+            P::Ping => session.ping(arguments.rest()),
+            P::Select => session.select(arguments),
+            P::Auth => session.auth(arguments.rest()).await,
+            P::Hello => session.hello(arguments).await,
+            P::Client => session.client(arguments),
+            P::Subscribe | P::Unsubscribe => {
+                batch.is_push = true;
+                session.subscribe(&arguments, command == P::Subscribe)
+            }
+            P::Multi => {
+                self.transaction = Some(Transaction::default());
                 Ok(Reply::ok())
             }
-            Ok(Command::Exec) => Err("ERR EXEC without MULTI".to_owned()),
-            Ok(Command::Discard) => match self.queue.take() {
-                Some(_) => {
-                    self.has_watched = false;
-                    Ok(Reply::ok())
-                }
-                None => Err("ERR DISCARD without MULTI".to_owned()),
-            },
-            Ok(Command::Unwatch) => {
-                self.has_watched = false;
+            P::Discard if self.transaction.is_none() => {
+                Err(Error::invalid("DISCARD without MULTI"))
+            }
+            P::Discard | P::Unwatch => {
+                (self.transaction, self.has_watched) = (None, false);
                 Ok(Reply::ok())
             }
-            Ok(Command::Quit) => {
+            P::Reset => {
+                (self.transaction, self.has_watched) = (None, false);
+                Ok(session.reset())
+            }
+            P::Quit => {
                 self.is_over = true;
                 Ok(Reply::ok())
             }
-            Ok(Command::Reset) => {
-                (self.queue, self.has_watched) = (None, false);
-                Ok(self.session.reset())
-            }
-            Err(error) => Err(error),
-        };
-        batch.reply(reply.unwrap_or_else(Reply::Error));
-    }
-}
-
-impl Queue {
-    /// Adds a command between `MULTI` and `EXEC`.
-    fn add(
-        &mut self,
-        described: Result<&'static Described, String>,
-        words: Vec<Bytes>,
-    ) -> Result<Reply, String> {
-        let checked = described.and_then(|command| match command.name {
-            "multi" => Err("ERR MULTI calls can not be nested".to_owned()),
-            "auth" | "hello" | "subscribe" | "unsubscribe" => Err(format!(
-                "ERR {} is not allowed in transactions",
-                command.name.to_uppercase()
-            )),
-            _ => Ok(command),
-        });
-        self.has_failed |= checked.is_err();
-        let described = checked?;
-        if !self.has_failed {
-            self.bytes += size_of(&words);
-            self.commands.push((described, words));
-        }
-        Ok(Reply::Simple("QUEUED".to_owned()))
-    }
-}
-
-async fn run_on_store(caller: &Caller, command: StoreCommand) -> Result<Reply, String> {
-    match command {
-        StoreCommand::Scan(words) => caller.scan(&words).await,
-        StoreCommand::Keys(pattern) => caller.keys(&pattern).await,
-        StoreCommand::DbSize => caller.count_keys().await.map(Reply::count),
-        StoreCommand::Rename(from, to) => caller.rename(&from, &to).await,
-        StoreCommand::Eval {
-            text,
-            keys,
-            arguments,
-        } => caller.eval(text, keys, arguments).await,
-        StoreCommand::Flush { all } => {
-            let databases = match all {
-                true => 0..super::info::DATABASES,
-                false => caller.database..caller.database + 1,
-            };
-            for database in databases {
-                let clear = Request::Bucket(BucketRequest {
-                    bucket: bucket_of(database),
-                    action: BucketAction::Clear,
-                });
-                match caller.call(clear).await {
-                    // The bucket is created with the first write.
-                    Answer::Bucket(_) | Answer::Refused(Refusal::NotFound(_)) => {}
-                    Answer::Refused(Refusal::Unavailable { .. }) => {
-                        return Err(format!(
-                            "NOREPLICAS all regions must be in reach to delete everything in \
-                             bucket '{}'",
-                            bucket_of(database)
-                        ));
-                    }
-                    answer => return Err(error_of(answer, true)),
-                }
-            }
-            Ok(Reply::ok())
+            P::Exec | P::Eval | P::EvalSha => unreachable!("the callers carry it out"),
         }
     }
 }

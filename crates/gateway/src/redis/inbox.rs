@@ -1,82 +1,133 @@
 //! What a client has sent, as far as it was not carried out.
 
+use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::FutureExt as _;
-use quorate_resp::CommandReader;
+use quorate_redis::{CommandReader, Error, WORD_BYTES};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
 
-use crate::Limits;
+use super::Port;
+use super::budget::{Memory, Pace, size_of};
 use crate::min_rate::bytes_in;
-use crate::shares::Share;
+use crate::shares::Client;
 
-/// The size of the memory for received bytes that every connection has.
-const FREE_BYTES: usize = 16 << 10;
+/// The memory for received bytes that every connection has.
+const OWN_BYTES: usize = 32 << 10;
+/// How much a client may send while it reads no replies, in bytes.
+const AHEAD_BYTES_MAX: usize = 64 << 20;
+/// The maximum size of a command in bytes. It may have many values.
+const COMMAND_BYTES_MAX: usize = 64 << 20;
+/// The limits for clients that have not sent a token yet, but must.
+const STRANGERS: quorate_redis::Limits = quorate_redis::Limits {
+    words_max: 10,
+    bytes_max: 2 << 10,
+};
 /// How long a closed connection still reads. Otherwise the system would reset it, and the client
 /// would lose the last replies.
 const LINGER_TIME_MAX: Duration = Duration::from_secs(1);
-const OUT_OF_MEMORY: &str = "OOM too many bytes of unfinished commands are in memory";
 
 /// The received bytes, and the commands in them.
 pub(super) struct Inbox<R> {
+    port: Arc<Port>,
     from: R,
+    /// Where the next bytes arrive.
+    buffer: BytesMut,
+    /// The bytes that have arrived, and their memory.
+    received: VecDeque<Bytes>,
+    received_bytes: usize,
     reader: CommandReader,
-    received: BytesMut,
     /// A command that waits for the replies before it.
     next: Option<Vec<Bytes>>,
-    memory: Share,
-    /// The size of `memory`.
-    held: usize,
-    /// The size of the commands that wait for `EXEC`.
-    pub(super) queued: usize,
+    memory: Memory,
+    pace: Pace,
     /// Until when an unfinished command must make progress, and how much it has made.
     progress: Option<(Instant, usize)>,
+    /// The memory of the commands that were taken, and are not answered yet.
+    pub(super) taken_bytes: usize,
+    /// Whether the client must send a token first. It then gets only a few kilobytes.
+    pub(super) is_stranger: bool,
 }
 
 impl<R: AsyncRead + Unpin> Inbox<R> {
-    pub(super) fn new(from: R, memory: Share) -> Self {
+    pub(super) fn new(from: R, port: Arc<Port>, client: Client) -> Self {
         Inbox {
+            memory: Memory::new(port.received.share(Some(client)), OWN_BYTES),
+            is_stranger: port.rules.requires_token,
+            port,
             from,
+            buffer: BytesMut::new(),
+            received: VecDeque::new(),
+            received_bytes: 0,
             reader: CommandReader::default(),
-            received: BytesMut::new(),
             next: None,
-            memory,
-            held: 0,
-            queued: 0,
+            pace: Pace::default(),
             progress: None,
+            taken_bytes: 0,
         }
     }
 
-    /// Takes the next command, if it has arrived.
+    /// The limits of a command, and of all commands of a transaction together.
+    pub(super) fn limits(&self) -> quorate_redis::Limits {
+        match self.is_stranger {
+            true => STRANGERS,
+            false => quorate_redis::Limits {
+                bytes_max: COMMAND_BYTES_MAX.max(2 * self.port.limits.value_bytes_max),
+                ..quorate_redis::Limits::default()
+            },
+        }
+    }
+
+    /// Takes the next command, if it has arrived. It has at least one word.
     ///
     /// # Errors
-    /// The last reply of the connection.
-    pub(super) fn next(
-        &mut self,
-        limits: &quorate_resp::Limits,
-    ) -> Result<Option<Vec<Bytes>>, String> {
+    /// After [`Error::NoRoom`], the caller may release memory, and call again. Any other error is
+    /// the last reply of the connection.
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<Bytes>>, Error> {
+        if let Some(words) = self.next.take() {
+            return Ok(Some(words));
+        }
         loop {
-            if let Some(words) = self.next.take() {
-                return Ok(Some(words));
-            }
             if !self.hold() {
-                return Err(OUT_OF_MEMORY.to_owned());
+                let why = "too many bytes of unfinished commands are in memory";
+                return Err(Error::NoRoom(why.into()));
             }
-            let read = self.reader.read(&mut self.received, limits);
-            if let Some(words) = read.map_err(|error| format!("ERR {error}"))? {
+            // The end and errors appear again when the connection waits.
+            if self.received.is_empty() && !matches!(self.read().now_or_never(), Some(Ok(1..))) {
+                return Ok(None);
+            }
+            let (words, count) = self.parse()?;
+            self.pace
+                .spend(count + words.as_deref().map_or(0, size_of))
+                .await;
+            if let Some(words) = words {
                 self.progress = None;
-                return Ok(Some(words));
-            }
-            // More may have arrived in the meantime.
-            match self.read().now_or_never() {
-                Some(Ok(count)) if count > 0 => {}
-                // The end and errors appear again when the connection waits.
-                _ => return Ok(None),
+                if !words.is_empty() {
+                    return Ok(Some(words));
+                }
             }
         }
+    }
+
+    /// Reads from the first received bytes. Also returns how many of them it has taken.
+    fn parse(&mut self) -> Result<(Option<Vec<Bytes>>, usize), Error> {
+        let limits = self.limits();
+        let first = &mut self.received[0];
+        let mut rest = &first[..];
+        let words = self.reader.read(&mut rest, &limits);
+        let words = words.map_err(|error| Error::Invalid(error.to_string().into()))?;
+        let count = first.len() - rest.len();
+        first.advance(count);
+        self.received_bytes -= count;
+        if first.is_empty() {
+            self.received.pop_front();
+            self.received_bytes -= WORD_BYTES;
+        }
+        Ok((words, count))
     }
 
     /// The next call of [`Inbox::next`] returns this command.
@@ -85,76 +136,81 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
     }
 
     /// Counts the bytes that are in memory. Returns false if there is no room for them.
-    fn hold(&mut self) -> bool {
-        let bytes = self.received.len() + self.reader.bytes() + self.queued;
-        let bytes = bytes.saturating_sub(FREE_BYTES);
-        if bytes < self.held {
-            self.memory.shrink(self.held - bytes);
-        } else if !self.memory.grow(bytes - self.held) {
-            return false;
-        }
-        self.held = bytes;
-        true
+    fn hold(&self) -> bool {
+        let next = self.next.as_deref().map_or(0, size_of);
+        let bytes = self.received_bytes + self.reader.bytes() + next + self.taken_bytes;
+        self.memory.resize(bytes)
     }
 
     /// Whether the client has sent no part of a command.
     pub(super) fn is_empty(&self) -> bool {
-        self.received.is_empty() && !self.reader.has_begun()
+        self.next.is_none() && self.received.is_empty() && !self.reader.has_begun()
     }
 
     /// Whether the client has sent no further command.
     pub(super) fn has_nothing_more(&mut self) -> bool {
-        let _ = self.read().now_or_never();
-        self.next.is_none() && self.is_empty()
+        self.is_empty() && !matches!(self.read().now_or_never(), Some(Ok(1..)))
     }
 
     async fn read(&mut self) -> io::Result<usize> {
-        if self.received.is_empty() && self.received.capacity() > FREE_BYTES {
-            // It was enlarged for a long value.
-            self.received = BytesMut::new();
+        let size = match self.is_stranger {
+            true => STRANGERS.bytes_max,
+            false => OWN_BYTES / 2,
+        };
+        if self.buffer.capacity() < size / 4 {
+            self.buffer = BytesMut::with_capacity(size);
         }
-        self.received.reserve(FREE_BYTES / 4);
-        self.from.read_buf(&mut self.received).await
+        let count = self.from.read_buf(&mut self.buffer).await?;
+        if count > 0 {
+            self.received.push_back(self.buffer.split().freeze());
+            self.received_bytes += WORD_BYTES + count;
+            self.port.stats.received(count);
+        }
+        Ok(count)
     }
 
     /// Waits for more bytes. Returns false if there are none any more.
     ///
     /// # Errors
     /// If the connection has failed, or if an unfinished command arrives too slowly.
-    pub(super) async fn wait(&mut self, limits: &Limits) -> io::Result<bool> {
+    pub(super) async fn wait(&mut self) -> io::Result<bool> {
         if self.is_empty() {
             return Ok(self.read().await? > 0);
         }
-        let window = limits.rate_window;
+        let window = self.port.limits.rate_window;
         let (until, so_far) = self.progress.unwrap_or((Instant::now() + window, 0));
         let read = tokio::time::timeout_at(until, self.read()).await;
         let count = read.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-        let is_fast = so_far + count >= bytes_in(window, limits.bytes_per_second_min);
+        let is_fast = so_far + count >= bytes_in(window, self.port.limits.bytes_per_second_min);
         self.progress = (!is_fast).then_some((until, so_far + count));
         Ok(count > 0)
     }
 
-    /// Sends replies. Receives further commands in the meantime, because a client may send all of
-    /// them before it reads a reply.
+    /// Sends replies, and returns their size. Receives further commands in the meantime, because a
+    /// client may send all of them before it reads a reply.
     pub(super) async fn send(
         &mut self,
         to: &mut (impl AsyncWrite + Unpin),
-        replies: &[u8],
-    ) -> io::Result<()> {
+        pieces: impl Iterator<Item = Bytes>,
+    ) -> io::Result<usize> {
         let sending = async {
-            to.write_all(replies).await?;
-            to.flush().await
+            let (mut pace, mut count) = (Pace::default(), 0);
+            for piece in pieces {
+                to.write_all(&piece).await?;
+                count += piece.len();
+                pace.spend(piece.len()).await;
+            }
+            to.flush().await.map(|()| count)
         };
         let mut sending = std::pin::pin!(sending);
-        let mut is_receiving = true;
+        let mut is_open = !self.is_stranger;
         loop {
+            let has_room = self.hold() && self.received_bytes < AHEAD_BYTES_MAX;
             tokio::select! {
                 biased;
                 sent = &mut sending => return sent,
-                count = self.read(), if is_receiving => {
-                    // A client that has closed its side may still read.
-                    is_receiving = count? > 0 && self.hold();
-                }
+                // A client that has closed its side may still read.
+                count = self.read(), if is_open && has_room => is_open = count? > 0,
             }
         }
     }
@@ -163,7 +219,7 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
     pub(super) async fn close(mut self, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
         to.shutdown().await?;
         let discard = async {
-            while matches!(self.read().await, Ok(count) if count > 0) {
+            while matches!(self.read().await, Ok(1..)) {
                 self.received.clear();
             }
         };

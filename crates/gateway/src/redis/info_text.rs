@@ -181,7 +181,7 @@ async fn keyspace(counts: &KeyCounts, backend: &Restricted, database: u16) -> Op
             ..List::default()
         })
     };
-    if !backend.allows(&page_after(None)) {
+    if backend.check_request(&page_after(None)).is_err() {
         return None;
     }
     let began = Instant::now();

@@ -1,253 +1,275 @@
 //! `SCAN`, `KEYS` and `DBSIZE`.
 //!
-//! The cursor of a scan is a position in the order of the hashes that place keys in partitions. So
-//! the port stores nothing about a scan, and any node can continue it. A key that exists during the
-//! whole scan is returned.
+//! A scan lists one partition after the other. Its cursor names a partition. Within a large
+//! partition, it also has a hash of the last key that was listed. The port remembers the keys of
+//! its latest cursors. Any other port can continue the scan, too: it searches the partition for the
+//! key with this hash. If that key was deleted, it begins the partition again.
+//!
+//! *Invariant:* a key that exists during the whole scan is returned, at least once.
 
-use bytes::Bytes;
-use quorate_crdt::redis::{Reply, from_text, matches};
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use quorate_crdt::redis::from_text;
 use quorate_protocol::{Answer, List, Listing, Request};
+use quorate_redis::{Arguments, Budget, Error, KeyCommand, Pattern, Reply};
 use quorate_ring::Partition;
+use tokio::sync::OnceCell;
 
-use super::keys::{Before, Caller, error_of};
+use super::budget::Memory;
+use super::errors::error_of;
+use super::store::Caller;
 
-/// The number of bits of a position. Some clients read the cursor as a floating-point number.
+/// The number of bits of a cursor. Some clients read it as a floating-point number.
 const BITS: u32 = 52;
-/// Up to so many keys are sorted for each answer. The partitions of a larger bucket are read one
-/// after the other.
-const SMALL_MAX: u32 = 1_000;
-/// In how many answers a partition is returned at most.
-const PARTS_MAX: usize = 16;
-/// The longest pattern, in bytes. No key is longer, even if it contains only special characters.
-const PATTERN_BYTES_MAX: usize = 2 << 10;
+/// The number of keys in a page. The pattern has the budget of one request for each page.
+const PAGE_KEYS: u32 = 1_000;
+/// A call of `SCAN` lists at most so many partitions.
+const PARTITIONS_MAX: usize = 32;
+/// How many cursors a port remembers.
+const CURSORS_MAX: usize = 256;
 
-fn check_pattern(pattern: &Bytes) -> Result<(), String> {
-    match pattern.len() > PATTERN_BYTES_MAX {
-        true => Err("ERR the pattern is longer than any key".to_owned()),
-        false => Ok(()),
+/// What a port knows for scans.
+#[derive(Default)]
+pub(super) struct Scans {
+    /// The number of partitions, which never changes.
+    partitions: OnceCell<u16>,
+    /// The latest cursors within partitions, each with its database and its key.
+    cursors: Mutex<VecDeque<((u16, u64), String)>>,
+}
+
+impl Scans {
+    fn cursors(&self) -> MutexGuard<'_, VecDeque<((u16, u64), String)>> {
+        // Nothing panics under this lock.
+        self.cursors.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-struct Options {
-    cursor: u64,
-    pattern: Option<Bytes>,
-    count: usize,
-    /// Only keys of this type.
-    type_name: Option<String>,
-}
-
-fn options(words: &[Bytes]) -> Result<Options, String> {
-    let text = |word: &Bytes| String::from_utf8_lossy(word).into_owned();
-    let cursor = text(&words[0]).parse().map_err(|_| "ERR invalid cursor")?;
-    let mut options = Options {
-        cursor,
-        pattern: None,
-        count: 10,
-        type_name: None,
-    };
-    for pair in words[1..].chunks(2) {
-        let [option, value] = pair else {
-            return Err("ERR syntax error".to_owned());
-        };
-        match &text(option).to_ascii_uppercase()[..] {
-            "MATCH" => {
-                check_pattern(value)?;
-                options.pattern = Some(value.clone());
-            }
-            "TYPE" => options.type_name = Some(text(value).to_ascii_lowercase()),
-            "COUNT" => {
-                let count: i64 = text(value)
-                    .parse()
-                    .map_err(|_| "ERR value is not an integer or out of range")?;
-                options.count = usize::try_from(count).unwrap_or(0);
-                if options.count == 0 {
-                    return Err("ERR syntax error".to_owned());
-                }
-            }
-            _ => return Err("ERR syntax error".to_owned()),
+/// The keys of a page that match a pattern.
+fn matching(keys: &[String], pattern: Option<&Pattern>) -> Result<Vec<Reply>, Error> {
+    let (mut found, mut budget) = (Vec::new(), Budget::new(0));
+    for key in keys.iter().map(|key| from_text(key)) {
+        if pattern.map_or(Ok(true), |pattern| pattern.matches(&key, &mut budget))? {
+            found.push(Reply::Bulk(key));
         }
     }
-    Ok(options)
-}
-
-/// The position of a key in the order of a scan.
-fn position(bucket: &str, key: &str) -> u64 {
-    quorate_ring::key_hash(bucket, key.as_bytes()) >> (64 - BITS)
+    Ok(found)
 }
 
 impl Caller {
-    /// `SCAN`, with its arguments.
-    pub(super) async fn scan(&self, words: &[Bytes]) -> Result<Reply, String> {
-        let options = options(words)?;
-        let (found, next) = self.next_keys(options.cursor, options.count).await?;
-        let mut keys = Vec::with_capacity(found.len());
-        for key in found.iter().map(|key| from_text(key)) {
-            if options
-                .pattern
-                .as_ref()
-                .is_some_and(|pattern| !matches(pattern, &key))
-            {
-                continue;
+    /// `SCAN`. `COUNT` is only a hint, as in Redis.
+    pub(super) async fn scan(
+        self: &Arc<Self>,
+        mut arguments: Arguments<'_>,
+        memory: &Memory,
+    ) -> Result<Reply, Error> {
+        let cursor = arguments.cursor()?;
+        let (mut pattern, mut count, mut type_name) = (None, 10, None);
+        while let Some(option) = arguments.option() {
+            match &option[..] {
+                "match" => pattern = Some(arguments.word()?),
+                "count" => count = arguments.count()?.min(PAGE_KEYS as usize),
+                "type" => type_name = Some(arguments.option().ok_or(Error::SYNTAX)?),
+                _ => return Err(Error::SYNTAX),
             }
-            if let Some(wanted) = &options.type_name {
-                let value = self.read(&key, Before::Nothing).await?.value;
-                if value.is_none_or(|value| value.type_name() != wanted) {
-                    continue;
-                }
-            }
-            keys.push(Reply::Bulk(key));
         }
-        let cursor = Reply::Bulk(next.to_string().into());
-        Ok(Reply::Array(vec![cursor, Reply::Array(keys)]))
+        let pattern = pattern.map(|pattern| Pattern::new(pattern, &mut Budget::new(0)));
+        let pattern = pattern.transpose()?;
+        let (keys, next) = self.next_keys(cursor, count).await?;
+        let mut found = matching(&keys, pattern.as_ref())?;
+        if let Some(name) = type_name {
+            found = self.of_type(found, Reply::Simple(name), memory).await?;
+        }
+        Ok(Reply::Array(vec![
+            Reply::bulk(next.to_string()),
+            Reply::Array(found),
+        ]))
     }
 
-    /// The keys from a position on, at least `count` if there are so many, and the next position.
-    /// It is 0 at the end.
-    async fn next_keys(&self, from: u64, count: usize) -> Result<(Vec<String>, u64), String> {
-        let bucket = self.bucket();
-        let sorted = |keys: Vec<String>| {
-            let part = keys.len().div_ceil(PARTS_MAX);
-            let keys = keys.into_iter().map(|key| (position(&bucket, &key), key));
-            let mut keys: Vec<_> = keys.filter(|(at, _)| *at >= from).collect();
-            keys.sort_unstable();
-            (keys, part)
-        };
-        let small = self.list(None, None, SMALL_MAX).await?;
-        if small.next.is_none() {
-            return Ok(first_of(sorted(small.keys).0, count));
-        }
-        let partitions = self.partitions().await?;
-        let width = (1 << BITS) / u64::from(partitions);
+    /// The keys for which `TYPE` has this reply.
+    async fn of_type(
+        self: &Arc<Self>,
+        keys: Vec<Reply>,
+        wanted: Reply,
+        memory: &Memory,
+    ) -> Result<Vec<Reply>, Error> {
+        let command = [KeyCommand::parse("TYPE").expect("the table has this command")];
         let mut found = Vec::new();
-        for partition in (from / width)..u64::from(partitions) {
-            let of = Partition(partition as u16);
-            let mut keys = Vec::new();
-            self.visit_keys(Some(of), |page| keys.extend(page)).await?;
-            let (keys, part) = sorted(keys);
-            let wanted = (count - found.len()).max(part);
-            let (keys, next) = first_of(keys, wanted);
-            found.extend(keys);
-            if next > 0 {
+        for key in keys {
+            let Reply::Bulk(name) = &key else { continue };
+            self.wait_for_quota().await;
+            match self.enter().await?.run(name, &command, memory).await.pop() {
+                Some(Reply::Error(error)) => return Err(error),
+                reply => found.extend((reply.as_ref() == Some(&wanted)).then_some(key)),
+            }
+        }
+        Ok(found)
+    }
+
+    /// About `count` keys or more from a cursor on, and the next cursor. It is 0 at the end.
+    async fn next_keys(
+        self: &Arc<Self>,
+        cursor: u64,
+        count: usize,
+    ) -> Result<(Vec<String>, u64), Error> {
+        if cursor == 0 {
+            // A small bucket takes one request, and not one for each partition.
+            let first = self.list(None, None).await?;
+            if first.next.is_none() {
+                return Ok((first.keys, 0));
+            }
+        }
+        let partitions = u64::from(self.partitions().await?);
+        let width = (1 << BITS) / partitions;
+        let (mut found, mut within) = (Vec::new(), cursor % width);
+        let mut rest = cursor / width..partitions;
+        for number in rest.by_ref().take(PARTITIONS_MAX) {
+            let partition = Partition(number as u16);
+            let after = match std::mem::take(&mut within) {
+                0 => None,
+                _ => self.key_of(cursor, partition, width).await?,
+            };
+            let page = self.list(Some(partition), after).await?;
+            found.extend(page.keys);
+            if let Some(last) = page.next {
+                let next = number * width + self.hash_of(&last, width);
+                let mut cursors = self.port.scans.cursors();
+                cursors.truncate(CURSORS_MAX - 1);
+                cursors.push_front(((self.database, next), last));
                 return Ok((found, next));
             }
-            if found.len() >= count && partition + 1 < u64::from(partitions) {
-                return Ok((found, (partition + 1) * width));
+            if found.len() >= count {
+                break;
             }
         }
-        Ok((found, 0))
+        Ok((found, rest.next().map_or(0, |number| number * width)))
+    }
+
+    /// The part of a cursor that stands for a key: a number from 1 to `width` − 1.
+    fn hash_of(&self, key: &str, width: u64) -> u64 {
+        1 + quorate_ring::key_hash(&self.bucket(), key.as_bytes()) % (width - 1)
+    }
+
+    /// The key after which a scan continues. `None` if it is not in the partition any more.
+    async fn key_of(
+        self: &Arc<Self>,
+        cursor: u64,
+        partition: Partition,
+        width: u64,
+    ) -> Result<Option<String>, Error> {
+        let mut found = {
+            let cursors = self.port.scans.cursors();
+            let known = cursors
+                .iter()
+                .find(|(of, _)| *of == (self.database, cursor));
+            known.map(|(_, key)| key.clone())
+        };
+        let mut after = None;
+        while found.is_none() {
+            let page = self.list(Some(partition), after).await?;
+            let mut keys = page.keys.iter().chain(&page.next);
+            found = keys
+                .find(|key| self.hash_of(key, width) == cursor % width)
+                .cloned();
+            after = page.next;
+            if after.is_none() {
+                break;
+            }
+        }
+        Ok(found)
     }
 
     /// `KEYS`.
-    pub(super) async fn keys(&self, pattern: &Bytes) -> Result<Reply, String> {
-        check_pattern(pattern)?;
-        let mut found = Vec::new();
-        self.visit_keys(None, |page| {
-            let keys = page.iter().map(|key| from_text(key));
-            found.extend(keys.filter(|key| matches(pattern, key)).map(Reply::Bulk));
-        })
-        .await?;
-        Ok(Reply::Array(found))
+    pub(super) async fn keys(
+        self: &Arc<Self>,
+        pattern: &[u8],
+        memory: &Memory,
+    ) -> Result<Reply, Error> {
+        let pattern = Pattern::new(pattern, &mut Budget::new(0))?;
+        let (mut found, mut taken) = (Vec::new(), 0);
+        let visited = self.visit_keys(|keys| {
+            let keys = matching(keys, Some(&pattern))?;
+            let bytes = keys.iter().map(Reply::size).sum();
+            let too_many = |_| Error::NoRoom("too many keys match for one reply: use SCAN".into());
+            memory.take(bytes).map_err(too_many)?;
+            taken += bytes;
+            found.extend(keys);
+            Ok(())
+        });
+        let visited = visited.await;
+        // The batch counts the reply again.
+        memory.release(taken);
+        visited.map(|()| Reply::Array(found))
     }
 
     /// The number of keys.
-    pub(super) async fn count_keys(&self) -> Result<usize, String> {
+    pub(super) async fn count_keys(self: &Arc<Self>) -> Result<usize, Error> {
         let mut count = 0;
-        self.visit_keys(None, |page| count += page.len()).await?;
-        Ok(count)
+        let visited = self.visit_keys(|keys| {
+            count += keys.len();
+            Ok(())
+        });
+        visited.await.map(|()| count)
     }
 
-    /// Visits all keys, or those of a partition, page by page.
+    /// Visits all keys, page by page. It lists one partition after the other, because a page of
+    /// the whole bucket asks all partitions.
     async fn visit_keys(
-        &self,
-        partition: Option<Partition>,
-        mut visit: impl FnMut(Vec<String>),
-    ) -> Result<(), String> {
-        let mut after = None;
-        loop {
-            let page = self
-                .list(partition, after, quorate_protocol::LIST_KEYS_MAX)
-                .await?;
-            visit(page.keys);
-            after = page.next;
-            if after.is_none() {
-                return Ok(());
+        self: &Arc<Self>,
+        mut visit: impl FnMut(&[String]) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let first = self.list(None, None).await?;
+        if first.next.is_none() {
+            return visit(&first.keys);
+        }
+        for partition in (0..self.partitions().await?).map(Partition) {
+            let mut after = None;
+            loop {
+                let page = self.list(Some(partition), after).await?;
+                visit(&page.keys)?;
+                after = page.next;
+                if after.is_none() {
+                    break;
+                }
             }
         }
+        Ok(())
     }
 
+    /// Lists a page. Each one counts as a request for the caller's rate.
     async fn list(
-        &self,
+        self: &Arc<Self>,
         partition: Option<Partition>,
         after: Option<String>,
-        limit: u32,
-    ) -> Result<Listing, String> {
+    ) -> Result<Listing, Error> {
         let list = List {
             bucket: self.bucket(),
             partition,
             after,
-            limit,
+            limit: PAGE_KEYS,
             ..List::default()
         };
-        match self.call(Request::List(list)).await {
+        self.wait_for_quota().await;
+        match self.enter().await?.call(Request::List(list)).await {
             Answer::Listed(listing) => Ok(listing),
             answer => Err(error_of(answer, false)),
         }
     }
 
     /// The number of partitions of the cluster.
-    async fn partitions(&self) -> Result<u16, String> {
-        match self.call(Request::Describe).await {
-            Answer::Described(node) => {
-                let layout = crate::cluster::parse(&node.layout);
-                layout
-                    .map(|layout| layout.partitions())
-                    .map_err(|why| format!("ERR {}", why.detail()))
-            }
+    async fn partitions(self: &Arc<Self>) -> Result<u16, Error> {
+        let ask = async || match self.enter().await?.call(Request::Describe).await {
+            Answer::Described(node) => match crate::cluster::parse(&node.layout) {
+                Ok(layout) => Ok(layout.partitions()),
+                Err(why) => Err(Error::Unavailable(why.detail().to_owned().into())),
+            },
             answer => Err(error_of(answer, false)),
-        }
-    }
-}
-
-/// The first keys, and the position after them. All keys at one position belong together.
-fn first_of(mut keys: Vec<(u64, String)>, count: usize) -> (Vec<String>, u64) {
-    let next = keys.get(count).map_or(0, |(at, _)| *at);
-    let end = match next {
-        0 => keys.len(),
-        // Keys at the same position as the next one come with it.
-        next => keys.partition_point(|(at, _)| *at < next),
-    };
-    let is_stuck = end == 0 && !keys.is_empty();
-    let (end, next) = match is_stuck {
-        true => {
-            let end = keys.partition_point(|(at, _)| *at <= next);
-            (end, keys.get(end).map_or(0, |(at, _)| *at))
-        }
-        false => (end, next),
-    };
-    keys.truncate(end);
-    (keys.into_iter().map(|(_, key)| key).collect(), next)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::first_of;
-
-    #[test]
-    fn a_scan_returns_each_key_once() {
-        let keys = [5, 5, 7, 7, 7, 9].into_iter().zip("abcdef".chars());
-        let keys: Vec<(u64, String)> = keys.map(|(at, key)| (at, key.to_string())).collect();
-        for count in 1..8 {
-            let (mut from, mut all) = (0, String::new());
-            loop {
-                let rest = keys.iter().filter(|(at, _)| *at >= from).cloned();
-                let (found, next) = first_of(rest.collect(), count);
-                all.extend(found);
-                from = next;
-                if next == 0 {
-                    break;
-                }
-            }
-            assert_eq!(all, "abcdef", "{count}");
-        }
+        };
+        self.port
+            .scans
+            .partitions
+            .get_or_try_init(ask)
+            .await
+            .copied()
     }
 }

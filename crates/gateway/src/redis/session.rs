@@ -1,28 +1,31 @@
 //! What a connection remembers, and the commands that change it.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use quorate_access::Denied;
-use quorate_crdt::redis::{Reply, wrong_number};
-use quorate_protocol::{Answer, BucketAction, BucketRequest, Quorum, Request};
+use quorate_access::{Denied, TOKEN_PREFIX};
+use quorate_redis::{Arguments, DATABASES, Error, REDIS_VERSION, Reply, Version};
 
-use super::info::{self, DATABASES, unknown_subcommand};
-use super::keys::{Caller, error_of};
-use super::write::Version;
+use super::Port;
+use super::store::Caller;
 use crate::access::Sender;
+use crate::shares::Client;
 
 /// The channel on which `StackExchange.Redis` listens for a new master. It does so on every
 /// connection. Quorate has no master, so no message ever comes.
 const MASTER_CHANGED: &[u8] = b"__Booksleeve_MasterChanged";
 
+/// The longest name of a client, and the longest token, in bytes.
+const TEXT_BYTES_MAX: usize = 1 << 10;
+
 /// The state of a connection.
 pub(super) struct Session {
-    pub(super) caller: Caller,
+    /// A new token or database makes a new caller. Commands that wait keep the old one.
+    pub(super) caller: Arc<Caller>,
     pub(super) version: Version,
-    /// The name of the client's credential.
-    pub(super) credential: Option<Arc<str>>,
-    id: u64,
+    id: i64,
     name: Bytes,
     /// Whether the client listens for messages.
     is_subscribed: bool,
@@ -30,32 +33,19 @@ pub(super) struct Session {
 
 /// `TIME`.
 pub(super) fn time() -> Reply {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    let now = now.unwrap_or_default();
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     let parts = [now.as_secs().to_string(), now.subsec_micros().to_string()];
-    Reply::Array(
-        parts
-            .into_iter()
-            .map(|part| Reply::Bulk(part.into()))
-            .collect(),
-    )
-}
-
-fn bulk(text: &'static str) -> Reply {
-    Reply::Bulk(Bytes::from_static(text.as_bytes()))
-}
-
-fn lower(word: &Bytes) -> String {
-    String::from_utf8_lossy(word).to_lowercase()
+    Reply::Array(parts.map(Reply::bulk).into())
 }
 
 impl Session {
-    pub(super) fn new(caller: Caller, id: u64) -> Session {
+    pub(super) fn new(port: &Arc<Port>, client: Client) -> Session {
         Session {
-            caller,
+            caller: Arc::new(Caller::new(port, client)),
             version: Version::default(),
-            credential: None,
-            id,
+            id: port.next_client.fetch_add(1, Ordering::Relaxed),
             name: Bytes::new(),
             is_subscribed: false,
         }
@@ -63,235 +53,195 @@ impl Session {
 
     /// Whether the client must send a token before anything else.
     pub(super) fn needs_token(&self) -> bool {
-        self.credential.is_none() && self.caller.port.rules.requires_token
+        self.caller.credential.is_none() && self.caller.port.rules.requires_token
     }
 
-    /// Carries out a command on the connection or the server.
-    pub(super) async fn answer(&mut self, name: &str, words: &[Bytes]) -> Result<Reply, String> {
-        match (name, words) {
-            ("ping", []) if self.is_subscribed && self.version == Version::Two => {
-                Ok(Reply::Array(vec![bulk("pong"), bulk("")]))
-            }
-            ("ping", []) => Ok(Reply::Simple("PONG".to_owned())),
-            ("ping" | "echo", [text]) => Ok(Reply::Bulk(text.clone())),
-            ("time", _) => Ok(time()),
-            ("select", [number]) => self.select(number),
-            ("auth", [token]) => self.authenticate(b"", token).await,
-            ("auth", [user, token]) => self.authenticate(user, token).await,
-            ("hello", words) => self.hello(words).await,
-            ("client", [subcommand, words @ ..]) => self.client(subcommand, words),
-            ("config", words) => info::config(words),
-            ("info", sections) => {
-                let Caller { port, backend, .. } = &self.caller;
-                let text = super::info_text::info(&port.stats, backend, port.number, sections);
-                Ok(Reply::Bulk(text.await.into()))
-            }
-            ("command", words) => info::command(words),
-            ("cluster" | "readonly" | "readwrite", _) => {
-                Err("ERR This instance has cluster support disabled".to_owned())
-            }
-            ("wait", [wanted, _]) => self.wait(wanted).await,
-            ("script", [subcommand, words @ ..]) => self.script(subcommand, words),
-            // Functions are not supported, so there is nothing to delete.
-            ("function", [subcommand, ..]) if lower(subcommand) == "flush" => Ok(Reply::ok()),
-            ("function", [subcommand, ..]) => Err(unknown_subcommand("FUNCTION", subcommand)),
-            ("subscribe" | "unsubscribe", words) => self.subscribe(name, words),
-            _ => Err(wrong_number(name)),
-        }
-    }
-
-    /// Forgets everything about the client.
-    pub(super) fn reset(&mut self) -> Reply {
-        self.credential = None;
-        self.caller.backend = self.caller.backend.with_sender(None);
-        self.caller.database = 0;
-        (self.version, self.name, self.is_subscribed) = (Version::Two, Bytes::new(), false);
-        Reply::Simple("RESET".to_owned())
-    }
-
-    fn select(&mut self, number: &Bytes) -> Result<Reply, String> {
-        let number: Option<i64> = lower(number).parse().ok();
-        let number = number.ok_or("ERR value is not an integer or out of range")?;
-        let known = u16::try_from(number)
-            .ok()
-            .filter(|number| *number < DATABASES);
-        self.caller.database = known.ok_or("ERR DB index is out of range")?;
-        Ok(Reply::ok())
-    }
-
-    async fn authenticate(&mut self, user: &[u8], token: &Bytes) -> Result<Reply, String> {
-        let token = String::from_utf8_lossy(token);
-        let port = Arc::clone(&self.caller.port);
-        match Sender::of(&*port.backend, &token).await {
-            Ok(sender) => {
-                self.credential = Some(Arc::clone(&sender.name));
-                self.caller.backend = self.caller.backend.with_sender(Some(sender));
-                Ok(Reply::ok())
-            }
-            // As in Redis without a password, the user `default` can send anything.
-            Err(_) if user == b"default" && !port.rules.requires_token => Ok(Reply::ok()),
-            Err(Denied::NotLoaded) => Err(format!("LOADING {}", Denied::NotLoaded)),
-            Err(denied) => Err(format!(
-                "WRONGPASS the token is not accepted: {denied}. Send a token of `quorate access \
-                 create` as the password, with any user name"
+    /// Checks that the client's token, if it has sent one, was not revoked and has not expired.
+    pub(super) fn check_token(&self) -> Result<(), Error> {
+        match self.caller.backend.denied() {
+            None | Some(Denied::NotLoaded) => Ok(()),
+            Some(why) => Err(Error::NoAuth(
+                format!("the token is not accepted: {why}").into(),
             )),
         }
     }
 
-    async fn hello(&mut self, words: &[Bytes]) -> Result<Reply, String> {
-        let (mut rest, mut version) = (words, self.version);
-        if let [number, others @ ..] = rest {
-            version = match &number[..] {
-                b"2" => Version::Two,
-                b"3" => Version::Three,
-                other if std::str::from_utf8(other).is_ok_and(|t| t.parse::<i64>().is_ok()) => {
-                    return Err("NOPROTO unsupported protocol version".to_owned());
-                }
-                _ => {
-                    let why = "ERR Protocol version is not an integer or out of range";
-                    return Err(why.to_owned());
-                }
-            };
-            rest = others;
+    /// Checks that the store can serve requests.
+    pub(super) fn check_ready(&self) -> Result<(), Error> {
+        let ready = self.caller.backend.ready();
+        ready.map_err(|why| Error::Loading(why.into()))
+    }
+
+    /// `PING`. It fails if other commands would, so that load balancers take the node out.
+    pub(super) fn ping(&self, arguments: &[Bytes]) -> Result<Reply, Error> {
+        self.check_ready()?;
+        match arguments {
+            [] if self.is_subscribed && self.version == Version::Two => {
+                Ok(Reply::Array(["pong", ""].map(Reply::bulk).into()))
+            }
+            [] => Ok(Reply::Simple("PONG".to_owned())),
+            [text] => Ok(Reply::Bulk(text.clone())),
+            _ => Err(Error::wrong_number("ping")),
         }
-        let mut name = None;
-        while let [option, others @ ..] = rest {
-            rest = match (&lower(option)[..], others) {
-                ("auth", [user, token, others @ ..]) => {
-                    self.authenticate(user, token).await?;
-                    others
-                }
-                ("setname", [given, others @ ..]) => {
-                    name = Some(given.clone());
-                    others
-                }
-                (option, _) => return Err(format!("ERR Syntax error in HELLO option '{option}'")),
-            };
+    }
+
+    /// `RESET`: forgets everything about the client.
+    pub(super) fn reset(&mut self) -> Reply {
+        self.set_sender(None);
+        Arc::make_mut(&mut self.caller).database = 0;
+        (self.version, self.name, self.is_subscribed) = (Version::Two, Bytes::new(), false);
+        Reply::Simple("RESET".to_owned())
+    }
+
+    fn set_sender(&mut self, sender: Option<Sender>) {
+        let caller = Arc::make_mut(&mut self.caller);
+        caller.credential = sender.as_ref().map(|sender| Arc::clone(&sender.name));
+        caller.backend = caller.backend.with_sender(sender);
+    }
+
+    /// `SELECT`.
+    pub(super) fn select(&mut self, mut arguments: Arguments<'_>) -> Result<Reply, Error> {
+        let number = u16::try_from(arguments.integer()?).ok();
+        let number = number.filter(|number| *number < DATABASES);
+        let number = number.ok_or(Error::invalid("DB index is out of range"))?;
+        Arc::make_mut(&mut self.caller).database = number;
+        Ok(Reply::ok())
+    }
+
+    /// `AUTH`.
+    pub(super) async fn auth(&mut self, arguments: &[Bytes]) -> Result<Reply, Error> {
+        let (user, token) = match arguments {
+            [token] => (&[][..], token),
+            [user, token] => (&user[..], token),
+            _ => return Err(Error::wrong_number("auth")),
+        };
+        let port = Arc::clone(&self.caller.port);
+        let token = String::from_utf8_lossy(&token[..token.len().min(TEXT_BYTES_MAX)]);
+        // For an unknown token, the node reads the credentials again, which takes time.
+        let sender = match token.starts_with(TOKEN_PREFIX) {
+            true => Sender::of(&*port.backend, &token).await,
+            false => Err(Denied::Unknown),
+        };
+        match sender {
+            Ok(sender) => self.set_sender(Some(sender)),
+            // As in Redis without a password, the user `default` can send anything.
+            Err(_) if user == b"default" && !port.rules.requires_token => {}
+            Err(why @ Denied::NotLoaded) => return Err(Error::Loading(why.to_string().into())),
+            Err(why) => {
+                let why = format!(
+                    "the token is not accepted: {why}. Send a token of `quorate access create` as \
+                     the password, with any user name"
+                );
+                return Err(Error::WrongPass(why.into()));
+            }
+        }
+        Ok(Reply::ok())
+    }
+
+    /// `HELLO`.
+    pub(super) async fn hello(&mut self, mut arguments: Arguments<'_>) -> Result<Reply, Error> {
+        let version = match (!arguments.rest().is_empty()).then(|| arguments.integer()) {
+            None => self.version,
+            Some(Ok(2)) => Version::Two,
+            Some(Ok(3)) => Version::Three,
+            Some(Ok(_)) => return Err(Error::Other("NOPROTO unsupported protocol version".into())),
+            Some(Err(_)) => {
+                return Err(Error::invalid(
+                    "Protocol version is not an integer or out of range",
+                ));
+            }
+        };
+        let (mut login, mut name) = (None, None);
+        while let Some(option) = arguments.option() {
+            let wrong =
+                |_| Error::Invalid(format!("Syntax error in HELLO option '{option}'").into());
+            let mut word = || arguments.word().cloned().map_err(wrong);
+            match &option[..] {
+                "auth" => login = Some([word()?, word()?]),
+                "setname" => name = Some(word()?),
+                _ => return Err(wrong(Error::SYNTAX)),
+            }
+        }
+        if let Some(login) = login {
+            self.auth(&login).await?;
         }
         if self.needs_token() {
-            return Err(
-                "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
-                 HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client \
-                 and select the RESP protocol version at the same time"
-                    .to_owned(),
-            );
+            let why = "HELLO must be called with the client already authenticated, otherwise the \
+                       HELLO <proto> AUTH <user> <pass> option can be used to authenticate the \
+                       client and select the RESP protocol version at the same time";
+            return Err(Error::NoAuth(why.into()));
         }
         if let Some(name) = name {
             self.set_name(&name)?;
         }
         self.version = version;
-        Ok(Reply::Map(vec![
-            bulk("server"),
-            bulk("redis"),
-            bulk("version"),
-            bulk(info::REDIS_VERSION),
-            bulk("proto"),
-            Reply::Int(match version {
-                Version::Two => 2,
-                Version::Three => 3,
-            }),
-            bulk("id"),
-            Reply::Int(self.id as i64),
-            bulk("mode"),
-            bulk("standalone"),
-            bulk("role"),
-            bulk("master"),
-            bulk("modules"),
-            Reply::Array(vec![]),
-        ]))
+        let fields = [
+            ("server", Reply::bulk("redis")),
+            ("version", Reply::bulk(REDIS_VERSION)),
+            (
+                "proto",
+                Reply::Int(if version == Version::Two { 2 } else { 3 }),
+            ),
+            ("id", Reply::Int(self.id)),
+            ("mode", Reply::bulk("standalone")),
+            ("role", Reply::bulk("master")),
+            ("modules", Reply::Array(Vec::new())),
+        ];
+        let fields = fields
+            .into_iter()
+            .flat_map(|(name, value)| [Reply::bulk(name), value]);
+        Ok(Reply::Map(fields.collect()))
     }
 
-    fn set_name(&mut self, name: &Bytes) -> Result<Reply, String> {
-        if name.iter().any(|byte| !(b'!'..=b'~').contains(byte)) {
-            return Err(
-                "ERR Client names cannot contain spaces, newlines or special characters."
-                    .to_owned(),
-            );
+    fn set_name(&mut self, name: &Bytes) -> Result<Reply, Error> {
+        if name.len() > TEXT_BYTES_MAX {
+            let why = format!("the name of a client may have {TEXT_BYTES_MAX} bytes");
+            return Err(Error::TooLarge(why.into()));
         }
-        // The received bytes may be many.
-        self.name = Bytes::copy_from_slice(name);
+        if !name.iter().all(u8::is_ascii_graphic) {
+            let why = "Client names cannot contain spaces, newlines or special characters.";
+            return Err(Error::invalid(why));
+        }
+        self.name = name.clone();
         Ok(Reply::ok())
     }
 
-    fn client(&mut self, subcommand: &Bytes, words: &[Bytes]) -> Result<Reply, String> {
-        match (&lower(subcommand)[..], words) {
-            ("id", []) => Ok(Reply::Int(self.id as i64)),
-            ("getname", []) => Ok(match self.name.is_empty() {
-                true => Reply::Nil,
-                false => Reply::Bulk(self.name.clone()),
-            }),
+    /// `CLIENT`.
+    pub(super) fn client(&mut self, mut arguments: Arguments<'_>) -> Result<Reply, Error> {
+        let subcommand = arguments.option().unwrap_or_default();
+        match (&subcommand[..], arguments.rest()) {
+            ("id", []) => Ok(Reply::Int(self.id)),
+            ("getname", []) if self.name.is_empty() => Ok(Reply::Nil),
+            ("getname", []) => Ok(Reply::Bulk(self.name.clone())),
             ("setname", [name]) => self.set_name(name),
             // These only describe the client, or save memory.
             ("setinfo", [_, _]) | ("no-evict" | "no-touch", [_]) => Ok(Reply::ok()),
             ("info" | "list", []) => {
                 let name = String::from_utf8_lossy(&self.name);
                 let (id, database) = (self.id, self.caller.database);
-                Ok(Reply::Bulk(
-                    format!("id={id} name={name} db={database}\n").into(),
-                ))
+                Ok(Reply::bulk(format!("id={id} name={name} db={database}\n")))
             }
-            _ => Err(unknown_subcommand("CLIENT", subcommand)),
-        }
-    }
-
-    fn script(&self, subcommand: &Bytes, words: &[Bytes]) -> Result<Reply, String> {
-        let scripts = &self.caller.port.scripts;
-        match (&lower(subcommand)[..], words) {
-            ("load", [text]) => Ok(Reply::Bulk(scripts.load(text).into())),
-            ("exists", digests @ [_, ..]) => {
-                let known = digests
-                    .iter()
-                    .map(|digest| Reply::flag(scripts.has(digest)));
-                Ok(Reply::Array(known.collect()))
-            }
-            ("flush", [] | [_]) => {
-                scripts.flush();
-                Ok(Reply::ok())
-            }
-            _ => Err(unknown_subcommand("SCRIPT", subcommand)),
-        }
-    }
-
-    /// `WAIT`: how many other replicas have confirmed the writes of this client. Each write has
-    /// already waited for the bucket's `w`.
-    async fn wait(&self, wanted: &Bytes) -> Result<Reply, String> {
-        let wanted: Option<i64> = lower(wanted).parse().ok();
-        wanted.ok_or("ERR value is not an integer or out of range")?;
-        let show = Request::Bucket(BucketRequest {
-            bucket: self.caller.bucket(),
-            action: BucketAction::Show,
-        });
-        match self.caller.call(show).await {
-            Answer::Bucket(bucket) => {
-                let copies = match bucket.w.parse() {
-                    Ok(Quorum::Count(count)) => count,
-                    Ok(Quorum::All) => bucket.n,
-                    _ => bucket.n / 2 + 1,
-                };
-                Ok(Reply::Int(i64::from(copies.min(bucket.n)) - 1))
-            }
-            answer => Err(error_of(answer, false)),
+            _ => Err(Error::unknown_subcommand("CLIENT", &subcommand)),
         }
     }
 
     /// `SUBSCRIBE` and `UNSUBSCRIBE`: a message for each channel.
-    fn subscribe(&mut self, name: &str, words: &[Bytes]) -> Result<Reply, String> {
-        let is_subscribed = name == "subscribe";
-        match words {
-            [channel] if &channel[..] == MASTER_CHANGED => {
-                self.is_subscribed = is_subscribed;
-                let name = Reply::Bulk(Bytes::copy_from_slice(name.as_bytes()));
-                let channel = Reply::Bulk(channel.clone());
-                let count = Reply::flag(is_subscribed);
-                Ok(Reply::Array(vec![name, channel, count]))
+    pub(super) fn subscribe(
+        &mut self,
+        arguments: &Arguments<'_>,
+        subscribes: bool,
+    ) -> Result<Reply, Error> {
+        let channel = match arguments.rest() {
+            [channel] if channel == MASTER_CHANGED => Reply::bulk(MASTER_CHANGED),
+            [] if self.is_subscribed => Reply::bulk(MASTER_CHANGED),
+            [] => Reply::Nil,
+            _ => {
+                let why = "Quorate delivers no messages to other clients";
+                return Err(Error::Unsupported(why.into()));
             }
-            [] if !is_subscribed => {
-                let was_subscribed = std::mem::take(&mut self.is_subscribed);
-                let channel = was_subscribed.then_some(MASTER_CHANGED);
-                let parts = vec![bulk("unsubscribe"), Reply::bulk(channel), Reply::Int(0)];
-                Ok(Reply::Array(parts))
-            }
-            _ => Err("ERR Quorate delivers no messages to other clients".to_owned()),
-        }
+        };
+        self.is_subscribed = subscribes;
+        let name = Reply::bulk(arguments.name());
+        Ok(Reply::Array(vec![name, channel, Reply::flag(subscribes)]))
     }
 }

@@ -43,11 +43,7 @@ async fn a_value_is_shown_as_json() {
     assert_eq!(shown.header("content-type"), "application/json");
     let right = json!({"type": "counter", "value": 5, "context": "AQL_"});
     assert_eq!(shown.json(), right);
-    let get = Get {
-        bucket: "hits".to_owned(),
-        key: "home".to_owned(),
-        options: Options::default(),
-    };
+    let get = Get::new("hits", "home", Options::default());
     assert_eq!(http.store.last_call().1, Request::Get(get));
 
     http.store.script(KeyAnswer::Absent.into());

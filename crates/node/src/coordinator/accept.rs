@@ -136,21 +136,24 @@ fn action(action: &Action, limits: &Limits) -> Result<(), Refusal> {
                 false => Ok(()),
             }
         }
-        Action::Change(_) if action.bytes() > limits.value_bytes_max => Err(Refusal::TooLarge {
-            size: action.bytes() as u64,
+        Action::Change(_) => size(action.bytes(), limits),
+        Action::Delete | Action::Expire(_) => Ok(()),
+    }
+}
+
+/// Checks the size of a value, or of the operations on one.
+pub(crate) fn size(bytes: usize, limits: &Limits) -> Result<(), Refusal> {
+    match bytes > limits.value_bytes_max {
+        true => Err(Refusal::TooLarge {
+            size: bytes as u64,
             limit: limits.value_bytes_max as u64,
         }),
-        Action::Change(_) | Action::Delete | Action::Expire(_) => Ok(()),
+        false => Ok(()),
     }
 }
 
 fn value(value: &Value, limits: &Limits) -> Result<(), Refusal> {
-    if value.data.len() > limits.value_bytes_max {
-        return Err(Refusal::TooLarge {
-            size: value.data.len() as u64,
-            limit: limits.value_bytes_max as u64,
-        });
-    }
+    size(value.data.len(), limits)?;
     // The number of pairs is limited too, because even an empty pair takes memory and time.
     if value.meta.len() > META_PAIRS_MAX {
         return Err(Refusal::Impossible(format!(

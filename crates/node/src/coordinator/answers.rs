@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use quorate_causal::Record;
+use quorate_crdt::redis::{self, Reply};
 use quorate_crdt::{Content, Seen, Shown, WholeValue};
 use quorate_protocol::{
     Answer, FoundValue, KeyAnswer, KeyContent, Refusal, TypedValue, decode_value,
@@ -12,7 +13,9 @@ use quorate_protocol::{
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
+use crate::coordinator::read::{Purpose, ReadState};
 use crate::coordinator::write::{KeyState, WriteState};
+use crate::replica::change::check_answer_bytes;
 use crate::replica::corrupt;
 
 impl Coordinator {
@@ -53,6 +56,28 @@ impl Coordinator {
                 read_ms: expires_ms.map(|_| now_ms),
             }),
         }))
+    }
+
+    /// The answer to a get that has found this record.
+    pub(crate) fn answer_to_read(
+        &self,
+        cx: &NodeContext,
+        read: &ReadState,
+        record: &Record,
+        now_ms: u64,
+    ) -> Result<KeyAnswer, Refusal> {
+        let bytes_max = read.needed.options.answer_bytes_max;
+        if let Purpose::Commands(commands) = &read.purpose {
+            let replies = redis::read(record, commands, now_ms, cx.config.limits.value_bytes_max);
+            let replies = replies.map_err(corrupt)?;
+            check_answer_bytes(replies.iter().map(Reply::size).sum(), bytes_max)?;
+            return Ok(KeyAnswer::Replies(Reply::encode(&replies)));
+        }
+        let shown = self.show(cx, &read.target, record, now_ms)?;
+        if let KeyAnswer::Found(content) = &shown {
+            check_answer_bytes(content.bytes(), bytes_max)?;
+        }
+        Ok(shown)
     }
 
     /// The answer to a successful write. `shows_values` says whether it shows the values that the

@@ -6,12 +6,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_crdt::{NAMED_MAX, NewValue, OpId, Operation, Operations, Seen, ValueKind};
 use quorate_protocol::{
-    Action, Condition, KeyWrite, Lifetime, Options, Refusal, Write, encode_value,
+    Action, Condition, Get, KeyWrite, Lifetime, Options, Refusal, Write, encode_value,
 };
 
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::coordinator::accept::{Terms, write_terms};
+use crate::coordinator::read::Purpose;
 use crate::coordinator::write::WriteTerms;
 use crate::coordinator::{Accepted, Coordinator};
 use crate::replica::change::KeyPlan;
@@ -48,23 +49,45 @@ pub(crate) type Decoded = Vec<Vec<Operation>>;
 /// single one.
 pub(crate) fn decode_operations(write: &Write) -> Result<Decoded, Refusal> {
     let mut named = 0;
-    let mut decode = |bytes: &Bytes| {
+    let keys = write.keys.iter().map(|key| match &key.action {
+        Action::Change(change) => decode_all(&change.operations, &mut named),
+        Action::Put(_) | Action::Delete | Action::Expire(_) => Ok(Vec::new()),
+    });
+    keys.collect()
+}
+
+/// Decodes operations. `named` counts the elements and fields that their request names.
+fn decode_all(operations: &[Bytes], named: &mut usize) -> Result<Vec<Operation>, Refusal> {
+    let decode = |bytes: &Bytes| {
         let operation = Operation::decode(bytes);
         let operation = operation
             .map_err(|e| Refusal::Malformed(format!("cannot decode the operation: {e}")))?;
-        named += operation.named();
-        match named > NAMED_MAX {
+        *named += operation.named();
+        match *named > NAMED_MAX {
             true => Err(Refusal::Impossible(format!(
-                "the write names more than {NAMED_MAX} elements and fields: send several"
+                "the request names more than {NAMED_MAX} elements and fields: send several"
             ))),
             false => Ok(operation),
         }
     };
-    let keys = write.keys.iter().map(|key| match &key.action {
-        Action::Change(change) => change.operations.iter().map(&mut decode).collect(),
-        Action::Put(_) | Action::Delete | Action::Expire(_) => Ok(Vec::new()),
-    });
-    keys.collect()
+    operations.iter().map(decode).collect()
+}
+
+/// What a get reads its key for.
+pub(crate) fn purpose_of(get: &Get, target: &Target) -> Result<Purpose, Refusal> {
+    // In other buckets, the answer shows the client that the bucket is empty or has another kind.
+    let commands = get.commands.as_ref();
+    let Some(commands) = commands.filter(|_| target.policy.values() == ValueKind::Redis) else {
+        return Ok(Purpose::Answer);
+    };
+    let read_only = |operation| match operation {
+        Operation::Redis(command) if command.only_reads() => Ok(command),
+        _ => Err(Refusal::Malformed(
+            "the commands of a get must only read".to_owned(),
+        )),
+    };
+    let commands = decode_all(commands, &mut 0)?.into_iter().map(read_only);
+    commands.collect::<Result<_, _>>().map(Purpose::Commands)
 }
 
 /// An *exclusive* write: if several clients send it at the same time, only one succeeds. Examples
@@ -126,8 +149,13 @@ impl PlannedKey {
             // This happens only right after the start.
             return Err(Refusal::Overloaded);
         }
+        let has_commands =
+            kind == ValueKind::Redis && matches!(write.action, quorate_crdt::Action::Change(_));
         let condition_reads = match &condition {
             None => false,
+            // Like any other command that depends on the value, it reads only if this node's
+            // replica may be behind.
+            Some(Condition::Unchanged) if has_commands => false,
             // If another value has been stored since, both stay as siblings. So this node's own
             // replica is enough to find out.
             Some(Condition::Unchanged) => !kind.has_siblings(),
@@ -138,9 +166,9 @@ impl PlannedKey {
             && kind.has_siblings();
         let (depends_on_value, is_behind) = match &write.action {
             quorate_crdt::Action::Change(change) => {
-                let depends = !change.operations.iter().all(Operation::is_blind);
-                let is_redis = kind == ValueKind::Redis;
-                (depends, is_redis && cx.may_lack_exclusive_writes(&target))
+                let is_blind = change.operations.iter().all(Operation::is_blind);
+                let is_behind = has_commands && cx.may_lack_exclusive_writes(&target);
+                (!is_blind || condition.is_some(), is_behind)
             }
             _ => (
                 false,
@@ -261,6 +289,11 @@ fn action_of(
     operations: Vec<Operation>,
 ) -> Result<quorate_crdt::Action, Refusal> {
     use quorate_crdt::Action as To;
+    if kind != ValueKind::Redis && matches!(operations.first(), Some(Operation::Redis(_))) {
+        // The bucket may be new, and not be known here yet.
+        let why = format!("there is no bucket '{}' of kind redis", target.bucket);
+        return Err(Refusal::NotFound(why));
+    }
     let action = match action {
         Action::Delete => To::Delete,
         Action::Put(values) => {

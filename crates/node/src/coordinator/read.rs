@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_causal::{Digest, DotSet, Record};
+use quorate_crdt::redis::KeyCommand;
 use quorate_protocol::{Answer, Options, QuorumTimeout, Refusal, RequestId};
 use quorate_ring::NodeId;
 
@@ -69,10 +70,12 @@ impl ReadTerms {
 }
 
 /// What the record is read for.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum Purpose {
     /// To answer the client.
     Answer,
+    /// To answer the client with the replies to these commands.
+    Commands(Arc<[KeyCommand]>),
     /// To continue with this write. Such a read asks for records only, not for digests. The write
     /// must also store the tombstones that the read finds, and digests do not cover them.
     Write(RequestId),
@@ -83,7 +86,15 @@ impl Purpose {
     pub(crate) fn belongs_to(&self) -> Option<RequestId> {
         match self {
             Purpose::Write(of) => Some(*of),
-            Purpose::Answer => None,
+            Purpose::Answer | Purpose::Commands(_) => None,
+        }
+    }
+
+    /// The size of the commands, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Purpose::Commands(all) => all.iter().map(KeyCommand::encoded_len).sum(),
+            Purpose::Answer | Purpose::Write(_) => 0,
         }
     }
 }
@@ -107,6 +118,8 @@ pub(crate) struct ReadState {
     fallbacks: Fallbacks,
     asked: SmallMap<NodeId, AskedReplica>,
     heard: SmallMap<NodeId, Heard>,
+    /// The digests of the records in `heard`. That of a large record takes long to compute.
+    record_digests: SmallMap<NodeId, Digest>,
     /// For each replica: the values that the session has seen, or that are in hints, and that the
     /// replica once had and lacks now.
     removed: SmallMap<NodeId, DotSet>,
@@ -169,6 +182,7 @@ impl ReadState {
             fallbacks: Fallbacks::default(),
             asked: SmallMap::new(),
             heard: SmallMap::new(),
+            record_digests: SmallMap::new(),
             removed: SmallMap::new(),
             disconnected: BTreeSet::new(),
             hedge: hedge::Hedge::default(),
@@ -209,6 +223,7 @@ impl ReadState {
             .get(&node)
             .is_some_and(|asked| asked.repeats == repeats)
         {
+            self.record_digests.insert(node, record.digest());
             self.heard.insert(node, Heard::Record(record));
             self.removed.insert(node, removed);
         }
@@ -301,7 +316,7 @@ impl ReadState {
             let first = self.asked.is_empty();
             let in_doubt =
                 self.heard.values().any(|h| matches!(h, Heard::Lost)) || self.needs_records();
-            let digest_will_do = matches!(self.purpose, Purpose::Answer);
+            let digest_will_do = self.purpose.belongs_to().is_none();
             asks.push(self.ask(now, node, digest_will_do && !first && !in_doubt));
         }
         if asks.is_empty() {
@@ -451,7 +466,7 @@ impl ReadState {
             .filter_map(|(node, heard)| match heard {
                 Heard::Digest(digest) => Some(*digest),
                 Heard::Record(record) if record.is_empty() && self.fallbacks.has(*node) => None,
-                Heard::Record(record) => Some(record.digest()),
+                Heard::Record(_) => self.record_digests.get(node).copied(),
                 Heard::Lost => None,
             })
             .collect()

@@ -17,7 +17,9 @@ use crate::coordinator::accept::Terms;
 use crate::coordinator::candidates::candidates;
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::{ForwardState, Step};
-use crate::coordinator::plan::{Decoded, Exclusive, PlannedKey, Writing, decode_operations};
+use crate::coordinator::plan::{
+    Decoded, Exclusive, PlannedKey, Writing, decode_operations, purpose_of,
+};
 use crate::coordinator::read::{Purpose, ReadState, ReadTerms};
 use crate::coordinator::sloppy::explain_fallback;
 use crate::coordinator::write::{WriteState, WriteTerms};
@@ -81,6 +83,9 @@ impl Coordinator {
         };
         let decoded = (request, operations);
         match candidates.first() {
+            Some(first) if *first == me && exclusive.is_some() => {
+                self.coordinate_in_turn(cx, (accepted, header), target, session, decoded)
+            }
             Some(first) if *first == me => self.coordinate(cx, accepted, target, session, decoded),
             Some(_) => {
                 let forward = ForwardState::new(header, decoded.0, exclusive, candidates);
@@ -141,7 +146,10 @@ impl Coordinator {
         let limits = &cx.config.limits;
         match request {
             Request::Write(write) => accept::write(write, limits)?,
-            Request::Get(get) => accept::names(&get.bucket, &get.key)?,
+            Request::Get(get) => {
+                accept::names(&get.bucket, &get.key)?;
+                accept::size(request.bytes(), limits)?;
+            }
             _ => {}
         }
         accept::reserved(header, request)?;
@@ -303,8 +311,8 @@ impl Coordinator {
             Request::Get(get) => {
                 let needed = Terms::new(&target, &get.options, session.as_ref()).read();
                 needed.and_then(|needed| {
-                    let read = self.read(cx, accepted, target, needed, Purpose::Answer);
-                    read.map(drop)
+                    let purpose = purpose_of(&get, &target)?;
+                    self.read(cx, accepted, target, needed, purpose).map(drop)
                 })
             }
             Request::Write(write) => {
@@ -434,6 +442,7 @@ impl Coordinator {
                 session.not_before_ms(cx.replica.wall_clock.now_ms)
             }),
             siblings_bytes_max: cx.config.limits.siblings_bytes_max,
+            answer_bytes_max: terms.options.answer_bytes_max,
         };
         let placement = &target.policy.placement;
         if let Some(primaries) = primaries {

@@ -193,7 +193,7 @@ impl Coordinator {
         if let Some(session) = session {
             outcome.record = session.without_removed(&outcome.record);
         }
-        let shown = self.show(cx, &read.target, &outcome.record, now_ms);
+        let shown = self.answer_to_read(cx, &read, &outcome.record, now_ms);
         let mut answer = shown.map_or_else(Answer::Refused, Answer::from);
         closing_log.report(&answer, cx);
         if let Some(session) = session.filter(|_| !matches!(answer, Answer::Refused(_))) {
@@ -342,6 +342,7 @@ impl Coordinator {
     /// Ends the reads and writes whose clients are gone, without an answer. Other nodes that
     /// coordinate them end them too. Changes of buckets and of the cluster go on.
     pub(crate) fn abandon(&mut self, cx: &mut NodeContext, is_gone: impl Fn(ReplyTo) -> bool) {
+        self.turns.abandon(&is_gone);
         let may_end = |state: &RequestState| match &state.kind {
             Kind::Write(_) | Kind::Forward(_) | Kind::Prepare(_) => true,
             // The reads before a write end with it.
@@ -379,6 +380,9 @@ impl Coordinator {
         }
         if timer == Timer::Repair {
             return self.send_waiting_repair(cx, id);
+        }
+        if timer == Timer::Turn {
+            return self.end_turn(cx, id);
         }
         let Some(state) = self.requests.get_mut(&id) else {
             return;
@@ -435,7 +439,12 @@ impl Coordinator {
             (Timer::Hedge, Kind::Forward(_)) => self.hedge_forward(cx, id),
             (Timer::Relay, Kind::Write(_)) => self.bypass_relays(cx, id),
             (
-                Timer::Hedge | Timer::Escalation | Timer::Relay | Timer::Reconnect | Timer::Repair,
+                Timer::Hedge
+                | Timer::Escalation
+                | Timer::Relay
+                | Timer::Reconnect
+                | Timer::Repair
+                | Timer::Turn,
                 _,
             ) => {}
         }

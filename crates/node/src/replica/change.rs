@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotSet, Record};
+use quorate_crdt::redis::Reply;
 use quorate_crdt::{Change, Known, Limits, ValueKind};
 use quorate_protocol::{BucketId, Condition, Refusal, SIBLINGS_BYTES_FACTOR, VnodeId};
 use rand::Rng as _;
@@ -131,7 +132,10 @@ impl<W> Replica<W> {
         };
         let mut next_dot = || generator.next_dot(&at, &mut self.rng);
         let change = plan.kind.change(&plan.write, known, &mut next_dot);
-        change.map_err(refused)
+        let change = change.map_err(refused)?;
+        let bytes = change.replies.iter().map(Reply::size).sum();
+        check_answer_bytes(bytes, write.answer_bytes_max)?;
+        Ok(change)
     }
 
     /// Refuses a write that keeps values which a read has found, if this replica would reject some
@@ -169,6 +173,15 @@ impl<W> Replica<W> {
             "a part of the value may have been deleted, and the replicas are checking that"
                 .to_owned(),
         ))
+    }
+}
+
+/// Refuses a request whose answer needs more memory than its client has for it. See
+/// [`Options::answer_bytes_max`](quorate_protocol::Options::answer_bytes_max).
+pub(crate) fn check_answer_bytes(bytes: usize, bytes_max: Option<u32>) -> Result<(), Refusal> {
+    match (bytes as u64, bytes_max.map(u64::from)) {
+        (size, Some(limit)) if size > limit => Err(Refusal::TooLarge { size, limit }),
+        _ => Ok(()),
     }
 }
 

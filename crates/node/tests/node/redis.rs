@@ -4,22 +4,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_crdt::Operation;
-use quorate_crdt::redis::{RedisCommand, Reply};
+use quorate_crdt::redis::{KeyCommand, Reply};
 use quorate_protocol::{
-    Action, Answer, BucketKind, Change, Condition, KeyAnswer, Options, Request,
+    Action, Answer, BucketKind, Change, Condition, Get, KeyAnswer, Options, Refusal, Request,
 };
 
-use crate::cluster::{Cluster, With as _, delete, found_typed, get, write_key};
+use crate::cluster::{Cluster, With as _, delete, found_typed, get, refusal, write_key};
 use crate::maintenance::{SECOND, calm};
 use crate::typed::{create, set_clock};
 
 /// A command without its key.
 pub(crate) fn command(line: &str) -> Operation {
-    let words = line
-        .split(' ')
-        .map(|word| Bytes::copy_from_slice(word.as_bytes()));
-    let words: Vec<Bytes> = words.collect();
-    Operation::Redis(RedisCommand::parse(&words).unwrap().unwrap())
+    Operation::Redis(KeyCommand::parse(line).unwrap())
 }
 
 fn run(key: &str, line: &str) -> Request {
@@ -156,4 +152,120 @@ fn regions_that_are_cut_off_count_alone_and_then_together() {
     for at in 0..2 {
         assert_eq!(reply(&mut c, at, "n", "INCRBY 0"), Reply::Int(111));
     }
+}
+
+/// A get with these commands.
+fn read(key: &str, lines: &[&str]) -> Request {
+    let Request::Get(get) = get(key) else {
+        unreachable!()
+    };
+    let commands = Some(lines.iter().map(|line| command(line).encode()).collect());
+    Request::Get(Get { commands, ..get })
+}
+
+fn answer(c: &mut Cluster, at: usize, request: Request) -> Answer {
+    let caller = c.ask(at, request);
+    c.settle();
+    c.answer_to(caller).expect("an answer").clone()
+}
+
+fn replies(replies: &[Reply]) -> Answer {
+    KeyAnswer::Replies(Reply::encode(replies)).into()
+}
+
+#[test]
+fn a_get_with_commands_returns_only_their_replies() {
+    let mut c = cluster(&["here"; 4]);
+    reply(&mut c, 0, "tags", "SADD a b c");
+    for at in 0..4 {
+        let found = answer(&mut c, at, read("tags", &["SISMEMBER z", "TTL"]));
+        assert_eq!(found, replies(&[Reply::Int(0), Reply::Int(-1)]));
+    }
+    let writes = answer(&mut c, 0, read("tags", &["SREM a"]));
+    assert!(matches!(refusal(Some(&writes)), Refusal::Malformed(_)));
+}
+
+#[test]
+fn a_request_is_refused_if_its_client_has_no_room_for_the_answer() {
+    let mut c = cluster(&["here"; 3]);
+    let text = "x".repeat(1_000);
+    reply(&mut c, 0, "k", &format!("SET {text}"));
+    let room = |bytes| Options {
+        answer_bytes_max: Some(bytes),
+        ..Options::default()
+    };
+    for request in [get("k"), read("k", &["GET"]), run("k", "GETDEL")] {
+        let refused = answer(&mut c, 0, request.clone().with(room(500)));
+        let Refusal::TooLarge { size, limit: 500 } = *refusal(Some(&refused)) else {
+            panic!("{refused:?}");
+        };
+        assert_eq!(reply(&mut c, 0, "k", "STRLEN"), Reply::Int(1_000));
+        let answered = answer(&mut c, 0, request.with(room(size as u32)));
+        assert!(matches!(answered, Answer::Keys(_)), "{answered:?}");
+    }
+}
+
+/// A script has seen the replies. A thousand copies of a large value once filled a node's memory.
+#[test]
+fn the_commands_of_a_script_run_as_a_whole_and_have_one_reply() {
+    let mut c = cluster(&["here"; 3]);
+    reply(&mut c, 0, "k", &format!("SET {}", "x".repeat(100_000)));
+    let mut script = |lines: &[&str]| {
+        let context = found_typed(answer(&mut c, 0, get("k"))).context;
+        let change = Change {
+            operations: lines.iter().map(|line| command(line).encode()).collect(),
+            ..Change::default()
+        };
+        let write = write_key("k", Action::Change(change)).having_seen(&context);
+        answer(&mut c, 0, write.on_condition(Condition::Unchanged))
+    };
+    assert_eq!(script(&["GETEX PERSIST"; 1_000]), replies(&[Reply::ok()]));
+    assert_ne!(script(&["APPEND y", "SADD a"]), replies(&[Reply::ok()]));
+    assert_eq!(reply(&mut c, 0, "k", "STRLEN"), Reply::Int(100_000));
+}
+
+fn in_turn(number: u32) -> Options {
+    Options {
+        before_write: Some(true),
+        turn: Some(number),
+        ..Options::default()
+    }
+}
+
+/// Beside clients that `INCR` a key, a script hardly ever finished.
+#[test]
+fn other_clients_wait_between_the_read_and_the_write_of_a_turn() {
+    let mut c = cluster(&["here"; 3]);
+    reply(&mut c, 0, "n", "INCR");
+    let read = found_typed(answer(&mut c, 0, get("n").with(in_turn(7))));
+    let increment = c.ask(1, run("n", "INCR"));
+    c.settle();
+    let next_turn = c.ask(2, get("n").with(in_turn(8)));
+    c.settle();
+    assert_eq!(
+        (c.answer_to(increment), c.answer_to(next_turn)),
+        (None, None)
+    );
+    assert_eq!(reply(&mut c, 1, "other", "INCR"), Reply::Int(1));
+    assert!(matches!(answer(&mut c, 1, get("n")), Answer::Keys(_)));
+
+    let write = run("n", "INCRBY 10").having_seen(&read.context);
+    let write = write.on_condition(Condition::Unchanged).with(in_turn(7));
+    assert_eq!(answer(&mut c, 0, write), replies(&[Reply::ok()]));
+    assert_eq!(c.answer_to(increment), Some(&replies(&[Reply::Int(12)])));
+    assert!(matches!(c.answer_to(next_turn), Some(Answer::Keys(_))));
+}
+
+#[test]
+fn a_turn_ends_by_itself_and_the_condition_is_still_checked() {
+    let mut c = cluster(&["here"; 3]);
+    reply(&mut c, 0, "n", "INCR");
+    let read = found_typed(answer(&mut c, 0, get("n").with(in_turn(7))));
+    let increment = c.ask(1, run("n", "INCR"));
+    c.run_for(Duration::from_millis(300));
+    assert_eq!(c.answer_to(increment), Some(&replies(&[Reply::Int(2)])));
+    let write = run("n", "INCR").having_seen(&read.context);
+    let write = write.on_condition(Condition::Unchanged).with(in_turn(7));
+    let late = answer(&mut c, 0, write);
+    assert!(matches!(refusal(Some(&late)), Refusal::ConditionFailed(_)));
 }

@@ -97,7 +97,7 @@ fn a_request_names_its_target() {
                 "request/put-bare" | "request/put-if-absent" => Some(("b", "k")),
                 "request/put" | "request/restore" | "request/get" | "request/delete"
                 | "request/batch" => Some(("cart", "ann")),
-                "request/get-before-write" => Some(("redis-0", "ann")),
+                "request/get-before-write" | "request/get-commands" => Some(("redis-0", "ann")),
                 "request/expire" => Some(("sessions", "ann")),
                 "request/change" => Some(("hits", "home")),
                 _ => None,

@@ -62,8 +62,8 @@ impl Time {
         if self.is_relative { draft.now_ms } else { 0 }
     }
 
-    /// Takes a deadline of at least `min` units from the arguments. Returns it in milliseconds since
-    /// the Unix epoch.
+    /// Takes a deadline of at least `min` units from the arguments. Returns it in milliseconds
+    /// since the Unix epoch.
     pub(crate) fn take(
         self,
         draft: &Draft,

@@ -79,9 +79,10 @@ impl Values<'_> {
             hosts: self.hosts()?,
             origins: self.origins()?,
             routes: Routes::All,
+            refuses_scripts: !self.flag("redis_scripts")?,
         };
         let is_protected = access.requires_token && certificate.is_some();
-        let is_accepted = self.is_insecure_accepted()?;
+        let is_accepted = self.flag("http_insecure")?;
         let listen = self.address("http_listen")?;
         let admin_listen = self.admin_address(listen)?;
         let redis_listen = match self.text("redis_listen")?.text.as_str() {
@@ -146,8 +147,8 @@ impl Values<'_> {
         ))
     }
 
-    fn is_insecure_accepted(&self) -> Result<bool, ConfigError> {
-        let setting = self.text("http_insecure")?;
+    fn flag(&self, name: &'static str) -> Result<bool, ConfigError> {
+        let setting = self.text(name)?;
         match setting.text.as_str() {
             "true" => Ok(true),
             "false" => Ok(false),

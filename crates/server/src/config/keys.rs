@@ -20,7 +20,7 @@ impl Key {
         self.name.starts_with("http_")
             || matches!(
                 self.name,
-                "admin_listen" | "redis_listen" | "value_bytes_max"
+                "admin_listen" | "redis_listen" | "redis_scripts" | "value_bytes_max"
             )
     }
 
@@ -69,7 +69,7 @@ const fn key(
 }
 
 /// All keys. `--help` and the documentation list this table.
-pub const KEYS: [Key; 48] = [
+pub const KEYS: [Key; 49] = [
     key(
         "name",
         "QUORATE_NAME",
@@ -108,6 +108,12 @@ pub const KEYS: [Key; 48] = [
         Some("none"),
         "the TCP address for Redis clients, such as \"127.0.0.1:6379\"; the settings whose names \
          begin with http_ apply to them, too",
+    ),
+    key(
+        "redis_scripts",
+        "QUORATE_REDIS_SCRIPTS",
+        Some("true"),
+        "false refuses the Lua scripts of Redis clients",
     ),
     key(
         "advertise",

@@ -359,7 +359,9 @@ fn text_of(key: &Key, value: &toml::Value) -> Result<String, &'static str> {
     match value {
         toml::Value::String(text) => Ok(text.clone()),
         toml::Value::Integer(number) => Ok(number.to_string()),
-        toml::Value::Boolean(flag) if key.name == "http_insecure" => Ok(flag.to_string()),
+        toml::Value::Boolean(flag) if matches!(key.name, "http_insecure" | "redis_scripts") => {
+            Ok(flag.to_string())
+        }
         toml::Value::Array(list) if matches!(key.name, "seeds" | "http_hosts" | "http_origins") => {
             let texts = list.iter().map(toml::Value::as_str);
             let texts: Option<Vec<&str>> = texts.collect();

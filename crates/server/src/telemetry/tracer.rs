@@ -361,11 +361,7 @@ mod tests {
 
         /// A client sends a request. Returns the header that the core gets.
         fn ask(&mut self, header: Header) -> Header {
-            let get = Request::Get(Get {
-                bucket: "cart".into(),
-                key: "ada".into(),
-                options: Options::default(),
-            });
+            let get = Request::Get(Get::new("cart", "ada", Options::default()));
             let mut input = Input::Request(Caller(1), header, get);
             self.tracer.on_input(&mut input);
             match input {

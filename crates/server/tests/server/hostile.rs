@@ -26,11 +26,7 @@ async fn raw(config: &ClientConfig) -> Connection {
 }
 
 fn get(key: &str) -> Request {
-    Request::Get(Get {
-        bucket: "b".into(),
-        key: key.into(),
-        options: Options::default(),
-    })
+    Request::Get(Get::new("b", key, Options::default()))
 }
 
 async fn answer(connection: &mut Connection) -> Message {

@@ -74,6 +74,7 @@ fn options(rng: &mut ChaCha12Rng) -> Options {
         return_body: rng.random_bool(0.5),
         explain: rng.random_bool(0.1),
         before_write: rng.random_bool(0.1).then_some(true),
+        ..Options::default()
     }
 }
 
@@ -211,11 +212,7 @@ impl Combinations {
                 options,
                 ..List::default()
             }),
-            2..5 => Request::Get(Get {
-                bucket,
-                key: name,
-                options,
-            }),
+            2..5 => Request::Get(Get::new(bucket, name, options)),
             action => {
                 // Some writes change several keys, and some of those are in two buckets.
                 let many = if action < 10 { KEYS } else { 1 };

@@ -248,14 +248,14 @@ impl World {
     fn read_all(&mut self) -> Vec<(String, Option<Vec<u64>>)> {
         let mut asked = Vec::new();
         for key in self.workload.keys.clone() {
-            let request = Request::Get(Get {
-                bucket: BUCKET.to_owned(),
-                key: key.clone(),
-                options: Options {
+            let request = Request::Get(Get::new(
+                BUCKET,
+                key.clone(),
+                Options {
                     r: Some(Quorum::All),
                     ..Options::default()
                 },
-            });
+            ));
             let node = self.some_node();
             let caller = self.send_own_request(0, node, request);
             asked.push((key, caller));

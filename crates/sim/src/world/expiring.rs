@@ -393,11 +393,11 @@ impl World {
         };
         let mut found = Vec::new();
         for (kind, key) in keys {
-            let answer = self.ask_and_wait(Request::Get(Get {
-                bucket: bucket_of(kind),
-                key: key.clone(),
+            let answer = self.ask_and_wait(Request::Get(Get::new(
+                bucket_of(kind),
+                key.clone(),
                 options,
-            }));
+            )));
             let value = answer.as_ref().and_then(shown).map(|(value, _)| value);
             if value.is_none() && answer != Some(KeyAnswer::Absent.into()) {
                 found.push(format!("key {key}: at rest, a read gave {answer:?}"));

@@ -16,7 +16,7 @@
 //! Without faults, each number of a `sum` is returned once in each region, and each script succeeds
 //! at once, although the clocks of the nodes differ.
 
-use quorate_crdt::redis::{RedisCommand, RedisValue, Reply};
+use quorate_crdt::redis::{KeyCommand, RedisValue, Reply};
 use quorate_crdt::{Operation, Value};
 use quorate_protocol::{
     Action, BucketAction, BucketKind, BucketRequest, Change, Condition, KeyWrite, PropertyChanges,
@@ -92,12 +92,7 @@ fn write(key: &str, operations: &[Operation]) -> KeyWrite {
 }
 
 fn command(line: &str) -> Operation {
-    let words: Vec<Bytes> = line
-        .split(' ')
-        .map(|word| Bytes::copy_from_slice(word.as_bytes()))
-        .collect();
-    let command = RedisCommand::parse(&words).expect("a known command");
-    Operation::Redis(command.expect("a valid command"))
+    Operation::Redis(KeyCommand::parse(line).expect("a known command"))
 }
 
 /// The commands of a rate limiter.
@@ -296,14 +291,14 @@ impl World {
             }
             true => match clients.next(now, region) {
                 (key, What::Read, _) => {
-                    let get = Get {
-                        bucket: BUCKET_NAME.to_owned(),
-                        key: key.clone(),
-                        options: Options {
+                    let get = Get::new(
+                        BUCKET_NAME,
+                        key.clone(),
+                        Options {
                             before_write: Some(true),
                             ..Options::default()
                         },
-                    };
+                    );
                     (key, What::Read, Request::Get(get))
                 }
                 (key, what, mut operations) => {
@@ -435,11 +430,8 @@ impl World {
             ..Options::default()
         };
         for key in clients.keys() {
-            let answer = self.ask_and_wait(Request::Get(Get {
-                bucket: BUCKET_NAME.to_owned(),
-                key: key.clone(),
-                options,
-            }));
+            let answer =
+                self.ask_and_wait(Request::Get(Get::new(BUCKET_NAME, key.clone(), options)));
             let value = match answer.map(Answer::of_key) {
                 Some(Ok(KeyAnswer::Absent)) => None,
                 Some(Ok(KeyAnswer::Found(KeyContent::Typed(typed)))) => {

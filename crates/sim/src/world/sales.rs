@@ -89,14 +89,14 @@ impl World {
 
     /// Reads a key from all replicas. `None` if that fails, or if there is no value.
     fn content(&mut self, bucket: &str) -> Option<KeyContent> {
-        let read = Request::Get(Get {
-            bucket: bucket.to_owned(),
-            key: KEY.to_owned(),
-            options: Options {
+        let read = Request::Get(Get::new(
+            bucket,
+            KEY,
+            Options {
                 r: Some(Quorum::All),
                 ..Options::default()
             },
-        });
+        ));
         match self.ask_and_wait(read)?.of_key() {
             Ok(KeyAnswer::Found(content)) => Some(content),
             _ => None,

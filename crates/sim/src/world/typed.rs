@@ -382,11 +382,8 @@ impl World {
         };
         let mut listed: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for (bucket, key) in keys {
-            let answer = self.ask_and_wait(Request::Get(Get {
-                bucket: bucket.clone(),
-                key: key.clone(),
-                options: all,
-            }));
+            let answer =
+                self.ask_and_wait(Request::Get(Get::new(bucket.clone(), key.clone(), all)));
             let is_there = answer
                 .as_ref()
                 .is_some_and(|answer| answer.name() == "Found");

@@ -27,11 +27,7 @@ pub(crate) fn delete(key: &str) -> Request {
 }
 
 pub(crate) fn get(key: &str) -> Request {
-    Request::Get(Get {
-        bucket: BUCKET.to_owned(),
-        key: key.to_owned(),
-        options: Options::default(),
-    })
+    Request::Get(Get::new(BUCKET, key, Options::default()))
 }
 
 /// One write of all keys of these writes.

@@ -117,13 +117,8 @@ fn write() -> BoxedStrategy<Write> {
 }
 
 pub(crate) fn request() -> BoxedStrategy<Request> {
-    let get = (text(), text(), options()).prop_map(|(bucket, key, options)| {
-        Request::Get(Get {
-            bucket,
-            key,
-            options,
-        })
-    });
+    let get = (text(), text(), options())
+        .prop_map(|(bucket, key, options)| Request::Get(Get::new(bucket, key, options)));
     let list = (text(), text(), option::of(text()), any::<u32>(), options()).prop_map(
         |(bucket, prefix, after, limit, options)| {
             Request::List(List {

@@ -87,10 +87,10 @@ fn options() -> BoxedStrategy<Options> {
         option::of(any::<bool>()),
         any::<bool>(),
         any::<bool>(),
-        option::of(any::<bool>()),
+        any::<(Option<bool>, Option<u32>, Option<u32>)>(),
     )
         .prop_map(
-            |(r, w, pr, pw, dw, sloppy, return_body, explain, before_write)| Options {
+            |(r, w, pr, pw, dw, sloppy, return_body, explain, later)| Options {
                 r,
                 w,
                 pr,
@@ -99,7 +99,9 @@ fn options() -> BoxedStrategy<Options> {
                 sloppy,
                 return_body,
                 explain,
-                before_write,
+                before_write: later.0,
+                turn: later.1,
+                answer_bytes_max: later.2,
             },
         )
         .boxed()

@@ -86,11 +86,7 @@ impl TypedClients {
             options.r = Some(Quorum::Count(1));
         }
         let Some(action) = action else {
-            let get = Get {
-                bucket,
-                key,
-                options,
-            };
+            let get = Get::new(bucket, key, options);
             return (done, Request::Get(get));
         };
         let context = context.filter(|_| matches!(done.what, What::Remove(..)));

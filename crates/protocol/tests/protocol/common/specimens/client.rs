@@ -22,6 +22,8 @@ fn options() -> Options {
         return_body: true,
         explain: true,
         before_write: None,
+        turn: None,
+        answer_bytes_max: None,
     }
 }
 
@@ -164,21 +166,32 @@ fn other_requests() -> Vec<(&'static str, Request)> {
     vec![
         (
             "get",
-            Request::Get(Get {
-                bucket: text("cart"),
-                key: text("ann"),
-                options,
-            }),
+            Request::Get(Get::new(text("cart"), text("ann"), options)),
         ),
         (
             "get-before-write",
-            Request::Get(Get {
-                bucket: text("redis-0"),
-                key: text("ann"),
-                options: Options {
+            Request::Get(Get::new(
+                text("redis-0"),
+                text("ann"),
+                Options {
                     before_write: Some(true),
                     ..Options::default()
                 },
+            )),
+        ),
+        (
+            "get-commands",
+            Request::Get(Get {
+                commands: Some(vec![Bytes::from_static(b"operation")]),
+                ..Get::new(
+                    "redis-0",
+                    "ann",
+                    Options {
+                        turn: Some(7),
+                        answer_bytes_max: Some(1_000),
+                        ..Options::default()
+                    },
+                )
             }),
         ),
         ("describe", Request::Describe),

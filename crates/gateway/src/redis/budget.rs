@@ -1,0 +1,107 @@
+//! Counts the memory and the time that a connection takes from the other clients.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use quorate_redis::{Error, WORD_BYTES};
+
+use crate::shares::Share;
+
+/// After handling so many bytes, a connection lets other tasks run. They take about a millisecond.
+const SLICE_BYTES: usize = 256 << 10;
+
+/// The memory of the words of a command, in bytes.
+pub(super) fn size_of(words: &[Bytes]) -> usize {
+    WORD_BYTES
+        + words
+            .iter()
+            .map(|word| WORD_BYTES + word.len())
+            .sum::<usize>()
+}
+
+/// The error for a command that was not run, because its reply has no room.
+pub(super) fn no_room() -> Error {
+    let why =
+        "too many replies are in memory, and nothing was changed: send fewer commands at once";
+    Error::NoRoom(why.into())
+}
+
+/// The memory of a connection, or of a batch. A little is its own, so that small commands work
+/// while other clients use all they can. The rest is a share of the port's memory. Clones count
+/// together, and the last one releases the share.
+#[derive(Clone)]
+pub(super) struct Memory(Arc<Mutex<Taken>>);
+
+struct Taken {
+    bytes: usize,
+    own_bytes: usize,
+    share: Share,
+}
+
+impl Memory {
+    pub(super) fn new(share: Share, own_bytes: usize) -> Memory {
+        Memory(Arc::new(Mutex::new(Taken {
+            bytes: 0,
+            own_bytes,
+            share,
+        })))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Taken> {
+        // Nothing panics under this lock.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes more memory.
+    ///
+    /// # Errors
+    /// If there is no room. Then nothing is taken.
+    pub(super) fn take(&self, bytes: usize) -> Result<(), Error> {
+        let mut taken = self.lock();
+        let bytes = taken.bytes.saturating_add(bytes);
+        taken.resize(bytes).then_some(()).ok_or_else(no_room)
+    }
+
+    /// Releases memory that was taken.
+    pub(super) fn release(&self, bytes: usize) {
+        let mut taken = self.lock();
+        let bytes = taken.bytes - bytes;
+        taken.resize(bytes);
+    }
+
+    /// Takes or releases memory, so that it has this size. Returns false if there is no room.
+    pub(super) fn resize(&self, bytes: usize) -> bool {
+        self.lock().resize(bytes)
+    }
+}
+
+impl Taken {
+    fn resize(&mut self, bytes: usize) -> bool {
+        let [old, new] = [self.bytes, bytes].map(|all| all.saturating_sub(self.own_bytes));
+        if new < old {
+            self.share.shrink(old - new);
+        } else if new > old && !self.share.grow(new - old) {
+            return false;
+        }
+        self.bytes = bytes;
+        true
+    }
+}
+
+/// Divides long work into slices. The port shares its thread with all other clients, and with the
+/// node itself.
+#[derive(Default)]
+pub(super) struct Pace {
+    bytes: usize,
+}
+
+impl Pace {
+    /// Counts bytes that were handled. Lets other tasks run at the end of a slice.
+    pub(super) async fn spend(&mut self, bytes: usize) {
+        self.bytes += bytes;
+        if self.bytes >= SLICE_BYTES {
+            self.bytes = 0;
+            tokio::task::yield_now().await;
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! The databases of Redis clients. Each of them is a bucket of kind `redis`.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use quorate_protocol::{
+    Answer, BucketAction, BucketKind, BucketRequest, PropertyChanges, Quorum, Refusal, Request,
+};
+use quorate_redis::{Arguments, DATABASES, Error, Reply};
+use tokio::sync::Mutex;
+
+use super::errors::error_of;
+use super::store::Store;
+
+/// How long a request waits until all nodes know a new bucket.
+pub(super) const BUCKET_MAX: Duration = Duration::from_secs(3);
+/// The pause before the port asks again whether a bucket exists.
+pub(super) const BUCKET_PAUSE: Duration = Duration::from_millis(100);
+
+/// What a port knows about the buckets.
+#[derive(Default)]
+pub(super) struct Databases {
+    /// For each database, whether its bucket exists and has the kind `redis`.
+    is_created: [AtomicBool; DATABASES as usize],
+    /// Only one bucket is created at a time.
+    creating: Mutex<()>,
+}
+
+/// The name of the bucket for a number of `SELECT`.
+pub(super) fn bucket_of(database: u16) -> String {
+    format!("redis-{database}")
+}
+
+fn request(database: u16, action: BucketAction) -> Request {
+    let bucket = bucket_of(database);
+    Request::Bucket(BucketRequest { bucket, action })
+}
+
+impl Store {
+    fn is_created(&self) -> &AtomicBool {
+        &self.caller.port.databases.is_created[usize::from(self.caller.database)]
+    }
+
+    /// The next write checks again whether the bucket exists.
+    pub(super) fn forget_bucket(&self) {
+        self.is_created().store(false, Ordering::Relaxed);
+    }
+
+    async fn ask(&self, action: BucketAction) -> Answer {
+        self.call(request(self.caller.database, action)).await
+    }
+
+    /// The error for a database whose bucket is not for Redis clients.
+    pub(super) fn other_kind(&self) -> Error {
+        let why = format!(
+            "bucket '{}' has another kind, and Redis clients need kind redis: SELECT another \
+             number, or drop the bucket",
+            self.caller.bucket()
+        );
+        Error::Unavailable(why.into())
+    }
+
+    /// Creates the bucket for this database, unless it exists.
+    pub(super) async fn create_bucket(&self) -> Result<(), Error> {
+        if !self.is_created().load(Ordering::Relaxed) {
+            Box::pin(self.find_or_create_bucket()).await?;
+            self.is_created().store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    async fn find_or_create_bucket(&self) -> Result<(), Error> {
+        let (bucket, kind) = (self.caller.bucket(), BucketKind::Redis);
+        let shown = self.ask(BucketAction::Show).await;
+        if matches!(&shown, Answer::Bucket(shown) if shown.created && shown.kind == kind.name()) {
+            return Ok(());
+        }
+        let not_yet = || Error::Loading(format!("bucket '{bucket}' is being created").into());
+        // An application begins with many connections.
+        let creating = self.caller.port.databases.creating.lock();
+        let _turn = tokio::time::timeout(BUCKET_MAX, creating)
+            .await
+            .map_err(|_| not_yet())?;
+        let create = BucketAction::Create(PropertyChanges {
+            kind: Some(kind),
+            ..PropertyChanges::default()
+        });
+        let until = Instant::now() + BUCKET_MAX;
+        let answer = loop {
+            let mut answer = self.ask(BucketAction::Show).await;
+            if matches!(&answer, Answer::Bucket(shown) if !shown.created) {
+                answer = self.ask(create.clone()).await;
+            }
+            match answer {
+                // If another node creates the bucket at the same time, neither of them knows
+                // whether it has succeeded. A moment later, the bucket exists. Also, the nodes may
+                // have just started, and not be connected yet.
+                Answer::QuorumTimeout(_)
+                | Answer::Refused(Refusal::ConditionFailed(_) | Refusal::Unavailable { .. })
+                    if Instant::now() < until =>
+                {
+                    tokio::time::sleep(BUCKET_PAUSE).await;
+                }
+                answer => break answer,
+            }
+        };
+        Err(match answer {
+            Answer::Bucket(shown) if shown.kind == kind.name() => return Ok(()),
+            Answer::Bucket(_) => self.other_kind(),
+            Answer::QuorumTimeout(_) => not_yet(),
+            Answer::Refused(Refusal::Unavailable { .. }) => {
+                let why = format!(
+                    "bucket '{bucket}' does not exist yet, and all regions must be in reach to \
+                     create it"
+                );
+                Error::NoReplicas(why.into())
+            }
+            Answer::Refused(Refusal::NotAllowed(why)) => {
+                let why = format!(
+                    "bucket '{bucket}' does not exist, and the client may not create it (`quorate \
+                     bucket create {bucket} --kind redis` does): {why}"
+                );
+                Error::NoPermission(why.into())
+            }
+            answer => error_of(answer, true),
+        })
+    }
+
+    /// `FLUSHDB`, or `FLUSHALL` with `all`.
+    pub(super) async fn flush(
+        &self,
+        mut arguments: Arguments<'_>,
+        all: bool,
+    ) -> Result<Reply, Error> {
+        let mode = arguments.option();
+        if !matches!(mode.as_deref(), None | Some("sync" | "async")) || !arguments.rest().is_empty()
+        {
+            return Err(Error::SYNTAX);
+        }
+        let own = self.caller.database;
+        let databases = if all { 0..DATABASES } else { own..own + 1 };
+        let clears = databases.map(|database| request(database, BucketAction::Clear));
+        clears
+            .clone()
+            .try_for_each(|clear| self.caller.check(&clear))?;
+        let mut emptied = 0;
+        for clear in clears {
+            let error = match self.call(clear).await {
+                Answer::Bucket(_) => {
+                    emptied += 1;
+                    continue;
+                }
+                // The bucket is created with the first write.
+                Answer::Refused(Refusal::NotFound(_)) => continue,
+                Answer::Refused(Refusal::Unavailable { .. }) => {
+                    Error::NoReplicas("all regions must be in reach to empty a database".into())
+                }
+                answer => error_of(answer, true),
+            };
+            let why = format!("{emptied} databases were emptied. The next one got: {error}");
+            return Err(if emptied > 0 {
+                Error::Unconfirmed(why.into())
+            } else {
+                error
+            });
+        }
+        Ok(Reply::ok())
+    }
+
+    /// `WAIT`: how many other replicas have confirmed the writes of this client. Each write has
+    /// already waited for the bucket's `w`.
+    pub(super) async fn other_copies(&self) -> Result<Reply, Error> {
+        match self.ask(BucketAction::Show).await {
+            Answer::Bucket(bucket) => {
+                let copies = match bucket.w.parse() {
+                    Ok(Quorum::Count(count)) => count,
+                    Ok(Quorum::All) => bucket.n,
+                    _ => bucket.n / 2 + 1,
+                };
+                Ok(Reply::Int(i64::from(copies.min(bucket.n)) - 1))
+            }
+            answer => Err(error_of(answer, false)),
+        }
+    }
+}

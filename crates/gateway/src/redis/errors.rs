@@ -1,0 +1,67 @@
+//! Turns the answers of the store into the errors of Redis clients.
+
+use quorate_protocol::{Answer, Refusal};
+use quorate_redis::Error;
+
+use super::Outcome;
+
+/// How a command with this error is counted.
+pub(super) fn outcome_of(error: &Error) -> Outcome {
+    match error {
+        Error::Invalid(_) | Error::WrongType | Error::Other(_) => Outcome::Invalid,
+        Error::Unsupported(_) => Outcome::Unsupported,
+        Error::NoAuth(_) | Error::WrongPass(_) | Error::NoPermission(_) => Outcome::Denied,
+        Error::TooLarge(_) | Error::OverBudget | Error::NoRoom(_) => Outcome::OverLimit,
+        Error::Loading(_)
+        | Error::NoReplicas(_)
+        | Error::Unavailable(_)
+        | Error::Unconfirmed(_) => Outcome::Unavailable,
+    }
+}
+
+/// Whether a write may have been made, and the node that would confirm it was lost.
+pub(super) fn is_lost(answer: &Answer) -> bool {
+    match answer {
+        Answer::QuorumTimeout(timeout) => timeout.may_have_written && !timeout.timed_out,
+        _ => false,
+    }
+}
+
+/// The error for an answer without a result.
+pub(super) fn error_of(answer: Answer, is_write: bool) -> Error {
+    match answer {
+        Answer::Refused(refusal) => error_of_refusal(&refusal, is_write),
+        Answer::QuorumTimeout(timeout) if timeout.may_have_written => {
+            let why = format!("the outcome is unknown: {timeout}");
+            Error::Unconfirmed(why.into())
+        }
+        Answer::QuorumTimeout(timeout) => Error::Loading(timeout.to_string().into()),
+        other => {
+            let why = format!("an unexpected answer of the store: {}", other.name());
+            Error::Unconfirmed(why.into())
+        }
+    }
+}
+
+/// The error for a request that has changed nothing.
+pub(super) fn error_of_refusal(refusal: &Refusal, is_write: bool) -> Error {
+    let why = match refusal {
+        Refusal::Unavailable {
+            needed, answered, ..
+        } => {
+            format!("{needed} replicas are needed and {answered} are in reach: nothing was done")
+        }
+        refusal => refusal.to_string(),
+    };
+    let kind = match refusal {
+        Refusal::Unavailable { .. } if is_write => Error::NoReplicas,
+        Refusal::DiskFull { .. } => Error::NoRoom,
+        Refusal::NotAllowed(_) => Error::NoPermission,
+        Refusal::TooLarge { .. } => Error::TooLarge,
+        Refusal::Malformed(_) => Error::Invalid,
+        // A client may repeat the command. Some do so after this code.
+        refusal if refusal.may_succeed_elsewhere() => Error::Loading,
+        _ => Error::Unavailable,
+    };
+    kind(why.into())
+}

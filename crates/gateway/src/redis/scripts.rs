@@ -1,0 +1,201 @@
+//! `EVAL`, `EVALSHA` and `SCRIPT`: which scripts a port knows, and who may run them.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use quorate_protocol::{Action, Get, KeyWrite, Options, Request, Write};
+use quorate_redis::{Arguments, Error, Reply, shown};
+use quorate_script::{Failure, Owner, Pool, Script, Settings};
+
+use super::rounds::{self, Call, Queues};
+use super::store::{Caller, TIMEOUT};
+
+/// The maximum size of a script, in bytes.
+const TEXT_BYTES_MAX: usize = 1 << 20;
+/// How many scripts a port remembers for each credential, and their maximum size together in bytes.
+/// Clients send a script again if the port does not know it.
+const KNOWN_MAX: usize = 10_000;
+const KNOWN_BYTES_MAX: usize = 8 << 20;
+
+/// The scripts of a port.
+pub(super) struct Scripts {
+    /// By the names of the credentials. Only valid ones get here, so their number is limited.
+    known: Mutex<HashMap<Option<Arc<str>>, KnownScripts>>,
+    /// The child processes in which scripts run.
+    pub(super) pool: Pool,
+    pub(super) queues: Queues,
+}
+
+#[derive(Default)]
+struct KnownScripts {
+    by_digest: HashMap<String, Script>,
+    bytes: usize,
+}
+
+impl Scripts {
+    pub(super) fn new(settings: Settings) -> Scripts {
+        Scripts {
+            known: Mutex::default(),
+            pool: Pool::new(settings),
+            queues: Queues::default(),
+        }
+    }
+}
+
+/// The error for a script that could not run, or has exceeded a limit.
+pub(super) fn error_of(failure: &Failure) -> Error {
+    let kind = match failure {
+        Failure::Shebang(_) | Failure::DoesNotCompile(_) => Error::Invalid,
+        Failure::Crashed | Failure::CannotConfine(_) => Error::Unavailable,
+        Failure::Time(_)
+        | Failure::Displaced
+        | Failure::Memory
+        | Failure::CallTooLarge
+        | Failure::ReplyTooLarge => Error::TooLarge,
+    };
+    kind(failure.to_string().into())
+}
+
+fn script_of(text: &Bytes) -> Result<Script, Error> {
+    if text.len() > TEXT_BYTES_MAX {
+        let why = format!(
+            "the script has {} bytes, and the limit is {TEXT_BYTES_MAX}",
+            text.len()
+        );
+        return Err(Error::TooLarge(why.into()));
+    }
+    Script::new(text.clone()).map_err(|failure| error_of(&failure))
+}
+
+impl Caller {
+    /// For whom a child process runs the scripts of this caller.
+    pub(super) fn owner(&self) -> Owner {
+        Owner {
+            credential: self.credential.clone(),
+            bucket: self.bucket().into(),
+        }
+    }
+
+    fn known<T>(&self, look: impl FnOnce(&mut KnownScripts) -> T) -> T {
+        // Nothing panics under this lock.
+        let all = self.port.scripts.known.lock();
+        let mut all: MutexGuard<'_, _> = all.unwrap_or_else(PoisonError::into_inner);
+        look(all.entry(self.credential.clone()).or_default())
+    }
+
+    fn remember(&self, script: &Script) {
+        self.known(|known| {
+            if known.by_digest.contains_key(script.digest()) {
+                return;
+            }
+            let bytes = script.text().len();
+            if known.by_digest.len() >= KNOWN_MAX || known.bytes + bytes > KNOWN_BYTES_MAX {
+                *known = KnownScripts::default();
+            }
+            known.bytes += bytes;
+            known
+                .by_digest
+                .insert(script.digest().to_owned(), script.clone());
+        });
+    }
+
+    fn find(&self, digest: &[u8]) -> Option<Script> {
+        let digest = shown(digest).to_ascii_lowercase();
+        self.known(|known| known.by_digest.get(&digest).cloned())
+    }
+
+    /// Checks that the caller may use scripts.
+    fn check_scripts(&self) -> Result<(), Error> {
+        if self.port.rules.refuses_scripts {
+            let why = "scripts are turned off on this node: see the setting redis_scripts";
+            return Err(Error::Unsupported(why.into()));
+        }
+        self.check(&Request::Get(Get::new(
+            self.bucket(),
+            "",
+            Options::default(),
+        )))
+    }
+
+    /// Checks that a script may change data.
+    pub(super) fn check_writes(&self, script: &Script) -> Result<(), Error> {
+        if !script.may_write() {
+            return Err(Error::invalid(
+                "Write commands are not allowed from read-only scripts",
+            ));
+        }
+        let write = KeyWrite::new(self.bucket(), "", Action::Delete);
+        self.check(&Request::Write(Write::one(write)))
+    }
+
+    /// Reads `EVAL`, or `EVALSHA` with `has_digest`.
+    pub(super) fn script_call(
+        self: &Arc<Self>,
+        mut arguments: Arguments<'_>,
+        has_digest: bool,
+    ) -> Result<Call, Error> {
+        self.check_scripts()?;
+        let (text, keys) = (arguments.word()?, arguments.integer()?);
+        let negative = |_| Error::invalid("Number of keys can't be negative");
+        let parts = arguments
+            .rest()
+            .split_at_checked(usize::try_from(keys).map_err(negative)?);
+        let too_many = Error::invalid("Number of keys can't be greater than number of args");
+        let (keys, arguments) = parts.ok_or(too_many)?;
+        let script = match has_digest {
+            true => self.find(text).ok_or(Error::Other(
+                "NOSCRIPT No matching script. Please use EVAL.".into(),
+            ))?,
+            false => script_of(text).inspect(|script| self.remember(script))?,
+        };
+        if keys.len() > 1 {
+            let why = format!(
+                "the script names {} keys, and a script of Quorate can use one: different keys may \
+                 be on different nodes",
+                keys.len()
+            );
+            return Err(Error::Unsupported(why.into()));
+        }
+        Ok(Call {
+            caller: Arc::clone(self),
+            script,
+            key: keys.first().cloned(),
+            arguments: arguments.to_vec(),
+        })
+    }
+
+    /// `SCRIPT`. It concerns only the scripts of the caller's credential.
+    pub(super) async fn script(&self, mut arguments: Arguments<'_>) -> Result<Reply, Error> {
+        self.check_scripts()?;
+        let subcommand = arguments.option().unwrap_or_default();
+        match (&subcommand[..], arguments.rest()) {
+            ("load", [text]) => {
+                let (script, owner) = (script_of(text)?, self.owner());
+                let compiling = async {
+                    self.port
+                        .scripts
+                        .pool
+                        .runner(&owner)
+                        .await?
+                        .compile(&script)
+                        .await
+                };
+                let compiled = tokio::time::timeout(TIMEOUT, compiling).await;
+                let compiled = compiled.map_err(|_| rounds::too_late())?;
+                compiled.map_err(|failure| error_of(&failure))?;
+                self.remember(&script);
+                Ok(Reply::bulk(script.digest().to_owned()))
+            }
+            ("exists", digests) if (1..=KNOWN_MAX).contains(&digests.len()) => {
+                let known = digests.iter().map(|digest| self.find(digest).is_some());
+                Ok(Reply::Array(known.map(Reply::flag).collect()))
+            }
+            ("flush", [] | [_]) => {
+                self.known(std::mem::take);
+                Ok(Reply::ok())
+            }
+            _ => Err(Error::unknown_subcommand("SCRIPT", &subcommand)),
+        }
+    }
+}
