@@ -62,6 +62,14 @@ impl Outcome {
     pub fn is_refusal(self) -> bool {
         !matches!(self, Outcome::Ok | Outcome::Invalid)
     }
+
+    /// Load balancers send `PING` without a token each second. That must not look like a refusal.
+    fn as_counted(self, name: &str) -> Outcome {
+        match (self, name) {
+            (Outcome::Denied, "ping") => Outcome::Invalid,
+            _ => self,
+        }
+    }
 }
 
 /// How often the commands of one name have ended with one outcome.
@@ -122,6 +130,7 @@ impl RedisStats {
 
     /// Counts a command. `name` is in lower case, or `unknown` if Redis has no such command.
     pub fn count(&self, name: &'static str, outcome: Outcome) {
+        let outcome = outcome.as_counted(name);
         self.tallies().entry(name).or_default()[outcome as usize].count += 1;
     }
 
@@ -133,6 +142,9 @@ impl RedisStats {
         outcome: Outcome,
         error: &dyn Display,
     ) -> bool {
+        if !outcome.as_counted(name).is_refusal() {
+            return false;
+        }
         let was_logged = {
             let mut tallies = self.tallies();
             let tally = &mut tallies.entry(name).or_default()[outcome as usize];
@@ -238,6 +250,14 @@ mod tests {
             "get denied 1, set ok 1, set invalid 2, set unsupported 3, set denied 4, \
              set over_limit 5, set unavailable 6"
         );
+    }
+
+    #[test]
+    fn the_check_of_a_load_balancer_is_no_refusal() {
+        let stats = RedisStats::default();
+        stats.count("ping", Outcome::Denied);
+        assert!(!stats.commands()[0].outcome.is_refusal());
+        assert!(!stats.log_first_refusal("ping", Outcome::Denied, &"NOAUTH"));
     }
 
     #[test]

@@ -1,0 +1,79 @@
+"""A cluster of three real processes with ports for Redis clients. It needs no packages."""
+
+import itertools
+import os
+import socket
+import subprocess
+import tempfile
+from pathlib import Path
+
+# Nodes and commands read variables with this prefix as settings.
+ENVIRONMENT = {name: text for name, text in os.environ.items() if not name.startswith("QUORATE_")}
+
+
+def free_ports(count):
+    """The first of so many neighbouring ports. The system assigns none of this range by itself."""
+    for first in itertools.count(16_000 + os.getpid() * 89 % 15_000, count):
+        try:
+            for port in range(first, first + count):
+                for kind in [socket.SOCK_STREAM, socket.SOCK_DGRAM]:
+                    with socket.socket(type=kind) as probe:
+                        probe.bind(("127.0.0.1", port))
+            return first
+        except OSError:
+            pass
+
+
+class Nodes:
+    """Creates the files of the nodes 0, 1 and 2. Leaving `with` stops and removes them."""
+
+    def __init__(self, binary, *options):
+        self.binary = binary
+        self.options = options
+        self.processes = {}
+        self.temporary = tempfile.TemporaryDirectory(prefix="quorate-redis-")
+        self.dir = Path(self.temporary.name)
+        first = free_ports(6)
+        self.http_ports = [first, first + 1, first + 2]
+        self.redis_ports = [first + 3, first + 4, first + 5]
+        self.run("init", self.dir / "cluster", "--nodes", 3, "--base-port", first - 1)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        for node in list(self.processes):
+            self.kill(node)
+        self.temporary.cleanup()
+
+    def run(self, *arguments):
+        """Runs a command of `quorate`, and returns its output."""
+        environment = {**ENVIRONMENT, "QUORATE_CONFIG": str(self.dir / "cluster/client.toml")}
+        command = [self.binary, *map(str, arguments)]
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=90)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def start(self, node):
+        config = self.dir / f"cluster/node-{node + 1}.toml"
+        listen = ["--redis-listen", f"127.0.0.1:{self.redis_ports[node]}"]
+        with open(self.dir / f"node-{node + 1}.log", "ab") as log:
+            self.processes[node] = subprocess.Popen(
+                [self.binary, "server", "--config", config, *listen, *self.options],
+                env=ENVIRONMENT,
+                stdout=log,
+                stderr=log,
+            )
+
+    def start_all(self):
+        """Starts the nodes that do not run, and waits until all are ready."""
+        for node in range(3):
+            if node not in self.processes or self.processes[node].poll() is not None:
+                self.start(node)
+        for port in self.http_ports:
+            self.run("ready", "--endpoint", f"127.0.0.1:{port}", "--timeout", "60s")
+
+    def kill(self, node):
+        process = self.processes.pop(node)
+        process.kill()
+        process.wait()
