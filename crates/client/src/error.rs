@@ -285,6 +285,7 @@ mod tests {
                 timed_out: true,
                 may_have_written,
                 regions: Vec::new(),
+                refused_for: None,
             },
         }
     }

@@ -402,6 +402,7 @@ mod tests {
             timed_out: true,
             may_have_written: true,
             regions: Vec::new(),
+            refused_for: None,
         };
         let error =
             progress.on_outcome("node-1", Outcome::Answered(Answer::QuorumTimeout(timeout)));

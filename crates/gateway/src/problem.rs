@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use quorate_protocol::{QuorumTimeout, Refusal, RegionReplicas};
+use quorate_protocol::{QuorumCause, QuorumTimeout, Refusal, RegionReplicas};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::{Value as Json, json};
 
@@ -457,13 +457,18 @@ impl Problem {
             true => if_unknown,
             false => "Try again, allow more time with timeout=, or ask for fewer replicas.",
         };
+        let first = match timeout.cause() {
+            QuorumCause::DisksFull => " Delete something, make room, or add nodes.",
+            _ => "",
+        };
         Problem::new(
             ProblemKind::QuorumTimeout,
-            format!("{} {advice}", sentence(&timeout.to_string())),
+            format!("{}{first} {advice}", sentence(&timeout.to_string())),
         )
         .with("needed", timeout.needed)
         .with("answered", timeout.answered)
         .with("timed_out", timeout.timed_out)
+        .with("cause", timeout.cause().name())
         .with("may_have_written", json!(timeout.may_have_written))
         .with_regions(&timeout.regions)
     }

@@ -46,7 +46,7 @@ use crate::context::jobs::Jobs;
 use crate::context::pending_requests::PendingRequest;
 use crate::context::regions::Regions;
 use crate::context::timeouts::Timeouts;
-use crate::host_stats::HostStats;
+use crate::host_stats::{Full, HostStats};
 use crate::replica::{Replica, VnodeWrite, Written};
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -104,6 +104,8 @@ pub(crate) struct Peer {
     pub(crate) stats: PeerStats,
     /// The id of the secret with which it authenticates contexts, once it has reported it.
     pub(crate) secret: Option<u32>,
+    /// Set if it has reported that its disk is nearly full.
+    pub(crate) full: Option<Full>,
 }
 
 impl Peer {
@@ -113,6 +115,7 @@ impl Peer {
             up_since: Time::default(),
             stats: PeerStats::at(distance),
             secret: None,
+            full: None,
         }
     }
 }

@@ -203,6 +203,7 @@ impl Node {
                 if let Some(peer) = self.cx.peers.get_mut(&node) {
                     peer.up = true;
                     peer.up_since = now;
+                    peer.full = None;
                     peer.stats.reconnected();
                     self.handoff.forget(node);
                     self.cx.request_bucket_table(node);
@@ -221,6 +222,10 @@ impl Node {
             }
             Input::HostStats(host_stats) => {
                 let full = host_stats.full();
+                if full.is_some() != self.cx.replica.is_full() {
+                    // Other coordinators refuse writes by this report.
+                    self.commit_report_at = now;
+                }
                 self.cx.replica.set_full(full);
                 self.cx.replica.storage().free_space(DiskSpace {
                     free_bytes: host_stats.disk_free_bytes.unwrap_or(u64::MAX),

@@ -9,7 +9,7 @@ use crate::encode;
 use crate::regions::Named;
 use crate::{
     BootstrapThrottle, BucketDescription, BucketEntry, ClusterStatus, Explanation, KeyContent,
-    KnownLayouts, Listing, RegionReplicas, Repaired, Value,
+    KnownLayouts, Listing, QuorumTimeout, RegionReplicas, Repaired, Value,
 };
 
 /// One live value in an answer.
@@ -474,43 +474,5 @@ impl fmt::Display for Refusal {
                  right, with NTP for instance, or ask another node"
             ),
         }
-    }
-}
-
-/// The quorum was not reached: too few replicas answered before the deadline, or too many of them
-/// became unreachable.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct QuorumTimeout {
-    /// The number of replicas that the request needs.
-    pub needed: u32,
-    /// The number of replicas that answered as required.
-    pub answered: u32,
-    /// Whether the deadline passed. If not, the remaining replicas became unreachable.
-    pub timed_out: bool,
-    /// Whether the write may have happened.
-    pub may_have_written: bool,
-    /// The regions in which replicas are missing, if the cluster has several regions.
-    pub regions: Vec<RegionReplicas>,
-}
-
-impl fmt::Display for QuorumTimeout {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let why = if self.timed_out {
-            "in time"
-        } else {
-            "before the others were lost"
-        };
-        let outcome = if self.may_have_written {
-            "the outcome is unknown: the write may or may not have happened"
-        } else {
-            "nothing was changed"
-        };
-        write!(
-            f,
-            "{needed} replicas were needed and {answered} answered {why}{regions}; {outcome}",
-            needed = self.needed,
-            answered = self.answered,
-            regions = Named(&self.regions)
-        )
     }
 }

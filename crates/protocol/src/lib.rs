@@ -22,6 +22,7 @@ mod message;
 mod openapi;
 mod overview;
 mod progress;
+mod quorum_timeout;
 mod redis_traffic;
 mod regions;
 mod repair;
@@ -30,9 +31,7 @@ mod staged;
 mod trace;
 mod write;
 
-pub use answer::{
-    Answer, Description, Explained, FoundValue, InSession, KeyAnswer, QuorumTimeout, Refusal,
-};
+pub use answer::{Answer, Description, Explained, FoundValue, InSession, KeyAnswer, Refusal};
 pub use bounded::{REQUEST_VALUES_MAX, request_bytes_max, value_bytes_max};
 pub use bucket::{
     BUCKETS_MAX, BucketAction, BucketDescription, BucketDocument, BucketEntry, BucketKind,
@@ -75,6 +74,7 @@ pub use message::{
 pub use openapi::OptionalQuorum;
 pub use overview::{NodeOverview, NodeState, Overview, ReportedStatus};
 pub use progress::{LayoutProgress, NodeProgress, Part as LayoutPart, Stage as LayoutStage};
+pub use quorum_timeout::{QuorumCause, QuorumTimeout};
 pub use redis_traffic::{RedisRefusal, RedisTraffic};
 pub use regions::{RegionLink, RegionOverview, RegionReplicas, RegionState};
 pub use repair::{KEYS_WITH_TOMBSTONES_MAX, MaintenanceStatus, OldestExchange, Repair, Repaired};

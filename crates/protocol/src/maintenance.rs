@@ -95,6 +95,8 @@ pub struct CommitReport {
     /// The id of the secret with which the sender authenticates contexts. Equal secrets have equal
     /// ids.
     pub secret: u32,
+    /// If the sender's disk is nearly full: how many bytes are free, and how many must be.
+    pub full: Option<(u64, u64)>,
 }
 
 /// Asks for the root hash of a vnode's Merkle tree.

@@ -455,6 +455,7 @@ impl Message {
                     timed_out: false,
                     may_have_written: true,
                     regions: Vec::new(),
+                    refused_for: None,
                 }),
             ),
             kind if is_between_nodes(kind) => Message::Reply(id, ReplicaReply::Refused(refusal())),

@@ -72,6 +72,7 @@ impl LocalNode {
             timed_out: false,
             may_have_written: !read_only,
             regions: Vec::new(),
+            refused_for: None,
         };
         answer.await.unwrap_or(Answer::QuorumTimeout(unknown))
     }

@@ -48,6 +48,7 @@ fn answer_of(error: Error) -> Answer {
                 timed_out: matches!(error, Error::TimedOut { .. }),
                 may_have_written,
                 regions: Vec::new(),
+                refused_for: None,
             })
         }
     }

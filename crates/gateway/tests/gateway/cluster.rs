@@ -42,6 +42,7 @@ async fn errors_are_problem_documents() {
             timed_out: true,
             may_have_written: false,
             regions: Vec::new(),
+            refused_for: None,
         }));
         http.get(route).await.problem(504, "quorum-timeout");
         http.store.script(KeyAnswer::Absent.into());

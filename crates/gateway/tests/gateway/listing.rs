@@ -221,6 +221,7 @@ async fn an_error_before_the_stream_has_a_status() {
         timed_out: true,
         may_have_written: false,
         regions: Vec::new(),
+        refused_for: None,
     }));
     let reply = http.get("/v1/buckets/b/keys").await;
     reply.problem(504, "quorum-timeout");

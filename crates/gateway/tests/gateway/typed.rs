@@ -288,6 +288,7 @@ async fn a_timeout_of_an_operation_says_how_to_retry() {
         timed_out: true,
         may_have_written: true,
         regions: Vec::new(),
+        refused_for: None,
     }));
     let unknown = http.ask("POST", KEY, &[], r#"{"increment": 5}"#).await;
     let problem = unknown.problem(504, "quorum-timeout");

@@ -15,6 +15,7 @@ use crate::cluster::latency::{Health, PeerStats, RpcKind};
 use crate::cluster::quorum::{QuorumSpec, ReplicaNode, Shortage};
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
+use crate::host_stats::Full;
 use crate::small_map::SmallMap;
 
 impl NodeContext {
@@ -126,23 +127,34 @@ impl NodeContext {
         target: &Target,
         needed: &QuorumSpec,
     ) -> Result<(), Refusal> {
-        let placement = &target.policy.placement;
-        let fallbacks = placement.fallbacks(target.vnode.partition);
-        let mut chosen = Fallbacks::default();
-        for replica in placement.primaries(target.vnode.partition) {
-            if !self.is_up(replica.node)
-                && let Some(fallback) =
-                    choose(fallbacks, *replica, |n| self.is_up(n) && !chosen.has(n))
-            {
-                chosen.add(fallback, *replica);
-            }
-        }
-        // `chosen` contains only reachable nodes, so each of them fills its place.
-        let filled = |n, regional| self.is_up(n) || chosen.of(n, regional).next().is_some();
-        match needed.shortage(filled) {
+        match sloppy_shortage(target, needed, |node| self.is_up(node)) {
             None => Ok(()),
             Some(shortage) => Err(self.unavailable(&shortage)),
         }
+    }
+
+    /// Refuses a write that adds data, if its quorum needs a node that has reported a nearly full
+    /// disk. Otherwise this node would store a write that cannot be acknowledged.
+    pub(crate) fn check_room_of_others(
+        &self,
+        target: &Target,
+        needed: &QuorumSpec,
+        sloppy: bool,
+    ) -> Result<(), Refusal> {
+        let full = |node: NodeId| self.peers.get(&node).filter(|peer| peer.up)?.full;
+        let placement = &target.policy.placement;
+        let primaries = placement.primaries(target.vnode.partition).iter();
+        let fallbacks = placement.fallbacks(target.vnode.partition).iter();
+        let mut nodes = primaries.chain(fallbacks);
+        let Some(Full { free, needed: room }) = nodes.find_map(|replica| full(replica.node)) else {
+            return Ok(());
+        };
+        let has_room = |node: NodeId| self.is_up(node) && full(node).is_none();
+        let shortage = match sloppy {
+            true => sloppy_shortage(target, needed, has_room),
+            false => needed.shortage(|node, _| has_room(node)),
+        };
+        shortage.map_or(Ok(()), |_| Err(Refusal::DiskFull { free, needed: room }))
     }
 
     /// The refusal of a request for which too few replicas are reachable.
@@ -182,4 +194,24 @@ impl NodeContext {
         let regions = regions.into_values();
         regions.filter(|r| r.answered < r.replicas).collect()
     }
+}
+
+/// What a sloppy quorum lacks if only the nodes for which `is_usable` is true take part.
+fn sloppy_shortage(
+    target: &Target,
+    needed: &QuorumSpec,
+    is_usable: impl Fn(NodeId) -> bool,
+) -> Option<Shortage> {
+    let placement = &target.policy.placement;
+    let fallbacks = placement.fallbacks(target.vnode.partition);
+    let mut chosen = Fallbacks::default();
+    for replica in placement.primaries(target.vnode.partition) {
+        if !is_usable(replica.node)
+            && let Some(fallback) = choose(fallbacks, *replica, |n| is_usable(n) && !chosen.has(n))
+        {
+            chosen.add(fallback, *replica);
+        }
+    }
+    // `chosen` contains only usable nodes, so each of them fills its place.
+    needed.shortage(|n, regional| is_usable(n) || chosen.of(n, regional).next().is_some())
 }

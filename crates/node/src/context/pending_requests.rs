@@ -57,6 +57,7 @@ impl NodeContext {
             layouts: self.layouts.digest(),
             clock_ms: self.clocks.own_ms(now),
             secret: self.config.secret.id(),
+            full: self.host_stats.full().map(|full| (full.free, full.needed)),
             ..self.replica.rollback.commit_report()
         });
         self.request_maintenance(node, report, Purpose::CommitReport);

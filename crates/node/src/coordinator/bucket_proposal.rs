@@ -113,6 +113,7 @@ impl ChangeState {
             timed_out: failure == QuorumFailure::TimedOut,
             may_have_written: true,
             regions: Vec::new(),
+            refused_for: None,
         })
     }
 }

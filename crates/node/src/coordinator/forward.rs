@@ -222,6 +222,7 @@ impl ForwardState {
             timed_out: failure == QuorumFailure::TimedOut,
             may_have_written: self.request.is_write(),
             regions: Vec::new(),
+            refused_for: None,
         })
     }
 }

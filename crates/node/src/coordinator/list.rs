@@ -563,6 +563,7 @@ impl ListState {
             timed_out: failure == QuorumFailure::TimedOut,
             may_have_written: false,
             regions: Vec::new(),
+            refused_for: None,
         })
     }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use quorate_causal::{Digest, DotSet, Record};
 use quorate_crdt::redis::KeyCommand;
-use quorate_protocol::{Answer, Options, QuorumTimeout, Refusal, RequestId};
+use quorate_protocol::{Answer, Options, QuorumCause, QuorumTimeout, Refusal, RequestId};
 use quorate_ring::NodeId;
 
 use crate::cluster::fallbacks::{Fallbacks, choose};
@@ -108,6 +108,8 @@ pub(crate) struct ReadState {
     pub(crate) needed: ReadTerms,
     /// The bucket's name, if a replica has reported that this generation of the bucket is over.
     pub(crate) dropped_bucket: Option<String>,
+    /// The latest refusal of a replica.
+    pub(crate) refusal: Option<Refusal>,
     /// The replicas that were not asked yet, the best first.
     candidates: Vec<NodeId>,
     /// All primaries, in the order of the preference list.
@@ -176,6 +178,7 @@ impl ReadState {
             purpose,
             needed,
             dropped_bucket: None,
+            refusal: None,
             candidates,
             primaries: Vec::new(),
             reachable_fallbacks: Vec::new(),
@@ -531,6 +534,12 @@ impl ReadState {
         if self.fails_session() {
             return Answer::Refused(Refusal::SessionNotSatisfied);
         }
+        // For example, this node has just started. Another coordinator may reach enough replicas.
+        if let Some(refusal @ Refusal::Recovering(_)) = &self.refusal
+            && failure == QuorumFailure::Unreachable
+        {
+            return Answer::Refused(refusal.clone());
+        }
         let heard = self.heard.iter();
         let heard = heard.filter(|(_, h)| !matches!(h, Heard::Lost));
         let heard: Vec<NodeId> = heard.map(|(node, _)| *node).collect();
@@ -546,6 +555,7 @@ impl ReadState {
             timed_out: failure == QuorumFailure::TimedOut,
             may_have_written: false,
             regions: Vec::new(),
+            refused_for: self.refusal.as_ref().map(QuorumCause::of),
         })
     }
 }

@@ -303,6 +303,10 @@ impl Coordinator {
                         read.on_disconnect(from);
                         cx.on_wrong_layout(from);
                     }
+                    ReplicaReply::Refused(refusal) => {
+                        read.refusal = Some(refusal);
+                        read.lost(from);
+                    }
                     _ => read.lost(from),
                 }
                 self.advance_read(cx, id);

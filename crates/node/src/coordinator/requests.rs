@@ -420,6 +420,9 @@ impl Coordinator {
         for PlannedKey { target, plan, .. } in &writing.keys {
             if plan.write.adds() {
                 cx.replica.check_room()?;
+                cx.check_room_of_others(target, &terms.pw, false)?;
+                cx.check_room_of_others(target, &terms.w, terms.sloppy)?;
+                cx.check_room_of_others(target, &terms.dw, terms.sloppy)?;
                 cx.use_bucket(target, &accepted.limited_to)?;
             }
             // Check the wall clock here too, because it may have jumped while a quorum was read.

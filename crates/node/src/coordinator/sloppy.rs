@@ -8,7 +8,7 @@
 //! has more acknowledgements than replicas.
 
 use quorate_protocol::{
-    Action, Header, Merge, Message, Refusal, ReplicaRequest, Request, RequestId, Route,
+    Action, Header, Merge, Message, QuorumCause, Refusal, ReplicaRequest, Request, RequestId, Route,
 };
 use quorate_ring::NodeId;
 
@@ -77,6 +77,9 @@ impl Coordinator {
     ) {
         if let Some(Refusal::HintsFull { .. }) = refusal {
             cx.emit(Event::HintRefused);
+        }
+        if let Some(write) = self.write_state_mut(id) {
+            write.refused_for = write.refused_for.max(refusal.map(QuorumCause::of));
         }
         self.mark_write_failed(id, from);
         if refusal.is_some_and(calls_for_hint) {

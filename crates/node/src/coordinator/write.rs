@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_crdt::{Action, Seen};
-use quorate_protocol::{Answer, KeyChange, Options, QuorumTimeout};
+use quorate_protocol::{Answer, KeyChange, Options, QuorumCause, QuorumTimeout};
 use quorate_ring::NodeId;
 
 use crate::cluster::fallbacks::Fallbacks;
@@ -80,6 +80,8 @@ pub(crate) struct WriteState {
     pub(crate) fallbacks: Fallbacks,
     /// Whether this node itself stores the write, as a replica or as a fallback.
     pub(crate) stores_copy: bool,
+    /// Why nodes have refused the write, if any has.
+    pub(crate) refused_for: Option<QuorumCause>,
     /// What each node has reported. Nodes that have not reported anything are missing.
     copies: SmallMap<NodeId, CopyState>,
     /// The nodes that were asked as replicas, and how often.
@@ -151,6 +153,7 @@ impl WriteState {
             written_ms: 0,
             fallbacks: Fallbacks::default(),
             stores_copy: true,
+            refused_for: None,
             copies: SmallMap::new(),
             asked: SmallMap::new(),
             wrong_layout: BTreeSet::new(),
@@ -391,6 +394,7 @@ impl WriteState {
             timed_out: false,
             may_have_written: true,
             regions: Vec::new(),
+            refused_for: Some(QuorumCause::BucketDropped),
         })
     }
 
@@ -419,6 +423,7 @@ impl WriteState {
             timed_out: failure == QuorumFailure::TimedOut,
             may_have_written: true,
             regions: Vec::new(),
+            refused_for: self.refused_for,
         })
     }
 }

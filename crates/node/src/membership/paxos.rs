@@ -189,6 +189,7 @@ impl Proposer {
             timed_out: failure == QuorumFailure::TimedOut,
             may_have_written: true,
             regions: Vec::new(),
+            refused_for: None,
         })
     }
 }

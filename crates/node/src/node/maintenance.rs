@@ -23,6 +23,7 @@ use crate::context::Waiter;
 use crate::context::jobs::Job;
 use crate::context::pending_requests::{ANSWER_WITHIN, PendingRequest, Purpose};
 use crate::context::reconcile::ReconcileJob;
+use crate::host_stats::Full;
 use crate::node::Node;
 use crate::replica::expiry::SLICE_EVERY_US;
 use crate::replica::roots::RootsJob;
@@ -226,6 +227,7 @@ impl Node {
                 self.cx.hear_clock(from, report.clock_ms);
                 if let Some(peer) = self.cx.peers.get_mut(&from) {
                     peer.secret = Some(report.secret);
+                    peer.full = report.full.map(|(free, needed)| Full { free, needed });
                 }
                 if report.layouts != self.cx.layouts.digest() {
                     self.cx.tell_layouts(from);

@@ -166,6 +166,7 @@ impl RollbackDetector {
             layouts: 0,
             clock_ms: 0,
             secret: 0,
+            full: None,
         }
     }
 

@@ -158,6 +158,7 @@ fn a_write_without_a_quorum_is_unknown_and_not_failed() {
             timed_out,
             may_have_written,
             regions: Vec::new(),
+            refused_for: None,
         }
         .to_string()
     };

@@ -19,6 +19,7 @@ pub(super) const OUTCOME_UNKNOWN: QuorumTimeout = QuorumTimeout {
     timed_out: false,
     may_have_written: true,
     regions: Vec::new(),
+    refused_for: None,
 };
 
 impl Driver {

@@ -74,6 +74,9 @@ pub(super) struct ProblemDocument {
     /// Whether the time was up. If not, the quorum had become impossible.
     #[schema(required = false)]
     timed_out: bool,
+    /// Why a quorum was missed: timed-out, node-lost, disks-full, bucket-dropped or refused.
+    #[schema(required = false)]
+    cause: String,
     /// The regions where replicas are missing.
     #[schema(required = false)]
     regions: Vec<RegionReplicas>,

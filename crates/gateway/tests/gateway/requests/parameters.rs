@@ -315,6 +315,7 @@ async fn fallback_one_accepts_a_single_replica_and_marks_the_answer() {
             timed_out: true,
             may_have_written,
             regions: Vec::new(),
+            refused_for: None,
         })
     };
     http.store.script(timeout(true));

@@ -97,6 +97,26 @@ fn missing() -> RegionReplicas {
 }
 
 #[tokio::test]
+async fn a_missed_quorum_names_full_disks() {
+    let http = Http::new();
+    http.store.script(Answer::QuorumTimeout(QuorumTimeout {
+        needed: 2,
+        answered: 1,
+        timed_out: false,
+        may_have_written: true,
+        regions: Vec::new(),
+        refused_for: Some(quorate_protocol::QuorumCause::DisksFull),
+    }));
+    let problem = http.put(KEY, "x").await.problem(504, "quorum-timeout");
+    assert_eq!(problem["cause"], "disks-full");
+    let detail = problem["detail"].as_str().unwrap();
+    assert!(
+        detail.contains("nearly full") && !detail.contains("lost"),
+        "{detail}"
+    );
+}
+
+#[tokio::test]
 async fn a_quorum_timeout_says_that_the_outcome_is_unknown() {
     let http = Http::new();
     for may_have_written in [true, false] {
@@ -106,6 +126,7 @@ async fn a_quorum_timeout_says_that_the_outcome_is_unknown() {
             timed_out: true,
             may_have_written,
             regions: vec![missing()],
+            refused_for: None,
         }));
         let reply = http.put(KEY, "x").await;
         let problem = reply.problem(504, "quorum-timeout");

@@ -243,6 +243,7 @@ pub(crate) fn answer() -> BoxedStrategy<Answer> {
                 timed_out,
                 may_have_written,
                 regions: missing(needed, answered),
+                refused_for: (needed % 2 == 0).then_some(QuorumCause::DisksFull),
             })
         },
     );

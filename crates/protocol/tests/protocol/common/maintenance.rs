@@ -112,6 +112,7 @@ pub(crate) fn request() -> BoxedStrategy<MaintenanceRequest> {
                     layouts,
                     clock_ms,
                     secret,
+                    full: (secret % 2 == 0).then_some((base, number)),
                 }
             )
         ),
@@ -199,6 +200,7 @@ pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 12] {
                 layouts: 0x0123_4567_89ab_cdef,
                 clock_ms: 1_700_000_000_000,
                 secret: 0x0123_4567,
+                full: None,
             }),
         ),
         (

@@ -367,6 +367,7 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
                 timed_out: true,
                 may_have_written: false,
                 regions: missing(3, 1),
+                refused_for: None,
             }),
         ),
         (

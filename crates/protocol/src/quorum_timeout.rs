@@ -1,0 +1,102 @@
+//! The answer to a request that has missed its quorum.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::regions::Named;
+use crate::{Refusal, RegionReplicas};
+
+/// The quorum was not reached: too few replicas answered before the deadline, or too many of them
+/// refused or became unreachable. [`QuorumTimeout::cause`] says which.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct QuorumTimeout {
+    /// The number of replicas that the request needs.
+    pub needed: u32,
+    /// The number of replicas that answered as required.
+    pub answered: u32,
+    /// Whether the deadline passed. If not, the remaining replicas refused or became unreachable.
+    pub timed_out: bool,
+    /// Whether the write may have happened.
+    pub may_have_written: bool,
+    /// The regions in which replicas are missing, if the cluster has several regions.
+    pub regions: Vec<RegionReplicas>,
+    /// Why replicas have refused. `None` if none has, and in the answers of version 0.1.
+    pub refused_for: Option<QuorumCause>,
+}
+
+/// Why a request has missed its quorum. If replicas fail for different reasons, the later variant
+/// counts.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum QuorumCause {
+    /// The deadline has passed.
+    TimedOut,
+    /// The connection to a replica or to the coordinator broke.
+    NodeLost,
+    /// Replicas have refused for another reason than the following ones. For example, they are
+    /// overloaded, or their disks have failed.
+    Refused,
+    /// Replicas have refused because their disks are nearly full.
+    DisksFull,
+    /// The bucket was dropped or emptied during the request. A write is deleted with the bucket.
+    BucketDropped,
+}
+
+impl QuorumCause {
+    /// The cause that the refusal of a replica stands for.
+    #[must_use]
+    pub fn of(refusal: &Refusal) -> Self {
+        match refusal {
+            Refusal::DiskFull { .. } => QuorumCause::DisksFull,
+            Refusal::BucketChanged(_) => QuorumCause::BucketDropped,
+            _ => QuorumCause::Refused,
+        }
+    }
+
+    /// The name of the cause, for programs.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            QuorumCause::TimedOut => "timed-out",
+            QuorumCause::NodeLost => "node-lost",
+            QuorumCause::Refused => "refused",
+            QuorumCause::DisksFull => "disks-full",
+            QuorumCause::BucketDropped => "bucket-dropped",
+        }
+    }
+}
+
+impl QuorumTimeout {
+    /// Why the quorum was missed.
+    #[must_use]
+    pub fn cause(&self) -> QuorumCause {
+        match self.timed_out {
+            true => QuorumCause::TimedOut,
+            false => self.refused_for.unwrap_or(QuorumCause::NodeLost),
+        }
+    }
+}
+
+impl fmt::Display for QuorumTimeout {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let why = match self.cause() {
+            QuorumCause::TimedOut => " in time",
+            QuorumCause::NodeLost => " before the others were lost",
+            QuorumCause::Refused => ", because others refused",
+            QuorumCause::DisksFull => ", because the disks of others are nearly full",
+            QuorumCause::BucketDropped => " before the bucket was dropped or emptied",
+        };
+        let outcome = if self.may_have_written {
+            "the outcome is unknown: the write may or may not have happened"
+        } else {
+            "nothing was changed"
+        };
+        write!(
+            f,
+            "{needed} replicas were needed and {answered} answered{why}{regions}; {outcome}",
+            needed = self.needed,
+            answered = self.answered,
+            regions = Named(&self.regions)
+        )
+    }
+}
