@@ -375,7 +375,8 @@ impl Coordinator {
                 cx.replica.check_range(vnode, scan)?;
             }
         }
-        ScanJob::new(scan, cx.layouts.partitions())
+        let has_groups = cx.buckets.group_in(scan.bucket, b"").is_some();
+        ScanJob::new(scan, cx.layouts.partitions(), has_groups)
     }
 }
 

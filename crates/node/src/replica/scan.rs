@@ -8,9 +8,11 @@
 //! scan drops entries beyond the horizon, and reads later partitions only up to it.
 //!
 //! A scan of a single partition does not read ahead. It skips the ranges that earlier scans have
-//! found to be empty (see `empty_ranges`). *Invariant:* its result is the state of the partition at
-//! one moment. So if the partition changes between two slices, the result ends where the first one
-//! ended.
+//! found to be empty (see `empty_ranges`).
+//!
+//! *Invariant:* if a scan is for a single partition or for a bucket with groups, its result has the
+//! state of each partition at one moment. So if a partition changes between two slices, the result
+//! ends where the first one ended.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -161,6 +163,8 @@ pub(crate) struct ScanJob {
     listed: BTreeSet<Bytes>,
     /// Whether the scan is for a single partition. Its entries are found in order.
     is_single: bool,
+    /// Whether each partition must be read at one moment, because a batch may change it.
+    is_atomic: bool,
     /// The size at which a scan of a single partition ends, in bytes.
     bytes_max: usize,
     /// The maximum number of keys, and of records, to read from one partition. Records have a limit
@@ -220,11 +224,12 @@ pub(crate) fn bits(partitions: impl Iterator<Item = Partition>, of: u16) -> Byte
 }
 
 impl ScanJob {
-    /// Creates a scan under a layout with `partitions_all` partitions.
+    /// Creates a scan under a layout with `partitions_all` partitions. `has_groups` says whether
+    /// the bucket has groups.
     ///
     /// # Errors
     /// A refusal, if no correct coordinator would send this scan.
-    pub(crate) fn new(scan: &Scan, partitions_all: u16) -> Result<Self, Refusal> {
+    pub(crate) fn new(scan: &Scan, partitions_all: u16, has_groups: bool) -> Result<Self, Refusal> {
         let bound = |key: &Bytes| key.len() <= KEY_BYTES_MAX + 1;
         if scan.limit == 0
             || scan.limit > LIST_KEYS_MAX
@@ -259,6 +264,7 @@ impl ScanJob {
             records: scan.records,
             listed: scan.listed.iter().cloned().collect(),
             is_single,
+            is_atomic: is_single || has_groups,
             bytes_max: (scan.bytes_max as usize).min(BYTES_MAX),
             share: Share {
                 keys,
@@ -305,15 +311,17 @@ impl ScanJob {
         None
     }
 
-    /// Ends the scan of a single partition if its vnode has changed since the last slice. Otherwise
-    /// the result could have only a part of a batch.
+    /// Ends the scan of a partition if its vnode has changed since the last slice. Otherwise the
+    /// result could have only a part of a batch.
     fn end_if_changed<W>(&mut self, replica: &Replica<W>) {
         if let Some(cursor) = &self.reading
             && let Some((last, changes)) = &cursor.paused
-            && self.is_single
+            && self.is_atomic
             && *changes != replica.changes_of(self.vnode(cursor.partition))
         {
-            self.horizon = Some(last.clone());
+            // A full reply may have moved the horizon before this key.
+            let horizons = self.horizon.take().into_iter().chain([last.clone()]);
+            self.horizon = horizons.min_by(|a, b| self.range.order(a, b));
             self.reading = None;
         }
     }

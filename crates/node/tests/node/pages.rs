@@ -178,6 +178,32 @@ fn a_page_ends_early_if_its_group_changes_during_the_scan() {
     );
 }
 
+/// The scan of all partitions pauses within the group. A batch arrives before it goes on.
+#[test]
+fn a_page_of_the_whole_bucket_shows_a_batch_as_a_whole() {
+    let mut were_cut = 0;
+    for slices in 0..40 {
+        let mut c = cluster(10);
+        for key in ["ada/1", "ada/2", "ada/3", "ada/4"] {
+            done(&mut c, 0, put(key, "old").with(w(3)));
+        }
+        let Request::List(list) = page_of_ada(r(1)) else {
+            unreachable!()
+        };
+        let prefix = String::new();
+        let read = c.ask(0, Request::List(List { prefix, ..list }));
+        for _ in 0..slices {
+            c.pass(Duration::from_millis(1));
+        }
+        c.ask(0, batch(&[put("ada/1", "new"), put("ada/4", "new")]));
+        let page = shown(&finish(&mut c, read));
+        let has = |key: &str, value: &str| page.contains(&(key.to_owned(), value.to_owned()));
+        assert!(!(has("ada/1", "old") && has("ada/4", "new")), "{page:?}");
+        were_cut += usize::from(page.len() < 4);
+    }
+    assert!(were_cut > 0);
+}
+
 /// The first slice has passed only deleted keys when a batch writes one of them, and a later one.
 #[test]
 fn a_page_ends_early_even_if_its_scan_has_found_nothing() {
