@@ -1,9 +1,11 @@
 //! The items of a counter, set or map share a deadline (rule R16). These scenarios create, change
 //! and delete such values on several nodes at the same time.
 
+use std::time::Duration;
+
 use quorate_crdt::Value;
 use quorate_node::Limits;
-use quorate_protocol::{BucketKind, Lifetime};
+use quorate_protocol::{BucketKind, Lifetime, Options};
 
 use crate::cluster::{With, delete, found_typed, get, w};
 use crate::deadlines::{HOUR, alone, cluster, expire, is_gone, ms, of_kind, read, set, touch};
@@ -231,4 +233,24 @@ fn a_removal_does_not_expire() {
     c.reconnect(2);
     c.run_for(5 * SECOND);
     assert_eq!(value(&mut c, 0), Some(Value::Counter(1)), "{}", c.log);
+}
+
+/// A rate limiter needs the count of its own increment, however long the other replicas take.
+#[test]
+fn a_write_that_is_confirmed_after_the_deadline_shows_the_value_that_it_has_made() {
+    let mut c = cluster(BucketKind::Counter);
+    let with_body = Options {
+        return_body: true,
+        ..Options::default()
+    };
+    let write = c.ask(
+        0,
+        lasting(increment(1), Lifetime::Ms(1_000)).with(with_body),
+    );
+    pass(&mut c, Duration::from_millis(1_100));
+    assert_eq!(c.answer_to(write), None);
+    c.settle();
+    let shown = found_typed(c.answer_to(write).unwrap().clone());
+    assert!(shown.read_ms < shown.expires_ms && shown.expires_ms < Some(now_ms(&c)));
+    assert_eq!(value(&mut c, 0), None);
 }

@@ -350,13 +350,20 @@ impl World {
     }
 
     /// Takes an answer if it is for the client of values that expire. Returns whether it is.
-    pub(super) fn expiring_answered(&mut self, i: usize, caller: u64, answer: &Answer) -> bool {
+    /// `written_at` is when the node got the request, if that was a write.
+    pub(super) fn expiring_answered(
+        &mut self,
+        i: usize,
+        caller: u64,
+        answer: &Answer,
+        written_at: Option<u64>,
+    ) -> bool {
         if !(CALLERS..2 * CALLERS).contains(&caller) {
             return false;
         }
         let found = shown(answer);
         let expires_ms = found.as_ref().and_then(|(_, expires_ms)| *expires_ms);
-        if self.is_long_over(expires_ms, self.late_us / 1_000) {
+        if self.is_long_over(expires_ms, self.late_us / 1_000 + self.age_ms(written_at)) {
             self.violations.push(format!(
                 "node {i} showed {found:?} at {}, when it had expired",
                 self.now

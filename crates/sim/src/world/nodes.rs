@@ -144,7 +144,7 @@ impl World {
             Output::Answer(Caller(caller), answer) => {
                 let written_at = self.check_answer(i, caller, &answer);
                 if self.typed_answered(caller, &answer)
-                    || self.expiring_answered(i, caller, &answer)
+                    || self.expiring_answered(i, caller, &answer, written_at)
                     || self.redis_answered(caller, &answer)
                     || Self::is_combination(caller)
                 {
