@@ -9,7 +9,9 @@ use quorate_protocol::{
     Action, Answer, BucketKind, Change, Condition, Get, KeyAnswer, Options, Refusal, Request,
 };
 
-use crate::cluster::{Cluster, With as _, delete, found_typed, get, refusal, write_key};
+use crate::cluster::{
+    Cluster, With as _, delete, found_typed, get, nothing_happened, refusal, write_key,
+};
 use crate::maintenance::{SECOND, calm};
 use crate::typed::{create, set_clock};
 
@@ -136,6 +138,42 @@ fn a_lock_outlives_the_replica_that_has_granted_it() {
     let value = Reply::Bulk(Bytes::from_static(b"ada"));
     assert_eq!(reply(&mut c, second, "lock", "GETDEL"), value);
     assert_eq!(reply(&mut c, third, "lock", "SET bob NX"), Reply::ok());
+}
+
+/// Two fallbacks keep hints of a hash, and are cut off while the primaries delete it. Like a region
+/// that is cut off, they add to the deleted hash. A strict write is refused instead.
+#[test]
+fn what_fallbacks_add_to_a_deleted_hash_stays_deleted() {
+    let mut c = cluster(&["here"; 5]);
+    let primaries = c.replicas("session");
+    let fallbacks: Vec<usize> = (0..5).filter(|at| !primaries.contains(at)).collect();
+    for (primary, fallback) in primaries
+        .iter()
+        .flat_map(|p| fallbacks.iter().map(|f| (*p, *f)))
+    {
+        c.down(primary, fallback);
+        c.down(fallback, primary);
+    }
+    reply(&mut c, primaries[0], "session", "HSET user ada");
+    reply(&mut c, fallbacks[0], "session", "HSET seen 1");
+    c.pass(Duration::from_millis(10));
+    assert_eq!(reply(&mut c, primaries[0], "session", "DEL"), Reply::Int(1));
+    c.pass(Duration::from_millis(10));
+    reply(&mut c, fallbacks[0], "session", "HSET late 1");
+    let strict = Options {
+        sloppy: Some(false),
+        ..Options::default()
+    };
+    let refused = c.ask(fallbacks[0], run("session", "HSET late 2").with(strict));
+    c.run_for(Duration::from_secs(10));
+    assert!(c.answer_to(refused).is_some_and(nothing_happened));
+    fallbacks.iter().for_each(|at| c.reconnect(*at));
+    c.run_for(Duration::from_secs(20));
+    assert!(fallbacks.iter().all(|at| c.hints(*at) == 0));
+    assert_eq!(
+        reply(&mut c, primaries[0], "session", "HLEN"),
+        Reply::Int(0)
+    );
 }
 
 #[test]

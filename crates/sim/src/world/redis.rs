@@ -7,7 +7,8 @@
 //! - `session`: a hash whose fields are written once. What was added before the session was deleted
 //!   must be gone, and what was added after it must be there. With several regions, one of them
 //!   deletes the session and no longer writes to it, so the others hear only of the delete. If they
-//!   are cut off, they may add to the deleted session. This is gone, too.
+//!   are cut off, they may add to the deleted session. This is gone, too. So is what a
+//!   node adds that has missed the delete, because fallbacks took part in either request.
 //! - `text`: the last `SET` or `DEL` wins.
 //! - `limit`: a rate limiter. Everything in it ends with its deadline.
 //! - `script`: the same by scripts. Each reads the value, and writes on condition that it is
@@ -62,6 +63,9 @@ struct Sent {
     region: &'static str,
     /// The first number in the replies.
     number: Option<i64>,
+    /// Whether a read or a write of its key went to a fallback while it was under way.
+    read_fallback: bool,
+    wrote_fallback: bool,
 }
 
 /// The script that runs, or the last one. All times are in microseconds.
@@ -218,7 +222,11 @@ impl RedisClients {
                     }
                     // Without faults, each region hears of a delete at once.
                     let may_be_gone = deletes().any(|(_, delete)| {
-                        set.may_precede(delete) || (set.region != delete.region && !self.is_calm)
+                        set.may_precede(delete)
+                            || (set.region != delete.region && !self.is_calm)
+                            // Sloppy quorums need not overlap.
+                            || set.read_fallback
+                            || delete.wrote_fallback
                     });
                     if !is_there && is_kept && is_done(set) && !may_be_gone {
                         wrong(format!("f{id} is missing"));
@@ -341,6 +349,8 @@ impl World {
             node,
             region: regions::region_of(node, self.profile.regions),
             number: None,
+            read_fallback: false,
+            wrote_fallback: false,
         });
         let header = Header {
             timeout_ms,
@@ -348,6 +358,27 @@ impl World {
         };
         let delay = self.delay();
         self.send_request(delay, node, caller, header, request);
+    }
+
+    /// Notes if a node asks a fallback about a session, in place of a primary.
+    pub(super) fn note_redis_fallback(&mut self, message: &Message) {
+        let (key, is_read) = match message {
+            Message::Replica(_, _, ReplicaRequest::Read(read)) if read.hinted => (&read.key, true),
+            Message::Replica(_, _, ReplicaRequest::Merge(merge)) if merge.hint_for.is_some() => {
+                (&merge.changes[0].key, false)
+            }
+            _ => return,
+        };
+        let clients = self.redis_clients.as_mut();
+        let Some(clients) = clients.filter(|_| key.starts_with(b"session-")) else {
+            return;
+        };
+        for sent in &mut clients.sent {
+            if self.now <= sent.end && sent.key.as_bytes() == key {
+                sent.read_fallback |= is_read;
+                sent.wrote_fallback |= !is_read;
+            }
+        }
     }
 
     /// A script has read its value, and now writes on condition that it is unchanged.
