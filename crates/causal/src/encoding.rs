@@ -150,6 +150,18 @@ impl Record {
         !matches!(bytes, [] | [PLAIN, 0, ..])
     }
 
+    /// The number of live values or items in an encoded record. 0 if it cannot be decoded.
+    #[must_use]
+    pub fn count_of(bytes: &[u8]) -> usize {
+        let mut reader = Reader::new(bytes);
+        let count = match reader.byte() {
+            Ok(PLAIN | WITH_DEADLINES) => reader.count(19),
+            Ok(MANY) => reader.many_heads().map(|heads| heads.len()),
+            _ => Ok(0),
+        };
+        count.unwrap_or(0)
+    }
+
     /// The deadlines of an encoded record's values, in no particular order. If no value has a
     /// deadline, this reads only the first byte.
     ///

@@ -58,7 +58,7 @@ use crate::replica::expiry::Sweep;
 use crate::replica::rollback::{RollbackDetector, Witnesses};
 use crate::replica::session::{Session, live_dots};
 use crate::replica::trees::Shape;
-use crate::replica::units::value_bytes;
+use crate::replica::units::BatchSize;
 use crate::replica::vnode::{LoadedDots, Vnode, VnodeDots};
 use crate::small_map::SmallMap;
 
@@ -106,34 +106,20 @@ impl VnodeWrite {
     /// Loads the records of all keys.
     ///
     /// # Errors
-    /// A refusal, if `load` fails, or if the values of several keys are too large together. All of
-    /// them are in memory at the same time.
+    /// A refusal, if `load` fails, or if the values of several keys are too large together. See
+    /// [`BatchSize`].
     fn load(
         &self,
         mut load: impl FnMut(&KeyPlan) -> Result<Record, Refusal>,
     ) -> Result<Vec<Record>, Refusal> {
-        let mut bytes = 0;
+        let mut size = BatchSize::default();
         let mut records = Vec::with_capacity(self.keys.len());
         for write in &self.keys {
             let record = load(write)?;
-            bytes += value_bytes(&record);
-            if self.keys.len() > 1 {
-                check_batch_bytes(bytes, self.siblings_bytes_max)?;
-            }
+            size.add(&record, self.siblings_bytes_max)?;
             records.push(record);
         }
         Ok(records)
-    }
-}
-
-/// Refuses a batch if the values that its keys have now exceed `limit` bytes together.
-pub(crate) fn check_batch_bytes(bytes: usize, limit: usize) -> Result<(), Refusal> {
-    match bytes > limit {
-        true => Err(Refusal::Impossible(format!(
-            "the keys of the batch have more than {} MiB of values together: divide the batch",
-            limit >> 20
-        ))),
-        false => Ok(()),
     }
 }
 

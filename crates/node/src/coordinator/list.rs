@@ -31,6 +31,7 @@ use quorate_ring::{NodeId, Partition, ReplicaSetId};
 use crate::cluster::quorum::{QuorumFailure, QuorumSpec, QuorumState};
 use crate::coordinator::merged_pages::{MergedPages, ReplicaPage};
 use crate::replica::scan::{KeyRange, NO_VALUE};
+use crate::replica::units::page_bytes;
 use crate::small_map::SmallMap;
 
 /// How often a partition is scanned again at most. If new keys appear all the time, the page shows
@@ -422,7 +423,7 @@ impl ListState {
                 disputed.extend(part_of(&text));
                 mismatches += 1;
             }
-            bytes += record.len();
+            bytes += page_bytes(&record);
             keys.push(ListedKey {
                 key: text,
                 version: first.unwrap_or_default(),
@@ -491,7 +492,8 @@ impl ListState {
         for (at, page) in std::mem::take(&mut self.pages) {
             parts.entry(at).or_default().push(page);
         }
-        let (mut merged, mut repairs) = (MergedPages::default(), Vec::new());
+        let mut merged = MergedPages::new(&self.query.range, parts.values().flatten());
+        let mut repairs = Vec::new();
         let mut settled = BTreeSet::new();
         for (at, mut pages) in parts {
             let part = &self.parts[at];

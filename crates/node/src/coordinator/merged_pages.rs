@@ -13,6 +13,7 @@ use quorate_ring::NodeId;
 use crate::cluster::buckets::values_of;
 use crate::coordinator::list::ListQuery;
 use crate::replica::scan::{KeyRange, NO_VALUE, first_half};
+use crate::replica::units::STEP_ITEMS_MAX;
 use crate::replica::{corrupt, decode};
 
 /// The page of one replica, with records.
@@ -23,13 +24,30 @@ pub(crate) struct ReplicaPage {
 }
 
 /// The merged pages of several partitions.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct MergedPages {
     entries: Vec<ScanEntry>,
     upto: Option<Bytes>,
 }
 
 impl MergedPages {
+    /// Prepares to merge these pages, of all partitions. The result ends early if their records
+    /// have too many items for one step.
+    pub(crate) fn new<'a>(range: &KeyRange, pages: impl Iterator<Item = &'a ReplicaPage>) -> Self {
+        let mut entries: Vec<&ScanEntry> = pages.flat_map(|page| &page.scanned.entries).collect();
+        entries.sort_unstable_by(|a, b| range.order(&a.key, &b.key));
+        let mut items = 0;
+        let last = entries.into_iter().find(|entry| {
+            // The limit of keys bounds the work for plain values.
+            items += Record::count_of(&entry.record).saturating_sub(1);
+            items > STEP_ITEMS_MAX
+        });
+        MergedPages {
+            entries: Vec::new(),
+            upto: last.map(|entry| entry.key.clone()),
+        }
+    }
+
     /// Merges the pages of one partition. Returns what each replica lacks.
     ///
     /// # Errors

@@ -21,8 +21,8 @@ use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::plan::{FirstRead, PlannedKey, Writing};
 use crate::coordinator::read::Purpose;
 use crate::coordinator::{Accepted, Coordinator, Kind};
-use crate::replica::units::value_bytes;
-use crate::replica::{check_batch_bytes, corrupt};
+use crate::replica::corrupt;
+use crate::replica::units::BatchSize;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -41,7 +41,7 @@ pub(crate) struct PrepareState {
     /// When the write begins, even if optional reads are still under way.
     reads_until: Time,
     /// The size of the values that the reads have found.
-    found_bytes: usize,
+    found: BatchSize,
     /// The first key that was not looked at yet.
     next: usize,
     /// The reads under way, and the index of the key to which each belongs.
@@ -106,7 +106,7 @@ impl Coordinator {
         let state = PrepareState {
             writing,
             reads_until: cx.now.after((left / 2).min(OPTIONAL_READ_MAX)),
-            found_bytes: 0,
+            found: BatchSize::default(),
             next: 0,
             reads: SmallMap::new(),
         };
@@ -201,14 +201,11 @@ impl Coordinator {
         let key = &mut state.writing.keys[at];
         match found {
             Ok(Found { record, are_equal }) => {
-                state.found_bytes += value_bytes(&record);
-                (key.plan.read, key.are_equal) = (Some(record), are_equal);
                 let limit = cx.config.limits.siblings_bytes_max;
-                if state.writing.keys.len() > 1
-                    && let Err(refusal) = check_batch_bytes(state.found_bytes, limit)
-                {
+                if let Err(refusal) = state.found.add(&record, limit) {
                     return self.finish(cx, id, Answer::Refused(refusal));
                 }
+                (key.plan.read, key.are_equal) = (Some(record), are_equal);
             }
             Err(answer) if key.first_read == FirstRead::Needed => {
                 return self.finish(cx, id, answer);

@@ -31,7 +31,7 @@ use quorate_storage::{Family, RowRange, Storage, StorageError};
 use crate::cluster::buckets::values_of;
 use crate::keys;
 use crate::replica::empty_ranges::RECORDS_MIN;
-use crate::replica::units::{SEEK_UNITS, cost, refused};
+use crate::replica::units::{SEEK_UNITS, cost, page_bytes, refused};
 use crate::replica::{Replica, unreadable};
 
 /// The maximum size of a scan's entries, in bytes. A scan of several partitions that exceeds it
@@ -45,6 +45,10 @@ const ENTRY_BYTES: usize = 48;
 /// How many records without a value a scan of a single partition passes at most. The page then ends
 /// early, so that one request does not take too long.
 const PASSED_MAX: usize = 20_000;
+
+/// So many items of a record count as one more record for [`PASSED_MAX`]. Otherwise a replica that
+/// sends only digests would read a thousand large sets for a page that has room for three.
+const PASSED_ITEMS: usize = 16;
 
 /// The digest of a key that shows no value.
 pub(crate) const NO_VALUE: u64 = 0;
@@ -368,7 +372,11 @@ impl ScanJob {
         let (mut corrupt, mut stop) = (None, None);
         let mut visitor = |row: &[u8], record: &[u8]| {
             let key = &row[prefix.len()..];
-            cursor.left.records -= 1;
+            let weight = match self.is_single {
+                true => 1 + Record::count_of(record) / PASSED_ITEMS,
+                false => 1,
+            };
+            cursor.left.records = cursor.left.records.saturating_sub(weight);
             *units = units.saturating_sub(cost(record));
             let mut reason = None;
             if Record::has_values(record) {
@@ -545,9 +553,9 @@ impl EmptyRun {
     }
 }
 
-/// The memory that an entry takes, in bytes.
+/// How much of a reply an entry fills, in bytes.
 fn size(entry: &ScanEntry) -> usize {
-    entry.key.len() + entry.record.len() + ENTRY_BYTES
+    entry.key.len() + page_bytes(&entry.record) + ENTRY_BYTES
 }
 
 /// The part of a digest that a scan returns: its first 8 bytes.

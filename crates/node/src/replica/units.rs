@@ -1,7 +1,7 @@
 //! The cost of work on records, in units. Long work is done in slices of a limited cost.
 
 use quorate_causal::Record;
-use quorate_protocol::{Refusal, ReplicaReply};
+use quorate_protocol::{LIST_VALUE_BYTES_MAX, Refusal, ReplicaReply};
 
 /// The cost of a seek, in units. One unit is the cost of looking at one record.
 pub(crate) const SEEK_UNITS: usize = 8;
@@ -14,14 +14,63 @@ pub(crate) const REMOVAL_UNITS: usize = 8;
 /// records, or one larger record.
 pub(crate) const UNIT_BYTES: usize = 4096;
 
+/// The number of items for which a record costs one more unit. A set of short elements takes much
+/// more time than a plain value of the same size.
+const UNIT_ITEMS: usize = 4;
+
+/// The maximum number of items that a request handles in one step, if it has several keys. An item
+/// takes about a microsecond. So a batch or a page costs as much as three sets of the largest size.
+pub(crate) const STEP_ITEMS_MAX: usize = 30_000;
+
 /// The cost of reading a record, in units, from its encoded form.
 pub(crate) fn cost(record: &[u8]) -> usize {
-    1 + record.len() / UNIT_BYTES
+    1 + record.len() / UNIT_BYTES + Record::count_of(record) / UNIT_ITEMS
 }
 
 /// The same, from a decoded record.
 pub(crate) fn cost_of(record: &Record) -> usize {
-    1 + value_bytes(record) / UNIT_BYTES
+    1 + value_bytes(record) / UNIT_BYTES + record.live().len() / UNIT_ITEMS
+}
+
+/// How much of a page an encoded record fills, in bytes. A record of many small items counts for
+/// more than its size, so that the largest page has about [`STEP_ITEMS_MAX`] items.
+pub(crate) fn page_bytes(record: &[u8]) -> usize {
+    let further_items = Record::count_of(record).saturating_sub(1);
+    let of_items = further_items * (LIST_VALUE_BYTES_MAX / STEP_ITEMS_MAX);
+    record.len().max(of_items)
+}
+
+/// What the keys of a write have now. A node handles all of them in one step.
+#[derive(Debug, Default)]
+pub(crate) struct BatchSize {
+    keys: usize,
+    bytes: usize,
+    items: usize,
+}
+
+impl BatchSize {
+    /// Adds the record of the next key.
+    ///
+    /// # Errors
+    /// A refusal, if several keys have more than `bytes_max` bytes together, or more than
+    /// [`STEP_ITEMS_MAX`] items. A single key is never refused, so that clients can always delete it.
+    pub(crate) fn add(&mut self, record: &Record, bytes_max: usize) -> Result<(), Refusal> {
+        self.keys += 1;
+        self.bytes += value_bytes(record);
+        self.items += record.live().len();
+        let limit = if self.keys == 1 {
+            return Ok(());
+        } else if self.bytes > bytes_max {
+            format!("{} MiB of values", bytes_max >> 20)
+        } else if self.items > STEP_ITEMS_MAX {
+            format!("{STEP_ITEMS_MAX} elements and fields")
+        } else {
+            return Ok(());
+        };
+        Err(Refusal::Impossible(format!(
+            "the keys of the batch have more than {limit} together: divide the batch"
+        )))
+    }
 }
 
 /// The size of a record's live values, in bytes.

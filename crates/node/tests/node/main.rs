@@ -8,6 +8,7 @@ mod answers;
 mod bad_items;
 mod bucket_names;
 mod buckets;
+mod budgets;
 mod clocks;
 mod cluster;
 mod conditions;

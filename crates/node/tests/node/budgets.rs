@@ -1,0 +1,150 @@
+//! A request handles a bounded number of items in one step, however large its sets are.
+
+use quorate_crdt::Value;
+use quorate_protocol::{Answer, BucketKind, KeyContent, List, Listing, Request};
+
+use crate::cluster::{BUCKET, Cluster, With as _, batch, delete, r, refusal, w};
+use crate::groups::{all_written, done, group_by};
+use crate::typed::{self, elements};
+
+/// The number of elements in each set.
+const ELEMENTS: usize = 9_900;
+
+fn key(number: usize) -> String {
+    format!("ada/{number:03}")
+}
+
+fn at(number: usize, request: Request) -> Request {
+    request.with_keys(|write| write.key = key(number))
+}
+
+/// Three nodes with this number of large sets in one group.
+fn large_sets(sets: usize) -> Cluster {
+    let mut c = typed::cluster(3, BucketKind::Set);
+    c.compares_tables = true;
+    done(&mut c, 0, group_by("/"));
+    let all: Vec<String> = (0..ELEMENTS).map(|n| n.to_string()).collect();
+    let all: Vec<&str> = all.iter().map(String::as_str).collect();
+    for number in 0..sets {
+        c.quietly(|c| all_written(done(c, 0, at(number, elements(&all, &[])).with(w(3)))));
+    }
+    c
+}
+
+/// The answer to a request, and how many bytes its coordinator has read from the disk for it.
+fn counted(c: &mut Cluster, request: Request) -> (Answer, u64) {
+    let before = c.disks[0].read_bytes();
+    let answer = c.quietly(|c| done(c, 0, request));
+    (answer, c.disks[0].read_bytes() - before)
+}
+
+fn all_of(sets: usize, write: &Request) -> Request {
+    let writes: Vec<Request> = (0..sets).map(|number| at(number, write.clone())).collect();
+    batch(&writes)
+}
+
+#[test]
+fn a_batch_of_many_large_sets_is_refused_before_it_reads_all_of_them() {
+    let mut c = large_sets(48);
+    // A removal reads its keys from a quorum first, and an addition does not.
+    for write in [elements(&["new"], &[]), elements(&[], &["0"])] {
+        let [few, many] = [24, 48].map(|sets| {
+            let (answer, bytes) = counted(&mut c, all_of(sets, &write));
+            let why = refusal(Some(&answer)).to_string();
+            assert!(why.contains("30000 elements and fields"), "{why}");
+            bytes
+        });
+        assert_eq!(few, many);
+        assert_eq!(c.record(0, &key(0)).live().len(), ELEMENTS);
+    }
+    all_written(counted(&mut c, all_of(3, &elements(&["new"], &[]))).0);
+}
+
+/// Merges can make a set larger than a batch may be.
+#[test]
+fn a_single_key_is_deleted_whatever_its_size() {
+    let mut c = large_sets(4);
+    for number in 1..4 {
+        let other = c.record(0, &key(number));
+        let live = other.live().iter().cloned().map(|mut item| {
+            item.range.dot.actor.0 = number as u128;
+            item
+        });
+        let other = quorate_causal::Record::from_parts(live.collect(), Default::default());
+        (0..3).for_each(|node| c.store_record(node, &key(0), &other));
+    }
+    assert_eq!(c.record(0, &key(0)).live().len(), 4 * ELEMENTS);
+    all_written(counted(&mut c, delete(&key(0))).0);
+    assert_eq!(c.record(0, &key(0)).live().len(), 0);
+}
+
+fn page(c: &mut Cluster, prefix: &str, values: bool, after: Option<String>) -> Listing {
+    let list = Request::List(List {
+        bucket: BUCKET.to_owned(),
+        prefix: prefix.to_owned(),
+        limit: 1_000,
+        values,
+        after,
+        ..List::default()
+    });
+    match counted(c, list.with(r(3))).0 {
+        Answer::Listed(listing) => listing,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_page_of_large_sets_ends_early() {
+    for sets in [6, 12] {
+        let mut c = large_sets(sets);
+        for prefix in ["", "ada/"] {
+            let (mut keys, mut after) = (Vec::new(), None);
+            loop {
+                let page = page(&mut c, prefix, true, after);
+                assert!(page.keys.len() <= 4, "{:?}", page.keys);
+                for content in &page.contents {
+                    let KeyContent::Typed(typed) = content else {
+                        panic!("{content:?}");
+                    };
+                    let value = Value::decode(&typed.value);
+                    assert!(matches!(value, Ok(Value::Set(set)) if set.len() == ELEMENTS));
+                }
+                keys.extend(page.keys);
+                after = page.next;
+                if after.is_none() {
+                    break;
+                }
+            }
+            assert_eq!(keys, (0..sets).map(key).collect::<Vec<_>>());
+        }
+    }
+}
+
+/// The coordinator has to merge the sets, although the client wants only their keys.
+#[test]
+fn a_page_ends_early_if_replicas_disagree_about_large_sets() {
+    let mut c = large_sets(6);
+    c.disconnect(2);
+    for number in 0..6 {
+        all_written(counted(&mut c, at(number, elements(&["new"], &[]))).0);
+    }
+    c.reconnect(2);
+    let page = page(&mut c, "ada/", false, None);
+    assert_eq!((page.keys, page.next), (vec![key(0), key(1)], Some(key(1))));
+}
+
+#[test]
+fn a_scan_reads_one_large_set_in_each_slice() {
+    let mut c = large_sets(6);
+    let one = c.record(0, &key(0)).encode().len() as u64;
+    let before = c.disks[0].read_bytes();
+    let list = Request::List(List {
+        bucket: BUCKET.to_owned(),
+        prefix: "ada/".to_owned(),
+        limit: 1_000,
+        ..List::default()
+    });
+    c.ask(0, list);
+    let read = c.disks[0].read_bytes() - before;
+    assert!((one..2 * one).contains(&read), "{read} bytes of {one}");
+}
