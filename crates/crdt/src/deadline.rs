@@ -11,11 +11,9 @@ use quorate_causal::{Deadline, DecodeError, DotRange, DotSet, Expiry, Record, Si
 use crate::bucket::{ValueKind, items, latest, unexpired};
 use crate::field::Kind;
 use crate::item::{is_removal, is_shown};
+use crate::room::Room;
 use crate::seen::Seen;
 use crate::write::{Change, Known, Limits, NextDot, Operations, Refusal};
-
-/// The maximum number of deadlines without items that a write leaves in a record.
-const DEADLINES_KEPT: usize = 100;
 
 /// The deadline that a write sets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -162,7 +160,7 @@ pub(crate) fn change_dated(
 ///
 /// This removes items that had expired at the time `up_to_ms`. A deadline is removed after its last
 /// item, unless it was shortened: then a late item would return without it, until the first
-/// deadline of its value. Such deadlines stay until then, but only the newest [`DEADLINES_KEPT`].
+/// deadline of its value. Such deadlines stay until then, but only the newest ones.
 fn outdated(all: &Record, mut limits: Limits, up_to_ms: u64, now_ms: u64) -> (DotSet, Limits) {
     let mut removed = DotSet::new();
     let (mut used, mut unused) = (BTreeSet::new(), Vec::new());
@@ -190,7 +188,8 @@ fn outdated(all: &Record, mut limits: Limits, up_to_ms: u64, now_ms: u64) -> (Do
         }
     }
     unused.sort_by_key(|deadline| std::cmp::Reverse(deadline.expiry.since_ms()));
-    for deadline in unused.iter().skip(DEADLINES_KEPT) {
+    let mut room = Room::DEADLINES;
+    for deadline in unused.iter().filter(|_| !room.take(0)) {
         removed.insert_range(deadline.range);
     }
     (removed, limits)

@@ -102,6 +102,7 @@ mod op_id;
 mod operation;
 pub mod redis;
 mod register;
+mod room;
 mod seen;
 mod stamp;
 mod targets;

@@ -1,11 +1,13 @@
 //! Finds the items of a typed value that are no longer needed.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use quorate_causal::{DecodeError, DotSet, Record};
 
 use crate::counter::{Counter, Remembered};
 use crate::item::{Content, Deferred};
+use crate::room::Room;
 use crate::seen::sum_of;
 use crate::view::View;
 
@@ -56,6 +58,28 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
         }
     }
     Ok(obsolete)
+}
+
+/// The oldest deferred removals for which the record has no room, and the items that they hide.
+/// Clients see the same value without them. But an item that they would have removed is visible if
+/// it arrives later.
+///
+/// # Errors
+/// If the record is not one of a typed value.
+pub(crate) fn oldest_removals(record: &Record, view: &View<'_>) -> Result<DotSet, DecodeError> {
+    let mut removals = view.deferred();
+    removals.sort_by_key(|(sibling, removal)| Reverse((removal.until_ms, sibling.range.dot)));
+    let (mut room, mut oldest) = (Room::DEFERRED_REMOVALS, DotSet::new());
+    for (sibling, removal) in removals {
+        let is_needed = || view.counters.values().any(|c| is_reduced(c, removal));
+        if !room.take(sibling.payload.len()) && !is_needed() {
+            oldest.insert_range(sibling.range);
+        }
+    }
+    if !oldest.is_empty() {
+        oldest.join(&obsolete(record, false, 0)?);
+    }
+    Ok(oldest)
 }
 
 /// Whether the counter has a total that this removal has removed only in part.

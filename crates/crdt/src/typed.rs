@@ -9,7 +9,7 @@ use quorate_causal::{Actor, Dot, DotRange, DotSet, Expiry, Record, Sibling};
 use crate::deadline;
 use crate::field::{Field, Kind};
 use crate::item::{self, Content, Deferred, Place, Receipt, Receipts};
-use crate::obsolete::DEFERRED_KEPT_MS;
+use crate::obsolete::{DEFERRED_KEPT_MS, oldest_removals};
 use crate::op_id::{OpId, REMEMBERED_AGAIN_MS, REMEMBERED_MS, RETRY_MS};
 use crate::operation::{Bound, DEPTH_MAX, Operation};
 use crate::seen::{Seen, sum_of};
@@ -21,6 +21,10 @@ use crate::write::{Change, Known, Limits, NextDot, Operations, Refusal};
 /// Deferred removals with the same targets are merged if they expire within this time of each
 /// other, in milliseconds: an hour.
 const JOINED_MS: u64 = 3_600_000;
+
+/// A deferred removal of this size is not merged with further ones, in bytes. Otherwise the removal
+/// of a counter that is reset again and again would never expire, and would grow each time.
+const JOINED_BYTES_MAX: usize = 4 << 10;
 
 /// The change that operations on a counter, set or map make.
 pub(crate) fn change(
@@ -128,6 +132,9 @@ impl Operations {
         let mut removed = DotSet::new();
         plan.replace(&view, &mut removed);
         let deferred = plan.remove(known, seen, &mut removed)?;
+        if deferred.is_some() {
+            removed.join(&oldest_removals(&all, &view)?);
+        }
         plan.check(&view, &removed, self.id.is_some(), limits)?;
 
         // Nothing is refused after this point.
@@ -519,7 +526,8 @@ impl<'o> Plan<'o> {
         let since_ms = until_ms.saturating_sub(JOINED_MS);
         let is_old = |d: &Deferred| d.until_ms > 0 && d.until_ms < since_ms;
         for (sibling, deferred) in view.deferred() {
-            if deferred.targets == targets && !is_old(deferred) {
+            let is_small = sibling.payload.len() < JOINED_BYTES_MAX;
+            if deferred.targets == targets && !is_old(deferred) && is_small {
                 removed.insert_range(sibling.range);
                 deferred_seen.dots.join(&deferred.seen.dots);
                 for (began, sum) in deferred.seen.sums.iter() {

@@ -1,5 +1,6 @@
 //! Turns what commands have changed into a record.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use quorate_causal::{Deadline, DotRange, DotSet, Expiry, Record, Sibling};
@@ -8,6 +9,7 @@ use quorate_redis::{Changes, Draft, FieldChange, RedisValue};
 use super::epoch;
 use super::item::{Content, Item, Total, name_of};
 use super::state::{State, start_of};
+use crate::room::Room;
 use crate::stamp::Stamp;
 use crate::write::{Known, NextDot};
 
@@ -24,6 +26,8 @@ pub(super) struct Writer<'a, 'n> {
     stamp: Stamp,
     live: Vec<Sibling>,
     removed: DotSet,
+    /// The room that is left for removed fields.
+    room: Room,
 }
 
 impl<'a, 'n> Writer<'a, 'n> {
@@ -59,6 +63,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             stamp: Stamp::after(state.stamp().max(start_of(epoch)), now_ms),
             live: Vec::new(),
             removed: DotSet::new(),
+            room: Room::REMOVED_FIELDS,
         }
     }
 
@@ -88,6 +93,44 @@ impl<'a, 'n> Writer<'a, 'n> {
         // The new items have the floor of the marks.
         let marks = self.state.marks();
         marks.for_each(|mark| _ = self.removed.insert_range(mark.range));
+        self.forget_removed_fields();
+        self.forget_deadlines();
+    }
+
+    /// Keeps only the newest removed fields. What the others have replaced is removed with them.
+    fn forget_removed_fields(&mut self) {
+        let parts = self.state.parts.iter();
+        let fields = parts.filter_map(|part| match part.item.content {
+            Content::Field(stamp, name, None) => Some((stamp, name, part.sibling.range)),
+            _ => None,
+        });
+        let fields = fields.filter(|(.., range)| !self.removed.contains(range.dot));
+        let mut fields: Vec<_> = fields.collect();
+        fields.sort_by_key(|(stamp, _, range)| Reverse((*stamp, range.dot)));
+        let mut forgotten = BTreeSet::new();
+        for (_, name, range) in fields {
+            if !self.room.take(name.len()) {
+                self.removed.insert_range(range);
+                forgotten.insert(name);
+            }
+        }
+        for part in self.state.current().filter(|part| !part.is_visible) {
+            let content = part.item.content;
+            let is_replaced = !matches!(content, Content::Field(_, _, None));
+            if is_replaced && content.field().is_some_and(|name| forgotten.contains(name)) {
+                self.removed.insert_range(part.sibling.range);
+            }
+        }
+    }
+
+    /// Keeps only the newest deadlines without items.
+    fn forget_deadlines(&mut self) {
+        let mut unused: Vec<&Sibling> = self.state.unused_deadlines().collect();
+        unused.sort_by_key(|deadline| Reverse(deadline.value_name()));
+        let mut room = Room::DEADLINES;
+        for deadline in unused.iter().filter(|_| !room.take(0)) {
+            self.removed.insert_range(deadline.range);
+        }
     }
 
     fn put(&mut self, content: Content<'_>) {
@@ -141,7 +184,7 @@ impl<'a, 'n> Writer<'a, 'n> {
                 (FieldChange::Added(by), Some(_)) => self.add(Some(name), *by),
                 (_, Some(text)) => self.put(Content::Field(self.stamp, name, Some(text))),
                 // Another node may be adding to the field.
-                (_, None) if had_totals.contains(&name[..]) => {
+                (_, None) if had_totals.contains(&name[..]) && self.room.take(name.len()) => {
                     self.put(Content::Field(self.stamp, name, None));
                 }
                 (_, None) => {}

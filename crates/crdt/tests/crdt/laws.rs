@@ -1,68 +1,312 @@
-//! Changes may arrive in any order, and more than once. Replicas that have received the same
-//! changes show the same value, and store the same bytes. The tests of `quorate-causal` prove that
-//! records merge in this way. These tests check that typed values need nothing more.
+//! Three laws that hold for every kind of value:
+//!
+//! - Replicas converge, in whatever order they get the changes.
+//! - Pruning changes no answer, now or later.
+//! - What clients do not see takes a bounded number of bytes, at every moment while all replicas
+//!   are up.
+//!
+//! A new kind of value needs its writes in [`writes_of`], and its habits in [`habits_of`].
 
+use bytes::Bytes;
+use proptest::collection::vec;
 use proptest::prelude::*;
+use proptest::sample::{Index, select};
 use quorate_causal::Record;
-use quorate_crdt::{Kind, Operation};
+use quorate_crdt::{
+    Action, Content, DeadlineRule, Kind, NewDeadline, NewValue, Operation, Operations, ValueKind,
+    Write,
+};
 
-use crate::common::{Replica, START_MS, Write, add, at, named, plain, remove};
+use crate::common::{Replica, START_MS, at};
+use crate::redis::command;
 
-/// Few distinct operations, so that they interact. Two have an id, and one of those may reach
-/// several replicas.
-fn write() -> impl Strategy<Value = Write> {
-    let field = |write: Write, field: &'static str| Write {
-        operation: at(&[field], write.operation),
-        ..write
+const MINUTE_MS: u64 = 60_000;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+/// The time between two scrubs, which find what can be pruned.
+const SCRUB_MS: u64 = 6 * HOUR_MS;
+
+/// What the encoding of a record takes for a visible item besides its payload, at most.
+const HEAD_BYTES: usize = 48;
+
+/// Writes for random histories. There are few of them, so that they interact.
+fn writes_of(kind: ValueKind) -> Vec<&'static str> {
+    let own: &[&str] = match kind {
+        ValueKind::Register | ValueKind::Lww => &["put a", "put b", "ttl 60 put c"],
+        ValueKind::Typed(Kind::Counter) => &["count", "count", "ttl 60 count"],
+        ValueKind::Typed(Kind::Set) => &["add a", "add b", "remove a", "ttl 60 add c"],
+        ValueKind::Typed(_) => &[
+            "count a_counter",
+            "ttl 60 count b_counter",
+            "assign c_register",
+            "remove a_counter",
+            "remove c_register",
+        ],
+        ValueKind::Redis => &[
+            "SET 7",
+            "SET 8 EX 60",
+            "INCR",
+            "PERSIST",
+            "HSET a 1",
+            "HINCRBY a 1",
+            "ttl 60 HINCRBY b 2",
+            "HDEL a",
+            "HDEL a b",
+            "SADD a",
+            "SREM a",
+        ],
     };
-    prop_oneof![
-        (0..2u8).prop_map(move |id| {
-            let increment = Operation::Increment(i64::from(id) + 5);
-            field(named(increment, &id.to_string()), "hits_counter")
-        }),
-        any::<i8>()
-            .prop_map(move |by| field(plain(Operation::Increment(by.into())), "hits_counter")),
-        prop::sample::select(vec!["a", "b"]).prop_map(move |e| field(add(e), "tags_set")),
-        prop::sample::select(vec!["a", "b"]).prop_map(move |e| field(remove(e), "tags_set")),
-        "[a-c]".prop_map(move |text| field(plain(Operation::Assign(text)), "name_register")),
-        any::<bool>().prop_map(move |is_set| field(plain(Operation::Flag(is_set)), "on_flag")),
-        Just(plain(Operation::Delete)),
-    ]
+    [own, &["delete", "expire 60", "expire 90000"]].concat()
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: 3_000,
+/// Writes that an application repeats on one key. `{}` stands for a new name in each round.
+struct Habit {
+    writes: &'static [&'static str],
+    rounds: usize,
+    name_bytes: usize,
+    pause_ms: u64,
+}
+
+fn habits_of(kind: ValueKind) -> Vec<Habit> {
+    let habit = |writes| Habit {
+        writes,
+        rounds: 600,
+        name_bytes: 10,
+        pause_ms: 1_000,
+    };
+    match kind {
+        ValueKind::Register | ValueKind::Lww => vec![
+            habit(&["put {}", "delete"]),
+            habit(&["ttl 1 put {}"]),
+            habit(&["put {}", "expire 86400"]),
+        ],
+        ValueKind::Typed(Kind::Counter) => vec![
+            habit(&["ttl 1 count"]),
+            habit(&["ttl 86400 count", "expire 1"]),
+            Habit {
+                rounds: 3_000,
+                pause_ms: 30 * MINUTE_MS,
+                ..habit(&["count", "delete"])
+            },
+        ],
+        ValueKind::Typed(Kind::Set) => vec![
+            habit(&["add {}", "remove {}"]),
+            habit(&["add a", "expire 86400", "remove a"]),
+            habit(&["ttl 86400 add a", "remove a"]),
+            habit(&["ttl 1 add {}"]),
+        ],
+        ValueKind::Typed(_) => vec![
+            habit(&["assign {}_register", "remove {}_register"]),
+            Habit {
+                rounds: 1_200,
+                name_bytes: 240,
+                ..habit(&["count {}_counter", "remove {}_counter"])
+            },
+        ],
+        ValueKind::Redis => vec![
+            habit(&["SET {}", "DEL"]),
+            habit(&["INCR", "PEXPIRE 500"]),
+            habit(&["HINCRBY {} 1", "HDEL {}"]),
+            habit(&["HSET stays 1", "HINCRBY {} 1", "HDEL {}"]),
+            habit(&["ttl 86400 HINCRBY {} 1", "HDEL {}"]),
+            habit(&["SADD a", "EXPIRE 86400", "SREM a"]),
+            habit(&["ttl 86400 SADD a", "SREM a"]),
+            habit(&["DEL", "SADD {}", "SREM {}"]),
+            Habit {
+                name_bytes: 1_000,
+                ..habit(&["HINCRBY {} 1", "HDEL {}"])
+            },
+            Habit {
+                rounds: 16,
+                name_bytes: 4_000_000,
+                ..habit(&["HINCRBY {} 1", "HDEL {}"])
+            },
+        ],
+    }
+}
+
+/// The most bytes that a record of small values may take for what clients do not see.
+fn hidden_bytes_max(kind: ValueKind) -> usize {
+    match kind {
+        ValueKind::Register | ValueKind::Lww => 1 << 10,
+        ValueKind::Typed(_) => 192 << 10,
+        ValueKind::Redis => 40 << 10,
+    }
+}
+
+/// The write that a line describes. `ttl` stands for the time to live of the bucket, in seconds.
+fn write_of(line: &str, now_ms: u64) -> Write {
+    let after = |seconds: &str, rule| NewDeadline {
+        at_ms: Some(now_ms + seconds.parse::<u64>().unwrap() * 1_000),
+        rule,
+    };
+    let (deadline, line) = match line.strip_prefix("ttl ").and_then(|l| l.split_once(' ')) {
+        Some((seconds, line)) => (Some(after(seconds, DeadlineRule::IfNew)), line),
+        None => (None, line),
+    };
+    let change = |operation| {
+        Action::Change(Operations {
+            operations: vec![operation],
+            deadline,
+            ..Operations::default()
+        })
+    };
+    let elements = |add, remove| change(Operation::Change { add, remove });
+    let action = match line.split_once(' ').unwrap_or((line, "")) {
+        ("put", text) => Action::Put(vec![NewValue {
+            payload: Bytes::from(format!("text {text}")),
+            deadline: deadline.unwrap_or_default(),
+        }]),
+        ("delete", _) => Action::Delete,
+        ("expire", seconds) => Action::Expire(after(seconds, DeadlineRule::Set)),
+        ("count", "") => change(Operation::Increment(1)),
+        ("count", field) => change(at(&[field], Operation::Increment(1))),
+        ("assign", field) => change(at(&[field], Operation::Assign(now_ms.to_string()))),
+        ("add", name) => elements(vec![name.to_owned()], vec![]),
+        ("remove", name) => elements(vec![], vec![name.to_owned()]),
+        _ => change(command(line)),
+    };
+    Write { action, seen: None }
+}
+
+/// Three replicas of one key. Each step checks the laws.
+struct Key {
+    kind: ValueKind,
+    replicas: [Replica; 3],
+    /// The changes that have not reached all replicas yet.
+    under_way: Vec<Record>,
+    now_ms: u64,
+    scrubbed_ms: u64,
+}
+
+impl Key {
+    fn new(kind: ValueKind) -> Key {
+        let mut replicas = [1, 2, 3].map(Replica::new);
+        for replica in &mut replicas {
+            replica.limits.bytes_max = 8 << 20;
+        }
+        Key {
+            kind,
+            replicas,
+            under_way: Vec::new(),
+            now_ms: START_MS,
+            scrubbed_ms: START_MS,
+        }
+    }
+
+    /// Makes a write at one replica. Returns how many bytes are hidden there afterwards.
+    fn write(&mut self, at: usize, line: &str) -> usize {
+        let (replica, write) = (&mut self.replicas[at], write_of(line, self.now_ms));
+        let read = match write.needs_read() {
+            true => replica.record.clone(),
+            false => Record::new(),
+        };
+        let change = replica.change(self.kind, &write, &read, self.now_ms);
+        self.under_way.push(change.unwrap().record);
+        let record = &replica.record;
+        let shown = self.kind.shown_dots(record, self.now_ms).unwrap();
+        let size = |dot| record.find(dot).unwrap().payload.len() + HEAD_BYTES;
+        let shown_bytes: usize = shown.into_iter().map(size).sum();
+        let hidden = record.encode().len().saturating_sub(shown_bytes);
+        let kind = self.kind;
+        assert!(hidden <= hidden_bytes_max(kind), "{kind}: {hidden} bytes");
+        hidden
+    }
+
+    /// Delivers all changes, to each replica in another order. Prunes if a scrub is due.
+    fn meet(&mut self) {
+        for replica in &mut self.replicas {
+            self.under_way.iter().for_each(|one| replica.merge(one));
+            self.under_way.reverse();
+            let half = self.under_way.len() / 2;
+            self.under_way.rotate_left(half);
+        }
+        self.under_way.clear();
+        for replica in &self.replicas[1..] {
+            assert_eq!(replica.record.live(), self.replicas[0].record.live());
+        }
+        if self.now_ms >= self.scrubbed_ms + SCRUB_MS {
+            self.prune();
+        }
+    }
+
+    fn prune(&mut self) {
+        self.scrubbed_ms = self.now_ms;
+        let before = self.replicas[0].record.clone();
+        let removal = self.kind.dispensable(&before, self.now_ms);
+        for replica in &mut self.replicas {
+            replica.merge(&removal);
+        }
+        for later_ms in [0, 1, MINUTE_MS, HOUR_MS, 60 * HOUR_MS] {
+            let shown = |record: &Record| -> Option<Content> {
+                let shown = self.kind.show(record, self.now_ms + later_ms).unwrap();
+                shown.map(|shown| shown.content)
+            };
+            let after = &self.replicas[0].record;
+            assert_eq!(shown(after), shown(&before), "{later_ms} ms later");
+        }
+    }
+}
+
+fn check_random_histories(kind: ValueKind) {
+    let pauses = select(&[0, 0, 1, 70_000, 7 * HOUR_MS, 50 * HOUR_MS]);
+    let steps = vec((pauses, 0..3_usize, any::<Index>(), any::<bool>()), 1..25);
+    let config = ProptestConfig {
+        cases: 1_000,
         failure_persistence: None,
         ..ProptestConfig::default()
-    })]
+    };
+    let writes = writes_of(kind);
+    proptest!(config, |(steps in steps)| {
+        let mut key = Key::new(kind);
+        for (pause_ms, at, write, meets) in steps {
+            key.now_ms += pause_ms;
+            key.write(at, write.get::<&str>(&writes));
+            if meets {
+                key.meet();
+            }
+        }
+        key.meet();
+        key.prune();
+    });
+}
 
-    #[test]
-    fn the_order_of_changes_does_not_matter(
-        writes in prop::collection::vec((0..3usize, write(), 0..3usize), 1..20),
-        order in prop::collection::vec(any::<prop::sample::Index>(), 60),
-    ) {
-        let mut replicas = [1, 2, 3].map(Replica::new);
-        let mut changes = Vec::new();
-        for (i, (by, write, to)) in writes.iter().enumerate() {
-            let now_ms = START_MS + i as u64;
-            let change = replicas[*by].write(Kind::Map, write, &Record::new(), now_ms).unwrap();
-            replicas[*to].merge(&change);
-            changes.push(change);
+/// The record must be no larger in the second half of the rounds than in the first one.
+fn check_habit(kind: ValueKind, habit: &Habit) {
+    let (mut key, mut most) = (Key::new(kind), [0, 0]);
+    let padding = "x".repeat(habit.name_bytes - 5);
+    for round in 0..habit.rounds {
+        key.now_ms += habit.pause_ms;
+        let name = format!("{padding}{round:05}");
+        for line in habit.writes {
+            let hidden = key.write(round % 3, &line.replace("{}", &name));
+            let half = 2 * round / habit.rounds;
+            most[half] = most[half].max(hidden);
+            key.meet();
         }
-        let mut in_order = Record::new();
-        changes.iter().for_each(|change| _ = in_order.merge(change));
-        let mut at_random = Record::new();
-        order.iter().for_each(|i| _ = at_random.merge(i.get(&changes)));
-        changes.iter().rev().for_each(|change| _ = at_random.merge(change));
-        let mut by_halves = Record::new();
-        let (one, other) = changes.split_at(changes.len() / 2);
-        for half in [other, one] {
-            let mut half_of_it = Record::new();
-            half.iter().for_each(|change| _ = half_of_it.merge(change));
-            by_halves.merge(&half_of_it);
-        }
-        prop_assert_eq!(in_order.encode(), at_random.encode());
-        prop_assert_eq!(in_order.encode(), by_halves.encode());
     }
+    key.prune();
+    // Numbers get longer with time.
+    let allowed = most[0] + most[0] / 4 + 16;
+    assert!(most[1] <= allowed, "{kind} {:?}: {most:?}", habit.writes);
+}
+
+macro_rules! laws_hold {
+    ($($name:ident: $kind:expr,)*) => {$(
+        #[test]
+        fn $name() {
+            check_random_histories($kind);
+            for habit in habits_of($kind) {
+                check_habit($kind, &habit);
+            }
+        }
+    )*};
+}
+
+laws_hold! {
+    for_registers: ValueKind::Register,
+    for_lww_values: ValueKind::Lww,
+    for_counters: ValueKind::Typed(Kind::Counter),
+    for_sets: ValueKind::Typed(Kind::Set),
+    for_maps: ValueKind::Typed(Kind::Map),
+    for_redis_values: ValueKind::Redis,
 }

@@ -5,6 +5,7 @@ mod encoding;
 mod json;
 mod laws;
 mod model;
+mod orders;
 mod redis;
 mod reference;
 mod stories;

@@ -28,6 +28,11 @@ fn clocks() -> [[Region; 2]; 3] {
     })
 }
 
+/// A command without its key.
+pub(crate) fn command(line: &str) -> Operation {
+    Operation::Redis(KeyCommand::parse(line).unwrap())
+}
+
 fn bulk(text: &str) -> Reply {
     Reply::Bulk(Bytes::copy_from_slice(text.as_bytes()))
 }
@@ -36,10 +41,7 @@ impl Region {
     /// Runs commands, which are separated by `;`, at this time after the start. Returns the last
     /// reply, and the change for the other region.
     fn run(&mut self, at_ms: u64, commands: &str) -> (Reply, Record) {
-        let command = |line: &str| KeyCommand::parse(line).unwrap();
-        let operations = commands
-            .split("; ")
-            .map(|line| Operation::Redis(command(line)));
+        let operations = commands.split("; ").map(command);
         let write = Write {
             action: Action::Change(Operations {
                 operations: operations.collect(),
@@ -335,6 +337,28 @@ fn a_removed_field_does_not_return_with_an_increment() {
     assert_eq!(regions[0].reply(4, "HINCRBY n 1"), Reply::Int(1));
     meet(&mut regions);
     assert_eq!(regions[1].reply(5, "HINCRBY n 1"), Reply::Int(2));
+}
+
+/// The second region is cut off, and adds to two fields that the first one has removed.
+#[test]
+fn a_hash_remembers_its_latest_removed_fields() {
+    let mut regions = clocks().into_iter().next().unwrap();
+    regions[1].run(0, "HSET stays 1; HINCRBY early 5; HINCRBY late 5");
+    meet(&mut regions);
+    regions[0].run(1, "HDEL early");
+    regions[0].run(2, "HDEL late");
+    for round in 0..99 {
+        regions[0].run(3, &format!("HINCRBY {round} 1"));
+        regions[0].run(3, &format!("HDEL {round}"));
+    }
+    regions[1].run(4, "HINCRBY early 1; HINCRBY late 1");
+    meet(&mut regions);
+    assert_eq!(regions[0].reply(5, "HGET early"), bulk("6"));
+    assert_eq!(regions[0].reply(5, "HGET late"), Reply::Nil);
+    // The increment has arrived, and stays hidden when the hash forgets the removal.
+    regions[0].run(6, "HINCRBY next 1");
+    regions[0].run(6, "HDEL next");
+    assert_eq!(regions[0].reply(7, "HGET late"), Reply::Nil);
 }
 
 #[test]

@@ -1,0 +1,41 @@
+//! Bounds the items that clients do not see.
+//!
+//! Some items only say what to do with changes that may still arrive. Each write reads and writes
+//! all of them. So a write keeps only the newest ones, as many as fit into a [`Room`].
+
+/// How many more hidden items of one sort a record may keep, and how many bytes of them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Room {
+    items: usize,
+    bytes: usize,
+}
+
+impl Room {
+    /// For the deadlines of values that have no items any more.
+    pub(crate) const DEADLINES: Room = Room {
+        items: 100,
+        bytes: 0,
+    };
+
+    /// For the removed fields of a Redis hash. Only their names count as bytes.
+    pub(crate) const REMOVED_FIELDS: Room = Room {
+        items: 100,
+        bytes: 16 << 10,
+    };
+
+    /// For the deferred removals of a counter, set or map. One of them may name thousands of items.
+    pub(crate) const DEFERRED_REMOVALS: Room = Room {
+        items: 1_000,
+        bytes: 128 << 10,
+    };
+
+    /// Takes the room for one item of this size. Returns whether the item fits.
+    pub(crate) fn take(&mut self, bytes: usize) -> bool {
+        let fits = self.items > 0 && bytes <= self.bytes;
+        if fits {
+            self.items -= 1;
+            self.bytes -= bytes;
+        }
+        fits
+    }
+}
