@@ -368,7 +368,7 @@ impl Record {
     }
 
     /// The siblings and tombstones of this record that `other` lacks, and the siblings whose
-    /// deadlines differ there.
+    /// deadlines differ there, or whose data was deleted there.
     #[must_use]
     pub fn missing_in(&self, other: &Record) -> Record {
         let live = self
@@ -377,7 +377,7 @@ impl Record {
             .filter(|s| !other.tombstones.contains(s.range.dot))
             .filter(|s| {
                 let theirs = other.find(s.range.dot);
-                theirs.is_none_or(|theirs| theirs.expiry != s.expiry)
+                theirs.is_none_or(|theirs| theirs.expiry != s.expiry || theirs.payload < s.payload)
             })
             .cloned()
             .collect();
@@ -409,6 +409,12 @@ impl Digest {
     #[must_use]
     pub fn of_nothing() -> Self {
         Digest::of([].into_iter())
+    }
+
+    /// Another digest, for a record that has the same dots and lacks data.
+    #[must_use]
+    pub fn inverted(self) -> Self {
+        Digest(self.0.map(|byte| !byte))
     }
 
     /// The digest of these dots, which must come in ascending order.

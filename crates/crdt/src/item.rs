@@ -7,7 +7,7 @@
 //! items do.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_causal::{DecodeError, NO_DATA, Reader, Record, put_varint};
+use quorate_causal::{DecodeError, Digest, NO_DATA, Reader, Record, put_varint};
 
 use crate::field::{Field, Kind};
 use crate::lww;
@@ -226,10 +226,33 @@ pub(crate) fn is_item(payload: &[u8]) -> bool {
 #[must_use]
 pub fn without_data(payload: &[u8]) -> Option<Bytes> {
     match payload {
-        // Another region may have extended the value, and its change then has only the deadline.
+        // Another replica may have extended the value, and its change then has only the deadline.
+        // So several replicas must agree first. See `redis::without_data`.
         _ if redis::is_item(payload) => None,
         _ if is_item(payload) => lww::without_value(payload),
         _ => Some(Bytes::from_static(NO_DATA)),
+    }
+}
+
+/// Whether the data of a value in this record was deleted, because the value had expired.
+#[must_use]
+pub fn lacks_data(record: &Record) -> bool {
+    record.live().iter().any(|sibling| {
+        // A delete in an `lww` bucket has no deadline.
+        let is_lww = sibling.expiry.has_any() && sibling.payload.starts_with(&[FORMAT, WHOLE]);
+        sibling.has_no_data()
+            || redis::has_no_data(&sibling.payload)
+            || (is_lww && is_removal(&sibling.payload))
+    })
+}
+
+/// The digest by which exchanges compare a record. It is [`Record::digest`], unless a Redis value
+/// needs its data back. Then it differs from that of a replica with the data.
+#[must_use]
+pub fn compared_digest(record: &Record) -> Digest {
+    match redis::needs_data(record) {
+        true => record.digest().inverted(),
+        false => record.digest(),
     }
 }
 

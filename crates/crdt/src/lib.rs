@@ -116,7 +116,7 @@ pub use bucket::{Content, Shown, ValueKind, WholeValue, adds_value, has_nothing_
 pub use deadline::{DeadlineRule, NewDeadline};
 pub use difference::TooFar;
 pub use field::{Field, FieldError, Kind, NAME_BYTES_MAX};
-pub use item::{hides_others, is_removal, without_data};
+pub use item::{compared_digest, hides_others, is_removal, lacks_data, without_data};
 pub use obsolete::{DEFERRED_KEPT_MS, obsolete};
 pub use op_id::{OP_ID_BYTES_MAX, OpId, OpIdError, REMEMBERED_AGAIN_MS, REMEMBERED_MS, RETRY_MS};
 pub use operation::{Bound, DEPTH_MAX, NAMED_MAX, Operation};

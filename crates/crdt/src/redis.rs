@@ -22,6 +22,7 @@
 mod epoch;
 mod item;
 mod key_name;
+mod no_data;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -29,12 +30,14 @@ mod writer;
 
 use std::collections::BTreeSet;
 
-use quorate_causal::{DecodeError, Dot, DotSet, Record};
+use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
 use quorate_redis::{Budget, Draft, ValueLimits};
 
-pub use item::is_item;
 pub(crate) use item::is_removal;
+pub use item::{has_no_data, is_item};
 pub use key_name::{from_text, to_text};
+pub(crate) use no_data::needs_data;
+pub use no_data::without_data;
 pub use quorate_redis::{KeyCommand, RedisValue, Reply};
 
 use crate::bucket::{Content as ShownContent, Shown};
@@ -174,7 +177,10 @@ pub(crate) fn change(
     // A client repeats a delete if its outcome was unknown.
     let may_be_repeated = change.is_empty() && commands.iter().any(removes);
     let has_removals = || !all.tombstones().is_empty() || state.has_marks();
-    let record = match (follows_read || may_be_repeated) && has_removals() {
+    // The other replicas may delete the data of a value whose new deadline only this one knows.
+    let is_unknown = |item: &Sibling| known.own.find(item.range.dot).is_none();
+    let lacks_data = follows_read && known.read.live().iter().any(is_unknown);
+    let record = match lacks_data || ((follows_read || may_be_repeated) && has_removals()) {
         true => known.with_all(&change),
         false => change,
     };

@@ -132,6 +132,8 @@ pub enum Event {
     ExpiredHidden,
     /// An expired value was deleted, because it had expired on every clock.
     ExpiredDropped,
+    /// The data of an expired Redis value was deleted while a replica was unreachable.
+    ExpiredDataDeleted,
     /// A write asked a fallback to store a hint for a primary that did not take the write.
     HintRequested,
     /// A write asked for no hint, because this node's requests already wait for too many hints.

@@ -1,11 +1,13 @@
 //! Removes what records keep about deleted and replaced values, once no replica needs it any more.
 //!
 //! - `tombstone_gc` purges tombstones and expired values, after every replica has confirmed them.
+//! - `expired_data` deletes the data of expired Redis values while a replica is unreachable.
 //! - `prune` removes obsolete items from `lww` and typed values.
 //!
-//! Only deletions on which all primaries of a key must agree belong here. A node deletes other data
-//! by itself: the data of dropped buckets (`replica::bucket_purge`), and vnodes that it no longer
-//! holds (`membership::cleanup`).
+//! Only deletions on which several primaries of a key must agree belong here. A node deletes other
+//! data by itself: the data of dropped buckets (`replica::bucket_purge`), and vnodes that it no
+//! longer holds (`membership::cleanup`).
 
+pub(crate) mod expired_data;
 pub(crate) mod prune;
 pub(crate) mod tombstone_gc;

@@ -36,6 +36,7 @@ use crate::context::layouts::witnesses;
 use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::Coordinator;
 use crate::coordinator::hedging::Hedging;
+use crate::gc::expired_data::ExpiredData;
 use crate::gc::prune::Pruner;
 use crate::gc::tombstone_gc::TombstoneGc;
 use crate::handoff::Handoff;
@@ -63,6 +64,7 @@ pub struct Node {
     pub(crate) checks: MissingValueChecks,
     pub(crate) record_repairs: RecordRepairs,
     pub(crate) gc: TombstoneGc,
+    pub(crate) expired_data: ExpiredData,
     pub(crate) pruner: Pruner,
     /// When to report this node's commit number to the other nodes again.
     pub(crate) commit_report_at: Time,
@@ -124,6 +126,7 @@ impl Node {
             checks: MissingValueChecks::default(),
             record_repairs: RecordRepairs::default(),
             gc: TombstoneGc::default(),
+            expired_data: ExpiredData::default(),
             pruner: Pruner::default(),
             commit_report_at: Time::default(),
             scrub_at: Time::default(),

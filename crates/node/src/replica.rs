@@ -15,6 +15,7 @@ pub(crate) mod counts;
 pub(crate) mod dot_generator;
 pub(crate) mod durability;
 pub(crate) mod empty_ranges;
+pub(crate) mod expired_data;
 pub(crate) mod expiry;
 pub(crate) mod healing;
 pub(crate) mod hints;
@@ -54,6 +55,7 @@ use crate::replica::counts::KeyWeights;
 use crate::replica::dot_generator::Role;
 use crate::replica::durability::CommitTracker;
 use crate::replica::empty_ranges::EmptyRanges;
+use crate::replica::expired_data::LatelyExpired;
 use crate::replica::expiry::Sweep;
 use crate::replica::rollback::{RollbackDetector, Witnesses};
 use crate::replica::session::{Session, live_dots};
@@ -193,6 +195,7 @@ pub(crate) struct Replica<W> {
     pub(crate) wall_clock: WallClock,
     /// How far the deletion of expired values has come.
     pub(crate) sweep: Sweep,
+    pub(crate) lately_expired: LatelyExpired,
     /// The commit that records the loss of state that the driver reported at the start.
     pub(crate) loss_at: Option<CommitSeq>,
     /// The number and size of the hints for each target.
@@ -240,6 +243,7 @@ impl<W> Replica<W> {
             full: None,
             wall_clock: WallClock::default(),
             sweep: Sweep::default(),
+            lately_expired: LatelyExpired::default(),
             loss_at: None,
             hints: SmallMap::new(),
             empty_ranges: EmptyRanges::default(),

@@ -1,6 +1,7 @@
 //! The current problems of a cluster's nodes.
 
 pub(crate) mod backups;
+pub(crate) mod expired;
 
 use std::collections::BTreeMap;
 

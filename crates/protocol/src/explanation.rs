@@ -139,6 +139,19 @@ pub struct NodeStatus {
     /// The bucket of Redis clients that has grown most by keys without a deadline. `None` if there
     /// is none.
     pub undated_keys: Option<UndatedKeys>,
+    /// The disk space that expired Redis values still take. `None` if there is none.
+    pub expired_space: Option<ExpiredSpace>,
+}
+
+/// The disk space that expired Redis values take on a node. Sizes are before compression.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ExpiredSpace {
+    /// An estimate of the values that wait until all clocks have passed their deadlines, in bytes.
+    pub lately_bytes: u64,
+    /// The size of the values that wait for unreachable replicas, in bytes.
+    pub blocked_bytes: u64,
+    /// The names of these replicas.
+    pub waits_for: Vec<String>,
 }
 
 /// How much a bucket has grown by keys that never expire.

@@ -216,6 +216,7 @@ impl Overview {
                 .map(note)
                 .chain(last_backup)
                 .chain(refusals)
+                .chain(crate::concerns::expired::notes(status))
                 .chain(missing_upgrade(status, layout))
                 .collect(),
             non_members: status.non_members.clone(),

@@ -53,6 +53,7 @@ fn seeds_with_faults_hold() {
         "TombstonesConfirmed",
         "CorruptionRepaired",
         "DiskBehind",
+        "ExpiredDataDeleted",
         "ExpiredDropped",
         "FallbackCoordinated",
         "HandedOff",

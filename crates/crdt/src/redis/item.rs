@@ -15,6 +15,8 @@ use crate::wire::{put_signed, put_wide, signed, wide};
 /// The format of payloads. The items of counters, sets and maps have format 1.
 const FORMAT: u8 = 2;
 
+/// Less than all other types, so that a merge with a complete copy of the item restores its data.
+const NO_DATA: u8 = 0;
 const MARK: u8 = 1;
 const STRING: u8 = 2;
 const FIELD: u8 = 3;
@@ -40,6 +42,8 @@ pub(super) struct Item<'a> {
 pub(super) enum Content<'a> {
     /// Nothing but the floor, for example after a delete.
     Mark,
+    /// What is left of an expired item whose data was deleted.
+    NoData,
     /// The value of a string.
     String(&'a [u8]),
     /// A field of a hash. `None` if the field was removed while nodes were adding to it.
@@ -69,6 +73,12 @@ pub fn is_item(payload: &[u8]) -> bool {
     payload.first() == Some(&FORMAT)
 }
 
+/// Whether a payload is what is left of an expired item whose data was deleted.
+#[must_use]
+pub fn has_no_data(payload: &[u8]) -> bool {
+    matches!(payload, [FORMAT, NO_DATA, ..])
+}
+
 /// Whether a payload only says what is gone.
 pub(crate) fn is_removal(payload: &[u8]) -> bool {
     matches!(payload, [FORMAT, MARK | NO_FIELD, ..])
@@ -80,6 +90,7 @@ impl<'a> Item<'a> {
         out.put_u8(FORMAT);
         out.put_u8(match self.content {
             Content::Mark => MARK,
+            Content::NoData => NO_DATA,
             Content::String(_) => STRING,
             Content::Field(_, _, Some(_)) => FIELD,
             Content::Field(_, _, None) => NO_FIELD,
@@ -97,7 +108,7 @@ impl<'a> Item<'a> {
         let lifetime = |end_ms: u64| end_ms.saturating_sub(began_ms(self.epoch)) + 1;
         put_varint(&mut out, self.end_ms.map_or(0, lifetime));
         match self.content {
-            Content::Mark => {}
+            Content::Mark | Content::NoData => {}
             Content::String(bytes) | Content::Element(bytes) => out.put_slice(bytes),
             Content::Field(stamp, name, text) => {
                 self.put_stamp(&mut out, stamp);
@@ -149,6 +160,7 @@ impl<'a> Item<'a> {
         };
         let content = match what {
             MARK => Content::Mark,
+            NO_DATA => Content::NoData,
             STRING => Content::String(rest(&mut reader)?),
             FIELD | NO_FIELD => {
                 let stamp = stamp(&mut reader)?;
@@ -216,6 +228,7 @@ mod tests {
         };
         for content in [
             Content::Mark,
+            Content::NoData,
             Content::String(b"text"),
             Content::Field(stamp, b"name", Some(b"text")),
             Content::Field(stamp, b"", None),

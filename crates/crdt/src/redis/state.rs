@@ -4,7 +4,7 @@
 //!
 //! - *hidden* if a later `SET` or `DEL` has replaced its epoch. Also if its epoch has no known
 //!   deadline, and a later one had ended before the latest one began,
-//! - *expired* if the deadline of its epoch has passed,
+//! - *expired* if the deadline of its epoch has passed, or if the epoch has lost data,
 //! - *current* otherwise,
 //! - *visible* if it is current, has content, and is not replaced by another current item. Marks
 //!   and removed fields have no content.
@@ -79,7 +79,7 @@ impl<'a> Content<'a> {
         match self {
             Content::Field(_, name, _) => Some(name),
             Content::Total(total) => total.field,
-            Content::Mark | Content::String(_) | Content::Element(_) => None,
+            Content::Mark | Content::NoData | Content::String(_) | Content::Element(_) => None,
         }
     }
 }
@@ -119,6 +119,7 @@ impl<'a> State<'a> {
                 is_visible: false,
             });
         }
+        state.expire_incomplete();
         state.hide_earlier();
         state.fill_cells();
         for part in &mut state.parts {
@@ -126,7 +127,7 @@ impl<'a> State<'a> {
             let cell = || state.cells.get(&part.item.content.field());
             part.is_visible = part.is_current()
                 && match part.item.content {
-                    Content::Mark | Content::Field(_, _, None) => false,
+                    Content::Mark | Content::NoData | Content::Field(_, _, None) => false,
                     Content::Element(_) => true,
                     Content::String(_) | Content::Field(..) => cell()
                         .and_then(|cell| cell.assigned)
@@ -136,6 +137,25 @@ impl<'a> State<'a> {
                 };
         }
         Ok(state)
+    }
+
+    fn without_data(&self) -> impl Iterator<Item = &Part<'a>> {
+        let parts = self.parts.iter();
+        parts.filter(|part| part.item.content == Content::NoData)
+    }
+
+    /// An epoch whose data was deleted stays expired, also if it has a later deadline by now.
+    fn expire_incomplete(&mut self) {
+        let epochs: BTreeSet<u64> = self.without_data().map(|part| part.item.epoch).collect();
+        for part in &mut self.parts {
+            part.is_expired |= epochs.contains(&part.item.epoch);
+        }
+    }
+
+    /// Whether an epoch whose data was deleted has got a later deadline since.
+    pub(super) fn needs_data(&self) -> bool {
+        let mut parts = self.without_data();
+        parts.any(|part| !is_over(part.end_ms, part.item.end_ms.unwrap_or(0)))
     }
 
     fn hide_earlier(&mut self) {
@@ -172,7 +192,7 @@ impl<'a> State<'a> {
                     cell.totals.insert(began, sum);
                     continue;
                 }
-                Content::Mark | Content::Element(_) => continue,
+                Content::Mark | Content::NoData | Content::Element(_) => continue,
             };
             let new = Assigned {
                 stamp,
@@ -297,14 +317,14 @@ impl<'a> State<'a> {
     }
 
     /// Whether all parts end at the same time. If not, an item that another one replaces now may be
-    /// visible again.
+    /// visible again. So may an item whose epoch gets its data back.
     pub(super) fn ends_together(&self) -> bool {
         let parts = self
             .current()
             .filter(|part| part.item.content != Content::Mark);
         let mut ends = parts.map(|part| part.end_ms);
         let first = ends.next();
-        ends.all(|end| Some(end) == first)
+        ends.all(|end| Some(end) == first) && self.without_data().next().is_none()
     }
 
     /// The dots of what a client sees.

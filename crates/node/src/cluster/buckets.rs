@@ -301,6 +301,12 @@ impl Buckets {
         known.map_or(&self.implicit, |known| &known.policy).values()
     }
 
+    /// Whether any bucket has kind `redis`.
+    pub(crate) fn has_redis(&self) -> bool {
+        let mut known = self.known.values();
+        known.any(|known| known.policy.kind == BucketKind::Redis)
+    }
+
     /// The group of a key, if its bucket has groups. `None` if this generation is over.
     pub(crate) fn group_in<'a>(&self, id: BucketId, key: &'a [u8]) -> Option<&'a str> {
         let known = self.known.get(self.name_of(id)?)?;

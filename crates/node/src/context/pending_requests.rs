@@ -39,6 +39,8 @@ pub(crate) enum Purpose {
     RepairRecord(KeyAt),
     /// To garbage-collect tombstones of this vnode.
     TombstoneGc(VnodeId),
+    /// To delete the data of expired values.
+    ExpiredData,
     Prune(KeyAt),
     /// For a repair that a client requested.
     Repair(RequestId, VnodeId),

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_causal::{Digest, DotSet, Record};
+use quorate_crdt::lacks_data;
 use quorate_crdt::redis::KeyCommand;
 use quorate_protocol::{Answer, Options, QuorumCause, QuorumTimeout, Refusal, RequestId};
 use quorate_ring::NodeId;
@@ -226,7 +227,12 @@ impl ReadState {
             .get(&node)
             .is_some_and(|asked| asked.repeats == repeats)
         {
-            self.record_digests.insert(node, record.digest());
+            let digest = match lacks_data(&record) {
+                // Another replica may have the same dots, and also their data.
+                true => record.digest().inverted(),
+                false => record.digest(),
+            };
+            self.record_digests.insert(node, digest);
             self.heard.insert(node, Heard::Record(record));
             self.removed.insert(node, removed);
         }

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use quorate_causal::DotSet;
 use quorate_crdt::ValueKind;
 use quorate_protocol::{
-    BucketEntry, BucketId, LargestGroup, LargestPartition, LayoutReply, LayoutRequest, LiveLayouts,
-    MaintenanceStatus, Message, PendingHints, RegionLink, ReplicaReply, ReplicaRequest, Request,
-    UndatedKeys, VnodeId,
+    BucketEntry, BucketId, ExpiredSpace, LargestGroup, LargestPartition, LayoutReply,
+    LayoutRequest, LiveLayouts, MaintenanceStatus, Message, PendingHints, RegionLink, ReplicaReply,
+    ReplicaRequest, Request, UndatedKeys, VnodeId,
 };
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::{Family, Storage, StorageError};
@@ -279,6 +279,21 @@ impl Node {
             average_bytes,
             group,
         })
+    }
+
+    /// The disk space that expired Redis values still take. `None` if there is none.
+    #[must_use]
+    pub fn expired_space(&self) -> Option<ExpiredSpace> {
+        if !self.cx.buckets.has_redis() {
+            return None;
+        }
+        let (blocked_bytes, nodes) = self.expired_data.waiting(&self.cx);
+        let space = ExpiredSpace {
+            lately_bytes: self.cx.replica.lately_expired.bytes(),
+            blocked_bytes,
+            waits_for: nodes.into_iter().map(|n| self.cx.name_of(n)).collect(),
+        };
+        (space != ExpiredSpace::default()).then_some(space)
     }
 
     /// The bucket of Redis clients that has grown most by keys without a deadline.

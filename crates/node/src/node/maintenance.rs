@@ -11,6 +11,7 @@
 
 use std::time::Duration;
 
+use quorate_crdt::ValueKind;
 use quorate_protocol::{
     MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, Refusal, ReplicaReply, RequestId,
 };
@@ -23,6 +24,7 @@ use crate::context::Waiter;
 use crate::context::jobs::Job;
 use crate::context::pending_requests::{ANSWER_WITHIN, PendingRequest, Purpose};
 use crate::context::reconcile::ReconcileJob;
+use crate::gc::tombstone_gc::send_unexpired;
 use crate::host_stats::Full;
 use crate::node::Node;
 use crate::replica::expiry::SLICE_EVERY_US;
@@ -47,6 +49,7 @@ impl Node {
         let next = expiry
             .chain([self.commit_report_at, self.scrub_at])
             .chain([self.gc.gc_at(&self.cx)])
+            .chain(self.expired_data.due_at(&self.cx))
             .chain(self.anti_entropy.exchange_at())
             .chain(self.checks.missing_values_at(&self.cx))
             .chain(self.record_repairs.record_repair_at(&self.cx))
@@ -92,6 +95,7 @@ impl Node {
         self.record_repairs.on_record_repair(&mut self.cx);
         self.anti_entropy.on_exchange(&mut self.cx);
         self.gc.on_gc(&mut self.cx);
+        self.expired_data.on_due(&mut self.cx);
         self.pruner.on_prune(&mut self.cx);
     }
 
@@ -199,6 +203,7 @@ impl Node {
                     .on_record_repair_reply(&mut self.cx, key, of, reply)
             }
             Purpose::TombstoneGc(vnode) => self.gc.on_gc_reply(&mut self.cx, vnode, of, reply),
+            Purpose::ExpiredData => self.expired_data.on_reply(&mut self.cx, of, reply),
             Purpose::Prune(key) => self.pruner.on_prune_reply(&mut self.cx, key, of, reply),
             Purpose::Repair(id, vnode) => {
                 self.coordinator.on_repaired(&mut self.cx, id, vnode, reply)
@@ -292,6 +297,9 @@ impl Node {
                     .cx
                     .replica
                     .confirm_tombstones(asked.vnode, &asked.keys, &over);
+                if let (Waiter::Peer(from, _), Ok(confirmed)) = (waiter, &confirmed) {
+                    send_unexpired(&mut self.cx, from, &asked, confirmed);
+                }
                 let reply = match confirmed {
                     Ok(confirmed) => ReplicaReply::Maintenance(Box::new(
                         MaintenanceReply::TombstonesConfirmed(confirmed),
@@ -362,7 +370,14 @@ impl Node {
     /// begins when the driver reports the time, which is once a second.
     pub(crate) fn on_sweep(&mut self) {
         let now = self.cx.now;
-        let more = self.cx.replica.sweep(self.cx.config.limits.slice_units);
+        let (limits, buckets) = (&self.cx.config.limits, &self.cx.buckets);
+        let mut more = self.cx.replica.sweep(limits.slice_units);
+        if buckets.has_redis() {
+            let kept = limits.ttl_skew_max + 2 * limits.tombstone_gc_interval;
+            let is_redis = |bucket| buckets.kind_of(bucket) == ValueKind::Redis;
+            let replica = &mut self.cx.replica;
+            more |= replica.measure_expired(kept.as_millis() as u64, is_redis);
+        }
         self.sweep_at = more.then_some(Time(now.0 + SLICE_EVERY_US));
     }
 

@@ -102,6 +102,7 @@ impl Node {
             largest_partition: self.largest_partition(),
             failed_neighbours: self.cx.host_stats.failed_neighbours.clone(),
             undated_keys: self.undated_keys(),
+            expired_space: self.expired_space(),
         }
     }
 

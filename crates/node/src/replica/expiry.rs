@@ -32,7 +32,7 @@ pub(crate) const SLICE_EVERY_US: u64 = 5_000;
 
 /// The data of an expired value is deleted early if it has this size or more, in bytes. Deleting
 /// less would not justify another write.
-const DATA_BYTES_MIN: usize = 256;
+pub(crate) const DATA_BYTES_MIN: usize = 256;
 
 /// The deadlines of a record's values, in ascending order without duplicates. Most records have
 /// none, and then this costs nothing.

@@ -53,7 +53,7 @@ impl Shape {
         let mut live = record.live().iter();
         let is_value = |s: &Sibling| !quorate_crdt::is_removal(&s.payload);
         Shape {
-            digest: (!record.live().is_empty()).then(|| record.digest()),
+            digest: (!record.live().is_empty()).then(|| quorate_crdt::compared_digest(record)),
             has_tombstones: !record.tombstones().is_empty(),
             is_undated: deadlines.is_empty() && live.any(is_value),
             deadlines,

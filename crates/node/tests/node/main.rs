@@ -21,6 +21,7 @@ mod demand;
 mod distance;
 mod exchange;
 mod exclusive;
+mod expired_data;
 mod explain;
 mod fairness;
 mod full_disks;

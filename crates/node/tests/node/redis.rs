@@ -20,7 +20,7 @@ pub(crate) fn command(line: &str) -> Operation {
     Operation::Redis(KeyCommand::parse(line).unwrap())
 }
 
-fn run(key: &str, line: &str) -> Request {
+pub(crate) fn run(key: &str, line: &str) -> Request {
     let change = Change {
         operations: vec![command(line).encode()],
         ..Change::default()
@@ -38,7 +38,7 @@ fn cluster(regions: &[&str]) -> Cluster {
     c
 }
 
-fn reply(c: &mut Cluster, at: usize, key: &str, line: &str) -> Reply {
+pub(crate) fn reply(c: &mut Cluster, at: usize, key: &str, line: &str) -> Reply {
     let caller = c.ask(at, run(key, line));
     c.settle();
     let answer = c.answer_to(caller).cloned();

@@ -76,6 +76,8 @@ event_metrics! {
         "Reads that hid an expired value";
     ExpiredDropped => "expired_dropped",
         "Values deleted from this node because they had expired on every clock";
+    ExpiredDataDeleted => "expired_data_deleted",
+        "Expired Redis values whose data this node deleted while another replica was unreachable";
     Explained => "explained",
         "Answers that included an explanation of the request";
     ListMismatch => "list_mismatches",

@@ -13,6 +13,8 @@
 //! - `limit`: a rate limiter. Everything in it ends with its deadline.
 //! - `script`: the same by scripts. Each reads the value, and writes on condition that it is
 //!   unchanged. There is only one at a time.
+//! - `cache`: a large hash that is written once, and expires soon. A client may extend it to years,
+//!   through one replica alone. The others may delete its data meanwhile, and must get it back.
 //!
 //! Without faults, each number of a `sum` is returned once in each region, and each script succeeds
 //! at once, although the clocks of the nodes differ.
@@ -25,6 +27,7 @@ use quorate_protocol::{
 };
 
 use super::*;
+use crate::clients::YEARS_MS;
 use crate::history::Outcome;
 
 /// The lowest caller id of these requests.
@@ -32,6 +35,10 @@ const CALLERS: u64 = 1 << 44;
 const BUCKET_NAME: &str = "clients-redis";
 /// The time to live of a rate limiter, in milliseconds.
 const TTL_MS: u64 = 1_000;
+/// The time to live of a cached hash, in milliseconds.
+const CACHE_MS: u64 = 1_500;
+/// The size of each of its two fields, in bytes.
+const CACHE_FIELD_BYTES: usize = 200;
 /// How long the clients use a key, in microseconds.
 const KEY_US: u64 = 6_000_000;
 /// How long the clients go on after the faults, in microseconds.
@@ -47,6 +54,8 @@ enum What {
     Add(i64),
     /// Sets the text or the field that has the number of the request.
     Set,
+    /// Extends the value to years.
+    Extend,
     Delete,
 }
 
@@ -143,6 +152,9 @@ impl RedisClients {
     /// Draws the next request of a client in this region. `None` if there is only one.
     fn next(&mut self, now: u64, region: Option<&str>) -> (String, What, Vec<Operation>) {
         let (number, id) = (now / KEY_US, self.sent.len());
+        if let Some(request) = self.next_for_cache(now) {
+            return request;
+        }
         let rng = &mut self.rng;
         let mut purpose = ["sum", "session", "text", "limit", "script"][rng.random_range(0..5)];
         if purpose == "script" && now <= self.script.end {
@@ -170,6 +182,21 @@ impl RedisClients {
         (key, what, lines.iter().map(|line| command(line)).collect())
     }
 
+    /// Draws whether the next request is for a cached hash, and returns it.
+    fn next_for_cache(&mut self, now: u64) -> Option<(String, What, Vec<Operation>)> {
+        let key = format!("cache-{}", now / (CACHE_MS * 1_000));
+        let (what, lines) = match self.sent.iter().filter(|sent| sent.key == key).count() {
+            0 => {
+                let text = "x".repeat(CACHE_FIELD_BYTES);
+                let set = format!("HSET a {text} b {text}");
+                (What::Set, vec![set, format!("PEXPIRE {CACHE_MS}")])
+            }
+            1 if self.rng.random_bool(0.1) => (What::Extend, vec![format!("PEXPIRE {YEARS_MS}")]),
+            _ => return None,
+        };
+        Some((key, what, lines.iter().map(|line| command(line)).collect()))
+    }
+
     /// The requests on a key that may have changed it.
     fn on<'a>(&'a self, key: &'a str) -> impl Iterator<Item = (usize, &'a Sent)> {
         let sent = self.sent.iter().enumerate();
@@ -184,6 +211,18 @@ impl RedisClients {
         let is_done = |sent: &Sent| sent.outcome == Outcome::Ok;
         match purpose {
             "limit" | "script" if value.is_some() => wrong("it must have expired".to_owned()),
+            "cache" => {
+                let mut extensions = self.on(key).filter(|(_, sent)| sent.what == What::Extend);
+                match (value, extensions.next()) {
+                    (Some(_), None) => wrong("it must have expired".to_owned()),
+                    (Some(RedisValue::Hash(fields)), _) if fields.len() == 2 => {}
+                    (Some(_), _) => wrong("a part of it is missing".to_owned()),
+                    (None, Some((_, sent))) if is_kept && sent.number == Some(1) => {
+                        wrong("it was extended".to_owned());
+                    }
+                    (None, _) => {}
+                }
+            }
             "sum" => {
                 let sum = match value {
                     Some(RedisValue::String(text)) => String::from_utf8_lossy(text).parse().ok(),
@@ -315,8 +354,14 @@ impl World {
                         Some(Mutant::LoseEnds) => operations.truncate(1),
                         _ => {}
                     }
-                    let write = write(&key, &operations);
-                    (key, what, Request::Write(Write::one(write)))
+                    let mut write = Write::one(write(&key, &operations));
+                    if what == What::Extend {
+                        // The primaries may delete a value before a hint with its deadline arrives.
+                        write.options.sloppy = Some(false);
+                        let alone = Some(Quorum::Count(1));
+                        (write.options.r, write.options.w) = (alone, alone);
+                    }
+                    (key, what, Request::Write(write))
                 }
             },
         };

@@ -38,7 +38,9 @@ impl World {
                 .or_insert_with(|| named.clone());
             // Clients may change the deadline, and the data of an expired value may be gone.
             let is_rest = |rest: &Bytes, of: &Bytes| {
-                rest.len() == 1 || quorate_crdt::without_data(of).as_ref() == Some(rest)
+                rest.len() == 1
+                    || quorate_crdt::redis::has_no_data(rest)
+                    || quorate_crdt::without_data(of).as_ref() == Some(rest)
             };
             let is_same =
                 known.1 == named.1 || is_rest(&known.1, &named.1) || is_rest(&named.1, &known.1);

@@ -174,6 +174,7 @@ fn node_status() -> NodeStatus {
             warning: Some(text("look")),
         }),
         undated_keys: None,
+        expired_space: None,
         largest_partition: Some(LargestPartition {
             bytes: 5 << 30,
             average_bytes: 1 << 20,

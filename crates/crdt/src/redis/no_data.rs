@@ -1,0 +1,41 @@
+//! Expired values whose data was deleted, although not all replicas could confirm their deadline.
+//!
+//! Each item of such a value keeps its dot, its floor, and the deadline that was confirmed. Clients
+//! see nothing of an epoch that has such an item, and their writes begin a new epoch. A replica that
+//! was unreachable may know a later deadline. It also has the data then, and a merge with its record
+//! restores the value.
+
+use quorate_causal::{DotSet, Record};
+
+use super::item::{Content, Item, has_no_data, is_removal};
+use super::state::State;
+
+/// The record without the data of the items with these dots. Pass only items that have expired.
+/// `None` if this saves fewer than `saved_min` bytes, or if the record is not of kind `redis`.
+#[must_use]
+pub fn without_data(record: &Record, expired: &DotSet, saved_min: usize) -> Option<Record> {
+    let (mut live, mut saved) = (Vec::with_capacity(record.live().len()), 0);
+    for (sibling, end_ms) in record.ends() {
+        let mut sibling = sibling.clone();
+        let has_data = !sibling.is_deadline() && !is_removal(&sibling.payload);
+        if has_data && expired.contains(sibling.range.dot) {
+            let rest = Item {
+                end_ms,
+                content: Content::NoData,
+                ..Item::of(&sibling).ok()?
+            };
+            let rest = rest.payload();
+            saved += sibling.payload.len().saturating_sub(rest.len());
+            sibling.payload = rest;
+        }
+        live.push(sibling);
+    }
+    (saved >= saved_min).then(|| Record::from_parts(live, record.tombstones().clone()))
+}
+
+/// Whether a value without its data has got a later deadline since. It needs the data back then.
+pub(crate) fn needs_data(record: &Record) -> bool {
+    let mut live = record.live().iter();
+    live.any(|sibling| has_no_data(&sibling.payload))
+        && State::of(record, 0).is_ok_and(|state| state.needs_data())
+}

@@ -1,0 +1,188 @@
+//! Expired Redis values that still take disk space: finds them, measures them, and deletes their
+//! data. [`crate::gc::expired_data`] decides when that is allowed.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use quorate_causal::{DotSet, Record};
+use quorate_crdt::redis;
+use quorate_protocol::{BucketId, KeyTombstones, Refusal, VnodeId};
+use quorate_storage::{Batch, DurabilityLevel, Family};
+
+use crate::keys;
+use crate::replica::expiry::{DATA_BYTES_MIN, expired};
+use crate::replica::trees::Shape;
+use crate::replica::units::cost_of;
+use crate::replica::{Replica, unreadable};
+
+/// The maximum number of keys in one round, and the most units of work for their records.
+const KEYS_AT_ONCE: usize = 64;
+const UNITS_AT_ONCE: usize = 256;
+
+/// The maximum number of rows that one step of the measurement passes, and how many of their records
+/// it reads.
+const MEASURED_ROWS_MAX: usize = 512;
+const MEASURED_RECORDS_MAX: usize = 8;
+
+const MINUTE_MS: u64 = 60_000;
+
+/// Some of the expired values that wait for the garbage collection.
+#[derive(Debug, Default)]
+pub(crate) struct Waiting {
+    /// Those whose data is worth deleting, each with its size in bytes.
+    pub(crate) large: Vec<(KeyTombstones, u64)>,
+    /// The size of all of them, in bytes.
+    pub(crate) bytes: u64,
+    /// The number of keys that were visited.
+    pub(crate) visited: u64,
+    /// The row at which to continue, if there are more.
+    pub(crate) next: Option<Vec<u8>>,
+}
+
+/// An estimate of the Redis values that have expired too lately for the garbage collection.
+#[derive(Debug, Default)]
+pub(crate) struct LatelyExpired {
+    /// The next row in the index of deadlines.
+    from: Vec<u8>,
+    /// The size of the values in bytes, by the minute of their deadlines.
+    bytes: BTreeMap<u64, u64>,
+}
+
+impl LatelyExpired {
+    /// The size of all these values, in bytes.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.values().sum()
+    }
+}
+
+/// The size of the live values with these dots, in bytes.
+fn size(record: &Record, dots: &DotSet) -> u64 {
+    let live = record.live().iter().filter(|s| dots.contains(s.range.dot));
+    live.map(|sibling| sibling.payload.len() as u64).sum()
+}
+
+impl<W> Replica<W> {
+    /// Returns the next expired Redis values that the sweep has passed on to the garbage collection,
+    /// beginning at row `from` of the tombstone index.
+    pub(crate) fn waiting_values(
+        &mut self,
+        vnode: VnodeId,
+        from: Option<Vec<u8>>,
+        is_redis: impl Fn(BucketId) -> bool,
+    ) -> Result<Waiting, Refusal> {
+        let prefix = keys::vnode_prefix(vnode);
+        let (end, from) = (keys::end_of(&prefix), from.unwrap_or(prefix));
+        let storage = self.storage();
+        let rows = storage.scan(Family::Tombstones, &from, end.as_deref(), KEYS_AT_ONCE);
+        let rows = rows.map_err(|e| unreadable(&e))?;
+        let (mut waiting, mut units) = (Waiting::default(), 0);
+        for (row, _) in &rows {
+            waiting.visited += 1;
+            if let Some((bucket, key)) = keys::of_tombstones(row).filter(|(of, _)| is_redis(*of))
+                && let Ok(record) = self.load_record(vnode, bucket, key)
+            {
+                units += cost_of(&record);
+                let dots = expired(&record, self.wall_clock.expired_up_to_ms);
+                let bytes = size(&record, &dots);
+                waiting.bytes += bytes;
+                if bytes > 0 && redis::without_data(&record, &dots, DATA_BYTES_MIN).is_some() {
+                    let entry = KeyTombstones {
+                        bucket,
+                        key: row.slice_ref(key),
+                        dots: dots.encode(),
+                        expired: true,
+                    };
+                    waiting.large.push((entry, bytes));
+                }
+            }
+            if units >= UNITS_AT_ONCE || waiting.visited == KEYS_AT_ONCE as u64 {
+                waiting.next = Some([&row[..], &[0]].concat());
+                break;
+            }
+        }
+        Ok(waiting)
+    }
+
+    /// Deletes the data of a key's expired values, if other replicas have `confirmed` all of them.
+    /// Returns the size of what is left of them, in bytes. `None` if nothing has changed.
+    pub(crate) fn delete_data(
+        &mut self,
+        vnode: VnodeId,
+        KeyTombstones { bucket, key, .. }: &KeyTombstones,
+        confirmed: &DotSet,
+    ) -> Option<u64> {
+        self.check_backlog().ok()?;
+        let record = self.load_record(vnode, *bucket, key).ok()?;
+        let dots = expired(&record, self.wall_clock.expired_up_to_ms);
+        if !confirmed.covers(&dots) || self.is_corrupt(vnode, *bucket, key) {
+            return None;
+        }
+        let smaller = redis::without_data(&record, &dots, DATA_BYTES_MIN)?;
+        let (before, mut batch) = (Shape::of(&record), Batch::new());
+        self.put_record(vnode, *bucket, key, &before, &smaller, &mut batch);
+        self.commit_numbered(batch, DurabilityLevel::Written);
+        Some(size(&smaller, &dots))
+    }
+
+    /// Measures some of the Redis values that have just expired, and forgets those that expired more
+    /// than `kept_ms` ago. If there are many, it reads a sample. Returns whether there are more.
+    pub(crate) fn measure_expired(
+        &mut self,
+        kept_ms: u64,
+        is_redis: impl Fn(BucketId) -> bool,
+    ) -> bool {
+        let now_ms = self.wall_clock.now_ms;
+        let first_ms = now_ms.saturating_sub(kept_ms);
+        let minutes = first_ms / MINUTE_MS..=now_ms / MINUTE_MS;
+        let lately = &mut self.lately_expired;
+        lately.bytes.retain(|minute, _| minutes.contains(minute));
+        let (first, to) = (first_ms.to_be_bytes(), (now_ms + 1).to_be_bytes());
+        let last = (now_ms + MINUTE_MS).to_be_bytes();
+        if lately.from[..] < first[..] || lately.from[..] > last[..] {
+            // The node has just started, or its clock has jumped.
+            lately.bytes.clear();
+            lately.from = first.to_vec();
+        }
+        if lately.from[..] >= to[..] {
+            return false;
+        }
+        let (mut rows, mut passed, mut next) = (Vec::new(), 0, None);
+        let mut visitor = |row: &[u8], _: &[u8]| {
+            if passed == MEASURED_ROWS_MAX {
+                next = Some(row.to_vec());
+                return ControlFlow::Break(());
+            }
+            passed += 1;
+            let at = keys::record_of_deadline(row).and_then(keys::of_record);
+            if at.is_some_and(|(_, bucket, _)| is_redis(bucket)) {
+                rows.push(Bytes::copy_from_slice(row));
+            }
+            ControlFlow::Continue(())
+        };
+        // This is only an estimate, so it skips what cannot be read.
+        let (storage, from) = (&self.storage, &lately.from);
+        let _ = storage.visit(Family::Deadlines, from, Some(&to), &mut visitor);
+        let has_more = next.is_some();
+        lately.from = next.unwrap_or(to.to_vec());
+        let (mut sampled, mut bytes, mut units) = (0, 0, 0);
+        let step = rows.len().div_ceil(MEASURED_RECORDS_MAX).max(1);
+        for row in rows.iter().step_by(step) {
+            let Some((deadline, at)) = row.split_first_chunk().filter(|_| units < UNITS_AT_ONCE)
+            else {
+                break;
+            };
+            let record = self.stored_record(at).ok().flatten().unwrap_or_default();
+            let deadline = Some(u64::from_be_bytes(*deadline));
+            let ended = record.ends().filter(|(_, end_ms)| *end_ms == deadline);
+            bytes += ended.map(|(s, _)| s.payload.len() as u64).sum::<u64>();
+            units += cost_of(&record);
+            sampled += 1;
+        }
+        for deadline in rows.iter().filter_map(|row| row.first_chunk()) {
+            let minute = u64::from_be_bytes(*deadline) / MINUTE_MS;
+            *self.lately_expired.bytes.entry(minute).or_default() += bytes / sampled.max(1);
+        }
+        has_more
+    }
+}

@@ -1,0 +1,218 @@
+//! Expired Redis values give their disk space back while a replica is down. A value without its data
+//! is never shown, and gets the data back if it was extended.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_causal::Record;
+use quorate_crdt::lacks_data;
+use quorate_crdt::redis::Reply;
+use quorate_node::Limits;
+use quorate_protocol::{Action, BucketKind, Change, Options, Quorum, Request};
+
+use crate::cluster::{Cluster, With as _, absent, get, put, r, w, write_key};
+use crate::maintenance::{SECOND, is_exchange, with_gc};
+use crate::redis::{command, reply, run};
+use crate::ttl::{SKEW, TTL, clock, collecting, lasting_ttl, now_ms, pass};
+use crate::typed::{ask, create};
+
+const FIELD_BYTES: usize = 50_000;
+
+fn cluster(regions: &[&str]) -> Cluster {
+    let limits = Limits {
+        ttl_skew_max: SKEW,
+        ..with_gc()
+    };
+    let mut c = Cluster::with_spares(regions, regions.len(), limits);
+    c.compares_tables = true;
+    c.run_for(2 * SECOND);
+    create(&mut c, BucketKind::Redis);
+    wait(&mut c, Duration::ZERO);
+    c
+}
+
+/// Lets this time pass, and a few seconds more for the background work.
+fn wait(c: &mut Cluster, time: Duration) {
+    c.quietly(|c| {
+        pass(c, time);
+        c.run_for(2 * SECOND);
+        pass(c, Duration::ZERO);
+        c.run_for(3 * SECOND);
+    });
+}
+
+/// Stores a large hash for a minute. Returns its replicas, the first one first.
+fn store(c: &mut Cluster) -> Vec<usize> {
+    let text = "x".repeat(FIELD_BYTES);
+    let lines = [format!("HSET a {text} b {text}"), "EXPIRE 60".to_owned()];
+    let change = Change {
+        operations: lines.iter().map(|line| command(line).encode()).collect(),
+        ..Change::default()
+    };
+    c.quietly(|c| ask(c, 0, write_key("k", Action::Change(change))));
+    c.replicas("k")
+}
+
+fn has_data(c: &Cluster, at: usize) -> bool {
+    c.record(at, "k").encode().len() > 2 * FIELD_BYTES
+}
+
+fn alone(request: Request) -> Request {
+    request.with(Options {
+        r: Some(Quorum::Count(1)),
+        w: Some(Quorum::Count(1)),
+        ..Options::default()
+    })
+}
+
+/// The third replica extends the value while it is cut off, and the others delete its data. Returns
+/// the replicas, and the change with the new deadline.
+fn extended_by_an_absent_replica(c: &mut Cluster) -> (Vec<usize>, Record) {
+    let replicas = store(c);
+    let before = c.record(replicas[2], "k");
+    c.disconnect(replicas[2]);
+    ask(c, replicas[2], alone(run("k", "EXPIRE 9000")));
+    let extension = c.record(replicas[2], "k").missing_in(&before);
+    assert_eq!(extension.live().len(), 1);
+    wait(c, TTL + SKEW);
+    assert!(!has_data(c, replicas[0]) && !has_data(c, replicas[1]));
+    (replicas, extension)
+}
+
+#[test]
+fn a_majority_deletes_the_data_while_a_replica_is_down() {
+    let mut c = cluster(&["here"; 3]);
+    store(&mut c);
+    c.disconnect(2);
+    wait(&mut c, TTL);
+    let space = c.nodes[0].expired_space().unwrap();
+    assert_eq!(space.lately_bytes / 1_000, 100, "{space:?}");
+    assert!(has_data(&c, 0), "a clock may be behind");
+    wait(&mut c, SKEW);
+    for at in 0..2 {
+        assert!(c.record(at, "k").encode().len() < 200);
+    }
+    c.reconnect(2);
+    wait(&mut c, 2 * TTL);
+    assert!((0..3).all(|at| c.has_nothing(at, "k")));
+    assert_eq!(c.nodes[0].expired_space(), None);
+}
+
+#[test]
+fn without_a_majority_in_each_region_the_data_waits_and_the_status_says_so() {
+    let two_regions = ["eu", "eu", "eu", "us", "us", "us"];
+    for (regions, down) in [(&["here"; 3][..], [1, 2]), (&two_regions, [4, 5])] {
+        let mut c = cluster(regions);
+        store(&mut c);
+        down.into_iter().for_each(|node| c.disconnect(node));
+        wait(&mut c, TTL + SKEW);
+        assert!(has_data(&c, 0));
+        c.reconnect(down[0]);
+        wait(&mut c, Duration::ZERO);
+        assert!(!has_data(&c, 0));
+    }
+    let mut c = cluster(&two_regions);
+    store(&mut c);
+    c.disconnect(4);
+    c.disconnect(5);
+    wait(&mut c, TTL + SKEW);
+    let space = c.nodes[0].expired_space().unwrap();
+    assert_eq!(space.blocked_bytes / 1_000, 100, "{space:?}");
+    assert_eq!(space.waits_for, ["n4", "n5"]);
+}
+
+#[test]
+fn a_replica_that_has_missed_an_expire_keeps_the_data() {
+    let mut c = cluster(&["here"; 3]);
+    let replicas = store(&mut c);
+    c.ask(replicas[0], run("k", "EXPIRE 9000"));
+    c.lose(replicas[0], replicas[1]);
+    c.settle();
+    c.disconnect(replicas[0]);
+    wait(&mut c, TTL + SKEW);
+    assert!(has_data(&c, replicas[1]));
+    assert_eq!(reply(&mut c, replicas[1], "k", "HLEN"), Reply::Int(2));
+}
+
+/// The new deadline arrives alone, as in a hint. After that, all replicas have the same dots and
+/// deadlines.
+#[test]
+fn an_exchange_brings_the_data_of_an_extended_value_back() {
+    let mut c = cluster(&["here"; 3]);
+    let (replicas, extension) = extended_by_an_absent_replica(&mut c);
+    for at in &replicas[..2] {
+        c.store_record(*at, "k", &extension);
+    }
+    assert_eq!(ask(&mut c, replicas[0], get("k")), absent());
+    assert_eq!(reply(&mut c, replicas[0], "k", "PERSIST"), Reply::Int(0));
+    assert_eq!(reply(&mut c, replicas[0], "k", "HSET c 1"), Reply::Int(1));
+    assert_eq!(reply(&mut c, replicas[0], "k", "HLEN"), Reply::Int(1));
+    assert_eq!(reply(&mut c, replicas[0], "k", "HDEL c"), Reply::Int(1));
+    c.reconnect(replicas[2]);
+    wait(&mut c, Duration::ZERO);
+    assert!((0..3).all(|at| has_data(&c, at)));
+    assert_eq!(reply(&mut c, replicas[0], "k", "HLEN"), Reply::Int(2));
+}
+
+#[test]
+fn a_read_brings_the_data_of_an_extended_value_back() {
+    let mut c = cluster(&["here"; 3]);
+    let (replicas, extension) = extended_by_an_absent_replica(&mut c);
+    for at in &replicas[..2] {
+        c.store_record(*at, "k", &extension);
+    }
+    c.reconnect(replicas[2]);
+    let read = c.ask(replicas[0], get("k").with(r(3)));
+    c.settle_without(&mut is_exchange);
+    assert!(c.answer_to(read).is_some_and(|answer| *answer != absent()));
+    assert!((0..3).all(|at| has_data(&c, at)));
+}
+
+/// The replica that was cut off has also added a field. It must not be shown without the others.
+#[test]
+fn a_part_of_a_value_without_data_is_not_shown() {
+    let mut c = cluster(&["here"; 3]);
+    let (replicas, mut changes) = extended_by_an_absent_replica(&mut c);
+    let before = c.record(replicas[2], "k");
+    ask(&mut c, replicas[2], alone(run("k", "HSET c 1")));
+    changes.merge(&c.record(replicas[2], "k").missing_in(&before));
+    c.store_record(replicas[0], "k", &changes);
+    assert_eq!(ask(&mut c, replicas[0], get("k")), absent());
+    c.reconnect(replicas[2]);
+    wait(&mut c, Duration::ZERO);
+    assert_eq!(reply(&mut c, replicas[0], "k", "HLEN"), Reply::Int(3));
+}
+
+#[test]
+fn a_delete_hides_a_value_whose_data_comes_back() {
+    let mut c = cluster(&["here"; 3]);
+    let (replicas, _) = extended_by_an_absent_replica(&mut c);
+    assert_eq!(reply(&mut c, replicas[0], "k", "DEL"), Reply::Int(0));
+    c.reconnect(replicas[2]);
+    wait(&mut c, Duration::ZERO);
+    assert_eq!(reply(&mut c, replicas[0], "k", "GETDEL"), Reply::Nil);
+}
+
+/// The clocks of two replicas are ahead while the third one is down, and are corrected later. All
+/// three have the same digest.
+#[test]
+fn an_ordinary_value_gets_back_the_data_that_wrong_clocks_have_deleted() {
+    let mut c = collecting(3);
+    let large = "v".repeat(1_000);
+    ask(&mut c, 0, lasting_ttl(put("k", &large)).with(w(3)));
+    c.disconnect(2);
+    for ahead_ms in [100_000, 100_000, 0] {
+        for at in 0..2 {
+            let clock_ms = now_ms(&c) + ahead_ms;
+            clock(&mut c, at, clock_ms);
+        }
+        c.run_for(2 * SECOND);
+    }
+    assert!(lacks_data(&c.record(0, "k")) && lacks_data(&c.record(1, "k")));
+    c.reconnect(2);
+    c.run_for(8 * SECOND);
+    for at in 0..3 {
+        let payload: Bytes = c.record(at, "k").live()[0].payload.clone();
+        assert!(payload.len() > 1_000, "n{at}");
+    }
+}

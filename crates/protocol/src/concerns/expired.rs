@@ -1,0 +1,70 @@
+//! The notes about disk space that expired Redis values still take.
+
+use crate::{ClusterStatus, ExpiredSpace};
+
+/// Less space than this is not worth a note, in bytes.
+const BYTES_MIN: u64 = 1 << 20;
+
+/// How much space waits, and for what. Each note names the node on which it is most.
+pub(crate) fn notes(status: &ClusterStatus) -> Vec<String> {
+    let most = |bytes: fn(&ExpiredSpace) -> u64| {
+        let all = status.nodes.iter();
+        let all = all.filter_map(|node| Some((&node.name, node.expired_space.as_ref()?)));
+        let most = all.max_by_key(|(_, space)| bytes(space));
+        most.filter(|(_, space)| bytes(space) >= BYTES_MIN)
+    };
+    let lately = most(|space| space.lately_bytes).map(|(name, space)| {
+        format!(
+            "{name} keeps about {} MiB of Redis values that have expired lately. Their space \
+             returns about 70 minutes after their deadlines.",
+            space.lately_bytes >> 20
+        )
+    });
+    let blocked = most(|space| space.blocked_bytes).map(|(name, space)| {
+        format!(
+            "{name} keeps {} MiB of expired Redis values until it reaches {}, which may know later \
+             deadlines.",
+            space.blocked_bytes >> 20,
+            space.waits_for.join(" and ")
+        )
+    });
+    lately.into_iter().chain(blocked).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::NodeStatus;
+
+    #[test]
+    fn the_notes_say_how_much_space_waits_and_for_what() {
+        let node = |name: &str, lately_bytes, blocked_bytes| NodeStatus {
+            name: name.to_owned(),
+            expired_space: Some(ExpiredSpace {
+                lately_bytes,
+                blocked_bytes,
+                waits_for: vec!["node-3".to_owned()],
+            }),
+            ..NodeStatus::default()
+        };
+        let notes_of = |nodes| {
+            notes(&ClusterStatus {
+                node: "node-1".to_owned(),
+                nodes,
+                silent: Vec::new(),
+                non_members: Vec::new(),
+            })
+        };
+        assert_eq!(notes_of(vec![node("node-1", 900, 900)]), [""; 0]);
+        let notes = notes_of(vec![
+            node("node-1", 9 << 20, 0),
+            node("node-2", 8 << 20, 148 << 20),
+        ]);
+        assert!(
+            notes[0].starts_with("node-1 keeps about 9 MiB"),
+            "{notes:?}"
+        );
+        assert!(notes[1].starts_with("node-2 keeps 148 MiB"), "{notes:?}");
+        assert!(notes[1].contains("until it reaches node-3"), "{notes:?}");
+    }
+}
