@@ -42,6 +42,7 @@ impl Vnode {
             random: 0,
             clock: &DotSet::new(),
             is_fallback: false,
+            marks_absent: false,
             now_ms: NOW_MS,
             not_before_ms: 0,
             limits: Limits {

@@ -453,7 +453,9 @@ pub fn has_nothing_to_do(
     Ok(match &write.action {
         Action::Delete => {
             let has_seen = write.seen.as_ref().is_some_and(|seen| !seen.is_empty());
-            read.is_empty() && !has_seen && kind != ValueKind::Lww
+            // These deletes also hide earlier writes that have not arrived yet.
+            let is_ordered = matches!(kind, ValueKind::Lww | ValueKind::Redis);
+            read.is_empty() && !has_seen && !is_ordered
         }
         Action::Expire(_) if !kind.has_value(read, now_ms)? => true,
         Action::Expire(_) if kind == ValueKind::Redis => false,

@@ -38,6 +38,7 @@
 //!         is_conditional: false,
 //!         clock: &DotSet::new(),
 //!         is_fallback: false,
+//!         marks_absent: false,
 //!         now_ms,
 //!         random: 0,
 //!         not_before_ms: 0,

@@ -175,7 +175,7 @@ pub(crate) fn change(
     let removes = |command: &&KeyCommand| !command.adds() && !command.only_reads();
     let follows_read = known.was_read && !change.is_empty();
     // A client repeats a delete if its outcome was unknown.
-    let may_be_repeated = change.is_empty() && commands.iter().any(removes);
+    let may_be_repeated = (change.is_empty() || state.is_blank()) && commands.iter().any(removes);
     let has_removals = || !all.tombstones().is_empty() || state.has_marks();
     // The other replicas may delete the data of a value whose new deadline only this one knows.
     let is_unknown = |item: &Sibling| known.own.find(item.range.dot).is_none();

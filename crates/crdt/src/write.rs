@@ -81,6 +81,9 @@ pub struct Known<'a> {
     /// Whether the vnode belongs to a fallback. The primaries may delete a value and its deadline
     /// before they get the hint. So a fallback adds a new deadline, and does not change an old one.
     pub is_fallback: bool,
+    /// Whether a Redis `DEL` stores its mark even if the key has no value here. Another region may
+    /// have an earlier value that is still on its way.
+    pub marks_absent: bool,
     /// The time of day, in milliseconds since the Unix epoch.
     pub now_ms: u64,
     /// A random number, for values of kind `redis`. It distinguishes what several nodes begin in

@@ -236,6 +236,12 @@ impl<'a> State<'a> {
         last.map(|part| part.item.epoch)
     }
 
+    /// Whether there is nothing that a `DEL` could remove. An expired value counts, because another
+    /// replica may have extended it.
+    pub(super) fn is_blank(&self) -> bool {
+        self.deadlines.is_empty() && self.marks().count() == self.parts.len()
+    }
+
     /// The items that later epochs hide, with the deadlines that nothing needs any more.
     pub(super) fn hidden(&self) -> DotSet {
         let parts = self.parts.iter().filter(|part| part.is_hidden);

@@ -64,6 +64,7 @@ impl Replica {
             is_conditional: false,
             clock: &DotSet::new(),
             is_fallback: false,
+            marks_absent: false,
             now_ms,
             random: self.actor as u16,
             not_before_ms: 0,

@@ -69,7 +69,9 @@ impl<'a, 'n> Writer<'a, 'n> {
 
     pub(super) fn write(mut self) -> Record {
         let changes = self.draft.changes();
-        if *changes == Changes::default() {
+        let stays_absent = self.draft.value().is_none() && self.state.is_blank();
+        let is_needless = stays_absent && !(changes.is_renewed && self.known.marks_absent);
+        if is_needless || *changes == Changes::default() {
             return Record::new();
         }
         match changes.is_renewed {

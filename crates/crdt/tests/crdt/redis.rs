@@ -151,6 +151,35 @@ fn the_later_one_of_set_and_del_wins() {
 }
 
 #[test]
+fn a_delete_wins_over_an_earlier_value_that_its_region_has_not_seen() {
+    let mut regions = clocks().into_iter().next().unwrap();
+    // The second delete finds the mark of the first one.
+    for at_ms in [0, 100] {
+        regions[0].run(at_ms, "SET stale");
+        assert_eq!(regions[1].reply(at_ms + 1, "DEL"), Reply::Int(0));
+        meet(&mut regions);
+        assert_eq!(regions[0].reply(at_ms + 2, "GET"), Reply::Nil);
+    }
+    regions[1].run(200, "DEL");
+    regions[0].run(201, "SET fresh");
+    meet(&mut regions);
+    assert_eq!(regions[1].reply(202, "GET"), bulk("fresh"));
+}
+
+#[test]
+fn a_delete_wins_over_many_sets_in_each_millisecond_before_it() {
+    let mut regions = clocks().into_iter().next().unwrap();
+    regions[0].run(0, "SET first");
+    meet(&mut regions);
+    for number in 0..5_000 {
+        regions[0].run(number / 50, "SET busy");
+    }
+    regions[1].run(100, "DEL");
+    meet(&mut regions);
+    assert_eq!(regions[0].reply(101, "GET"), Reply::Nil);
+}
+
+#[test]
 fn everything_ends_with_the_deadline() {
     for mut regions in clocks() {
         regions[0].run(0, "INCR");
@@ -316,12 +345,7 @@ fn a_repeated_delete_is_stored_again() {
         let (_, first) = region.run(1, delete);
         let (_, again) = region.run(2, delete);
         assert!(!again.is_empty(), "{delete}");
-        for dot in first.tombstones().iter() {
-            assert!(
-                again.tombstones().iter().any(|other| other == dot),
-                "{delete}"
-            );
-        }
+        assert!(again.tombstones().covers(first.tombstones()), "{delete}");
     }
 }
 

@@ -184,6 +184,8 @@ impl PlannedKey {
         } else {
             FirstRead::No
         };
+        let replicas = target.policy.placement.primaries(target.vnode.partition);
+        let has_several_regions = replicas.iter().any(|r| r.region != replicas[0].region);
         Ok(PlannedKey {
             plan: KeyPlan {
                 bucket: target.id,
@@ -194,6 +196,7 @@ impl PlannedKey {
                 read: None,
                 condition,
                 max_siblings: target.policy.max_siblings,
+                has_several_regions,
             },
             target,
             first_read,

@@ -34,6 +34,8 @@ pub(crate) struct KeyPlan {
     pub(crate) condition: Option<Condition>,
     /// The maximum number of siblings after a put.
     pub(crate) max_siblings: usize,
+    /// Whether the key has replicas in several regions.
+    pub(crate) has_several_regions: bool,
 }
 
 impl<W> Replica<W> {
@@ -94,6 +96,8 @@ impl<W> Replica<W> {
         if plan.kind.builds_on_read(&plan.write.action) {
             self.refuse_late(write.vnode, plan, role, (record, read))?;
         }
+        // A full disk accepts marks, so clients could fill its reserve with those of absent keys.
+        let marks_absent = plan.has_several_regions && !self.is_full();
         let at = keys::record(write.vnode, plan.bucket, &plan.key);
         let vnode = self.vnodes.get_mut(&write.vnode);
         let dots = vnode.and_then(Vnode::dots_mut);
@@ -116,6 +120,7 @@ impl<W> Replica<W> {
                 Role::Fallback => &no_dots,
             },
             is_fallback: role == Role::Fallback,
+            marks_absent,
             now_ms,
             random,
             not_before_ms: write.not_before_ms,

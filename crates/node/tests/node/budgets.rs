@@ -1,5 +1,6 @@
 //! A request handles a bounded number of items in one step, however large its sets are.
 
+use quorate_causal::{Actor, DotSet, Record};
 use quorate_crdt::Value;
 use quorate_protocol::{Answer, BucketKind, KeyContent, List, Listing, Request};
 
@@ -23,12 +24,14 @@ fn large_sets(sets: usize) -> Cluster {
     let mut c = typed::cluster(3, BucketKind::Set);
     c.compares_tables = true;
     done(&mut c, 0, group_by("/"));
+    (0..sets).for_each(|number| fill(&mut c, number));
+    c
+}
+
+fn fill(c: &mut Cluster, number: usize) {
     let all: Vec<String> = (0..ELEMENTS).map(|n| n.to_string()).collect();
     let all: Vec<&str> = all.iter().map(String::as_str).collect();
-    for number in 0..sets {
-        c.quietly(|c| all_written(done(c, 0, at(number, elements(&all, &[])).with(w(3)))));
-    }
-    c
+    c.quietly(|c| all_written(done(c, 0, at(number, elements(&all, &[])).with(w(3)))));
 }
 
 /// The answer to a request, and how many bytes its coordinator has read from the disk for it.
@@ -63,14 +66,15 @@ fn a_batch_of_many_large_sets_is_refused_before_it_reads_all_of_them() {
 /// Merges can make a set larger than a batch may be.
 #[test]
 fn a_single_key_is_deleted_whatever_its_size() {
-    let mut c = large_sets(4);
-    for number in 1..4 {
-        let other = c.record(0, &key(number));
-        let live = other.live().iter().cloned().map(|mut item| {
-            item.range.dot.actor.0 = number as u128;
+    let mut c = typed::cluster(3, BucketKind::Set);
+    fill(&mut c, 0);
+    let first = c.record(0, &key(0));
+    for actor in 1..4 {
+        let live = first.live().iter().cloned().map(|mut item| {
+            item.range.dot.actor = Actor(actor);
             item
         });
-        let other = quorate_causal::Record::from_parts(live.collect(), Default::default());
+        let other = Record::from_parts(live.collect(), DotSet::new());
         (0..3).for_each(|node| c.store_record(node, &key(0), &other));
     }
     assert_eq!(c.record(0, &key(0)).live().len(), 4 * ELEMENTS);

@@ -590,7 +590,13 @@ impl Cluster {
 
     /// Merges a record on a replica and syncs its disk, as if a peer had sent the record earlier.
     pub(crate) fn store_record(&mut self, at: usize, key: &str, record: &Record) {
-        let message = self.merge(u64::MAX, key, record);
+        let mut buckets = self.nodes[at].buckets().into_iter();
+        let entry = buckets.find(|entry| entry.name == BUCKET);
+        let bucket = BucketId::new(BUCKET, entry.map_or(0, |entry| entry.generation));
+        let key_bytes = Bytes::copy_from_slice(key.as_bytes());
+        let merge = Merge::new(self.vnode(key), bucket, key_bytes, record.encode());
+        let merge = ReplicaRequest::Merge(merge);
+        let message = Message::Replica(RequestId(u64::MAX), self.header(), merge);
         let from = NodeId(((at + 1) % self.nodes.len()) as u64);
         let sent = self.wire.len();
         self.quietly(|c| {

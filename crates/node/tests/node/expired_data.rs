@@ -142,6 +142,8 @@ fn an_exchange_brings_the_data_of_an_extended_value_back() {
     let (replicas, extension) = extended_by_an_absent_replica(&mut c);
     for at in &replicas[..2] {
         c.store_record(*at, "k", &extension);
+        let digest = c.record(*at, "k").digest();
+        assert_eq!(digest, c.record(replicas[2], "k").digest());
     }
     assert_eq!(ask(&mut c, replicas[0], get("k")), absent());
     assert_eq!(reply(&mut c, replicas[0], "k", "PERSIST"), Reply::Int(0));
@@ -160,6 +162,8 @@ fn a_read_brings_the_data_of_an_extended_value_back() {
     let (replicas, extension) = extended_by_an_absent_replica(&mut c);
     for at in &replicas[..2] {
         c.store_record(*at, "k", &extension);
+        let digest = c.record(*at, "k").digest();
+        assert_eq!(digest, c.record(replicas[2], "k").digest());
     }
     c.reconnect(replicas[2]);
     let read = c.ask(replicas[0], get("k").with(r(3)));
@@ -177,6 +181,7 @@ fn a_part_of_a_value_without_data_is_not_shown() {
     ask(&mut c, replicas[2], alone(run("k", "HSET c 1")));
     changes.merge(&c.record(replicas[2], "k").missing_in(&before));
     c.store_record(replicas[0], "k", &changes);
+    assert_eq!(c.record(replicas[0], "k").live().len(), 4);
     assert_eq!(ask(&mut c, replicas[0], get("k")), absent());
     c.reconnect(replicas[2]);
     wait(&mut c, Duration::ZERO);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_crdt::Operation;
 use quorate_crdt::redis::{KeyCommand, Reply};
+use quorate_node::{HostStats, Input};
 use quorate_protocol::{
     Action, Answer, BucketKind, Change, Condition, Get, KeyAnswer, Options, Refusal, Request,
 };
@@ -13,6 +14,7 @@ use crate::cluster::{
     Cluster, With as _, delete, found_typed, get, nothing_happened, refusal, write_key,
 };
 use crate::maintenance::{SECOND, calm};
+use crate::ttl::now_ms;
 use crate::typed::{create, set_clock};
 
 /// A command without its key.
@@ -306,4 +308,41 @@ fn a_turn_ends_by_itself_and_the_condition_is_still_checked() {
     let write = write.on_condition(Condition::Unchanged).with(in_turn(7));
     let late = answer(&mut c, 0, write);
     assert!(matches!(refusal(Some(&late)), Refusal::ConditionFailed(_)));
+}
+
+#[test]
+fn a_delete_of_an_absent_key_is_stored_only_for_other_regions() {
+    let mut c = cluster(&["eu", "us"]);
+    c.disconnect(0);
+    for key in ["by a client", "over HTTP"] {
+        reply(&mut c, 0, key, "SET stale");
+    }
+    c.pass(Duration::from_millis(10));
+    assert_eq!(reply(&mut c, 1, "by a client", "DEL"), Reply::Int(0));
+    crate::typed::done(&mut c, 1, delete("over HTTP"));
+    c.reconnect(0);
+    c.run_for(Duration::from_secs(20));
+    for key in ["by a client", "over HTTP"] {
+        assert_eq!(reply(&mut c, 0, key, "GET"), Reply::Nil);
+    }
+
+    let mut c = cluster(&["here"; 3]);
+    assert_eq!(reply(&mut c, 0, "absent", "DEL"), Reply::Int(0));
+    assert!((0..3).all(|at| c.has_nothing(at, "absent")));
+}
+
+#[test]
+fn deletes_of_absent_keys_take_no_room_on_a_full_disk() {
+    let mut c = cluster(&["eu", "us"]);
+    reply(&mut c, 0, "present", "SET v");
+    let host_stats = HostStats {
+        disk_free_bytes: Some(0),
+        disk_reserve_bytes: 1,
+        clock_ms: now_ms(&c),
+        ..HostStats::default()
+    };
+    c.input(0, Input::HostStats(Box::new(host_stats)));
+    assert_eq!(reply(&mut c, 0, "present", "DEL"), Reply::Int(1));
+    assert_eq!(reply(&mut c, 0, "absent", "DEL"), Reply::Int(0));
+    assert!(c.has_nothing(0, "absent"));
 }

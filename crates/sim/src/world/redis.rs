@@ -91,6 +91,9 @@ pub(super) struct RedisClients {
     rng: ChaCha12Rng,
     /// Whether there are no faults.
     is_calm: bool,
+    /// Whether each `DEL` hides earlier values, even if it has found none. That is so with several
+    /// regions, unless a disk was full. It is known at the end of the run.
+    all_deletes_hide: bool,
     gap_us: u64,
     sent: Vec<Sent>,
     script: Script,
@@ -135,6 +138,7 @@ impl RedisClients {
             gap_us: [20_000, 150_000][rng.random_range(0..2)],
             sent: Vec::new(),
             is_calm,
+            all_deletes_hide: false,
             script: Script::default(),
             rng,
         })
@@ -209,6 +213,9 @@ impl RedisClients {
         let mut wrong = |why: String| found.push(format!("key {key}: at rest {value:?}: {why}"));
         let purpose = key.split('-').next().unwrap_or_default();
         let is_done = |sent: &Sent| sent.outcome == Outcome::Ok;
+        // A delete that has found a value hides everything before it.
+        let is_stored =
+            |delete: &Sent| is_done(delete) && (delete.number == Some(1) || self.all_deletes_hide);
         match purpose {
             "limit" | "script" if value.is_some() => wrong("it must have expired".to_owned()),
             "cache" => {
@@ -252,10 +259,7 @@ impl RedisClients {
                 let deletes = || self.on(key).filter(|(_, sent)| sent.what == What::Delete);
                 for (id, set) in sets() {
                     let is_there = fields.contains_key(format!("f{id}").as_bytes());
-                    // A delete that has found a value hides everything before it.
-                    let hides = |delete: &Sent| {
-                        is_done(delete) && delete.number == Some(1) && delete.is_after(set)
-                    };
+                    let hides = |delete: &Sent| is_stored(delete) && delete.is_after(set);
                     if is_there && deletes().any(|(_, delete)| hides(delete)) {
                         wrong(format!("f{id} was deleted"));
                     }
@@ -276,7 +280,7 @@ impl RedisClients {
                 // An unconfirmed write may have happened, and may not.
                 let replaced = |sent: &Sent| {
                     self.on(key).any(|(_, later)| {
-                        let replaces = later.what == What::Set || later.number == Some(1);
+                        let replaces = later.what == What::Set || is_stored(later);
                         is_done(later) && replaces && later.is_after(sent)
                     })
                 };
@@ -490,9 +494,11 @@ impl World {
 
     /// Checks the values after the replicas have converged.
     pub(super) fn check_redis(&mut self) {
-        let Some(clients) = &self.redis_clients else {
+        let Some(clients) = &mut self.redis_clients else {
             return;
         };
+        let was_full = self.accidents.contains_key("full disk");
+        clients.all_deletes_hide = self.profile.regions > 1 && !was_full;
         let mut found = Vec::new();
         if self.is_calm {
             found.extend(clients.check_numbers());

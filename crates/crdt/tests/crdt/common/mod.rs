@@ -145,6 +145,7 @@ pub fn known(own: &Record, now_ms: u64) -> Known<'_> {
         random: 0,
         clock: &NOTHING.1,
         is_fallback: false,
+        marks_absent: true,
         now_ms,
         not_before_ms: 0,
         limits: Limits::default(),
