@@ -1,9 +1,9 @@
 //! Expired values whose data was deleted, although not all replicas could confirm their deadline.
 //!
 //! Each item of such a value keeps its dot, its floor, and the deadline that was confirmed. Clients
-//! see nothing of an epoch that has such an item, and their writes begin a new epoch. A replica that
-//! was unreachable may know a later deadline. It also has the data then, and a merge with its record
-//! restores the value.
+//! see nothing of an epoch that has such an item, and their writes begin a new epoch. A replica
+//! that was unreachable may know a later deadline. It also has the data then, and a merge with its
+//! record restores the value.
 
 use quorate_causal::{DotSet, Record};
 

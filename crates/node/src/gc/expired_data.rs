@@ -1,9 +1,9 @@
 //! Deletes the data of expired Redis values while a replica is unreachable (rule R16).
 //!
-//! [Garbage collection](super::tombstone_gc) needs all primaries, and a node can be away for days. A
-//! cache would fill the disks of the others in that time. So each replica visits the expired values
-//! that wait, in passes, and asks all replicas that it reaches to confirm them. These must be a
-//! majority in each region. One replica must not decide alone, because it may have missed an
+//! [Garbage collection](super::tombstone_gc) needs all primaries, and a node can be away for days.
+//! A cache would fill the disks of the others in that time. So each replica visits the expired
+//! values that wait, in passes, and asks all replicas that it reaches to confirm them. These must
+//! be a majority in each region. One replica must not decide alone, because it may have missed an
 //! `EXPIRE`. Then the replica deletes its own copy of the data, and keeps the dots and deadlines.
 //!
 //! *Invariant:* this loses no extension that a majority of a region has acknowledged. An extension
@@ -200,8 +200,8 @@ fn absent(cx: &NodeContext, vnode: VnodeId) -> Vec<NodeId> {
     absent.map(|replica| replica.node).collect()
 }
 
-/// The reachable replicas of a vnode, including this node. `None` unless they are a majority in each
-/// region of each live layout.
+/// The reachable replicas of a vnode, including this node. `None` unless they are a majority in
+/// each region of each live layout.
 fn confirmers(cx: &NodeContext, vnode: VnodeId) -> Option<BTreeSet<NodeId>> {
     let mut nodes = BTreeSet::new();
     for of_layout in replicas(cx, vnode) {

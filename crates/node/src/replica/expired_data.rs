@@ -20,8 +20,8 @@ use crate::replica::{Replica, unreadable};
 const KEYS_AT_ONCE: usize = 64;
 const UNITS_AT_ONCE: usize = 256;
 
-/// The maximum number of rows that one step of the measurement passes, and how many of their records
-/// it reads.
+/// The maximum number of rows that one step of the measurement passes, and how many of their
+/// records it reads.
 const MEASURED_ROWS_MAX: usize = 512;
 const MEASURED_RECORDS_MAX: usize = 8;
 
@@ -63,8 +63,8 @@ fn size(record: &Record, dots: &DotSet) -> u64 {
 }
 
 impl<W> Replica<W> {
-    /// Returns the next expired Redis values that the sweep has passed on to the garbage collection,
-    /// beginning at row `from` of the tombstone index.
+    /// Returns the next expired Redis values that the sweep has passed on to the garbage
+    /// collection, beginning at row `from` of the tombstone index.
     pub(crate) fn waiting_values(
         &mut self,
         vnode: VnodeId,
@@ -125,8 +125,9 @@ impl<W> Replica<W> {
         Some(size(&smaller, &dots))
     }
 
-    /// Measures some of the Redis values that have just expired, and forgets those that expired more
-    /// than `kept_ms` ago. If there are many, it reads a sample. Returns whether there are more.
+    /// Measures some of the Redis values that have just expired, and forgets those that expired
+    /// more than `kept_ms` ago. If there are many, it reads a sample. Returns whether there are
+    /// more.
     pub(crate) fn measure_expired(
         &mut self,
         kept_ms: u64,

@@ -53,7 +53,8 @@ impl BatchSize {
     ///
     /// # Errors
     /// A refusal, if several keys have more than `bytes_max` bytes together, or more than
-    /// [`STEP_ITEMS_MAX`] items. A single key is never refused, so that clients can always delete it.
+    /// [`STEP_ITEMS_MAX`] items. A single key is never refused, so that clients can always delete
+    /// it.
     pub(crate) fn add(&mut self, record: &Record, bytes_max: usize) -> Result<(), Refusal> {
         self.keys += 1;
         self.bytes += value_bytes(record);

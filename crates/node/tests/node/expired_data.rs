@@ -1,5 +1,5 @@
-//! Expired Redis values give their disk space back while a replica is down. A value without its data
-//! is never shown, and gets the data back if it was extended.
+//! Expired Redis values give their disk space back while a replica is down. A value without its
+//! data is never shown, and gets the data back if it was extended.
 
 use std::time::Duration;
 
