@@ -16,12 +16,14 @@ pub mod network;
 pub mod object_storage;
 mod ports;
 mod process;
+mod redis;
 pub mod release;
 
 pub use binary::{Done, quorate, run};
 pub use cluster::Cluster;
 pub use ports::free_base_port;
 pub use process::{Process, wait_until};
+pub use redis::RedisClient;
 
 use std::time::Duration;
 

@@ -24,6 +24,8 @@ mod machines;
 mod membership;
 mod operations;
 mod redis;
+mod redis_hostile;
+mod redis_keys;
 mod redis_operators;
 mod region_status;
 mod regions;

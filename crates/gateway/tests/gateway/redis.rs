@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_access::Role;
 use quorate_gateway::{AccessRules, Limits, RedisStats, serve_redis};
+use quorate_protocol::Request;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
@@ -25,6 +26,10 @@ struct Port {
 
 impl Port {
     async fn start(requires_token: bool) -> Port {
+        Port::with_limits(requires_token, Limits::default()).await
+    }
+
+    async fn with_limits(requires_token: bool, limits: Limits) -> Port {
         let store = Store::default();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -38,15 +43,7 @@ impl Port {
         };
         let backend = Arc::new(store.clone());
         let stats = Arc::new(RedisStats::default());
-        let serving = serve_redis(
-            listener,
-            None,
-            backend,
-            Limits::default(),
-            rules,
-            stats,
-            stops,
-        );
+        let serving = serve_redis(listener, None, backend, limits, rules, stats, stops);
         Port {
             store,
             address,
@@ -128,4 +125,162 @@ async fn idle_connections_close_when_the_port_stops() {
         .await
         .unwrap()
         .unwrap();
+}
+
+#[tokio::test]
+async fn a_new_token_applies_to_keys_that_were_used_before_it() {
+    let port = Port::start(true).await;
+    let reader = port.store.token("reader", grant(&[Role::Read], None));
+    let other = port.store.token("other", grant(&[Role::Metrics], None));
+    let commands = format!("AUTH {reader}\r\nGET p\r\nAUTH {other}\r\nGET p\r\nQUIT\r\n");
+    let replies = port.ask(&commands).await;
+    assert!(
+        replies.starts_with("+OK\r\n$-1\r\n+OK\r\n-NOPERM "),
+        "{replies}"
+    );
+}
+
+#[tokio::test]
+async fn flushall_empties_nothing_unless_the_token_allows_all_of_it() {
+    let port = Port::start(true).await;
+    let token = port
+        .store
+        .token("one", grant(&[Role::Buckets], Some("redis-0")));
+    let replies = port
+        .ask(&format!("AUTH {token}\r\nFLUSHALL\r\nQUIT\r\n"))
+        .await;
+    assert!(replies.starts_with("+OK\r\n-NOPERM "), "{replies}");
+    assert_eq!(port.store.calls(), []);
+}
+
+#[tokio::test]
+async fn a_revoked_token_loses_its_connection() {
+    let port = Port::start(true).await;
+    let token = port.store.token("shop", grant(&[Role::Write], None));
+    let mut stream = TcpStream::connect(port.address).await.unwrap();
+    stream
+        .write_all(format!("AUTH {token}\r\n").as_bytes())
+        .await
+        .unwrap();
+    stream.read_exact(&mut [0; 5]).await.unwrap();
+    port.store.revoke("shop");
+    stream.write_all(b"SCRIPT FLUSH\r\nPING\r\n").await.unwrap();
+    let replies = read_to_end(&mut stream).await;
+    assert!(
+        replies.starts_with("-NOAUTH ") && replies.lines().count() == 1,
+        "{replies}"
+    );
+}
+
+#[tokio::test]
+async fn scripts_need_a_role_and_belong_to_their_credential() {
+    let port = Port::start(true).await;
+    let metrics = port.store.token("metrics", grant(&[Role::Metrics], None));
+    let replies = port
+        .ask(&format!("AUTH {metrics}\r\nEVAL 'return 1' 0\r\nQUIT\r\n"))
+        .await;
+    assert!(replies.starts_with("+OK\r\n-NOPERM "), "{replies}");
+
+    let [shop, other] = ["shop", "other"].map(|n| port.store.token(n, grant(&[Role::Read], None)));
+    // The port remembers this script, although it refuses two keys.
+    let load = "EVAL 'return 1' 2 a b";
+    let exists = "SCRIPT EXISTS e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
+    let commands = format!(
+        "AUTH {shop}\r\n{load}\r\nAUTH {other}\r\n{exists}\r\nSCRIPT FLUSH\r\n\
+         AUTH {shop}\r\n{exists}\r\nQUIT\r\n"
+    );
+    let replies = port.ask(&commands).await;
+    assert!(
+        replies.ends_with("*1\r\n:0\r\n+OK\r\n+OK\r\n*1\r\n:1\r\n+OK\r\n"),
+        "{replies}"
+    );
+}
+
+#[tokio::test]
+async fn ping_fails_while_the_store_is_not_ready_also_without_a_token() {
+    for requires_token in [false, true] {
+        let port = Port::start(requires_token).await;
+        port.store.unready("no other node is in reach");
+        let replies = port.ask("PING\r\nQUIT\r\n").await;
+        assert!(
+            replies.contains(" no other node is in reach\r\n"),
+            "{replies}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn each_key_of_a_command_counts_for_the_rate() {
+    let limits = Limits {
+        requests_per_second_max: 10,
+        ..Limits::default()
+    };
+    let port = Port::with_limits(true, limits).await;
+    let token = port.store.token("shop", grant(&[Role::Read], None));
+    let keys: String = (0..5_000).map(|number| format!(" {number}")).collect();
+    let mut stream = TcpStream::connect(port.address).await.unwrap();
+    stream
+        .write_all(format!("AUTH {token}\r\nMGET{keys}\r\n").as_bytes())
+        .await
+        .unwrap();
+    let began = std::time::Instant::now();
+    while port.store.calls().len() < 12 {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    let allowed = 11.0 + 10.0 * began.elapsed().as_secs_f64();
+    assert!(port.store.calls().len() as f64 <= allowed + 1.0);
+}
+
+/// Such a client once made the port keep 120 MiB, and then work for 5 s.
+#[tokio::test]
+async fn a_stranger_that_reads_no_replies_can_send_little() {
+    let port = Port::start(true).await;
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(4_096).unwrap();
+    socket.set_send_buffer_size(4_096).unwrap();
+    let mut stream = socket.connect(port.address).await.unwrap();
+    let (lines, mut sent) = ("x\n".repeat(1 << 15), 0);
+    let pause = Duration::from_millis(500);
+    while let Ok(written) = tokio::time::timeout(pause, stream.write_all(lines.as_bytes())).await {
+        written.unwrap();
+        sent += lines.len();
+        // The buffers of the system hold some megabytes.
+        assert!(sent < 16 << 20);
+    }
+}
+
+/// The test and the port share a thread. So the test counts how often the port lets it run.
+#[tokio::test]
+async fn long_work_is_done_in_slices() {
+    let port = Port::start(false).await;
+    let commands = format!(
+        "MULTI\r\n{}EXEC\r\nQUIT\r\n",
+        "CONFIG GET *a*b*c*d\r\n".repeat(900)
+    );
+    let commands = commands.replace("GET", &format!("GET{}", " ?*x".repeat(10)));
+    let (asking, mut turns) = (port.ask(&commands), 0);
+    let counting = async {
+        loop {
+            tokio::task::yield_now().await;
+            turns += 1;
+        }
+    };
+    tokio::select! {
+        _ = asking => {}
+        () = counting => {}
+    }
+    assert!(turns > 30, "{turns}");
+}
+
+#[tokio::test]
+async fn a_key_that_is_too_long_is_refused_with_its_own_length() {
+    let port = Port::start(false).await;
+    let get = |bytes: usize| format!("GET \"{}\"\r\n", "\\xff".repeat(bytes));
+    let replies = port.ask(&format!("{}{}QUIT\r\n", get(511), get(512))).await;
+    assert!(
+        replies.starts_with("$-1\r\n-ERR the key has 512 bytes"),
+        "{replies}"
+    );
+    assert!(replies.contains("or 511 if it is not UTF-8"), "{replies}");
+    assert!(matches!(port.store.calls()[..], [(_, Request::Get(_))]));
 }

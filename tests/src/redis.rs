@@ -1,0 +1,75 @@
+//! A Redis client that can also send what no library would.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::Duration;
+
+/// A connection to the port for Redis clients. All methods panic if it fails.
+#[derive(Debug)]
+pub struct RedisClient(BufReader<TcpStream>);
+
+impl RedisClient {
+    /// Connects to this address.
+    #[must_use]
+    pub fn connect(address: &str) -> RedisClient {
+        let stream = TcpStream::connect(address).unwrap();
+        stream.set_nodelay(true).unwrap();
+        stream
+            .set_read_timeout(Some(Duration::from_secs(120)))
+            .unwrap();
+        RedisClient(BufReader::new(stream))
+    }
+
+    /// A command, as it is sent.
+    #[must_use]
+    pub fn encoded(words: &[impl AsRef<[u8]>]) -> Vec<u8> {
+        let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
+        for word in words.iter().map(AsRef::as_ref) {
+            bytes.extend([format!("${}\r\n", word.len()).as_bytes(), word, b"\r\n"].concat());
+        }
+        bytes
+    }
+
+    /// Sends bytes while it reads so many replies.
+    pub fn exchange(&mut self, bytes: &[u8], replies: usize) -> Vec<String> {
+        let mut stream = self.0.get_ref().try_clone().unwrap();
+        std::thread::scope(|scope| {
+            scope.spawn(move || stream.write_all(bytes).unwrap());
+            (0..replies).map(|_| self.reply()).collect()
+        })
+    }
+
+    /// Sends a command, and returns its reply.
+    pub fn ask(&mut self, words: &[impl AsRef<[u8]>]) -> String {
+        self.0
+            .get_mut()
+            .write_all(&RedisClient::encoded(words))
+            .unwrap();
+        self.reply()
+    }
+
+    /// Reads a reply, and returns it as words with spaces between them. Numbers, errors and the
+    /// lengths of lists keep their marks. A text of more than 2,000 bytes becomes its length, such
+    /// as `$5000`.
+    fn reply(&mut self) -> String {
+        let mut line = String::new();
+        assert_ne!(
+            self.0.read_line(&mut line).unwrap(),
+            0,
+            "the port has closed"
+        );
+        line.truncate(line.len() - 2);
+        match (&line[..1], line[1..].parse::<usize>()) {
+            ("$", Ok(len)) => {
+                let mut text = vec![0; len + 2];
+                self.0.read_exact(&mut text).unwrap();
+                match len > 2_000 {
+                    true => line,
+                    false => String::from_utf8_lossy(&text[..len]).into_owned(),
+                }
+            }
+            ("*", Ok(count)) => (0..count).fold(line, |all, _| all + " " + &self.reply()),
+            _ => line,
+        }
+    }
+}
