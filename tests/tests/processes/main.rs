@@ -27,6 +27,7 @@ mod redis;
 mod redis_hostile;
 mod redis_keys;
 mod redis_operators;
+mod redis_scripts;
 mod region_status;
 mod regions;
 mod releases;

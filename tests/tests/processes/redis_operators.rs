@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use quorate_tests::{Cluster, START_MAX, free_base_port, http, wait_until};
 
 /// Starts one node with these options. Returns the address for Redis clients.
-fn start(options: &[&str]) -> (Cluster, String) {
+pub(crate) fn start(options: &[&str]) -> (Cluster, String) {
     let mut cluster = Cluster::init(1);
     let address = format!("127.0.0.1:{}", free_base_port(1) + 1);
     let mut node = cluster.server(1);
@@ -16,7 +16,7 @@ fn start(options: &[&str]) -> (Cluster, String) {
 }
 
 /// Sends these commands, and returns all replies.
-fn ask(address: &str, commands: &str) -> String {
+pub(crate) fn ask(address: &str, commands: &str) -> String {
     let mut client = TcpStream::connect(address).unwrap();
     client.set_read_timeout(Some(START_MAX)).unwrap();
     let commands = format!("{commands}QUIT\r\n");

@@ -9,13 +9,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_redis::Reply;
+use tokio::sync::SemaphorePermit;
 
 use self::process::{Call, Process};
-use self::turns::{Turn, Turns};
+use self::turns::Turns;
 use crate::{Failure, Script};
-
-/// How long a runner keeps its turn for further scripts while others wait.
-const TURN: Duration = Duration::from_millis(20);
 
 /// The limits of a [`Pool`].
 #[derive(Clone, Debug)]
@@ -152,9 +150,8 @@ impl Pool {
     }
 }
 
-/// Runs the scripts of one owner, one after the other. It holds a child until it is dropped. But
-/// after a failure, or if it has held the child for long while others wait, its next script waits
-/// for a new turn.
+/// Runs the scripts of one owner, one after the other. It holds a child until it is dropped, so
+/// drop it after some milliseconds. If a failure ends the child, the next script waits for a turn.
 pub struct Runner<'a> {
     pool: &'a Pool,
     owner: Owner,
@@ -164,7 +161,7 @@ pub struct Runner<'a> {
 /// The child is dropped before the turn, so that there are never more children than turns.
 struct Held<'a> {
     process: Box<Process>,
-    turn: Turn<'a>,
+    turn: SemaphorePermit<'a>,
 }
 
 impl<'a> Runner<'a> {
@@ -221,23 +218,17 @@ impl<'a> Runner<'a> {
     }
 
     async fn take(&mut self) -> Result<Held<'a>, Failure> {
-        let turns = &self.pool.turns;
-        let is_over = |held: &Held<'_>| turns.is_awaited() && held.turn.age() > TURN;
-        if self.held.as_ref().is_some_and(is_over) {
-            self.give_back();
-        }
         if let Some(held) = self.held.take() {
             return Ok(held);
         }
-        let turn = turns.next(&self.owner.credential).await;
+        let turn = self.pool.turns.next(&self.owner.credential).await;
         let process = self.pool.process(&self.owner).await?;
-        Ok(Held {
-            process,
-            turn: turn.begin(),
-        })
+        Ok(Held { process, turn })
     }
+}
 
-    fn give_back(&mut self) {
+impl Drop for Runner<'_> {
+    fn drop(&mut self) {
         if let Some(Held { process, turn }) = self.held.take() {
             self.pool.children.idle().push(Idle {
                 owner: self.owner.clone(),
@@ -246,11 +237,5 @@ impl<'a> Runner<'a> {
             });
             drop(turn);
         }
-    }
-}
-
-impl Drop for Runner<'_> {
-    fn drop(&mut self) {
-        self.give_back();
     }
 }

@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::time::{Duration, Instant};
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -18,24 +17,6 @@ pub(super) struct Turns {
     slow: Semaphore,
     gates: Mutex<HashMap<Credential, Weak<Gate>>>,
     waiting: AtomicUsize,
-}
-
-/// The right to use a child.
-pub(super) struct Turn<'a> {
-    _permit: SemaphorePermit<'a>,
-    since: Instant,
-}
-
-impl Turn<'_> {
-    /// Counts the age from now, because the start of a child is not the work of its runner.
-    pub(super) fn begin(mut self) -> Self {
-        self.since = Instant::now();
-        self
-    }
-
-    pub(super) fn age(&self) -> Duration {
-        self.since.elapsed()
-    }
 }
 
 /// Counts a request as waiting, until it has its turn or gives up.
@@ -67,21 +48,18 @@ impl Turns {
         self.slow.try_acquire().ok()
     }
 
-    pub(super) async fn next(&self, credential: &Credential) -> Turn<'_> {
-        let turn = |permit| Turn {
-            _permit: permit,
-            since: Instant::now(),
-        };
+    /// Waits for the right to use a child.
+    pub(super) async fn next(&self, credential: &Credential) -> SemaphorePermit<'_> {
         if !self.is_awaited()
             && let Ok(permit) = self.free.try_acquire()
         {
-            return turn(permit);
+            return permit;
         }
         self.waiting.fetch_add(1, Ordering::Relaxed);
         let _waiting = Waiting(&self.waiting);
         let gate = self.gate(credential);
         let _first = gate.lock().await;
-        turn(self.free.acquire().await.expect("it is never closed"))
+        self.free.acquire().await.expect("it is never closed")
     }
 
     fn gate(&self, credential: &Credential) -> Arc<Gate> {

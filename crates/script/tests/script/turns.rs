@@ -1,13 +1,13 @@
 //! Who gets a child when all are busy.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_redis::Reply;
 use quorate_script::{Failure, Pool, Settings};
 
-use crate::common::{ENDLESS, answer, owner, run, script, settings, until};
+use crate::common::{ENDLESS, owner, run, settings};
 
 fn pool(children_max: usize) -> Pool {
     Pool::new(Settings {
@@ -69,23 +69,6 @@ async fn slow_scripts_are_not_stopped_while_nobody_waits() {
     for result in join_all([slow(), slow()]).await {
         assert_eq!(result, Ok(Reply::Int(1)));
     }
-}
-
-#[tokio::test]
-async fn a_runner_with_many_scripts_lets_others_in() {
-    let (pool, is_served) = (pool(1), Cell::new(false));
-    let mut runner = pool.runner(&owner("a")).await.unwrap();
-    let many = async {
-        while !is_served.get() {
-            let reply = runner.run(&script("return 1"), &[], &[], &mut answer).await;
-            assert_eq!(reply, Ok(Reply::Int(1)));
-        }
-    };
-    let other = async {
-        drop(pool.runner(&owner("b")).await.unwrap());
-        is_served.set(true);
-    };
-    tokio::join!(many, other, until("it is served", || is_served.get()));
 }
 
 #[test]
