@@ -24,7 +24,8 @@ use crate::unsent::Unsent;
 /// | `Refused`: `Unavailable`, `SessionNotSatisfied` | yes | no | Try again |
 /// | `Refused`: `ConditionFailed`, `Conflict`, `NotFound` | no | no | Read the current state |
 /// | `Refused`: `TooManySiblings` | no | no | Merge the siblings, for example with `update_json` |
-/// | `Refused`: `Invalid`, `TooLarge`, `NotAllowed` | no | no | Correct the program, or its certificate's roles |
+/// | `Refused`: `Invalid`, `TooLarge`, `NotAllowed` | no | no | Correct the program, or its
+/// certificate's roles |
 /// | `Refused`: `DiskFull` | no | no | Free disk space, or add nodes |
 /// | `QuorumTimeout` | yes | if it is a write that a replica may have | Read the key, then decide |
 /// | `Lost`, `TimedOut` | yes | if it is a write | Read the key, then decide |

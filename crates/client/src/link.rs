@@ -1,7 +1,7 @@
 //! The connection to one node. It carries many requests, and it is redialled with a backoff.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -23,6 +23,10 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The requests that wait for an answer, by id. `None` once the connection is closed.
 type PendingAnswers = Arc<Mutex<Option<HashMap<u64, oneshot::Sender<Answer>>>>>;
+
+/// Whether the node has said that it is about to stop. It is set under the lock of
+/// [`PendingAnswers`], and no request is added from then on.
+type IsStopping = Arc<AtomicBool>;
 
 /// How the client reaches nodes.
 #[derive(Clone, Debug)]
@@ -71,6 +75,7 @@ enum Channel {
 struct QuicConnection {
     sender: Sender,
     waiting: PendingAnswers,
+    is_stopping: IsStopping,
     next_id: AtomicU64,
 }
 
@@ -151,11 +156,14 @@ impl NodeConnection {
         let (sender, receiver) = connection.split();
         let waiting: PendingAnswers = Arc::new(Mutex::new(Some(HashMap::new())));
         let stats = Arc::new(PeerStats::new(sender.rtt()));
-        let reading = read(receiver, sender.clone(), waiting.clone(), stats.clone());
+        let is_stopping = IsStopping::default();
+        let answers = (waiting.clone(), is_stopping.clone());
+        let reading = read(receiver, sender.clone(), answers, stats.clone());
         tokio::spawn(reading);
         let channel = Channel::Connection(QuicConnection {
             sender,
             waiting,
+            is_stopping,
             next_id: AtomicU64::new(1),
         });
         Arc::new(NodeConnection { channel, stats })
@@ -168,7 +176,9 @@ impl NodeConnection {
 
     fn is_open(&self) -> bool {
         match &self.channel {
-            Channel::Connection(connected) => !connected.sender.is_closed(),
+            Channel::Connection(connected) => {
+                !connected.sender.is_closed() && !connected.is_stopping.load(Ordering::Relaxed)
+            }
             Channel::InProcess(cluster, node) => cluster.is_running(*node),
         }
     }
@@ -202,6 +212,9 @@ impl NodeConnection {
             Channel::Connection(connected) => {
                 let id = connected.next_id.fetch_add(1, Ordering::Relaxed);
                 match &mut *connected.waiting.lock().expect("no panic under this lock") {
+                    Some(_) if connected.is_stopping.load(Ordering::Relaxed) => {
+                        return Err(Unsent::retryable("the node is about to stop"));
+                    }
                     Some(waiting) => waiting.insert(id, reply_to),
                     None => return Err(SendError::Closed.into()),
                 };
@@ -239,11 +252,12 @@ impl NodeConnection {
     }
 }
 
-/// Passes answers to the tasks that wait for them, until the connection ends.
+/// Passes answers to the tasks that wait for them, until the connection ends. If the node is about
+/// to stop, closes the connection after the last answer. The node waits for this.
 async fn read(
     mut receiver: Receiver,
     sender: Sender,
-    waiting: PendingAnswers,
+    (waiting, is_stopping): (PendingAnswers, IsStopping),
     stats: Arc<PeerStats>,
 ) {
     while let Some(frames) = receiver.recv().await {
@@ -251,13 +265,21 @@ async fn read(
         for frame in frames {
             let message = Message::decode(&frame);
             let message = message.or_else(|error| Message::failure(&frame, &error).ok_or(error));
+            let says_stopping = matches!(&message, Ok(message) if *message == Message::STOPPING);
             let Ok(Message::Answer(RequestId(id), answer)) = message else {
                 sender.close("a client accepts only answers");
                 break;
             };
             let mut waiting = waiting.lock().expect("no panic under this lock");
             let reply_to = waiting.as_mut().and_then(|waiting| waiting.remove(&id));
+            if says_stopping {
+                is_stopping.store(true, Ordering::Relaxed);
+            }
+            let is_idle = waiting.as_ref().is_some_and(HashMap::is_empty);
             drop(waiting);
+            if is_idle && is_stopping.load(Ordering::Relaxed) {
+                sender.close("the node is about to stop");
+            }
             if let Some(reply_to) = reply_to {
                 // The task may have stopped waiting just now.
                 let _ = reply_to.send(answer);

@@ -259,7 +259,7 @@ impl AntiEntropy {
         self.retries.retain(|pair| pairs.contains(pair));
         cx.last_equal_at.retain(|pair, _| pairs.contains(pair));
         let own = cx.own_vnodes();
-        cx.refused_merge_at
+        cx.missed_writes_at
             .retain(|vnode, _| own.binary_search(vnode).is_ok());
         self.begin_handovers(cx);
         self.reset_budget(now);
@@ -294,6 +294,16 @@ impl AntiEntropy {
         self.urgent.retain(|pair, _| all.contains(pair));
         self.roots.queue_all(all, which);
         self.check_soon(cx.now);
+    }
+
+    /// Schedules the comparison of one vnode with its replicas in this region that are up.
+    pub(crate) fn compare_with_neighbours(&mut self, cx: &mut NodeContext, vnode: VnodeId) {
+        for peer in self.peers_to_exchange(cx, vnode) {
+            if cx.is_in_own_region(peer) && cx.is_up(peer) {
+                self.roots.queue((vnode, peer));
+                self.check_soon(cx.now);
+            }
+        }
     }
 
     /// Continues an exchange that waited for the budget, or begins the next one, if it is time.
@@ -341,7 +351,7 @@ impl AntiEntropy {
     ) {
         let differs = self.urgent.remove(&(vnode, peer));
         self.retries.remove(&(vnode, peer));
-        let mut exchange = Exchange::new(vnode, peer);
+        let mut exchange = Exchange::new(vnode, peer, cx.now);
         exchange.demanded = demanded;
         exchange.is_handover = self.handovers.contains(&(vnode, peer));
         exchange.unsent_tombstones = exchange.is_handover.then(|| keys::vnode_prefix(vnode));

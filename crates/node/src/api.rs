@@ -45,8 +45,9 @@ pub enum Input {
     HostStats(Box<HostStats>),
     /// The time that [`Node::wake_at`](crate::Node::wake_at) returned has come.
     Wake,
-    /// Accept no more requests from clients. The node finishes the accepted ones, and still serves
-    /// other nodes as a replica.
+    /// Accept no more requests from clients, and tell the other nodes to forward none. The node
+    /// finishes the accepted ones, and still serves other nodes as a replica. The driver may end it
+    /// once [`Node::is_drained`](crate::Node::is_drained) is true.
     Drain,
 }
 
@@ -77,6 +78,8 @@ pub enum Event {
     Forwarded,
     /// A forwarded request was retried at another node.
     ForwardedAgain,
+    /// This node took the lead: it coordinates the exclusive writes of a vnode from now on.
+    LeadTaken,
     /// Replicas returned different values for one read.
     DigestMismatch,
     /// A stale replica was sent the data that it lacked.

@@ -55,6 +55,8 @@ use crate::time::Time;
 pub(crate) struct NodeContext {
     /// When the current or latest input arrived.
     pub(crate) now: Time,
+    /// When the first input arrived.
+    started_at: Option<Time>,
     pub(crate) config: Config,
     pub(crate) layouts: Layouts,
     /// When this node learned of the latest layout, but at the earliest when it started.
@@ -83,12 +85,12 @@ pub(crate) struct NodeContext {
     /// The replicas with which each vnode of this node has completed an exchange since the latest
     /// layout change, and since the vnode became incomplete.
     exchanged: BTreeMap<VnodeId, BTreeSet<NodeId>>,
-    /// When each pair of replicas was last found equal or made equal. One of the two is on this
-    /// node.
+    /// When the last comparison began that found a pair of replicas equal, or made them equal. One
+    /// of the two is on this node.
     pub(crate) last_equal_at: SmallMap<(VnodeId, NodeId), Time>,
-    /// When each vnode of this node last refused a write of another node, because the disk was too
-    /// slow or too full.
-    pub(crate) refused_merge_at: SmallMap<VnodeId, Time>,
+    /// When each vnode of this node may last have missed writes. It refused one because the disk
+    /// was too slow or too full, or it took the lead for exclusive writes.
+    pub(crate) missed_writes_at: SmallMap<VnodeId, Time>,
     /// The maintenance requests without a reply.
     pending_requests: BTreeMap<RequestId, PendingRequest>,
     pub(crate) rng: ChaCha12Rng,
@@ -100,6 +102,10 @@ pub(crate) struct Peer {
     pub(crate) up: bool,
     /// When it last became reachable.
     pub(crate) up_since: Time,
+    /// Whether it has come up or gone down since this node started.
+    pub(crate) is_known: bool,
+    /// Until when it counts as stopping. No requests are forwarded to it before.
+    pub(crate) stopping_until: Time,
     /// How quickly it has been answering.
     pub(crate) stats: PeerStats,
     /// The id of the secret with which it authenticates contexts, once it has reported it.
@@ -113,6 +119,8 @@ impl Peer {
         Peer {
             up: false,
             up_since: Time::default(),
+            is_known: false,
+            stopping_until: Time::default(),
             stats: PeerStats::at(distance),
             secret: None,
             full: None,
@@ -194,6 +202,7 @@ impl NodeContext {
         let peers = peers.map(|n| (n, Peer::new(Distance::between(&layouts, config.me, n))));
         NodeContext {
             now: Time::default(),
+            started_at: None,
             peers: peers.collect(),
             config,
             layouts,
@@ -213,7 +222,7 @@ impl NodeContext {
             layouts_told_at: SmallMap::new(),
             exchanged: BTreeMap::new(),
             last_equal_at: SmallMap::new(),
-            refused_merge_at: SmallMap::new(),
+            missed_writes_at: SmallMap::new(),
             pending_requests: BTreeMap::new(),
             rng,
         }
@@ -225,6 +234,7 @@ impl NodeContext {
     pub(crate) fn begin_input(&mut self, now: Time, out: &mut Vec<Output>) {
         std::mem::swap(&mut self.out, out);
         self.now = now;
+        self.started_at.get_or_insert(now);
         self.layout_learned_at.get_or_insert(now);
     }
 

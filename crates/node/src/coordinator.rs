@@ -2,6 +2,7 @@
 //! Some requests are forwarded to another coordinator.
 //!
 //! - `candidates` chooses the node that coordinates a request.
+//! - `leads` lets one replica at a time coordinate exclusive writes. `stopping` has planned stops.
 //! - `accept` and `requests` check a request and begin it. `steps` and `replies` continue and end
 //!   it. `answers` has the answers about keys.
 //! - `plan` decides what a write does to each of its keys. `prepare` reads the keys first, if the
@@ -31,6 +32,7 @@ pub(crate) mod explain;
 pub(crate) mod forward;
 pub(crate) mod hedging;
 pub(crate) mod layout_change;
+pub(crate) mod leads;
 pub(crate) mod list;
 pub(crate) mod listing;
 pub(crate) mod merged_pages;
@@ -48,6 +50,7 @@ pub(crate) mod session;
 pub(crate) mod sloppy;
 pub(crate) mod status;
 pub(crate) mod steps;
+pub(crate) mod stopping;
 pub(crate) mod turns;
 pub(crate) mod write;
 
@@ -55,7 +58,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use quorate_protocol::{Answer, BucketRequest, RequestId, Trace};
+use quorate_protocol::{Answer, BucketRequest, LeadId, RequestId, Trace};
 use quorate_ring::NodeId;
 
 use crate::api::RequestLogConfig;
@@ -65,12 +68,14 @@ use crate::coordinator::bucket_proposal::ChangeState;
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::ForwardState;
 use crate::coordinator::hedging::Hedging;
+use crate::coordinator::leads::{Leads, WaitingWrite};
 use crate::coordinator::list::ListState;
 use crate::coordinator::prepare::{KeyRead, PrepareState};
 use crate::coordinator::read::ReadState;
 use crate::coordinator::repair::RepairState;
 use crate::coordinator::repairs::Repairs;
 use crate::coordinator::status::StatusState;
+use crate::coordinator::stopping::Stops;
 use crate::coordinator::turns::Turns;
 use crate::coordinator::write::WriteState;
 use crate::small_map::SmallMap;
@@ -96,7 +101,8 @@ pub(crate) struct Coordinator {
     turns: Turns,
     /// The number of hints that fallbacks were asked to store, and that they have not acknowledged.
     hint_writes: usize,
-    is_draining: bool,
+    pub(crate) leads: Leads,
+    pub(crate) stops: Stops,
     request_log: RequestLogConfig,
     /// The finished parts of other requests. For each of them, the queue of local messages has a
     /// [`Local::PartFinished`].
@@ -115,7 +121,8 @@ impl Coordinator {
             repairs: Repairs::default(),
             turns: Turns::default(),
             hint_writes: 0,
-            is_draining: false,
+            leads: Leads::default(),
+            stops: Stops::default(),
             request_log: RequestLogConfig::default(),
             finished_parts: VecDeque::new(),
             layout_json: OnceCell::new(),
@@ -140,16 +147,8 @@ impl Coordinator {
 
     /// When the next timer of a request is due.
     pub(crate) fn wake_at(&self) -> Option<Time> {
-        self.timers.first().map(|(at, ..)| *at)
-    }
-
-    /// The node shuts down: no more requests are accepted.
-    pub(crate) fn drain(&mut self) {
-        self.is_draining = true;
-    }
-
-    pub(crate) fn is_draining(&self) -> bool {
-        self.is_draining
+        let timer = self.timers.first().map(|(at, ..)| *at);
+        timer.into_iter().chain(self.leads.wake_at()).min()
     }
 
     /// The layout as JSON.
@@ -218,6 +217,8 @@ pub(crate) struct Accepted {
     pub(crate) trace: Option<Trace>,
     /// See [`Header::limited_to`](quorate_protocol::Header::limited_to).
     pub(crate) limited_to: Vec<String>,
+    /// The lead that the request needs, if it is an exclusive write or a read for one.
+    pub(crate) lead: Option<LeadId>,
 }
 
 /// A request under way.
@@ -234,6 +235,8 @@ pub(crate) enum Kind {
     Forward(ForwardState),
     Change(ChangeState),
     List(Box<ListState>),
+    /// An exclusive write that waits for the lead.
+    Waiting(Box<WaitingWrite>),
     /// A write that reads some of its keys first.
     Prepare(Box<PrepareState>),
     Status(StatusState),
@@ -268,6 +271,7 @@ impl Kind {
             Kind::Write(write) => write.bytes,
             Kind::Forward(forward) => forward.request.bytes(),
             Kind::Read(read) => read.purpose.bytes(),
+            Kind::Waiting(write) => write.request.bytes(),
             Kind::Prepare(state) => state.writing.bytes,
             Kind::Change(_) | Kind::List(_) | Kind::Status(_) | Kind::Repair(_) | Kind::Apply => 0,
         }

@@ -203,10 +203,14 @@ impl Node {
                 if self.cx.reachable.insert(node) && (is_stranger || is_old) {
                     self.cx.tell_layouts(node);
                 }
+                self.coordinator.leads.on_connection_changed(node);
+                self.coordinator.stops.tell(&mut self.cx, node);
                 if let Some(peer) = self.cx.peers.get_mut(&node) {
                     peer.up = true;
                     peer.up_since = now;
                     peer.full = None;
+                    peer.is_known = true;
+                    peer.stopping_until = Time::default();
                     peer.stats.reconnected();
                     self.handoff.forget(node);
                     self.cx.request_bucket_table(node);
@@ -243,7 +247,7 @@ impl Node {
                 self.on_sweep();
             }
             Input::Wake => {}
-            Input::Drain => self.coordinator.drain(),
+            Input::Drain => self.coordinator.drain(&mut self.cx),
         }
         self.on_local();
         self.on_timers();
@@ -258,6 +262,8 @@ impl Node {
                 self.on_sweep();
             }
         }
+        self.on_leads();
+        self.coordinator.confirm_stops(&mut self.cx);
         self.report_expired();
         self.report_corruption();
     }

@@ -67,7 +67,7 @@ pub use maintenance::{
     RANGES_MAX, ROOTS_MAX, Reconcile, RootRequest, TombstonesRequest, VnodeTombstones,
 };
 pub use message::{
-    BucketsRequest, DecodeError, Header, KeyChange, Merge, Message, PROTOCOL_VERSION, Read,
+    BucketsRequest, DecodeError, Header, KeyChange, LeadId, Merge, Message, PROTOCOL_VERSION, Read,
     ReplicaReply, ReplicaRequest, Route, decode_value, encode_value,
 };
 #[cfg(feature = "openapi")]

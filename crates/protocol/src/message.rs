@@ -67,6 +67,21 @@ pub enum ReplicaRequest {
     Maintenance(Box<MaintenanceRequest>),
     /// A message about layouts.
     Layout(Box<LayoutRequest>),
+    /// Let the sender coordinate these exclusive writes. Reply when your own ones have ended, and
+    /// ask the sender before you begin the next one.
+    Lead(LeadId),
+    /// The sender is about to stop. Forward no more requests to it, and reply when it has answered
+    /// the earlier ones.
+    Stopping,
+}
+
+/// Names the exclusive writes that only one replica at a time coordinates.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct LeadId {
+    /// The vnode of their keys.
+    pub vnode: VnodeId,
+    /// Whether their buckets have `local_conditions`. Then each region has a lead of its own.
+    pub is_local: bool,
 }
 
 /// Asks for the bucket table.
@@ -205,6 +220,8 @@ pub enum ReplicaReply {
     },
     /// The receiver of a merge was asked to forward it, and cannot reach these replicas.
     NotPassedOn(#[serde(with = "crate::ids::node_numbers")] Vec<NodeId>),
+    /// The reply to [`ReplicaRequest::Lead`] and to [`ReplicaRequest::Stopping`].
+    Done,
 }
 
 /// Every message of the protocol, except those about certificates: those are
@@ -324,6 +341,8 @@ messages! {
     21 (id, header) => Message::Replica(id, header, ReplicaRequest::Status);
     22 (id, header, asked) => Message::Replica(id, header, ReplicaRequest::Maintenance(asked));
     23 (id, header, layout) => Message::Replica(id, header, ReplicaRequest::Layout(layout));
+    24 (id, header, lead) => Message::Replica(id, header, ReplicaRequest::Lead(lead));
+    25 (id, header) => Message::Replica(id, header, ReplicaRequest::Stopping);
 
     31 (id, reply) => Message::Reply(id, reply);
 }
@@ -339,6 +358,11 @@ fn is_of_client(kind: u8) -> bool {
 }
 
 impl Message {
+    /// What a node sends to each client before it stops. The client sends no more requests, and
+    /// closes the connection when it has all answers. No request has this id, so clients of version
+    /// 0.1 ignore the message.
+    pub const STOPPING: Message = Message::Answer(RequestId(0), Answer::Refused(Refusal::Draining));
+
     /// Encodes the message as the body of one frame.
     #[must_use]
     pub fn encode(&self) -> Bytes {

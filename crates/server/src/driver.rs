@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use quorate_gossip::Member;
 use quorate_node::{Input, Node, Output, RequestLogConfig, SmallMap, Time, unknown_level};
+use quorate_protocol::Message;
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::{CommitEvent, Storage};
 use quorate_trust::CertificateHandle;
@@ -61,6 +62,10 @@ const EVENTS_PER_TURN_MAX: usize = 1024;
 
 /// How long pending requests may take after the node was asked to stop.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// How long a node that stops waits until its QUIC clients have closed their connections. They do
+/// so after one round trip. Clients of version 0.1 never do.
+const CLIENTS_CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// While full batches of events arrive, the node postpones its own maintenance, but for no longer
 /// than this. Otherwise hints and tombstones would accumulate without bound.
@@ -310,7 +315,10 @@ impl Driver {
 
     fn is_done(&self) -> bool {
         self.stop_deadline.is_some_and(|until| {
-            (self.pending.is_empty() && self.node.in_flight() == 0) || Instant::now() >= until
+            let left = until.saturating_duration_since(Instant::now());
+            let awaits_clients = left > DRAIN_TIME_MAX - CLIENTS_CLOSE_TIME_MAX
+                && self.connections.clients().next().is_some();
+            left.is_zero() || (self.pending.is_empty() && self.node.is_drained() && !awaits_clients)
         })
     }
 
@@ -403,7 +411,8 @@ impl Driver {
         }
     }
 
-    /// Stops accepting requests, and ends the loop after the pending ones are answered.
+    /// Stops accepting requests, and tells nodes and clients to send no more. The loop ends when
+    /// they have all their answers.
     pub(super) fn drain(&mut self) {
         if self.stop_deadline.is_some() {
             return;
@@ -415,6 +424,9 @@ impl Driver {
         );
         self.stop_deadline = Some(Instant::now() + DRAIN_TIME_MAX);
         self.input(Input::Drain);
+        for id in self.connections.clients().collect::<Vec<_>>() {
+            let _ = self.send_frame(id, Message::STOPPING.encode());
+        }
         self.update_readiness();
     }
 }

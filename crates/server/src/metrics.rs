@@ -69,7 +69,7 @@ const OPERATIONS: [&str; 15] = [
     "set_throttle",
 ];
 const OUTCOMES: [&str; 4] = ["ok", "absent", "refused", "quorum_timeout"];
-const REPLICA_REQUESTS: [&str; 8] = [
+const REPLICA_REQUESTS: [&str; 10] = [
     "merge",
     "read",
     "scan",
@@ -78,6 +78,8 @@ const REPLICA_REQUESTS: [&str; 8] = [
     "status",
     "maintenance",
     "layout",
+    "lead",
+    "stopping",
 ];
 
 /// The operation of a client request: an index into [`OPERATIONS`].
@@ -489,6 +491,8 @@ impl Metrics {
             ReplicaRequest::Status => 5,
             ReplicaRequest::Maintenance(_) => 6,
             ReplicaRequest::Layout(_) => 7,
+            ReplicaRequest::Lead(_) => 8,
+            ReplicaRequest::Stopping => 9,
         };
         self.replica_requests[at].inc();
     }

@@ -17,6 +17,8 @@ pub struct Profile {
     pub changes: bool,
     /// Whether operators update the nodes to a version with a new level, and back.
     pub updates: bool,
+    /// Whether operators restart one node after the other.
+    pub restarts: bool,
     /// The number of regions.
     pub regions: usize,
     /// The number of copies of a key in each region.
@@ -41,6 +43,7 @@ impl Profile {
         losses: false,
         changes: false,
         updates: false,
+        restarts: false,
         regions: 1,
         copies: 3,
         nodes: (3, 5),
@@ -76,6 +79,14 @@ impl Profile {
         faults: false,
         ..Profile::CHANGES
     };
+    /// Like [`Profile::MOVES`], and operators restart one node after the other. So the first
+    /// replica of a key changes often. Every seed has Redis clients, whose commands must stay
+    /// exact.
+    pub const HANDOVERS: Profile = Profile {
+        name: "handovers",
+        restarts: true,
+        ..Profile::MOVES
+    };
     /// Like [`Profile::CHANGES`], and operators also update the nodes to a version with a new
     /// level, and back. At the end, they raise the level of the cluster.
     pub const UPDATES: Profile = Profile {
@@ -109,12 +120,13 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 9] = [
+    pub const ALL: [Profile; 10] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
         Profile::CHANGES,
         Profile::MOVES,
+        Profile::HANDOVERS,
         Profile::UPDATES,
         Profile::CROWD,
         Profile::REGIONS,
@@ -227,8 +239,13 @@ pub enum Mutant {
     /// Each node gets reports that all other clocks agree with its own. So a node whose clock is
     /// wrong stamps values with its own time of day (against rule R10).
     TrustOwnClock,
-    /// Every replica coordinates the writes that it gets, even if they exclude others.
+    /// Every replica coordinates the writes that it gets, even if they exclude others, and waits
+    /// for no other replica.
     CoordinateAnywhere,
+    /// A replica that becomes the first one does not wait for the writes of the one before.
+    IgnoreLeads,
+    /// A node does not tell the others that it is about to stop.
+    StopSilently,
     /// A put without a context removes the values that each replica has when the put arrives, and
     /// not only the values that its coordinator had. So two concurrent puts can remove each other
     /// (against rule R17).
@@ -246,7 +263,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// Every mutant.
-    pub const ALL: [Mutant; 38] = [
+    pub const ALL: [Mutant; 40] = [
         Mutant::DropContexts,
         Mutant::ReuseCounter,
         Mutant::AckBeforeSync,
@@ -280,6 +297,8 @@ impl Mutant {
         Mutant::OverwriteCorrupt,
         Mutant::TrustOwnClock,
         Mutant::CoordinateAnywhere,
+        Mutant::IgnoreLeads,
+        Mutant::StopSilently,
         Mutant::OverwriteEverywhere,
         Mutant::ForgetLevel,
         Mutant::LoseEnds,
@@ -293,6 +312,7 @@ impl Mutant {
         match self {
             Mutant::OverwriteCorrupt | Mutant::ForgetCommits => Profile::LOSSES,
             Mutant::ForgetLevel => Profile::UPDATES,
+            Mutant::IgnoreLeads | Mutant::StopSilently => Profile::HANDOVERS,
             Mutant::LoseMarks => Profile::REGIONS,
             _ if self.needs_layout_changes() => Profile::CHANGES,
             _ => Profile::SHORT,

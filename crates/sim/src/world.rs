@@ -15,6 +15,7 @@ mod nodes;
 mod redis;
 mod regions;
 mod requests;
+mod restarts;
 mod sales;
 mod status;
 mod typed;
@@ -158,12 +159,9 @@ enum Happening {
     /// The client that combines options sends its next request.
     Combination,
     /// A node was asked to stop. It does so if it has answered all requests.
-    Drained {
-        node: usize,
-        epoch: u64,
-        /// When it starts again.
-        restart_at: u64,
-    },
+    Drained(restarts::Stop),
+    /// An operator restarts the next node.
+    Restart,
 }
 
 /// A node of the cluster: its process, its disk and its clock.
@@ -233,6 +231,10 @@ pub(crate) struct World {
     unaware_dead: BTreeSet<usize>,
     /// When such a node last heard of it. 0 if none has.
     heard_dead_at: u64,
+    /// The node that the operator has restarted last, in the profile `handovers`.
+    restarted: Option<usize>,
+    /// When an operator last tried to change the layout.
+    applied_at: u64,
     /// The nodes that are lost for good.
     gone: BTreeSet<usize>,
     /// The time at which these nodes were lost, and the keys that were lost with them.
@@ -322,7 +324,7 @@ impl World {
         let layout = Layout::first(ClusterId(1), spec).expect("a valid layout");
         let faults = Faults::draw(profile, &mut rng);
         let late_us = faults.late_ms() * 1_000;
-        let is_calm = faults.is_none() && !profile.changes;
+        let is_calm = faults.is_none() && !profile.changes && !profile.restarts;
         let mut workload = Workload::draw(profile.operations, seed, &layout, &mut rng);
         if is_calm && workload.has_groups {
             workload.meet_batches();
@@ -337,6 +339,11 @@ impl World {
         let repairs_max = [1, 64][rng.random_range(0..2)];
         // In some seeds, a few writes are already too many for a disk that is busy.
         let disk_backlog_bytes_max = [4_000, 20_000, usize::MAX][rng.random_range(0..3)];
+        // Handovers are exact only while the other replicas accept all writes.
+        let disk_backlog_bytes_max = match profile.restarts {
+            true => usize::MAX,
+            false => disk_backlog_bytes_max,
+        };
         let nodes = nodes + profile.spares;
         // This is slow in most seeds, so that much happens while a layout changes.
         let bootstrap_bytes_per_second = match profile.changes {
@@ -350,7 +357,8 @@ impl World {
                 Corruption | LoseUnsyncedData | RecordLoss | Rollback
             )
         };
-        let may_declare_dead = profile.changes && !faults.accidents.iter().any(loses);
+        let may_declare_dead =
+            profile.changes && !profile.restarts && !faults.accidents.iter().any(loses);
         let change_gap_us = match profile.changes {
             true => rng.random_range(1_000_000..10_000_000),
             false => 0,
@@ -372,6 +380,8 @@ impl World {
             may_declare_dead,
             unaware_dead: BTreeSet::new(),
             heard_dead_at: 0,
+            restarted: None,
+            applied_at: 0,
             gone: BTreeSet::new(),
             disaster: None,
             n,
@@ -410,7 +420,8 @@ impl World {
             typed_clients: typed::TypedClients::draw(seed),
             expiring: expiring::Expiring::draw(seed),
             // Their kind is new in an update.
-            redis_clients: redis::RedisClients::draw(seed, is_calm).filter(|_| !profile.updates),
+            redis_clients: redis::RedisClients::draw(seed, is_calm, profile.restarts)
+                .filter(|_| !profile.updates),
             combinations: combinations::Combinations::draw(seed, profile.copies),
             ttl_skew_us: match expiring::is_long(seed) {
                 true => expiring::LONG_US,
@@ -454,6 +465,9 @@ impl World {
         world.plan_change();
         world.plan_update();
         world.plan_typed();
+        if profile.restarts {
+            world.plan(1_000_000, Happening::Restart);
+        }
         if world.expiring.is_some() {
             world.plan(300_000, Happening::Expiring);
         }
@@ -576,7 +590,7 @@ impl World {
             Happening::Ask { node, .. } | Happening::Leave(node, ..) => Some(*node),
             Happening::DiskDone { node, .. }
             | Happening::Wake { node, .. }
-            | Happening::Drained { node, .. }
+            | Happening::Drained(restarts::Stop { node, .. })
             | Happening::DiskHasRoom { node, .. } => Some(*node),
             _ => None,
         };
@@ -669,11 +683,8 @@ impl World {
             Happening::Expiring => self.expiring_step(),
             Happening::Redis => self.redis_step(),
             Happening::Combination => self.combinations_step(),
-            Happening::Drained {
-                node,
-                epoch,
-                restart_at,
-            } => self.stop_if_drained(node, epoch, restart_at),
+            Happening::Drained(stop) => self.stop_if_drained(stop),
+            Happening::Restart => self.restart_next(),
             Happening::AskStatus => self.ask_status(),
             Happening::HostStats => self.send_host_stats_to_all(),
             Happening::SetClock(node) => {

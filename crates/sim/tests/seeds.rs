@@ -79,6 +79,12 @@ fn seeds_with_changes_of_the_layout_hold() {
 }
 
 #[test]
+fn seeds_with_handovers_hold() {
+    let sometimes = ["restart", "LayoutComplete", "LeadTaken"];
+    hold((0..20).map(|seed| (seed, Profile::HANDOVERS)), &sometimes);
+}
+
+#[test]
 fn seeds_with_updates_hold() {
     let sometimes = ["other version", "upgrade", "too old for its cluster"];
     // In seed 83, a node of the old version hears of the new level.
@@ -157,6 +163,8 @@ test_mutants! {
         OverwriteCorrupt
         TrustOwnClock
         CoordinateAnywhere
+        IgnoreLeads
+        StopSilently
         OverwriteEverywhere
         ForgetLevel
         LoseEnds

@@ -33,6 +33,7 @@ mod regions;
 mod releases;
 mod reopening;
 mod repair;
+mod restarts;
 mod traffic;
 mod transfer;
 mod ttl;

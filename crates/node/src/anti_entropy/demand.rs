@@ -154,7 +154,7 @@ impl AntiEntropy {
         cost: Repaired,
     ) {
         if cost.broken == 0 {
-            self.found_equal(cx, exchange.vnode, exchange.peer);
+            self.found_equal(cx, (exchange.vnode, exchange.peer), exchange.began);
             self.retry_soon(cx.now);
         }
         self.check_soon(cx.now);
@@ -174,8 +174,13 @@ impl AntiEntropy {
         self.reply_to_demands(cx);
     }
 
-    /// Notes that this node and another one have the same data for a vnode.
-    pub(crate) fn found_equal(&mut self, cx: &mut NodeContext, vnode: VnodeId, peer: NodeId) {
+    /// Notes that this node and another one have all data that either had of a vnode at `began`.
+    pub(crate) fn found_equal(
+        &mut self,
+        cx: &mut NodeContext,
+        (vnode, peer): (VnodeId, NodeId),
+        began: Time,
+    ) {
         // Do not count the whole region as compared if this vnode is still to be compared with a
         // node there.
         let region = cx.region_of(peer);
@@ -183,6 +188,6 @@ impl AntiEntropy {
         if !self.is_due(vnode, is_there) {
             cx.compared_with(vnode, peer);
         }
-        cx.last_equal_at.insert((vnode, peer), cx.now);
+        cx.last_equal_at.insert((vnode, peer), began);
     }
 }

@@ -35,6 +35,7 @@ use crate::context::pending_requests::Purpose;
 use crate::replica::encoded;
 use crate::replica::trees::Differing;
 use crate::small_map::SmallMap;
+use crate::time::Time;
 
 /// The most ranges in one request. For each range, the answer has up to 256 hashes or 64 keys. In
 /// total, these are about 80 KB of hashes, or 1 MB of keys if all have the maximum length.
@@ -47,6 +48,7 @@ const BYTES_AT_ONCE: usize = 256 * 1024;
 pub(crate) struct Exchange {
     pub(crate) vnode: VnodeId,
     pub(crate) peer: NodeId,
+    pub(crate) began: Time,
     pub(crate) step: Step,
     /// The answer of each side in this step.
     answers: SmallMap<NodeId, MaintenanceReply>,
@@ -105,10 +107,11 @@ pub(crate) enum Step {
 }
 
 impl Exchange {
-    pub(crate) fn new(vnode: VnodeId, peer: NodeId) -> Exchange {
+    pub(crate) fn new(vnode: VnodeId, peer: NodeId, began: Time) -> Exchange {
         Exchange {
             vnode,
             peer,
+            began,
             step: Step::Root,
             answers: SmallMap::new(),
             adopts: false,

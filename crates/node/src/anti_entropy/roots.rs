@@ -34,6 +34,7 @@ pub(crate) struct Roots {
 
 #[derive(Debug)]
 struct Comparison {
+    began: Time,
     vnodes: Vec<VnodeId>,
     answers: SmallMap<NodeId, Vec<Option<u128>>>,
 }
@@ -110,6 +111,7 @@ impl AntiEntropy {
     fn ask_for_roots(&mut self, cx: &mut NodeContext, peer: NodeId, vnodes: Vec<VnodeId>) {
         let asked = MaintenanceRequest::Roots(vnodes.clone());
         let comparison = Comparison {
+            began: cx.now,
             vnodes,
             answers: SmallMap::new(),
         };
@@ -162,7 +164,7 @@ impl AntiEntropy {
                     exchanges: 1,
                     ..Repaired::default()
                 });
-                self.found_equal(cx, *vnode, peer);
+                self.found_equal(cx, (*vnode, peer), comparison.began);
                 cx.emit(Event::Exchanged);
             } else {
                 // If one side could not send its root, the exchange asks for it again.

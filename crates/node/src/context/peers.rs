@@ -18,6 +18,10 @@ use crate::context::NodeContext;
 use crate::host_stats::Full;
 use crate::small_map::SmallMap;
 
+/// How long an exclusive write waits for the connection to a replica that probably runs. Running
+/// nodes connect much sooner.
+pub(crate) const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
+
 impl NodeContext {
     /// Whether a node can be asked. This node itself can, unless its disk has failed.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
@@ -25,6 +29,19 @@ impl NodeContext {
             return self.replica.disk_failure().is_none();
         }
         self.peers.get(&node).is_some_and(|p| p.up)
+    }
+
+    /// Whether another node has said that it is about to stop.
+    pub(crate) fn is_stopping(&self, node: NodeId) -> bool {
+        let peer = self.peers.get(&node);
+        peer.is_some_and(|peer| peer.stopping_until > self.now)
+    }
+
+    /// Whether this node has just started, and has not been connected to this other node yet.
+    pub(crate) fn may_connect_soon(&self, node: NodeId) -> bool {
+        let is_new = self.peers.get(&node).is_some_and(|peer| !peer.is_known);
+        let uptime = self.started_at.map(|at| self.now.since(at));
+        is_new && uptime < Some(CONNECT_TIME_MAX)
     }
 
     /// The reachable nodes, including this one.

@@ -28,7 +28,7 @@ impl NodeContext {
             None => {
                 let merged = self.replica.merge(merge);
                 if let Err(Refusal::Overloaded | Refusal::DiskFull { .. }) = merged {
-                    self.refused_merge_at.insert(merge.vnode, self.now);
+                    self.missed_writes_at.insert(merge.vnode, self.now);
                 }
                 merged
             }

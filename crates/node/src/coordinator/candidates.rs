@@ -18,11 +18,10 @@ use crate::coordinator::plan::Exclusive;
 ///   replica that answers fastest does.
 /// - An exclusive write goes to the first node of the preference list that is up. All nodes choose
 ///   the same one, so that it can detect conflicts. In a bucket with `local_conditions`, all nodes
-///   of a region do.
+///   of a region do. A node that is about to stop comes last.
 /// - This node is the last choice for writes that it would refuse, because its disk is nearly full
 ///   or too slow, or because its clock is wrong. But it passes on only the exclusive writes that it
-///   would refuse from any sender. Otherwise, two nodes would coordinate exclusive writes of the
-///   same key.
+///   would refuse from any sender. Otherwise, the lead would change all the time.
 pub(crate) fn candidates(
     cx: &NodeContext,
     request: &Request,
@@ -46,7 +45,7 @@ pub(crate) fn candidates(
             up.retain(|replica| is_here(replica));
         }
         let mut nodes: Vec<NodeId> = up.iter().map(|replica| replica.node).collect();
-        nodes.sort_by_key(|node| *node == me && always_refuses);
+        nodes.sort_by_key(|node| (cx.is_stopping(*node), *node == me && always_refuses));
         return nodes;
     }
     let lacks_room = request.is_write() && cx.replica.check_room().is_err();

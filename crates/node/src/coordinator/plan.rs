@@ -96,8 +96,9 @@ pub(crate) fn purpose_of(get: &Get, target: &Target) -> Result<Purpose, Refusal>
 ///
 /// Only the replica that makes a write can check and write in one step. So all nodes send the
 /// exclusive writes of a key to the same coordinator: the first node of its preference list that is
-/// up. If nodes disagree about which nodes are up, or about the layout, two coordinators may accept
-/// conflicting writes. To prevent that, Quorate would need consensus.
+/// up. If nodes disagree about which one that is, only one has the lead (`leads`). Only
+/// coordinators that cannot reach each other may accept conflicting writes. To prevent that,
+/// Quorate would need consensus.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Exclusive {
     /// Whether it adds data. A node whose disk is nearly full refuses such writes.
@@ -169,6 +170,10 @@ impl PlannedKey {
                 let is_blind = change.operations.iter().all(Operation::is_blind);
                 let is_behind = has_commands && cx.may_lack_exclusive_writes(&target);
                 (!is_blind || condition.is_some(), is_behind)
+            }
+            // Another replica may have had the lead, and stored a value that this one lacks.
+            _ if condition == Some(Condition::Unchanged) => {
+                (false, cx.may_lack_exclusive_writes(&target))
             }
             _ => (
                 false,

@@ -326,7 +326,11 @@ impl Coordinator {
                 self.advance_status(cx, id);
             }
             // `membership` gets the replies about layouts.
-            Kind::Apply | Kind::Forward(_) | Kind::Repair(_) | Kind::Prepare(_) => {}
+            Kind::Apply
+            | Kind::Forward(_)
+            | Kind::Repair(_)
+            | Kind::Prepare(_)
+            | Kind::Waiting(_) => {}
         }
     }
 
@@ -387,7 +391,7 @@ impl Coordinator {
                     self.advance_status(cx, id);
                 }
                 // The reads before a write notice the loss themselves.
-                Kind::Apply | Kind::Forward(_) | Kind::Prepare(_) => {}
+                Kind::Apply | Kind::Forward(_) | Kind::Prepare(_) | Kind::Waiting(_) => {}
             }
         }
     }

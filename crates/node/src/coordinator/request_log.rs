@@ -118,6 +118,10 @@ fn about(kind: &Kind) -> Option<(&'static str, &str, &str)> {
             let (bucket, key) = forward.request.target()?;
             Some((forward.request.name(), bucket, key))
         }
+        Kind::Waiting(write) => {
+            let (bucket, key) = write.request.target()?;
+            Some((write.request.name(), bucket, key))
+        }
         Kind::Prepare(state) => {
             let target = state.writing.target();
             Some((state.writing.operation, &target.bucket, &target.key))
@@ -143,5 +147,6 @@ pub fn words_of(reply: &ReplicaReply) -> &'static str {
         ReplicaReply::Maintenance(_) => "maintenance",
         ReplicaReply::Layout(_) => "layouts",
         ReplicaReply::NotPassedOn(_) => "not passed on",
+        ReplicaReply::Done => "done",
     }
 }

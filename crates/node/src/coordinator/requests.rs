@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_protocol::{
-    Answer, Explanation, Header, Message, RESERVED_PREFIX, Refusal, Request, RequestId,
+    Answer, Explanation, Header, LeadId, Message, RESERVED_PREFIX, Refusal, Request, RequestId,
 };
 use quorate_ring::NodeId;
 
@@ -17,6 +17,7 @@ use crate::coordinator::accept::Terms;
 use crate::coordinator::candidates::candidates;
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::{ForwardState, Step};
+use crate::coordinator::leads::WaitingWrite;
 use crate::coordinator::plan::{
     Decoded, Exclusive, PlannedKey, Writing, decode_operations, purpose_of,
 };
@@ -48,6 +49,29 @@ impl Coordinator {
             return Ok(());
         }
         let accepted = self.admit(cx, reply_to, &header, &request)?;
+        self.route(cx, accepted, header, request)
+    }
+
+    /// Answers a request that could not begin.
+    pub(crate) fn refuse(cx: &mut NodeContext, reply_to: ReplyTo, refusal: Refusal) {
+        match refusal {
+            Refusal::Unavailable { .. } => cx.emit(Event::Unavailable),
+            Refusal::DiskFull { .. } => cx.emit(Event::DiskFull),
+            _ => {}
+        }
+        cx.answer(reply_to, Answer::Refused(refusal));
+    }
+
+    /// Coordinates an accepted request, forwards it, or lets it wait for the lead.
+    /// `accepted` names a lead if the request has waited for it.
+    pub(crate) fn route(
+        &mut self,
+        cx: &mut NodeContext,
+        mut accepted: Accepted,
+        header: Header,
+        request: Request,
+    ) -> Result<(), Refusal> {
+        let awaited_lead = accepted.lead.take();
         let Some((bucket, key)) = request.target() else {
             return self.serve(cx, accepted, request);
         };
@@ -73,17 +97,34 @@ impl Coordinator {
         // values, or may soon delete values that only they have.
         let replicas = policy.placement.readers(target.vnode.partition);
         let me = cx.config.me;
+        let nodes = || replicas.iter().map(|replica| replica.node);
         let candidates = if header.forwarded {
             // The sender has chosen this node. Do not forward the request again, because it could
             // go round in a circle.
-            let nodes = replicas.iter().map(|r| r.node);
-            nodes.filter(|n| *n == me).collect()
+            nodes().filter(|n| *n == me).collect()
         } else {
             candidates(cx, &request, exclusive, &target)
         };
         let decoded = (request, operations);
         match candidates.first() {
             Some(first) if *first == me && exclusive.is_some() => {
+                if decoded.0.is_write() {
+                    let lead = LeadId {
+                        vnode: target.vnode,
+                        is_local: policy.local_conditions,
+                    };
+                    if awaited_lead != Some(lead) && !self.leads.is_free(lead) {
+                        let request = decoded.0;
+                        let write = WaitingWrite {
+                            lead,
+                            header,
+                            request,
+                        };
+                        self.start(cx, accepted, Kind::Waiting(Box::new(write)));
+                        return Ok(());
+                    }
+                    accepted.lead = Some(lead);
+                }
                 self.coordinate_in_turn(cx, (accepted, header), target, session, decoded)
             }
             Some(first) if *first == me => self.coordinate(cx, accepted, target, session, decoded),
@@ -95,13 +136,17 @@ impl Coordinator {
             None if header.forwarded => Err(Refusal::WrongLayout {
                 version: cx.layouts.version(),
             }),
+            // This node has just started. A replica that it does not reach yet may have the lead.
+            None if exclusive.is_some() && nodes().any(|node| cx.may_connect_soon(node)) => {
+                Err(cx.no_replica_in_reach(nodes()))
+            }
             None if Self::is_sloppy(&decoded.0, &policy) && policy.placement.may_store() => {
                 // No replica that may coordinate is reachable. So this node coordinates the
                 // request, as a fallback.
                 cx.emit(Event::FallbackCoordinated);
                 self.coordinate(cx, accepted, target, session, decoded)
             }
-            None => Err(cx.no_replica_in_reach(replicas.iter().map(|replica| replica.node))),
+            None => Err(cx.no_replica_in_reach(nodes())),
         }
     }
 
@@ -113,7 +158,7 @@ impl Coordinator {
         header: &Header,
         request: &Request,
     ) -> Result<Accepted, Refusal> {
-        if self.is_draining {
+        if self.is_draining() {
             return Err(Refusal::Draining);
         }
         let timeout = self.check(cx, header, request)?;
@@ -124,6 +169,7 @@ impl Coordinator {
             explain_log: None,
             trace: header.trace,
             limited_to: header.limited_to.clone(),
+            lead: None,
         })
     }
 
@@ -242,7 +288,7 @@ impl Coordinator {
                 return self.coordinate_forwarded(cx, id);
             }
             let peer = cx.peers.get_mut(&node);
-            if let Some(peer) = peer.filter(|peer| peer.up) {
+            if let Some(peer) = peer.filter(|peer| peer.up && peer.stopping_until <= now) {
                 forward.sent_at = now;
                 peer.stats.asked(now, id, forward.rpc_kind());
                 let header = Header {
@@ -391,6 +437,7 @@ impl Coordinator {
     ) -> RequestId {
         let id = cx.fresh_id();
         self.timers.insert((accepted.deadline, id, Timer::Deadline));
+        self.leads.begun(id, &accepted, &kind);
         let state = RequestState {
             accepted,
             kind,
@@ -432,6 +479,7 @@ impl Coordinator {
         }
         let primaries = self.unreachable_primaries(cx, &target);
         let mut state = WriteState::new(&writing, terms);
+        state.is_exclusive = accepted.lead.is_some();
         let terms = &state.terms;
         let write = VnodeWrite {
             hint_for: primaries
@@ -489,7 +537,9 @@ impl Coordinator {
         // This node comes first, because reading its own record costs no message.
         let mut candidates = vec![cx.config.me];
         candidates.extend(cx.ranked(replicas, RpcKind::Read));
-        let sloppy = needed.sloppy;
+        // A fallback lacks the writes of the replica that had the lead before.
+        let needs_primaries = accepted.lead.is_some() && cx.check_reachable(&needed.r).is_ok();
+        let sloppy = needed.sloppy && !needs_primaries;
         let mut state = ReadState::new(target, needed, candidates, purpose);
         if sloppy {
             let mut fallbacks = placement.fallbacks(partition).to_vec();

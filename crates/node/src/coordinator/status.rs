@@ -80,6 +80,7 @@ impl Coordinator {
             .map(|(node, _)| *node)
             .collect();
         let accepted = Accepted {
+            lead: None,
             reply_to,
             began: now,
             deadline: now.after(accept::timeout(header, limits)?.min(TIMEOUT)),

@@ -23,6 +23,7 @@ use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::{QuorumFailure, QuorumState};
 use crate::cluster::target::Target;
 use crate::context::{Local, NodeContext, ReplyTo};
+use crate::coordinator::leads::WaitingWrite;
 use crate::coordinator::prepare::{Found, KeyRead};
 use crate::coordinator::read::{Ask, ReadTerms};
 use crate::coordinator::sloppy::explain_fallback;
@@ -259,6 +260,7 @@ impl Coordinator {
             self.follow_ups.retain(|_, (of, _)| *of != id);
         }
         self.bytes_in_flight -= state.kind.bytes();
+        self.leads.ended(id, &state.accepted, &state.kind);
         if let Kind::Write(write) = &state.kind {
             self.hint_writes -= write.hints_outstanding();
         }
@@ -272,6 +274,7 @@ impl Coordinator {
             Kind::List(_) => Some((list_escalates_at, Timer::Escalation)),
             Kind::Write(write) => write.relays_due.map(|at| (at, Timer::Relay)),
             Kind::Prepare(_)
+            | Kind::Waiting(_)
             | Kind::Change(_)
             | Kind::Status(_)
             | Kind::Repair(_)
@@ -344,7 +347,7 @@ impl Coordinator {
     pub(crate) fn abandon(&mut self, cx: &mut NodeContext, is_gone: impl Fn(ReplyTo) -> bool) {
         self.turns.abandon(&is_gone);
         let may_end = |state: &RequestState| match &state.kind {
-            Kind::Write(_) | Kind::Forward(_) | Kind::Prepare(_) => true,
+            Kind::Write(_) | Kind::Forward(_) | Kind::Prepare(_) | Kind::Waiting(_) => true,
             // The reads before a write end with it.
             Kind::Read(read) => read.purpose.belongs_to().is_none(),
             Kind::List(list) => list.change.is_none(),
@@ -392,6 +395,7 @@ impl Coordinator {
                 let answer = write.without_quorum(QuorumFailure::TimedOut);
                 self.finish(cx, id, answer);
             }
+            (Timer::Deadline, Kind::Waiting(_)) => self.finish(cx, id, WaitingWrite::timeout()),
             // Its reads have the same deadline, and say which replicas have not answered.
             (Timer::Deadline, Kind::Prepare(_)) => {}
             (Timer::Deadline, Kind::Read(read)) => {

@@ -56,6 +56,11 @@ struct Waiting {
 }
 
 impl Turns {
+    /// Whether no client has a turn. Then no request waits for one.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_key.is_empty()
+    }
+
     /// Forgets the requests whose clients are gone.
     pub(crate) fn abandon(&mut self, is_gone: impl Fn(ReplyTo) -> bool) {
         for turn in self.by_key.values_mut() {

@@ -74,6 +74,8 @@ pub(crate) struct WriteState {
     pub(crate) operation: &'static str,
     /// Whether the write has a condition.
     pub(crate) is_conditional: bool,
+    /// Whether the write needs the lead. See `leads`.
+    pub(crate) is_exclusive: bool,
     /// How many bytes of memory the request holds.
     pub(crate) bytes: usize,
     /// The fallbacks that store hints for primaries that did not accept the write.
@@ -148,6 +150,7 @@ impl WriteState {
             terms,
             operation: writing.operation,
             is_conditional: writing.keys.iter().any(|key| key.plan.condition.is_some()),
+            is_exclusive: false,
             bytes: writing.bytes,
             keys: writing.keys.iter().map(KeyState::new).collect(),
             written_ms: 0,
@@ -337,6 +340,14 @@ impl WriteState {
         let has = |n: NodeId| self.has_acknowledged(n);
         let failed = |n: NodeId| self.has_failed(n);
         let w = self.fallbacks.quorum_state(&self.terms.w, has, failed);
+        // The replica that takes the lead next reads from primaries. So fallbacks count for an
+        // exclusive write only if the primaries cannot meet its quorum.
+        let w = match self.is_exclusive {
+            true if self.terms.w.quorum_state(has, failed) == QuorumState::Pending => {
+                QuorumState::Pending
+            }
+            _ => w,
+        };
         let pw = self.terms.pw.quorum_state(has, failed);
         // A replica that acknowledged without a sync will not report the sync later.
         let dw = self.fallbacks.quorum_state(

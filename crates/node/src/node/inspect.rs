@@ -35,6 +35,13 @@ impl Node {
         self.coordinator.in_flight()
     }
 
+    /// Whether the node was told to [drain](Input::Drain), has answered all requests, and all other
+    /// nodes have confirmed that they forward no more.
+    #[must_use]
+    pub fn is_drained(&self) -> bool {
+        self.coordinator.is_drained()
+    }
+
     /// Whether no work is under way or scheduled. Scheduled maintenance and the next comparison of
     /// bucket tables do not count. For tests.
     #[must_use]

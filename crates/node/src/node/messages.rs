@@ -170,6 +170,18 @@ impl Node {
             }
             ReplicaRequest::Maintenance(asked) => self.on_maintenance_asked(waiter, *asked),
             ReplicaRequest::Layout(asked) => self.on_layout_asked(waiter, *asked),
+            ReplicaRequest::Lead(lead) => {
+                if let Waiter::Peer(from, id) = waiter {
+                    self.coordinator
+                        .leads
+                        .on_asked(&mut self.cx, from, (id, lead));
+                }
+            }
+            ReplicaRequest::Stopping => {
+                if let Waiter::Peer(from, id) = waiter {
+                    self.coordinator.on_stopping(&mut self.cx, from, id);
+                }
+            }
             ReplicaRequest::Scan(_) => unreachable!("the callers pass scans to `on_scan`"),
             ReplicaRequest::Status => {
                 let status = ReplicaReply::Status(Box::new(self.own_status()));
@@ -265,6 +277,11 @@ impl Node {
             self.membership.on_table_compared(from, id);
             return self.handle_parked();
         }
+        // Version 0.1 refuses the messages about leads and stops, because it cannot read them.
+        if let ReplicaReply::Done | ReplicaReply::Refused(Refusal::Impossible(_)) = reply {
+            self.coordinator.leads.on_reply(from, id);
+            self.coordinator.stops.on_reply(from, id);
+        }
         if let ReplicaReply::Layout(reply) = reply {
             return self.on_layout_reply(from, id, *reply);
         }
@@ -285,6 +302,11 @@ impl Node {
 
     /// A node went down. Requests do not wait for it any longer.
     pub(crate) fn on_down(&mut self, node: NodeId) {
+        if let Some(peer) = self.cx.peers.get_mut(&node) {
+            peer.is_known = true;
+        }
+        self.coordinator.leads.on_connection_changed(node);
+        self.coordinator.stops.on_down(node);
         // A proposer can be waiting for a node that is not a peer, because no live layout contains
         // it yet.
         self.membership.on_node_lost(&mut self.cx, node);

@@ -7,10 +7,9 @@ use quorate_protocol::{
     Answer, Description, Header, MaintenanceStatus, NodeStatus, Refusal, Request,
 };
 
-use crate::api::Event;
 use crate::cluster::clocks::ClockState;
 use crate::context::ReplyTo;
-use crate::coordinator::Timer;
+use crate::coordinator::{Coordinator, Timer};
 use crate::levels::newest;
 use crate::node::Node;
 
@@ -45,12 +44,19 @@ impl Node {
                 .accept(&mut self.cx, reply_to, header, request),
         };
         if let Err(refusal) = begun {
-            match refusal {
-                Refusal::Unavailable { .. } => self.cx.emit(Event::Unavailable),
-                Refusal::DiskFull { .. } => self.cx.emit(Event::DiskFull),
-                _ => {}
+            Coordinator::refuse(&mut self.cx, reply_to, refusal);
+        }
+    }
+
+    /// Grants and takes the lead for exclusive writes. With a new lead, writes read their keys
+    /// first, until this node has compared its replica with the others.
+    pub(crate) fn on_leads(&mut self) {
+        while let Some(new) = self.coordinator.advance_leads(&mut self.cx) {
+            for vnode in new {
+                self.anti_entropy
+                    .compare_with_neighbours(&mut self.cx, vnode);
             }
-            self.cx.answer(reply_to, Answer::Refused(refusal));
+            self.on_local();
         }
     }
 

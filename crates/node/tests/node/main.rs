@@ -33,6 +33,7 @@ mod interleavings;
 mod lag;
 mod layers;
 mod layouts;
+mod leads;
 mod levels;
 mod limits;
 mod listing;

@@ -176,12 +176,12 @@ variants! {
         Draining DiskFailed WrongLayout Corrupt NotAllowed SiblingsTooLarge ConditionFailed Conflict
         NotFound BucketChanged DiskFull HintsFull SessionNotSatisfied ReadFailed ClockOff
         Recovering;
-    ReplicaRequest: Merge Read Scan Bucket Buckets Status Maintenance Layout;
+    ReplicaRequest: Merge Read Scan Bucket Buckets Status Maintenance Layout Lead Stopping;
     LayoutRequest: Tell Prepare Accept Name;
     MaintenanceRequest: CommitReport Root Parts Tombstones Reconcile DotStatuses ConfirmTombstones
         PurgeTombstones Repair Roots;
     ReplicaReply: Merged Record Digest Scanned Bucket Buckets Status Incomplete NotPassedOn Refused
-        Maintenance Layout;
+        Maintenance Layout Done;
     LayoutReply: State Promised Accepted Rejected Named;
     MaintenanceReply: Known Root Roots Parts Tombstones Records DotStatuses TombstonesConfirmed
         TombstonesPurged Repaired;

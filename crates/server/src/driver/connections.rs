@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use quorate_node::{Input, SmallMap};
+use quorate_protocol::Message;
 use quorate_ring::NodeId;
 use quorate_transport::{CloseReason, Identity, Sender};
 
@@ -65,10 +66,17 @@ impl Connections {
 
     /// The number of connections with nodes, and the number of connections with clients.
     pub(super) fn counts(&self) -> (usize, usize) {
-        let is_client =
-            |link: &&Link| matches!(link.direction, Direction::Accepted(Identity::Client(_)));
-        let clients = self.links.values().filter(is_client).count();
+        let clients = self.clients().count();
         (self.links.len() - clients, clients)
+    }
+
+    /// The connections with clients.
+    pub(super) fn clients(&self) -> impl Iterator<Item = ConnectionId> {
+        let clients = self
+            .links
+            .iter()
+            .filter(|(_, link)| is_client(&link.direction));
+        clients.map(|(id, _)| *id)
     }
 
     /// Sends further answers to the peer on the given connection, which must be open.
@@ -137,10 +145,18 @@ impl Connections {
     }
 }
 
+fn is_client(direction: &Direction) -> bool {
+    matches!(direction, Direction::Accepted(Identity::Client(_)))
+}
+
 impl Driver {
     pub(super) fn on_connection(&mut self, id: ConnectionId, direction: Direction, sender: Sender) {
         let Direction::Dialled(node) = direction else {
+            let is_too_late = self.stop_deadline.is_some() && is_client(&direction);
             self.connections.insert(id, direction, sender);
+            if is_too_late {
+                let _ = self.send_frame(id, Message::STOPPING.encode());
+            }
             if self.is_starting {
                 self.update_readiness();
             }

@@ -30,6 +30,9 @@ event_metrics! {
         "Requests that were forwarded to a replica of their key";
     ForwardedAgain => "forwarded_again",
         "Times that a forwarded request was retried at another node";
+    LeadTaken => "leads_taken",
+        "Times that this node began to coordinate the conditional writes and Redis commands of a \
+         partition";
     DigestMismatch => "digest_mismatches",
         "Reads for which replicas returned different values";
     ReadRepair => "read_repairs",

@@ -313,6 +313,8 @@ fn request_name(request: &ReplicaRequest) -> &'static str {
         ReplicaRequest::Bucket(_) => "join a bucket",
         ReplicaRequest::Buckets(_) => "tell the buckets",
         ReplicaRequest::Status => "tell the status",
+        ReplicaRequest::Lead(_) => "grant the lead",
+        ReplicaRequest::Stopping => "confirm a stop",
         ReplicaRequest::Maintenance(maintenance) => maintenance.name(),
         ReplicaRequest::Layout(layout) => layout.name(),
     }

@@ -26,35 +26,6 @@ impl World {
         self.note(b"crash", i, keep);
     }
 
-    /// Ends the process of a node that was asked to stop, once it has answered all requests.
-    /// Before, it writes and syncs everything.
-    pub(super) fn stop_if_drained(&mut self, i: usize, epoch: u64, restart_at: u64) {
-        let Some(node) = self.slots[i].node.as_ref() else {
-            return;
-        };
-        if self.slots[i].epoch != epoch {
-            return;
-        }
-        if node.in_flight() > 0 {
-            let again = Happening::Drained {
-                node: i,
-                epoch,
-                restart_at,
-            };
-            return self.plan(CONNECTION_CHECK_US, again);
-        }
-        self.check_all_answered(Some(i));
-        let disk = &self.slots[i].disk;
-        disk.sync_up_to(disk.pending().last);
-        self.crash(i, !self.faults.os_durability);
-        // Once the faults have ended, it starts again at once.
-        let delay = match self.healing {
-            true => 0,
-            false => restart_at.saturating_sub(self.now),
-        };
-        self.plan(delay, Happening::Start(i));
-    }
-
     pub(super) fn resume(&mut self, i: usize) {
         self.slots[i].paused = false;
         for happening in std::mem::take(&mut self.slots[i].missed) {
@@ -91,17 +62,7 @@ impl World {
                 "crash"
             }
             Accident::Stop => {
-                if let Some(epoch) = self.running_epoch(victim)
-                    && !self.slots[victim].paused
-                {
-                    self.input(victim, Input::Drain);
-                    let stop = Happening::Drained {
-                        node: victim,
-                        epoch,
-                        restart_at: self.now + while_us,
-                    };
-                    self.plan(0, stop);
-                }
+                self.ask_to_stop(victim, while_us);
                 "stop"
             }
             Accident::PowerLoss => {

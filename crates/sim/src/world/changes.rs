@@ -24,6 +24,10 @@ impl World {
     /// replaces one, changes a weight, or changes many nodes at once. Sometimes two operators do
     /// this at the same time, or while another change is under way.
     pub(super) fn change(&mut self) {
+        if self.profile.restarts && !self.is_operator_free() {
+            return self.plan(CONNECTION_CHECK_US, Happening::Change);
+        }
+        self.applied_at = self.now;
         if self.has_lost_members() {
             self.force_layout();
             return self.plan(FORCE_EVERY_US, Happening::Change);

@@ -78,6 +78,14 @@ impl World {
                 self.send(to, from, Message::Reply(id, merged));
                 return None;
             }
+            (
+                Some(Mutant::CoordinateAnywhere | Mutant::IgnoreLeads),
+                Message::Replica(id, _, ReplicaRequest::Lead(_)),
+            )
+            | (Some(Mutant::StopSilently), Message::Replica(id, _, ReplicaRequest::Stopping)) => {
+                self.send(to, from, Message::Reply(id, ReplicaReply::Done));
+                return None;
+            }
             (Some(Mutant::IgnoreBucketDrops), Message::Reply(id, ReplicaReply::Buckets(_)))
                 if !self.healing =>
             {

@@ -17,7 +17,8 @@
 //!   through one replica alone. The others may delete its data meanwhile, and must get it back.
 //!
 //! Without faults, each number of a `sum` is returned once in each region, and each script succeeds
-//! at once, although the clocks of the nodes differ.
+//! at once, although the clocks of the nodes differ. Numbers are also returned once while the
+//! layout changes, and while operators restart nodes. No command at another node may fail then.
 
 use quorate_crdt::redis::{KeyCommand, RedisValue, Reply};
 use quorate_crdt::{Operation, Value};
@@ -70,6 +71,8 @@ struct Sent {
     /// The node that was asked, and its region.
     node: usize,
     region: &'static str,
+    /// Whether it must not fail because of a restart.
+    must_succeed: bool,
     /// The first number in the replies.
     number: Option<i64>,
     /// Whether a read or a write of its key went to a fallback while it was under way.
@@ -94,6 +97,8 @@ pub(super) struct RedisClients {
     /// Whether each `DEL` hides earlier values, even if it has found none. That is so with several
     /// regions, unless a disk was full. It is known at the end of the run.
     all_deletes_hide: bool,
+    /// Whether most commands add to a `sum`, so that several are under way at any time.
+    counts_fast: bool,
     gap_us: u64,
     sent: Vec<Sent>,
     script: Script,
@@ -130,12 +135,16 @@ impl Sent {
 }
 
 impl RedisClients {
-    /// Creates the clients, if the seed has this workload.
-    pub(super) fn draw(seed: u64, is_calm: bool) -> Option<Self> {
+    /// Creates the clients, if the seed has this workload. Every seed has it if `counts_fast`.
+    pub(super) fn draw(seed: u64, is_calm: bool, counts_fast: bool) -> Option<Self> {
         let mut rng = ChaCha12Rng::seed_from_u64(seed);
         rng.set_stream(7);
-        rng.random_bool(1.0 / 3.0).then(|| RedisClients {
-            gap_us: [20_000, 150_000][rng.random_range(0..2)],
+        (rng.random_bool(1.0 / 3.0) || counts_fast).then(|| RedisClients {
+            gap_us: match counts_fast {
+                true => 10_000,
+                false => [20_000, 150_000][rng.random_range(0..2)],
+            },
+            counts_fast,
             sent: Vec::new(),
             is_calm,
             all_deletes_hide: false,
@@ -161,6 +170,9 @@ impl RedisClients {
         }
         let rng = &mut self.rng;
         let mut purpose = ["sum", "session", "text", "limit", "script"][rng.random_range(0..5)];
+        if self.counts_fast && rng.random_bool(0.8) {
+            purpose = "sum";
+        }
         if purpose == "script" && now <= self.script.end {
             purpose = "limit";
         }
@@ -376,10 +388,14 @@ impl World {
 
     fn send_redis(&mut self, node: usize, key: String, what: What, request: Request) {
         let (now, is_asked) = (self.now, self.slots[node].node.is_some());
+        let must_succeed = self.must_serve(node) && what != What::CreateBucket;
         let Some(clients) = &mut self.redis_clients else {
             return;
         };
-        let timeout_ms = clients.rng.random_range(200..TIMEOUT_MS_MAX);
+        let timeout_ms = match must_succeed {
+            true => TIMEOUT_MS_MAX,
+            false => clients.rng.random_range(200..TIMEOUT_MS_MAX),
+        };
         let caller = Caller(CALLERS + clients.sent.len() as u64);
         let end = now + u64::from(timeout_ms) * 1_000 + CLIENT_SLACK_US + 2 * self.late_us;
         if key.starts_with("script") {
@@ -397,6 +413,7 @@ impl World {
             },
             node,
             region: regions::region_of(node, self.profile.regions),
+            must_succeed,
             number: None,
             read_fallback: false,
             wrote_fallback: false,
@@ -462,6 +479,11 @@ impl World {
             return true;
         };
         sent.outcome = answer.into();
+        let is_elsewhere = sent.must_succeed && self.restarted != Some(sent.node);
+        if is_elsewhere && restarts::is_failure_of_restart(answer) {
+            let failure = format!("{sent:?} failed during a restart, at {now}: {answer:?}");
+            self.violations.push(failure);
+        }
         if sent.outcome != Outcome::Unknown {
             sent.end = now;
         }
@@ -500,7 +522,9 @@ impl World {
         let was_full = self.accidents.contains_key("full disk");
         clients.all_deletes_hide = self.profile.regions > 1 && !was_full;
         let mut found = Vec::new();
-        if self.is_calm {
+        // Nodes that are declared dead count as a fault.
+        let are_healthy = !self.profile.faults && self.losses.is_empty() && self.gone.is_empty();
+        if self.is_calm || are_healthy {
             found.extend(clients.check_numbers());
         }
         if self.disaster.is_some() || !self.clocks_jumped.is_empty() {

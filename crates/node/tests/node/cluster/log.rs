@@ -212,6 +212,12 @@ impl Cluster {
             Message::Replica(id, _, ReplicaRequest::Buckets(_)) => {
                 format!("{} your buckets?", self.id(*id))
             }
+            Message::Replica(id, _, ReplicaRequest::Lead(_)) => {
+                format!("{} may I lead?", self.id(*id))
+            }
+            Message::Replica(id, _, ReplicaRequest::Stopping) => {
+                format!("{} may I stop?", self.id(*id))
+            }
             Message::Replica(id, _, ReplicaRequest::Status) => {
                 format!("{} how are you?", self.id(*id))
             }
@@ -223,6 +229,7 @@ impl Cluster {
             }
             Message::Reply(id, reply) => {
                 let line = match reply {
+                    ReplicaReply::Done => "go ahead".to_owned(),
                     ReplicaReply::Layout(_) => "about layouts".to_owned(),
                     ReplicaReply::Merged { synced: true } => "merged, synced".to_owned(),
                     ReplicaReply::Merged { synced: false } => "merged, not synced".to_owned(),

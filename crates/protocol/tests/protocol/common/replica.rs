@@ -93,6 +93,9 @@ pub(crate) fn request() -> BoxedStrategy<ReplicaRequest> {
         entry().prop_map(|entry| ReplicaRequest::Bucket(Box::new(entry))),
         any::<u128>().prop_map(|digest| ReplicaRequest::Buckets(BucketsRequest { digest })),
         Just(ReplicaRequest::Status),
+        Just(ReplicaRequest::Stopping),
+        (target(), any::<bool>())
+            .prop_map(|((vnode, ..), is_local)| ReplicaRequest::Lead(LeadId { vnode, is_local })),
         maintenance::request().prop_map(|asked| ReplicaRequest::Maintenance(Box::new(asked))),
         layouts::request().prop_map(|asked| ReplicaRequest::Layout(Box::new(asked))),
     ]
@@ -102,6 +105,7 @@ pub(crate) fn request() -> BoxedStrategy<ReplicaRequest> {
 pub(crate) fn reply() -> BoxedStrategy<ReplicaReply> {
     prop_oneof![
         any::<bool>().prop_map(|synced| ReplicaReply::Merged { synced }),
+        Just(ReplicaReply::Done),
         nodes().prop_map(ReplicaReply::NotPassedOn),
         bytes().prop_map(ReplicaReply::Record),
         any::<[u8; 16]>().prop_map(ReplicaReply::Digest),

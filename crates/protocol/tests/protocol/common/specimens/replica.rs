@@ -80,6 +80,14 @@ pub(crate) fn requests() -> Vec<(&'static str, ReplicaRequest)> {
             ReplicaRequest::Buckets(BucketsRequest { digest: u128::MAX }),
         ),
         ("status", ReplicaRequest::Status),
+        (
+            "lead",
+            ReplicaRequest::Lead(LeadId {
+                vnode,
+                is_local: true,
+            }),
+        ),
+        ("stopping", ReplicaRequest::Stopping),
     ];
     let layouts = layouts::requests().into_iter();
     requests.extend(layouts.map(|(name, asked)| (name, ReplicaRequest::Layout(Box::new(asked)))));
@@ -123,6 +131,7 @@ pub(crate) fn replies() -> Vec<(&'static str, ReplicaReply)> {
             },
         ),
         ("not-passed-on", ReplicaReply::NotPassedOn(vec![NodeId(5)])),
+        ("done", ReplicaReply::Done),
     ];
     let layouts = layouts::replies().into_iter();
     replies.extend(layouts.map(|(name, reply)| (name, ReplicaReply::Layout(Box::new(reply)))));

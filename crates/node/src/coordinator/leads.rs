@@ -1,0 +1,296 @@
+//! The *lead*: of the replicas of a vnode that reach each other, only one at a time coordinates
+//! exclusive writes. Decision 39 gives the reasons.
+//!
+//! All nodes send these writes to the first replica (`candidates`). But for a moment, they disagree
+//! about which replica that is: when it stops or comes back, and when the layout changes. So a
+//! replica needs the *permission* of each other replica that is up. It keeps a permission until the
+//! other replica asks for it. So the first replica asks once, and not for each write. This is the
+//! mutual exclusion of Ricart and Agrawala (1981), as improved by Carvalho and Roucairol (1983).
+//!
+//! - A replica grants its permission when its own exclusive writes have ended.
+//! - If two replicas ask each other at the same time, the one with the lower id goes first.
+//! - While another replica waits, a replica begins its own waiting writes only once more.
+//!
+//! *Invariant:* of two replicas, at most one has the permission of the other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_protocol::{
+    Answer, Header, LeadId, Message, QuorumTimeout, ReplicaReply, ReplicaRequest, Request,
+    RequestId, VnodeId,
+};
+use quorate_ring::NodeId;
+
+use crate::api::Event;
+use crate::context::NodeContext;
+use crate::context::peers::CONNECT_TIME_MAX;
+use crate::coordinator::{Accepted, Coordinator, Kind};
+use crate::small_map::SmallMap;
+use crate::time::Time;
+
+/// How often a replica that waits for permissions asks again. A message may have been lost.
+const ASK_AGAIN: Duration = Duration::from_millis(250);
+
+/// An exclusive write that waits for the lead. Nothing was done for it yet.
+pub(crate) struct WaitingWrite {
+    pub(crate) lead: LeadId,
+    pub(crate) header: Header,
+    pub(crate) request: Request,
+}
+
+impl WaitingWrite {
+    /// The answer if this node does not get the lead before the deadline.
+    pub(crate) fn timeout() -> Answer {
+        Answer::QuorumTimeout(QuorumTimeout {
+            needed: 1,
+            answered: 0,
+            timed_out: true,
+            may_have_written: false,
+            regions: Vec::new(),
+            refused_for: None,
+        })
+    }
+}
+
+/// The leads of this node.
+#[derive(Default)]
+pub(crate) struct Leads {
+    all: BTreeMap<LeadId, Lead>,
+    /// The leads in which something has happened since they were last advanced.
+    due: BTreeSet<LeadId>,
+    /// The replicas that have asked while this node was not connected to them, and when.
+    unconnected: SmallMap<NodeId, Time>,
+    ask_again_at: Option<Time>,
+}
+
+#[derive(Default)]
+struct Lead {
+    /// Whether this node has had all permissions, without a break, since it last began a write.
+    is_held: bool,
+    /// The replicas whose permission this node has.
+    granted: BTreeSet<NodeId>,
+    /// The replicas that this node has asked, and the ids of these messages.
+    asked: SmallMap<NodeId, RequestId>,
+    /// The replicas that wait for this node's permission.
+    askers: SmallMap<NodeId, Asker>,
+    /// The writes that wait.
+    waiting: BTreeSet<RequestId>,
+    /// The number of writes under way, and of the reads that belong to them.
+    running: usize,
+}
+
+struct Asker {
+    id: RequestId,
+    /// Whether this node has begun writes since the replica asked.
+    was_overtaken: bool,
+}
+
+impl Lead {
+    /// Gives up the permission of a replica. A reply that is on its way does not count either.
+    fn forget(&mut self, node: NodeId) {
+        self.is_held = false;
+        self.granted.remove(&node);
+        self.asked.remove(&node);
+    }
+}
+
+impl Leads {
+    /// Whether an exclusive write may begin at once.
+    pub(crate) fn is_free(&self, id: LeadId) -> bool {
+        let lead = self.all.get(&id);
+        lead.is_some_and(|lead| lead.is_held && lead.askers.is_empty() && lead.waiting.is_empty())
+    }
+
+    /// When [`Coordinator::advance_leads`] has something to do, unless a message arrives before.
+    pub(crate) fn wake_at(&self) -> Option<Time> {
+        self.ask_again_at
+    }
+
+    /// Notes that a request has begun.
+    pub(crate) fn begun(&mut self, request: RequestId, accepted: &Accepted, kind: &Kind) {
+        if let Kind::Waiting(write) = kind {
+            let lead = self.all.entry(write.lead).or_default();
+            lead.waiting.insert(request);
+            self.due.insert(write.lead);
+        } else if let Some(id) = accepted.lead {
+            self.all.entry(id).or_default().running += 1;
+        }
+    }
+
+    /// Notes that a request has ended.
+    pub(crate) fn ended(&mut self, request: RequestId, accepted: &Accepted, kind: &Kind) {
+        let (id, is_waiting) = match (kind, accepted.lead) {
+            (Kind::Waiting(write), _) => (write.lead, true),
+            (_, Some(id)) => (id, false),
+            (_, None) => return,
+        };
+        let lead = self.all.get_mut(&id).expect("the request has begun");
+        match is_waiting {
+            true => _ = lead.waiting.remove(&request),
+            false => lead.running -= 1,
+        }
+        if !lead.askers.is_empty() {
+            self.due.insert(id);
+        }
+    }
+
+    /// Another replica asks for this node's permission.
+    pub(crate) fn on_asked(
+        &mut self,
+        cx: &mut NodeContext,
+        from: NodeId,
+        ask: (RequestId, LeadId),
+    ) {
+        let (request, id) = ask;
+        if !cx.is_up(from) {
+            self.unconnected.insert(from, cx.now);
+        }
+        let Some(lead) = self.all.get_mut(&id) else {
+            return cx.send(from, Message::Reply(request, ReplicaReply::Done));
+        };
+        let asker = Asker {
+            id: request,
+            was_overtaken: lead.askers.get(&from).is_some_and(|a| a.was_overtaken),
+        };
+        lead.askers.insert(from, asker);
+        self.due.insert(id);
+    }
+
+    /// Takes a reply as a permission, if this node has asked for one with this message. A refusal
+    /// counts too: it comes from version 0.1, which knows no leads.
+    pub(crate) fn on_reply(&mut self, from: NodeId, request: RequestId) {
+        let mut all = self.all.iter_mut();
+        if let Some((id, lead)) = all.find(|(_, lead)| lead.asked.get(&from) == Some(&request)) {
+            lead.asked.remove(&from);
+            lead.granted.insert(from);
+            self.due.insert(*id);
+        }
+    }
+
+    /// The connection to a node was opened or lost. Without a connection, each of the two nodes
+    /// goes on without the permission of the other.
+    pub(crate) fn on_connection_changed(&mut self, node: NodeId) {
+        self.unconnected.remove(&node);
+        for (id, lead) in &mut self.all {
+            lead.forget(node);
+            self.due.insert(*id);
+        }
+    }
+
+    /// The layouts have changed. Nodes that were no replicas for a while have not been asked.
+    pub(crate) fn on_layouts_changed(&mut self) {
+        for (id, lead) in &mut self.all {
+            lead.is_held = false;
+            lead.granted.clear();
+            lead.asked.clear();
+            self.due.insert(*id);
+        }
+    }
+
+    /// Grants the permissions that are due, and asks for the missing ones. If this node has the
+    /// lead, returns the writes that begin now, and whether another replica may have had the lead
+    /// before.
+    fn advance(&mut self, cx: &mut NodeContext, id: LeadId) -> Option<(Vec<RequestId>, bool)> {
+        let (me, now) = (cx.config.me, cx.now);
+        let lead = self.all.get_mut(&id)?;
+        if lead.running == 0 {
+            let goes_first = |(node, asker): &(&NodeId, &Asker)| {
+                lead.waiting.is_empty() || **node < me || asker.was_overtaken
+            };
+            let first = lead.askers.iter().filter(goes_first);
+            let first: Vec<_> = first.map(|(node, asker)| (*node, asker.id)).collect();
+            for (node, request) in first {
+                lead.askers.remove(&node);
+                lead.forget(node);
+                cx.send(node, Message::Reply(request, ReplicaReply::Done));
+            }
+        }
+        if lead.waiting.is_empty() {
+            return None;
+        }
+        let mut may_begin = lead.askers.values().all(|asker| !asker.was_overtaken);
+        for node in cx.primaries(id.vnode) {
+            let is_rival = node != me && (!id.is_local || cx.is_in_own_region(node));
+            if !is_rival || lead.granted.contains(&node) {
+                continue;
+            }
+            if cx.is_up(node) {
+                may_begin = false;
+                if !lead.asked.contains_key(&node) {
+                    let request = cx.call(node, ReplicaRequest::Lead(id));
+                    lead.asked.insert(node, request);
+                }
+            } else {
+                let asked_at = self.unconnected.get(&node);
+                let has_asked = asked_at.is_some_and(|at| now.since(*at) < CONNECT_TIME_MAX);
+                may_begin &= !has_asked && !cx.may_connect_soon(node);
+            }
+        }
+        if !may_begin {
+            self.ask_again_at.get_or_insert(now.after(ASK_AGAIN));
+            return None;
+        }
+        for (_, asker) in lead.askers.iter_mut() {
+            asker.was_overtaken = true;
+        }
+        let is_new = !std::mem::replace(&mut lead.is_held, true);
+        Some((lead.waiting.iter().copied().collect(), is_new))
+    }
+
+    /// Repeats the questions that have no reply yet, if it is time.
+    fn ask_again(&mut self, cx: &mut NodeContext) {
+        if self.ask_again_at.take_if(|at| *at <= cx.now).is_none() {
+            return;
+        }
+        for (id, lead) in self.all.iter().filter(|(_, lead)| !lead.waiting.is_empty()) {
+            self.due.insert(*id);
+            for (node, request) in lead.asked.iter() {
+                let ask = Message::Replica(*request, Header::default(), ReplicaRequest::Lead(*id));
+                cx.send(*node, ask);
+            }
+        }
+    }
+}
+
+impl Coordinator {
+    /// Advances the leads in which something has happened, and begins the writes that have the
+    /// lead. `None` if there was nothing to do. Otherwise returns the vnodes whose lead is new.
+    /// This node's replica of them may lack the latest writes.
+    pub(crate) fn advance_leads(&mut self, cx: &mut NodeContext) -> Option<Vec<VnodeId>> {
+        self.leads.ask_again(cx);
+        if self.leads.due.is_empty() {
+            return None;
+        }
+        let mut new = Vec::new();
+        for id in std::mem::take(&mut self.leads.due) {
+            let Some((writes, is_new)) = self.leads.advance(cx, id) else {
+                continue;
+            };
+            if is_new {
+                cx.emit(Event::LeadTaken);
+                cx.missed_writes_at.insert(id.vnode, cx.now);
+                new.push(id.vnode);
+            }
+            for write in writes {
+                self.resume(cx, write);
+            }
+        }
+        Some(new)
+    }
+
+    /// Begins a write that has waited for the lead. Another node may be its coordinator by now.
+    fn resume(&mut self, cx: &mut NodeContext, id: RequestId) {
+        let Some(state) = self.remove_request(cx, id) else {
+            return;
+        };
+        let (mut accepted, Kind::Waiting(write)) = (state.accepted, state.kind) else {
+            return;
+        };
+        let reply_to = accepted.reply_to;
+        accepted.lead = Some(write.lead);
+        if let Err(refusal) = self.route(cx, accepted, write.header, write.request) {
+            Self::refuse(cx, reply_to, refusal);
+        }
+    }
+}

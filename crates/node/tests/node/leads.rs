@@ -1,0 +1,227 @@
+//! The first replica of a key changes, and exclusive writes stay exact: one replica has the lead,
+//! and a node tells the others before it stops.
+
+use quorate_crdt::redis::Reply;
+use quorate_node::{Caller, Input};
+use quorate_protocol::{
+    Answer, Condition, Header, KeyAnswer, Message, Refusal, ReplicaReply, ReplicaRequest, Request,
+};
+
+use crate::cluster::{Cluster, Envelope, With as _, get, put, r, refusal};
+use crate::maintenance::{SECOND, calm};
+use crate::redis::{cluster, reply, run};
+
+impl Cluster {
+    /// Delivers only the messages about leads. So a waiting exclusive write begins.
+    pub(crate) fn grant_leads(&mut self) {
+        let is_grant = |e: &Envelope| matches!(e.message, Message::Reply(_, ReplicaReply::Done));
+        while let Some(at) = self.wire.iter().position(|e| is_lead(e) || is_grant(e)) {
+            self.deliver_nth(at);
+        }
+    }
+}
+
+/// Three nodes whose key `n` has the value 1, in the order of its preference list.
+fn counting() -> (Cluster, [usize; 3]) {
+    let mut c = cluster(&["here"; 3]);
+    assert_eq!(reply(&mut c, 0, "n", "INCR"), Reply::Int(1));
+    c.run_for(SECOND);
+    let replicas = c.replicas("n").try_into().unwrap();
+    (c, replicas)
+}
+
+/// Sends a request to a replica that another node takes for the first one.
+fn ask_as_first(c: &mut Cluster, at: usize, request: Request) -> Caller {
+    let header = Header {
+        forwarded: true,
+        ..Header::default()
+    };
+    c.ask_as(at, header, request)
+}
+
+#[track_caller]
+fn number(c: &Cluster, caller: Caller) -> i64 {
+    if let Some(Ok(KeyAnswer::Replies(replies))) = c.answer_to(caller).cloned().map(Answer::of_key)
+        && let [Reply::Int(number)] = Reply::decode(&replies).unwrap()[..]
+    {
+        return number;
+    }
+    panic!("{:?}\n{}", c.answer_to(caller), c.log);
+}
+
+fn is_lead(envelope: &Envelope) -> bool {
+    matches!(
+        envelope.message,
+        Message::Replica(_, _, ReplicaRequest::Lead(_))
+    )
+}
+
+#[test]
+fn the_first_replica_neither_asks_nor_reads_once_it_has_the_lead() {
+    let (mut c, [first, ..]) = counting();
+    c.ask(first, run("n", "INCR"));
+    let is_merge =
+        |e: &Envelope| matches!(e.message, Message::Replica(_, _, ReplicaRequest::Merge(_)));
+    assert!(
+        c.wire.len() == 2 && c.wire.iter().all(is_merge),
+        "{}",
+        c.log
+    );
+}
+
+#[test]
+fn replicas_that_all_coordinate_return_each_number_once() {
+    for newest_first in [false, true] {
+        let (mut c, replicas) = counting();
+        let mut callers = Vec::new();
+        for _ in 0..4 {
+            callers.extend(replicas.map(|at| ask_as_first(&mut c, at, run("n", "INCR"))));
+            for _ in 0..5 {
+                match c.wire.len() {
+                    0 => _ = c.sync_one(),
+                    count => c.deliver_nth(if newest_first { count - 1 } else { 0 }),
+                }
+            }
+        }
+        // A question that was overtaken is repeated.
+        c.run_for(SECOND);
+        let mut numbers: Vec<i64> = callers.iter().map(|caller| number(&c, *caller)).collect();
+        numbers.sort_unstable();
+        assert_eq!(numbers, Vec::from_iter(2..=13));
+    }
+}
+
+/// Its own replica would be enough for this condition, if it had all writes.
+#[test]
+fn a_replica_that_gets_the_lead_back_reads_what_it_has_missed() {
+    let mut c = Cluster::at_rest(3, calm());
+    let replicas = c.replicas("k");
+    let (first, second) = (replicas[0], replicas[1]);
+    let create = |value| put("k", value).on_condition(Condition::Unchanged);
+    c.run_for(SECOND);
+    let won = ask_as_first(&mut c, second, create("a"));
+    let is_missed = |e: &Envelope| {
+        e.to == first && matches!(e.message, Message::Replica(_, _, ReplicaRequest::Merge(_)))
+    };
+    c.settle_without(&mut { is_missed });
+    c.wire.clear();
+    assert!(c.is_written(won) && c.record(first, "k").is_empty());
+    let lost = c.ask(first, create("b"));
+    c.settle();
+    let refused = refusal(c.answer_to(lost));
+    assert!(matches!(refused, Refusal::ConditionFailed(_)), "{refused}");
+}
+
+/// The first replica is back, and has dialled the second one. The second one has not dialled it
+/// yet.
+#[test]
+fn a_replica_waits_for_its_connection_to_the_one_that_has_the_lead() {
+    let (mut c, [first, second, _]) = counting();
+    c.down(second, first);
+    assert_eq!(reply(&mut c, second, "n", "INCR"), Reply::Int(2));
+    c.down(first, second);
+    c.up(first, second);
+    assert_eq!(reply(&mut c, first, "n", "INCR"), Reply::Int(3));
+    let waiting = c.ask(second, run("n", "INCR"));
+    c.settle();
+    assert_eq!(c.answer_to(waiting), None);
+    assert_eq!(reply(&mut c, first, "n", "INCR"), Reply::Int(4));
+    c.up(second, first);
+    c.settle();
+    assert_eq!(number(&c, waiting), 5);
+}
+
+#[test]
+fn a_lost_question_is_repeated_and_a_lost_replica_is_not_waited_for() {
+    let (mut c, [first, second, third]) = counting();
+    let caller = ask_as_first(&mut c, second, run("n", "INCR"));
+    c.lose(second, first);
+    c.lose(second, third);
+    c.run_without(SECOND / 2, |e| e.to == first);
+    assert_eq!(c.answer_to(caller), None);
+    c.disconnect(first);
+    c.settle();
+    assert_eq!(number(&c, caller), 2);
+}
+
+#[test]
+fn a_write_that_waits_for_the_lead_in_vain_stores_nothing() {
+    let (mut c, [_, second, _]) = counting();
+    let caller = ask_as_first(&mut c, second, run("n", "INCR"));
+    c.run_without(6 * SECOND, is_lead);
+    let Some(Answer::QuorumTimeout(missed)) = c.answer_to(caller) else {
+        panic!("{:?}", c.answer_to(caller));
+    };
+    assert!(missed.timed_out && !missed.may_have_written);
+    c.settle();
+    assert_eq!(reply(&mut c, second, "n", "INCR"), Reply::Int(2));
+}
+
+#[test]
+fn a_node_stops_only_after_it_has_answered_all_forwarded_requests() {
+    let (mut c, [first, second, third]) = counting();
+    let accepted = c.ask(first, run("n", "INCR"));
+    let under_way = c.ask(third, run("n", "INCR"));
+    c.input(first, Input::Drain);
+    let is_forwarded = |e: &Envelope| e.to == first && matches!(e.message, Message::Request(..));
+    c.settle_without(&mut { is_forwarded });
+    assert_eq!(number(&c, accepted), 2);
+    assert!(!c.nodes[first].is_drained());
+    c.settle();
+    assert!(c.nodes[first].is_drained());
+    assert_eq!(number(&c, under_way), 3);
+
+    let later = [second, third].map(|at| c.ask(at, run("n", "INCR")));
+    assert!(!c.wire.iter().any(is_forwarded));
+    c.disconnect(first);
+    c.settle();
+    assert_eq!(later.map(|caller| number(&c, caller)), [4, 5]);
+}
+
+/// Version 0.1 cannot read these messages, and refuses them.
+#[test]
+fn nodes_of_the_first_release_delay_neither_leads_nor_stops() {
+    let (mut c, [_, second, _]) = counting();
+    let caller = ask_as_first(&mut c, second, run("n", "INCR"));
+    c.input(second, Input::Drain);
+    assert_eq!(c.wire.len(), 4);
+    for Envelope { from, to, message } in std::mem::take(&mut c.wire) {
+        let frame = message.encode();
+        let unknown = quorate_protocol::DecodeError::Kind(frame[0]);
+        c.arrive(Envelope {
+            from: to,
+            to: from,
+            message: Message::failure(&frame, &unknown).unwrap(),
+        });
+    }
+    c.settle();
+    assert_eq!(number(&c, caller), 2);
+    assert!(c.nodes[second].is_drained());
+}
+
+/// The node reaches one other node, and must not use its own replica yet. Another node can answer.
+#[test]
+fn a_get_just_after_the_start_is_refused_and_may_succeed_elsewhere() {
+    let mut c = Cluster::at_rest(3, calm());
+    c.restart(0, usize::MAX);
+    c.up(0, 1);
+    c.wire.clear();
+    let caller = c.ask(0, get("k").with(r(2)));
+    c.settle();
+    let refused = refusal(c.answer_to(caller));
+    assert!(matches!(refused, Refusal::Recovering(_)), "{refused}");
+}
+
+/// The node has just started, and reaches only the other node that is no replica of the key.
+#[test]
+fn a_node_that_has_just_started_is_no_fallback_for_exclusive_writes() {
+    let mut c = Cluster::of(5);
+    let replicas = c.replicas("k");
+    let others: Vec<usize> = (0..5).filter(|at| !replicas.contains(at)).collect();
+    c.restart(others[0], usize::MAX);
+    c.up(others[0], others[1]);
+    let caller = c.ask(others[0], put("k", "v").on_condition(Condition::Absent));
+    c.settle();
+    let refused = refusal(c.answer_to(caller));
+    assert!(matches!(refused, Refusal::Unavailable { .. }), "{refused}");
+}

@@ -1,0 +1,108 @@
+//! Planned stops. In the profile `handovers`, an operator restarts one node after the other. No
+//! command of a Redis client at another node may fail meanwhile.
+
+use super::*;
+
+/// How long a node waits for the confirmations of the others before it stops, as in the server.
+const DRAIN_US_MAX: u64 = 5_000_000;
+/// The longest pause between two looks of the operator at the cluster.
+const RESTART_GAP_US_MAX: u64 = 2_000_000;
+/// The longest time from the request to stop until the next start.
+const RESTART_US_MAX: u64 = 1_500_000;
+/// The longest time until all nodes know a layout that was applied.
+const APPLY_US_MAX: u64 = 1_000_000;
+
+/// A node that was asked to stop.
+pub(super) struct Stop {
+    pub(super) node: usize,
+    epoch: u64,
+    since: u64,
+    restart_at: u64,
+}
+
+impl World {
+    /// Asks a node to stop, if it runs. It starts again after this time, or when it has stopped.
+    pub(super) fn ask_to_stop(&mut self, node: usize, restart_us: u64) {
+        if let Some(epoch) = self.running_epoch(node)
+            && !self.slots[node].paused
+        {
+            self.input(node, Input::Drain);
+            let stop = Stop {
+                node,
+                epoch,
+                since: self.now,
+                restart_at: self.now + restart_us,
+            };
+            self.plan(0, Happening::Drained(stop));
+        }
+    }
+
+    /// Ends the process of a node that was asked to stop, once no request depends on it. Before, it
+    /// writes and syncs everything, and closes its connections.
+    pub(super) fn stop_if_drained(&mut self, stop: Stop) {
+        let i = stop.node;
+        let slot = &self.slots[i];
+        let Some(node) = slot.node.as_ref().filter(|_| slot.epoch == stop.epoch) else {
+            return;
+        };
+        let is_overdue = self.now >= stop.since + DRAIN_US_MAX && node.in_flight() == 0;
+        if !node.is_drained() && !is_overdue {
+            return self.plan(CONNECTION_CHECK_US, Happening::Drained(stop));
+        }
+        self.check_all_answered(Some(i));
+        let disk = &self.slots[i].disk;
+        disk.sync_up_to(disk.pending().last);
+        self.crash(i, !self.faults.os_durability);
+        for other in 0..self.slots.len() {
+            let hears = !self.slots[other].paused && self.network.carries(i, other);
+            if hears && self.network.reset(other, i) {
+                self.input(other, Input::Down(NodeId(i as u64)));
+            }
+        }
+        // Once the faults have ended, it starts again at once.
+        let delay = match self.healing {
+            true => 0,
+            false => stop.restart_at.saturating_sub(self.now),
+        };
+        self.plan(delay, Happening::Start(i));
+    }
+
+    /// The operator restarts a node, unless the last step is still under way.
+    pub(super) fn restart_next(&mut self) {
+        if self.healing {
+            return;
+        }
+        let gap = self.rng.random_range(0..RESTART_GAP_US_MAX);
+        self.plan(gap, Happening::Restart);
+        if self.is_operator_free() {
+            let node = self.rng.random_range(0..self.slots.len());
+            let restart_us = self.rng.random_range(0..RESTART_US_MAX);
+            self.restarted = Some(node);
+            *self.accidents.entry("restart").or_default() += 1;
+            self.ask_to_stop(node, restart_us);
+        }
+    }
+
+    /// Whether all nodes are connected and ready, and the last layout was applied a while ago. The
+    /// operator restarts nodes during a change of the layout, but does one thing after the other.
+    pub(super) fn is_operator_free(&self) -> bool {
+        let is_ready = |slot: &Slot| slot.node.as_ref().is_some_and(|n| n.ready().is_ok());
+        self.now >= self.applied_at + APPLY_US_MAX
+            && self.network.is_whole()
+            && self.slots.iter().all(is_ready)
+    }
+
+    /// Whether the commands of a Redis client at this node must succeed now.
+    pub(super) fn must_serve(&self, node: usize) -> bool {
+        self.restarted.is_some_and(|restarted| restarted != node)
+    }
+}
+
+/// Whether a request has failed because nodes stop or start, and not because its bucket is new.
+pub(super) fn is_failure_of_restart(answer: &Answer) -> bool {
+    match answer {
+        Answer::QuorumTimeout(_) => true,
+        Answer::Refused(Refusal::BucketChanged(_)) => false,
+        answer => answer.may_succeed_elsewhere(),
+    }
+}
