@@ -24,7 +24,11 @@ use crate::open_files::{self, OpenFiles};
 use crate::start_error::StartError;
 
 /// How often the gateway checks whether a node is ready.
-const CHECK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// The gateway is not ready if the check takes longer. This is enough to give up on a node that
+/// hangs, and to ask another one.
+const CHECK_TIME_MAX: Duration = Duration::from_millis(2_500);
 
 /// A running gateway. It is not ready, and refuses requests, until it gets a client of a cluster.
 #[derive(Debug)]
@@ -58,7 +62,9 @@ impl StandaloneGateway {
         let redis = redis.map_err(|error| StartError::Internal(error.to_string()))?;
         let (access_reader, access) = Access::new(None);
         let traffic = http::PortStats::default();
+        let (closes, closing) = watch::channel(false);
         let cluster = RemoteCluster {
+            closing: closing.clone(),
             client: Arc::default(),
             readiness: Readiness::new(),
             access,
@@ -70,7 +76,6 @@ impl StandaloneGateway {
         let check = Arc::clone(&check_certificate);
         let mut tasks = JoinSet::new();
         tasks.spawn(http::keep_certificate_current(name, certificate, check));
-        let (closes, closing) = watch::channel(false);
         let serving = http::spawn(
             listeners,
             &config,
@@ -134,10 +139,18 @@ impl StandaloneGateway {
     }
 }
 
-/// Records whether a node is ready, and logs each change. Never returns.
+/// Records whether a node is ready. Never returns.
 async fn check_cluster(client: Client, readiness: Readiness) {
     loop {
-        let ready = match client.ready().await {
+        let mut check = std::pin::pin!(client.any_ready());
+        let checked = match tokio::time::timeout(CHECK_TIME_MAX, &mut check).await {
+            Ok(checked) => checked,
+            Err(_) => {
+                report(&readiness, Err("no node answers".to_owned()));
+                check.await
+            }
+        };
+        let ready = match checked {
             Ok(Described {
                 node,
                 not_ready: Some(reason),
@@ -146,14 +159,19 @@ async fn check_cluster(client: Client, readiness: Readiness) {
             Ok(described) => Ok(described.node),
             Err(error) => Err(error.to_string()),
         };
-        match (&ready, readiness.is_ready()) {
-            (Ok(node), false) => tracing::info!(node, "ready"),
-            (Err(reason), true) => tracing::warn!(reason, "no node is ready"),
-            _ => {}
-        }
-        readiness.set(ready.map(drop));
+        report(&readiness, ready);
         tokio::time::sleep(CHECK_EVERY).await;
     }
+}
+
+/// Records the name of a node that is ready, or why there is none. Logs each change.
+fn report(readiness: &Readiness, ready: Result<String, String>) {
+    match (&ready, readiness.is_ready()) {
+        (Ok(node), false) => tracing::info!(node, "ready"),
+        (Err(reason), true) => tracing::warn!(reason, "no node is ready"),
+        _ => {}
+    }
+    readiness.set(ready.map(drop));
 }
 
 /// Passes the gateway's requests to a cluster.
@@ -161,6 +179,8 @@ async fn check_cluster(client: Client, readiness: Readiness) {
 struct RemoteCluster {
     client: Arc<OnceLock<Client>>,
     readiness: Readiness,
+    /// Whether the gateway was asked to stop.
+    closing: watch::Receiver<bool>,
     access: Access,
     requires_token: bool,
     metrics: Arc<GatewayMetrics>,
@@ -179,6 +199,9 @@ impl Backend for RemoteCluster {
     }
 
     fn ready(&self) -> Result<(), String> {
+        if *self.closing.borrow() {
+            return Err("closing".to_owned());
+        }
         self.readiness.get()?;
         match self.requires_token && !self.access.is_loaded() {
             true => Err(

@@ -98,3 +98,19 @@ fn a_gateway_checks_the_tokens_of_its_clients() {
     assert!(wait_until(SOON, is_unready));
     assert_eq!(put(&address, "ada", Some(&token)), 503);
 }
+
+#[test]
+fn a_gateway_and_a_node_are_ready_only_while_they_can_serve() {
+    let mut cluster = Cluster::start(3);
+    let (gateway, address) = start(&cluster, &["write"], &[]);
+    let addresses = [address.clone(), cluster.address(1)];
+    let both_answer = |status: u16| {
+        let mut urls = addresses.iter().map(|at| format!("http://{at}/readyz"));
+        urls.all(|url| http().get(url).call().is_ok_and(|r| r.status() == status))
+    };
+    cluster.kill_nodes(&[2, 3]);
+    assert!(wait_until(SOON, || both_answer(503)), "{}", gateway.log());
+    cluster.start_node(2);
+    assert!(wait_until(SOON, || both_answer(200)), "{}", gateway.log());
+    assert!(wait_until(SOON, || put(&address, "ada", None) == 204));
+}

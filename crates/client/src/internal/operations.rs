@@ -114,6 +114,27 @@ impl Client {
         if first.not_ready.is_none() || endpoints.len() < 2 {
             return Ok(first);
         }
+        Ok(self.find_ready(endpoints).await.unwrap_or(first))
+    }
+
+    /// Like [`Client::ready`], but asks all nodes of the layout, because any of them can serve the
+    /// requests of this client.
+    ///
+    /// # Errors
+    ///
+    /// The errors of any request.
+    pub async fn any_ready(&self) -> Result<Described, Error> {
+        let first = self.describe().await?;
+        if first.not_ready.is_none() {
+            return Ok(first);
+        }
+        let nodes = first.layout.nodes().iter();
+        let addresses: Vec<String> = nodes.map(|node| node.quic.clone()).collect();
+        Ok(self.find_ready(&addresses).await.unwrap_or(first))
+    }
+
+    /// The first node at these addresses that says that it is ready.
+    async fn find_ready(&self, endpoints: &[String]) -> Option<Described> {
         let transport = &self.shared.transport;
         let dial = |endpoint: &String| dial_endpoint(transport.clone(), endpoint.clone());
         let mut asked: JoinSet<_> = endpoints.iter().map(dial).collect();
@@ -128,7 +149,7 @@ impl Client {
             None
         };
         let found = tokio::time::timeout(READY_TIMEOUT, find).await;
-        Ok(found.ok().flatten().unwrap_or(first))
+        found.ok().flatten()
     }
 
     /// Asks a node for the status of all nodes. It answers within about a second, even if other
