@@ -1,4 +1,4 @@
-//! Measures the free disk space and reads the clock once a second.
+//! Measures the free disk space and reads the clock. The node gets the results once a second.
 //!
 //! The results need not be exact. The node reacts long before the disk is full. Wall clocks may
 //! differ from the median of the cluster by up to half an hour (`CLOCK_OFF_MAX`).
@@ -6,12 +6,24 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use quorate_storage::rocks::RocksOptions;
+
 use crate::config::DiskReserve;
 use crate::event::{Event, Events};
 
 /// The time between two measurements. The disk reserve must be large enough for all writes that the
 /// disk can take in this time.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The node gets one of this many measurements, and the one that finds the disk nearly full.
+const SAMPLES_PER_REPORT: u32 = 10;
+
+/// The write buffers of the database may have this part of the disk. A flush or a compaction writes
+/// up to ten times their size before it deletes anything. That must fit into the reserve, which
+/// is a quarter of a small disk.
+const WRITE_BUFFER_DIVISOR: u64 = 64;
+/// With smaller write buffers, the database would have too many files.
+const WRITE_BUFFER_BYTES_MIN: usize = 4 << 20;
 
 /// The result of a measurement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -22,6 +34,26 @@ pub(crate) struct HostSample {
     pub(crate) reserve_bytes: u64,
     /// Milliseconds since the Unix epoch. 0 if the clock is before it.
     pub(crate) clock_ms: u64,
+}
+
+impl HostSample {
+    /// Whether less than the reserve is free.
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        self.free_bytes
+            .is_some_and(|free| free < self.reserve_bytes)
+    }
+}
+
+/// The size of the write buffers for a database in this directory, which need not exist yet.
+pub(crate) fn write_buffer_bytes(dir: &Path) -> usize {
+    let usual = RocksOptions::default().write_buffer_bytes;
+    let dir = std::path::absolute(dir).unwrap_or_default();
+    let disk = dir
+        .ancestors()
+        .find_map(|dir| rustix::fs::statvfs(dir).ok());
+    let total = disk.map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize));
+    let share = usize::try_from(total / WRITE_BUFFER_DIVISOR).unwrap_or(usual);
+    share.clamp(WRITE_BUFFER_BYTES_MIN, usual)
 }
 
 /// Takes one measurement.
@@ -48,8 +80,13 @@ pub(crate) fn take(dir: &Path, reserve: DiskReserve) -> HostSample {
 pub(crate) async fn run(dir: PathBuf, reserve: DiskReserve, events: Events) {
     let mut interval = tokio::time::interval(SAMPLE_INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
+    let mut was_full = false;
+    for count in (0..SAMPLES_PER_REPORT).cycle() {
         interval.tick().await;
-        events.push(Event::HostSample(take(&dir, reserve)));
+        let sample = take(&dir, reserve);
+        if count == 0 || (sample.is_nearly_full() && !was_full) {
+            was_full = sample.is_nearly_full();
+            events.push(Event::HostSample(sample));
+        }
     }
 }

@@ -8,6 +8,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::config::{Checked, Durability};
 use crate::event::{Event, Events};
+use crate::host_sample;
 use crate::identity::{self, IdentityError, IdentityRecord};
 use crate::levels::levels;
 use crate::open_files::OpenFiles;
@@ -31,9 +32,9 @@ pub(crate) fn open_storage(
             Durability::Os => rocks::Durability::Os,
         },
         block_cache_bytes: config.block_cache_bytes,
+        write_buffer_bytes: host_sample::write_buffer_bytes(&config.data_dir),
         open_files_max: files.database,
         newest_level: newest_level(levels()),
-        ..RocksOptions::default()
     };
     let error = match open_writable(checked, options.clone(), events, queue) {
         Err(error) if rocks::is_transient(&error.to_string()) => error,

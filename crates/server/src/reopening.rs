@@ -18,6 +18,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::oneshot;
 
 use crate::event::{Event, Events};
+use crate::host_sample;
 
 /// The time between two attempts to write. An attempt on a full disk is cheap.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -32,7 +33,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 const STABLE_AFTER: Duration = Duration::from_secs(600);
 
 /// The number of bytes that must be writable before the database is reopened. When it opens, the
-/// database writes up to this much: the data that was only in its memory and its log.
+/// database writes up to this much: the data that was only in its memory and its log. On a small
+/// disk, its write buffers are smaller, and their size is enough.
 const PROBE_BYTES: usize = 64 << 20;
 const PROBE: &str = "PROBE";
 
@@ -107,7 +109,7 @@ fn try_writing(dir: &Path) -> io::Result<()> {
     let write = || {
         let mut probe = File::create(&path)?;
         let part = vec![0; 1 << 20];
-        for _ in 0..PROBE_BYTES / part.len() {
+        for _ in 0..PROBE_BYTES.min(host_sample::write_buffer_bytes(dir)) / part.len() {
             probe.write_all(&part)?;
         }
         probe.sync_all()?;

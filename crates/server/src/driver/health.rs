@@ -27,9 +27,7 @@ pub(super) struct HealthLog {
 impl HealthLog {
     /// Logs once when the disk is nearly full, and once when it has free space again.
     fn log_full_disk(&mut self, node: &str, sample: &HostSample) {
-        let full = sample
-            .free_bytes
-            .is_some_and(|free| free < sample.reserve_bytes);
+        let full = sample.is_nearly_full();
         if full == self.disk_full {
             return;
         }

@@ -29,7 +29,8 @@ pub struct RocksOptions {
     pub block_cache_bytes: usize,
     /// Memory for writes that are on disk only in the log, over all families, in bytes. 256 MiB by
     /// default. It is allocated as the buffers fill. Below about 4 MiB, the many small files of the
-    /// flushes cost more than the memory saved is worth.
+    /// flushes cost more than the memory saved is worth. The sizes of logs, files and levels follow
+    /// from it. So it also decides how much free disk space flushes and compactions need.
     pub write_buffer_bytes: usize,
     /// The newest level that the caller knows. A directory of a later level is refused.
     pub newest_level: u32,
@@ -49,10 +50,6 @@ impl Default for RocksOptions {
         }
     }
 }
-
-/// Maximum size of the logs, in bytes. The log is replayed at about 100 MB per second before a node
-/// is ready. Without a limit, a family that is rarely written to would also keep old logs forever.
-const WAL_BYTES_MAX: u64 = 256 << 20;
 
 /// The format of the data files, of RocksDB's `format_version`. Change it only with a new level.
 const TABLE_FORMAT: i32 = 7;
@@ -90,7 +87,9 @@ pub(super) fn database(options: &RocksOptions, create: bool) -> Options {
     db.set_allow_concurrent_memtable_write(false);
 
     db.set_db_write_buffer_size(options.write_buffer_bytes);
-    db.set_max_total_wal_size(WAL_BYTES_MAX);
+    // The log is replayed at about 100 MB per second before a node is ready. Without a limit, a
+    // family that is rarely written to would also keep old logs forever.
+    db.set_max_total_wal_size(options.write_buffer_bytes as u64);
     db.set_max_open_files(i32::try_from(options.open_files_max.max(64)).unwrap_or(i32::MAX));
     // Flushes and compactions share the machine with the core, so the process has two threads for
     // them, not one per CPU.
@@ -177,6 +176,10 @@ pub(super) fn families(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
         // Smaller memtables make more files, and more compactions.
         cf.set_write_buffer_size(options.write_buffer_bytes / 4);
         cf.set_max_write_buffer_number(4);
+        // With the default buffers, these are the defaults of RocksDB.
+        let buffer_bytes = options.write_buffer_bytes as u64;
+        cf.set_target_file_size_base(buffer_bytes / 4);
+        cf.set_max_bytes_for_level_base(buffer_bytes);
         ColumnFamilyDescriptor::new(family.name(), cf)
     };
     Family::ALL.into_iter().map(describe).collect()
