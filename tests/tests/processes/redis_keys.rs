@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_tests::{Cluster, RedisClient, StopOnDrop, http};
+use quorate_tests::judgement::StopOnDrop;
+use quorate_tests::{Cluster, RedisClient, http};
 
 use crate::redis_hostile::start;
 

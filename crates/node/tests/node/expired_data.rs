@@ -125,6 +125,8 @@ fn without_a_majority_in_each_region_the_data_waits_and_the_status_says_so() {
 fn a_replica_that_has_missed_an_expire_keeps_the_data() {
     let mut c = cluster(&["here"; 3]);
     let replicas = store(&mut c);
+    // After this, the first replica writes without a read.
+    c.run_for(SECOND);
     c.ask(replicas[0], run("k", "EXPIRE 9000"));
     c.lose(replicas[0], replicas[1]);
     c.settle();
