@@ -110,10 +110,16 @@ impl<W> Replica<W> {
             ValueKind::Redis => self.rng.random(),
             _ => 0,
         };
+        // Redis commands read only because this replica may be behind. If it is not, they send
+        // their change as usual, and not the whole record. A replica that is being bootstrapped may
+        // refuse values that it is about to copy.
+        let has_commands = plan.kind == ValueKind::Redis
+            && matches!(plan.write.action, quorate_crdt::Action::Change(_));
+        let was_read = plan.read.is_some() && !(has_commands && read.missing_in(record).is_empty());
         let known = Known {
             own: record,
             read,
-            was_read: plan.read.is_some(),
+            was_read,
             is_conditional: plan.condition.is_some(),
             clock: match role {
                 Role::Replica => seen,

@@ -1,6 +1,7 @@
 //! The first replica of a key changes, and exclusive writes stay exact: one replica has the lead,
 //! and a node tells the others before it stops.
 
+use quorate_causal::Record;
 use quorate_crdt::redis::Reply;
 use quorate_node::{Caller, Input};
 use quorate_protocol::{
@@ -224,4 +225,22 @@ fn a_node_that_has_just_started_is_no_fallback_for_exclusive_writes() {
     c.settle();
     let refused = refusal(c.answer_to(caller));
     assert!(matches!(refused, Refusal::Unavailable { .. }), "{refused}");
+}
+
+/// A replica that is being bootstrapped would refuse the other fields while it copies them.
+#[test]
+fn a_command_whose_read_finds_nothing_new_sends_only_its_change() {
+    let (mut c, [_, second, _]) = counting();
+    for line in ["DEL", "HSET other 1", "HSET more 1", "HDEL more"] {
+        reply(&mut c, 0, "n", line);
+    }
+    ask_as_first(&mut c, second, run("n", "HSET field 1"));
+    let mut sent = None;
+    c.settle_without(&mut |e: &Envelope| {
+        if let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = &e.message {
+            sent = Some(Record::decode(&merge.changes[0].record).unwrap());
+        }
+        false
+    });
+    assert_eq!(sent.unwrap().live().len(), 1);
 }
