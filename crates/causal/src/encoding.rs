@@ -99,31 +99,25 @@ impl Record {
     /// # Errors
     /// If [`Record::encode`] cannot have written these bytes.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(bytes);
-        let heads = reader.heads()?;
-        let tombstones = reader.dots()?;
-        let mut at = bytes.len() - reader.remaining();
-        let mut live = Vec::with_capacity(heads.len());
-        for Head { range, len, expiry } in heads {
-            if tombstones.contains(range.dot) {
-                return Err(DecodeError::NotCanonical("a live dot has a tombstone"));
-            }
-            let end = usize::try_from(len)
-                .ok()
-                .and_then(|len| at.checked_add(len))
-                .filter(|end| *end <= bytes.len())
-                .ok_or(DecodeError::Truncated)?;
-            live.push(Sibling {
+        let (heads, tombstones, mut at) = checked_parts(bytes)?;
+        let live = heads.into_iter().map(|Head { range, len, expiry }| {
+            let payload = bytes.slice(at..at + len as usize);
+            at += payload.len();
+            Sibling {
                 range,
-                payload: bytes.slice(at..end),
+                payload,
                 expiry,
-            });
-            at = end;
-        }
-        if at != bytes.len() {
-            return Err(DecodeError::NotCanonical("bytes are left over"));
-        }
-        Ok(Record::from_parts(live, tombstones))
+            }
+        });
+        Ok(Record::from_sorted(live.collect(), tombstones))
+    }
+
+    /// Checks an encoded record without building it.
+    ///
+    /// # Errors
+    /// As [`Record::decode`].
+    pub fn check(bytes: &[u8]) -> Result<(), DecodeError> {
+        checked_parts(bytes).map(drop)
     }
 
     /// Computes the digest of an encoded record without reading its payloads. It leaves out values
@@ -173,6 +167,23 @@ impl Record {
         }
         let heads = Reader::new(bytes).heads()?;
         Ok(heads.iter().filter_map(|h| h.expiry.at_ms()).collect())
+    }
+}
+
+/// The heads and the tombstones of an encoded record, and where its payloads begin.
+fn checked_parts(bytes: &[u8]) -> Result<(Vec<Head>, DotSet, usize), DecodeError> {
+    let mut reader = Reader::new(bytes);
+    let (heads, tombstones) = (reader.heads()?, reader.dots()?);
+    let payloads_at = bytes.len() - reader.remaining();
+    for head in &heads {
+        if tombstones.contains(head.range.dot) {
+            return Err(DecodeError::NotCanonical("a live dot has a tombstone"));
+        }
+        reader.bytes(head.len)?;
+    }
+    match reader.is_empty() {
+        true => Ok((heads, tombstones, payloads_at)),
+        false => Err(DecodeError::NotCanonical("bytes are left over")),
     }
 }
 

@@ -136,6 +136,11 @@ impl Record {
         record
     }
 
+    /// Builds a record from siblings in ascending order of their dots. None has a tombstone.
+    pub(crate) fn from_sorted(live: Vec<Sibling>, tombstones: DotSet) -> Self {
+        Record { live, tombstones }
+    }
+
     /// The live values, in ascending order of their dots.
     #[must_use]
     pub fn live(&self) -> &[Sibling] {

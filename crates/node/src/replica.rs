@@ -373,11 +373,11 @@ impl<W> Replica<W> {
             Err(error) => return ReplicaReply::Refused(unreadable(&error)),
         };
         if !digest_only {
-            // Decode the record here, although it is sent in its encoded form. Otherwise, only the
-            // coordinator would notice that the record is corrupt.
-            return match decode(&stored) {
-                Ok(_) => ReplicaReply::Record(stored),
-                Err(refusal) => ReplicaReply::Refused(refusal),
+            // Check the record here. Otherwise, only the coordinator would notice that it is
+            // corrupt.
+            return match Record::check(&stored) {
+                Err(error) if !stored.is_empty() => ReplicaReply::Refused(undecodable(error)),
+                _ => ReplicaReply::Record(stored),
             };
         }
         if stored.is_empty() {
@@ -748,8 +748,11 @@ pub(crate) fn decode(stored: &Bytes) -> Result<Record, Refusal> {
     if stored.is_empty() {
         return Ok(Record::new());
     }
-    Record::decode(stored)
-        .map_err(|e| Refusal::Corrupt(format!("cannot decode a stored record: {e}")))
+    Record::decode(stored).map_err(undecodable)
+}
+
+fn undecodable(error: DecodeError) -> Refusal {
+    Refusal::Corrupt(format!("cannot decode a stored record: {error}"))
 }
 
 /// The refusal for a failed read of the disk. Return [`Refusal::Corrupt`] only for corruption,

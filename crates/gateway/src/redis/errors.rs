@@ -1,6 +1,6 @@
 //! Turns the answers of the store into the errors of Redis clients.
 
-use quorate_protocol::{Answer, Refusal};
+use quorate_protocol::{Answer, QuorumCause, QuorumTimeout, Refusal};
 use quorate_redis::Error;
 
 use super::Outcome;
@@ -21,26 +21,44 @@ pub(super) fn outcome_of(error: &Error) -> Outcome {
 
 /// Whether a write may have been made, and the node that would confirm it was lost.
 pub(super) fn is_lost(answer: &Answer) -> bool {
-    match answer {
-        Answer::QuorumTimeout(timeout) => timeout.may_have_written && !timeout.timed_out,
-        _ => false,
-    }
+    let is_lost =
+        |missed: &QuorumTimeout| missed.may_have_written && missed.cause() == QuorumCause::NodeLost;
+    matches!(answer, Answer::QuorumTimeout(missed) if is_lost(missed))
 }
 
 /// The error for an answer without a result.
 pub(super) fn error_of(answer: Answer, is_write: bool) -> Error {
     match answer {
         Answer::Refused(refusal) => error_of_refusal(&refusal, is_write),
-        Answer::QuorumTimeout(timeout) if timeout.may_have_written => {
-            let why = format!("the outcome is unknown: {timeout}");
-            Error::Unconfirmed(why.into())
-        }
-        Answer::QuorumTimeout(timeout) => Error::Loading(timeout.to_string().into()),
+        Answer::QuorumTimeout(missed) => error_of_quorum(&missed),
         other => {
             let why = format!("an unexpected answer of the store: {}", other.name());
             Error::Unconfirmed(why.into())
         }
     }
+}
+
+/// The error for a request that has missed its quorum.
+fn error_of_quorum(missed: &QuorumTimeout) -> Error {
+    let QuorumTimeout {
+        needed, answered, ..
+    } = missed;
+    let what = match missed.cause() {
+        _ if !missed.may_have_written => return Error::Loading(missed.to_string().into()),
+        QuorumCause::BucketDropped => {
+            let why = "the database was emptied during the command, and its write is gone, too";
+            return Error::Unavailable(why.into());
+        }
+        QuorumCause::TimedOut => "the others have not answered in time",
+        QuorumCause::NodeLost => "a node was lost",
+        QuorumCause::Refused => "the others have refused it",
+        QuorumCause::DisksFull => "the disks of the others are nearly full",
+    };
+    let why = format!(
+        "the outcome is unknown: {answered} of {needed} replicas have confirmed the write, and \
+         {what}. Read the key before you repeat the command"
+    );
+    Error::Unconfirmed(why.into())
 }
 
 /// The error for a request that has changed nothing.

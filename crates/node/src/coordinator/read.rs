@@ -156,8 +156,8 @@ pub(crate) struct Ask {
 
 /// The result of a read: the merged record of all replies, and what each replica lacks of it.
 #[derive(Debug)]
-pub(crate) struct Outcome {
-    pub(crate) record: Record,
+pub(crate) struct Outcome<'a> {
+    pub(crate) record: Cow<'a, Record>,
     pub(crate) repairs: Vec<(NodeId, Record)>,
 }
 
@@ -494,13 +494,17 @@ impl ReadState {
     }
 
     /// Merges the records of the replicas. Call this once the quorum is reached.
-    pub(crate) fn outcome(&self) -> Outcome {
-        let mut merged = Record::new();
+    pub(crate) fn outcome(&self) -> Outcome<'_> {
+        let mut merged = Cow::Owned(Record::new());
         let mut ignores_part = false;
         for (node, record) in self.records() {
             let shown = self.used_part(node, record);
             ignores_part |= matches!(shown, Cow::Owned(_));
-            merged.merge(&shown);
+            // Most reads have one record, which may be large.
+            match merged.is_empty() {
+                true => merged = shown,
+                false => _ = merged.to_mut().merge(&shown),
+            }
         }
         let mut repairs = Vec::new();
         // If all replicas show the same values, repair nothing, even if their tombstones differ. So

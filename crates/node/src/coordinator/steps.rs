@@ -9,6 +9,7 @@
 //!   call it.
 //! - `send_answer` sends the answer, with the explanation if the client asked for one.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -182,7 +183,7 @@ impl Coordinator {
             cx.emit(Event::ExpiredHidden);
         }
         if let Some(of) = read.purpose.belongs_to() {
-            let record = outcome.record;
+            let record = outcome.record.into_owned();
             let read = KeyRead {
                 of,
                 read: id,
@@ -192,7 +193,7 @@ impl Coordinator {
             return self.part_ended(cx, Part::KeyRead(read));
         }
         if let Some(session) = session {
-            outcome.record = session.without_removed(&outcome.record);
+            outcome.record = Cow::Owned(session.without_removed(&outcome.record));
         }
         let shown = self.answer_to_read(cx, &read, &outcome.record, now_ms);
         let mut answer = shown.map_or_else(Answer::Refused, Answer::from);

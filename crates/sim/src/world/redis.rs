@@ -3,7 +3,8 @@
 //! A third of the seeds have this workload. It has a random stream of its own, so the other seeds
 //! run as if this module did not exist. Each key has one purpose, which its name begins with:
 //!
-//! - `sum`: everything that is added to a number counts once.
+//! - `sum`: everything that is added to a number counts once. Some clients add by a script. Most
+//!   scripts take a turn, and some never end it.
 //! - `session`: a hash whose fields are written once. What was added before the session was deleted
 //!   must be gone, and what was added after it must be there. With several regions, one of them
 //!   deletes the session and no longer writes to it, so the others hear only of the delete. If they
@@ -188,6 +189,7 @@ impl RedisClients {
         let deletes = rng.random_bool(0.1) && may_delete;
         let by = rng.random_range(1..=9);
         let (what, lines) = match purpose {
+            "sum" if by == 1 => (What::Read, Vec::new()),
             "sum" => (What::Add(by), vec![format!("INCRBY {by}")]),
             "limit" => return (key, What::Add(1), count()),
             "script" => (What::Read, Vec::new()),
@@ -359,6 +361,10 @@ impl World {
                         key.clone(),
                         Options {
                             before_write: Some(true),
+                            turn: clients
+                                .rng
+                                .random_bool(0.7)
+                                .then_some(clients.sent.len() as u32),
                             ..Options::default()
                         },
                     );
@@ -448,7 +454,14 @@ impl World {
     }
 
     /// A script has read its value, and now writes on condition that it is unchanged.
-    fn go_on_with_script(&mut self, node: usize, key: String, start: u64, found: KeyAnswer) {
+    /// `start` and `turn` are the time and the number of its read.
+    fn go_on_with_script(
+        &mut self,
+        node: usize,
+        key: String,
+        (start, turn): (u64, u32),
+        found: KeyAnswer,
+    ) {
         let (value_end, context) = match found {
             KeyAnswer::Found(KeyContent::Typed(typed)) => {
                 let left = typed.expires_ms.zip(typed.read_ms);
@@ -457,15 +470,25 @@ impl World {
             }
             _ => (None, Bytes::new()),
         };
-        if let Some(clients) = &mut self.redis_clients {
-            clients.script.value_end = value_end;
-        }
+        let Some(clients) = &mut self.redis_clients else {
+            return;
+        };
+        let operations = match key.starts_with("script") {
+            true => {
+                clients.script.value_end = value_end;
+                count()
+            }
+            false if clients.rng.random_bool(0.1) => return,
+            false => vec![command("INCR")],
+        };
         let write = KeyWrite {
             condition: Some(Condition::Unchanged),
             context: Some(context),
-            ..write(&key, &count())
+            ..write(&key, &operations)
         };
-        self.send_redis(node, key, What::Add(1), Request::Write(Write::one(write)));
+        let mut write = Write::one(write);
+        write.options.turn = Some(turn);
+        self.send_redis(node, key, What::Add(1), Request::Write(write));
     }
 
     /// Takes an answer if it is for the clients of kind `redis`. Returns whether it is.
@@ -490,7 +513,7 @@ impl World {
         let (key, node, start) = (sent.key.clone(), sent.node, sent.start);
         if sent.what == What::Read {
             if let Ok(found) = answer.clone().of_key() {
-                self.go_on_with_script(node, key, start, found);
+                self.go_on_with_script(node, key, (start, (caller - CALLERS) as u32), found);
             }
             return true;
         }
@@ -506,7 +529,7 @@ impl World {
         let script = self.redis_clients.as_ref().map(|clients| &clients.script);
         let may_have_ended = script.is_some_and(|s| s.value_end.is_some_and(|end| end <= now));
         let has_changed = matches!(answer, Answer::Refused(Refusal::ConditionFailed(_)));
-        if self.is_calm && has_changed && !may_have_ended {
+        if self.is_calm && has_changed && !may_have_ended && key.starts_with("script") {
             self.violations.push(format!(
                 "the value of script {key} has changed, but only it writes"
             ));
@@ -554,6 +577,17 @@ impl World {
                     continue;
                 }
             };
+            let name = value.as_ref().map_or("none", RedisValue::type_name);
+            let expected = KeyAnswer::Replies(Reply::encode(&[Reply::Simple(name.to_owned())]));
+            let answer = self.ask_and_wait(Request::Get(Get {
+                commands: Some(vec![command("TYPE").encode()]),
+                ..Get::new(BUCKET_NAME, key.clone(), options)
+            }));
+            if answer != Some(expected.into()) {
+                found.push(format!(
+                    "key {key}: at rest {value:?}, but TYPE gave {answer:?}"
+                ));
+            }
             let is_kept = self.keeps_all_data();
             let clients = self.redis_clients.as_ref();
             found.extend(

@@ -33,6 +33,9 @@ impl ReadState {
     /// Returns which primaries to ask again because of the hints that have arrived.
     pub(super) fn ask_about_hints(&mut self, now: Time) -> Vec<Ask> {
         let hinted = self.hinted_dots();
+        if hinted.is_empty() {
+            return Vec::new();
+        }
         let lacks_a_value = |(node, record): &(NodeId, &Record)| {
             let mut lacking = hinted.clone();
             lacking.subtract(&live_dots(record));
