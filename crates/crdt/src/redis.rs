@@ -158,7 +158,9 @@ pub(crate) fn change(
     });
     let mut budget = Budget::for_values(known.limits.bytes_max);
     let replies = if known.is_conditional {
-        let mut replies = commands.iter().map(|c| draft.run_briefly(c, &mut budget));
+        let mut replies = commands
+            .iter()
+            .map(|c| draft.run_with_short_lived_reply(c, &mut budget));
         if let Some(error) = replies.find(|reply| reply.error().is_some()) {
             return Ok(Change {
                 replies: vec![error],

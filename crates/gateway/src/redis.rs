@@ -71,8 +71,8 @@ struct Port {
     rules: AccessRules,
     limits: Limits,
     quotas: Arc<Quotas>,
-    /// A place for each request that the store handles. Clients wait if none is free.
-    places: Arc<Semaphore>,
+    /// A permit for each request that the store handles. Clients wait if none is free.
+    permits: Arc<Semaphore>,
     /// The memory for unfinished commands.
     received: Arc<Shares>,
     /// The memory for replies.
@@ -118,7 +118,7 @@ pub async fn serve_redis<F>(
         backend,
         rules,
         quotas: Quotas::new(&limits),
-        places: Arc::new(Semaphore::new(
+        permits: Arc::new(Semaphore::new(
             REQUESTS_MAX.min(limits.requests_max / 2).max(1),
         )),
         received: limits.bodies(),

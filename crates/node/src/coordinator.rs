@@ -264,8 +264,8 @@ pub(crate) enum Timer {
 }
 
 impl Kind {
-    /// The size of the values that the request holds, in bytes. It stays the same until the request
-    /// ends.
+    /// The size of the values that the request holds, in bytes. A write also holds its replies
+    /// once it is made.
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Kind::Write(write) => write.bytes,

@@ -134,7 +134,11 @@ impl Draft {
 
     /// Runs a command whose reply is dropped before the next one runs. So only its steps are gone
     /// from the budget afterwards.
-    pub fn run_briefly(&mut self, command: &KeyCommand, budget: &mut Budget) -> Reply {
+    pub fn run_with_short_lived_reply(
+        &mut self,
+        command: &KeyCommand,
+        budget: &mut Budget,
+    ) -> Reply {
         let bytes = budget.bytes();
         let reply = self.run(command, budget);
         budget.set_bytes(bytes);

@@ -10,6 +10,7 @@
 //! message with a new layout, which may be held back (`new_layouts`).
 
 use std::collections::BTreeSet;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -59,6 +60,10 @@ use warnings::PeerWarnings;
 /// from all clients at once. It is bounded so that an endless stream of events does not delay the
 /// first answers.
 const EVENTS_PER_TURN_MAX: usize = 1024;
+
+/// A turn begins no further event after this time. Each request has a budget, but those of many
+/// requests add up, and the connections of the node need the thread, too.
+const TURN_TIME_MAX: Duration = Duration::from_millis(20);
 
 /// How long pending requests may take after the node was asked to stop.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
@@ -210,23 +215,25 @@ impl Driver {
     ) {
         let mut on_stop = Some(on_stop);
         let mut batch = Vec::with_capacity(EVENTS_PER_TURN_MAX);
+        // The events that the last turn had no time for.
+        let mut left = VecDeque::new();
         let mut timer = std::pin::pin!(sleep_until(tokio::time::Instant::now() + HEARTBEAT));
         let mut last_turn = Instant::now();
         self.update_readiness();
         while !self.is_done() {
             self.set_timer(timer.as_mut());
             let is_due = self.is_due();
-            let has_batches = !self.large_batches.is_empty();
+            let has_work = !self.large_batches.is_empty() || !left.is_empty();
             let is_timer_due = tokio::select! {
                 biased;
-                count = events.recv_many(&mut batch, EVENTS_PER_TURN_MAX) => {
+                count = events.recv_many(&mut batch, EVENTS_PER_TURN_MAX), if left.is_empty() => {
                     // The gateway and the links hold senders of this channel while the driver runs.
                     assert!(count > 0, "the event queue is closed while the node runs");
                     false
                 }
                 // The core wants to be woken now. Let all other tasks run once before that. Do not
                 // wait for the timer below, because it would fire up to a millisecond late.
-                () = tokio::task::yield_now(), if is_due || has_batches => is_due,
+                () = tokio::task::yield_now(), if is_due || has_work => is_due,
                 () = timer.as_mut() => true,
             };
             let began = Instant::now();
@@ -240,8 +247,12 @@ impl Driver {
             }
             let defers_maintenance =
                 batch.len() == EVENTS_PER_TURN_MAX && self.woken.elapsed() < MAINTENANCE_DELAY_MAX;
-            for event in batch.drain(..) {
+            left.extend(batch.drain(..));
+            while let Some(event) = left.pop_front() {
                 self.on_event(event);
+                if began.elapsed() > TURN_TIME_MAX {
+                    break;
+                }
             }
             // While events arrive without a pause, the `select!` above never wakes the core, so
             // wake it here. Timeouts of requests do not depend on this: the core checks them with

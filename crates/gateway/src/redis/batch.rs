@@ -10,20 +10,21 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use quorate_redis::{Command, Error, KeyCommand, Reply};
+use tokio::time::Instant;
 
 use super::Port;
-use super::budget::{Memory, Pace};
+use super::budget::{Memory, Pace, SMALL_REPLY_BYTES};
 use super::rounds::{self, Call};
-use super::store::{Caller, Store};
+use super::store::{Caller, Store, TIMEOUT, check_key};
 use crate::shares::Client;
 
 /// A batch takes no further command if it has so many, or if they have so many bytes.
 const COMMANDS_MAX: usize = 1_000;
 const BYTES_MAX: usize = 1 << 20;
 /// The same for a client that must send a token first.
-const STRANGER_COMMANDS_MAX: usize = 8;
-/// So many steps are collected before they run. One command or transaction may have more.
-const STEPS_MAX: usize = quorate_crdt::NAMED_MAX;
+const COMMANDS_BEFORE_AUTH_MAX: usize = 8;
+/// So many tasks are collected before they run. One command or transaction may have more.
+const TASKS_MAX: usize = quorate_crdt::NAMED_MAX;
 /// The memory for replies that every batch has.
 const OWN_BYTES: usize = 64 << 10;
 /// The memory of a command on a key with a small reply, and that of a script that waits.
@@ -56,26 +57,27 @@ enum Slot {
     Last(usize),
 }
 
-/// Steps of one caller. So after `AUTH` or `SELECT`, no step runs together with an earlier one.
+/// Tasks of one caller. So after `AUTH` or `SELECT`, no task runs together with an earlier one.
 struct Waiting {
     caller: Arc<Caller>,
-    /// The keys in the order of their first steps. A script may have no key.
-    keys: Vec<(Option<Bytes>, Steps)>,
+    /// The keys in the order of their first tasks. A script may have no key.
+    keys: Vec<(Option<Bytes>, Tasks)>,
     /// The index of each key in `keys`.
     index: HashMap<Option<Bytes>, usize>,
-    steps: usize,
+    tasks: usize,
 }
 
-enum Step {
+/// What a command or a script does to one key.
+enum Task {
     Command(KeyCommand),
     Script(Box<Call>),
 }
 
-/// Where a reply belongs: its slot, and its place among the keys of the command.
+/// Where a reply belongs: its slot, and its index among the keys of the command.
 type Position = (usize, usize);
 
-/// The steps on one key, in order.
-type Steps = Vec<(Position, Step)>;
+/// The tasks on one key, in order.
+type Tasks = Vec<(Position, Task)>;
 
 impl Batch {
     pub(super) fn new(port: &Arc<Port>, client: Client) -> Batch {
@@ -95,8 +97,8 @@ impl Batch {
         self.slots.is_empty()
     }
 
-    pub(super) fn has_room(&self, is_stranger: bool) -> bool {
-        let is_enough = is_stranger && self.slots.len() >= STRANGER_COMMANDS_MAX;
+    pub(super) fn has_room(&self, needs_token: bool) -> bool {
+        let is_enough = needs_token && self.slots.len() >= COMMANDS_BEFORE_AUTH_MAX;
         !self.is_full && !self.is_large() && !is_enough
     }
 
@@ -108,17 +110,21 @@ impl Batch {
     /// Adds a reply that is known already. `name` is the name under which its command is counted.
     pub(super) async fn reply(&mut self, name: Option<&'static str>, reply: Reply) {
         let bytes = reply.size();
-        let reply = match bytes <= COMMAND_BYTES {
+        let reply = match bytes <= SMALL_REPLY_BYTES {
             true => reply,
-            false => self.memory.take(bytes).map(|()| reply).into(),
+            false => match (self.memory.take(bytes), reply) {
+                // An error is short, and may say that something was changed.
+                (Ok(()), reply) | (_, reply @ Reply::Error(_)) => reply,
+                (Err(error), _) => Reply::Error(error),
+            },
         };
         self.slots.push(Slot::Ready(name, reply));
         self.pace.spend(bytes).await;
     }
 
-    /// Counts work besides that for the commands and their replies, in steps.
-    pub(super) async fn spend(&mut self, steps: usize) {
-        self.pace.spend(steps).await;
+    /// Counts the work for so many bytes. See [`Pace::spend`].
+    pub(super) async fn spend(&mut self, bytes: usize) {
+        self.pace.spend(bytes).await;
     }
 
     /// The replies to the last commands become a list.
@@ -141,12 +147,16 @@ impl Batch {
         let replies = vec![Reply::Nil; parts.len()];
         self.slots.push(Slot::OnKeys(command, replies));
         for (at, (key, part)) in parts.enumerate() {
+            if let Err(error) = check_key(key) {
+                keep(&mut self.slots, vec![((slot, at), Reply::Error(error))]);
+                continue;
+            }
             if at > 0 && !caller.admit() {
                 self.run().await;
                 caller.wait_for_quota().await;
             }
-            let step = ((slot, at), Step::Command(part));
-            self.add_step(caller, Some(key.clone()), step).await;
+            let task = ((slot, at), Task::Command(part));
+            self.add_task(caller, Some(key.clone()), task).await;
         }
     }
 
@@ -158,12 +168,12 @@ impl Batch {
         let position = (self.slots.len(), 0);
         self.slots.push(Slot::OnKeys(command, vec![Reply::Nil]));
         let (caller, key) = (Arc::clone(&call.caller), call.key.clone());
-        let step = (position, Step::Script(Box::new(call)));
-        self.add_step(&caller, key, step).await;
+        let task = (position, Task::Script(Box::new(call)));
+        self.add_task(&caller, key, task).await;
     }
 
-    async fn add_step(&mut self, caller: &Arc<Caller>, key: Option<Bytes>, step: (Position, Step)) {
-        let must_run = |all: &Waiting| all.steps >= STEPS_MAX || !Arc::ptr_eq(&all.caller, caller);
+    async fn add_task(&mut self, caller: &Arc<Caller>, key: Option<Bytes>, task: (Position, Task)) {
+        let must_run = |all: &Waiting| all.tasks >= TASKS_MAX || !Arc::ptr_eq(&all.caller, caller);
         if self.waiting.as_ref().is_some_and(must_run) {
             self.run().await;
         }
@@ -172,14 +182,14 @@ impl Batch {
             caller: Arc::clone(caller),
             keys: Vec::new(),
             index: HashMap::new(),
-            steps: 0,
+            tasks: 0,
         });
         let at = *waiting.index.entry(key.clone()).or_insert_with(|| {
             waiting.keys.push((key, Vec::new()));
             waiting.keys.len() - 1
         });
-        waiting.keys[at].1.push(step);
-        waiting.steps += 1;
+        waiting.keys[at].1.push(task);
+        waiting.tasks += 1;
         self.pace.spend(bytes).await;
     }
 
@@ -188,30 +198,32 @@ impl Batch {
         let Some(Waiting { caller, keys, .. }) = self.waiting.take() else {
             return;
         };
-        let (slots, mut running) = (&mut self.slots, FuturesUnordered::new());
-        let mut keep = |replies: Vec<(Position, Reply)>| {
-            for ((slot, at), reply) in replies {
-                if let Slot::OnKeys(_, replies) = &mut slots[slot] {
-                    replies[at] = reply;
-                }
-            }
-        };
-        // A key begins only when the store has a place for it. So the port has no more keys under
-        // way than places.
-        for (key, steps) in keys {
-            let mut entering = std::pin::pin!(caller.enter());
+        let (mut running, mut deadline) = (FuturesUnordered::new(), Instant::now() + TIMEOUT);
+        // A key begins only when it has a permit. So the port has no more keys under way than
+        // permits. The keys wait together, and their time begins anew whenever one of them ends.
+        for (key, tasks) in keys {
+            let mut entering = std::pin::pin!(caller.enter_before(deadline));
             let store = loop {
                 tokio::select! {
                     biased;
                     store = &mut entering => break store,
-                    Some(replies) = running.next() => keep(replies),
+                    Some(replies) = running.next() => {
+                        keep(&mut self.slots, replies);
+                        deadline = Instant::now() + TIMEOUT;
+                    }
                 }
             };
-            running.push(run_key(&caller, store, key, steps, &self.memory));
+            match store {
+                Ok(store) => running.push(run_key(&caller, store, key, tasks, &self.memory)),
+                Err(error) => {
+                    let refuse = |(position, _)| (position, Reply::Error(error.clone()));
+                    keep(&mut self.slots, tasks.into_iter().map(refuse).collect());
+                }
+            }
             self.pace.spend(COMMAND_BYTES).await;
         }
         while let Some(replies) = running.next().await {
-            keep(replies);
+            keep(&mut self.slots, replies);
         }
     }
 
@@ -238,34 +250,43 @@ impl Batch {
     }
 }
 
-/// Runs the steps on one key in order.
+/// Puts replies into their slots.
+fn keep(slots: &mut [Slot], replies: Vec<(Position, Reply)>) {
+    for ((slot, at), reply) in replies {
+        if let Slot::OnKeys(_, replies) = &mut slots[slot] {
+            replies[at] = reply;
+        }
+    }
+}
+
+/// Runs the tasks on one key in order.
 async fn run_key(
     caller: &Arc<Caller>,
-    store: Result<Store, Error>,
+    store: Store,
     key: Option<Bytes>,
-    steps: Steps,
+    tasks: Tasks,
     memory: &Memory,
 ) -> Vec<(Position, Reply)> {
-    let (positions, steps): (Vec<_>, Vec<_>) = steps.into_iter().unzip();
-    let (mut steps, mut first) = (steps.into_iter().peekable(), Some(store));
+    let (positions, tasks): (Vec<_>, Vec<_>) = tasks.into_iter().unzip();
+    let (mut tasks, mut first) = (tasks.into_iter().peekable(), Some(store));
     let mut replies = Vec::with_capacity(positions.len());
-    while let Some(is_script) = steps.peek().map(Step::is_script) {
+    while let Some(is_script) = tasks.peek().map(Task::is_script) {
         let (mut commands, mut scripts) = (Vec::new(), Vec::new());
-        while let Some(step) = steps.next_if(|step| step.is_script() == is_script) {
-            match step {
-                Step::Command(command) => commands.push(command),
-                Step::Script(call) => scripts.push(*call),
+        while let Some(task) = tasks.next_if(|task| task.is_script() == is_script) {
+            match task {
+                Task::Command(command) => commands.push(command),
+                Task::Script(call) => scripts.push(*call),
             }
         }
         let store = first.take();
         let Some(key) = key.as_ref().filter(|_| !is_script) else {
-            // A script has no place while it waits for others.
+            // A script has no permit while it waits for others.
             drop(store);
             replies.extend(Box::pin(rounds::run(scripts, memory)).await);
             continue;
         };
         let store = match store {
-            Some(store) => store,
+            Some(store) => Ok(store),
             None => caller.enter().await,
         };
         replies.extend(match store {
@@ -276,9 +297,9 @@ async fn run_key(
     positions.into_iter().zip(replies).collect()
 }
 
-impl Step {
+impl Task {
     fn is_script(&self) -> bool {
-        matches!(self, Step::Script(_))
+        matches!(self, Task::Script(_))
     }
 }
 

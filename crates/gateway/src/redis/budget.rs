@@ -10,9 +10,12 @@ use crate::shares::Share;
 /// After handling so many bytes, a connection lets other tasks run. They take about a millisecond.
 const SLICE_BYTES: usize = 256 << 10;
 
-/// The memory of the words of a command, in bytes.
+/// Errors and replies up to this size need no memory of their own, in bytes.
+pub(super) const SMALL_REPLY_BYTES: usize = 256;
+
+/// The memory of the words of a command and of a small reply, in bytes.
 pub(super) fn size_of(words: &[Bytes]) -> usize {
-    WORD_BYTES
+    SMALL_REPLY_BYTES
         + words
             .iter()
             .map(|word| WORD_BYTES + word.len())

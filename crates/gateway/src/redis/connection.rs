@@ -41,7 +41,7 @@ fn is_open(command: &Command) -> bool {
 }
 
 /// Whether the reply to a command is sent alone. It may have another version than those before.
-fn is_alone(command: &Command) -> bool {
+fn ends_batch(command: &Command) -> bool {
     use PortCommand::{Hello, Reset, Subscribe, Unsubscribe};
     matches!(
         command.run,
@@ -77,10 +77,12 @@ impl Connection {
                 let (is_push, is_large) = (batch.is_push, batch.is_large());
                 // The memory of the replies is free after they were sent.
                 let (mut replies, _memory) = batch.finish().await;
-                inbox.taken_bytes = self.transaction.as_ref().map_or(0, Transaction::bytes);
                 prevent_repetition(&mut replies, !is_large && inbox.has_nothing_more());
                 let pieces = ReplyWriter::new(replies, self.session.version, is_push);
                 let sent = inbox.send(&mut to, pieces).await?;
+                // Until now, the memory of the commands has covered their small replies.
+                inbox.taken_bytes = self.transaction.as_ref().map_or(0, Transaction::bytes);
+                inbox.reserve_memory();
                 port.stats.sent(sent);
                 self.session.caller.charge_bytes(sent);
                 // Commands that were not read yet have not run.
@@ -89,14 +91,14 @@ impl Connection {
             }
             let is_idle = inbox.is_empty();
             let has_token = self.session.caller.credential.is_some();
-            let is_stranger = self.session.needs_token();
+            let needs_token = self.session.needs_token();
             self.is_over = self.is_over
                 || tokio::select! {
                     biased;
                     more = inbox.wait() => !more?,
                     _ = closing.wait_for(|closes| *closes), if is_idle => true,
-                    () = tokio::time::sleep(port.limits.idle_max), if is_stranger || has_token => {
-                        is_stranger || self.session.check_token().is_err()
+                    () = tokio::time::sleep(port.limits.idle_max), if needs_token || has_token => {
+                        needs_token || self.session.check_token().is_err()
                     }
                 };
         }
@@ -109,7 +111,7 @@ impl Connection {
         inbox: &mut Inbox<R>,
         batch: &mut Batch,
     ) {
-        while batch.has_room(inbox.is_stranger) && !self.is_over {
+        while batch.has_room(inbox.needs_token) && !self.is_over {
             let next = match inbox.next().await {
                 Ok(Some(words)) if batch.is_empty() => self.session.check_token().map(|()| words),
                 Ok(Some(words)) => Ok(words),
@@ -140,21 +142,21 @@ impl Connection {
                 return;
             }
             let command = Command::of(&words);
-            let is_alone = command.as_ref().is_ok_and(|command| is_alone(command));
+            let ends_batch = command.as_ref().is_ok_and(|command| ends_batch(command));
             let caller = &self.session.caller;
             if batch.is_empty() {
                 caller.wait_for_quota().await;
-            } else if is_alone || !caller.admit() {
+            } else if ends_batch || !caller.admit() {
                 // The commands before it must not wait.
                 return inbox.put_back(words);
             }
             let bytes = size_of(&words);
             caller.charge_bytes(bytes);
             batch.bytes += bytes;
-            batch.is_full |= is_alone;
+            batch.is_full |= ends_batch;
             inbox.taken_bytes += bytes;
             self.take(command, words, inbox.limits(), batch).await;
-            inbox.is_stranger = self.session.needs_token();
+            inbox.needs_token = self.session.needs_token();
         }
     }
 
@@ -231,12 +233,14 @@ impl Connection {
     /// Runs a command, or adds it to the batch.
     async fn run(&mut self, command: &'static Command, words: &[Bytes], batch: &mut Batch) {
         let (caller, arguments) = (&self.session.caller, Arguments::new(command.name, words));
+        batch.spend(size_of(words)).await;
         let reply = match command.run {
             Run::OneKey(_) | Run::EachKey(..) => return batch.add(caller, command, words).await,
             Run::Alone(function) => {
                 let mut budget = Budget::for_values(self.port.limits.value_bytes_max);
                 let steps = budget.steps();
                 let reply = function(arguments, &mut budget);
+                // A step takes about as long as a byte.
                 batch.spend(steps - budget.steps()).await;
                 reply
             }

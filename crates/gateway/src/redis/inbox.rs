@@ -1,4 +1,4 @@
-//! What a client has sent, as far as it was not carried out.
+//! Receives the bytes of a client, and reads commands from them.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,7 +23,7 @@ const AHEAD_BYTES_MAX: usize = 64 << 20;
 /// The maximum size of a command in bytes. It may have many values.
 const COMMAND_BYTES_MAX: usize = 64 << 20;
 /// The limits for clients that have not sent a token yet, but must.
-const STRANGERS: quorate_redis::Limits = quorate_redis::Limits {
+const BEFORE_AUTH: quorate_redis::Limits = quorate_redis::Limits {
     words_max: 10,
     bytes_max: 2 << 10,
 };
@@ -50,14 +50,14 @@ pub(super) struct Inbox<R> {
     /// The memory of the commands that were taken, and are not answered yet.
     pub(super) taken_bytes: usize,
     /// Whether the client must send a token first. It then gets only a few kilobytes.
-    pub(super) is_stranger: bool,
+    pub(super) needs_token: bool,
 }
 
 impl<R: AsyncRead + Unpin> Inbox<R> {
     pub(super) fn new(from: R, port: Arc<Port>, client: Client) -> Self {
         Inbox {
             memory: Memory::new(port.received.share(Some(client)), OWN_BYTES),
-            is_stranger: port.rules.requires_token,
+            needs_token: port.rules.requires_token,
             port,
             from,
             buffer: BytesMut::new(),
@@ -73,8 +73,8 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
 
     /// The limits of a command, and of all commands of a transaction together.
     pub(super) fn limits(&self) -> quorate_redis::Limits {
-        match self.is_stranger {
-            true => STRANGERS,
+        match self.needs_token {
+            true => BEFORE_AUTH,
             false => quorate_redis::Limits {
                 bytes_max: COMMAND_BYTES_MAX.max(2 * self.port.limits.value_bytes_max),
                 ..quorate_redis::Limits::default()
@@ -92,11 +92,11 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
             return Ok(Some(words));
         }
         loop {
-            if !self.hold() {
+            if !self.reserve_memory() {
                 let why = "too many bytes of unfinished commands are in memory";
                 return Err(Error::NoRoom(why.into()));
             }
-            // The end and errors appear again when the connection waits.
+            // If the connection has ended or failed, `wait` reports that later.
             if self.received.is_empty() && !matches!(self.read().now_or_never(), Some(Ok(1..))) {
                 return Ok(None);
             }
@@ -136,7 +136,7 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
     }
 
     /// Counts the bytes that are in memory. Returns false if there is no room for them.
-    fn hold(&self) -> bool {
+    pub(super) fn reserve_memory(&self) -> bool {
         let next = self.next.as_deref().map_or(0, size_of);
         let bytes = self.received_bytes + self.reader.bytes() + next + self.taken_bytes;
         self.memory.resize(bytes)
@@ -153,8 +153,8 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
     }
 
     async fn read(&mut self) -> io::Result<usize> {
-        let size = match self.is_stranger {
-            true => STRANGERS.bytes_max,
+        let size = match self.needs_token {
+            true => BEFORE_AUTH.bytes_max,
             false => OWN_BYTES / 2,
         };
         if self.buffer.capacity() < size / 4 {
@@ -203,9 +203,9 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
             to.flush().await.map(|()| count)
         };
         let mut sending = std::pin::pin!(sending);
-        let mut is_open = !self.is_stranger;
+        let mut is_open = !self.needs_token;
         loop {
-            let has_room = self.hold() && self.received_bytes < AHEAD_BYTES_MAX;
+            let has_room = self.reserve_memory() && self.received_bytes < AHEAD_BYTES_MAX;
             tokio::select! {
                 biased;
                 sent = &mut sending => return sent,

@@ -149,6 +149,8 @@ async fn serve_key(caller: Arc<Caller>, id: (Owner, Bytes)) {
             }
             Ok(Round::KeyChanged) if takes_turn => tokio::time::sleep(REPEAT_PAUSE).await,
             Ok(Round::KeyChanged) => takes_turn = true,
+            // The memory for the read is that of the first script. Other clients may have more.
+            Err(error @ Error::NoRoom(_)) => answer(&mut scripts, Ok(vec![Reply::Error(error)])),
             Err(error) => answer(&mut scripts, Err(error)),
         }
     }
@@ -352,7 +354,9 @@ impl Effects {
     fn write(&mut self, command: KeyCommand) -> Result<Reply, Error> {
         let mut size = self.size;
         let reply = match size.add(&command, self.bytes_max) {
-            Ok(()) if self.exceeded.is_none() => self.draft.run_briefly(&command, &mut self.budget),
+            Ok(()) if self.exceeded.is_none() => self
+                .draft
+                .run_with_short_lived_reply(&command, &mut self.budget),
             _ => Reply::Error(Error::OverBudget),
         };
         match reply {

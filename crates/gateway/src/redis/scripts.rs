@@ -9,7 +9,7 @@ use quorate_redis::{Arguments, Error, Reply, shown};
 use quorate_script::{Failure, Owner, Pool, Script, Settings};
 
 use super::rounds::{self, Call, Queues};
-use super::store::{Caller, TIMEOUT};
+use super::store::{Caller, TIMEOUT, check_key};
 
 /// The maximum size of a script, in bytes.
 const TEXT_BYTES_MAX: usize = 1 << 20;
@@ -157,6 +157,7 @@ impl Caller {
             );
             return Err(Error::Unsupported(why.into()));
         }
+        keys.iter().try_for_each(|key| check_key(key))?;
         Ok(Call {
             caller: Arc::clone(self),
             script,

@@ -2,7 +2,7 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Arc, LazyLock};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use quorate_crdt::redis::{self, to_text};
@@ -13,9 +13,10 @@ use quorate_protocol::{
 };
 use quorate_redis::{Budget, Draft, Error, KeyCommand, Reply, ValueLimits};
 use tokio::sync::{Mutex, OwnedSemaphorePermit};
+use tokio::time::Instant;
 
 use super::Port;
-use super::budget::Memory;
+use super::budget::{Memory, SMALL_REPLY_BYTES};
 use super::databases::{BUCKET_MAX, BUCKET_PAUSE, bucket_of};
 use super::errors::{error_of, error_of_refusal, is_lost};
 use crate::access::Restricted;
@@ -26,11 +27,9 @@ use crate::shares::Client;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(4);
 /// The pause before a request is repeated.
 pub(super) const REPEAT_PAUSE: Duration = Duration::from_millis(5);
-/// The memory for an answer that belongs to each place, in bytes. For a larger answer, the port
+/// The memory for an answer that belongs to each permit, in bytes. For a larger answer, the port
 /// takes memory first, and asks again.
 const ANSWER_BYTES: u32 = 256 << 10;
-/// Replies up to this size are counted together with their commands, in bytes.
-const SMALL_BYTES: usize = 128;
 
 static EXISTS: LazyLock<KeyCommand> =
     LazyLock::new(|| KeyCommand::parse("EXISTS").expect("the table has this command"));
@@ -44,14 +43,14 @@ pub(super) struct Caller {
     pub(super) credential: Option<Arc<str>>,
     /// The number of `SELECT`.
     pub(super) database: u16,
-    /// Only one request of a connection waits for a place. So connections get places in turn.
+    /// Only one request of a connection waits for a permit. So connections get permits in turn.
     gate: Arc<Mutex<()>>,
 }
 
-/// A place for a caller at the store. It allows one request at a time.
+/// The store, for a caller that has a permit. The permit is for one request at a time.
 pub(super) struct Store {
     pub(super) caller: Arc<Caller>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// A value that was read before a write.
@@ -97,17 +96,22 @@ pub(super) fn now_ms() -> u64 {
     now.map_or(0, |now| now.as_millis() as u64)
 }
 
+/// Checks that the name of a key in the store is not too long.
+pub(super) fn check_key(key: &[u8]) -> Result<(), Error> {
+    let (size, half) = (key.len(), KEY_BYTES_MAX / 2 - 1);
+    if size <= half || (size <= KEY_BYTES_MAX && to_text(key).len() <= KEY_BYTES_MAX) {
+        return Ok(());
+    }
+    let why = format!(
+        "the key has {size} bytes, and the limit is {KEY_BYTES_MAX}, or {half} if it is not UTF-8 \
+         or begins with \\x"
+    );
+    Err(Error::TooLarge(why.into()))
+}
+
 /// The name under which the store has a key.
 fn name_of(key: &[u8]) -> Result<String, Error> {
-    let name = (key.len() <= KEY_BYTES_MAX).then(|| to_text(key));
-    name.filter(|name| name.len() <= KEY_BYTES_MAX).ok_or_else(|| {
-        let (size, half) = (key.len(), KEY_BYTES_MAX / 2 - 1);
-        let why = format!(
-            "the key has {size} bytes, and the limit is {KEY_BYTES_MAX}, or {half} if it is not \
-             UTF-8 or begins with \\x"
-        );
-        Error::TooLarge(why.into())
-    })
+    check_key(key).map(|()| to_text(key))
 }
 
 fn encoded<'a>(commands: impl IntoIterator<Item = &'a KeyCommand>) -> Vec<Bytes> {
@@ -169,20 +173,28 @@ impl Caller {
         }
     }
 
-    /// Waits for a place at the store.
+    /// Waits for a permit to use the store.
     pub(super) async fn enter(self: &Arc<Self>) -> Result<Store, Error> {
-        let places = || Arc::clone(&self.port.places);
+        self.enter_before(Instant::now() + TIMEOUT).await
+    }
+
+    /// Like [`Caller::enter`], but waits only until this time.
+    pub(super) async fn enter_before(self: &Arc<Self>, deadline: Instant) -> Result<Store, Error> {
+        let permits = || Arc::clone(&self.port.permits);
         let waiting = async {
             let _gate = self.gate.lock().await;
-            places().acquire_owned().await.ok()
+            permits().acquire_owned().await.ok()
         };
-        let place = match places().try_acquire_owned() {
-            Ok(place) => Some(place),
-            Err(_) => tokio::time::timeout(TIMEOUT, waiting).await.ok().flatten(),
+        let permit = match permits().try_acquire_owned() {
+            Ok(permit) => Some(permit),
+            Err(_) => tokio::time::timeout_at(deadline, waiting)
+                .await
+                .ok()
+                .flatten(),
         };
         Ok(Store {
             caller: Arc::clone(self),
-            _place: place.ok_or_else(|| error_of_refusal(&Refusal::Overloaded, false))?,
+            _permit: permit.ok_or_else(|| error_of_refusal(&Refusal::Overloaded, false))?,
         })
     }
 }
@@ -288,10 +300,7 @@ impl Store {
                 _ => self.run_writes(key, next, memory).await,
             };
             match answered {
-                Ok(answered) => {
-                    let answered = answered.into_iter().zip(rest);
-                    replies.extend(answered.map(|(reply, command)| kept(reply, command, memory)));
-                }
+                Ok(answered) => replies.extend(kept(answered, rest, memory)),
                 Err(error) => replies.extend(vec![Reply::Error(error); next.len()]),
             }
         }
@@ -387,7 +396,10 @@ impl Store {
             Err(answer) => return Err(error_of(answer, false)),
         };
         let read = Read { found, turn };
-        memory.take(read.bytes())?;
+        if let Err(error) = memory.take(read.bytes()) {
+            self.write_if_unchanged(key, &[], &read, memory).await?;
+            return Err(error);
+        }
         Ok(read)
     }
 
@@ -482,11 +494,13 @@ impl Store {
             match self.try_rename(from, to, &mut is_copied, memory).await {
                 Ok(true) => return Ok(Reply::ok()),
                 Ok(false) if Instant::now() < until => {}
-                Ok(false) => break Error::Unavailable("other clients keep changing it".into()),
+                Ok(false) => {
+                    break Error::Unavailable("other clients keep changing the key".into());
+                }
                 Err(error) => break error,
             }
         };
-        let why = format!("the key was copied, and may not be deleted under its old name: {error}");
+        let why = format!("the key was copied, and may still exist under its old name: {error}");
         Err(if is_copied {
             Error::Unconfirmed(why.into())
         } else {
@@ -538,20 +552,21 @@ fn first_error(replies: Vec<Reply>) -> Result<(), Error> {
         .map_or(Ok(()), Err)
 }
 
-/// Takes the memory for a reply that has arrived, or replaces the reply by an error.
-fn kept(reply: Reply, command: &KeyCommand, memory: &Memory) -> Reply {
-    let bytes = reply.size();
-    if bytes <= SMALL_BYTES || reply.error().is_some() {
-        return reply;
+/// Takes the memory for the replies of one answer. They share it, so they are kept or dropped
+/// together.
+fn kept(mut replies: Vec<Reply>, commands: &[KeyCommand], memory: &Memory) -> Vec<Reply> {
+    let sizes = replies.iter().map(Reply::size);
+    let Err(error) = memory.take(sizes.filter(|bytes| *bytes > SMALL_REPLY_BYTES).sum()) else {
+        return replies;
+    };
+    let done = "the command was carried out, but too many replies are in memory to return its own";
+    for (reply, command) in replies.iter_mut().zip(commands) {
+        if let Reply::Bulk(_) | Reply::Array(_) | Reply::Map(_) | Reply::Set(_) = reply {
+            *reply = Reply::Error(match command.only_reads() {
+                true => error.clone(),
+                false => Error::Unconfirmed(done.into()),
+            });
+        }
     }
-    let taken = memory
-        .take(bytes)
-        .map_err(|error| match command.only_reads() {
-            true => error,
-            false => Error::Unconfirmed(
-                "the command was carried out, but too many replies are in memory to return its own"
-                    .into(),
-            ),
-        });
-    taken.map(|()| reply).into()
+    replies
 }

@@ -67,6 +67,10 @@ impl Coordinator {
                 }));
             }
         }
+        // A small request may have large replies, which wait for the quorum.
+        let replies_bytes: usize = written.iter().map(|key| key.replies.len()).sum();
+        write.bytes += replies_bytes;
+        self.bytes_in_flight += replies_bytes;
         write.mark_written(written, cx.replica.wall_clock.now_ms);
         let merge = Merge {
             vnode: write.target.vnode,

@@ -31,7 +31,11 @@ pub(crate) fn run(key: &str, line: &str) -> Request {
 }
 
 pub(crate) fn cluster(regions: &[&str]) -> Cluster {
-    let mut c = Cluster::with_spares(regions, regions.len(), calm());
+    cluster_with(regions, calm())
+}
+
+fn cluster_with(regions: &[&str], limits: quorate_node::Limits) -> Cluster {
+    let mut c = Cluster::with_spares(regions, regions.len(), limits);
     c.compares_tables = true;
     c.run_for(2 * SECOND);
     create(&mut c, BucketKind::Redis);
@@ -247,6 +251,32 @@ fn a_request_is_refused_if_its_client_has_no_room_for_the_answer() {
         let answered = answer(&mut c, 0, request.with(room(size as u32)));
         assert!(matches!(answered, Answer::Keys(_)), "{answered:?}");
     }
+}
+
+/// Over QUIC, a client need not say how much room it has.
+#[test]
+fn replies_that_wait_for_a_quorum_count_as_memory_of_their_request() {
+    let limits = quorate_node::Limits {
+        requests_bytes_max: 1_000_000,
+        ..calm()
+    };
+    let mut c = cluster_with(&["here"; 3], limits);
+    let first = c.replicas("h")[0];
+    reply(
+        &mut c,
+        first,
+        "h",
+        &format!("HSET f {}", "x".repeat(10_000)),
+    );
+    let operations = ["HSET g 1".to_owned(), format!("HMGET{}", " f".repeat(60))];
+    let change = Change {
+        operations: operations.map(|line| command(&line).encode()).into(),
+        ..Change::default()
+    };
+    let callers = [(); 3].map(|()| c.ask(first, write_key("h", Action::Change(change.clone()))));
+    assert_eq!(refusal(c.answer_to(callers[2])), &Refusal::Overloaded);
+    c.settle();
+    assert!(matches!(c.answer_to(callers[1]), Some(Answer::Keys(_))));
 }
 
 /// A script has seen the replies. A thousand copies of a large value once filled a node's memory.
