@@ -77,8 +77,7 @@ impl Queues {
 /// The error for a script that has waited too long.
 pub(super) fn too_late() -> Error {
     let why = format!(
-        "other scripts have run, or other clients have changed the key, for {} s: the script has \
-         changed nothing",
+        "the script has waited {} s for a process or for its key, and has changed nothing",
         TIMEOUT.as_secs()
     );
     Error::Unavailable(why.into())

@@ -495,7 +495,7 @@ impl ReadState {
 
     /// Merges the records of the replicas. Call this once the quorum is reached.
     pub(crate) fn outcome(&self) -> Outcome<'_> {
-        let mut merged = Cow::Owned(Record::new());
+        let mut merged: Cow<'_, Record> = Cow::Owned(Record::new());
         let mut ignores_part = false;
         for (node, record) in self.records() {
             let shown = self.used_part(node, record);
