@@ -257,6 +257,8 @@ pub(crate) enum Timer {
     Relay,
     /// No node has reconnected in time, and the request cannot go on without one.
     Reconnect,
+    /// Time to send a write again to replicas that are being bootstrapped.
+    Resend,
     /// A read repair has waited long enough, and can be sent.
     Repair,
     /// The write that would end a turn has not arrived in time.

@@ -6,6 +6,8 @@
 //! another node refused because of its layout are sent again, at most [`ATTEMPTS_MAX`] times to the
 //! same node.
 
+use std::time::Duration;
+
 use quorate_protocol::{Header, Merge, Message, Refusal, ReplicaRequest, RequestId, Route};
 use quorate_ring::NodeId;
 
@@ -16,7 +18,7 @@ use crate::context::{Local, NodeContext, remaining_ms};
 use crate::coordinator::accept::{Terms, write_terms};
 use crate::coordinator::candidates::candidates;
 use crate::coordinator::prepare::KeyRead;
-use crate::coordinator::{BucketCheck, Coordinator, Kind, Part};
+use crate::coordinator::{BucketCheck, Coordinator, Kind, Part, Timer};
 
 impl Coordinator {
     /// Adapts the requests under way to the layouts that are live now. `reads_switch` says whether
@@ -128,6 +130,31 @@ impl Coordinator {
             ..Header::default()
         };
         cx.send(node, Message::Replica(id, header, request));
+    }
+
+    /// A replica that is being bootstrapped has refused a write. The write has read first, and
+    /// contains values that the replica is about to copy. The replica checks them, and then accepts
+    /// the same write.
+    pub(crate) fn resend_write_later(&mut self, cx: &NodeContext, id: RequestId, node: NodeId) {
+        if let Some(write) = self.write_state_mut(id) {
+            write.on_wrong_layout(node);
+            let at = *write.resend_at.get_or_insert(cx.now.after(RESEND_PAUSE));
+            self.timers.insert((at, id, Timer::Resend));
+        }
+    }
+
+    /// Sends a write again to the replicas that have refused it for now.
+    pub(crate) fn resend_write(&mut self, cx: &mut NodeContext, id: RequestId) {
+        let Some(write) = self.write_state_mut(id) else {
+            return;
+        };
+        write.resend_at = None;
+        let mut refused = cx.primaries(write.target.vnode);
+        refused.retain(|node| write.had_wrong_layout(*node));
+        for node in refused {
+            self.send_write_to(cx, id, node);
+        }
+        self.advance_write(cx, id);
     }
 
     /// Starts a read again with the current replicas, if `reads_switch` is true. The replies so far
@@ -264,3 +291,6 @@ impl Coordinator {
 
 /// How often one request is sent to the same node while that node knows other layouts.
 pub(crate) const ATTEMPTS_MAX: u32 = 8;
+
+/// The pause before a write is sent again to a replica that is being bootstrapped.
+const RESEND_PAUSE: Duration = Duration::from_millis(200);

@@ -281,6 +281,13 @@ impl Coordinator {
                         write.on_wrong_layout(from);
                         cx.on_wrong_layout(from);
                     }
+                    ReplicaReply::Refused(Refusal::Recovering(_))
+                        if write.is_exclusive
+                            && !write.fallbacks.has(from)
+                            && cx.is_new_on(write.target.vnode, from) =>
+                    {
+                        self.resend_write_later(cx, id, from);
+                    }
                     ReplicaReply::Refused(refusal) => {
                         self.on_write_refused(cx, id, from, Some(&refusal));
                     }

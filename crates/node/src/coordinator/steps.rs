@@ -264,6 +264,9 @@ impl Coordinator {
         self.leads.ended(id, &state.accepted, &state.kind);
         if let Kind::Write(write) = &state.kind {
             self.hint_writes -= write.hints_outstanding();
+            if let Some(at) = write.resend_at {
+                self.timers.remove(&(at, id, Timer::Resend));
+            }
         }
         self.timers
             .remove(&(state.accepted.deadline, id, Timer::Deadline));
@@ -443,10 +446,12 @@ impl Coordinator {
             (Timer::Hedge, Kind::Read(_)) => self.on_hedge(cx, id),
             (Timer::Hedge, Kind::Forward(_)) => self.hedge_forward(cx, id),
             (Timer::Relay, Kind::Write(_)) => self.bypass_relays(cx, id),
+            (Timer::Resend, Kind::Write(_)) => self.resend_write(cx, id),
             (
                 Timer::Hedge
                 | Timer::Escalation
                 | Timer::Relay
+                | Timer::Resend
                 | Timer::Reconnect
                 | Timer::Repair
                 | Timer::Turn,

@@ -88,8 +88,8 @@ pub(crate) struct WriteState {
     copies: SmallMap<NodeId, CopyState>,
     /// The nodes that were asked as replicas, and how often.
     asked: SmallMap<NodeId, u32>,
-    /// The nodes of `asked` that refused because they know other layouts. They may still accept the
-    /// write.
+    /// The nodes of `asked` that refused because they know other layouts, or are being
+    /// bootstrapped for one. They may still accept the write.
     wrong_layout: BTreeSet<NodeId>,
     /// The nodes of `asked` that send no acknowledgement, because the write does not wait for them.
     quiet: BTreeSet<NodeId>,
@@ -97,6 +97,8 @@ pub(crate) struct WriteState {
     relays: SmallMap<NodeId, NodeId>,
     /// When relays that have not answered are overdue. `None` if the write waits for no relay.
     pub(crate) relays_due: Option<Time>,
+    /// When to send the write again to the replicas that refused it for now.
+    pub(crate) resend_at: Option<Time>,
     /// Nodes that became replicas during this write, after they had been fallbacks or had stopped
     /// being replicas. Their acknowledgements do not count. See [`WriteState::promote`].
     promoted: BTreeSet<NodeId>,
@@ -163,6 +165,7 @@ impl WriteState {
             quiet: BTreeSet::new(),
             relays: SmallMap::new(),
             relays_due: None,
+            resend_at: None,
             promoted: BTreeSet::new(),
             left: BTreeSet::new(),
         }
