@@ -81,8 +81,9 @@ fn seeds_with_changes_of_the_layout_hold() {
 #[test]
 fn seeds_with_handovers_hold() {
     let sometimes = ["restart", "LayoutComplete", "LeadTaken"];
-    // In seeds 42 and 95, a replica that is being bootstrapped refuses a write at first.
-    let seeds = (0..12).chain([42, 95]);
+    // In seeds 42 and 95, a replica that is being bootstrapped refuses a write at first. In seed
+    // 142, a node stops being a replica while it tries other coordinators.
+    let seeds = (0..12).chain([42, 95, 142]);
     hold(seeds.map(|seed| (seed, Profile::HANDOVERS)), &sometimes);
 }
 

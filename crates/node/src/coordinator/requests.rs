@@ -68,7 +68,7 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         mut accepted: Accepted,
-        header: Header,
+        mut header: Header,
         request: Request,
     ) -> Result<(), Refusal> {
         let awaited_lead = accepted.lead.take();
@@ -98,6 +98,11 @@ impl Coordinator {
         let replicas = policy.placement.readers(target.vnode.partition);
         let me = cx.config.me;
         let nodes = || replicas.iter().map(|replica| replica.node);
+        // This node was the last candidate for a request of its own client, and is no replica any
+        // more. No other node would send the request on.
+        if matches!(accepted.reply_to, ReplyTo::Client(_)) && nodes().all(|node| node != me) {
+            header.forwarded = false;
+        }
         let candidates = if header.forwarded {
             // The sender has chosen this node. Do not forward the request again, because it could
             // go round in a circle.
