@@ -1,15 +1,17 @@
 //! Clients that try to fill the memory of a node, or to keep it busy. These tests count bytes and
 //! requests. `scripts/measure-redis` measures the time.
 
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+
 use quorate_client::{Client, ClientConfig};
 use quorate_crdt::Operation;
 use quorate_crdt::redis::KeyCommand;
 use quorate_protocol::{Action, Change, Get, KeyAnswer, KeyWrite, Options, Request, Write};
-use quorate_tests::{Cluster, RedisClient, free_base_port, http};
+use quorate_tests::{Cluster, RedisClient, free_base_port};
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
-use serde_json::json;
 
 /// The memory of a port for the replies of one address, and what a node needs besides. Each request
 /// here once took more than 1,000 MiB.
@@ -17,14 +19,7 @@ const GROWTH_MIB_MAX: u64 = 500;
 
 /// Starts nodes. Returns their addresses for Redis clients.
 pub(crate) fn start(nodes: u16, options: &[&str]) -> (Cluster, Vec<String>) {
-    let mut cluster = Cluster::init(nodes);
-    let addresses = start_all(&mut cluster, nodes, options);
-    (cluster, addresses)
-}
-
-/// Like [`start`], for a cluster that was only created.
-pub(crate) fn start_all(cluster: &mut Cluster, nodes: u16, options: &[&str]) -> Vec<String> {
-    let base = free_base_port(nodes);
+    let (mut cluster, base) = (Cluster::init(nodes), free_base_port(nodes));
     let addresses: Vec<String> = (1..=nodes)
         .map(|n| format!("127.0.0.1:{}", base + n))
         .collect();
@@ -33,7 +28,7 @@ pub(crate) fn start_all(cluster: &mut Cluster, nodes: u16, options: &[&str]) -> 
         cluster.start_node_as(number, node.args(["--redis-listen", address]).args(options));
     }
     cluster.await_all();
-    addresses
+    (cluster, addresses)
 }
 
 /// The most memory that the first node has had, in MiB.
@@ -236,12 +231,20 @@ fn generated_requests_of_all_three_interfaces_take_bounded_memory() {
                 assert!(replies.len() <= 24 << 20, "{name}: {}", replies.len());
             }
             _ => {
-                let get = json!({"op": "get", "bucket": "redis-0", "key": key});
-                let request = http().post(format!("{}/v1/batch", cluster.origin(1)));
-                let request = request.header("Content-Type", "application/json");
-                // The client does not read the answer.
-                let answer = request.send(json!({"ops": vec![get; times]}).to_string());
-                assert_eq!(answer.unwrap().status(), 200);
+                // Each client reads only the beginning of its answer.
+                let get = format!(
+                    "GET /v1/buckets/redis-0/crdt/{key} HTTP/1.1\r\nHost: localhost\r\n\r\n"
+                );
+                let clients = (0..times / 2).map(|_| {
+                    let mut client = TcpStream::connect(cluster.address(1)).unwrap();
+                    client.write_all(get.as_bytes()).unwrap();
+                    client
+                });
+                for mut client in &clients.collect::<Vec<_>>() {
+                    let mut status = [0; 12];
+                    client.read_exact(&mut status).unwrap();
+                    assert!(matches!(&status[9..], b"200" | b"503"), "{status:?}");
+                }
             }
         }
         let growth = peak_mib(&mut cluster) - before;

@@ -153,11 +153,14 @@ fn of_two_renames_of_one_key_the_loser_says_what_it_has_done() {
 
 #[test]
 fn a_scan_lists_each_key_once_and_any_node_continues_it() {
-    let mut cluster = Cluster::init_as(2, 2, &["--partitions", "2"]);
-    let addresses = crate::redis_hostile::start_all(&mut cluster, 2, &[]);
+    let (cluster, addresses) = start(2, &[]);
     let mut clients = [0, 1].map(|node| RedisClient::connect(&addresses[node]));
-    let sets: String = (0..5_000)
-        .map(|number| format!("SET k{number} v\r\n"))
+    // All keys are in two of the 256 partitions, so that each of these takes several pages.
+    let keys = (0..).map(|number| format!("k{number}"));
+    let keys = keys.filter(|key| quorate_ring::key_hash("redis-0", key.as_bytes()) >> 57 == 1);
+    let sets: String = keys
+        .take(5_000)
+        .map(|key| format!("SET {key} v\r\n"))
         .collect();
     assert!(
         clients[0]
@@ -181,7 +184,7 @@ fn a_scan_lists_each_key_once_and_any_node_continues_it() {
             (5_000, 5_000)
         );
         let count = requests(&cluster) - before;
-        assert!(count <= 20, "{count} requests");
+        assert!(count <= 256 + 30, "{count} requests");
     }
     assert_eq!(clients[1].ask(&["DBSIZE"]), ":5000");
 }

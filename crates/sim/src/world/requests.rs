@@ -85,6 +85,7 @@ fn is_possible(request: &Request, may_have_expired: bool, answer: &Answer) -> bo
         (Request::Get(get), Answer::Keys(keys)) => match &keys[..] {
             [KeyAnswer::Found(content)] => has_right_kind(&get.bucket, content),
             [KeyAnswer::Absent] => true,
+            [KeyAnswer::Replies(_)] => get.commands.is_some(),
             _ => false,
         },
         (Request::Write(write), Answer::Keys(keys)) => {
