@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use quorate_causal::{DecodeError, Digest, DotSet, Record};
+use quorate_crdt::{Action, ValueKind};
 use quorate_protocol::{
     Answer, Header, Merge, Message, Refusal, ReplicaReply, ReplicaRequest, RequestId, Route,
 };
@@ -17,9 +18,27 @@ use crate::context::{NodeContext, remaining_ms};
 use crate::coordinator::forward::Step;
 use crate::coordinator::request_log::words_of;
 use crate::coordinator::{Coordinator, Kind, relay};
-use crate::replica::Written;
+use crate::replica::{VnodeWrite, Written};
 
 impl Coordinator {
+    /// Whether there is no memory for the replies of this write. A small request may have large
+    /// replies, and many writes may have been accepted before the first one was made.
+    pub(crate) fn lacks_room_for_replies(&self, cx: &NodeContext, write: &VnodeWrite) -> bool {
+        let has_replies = write.keys.iter().any(|key| {
+            key.kind == ValueKind::Redis && matches!(key.write.action, Action::Change(_))
+        });
+        has_replies && self.bytes_in_flight > cx.config.limits.requests_bytes_max
+    }
+
+    /// Counts the memory for the replies of a write, which wait for its quorum.
+    pub(crate) fn count_replies(&mut self, id: RequestId, written: &[Written]) {
+        let bytes: usize = written.iter().map(|key| key.replies.len()).sum();
+        if let Some(write) = self.write_state_mut(id) {
+            write.bytes += bytes;
+            self.bytes_in_flight += bytes;
+        }
+    }
+
     /// This node's own replica has made the write. Sends it to the other replicas.
     pub(crate) fn on_written(
         &mut self,
@@ -67,10 +86,6 @@ impl Coordinator {
                 }));
             }
         }
-        // A small request may have large replies, which wait for the quorum.
-        let replies_bytes: usize = written.iter().map(|key| key.replies.len()).sum();
-        write.bytes += replies_bytes;
-        self.bytes_in_flight += replies_bytes;
         write.mark_written(written, cx.replica.wall_clock.now_ms);
         let merge = Merge {
             vnode: write.target.vnode,

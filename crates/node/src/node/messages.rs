@@ -231,8 +231,15 @@ impl Node {
                 Local::Ask(id, request) => {
                     self.on_replica_request(Waiter::Own(id), request);
                 }
+                Local::Write(id, write)
+                    if self.coordinator.lacks_room_for_replies(&self.cx, &write) =>
+                {
+                    let refused = Answer::Refused(Refusal::Overloaded);
+                    self.coordinator.finish(&mut self.cx, id, refused);
+                }
                 Local::Write(id, write) => match self.cx.apply_client_write(write) {
                     Ok((due, written)) => {
+                        self.coordinator.count_replies(id, &written);
                         self.cx.enqueue(Local::Written(id, written));
                         if let Some((waiter, synced)) =
                             due.and_then(|due| self.cx.replica.wait_for(due, Waiter::Own(id)))

@@ -274,8 +274,8 @@ fn replies_that_wait_for_a_quorum_count_as_memory_of_their_request() {
         ..Change::default()
     };
     let callers = [(); 3].map(|()| c.ask(first, write_key("h", Action::Change(change.clone()))));
-    assert_eq!(refusal(c.answer_to(callers[2])), &Refusal::Overloaded);
     c.settle();
+    assert_eq!(refusal(c.answer_to(callers[2])), &Refusal::Overloaded);
     assert!(matches!(c.answer_to(callers[1]), Some(Answer::Keys(_))));
 }
 

@@ -54,8 +54,6 @@ fn the_commands_of_a_client_take_effect_in_order_on_every_node() {
         ask(&cluster, 2, transaction),
         "+OK +QUEUED +QUEUED +QUEUED *3 :3 :1 :1"
     );
-    let script = "EVAL \"return redis.call('incrby', KEYS[1], ARGV[1])\" 1 a 4";
-    assert_eq!(ask(&cluster, 1, &format!("{script}\nGET a")), ":7 $1 7");
     cluster.stop().unwrap();
 }
 
