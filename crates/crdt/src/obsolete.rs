@@ -8,6 +8,7 @@ use quorate_causal::{DecodeError, DotSet, Record};
 use crate::counter::{Counter, Remembered};
 use crate::item::{Content, Deferred};
 use crate::room::Room;
+use crate::seen::Seen;
 use crate::seen::sum_of;
 use crate::view::View;
 
@@ -61,17 +62,24 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
 }
 
 /// The oldest deferred removals for which the record has no room, and the items that they hide.
-/// Clients see the same value without them. But an item that they would have removed is visible if
-/// it arrives later.
+/// Clients see the same value without them. But if an actor has added to a removed total meanwhile,
+/// all of this total counts when it arrives. A removal stays if it `awaits_items` that its client
+/// has seen.
 ///
 /// # Errors
 /// If the record is not one of a typed value.
-pub(crate) fn oldest_removals(record: &Record, view: &View<'_>) -> Result<DotSet, DecodeError> {
+pub(crate) fn oldest_removals(
+    record: &Record,
+    view: &View<'_>,
+    awaits_items: impl Fn(&Seen) -> bool,
+) -> Result<DotSet, DecodeError> {
     let mut removals = view.deferred();
     removals.sort_by_key(|(sibling, removal)| Reverse((removal.until_ms, sibling.range.dot)));
     let (mut room, mut oldest) = (Room::DEFERRED_REMOVALS, DotSet::new());
     for (sibling, removal) in removals {
-        let is_needed = || view.counters.values().any(|c| is_reduced(c, removal));
+        let is_needed = || {
+            awaits_items(&removal.seen) || view.counters.values().any(|c| is_reduced(c, removal))
+        };
         if !room.take(sibling.payload.len()) && !is_needed() {
             oldest.insert_range(sibling.range);
         }

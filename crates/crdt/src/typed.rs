@@ -86,6 +86,15 @@ impl<'a> Known<'a> {
         }
         rest.is_empty()
     }
+
+    /// Whether a client has seen items that have not arrived here yet.
+    fn lacks_some(self, seen: &Seen) -> bool {
+        let mut totals = seen.sums.iter().map(|(began, sum)| Dot {
+            counter: sum.through,
+            ..began
+        });
+        !self.has_seen_all(&seen.dots) || totals.any(|dot| !self.has_seen(dot))
+    }
 }
 
 impl Operations {
@@ -133,7 +142,9 @@ impl Operations {
         plan.replace(&view, &mut removed);
         let deferred = plan.remove(known, seen, &mut removed)?;
         if deferred.is_some() {
-            removed.join(&oldest_removals(&all, &view)?);
+            removed.join(&oldest_removals(&all, &view, |seen| {
+                known.lacks_some(seen)
+            })?);
         }
         plan.check(&view, &removed, self.id.is_some(), limits)?;
 

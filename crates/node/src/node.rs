@@ -203,7 +203,7 @@ impl Node {
                 if self.cx.reachable.insert(node) && (is_stranger || is_old) {
                     self.cx.tell_layouts(node);
                 }
-                self.coordinator.leads.on_connection_changed(node);
+                self.coordinator.leads.on_connection_changed(&self.cx, node);
                 self.coordinator.stops.tell(&mut self.cx, node);
                 if let Some(peer) = self.cx.peers.get_mut(&node) {
                     peer.up = true;

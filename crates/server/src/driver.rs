@@ -216,17 +216,17 @@ impl Driver {
         let mut on_stop = Some(on_stop);
         let mut batch = Vec::with_capacity(EVENTS_PER_TURN_MAX);
         // The events that the last turn had no time for.
-        let mut left = VecDeque::new();
+        let mut unhandled = VecDeque::new();
         let mut timer = std::pin::pin!(sleep_until(tokio::time::Instant::now() + HEARTBEAT));
         let mut last_turn = Instant::now();
         self.update_readiness();
         while !self.is_done() {
             self.set_timer(timer.as_mut());
             let is_due = self.is_due();
-            let has_work = !self.large_batches.is_empty() || !left.is_empty();
+            let has_work = !self.large_batches.is_empty() || !unhandled.is_empty();
             let is_timer_due = tokio::select! {
                 biased;
-                count = events.recv_many(&mut batch, EVENTS_PER_TURN_MAX), if left.is_empty() => {
+                count = events.recv_many(&mut batch, EVENTS_PER_TURN_MAX), if unhandled.is_empty() => {
                     // The gateway and the links hold senders of this channel while the driver runs.
                     assert!(count > 0, "the event queue is closed while the node runs");
                     false
@@ -247,8 +247,8 @@ impl Driver {
             }
             let defers_maintenance =
                 batch.len() == EVENTS_PER_TURN_MAX && self.woken.elapsed() < MAINTENANCE_DELAY_MAX;
-            left.extend(batch.drain(..));
-            while let Some(event) = left.pop_front() {
+            unhandled.extend(batch.drain(..));
+            while let Some(event) = unhandled.pop_front() {
                 self.on_event(event);
                 if began.elapsed() > TURN_TIME_MAX {
                     break;

@@ -182,7 +182,6 @@ fn generated_requests_of_all_three_interfaces_take_bounded_memory() {
         .build()
         .unwrap();
     let config = ClientConfig::load(cluster.client_config()).unwrap();
-    let quic = runtime.block_on(Client::connect(config)).unwrap();
     let before = peak_mib(&mut cluster);
 
     // Commands, the key for which each is expensive, and its arguments.
@@ -224,6 +223,7 @@ fn generated_requests_of_all_three_interfaces_take_bounded_memory() {
                         Request::Write(Write::one(KeyWrite::new("redis-0", key, change)))
                     }
                 };
+                let quic = runtime.block_on(Client::connect(config.clone())).unwrap();
                 let answer = runtime.block_on(quic.call(request, None)).unwrap();
                 let Ok(KeyAnswer::Replies(replies)) = answer.of_key() else {
                     panic!("{name} has no replies");

@@ -8,5 +8,6 @@ mod model;
 mod orders;
 mod redis;
 mod reference;
+mod removals;
 mod stories;
 mod traps;

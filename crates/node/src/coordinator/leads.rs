@@ -9,7 +9,10 @@
 //!
 //! - A replica grants its permission when its own exclusive writes have ended.
 //! - If two replicas ask each other at the same time, the one with the lower id goes first.
-//! - While another replica waits, a replica begins its own waiting writes only once more.
+//! - A replica that was asked starts at most one more group of writes. Then it grants its
+//!   permission.
+//! - Writes wait for a permission only [`PERMISSION_TIME_MAX`]. A replica that hangs must not stop
+//!   the others.
 //!
 //! *Invariant:* of two replicas, at most one has the permission of the other.
 
@@ -31,6 +34,10 @@ use crate::time::Time;
 
 /// How often a replica that waits for permissions asks again. A message may have been lost.
 const ASK_AGAIN: Duration = Duration::from_millis(250);
+
+/// How long writes wait for a permission. Healthy replicas grant it much sooner. Afterwards, each
+/// write reads its keys first, until the permission arrives.
+const PERMISSION_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// An exclusive write that waits for the lead. Nothing was done for it yet.
 pub(crate) struct WaitingWrite {
@@ -69,9 +76,9 @@ struct Lead {
     /// Whether this node has had all permissions, without a break, since it last began a write.
     is_held: bool,
     /// The replicas whose permission this node has.
-    granted: BTreeSet<NodeId>,
-    /// The replicas that this node has asked, and the ids of these messages.
-    asked: SmallMap<NodeId, RequestId>,
+    permissions: BTreeSet<NodeId>,
+    /// The replicas that this node has asked, with the id and the time of the first message.
+    asked: SmallMap<NodeId, (RequestId, Time)>,
     /// The replicas that wait for this node's permission.
     askers: SmallMap<NodeId, Asker>,
     /// The writes that wait.
@@ -83,21 +90,28 @@ struct Lead {
 struct Asker {
     id: RequestId,
     /// Whether this node has begun writes since the replica asked.
-    was_overtaken: bool,
+    has_waited_one_round: bool,
 }
 
 impl Lead {
     /// Gives up the permission of a replica. A reply that is on its way does not count either.
     fn forget(&mut self, node: NodeId) {
         self.is_held = false;
-        self.granted.remove(&node);
+        self.permissions.remove(&node);
         self.asked.remove(&node);
     }
 }
 
+/// The other replicas that may coordinate the same exclusive writes.
+fn rivals(cx: &NodeContext, id: LeadId) -> Vec<NodeId> {
+    let mut nodes = cx.primaries(id.vnode);
+    nodes.retain(|node| *node != cx.config.me && (!id.is_local || cx.is_in_own_region(*node)));
+    nodes
+}
+
 impl Leads {
     /// Whether an exclusive write may begin at once.
-    pub(crate) fn is_free(&self, id: LeadId) -> bool {
+    pub(crate) fn may_begin_at_once(&self, id: LeadId) -> bool {
         let lead = self.all.get(&id);
         lead.is_some_and(|lead| lead.is_held && lead.askers.is_empty() && lead.waiting.is_empty())
     }
@@ -151,7 +165,10 @@ impl Leads {
         };
         let asker = Asker {
             id: request,
-            was_overtaken: lead.askers.get(&from).is_some_and(|a| a.was_overtaken),
+            has_waited_one_round: lead
+                .askers
+                .get(&from)
+                .is_some_and(|a| a.has_waited_one_round),
         };
         lead.askers.insert(from, asker);
         self.due.insert(id);
@@ -161,18 +178,24 @@ impl Leads {
     /// counts too: it comes from version 0.1, which knows no leads.
     pub(crate) fn on_reply(&mut self, from: NodeId, request: RequestId) {
         let mut all = self.all.iter_mut();
-        if let Some((id, lead)) = all.find(|(_, lead)| lead.asked.get(&from) == Some(&request)) {
+        if let Some((id, lead)) =
+            all.find(|(_, lead)| lead.asked.get(&from).is_some_and(|(id, _)| *id == request))
+        {
             lead.asked.remove(&from);
-            lead.granted.insert(from);
+            lead.permissions.insert(from);
             self.due.insert(*id);
         }
     }
 
     /// The connection to a node was opened or lost. Without a connection, each of the two nodes
     /// goes on without the permission of the other.
-    pub(crate) fn on_connection_changed(&mut self, node: NodeId) {
+    pub(crate) fn on_connection_changed(&mut self, cx: &NodeContext, node: NodeId) {
         self.unconnected.remove(&node);
-        for (id, lead) in &mut self.all {
+        for (id, lead) in self
+            .all
+            .iter_mut()
+            .filter(|(id, _)| rivals(cx, **id).contains(&node))
+        {
             lead.forget(node);
             self.due.insert(*id);
         }
@@ -182,7 +205,7 @@ impl Leads {
     pub(crate) fn on_layouts_changed(&mut self) {
         for (id, lead) in &mut self.all {
             lead.is_held = false;
-            lead.granted.clear();
+            lead.permissions.clear();
             lead.asked.clear();
             self.due.insert(*id);
         }
@@ -196,7 +219,7 @@ impl Leads {
         let lead = self.all.get_mut(&id)?;
         if lead.running == 0 {
             let goes_first = |(node, asker): &(&NodeId, &Asker)| {
-                lead.waiting.is_empty() || **node < me || asker.was_overtaken
+                lead.waiting.is_empty() || **node < me || asker.has_waited_one_round
             };
             let first = lead.askers.iter().filter(goes_first);
             let first: Vec<_> = first.map(|(node, asker)| (*node, asker.id)).collect();
@@ -209,18 +232,18 @@ impl Leads {
         if lead.waiting.is_empty() {
             return None;
         }
-        let mut may_begin = lead.askers.values().all(|asker| !asker.was_overtaken);
-        for node in cx.primaries(id.vnode) {
-            let is_rival = node != me && (!id.is_local || cx.is_in_own_region(node));
-            if !is_rival || lead.granted.contains(&node) {
+        let mut may_begin = lead
+            .askers
+            .values()
+            .all(|asker| !asker.has_waited_one_round);
+        for node in rivals(cx, id) {
+            if lead.permissions.contains(&node) {
                 continue;
             }
             if cx.is_up(node) {
-                may_begin = false;
-                if !lead.asked.contains_key(&node) {
-                    let request = cx.call(node, ReplicaRequest::Lead(id));
-                    lead.asked.insert(node, request);
-                }
+                let ask = || (cx.call(node, ReplicaRequest::Lead(id)), now);
+                let (_, asked_at) = *lead.asked.entry(node).or_insert_with(ask);
+                may_begin &= now.since(asked_at) >= PERMISSION_TIME_MAX;
             } else {
                 let asked_at = self.unconnected.get(&node);
                 let has_asked = asked_at.is_some_and(|at| now.since(*at) < CONNECT_TIME_MAX);
@@ -232,9 +255,12 @@ impl Leads {
             return None;
         }
         for (_, asker) in lead.askers.iter_mut() {
-            asker.was_overtaken = true;
+            asker.has_waited_one_round = true;
         }
-        let is_new = !std::mem::replace(&mut lead.is_held, true);
+        let is_new = !std::mem::replace(&mut lead.is_held, lead.asked.is_empty());
+        if !lead.is_held {
+            self.ask_again_at.get_or_insert(now.after(ASK_AGAIN));
+        }
         Some((lead.waiting.iter().copied().collect(), is_new))
     }
 
@@ -243,9 +269,13 @@ impl Leads {
         if self.ask_again_at.take_if(|at| *at <= cx.now).is_none() {
             return;
         }
-        for (id, lead) in self.all.iter().filter(|(_, lead)| !lead.waiting.is_empty()) {
+        for (id, lead) in self
+            .all
+            .iter()
+            .filter(|(_, lead)| !lead.waiting.is_empty() || !lead.asked.is_empty())
+        {
             self.due.insert(*id);
-            for (node, request) in lead.asked.iter() {
+            for (node, (request, _)) in lead.asked.iter() {
                 let ask = Message::Replica(*request, Header::default(), ReplicaRequest::Lead(*id));
                 cx.send(*node, ask);
             }

@@ -197,14 +197,18 @@ impl ReadState {
     }
 
     /// Lets these fallbacks, all of them reachable, take the place of primaries that do not answer.
-    pub(crate) fn with_fallbacks(
-        mut self,
-        primaries: &[ReplicaNode],
-        fallbacks: Vec<ReplicaNode>,
-    ) -> Self {
+    pub(crate) fn set_fallbacks(&mut self, primaries: &[ReplicaNode], fallbacks: Vec<ReplicaNode>) {
         self.primaries = primaries.to_vec();
         self.reachable_fallbacks = fallbacks;
-        self
+    }
+
+    /// Whether a sloppy read has asked only primaries so far, and now needs fallbacks. A primary
+    /// that is recovering will soon answer, so the client should rather try again.
+    pub(crate) fn needs_fallbacks_after_all(&self) -> bool {
+        let is_lasting = |refusal: &Refusal| !matches!(refusal, Refusal::Recovering(_));
+        self.needed.sloppy
+            && self.primaries.is_empty()
+            && self.refusal.as_ref().is_some_and(is_lasting)
     }
 
     /// The replicas that were asked.

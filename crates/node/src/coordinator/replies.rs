@@ -297,7 +297,7 @@ impl Coordinator {
                         cx.on_wrong_layout(from);
                     }
                     ReplicaReply::Refused(Refusal::Recovering(_))
-                        if write.is_exclusive
+                        if write.prefers_primaries
                             && !write.fallbacks.has(from)
                             && cx.is_new_on(write.target.vnode, from) =>
                     {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_crdt::ValueKind;
 use quorate_protocol::{
     Answer, Explanation, Header, LeadId, Message, RESERVED_PREFIX, Refusal, Request, RequestId,
 };
@@ -118,7 +119,14 @@ impl Coordinator {
                         vnode: target.vnode,
                         is_local: policy.local_conditions,
                     };
-                    if awaited_lead != Some(lead) && !self.leads.is_free(lead) {
+                    if awaited_lead != Some(lead) && !self.leads.may_begin_at_once(lead) {
+                        // This node must not take the lead only to refuse the write.
+                        if cx.replica.is_full() && exclusive.is_some_and(|write| write.adds) {
+                            cx.replica.check_room()?;
+                        }
+                        if policy.values() == ValueKind::Redis {
+                            cx.check_clock()?;
+                        }
                         let request = decoded.0;
                         let write = WaitingWrite {
                             lead,
@@ -484,7 +492,7 @@ impl Coordinator {
         }
         let primaries = self.unreachable_primaries(cx, &target);
         let mut state = WriteState::new(&writing, terms);
-        state.is_exclusive = accepted.lead.is_some();
+        state.prefers_primaries = accepted.lead.is_some();
         let terms = &state.terms;
         let write = VnodeWrite {
             hint_for: primaries
@@ -547,17 +555,26 @@ impl Coordinator {
         let sloppy = needed.sloppy && !needs_primaries;
         let mut state = ReadState::new(target, needed, candidates, purpose);
         if sloppy {
-            let mut fallbacks = placement.fallbacks(partition).to_vec();
-            fallbacks.retain(|fallback| cx.is_up(fallback.node));
-            // This node comes first, because reading its own hints costs no message.
-            fallbacks.sort_by_key(|fallback| fallback.node != cx.config.me);
-            state = state.with_fallbacks(replicas, fallbacks);
+            allow_fallbacks(cx, &mut state);
         }
         let id = self.start(cx, accepted, Kind::Read(state));
         self.advance_read(cx, id);
         self.watch_read(cx, id);
         Ok(id)
     }
+}
+
+/// Lets the reachable fallbacks take the place of primaries that do not answer a read.
+pub(crate) fn allow_fallbacks(cx: &NodeContext, read: &mut ReadState) {
+    let (placement, partition) = (
+        read.target.policy.placement.clone(),
+        read.target.vnode.partition,
+    );
+    let mut fallbacks = placement.fallbacks(partition).to_vec();
+    fallbacks.retain(|fallback| cx.is_up(fallback.node));
+    // This node comes first, because reading its own hints costs no message.
+    fallbacks.sort_by_key(|fallback| fallback.node != cx.config.me);
+    read.set_fallbacks(placement.readers(partition), fallbacks);
 }
 
 /// Refuses a read whose quorums the reachable nodes cannot meet.

@@ -11,6 +11,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_causal::DotSet;
@@ -27,9 +28,13 @@ use crate::context::{Local, NodeContext, ReplyTo};
 use crate::coordinator::leads::WaitingWrite;
 use crate::coordinator::prepare::{Found, KeyRead};
 use crate::coordinator::read::{Ask, ReadTerms};
+use crate::coordinator::requests::allow_fallbacks;
 use crate::coordinator::sloppy::explain_fallback;
 use crate::coordinator::{Accepted, BucketCheck, Coordinator, Kind, Part, RequestState, Timer};
 use crate::time::Time;
+
+/// How long an exclusive write waits for a slow primary, although a fallback could take its place.
+const PRIMARIES_TIME_MAX: Duration = Duration::from_secs(1);
 
 impl Coordinator {
     /// Sends the messages that a read needs now, and ends the read if it is done.
@@ -61,11 +66,15 @@ impl Coordinator {
             let (deadline, target) = (state.accepted.deadline, read.target.clone());
             self.send_asks(cx, id, deadline, &target, asks);
         }
-        let Some(read) = self.read_state(id) else {
+        let Some(read) = self.read_state_mut(id) else {
             return;
         };
         match read.quorum_state() {
             QuorumState::Pending => {}
+            QuorumState::Unreachable if read.needs_fallbacks_after_all() => {
+                allow_fallbacks(cx, read);
+                self.advance_read(cx, id);
+            }
             QuorumState::Unreachable => {
                 let answer = read.without_quorum(QuorumFailure::Unreachable);
                 if !self.read_again(cx, id) && !self.awaits_reconnect(cx, id) {
@@ -245,6 +254,13 @@ impl Coordinator {
             (QuorumState::Reached, true) if !waits_for_own_copy => {
                 self.answer_to_write(cx, write, shows_values)
             }
+            (QuorumState::Pending, _)
+                if write.prefers_primaries && write.fallbacks.nodes().next().is_some() =>
+            {
+                let until = self.requests[&id].accepted.began.after(PRIMARIES_TIME_MAX);
+                self.timers.insert((until, id, Timer::Escalation));
+                return;
+            }
             _ => return,
         };
         self.finish(cx, id, answer);
@@ -264,6 +280,10 @@ impl Coordinator {
         self.leads.ended(id, &state.accepted, &state.kind);
         if let Kind::Write(write) = &state.kind {
             self.hint_writes -= write.hints_outstanding();
+            if state.accepted.lead.is_some() {
+                let until = state.accepted.began.after(PRIMARIES_TIME_MAX);
+                self.timers.remove(&(until, id, Timer::Escalation));
+            }
             if let Some(at) = write.resend_at {
                 self.timers.remove(&(at, id, Timer::Resend));
             }
@@ -421,6 +441,10 @@ impl Coordinator {
             (Timer::Deadline, Kind::List(list)) => {
                 let answer = list.without_quorum(QuorumFailure::TimedOut);
                 self.finish(cx, id, answer);
+            }
+            (Timer::Escalation, Kind::Write(write)) => {
+                write.prefers_primaries = false;
+                self.advance_write(cx, id);
             }
             (Timer::Escalation, Kind::List(_)) => self.escalate_list(cx, id),
             (Timer::Escalation, Kind::Read(read)) => {

@@ -74,8 +74,9 @@ pub(crate) struct WriteState {
     pub(crate) operation: &'static str,
     /// Whether the write has a condition.
     pub(crate) is_conditional: bool,
-    /// Whether the write needs the lead. See `leads`.
-    pub(crate) is_exclusive: bool,
+    /// Whether fallbacks count only if the primaries cannot meet the quorum. This is so for an
+    /// exclusive write, until it has waited too long.
+    pub(crate) prefers_primaries: bool,
     /// How many bytes of memory the request holds.
     pub(crate) bytes: usize,
     /// The fallbacks that store hints for primaries that did not accept the write.
@@ -152,7 +153,7 @@ impl WriteState {
             terms,
             operation: writing.operation,
             is_conditional: writing.keys.iter().any(|key| key.plan.condition.is_some()),
-            is_exclusive: false,
+            prefers_primaries: false,
             bytes: writing.bytes,
             keys: writing.keys.iter().map(KeyState::new).collect(),
             written_ms: 0,
@@ -345,7 +346,7 @@ impl WriteState {
         let w = self.fallbacks.quorum_state(&self.terms.w, has, failed);
         // The replica that takes the lead next reads from primaries. So fallbacks count for an
         // exclusive write only if the primaries cannot meet its quorum.
-        let w = match self.is_exclusive {
+        let w = match self.prefers_primaries {
             true if self.terms.w.quorum_state(has, failed) == QuorumState::Pending => {
                 QuorumState::Pending
             }

@@ -312,7 +312,7 @@ impl Node {
         if let Some(peer) = self.cx.peers.get_mut(&node) {
             peer.is_known = true;
         }
-        self.coordinator.leads.on_connection_changed(node);
+        self.coordinator.leads.on_connection_changed(&self.cx, node);
         self.coordinator.stops.on_down(node);
         // A proposer can be waiting for a node that is not a peer, because no live layout contains
         // it yet.

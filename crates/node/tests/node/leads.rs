@@ -148,8 +148,13 @@ fn a_lost_question_is_repeated_and_a_lost_replica_is_not_waited_for() {
 #[test]
 fn a_write_that_waits_for_the_lead_in_vain_stores_nothing() {
     let (mut c, [_, second, _]) = counting();
-    let caller = ask_as_first(&mut c, second, run("n", "INCR"));
-    c.run_without(6 * SECOND, is_lead);
+    let header = Header {
+        forwarded: true,
+        timeout_ms: 1_000,
+        ..Header::default()
+    };
+    let caller = c.ask_as(second, header, run("n", "INCR"));
+    c.run_without(2 * SECOND, is_lead);
     let Some(Answer::QuorumTimeout(missed)) = c.answer_to(caller) else {
         panic!("{:?}", c.answer_to(caller));
     };
@@ -243,4 +248,79 @@ fn a_command_whose_read_finds_nothing_new_sends_only_its_change() {
         false
     });
     assert_eq!(sent.unwrap().live().len(), 1);
+}
+
+/// For example, a write of the other replica waits for a disk that hangs.
+#[test]
+fn a_replica_that_never_grants_its_permission_stops_no_writes() {
+    let (mut c, [_, second, _]) = counting();
+    for expected in [2, 3] {
+        let caller = ask_as_first(&mut c, second, run("n", "INCR"));
+        c.run_without(3 * SECOND, is_lead);
+        assert_eq!(number(&c, caller), expected);
+    }
+}
+
+#[test]
+fn a_replica_with_a_full_disk_does_not_take_the_lead_only_to_refuse() {
+    let (mut c, [_, second, _]) = counting();
+    c.free_bytes(second, 0);
+    let caller = ask_as_first(&mut c, second, run("n", "INCR"));
+    assert!(matches!(
+        refusal(c.answer_to(caller)),
+        Refusal::DiskFull { .. }
+    ));
+    assert!(!c.wire.iter().any(is_lead));
+}
+
+#[test]
+fn a_connection_to_a_node_that_is_no_replica_does_not_concern_the_lead() {
+    let mut c = cluster(&["here"; 4]);
+    let replicas = c.replicas("n");
+    let other = (0..4).find(|at| !replicas.contains(at)).unwrap();
+    reply(&mut c, 0, "n", "INCR");
+    c.run_for(SECOND);
+    c.down(replicas[0], other);
+    c.up(replicas[0], other);
+    c.run_for(SECOND);
+    c.ask(replicas[0], run("n", "INCR"));
+    let is_merge =
+        |e: &Envelope| matches!(e.message, Message::Replica(_, _, ReplicaRequest::Merge(_)));
+    assert!(
+        c.wire.len() == 2 && c.wire.iter().all(is_merge),
+        "{}",
+        c.log
+    );
+}
+
+/// One primary is down. The other one is connected, but its disk hangs or has failed.
+#[test]
+fn a_fallback_replaces_a_sick_primary_for_an_exclusive_write() {
+    for has_failed in [false, true] {
+        let mut c = cluster(&["here"; 4]);
+        let [first, sick, down] = c.replicas("n").try_into().unwrap();
+        reply(&mut c, 0, "n", "INCR");
+        c.disconnect(down);
+        let caller = c.ask(first, run("n", "INCR"));
+        let is_withheld = |e: &Envelope| match &e.message {
+            Message::Replica(_, _, ReplicaRequest::Merge(_)) => e.to == sick,
+            Message::Replica(_, _, ReplicaRequest::Read(_)) => e.to == sick && has_failed,
+            _ => false,
+        };
+        c.settle_without(&mut { is_withheld });
+        if has_failed {
+            let at = c.wire.iter().position(is_withheld).unwrap();
+            let Message::Replica(id, _, ReplicaRequest::Read(_)) = c.wire.remove(at).message else {
+                panic!("{}", c.log);
+            };
+            let refused = ReplicaReply::Refused(Refusal::DiskFailed("it is broken".to_owned()));
+            c.arrive(Envelope {
+                from: sick,
+                to: first,
+                message: Message::Reply(id, refused),
+            });
+        }
+        c.run_without(2 * SECOND, is_withheld);
+        assert_eq!(number(&c, caller), 2);
+    }
 }
