@@ -156,14 +156,11 @@ pub(crate) fn change(
         bytes_max: known.limits.bytes_max,
         ttl_ms,
     });
-    let mut budget = Budget::for_values(known.limits.bytes_max);
+    let budget = Budget::for_values(known.limits.bytes_max);
     let replies = if known.is_conditional {
-        let mut replies = commands
-            .iter()
-            .map(|c| draft.run_with_short_lived_reply(c, &mut budget));
-        if let Some(error) = replies.find(|reply| reply.error().is_some()) {
+        if let Err(error) = draft.repeat(commands.iter().copied(), budget) {
             return Ok(Change {
-                replies: vec![error],
+                replies: vec![Reply::Error(error)],
                 ..Change::default()
             });
         }

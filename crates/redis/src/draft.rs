@@ -18,6 +18,8 @@ pub struct Draft {
     pub(crate) bytes: usize,
     pub(crate) limits: ValueLimits,
     pub(crate) changes: Changes,
+    /// Whether a value stays for now, although its new deadline has passed.
+    defers_expiry: bool,
 }
 
 /// The limits of a value.
@@ -76,6 +78,7 @@ impl Draft {
                 ttl_ms: None,
             },
             changes: Changes::default(),
+            defers_expiry: false,
         }
     }
 
@@ -145,6 +148,34 @@ impl Draft {
         reply
     }
 
+    /// Runs commands that a script has run a moment ago on the same value, with
+    /// [`Draft::run_with_short_lived_reply`]. No time passes within a script. So if one of their
+    /// deadlines has passed since, the value ends only after the last command.
+    ///
+    /// # Errors
+    /// The first error of a command. The draft must then be dropped.
+    pub fn repeat<'a>(
+        &mut self,
+        commands: impl IntoIterator<Item = &'a KeyCommand>,
+        mut budget: Budget,
+    ) -> Result<(), Error> {
+        self.defers_expiry = true;
+        for command in commands {
+            if let Reply::Error(error) = self.run_with_short_lived_reply(command, &mut budget) {
+                return Err(error);
+            }
+        }
+        self.defers_expiry = false;
+        if self.has_passed(self.expires_ms) {
+            self.delete();
+        }
+        Ok(())
+    }
+
+    fn has_passed(&self, expires_ms: Option<u64>) -> bool {
+        !self.defers_expiry && expires_ms.is_some_and(|end| end <= self.now_ms)
+    }
+
     /// The deadline of a new value for which no command sets one.
     pub(crate) fn default_end(&self) -> Option<u64> {
         let ttl_ms = self.limits.ttl_ms;
@@ -162,7 +193,7 @@ impl Draft {
     /// Replaces the whole value.
     pub(crate) fn renew(&mut self, value: RedisValue, expires_ms: Option<u64>) {
         self.delete();
-        if expires_ms.is_none_or(|end| end > self.now_ms) {
+        if !self.has_passed(expires_ms) {
             (self.bytes, self.expires_ms) = (value.bytes(), expires_ms);
             self.value = Some(value);
         }
@@ -195,7 +226,7 @@ impl Draft {
 
     /// Changes the deadline. If it has passed, the value is deleted.
     pub(crate) fn set_end(&mut self, expires_ms: Option<u64>) {
-        if expires_ms.is_some_and(|end| end <= self.now_ms) {
+        if self.has_passed(expires_ms) {
             return self.delete();
         }
         self.changes.has_new_end |= expires_ms.or(self.expires_ms).is_some();

@@ -135,6 +135,15 @@ fn a_deadline_may_be_very_far_away() {
     assert!(run(&mut draft, "EXPIRE 9223372036854775").error().is_some());
 }
 
+/// Otherwise the `INCR` would begin a new value, which never ends.
+#[test]
+fn a_deadline_that_has_passed_since_a_script_ran_ends_all_of_its_writes() {
+    let lines = [format!("SET 5 PXAT {}", NOW_MS - 1), "INCR".to_owned()];
+    let (commands, mut draft) = (lines.map(|line| KeyCommand::parse(&line).unwrap()), empty());
+    assert_eq!(draft.repeat(&commands, budget()), Ok(()));
+    assert_eq!(draft.value(), None);
+}
+
 #[test]
 fn a_restored_value_has_a_limit() {
     let set = |count: usize| {

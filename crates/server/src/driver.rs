@@ -223,10 +223,11 @@ impl Driver {
         while !self.is_done() {
             self.set_timer(timer.as_mut());
             let is_due = self.is_due();
-            let has_work = !self.large_batches.is_empty() || !unhandled.is_empty();
+            let needs_events = unhandled.is_empty();
+            let has_work = !self.large_batches.is_empty() || !needs_events;
             let is_timer_due = tokio::select! {
                 biased;
-                count = events.recv_many(&mut batch, EVENTS_PER_TURN_MAX), if unhandled.is_empty() => {
+                count = events.recv_many(&mut batch, EVENTS_PER_TURN_MAX), if needs_events => {
                     // The gateway and the links hold senders of this channel while the driver runs.
                     assert!(count > 0, "the event queue is closed while the node runs");
                     false

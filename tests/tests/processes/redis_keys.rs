@@ -188,3 +188,34 @@ fn a_scan_lists_each_key_once_and_any_node_continues_it() {
     }
     assert_eq!(clients[1].ask(&["DBSIZE"]), ":5000");
 }
+
+#[test]
+fn a_script_sees_the_deadlines_that_are_stored() {
+    let (cluster, addresses) = start(1, &[]);
+    let create = [
+        "bucket", "create", "redis-0", "--kind", "redis", "--ttl", "1h",
+    ];
+    let _ = cluster.cli(&create).expect(0);
+    let mut client = RedisClient::connect(&addresses[0]);
+    let script = "redis.call('INCR', KEYS[1]) \
+                  return {redis.call('EXPIRE', KEYS[1], 60, 'NX'), redis.call('TTL', KEYS[1])}";
+    assert_eq!(client.ask(&["EVAL", script, "1", "new"]), "*2 :0 :3600");
+
+    let script = "redis.call('SET', KEYS[1], 5, 'PXAT', 1) return redis.call('INCR', KEYS[1])";
+    assert_eq!(client.ask(&["EVAL", script, "1", "past"]), ":1");
+    assert_eq!(client.ask(&["GET", "past"]), "1");
+}
+
+#[test]
+fn reads_work_beside_writes_that_a_full_disk_refuses() {
+    let (cluster, addresses) = start(1, &["--disk-reserve", "9999GiB"]);
+    let _ = cluster
+        .cli(&["bucket", "create", "redis-0", "--kind", "redis"])
+        .expect(0);
+    let replies = RedisClient::connect(&addresses[0]).exchange(b"GET k\r\nSET k 1\r\nTTL k\r\n", 3);
+    assert!(
+        replies[1].starts_with("-OOM the disk is nearly full"),
+        "{replies:?}"
+    );
+    assert_eq!([&replies[0], &replies[2]], ["$-1", ":-2"]);
+}

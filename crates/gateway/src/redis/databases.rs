@@ -17,14 +17,22 @@ pub(super) const BUCKET_MAX: Duration = Duration::from_secs(3);
 /// The pause before the port asks again whether a bucket exists.
 pub(super) const BUCKET_PAUSE: Duration = Duration::from_millis(100);
 
+/// Scripts see a new `ttl` of their bucket after this time.
+const TTL_AGE_MAX: Duration = Duration::from_secs(1);
+
 /// What a port knows about the buckets.
 #[derive(Default)]
 pub(super) struct Databases {
     /// For each database, whether its bucket exists and has the kind `redis`.
     is_created: [AtomicBool; DATABASES as usize],
+    /// For each database, the `ttl` of its bucket.
+    ttls: [Mutex<Option<KnownTtl>>; DATABASES as usize],
     /// Only one bucket is created at a time.
     creating: Mutex<()>,
 }
+
+/// A time to live in milliseconds, and when the port asked for it.
+type KnownTtl = (Option<u64>, Instant);
 
 /// The name of the bucket for a number of `SELECT`.
 pub(super) fn bucket_of(database: u16) -> String {
@@ -48,6 +56,25 @@ impl Store {
 
     async fn ask(&self, action: BucketAction) -> Answer {
         self.call(request(self.caller.database, action)).await
+    }
+
+    /// The time to live that the bucket gives to new values, in milliseconds.
+    pub(super) async fn ttl_ms(&self) -> Result<Option<u64>, Error> {
+        let known = &self.caller.port.databases.ttls[usize::from(self.caller.database)];
+        if let Some((ttl_ms, _)) = known
+            .lock()
+            .await
+            .filter(|(_, at)| at.elapsed() < TTL_AGE_MAX)
+        {
+            return Ok(ttl_ms);
+        }
+        match self.ask(BucketAction::Show).await {
+            Answer::Bucket(bucket) => {
+                *known.lock().await = Some((bucket.ttl_ms, Instant::now()));
+                Ok(bucket.ttl_ms)
+            }
+            answer => Err(error_of(answer, false)),
+        }
     }
 
     /// The error for a database whose bucket is not for Redis clients.

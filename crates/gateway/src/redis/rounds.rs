@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_crdt::redis;
 use quorate_redis::{Budget, Command, Draft, Error, KeyCommand, PortCommand, Reply, Run};
 use quorate_script::{Owner, Script};
 use tokio::sync::oneshot;
@@ -190,8 +191,14 @@ enum Round {
 /// If no script has changed anything.
 async fn round(scripts: &VecDeque<Waiting>, key: &[u8], takes_turn: bool) -> Result<Round, Error> {
     let (caller, memory) = (&scripts[0].call.caller, &scripts[0].memory);
-    let read = caller.enter().await?.read(key, takes_turn, memory).await?;
-    let ran = run_scripts(scripts, || read.draft(caller.port.limits.value_bytes_max)).await;
+    let store = caller.enter().await?;
+    let ttl_ms = store.ttl_ms().await?;
+    let read = store.read(key, takes_turn, memory).await?;
+    drop(store);
+    let ran = run_scripts(scripts, || {
+        read.draft(caller.port.limits.value_bytes_max, ttl_ms)
+    })
+    .await;
     let writes = ran.as_ref().map_or(&[][..], |(_, writes)| writes);
     let written = match writes.is_empty() && !takes_turn {
         true => Ok(true),
@@ -366,7 +373,11 @@ impl Effects {
             Reply::Error(error) => Err(error),
             reply => {
                 self.size = size;
-                self.writes.push(command);
+                // If a deadline in the past has deleted the value, the replica must do that at
+                // once.
+                let is_deleted = self.draft.value().is_none() && self.draft.changes().is_renewed;
+                self.writes
+                    .push(if is_deleted { redis::delete() } else { command });
                 Ok(reply)
             }
         }

@@ -209,7 +209,7 @@ impl Read {
 
     /// The value, with the limits that the store has for it. Its time of day is that of the clock
     /// which decides whether it has expired.
-    pub(super) fn draft(&self, bytes_max: usize) -> Result<Draft, Error> {
+    pub(super) fn draft(&self, bytes_max: usize, ttl_ms: Option<u64>) -> Result<Draft, Error> {
         let draft = match &self.found {
             None => Draft::new(None, None, now_ms()),
             Some(typed) => match Value::decode(&typed.value) {
@@ -224,7 +224,7 @@ impl Read {
         Ok(draft.with_limits(ValueLimits {
             items_max: quorate_crdt::Limits::default().items_max,
             bytes_max,
-            ttl_ms: None,
+            ttl_ms,
         }))
     }
 }
@@ -292,19 +292,42 @@ impl Store {
                 last.is_ok()
             };
             let next = &rest[..rest.iter().take_while(fits).count()];
+            let has_writes = !next.iter().all(KeyCommand::only_reads);
             let answered = match (next, last) {
                 ([], Err(error)) => Ok(vec![Reply::Error(error)]),
-                _ if next.iter().all(KeyCommand::only_reads) => {
-                    self.run_reads(key, next, size, memory).await
-                }
+                _ if !has_writes => self.run_reads(key, next, size, memory).await,
                 _ => self.run_writes(key, next, memory).await,
             };
             match answered {
                 Ok(answered) => replies.extend(kept(answered, rest, memory)),
+                Err(error @ (Error::NoPermission(_) | Error::NoRoom(_))) if has_writes => {
+                    replies.extend(Box::pin(self.run_only_reads(key, next, error, memory)).await);
+                }
                 Err(error) => replies.extend(vec![Reply::Error(error); next.len()]),
             }
         }
         replies
+    }
+
+    /// The store has refused the writes among these commands with an error. The reads still run.
+    async fn run_only_reads(
+        &self,
+        key: &[u8],
+        commands: &[KeyCommand],
+        error: Error,
+        memory: &Memory,
+    ) -> Vec<Reply> {
+        let reads: Vec<KeyCommand> = commands
+            .iter()
+            .filter(|c| c.only_reads())
+            .cloned()
+            .collect();
+        let mut answers = self.run(key, &reads, memory).await.into_iter();
+        let replies = commands.iter().map(|command| {
+            let answer = command.only_reads().then(|| answers.next()).flatten();
+            answer.unwrap_or_else(|| Reply::Error(error.clone()))
+        });
+        replies.collect()
     }
 
     /// Returns the replies to the first commands, at least one.
@@ -531,7 +554,7 @@ impl Store {
     /// Stores a value that was read under another key. Without one, only checks that there is a
     /// value.
     async fn copy(&self, read: &Read, to: Option<&[u8]>, memory: &Memory) -> Result<(), Error> {
-        let draft = read.draft(usize::MAX)?;
+        let draft = read.draft(usize::MAX, None)?;
         let value = draft.value().ok_or(Error::invalid("no such key"))?;
         let Some(to) = to else {
             return Ok(());
