@@ -125,14 +125,16 @@ impl Coordinator {
         begun
     }
 
-    /// Ends the turn with this timer. The requests that have waited for it begin in their order.
+    /// Ends the turn with this timer. The writes that have waited for it begin before the next
+    /// turn. So they wait for only one turn, however many clients ask for one.
     pub(crate) fn end_turn(&mut self, cx: &mut NodeContext, id: RequestId) {
         let mut turns = self.turns.by_key.iter();
         let key = turns.find_map(|(key, turn)| (turn.timer.1 == id).then(|| key.clone()));
-        let Some(turn) = key.and_then(|key| self.turns.by_key.remove(&key)) else {
+        let Some(mut turn) = key.and_then(|key| self.turns.by_key.remove(&key)) else {
             return;
         };
         self.timers.remove(&(turn.timer.0, id, Timer::Turn));
+        turn.waiting.sort_by_key(|one| !one.request.is_write());
         for waiting in turn.waiting {
             self.turns.bytes -= waiting.request.bytes();
             let header = Header {

@@ -312,9 +312,10 @@ fn other_clients_wait_between_the_read_and_the_write_of_a_turn() {
     let mut c = cluster(&["here"; 3]);
     reply(&mut c, 0, "n", "INCR");
     let read = found_typed(answer(&mut c, 0, get("n").with(in_turn(7))));
-    let increment = c.ask(1, run("n", "INCR"));
-    c.settle();
     let next_turn = c.ask(2, get("n").with(in_turn(8)));
+    c.settle();
+    // It does not wait for the next turn, too. Such queues made writes time out.
+    let increment = c.ask(1, run("n", "INCR"));
     c.settle();
     assert_eq!(
         (c.answer_to(increment), c.answer_to(next_turn)),
