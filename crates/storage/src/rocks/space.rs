@@ -33,6 +33,8 @@ const LEVEL_0_FILES: u64 = 4;
 #[derive(Debug, Default)]
 pub(super) struct Space {
     calls_since_flush: u32,
+    /// Whether RocksDB compacts each file of level 0 at once.
+    is_compacting_early: bool,
     /// For each family: whether garbage collection of its blob files is on.
     is_collecting: [bool; FAMILIES.len()],
 }
@@ -41,6 +43,7 @@ impl Space {
     /// Starts what is useful now. RocksDB does the work in the background.
     pub(super) fn free(&mut self, db: &DB, disk: DiskSpace) {
         let flushed = self.flush(db, disk);
+        let flushed = flushed.and_then(|()| self.compact_early(db, disk.is_nearly_full));
         let families = FAMILIES.iter().zip(&mut self.is_collecting);
         let mut collected = families.map(|(family, is_collecting)| {
             collect_garbage(db, column(db, *family), disk, is_collecting)
@@ -81,6 +84,21 @@ impl Space {
         let mut options = FlushOptions::default();
         options.set_wait(false);
         db.flush_cfs_opt(&Family::ALL.map(|family| column(db, family)), &options)
+    }
+
+    /// Makes RocksDB compact each file of level 0 at once, or ends that. A node whose disk is
+    /// nearly full refuses values. So no more files may follow the one with the last deletes.
+    fn compact_early(&mut self, db: &DB, is_wanted: bool) -> Result<(), Error> {
+        if is_wanted == self.is_compacting_early {
+            return Ok(());
+        }
+        let files = if is_wanted { 1 } else { LEVEL_0_FILES }.to_string();
+        let options = [("level0_file_num_compaction_trigger", files.as_str())];
+        for family in FAMILIES {
+            db.set_options_cf(column(db, family), &options)?;
+        }
+        self.is_compacting_early = is_wanted;
+        Ok(())
     }
 }
 
