@@ -82,8 +82,9 @@ fn seeds_with_changes_of_the_layout_hold() {
 fn seeds_with_handovers_hold() {
     let sometimes = ["restart", "LayoutComplete", "LeadTaken"];
     // In seeds 42 and 95, a replica that is being bootstrapped refuses a write at first. In seed
-    // 142, a node stops being a replica while it tries other coordinators.
-    let seeds = (0..12).chain([42, 95, 142]);
+    // 142, a node stops being a replica while it tries other coordinators. In seed 1256, the
+    // only coordinator that is left in the old layout is about to stop.
+    let seeds = (0..12).chain([42, 95, 142, 1256]);
     hold(seeds.map(|seed| (seed, Profile::HANDOVERS)), &sometimes);
 }
 

@@ -34,6 +34,8 @@ pub(crate) struct ForwardState {
     /// Whether the last candidate refused because it knows other layouts. The request is forwarded
     /// again once this node knows them too.
     pub(crate) wrong_layout: bool,
+    /// The latest candidate that has refused the request because of the layout.
+    pub(crate) has_other_layout: Option<NodeId>,
     /// How often the request was forwarded again because of layouts.
     attempts: u32,
 }
@@ -78,6 +80,7 @@ impl ForwardState {
             disconnected: Vec::new(),
             reconnect_deadline: None,
             wrong_layout: false,
+            has_other_layout: None,
             attempts: 0,
         }
     }
@@ -86,7 +89,7 @@ impl ForwardState {
     /// layouts. Returns whether the request may be forwarded once more.
     pub(crate) fn again(&mut self, candidates: Vec<NodeId>, most: u32) -> bool {
         self.attempts += 1;
-        self.wrong_layout = false;
+        (self.wrong_layout, self.has_other_layout) = (false, None);
         self.hedged = true;
         self.candidates = candidates;
         !self.candidates.is_empty() && self.attempts <= most
@@ -166,10 +169,14 @@ impl ForwardState {
         if !may_continue {
             return Step::Answer(answer);
         }
+        let is_wrong_layout = matches!(answer, Answer::Refused(Refusal::WrongLayout { .. }));
+        if is_wrong_layout {
+            self.has_other_layout = Some(node);
+        }
         match (self.leave(node), self.candidates.is_empty()) {
             (true, _) => Step::KeepWaiting,
             (false, false) => Step::TryNext,
-            (false, true) if matches!(answer, Answer::Refused(Refusal::WrongLayout { .. })) => {
+            (false, true) if is_wrong_layout => {
                 self.wrong_layout = true;
                 Step::KeepWaiting
             }

@@ -318,6 +318,11 @@ impl Coordinator {
             }
             forward.skipped(node);
         }
+        // In the other layout, there may be candidates that are in reach.
+        if let Some(node) = forward.has_other_layout.filter(|node| cx.is_up(*node)) {
+            forward.wrong_layout = true;
+            return cx.on_wrong_layout(node);
+        }
         if forward.may_wait_for_reconnect() {
             return self.advance_forward(cx, id, Step::WaitForReconnect);
         }
