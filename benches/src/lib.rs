@@ -5,6 +5,7 @@
 //! - `expiry` compares keys whose values have expired thousands of times with new keys.
 //! - `gateway` measures HTTP requests without a network, with criterion.
 //! - `client`, `cluster`, `groups` and `maintenance` start server processes, and take minutes.
+//! - `scale` does the same with millions of keys, and takes hours.
 //!
 //! This crate measures the CPU time of requests to such processes. Other processes on the machine
 //! affect latency and throughput, but CPU time much less.
@@ -66,13 +67,16 @@ where
 }
 
 /// The CPU time of this process so far.
-fn cpu() -> Duration {
+pub fn cpu() -> Duration {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
 /// The total CPU time of other processes.
-fn cpu_of(pids: &[u32]) -> Duration {
+///
+/// # Panics
+/// If one of them has ended.
+pub fn cpu_of(pids: &[u32]) -> Duration {
     let ticks = pids.iter().map(|pid| {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("it runs");
         // The process name may contain spaces. It ends at the last parenthesis.

@@ -10,11 +10,17 @@ use std::sync::OnceLock;
 /// the tests from the same sources. This function builds the binary only if it is missing. So
 /// `cargo test -p quorate-tests` alone tests the binary of an earlier build.
 ///
+/// The environment variable `BENCH_BINARY` names another binary, so that a benchmark can compare
+/// two versions.
+///
 /// # Panics
 /// If the binary does not build.
 pub fn quorate() -> &'static Path {
     static BINARY: OnceLock<PathBuf> = OnceLock::new();
     BINARY.get_or_init(|| {
+        if let Some(other) = std::env::var_os("BENCH_BINARY") {
+            return other.into();
+        }
         let own = std::env::current_exe().expect("the path of this test");
         let dir = own.parent().expect("the directory of this test");
         // The test runs from target/debug/deps/TEST-HASH or target/debug/examples/PROGRAM.

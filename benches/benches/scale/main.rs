@@ -1,0 +1,221 @@
+//! Measures whether work costs more when a node holds more, with three processes on this machine.
+//!
+//! ```text
+//! cargo build --release
+//! cargo bench -p quorate-benches --bench scale -- [copy] [holes] [rate] [overwrites] [sizes]
+//! ```
+//!
+//! - `copy`: a node loses its disk, and gets one partition with `BENCH_KEYS` (4,000,000) keys of
+//!   100 bytes from the others. Prints the bytes and the CPU time for each key, and the bytes for a
+//!   put before and afterwards.
+//! - `holes`: the same with `BENCH_KEYS` (40,000) keys, of which half were overwritten. Their
+//!   tombstones are purged before the copy.
+//! - `rate`: a node loses its disk with `BENCH_KEYS` (1,000,000) keys of 1 KiB. Prints the rate of
+//!   copying, alone and beside 1,000 requests a second, and the latency of these requests.
+//! - `overwrites`: `BENCH_KEYS` (1,000,000) keys of 1 KiB are overwritten at half of the highest
+//!   rate for `BENCH_MINUTES` (30). Prints the latency in each minute.
+//! - `sizes`: clusters with `BENCH_KEYS` (1000000,10000000,50000000) keys of 100 bytes. Prints a
+//!   table of what each operation costs, and draws a plot. The largest size needs 40 GB of disk.
+//!
+//! Without a name it runs all of them, which takes hours. Progress goes to standard error.
+//!
+//! | variable | default | meaning |
+//! |---|---|---|
+//! | `BENCH_BINARY` | the release build | the `quorate` binary |
+//! | `BENCH_SECONDS` | 5 | the length of one measurement of requests |
+//! | `BENCH_WAIT_SECONDS` | 7,200 | a step that takes longer has no figure, or `NaN` |
+//! | `BENCH_OUT` | `target/scale` | the directory for the figures and the plot of `sizes` |
+//! | `BENCH_CGROUP` | none | a memory cgroup, in which `sizes` may create one for each node |
+//! | `TMPDIR` | `/tmp` | the directory for the data |
+//!
+//! The nodes get all settings that begin with `QUORATE_`. `QUORATE_DURABILITY` is `os` by default.
+//! They listen only on the loopback interface, and are ended by process id.
+
+mod data;
+mod nodes;
+mod report;
+mod sizes;
+
+use std::thread;
+use std::time::Duration;
+
+use quorate_benches::cpu_of;
+use serde_json::Value as Json;
+
+use crate::data::{Data, Groups};
+use crate::nodes::{ALL, Interval, Nodes, SUBJECT};
+
+/// The number of puts whose bytes `copy` measures.
+const PUTS: u64 = 2_000;
+const COMMIT_BYTES: &str = "quorate_storage_commit_bytes_total";
+const P99: &str = "/total/latency_ms/p99";
+
+fn main() {
+    let mut wanted: Vec<String> = std::env::args().skip(1).collect();
+    // Cargo also starts this program to list or test all targets. Only run the benchmark for `cargo
+    // bench`, because it takes hours.
+    if !wanted.iter().any(|argument| argument == "--bench") {
+        println!("run it with: cargo bench -p quorate-benches --bench scale");
+        return;
+    }
+    wanted.retain(|argument| !argument.starts_with('-'));
+    type Part = (&'static str, fn(u64), &'static str);
+    let parts: [Part; 5] = [
+        ("copy", copy, "4000000"),
+        ("holes", holes, "40000"),
+        ("rate", rate, "1000000"),
+        ("overwrites", overwrites, "1000000"),
+        ("sizes", sizes::measure, "1000000,10000000,50000000"),
+    ];
+    for name in &wanted {
+        assert!(parts.iter().any(|part| part.0 == name), "no part {name}");
+    }
+    for (name, run, default) in parts {
+        if wanted.is_empty() || wanted.iter().any(|wanted| wanted == name) {
+            let sizes = std::env::var("BENCH_KEYS").unwrap_or(default.to_owned());
+            for keys in sizes.split(',') {
+                println!("\n{name}, {keys} keys");
+                run(keys.parse().expect("BENCH_KEYS has whole numbers"));
+            }
+        }
+    }
+}
+
+/// The number in an environment variable.
+fn setting(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().expect("a whole number"))
+}
+
+/// The length of one measurement of requests.
+fn window() -> Duration {
+    Duration::from_secs(setting("BENCH_SECONDS", 5))
+}
+
+/// A number in the report of a run of `quorate bench`. `NaN` if no request succeeded.
+fn figure(run: &Json, pointer: &str) -> f64 {
+    let number = run.pointer(pointer).and_then(Json::as_f64);
+    number.unwrap_or(f64::NAN)
+}
+
+fn copy(keys: u64) {
+    let data = Data::new(Groups::One, 100);
+    let nodes = Nodes::start(Interval::Usual);
+    data.load(&nodes, 0..keys);
+    copy_partition(nodes, data, keys);
+}
+
+/// The dots of the overwritten values are holes in the clock of the new replica. Later puts must
+/// have the same actor, so the sources are not restarted, and keep their short interval.
+fn holes(keys: u64) {
+    let data = Data::new(Groups::One, 100);
+    let nodes = Nodes::start(Interval::Short);
+    data.load_and_overwrite_half(&nodes, 0..keys);
+    let purged = |node| nodes.metric(node, "quorate_tombstones_purged_total");
+    let least = || ALL.map(purged).into_iter().min().unwrap_or(0);
+    nodes.count_to("purging tombstones", keys / 2, least);
+    copy_partition(nodes, data, keys);
+}
+
+/// Measures how a node gets the only partition with keys, and puts before and afterwards.
+fn copy_partition(mut nodes: Nodes, data: Data, keys: u64) {
+    let put_bytes = |nodes: &Nodes, first: u64| {
+        let before = nodes.fresh_metric(SUBJECT, COMMIT_BYTES);
+        data.put_each(nodes, first..first + PUTS);
+        (nodes.fresh_metric(SUBJECT, COMMIT_BYTES) - before) / PUTS
+    };
+    println!("bytes for a put: {}", put_bytes(&nodes, keys));
+    let keys = keys + PUTS;
+    let sources = [nodes.pid(1), nodes.pid(2)];
+    let before = cpu_of(&sources);
+    let began = nodes.lose_disk();
+    let seconds = nodes.await_recovery(began, keys);
+    let each_us = |cpu: Duration| cpu.as_secs_f64() * 1e6 / keys as f64;
+    let receiver_us = each_us(cpu_of(&[nodes.pid(SUBJECT)]));
+    let sources_us = each_us(cpu_of(&sources) - before);
+    let bytes = nodes.fresh_metric(SUBJECT, COMMIT_BYTES) / keys;
+    println!("recovered after {seconds:.1} s");
+    println!("bytes for a copied key: {bytes}");
+    println!("CPU for a copied key: receiver {receiver_us:.1} µs, sources {sources_us:.1} µs");
+    println!(
+        "peak memory of the receiver: {:.0} MB",
+        nodes.peak_mb(SUBJECT)
+    );
+    println!("bytes for a later put: {}", put_bytes(&nodes, keys));
+}
+
+fn rate(keys: u64) {
+    let mut nodes = Nodes::start(Interval::Usual);
+    Data::new(Groups::Many, 1024).load(&nodes, 0..keys);
+    let print_rate = |what: &str, seconds: f64| {
+        let rate = keys as f64 * 1024.0 / 1e6 / seconds;
+        println!("{what}: {rate:.1} MB/s of values, {seconds:.1} s");
+    };
+    let began = nodes.lose_disk();
+    print_rate("no other load", nodes.await_recovery(began, keys));
+    nodes.await_quiet();
+
+    // Each run of `quorate bench` first reads all of its keys, so they are few.
+    let load = format!(
+        "--rate 1000 --mix 1:1 --keys 500 --warmup 0 --seconds {}",
+        window().as_secs()
+    );
+    let requests = |nodes: &Nodes| nodes.bench(&load).remove(0);
+    let _warm_up = requests(&nodes);
+    let before = print_latency("before", &[(); 3].map(|()| requests(&nodes)));
+    // The two other nodes are intact, so the requests have their quorum.
+    let began = nodes.lose_disk();
+    let runs = thread::scope(|scope| {
+        let recovery = scope.spawn(|| {
+            let seconds = nodes.await_recovery(began, keys);
+            print_rate("beside 1,000 requests a second", seconds);
+        });
+        let mut runs = vec![requests(&nodes)];
+        while !recovery.is_finished() {
+            runs.push(requests(&nodes));
+        }
+        runs
+    });
+    let during = print_latency("during the copy", &runs);
+    println!("the median p99 is {:.2} times as long", during / before);
+}
+
+/// Prints the p99 of these runs, and returns its median.
+fn print_latency(what: &str, runs: &[Json]) -> f64 {
+    let mut p99: Vec<f64> = runs.iter().map(|run| figure(run, P99)).collect();
+    p99.sort_by(f64::total_cmp);
+    let (median, worst) = (p99[p99.len() / 2], p99[p99.len() - 1]);
+    let failed: f64 = runs.iter().map(|run| figure(run, "/total/failed")).sum();
+    println!(
+        "{what}: p99 in {} windows: median {median:.1} ms, worst {worst:.1} ms; {failed} failed",
+        runs.len()
+    );
+    median
+}
+
+fn overwrites(keys: u64) {
+    let nodes = Nodes::start(Interval::Usual);
+    let load = format!("--mix put --overwrite --keys {keys}");
+    let seconds = 4 * window().as_secs();
+    let runs = nodes.bench(&format!("{load} --in-flight 256 --seconds {seconds}"));
+    let highest = figure(&runs[0], "/total/per_second");
+    println!("highest rate: {highest:.0} a second");
+    // One command runs all minutes, because a pause between them would let the nodes catch up.
+    let minutes = setting("BENCH_MINUTES", 30) as usize;
+    let rates = vec![format!("{:.0}", highest / 2.0); minutes].join(",");
+    let runs = nodes.bench(&format!("{load} --rate {rates} --seconds 60 --warmup 0"));
+    println!("| minute | a second | p50 in ms | p99 | failed |\n|---|---|---|---|---|");
+    for (minute, run) in (1..).zip(&runs) {
+        let pointers = [
+            "/total/per_second",
+            "/total/latency_ms/p50",
+            P99,
+            "/total/failed",
+        ];
+        let [rate, p50, p99, failed] = pointers.map(|pointer| figure(run, pointer));
+        println!("| {minute} | {rate:.0} | {p50:.1} | {p99:.1} | {failed} |");
+    }
+    let p99 = runs.iter().map(|run| figure(run, P99));
+    let ratio = p99.max_by(f64::total_cmp).expect("a minute") / figure(&runs[0], P99);
+    println!("p99 of the worst minute: {ratio:.2} times that of the first");
+    println!("peak memory of a node: {:.0} MB", nodes.peak_mb(SUBJECT));
+}

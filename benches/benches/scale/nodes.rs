@@ -1,0 +1,291 @@
+//! Three server processes: how to start them, to wait for them, and to read their figures.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use quorate_benches::cpu_of;
+use quorate_tests::{Cluster, Process};
+use rustix::fs::{Advice, fadvise};
+use rustix::process::Signal;
+use serde_json::Value as Json;
+
+use crate::setting;
+
+pub(crate) const ALL: [u16; 3] = [1, 2, 3];
+/// The node that is restarted, or loses its disk.
+pub(crate) const SUBJECT: u16 = 3;
+pub(crate) const PARTITIONS: u64 = quorate_ring::DEFAULT_PARTITIONS as u64;
+pub(crate) const PROGRESS_EVERY: Duration = Duration::from_secs(10);
+/// Each look at metrics or at the status costs the nodes some CPU time, which is measured.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// After this time, the metrics show everything that a node has done.
+const METRICS_AGE_MAX: Duration = Duration::from_secs(2);
+
+/// The interval of the scrub, of anti-entropy and of the garbage collection of tombstones.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Interval {
+    Usual,
+    /// Two seconds.
+    Short,
+}
+
+pub(crate) struct Nodes {
+    pub(crate) cluster: Cluster,
+    pids: [u32; 3],
+    // Declared last, because a cgroup can only be removed after its processes have ended.
+    cgroups: Vec<Cgroup>,
+}
+
+impl Nodes {
+    /// Starts a new cluster, and waits until it is ready.
+    pub(crate) fn start(interval: Interval) -> Nodes {
+        let mut nodes = Nodes {
+            cluster: Cluster::init(3),
+            pids: [0; 3],
+            cgroups: Vec::new(),
+        };
+        for node in ALL {
+            nodes.start_node(node, interval);
+        }
+        nodes.cluster.await_all();
+        nodes
+    }
+
+    fn start_node(&mut self, node: u16, interval: Interval) -> Instant {
+        let index = usize::from(node) - 1;
+        let mut server = match self.cgroups.get(index) {
+            Some(cgroup) => self.cluster.server_after(node, &cgroup.line_to_enter()),
+            None => self.cluster.server(node),
+        };
+        if std::env::var_os("QUORATE_DURABILITY").is_none() {
+            server.env("QUORATE_DURABILITY", "os");
+        }
+        if interval == Interval::Short {
+            server.env("QUORATE_TEST_INTERVAL", "2s");
+        }
+        self.cluster.start_node_as(node, &mut server);
+        self.pids[index] = self.cluster.node(node).id();
+        Instant::now()
+    }
+
+    /// Restarts a node, and waits until it is ready. Returns when the new process began.
+    pub(crate) fn restart(&mut self, node: u16, interval: Interval) -> Instant {
+        self.cluster.node(node).signal(Signal::TERM);
+        assert!(self.cluster.node(node).ended(wait_max()).success());
+        let began = self.start_node(node, interval);
+        let (address, seconds) = (self.cluster.address(node), wait_max().as_secs());
+        self.run(&format!("ready --endpoint {address} --timeout {seconds}s"));
+        began
+    }
+
+    /// Restarts each node with this much memory, in a new cgroup below `parent`.
+    pub(crate) fn limit_memory(&mut self, parent: &Path, bytes: u64) {
+        let create = |node| Cgroup::create(parent.join(format!("quorate-{node}")), bytes);
+        self.cgroups = ALL.map(create).into();
+        for node in ALL {
+            self.restart(node, Interval::Usual);
+        }
+        // Pages that were cached before would not count for the limit.
+        self.empty_page_cache();
+    }
+
+    /// Removes the files of all nodes from the operating system's cache.
+    pub(crate) fn empty_page_cache(&self) {
+        for node in ALL {
+            let entries = fs::read_dir(self.data_dir(node).join("db")).expect("a database");
+            // A compaction may delete a file meanwhile.
+            for file in entries.flatten().flat_map(|entry| File::open(entry.path())) {
+                file.sync_data().expect("the disk works");
+                fadvise(&file, 0, None, Advice::DontNeed).expect("an ordinary file");
+            }
+        }
+    }
+
+    fn data_dir(&self, node: u16) -> PathBuf {
+        self.cluster.dir().join(format!("cluster/node-{node}/data"))
+    }
+
+    /// Starts [`SUBJECT`] without its data. Returns when the new process began.
+    pub(crate) fn lose_disk(&mut self) -> Instant {
+        self.cluster.kill_node(SUBJECT);
+        fs::remove_dir_all(self.data_dir(SUBJECT)).expect("the node had data");
+        self.start_node(SUBJECT, Interval::Usual)
+    }
+
+    /// Waits until [`SUBJECT`] has recovered, with at least `keys` keys. Returns the seconds from
+    /// `began` until then.
+    pub(crate) fn await_recovery(&self, began: Instant, keys: u64) -> f64 {
+        let metric = |name| self.metric(SUBJECT, name);
+        let seconds = self.wait("copying", began, || {
+            let done = metric("quorate_partitions_recovered_total");
+            (done < PARTITIONS).then(|| {
+                let records = metric("quorate_records");
+                format!("{done} of {PARTITIONS} partitions, about {records} of {keys} records")
+            })
+        });
+        if !seconds.is_nan() {
+            self.await_counted(SUBJECT, began, keys);
+        }
+        seconds
+    }
+
+    /// Waits until a node knows the number of its keys, for which it needs its Merkle trees.
+    /// Returns the seconds from `began` until then. Panics if the node has fewer than `keys`.
+    pub(crate) fn await_counted(&self, node: u16, began: Instant, keys: u64) -> f64 {
+        let name = format!("node-{node}");
+        self.wait("counting keys", began, || {
+            let status = self.cluster.cli(&["status", "-o", "json"]).json();
+            let all = status["nodes"].as_array().expect("nodes");
+            let own = all.iter().find(|own| own["name"] == *name).expect("a node");
+            if own["keys_counted"] != true {
+                return Some(name.clone());
+            }
+            assert!(own["keys"].as_u64() >= Some(keys), "keys are lost: {own}");
+            None
+        })
+    }
+
+    /// Waits until the nodes use less than a fifth of a core, because their compactions have ended.
+    pub(crate) fn await_quiet(&self) {
+        self.wait("compacting", Instant::now(), || {
+            let before = cpu_of(&self.pids);
+            thread::sleep(Duration::from_secs(1));
+            let cores = (cpu_of(&self.pids) - before).as_secs_f64();
+            (cores >= 0.2).then(|| format!("{cores:.1} cores"))
+        });
+    }
+
+    /// Waits until `count` reaches `goal`. Returns the seconds that this took.
+    pub(crate) fn count_to(&self, what: &str, goal: u64, count: impl Fn() -> u64) -> f64 {
+        self.wait(what, Instant::now(), || {
+            let count = count();
+            (count < goal).then(|| format!("{count} of {goal}"))
+        })
+    }
+
+    /// Waits while `progress` returns a text, and shows it. Returns the seconds since `began`, or
+    /// `NaN` if the step takes too long. Panics if a node has ended.
+    fn wait(
+        &self,
+        what: &str,
+        began: Instant,
+        mut progress: impl FnMut() -> Option<String>,
+    ) -> f64 {
+        let mut shown = Instant::now();
+        while let Some(text) = progress() {
+            for node in ALL {
+                assert!(
+                    self.status_kb(node, "VmHWM:").is_some(),
+                    "node {node} has ended"
+                );
+            }
+            if began.elapsed() > wait_max() {
+                println!("{what}: not done after {:?}: {text}", wait_max());
+                return f64::NAN;
+            }
+            if shown.elapsed() >= PROGRESS_EVERY {
+                shown = Instant::now();
+                eprintln!("  {what}, {} s: {text}", began.elapsed().as_secs());
+            }
+            thread::sleep(LOOK_EVERY);
+        }
+        began.elapsed().as_secs_f64()
+    }
+
+    /// Runs a command of `quorate`. Returns its output, and the seconds that it took.
+    pub(crate) fn run(&self, line: &str) -> (String, f64) {
+        let arguments: Vec<&str> = line.split(' ').collect();
+        let mut command = self.cluster.command(&arguments);
+        command.current_dir(self.cluster.dir());
+        let began = Instant::now();
+        let mut process = Process::start(&mut command, self.cluster.dir(), arguments[0]);
+        let mut status = None;
+        let seconds = self.wait(arguments[0], began, || {
+            // Notice the end at once, so that the next command follows without a gap.
+            quorate_tests::wait_until(PROGRESS_EVERY, || {
+                status = process.status();
+                status.is_some()
+            });
+            let last_line = || process.log().lines().last().unwrap_or("running").to_owned();
+            status.is_none().then(last_line)
+        });
+        assert!(status.is_none_or(|status| status.success()), "{line}");
+        (process.stdout(), seconds)
+    }
+
+    /// Runs `quorate bench`, and returns the report of each of its runs.
+    pub(crate) fn bench(&self, options: &str) -> Vec<Json> {
+        let (output, _) = self.run(&format!("bench {options} -o json"));
+        let report: Json = serde_json::from_str(&output).expect("a report in JSON");
+        report["runs"].as_array().expect("runs").clone()
+    }
+
+    pub(crate) fn pids(&self) -> &[u32] {
+        &self.pids
+    }
+
+    pub(crate) fn pid(&self, node: u16) -> u32 {
+        self.pids[usize::from(node) - 1]
+    }
+
+    /// The value of a metric. 0 if the node does not answer yet.
+    pub(crate) fn metric(&self, node: u16, name: &str) -> u64 {
+        self.cluster.metric(node, name).unwrap_or(0) as u64
+    }
+
+    /// The value of a metric that includes everything until now.
+    pub(crate) fn fresh_metric(&self, node: u16, name: &str) -> u64 {
+        thread::sleep(METRICS_AGE_MAX);
+        self.cluster.metric(node, name).expect("the node answers") as u64
+    }
+
+    /// The resident memory of a node.
+    pub(crate) fn resident_mb(&self, node: u16) -> f64 {
+        self.status_kb(node, "VmRSS:").expect("the node runs") * 1024.0 / 1e6
+    }
+
+    /// The most resident memory that a node has had since its start.
+    pub(crate) fn peak_mb(&self, node: u16) -> f64 {
+        self.status_kb(node, "VmHWM:").expect("the node runs") * 1024.0 / 1e6
+    }
+
+    /// A size in `/proc/PID/status`. `None` if the process has ended.
+    fn status_kb(&self, node: u16, name: &str) -> Option<f64> {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid(node))).ok()?;
+        let (_, rest) = status.split_once(name)?;
+        rest.split_whitespace().next()?.parse().ok()
+    }
+}
+
+fn wait_max() -> Duration {
+    Duration::from_secs(setting("BENCH_WAIT_SECONDS", 7_200))
+}
+
+/// A cgroup with a limit of memory. Dropping it removes the cgroup.
+struct Cgroup(PathBuf);
+
+impl Cgroup {
+    fn create(dir: PathBuf, bytes: u64) -> Cgroup {
+        fs::create_dir_all(&dir).expect("BENCH_CGROUP is writable");
+        let version_1 = dir.join("memory.limit_in_bytes");
+        let limit = match version_1.exists() {
+            true => version_1,
+            false => dir.join("memory.max"),
+        };
+        fs::write(limit, bytes.to_string()).expect("BENCH_CGROUP has the memory controller");
+        Cgroup(dir)
+    }
+
+    /// The line with which a shell moves itself into the cgroup.
+    fn line_to_enter(&self) -> String {
+        format!("echo $$ > '{}/cgroup.procs' || exit", self.0.display())
+    }
+}
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir(&self.0);
+    }
+}

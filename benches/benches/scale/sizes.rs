@@ -1,0 +1,141 @@
+//! The part `sizes`: what each operation costs in a cluster with a given number of keys.
+//!
+//! With `BENCH_CGROUP`, each node gets a quarter as much memory as it has data, once the keys are
+//! loaded.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use quorate_client::Bucket;
+
+use crate::data::{BUCKET, Data, Groups, scatter, with_bucket};
+use crate::nodes::{ALL, Interval, Nodes, PARTITIONS, SUBJECT};
+use crate::report::{Report, Unit};
+use crate::window;
+
+/// The least memory that a node gets.
+const MEMORY_BYTES_MIN: u64 = 512 << 20;
+
+pub(crate) fn measure(keys: u64) {
+    let report = Report::open(keys);
+    let data = Data::new(Groups::Many, 100);
+    let mut nodes = Nodes::start(Interval::Usual);
+    data.load(&nodes, 0..keys);
+    let disk_bytes = nodes.fresh_metric(SUBJECT, "quorate_disk_bytes");
+    report.add("disk space", Unit::Megabytes, disk_bytes as f64 / 1e6);
+    report.add(
+        "peak memory, loading",
+        Unit::Megabytes,
+        nodes.peak_mb(SUBJECT),
+    );
+    if let Some(parent) = std::env::var_os("BENCH_CGROUP") {
+        let bytes = (disk_bytes / 4).max(MEMORY_BYTES_MIN);
+        nodes.limit_memory(Path::new(&parent), bytes);
+        report.add("limit of memory", Unit::Megabytes, bytes as f64 / 1e6);
+    }
+    for node in ALL {
+        nodes.await_counted(node, Instant::now(), keys);
+    }
+
+    let get = move |bucket: Bucket, number| async move {
+        let found = bucket.get(data.key(scatter(number) % keys)).await;
+        assert!(found.expect("it is read").is_some());
+    };
+    let put = move |bucket: Bucket, number| async move {
+        let key = data.key_beside(keys + number, scatter(number) % keys);
+        let put = bucket.put(key, data.value(number));
+        put.await.expect("it is stored");
+    };
+    // The measurements continue each other's numbers, so that none repeats the keys of another.
+    let next = Arc::new(AtomicU64::new(0));
+    requests(&nodes, &report, "get", &next, get);
+    requests(&nodes, &report, "put", &next, put);
+    report.add(
+        "memory, serving",
+        Unit::Megabytes,
+        nodes.resident_mb(SUBJECT),
+    );
+
+    let place = nodes.cluster.dir().join("backup");
+    fs::create_dir(&place).expect("a directory");
+    let (_, seconds) = nodes.run("backup create --to backup --bytes-per-second 0");
+    report.add("backup", Unit::Seconds, seconds);
+    fs::remove_dir_all(&place).expect("the backup");
+
+    nodes.empty_page_cache();
+    requests(&nodes, &report, "get, emptied page cache", &next, get);
+
+    let began = nodes.restart(SUBJECT, Interval::Usual);
+    report.add(
+        "start, until ready",
+        Unit::Seconds,
+        began.elapsed().as_secs_f64(),
+    );
+    let seconds = nodes.await_counted(SUBJECT, began, keys);
+    report.add("start, until comparable", Unit::Seconds, seconds);
+    report.add(
+        "memory, started",
+        Unit::Megabytes,
+        nodes.resident_mb(SUBJECT),
+    );
+
+    let began = nodes.restart(SUBJECT, Interval::Short);
+    nodes.await_counted(SUBJECT, began, keys);
+    let scrubbed = || nodes.metric(SUBJECT, "quorate_partitions_scrubbed_total");
+    let before = scrubbed();
+    let seconds = nodes.count_to("scrubbing", PARTITIONS, || {
+        scrubbed().saturating_sub(before)
+    });
+    report.add("scrub", Unit::Seconds, seconds);
+
+    let began = nodes.lose_disk();
+    let seconds = nodes.await_recovery(began, keys);
+    report.add("replacing a node", Unit::Seconds, seconds);
+    report.add(
+        "peak memory, replaced",
+        Unit::Megabytes,
+        nodes.peak_mb(SUBJECT),
+    );
+
+    let purged = |node| nodes.metric(node, "quorate_dropped_buckets_purged_total");
+    let before = ALL.map(|node| (node, purged(node)));
+    nodes.run(&format!("bucket delete {BUCKET} --confirm {BUCKET}"));
+    let done = || {
+        before
+            .iter()
+            .filter(|(node, before)| purged(*node) > *before)
+    };
+    let seconds = nodes.count_to("nodes that purged the bucket", 3, || done().count() as u64);
+    report.add("dropping the bucket", Unit::Seconds, seconds);
+    report.finish();
+}
+
+/// Measures latency with one request in flight, and then CPU time with many.
+fn requests<R, F>(nodes: &Nodes, report: &Report, name: &str, next: &Arc<AtomicU64>, request: R)
+where
+    R: Fn(Bucket, u64) -> F + Send + Sync + 'static,
+    F: Future<Output = ()> + Send,
+{
+    let next = next.clone();
+    with_bucket(nodes, async |bucket| {
+        let request = move |_| request(bucket.clone(), next.fetch_add(1, Ordering::Relaxed));
+        let (began, mut latencies) = (Instant::now(), Vec::new());
+        while began.elapsed() < window() {
+            let sent = Instant::now();
+            request(0).await;
+            latencies.push(sent.elapsed());
+        }
+        latencies.sort();
+        for percent in [50, 99] {
+            let ms = latencies[latencies.len() * percent / 100].as_secs_f64() * 1e3;
+            report.add(&format!("{name}: p{percent}"), Unit::Milliseconds, ms);
+        }
+        let costs = quorate_benches::measure(nodes.pids(), window(), request).await;
+        report.add(name, Unit::CpuMicroseconds, costs.servers_us);
+        let (rate, client_us) = (costs.rate, costs.client_us);
+        eprintln!("  {rate:.0} a second, with {client_us:.0} µs of CPU in the client");
+    });
+}
