@@ -25,6 +25,8 @@ x-node: &node
     QUORATE_HTTP_INSECURE: "true"
     # Other containers can use these names in URLs.
     QUORATE_HTTP_HOSTS: node-1,node-2,node-3,node-4
+    # Otherwise each node takes the whole memory of the machine for its own.
+    QUORATE_MEMORY_BYTES: 1 GiB
   restart: unless-stopped
   stop_grace_period: 1m
 

@@ -6,8 +6,8 @@ pub(crate) mod expired;
 use std::collections::BTreeMap;
 
 use crate::{
-    ClusterStatus, DISK_BACKLOG_BYTES_MAX, NodeOverview, NodeState, NonMember, RegionLink,
-    RegionOverview, RegionState, ReportedStatus, regions, span_text,
+    ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN, NodeOverview, NodeState,
+    NonMember, RegionLink, RegionOverview, RegionState, ReportedStatus, regions, span_text,
 };
 
 /// Clocks that differ by more than this number of seconds are reported. Values with a ttl expire by
@@ -198,12 +198,13 @@ fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<String> {
             certificate.until_text()
         ));
     }
-    if reported.disk_backlog_bytes > DISK_BACKLOG_BYTES_MAX as u64 / 2 {
+    if reported.disk_backlog_bytes > DISK_BACKLOG_BYTES_MIN as u64 / 4 * 3 {
         concerns.push(format!(
-            "{name}'s disk is slow: {} MiB of writes wait for it. With {} MiB, the node refuses \
-             writes, and gets them from the other replicas later. Check the disk, and what \
-             else uses it.",
+            "{name}'s disk is slow: {} MiB of writes wait for it. With {} to {} MiB, depending on \
+             its memory, the node refuses writes, and gets them from the other replicas later. \
+             Check the disk, and what else uses it.",
             reported.disk_backlog_bytes >> 20,
+            DISK_BACKLOG_BYTES_MIN >> 20,
             DISK_BACKLOG_BYTES_MAX >> 20
         ));
     }

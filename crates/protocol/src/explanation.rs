@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 /// disks.
 pub const DISK_BACKLOG_BYTES_MAX: usize = 128 << 20;
 
+/// The same limit on a node with little memory.
+pub const DISK_BACKLOG_BYTES_MIN: usize = 64 << 20;
+
 /// What the coordinator did for one request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

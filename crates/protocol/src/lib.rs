@@ -44,9 +44,9 @@ pub use certificates::{
     CertificateTimes,
 };
 pub use explanation::{
-    BackupStatus, ClusterStatus, DISK_BACKLOG_BYTES_MAX, ExpiredSpace, ExplainedReplica,
-    ExplainedStep, Explanation, LargestGroup, LargestPartition, NodeStatus, NonMember,
-    PendingHints, SlowReport, Traffic, UndatedKeys,
+    BackupStatus, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN, ExpiredSpace,
+    ExplainedReplica, ExplainedStep, Explanation, LargestGroup, LargestPartition, NodeStatus,
+    NonMember, PendingHints, SlowReport, Traffic, UndatedKeys,
 };
 pub use ids::{BucketId, RequestId, VnodeId};
 pub use layouts::{

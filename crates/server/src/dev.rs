@@ -32,6 +32,9 @@ use experiments::ExperimentRequest;
 /// The port of Redis, which clients use by default.
 pub const REDIS_PORT: u16 = 6379;
 
+/// The largest block cache of a node. The machine of a developer runs other programs, too.
+const BLOCK_CACHE_BYTES_MAX: usize = 64 << 20;
+
 /// This file marks a directory that [`DevCluster`] created, and records its options.
 const OPTIONS_FILE: &str = "dev.json";
 
@@ -229,6 +232,7 @@ impl DevCluster {
             let file = dir.join(format!("{}.toml", spec.name));
             let mut config = NodeConfig::load(&file, [], overrides)?;
             config.http.adds_ipv6_loopback = true;
+            config.auto_cache_bytes_max = BLOCK_CACHE_BYTES_MAX;
             config.experiments = Some(ExperimentClient::new(&spec.name, &sender, &experiment));
             configs.push(config);
         }

@@ -6,8 +6,6 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate_storage::rocks::RocksOptions;
-
 use crate::config::DiskReserve;
 use crate::event::{Event, Events};
 
@@ -17,13 +15,6 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The node gets one of this many measurements, and the one that finds the disk nearly full.
 const SAMPLES_PER_REPORT: u32 = 10;
-
-/// The write buffers of the database may have this part of the disk. A flush or a compaction writes
-/// up to ten times their size before it deletes anything. That must fit into the reserve, which
-/// is a quarter of a small disk.
-const WRITE_BUFFER_DIVISOR: u64 = 64;
-/// With smaller write buffers, the database would have too many files.
-const WRITE_BUFFER_BYTES_MIN: usize = 4 << 20;
 
 /// The result of a measurement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,18 +33,6 @@ impl HostSample {
         self.free_bytes
             .is_some_and(|free| free < self.reserve_bytes)
     }
-}
-
-/// The size of the write buffers for a database in this directory, which need not exist yet.
-pub(crate) fn write_buffer_bytes(dir: &Path) -> usize {
-    let usual = RocksOptions::default().write_buffer_bytes;
-    let dir = std::path::absolute(dir).unwrap_or_default();
-    let disk = dir
-        .ancestors()
-        .find_map(|dir| rustix::fs::statvfs(dir).ok());
-    let total = disk.map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize));
-    let share = usize::try_from(total / WRITE_BUFFER_DIVISOR).unwrap_or(usual);
-    share.clamp(WRITE_BUFFER_BYTES_MIN, usual)
 }
 
 /// Takes one measurement.

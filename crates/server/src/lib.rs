@@ -38,6 +38,7 @@ mod identity;
 mod init;
 mod levels;
 mod links;
+mod machine;
 mod metrics;
 mod neighbours;
 mod open_files;

@@ -421,8 +421,8 @@ impl Metrics {
                 ),
                 backlog: make.gauge(
                     "disk_backlog_bytes",
-                    "Bytes of writes that wait for this node's disk; beyond 128 MiB, writes are \
-                     refused",
+                    "Bytes of writes that wait for this node's disk; beyond 64 to 128 MiB, writes \
+                     are refused",
                 ),
                 write_buffer: make.gauge(
                     "storage_write_buffer_bytes",

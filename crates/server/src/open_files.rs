@@ -18,9 +18,6 @@ pub(crate) struct OpenFiles {
     pub(crate) http: usize,
 }
 
-/// The database never keeps more files open than this, however high the limit is.
-const DATABASE_MAX: u64 = 512;
-
 impl OpenFiles {
     /// Divides the process's limit among its nodes. Each node uses half of its share for the
     /// database and a quarter for HTTP. HTTP connections can therefore never prevent the database
@@ -28,18 +25,14 @@ impl OpenFiles {
     pub(crate) fn of(limit: u64, nodes: usize) -> OpenFiles {
         let own = limit / nodes.max(1) as u64;
         OpenFiles {
-            database: (own / 2).min(DATABASE_MAX) as u32,
+            database: u32::try_from(own / 2).unwrap_or(u32::MAX),
             http: usize::try_from(own / 4).unwrap_or(usize::MAX).max(1),
         }
     }
 }
 
 /// Raises the limit as far as possible without privileges, and returns it.
-///
-/// # Errors
-///
-/// The limit, if it is too low.
-pub(crate) fn raise() -> Result<u64, u64> {
+pub(crate) fn highest_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
     // `None` means no limit.
     let raised = Rlimit {
@@ -50,7 +43,16 @@ pub(crate) fn raise() -> Result<u64, u64> {
         Ok(()) => limit.maximum,
         Err(_) => limit.current,
     };
-    let now = now.unwrap_or(u64::MAX);
+    now.unwrap_or(u64::MAX)
+}
+
+/// Like [`highest_limit`], and checks that the limit is high enough for a node.
+///
+/// # Errors
+///
+/// The limit, if it is too low.
+pub(crate) fn raise() -> Result<u64, u64> {
+    let now = highest_limit();
     if now < LIMIT_MIN {
         return Err(now);
     }
@@ -73,8 +75,8 @@ mod tests {
         for (limit, nodes, database, http) in [
             (1024, 1, 512, 256),
             (1100, 3, 183, 91),
-            (524_288, 1, 512, 131_072),
-            (u64::MAX, 1, 512, usize::MAX / 4),
+            (524_288, 1, 262_144, 131_072),
+            (u64::MAX, 1, u32::MAX, usize::MAX / 4),
         ] {
             assert_eq!(OpenFiles::of(limit, nodes), OpenFiles { database, http });
         }

@@ -8,10 +8,8 @@ use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::config::{Checked, Durability};
 use crate::event::{Event, Events};
-use crate::host_sample;
 use crate::identity::{self, IdentityError, IdentityRecord};
 use crate::levels::levels;
-use crate::open_files::OpenFiles;
 use crate::permissions;
 use crate::reopening;
 use crate::shutdown_marker::{LossCause, ShutdownMarker};
@@ -21,19 +19,22 @@ use crate::start_error::StartError;
 /// written now, for example because the disk is full, it is opened read-only. The database then
 /// reports a failure at once, and is reopened later like any other failed database.
 pub(crate) fn open_storage(
-    (checked, files): (&Checked, OpenFiles),
+    checked: &Checked,
     events: &Events,
     queue: &mut UnboundedReceiver<Event>,
 ) -> Result<(Rocks, ShutdownMarker, Layout), StartError> {
-    let config = &checked.config;
+    let Checked { config, sizes, .. } = checked;
     let options = RocksOptions {
         durability: match config.durability {
             Durability::Fsync => rocks::Durability::Fsync,
             Durability::Os => rocks::Durability::Os,
         },
-        block_cache_bytes: config.block_cache_bytes,
-        write_buffer_bytes: host_sample::write_buffer_bytes(&config.data_dir),
-        open_files_max: files.database,
+        block_cache_bytes: sizes.block_cache,
+        write_buffer_bytes: sizes.write_buffers,
+        file_bytes: sizes.file,
+        open_files_max: sizes.open_files,
+        compactions_max: sizes.compactions,
+        databases_in_process: config.nodes_in_process,
         newest_level: newest_level(levels()),
     };
     let error = match open_writable(checked, options.clone(), events, queue) {

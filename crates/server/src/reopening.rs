@@ -18,7 +18,6 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::oneshot;
 
 use crate::event::{Event, Events};
-use crate::host_sample;
 
 /// The time between two attempts to write. An attempt on a full disk is cheap.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,8 +32,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 const STABLE_AFTER: Duration = Duration::from_secs(600);
 
 /// The number of bytes that must be writable before the database is reopened. When it opens, the
-/// database writes up to this much: the data that was only in its memory and its log. On a small
-/// disk, its write buffers are smaller, and their size is enough.
+/// database writes up to this much: the data that was only in its memory and its log. If its write
+/// buffers are smaller, their size is enough.
 const PROBE_BYTES: usize = 64 << 20;
 const PROBE: &str = "PROBE";
 
@@ -80,6 +79,7 @@ impl Backoff {
 /// reopen its database.
 pub(crate) async fn watch(
     dir: PathBuf,
+    write_buffer_bytes: usize,
     backoff: Backoff,
     failed: oneshot::Receiver<()>,
     events: Events,
@@ -90,7 +90,7 @@ pub(crate) async fn watch(
     tokio::time::sleep(backoff.delay()).await;
     loop {
         let dir = dir.clone();
-        match tokio::task::spawn_blocking(move || try_writing(&dir)).await {
+        match tokio::task::spawn_blocking(move || try_writing(&dir, write_buffer_bytes)).await {
             Ok(Ok(())) => {
                 events.push(Event::Reopen);
                 return;
@@ -104,12 +104,12 @@ pub(crate) async fn watch(
 }
 
 /// Tests whether there is enough disk space and enough file descriptors for a working database.
-fn try_writing(dir: &Path) -> io::Result<()> {
+fn try_writing(dir: &Path, write_buffer_bytes: usize) -> io::Result<()> {
     let path = dir.join(PROBE);
     let write = || {
         let mut probe = File::create(&path)?;
         let part = vec![0; 1 << 20];
-        for _ in 0..PROBE_BYTES.min(host_sample::write_buffer_bytes(dir)) / part.len() {
+        for _ in 0..PROBE_BYTES.min(write_buffer_bytes) / part.len() {
             probe.write_all(&part)?;
         }
         probe.sync_all()?;
@@ -163,8 +163,8 @@ mod tests {
     #[test]
     fn a_write_attempt_leaves_no_file() {
         let dir = tempfile::tempdir().expect("a directory");
-        try_writing(dir.path()).expect("there is room");
+        try_writing(dir.path(), PROBE_BYTES).expect("there is room");
         assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 0);
-        assert!(try_writing(&dir.path().join("none")).is_err());
+        assert!(try_writing(&dir.path().join("none"), PROBE_BYTES).is_err());
     }
 }

@@ -31,6 +31,7 @@ use crate::host_sample;
 use crate::http::{self, Listeners};
 use crate::levels::levels;
 use crate::links::{self, Redials};
+use crate::machine;
 use crate::metrics::{Metrics, NodeLabels};
 use crate::open_files::{self, OpenFiles};
 use crate::opening::{log_loss, open_storage};
@@ -86,6 +87,7 @@ impl RunningNode {
         let limit = open_files::raise().map_err(|limit| StartError::OpenFiles { limit })?;
         // The nodes of a process share its file descriptors.
         let nodes = config.neighbours.as_ref().map_or(1, |all| all.count);
+        config.nodes_in_process = nodes;
         let files = OpenFiles::of(limit, nodes);
         let connections_max = &mut config.http.limits.connections_max;
         *connections_max = files.http.min(*connections_max);
@@ -100,7 +102,7 @@ impl RunningNode {
         let (end, ended) = watch::channel(None);
         let own_events = events.clone();
         let body = move || {
-            let result = run(config, files, own_events, queue, &report);
+            let result = run(config, own_events, queue, &report);
             end.send_replace(Some(result.map_err(|error| {
                 let failure = NodeFailure(error.to_string());
                 // If the start was already reported, the caller does not receive this.
@@ -218,7 +220,6 @@ type Report = SyncSender<Result<Addresses, StartError>>;
 /// The body of the node's thread. Each iteration starts the node, runs it, and closes its database.
 fn run(
     mut config: NodeConfig,
-    files: OpenFiles,
     events: Events,
     mut queue: UnboundedReceiver<Event>,
     report: &Report,
@@ -232,7 +233,7 @@ fn run(
         let ended = check(&config, checked.take()).and_then(|now| {
             let now: &Checked = checked.insert(now);
             let channels = (report, &mut started);
-            let once = || run_once((now, files), &events, &mut queue, channels, backoff);
+            let once = || run_once(now, &events, &mut queue, channels, backoff);
             catch_unwind(AssertUnwindSafe(once)).unwrap_or_else(|panic| {
                 let error = StartError::Panic(panic_message(&*panic));
                 tracing::error!(node = now.config.name, "{error}");
@@ -277,11 +278,10 @@ fn check(config: &NodeConfig, before: Option<Checked>) -> Result<Checked, StartE
         (Err(error), Some(before)) => {
             tracing::warn!(%error, "the configuration is not usable any more: the node continues \
                                     with the previous one");
-            Ok(Checked {
-                // It has the ports of the first start.
-                config: config.clone(),
-                ..before
-            })
+            // It has the ports of the first start.
+            let mut config = config.clone();
+            config.http.set_default_memory(before.sizes.http);
+            Ok(Checked { config, ..before })
         }
         (checked, _) => Ok(checked?),
     }
@@ -308,7 +308,7 @@ fn is_tried_again(error: &StartError, is_first: bool, has_neighbours: bool) -> b
 /// Starts the node once, and runs it until its database is closed. Returns whether the database
 /// should be reopened. `started` receives the addresses once the node listens.
 fn run_once(
-    (checked, files): (&Checked, OpenFiles),
+    checked: &Checked,
     events: &Events,
     queue: &mut UnboundedReceiver<Event>,
     (report, started): (&Report, &mut Option<Addresses>),
@@ -319,7 +319,7 @@ fn run_once(
         .enable_all()
         .build()
         .map_err(|error| internal(&error))?;
-    let (storage, marker, first) = open_storage((checked, files), events, queue)?;
+    let (storage, marker, first) = open_storage(checked, events, queue)?;
     let unclean = log_loss(checked, &marker);
     let mut seed = [0; 32];
     rand::rng().fill_bytes(&mut seed);
@@ -338,7 +338,7 @@ fn run_once(
     runtime.block_on(async {
         let config = &checked.config;
         let address = bindable(config.quic_listen);
-        let tuning = tuning(config, network);
+        let tuning = tuning(checked, network);
         let (endpoint, acceptor) = Endpoint::bind(address, &checked.credentials, tuning)?;
         let http = Listeners::bind(&config.http).await?;
         let addresses = Addresses {
@@ -378,7 +378,8 @@ pub(crate) fn bindable(address: SocketAddr) -> SocketAddr {
 }
 
 fn core_config(checked: &Checked, unclean: bool) -> Config {
-    let config = &checked.config;
+    let Checked { config, sizes, .. } = checked;
+    let responses = config.http.limits.response_memory_max();
     let usual = Limits::default();
     let interval = |usual| config.test_interval.unwrap_or(usual);
     Config {
@@ -391,7 +392,10 @@ fn core_config(checked: &Checked, unclean: bool) -> Config {
             max_siblings: config.max_siblings,
             siblings_bytes_max: SIBLINGS_BYTES_FACTOR * config.value_bytes_max,
             requests_max: config.requests_max,
-            requests_bytes_max: config.requests_bytes_max(),
+            // HTTP responses have a limit of their own, so clients that read slowly do not block
+            // other requests.
+            requests_bytes_max: sizes.requests.saturating_add(responses),
+            disk_backlog_bytes_max: sizes.disk_backlog,
             hedge_percent: config.hedge_percent as u32,
             background_bytes_per_second: config.background_bytes_per_second as u64,
             anti_entropy_interval: interval(usual.anti_entropy_interval),
@@ -427,7 +431,8 @@ fn max_frame(config: &NodeConfig) -> usize {
     Tuning::default().max_frame.max(records)
 }
 
-fn tuning(config: &NodeConfig, network: Network) -> Tuning {
+fn tuning(checked: &Checked, network: Network) -> Tuning {
+    let Checked { config, sizes, .. } = checked;
     let default = Tuning::default();
     let max_frame = max_frame(config);
     // Between regions, a round trip can take longer than the keep-alive interval within one region.
@@ -444,7 +449,8 @@ fn tuning(config: &NodeConfig, network: Network) -> Tuning {
     Tuning {
         max_frame,
         max_client_frame: request_bytes_max(config.value_bytes_max),
-        max_queued: default.max_queued.max(2 * max_frame),
+        max_queued: sizes.send_queue.min(2 * max_frame),
+        connection_window: sizes.send_queue.min(default.connection_window),
         ..default
     }
 }
@@ -506,7 +512,7 @@ async fn serve(
     let config = &checked.config;
     let readiness = Readiness::new();
     let network = checked.network(node.layouts().all());
-    let tuning = tuning(&checked.config, network);
+    let tuning = tuning(checked, network);
     let own = &checked.own;
     let labels = NodeLabels {
         id: own.id.0,
@@ -598,9 +604,16 @@ async fn serve(
     let (failed, failed_receiver) = oneshot::channel();
     tasks.spawn(reopening::watch(
         dir,
+        checked.sizes.write_buffers,
         backoff,
         failed_receiver,
         events.clone(),
+    ));
+    tasks.spawn(machine::save_nodes(
+        config.data_dir.clone(),
+        own.clone(),
+        checked.nodes_on_machine,
+        layout_members_receiver.clone(),
     ));
     let save_changes = access::save_changes(access.clone(), config.data_dir.clone());
     tasks.spawn(save_changes);

@@ -144,7 +144,8 @@ impl Outbox {
             return Err(SendError::Closed);
         }
         let cost = HEADER + body.len();
-        if queue.waiting + cost > self.max_queued {
+        // A low limit must not refuse the largest frames for ever.
+        if queue.waiting + cost.min(self.max_queued.div_ceil(2)) > self.max_queued {
             return Err(SendError::Backlogged {
                 queued: queue.waiting,
                 max: self.max_queued,
@@ -325,6 +326,15 @@ mod tests {
         );
         outbox.sent(50);
         assert_eq!(outbox.push(body), Ok(()));
+    }
+
+    #[test]
+    fn one_large_frame_may_exceed_the_limit() {
+        let outbox = Outbox::new(100, 100, 1_000);
+        let large = Bytes::from(vec![7; 500]);
+        assert_eq!(outbox.push(Bytes::from_static(b"x")), Ok(()));
+        assert_eq!(outbox.push(large.clone()), Ok(()));
+        assert!(outbox.push(large).is_err());
     }
 
     #[test]

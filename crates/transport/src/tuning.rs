@@ -55,7 +55,8 @@ pub struct Tuning {
     /// How many bytes may be queued for one connection before `send` fails with
     /// [`Backlogged`](crate::SendError::Backlogged). Default 256 MiB, two of the largest frames. A
     /// slow peer is then not cut off, and a peer that reads nothing costs a bounded amount of
-    /// memory.
+    /// memory. A frame of more than half of the limit is accepted while the queue is at most half
+    /// full.
     pub max_queued: usize,
     /// How many bytes of frames that are not urgent may be queued for one connection, for each
     /// priority (see [`send_background`](crate::Sender::send_background)). Frames count until the

@@ -12,7 +12,9 @@ use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_transport::{Authority, Credentials, Identity};
 use quorate_trust::Signing;
 
+use super::sizes::{Needs, Sizes};
 use super::{ConfigError, Durability, Network, NodeConfig};
+use crate::machine::{self, Machine};
 
 /// A checked configuration, with the contents of all files that it names. Its `Display` output
 /// summarises the configuration for people.
@@ -31,6 +33,9 @@ pub struct Checked {
     pub(crate) signing: Option<Signing>,
     /// The certificate for HTTPS. `None` for plain HTTP.
     pub(crate) tls: Option<Arc<Tls>>,
+    /// The number of nodes that the layout has on this machine.
+    pub(crate) nodes_on_machine: usize,
+    pub(crate) sizes: Sizes,
 }
 
 impl Checked {
@@ -89,9 +94,17 @@ pub(super) fn check(config: &NodeConfig) -> Result<Checked, ConfigError> {
         None => None,
         Some(dir) => Some(signing(config, dir, name.cluster)?),
     };
+    let nodes_on_machine = machine::nodes(&config.data_dir, &own, layout.nodes());
+    let disk_bytes = machine::disk_bytes(&config.data_dir);
+    let needs = Needs::of(config, nodes_on_machine, disk_bytes);
+    let sizes = Sizes::choose(Machine::read(), needs);
+    let mut config = config.clone();
+    config.http.set_default_memory(sizes.http);
     Ok(Checked {
+        nodes_on_machine,
+        sizes,
         tls: config.http.load_tls(&config.file)?.map(Arc::new),
-        config: config.clone(),
+        config,
         own,
         id,
         layout,
@@ -277,6 +290,14 @@ impl fmt::Display for Checked {
         }
         writeln!(f, "  data         {}", config.data_dir.display())?;
         writeln!(f, "  durability   {durability}")?;
+        writeln!(f, "{}", self.sizes)?;
+        writeln!(
+            f,
+            "  queues       HTTP bodies {} MiB, responses {} MiB, writes for the disk {} MiB",
+            config.http.limits.body_bytes_max >> 20,
+            config.http.limits.response_memory_max() >> 20,
+            self.sizes.disk_backlog >> 20
+        )?;
         writeln!(
             f,
             "  secret       {:08x}: must be the same on every node",

@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 
 use quorate_gateway::{AccessRules, Limits, Routes, Tls};
 
-use super::ConfigError;
 use super::values::{VALUE_BYTES_CEILING, Values};
+use super::{ConfigError, sizes};
+use crate::machine::Machine;
 
 /// The distance between the port for clients and the default port for administrators.
 const ADMIN_PORT_OFFSET: u16 = 1000;
@@ -31,8 +32,12 @@ pub struct HttpConfig {
     pub certificate: Option<PathBuf>,
     /// The private key of the certificate for HTTPS.
     pub key: Option<PathBuf>,
-    /// The limits of clients.
+    /// The limits of clients. The start sets the memory for bodies and responses.
     pub limits: Limits,
+    /// The configured memory for bodies, in bytes. `None` follows from the machine.
+    body_bytes_max: Option<usize>,
+    /// The same for responses.
+    response_bytes_max: Option<usize>,
 }
 
 impl HttpConfig {
@@ -46,7 +51,17 @@ impl HttpConfig {
         env: impl IntoIterator<Item = (String, String)>,
         overrides: BTreeMap<String, String>,
     ) -> Result<Self, ConfigError> {
-        super::values::load_http(env, overrides)
+        let mut config = super::values::load_http(env, overrides)?;
+        let memory = sizes::saturated(Machine::read().memory_bytes);
+        config.set_default_memory(sizes::http_bytes(memory / 8));
+        Ok(config)
+    }
+
+    /// Gives this many bytes to bodies, and as many to responses, unless their limits are
+    /// configured.
+    pub(crate) fn set_default_memory(&mut self, bytes: usize) {
+        self.limits.body_bytes_max = self.body_bytes_max.unwrap_or(bytes);
+        self.limits.response_bytes_max = self.response_bytes_max.unwrap_or(bytes);
     }
 
     /// Reads the certificate for HTTPS, if there is one. `file` is the configuration file, for the
@@ -102,10 +117,10 @@ impl Values<'_> {
             access,
             certificate,
             key,
+            body_bytes_max: self.size_or_auto("http_body_bytes_max", 0)?,
+            response_bytes_max: self.size_or_auto("http_response_bytes_max", 0)?,
             limits: Limits {
                 value_bytes_max: self.size("value_bytes_max", 1, VALUE_BYTES_CEILING)?,
-                body_bytes_max: self.size("http_body_bytes_max", 0, usize::MAX)?,
-                response_bytes_max: self.size("http_response_bytes_max", 0, usize::MAX)?,
                 connections_max: self.size("http_connections_max", 1, 1 << 20)?,
                 requests_max: self.size("requests_max", 1, 1 << 20)?,
                 client_percent: self.size("http_client_percent", 1, 100)?,

@@ -69,7 +69,7 @@ const fn key(
 }
 
 /// All keys. `--help` and the documentation list this table.
-pub const KEYS: [Key; 49] = [
+pub const KEYS: [Key; 50] = [
     key(
         "name",
         "QUORATE_NAME",
@@ -206,10 +206,18 @@ pub const KEYS: [Key; 49] = [
         "the maximum number of siblings after a put; the same on all nodes",
     ),
     key(
+        "memory_bytes",
+        "QUORATE_MEMORY_BYTES",
+        Some("auto"),
+        "the memory of this node, from which the sizes of its caches and queues follow; auto: the \
+         memory of the machine or the container, divided among the nodes of the machine",
+    ),
+    key(
         "block_cache_bytes",
         "QUORATE_BLOCK_CACHE_BYTES",
-        Some("64 MiB"),
-        "memory for the cache of blocks read from disk",
+        Some("auto"),
+        "memory for the cache of blocks read from disk; auto: a third of memory_bytes beyond 384 \
+         MiB",
     ),
     key(
         "requests_max",
@@ -267,14 +275,16 @@ pub const KEYS: [Key; 49] = [
     key(
         "http_body_bytes_max",
         "QUORATE_HTTP_BODY_BYTES_MAX",
-        Some("256 MiB"),
-        "memory for the bodies of unanswered HTTP requests",
+        Some("auto"),
+        "memory for the bodies of unanswered HTTP requests; auto: follows from the memory, up to \
+         256 MiB",
     ),
     key(
         "http_response_bytes_max",
         "QUORATE_HTTP_RESPONSE_BYTES_MAX",
-        Some("256 MiB"),
-        "memory for HTTP responses that clients have not read yet",
+        Some("auto"),
+        "memory for HTTP responses that clients have not read yet; auto: follows from the memory, \
+         up to 256 MiB",
     ),
     key(
         "http_client_percent",

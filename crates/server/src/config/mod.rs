@@ -16,6 +16,7 @@ mod keys;
 mod reserve;
 mod shared;
 mod size;
+mod sizes;
 mod values;
 
 use std::collections::BTreeMap;
@@ -121,8 +122,13 @@ pub struct NodeConfig {
     pub value_bytes_max: usize,
     /// The maximum number of siblings after a put.
     pub max_siblings: usize,
-    /// The size of the cache for blocks read from disk, in bytes.
-    pub block_cache_bytes: usize,
+    /// The memory from which the sizes of caches, buffers and queues follow, in bytes. `None` is
+    /// this node's share of the machine or the container.
+    pub memory_bytes: Option<usize>,
+    /// The size of the cache for blocks read from disk, in bytes. `None` follows from the memory.
+    pub block_cache_bytes: Option<usize>,
+    /// The maximum size of this cache if it follows from the memory.
+    pub(crate) auto_cache_bytes_max: usize,
     /// The maximum number of requests that this node coordinates at once.
     pub requests_max: usize,
     /// The maximum percentage of reads that are hedged: one more replica is asked because another
@@ -152,6 +158,8 @@ pub struct NodeConfig {
     pub backups: Option<BackupConfig>,
     /// Sends experiments to the cluster, in a [`DevCluster`](crate::DevCluster).
     pub(crate) experiments: Option<ExperimentClient>,
+    /// The number of nodes in its process, including this one.
+    pub(crate) nodes_in_process: usize,
     /// The other nodes of its process. `None` if there are none.
     pub(crate) neighbours: Option<Neighbours>,
 }
@@ -194,16 +202,8 @@ impl NodeConfig {
     ///
     /// # Errors
     ///
-    /// Any [`ConfigError`]. This function changes nothing.
+    /// Any [`ConfigError`]. This function changes no file.
     pub fn check(&self) -> Result<Checked, ConfigError> {
         check::check(self)
-    }
-
-    /// The memory for the values of all requests. HTTP responses have a limit of their own, so
-    /// clients that read slowly do not block other requests.
-    pub(crate) fn requests_bytes_max(&self) -> usize {
-        let responses = self.http.limits.response_memory_max();
-        let requests = quorate_node::Limits::default().requests_bytes_max;
-        requests.saturating_add(responses)
     }
 }

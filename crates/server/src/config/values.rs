@@ -18,6 +18,9 @@ use super::{ConfigError, Durability, HttpConfig, LogFormat, Network, NodeConfig,
 /// connection's send queue.
 pub(super) const VALUE_BYTES_CEILING: usize = 64 << 20;
 
+/// The lowest `memory_bytes`. The program needs about half of it before it has any data.
+const MEMORY_BYTES_MIN: usize = 128 << 20;
+
 /// Where a gateway without a node listens by default. The ports of `quorate dev` are different.
 const GATEWAY_LISTEN: &str = "127.0.0.1:8000";
 
@@ -71,9 +74,11 @@ pub(super) fn load(
     }
     check_own_settings(&nodes)?;
     let test_interval = test_interval(&env)?;
+    let nodes_in_process = nodes.len();
     let nodes = nodes.into_iter().map(|settings| {
         Ok(NodeConfig {
             test_interval,
+            nodes_in_process,
             ..node_config(path, settings)?
         })
     });
@@ -127,6 +132,7 @@ fn node_config(path: &Path, settings: Settings) -> Result<NodeConfig, ConfigErro
     Ok(NodeConfig {
         experiments: None,
         neighbours: None,
+        nodes_in_process: 1,
         file: path.to_owned(),
         name: values.text("name")?.text,
         data_dir: outside_etc(values.path("data_dir")?),
@@ -146,7 +152,9 @@ fn node_config(path: &Path, settings: Settings) -> Result<NodeConfig, ConfigErro
         certificates_valid: values.validity("certificates_valid")?,
         value_bytes_max: values.size("value_bytes_max", 1, VALUE_BYTES_CEILING)?,
         max_siblings: values.size("max_siblings", 1, 1024)?,
-        block_cache_bytes: values.size("block_cache_bytes", 0, usize::MAX)?,
+        block_cache_bytes: values.size_or_auto("block_cache_bytes", 0)?,
+        auto_cache_bytes_max: usize::MAX,
+        memory_bytes: values.size_or_auto("memory_bytes", MEMORY_BYTES_MIN)?,
         requests_max: values.size("requests_max", 1, 1 << 20)?,
         hedge_percent: values.size("hedge_percent", 0, 100)?,
         background_bytes_per_second: values.size("background_bytes_per_second", 1, usize::MAX)?,
@@ -576,6 +584,18 @@ impl Values<'_> {
         }
     }
 
+    /// Parses a size. `auto` gives `None`.
+    pub(super) fn size_or_auto(
+        &self,
+        name: &'static str,
+        min: usize,
+    ) -> Result<Option<usize>, ConfigError> {
+        match self.text(name)?.text.as_str() {
+            "auto" => Ok(None),
+            _ => self.size(name, min, usize::MAX).map(Some),
+        }
+    }
+
     pub(super) fn size(
         &self,
         name: &'static str,
@@ -623,8 +643,6 @@ mod tests {
         assert_eq!(rate, limits.bootstrap_bytes_per_second);
         let http = quorate_gateway::Limits::default();
         assert_eq!(default("http_connections_max"), http.connections_max);
-        assert_eq!(default("http_body_bytes_max"), http.body_bytes_max);
-        assert_eq!(default("http_response_bytes_max"), http.response_bytes_max);
         assert_eq!(default("http_client_percent"), http.client_percent);
         let rate = default("http_bytes_per_second_min");
         assert_eq!(rate, http.bytes_per_second_min);

@@ -38,6 +38,41 @@ fn a_good_configuration_is_explained() {
     );
 }
 
+#[test]
+fn sizes_follow_the_memory_unless_they_are_set() {
+    let (_dir, report) = made(3);
+    let explained = |flags: &[(&str, &str)]| {
+        let flags = flags.iter().map(|(k, v)| (k.to_string(), v.to_string()));
+        let config = NodeConfig::load(&report.nodes[0].config, [], flags.collect());
+        config.unwrap().check().unwrap().to_string()
+    };
+    // Each node has a process of its own, but all have the same host.
+    says(&explained(&[]), &["nodes that share them: 3"]);
+    let memory = ("memory_bytes", "512 MiB");
+    says(
+        &explained(&[memory]),
+        &[
+            "512 MiB for this node",
+            "block cache 42 MiB",
+            "bodies 32 MiB",
+        ],
+    );
+    let set = [
+        memory,
+        ("block_cache_bytes", "1 GiB"),
+        ("http_body_bytes_max", "300 MiB"),
+        ("http_response_bytes_max", "400 MiB"),
+    ];
+    says(
+        &explained(&set),
+        &[
+            "block cache 1024 MiB",
+            "bodies 300 MiB",
+            "responses 400 MiB",
+        ],
+    );
+}
+
 /// A cluster with two nodes on each of its three machines.
 #[test]
 fn a_file_may_have_all_nodes_of_a_machine() {

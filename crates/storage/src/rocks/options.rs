@@ -29,9 +29,17 @@ pub struct RocksOptions {
     pub block_cache_bytes: usize,
     /// Memory for writes that are on disk only in the log, over all families, in bytes. 256 MiB by
     /// default. It is allocated as the buffers fill. Below about 4 MiB, the many small files of the
-    /// flushes cost more than the memory saved is worth. The sizes of logs, files and levels follow
-    /// from it. So it also decides how much free disk space flushes and compactions need.
+    /// flushes cost more than the memory saved is worth. The sizes of logs and levels follow from
+    /// it. So it also decides how long the start after a crash takes.
     pub write_buffer_bytes: usize,
+    /// The size of the files that compactions write, in bytes. 64 MiB by default. A compaction
+    /// commonly needs free disk space for a dozen of them.
+    pub file_bytes: usize,
+    /// The maximum number of compactions at one time. 1 by default. RocksDB runs more than one only
+    /// while it is behind.
+    pub compactions_max: usize,
+    /// The number of databases in this process. They share the threads for flushes and compactions.
+    pub databases_in_process: usize,
     /// The newest level that the caller knows. A directory of a later level is refused.
     pub newest_level: u32,
     /// Maximum number of files that the database has open, at least 64. 512 by default: a process
@@ -45,6 +53,9 @@ impl Default for RocksOptions {
             durability: Durability::default(),
             block_cache_bytes: 64 << 20,
             write_buffer_bytes: 256 << 20,
+            file_bytes: 64 << 20,
+            compactions_max: 1,
+            databases_in_process: 1,
             newest_level: Level::FIRST.number,
             open_files_max: 512,
         }
@@ -73,6 +84,9 @@ const DELETIONS_SHARE: f64 = 0.5;
 /// data blocks, because a value in a blob file costs a second read.
 const BLOB_BYTES_MIN: u64 = 16 << 10;
 
+/// The most that one compaction should rewrite, in bytes. The disk needs this much free space.
+const COMPACTION_BYTES_MAX: u64 = 1600 << 20;
+
 /// Settings of the database as a whole.
 pub(super) fn database(options: &RocksOptions, create: bool) -> Options {
     let mut db = Options::default();
@@ -91,14 +105,19 @@ pub(super) fn database(options: &RocksOptions, create: bool) -> Options {
     // family that is rarely written to would also keep old logs forever.
     db.set_max_total_wal_size(options.write_buffer_bytes as u64);
     db.set_max_open_files(i32::try_from(options.open_files_max.max(64)).unwrap_or(i32::MAX));
-    // Flushes and compactions share the machine with the core, so the process has two threads for
-    // them, not one per CPU.
-    db.set_max_background_jobs(2);
-    // They also run at the lowest priority (nice 19), because requests would otherwise wait for a
-    // CPU. If they fall behind, RocksDB slows down writes, and they get the CPU that this frees.
+    // One more job is for flushes.
+    let count = |number: usize| i32::try_from(number.max(1)).unwrap_or(i32::MAX);
+    db.set_max_background_jobs(count(options.compactions_max + 1));
     if let Ok(mut env) = Env::new() {
+        // RocksDB would start only as many threads as one database needs.
+        let databases = options.databases_in_process;
+        env.set_low_priority_background_threads(count(databases * options.compactions_max));
+        env.set_high_priority_background_threads(count(databases));
+        // Compactions run at the lowest priority (nice 19), because requests would otherwise wait
+        // for a CPU. If they fall behind, RocksDB slows down writes, and they get the CPU that this
+        // frees. Flushes keep the normal priority. On a busy core, they would get 1.5 % of the
+        // time, and all writes would stop as soon as the write buffers are full.
         env.lower_thread_pool_cpu_priority();
-        env.lower_high_priority_thread_pool_cpu_priority();
         db.set_env(&env);
     }
     // Write files back while they are created. Otherwise a sync of the log waits behind a whole
@@ -176,10 +195,12 @@ pub(super) fn families(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
         // Smaller memtables make more files, and more compactions.
         cf.set_write_buffer_size(options.write_buffer_bytes / 4);
         cf.set_max_write_buffer_number(4);
-        // With the default buffers, these are the defaults of RocksDB.
-        let buffer_bytes = options.write_buffer_bytes as u64;
-        cf.set_target_file_size_base(buffer_bytes / 4);
-        cf.set_max_bytes_for_level_base(buffer_bytes);
+        let file_bytes = options.file_bytes as u64;
+        cf.set_target_file_size_base(file_bytes);
+        // RocksDB's default is 25 files, whatever their size.
+        cf.set_max_compaction_bytes((25 * file_bytes).min(COMPACTION_BYTES_MAX));
+        // The first level is as large as level 0 when its compaction begins.
+        cf.set_max_bytes_for_level_base(options.write_buffer_bytes as u64);
         ColumnFamilyDescriptor::new(family.name(), cf)
     };
     Family::ALL.into_iter().map(describe).collect()

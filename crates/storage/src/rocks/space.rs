@@ -145,3 +145,50 @@ fn collect_garbage(
     *is_collecting = collects;
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use rocksdb::WaitForCompactOptions;
+
+    use super::super::{RocksOptions, options};
+    use super::*;
+
+    /// Writes one file of level 0, and returns their number once no compaction is left to do.
+    fn level_0_files_after_flush(db: &DB) -> u64 {
+        let records = column(db, Family::Records);
+        db.put_cf(records, "key", "value").unwrap();
+        db.flush_cf(records).unwrap();
+        level_0_files(db)
+    }
+
+    fn level_0_files(db: &DB) -> u64 {
+        db.wait_for_compact(&WaitForCompactOptions::default())
+            .unwrap();
+        number(
+            db,
+            column(db, Family::Records),
+            "rocksdb.num-files-at-level0",
+        )
+    }
+
+    #[test]
+    fn level_0_is_compacted_at_once_only_while_the_disk_is_nearly_full() {
+        let dir = tempfile::tempdir().unwrap();
+        let usual = RocksOptions::default();
+        let (database, families) = (options::database(&usual, true), options::families(&usual));
+        let db = DB::open_cf_descriptors(&database, dir.path(), families).unwrap();
+        let disk = |is_nearly_full| DiskSpace {
+            free_bytes: 1 << 20,
+            is_nearly_full,
+        };
+        let mut space = Space::default();
+        assert_eq!(level_0_files_after_flush(&db), 1);
+
+        space.free(&db, disk(true));
+        assert_eq!(level_0_files(&db), 0, "the file that was there before");
+        assert_eq!(level_0_files_after_flush(&db), 0, "a later file");
+
+        space.free(&db, disk(false));
+        assert_eq!(level_0_files_after_flush(&db), 1);
+    }
+}

@@ -1,0 +1,241 @@
+//! The sizes of caches, buffers, queues and files. They follow from the node's share of the
+//! machine.
+
+use std::fmt;
+
+use quorate_protocol::{DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN};
+
+use super::{DiskReserve, NodeConfig};
+use crate::machine::Machine;
+use crate::open_files::OpenFiles;
+
+const MIB: usize = 1 << 20;
+
+/// The block cache gets a third of the memory beyond this size. The program and its queues need
+/// this much. Most of the rest is for the operating system, which caches the compressed files.
+const UNCACHED_BYTES: usize = 384 * MIB;
+const BLOCK_CACHE_BYTES_MIN: usize = 16 * MIB;
+
+/// With smaller write buffers, the database would have too many files.
+const WRITE_BUFFER_BYTES_MIN: usize = 4 * MIB;
+/// After a crash, a node replays a log of this size before it is ready. That takes about 3 seconds.
+const WRITE_BUFFER_BYTES_MAX: usize = 256 * MIB;
+/// The write buffers may have this part of the disk. A flush or a compaction writes up to ten times
+/// their size before it deletes anything. That must fit into the reserve, which is a quarter of a
+/// small disk.
+const WRITE_BUFFER_DISK_DIVISOR: u64 = 64;
+
+/// A node may open one file for this much of its memory. An open file takes less than a tenth of
+/// it, mostly for the top levels of its index and its filter.
+const MEMORY_PER_OPEN_FILE: usize = 256 << 10;
+
+/// With larger files, only one compaction would fit into the disk reserve.
+const FILE_BYTES_MAX: usize = 128 * MIB;
+/// A usual compaction rewrites this many files: one, and those in its range in the next level.
+const FILES_PER_COMPACTION: usize = 12;
+/// With one thread, level 0 fills up while a compaction of a deeper level runs.
+const COMPACTIONS_MIN: usize = 2;
+/// One thread writes to the database, and this many keep up with it.
+const COMPACTIONS_MAX: usize = 4;
+
+/// What a node has chosen. All sizes are in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Sizes {
+    machine: Machine,
+    nodes_on_machine: usize,
+    /// The node's share of the memory.
+    memory: usize,
+    pub(crate) block_cache: usize,
+    pub(crate) write_buffers: usize,
+    /// The size of one file of the database.
+    pub(crate) file: usize,
+    /// The maximum number of open files of the database.
+    pub(crate) open_files: u32,
+    /// The maximum number of compactions at one time.
+    pub(crate) compactions: usize,
+    /// The default for the bodies of HTTP requests, and also for the responses.
+    pub(crate) http: usize,
+    /// The values of the requests under way.
+    pub(crate) requests: usize,
+    /// The writes that wait for the disk.
+    pub(crate) disk_backlog: usize,
+    /// The data to send on one connection.
+    pub(crate) send_queue: usize,
+}
+
+/// What the sizes follow from, besides the machine.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Needs {
+    nodes_on_machine: usize,
+    nodes_in_process: usize,
+    disk_bytes: u64,
+    memory: Option<usize>,
+    block_cache: Option<usize>,
+    block_cache_max: usize,
+}
+
+impl Needs {
+    pub(super) fn of(config: &NodeConfig, nodes_on_machine: usize, disk_bytes: u64) -> Needs {
+        Needs {
+            nodes_on_machine: nodes_on_machine.max(config.nodes_in_process),
+            nodes_in_process: config.nodes_in_process,
+            disk_bytes,
+            memory: config.memory_bytes,
+            block_cache: config.block_cache_bytes,
+            block_cache_max: config.auto_cache_bytes_max,
+        }
+    }
+}
+
+impl Sizes {
+    pub(super) fn choose(machine: Machine, needs: Needs) -> Sizes {
+        let nodes = needs.nodes_on_machine;
+        let disk_part = |divisor: u64| saturated(needs.disk_bytes / divisor);
+        let share = saturated(machine.memory_bytes) / nodes;
+        let memory = needs.memory.unwrap_or(share);
+        let cache = memory.saturating_sub(UNCACHED_BYTES) / 3;
+        let cache = cache.clamp(BLOCK_CACHE_BYTES_MIN, needs.block_cache_max);
+        let write_buffers = (memory / 8).min(disk_part(WRITE_BUFFER_DISK_DIVISOR));
+        let write_buffers = write_buffers.clamp(WRITE_BUFFER_BYTES_MIN, WRITE_BUFFER_BYTES_MAX);
+        let allowed = OpenFiles::of(machine.open_files, needs.nodes_in_process).database;
+        let affordable = u32::try_from(memory / MEMORY_PER_OPEN_FILE).unwrap_or(u32::MAX);
+        let open_files = allowed.min(affordable).max(1);
+        // Files are larger than a memtable only if those of a full disk could not all be open.
+        let reserve = saturated(DiskReserve::Auto.bytes_of(needs.disk_bytes));
+        let file = disk_part(u64::from(open_files) * nodes as u64)
+            .min(FILE_BYTES_MAX)
+            .min(reserve / (COMPACTIONS_MIN * FILES_PER_COMPACTION))
+            .max(write_buffers / 4);
+        let compactions = (machine.cores / nodes)
+            .clamp(COMPACTIONS_MIN, COMPACTIONS_MAX)
+            .min(reserve / (nodes * FILES_PER_COMPACTION * file))
+            .max(1);
+        Sizes {
+            machine,
+            nodes_on_machine: nodes,
+            memory,
+            block_cache: needs.block_cache.unwrap_or(cache),
+            write_buffers,
+            file,
+            open_files,
+            compactions,
+            http: http_bytes(memory / 16),
+            requests: (memory / 16).min(quorate_node::Limits::default().requests_bytes_max),
+            disk_backlog: (memory / 16).clamp(DISK_BACKLOG_BYTES_MIN, DISK_BACKLOG_BYTES_MAX),
+            send_queue: (memory / 16).max(32 * MIB),
+        }
+    }
+}
+
+/// The default for the bodies of HTTP requests and for the responses, if each may have this much.
+pub(super) fn http_bytes(available: usize) -> usize {
+    available.min(quorate_gateway::Limits::default().body_bytes_max)
+}
+
+pub(super) fn saturated(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
+/// The lines of `--check-config`.
+impl fmt::Display for Sizes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(
+            f,
+            "  machine      {} MiB of memory and {} cores; nodes that share them: {}",
+            self.machine.memory_bytes >> 20,
+            self.machine.cores,
+            self.nodes_on_machine
+        )?;
+        writeln!(
+            f,
+            "  memory       {} MiB for this node: block cache {} MiB, write buffers {} MiB",
+            self.memory / MIB,
+            self.block_cache / MIB,
+            self.write_buffers / MIB
+        )?;
+        write!(
+            f,
+            "  database     files of {} MiB, at most {} open; compactions at one time: {}",
+            self.file / MIB,
+            self.open_files,
+            self.compactions
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    fn needs(nodes: usize, disk_bytes: u64) -> Needs {
+        Needs {
+            nodes_on_machine: nodes,
+            nodes_in_process: nodes,
+            disk_bytes,
+            memory: None,
+            block_cache: None,
+            block_cache_max: usize::MAX,
+        }
+    }
+
+    fn choose(memory_bytes: u64, cores: usize, needs: Needs) -> Sizes {
+        let machine = Machine {
+            memory_bytes,
+            cores,
+            open_files: 1 << 20,
+        };
+        Sizes::choose(machine, needs)
+    }
+
+    /// The table in `docs/running.md`.
+    #[test]
+    fn sizes_grow_with_the_machine() {
+        let row = |memory, cores, disk| {
+            let sizes = choose(memory, cores, needs(1, disk));
+            let bytes = [
+                sizes.block_cache,
+                sizes.write_buffers,
+                sizes.http,
+                sizes.file,
+            ];
+            (bytes.map(|b| b / MIB), sizes.open_files, sizes.compactions)
+        };
+        assert_eq!(row(GIB / 2, 1, 10 * GIB), ([42, 64, 32, 16], 2048, 2));
+        assert_eq!(row(2 * GIB, 1, 100 * GIB), ([554, 256, 128, 64], 8192, 2));
+        assert_eq!(
+            row(16 * GIB, 4, 2000 * GIB),
+            ([5333, 256, 256, 64], 65_536, 4)
+        );
+    }
+
+    #[test]
+    fn caches_and_queues_leave_a_sixth_of_the_memory() {
+        for nodes in [1, 2, 8] {
+            for share in [GIB / 2, GIB, 2 * GIB, 64 * GIB] {
+                let s = choose(share * nodes as u64, 8, needs(nodes, 1000 * GIB));
+                let queues = 2 * s.http + s.requests + s.disk_backlog + 2 * s.send_queue;
+                let all = (s.block_cache + s.write_buffers + queues) as u64;
+                assert!(all <= share / 6 * 5, "{s:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn compactions_fit_into_the_disk_reserve() {
+        for disk in [GIB / 4, 4 * GIB, 16 * GIB, 100 * GIB, 10_000 * GIB] {
+            for memory in [GIB / 2, 64 * GIB] {
+                let s = choose(memory, 64, needs(1, disk));
+                let written = (s.compactions * FILES_PER_COMPACTION * s.file) as u64;
+                assert!(written <= DiskReserve::Auto.bytes_of(disk), "{s:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn files_grow_if_too_few_may_be_open() {
+        let sizes = choose(2 * GIB, 1, needs(1, 1000 * GIB));
+        assert_eq!((sizes.open_files, sizes.file), (8192, 125 * MIB));
+    }
+}
