@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_causal::ContextKey;
 use quorate_gossip::Gossip;
-use quorate_node::{Config, Limits, Node};
+use quorate_node::{Config, Limits, Node, newest_level};
 use quorate_protocol::{Answer, Refusal, SIBLINGS_BYTES_FACTOR, request_bytes_max};
 use quorate_storage::rocks::{self, Counters, OpenError};
 use quorate_transport::{Acceptor, Endpoint, Tuning};
@@ -447,6 +447,7 @@ fn tuning(checked: &Checked, network: Network) -> Tuning {
         },
     };
     Tuning {
+        level: newest_level(levels()),
         max_frame,
         max_client_frame: request_bytes_max(config.value_bytes_max),
         max_queued: sizes.send_queue.min(2 * max_frame),

@@ -171,6 +171,7 @@ test_mutants! {
         StopSilently
         OverwriteEverywhere
         ForgetLevel
+        ServeOldVersions
         LoseEnds
         LoseMarks
         RunTwice;

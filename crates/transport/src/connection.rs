@@ -75,6 +75,7 @@ impl fmt::Display for CloseReason {
 
 /// The state that the handles and tasks of one connection share.
 pub(crate) struct Link {
+    level: u32,
     pub(crate) quic: quinn::Connection,
     pub(crate) outbox: Outbox,
     peer: PeerName,
@@ -169,6 +170,7 @@ impl Connection {
         let remote = canonical(quic.remote_address());
         let max_frame = tuning.max_frame_from(&peer.identity);
         let link = Arc::new(Link {
+            level: crate::tls::shared_level(&quic),
             outbox: Outbox::new(tuning.max_queued, tuning.max_background, peer_max_frame),
             quic,
             peer,
@@ -375,6 +377,12 @@ impl Sender {
     #[must_use]
     pub fn queued(&self) -> usize {
         self.link.outbox.waiting()
+    }
+
+    /// The highest [level](Tuning::level) that both sides know.
+    #[must_use]
+    pub fn level(&self) -> u32 {
+        self.link.level
     }
 
     /// The identity of the peer.

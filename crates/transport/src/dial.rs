@@ -100,7 +100,7 @@ pub(crate) async fn dial(
     address: SocketAddr,
     expected: Expected,
 ) -> Result<Connection, DialError> {
-    let mut tls = tls::dial_config(credentials, expected);
+    let mut tls = tls::dial_config(credentials, expected, tuning.level);
     tls.config.transport_config(tuning.transport(Side::Dialler));
     let connecting = endpoint
         .connect_with(tls.config, address, &tls.server_name)

@@ -277,7 +277,7 @@ impl fmt::Debug for Endpoint {
 
 /// The configuration for accepted connections.
 fn accepting(credentials: &Credentials, tuning: &Tuning) -> quinn::ServerConfig {
-    let mut server = tls::node_config(credentials);
+    let mut server = tls::node_config(credentials, tuning.level);
     server
         .transport_config(tuning.transport(Side::Acceptor))
         .max_incoming(INCOMING_MAX)

@@ -19,6 +19,9 @@ const DATAGRAM_BUFFER: usize = 64 * KIB;
 /// centre. Over longer distances, raise `initial_rtt` and `max_idle`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tuning {
+    /// The newest level of a cluster that this endpoint knows. Default 1. The handshake finds the
+    /// level that both sides know, see [`Sender::level`](crate::Sender::level).
+    pub level: u32,
     /// The assumed round-trip time until one was measured. Default 8 ms. QUIC's own default of 333
     /// ms is meant for the internet: a lost handshake packet would then delay a LAN connection by a
     /// second.
@@ -84,6 +87,7 @@ pub struct Tuning {
 impl Default for Tuning {
     fn default() -> Self {
         Tuning {
+            level: 1,
             initial_rtt: Duration::from_millis(8),
             keep_alive: Duration::from_millis(200),
             max_idle: Duration::from_millis(800),

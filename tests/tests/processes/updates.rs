@@ -196,6 +196,17 @@ fn a_cluster_is_updated_node_by_node_and_back() {
     let refused = run(&mut server(&cluster, 1, Version::Old)).expect(1);
     assert!(refused.stderr.contains("install version"), "{refused:?}");
     assert!(contents(&data) == before, "the data directory has changed");
+
+    // On an empty directory, it hears that it is too old, and gets nothing else.
+    let aside = data.with_file_name("aside");
+    fs::rename(&data, &aside).expect("a directory that can be moved");
+    let refused = run(&mut server(&cluster, 1, Version::Old)).expect(1);
+    let advice = "install the version of the other nodes";
+    assert!(refused.stderr.contains(advice), "{refused:?}");
+    let has_bucket = |file: &Vec<u8>| file.windows(7).any(|bytes| bytes == b"redis-0");
+    assert!(!contents(&data).values().any(has_bucket));
+    fs::remove_dir_all(&data).expect("a directory that can be removed");
+    fs::rename(&aside, &data).expect("a directory that can be moved");
     let mut command = server(&cluster, 1, Version::New);
     cluster.start_node_as(1, &mut command);
     cluster.await_all();

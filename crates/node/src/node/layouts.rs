@@ -8,7 +8,8 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{
-    Header, LayoutReply, LayoutRequest, LiveLayouts, NamedLayouts, Refusal, Request, RequestId,
+    Header, LayoutReply, LayoutRequest, LiveLayouts, Message, NamedLayouts, Refusal, ReplicaReply,
+    ReplicaRequest, Request, RequestId,
 };
 use quorate_ring::NodeId;
 use quorate_storage::{Batch, Family};
@@ -23,6 +24,20 @@ use crate::levels::newest;
 use crate::node::Node;
 
 impl Node {
+    /// Whether the driver may send this message to a process that knows the levels up to `level`.
+    /// If not, it must drop the message. A process that is too old for the cluster gets only the
+    /// exchange of layouts. It learns the level from them, and stops.
+    #[must_use]
+    pub fn may_send(&self, message: &Message, level: u32) -> bool {
+        level >= self.cx.layouts.known().newest().level()
+            || matches!(
+                message,
+                Message::Replica(_, _, ReplicaRequest::Layout(_))
+                    | Message::Reply(_, ReplicaReply::Layout(_))
+                    | Message::Reply(_, ReplicaReply::Refused(Refusal::WrongLayout { .. }))
+            )
+    }
+
     /// Handles a request about layouts from another node, or from this node itself.
     pub(crate) fn on_layout_asked(&mut self, waiter: Waiter, request: LayoutRequest) {
         match request {

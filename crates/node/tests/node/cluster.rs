@@ -199,6 +199,12 @@ impl Cluster {
         self.nodes[at] = self.open(at);
     }
 
+    /// A real node knows the levels of another one from the handshake.
+    fn may_send(&self, from: usize, to: NodeId, message: &Message) -> bool {
+        let levels = self.levels.get(to.0 as usize).unwrap_or(&LEVELS);
+        self.nodes[from].may_send(message, newest_level(levels))
+    }
+
     fn open(&mut self, i: usize) -> Node {
         self.open_as(i, false)
     }
@@ -255,6 +261,7 @@ impl Cluster {
                 // Nodes synchronise their bucket tables whenever they connect. Few tests need that.
                 Output::Send(_, Message::Replica(_, _, ReplicaRequest::Buckets(_)))
                     if !self.compares_tables => {}
+                Output::Send(to, message) if !self.may_send(at, to, &message) => {}
                 Output::Send(to, message) => {
                     let line = self.message(at, &message);
                     self.note(format!("    n{at} -> n{}: {line}", to.0));

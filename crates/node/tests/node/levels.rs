@@ -1,12 +1,15 @@
 //! The level of the cluster: it rises only if all nodes know it, and what it adds is refused
 //! before.
 
+use quorate_causal::Record;
 use quorate_node::LEVELS;
 use quorate_protocol::{
-    Answer, ApplyLayout, BucketAction, BucketKind, BucketRequest, PropertyChanges, Refusal, Request,
+    Answer, ApplyLayout, BucketAction, BucketKind, BucketRequest, Message, PropertyChanges,
+    Refusal, ReplicaRequest, Request,
 };
+use quorate_storage::memory::MemoryDisk;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, put};
 use crate::layouts::version;
 use crate::maintenance::{SECOND, calm};
 
@@ -106,4 +109,40 @@ fn a_new_node_of_the_old_version_notices_that_it_is_too_old() {
     assert_eq!(c.nodes[5].unknown_level(), Some(2));
     assert_eq!(c.disks[5].level(), 1);
     assert_eq!(c.nodes[5].layouts().newest().level(), 1);
+}
+
+/// Its first layout is only one version behind, so it would accept the copies of writes.
+#[test]
+fn the_old_version_on_an_empty_disk_gets_nothing_but_the_layouts() {
+    let mut c = old(0);
+    update(&mut c, 0..5);
+    let request = upgrade(&c);
+    c.ask(0, request);
+    c.run_for(20 * SECOND);
+    c.ask(0, new_bucket());
+    c.run_for(SECOND);
+    assert!(c.nodes[0].buckets().iter().any(|b| b.name == "redis-0"));
+
+    let [coordinator, old, ..] = c.replicas("k")[..] else {
+        panic!("a key has three replicas");
+    };
+    c.disconnect(old);
+    c.disks[old] = MemoryDisk::new();
+    c.levels[old] = &LEVELS[..1];
+    c.start(old);
+    c.reconnect(old);
+    // All other messages overtake the layouts, as they can on real connections.
+    let caller = c.ask(coordinator, put("k", "value"));
+    c.run_without(2 * SECOND, |envelope| {
+        let message = &envelope.message;
+        matches!(message, Message::Replica(_, _, ReplicaRequest::Layout(_)))
+    });
+    assert!(c.is_written(caller));
+    assert_eq!(c.nodes[old].unknown_level(), None);
+    assert_ne!(c.record(coordinator, "k"), Record::default());
+    assert_eq!(c.record(old, "k"), Record::default());
+    assert_eq!(c.nodes[old].buckets(), []);
+
+    c.settle();
+    assert_eq!(c.nodes[old].unknown_level(), Some(2));
 }

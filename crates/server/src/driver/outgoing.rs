@@ -114,6 +114,10 @@ impl Driver {
         let Some(id) = id else {
             return;
         };
+        let link = self.connections.get(id);
+        if link.is_some_and(|link| !self.node.may_send(&message, link.sender.level())) {
+            return;
+        }
         let sent = match background_priority(&message) {
             None => self.send_frame(id, message.encode()),
             Some(priority) => self.send_background(id, message.encode(), priority),

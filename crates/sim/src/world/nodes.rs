@@ -17,7 +17,7 @@ impl World {
         if self.gone.contains(&i) {
             return;
         }
-        self.replace_old_version(i);
+        self.choose_version(i);
         let mut seed = [0; 32];
         self.rng.fill_bytes(&mut seed);
         if self.profile.mutant == Some(Mutant::ReuseCounter) {

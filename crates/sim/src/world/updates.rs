@@ -57,13 +57,18 @@ impl World {
         self.slots[i].levels.len() > OLD_LEVELS.len()
     }
 
-    /// Whether an operator may install the old version on this node: if it can read the node's
-    /// data, and if no node uses the new level yet.
+    /// Whether the old version can read the data of this node, and an operator may install it.
     fn may_be_old(&self, i: usize) -> bool {
-        let mut nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
-        !self.healing
-            && self.slots[i].disk.level() <= 1
-            && nodes.all(|node| node.layouts().current.level() <= 1)
+        !self.healing && self.slots[i].disk.level() <= 1
+    }
+
+    /// Whether the driver sends this message. A real one knows the levels of the other process from
+    /// the handshake.
+    pub(super) fn may_send(&self, from: usize, to: usize, message: &Message) -> bool {
+        let level = quorate_node::newest_level(self.slots[to].levels);
+        let sender = self.slots[from].node.as_ref();
+        self.profile.mutant == Some(Mutant::ServeOldVersions)
+            || sender.is_none_or(|node| node.may_send(message, level))
     }
 
     /// An operator takes the next step: installs another version on a node, tries to raise the
@@ -119,10 +124,24 @@ impl World {
         self.start(i);
     }
 
-    /// Installs the new version if the old one cannot read the data of this node, or does not know
-    /// the level of the cluster.
-    pub(super) fn replace_old_version(&mut self, i: usize) {
-        if self.profile.updates && !self.is_new(i) && !self.may_be_old(i) {
+    /// Chooses the version of a node that starts. It is the new one if the old one cannot read the
+    /// data. If the cluster has the new level and the disk has not, because it is empty or
+    /// restored, the operator often installs the old version by mistake.
+    pub(super) fn choose_version(&mut self, i: usize) {
+        if !self.profile.updates {
+            return;
+        }
+        let mut nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
+        let has_new_level = nodes.any(|node| node.layouts().current.level() > 1);
+        if self.may_be_old(i) {
+            if has_new_level && self.rng.random_bool(0.5) {
+                *self
+                    .accidents
+                    .entry("old version after the upgrade")
+                    .or_default() += 1;
+                self.slots[i].levels = OLD_LEVELS;
+            }
+        } else if !self.is_new(i) {
             self.slots[i].levels = self.new_version();
         }
     }
@@ -165,10 +184,7 @@ impl World {
                 let properties = entry.properties.as_ref();
                 properties.is_some_and(|properties| properties.kind == BucketKind::Redis)
             };
-            // A node that is in no layout does not take part in the decision. It stops as soon as
-            // it hears of the level.
-            let is_member = node.layouts().newest().node(NodeId(i as u64)).is_some();
-            if is_member && node.buckets().into_iter().any(is_unreadable) {
+            if node.buckets().into_iter().any(is_unreadable) {
                 self.violations.push(format!(
                     "node {i} runs the old version, and got a bucket that needs the new one"
                 ));

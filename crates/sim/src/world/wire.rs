@@ -56,6 +56,9 @@ impl World {
         let Some(epoch) = self.running_epoch(to) else {
             return;
         };
+        if !self.may_send(from, to, &message) {
+            return;
+        }
         // A forwarded request is never duplicated. Each copy would take effect, and real nodes send
         // it on a stream, which delivers it only once.
         let is_forwarded = matches!(message, Message::Request(..));

@@ -9,7 +9,7 @@ mod verify;
 
 use std::sync::{Arc, OnceLock};
 
-use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::{cipher_suite, kx_group};
 use rustls::sign::SingleCertAndKey;
@@ -22,6 +22,27 @@ use crate::identity::{Identity, PeerName};
 
 /// The protocol and its version. A connection is established only if both sides offer it.
 pub const ALPN: &[u8] = b"quorate/1";
+
+/// The protocols of an endpoint that knows the levels up to this one, the preferred one first. An
+/// acceptor chooses the first of its protocols that the dialler offers too.
+fn protocols(level: u32) -> Vec<Vec<u8>> {
+    let later = (2..=level).rev().map(|level| format!("{LEVEL}{level}"));
+    let later = later.map(|suffix| [ALPN, suffix.as_bytes()].concat());
+    later.chain([ALPN.to_vec()]).collect()
+}
+
+/// From level 2 on, the name of the protocol ends with this and the level.
+const LEVEL: &str = "+level";
+
+/// The highest level that both sides of an established connection know.
+pub(crate) fn shared_level(quic: &quinn::Connection) -> u32 {
+    let level = || {
+        let handshake = quic.handshake_data()?.downcast::<HandshakeData>().ok()?;
+        let protocol = String::from_utf8(handshake.protocol?).ok()?;
+        protocol.split_once(LEVEL)?.1.parse().ok()
+    };
+    level().unwrap_or(1)
+}
 
 /// The node that a dialler wants to reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -88,13 +109,13 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 /// The configuration for accepting. Clients must show a certificate of this CA and this cluster.
-pub(crate) fn node_config(credentials: &Credentials) -> quinn::ServerConfig {
+pub(crate) fn node_config(credentials: &Credentials, level: u32) -> quinn::ServerConfig {
     let mut config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("ring has TLS 1.3")
         .with_client_cert_verifier(Arc::new(verify::AcceptVerifier::new(credentials)))
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(credentials.pair())));
-    config.alpn_protocols = vec![ALPN.to_vec()];
+    config.alpn_protocols = protocols(level);
     config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     let config = QuicServerConfig::try_from(config).expect("AES-128 is among the suites");
@@ -102,7 +123,7 @@ pub(crate) fn node_config(credentials: &Credentials) -> quinn::ServerConfig {
 }
 
 /// The configuration for one dial.
-pub(crate) fn dial_config(credentials: &Credentials, expected: Expected) -> DialTls {
+pub(crate) fn dial_config(credentials: &Credentials, expected: Expected, level: u32) -> DialTls {
     let verifier = verify::DialVerifier::new(credentials, expected);
     let presented = verifier.presented();
     let mut config = rustls::ClientConfig::builder_with_provider(provider())
@@ -111,7 +132,7 @@ pub(crate) fn dial_config(credentials: &Credentials, expected: Expected) -> Dial
         .dangerous() // Our verifier lets webpki check the chain, and only adds checks.
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(credentials.pair())));
-    config.alpn_protocols = vec![ALPN.to_vec()];
+    config.alpn_protocols = protocols(level);
     config.resumption = rustls::client::Resumption::disabled();
     let config = QuicClientConfig::try_from(config).expect("AES-128 is among the suites");
     DialTls {

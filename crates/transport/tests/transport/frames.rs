@@ -370,3 +370,18 @@ fn addresses_are_resolved() {
         }
     });
 }
+
+#[test]
+fn both_sides_learn_the_highest_level_that_they_share() {
+    run(async {
+        for (accepting, dialling, shared) in [(1, 2, 1), (2, 1, 1), (2, 2, 2), (3, 2, 2), (2, 3, 2)]
+        {
+            let knowing = |level| Tuning { level, ..calm() };
+            let mut pair = pair(knowing(accepting));
+            let own = common::credentials(&pair.authority, Identity::Node(2));
+            pair.dialler = Endpoint::dialler(&own, knowing(dialling)).unwrap();
+            let (near, far) = pair.connect().await;
+            assert_eq!([near.sender().level(), far.sender().level()], [shared; 2]);
+        }
+    });
+}
