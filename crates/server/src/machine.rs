@@ -194,7 +194,7 @@ mod tests {
         assert_eq!(memory(groups, of_container, &[own]), 200);
     }
 
-    fn node(id: u32, host: &str, machine: Option<&str>) -> NodeSpec {
+    fn node(id: u64, host: &str, machine: Option<&str>) -> NodeSpec {
         NodeSpec {
             id: NodeId(id),
             name: format!("node-{id}"),
