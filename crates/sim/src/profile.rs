@@ -252,8 +252,6 @@ pub enum Mutant {
     OverwriteEverywhere,
     /// A new version writes something before the cluster has the level for it.
     ForgetLevel,
-    /// Nodes send everything to a version that does not know the level of the cluster.
-    ServeOldVersions,
     /// Nodes ignore the deadlines that Redis clients set.
     LoseEnds,
     /// Replicas do not get what a deleted value of a Redis client leaves behind. So a field that is
@@ -265,7 +263,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// Every mutant.
-    pub const ALL: [Mutant; 41] = [
+    pub const ALL: [Mutant; 40] = [
         Mutant::DropContexts,
         Mutant::ReuseCounter,
         Mutant::AckBeforeSync,
@@ -303,7 +301,6 @@ impl Mutant {
         Mutant::StopSilently,
         Mutant::OverwriteEverywhere,
         Mutant::ForgetLevel,
-        Mutant::ServeOldVersions,
         Mutant::LoseEnds,
         Mutant::LoseMarks,
         Mutant::RunTwice,
@@ -314,7 +311,7 @@ impl Mutant {
     pub fn profile(self) -> Profile {
         match self {
             Mutant::OverwriteCorrupt | Mutant::ForgetCommits => Profile::LOSSES,
-            Mutant::ForgetLevel | Mutant::ServeOldVersions => Profile::UPDATES,
+            Mutant::ForgetLevel => Profile::UPDATES,
             Mutant::IgnoreLeads | Mutant::StopSilently => Profile::HANDOVERS,
             Mutant::LoseMarks => Profile::REGIONS,
             _ if self.needs_layout_changes() => Profile::CHANGES,

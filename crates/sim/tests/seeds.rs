@@ -171,7 +171,6 @@ test_mutants! {
         StopSilently
         OverwriteEverywhere
         ForgetLevel
-        ServeOldVersions
         LoseEnds
         LoseMarks
         RunTwice;

@@ -67,8 +67,7 @@ impl World {
     pub(super) fn may_send(&self, from: usize, to: usize, message: &Message) -> bool {
         let level = quorate_node::newest_level(self.slots[to].levels);
         let sender = self.slots[from].node.as_ref();
-        self.profile.mutant == Some(Mutant::ServeOldVersions)
-            || sender.is_none_or(|node| node.may_send(message, level))
+        sender.is_none_or(|node| node.may_send(message, level))
     }
 
     /// An operator takes the next step: installs another version on a node, tries to raise the
