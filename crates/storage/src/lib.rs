@@ -288,6 +288,12 @@ pub trait Storage {
         0
     }
 
+    /// Returns the same bytes. They count for [`Storage::read_bytes_in_use`] until they are
+    /// dropped. Use this for data that was computed from an entry, and outlives it.
+    fn count_as_read(&self, data: Bytes) -> Bytes {
+        data
+    }
+
     /// Marks the data as readable only by versions that know this level. Call it before the first
     /// commit that contains anything of this level. It returns once the mark is on the disk. Does
     /// nothing if the data has this level or a later one already.

@@ -25,6 +25,9 @@ pub(crate) fn start(nodes: u16, options: &[&str]) -> (Cluster, Vec<String>) {
         .collect();
     for (number, address) in (1..).zip(&addresses) {
         let mut node = cluster.server(number);
+        // The allocator keeps freed memory for a second. The peak of a request would then include
+        // the memory of earlier ones, depending on the speed of the machine.
+        node.env("MIMALLOC_PURGE_DELAY", "0");
         cluster.start_node_as(number, node.args(["--redis-listen", address]).args(options));
     }
     cluster.await_all();

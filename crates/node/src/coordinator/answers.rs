@@ -50,7 +50,7 @@ impl Coordinator {
             }
             Content::Typed(value, expires_ms) => KeyContent::Typed(TypedValue {
                 kind: target.policy.kind,
-                value: value.encode(),
+                value: cx.replica.storage().count_as_read(value.encode()),
                 context,
                 expires_ms,
                 read_ms: expires_ms.map(|_| now_ms),

@@ -330,7 +330,7 @@ impl Storage for Rocks {
         // RocksDB verifies checksums by default. It reports a key as absent only if it read every
         // file that could contain the key, or excluded the file by its filter.
         match self.db.get_pinned_cf(column(&self.db, family), key) {
-            Ok(value) => Ok(value.map(|value| self.reads.copy(&value))),
+            Ok(value) => Ok(value.map(|value| self.reads.count(Bytes::copy_from_slice(&value)))),
             Err(error) => Err(unreadable(family, key, error)),
         }
     }
@@ -458,6 +458,10 @@ impl Storage for Rocks {
 
     fn read_bytes_in_use(&self) -> usize {
         self.reads.bytes()
+    }
+
+    fn count_as_read(&self, data: Bytes) -> Bytes {
+        self.reads.count(data)
     }
 
     fn mark_level(&mut self, level: Level) -> Result<(), StorageError> {

@@ -18,7 +18,7 @@ pub(super) struct ReadMemory(Arc<AtomicUsize>);
 
 /// An entry, which counts until it is dropped.
 struct Counted {
-    entry: Box<[u8]>,
+    entry: Bytes,
     memory: ReadMemory,
 }
 
@@ -27,14 +27,14 @@ impl ReadMemory {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Copies an entry. It counts until the last slice of the copy is dropped.
-    pub(super) fn copy(&self, entry: &[u8]) -> Bytes {
+    /// Returns the same bytes. They count until their last slice is dropped.
+    pub(super) fn count(&self, entry: Bytes) -> Bytes {
         if entry.len() < COUNTED_BYTES_MIN {
-            return Bytes::copy_from_slice(entry);
+            return entry;
         }
         self.0.fetch_add(entry.len(), Ordering::Relaxed);
         Bytes::from_owner(Counted {
-            entry: entry.into(),
+            entry,
             memory: self.clone(),
         })
     }
@@ -59,9 +59,9 @@ mod tests {
     #[test]
     fn an_entry_counts_until_its_last_slice_is_dropped() {
         let memory = ReadMemory::default();
-        let small = memory.copy(&[1; COUNTED_BYTES_MIN - 1]);
+        let small = memory.count(vec![1; COUNTED_BYTES_MIN - 1].into());
         assert_eq!((small.len(), memory.bytes()), (COUNTED_BYTES_MIN - 1, 0));
-        let large = memory.copy(&[2; 10_000]);
+        let large = memory.count(vec![2; 10_000].into());
         let slice = large.slice(5..7);
         drop(large);
         assert_eq!((&slice[..], memory.bytes()), (&[2, 2][..], 10_000));
