@@ -146,8 +146,8 @@ fn totals(stats: &RedisStats) -> String {
     lines.concat()
 }
 
-/// As in Redis, `calls` includes the failed commands, and not those that were rejected before they
-/// ran. The port does not measure the duration of commands.
+/// As in Redis, `calls` includes the failed commands, and not the commands that were rejected
+/// before they ran. The port does not measure the duration of commands.
 fn commands(stats: &RedisStats) -> String {
     let mut lines = String::new();
     for counts in stats.commands().chunk_by(|a, b| a.name == b.name) {

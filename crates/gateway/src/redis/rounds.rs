@@ -61,7 +61,7 @@ impl Queues {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Moves the scripts that have arrived for a key behind those that are left from the last
+    /// Moves the scripts that have arrived for a key behind the scripts that are left from the last
     /// round. Returns false and forgets the key if there are none at all.
     fn refill(&self, id: &(Owner, Bytes), scripts: &mut VecDeque<Waiting>) -> bool {
         let mut queues = self.lock();

@@ -125,9 +125,9 @@ impl<W> Replica<W> {
         Some(size(&smaller, &dots))
     }
 
-    /// Measures some of the Redis values that have just expired, and forgets those that expired
-    /// more than `kept_ms` ago. If there are many, it reads a sample. Returns whether there are
-    /// more.
+    /// Measures some of the Redis values that have just expired, and forgets the values that
+    /// expired more than `kept_ms` ago. If there are many, it reads a sample. Returns whether there
+    /// are more.
     pub(crate) fn measure_expired(
         &mut self,
         kept_ms: u64,

@@ -138,15 +138,20 @@ fn a_replica_that_has_missed_an_expire_keeps_the_data() {
 
 /// The new deadline arrives alone, as in a hint. After that, all replicas have the same dots and
 /// deadlines.
-#[test]
-fn an_exchange_brings_the_data_of_an_extended_value_back() {
-    let mut c = cluster(&["here"; 3]);
-    let (replicas, extension) = extended_by_an_absent_replica(&mut c);
+fn extended_without_data(c: &mut Cluster) -> Vec<usize> {
+    let (replicas, extension) = extended_by_an_absent_replica(c);
     for at in &replicas[..2] {
         c.store_record(*at, "k", &extension);
         let digest = c.record(*at, "k").digest();
         assert_eq!(digest, c.record(replicas[2], "k").digest());
     }
+    replicas
+}
+
+#[test]
+fn an_exchange_brings_the_data_of_an_extended_value_back() {
+    let mut c = cluster(&["here"; 3]);
+    let replicas = extended_without_data(&mut c);
     assert_eq!(ask(&mut c, replicas[0], get("k")), absent());
     assert_eq!(reply(&mut c, replicas[0], "k", "PERSIST"), Reply::Int(0));
     assert_eq!(reply(&mut c, replicas[0], "k", "HSET c 1"), Reply::Int(1));
@@ -161,12 +166,7 @@ fn an_exchange_brings_the_data_of_an_extended_value_back() {
 #[test]
 fn a_read_brings_the_data_of_an_extended_value_back() {
     let mut c = cluster(&["here"; 3]);
-    let (replicas, extension) = extended_by_an_absent_replica(&mut c);
-    for at in &replicas[..2] {
-        c.store_record(*at, "k", &extension);
-        let digest = c.record(*at, "k").digest();
-        assert_eq!(digest, c.record(replicas[2], "k").digest());
-    }
+    let replicas = extended_without_data(&mut c);
     c.reconnect(replicas[2]);
     let read = c.ask(replicas[0], get("k").with(r(3)));
     c.settle_without(&mut is_exchange);
