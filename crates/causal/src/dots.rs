@@ -160,6 +160,23 @@ impl IntervalSet {
         both
     }
 
+    /// The lowest interval that has a counter from `from` on, without the counters before `from`.
+    pub(crate) fn next_interval(&self, from: u64) -> Option<(u64, u64)> {
+        let at = self.intervals.partition_point(|&(_, last)| last < from);
+        let (first, last) = self.intervals.get(at)?;
+        Some((from.max(*first), *last))
+    }
+
+    /// The lower half of the intervals, the first counter of the upper half, and the upper half.
+    /// The set must not be empty.
+    pub(crate) fn halves(&self) -> (IntervalSet, u64, IntervalSet) {
+        let (lower, upper) = self.intervals.split_at(self.len() / 2);
+        let set = |half: &[(u64, u64)]| IntervalSet {
+            intervals: half.to_vec(),
+        };
+        (set(lower), upper[0].0, set(upper))
+    }
+
     /// The greatest counter, or `None` if the set is empty.
     #[must_use]
     pub fn max(&self) -> Option<u64> {
@@ -198,8 +215,8 @@ impl fmt::Debug for IntervalSet {
     }
 }
 
-/// A set of dots: intervals of counters for each actor. Both the clock of a vnode and the
-/// tombstones of a record are such sets.
+/// A set of dots: intervals of counters for each actor. The tombstones of a record are such a
+/// set. For the clock of a vnode, see [`PagedDots`](crate::PagedDots).
 #[derive(Clone, PartialEq, Eq, Default, Hash)]
 pub struct DotSet {
     /// Invariant: every actor in the map has at least one interval.

@@ -38,11 +38,15 @@ mod dot;
 mod dots;
 mod encoding;
 mod expiry;
+mod pages;
 mod record;
+mod view;
 
 pub use context::{Context, ContextError, ContextKey};
 pub use dot::{Actor, Dot, DotRange};
 pub use dots::{DotSet, IntervalSet};
 pub use encoding::{DecodeError, Reader, put_varint};
 pub use expiry::{Deadline, Expiry};
+pub use pages::{PageId, PagedDots};
 pub use record::{Change, Digest, NO_DATA, Record, Sibling};
+pub use view::{DotView, Union};

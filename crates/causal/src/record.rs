@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::expiry::Deadlines;
-use crate::{Context, Deadline, Dot, DotRange, DotSet, Expiry};
+use crate::{Context, Deadline, Dot, DotRange, DotSet, DotView, Expiry};
 
 /// The payload of an expired value whose data was deleted. It is less than the payload of any
 /// value, so a merge with a complete copy restores the data.
@@ -222,7 +222,7 @@ impl Record {
     /// never here are kept, because nothing else would record their removal. A tombstone interval
     /// is rejected only if every counter in it is in `own`, because the interval does not tell
     /// which of its counters are dots of this key.
-    pub fn admit(&mut self, incoming: &Record, own: &DotSet, seen: &DotSet) -> Change {
+    pub fn admit(&mut self, incoming: &Record, own: &dyn DotView, seen: &dyn DotView) -> Change {
         let mut change = Change::default();
         for (actor, intervals) in incoming.tombstones.iter() {
             for (first, last) in intervals.iter() {

@@ -81,10 +81,9 @@ impl<'a> Known<'a> {
 
     fn has_seen_all(self, dots: &DotSet) -> bool {
         let mut rest = dots.clone();
-        for met in [self.clock, self.own.tombstones(), self.read.tombstones()] {
-            rest.subtract(met);
-        }
-        rest.is_empty()
+        rest.subtract(self.own.tombstones());
+        rest.subtract(self.read.tombstones());
+        self.clock.lacking(&rest).is_empty()
     }
 
     /// Whether a client has seen items that have not arrived here yet.

@@ -5,7 +5,7 @@
 //! of the value does not matter.
 
 use bytes::Bytes;
-use quorate_causal::{DecodeError, DotRange, DotSet, Record, Sibling};
+use quorate_causal::{DecodeError, DotRange, DotView, Record, Sibling};
 use thiserror::Error;
 
 use crate::bucket::ValueKind;
@@ -77,7 +77,7 @@ pub struct Known<'a> {
     pub is_conditional: bool,
     /// Every dot that this vnode has ever seen, on any key, including adopted dots. Empty on a
     /// fallback.
-    pub clock: &'a DotSet,
+    pub clock: &'a dyn DotView,
     /// Whether the vnode belongs to a fallback. The primaries may delete a value and its deadline
     /// before they get the hint. So a fallback adds a new deadline, and does not change an old one.
     pub is_fallback: bool,

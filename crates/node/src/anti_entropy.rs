@@ -373,7 +373,7 @@ impl AntiEntropy {
         for node in [cx.config.me, peer] {
             let asked = MaintenanceRequest::Root(RootRequest {
                 vnode,
-                seen: needs_seen,
+                seen: needs_seen && node == peer,
             });
             self.ask_in_exchange(cx, vnode, node, asked);
         }

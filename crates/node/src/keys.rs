@@ -1,13 +1,12 @@
 //! The keys of all rows in storage.
 //!
 //! The keys of records consist of partition, bucket id and key. So a partition is one range to
-//! scan, transfer or delete. The keys of clock rows consist of partition, replica set and actor.
-//! Each actor has its own row, so that a write rewrites only the intervals of its own actor. The
-//! leaves of Merkle trees and the rows of the tombstone index also begin with partition and replica
+//! scan, transfer or delete. The keys of clock rows consist of partition, replica set, actor and
+//! page. So a write rewrites only one small row. The leaves of Merkle trees and the rows of the tombstone index also begin with partition and replica
 //! set.
 
 use bytes::Bytes;
-use quorate_causal::Actor;
+use quorate_causal::{Actor, PageId};
 use quorate_protocol::{BucketId, VnodeId};
 use quorate_ring::{NodeId, Partition, ReplicaSetId};
 
@@ -31,27 +30,30 @@ pub(crate) fn of_record(record: &[u8]) -> Option<(Partition, BucketId, &[u8])> {
     ))
 }
 
-/// The key of the row that stores one actor's dots in a vnode's clock.
-pub(crate) fn clock_row(vnode: VnodeId, actor: Actor) -> Vec<u8> {
-    let mut out = vnode_prefix(vnode);
-    out.extend_from_slice(&actor.0.to_be_bytes());
-    out
+/// The two sets of dots that a vnode stores.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum DotKind {
+    Clock,
+    Adopted,
 }
 
-/// The key of the row that stores one actor's dots that a vnode has seen or adopted.
-pub(crate) fn adopted_row(vnode: VnodeId, actor: Actor) -> Vec<u8> {
-    let mut out = clock_row(vnode, actor);
-    out.push(ADOPTED);
-    out
-}
-
+const CLOCK: u8 = b'c';
 const ADOPTED: u8 = b'a';
 
-/// The kind of a row of a vnode.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum VnodeRow {
-    Clock(Actor),
-    Adopted(Actor),
+/// The key of the row for a page of dots. Level 1 has only the first page of each actor, which then
+/// contains all its counters.
+pub(crate) fn dots_page(vnode: VnodeId, kind: DotKind, (actor, start): PageId) -> Vec<u8> {
+    let mut out = vnode_prefix(vnode);
+    out.extend_from_slice(&actor.0.to_be_bytes());
+    match kind {
+        DotKind::Clock if start == 0 => {}
+        DotKind::Clock => out.push(CLOCK),
+        DotKind::Adopted => out.push(ADOPTED),
+    }
+    if start > 0 {
+        out.extend_from_slice(&start.to_be_bytes());
+    }
+    out
 }
 
 /// The prefix of the rows of a vnode: its dot clock, its Merkle tree and its tombstone index. Its
@@ -63,14 +65,18 @@ pub(crate) fn vnode_prefix(vnode: VnodeId) -> Vec<u8> {
     out
 }
 
-/// Parses the key of a row of `vnode`. Returns `None` if it is not one.
-pub(crate) fn vnode_row(vnode: VnodeId, key: &[u8]) -> Option<VnodeRow> {
-    let rest = key.strip_prefix(vnode_prefix(vnode).as_slice())?;
-    let actor = |bytes: &[u8]| Some(Actor(u128::from_be_bytes(bytes.try_into().ok()?)));
-    match rest {
-        [of @ .., ADOPTED] if of.len() == 16 => Some(VnodeRow::Adopted(actor(of)?)),
-        of => Some(VnodeRow::Clock(actor(of)?)),
-    }
+/// Parses the key of a page of dots. Returns `None` if it is not one.
+pub(crate) fn of_dots_page(key: &[u8]) -> Option<(DotKind, PageId)> {
+    let (actor, rest) = key.get(VNODE_BYTES..)?.split_first_chunk()?;
+    let start = |bytes: &[u8]| Some(u64::from_be_bytes(bytes.try_into().ok()?));
+    let (kind, start) = match rest {
+        [] => (DotKind::Clock, 0),
+        [ADOPTED] => (DotKind::Adopted, 0),
+        [CLOCK, bytes @ ..] => (DotKind::Clock, start(bytes)?),
+        [ADOPTED, bytes @ ..] => (DotKind::Adopted, start(bytes)?),
+        _ => return None,
+    };
+    Some((kind, (Actor(u128::from_be_bytes(*actor)), start)))
 }
 
 /// The key of a record's leaf in the Merkle tree. It begins with the leaf's position, so that a

@@ -22,16 +22,20 @@ pub struct LevelContent {
 }
 
 /// The levels that this version knows.
-pub const LEVELS: Levels = &[FIRST, REDIS];
+pub const LEVELS: Levels = &[FIRST, SECOND];
 
 const FIRST: LevelContent = LevelContent {
     level: Level::FIRST,
     kinds: &[],
 };
 
-const REDIS: LevelContent = LevelContent {
+/// From this level on, nodes store dot clocks in pages and the sums of Merkle trees, and copy
+/// vnodes as streams (decision 41).
+pub(crate) const LARGE_NODES: u32 = 2;
+
+const SECOND: LevelContent = LevelContent {
     level: Level {
-        number: 2,
+        number: LARGE_NODES,
         since: "0.2.0",
     },
     kinds: &[BucketKind::Redis],

@@ -105,6 +105,7 @@ impl Node {
         rng.fill_bytes(&mut replica_seed);
         let mut replica = Replica::new(
             storage,
+            layouts.usable_level(),
             ChaCha12Rng::from_seed(replica_seed),
             config.limits.disk_backlog_bytes_max,
         )
@@ -137,6 +138,11 @@ impl Node {
         node.cx.replica.load_hints().map_err(|e| e.to_string())?;
         node.cx.resume_bucket_purges().map_err(|e| e.to_string())?;
         let own = node.cx.own_vnodes();
+        for vnode in &own {
+            // A clock with many holes has many rows. If it were read at its first use, requests
+            // would wait for it. After a failure, it is read again then.
+            let _ = node.cx.replica.vnode(*vnode);
+        }
         node.cx
             .replica
             .load_vnodes_with_tombstones(own)

@@ -13,6 +13,7 @@ pub(crate) mod condition;
 pub(crate) mod corruption;
 pub(crate) mod counts;
 pub(crate) mod dot_generator;
+pub(crate) mod dots;
 pub(crate) mod durability;
 pub(crate) mod empty_ranges;
 pub(crate) mod expired_data;
@@ -36,7 +37,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_causal::{Actor, DecodeError, Digest, Dot, DotSet, Record, Sibling};
+use quorate_causal::{DecodeError, Digest, Dot, DotSet, DotView, Record, Sibling, Union};
 use quorate_crdt::redis::Reply;
 use quorate_crdt::{Action, Change, Seen};
 use quorate_protocol::{BucketId, Merge, Read, Refusal, ReplicaReply, VnodeId};
@@ -53,6 +54,7 @@ use crate::keys::KeyAt;
 use crate::replica::change::KeyPlan;
 use crate::replica::counts::KeyWeights;
 use crate::replica::dot_generator::Role;
+use crate::replica::dots::VnodeDots;
 use crate::replica::durability::CommitTracker;
 use crate::replica::empty_ranges::EmptyRanges;
 use crate::replica::expired_data::LatelyExpired;
@@ -61,7 +63,7 @@ use crate::replica::rollback::{RollbackDetector, Witnesses};
 use crate::replica::session::{Session, live_dots};
 use crate::replica::trees::Shape;
 use crate::replica::units::BatchSize;
-use crate::replica::vnode::{LoadedDots, Vnode, VnodeDots};
+use crate::replica::vnode::{LoadedDots, Vnode};
 use crate::small_map::SmallMap;
 
 pub(crate) use durability::Due;
@@ -151,13 +153,13 @@ struct Uncommitted {
     batch: Batch,
     /// The rows of the records that have changed.
     rows: Vec<Bytes>,
-    /// The actors whose dots were added to the clock.
-    actors: BTreeSet<Actor>,
 }
 
 /// The replica side of a node. `W` identifies a request that waits for the disk.
 pub(crate) struct Replica<W> {
     pub(crate) storage: Box<dyn Storage>,
+    /// The level of the cluster. It decides which kinds of rows this replica may write.
+    pub(crate) level: u32,
     /// All vnodes with any state in memory.
     pub(crate) vnodes: BTreeMap<VnodeId, Vnode>,
     pub(crate) weights: KeyWeights,
@@ -211,6 +213,7 @@ impl<W> Replica<W> {
     /// If the store's metadata cannot be read.
     pub(crate) fn new(
         storage: Box<dyn Storage>,
+        level: u32,
         mut rng: ChaCha12Rng,
         backlog_bytes_max: usize,
     ) -> Result<Self, StorageError> {
@@ -226,6 +229,7 @@ impl<W> Replica<W> {
         }
         Ok(Replica {
             storage,
+            level,
             vnodes,
             weights: KeyWeights::new(),
             vnodes_with_tombstones: BTreeSet::new(),
@@ -287,8 +291,8 @@ impl<W> Replica<W> {
     /// The clock of a vnode. It is read from disk if the vnode was not used since the start.
     pub(crate) fn clock(&self, id: VnodeId) -> Result<DotSet, StorageError> {
         match self.dots(id) {
-            Some(dots) => Ok(dots.clock().clone()),
-            None => Ok(VnodeDots::load(&*self.storage, id)?.clock().clone()),
+            Some(dots) => Ok(dots.clock().to_set()),
+            None => Ok(VnodeDots::load(&*self.storage, id)?.clock().to_set()),
         }
     }
 
@@ -296,8 +300,8 @@ impl<W> Replica<W> {
     /// copies of their values. They are read from disk if the vnode was not used since the start.
     pub(crate) fn seen(&self, id: VnodeId) -> Result<DotSet, StorageError> {
         match self.dots(id) {
-            Some(dots) => Ok(dots.seen().clone()),
-            None => Ok(VnodeDots::load(&*self.storage, id)?.seen().clone()),
+            Some(dots) => Ok(dots.copy_of_seen()),
+            None => Ok(VnodeDots::load(&*self.storage, id)?.copy_of_seen()),
         }
     }
 
@@ -545,11 +549,17 @@ impl<W> Replica<W> {
         Ok(merged.record)
     }
 
+    /// Adds the rows of a vnode's dots that have changed to `batch`.
+    fn put_dots(&mut self, id: VnodeId, batch: &mut Batch) {
+        let level = self.level;
+        if let Some(dots) = self.dots_mut(id) {
+            dots.put_rows(level, batch);
+        }
+    }
+
     /// Commits merged records together. Returns when the merge may be acknowledged.
     fn commit_merged(&mut self, id: VnodeId, mut changes: Uncommitted, source: Source) -> Due {
-        if let Some(dots) = self.dots(id) {
-            dots.put_clock(changes.actors, &mut changes.batch);
-        }
+        self.put_dots(id, &mut changes.batch);
         // Even if nothing changed, the acknowledgement waits for the last commit, because the
         // record that was already here may not be on disk yet. If the acknowledgement needs a sync,
         // request one.
@@ -585,11 +595,9 @@ impl<W> Replica<W> {
             tombstones.join(removed);
             record = Record::from_parts(record.live().to_vec(), tombstones);
         }
-        let seen_by_either = self
-            .seen_by_either(id)
-            .filter(|_| source != Source::OwnExchange);
         let dots = self.dots(id).expect("they were just loaded");
-        let seen = seen_by_either.as_ref().unwrap_or(dots.seen());
+        let of_peer = self.peer_seen(id).filter(|_| source != Source::OwnExchange);
+        let seen = &Union(dots.seen(), of_peer);
         let mut alive = Cow::Borrowed(incoming);
         let mut to_check = values_to_check(&record, &alive, seen);
         to_check.retain(|value| !self.found_deleted.contains(&value.range.dot));
@@ -609,7 +617,7 @@ impl<W> Replica<W> {
             let mut values = alive.live().iter().map(|s| s.range.dot);
             values.any(|dot| !seen.contains(dot) && !record.tombstones().contains(dot))
         };
-        let known = if matches!(source, Source::Write { .. }) || brings_value() {
+        let known: &dyn DotView = if matches!(source, Source::Write { .. }) || brings_value() {
             &nothing
         } else {
             dots.clock()
@@ -637,9 +645,9 @@ impl<W> Replica<W> {
         }
         let dots = self.dots_mut(id).expect("they were just loaded");
         let merged: &Record = if must_wait { &alive } else { incoming };
-        dots.add_merged(merged, &change, &mut changes.actors);
+        dots.add_merged(merged, &change);
         debug_assert!(
-            dots.clock().covers(&live_dots(&record)),
+            dots.clock().lacking(&live_dots(&record)).is_empty(),
             "the clock contains all live dots"
         );
         self.queue_check(id, bucket, key, &change.already_seen);
@@ -649,20 +657,15 @@ impl<W> Replica<W> {
         })
     }
 
-    /// The dots that this vnode or the other replica of its exchange has seen. While a vnode
+    /// The dots that the other replica of this vnode's exchange has seen. While a vnode
     /// recovers or is bootstrapped, it rejects delayed copies of their values. `None` for all other
     /// vnodes.
     ///
     /// The other replica may have deleted a value and purged its tombstone. During the exchange, a
     /// delayed copy of that value may arrive here. If this vnode accepted it, it would show the
     /// deleted value.
-    pub(crate) fn seen_by_either(&self, id: VnodeId) -> Option<DotSet> {
-        let vnode = self.vnodes.get(&id)?;
-        let theirs = vnode.peer_seen.as_ref()?;
-        let dots = vnode.dots();
-        let mut all = dots.map_or_else(DotSet::new, |dots| dots.seen().clone());
-        all.join(theirs);
-        Some(all)
+    pub(crate) fn peer_seen(&self, id: VnodeId) -> Option<&DotSet> {
+        self.vnodes.get(&id)?.peer_seen.as_ref()
     }
 }
 
@@ -679,7 +682,7 @@ pub(crate) enum Source {
     /// is new here, the replica stores all its tombstones.
     Replica,
     /// Like [`Source::Replica`], from the other replica of an exchange that this node began. Its
-    /// values are not deleted there, so [`Replica::seen_by_either`] does not reject them.
+    /// values are not deleted there, so [`Replica::peer_seen`] does not reject them.
     OwnExchange,
 }
 
@@ -698,7 +701,7 @@ struct Merged {
 /// record also removes a value that is live here. Then the whole record has to wait for a
 /// missing-value check. If this replica merged only the tombstones, it would show neither the old
 /// value nor the new one.
-fn values_to_check(record: &Record, incoming: &Record, seen: &DotSet) -> Vec<Sibling> {
+fn values_to_check(record: &Record, incoming: &Record, seen: &dyn DotView) -> Vec<Sibling> {
     let is_live = |dot: Dot| record.find(dot).is_some();
     let removes = |s: &Sibling| incoming.tombstones().contains(s.range.dot);
     if !record.live().iter().any(removes) {

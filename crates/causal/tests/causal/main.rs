@@ -6,6 +6,7 @@ mod context;
 mod encoding;
 mod expiry;
 mod interval_sets;
+mod pages;
 mod record_laws;
 mod scenarios;
 mod tidy;

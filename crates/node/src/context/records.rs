@@ -5,6 +5,7 @@
 
 use std::ops::ControlFlow;
 
+use quorate_causal::DotView as _;
 use quorate_crdt::{DeadlineRule, NewDeadline};
 use quorate_protocol::{
     BucketKind, KEYS_WITH_TOMBSTONES_MAX, KeyChange, Lifetime, Merge, Refusal, TTL_MAX, VnodeId,

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_causal::{Dot, DotSet, Record};
+use quorate_causal::{Dot, DotSet, DotView, Record, Union};
 use quorate_crdt::redis::Reply;
 use quorate_crdt::{Change, Known, Limits, ValueKind};
 use quorate_protocol::{BucketId, Condition, Refusal, SIBLINGS_BYTES_FACTOR, VnodeId};
@@ -122,7 +122,7 @@ impl<W> Replica<W> {
             was_read,
             is_conditional: plan.condition.is_some(),
             clock: match role {
-                Role::Replica => seen,
+                Role::Replica => &seen,
                 Role::Fallback => &no_dots,
             },
             is_fallback: role == Role::Fallback,
@@ -167,9 +167,8 @@ impl<W> Replica<W> {
         if read.expired(self.wall_clock.now_ms).next().is_some() {
             read.to_mut().hide_expired(self.wall_clock.now_ms);
         }
-        let seen_by_either = self.seen_by_either(vnode);
         let dots = self.dots(vnode).expect("the vnode was just loaded");
-        let filter = seen_by_either.as_ref().unwrap_or(dots.seen());
+        let filter = Union(dots.seen(), self.peer_seen(vnode));
         let is_late = |dot: &Dot| {
             let is_known = record.find(*dot).is_some() || record.tombstones().contains(*dot);
             filter.contains(*dot) && !is_known

@@ -146,7 +146,8 @@ impl<W> Replica<W> {
         self.rewrite_record(vnode, bucket, key, &known, &record, &mut batch)?;
         let live = record.live().iter().map(|s| s.range.dot);
         let returned = live.filter(|dot| known.find(*dot).is_none());
-        self.vnode(vnode)?.add_to_clock(returned, &mut batch);
+        self.vnode(vnode)?.add_to_clock(returned);
+        self.put_dots(vnode, &mut batch);
         self.unmark_corrupt(vnode, bucket, key, &mut batch);
         if !theirs.tombstones().is_empty() {
             self.removal_arrived(&at);

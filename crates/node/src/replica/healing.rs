@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_causal::{Actor, Deadline, Dot, DotSet, Record, Sibling};
+use quorate_causal::{Actor, Deadline, Dot, DotSet, DotView as _, Record, Sibling, Union};
 use quorate_protocol::{
     BucketId, DotStatus, DotStatusRequest, DotStatuses, KeyRecord, KeyTombstones, Read, Refusal,
     ReplicaReply, VnodeId,
@@ -235,7 +235,7 @@ impl<W> Replica<W> {
     ) -> Result<DotSet, Refusal> {
         let residual = self.residual_tombstones_of(vnode, bucket, key);
         let mut had = residual.map_or_else(DotSet::new, |residual| dots.intersection(residual));
-        had.join(&dots.intersection(self.vnode_unchecked(vnode)?.seen()));
+        had.join(&self.vnode_unchecked(vnode)?.seen().among(dots));
         Ok(had)
     }
 
@@ -285,8 +285,7 @@ impl<W> Replica<W> {
         if record.live().iter().any(|s| removed.contains(s.range.dot)) {
             return Ok(true);
         }
-        let mut unseen = removed.clone();
-        unseen.subtract(self.vnode(vnode)?.seen());
+        let mut unseen = self.vnode(vnode)?.seen().lacking(removed);
         unseen.subtract(record.tombstones());
         if let Some(residual) = self.residual_tombstones_of(vnode, bucket, key) {
             unseen.subtract(residual);
@@ -305,8 +304,9 @@ impl<W> Replica<W> {
         self.found_deleted.extend(removed);
         let mut batch = Batch::new();
         if let Some(dots) = self.dots_mut(vnode) {
-            dots.add_to_clock(removed.iter().copied(), &mut batch);
+            dots.add_to_clock(removed.iter().copied());
         }
+        self.put_dots(vnode, &mut batch);
         if !batch.is_empty() {
             self.commit_numbered(batch, DurabilityLevel::Written);
         }
@@ -376,7 +376,7 @@ impl<W> Replica<W> {
         record: &Record,
         removed: &DotSet,
     ) -> Result<DotSet, Refusal> {
-        let mut confirmed = removed.intersection(self.vnode(vnode)?.seen());
+        let mut confirmed = self.vnode(vnode)?.seen().among(removed);
         confirmed.subtract(&live_dots(record));
         let expired = expiry::expired(record, self.wall_clock.expired_up_to_ms);
         confirmed.join(&removed.intersection(&expired));
@@ -443,8 +443,7 @@ impl<W> Replica<W> {
             let had_any = record.purge(&removed);
             // Keep the dots that this replica has not seen as residual tombstones. Otherwise their
             // values could come back.
-            let mut rest = removed;
-            rest.subtract(self.vnode(vnode)?.seen());
+            let mut rest = self.vnode(vnode)?.seen().lacking(&removed);
             rest.subtract(record.tombstones());
             let at = (vnode, entry.bucket, entry.key.clone());
             self.keep_residual_tombstones(at, &rest, batch);
@@ -511,10 +510,8 @@ impl<W> Replica<W> {
         self.check_room()?;
         let mut record = self.load_record(vnode, bucket, key)?;
         let before = Shape::of(&record);
-        let mut seen = self.vnode(vnode)?.seen().clone();
-        if let Some(residual) = self.residual_tombstones_of(vnode, bucket, key) {
-            seen.join(residual);
-        }
+        let residual = self.residual_tombstones_of(vnode, bucket, key).cloned();
+        let seen = Union(self.vnode(vnode)?.seen(), residual);
         let is_live = |dot: Dot| record.find(dot).is_some();
         let is_late =
             |dot: Dot| seen.contains(dot) && !record.tombstones().contains(dot) && !is_live(dot);
@@ -545,8 +542,8 @@ impl<W> Replica<W> {
         dots.retain(|dot| record.find(*dot).is_some());
         let mut batch = Batch::new();
         self.put_record(vnode, bucket, key, &before, &record, &mut batch);
-        self.vnode(vnode)?
-            .add_to_clock(dots.into_iter(), &mut batch);
+        self.vnode(vnode)?.add_to_clock(dots.into_iter());
+        self.put_dots(vnode, &mut batch);
         self.commit_numbered(batch, DurabilityLevel::Written);
         self.note_unwritten(keys::record(vnode, bucket, key).into());
         Ok(true)
@@ -734,7 +731,8 @@ impl<W> Replica<W> {
     /// Adopts the dots that another replica had seen when a complete exchange with it began.
     pub(crate) fn adopt(&mut self, vnode: VnodeId, theirs: &DotSet) -> Result<(), Refusal> {
         let mut batch = Batch::new();
-        self.vnode(vnode)?.adopt(theirs, &mut batch);
+        self.vnode(vnode)?.adopt(theirs);
+        self.put_dots(vnode, &mut batch);
         if !batch.is_empty() {
             self.commit_numbered(batch, DurabilityLevel::Written);
         }

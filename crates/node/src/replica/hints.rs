@@ -21,7 +21,8 @@ use quorate_storage::{Batch, DurabilityLevel, Family, StorageError};
 use crate::keys;
 use crate::replica::corruption;
 use crate::replica::dot_generator::Role;
-use crate::replica::vnode::{LoadedDots, VnodeDots};
+use crate::replica::dots::VnodeDots;
+use crate::replica::vnode::LoadedDots;
 use crate::small_map::SmallMap;
 
 /// The number and size of the hints for one target.

@@ -13,13 +13,14 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_causal::{Dot, DotSet, Record};
+use quorate_causal::{Dot, PagedDots, Record};
 use quorate_protocol::VnodeId;
 use quorate_storage::{Batch, DurabilityLevel, Family, Storage, StorageError};
 
 use crate::keys;
+use crate::replica::dots::VnodeDots;
 use crate::replica::units::cost;
-use crate::replica::vnode::{LoadedDots, VnodeDots};
+use crate::replica::vnode::LoadedDots;
 use crate::replica::{Replica, corruption};
 
 /// How far the rebuild of one vnode's clock has come.
@@ -29,7 +30,7 @@ pub(crate) struct RebuildJob {
     /// Where to continue with the vnode's records.
     from: Vec<u8>,
     /// The dots found so far.
-    pub(crate) found: DotSet,
+    pub(crate) found: PagedDots,
 }
 
 impl RebuildJob {
@@ -37,7 +38,7 @@ impl RebuildJob {
         RebuildJob {
             vnode,
             from: keys::records_in(vnode.partition),
-            found: DotSet::new(),
+            found: PagedDots::default(),
         }
     }
 
@@ -81,7 +82,7 @@ impl RebuildJob {
 
 /// Adds the dots that certainly belong to the key of this record: those of live values, and the
 /// last one of each interval of tombstones. The clock gets the same dots when a record arrives.
-fn add_dots(record: &Record, found: &mut DotSet) {
+fn add_dots(record: &Record, found: &mut PagedDots) {
     for sibling in record.live() {
         found.insert(sibling.range.dot);
     }
@@ -95,10 +96,14 @@ fn add_dots(record: &Record, found: &mut DotSet) {
 impl<W> Replica<W> {
     /// Gives a vnode a new clock, made of the readable rows of the old one and the dots that were
     /// found in its records. Mark the vnode as incomplete before.
-    pub(crate) fn rebuild(&mut self, id: VnodeId, found: &DotSet) -> Result<(), StorageError> {
+    pub(crate) fn rebuild(&mut self, id: VnodeId, found: &PagedDots) -> Result<(), StorageError> {
         let (mut dots, corrupt_rows) = VnodeDots::salvage(&*self.storage, id)?;
         let mut batch = Batch::new();
-        dots.rebuild(found, corrupt_rows, &mut batch);
+        for (row, _) in corrupt_rows {
+            batch.delete(Family::Vnodes, row);
+        }
+        dots.rebuild(found);
+        dots.put_rows(self.level, &mut batch);
         self.commit_numbered(batch, DurabilityLevel::Written);
         self.vnode_state(id).dots = LoadedDots::Loaded(dots);
         Ok(())

@@ -22,7 +22,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_causal::{DotSet, Record};
+use quorate_causal::{DotSet, DotView as _, Record};
 use quorate_protocol::{BucketId, KeyTombstones, Refusal, VnodeId};
 use quorate_ring::NodeId;
 use quorate_storage::{Batch, DurabilityLevel, Family, Storage, StorageError};
@@ -192,10 +192,11 @@ impl<W> Replica<W> {
         let mut batch = Batch::new();
         for at in &keys {
             // Skip a vnode whose dot clock cannot be read now.
+            let own = self.residual_tombstones_of(at.0, at.1, &at.2).cloned();
             let Ok(dots) = self.vnode(at.0) else {
                 continue;
             };
-            let seen = dots.seen().clone();
+            let seen = dots.seen().among(&own.unwrap_or_default());
             let residual = &mut self.vnode_state(at.0).residual.keys;
             let key = (at.1, at.2.clone());
             let Some(dots) = residual.get_mut(&key) else {

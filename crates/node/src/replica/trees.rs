@@ -334,10 +334,10 @@ impl<W> Replica<W> {
             Err(error) => return Some(refused(unreadable(&error))),
         };
         let seen = match self.vnode(asked.vnode) {
-            Ok(vnode) => vnode.seen(),
+            Ok(dots) => asked.seen.then(|| dots.copy_of_seen().encode()),
             Err(refusal) => return Some(refused(refusal)),
         };
-        let root = MaintenanceReply::Root(sum.0, asked.seen.then(|| seen.encode()));
+        let root = MaintenanceReply::Root(sum.0, seen);
         Some(ReplicaReply::Maintenance(Box::new(root)))
     }
 

@@ -1,0 +1,192 @@
+//! A large set of dots, in pages.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{Actor, DecodeError, Dot, DotSet, DotView, IntervalSet, Reader};
+
+/// A larger page is split. A node writes a page for each dot that it adds. So with larger pages,
+/// copying a key would write more bytes than a put does. With smaller ones, a hole would need more
+/// memory: now it needs about four bytes.
+const PAGE_BYTES_MAX: usize = 80;
+
+/// Identifies a page: its actor, and its first counter. The first page of an actor has 0 instead.
+pub type PageId = (Actor, u64);
+
+/// A set of dots that may have millions of holes, such as the clock of a vnode during a copy.
+///
+/// The counters of each actor are divided into pages, like the leaves of a B-tree. Each page is a
+/// small encoded [`IntervalSet`]. Adding a dot changes at most three pages, and the set remembers
+/// which ones. So its owner can store each page in a row. An actor without holes has one page,
+/// however many dots it has.
+///
+/// ```
+/// use quorate_causal::{Actor, Dot, DotView, PagedDots};
+///
+/// let dot = |counter| Dot { actor: Actor(7), counter };
+/// let mut clock = PagedDots::default();
+/// for counter in (1..10_000).step_by(2) {
+///     clock.insert(dot(counter));
+/// }
+/// clock.take_changed();
+/// clock.insert(dot(5_000));
+/// assert!(clock.contains(dot(5_000)) && !clock.contains(dot(5_002)));
+/// assert!(clock.take_changed().len() <= 3);
+/// ```
+#[derive(Clone, Default, Debug)]
+pub struct PagedDots {
+    /// Invariant: no page is empty, and there is a hole between any two pages.
+    actors: BTreeMap<Actor, Pages>,
+    changed: BTreeSet<PageId>,
+}
+
+type Pages = BTreeMap<u64, Box<[u8]>>;
+
+impl PagedDots {
+    /// Adds one dot. Returns whether it was new.
+    pub fn insert(&mut self, dot: Dot) -> bool {
+        self.insert_interval(dot.actor, dot.counter, dot.counter)
+    }
+
+    /// Adds the counters `first..=last` of `actor`. Returns whether any of them was new.
+    ///
+    /// # Panics
+    /// If `first` is zero or greater than `last`.
+    pub fn insert_interval(&mut self, actor: Actor, first: u64, last: u64) -> bool {
+        if self.covers_interval(actor, first, last) {
+            return false;
+        }
+        let pages = self.actors.entry(actor).or_default();
+        let start = start_of(pages, first);
+        let mut joined = IntervalSet::default();
+        let touched = start..=last.saturating_add(1);
+        while let Some((&at, page)) = pages.range(touched.clone()).next() {
+            for (first, last) in intervals_of(page) {
+                joined.insert(first, last);
+            }
+            pages.remove(&at);
+            self.changed.insert((actor, at));
+        }
+        joined.insert(first, last);
+        self.store((actor, start), &joined);
+        true
+    }
+
+    /// Adds everything in `dots`.
+    pub fn join(&mut self, dots: &DotSet) {
+        for (actor, intervals) in dots.iter() {
+            for (first, last) in intervals.iter() {
+                self.insert_interval(actor, first, last);
+            }
+        }
+    }
+
+    /// Makes a page of these intervals, or several if they are too many.
+    fn store(&mut self, (actor, start): PageId, intervals: &IntervalSet) {
+        let page = intervals.encode();
+        if page.len() > PAGE_BYTES_MAX {
+            let (left, middle, right) = intervals.halves();
+            self.store((actor, start), &left);
+            return self.store((actor, middle), &right);
+        }
+        let pages = self.actors.entry(actor).or_default();
+        pages.insert(start, page[..].into());
+        self.changed.insert((actor, start));
+    }
+
+    /// Adds a page that was stored. Load the pages of an actor in ascending order.
+    ///
+    /// The page may be too large, or overlap the earlier ones. Then its dots go into other pages,
+    /// and all of these count as changed.
+    ///
+    /// # Errors
+    /// If the bytes are no encoded [`IntervalSet`]. Then nothing is added.
+    pub fn load_page(&mut self, (actor, start): PageId, page: &[u8]) -> Result<(), DecodeError> {
+        let intervals = IntervalSet::decode(page)?;
+        let first = intervals.iter().next().map(|(first, _)| first);
+        let is_in_place = first.is_some_and(|first| start == 0 || start == first)
+            && self.next_interval(actor, start.saturating_sub(1)).is_none();
+        if is_in_place && page.len() <= PAGE_BYTES_MAX {
+            let pages = self.actors.entry(actor).or_default();
+            pages.insert(start, page.into());
+            return Ok(());
+        }
+        self.changed.insert((actor, start));
+        for (first, last) in intervals.iter() {
+            self.insert_interval(actor, first, last);
+        }
+        Ok(())
+    }
+
+    /// The pages that were added, changed or removed since the last call.
+    pub fn take_changed(&mut self) -> BTreeSet<PageId> {
+        std::mem::take(&mut self.changed)
+    }
+
+    /// Counts all pages as changed.
+    pub fn change_all(&mut self) {
+        for (actor, pages) in &self.actors {
+            let ids = pages.keys().map(|start| (*actor, *start));
+            self.changed.extend(ids);
+        }
+    }
+
+    /// A page, as an encoded [`IntervalSet`]. `None` if there is no such page.
+    #[must_use]
+    pub fn page(&self, (actor, start): PageId) -> Option<&[u8]> {
+        Some(self.actors.get(&actor)?.get(&start)?)
+    }
+
+    /// The actors that have a dot in the set, in ascending order.
+    pub fn actors(&self) -> impl Iterator<Item = Actor> + '_ {
+        self.actors.keys().copied()
+    }
+
+    /// A copy of all counters of an actor.
+    #[must_use]
+    pub fn intervals(&self, actor: Actor) -> IntervalSet {
+        let pages = self.actors.get(&actor).into_iter().flat_map(Pages::values);
+        let mut all = IntervalSet::default();
+        for (first, last) in pages.flat_map(|page| intervals_of(page)) {
+            all.insert(first, last);
+        }
+        all
+    }
+
+    /// A copy of the whole set.
+    #[must_use]
+    pub fn to_set(&self) -> DotSet {
+        let mut all = DotSet::new();
+        for actor in self.actors() {
+            all.set_intervals(actor, self.intervals(actor));
+        }
+        all
+    }
+}
+
+impl DotView for PagedDots {
+    fn next_interval(&self, actor: Actor, from: u64) -> Option<(u64, u64)> {
+        let pages = self.actors.get(&actor)?;
+        let later = pages.range(start_of(pages, from)..);
+        let mut intervals = later.flat_map(|(_, page)| intervals_of(page));
+        let (first, last) = intervals.find(|(_, last)| *last >= from)?;
+        Some((first.max(from), last))
+    }
+}
+
+/// The start of the page to which a counter belongs.
+fn start_of(pages: &Pages, counter: u64) -> u64 {
+    let page = pages.range(..=counter).next_back();
+    page.map_or(0, |(start, _)| *start)
+}
+
+/// Reads the intervals of a valid page, without allocating memory.
+fn intervals_of(page: &[u8]) -> impl Iterator<Item = (u64, u64)> + '_ {
+    let mut reader = Reader::new(page);
+    let _count = reader.varint();
+    let mut last = 0;
+    std::iter::from_fn(move || {
+        let first = last + reader.varint().ok()?;
+        last = first + reader.varint().ok()?;
+        Some((first, last))
+    })
+}

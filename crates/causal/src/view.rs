@@ -1,0 +1,87 @@
+//! Questions about a set of dots, for sets that are too large to copy.
+
+use std::cmp::Reverse;
+use std::fmt;
+
+use crate::{Actor, Dot, DotSet};
+
+/// A set of dots that can be searched. The cost of each method depends on the question and on the
+/// answer, and only logarithmically on the size of the set.
+pub trait DotView: fmt::Debug {
+    /// The lowest counters of `actor` from `from` on, as an inclusive interval. The next interval
+    /// may follow it without a gap.
+    fn next_interval(&self, actor: Actor, from: u64) -> Option<(u64, u64)>;
+
+    /// Whether `dot` is in the set.
+    fn contains(&self, dot: Dot) -> bool {
+        self.covers_interval(dot.actor, dot.counter, dot.counter)
+    }
+
+    /// Whether the counters `first..=last` of `actor` are all in the set.
+    fn covers_interval(&self, actor: Actor, mut first: u64, last: u64) -> bool {
+        loop {
+            match self.next_interval(actor, first) {
+                Some((from, to)) if from == first && to >= last => return true,
+                Some((from, to)) if from == first => first = to + 1,
+                _ => return false,
+            }
+        }
+    }
+
+    /// The intersection of this set and `dots`.
+    fn among(&self, dots: &DotSet) -> DotSet {
+        let mut both = DotSet::new();
+        for (actor, intervals) in dots.iter() {
+            for (mut first, last) in intervals.iter() {
+                while let Some((from, to)) = self.next_interval(actor, first)
+                    && from <= last
+                {
+                    both.insert_interval(actor, from, to.min(last));
+                    if to >= last {
+                        break;
+                    }
+                    first = to + 1;
+                }
+            }
+        }
+        both
+    }
+
+    /// The dots of `dots` that are not in this set.
+    fn lacking(&self, dots: &DotSet) -> DotSet {
+        let mut rest = dots.clone();
+        rest.subtract(&self.among(dots));
+        rest
+    }
+}
+
+/// The union of two sets. If one set has a long interval, the holes of the other one cost nothing.
+#[derive(Clone, Copy, Debug)]
+pub struct Union<A, B>(pub A, pub B);
+
+impl<A: DotView, B: DotView> DotView for Union<A, B> {
+    fn next_interval(&self, actor: Actor, from: u64) -> Option<(u64, u64)> {
+        let both = self.0.next_interval(actor, from).into_iter();
+        let both = both.chain(self.1.next_interval(actor, from));
+        both.min_by_key(|(first, last)| (*first, Reverse(*last)))
+    }
+}
+
+impl DotView for DotSet {
+    fn next_interval(&self, actor: Actor, from: u64) -> Option<(u64, u64)> {
+        self.intervals(actor)?.next_interval(from)
+    }
+}
+
+/// `None` is the empty set.
+impl<T: DotView> DotView for Option<T> {
+    fn next_interval(&self, actor: Actor, from: u64) -> Option<(u64, u64)> {
+        self.as_ref()?.next_interval(actor, from)
+    }
+}
+
+impl<T: DotView + ?Sized> DotView for &T {
+    fn next_interval(&self, actor: Actor, from: u64) -> Option<(u64, u64)> {
+        (**self).next_interval(actor, from)
+    }
+}

@@ -1,0 +1,239 @@
+//! The dots that a vnode has seen, in memory and in their rows.
+//!
+//! Keys are copied in another order than their dots were created. So the clock of a new vnode has
+//! about as many holes as keys during the copy. It keeps a hole for each value that was replaced
+//! before the copy. Both sets of dots are therefore divided into pages, and no code on the path of
+//! a write copies a whole set. See decision 41.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use quorate_causal::{Actor, Change, Dot, DotSet, DotView, PagedDots, Record, Union};
+use quorate_protocol::VnodeId;
+use quorate_storage::{Batch, Family, Storage, StorageError};
+
+use crate::keys;
+use crate::keys::DotKind;
+use crate::levels::LARGE_NODES;
+use crate::replica::corruption;
+use crate::replica::dot_generator::DotGenerator;
+
+/// The dots whose values a vnode rejects if they arrive again: its clock, and the adopted dots.
+pub(crate) type SeenDots<'a> = Union<&'a PagedDots, &'a PagedDots>;
+
+/// The dots that a vnode has seen, and the generator of the dots that it creates.
+#[derive(Debug)]
+pub(crate) struct VnodeDots {
+    id: VnodeId,
+    /// Every dot that was committed here, live or removed. Invariant: the clock contains all live
+    /// dots of this vnode's records. A dot is added in one batch with its record.
+    clock: PagedDots,
+    /// The dots that this vnode has *adopted* from other replicas after a complete exchange (rule
+    /// R3). Some are also in the clock. The values of the others were never stored here, so their
+    /// absence proves nothing.
+    adopted: PagedDots,
+    /// Whether rows were last written for level 1. Then they differ from the pages in memory.
+    has_unpaged_rows: bool,
+    generator: DotGenerator,
+    /// How often a key has got other values since the vnode was loaded.
+    changes: u64,
+}
+
+impl VnodeDots {
+    /// Loads the state of a vnode.
+    pub(crate) fn load(storage: &dyn Storage, id: VnodeId) -> Result<Self, StorageError> {
+        let (vnode, corrupt_rows) = VnodeDots::salvage(storage, id)?;
+        match corrupt_rows.into_iter().next() {
+            None => Ok(vnode),
+            Some((key, reason)) => Err(StorageError::Corrupt {
+                family: Family::Vnodes,
+                key,
+                reason,
+            }),
+        }
+    }
+
+    /// Loads the readable part of a vnode's state. Also returns the keys of the corrupt rows, each
+    /// with the reason.
+    pub(crate) fn salvage(
+        storage: &dyn Storage,
+        id: VnodeId,
+    ) -> Result<(Self, Vec<(Bytes, String)>), StorageError> {
+        let mut vnode = VnodeDots {
+            id,
+            clock: PagedDots::default(),
+            adopted: PagedDots::default(),
+            has_unpaged_rows: false,
+            generator: DotGenerator::default(),
+            changes: 0,
+        };
+        let prefix = keys::vnode_prefix(id);
+        let end = keys::end_of(&prefix);
+        let mut corrupt_rows = Vec::new();
+        let mut rest = Some(prefix);
+        while let Some(from) = rest.take() {
+            let visited = storage.visit(Family::Vnodes, &from, end.as_deref(), &mut |key, row| {
+                if !vnode.load_row(key, row) {
+                    let reason = "not a row of a vnode".to_owned();
+                    corrupt_rows.push((Bytes::copy_from_slice(key), reason));
+                }
+                ControlFlow::Continue(())
+            });
+            match visited {
+                Err(StorageError::Corrupt { key, reason, .. }) => {
+                    rest = corruption::after_corrupt(&from, &key);
+                    corrupt_rows.push((key, reason));
+                }
+                visited => visited?,
+            }
+        }
+        Ok((vnode, corrupt_rows))
+    }
+
+    /// Rebuilds a clock that could not be read completely. `found` contains the dots that were
+    /// found in the vnode's records. All rows have to be written again.
+    pub(crate) fn rebuild(&mut self, found: &PagedDots) {
+        self.clock.join(&found.to_set());
+        self.clock.change_all();
+        self.adopted.change_all();
+    }
+
+    fn load_row(&mut self, key: &[u8], value: &[u8]) -> bool {
+        match keys::of_dots_page(key) {
+            Some((DotKind::Clock, id)) => self.clock.load_page(id, value).is_ok(),
+            Some((DotKind::Adopted, id)) => self.adopted.load_page(id, value).is_ok(),
+            None => false,
+        }
+    }
+
+    /// Adds the rows that have changed to `batch`, in the form that a cluster of this level allows.
+    pub(crate) fn put_rows(&mut self, level: u32, batch: &mut Batch) {
+        let is_paged = level >= LARGE_NODES;
+        let was_unpaged = std::mem::replace(&mut self.has_unpaged_rows, !is_paged);
+        for (kind, dots) in [
+            (DotKind::Clock, &mut self.clock),
+            (DotKind::Adopted, &mut self.adopted),
+        ] {
+            if is_paged && was_unpaged {
+                dots.change_all();
+            }
+            let changed = dots.take_changed();
+            if !is_paged {
+                let actors: BTreeSet<Actor> = changed.iter().map(|(actor, _)| *actor).collect();
+                for actor in actors {
+                    let row = keys::dots_page(self.id, kind, (actor, 0));
+                    batch.put(Family::Vnodes, row, dots.intervals(actor).encode());
+                }
+                continue;
+            }
+            for id in changed {
+                let row = keys::dots_page(self.id, kind, id);
+                match dots.page(id) {
+                    Some(page) => batch.put(Family::Vnodes, row, Bytes::copy_from_slice(page)),
+                    None => batch.delete(Family::Vnodes, row),
+                }
+            }
+        }
+    }
+
+    /// Notes that the hints on this node may no longer contain the latest totals that this vnode
+    /// has counted.
+    pub(crate) fn hints_outdated(&mut self) {
+        self.generator.hints_outdated();
+    }
+
+    /// Notes that a record of this vnode is corrupt or lost.
+    pub(crate) fn record_lost(&mut self) {
+        self.generator.record_lost();
+    }
+
+    /// The dots whose values this vnode rejects if they arrive again, and the generator of new
+    /// dots.
+    pub(crate) fn seen_and_generator(&mut self) -> (SeenDots<'_>, &mut DotGenerator) {
+        (Union(&self.clock, &self.adopted), &mut self.generator)
+    }
+
+    /// Whether a record contains a dot with this vnode's current actor id that the vnode never
+    /// created. Only a defective node sends such a record.
+    pub(crate) fn has_uncreated_dot(&self, record: &Record) -> bool {
+        self.generator.has_uncreated_dot(record)
+    }
+
+    /// Adds the dots of a merge to the clock.
+    pub(crate) fn add_merged(&mut self, incoming: &Record, change: &Change) {
+        // Add the dots of the incoming values, even of values that have a tombstone here. Skip the
+        // values that were rejected, because this vnode may have adopted their dots without ever
+        // having the values.
+        for sibling in incoming.live() {
+            if !change.already_seen.contains(&sibling.range.dot) {
+                self.clock.insert(sibling.range.dot);
+            }
+        }
+        // Of each tombstone interval, add only the last counter. Only that one is certain to be a
+        // dot of this key. The earlier counters may be dots of other keys whose values have not
+        // arrived here yet. If the clock contained them, this replica would reject these values.
+        if change.gained_tombstones {
+            for (actor, intervals) in incoming.tombstones().iter() {
+                for (_, last) in intervals.iter() {
+                    self.clock.insert(Dot {
+                        actor,
+                        counter: last,
+                    });
+                }
+            }
+        }
+    }
+
+    /// Adds dots to the clock, for values that were restored, and for values that are known to be
+    /// deleted.
+    pub(crate) fn add_to_clock(&mut self, dots: impl Iterator<Item = Dot>) {
+        for dot in dots {
+            self.generator.value_restored(dot);
+            self.clock.insert(dot);
+        }
+    }
+
+    /// Adopts the dots that another replica had seen when a complete exchange with it began. From
+    /// now on, this vnode rejects delayed copies of their values. The clock does not get these
+    /// dots, because this vnode never had their values.
+    pub(crate) fn adopt(&mut self, theirs: &DotSet) {
+        for (actor, intervals) in theirs.iter() {
+            for (first, last) in intervals.iter() {
+                if !self.clock.covers_interval(actor, first, last) {
+                    self.adopted.insert_interval(actor, first, last);
+                }
+            }
+        }
+    }
+
+    /// A key has got other values.
+    pub(crate) fn note_change(&mut self) {
+        self.changes += 1;
+    }
+
+    /// How often a key has got other values since the vnode was loaded.
+    pub(crate) fn changes(&self) -> u64 {
+        self.changes
+    }
+
+    /// The dots whose values this vnode rejects if they arrive again.
+    pub(crate) fn seen(&self) -> SeenDots<'_> {
+        Union(&self.clock, &self.adopted)
+    }
+
+    /// A copy of these dots. It is small, unless the vnode is being copied: the adopted dots close
+    /// the holes of the clock.
+    pub(crate) fn copy_of_seen(&self) -> DotSet {
+        let mut all = DotSet::new();
+        for actor in self.clock.actors().chain(self.adopted.actors()) {
+            all.insert_interval(actor, 1, u64::MAX);
+        }
+        self.seen().among(&all)
+    }
+
+    /// The dots that were committed here.
+    pub(crate) fn clock(&self) -> &PagedDots {
+        &self.clock
+    }
+}
