@@ -168,8 +168,9 @@ pub(crate) struct Replica<W> {
     /// The keys that are being checked for missing values, by the storage key of their record. The
     /// flag says whether a removal for the key has arrived since the check began (rule R3).
     pub(crate) removal_watches: BTreeMap<Bytes, bool>,
-    /// Keys whose record is corrupt or lost, and not repaired yet (rule R18).
-    pub(crate) corrupt_keys: BTreeSet<KeyAt>,
+    /// How many keys are marked as corrupt or lost, and not repaired yet (rule R18). The number may
+    /// be too high, but never too low. The marks themselves are only on disk.
+    pub(crate) corrupt_keys: u64,
     /// The number of corrupt records and tree entries that were found and not reported yet.
     pub(crate) corruption_found: usize,
     /// The number of corrupt tree entries that were rewritten and not reported yet.
@@ -177,8 +178,8 @@ pub(crate) struct Replica<W> {
     pub(crate) leaves_repaired: usize,
     /// How many more keys without a deadline each bucket has since the start of the node.
     pub(crate) undated: BTreeMap<BucketId, i64>,
-    /// The last key whose residual tombstones were trimmed. Trimming continues after it.
-    pub(crate) trimmed: Option<KeyAt>,
+    /// The row of residual tombstones from which trimming continues.
+    pub(crate) trimmed: Option<Vec<u8>>,
     pub(crate) rollback: RollbackDetector,
     /// The dots of values that this replica rejected because it had seen them before. A
     /// missing-value check decides whether they were deleted or lost (rule R3). It ignores vnodes
@@ -218,15 +219,12 @@ impl<W> Replica<W> {
         backlog_bytes_max: usize,
     ) -> Result<Self, StorageError> {
         let rollback = RollbackDetector::load(&*storage, &mut rng)?;
-        let corrupt_keys = corruption::load(&*storage)?;
+        let corrupt_keys = corruption::count(&*storage)?;
         let mut vnodes: BTreeMap<VnodeId, Vnode> = BTreeMap::new();
         for id in healing::load_incomplete(&*storage)? {
             vnodes.entry(id).or_default().is_incomplete = true;
         }
-        for ((id, bucket, key), dots) in residual_tombstones::load(&*storage)? {
-            let vnode = vnodes.entry(id).or_default();
-            vnode.residual.load(bucket, key, dots);
-        }
+        residual_tombstones::load(&*storage, &mut vnodes)?;
         Ok(Replica {
             storage,
             level,
@@ -421,10 +419,7 @@ impl<W> Replica<W> {
         let (mut changes, mut refused) = (Uncommitted::default(), None);
         for (change, incoming) in merge.changes.iter().zip(&incoming) {
             let at = (merge.vnode, change.bucket, &change.key[..]);
-            let record = self.load_record(merge.vnode, change.bucket, &change.key);
-            let merged = record
-                .and_then(|record| self.merge_record(at, record, incoming, source, &mut changes));
-            match merged {
+            match self.load_and_merge(at, incoming, source, &mut changes) {
                 Ok(merged) if merged.awaits_check => {
                     refused = Some(Refusal::Recovering(
                         "the value may have been deleted before, and the replicas are checking that"
@@ -453,11 +448,17 @@ impl<W> Replica<W> {
         let source = Source::Write {
             durable: write.durable,
         };
+        // Read everything before the first key is changed, because a read may fail.
+        let mut known = Vec::with_capacity(made.len());
+        for ((key, change), record) in write.keys.iter().zip(&made).zip(records) {
+            let at = (write.vnode, key.bucket, &key.key[..]);
+            known.push((record, self.already_removed(at, &change.record)?));
+        }
         let mut changes = Uncommitted::default();
         let mut written = Vec::with_capacity(made.len());
-        for ((key, change), record) in write.keys.iter().zip(made).zip(records) {
+        for ((key, change), known) in write.keys.iter().zip(made).zip(known) {
             let at = (write.vnode, key.bucket, &key.key[..]);
-            let merged = self.merge_record(at, record, &change.record, source, &mut changes)?;
+            let merged = self.merge_record(at, known, &change.record, source, &mut changes)?;
             written.push(Written::new(key, change, merged.record));
         }
         Ok((self.commit_merged(write.vnode, changes, source), written))
@@ -467,7 +468,6 @@ impl<W> Replica<W> {
     pub(crate) fn forget_vnode(&mut self, vnode: VnodeId) {
         self.vnodes.remove(&vnode);
         self.vnodes_with_tombstones.remove(&vnode);
-        self.corrupt_keys.retain(|(of, ..)| *of != vnode);
     }
 
     /// The state of a vnode, also if its dots are not loaded.
@@ -544,7 +544,8 @@ impl<W> Replica<W> {
     ) -> Result<Record, Refusal> {
         let mut changes = Uncommitted::default();
         let at = (id, bucket, key);
-        let merged = self.merge_record(at, record, incoming, source, &mut changes)?;
+        let known = (record, self.already_removed(at, incoming)?);
+        let merged = self.merge_record(at, known, incoming, source, &mut changes)?;
         self.commit_merged(id, changes, source);
         Ok(merged.record)
     }
@@ -575,11 +576,25 @@ impl<W> Replica<W> {
         self.last_due(level)
     }
 
+    /// Merges an incoming record into the stored one, and adds the result to `changes`.
+    fn load_and_merge(
+        &mut self,
+        at @ (id, bucket, key): (VnodeId, BucketId, &[u8]),
+        incoming: &Record,
+        source: Source,
+        changes: &mut Uncommitted,
+    ) -> Result<Merged, Refusal> {
+        let record = self.load_record(id, bucket, key)?;
+        let known = (record, self.already_removed(at, incoming)?);
+        self.merge_record(at, known, incoming, source, changes)
+    }
+
     /// Merges an incoming record into one that was just loaded, and adds the result to `changes`.
+    /// `already_removed` is the result of [`Replica::already_removed`].
     fn merge_record(
         &mut self,
         (id, bucket, key): (VnodeId, BucketId, &[u8]),
-        mut record: Record,
+        (mut record, already_removed): (Record, DotSet),
         incoming: &Record,
         source: Source,
         changes: &mut Uncommitted,
@@ -589,10 +604,9 @@ impl<W> Replica<W> {
             self.removal_arrived(&at);
         }
         let before = Shape::of(&record);
-        let already_removed = self.already_removed(id, bucket, key, incoming);
-        if let Some(removed) = &already_removed {
+        if !already_removed.is_empty() {
             let mut tombstones = record.tombstones().clone();
-            tombstones.join(removed);
+            tombstones.join(&already_removed);
             record = Record::from_parts(record.live().to_vec(), tombstones);
         }
         let dots = self.dots(id).expect("they were just loaded");
@@ -627,7 +641,7 @@ impl<W> Replica<W> {
             .already_seen
             .iter()
             .any(|dot| !dots.clock().contains(*dot) && !self.found_deleted.contains(dot));
-        let changed = already_removed.is_some() || !change.is_none();
+        let changed = !already_removed.is_empty() || !change.is_none();
         // Accept a deadline or a removal even if the disk is full, like a delete.
         let adds = |dot: &Dot| {
             let added = record.find(*dot);

@@ -67,6 +67,8 @@ pub(crate) enum Job {
     Scrub(ScrubJob),
     /// Counts the keys of these vnodes.
     Count(Vec<VnodeId>),
+    /// Deletes residual tombstones that are not needed any more.
+    TrimResidual,
     /// Rebuilds the clock of a vnode from its records.
     Rebuild(RebuildJob),
     /// Deletes the data of a vnode that this node no longer holds.
@@ -181,6 +183,7 @@ impl Jobs {
             Job::Scan(_)
             | Job::PurgeBucket(_)
             | Job::Merge(_)
+            | Job::TrimResidual
             | Job::Rebuild(_)
             | Job::Cleanup(_) => true,
         });
@@ -202,6 +205,11 @@ impl Jobs {
         if !self.queue.iter().any(is_busy) {
             self.next_bucket_purge();
         }
+    }
+
+    /// Whether such a job is in the queue.
+    pub(crate) fn has(&self, is_wanted: impl Fn(&Job) -> bool) -> bool {
+        self.queue.iter().any(|queued| is_wanted(&queued.job))
     }
 
     /// Whether keys are being counted, or a job is under way that would make the count wrong.

@@ -199,6 +199,22 @@ impl NodeContext {
         !vnodes.is_empty()
     }
 
+    /// Begins to trim the residual tombstones, if there are any. The job ends with the first slice
+    /// that deletes none.
+    pub(crate) fn begin_to_trim(&mut self) {
+        let is_trimming = self.jobs.has(|job| matches!(job, Job::TrimResidual));
+        if !is_trimming && self.replica.has_residual_tombstones() {
+            let _ = self.add_job(None, Time(u64::MAX), Job::TrimResidual);
+        }
+    }
+
+    /// Trims some residual tombstones. Returns whether to go on.
+    pub(crate) fn trim_residual_tombstones(&mut self) -> bool {
+        let buckets = &self.buckets;
+        self.replica
+            .trim_residual_tombstones(|(vnode, bucket, _)| buckets.is_over(*bucket, vnode.set))
+    }
+
     /// Begins to rebuild the dot clocks that were found to be corrupt.
     pub(crate) fn rebuild_clocks(&mut self) {
         let is_waiting = |dots: &LoadedDots| match dots {

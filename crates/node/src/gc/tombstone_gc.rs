@@ -111,13 +111,6 @@ impl TombstoneGc {
     /// Begins the next round, if one is due.
     pub(crate) fn on_gc(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
-        if now < self.next {
-            return;
-        }
-        let buckets = &cx.buckets;
-        cx.replica.trim_residual_tombstones(|(vnode, bucket, _)| {
-            buckets.reject_stale(*bucket, vnode.set).is_some()
-        });
         if now < self.gc_at(cx) {
             return;
         }

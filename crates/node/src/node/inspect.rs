@@ -179,13 +179,8 @@ impl Node {
         let vnode = self.cx.target(bucket, key).vnode;
         let mut seen = self.cx.replica.seen(vnode)?;
         let id = BucketId::new(bucket, generation);
-        if let Some(residual) = self
-            .cx
-            .replica
-            .residual_tombstones_of(vnode, id, key.as_bytes())
-        {
-            seen.join(residual);
-        }
+        let replica = &self.cx.replica;
+        seen.join(&replica.residual_tombstones_of(vnode, id, key.as_bytes())?);
         Ok(seen)
     }
 
@@ -222,7 +217,7 @@ impl Node {
             exchange_bytes: totals.bytes,
             keys_with_tombstones: 0,
             missing_value_checks_active: self.cx.replica.awaiting_check.len() as u64,
-            corrupt_keys: self.cx.replica.corrupt_keys.len() as u64,
+            corrupt_keys: self.cx.replica.corrupt_keys,
             recovering: self.recovering_vnodes() as u64,
             bootstrap_partitions: partitions as u64,
             bootstrap_partitions_done: done as u64,
@@ -341,7 +336,7 @@ impl Node {
     pub fn has_corrupt_record(&self, bucket: &str, key: &str) -> bool {
         let target = self.cx.target(bucket, key);
         let key = key.as_bytes();
-        self.cx.replica.is_corrupt(target.vnode, target.id, key)
+        self.cx.replica.is_corrupt(target.vnode, target.id, key) != Ok(false)
     }
 
     /// The faults that an operator has to fix: a wall clock that is off, or `secret` files that
@@ -417,11 +412,8 @@ impl Node {
                 self.cx.replica.awaiting_check.len()
             ));
         }
-        if !self.cx.replica.corrupt_keys.is_empty() {
-            left.push(format!(
-                "has {} corrupt keys",
-                self.cx.replica.corrupt_keys.len()
-            ));
+        if self.cx.replica.corrupt_keys > 0 {
+            left.push(format!("has {} corrupt keys", self.cx.replica.corrupt_keys));
         }
         let incomplete = self.incomplete_vnodes();
         if incomplete > 0 {

@@ -87,6 +87,7 @@ impl Node {
             self.membership
                 .continue_bootstrap(&mut self.cx, has_handed_over);
             self.cx.count_keys();
+            self.cx.begin_to_trim();
         }
         self.membership.retry_cleanups(&mut self.cx);
         self.cx.rebuild_clocks();
@@ -268,17 +269,8 @@ impl Node {
             },
             MaintenanceRequest::Tombstones(asked) => {
                 let from = asked.from.map(|from| from.to_vec());
-                let is_last = |next: &Option<Vec<u8>>| next.is_none();
-                let found = self
-                    .cx
-                    .replica
-                    .tombstones_of(asked.vnode, from, MAINTENANCE_KEYS_MAX);
-                let found = found.map(|(mut tombstones, next)| {
-                    if is_last(&next) {
-                        tombstones.extend(self.cx.replica.residual_tombstones_in(asked.vnode));
-                    }
-                    (tombstones, next)
-                });
+                let replica = &mut self.cx.replica;
+                let found = replica.all_tombstones_of(asked.vnode, from, MAINTENANCE_KEYS_MAX);
                 found.map(|(tombstones, next)| {
                     MaintenanceReply::Tombstones(tombstones, next.map(Into::into))
                 })

@@ -75,6 +75,12 @@ impl Node {
                 }
                 return;
             }
+            Job::TrimResidual => {
+                if self.cx.trim_residual_tombstones() {
+                    self.cx.jobs.queue.push_back(queued);
+                }
+                return;
+            }
             Job::Rebuild(job) => {
                 if self.rebuild_slice(job, units) {
                     self.cx.jobs.queue.push_back(queued);
@@ -162,7 +168,7 @@ impl Node {
                 job.from = row;
                 return true;
             }
-            if self.cx.replica.is_corrupt(vnode, bucket, &key) {
+            if self.cx.replica.is_corrupt(vnode, bucket, &key) != Ok(false) {
                 continue;
             }
             match self.cx.replica.load_record(vnode, bucket, &key) {

@@ -26,7 +26,6 @@ use quorate_storage::Batch;
 
 use crate::api::Event;
 use crate::context::NodeContext;
-use crate::context::jobs::in_turn;
 use crate::context::pending_requests::Purpose;
 use crate::keys::KeyAt;
 use crate::repair::missing::{CheckOutcome, check_outcome};
@@ -107,7 +106,7 @@ impl Repair {
 impl RecordRepairs {
     /// When the next repair may begin.
     pub(crate) fn record_repair_at(&self, cx: &NodeContext) -> Option<Time> {
-        let is_left = cx.replica.corrupt_keys.len() > self.under_way.len();
+        let is_left = cx.replica.corrupt_keys > self.under_way.len() as u64;
         is_left.then_some(self.next_at)
     }
 
@@ -119,9 +118,9 @@ impl RecordRepairs {
         }
         self.next_at = now.after(RETRY_EVERY);
         let room = AT_ONCE.saturating_sub(self.under_way.len());
-        let corrupt_keys = in_turn(&cx.replica.corrupt_keys, self.last.as_ref());
-        let corrupt_keys = corrupt_keys.filter(|at| !self.under_way.contains_key(*at));
-        let corrupt_keys: Vec<KeyAt> = corrupt_keys.take(room).cloned().collect();
+        let mut corrupt_keys = cx.replica.next_corrupt_keys(self.last.as_ref(), AT_ONCE);
+        corrupt_keys.retain(|at| !self.under_way.contains_key(at));
+        corrupt_keys.truncate(room);
         self.last = corrupt_keys.last().cloned().or(self.last.take());
         for at in corrupt_keys {
             let (vnode, bucket, _) = &at;
@@ -129,7 +128,7 @@ impl RecordRepairs {
                 self.forget_corrupt_key(cx, &at);
                 continue;
             }
-            if cx.buckets.is_unknown_generation(*bucket) {
+            if !cx.is_replica(*vnode) || cx.buckets.is_unknown_generation(*bucket) {
                 continue;
             }
             let replicas = self.other_replicas_up(cx, *vnode);

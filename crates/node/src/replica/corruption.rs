@@ -1,7 +1,10 @@
 //! Keys whose record is corrupt or lost on this replica. Until such a key is repaired, this replica
 //! replies to no reads of it, and does not vote on its values (rule R18).
+//!
+//! A damaged file may contain millions of keys. So the marks are only on disk. While a replica has
+//! any, each read of a key also looks for its mark.
 
-use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::Record;
@@ -11,25 +14,16 @@ use quorate_storage::{Batch, DurabilityLevel, Family, Storage, StorageError};
 
 use crate::keys;
 use crate::keys::KeyAt;
-use crate::replica::Replica;
-use crate::replica::scan::KeyRange;
+use crate::replica::{Replica, unreadable};
 
-/// Loads the keys that are recorded as corrupt.
-pub(crate) fn load(storage: &dyn Storage) -> Result<BTreeSet<KeyAt>, StorageError> {
-    let end = keys::end_of(keys::CORRUPT);
-    let rows = storage.scan(Family::Meta, keys::CORRUPT, end.as_deref(), usize::MAX)?;
-    let mut corrupt_keys = BTreeSet::new();
-    for (row, _) in rows {
-        let Some(at) = parse_key_at(&row[keys::CORRUPT.len()..]) else {
-            return Err(StorageError::Corrupt {
-                family: Family::Meta,
-                key: row,
-                reason: "not a row about a corrupt key".to_owned(),
-            });
-        };
-        corrupt_keys.insert(at);
-    }
-    Ok(corrupt_keys)
+/// Counts the keys that are marked as corrupt.
+pub(crate) fn count(storage: &dyn Storage) -> Result<u64, StorageError> {
+    let (end, mut count) = (keys::end_of(keys::CORRUPT), 0);
+    storage.visit(Family::Meta, keys::CORRUPT, end.as_deref(), &mut |_, _| {
+        count += 1;
+        ControlFlow::Continue(())
+    })?;
+    Ok(count)
 }
 
 /// Parses a row that names a vnode, a bucket and a key.
@@ -75,30 +69,67 @@ pub(crate) fn skip_corrupt(
 
 impl<W> Replica<W> {
     /// Whether a key's record is corrupt or lost.
-    pub(crate) fn is_corrupt(&self, vnode: VnodeId, bucket: BucketId, key: &[u8]) -> bool {
-        // Usually no record is corrupt, and then the key need not be copied for the lookup.
-        !self.corrupt_keys.is_empty()
-            && self
-                .corrupt_keys
-                .contains(&(vnode, bucket, Bytes::copy_from_slice(key)))
+    ///
+    /// # Errors
+    /// A refusal, if the disk cannot be read.
+    pub(crate) fn is_corrupt(
+        &self,
+        vnode: VnodeId,
+        bucket: BucketId,
+        key: &[u8],
+    ) -> Result<bool, Refusal> {
+        if self.corrupt_keys == 0 {
+            return Ok(false);
+        }
+        let row = keys::corrupt(vnode, bucket, key);
+        let mark = self.storage.get(Family::Meta, &row);
+        Ok(mark.map_err(|e| unreadable(&e))?.is_some())
     }
 
     /// Refuses a scan if the record of a key in its range is corrupt or lost.
     pub(crate) fn check_range(&self, vnode: VnodeId, scan: &Scan) -> Result<(), Refusal> {
-        let range = KeyRange::of(scan);
-        let mut keys = self.corrupt_keys.iter();
-        match keys.any(|(v, b, key)| (*v, *b) == (vnode, scan.bucket) && range.contains(key)) {
-            true => Err(Refusal::Corrupt("a key is being repaired".to_owned())),
-            false => Ok(()),
+        if self.corrupt_keys == 0 {
+            return Ok(());
         }
+        let row = |key: &[u8]| keys::corrupt(vnode, scan.bucket, key);
+        let to = scan.to.as_deref().map(row);
+        let to = to.or_else(|| keys::end_of(&row(&[])));
+        let from = row(&scan.from);
+        let marks = self.storage.scan(Family::Meta, &from, to.as_deref(), 1);
+        match marks.map_err(|e| unreadable(&e))?.is_empty() {
+            true => Ok(()),
+            false => Err(Refusal::Corrupt("a key is being repaired".to_owned())),
+        }
+    }
+
+    /// At most `count` corrupt keys, beginning after `last`. The first ones follow the last ones.
+    /// None if the disk cannot be read.
+    pub(crate) fn next_corrupt_keys(&mut self, last: Option<&KeyAt>, count: usize) -> Vec<KeyAt> {
+        let after = |(vnode, bucket, key): &KeyAt| [keys::corrupt(*vnode, *bucket, key), vec![0]];
+        let from = last.map_or(keys::CORRUPT.to_vec(), |last| after(last).concat());
+        let end = keys::end_of(keys::CORRUPT);
+        let mut rows = Vec::new();
+        for (from, to) in [(&from[..], end.as_deref()), (keys::CORRUPT, Some(&from))] {
+            let left = count - rows.len();
+            match self.storage.scan(Family::Meta, from, to, left) {
+                Ok(found) => rows.extend(found),
+                Err(_) => return Vec::new(),
+            }
+        }
+        if rows.len() < count {
+            // These are all. The count was too high if marks were deleted with their vnode.
+            self.corrupt_keys = rows.len() as u64;
+        }
+        let rows = rows.iter().map(|(row, _)| &row[keys::CORRUPT.len()..]);
+        rows.filter_map(parse_key_at).collect()
     }
 
     /// Records that a key is corrupt. Returns whether that is new.
     pub(crate) fn mark_corrupt(&mut self, vnode: VnodeId, bucket: BucketId, key: &Bytes) -> bool {
-        if self.disk_failure().is_some() || !self.corrupt_keys.insert((vnode, bucket, key.clone()))
-        {
+        if self.disk_failure().is_some() || self.is_corrupt(vnode, bucket, key) == Ok(true) {
             return false;
         }
+        self.corrupt_keys += 1;
         self.corruption_found += 1;
         if let Some(dots) = self.dots_mut(vnode) {
             dots.record_lost();
@@ -138,9 +169,8 @@ impl<W> Replica<W> {
             stored => stored?.unwrap_or_default(),
         };
         let mut record = known.clone();
-        if let Some(removed) = self.already_removed(vnode, bucket, key, theirs) {
-            record.merge(&Record::from_parts(Vec::new(), removed));
-        }
+        let removed = self.already_removed((vnode, bucket, key), theirs)?;
+        record.merge(&Record::from_parts(Vec::new(), removed));
         record.merge(theirs);
         let mut batch = Batch::new();
         self.rewrite_record(vnode, bucket, key, &known, &record, &mut batch)?;
@@ -166,8 +196,9 @@ impl<W> Replica<W> {
         key: &Bytes,
         batch: &mut Batch,
     ) {
-        if self.corrupt_keys.remove(&(vnode, bucket, key.clone())) {
-            batch.delete(Family::Meta, keys::corrupt(vnode, bucket, key));
+        if self.is_corrupt(vnode, bucket, key) == Ok(true) {
+            self.corrupt_keys -= 1;
         }
+        batch.delete(Family::Meta, keys::corrupt(vnode, bucket, key));
     }
 }

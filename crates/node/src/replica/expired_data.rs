@@ -115,7 +115,7 @@ impl<W> Replica<W> {
         self.check_backlog().ok()?;
         let record = self.load_record(vnode, *bucket, key).ok()?;
         let dots = expired(&record, self.wall_clock.expired_up_to_ms);
-        if !confirmed.covers(&dots) || self.is_corrupt(vnode, *bucket, key) {
+        if !confirmed.covers(&dots) || self.is_corrupt(vnode, *bucket, key).ok()? {
             return None;
         }
         let smaller = redis::without_data(&record, &dots, DATA_BYTES_MIN)?;

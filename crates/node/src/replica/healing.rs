@@ -63,7 +63,7 @@ impl<W> Replica<W> {
         strict: bool,
     ) -> Result<(), Refusal> {
         self.check_ready(vnode, strict)?;
-        match self.is_corrupt(vnode, bucket, key) {
+        match self.is_corrupt(vnode, bucket, key)? {
             true => Err(Refusal::Corrupt("it is being repaired".to_owned())),
             false => Ok(()),
         }
@@ -184,7 +184,7 @@ impl<W> Replica<W> {
             return Err(Refusal::Recovering(UNVERIFIED.to_owned()));
         }
         let intact = self.is_intact(asked.vnode)?;
-        let is_corrupt = self.is_corrupt(asked.vnode, asked.bucket, &asked.key);
+        let is_corrupt = self.is_corrupt(asked.vnode, asked.bucket, &asked.key)?;
         if is_corrupt {
             return Ok(DotStatuses {
                 statuses: vec![DotStatus::Corrupt; asked.dots.len()],
@@ -193,7 +193,7 @@ impl<W> Replica<W> {
         }
         let record = self.load_record(asked.vnode, asked.bucket, &asked.key)?;
         let residual = self.residual_tombstones_of(asked.vnode, asked.bucket, &asked.key);
-        let residual = residual.cloned().unwrap_or_default();
+        let residual = residual.map_err(|e| unreadable(&e))?;
         let clocks = self.vnode(asked.vnode)?;
         let (own, seen) = (clocks.clock(), clocks.seen());
         let status = |(actor, counter): &(u128, u64)| {
@@ -234,7 +234,7 @@ impl<W> Replica<W> {
         dots: &DotSet,
     ) -> Result<DotSet, Refusal> {
         let residual = self.residual_tombstones_of(vnode, bucket, key);
-        let mut had = residual.map_or_else(DotSet::new, |residual| dots.intersection(residual));
+        let mut had = dots.intersection(&residual.map_err(|e| unreadable(&e))?);
         had.join(&self.vnode_unchecked(vnode)?.seen().among(dots));
         Ok(had)
     }
@@ -287,8 +287,9 @@ impl<W> Replica<W> {
         }
         let mut unseen = self.vnode(vnode)?.seen().lacking(removed);
         unseen.subtract(record.tombstones());
-        if let Some(residual) = self.residual_tombstones_of(vnode, bucket, key) {
-            unseen.subtract(residual);
+        if !unseen.is_empty() {
+            let residual = self.residual_tombstones_of(vnode, bucket, key);
+            unseen.subtract(&residual.map_err(|e| unreadable(&e))?);
         }
         Ok(!unseen.is_empty())
     }
@@ -334,7 +335,7 @@ impl<W> Replica<W> {
                 confirmed.push(removed.encode());
                 continue;
             }
-            if self.is_corrupt(vnode, entry.bucket, &entry.key) {
+            if self.is_corrupt(vnode, entry.bucket, &entry.key)? {
                 confirmed.push(DotSet::new().encode());
                 continue;
             }
@@ -445,8 +446,9 @@ impl<W> Replica<W> {
             // values could come back.
             let mut rest = self.vnode(vnode)?.seen().lacking(&removed);
             rest.subtract(record.tombstones());
-            let at = (vnode, entry.bucket, entry.key.clone());
-            self.keep_residual_tombstones(at, &rest, batch);
+            let at = (vnode, entry.bucket, &entry.key[..]);
+            let kept = self.keep_residual_tombstones(at, &rest, batch);
+            kept.map_err(|e| unreadable(&e))?;
             had_any
         };
         if had_any {
@@ -510,7 +512,8 @@ impl<W> Replica<W> {
         self.check_room()?;
         let mut record = self.load_record(vnode, bucket, key)?;
         let before = Shape::of(&record);
-        let residual = self.residual_tombstones_of(vnode, bucket, key).cloned();
+        let residual = self.residual_tombstones_of(vnode, bucket, key);
+        let residual = residual.map_err(|e| unreadable(&e))?;
         let seen = Union(self.vnode(vnode)?.seen(), residual);
         let is_live = |dot: Dot| record.find(dot).is_some();
         let is_late =
@@ -683,7 +686,7 @@ impl<W> Replica<W> {
             let Some((bucket, key)) = keys::of_tombstones(row) else {
                 continue;
             };
-            if self.is_corrupt(vnode, bucket, key) {
+            if self.is_corrupt(vnode, bucket, key)? {
                 continue;
             }
             let record = self.load_record(vnode, bucket, key)?;

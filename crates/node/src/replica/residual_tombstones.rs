@@ -18,38 +18,40 @@
 //! of them has a value that this replica lacks, then the value of this dot was removed, whatever
 //! its key is. The replica then adopts the dot. From then on, it rejects a late copy of the value
 //! by its clock.
+//!
+//! A replica that was away for long may have residual tombstones for most of its keys. So they stay
+//! on disk. Memory has only the union of their counters.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_causal::{DotSet, DotView as _, Record};
+use quorate_causal::{DotSet, DotView as _, PagedDots, Record};
 use quorate_protocol::{BucketId, KeyTombstones, Refusal, VnodeId};
 use quorate_ring::NodeId;
 use quorate_storage::{Batch, DurabilityLevel, Family, Storage, StorageError};
 
 use crate::keys;
 use crate::keys::KeyAt;
-use crate::replica::Replica;
 use crate::replica::corruption::parse_key_at;
+use crate::replica::vnode::Vnode;
+use crate::replica::{Replica, unreadable};
 
 /// The maximum number of keys that are trimmed at a time.
-const TRIM_AT_ONCE: usize = 256;
+const TRIM_AT_ONCE: usize = 128;
 
-/// The residual tombstones of one vnode.
+/// What a vnode has in memory about its residual tombstones.
 #[derive(Debug, Default)]
 pub(crate) struct ResidualTombstones {
-    keys: BTreeMap<(BucketId, Bytes), DotSet>,
+    /// The number of keys that have some.
+    keys: u64,
+    /// Their counters, and the counters that were trimmed since `keys` was last 0.
+    counters: PagedDots,
     /// The exchanges with all other replicas to forget these tombstones. `None` once they are done.
     comparison: Option<Comparison>,
 }
 
 impl ResidualTombstones {
-    /// Sets the tombstones of a key, as they were read from the disk.
-    pub(crate) fn load(&mut self, bucket: BucketId, key: Bytes, dots: DotSet) {
-        self.keys.insert((bucket, key), dots);
-        self.comparison = Some(Comparison::default());
-    }
-
     /// Exchanges with all other replicas again, because this vnode may lack data.
     pub(crate) fn compare_again(&mut self) {
         if let Some(comparison) = &mut self.comparison {
@@ -57,11 +59,18 @@ impl ResidualTombstones {
         }
     }
 
-    fn of(&self, bucket: BucketId, key: &[u8]) -> Option<&DotSet> {
-        // Usually there are none. Then the key need not be copied for the lookup.
-        match self.keys.is_empty() {
-            true => None,
-            false => self.keys.get(&(bucket, Bytes::copy_from_slice(key))),
+    /// Notes new tombstones. The other replicas have to be asked about them.
+    fn add(&mut self, dots: &DotSet, is_new_key: bool) {
+        self.keys += u64::from(is_new_key);
+        self.counters.join(dots);
+        self.counters.take_changed();
+        self.comparison = Some(Comparison::default());
+    }
+
+    fn remove_key(&mut self) {
+        self.keys -= 1;
+        if self.keys == 0 {
+            self.counters = PagedDots::default();
         }
     }
 }
@@ -75,72 +84,135 @@ struct Comparison {
     seen: DotSet,
 }
 
-/// Loads the residual tombstones from the disk.
-pub(crate) fn load(storage: &dyn Storage) -> Result<Vec<(KeyAt, DotSet)>, StorageError> {
-    let end = keys::end_of(keys::RESIDUAL_TOMBSTONES);
-    let rows = storage.scan(
-        Family::Meta,
-        keys::RESIDUAL_TOMBSTONES,
-        end.as_deref(),
-        usize::MAX,
-    )?;
-    let mut residual = Vec::with_capacity(rows.len());
-    for (row, dots) in rows {
-        let (Some(at), Ok(dots)) = (
-            parse_key_at(&row[keys::RESIDUAL_TOMBSTONES.len()..]),
-            DotSet::decode(&dots),
-        ) else {
-            return Err(StorageError::Corrupt {
-                family: Family::Meta,
-                key: row,
-                reason: "not a row of residual tombstones".to_owned(),
-            });
+/// Reads the rows of residual tombstones with `prefix`, from `from` on, until `visit` says to stop.
+/// Returns the row from which to continue then.
+fn visit_rows(
+    storage: &dyn Storage,
+    (prefix, from): (&[u8], &[u8]),
+    mut visit: impl FnMut(KeyAt, DotSet) -> ControlFlow<()>,
+) -> Result<Option<Vec<u8>>, StorageError> {
+    let (end, mut next) = (keys::end_of(prefix), Ok(None));
+    storage.visit(Family::Meta, from, end.as_deref(), &mut |row, dots| {
+        let at = parse_key_at(&row[keys::RESIDUAL_TOMBSTONES.len()..]);
+        let (Some(at), Ok(dots)) = (at, DotSet::decode(dots)) else {
+            next = Err(not_a_row(row));
+            return ControlFlow::Break(());
         };
-        residual.push((at, dots));
+        let flow = visit(at, dots);
+        if flow.is_break() {
+            next = Ok(Some([row, &[0]].concat()));
+        }
+        flow
+    })?;
+    next
+}
+
+/// Some rows, and the row from which to continue if there may be more.
+type Rows = (Vec<(KeyAt, DotSet)>, Option<Vec<u8>>);
+
+/// Like [`visit_rows`], but returns at most `count` rows.
+fn scan_rows(
+    storage: &dyn Storage,
+    range: (&[u8], &[u8]),
+    count: usize,
+) -> Result<Rows, StorageError> {
+    let mut rows = Vec::new();
+    let next = visit_rows(storage, range, |at, dots| {
+        rows.push((at, dots));
+        match rows.len() < count {
+            true => ControlFlow::Continue(()),
+            false => ControlFlow::Break(()),
+        }
+    })?;
+    Ok((rows, next))
+}
+
+fn not_a_row(row: &[u8]) -> StorageError {
+    StorageError::Corrupt {
+        family: Family::Meta,
+        key: Bytes::copy_from_slice(row),
+        reason: "not a row of residual tombstones".to_owned(),
     }
-    Ok(residual)
+}
+
+/// Counts the residual tombstones on the disk, and collects their counters.
+pub(crate) fn load(
+    storage: &dyn Storage,
+    vnodes: &mut BTreeMap<VnodeId, Vnode>,
+) -> Result<(), StorageError> {
+    let all = (keys::RESIDUAL_TOMBSTONES, keys::RESIDUAL_TOMBSTONES);
+    let visited = visit_rows(storage, all, |(id, ..), dots| {
+        vnodes.entry(id).or_default().residual.add(&dots, true);
+        ControlFlow::Continue(())
+    });
+    visited.map(drop)
 }
 
 impl<W> Replica<W> {
+    /// `None` if the vnode has no residual tombstones, as usual.
+    fn residual(&self, vnode: VnodeId) -> Option<&ResidualTombstones> {
+        let residual = &self.vnodes.get(&vnode)?.residual;
+        (residual.keys > 0).then_some(residual)
+    }
+
+    /// Whether any vnode has residual tombstones.
+    pub(crate) fn has_residual_tombstones(&self) -> bool {
+        self.vnodes.values().any(|vnode| vnode.residual.keys > 0)
+    }
+
     /// The residual tombstones of this key.
     pub(crate) fn residual_tombstones_of(
         &self,
         vnode: VnodeId,
         bucket: BucketId,
         key: &[u8],
-    ) -> Option<&DotSet> {
-        self.vnodes.get(&vnode)?.residual.of(bucket, key)
+    ) -> Result<DotSet, StorageError> {
+        if self.residual(vnode).is_none() {
+            return Ok(DotSet::new());
+        }
+        let row = keys::residual_tombstones(vnode, bucket, key);
+        match self.storage.get(Family::Meta, &row)? {
+            Some(dots) => DotSet::decode(&dots).map_err(|_| not_a_row(&row)),
+            None => Ok(DotSet::new()),
+        }
     }
 
     /// The dots of values in `incoming` that this replica has as residual tombstones. Merge them
     /// before `incoming`. Otherwise, it would bring back deleted values.
     pub(crate) fn already_removed(
         &self,
-        vnode: VnodeId,
-        bucket: BucketId,
-        key: &[u8],
+        (vnode, bucket, key): (VnodeId, BucketId, &[u8]),
         incoming: &Record,
-    ) -> Option<DotSet> {
-        let residual = self.residual_tombstones_of(vnode, bucket, key)?;
+    ) -> Result<DotSet, Refusal> {
+        let mut live = incoming.live().iter().map(|s| s.range.dot);
+        let counters = self.residual(vnode).map(|residual| &residual.counters);
+        if counters.is_none() || !live.any(|dot| counters.contains(dot)) {
+            return Ok(DotSet::new());
+        }
+        let residual = self.residual_tombstones_of(vnode, bucket, key);
+        let residual = residual.map_err(|e| unreadable(&e))?;
         let live = incoming.live().iter().map(|s| s.range.dot);
-        let removed: DotSet = live.filter(|dot| residual.contains(*dot)).collect();
-        (!removed.is_empty()).then_some(removed)
+        Ok(live.filter(|dot| residual.contains(*dot)).collect())
     }
 
     /// Stores the unseen `rest` of tombstones that are being purged.
-    pub(crate) fn keep_residual_tombstones(&mut self, at: KeyAt, rest: &DotSet, batch: &mut Batch) {
+    pub(crate) fn keep_residual_tombstones(
+        &mut self,
+        (vnode, bucket, key): (VnodeId, BucketId, &[u8]),
+        rest: &DotSet,
+        batch: &mut Batch,
+    ) -> Result<(), StorageError> {
         if rest.is_empty() {
-            return;
+            return Ok(());
         }
-        let (vnode, bucket, key) = at;
-        let row = keys::residual_tombstones(vnode, bucket, &key);
-        let residual = &mut self.vnode_state(vnode).residual;
-        let dots = residual.keys.entry((bucket, key)).or_default();
+        let mut dots = self.residual_tombstones_of(vnode, bucket, key)?;
+        let is_new_key = dots.is_empty();
         if dots.join(rest) {
+            let row = keys::residual_tombstones(vnode, bucket, key);
             batch.put(Family::Meta, row, dots.encode());
-            // The dots are new, so the other replicas have to be asked about them.
-            residual.comparison = Some(Comparison::default());
+            self.vnode_state(vnode).residual.add(rest, is_new_key);
         }
+        Ok(())
     }
 
     /// Whether this vnode has residual tombstones, and has not exchanged with this other replica
@@ -165,12 +237,10 @@ impl<W> Replica<W> {
         let Some(mut comparison) = residual.comparison.take() else {
             return Ok(());
         };
-        if comparison.equal_to.is_empty() {
-            for dots in residual.keys.values() {
-                comparison.seen.join(dots);
-            }
-        }
-        comparison.seen = comparison.seen.intersection(theirs);
+        comparison.seen = match comparison.equal_to.is_empty() {
+            true => residual.counters.among(theirs),
+            false => comparison.seen.intersection(theirs),
+        };
         comparison.equal_to.insert(other);
         if !others.iter().all(|node| comparison.equal_to.contains(node)) {
             residual.comparison = Some(comparison);
@@ -180,60 +250,65 @@ impl<W> Replica<W> {
     }
 
     /// Deletes the residual tombstones whose counters this replica has seen since, and those of
-    /// keys for which `is_over` is true. Checks a limited number of keys at a time.
-    pub(crate) fn trim_residual_tombstones(&mut self, is_over: impl Fn(&KeyAt) -> bool) {
-        let from = self.trimmed.take();
-        let all = self.vnodes.iter().flat_map(|(vnode, state)| {
-            let keys = state.residual.keys.keys();
-            keys.map(move |(bucket, key)| (*vnode, *bucket, key.clone()))
-        });
-        let after = all.filter(|at| from.as_ref().is_none_or(|from| at > from));
-        let keys: Vec<KeyAt> = after.take(TRIM_AT_ONCE).collect();
+    /// keys for which `is_over` is true. Checks a limited number of keys, and continues after them
+    /// in the next call. Returns whether it has deleted some, and more keys follow.
+    pub(crate) fn trim_residual_tombstones(&mut self, is_over: impl Fn(&KeyAt) -> bool) -> bool {
+        let all = keys::RESIDUAL_TOMBSTONES;
+        let from = self.trimmed.take().unwrap_or_else(|| all.to_vec());
+        let Ok((rows, next)) = scan_rows(&*self.storage, (all, &from), TRIM_AT_ONCE) else {
+            return false;
+        };
         let mut batch = Batch::new();
-        for at in &keys {
-            // Skip a vnode whose dot clock cannot be read now.
-            let own = self.residual_tombstones_of(at.0, at.1, &at.2).cloned();
-            let Ok(dots) = self.vnode(at.0) else {
+        for (at, dots) in rows {
+            // Skip a vnode whose data is being deleted, or whose dot clock cannot be read now.
+            if self.residual(at.0).is_none() {
+                continue;
+            }
+            let Ok(vnode) = self.vnode(at.0) else {
                 continue;
             };
-            let seen = dots.seen().among(&own.unwrap_or_default());
-            let residual = &mut self.vnode_state(at.0).residual.keys;
-            let key = (at.1, at.2.clone());
-            let Some(dots) = residual.get_mut(&key) else {
-                continue;
-            };
+            let rest = vnode.seen().lacking(&dots);
             let row = keys::residual_tombstones(at.0, at.1, &at.2);
-            if is_over(at) {
-                *dots = DotSet::new();
-            } else if !dots.subtract(&seen) {
-                continue;
-            }
-            if dots.is_empty() {
-                residual.remove(&key);
+            if rest.is_empty() || is_over(&at) {
+                self.vnode_state(at.0).residual.remove_key();
                 batch.delete(Family::Meta, row);
-            } else {
-                batch.put(Family::Meta, row, dots.encode());
+            } else if rest != dots {
+                batch.put(Family::Meta, row, rest.encode());
             }
         }
-        if !batch.is_empty() {
-            self.commit_numbered(batch, DurabilityLevel::Written);
+        self.trimmed = next;
+        if batch.is_empty() {
+            return false;
         }
-        self.trimmed = keys.last().filter(|_| keys.len() == TRIM_AT_ONCE).cloned();
+        self.commit_numbered(batch, DurabilityLevel::Written);
+        self.trimmed.is_some()
     }
 
-    /// The residual tombstones of a vnode, for a replica that adopts this one's clock. These values
-    /// must stay removed there too.
-    pub(crate) fn residual_tombstones_in(
-        &self,
+    /// The tombstones of at most `count` keys of a vnode, for a replica that adopts this one's
+    /// clock. Also returns where to continue, if there are more. The residual tombstones come last,
+    /// because others may become residual meanwhile.
+    pub(crate) fn all_tombstones_of(
+        &mut self,
         vnode: VnodeId,
-    ) -> impl Iterator<Item = KeyTombstones> + '_ {
-        let of = self.vnodes.get(&vnode).into_iter();
-        let of = of.flat_map(|vnode| &vnode.residual.keys);
-        of.map(|((bucket, key), dots)| KeyTombstones {
-            bucket: *bucket,
-            key: key.clone(),
+        from: Option<Vec<u8>>,
+        count: usize,
+    ) -> Result<(Vec<KeyTombstones>, Option<Vec<u8>>), Refusal> {
+        let prefix = [keys::RESIDUAL_TOMBSTONES, &keys::vnode_prefix(vnode)].concat();
+        let (mut found, from) = match from {
+            Some(from) if from.starts_with(&prefix) => (Vec::new(), from),
+            from => match self.tombstones_of(vnode, from, count)? {
+                (found, None) if self.residual(vnode).is_some() => (found, prefix.clone()),
+                page => return Ok(page),
+            },
+        };
+        let rows = scan_rows(&*self.storage, (&prefix, &from), count - found.len());
+        let (rows, next) = rows.map_err(|e| unreadable(&e))?;
+        found.extend(rows.into_iter().map(|(at, dots)| KeyTombstones {
+            bucket: at.1,
+            key: at.2,
             dots: dots.encode(),
             expired: false,
-        })
+        }));
+        Ok((found, next))
     }
 }

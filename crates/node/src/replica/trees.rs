@@ -201,7 +201,7 @@ impl<W> Replica<W> {
             self.storage.get(Family::Trees, row),
             Err(StorageError::Corrupt { .. })
         );
-        if !is_entry_corrupt || self.is_corrupt(id, bucket, key) {
+        if !is_entry_corrupt || self.is_corrupt(id, bucket, key) != Ok(false) {
             return false;
         }
         let Ok(record) = self.load_record(id, bucket, key) else {

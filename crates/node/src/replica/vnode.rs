@@ -8,9 +8,9 @@ use crate::replica::residual_tombstones::ResidualTombstones;
 use crate::replica::sizes::PartitionSize;
 use crate::replica::trees::LoadingTree;
 
-/// Everything that a replica has in memory about one vnode. Three lists of work are in [`Replica`],
-/// because background jobs look at them after every input: the vnodes with tombstones, the corrupt
-/// keys, and the missing-value checks.
+/// Everything that a replica has in memory about one vnode. Two lists of work are in [`Replica`],
+/// because background jobs look at them after every input: the vnodes with tombstones, and the
+/// missing-value checks.
 ///
 /// [`Replica`]: crate::replica::Replica
 #[derive(Debug, Default)]
