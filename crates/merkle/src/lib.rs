@@ -35,6 +35,10 @@
 //!
 //! The crate is pure: no clock, no randomness, no input or output.
 
+mod tree;
+
+pub use tree::Tree;
+
 /// The position of a key in a partition's order of hashes.
 ///
 /// `bucket` identifies the generation of the bucket.
@@ -175,66 +179,6 @@ impl Range {
             mine != theirs
         });
         differ.map(|part| self.child(part)).collect()
-    }
-}
-
-/// The sums of the 256 parts of the whole range, and the number of keys in each. Deeper sums are
-/// computed from the keys when they are requested. So a tree takes only 8 KiB, no matter how many
-/// keys it has.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Tree {
-    parts: Vec<(Sum, u32)>,
-}
-
-impl Default for Tree {
-    fn default() -> Self {
-        Tree::new()
-    }
-}
-
-impl Tree {
-    /// A tree without keys.
-    #[must_use]
-    pub fn new() -> Tree {
-        Tree {
-            parts: vec![(Sum::default(), 0); 256],
-        }
-    }
-
-    /// Adds the leaf of a key.
-    pub fn add(&mut self, position: u64, leaf: Sum) {
-        let (sum, count) = &mut self.parts[usize::from(Range::ALL.part(position))];
-        *sum = sum.plus(leaf);
-        *count = count.saturating_add(1);
-    }
-
-    /// Removes the leaf of a key.
-    pub fn remove(&mut self, position: u64, leaf: Sum) {
-        let (sum, count) = &mut self.parts[usize::from(Range::ALL.part(position))];
-        *sum = sum.minus(leaf);
-        *count = count.saturating_sub(1);
-    }
-
-    /// The sum of everything.
-    #[must_use]
-    pub fn root(&self) -> Sum {
-        let sums = self.parts.iter().map(|(sum, _)| *sum);
-        sums.fold(Sum::default(), Sum::plus)
-    }
-
-    /// The number of keys.
-    #[must_use]
-    pub fn count(&self) -> u64 {
-        self.parts.iter().map(|(_, count)| u64::from(*count)).sum()
-    }
-
-    /// The sums of the parts that have keys, in ascending order.
-    #[must_use]
-    pub fn children(&self) -> Vec<(u8, Sum)> {
-        let all = (0..=255u8).zip(&self.parts);
-        all.filter(|(_, (_, count))| *count > 0)
-            .map(|(part, (sum, _))| (part, *sum))
-            .collect()
     }
 }
 

@@ -2,11 +2,12 @@
 //!
 //! The keys of records consist of partition, bucket id and key. So a partition is one range to
 //! scan, transfer or delete. The keys of clock rows consist of partition, replica set, actor and
-//! page. So a write rewrites only one small row. The leaves of Merkle trees and the rows of the tombstone index also begin with partition and replica
-//! set.
+//! page. So a write rewrites only one small row. The leaves of Merkle trees and the rows of the
+//! tombstone index also begin with partition and replica set.
 
 use bytes::Bytes;
 use quorate_causal::{Actor, PageId};
+use quorate_merkle::Range;
 use quorate_protocol::{BucketId, VnodeId};
 use quorate_ring::{NodeId, Partition, ReplicaSetId};
 
@@ -90,10 +91,19 @@ pub(crate) fn leaf(vnode: VnodeId, position: u64, bucket: BucketId, key: &[u8]) 
 
 /// A lower bound for the keys of all leaves from this position on. It is greater than the keys of
 /// all earlier leaves.
-pub(crate) fn leaves_from(vnode: VnodeId, position: u64) -> Vec<u8> {
+fn leaves_from(vnode: VnodeId, position: u64) -> Vec<u8> {
     let mut out = vnode_prefix(vnode);
     out.extend_from_slice(&position.to_be_bytes());
     out
+}
+
+/// The lower and the upper bound for the keys of the leaves in a range of positions.
+pub(crate) fn leaves_in(vnode: VnodeId, range: Range) -> (Vec<u8>, Option<Vec<u8>>) {
+    let end = match range.last().checked_add(1) {
+        Some(next) => Some(leaves_from(vnode, next)),
+        None => end_of(&vnode_prefix(vnode)),
+    };
+    (leaves_from(vnode, range.first()), end)
 }
 
 /// Splits a leaf's key into position, bucket and key.
@@ -158,6 +168,18 @@ pub(crate) const INCOMPLETE: &[u8] = b"incomplete/";
 /// The key of the row for one vnode.
 pub(crate) fn incomplete(vnode: VnodeId) -> Vec<u8> {
     [INCOMPLETE, &vnode_prefix(vnode)].concat()
+}
+
+/// The row that says that the stored sums of Merkle trees are valid. It exists only between a
+/// planned stop and the next start.
+pub(crate) const SUMS_STAMP: &[u8] = b"sums-stamp";
+
+/// The prefix of the rows that store the sums of Merkle trees.
+pub(crate) const SUMS: &[u8] = b"sums/";
+
+/// The key of the row for one vnode.
+pub(crate) fn sums(vnode: VnodeId) -> Vec<u8> {
+    [SUMS, &vnode_prefix(vnode)].concat()
 }
 
 /// The prefix of the rows that store the last known commit numbers of other nodes.

@@ -22,7 +22,9 @@ mod messages;
 mod requests;
 mod slices;
 
-use quorate_protocol::{Refusal, ReplicaReply, VnodeId};
+use std::time::Duration;
+
+use quorate_protocol::{Refusal, ReplicaReply};
 use quorate_ring::Layout;
 use quorate_storage::{CommitEvent, DiskSpace, Storage};
 use rand::{RngCore, SeedableRng};
@@ -44,6 +46,7 @@ use crate::levels;
 use crate::membership::{Membership, paxos};
 use crate::repair::corrupt_records::RecordRepairs;
 use crate::repair::missing::MissingValueChecks;
+use crate::repair::scrub::Scrub;
 use crate::replica::Replica;
 use crate::schema::Schema;
 use crate::time::Time;
@@ -68,9 +71,7 @@ pub struct Node {
     pub(crate) pruner: Pruner,
     /// When to report this node's commit number to the other nodes again.
     pub(crate) commit_report_at: Time,
-    /// When to compare the next Merkle tree with its records, and which tree was compared last.
-    pub(crate) scrub_at: Time,
-    pub(crate) last_scrubbed: Option<VnodeId>,
+    pub(crate) scrub: Scrub,
     /// What the driver waits for before this node is ready.
     pub(crate) awaited: Option<String>,
     /// See [`Node::unknown_level`].
@@ -130,14 +131,14 @@ impl Node {
             expired_data: ExpiredData::default(),
             pruner: Pruner::default(),
             commit_report_at: Time::default(),
-            scrub_at: Time::default(),
-            last_scrubbed: None,
+            scrub: Scrub::default(),
             awaited: None,
             unknown_level: None,
         };
+        let own = node.cx.own_vnodes();
+        node.cx.replica.load_stored_sums(&own);
         node.cx.replica.load_hints().map_err(|e| e.to_string())?;
         node.cx.resume_bucket_purges().map_err(|e| e.to_string())?;
-        let own = node.cx.own_vnodes();
         for vnode in &own {
             // A clock with many holes has many rows. If it were read at its first use, requests
             // would wait for it. After a failure, it is read again then.
@@ -272,6 +273,13 @@ impl Node {
         self.coordinator.confirm_stops(&mut self.cx);
         self.report_expired();
         self.report_corruption();
+    }
+
+    /// Tells the node how long it took to handle the last [`Input::Wake`]. Background work then
+    /// pauses in proportion, so that it takes a bounded share of the thread even on a slow disk.
+    /// Without this call, the node assumes half a millisecond.
+    pub fn wake_took(&mut self, took: Duration) {
+        self.cx.jobs.pause_for_work(took);
     }
 
     /// Hands the disk thread all batches that were committed since the last call. The driver calls

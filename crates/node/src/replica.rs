@@ -11,7 +11,7 @@ pub(crate) mod bucket_purge;
 pub(crate) mod change;
 pub(crate) mod condition;
 pub(crate) mod corruption;
-pub(crate) mod counts;
+pub(crate) mod disk_order;
 pub(crate) mod dot_generator;
 pub(crate) mod dots;
 pub(crate) mod durability;
@@ -25,9 +25,9 @@ pub(crate) mod residual_tombstones;
 pub(crate) mod rollback;
 pub(crate) mod roots;
 pub(crate) mod scan;
-pub(crate) mod scrub;
 pub(crate) mod session;
 pub(crate) mod sizes;
+pub(crate) mod sums;
 pub(crate) mod trees;
 pub(crate) mod units;
 pub(crate) mod vnode;
@@ -52,7 +52,6 @@ use crate::host_stats::Full;
 use crate::keys;
 use crate::keys::KeyAt;
 use crate::replica::change::KeyPlan;
-use crate::replica::counts::KeyWeights;
 use crate::replica::dot_generator::Role;
 use crate::replica::dots::VnodeDots;
 use crate::replica::durability::CommitTracker;
@@ -162,7 +161,6 @@ pub(crate) struct Replica<W> {
     pub(crate) level: u32,
     /// All vnodes with any state in memory.
     pub(crate) vnodes: BTreeMap<VnodeId, Vnode>,
-    pub(crate) weights: KeyWeights,
     /// Vnodes that may have tombstones to garbage-collect.
     pub(crate) vnodes_with_tombstones: BTreeSet<VnodeId>,
     /// The keys that are being checked for missing values, by the storage key of their record. The
@@ -229,7 +227,6 @@ impl<W> Replica<W> {
             storage,
             level,
             vnodes,
-            weights: KeyWeights::new(),
             vnodes_with_tombstones: BTreeSet::new(),
             removal_watches: BTreeMap::new(),
             corrupt_keys,

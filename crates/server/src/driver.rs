@@ -370,6 +370,7 @@ impl Driver {
     fn wake(&mut self) {
         self.woken = Instant::now();
         self.input(Input::Wake);
+        self.node.wake_took(self.woken.elapsed());
     }
 
     fn on_event(&mut self, event: Event) {

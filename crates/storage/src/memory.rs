@@ -93,6 +93,8 @@ struct State {
     hides_corrupt_keys: bool,
     /// See [`MemoryDisk::read_bytes`].
     read_bytes: std::cell::Cell<u64>,
+    /// The size of all batches that were committed.
+    committed_bytes: u64,
     failing: std::cell::Cell<FailingReads>,
 }
 
@@ -266,6 +268,11 @@ impl MemoryDisk {
     /// visits together.
     pub fn read_bytes(&self) -> u64 {
         self.state.borrow().read_bytes.get()
+    }
+
+    /// The size of all batches that were committed, as [`Batch::size_bytes`] counts it.
+    pub fn committed_bytes(&self) -> u64 {
+        self.state.borrow().committed_bytes
     }
 
     /// Writes every batch up to `seq`. If `seq` is later than the last batch, writes all batches.
@@ -546,6 +553,7 @@ impl Storage for MemoryStorage {
         if level == DurabilityLevel::Synced {
             state.sync_requested = state.last;
         }
+        state.committed_bytes += batch.size_bytes() as u64;
         state.visible.apply(&batch);
         state.tail.push_back(batch);
         state.last

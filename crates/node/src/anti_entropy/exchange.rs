@@ -40,6 +40,9 @@ use crate::time::Time;
 /// The most ranges in one request. For each range, the answer has up to 256 hashes or 64 keys. In
 /// total, these are about 80 KB of hashes, or 1 MB of keys if all have the maximum length.
 const RANGES_AT_ONCE: usize = 16;
+/// A request names no further range once its leaves fill this many slices. So the answer comes in
+/// time, however large the vnode is.
+const PARTS_SLICES_MAX: usize = 4;
 /// The most bytes of records in one message. A single record may be larger.
 const BYTES_AT_ONCE: usize = 256 * 1024;
 
@@ -129,6 +132,20 @@ impl Exchange {
             reserved: Duration::ZERO,
             learnt: false,
         }
+    }
+
+    /// Takes the ranges for the next request: the last ones, and at least one.
+    fn next_ranges(&mut self, cx: &NodeContext) -> Vec<Range> {
+        let leaves_max = (PARTS_SLICES_MAX * cx.config.limits.slice_units) as u64;
+        let mut leaves = 0;
+        let last = self.ranges.iter().rev().take(RANGES_AT_ONCE);
+        let taken = last.take_while(|range| {
+            let has_room = leaves <= leaves_max;
+            leaves += cx.replica.leaves_to_read(self.vnode, **range);
+            has_room
+        });
+        let at = self.ranges.len() - taken.count();
+        self.ranges.split_off(at)
     }
 }
 
@@ -253,8 +270,7 @@ impl AntiEntropy {
         }
         let enough = exchange.keys.len() >= MAINTENANCE_KEYS_MAX;
         if !exchange.ranges.is_empty() && !enough {
-            let at = exchange.ranges.len().saturating_sub(RANGES_AT_ONCE);
-            let ranges = exchange.ranges.split_off(at);
+            let ranges = exchange.next_ranges(cx);
             let asked = PartsRequest {
                 vnode,
                 ranges: ranges.iter().map(|r| (r.first(), r.depth())).collect(),

@@ -19,7 +19,6 @@ use crate::replica::bucket_purge::{BucketPurgeJob, CleanupJob};
 use crate::replica::rebuild::RebuildJob;
 use crate::replica::roots::RootsJob;
 use crate::replica::scan::ScanJob;
-use crate::replica::scrub::ScrubJob;
 use crate::replica::trees::PartsJob;
 use crate::time::Time;
 
@@ -28,10 +27,13 @@ use crate::time::Time;
 /// So a job delays a request by about half a millisecond at most.
 pub(crate) const SLICE_EVERY: Duration = Duration::from_micros(500);
 
-/// The same for maintenance, which then takes about a tenth of the thread at most. With 2 ms, the
-/// replicas of a node that comes back are equal in half the time, but p99 of other requests rises
-/// from 3 to 5 ms.
-const MAINTENANCE_SLICE_EVERY: Duration = Duration::from_millis(5);
+/// While requests arrive, maintenance takes one part in this many of the thread. With a smaller
+/// share, a node with a terabyte could not be replaced within eight hours.
+const MAINTENANCE_SHARE: u32 = 3;
+
+/// The longest pause after a slice. A slice that seems to take longer was probably suspended with
+/// its process.
+const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// How long maintenance waits after a failed read of the disk, or if the disk is behind with its
 /// writes. The usual causes, such as too many open files, last for seconds.
@@ -63,10 +65,10 @@ pub(crate) enum Job {
     Reconcile(ReconcileJob),
     /// Merges the records that came back in the exchange of a vnode.
     Merge(VnodeId),
-    /// Scrubs a vnode: compares its Merkle tree with its records.
-    Scrub(ScrubJob),
-    /// Counts the keys of these vnodes.
-    Count(Vec<VnodeId>),
+    /// Does one slice of the scrub.
+    Scrub,
+    /// Computes the sums of the Merkle trees of these vnodes.
+    LoadSums(Vec<VnodeId>),
     /// Deletes residual tombstones that are not needed any more.
     TrimResidual,
     /// Rebuilds the clock of a vnode from its records.
@@ -103,6 +105,8 @@ pub(crate) struct Jobs {
     next_slice: Time,
     /// When the next slice of maintenance may begin.
     next_maintenance: Time,
+    /// When the last slice of maintenance began, if its pause depends on its duration.
+    paced_from: Option<Time>,
     /// Whether requests arrived since the last slice.
     requested: bool,
     /// Whether requests arrived since the last slice of maintenance.
@@ -126,6 +130,16 @@ impl Jobs {
     /// goes on.
     pub(crate) fn back_off(&mut self, now: Time) {
         self.next_maintenance = now.after(DISK_PAUSE);
+        self.paced_from = None;
+    }
+
+    /// The last wake took this long. If it did a slice of maintenance while requests arrive, the
+    /// next one waits in proportion. A slice takes much longer than usual if the disk is slow.
+    pub(crate) fn pause_for_work(&mut self, took: Duration) {
+        if let Some(began) = self.paced_from.take() {
+            let pause = took.saturating_mul(MAINTENANCE_SHARE).min(PAUSE_MAX);
+            self.next_maintenance = began.after(pause);
+        }
     }
 
     /// A request arrived, so maintenance takes less of the thread.
@@ -147,6 +161,7 @@ impl Jobs {
     /// Takes the next job from the queue, if a slice is due. While no requests arrive, slices begin
     /// `idle` apart.
     pub(crate) fn next_job(&mut self, now: Time, idle: Duration) -> Option<QueuedJob> {
+        self.paced_from = None;
         if now < self.next_slice {
             return None;
         }
@@ -160,10 +175,9 @@ impl Jobs {
         };
         self.next_slice = pause(&mut self.requested, SLICE_EVERY);
         if queued.job.is_maintenance() {
-            self.next_maintenance = pause(
-                &mut self.requested_since_maintenance,
-                MAINTENANCE_SLICE_EVERY,
-            );
+            let requested = &mut self.requested_since_maintenance;
+            self.paced_from = requested.then_some(now);
+            self.next_maintenance = pause(requested, SLICE_EVERY * MAINTENANCE_SHARE);
         }
         Some(queued)
     }
@@ -176,13 +190,13 @@ impl Jobs {
             Job::Roots(roots) => roots.vnodes().all(&is_held),
             Job::Parts(parts) => is_held(parts.vnode()),
             Job::Reconcile(reconcile) => is_held(reconcile.vnode()),
-            Job::Scrub(scrub) => is_held(scrub.vnode()),
-            // The count begins again, with the vnodes that this node holds now.
-            Job::Count(_) => false,
+            // A new job continues, with the vnodes that this node holds now.
+            Job::LoadSums(_) => false,
             // A `Merge` ends when its exchange is broken off.
             Job::Scan(_)
             | Job::PurgeBucket(_)
             | Job::Merge(_)
+            | Job::Scrub
             | Job::TrimResidual
             | Job::Rebuild(_)
             | Job::Cleanup(_) => true,
@@ -201,8 +215,7 @@ impl Jobs {
     /// Adds a job that deletes the data of a dropped bucket.
     pub(crate) fn purge_bucket(&mut self, job: BucketPurgeJob) {
         self.bucket_purges.push_back(job);
-        let is_busy = |queued: &QueuedJob| matches!(queued.job, Job::PurgeBucket(_));
-        if !self.queue.iter().any(is_busy) {
+        if !self.is_purging() {
             self.next_bucket_purge();
         }
     }
@@ -212,10 +225,9 @@ impl Jobs {
         self.queue.iter().any(|queued| is_wanted(&queued.job))
     }
 
-    /// Whether keys are being counted, or a job is under way that would make the count wrong.
-    pub(crate) fn is_counting_or_purging(&self) -> bool {
-        let mut jobs = self.queue.iter().map(|queued| &queued.job);
-        jobs.any(|job| matches!(job, Job::Count(_) | Job::PurgeBucket(_)))
+    /// Whether the data of a dropped bucket is being deleted.
+    pub(crate) fn is_purging(&self) -> bool {
+        self.has(|job| matches!(job, Job::PurgeBucket(_)))
     }
 
     /// Puts the next purge of a dropped bucket into the queue.

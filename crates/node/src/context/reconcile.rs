@@ -65,17 +65,22 @@ impl NodeContext {
     }
 
     /// Continues for about `units` units, and at least one key. Returns the reply once it is done.
+    /// If the job `is_late`, it replies with the keys that are done. So an exchange makes progress
+    /// even if the disk is too slow to merge a whole request in time.
     pub(crate) fn reconcile_slice(
         &mut self,
         job: &mut ReconcileJob,
         units: usize,
+        is_late: bool,
     ) -> Option<ReplicaReply> {
         let mut units = units.max(1);
         while let Some(theirs) = job.asked.records.get(job.done.len())
             && job.returned < RETURNED_AT_ONCE
         {
-            if units == 0 {
-                return None;
+            match units {
+                0 if is_late => break,
+                0 => return None,
+                _ => {}
             }
             match self.reconcile(job.asked.vnode, theirs, Source::Replica) {
                 Ok((ours, changed)) => {

@@ -1,7 +1,8 @@
 //! Work on this node's records that also needs the layouts, the bucket table or the settings. The
 //! replica itself does not know these.
 //!
-//! This module also counts the keys of this node, and begins to rebuild corrupt dot clocks.
+//! This module also begins the jobs that load the sums of Merkle trees, trim residual tombstones,
+//! and rebuild corrupt dot clocks.
 
 use std::ops::ControlFlow;
 
@@ -162,40 +163,40 @@ impl NodeContext {
     }
 
     /// The number of keys that have a value on this node, in all buckets except the cluster's own.
-    /// `None` while they are being counted. That takes a moment after a start, after a bucket was
-    /// dropped, and when this node gets more partitions.
+    /// `None` until the sums of all Merkle trees are loaded. That takes a while after a crash, and
+    /// a moment when this node gets more partitions.
     ///
-    /// A key whose value has expired counts until its record is deleted. In buckets with `lww` or
-    /// typed values, a deleted key counts until the stored delete is pruned.
+    /// A key whose value has expired, or whose bucket was dropped, counts until its record is
+    /// deleted. In buckets with `lww` or typed values, a deleted key counts until the stored delete
+    /// is pruned.
     pub(crate) fn keys_held(&self) -> Option<u64> {
         let own = self.own_vnodes().into_iter();
-        own.map(|vnode| self.replica.vnodes.get(&vnode)?.keys.count)
+        own.map(|vnode| Some(self.replica.sums(vnode)?.keys()))
             .sum()
     }
 
-    /// Begins to count the keys of the vnodes that are not counted yet.
-    pub(crate) fn count_keys(&mut self) {
-        // Do not count while a dropped bucket is purged, because the purge changes the trees all
-        // the time.
-        if self.jobs.is_counting_or_purging() {
+    /// Begins to load the sums of the Merkle trees that need it.
+    pub(crate) fn begin_to_load_sums(&mut self) {
+        if self.jobs.has(|job| matches!(job, Job::LoadSums(_))) {
             return;
         }
+        let units = self.config.limits.slice_units;
         let mut vnodes = self.own_vnodes();
-        vnodes.retain(|vnode| !self.replica.has_counted(*vnode));
+        vnodes.retain(|vnode| self.replica.needs_to_load_sums(*vnode, units));
         if !vnodes.is_empty() {
-            let _ = self.add_job(None, Time(u64::MAX), Job::Count(vnodes));
+            let _ = self.add_job(None, Time(u64::MAX), Job::LoadSums(vnodes));
         }
     }
 
-    /// Continues to count the keys of these vnodes, by loading their Merkle trees. Returns whether
-    /// there is more to do. If a tree cannot be read, its vnode is counted later.
-    pub(crate) fn count_slice(&mut self, vnodes: &mut Vec<VnodeId>, units: usize) -> bool {
-        vnodes.retain(|vnode| !self.replica.has_counted(*vnode));
-        if let Some(vnode) = vnodes.last()
-            && !matches!(self.replica.load_tree(*vnode, units), Ok(None))
-        {
-            vnodes.pop();
-        }
+    /// Continues to load the sums of these vnodes. Returns whether there is more to do. If a tree
+    /// cannot be read, the next job tries again.
+    pub(crate) fn load_sums_slice(&mut self, vnodes: &mut Vec<VnodeId>, units: usize) -> bool {
+        let replica = &mut self.replica;
+        while vnodes
+            .pop_if(|v| !replica.needs_to_load_sums(*v, units))
+            .is_some()
+        {}
+        vnodes.pop_if(|vnode| !matches!(replica.load_sums(*vnode, units), Ok(true)));
         !vnodes.is_empty()
     }
 

@@ -21,6 +21,7 @@ use crate::cluster::layouts::follows;
 use crate::keys;
 use crate::node::Node;
 use crate::replica::sizes;
+use crate::replica::sums::is_own_bucket;
 
 impl Node {
     /// The table of buckets. For tests and for the simulator's checks.
@@ -123,10 +124,12 @@ impl Node {
         self.cx.replica.storage()
     }
 
-    /// Returns the storage, so that the driver can close it. Batches that [`Node::submit`] has not
-    /// handed to the disk thread are lost.
+    /// Returns the storage, so that the driver can close it. The last commits store the sums of
+    /// the Merkle trees. With them, the next start need not read all leaves.
     #[must_use]
-    pub fn into_storage(self) -> Box<dyn Storage> {
+    pub fn into_storage(mut self) -> Box<dyn Storage> {
+        let own = self.cx.own_vnodes();
+        self.cx.replica.store_sums(&own);
         self.cx.replica.storage
     }
 

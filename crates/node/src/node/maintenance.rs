@@ -17,7 +17,6 @@ use quorate_protocol::{
 };
 use quorate_ring::NodeId;
 use quorate_storage::Batch;
-use rand::Rng;
 
 use crate::api::Event;
 use crate::context::Waiter;
@@ -29,7 +28,6 @@ use crate::host_stats::Full;
 use crate::node::Node;
 use crate::replica::expiry::SLICE_EVERY_US;
 use crate::replica::roots::RootsJob;
-use crate::replica::scrub::ScrubJob;
 use crate::replica::trees::PartsJob;
 use crate::time::Time;
 
@@ -47,7 +45,8 @@ impl Node {
         }
         let expiry = self.cx.pending_requests_until();
         let next = expiry
-            .chain([self.commit_report_at, self.scrub_at])
+            .chain([self.commit_report_at])
+            .chain(self.scrub.due_at())
             .chain([self.gc.gc_at(&self.cx)])
             .chain(self.expired_data.due_at(&self.cx))
             .chain(self.anti_entropy.exchange_at())
@@ -86,43 +85,18 @@ impl Node {
             let has_handed_over = self.anti_entropy.has_handed_over(&self.cx);
             self.membership
                 .continue_bootstrap(&mut self.cx, has_handed_over);
-            self.cx.count_keys();
+            self.cx.begin_to_load_sums();
             self.cx.begin_to_trim();
         }
         self.membership.retry_cleanups(&mut self.cx);
         self.cx.rebuild_clocks();
-        self.on_scrub();
+        self.scrub.on_due(&mut self.cx);
         self.checks.on_missing_values(&mut self.cx);
         self.record_repairs.on_record_repair(&mut self.cx);
         self.anti_entropy.on_exchange(&mut self.cx);
         self.gc.on_gc(&mut self.cx);
         self.expired_data.on_due(&mut self.cx);
         self.pruner.on_prune(&mut self.cx);
-    }
-
-    /// Starts to scrub the next vnode, if it is time: compares its Merkle tree with its records.
-    fn on_scrub(&mut self) {
-        let now = self.cx.now;
-        if self.scrub_at > now {
-            return;
-        }
-        let own = self.cx.own_vnodes();
-        let share =
-            self.cx.config.limits.scrub_interval.as_micros() as u64 / own.len().max(1) as u64;
-        let random = self.cx.rng.random_range(0..=share);
-        // Do not scrub right after the start, because the node has enough to do then.
-        let is_first = self.scrub_at == Time::default();
-        self.scrub_at = now.after(Duration::from_micros(share / 2 + random));
-        let after = own
-            .iter()
-            .find(|v| self.last_scrubbed.is_none_or(|last| **v > last));
-        let Some(vnode) = after.or(own.first()).copied().filter(|_| !is_first) else {
-            return;
-        };
-        self.last_scrubbed = Some(vnode);
-        let _ = self
-            .cx
-            .add_job(None, Time(u64::MAX), Job::Scrub(ScrubJob::new(vnode)));
     }
 
     /// A node has become reachable. Reports this node's commit number to it, and compares the

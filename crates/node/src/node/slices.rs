@@ -1,26 +1,19 @@
 //! Runs the next slice of a job. `context::jobs` has the queue, and decides when a slice is due.
 //!
-//! Most jobs are carried out by the component that they belong to. The slices of the scrub and of
-//! the rebuild of a clock are here, because their results concern several components.
+//! Most jobs are carried out by the component that they belong to. The slices of the rebuild of a
+//! clock are here, because their result concerns several components.
 
-use std::ops::ControlFlow;
-
-use bytes::Bytes;
-use quorate_protocol::{BucketId, Refusal, ReplicaReply};
+use quorate_protocol::{Refusal, ReplicaReply};
 use quorate_ring::ReplicaSetId;
-use quorate_storage::Family;
 
 use crate::api::Event;
 use crate::context::Waiter;
 use crate::context::jobs::Job;
-use crate::keys;
+use crate::context::pending_requests::ANSWER_WITHIN;
 use crate::node::Node;
 use crate::replica::bucket_purge::Slice;
 use crate::replica::rebuild::RebuildJob;
-use crate::replica::scrub::{KEY_UNITS, ScrubJob};
-use crate::replica::trees::Shape;
-use crate::replica::units::{cost_of, value_bytes};
-use crate::replica::vnode::{LoadedDots, Vnode};
+use crate::replica::vnode::LoadedDots;
 
 impl Node {
     /// Does a slice of the next job, if one is due.
@@ -47,7 +40,8 @@ impl Node {
             Job::Roots(roots) => roots.slice(now, &mut self.cx.replica, units),
             Job::Parts(parts) => parts.slice(&mut self.cx.replica, units),
             Job::Reconcile(reconcile) => {
-                let reply = self.cx.reconcile_slice(reconcile, units);
+                let is_late = queued.deadline <= now.after(ANSWER_WITHIN / 2);
+                let reply = self.cx.reconcile_slice(reconcile, units, is_late);
                 if let Some(Waiter::Peer(from, _)) = &queued.waiter
                     && reply.is_some()
                     && reconcile.has_learnt()
@@ -63,14 +57,14 @@ impl Node {
                 }
                 return;
             }
-            Job::Scrub(scrub) => {
-                if self.scrub_slice(scrub, units) {
-                    self.cx.jobs.queue.push_back(queued);
-                }
-                return;
+            Job::Scrub => {
+                let pruner = &mut self.pruner;
+                return self.scrub.slice(&mut self.cx, |cx, at, record| {
+                    pruner.note_record(cx, at.0, at.1, &at.2, record);
+                });
             }
-            Job::Count(vnodes) => {
-                if self.cx.count_slice(vnodes, units) {
+            Job::LoadSums(vnodes) => {
+                if self.cx.load_sums_slice(vnodes, units) {
                     self.cx.jobs.queue.push_back(queued);
                 }
                 return;
@@ -96,10 +90,11 @@ impl Node {
             Job::PurgeBucket(purge) => {
                 let sets: Vec<ReplicaSetId> =
                     self.cx.buckets.placements().map(|p| p.set()).collect();
+                let mut deleted = Vec::new();
                 // Corrupt rows, and rows that cannot be deleted, are tried again after the next
                 // start.
                 let (mut batch, hints, more) =
-                    match purge.slice(self.cx.replica.storage(), &sets, units) {
+                    match purge.slice(self.cx.replica.storage(), &sets, units, &mut deleted) {
                         Ok(Slice::More(batch, hints)) => (batch, hints, true),
                         Ok(Slice::ReadFailed(batch, hints)) => {
                             self.cx.jobs.back_off(now);
@@ -115,9 +110,9 @@ impl Node {
                     self.cx.emit(Event::HintDropped);
                     self.cx.replica.put_hint_deletion(row, *record, &mut batch);
                 }
-                // The Merkle trees and key counts in memory may still contain the deleted records.
-                let vnodes = self.cx.replica.vnodes.values_mut();
-                vnodes.for_each(Vnode::forget_tree);
+                for (at, shape) in &deleted {
+                    self.cx.replica.note_purged(&sets, at, shape.as_ref());
+                }
                 if self.cx.replica.commit(batch).is_ok() && more {
                     self.cx.jobs.queue.push_back(queued);
                 } else {
@@ -132,77 +127,6 @@ impl Node {
                 if let Some(waiter) = queued.waiter {
                     self.cx.reply_when_written(waiter, reply);
                 }
-            }
-        }
-    }
-
-    /// Continues a scrub for about `units` units, and at least one key. Returns whether there are
-    /// more keys.
-    pub(crate) fn scrub_slice(&mut self, job: &mut ScrubJob, units: usize) -> bool {
-        let vnode = job.vnode;
-        if self.cx.replica.vnode(vnode).is_err() {
-            return false; // Its dot clock must be rebuilt first.
-        }
-        let end = keys::end_of(&keys::vnode_prefix(vnode));
-        let mut found: Vec<(Vec<u8>, BucketId, Bytes)> = Vec::new();
-        let mut last = None;
-        let most = (units / (KEY_UNITS + 1)).max(1);
-        let visited = self.cx.replica.storage.visit(
-            Family::Trees,
-            &job.from,
-            end.as_deref(),
-            &mut |row, _| {
-                if found.len() >= most {
-                    last = Some(row.to_vec());
-                    return ControlFlow::Break(());
-                }
-                if let Some((_, bucket, key)) = keys::of_leaf(row) {
-                    found.push((row.to_vec(), bucket, Bytes::copy_from_slice(key)));
-                }
-                ControlFlow::Continue(())
-            },
-        );
-        let mut units = units.max(1);
-        for (row, bucket, key) in found {
-            if units == 0 {
-                job.from = row;
-                return true;
-            }
-            if self.cx.replica.is_corrupt(vnode, bucket, &key) != Ok(false) {
-                continue;
-            }
-            match self.cx.replica.load_record(vnode, bucket, &key) {
-                // The entry says that the record has live values, so they were lost.
-                Ok(record) if Shape::of(&record).digest().is_none() => {
-                    self.cx.replica.mark_corrupt(vnode, bucket, &key);
-                }
-                Ok(record) => {
-                    units = units.saturating_sub(KEY_UNITS + cost_of(&record));
-                    let group = self.cx.buckets.group_in(bucket, &key);
-                    let bytes = (key.len() + value_bytes(&record)) as u64;
-                    job.size.add(bucket, group, bytes);
-                    let _ = self.cx.replica.correct_leaf(vnode, bucket, &key, &record);
-                    self.pruner
-                        .note_record(&mut self.cx, vnode, bucket, &key, &record);
-                }
-                // `load_record` has recorded the key as corrupt.
-                Err(Refusal::Corrupt(_)) => {}
-                Err(_) => return false,
-            }
-        }
-        match (visited, last) {
-            (Ok(()), Some(last)) => {
-                job.from = last;
-                true
-            }
-            // If the tree entry was repaired, continue. The keys before it are compared once more.
-            (Err(error), _) => self.cx.replica.repair_leaf(vnode, &error),
-            (Ok(()), None) => {
-                let vnode = self.cx.replica.vnode_state(vnode);
-                vnode.reload_tree();
-                vnode.size = Some(job.size.summary());
-                self.cx.emit(Event::VnodeScrubbed);
-                false
             }
         }
     }

@@ -16,9 +16,11 @@ use quorate_ring::{Partition, ReplicaSetId};
 use quorate_storage::{Batch, Family, Storage, StorageError};
 
 use crate::keys;
-use crate::replica::corruption;
 use crate::replica::hints::HintKey;
+use crate::replica::sums::LeafChange;
+use crate::replica::trees::Shape;
 use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS, cost};
+use crate::replica::{Replica, corruption};
 
 /// The records of all generations of one bucket before a certain one.
 #[derive(Debug)]
@@ -44,7 +46,13 @@ impl BucketPurgeJob {
         }
     }
 
-    /// What to delete next: some records, or at the end the row that requested the purge.
+    /// How many partitions are left to purge.
+    pub(crate) fn partitions_left(&self) -> usize {
+        self.rest.len()
+    }
+
+    /// What to delete next: some records, or at the end the row that requested the purge. Adds the
+    /// storage keys of these records to `deleted`, each with its shape if it can be read.
     ///
     /// # Errors
     /// If corrupt data cannot be skipped. The purge is tried again after the next start.
@@ -53,6 +61,7 @@ impl BucketPurgeJob {
         storage: &dyn Storage,
         sets: &[ReplicaSetId],
         units: usize,
+        deleted: &mut Vec<(Bytes, Option<Shape>)>,
     ) -> Result<Slice, StorageError> {
         let mut batch = Batch::new();
         let mut hints = Vec::new();
@@ -69,6 +78,8 @@ impl BucketPurgeJob {
             let mut last = None;
             let visited = storage.visit(Family::Records, &from, Some(&to), &mut |key, record| {
                 delete_record(key, record, sets, &mut batch);
+                let shape = Record::decode(&Bytes::copy_from_slice(record)).ok();
+                deleted.push((Bytes::copy_from_slice(key), shape.as_ref().map(Shape::of)));
                 units = units.saturating_sub(REMOVAL_UNITS + cost(record));
                 if units > 0 {
                     return ControlFlow::Continue(());
@@ -83,6 +94,7 @@ impl BucketPurgeJob {
             // A record that cannot be read is deleted too, because no replica needs it any more.
             if let Some((key, next)) = corruption::skip_corrupt(visited, &from)? {
                 delete_record(&key, &[], sets, &mut batch);
+                deleted.push((key, None));
                 last = Some(next);
             }
             if last.is_none() {
@@ -121,6 +133,39 @@ impl BucketPurgeJob {
         }
         batch.delete(Family::Meta, keys::bucket_purge(self.before));
         Ok(Slice::Last(batch, hints))
+    }
+}
+
+impl<W> Replica<W> {
+    /// Removes the leaf of a purged record from the sums in memory. Call this before the commit
+    /// that deletes it. `sets` are the replica sets to which it may have belonged.
+    pub(crate) fn note_purged(&mut self, sets: &[ReplicaSetId], at: &[u8], shape: Option<&Shape>) {
+        let Some((partition, bucket, key)) = keys::of_record(at) else {
+            return;
+        };
+        let vnodes = sets.iter().map(|set| VnodeId {
+            partition,
+            set: *set,
+        });
+        let may_have_leaves = |id: &VnodeId| {
+            self.vnodes.contains_key(id) && self.sums(*id).is_none_or(|sums| !sums.tree.is_empty())
+        };
+        let vnodes: Vec<VnodeId> = vnodes.filter(may_have_leaves).collect();
+        for id in vnodes.iter().copied() {
+            // Leaves are in the order of hashes. Read one only if the record does not tell enough.
+            let digest = match shape.filter(|_| vnodes.len() == 1) {
+                Some(shape) => Ok(shape.digest()),
+                None => self.leaf_of(id, bucket, key),
+            };
+            let Ok(digest) = digest else {
+                self.vnode_state(id).sums.reload(id);
+                continue;
+            };
+            let change = LeafChange::new(bucket, key, digest, None);
+            let row = keys::leaf(id, change.position, bucket, key);
+            self.vnode_state(id).sums.follow(&row, &change);
+            self.note_for_scrub((id, bucket, key), digest, None);
+        }
     }
 }
 

@@ -40,12 +40,12 @@ impl RootsJob {
             // This also fails if the vnode's dot clock is corrupt. Such a vnode has no root to
             // return.
             let readable = vnode.filter(|vnode| replica.vnode(*vnode).is_ok());
-            let is_loaded = readable.is_some_and(|vnode| replica.has_tree(vnode));
+            let is_loaded = readable.is_some_and(|vnode| replica.sums(vnode).is_some());
             let Some(vnode) = readable.filter(|_| is_loaded || now < self.load_until) else {
                 self.roots.push(None);
                 continue;
             };
-            match replica.load_tree(vnode, units) {
+            match replica.load_root(vnode, units) {
                 Ok(root) => self.roots.extend(root.map(|sum| Some(sum.0))),
                 Err(_) => self.roots.push(None),
             }

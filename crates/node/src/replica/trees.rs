@@ -3,15 +3,14 @@
 //!
 //! Each record with a live value has a leaf. It is stored as a small entry, sorted by the position
 //! of the key. The entry contains the digest of the record's live dots and their deadlines, and is
-//! written in one batch with the record. The sums above the leaves are kept in memory. They are
-//! computed from the entries when they are first needed. That reads some dozens of bytes for each
-//! key, regardless of the size of its value. Tombstones are not part of the tree (rule R14).
+//! written in one batch with the record. The sums above the leaves are kept in memory (`sums`).
+//! Tombstones are not part of the tree (rule R14).
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{Digest, Record, Sibling};
-use quorate_merkle::{Adder, Range, Sum, Tree, leaf, position};
+use quorate_merkle::{Adder, Range, Sum, leaf, position};
 use quorate_protocol::{
     BucketId, KeyDigest, MaintenanceReply, Part, PartsRequest, RANGE_KEYS_MAX, RANGES_MAX, Refusal,
     ReplicaReply, RootRequest, VnodeId,
@@ -19,21 +18,10 @@ use quorate_protocol::{
 use quorate_storage::{Batch, Family, StorageError};
 
 use crate::keys;
-use crate::replica::counts::KeyCount;
 use crate::replica::expiry::deadlines;
+use crate::replica::sums::{LeafChange, Sums};
 use crate::replica::units::{SEEK_UNITS, refused};
-use crate::replica::{Replica, counts, unreadable};
-
-/// The Merkle tree of a vnode, or the part of it that has been read.
-#[derive(Debug, Default)]
-pub(crate) struct LoadingTree {
-    tree: Tree,
-    /// How many of its entries count as keys. See `counts`.
-    keys: u64,
-    /// Where to continue reading. `None` once the whole tree is read. A write before this position
-    /// updates the tree at once. A write after it is read later.
-    rest: Option<Vec<u8>>,
-}
+use crate::replica::{Replica, unreadable};
 
 /// The properties of a record that determine its entries in the other families.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -102,6 +90,7 @@ impl<W> Replica<W> {
         }
         if before.digest != after.digest {
             self.put_leaf(id, bucket, key, before.digest, after.digest, batch);
+            self.note_for_scrub((id, bucket, key), before.digest, after.digest);
             if let Some(dots) = self.dots_mut(id) {
                 dots.note_change();
             }
@@ -167,7 +156,7 @@ impl<W> Replica<W> {
     }
 
     /// The entry of a key in the tree, if there is one. A corrupt entry counts as missing. Then the
-    /// tree in memory is dropped and loaded again, because its sums may be wrong.
+    /// sums in memory are computed again, because they may be wrong.
     pub(crate) fn leaf_of(
         &mut self,
         id: VnodeId,
@@ -177,7 +166,7 @@ impl<W> Replica<W> {
         let row = keys::leaf(id, position(&bucket.0, key), bucket, key);
         let stored = match self.storage.get(Family::Trees, &row) {
             Err(StorageError::Corrupt { .. }) => {
-                self.vnode_state(id).reload_tree();
+                self.vnode_state(id).sums.reload(id);
                 None
             }
             stored => stored.map_err(|e| unreadable(&e))?,
@@ -228,107 +217,32 @@ impl<W> Replica<W> {
         after: Option<Digest>,
         batch: &mut Batch,
     ) {
-        let at = position(&bucket.0, key);
-        let row = keys::leaf(id, at, bucket, key);
-        let (was, is) = (before.is_some(), after.is_some());
-        let weight = self.weights.of(bucket);
-        let vnode = self.vnodes.entry(id).or_default();
-        if let Some(keys) = &mut vnode.keys.count {
-            counts::change(keys, weight, was, is);
-        }
-        if let Some(loading) = &mut vnode.tree
-            && loading.rest.as_ref().is_none_or(|rest| row < *rest)
-        {
-            if let Some(Digest(digest)) = before {
-                loading.tree.remove(at, leaf(at, &digest));
-            }
-            if let Some(Digest(digest)) = after {
-                loading.tree.add(at, leaf(at, &digest));
-            }
-            counts::change(&mut loading.keys, weight, was, is);
-        }
+        let change = LeafChange::new(bucket, key, before, after);
+        let row = keys::leaf(id, change.position, bucket, key);
+        self.vnode_state(id).sums.follow(&row, &change);
         match after {
             Some(Digest(digest)) => batch.put(Family::Trees, row, digest.to_vec()),
             None => batch.delete(Family::Trees, row),
         }
     }
 
-    /// The Merkle tree of a vnode, if the whole tree is in memory.
-    fn tree(&self, id: VnodeId) -> Option<&Tree> {
-        let loading = self.vnodes.get(&id)?.tree.as_ref();
-        loading.filter(|l| l.rest.is_none()).map(|l| &l.tree)
-    }
-
-    /// Whether the number of keys of a vnode is known.
-    pub(crate) fn has_counted(&self, id: VnodeId) -> bool {
-        self.vnodes
-            .get(&id)
-            .is_some_and(|vnode| vnode.keys.is_known())
-    }
-
-    /// Whether the whole tree is in memory.
-    pub(crate) fn has_tree(&self, id: VnodeId) -> bool {
-        self.tree(id).is_some()
-    }
-
-    /// Loads the next part of a tree. Returns the root sum once the tree is complete.
-    pub(crate) fn load_tree(
+    /// Tells a scrub of the vnode that the live values of a record have changed.
+    pub(crate) fn note_for_scrub(
         &mut self,
-        id: VnodeId,
-        units: usize,
-    ) -> Result<Option<Sum>, StorageError> {
-        let vnode = self.vnodes.entry(id).or_default();
-        let loading = vnode.tree.get_or_insert_with(|| LoadingTree {
-            tree: Tree::new(),
-            keys: 0,
-            rest: Some(keys::vnode_prefix(id)),
-        });
-        let Some(from) = loading.rest.take() else {
-            return Ok(Some(loading.tree.root()));
-        };
-        let end = keys::end_of(&keys::vnode_prefix(id));
-        let mut units = units.max(1);
-        let mut rest = None;
-        let visited =
-            self.storage
-                .visit(Family::Trees, &from, end.as_deref(), &mut |row, digest| {
-                    if units == 0 {
-                        rest = Some(row.to_vec());
-                        return ControlFlow::Break(());
-                    }
-                    units -= 1;
-                    if let (Some((at, bucket, _)), Ok(digest)) =
-                        (keys::of_leaf(row), digest.try_into())
-                    {
-                        loading.keys += self.weights.of(bucket);
-                        loading.tree.add(at, leaf(at, digest));
-                    }
-                    ControlFlow::Continue(())
-                });
-        if let Err(error) = visited {
-            // It is unknown which entries were already added. So drop the tree, and start again
-            // with the next call.
-            vnode.tree = None;
-            return match self.repair_leaf(id, &error) {
-                true => Ok(None),
-                false => Err(error),
-            };
+        (id, bucket, key): (VnodeId, BucketId, &[u8]),
+        before: Option<Digest>,
+        after: Option<Digest>,
+    ) {
+        if let Some(sums) = &mut self.vnode_state(id).record_sums {
+            let change = LeafChange::new(bucket, key, before, after);
+            sums.follow(&keys::record(id, bucket, key), &change);
         }
-        loading.rest = rest;
-        if loading.rest.is_some() {
-            return Ok(None);
-        }
-        vnode.keys = KeyCount {
-            count: Some(loading.keys),
-            is_outdated: false,
-        };
-        Ok(Some(loading.tree.root()))
     }
 
     /// Returns the root sum of a vnode once its tree is loaded. If the sender asked for the dots
     /// that the vnode has seen, the reply contains them as of the same moment.
     pub(crate) fn root(&mut self, asked: &RootRequest, units: usize) -> Option<ReplicaReply> {
-        let sum = match self.load_tree(asked.vnode, units) {
+        let sum = match self.load_root(asked.vnode, units) {
             Ok(None) => return None,
             Ok(Some(sum)) => sum,
             Err(error) => return Some(refused(unreadable(&error))),
@@ -341,10 +255,21 @@ impl<W> Replica<W> {
         Some(ReplicaReply::Maintenance(Box::new(root)))
     }
 
-    /// The sums of the root's parts, if the tree is in memory and has too many keys to list.
-    fn top(&self, id: VnodeId) -> Option<Vec<(u8, u128)>> {
-        let tree = self.tree(id)?;
-        (tree.count() > RANGE_KEYS_MAX as u64).then(|| to_wire(tree.children()))
+    /// The sums of a range's parts, if they are in memory and it has too many keys to list.
+    fn sums_in_memory(&self, id: VnodeId, range: Range) -> Option<Vec<(u8, u128)>> {
+        let (keys, sums) = self.sums(id)?.tree.sums_in(range)?;
+        (keys > RANGE_KEYS_MAX as u64).then(|| to_wire(sums))
+    }
+
+    /// An estimate of the leaves that a replica of this vnode reads for the parts of a range.
+    pub(crate) fn leaves_to_read(&self, id: VnodeId, range: Range) -> u64 {
+        match self.sums(id) {
+            Some(Sums { tree, .. }) if tree.sums_in(range).is_none() => {
+                let bits = 8 * u32::from(range.depth());
+                tree.count().checked_shr(bits).unwrap_or(0)
+            }
+            _ => 0,
+        }
     }
 }
 
@@ -409,19 +334,14 @@ impl PartsJob {
                 let parts = MaintenanceReply::Parts(std::mem::take(&mut self.done));
                 return Some(ReplicaReply::Maintenance(Box::new(parts)));
             };
-            if range == Range::ALL
-                && let Some(sums) = replica.top(self.vnode)
-            {
+            units -= SEEK_UNITS;
+            if let Some(sums) = replica.sums_in_memory(self.vnode, range) {
+                (self.from, self.found) = (None, Found::Keys(Vec::new()));
                 self.finish(Part::Sums(sums));
                 continue;
             }
-            units -= SEEK_UNITS;
-            let from = self.from.take();
-            let from = from.unwrap_or_else(|| keys::leaves_from(self.vnode, range.first()));
-            let to = match range.last().checked_add(1) {
-                Some(next) => Some(keys::leaves_from(self.vnode, next)),
-                None => keys::end_of(&keys::vnode_prefix(self.vnode)),
-            };
+            let (first, to) = keys::leaves_in(self.vnode, range);
+            let from = self.from.take().unwrap_or(first);
             let (found, mut rest) = (&mut self.found, None);
             let visited =
                 replica

@@ -2,11 +2,10 @@
 
 use quorate_causal::DotSet;
 
-use crate::replica::counts::KeyCount;
 use crate::replica::dots::VnodeDots;
 use crate::replica::residual_tombstones::ResidualTombstones;
 use crate::replica::sizes::PartitionSize;
-use crate::replica::trees::LoadingTree;
+use crate::replica::sums::{RunningSums, VnodeSums};
 
 /// Everything that a replica has in memory about one vnode. Two lists of work are in [`Replica`],
 /// because background jobs look at them after every input: the vnodes with tombstones, and the
@@ -18,9 +17,10 @@ pub(crate) struct Vnode {
     pub(crate) dots: LoadedDots,
     /// Whether the vnode may lack data (see `context::completeness`).
     pub(crate) is_incomplete: bool,
-    /// The Merkle tree, if it is in memory or is being loaded.
-    pub(crate) tree: Option<LoadingTree>,
-    pub(crate) keys: KeyCount,
+    /// The sums of the Merkle tree.
+    pub(crate) sums: VnodeSums,
+    /// While the vnode is scrubbed: the sums that the leaves should have, from the records.
+    pub(crate) record_sums: Option<RunningSums>,
     /// The size of the vnode, if it was scrubbed since the start.
     pub(crate) size: Option<PartitionSize>,
     pub(crate) residual: ResidualTombstones,
@@ -65,17 +65,5 @@ impl Vnode {
     /// Whether the vnode has all the data that it should have, and its clock can be read.
     pub(crate) fn is_complete(&self) -> bool {
         !self.is_incomplete && !matches!(self.dots, LoadedDots::Unreadable { .. })
-    }
-
-    /// Removes the Merkle tree and the number of keys, because the entries may have changed.
-    pub(crate) fn forget_tree(&mut self) {
-        self.tree = None;
-        self.keys = KeyCount::default();
-    }
-
-    /// Removes the Merkle tree, because an entry may be lost or wrong. The keys are counted again.
-    pub(crate) fn reload_tree(&mut self) {
-        self.tree = None;
-        self.keys.is_outdated = true;
     }
 }

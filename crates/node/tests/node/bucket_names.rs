@@ -10,7 +10,7 @@ use crate::typed::ask;
 
 const OWN: &str = "quorate.cluster";
 
-fn bucket(name: &str, action: BucketAction) -> Request {
+pub(crate) fn bucket(name: &str, action: BucketAction) -> Request {
     Request::Bucket(BucketRequest {
         bucket: name.to_owned(),
         action,

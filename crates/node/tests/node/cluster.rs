@@ -68,6 +68,8 @@ pub(crate) struct Cluster {
     /// The maximum number of bytes of stored values that a node has read while it handled one
     /// input.
     pub(crate) read_bytes_max: u64,
+    /// The same for the bytes that it has committed.
+    pub(crate) committed_bytes_max: u64,
     /// The levels that each node knows, from its next start on.
     pub(crate) levels: Vec<Levels>,
     /// Nodes that are disconnected from all others. Messages from and to them are lost.
@@ -177,6 +179,7 @@ impl Cluster {
             starts: vec![0; regions.len()],
             failed: vec![false; regions.len()],
             read_bytes_max: 0,
+            committed_bytes_max: 0,
             levels: vec![levels; regions.len()],
             disconnected: BTreeSet::new(),
             names: Names::new(),
@@ -253,9 +256,12 @@ impl Cluster {
         let mut out = Vec::new();
         let now = self.now;
         let before = self.disks[at].read_bytes();
+        let committed_before = self.disks[at].committed_bytes();
         self.nodes[at].handle(now, input, &mut out);
         let read_bytes = self.disks[at].read_bytes() - before;
         self.read_bytes_max = self.read_bytes_max.max(read_bytes);
+        let committed_bytes = self.disks[at].committed_bytes() - committed_before;
+        self.committed_bytes_max = self.committed_bytes_max.max(committed_bytes);
         for output in out {
             match output {
                 // Nodes synchronise their bucket tables whenever they connect. Few tests need that.
@@ -443,6 +449,22 @@ impl Cluster {
         self.disks[at].crash(0);
         self.failed[at] = false;
         self.nodes[at] = self.open_as(at, true);
+    }
+
+    /// A node stops as planned, and starts again without connections.
+    pub(crate) fn stop_and_start(&mut self, at: usize) {
+        self.note(format!("n{at} stops, and starts again"));
+        let storage = self.nodes.remove(at).into_storage();
+        storage.close_with(&mut || ()).expect("the disk works");
+        let node = self.open(at);
+        self.nodes.insert(at, node);
+    }
+
+    /// A node starts on an empty disk, without connections.
+    pub(crate) fn replace_disk(&mut self, at: usize) {
+        self.note(format!("n{at} starts on an empty disk"));
+        self.disks[at] = new_disk();
+        self.start(at);
     }
 
     // ---- State ----

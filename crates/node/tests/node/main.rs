@@ -52,6 +52,7 @@ mod regions;
 mod relay;
 mod restore;
 mod rollback;
+mod scale;
 mod scenarios;
 mod sessions;
 mod slices;

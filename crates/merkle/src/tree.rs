@@ -1,0 +1,207 @@
+//! The sums that stay in memory.
+
+use crate::{Range, Sum};
+
+/// The sums of the 256 parts of the whole range, and the number of keys in each. A part with many
+/// keys may also have the sums of its own 256 parts: it is *detailed*. All deeper sums are computed
+/// from the keys when they are requested. So a tree takes 8 KiB, and 4 KiB for each detailed part.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Tree {
+    parts: Vec<Part>,
+    /// Whether a part becomes detailed with its first key.
+    adds_details: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+struct Part {
+    sum: Sum,
+    count: u32,
+    details: Option<Box<[Sum; 256]>>,
+}
+
+impl Default for Tree {
+    fn default() -> Self {
+        Tree::new()
+    }
+}
+
+impl Tree {
+    /// A tree without keys. None of its parts will be detailed.
+    #[must_use]
+    pub fn new() -> Tree {
+        Tree {
+            parts: vec![Part::default(); 256],
+            adds_details: false,
+        }
+    }
+
+    /// A tree without keys, whose parts will all be detailed until [`Tree::drop_details`].
+    #[must_use]
+    pub fn detailed() -> Tree {
+        Tree {
+            adds_details: true,
+            ..Tree::new()
+        }
+    }
+
+    /// Keeps the details only of the parts that have at least `keys_min` keys.
+    pub fn drop_details(&mut self, keys_min: usize) {
+        self.adds_details = false;
+        for part in &mut self.parts {
+            if (part.count as usize) < keys_min {
+                part.details = None;
+            }
+        }
+    }
+
+    /// The greatest number of keys in a part that is not detailed.
+    #[must_use]
+    pub fn most_keys_without_details(&self) -> usize {
+        let plain = self.parts.iter().filter(|part| part.details.is_none());
+        plain.map(|part| part.count as usize).max().unwrap_or(0)
+    }
+
+    /// Adds the leaf of a key.
+    pub fn add(&mut self, position: u64, leaf: Sum) {
+        let part = &mut self.parts[usize::from(Range::ALL.part(position))];
+        if self.adds_details && *part == Part::default() {
+            part.details = Some(Box::new([Sum::default(); 256]));
+        }
+        part.count = part.count.saturating_add(1);
+        part.change(position, |sum| sum.plus(leaf));
+    }
+
+    /// Removes the leaf of a key.
+    pub fn remove(&mut self, position: u64, leaf: Sum) {
+        let part = &mut self.parts[usize::from(Range::ALL.part(position))];
+        part.count = part.count.saturating_sub(1);
+        part.change(position, |sum| sum.minus(leaf));
+    }
+
+    /// The sum of everything.
+    #[must_use]
+    pub fn root(&self) -> Sum {
+        let sums = self.parts.iter().map(|part| part.sum);
+        sums.fold(Sum::default(), Sum::plus)
+    }
+
+    /// The number of keys.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.parts.iter().map(|part| u64::from(part.count)).sum()
+    }
+
+    /// Whether there are no keys.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.parts.iter().all(|part| part.count == 0)
+    }
+
+    /// The sums of the parts that have keys, in ascending order.
+    #[must_use]
+    pub fn children(&self) -> Vec<(u8, Sum)> {
+        with_keys(self.parts.iter().map(|part| part.sum))
+    }
+
+    /// The number of keys in a range, and the sums of its parts that have keys. `None` if the tree
+    /// does not have these sums.
+    #[must_use]
+    pub fn sums_in(&self, range: Range) -> Option<(u64, Vec<(u8, Sum)>)> {
+        let part = &self.parts[usize::from(Range::ALL.part(range.first()))];
+        match (range.depth(), &part.details) {
+            (0, _) => Some((self.count(), self.children())),
+            (1, Some(sums)) => Some((u64::from(part.count), with_keys(sums.iter().copied()))),
+            _ => None,
+        }
+    }
+
+    /// Encodes the tree. For each part that has keys: its number, its count, its sum, whether it is
+    /// detailed, and its details. All numbers are big-endian.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        let parts = (0..=255u8).zip(&self.parts);
+        for (number, part) in parts.filter(|(_, part)| **part != Part::default()) {
+            out.push(number);
+            out.extend(part.count.to_be_bytes());
+            out.extend(part.sum.0.to_be_bytes());
+            out.push(u8::from(part.details.is_some()));
+            let details = part.details.iter().flat_map(|sums| sums.iter());
+            out.extend(details.flat_map(|sum| sum.0.to_be_bytes()));
+        }
+        out
+    }
+
+    /// Decodes a tree. `None` if the bytes are truncated.
+    #[must_use]
+    pub fn decode(mut bytes: &[u8]) -> Option<Tree> {
+        let mut tree = Tree::new();
+        while let Some([number]) = take(&mut bytes) {
+            let part = &mut tree.parts[usize::from(number)];
+            part.count = u32::from_be_bytes(take(&mut bytes)?);
+            part.sum = Sum(u128::from_be_bytes(take(&mut bytes)?));
+            if take(&mut bytes)? != [0] {
+                let details = part.details.insert(Box::new([Sum::default(); 256]));
+                for sum in details.iter_mut() {
+                    *sum = Sum(u128::from_be_bytes(take(&mut bytes)?));
+                }
+            }
+        }
+        Some(tree)
+    }
+}
+
+impl Part {
+    fn change(&mut self, position: u64, change: impl Fn(Sum) -> Sum) {
+        self.sum = change(self.sum);
+        if let Some(details) = &mut self.details {
+            let own = Range::ALL.child(Range::ALL.part(position));
+            let sum = &mut details[usize::from(own.part(position))];
+            *sum = change(*sum);
+        }
+    }
+}
+
+/// Numbers the sums of 256 parts, and leaves out the empty parts.
+fn with_keys(sums: impl Iterator<Item = Sum>) -> Vec<(u8, Sum)> {
+    let all = (0..=255u8).zip(sums);
+    all.filter(|(_, sum)| *sum != Sum::default()).collect()
+}
+
+/// Removes the first `N` bytes, and returns them.
+fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+    let (first, rest) = bytes.split_first_chunk()?;
+    *bytes = rest;
+    Some(*first)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Adder, leaf};
+
+    #[test]
+    fn large_parts_keep_their_details_through_changes_and_encoding() {
+        let large = Range::ALL.child(7);
+        let in_large = (0..200).map(|i| large.first() + (i << 47));
+        let mut tree = Tree::detailed();
+        for at in in_large.clone().chain([1, 2]) {
+            tree.add(at, leaf(at, &[1; 16]));
+        }
+        tree.drop_details(100);
+        assert_eq!(tree.most_keys_without_details(), 2);
+        assert_eq!(tree.sums_in(Range::ALL.child(0)), None);
+
+        let mut adder = Adder::new(large);
+        for at in in_large {
+            tree.remove(at, leaf(at, &[1; 16]));
+            tree.add(at, leaf(at, &[2; 16]));
+            adder.add(at, leaf(at, &[2; 16]));
+        }
+        assert_eq!(tree.sums_in(large), Some((200, adder.finish())));
+
+        let encoded = tree.encode();
+        assert_eq!(Tree::decode(&encoded), Some(tree));
+        assert_eq!(Tree::decode(&encoded[..encoded.len() - 1]), None);
+    }
+}

@@ -1,0 +1,330 @@
+//! The scrub: compares Merkle trees with their records. It finds records that were lost silently
+//! (rule R18). One vnode is scrubbed at a time, at the rate of `background_bytes_per_second`.
+//!
+//! The scrub reads the records in the order of the disk, and adds up the leaves that they should
+//! have. Then it adds up the stored leaves. Both sums follow the writes that happen meanwhile. Only
+//! where the sums differ does it look up the record of each leaf:
+//!
+//! - If the record is missing or unreadable, the key is marked as corrupt. The other replicas then
+//!   provide the data for its repair.
+//! - If the leaf does not match the record, or cannot be read, it is written again.
+
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_causal::Record;
+use quorate_merkle::Range;
+use quorate_protocol::{KeyRecord, Refusal, VnodeId};
+use quorate_storage::Family;
+use rand::Rng as _;
+
+use crate::api::Event;
+use crate::context::NodeContext;
+use crate::context::jobs::Job;
+use crate::keys;
+use crate::keys::KeyAt;
+use crate::replica::disk_order::read_page;
+use crate::replica::sizes::PartitionSize;
+use crate::replica::sums::{LeafChange, RunningSums, Sums};
+use crate::replica::trees::Shape;
+use crate::replica::units::{SEEK_UNITS, cost_of, value_bytes};
+use crate::time::Time;
+
+/// Reading a record for the scrub costs this many times as much as listing it, because the record
+/// is decoded and hashed.
+const RECORD_FACTOR: usize = 2;
+/// The bytes that reading a leaf counts for.
+const LEAF_BYTES: usize = 64;
+/// The bytes that looking up a record counts for: one block of the disk.
+const LOOKUP_BYTES: usize = 4096;
+/// How long the scrub waits while it cannot work.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// The state of the scrub.
+#[derive(Debug, Default)]
+pub(crate) struct Scrub {
+    /// When the next vnode is due.
+    vnode_at: Time,
+    /// The vnode that was begun last.
+    last: Option<VnodeId>,
+    under_way: Option<Pass>,
+}
+
+/// The scrub of one vnode.
+#[derive(Debug)]
+struct Pass {
+    vnode: VnodeId,
+    step: Step,
+    /// When the next slice is due. `None` while it waits in the queue of jobs.
+    slice_at: Option<Time>,
+    /// The size of the records so far.
+    size: PartitionSize,
+    /// Whether some data could not be read, so that the sums say nothing.
+    has_gap: bool,
+}
+
+#[derive(Debug)]
+enum Step {
+    /// Adds up the records. The vnode has the sums and the position.
+    Records,
+    /// Adds up the leaves.
+    Leaves,
+    /// Looks up the records of the leaves in these ranges, beginning with the last range. `from` is
+    /// the row at which to continue in it.
+    Lookups {
+        ranges: Vec<Range>,
+        from: Option<Vec<u8>>,
+    },
+}
+
+/// What a slice has done.
+enum Sliced {
+    /// It has read this many bytes.
+    Read(usize),
+    /// The scrub cannot work at the moment.
+    Blocked,
+    Finished,
+}
+
+impl Scrub {
+    /// When [`Scrub::on_due`] has something to do.
+    pub(crate) fn due_at(&self) -> Option<Time> {
+        match &self.under_way {
+            Some(pass) => pass.slice_at,
+            None => Some(self.vnode_at),
+        }
+    }
+
+    /// Begins with the next vnode, or queues the next slice, if it is time.
+    pub(crate) fn on_due(&mut self, cx: &mut NodeContext) {
+        if self.due_at().is_none_or(|at| at > cx.now) {
+            return;
+        }
+        if self.under_way.is_none() {
+            self.begin(cx);
+        }
+        if let Some(pass) = &mut self.under_way {
+            pass.slice_at = None;
+            let _ = cx.add_job(None, Time(u64::MAX), Job::Scrub);
+        }
+    }
+
+    fn begin(&mut self, cx: &mut NodeContext) {
+        let own = cx.own_vnodes();
+        let share = cx.config.limits.scrub_interval.as_micros() as u64 / own.len().max(1) as u64;
+        let random = cx.rng.random_range(0..=share);
+        let is_first = self.vnode_at == Time::default();
+        self.vnode_at = cx.now.after(Duration::from_micros(share / 2 + random));
+        if is_first {
+            // The node has enough to do after its start. Later, begin at any vnode, so that all
+            // vnodes are scrubbed even if the node restarts often.
+            self.last = own.get(random as usize % own.len().max(1)).copied();
+            return;
+        }
+        let after = own.iter().find(|vnode| Some(**vnode) > self.last);
+        let Some(vnode) = after.or(own.first()).copied() else {
+            return;
+        };
+        self.last = Some(vnode);
+        cx.replica.vnode_state(vnode).record_sums = Some(RunningSums {
+            sums: Sums::default(),
+            next: Some(keys::records_in(vnode.partition)),
+        });
+        self.under_way = Some(Pass {
+            vnode,
+            step: Step::Records,
+            slice_at: None,
+            size: PartitionSize::default(),
+            has_gap: false,
+        });
+    }
+
+    /// Does one slice. Calls `visit` for each record that it reads in the order of the disk.
+    pub(crate) fn slice(
+        &mut self,
+        cx: &mut NodeContext,
+        visit: impl FnMut(&mut NodeContext, &KeyAt, &Record),
+    ) {
+        let Some(mut pass) = self.under_way.take() else {
+            return;
+        };
+        let vnode = pass.vnode;
+        // The node may have given up the vnode since, and may even have got it back.
+        let Some(state) = cx.replica.vnodes.get(&vnode) else {
+            return;
+        };
+        let goes_on = state.record_sums.is_some() && cx.is_replica(vnode);
+        // A corrupt dot clock must be rebuilt first.
+        if !goes_on || cx.replica.vnode(vnode).is_err() {
+            cx.replica.vnode_state(vnode).record_sums = None;
+            return;
+        }
+        let sliced = match &pass.step {
+            // The leaves of a dropped bucket stay until they are purged, and the sums would differ.
+            _ if cx.jobs.is_purging() => Sliced::Blocked,
+            Step::Records => pass.add_records(cx, visit),
+            Step::Leaves => pass.add_leaves(cx),
+            Step::Lookups { .. } => pass.look_up(cx),
+        };
+        let pause = match sliced {
+            Sliced::Read(bytes) => {
+                let rate = cx.config.limits.background_bytes_per_second.max(1);
+                Duration::from_micros(bytes as u64 * 1_000_000 / rate)
+            }
+            Sliced::Blocked => RETRY_AFTER,
+            Sliced::Finished => {
+                let state = cx.replica.vnode_state(vnode);
+                state.record_sums = None;
+                state.size = Some(pass.size.summary());
+                return cx.emit(Event::VnodeScrubbed);
+            }
+        };
+        pass.slice_at = Some(cx.now.after(pause));
+        self.under_way = Some(pass);
+    }
+}
+
+impl Pass {
+    fn add_records(
+        &mut self,
+        cx: &mut NodeContext,
+        mut visit: impl FnMut(&mut NodeContext, &KeyAt, &Record),
+    ) -> Sliced {
+        let vnode = self.vnode;
+        let running = cx.replica.vnode_state(vnode).record_sums.as_ref();
+        let from = running.and_then(|running| running.next.clone());
+        let page = read_page(
+            cx.replica.storage(),
+            (vnode.partition, &from.unwrap_or_default()),
+            cx.config.limits.slice_units / RECORD_FACTOR,
+            |bucket| cx.buckets.set_of(bucket) == Some(vnode.set),
+        );
+        let Ok(page) = page else {
+            return Sliced::Blocked;
+        };
+        let mut leaves = Vec::with_capacity(page.records.len());
+        for KeyRecord {
+            bucket,
+            key,
+            record,
+        } in page.records
+        {
+            let Ok(record) = Record::decode(&record) else {
+                cx.replica.mark_corrupt(vnode, bucket, &key);
+                continue;
+            };
+            let digest = Shape::of(&record).digest();
+            if digest.is_some() {
+                leaves.push(LeafChange::new(bucket, &key, None, digest));
+                let bytes = (key.len() + value_bytes(&record)) as u64;
+                let group = cx.buckets.group_in(bucket, &key);
+                self.size.add(bucket, group, bytes);
+                visit(cx, &(vnode, bucket, key), &record);
+            }
+        }
+        self.has_gap |= page.has_gap;
+        let state = cx.replica.vnode_state(vnode);
+        if page.next.is_none() {
+            state.sums.reload(vnode);
+            self.step = Step::Leaves;
+        }
+        if let Some(running) = &mut state.record_sums {
+            leaves.iter().for_each(|leaf| running.sums.apply(leaf));
+            running.next = page.next;
+        }
+        Sliced::Read(page.bytes)
+    }
+
+    fn add_leaves(&mut self, cx: &mut NodeContext) -> Sliced {
+        let units = cx.config.limits.slice_units;
+        match cx.replica.load_sums(self.vnode, units) {
+            Ok(true) => return Sliced::Read(units * LEAF_BYTES),
+            Ok(false) => {}
+            Err(error) if error.is_transient() => return Sliced::Blocked,
+            Err(_) => self.has_gap = true,
+        }
+        let state = cx.replica.vnode_state(self.vnode);
+        let ranges = match (state.sums.current(), &state.record_sums) {
+            (Some(leaves), Some(records)) if !self.has_gap => {
+                Range::ALL.differing(&leaves.tree.children(), &records.sums.tree.children())
+            }
+            _ => vec![Range::ALL],
+        };
+        if ranges.is_empty() {
+            return Sliced::Finished;
+        }
+        self.step = Step::Lookups { ranges, from: None };
+        Sliced::Read(0)
+    }
+
+    fn look_up(&mut self, cx: &mut NodeContext) -> Sliced {
+        let vnode = self.vnode;
+        let Step::Lookups { ranges, from } = &mut self.step else {
+            return Sliced::Finished;
+        };
+        let Some(range) = ranges.last().copied() else {
+            return Sliced::Finished;
+        };
+        let (first, end) = keys::leaves_in(vnode, range);
+        let first = from.clone().unwrap_or(first);
+        let mut units = cx.config.limits.slice_units.max(1);
+        let (mut rows, rows_max) = (Vec::new(), units.div_ceil(SEEK_UNITS));
+        let storage = cx.replica.storage();
+        let visited = storage.visit(Family::Trees, &first, end.as_deref(), &mut |row, _| {
+            rows.push(Bytes::copy_from_slice(row));
+            match rows.len() < rows_max {
+                true => ControlFlow::Continue(()),
+                false => ControlFlow::Break(()),
+            }
+        });
+        let mut bytes = 0;
+        for row in &rows {
+            let Ok(cost) = check_leaf(cx, vnode, row) else {
+                return Sliced::Blocked;
+            };
+            *from = Some([row, &[0][..]].concat());
+            bytes += LOOKUP_BYTES * cost;
+            units = units.saturating_sub(SEEK_UNITS - 1 + cost);
+            if units == 0 {
+                return Sliced::Read(bytes);
+            }
+        }
+        match visited {
+            Err(error) if error.is_transient() => return Sliced::Blocked,
+            Err(error) if cx.replica.repair_leaf(vnode, &error) => {}
+            _ => {
+                ranges.pop();
+                *from = None;
+            }
+        }
+        Sliced::Read(bytes)
+    }
+}
+
+/// Compares the leaf in this row with its record. Returns the cost in units.
+///
+/// # Errors
+/// A refusal, if the disk cannot be read at the moment.
+fn check_leaf(cx: &mut NodeContext, vnode: VnodeId, row: &Bytes) -> Result<usize, Refusal> {
+    let Some((_, bucket, key)) = keys::of_leaf(row) else {
+        return Ok(1);
+    };
+    if cx.replica.is_corrupt(vnode, bucket, key)? {
+        return Ok(1);
+    }
+    match cx.replica.load_record(vnode, bucket, key) {
+        // The leaf says that the record has live values, so they were lost.
+        Ok(record) if record.live().is_empty() => {
+            cx.replica.mark_corrupt(vnode, bucket, &row.slice_ref(key));
+            Ok(1)
+        }
+        Ok(record) => {
+            cx.replica.correct_leaf(vnode, bucket, key, &record)?;
+            Ok(cost_of(&record))
+        }
+        // `load_record` has marked the key as corrupt.
+        Err(Refusal::Corrupt(_)) => Ok(1),
+        Err(refusal) => Err(refusal),
+    }
+}

@@ -1,0 +1,83 @@
+//! Reads the records of a vnode in the order of the disk. On a large node, this is many times
+//! faster than reading them in the order of their leaves.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use quorate_protocol::{BucketId, KeyRecord};
+use quorate_ring::Partition;
+use quorate_storage::{Family, Storage, StorageError};
+
+use crate::keys;
+use crate::replica::corruption;
+use crate::replica::units::{SEEK_UNITS, cost};
+
+/// A page ends when its records have this many bytes. A single record may be larger.
+pub(crate) const PAGE_BYTES_MAX: usize = 256 << 10;
+
+/// Records that follow each other on the disk.
+#[derive(Debug, Default)]
+pub(crate) struct RecordPage {
+    pub(crate) records: Vec<KeyRecord>,
+    /// The size of their rows, in bytes.
+    pub(crate) bytes: usize,
+    /// The storage key from which to continue. `None` at the end of the partition, and at corrupt
+    /// data that cannot be skipped.
+    pub(crate) next: Option<Vec<u8>>,
+    /// Whether corrupt data was left out.
+    pub(crate) has_gap: bool,
+}
+
+/// Reads records for about `units` units, from the storage key `from` on. A partition also has the
+/// records of other replica sets, and of dropped buckets. `is_wanted` selects the buckets.
+///
+/// # Errors
+/// If the disk cannot be read at the moment.
+pub(crate) fn read_page(
+    storage: &dyn Storage,
+    (partition, from): (Partition, &[u8]),
+    mut units: usize,
+    is_wanted: impl Fn(BucketId) -> bool,
+) -> Result<RecordPage, StorageError> {
+    let prefix = keys::records_in(partition);
+    let end = keys::end_of(&prefix);
+    let mut page = RecordPage {
+        next: Some(from.max(&prefix).to_vec()),
+        ..RecordPage::default()
+    };
+    while let Some(from) = page.next.take() {
+        units = units.saturating_sub(SEEK_UNITS);
+        let is_full = |units, page: &RecordPage| units == 0 || page.bytes >= PAGE_BYTES_MAX;
+        let visited = storage.visit(Family::Records, &from, end.as_deref(), &mut |at, record| {
+            let Some((_, bucket, key)) = keys::of_record(at) else {
+                return ControlFlow::Continue(());
+            };
+            units = units.saturating_sub(cost(record));
+            if !is_wanted(bucket) {
+                page.next = keys::end_of(&keys::records_of(partition, bucket));
+                return ControlFlow::Break(());
+            }
+            page.bytes += at.len() + record.len();
+            page.records.push(KeyRecord {
+                bucket,
+                key: Bytes::copy_from_slice(key),
+                record: Bytes::copy_from_slice(record),
+            });
+            if !is_full(units, &page) {
+                return ControlFlow::Continue(());
+            }
+            page.next = Some([at, &[0]].concat());
+            ControlFlow::Break(())
+        });
+        if let Err(StorageError::Corrupt { key, .. }) = &visited {
+            page.has_gap = true;
+            page.next = corruption::after_corrupt(&from, key);
+            break;
+        }
+        visited?;
+        if is_full(units, &page) {
+            break;
+        }
+    }
+    Ok(page)
+}

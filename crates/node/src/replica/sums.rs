@@ -1,0 +1,271 @@
+//! The sums of a vnode's Merkle tree in memory, and the number of its keys.
+//!
+//! The sums are computed from the leaves, in slices. From then on, they follow every change of a
+//! leaf. They are computed again after each scrub, after a leaf was corrupt, and when the vnode has
+//! grown so much that it needs detailed sums. The old sums stay in use meanwhile.
+//!
+//! At a planned stop, the node stores the sums, so that it need not read all leaves after its
+//! start. *Invariant:* stored sums are used only if no commit has followed them. They carry a
+//! random stamp, which the last commit before the stop stores, and the first commit after the start
+//! deletes. Version 0.1 would not delete it, so only level 2 stores sums.
+
+use std::ops::ControlFlow;
+use std::sync::LazyLock;
+
+use quorate_causal::Digest;
+use quorate_merkle::{Sum, Tree, leaf, position};
+use quorate_protocol::{BucketId, CLUSTER_BUCKET, VnodeId};
+use quorate_storage::{Batch, DurabilityLevel, Family, StorageError};
+use rand::Rng as _;
+
+use crate::keys;
+use crate::levels::LARGE_NODES;
+use crate::replica::Replica;
+
+/// A part of a tree gets detailed sums if its leaves fill this many slices. By default these are
+/// 2,048 keys, so the sums take at most 16 bits for each key.
+const DETAILED_FROM_SLICES: usize = 4;
+
+/// Whether this is the cluster's own bucket, whose keys are not counted.
+pub(crate) fn is_own_bucket(bucket: BucketId) -> bool {
+    static OWN: LazyLock<BucketId> = LazyLock::new(|| BucketId::new(CLUSTER_BUCKET, 0));
+    bucket.with_generation(0) == *OWN
+}
+
+/// A change of the leaf of one key.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LeafChange {
+    pub(crate) bucket: BucketId,
+    pub(crate) position: u64,
+    pub(crate) before: Option<Digest>,
+    pub(crate) after: Option<Digest>,
+}
+
+impl LeafChange {
+    pub(crate) fn new(
+        bucket: BucketId,
+        key: &[u8],
+        before: Option<Digest>,
+        after: Option<Digest>,
+    ) -> LeafChange {
+        LeafChange {
+            bucket,
+            position: position(&bucket.0, key),
+            before,
+            after,
+        }
+    }
+}
+
+/// The sums of some leaves.
+#[derive(Debug, Default)]
+pub(crate) struct Sums {
+    pub(crate) tree: Tree,
+    /// How many of the leaves belong to the cluster's own bucket.
+    own_keys: u64,
+}
+
+impl Sums {
+    pub(crate) fn apply(&mut self, change: &LeafChange) {
+        let (at, is_own) = (change.position, is_own_bucket(change.bucket));
+        if let Some(Digest(digest)) = change.before {
+            self.tree.remove(at, leaf(at, &digest));
+            self.own_keys = self.own_keys.saturating_sub(u64::from(is_own));
+        }
+        if let Some(Digest(digest)) = change.after {
+            self.tree.add(at, leaf(at, &digest));
+            self.own_keys += u64::from(is_own);
+        }
+    }
+
+    /// The number of keys with a live value, except in the cluster's own bucket.
+    pub(crate) fn keys(&self) -> u64 {
+        self.tree.count().saturating_sub(self.own_keys)
+    }
+}
+
+/// Sums that are being computed from rows, in the order of the rows.
+#[derive(Debug)]
+pub(crate) struct RunningSums {
+    pub(crate) sums: Sums,
+    /// The first row that was not read yet. `None` once all are read.
+    pub(crate) next: Option<Vec<u8>>,
+}
+
+impl RunningSums {
+    /// Follows a change of a row. If the row was not read yet, the change is read with it.
+    pub(crate) fn follow(&mut self, row: &[u8], change: &LeafChange) {
+        if self.next.as_deref().is_none_or(|next| row < next) {
+            self.sums.apply(change);
+        }
+    }
+}
+
+/// The sums of one vnode.
+#[derive(Debug, Default)]
+pub(crate) struct VnodeSums {
+    /// `None` until all leaves were read once.
+    current: Option<Sums>,
+    /// The sums that will replace these.
+    loading: Option<RunningSums>,
+}
+
+impl VnodeSums {
+    pub(crate) fn current(&self) -> Option<&Sums> {
+        self.current.as_ref()
+    }
+
+    /// Follows a change of the leaf in this row.
+    pub(crate) fn follow(&mut self, row: &[u8], change: &LeafChange) {
+        if let Some(sums) = &mut self.current {
+            sums.apply(change);
+        }
+        if let Some(loading) = &mut self.loading {
+            loading.follow(row, change);
+        }
+    }
+
+    /// Computes the sums again, because a leaf may be lost or wrong.
+    pub(crate) fn reload(&mut self, id: VnodeId) {
+        self.loading = Some(RunningSums::of_leaves(id));
+    }
+
+    /// Whether the leaves have to be read, in slices of `units`.
+    fn needs_loading(&self, units: usize) -> bool {
+        let has_outgrown = |sums: &Sums| {
+            sums.tree.most_keys_without_details() >= 2 * DETAILED_FROM_SLICES * units.max(1)
+        };
+        self.loading.is_some() || self.current.as_ref().is_none_or(has_outgrown)
+    }
+}
+
+impl RunningSums {
+    fn of_leaves(id: VnodeId) -> RunningSums {
+        RunningSums {
+            sums: Sums {
+                tree: Tree::detailed(),
+                own_keys: 0,
+            },
+            next: Some(keys::vnode_prefix(id)),
+        }
+    }
+}
+
+impl<W> Replica<W> {
+    /// The sums of a vnode, once they are loaded.
+    pub(crate) fn sums(&self, id: VnodeId) -> Option<&Sums> {
+        self.vnodes.get(&id)?.sums.current()
+    }
+
+    /// Whether [`Replica::load_sums`] has something to do.
+    pub(crate) fn needs_to_load_sums(&self, id: VnodeId, units: usize) -> bool {
+        let vnode = self.vnodes.get(&id);
+        vnode.is_none_or(|vnode| vnode.sums.needs_loading(units))
+    }
+
+    /// The root sum of a vnode. If there is none yet, this reads the next `units` leaves, and
+    /// returns `None` if there are more.
+    pub(crate) fn load_root(
+        &mut self,
+        id: VnodeId,
+        units: usize,
+    ) -> Result<Option<Sum>, StorageError> {
+        if self.sums(id).is_none() {
+            self.load_sums(id, units)?;
+        }
+        Ok(self.sums(id).map(|sums| sums.tree.root()))
+    }
+
+    /// Adds the next `units` leaves to the new sums of a vnode. Returns whether there are more.
+    pub(crate) fn load_sums(&mut self, id: VnodeId, units: usize) -> Result<bool, StorageError> {
+        let state = &mut self.vnodes.entry(id).or_default().sums;
+        if !state.needs_loading(units) {
+            return Ok(false);
+        }
+        let loading = state.loading.take();
+        let mut loading = loading.unwrap_or_else(|| RunningSums::of_leaves(id));
+        let from = loading.next.take().unwrap_or_default();
+        let end = keys::end_of(&keys::vnode_prefix(id));
+        let mut left = units.max(1);
+        let mut add = |row: &[u8], digest: &[u8]| {
+            if left == 0 {
+                loading.next = Some(row.to_vec());
+                return ControlFlow::Break(());
+            }
+            left -= 1;
+            if let Some((position, bucket, _)) = keys::of_leaf(row) {
+                loading.sums.apply(&LeafChange {
+                    bucket,
+                    position,
+                    before: None,
+                    after: digest.try_into().ok().map(Digest),
+                });
+            }
+            ControlFlow::Continue(())
+        };
+        let storage = &self.storage;
+        if let Err(error) = storage.visit(Family::Trees, &from, end.as_deref(), &mut add) {
+            // It is unknown which leaves were added. So start again with the next call.
+            state.reload(id);
+            return match self.repair_leaf(id, &error) {
+                true => Ok(true),
+                false => Err(error),
+            };
+        }
+        if loading.next.is_some() {
+            state.loading = Some(loading);
+            return Ok(true);
+        }
+        let detailed_from = DETAILED_FROM_SLICES * units;
+        loading.sums.tree.drop_details(detailed_from);
+        state.current = Some(loading.sums);
+        Ok(false)
+    }
+
+    /// Stores the sums of these vnodes. No commit may follow until the next start.
+    pub(crate) fn store_sums(&mut self, vnodes: &[VnodeId]) {
+        if self.level < LARGE_NODES || self.disk_failure().is_some() || self.is_full() {
+            return;
+        }
+        let stamp: [u8; 16] = self.rng.random();
+        for id in vnodes {
+            let Some(sums) = self.sums(*id) else { continue };
+            let row = [
+                &stamp,
+                &sums.own_keys.to_be_bytes()[..],
+                &sums.tree.encode(),
+            ]
+            .concat();
+            let mut batch = Batch::new();
+            batch.put(Family::Meta, keys::sums(*id), row);
+            self.commit_unchecked(batch, DurabilityLevel::Written);
+        }
+        let mut batch = Batch::new();
+        batch.put(Family::Meta, keys::SUMS_STAMP, stamp.to_vec());
+        self.commit_unchecked(batch, DurabilityLevel::Written);
+    }
+
+    /// Loads the sums that were stored for these vnodes, if they are valid. Call this before any
+    /// other commit. Sums that cannot be read are computed from the leaves later.
+    pub(crate) fn load_stored_sums(&mut self, vnodes: &[VnodeId]) {
+        let stamp = self.storage.get(Family::Meta, keys::SUMS_STAMP);
+        if self.level < LARGE_NODES || matches!(stamp, Ok(None)) {
+            return;
+        }
+        let mut batch = Batch::new();
+        batch.delete(Family::Meta, keys::SUMS_STAMP);
+        self.commit_unchecked(batch, DurabilityLevel::Written);
+        let Ok(Some(stamp)) = stamp else { return };
+        for id in vnodes {
+            let row = self.storage.get(Family::Meta, &keys::sums(*id));
+            let sums = row.ok().flatten().and_then(|row| {
+                let (own_keys, tree) = row.strip_prefix(&stamp[..])?.split_first_chunk()?;
+                Some(Sums {
+                    tree: Tree::decode(tree)?,
+                    own_keys: u64::from_be_bytes(*own_keys),
+                })
+            });
+            self.vnode_state(*id).sums.current = sums;
+        }
+    }
+}

@@ -1,0 +1,237 @@
+//! Nothing costs more because a partition holds more. Each scenario runs with [`FEW`] keys in one
+//! partition, and with 16 times as many. It counts the bytes that nodes read, write and send.
+
+use quorate_node::Limits;
+use quorate_protocol::{Answer, BucketAction, Request};
+use quorate_storage::Family;
+
+use crate::bucket_names::bucket;
+use crate::cluster::{BUCKET, Cluster, foreign, record_with};
+use crate::maintenance::{SECOND, calm, with_gc};
+
+/// Enough keys to fill the slices of all jobs.
+const FEW: usize = 1_200;
+const MANY: usize = 16 * FEW;
+
+/// Three nodes, and their keys, which are all in one partition.
+pub(crate) struct Filled {
+    pub(crate) c: Cluster,
+    pub(crate) keys: Vec<String>,
+    /// The counter of the last dot.
+    counter: u64,
+    sent_bytes: u64,
+}
+
+impl Filled {
+    /// The order of the keys on disk is not the order of their dots.
+    pub(crate) fn new(count: usize, limits: Limits) -> Filled {
+        let c = Cluster::at_rest(3, limits);
+        let vnode = c.vnode("key");
+        let all = (0u32..).map(|i| format!("{:08x}", i.wrapping_mul(0x9e37_79b9)));
+        let keys = all.filter(|key| c.vnode(key) == vnode).take(count);
+        let mut filled = Filled {
+            keys: keys.collect(),
+            c,
+            counter: 0,
+            sent_bytes: 0,
+        };
+        for i in 0..count {
+            filled.put(i, &[0, 1, 2]);
+        }
+        filled
+    }
+
+    /// Replaces the value of a key on these nodes.
+    pub(crate) fn put(&mut self, i: usize, nodes: &[usize]) {
+        let key = &self.keys[i];
+        let old = self.c.record(nodes[0], key);
+        let old: Vec<_> = old.live().iter().map(|s| s.range.dot).collect();
+        self.counter += 1;
+        let record = record_with(&[(foreign(self.counter), &"v".repeat(100))], &old);
+        for at in nodes {
+            self.c.store_record(*at, key, &record);
+        }
+    }
+
+    /// Overwrites every other key, and waits until the tombstones are purged. So a copy of the
+    /// partition has a hole in its clock for each of these keys.
+    fn with_holes(count: usize) -> Filled {
+        let mut filled = Filled::new(count, with_gc());
+        for i in (0..count).step_by(2) {
+            filled.put(i, &[0, 1, 2]);
+        }
+        let is_purged = |c: &Cluster, at: usize| c.disks[at].keys(Family::Tombstones).is_empty();
+        filled.run_until(|c| (0..3).all(|at| is_purged(c, at)));
+        filled
+    }
+
+    pub(crate) fn run_until(&mut self, is_done: impl Fn(&Cluster) -> bool) {
+        for _ in 0..3_000 {
+            self.c.run_without(SECOND / 10, |envelope| {
+                self.sent_bytes += envelope.message.encode().len() as u64;
+                false
+            });
+            if is_done(&self.c) {
+                return;
+            }
+        }
+        panic!("it has not ended within five minutes");
+    }
+
+    /// Node 2 starts on an empty disk, and connects.
+    pub(crate) fn lose_disk(&mut self) {
+        self.c.disconnect(2);
+        self.c.replace_disk(2);
+        self.c.log.clear();
+        self.c.reconnect(2);
+    }
+
+    pub(crate) fn recover(&mut self) {
+        self.run_until(|c| c.counted(2, "Recovered") == 8);
+        self.assert_equal();
+    }
+
+    pub(crate) fn assert_equal(&self) {
+        for key in &self.keys {
+            let (old, new) = (self.c.record(0, key), self.c.record(2, key));
+            assert_eq!(old.digest(), new.digest(), "{key}");
+        }
+    }
+
+    fn bytes(&self) -> [u64; 3] {
+        let disks = self.c.disks.iter();
+        [
+            disks.clone().map(|disk| disk.read_bytes()).sum(),
+            disks.map(|disk| disk.committed_bytes()).sum(),
+            self.sent_bytes,
+        ]
+    }
+
+    /// What all nodes need for `work`, which concerns this many keys.
+    fn measure(&mut self, keys: usize, work: impl FnOnce(&mut Filled)) -> Cost {
+        self.c.log.clear();
+        (self.c.read_bytes_max, self.c.committed_bytes_max) = (0, 0);
+        let before = self.bytes();
+        work(self);
+        let after = self.bytes();
+        let for_each_key = |i: usize| (after[i] - before[i]) / keys as u64;
+        [
+            ("read for each key", for_each_key(0)),
+            ("written for each key", for_each_key(1)),
+            ("sent for each key", for_each_key(2)),
+            ("read for one input", self.c.read_bytes_max),
+            ("written for one input", self.c.committed_bytes_max),
+        ]
+    }
+}
+
+/// Numbers of bytes, with their meanings.
+type Cost = [(&'static str, u64); 5];
+
+/// Runs a scenario at both sizes. No cost may grow by more than a half. Returns the costs at the
+/// larger size.
+#[track_caller]
+fn assert_linear(scenario: impl Fn(usize) -> Cost) -> Cost {
+    let (few, many) = (scenario(FEW), scenario(MANY));
+    for ((what, small), (_, large)) in few.iter().zip(&many) {
+        assert!(2 * large <= 3 * small, "bytes {what}:\n{few:?}\n{many:?}");
+    }
+    many
+}
+
+#[test]
+fn copying_a_partition() {
+    assert_linear(|count| {
+        let mut filled = Filled::with_holes(count);
+        filled.lose_disk();
+        filled.measure(count, Filled::recover)
+    });
+}
+
+#[test]
+fn returning_after_an_absence() {
+    assert_linear(|count| {
+        let mut filled = Filled::new(count, calm());
+        filled.c.disconnect(2);
+        for i in (0..count).step_by(4) {
+            filled.put(i, &[0, 1]);
+        }
+        filled.measure(count / 4, |filled| {
+            filled.c.reconnect(2);
+            filled.run_until(|c| c.counted(2, "Exchanged") >= 16);
+            filled.assert_equal();
+        })
+    });
+}
+
+#[test]
+fn puts_after_a_copy() {
+    assert_linear(|count| {
+        let mut filled = Filled::with_holes(count);
+        filled.lose_disk();
+        filled.recover();
+        filled.measure(100, |filled| (0..100).for_each(|i| filled.put(i, &[2])))
+    });
+}
+
+/// The costs do not count for each key here, because a restart reads no key at all.
+#[test]
+fn restarting() {
+    assert_linear(|count| {
+        let mut filled = Filled::new(count, calm());
+        filled.measure(1, |filled| {
+            filled.c.disconnect(2);
+            filled.c.stop_and_start(2);
+            filled.c.reconnect(2);
+            filled.run_until(|c| c.counted(2, "Exchanged") >= 16);
+        })
+    });
+}
+
+#[test]
+fn scrubbing() {
+    assert_linear(|count| {
+        let limits = Limits {
+            scrub_interval: SECOND / 10,
+            ..calm()
+        };
+        let mut filled = Filled::new(count, limits);
+        filled.c.disconnect(0);
+        filled.c.disconnect(1);
+        let before = filled.c.disks[2].read_bytes();
+        let cost = filled.measure(count, |filled| {
+            while filled.c.counted(2, "VnodeScrubbed") < 8 {
+                filled.c.run_for(SECOND / 200);
+            }
+        });
+        let read = filled.c.disks[2].read_bytes() - before;
+        assert!(read > 100 * count as u64, "it has read only {read} bytes");
+        cost
+    });
+}
+
+#[test]
+fn dropping_the_bucket() {
+    assert_linear(|count| {
+        let mut filled = Filled::new(count, calm());
+        filled.measure(count, |filled| {
+            filled.c.ask(0, bucket(BUCKET, BucketAction::Drop));
+            filled.run_until(|c| (0..3).all(|at| c.counted(at, "BucketPurged") == 1));
+        })
+    });
+}
+
+#[test]
+fn asking_for_the_status() {
+    assert_linear(|count| {
+        let mut filled = Filled::new(count, calm());
+        filled.measure(1, |filled| {
+            let asked = filled.c.ask(0, Request::Status);
+            filled.c.settle();
+            let Some(Answer::Status(status)) = filled.c.answer_to(asked) else {
+                panic!("no status");
+            };
+            assert_eq!(status.nodes[2].keys, count as u64);
+        })
+    });
+}
