@@ -3,7 +3,8 @@
 //! This file decides which replicas exchange, and when. Exchanges that a client requested come
 //! first (`demand`), then vnodes that differ, then exchanges that were interrupted. `exchange` has
 //! the steps of one exchange, and `reconcile` merges the records that it brings. `catch_up` plans
-//! the exchanges with another region after connections to it were lost.
+//! the exchanges with another region after connections to it were lost. `stream` fills a vnode
+//! that lacks most data.
 //!
 //! The roots of the Merkle trees show which vnodes differ (`roots`). A node compares them with each
 //! other node in turn, once per anti-entropy interval, and whenever a node comes back.
@@ -17,6 +18,7 @@ pub(crate) mod exchange;
 pub(crate) mod handover;
 pub(crate) mod reconcile;
 pub(crate) mod roots;
+pub(crate) mod stream;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -362,10 +364,17 @@ impl AntiEntropy {
             };
             return self.exchange_ended(cx, &exchange, broken);
         }
+        self.compare(cx, exchange, differs == Some(true));
+    }
+
+    /// Takes the first step of an exchange. `differs` says whether the roots are known to differ.
+    fn compare(&mut self, cx: &mut NodeContext, mut exchange: Exchange, differs: bool) {
+        let (vnode, peer) = (exchange.vnode, exchange.peer);
         // A handover only gives data away, so this node need not adopt any dots.
         exchange.adopts = !cx.replica.is_complete(vnode) && !exchange.is_handover;
         let needs_seen = exchange.adopts || cx.replica.is_to_compare_residual(vnode, peer);
-        if !needs_seen && differs == Some(true) {
+        if !needs_seen && differs {
+            cx.replica.vnode_state(vnode).is_filled = true;
             exchange.ranges.push(Range::ALL);
             return self.take_next_step(cx, exchange);
         }
@@ -475,18 +484,22 @@ impl AntiEntropy {
                 exchange.cost.rounds += 1;
                 exchange.cost.bytes += bytes;
             }
-            self.pay(cx, bytes);
+            self.pay(cx, None, bytes);
         }
         cx.request_maintenance(of, what, Purpose::Exchange(vnode));
     }
 
     /// Takes the cost of sent or received bytes from the budget of exchanges. Returns how long the
-    /// budget takes to recover.
-    pub(crate) fn pay(&mut self, cx: &mut NodeContext, bytes: u64) -> Duration {
-        let now = cx.now;
-        let rate = match cx.layouts.change() {
-            Some(_) => cx.bootstrap_rate(),
-            None => cx.config.limits.anti_entropy_bytes_per_second.max(1),
+    /// budget takes to recover. The bytes cost less if they belong to a stream within the region.
+    pub(crate) fn pay(&mut self, cx: &NodeContext, of: Option<&Exchange>, bytes: u64) -> Duration {
+        let (now, limits) = (cx.now, &cx.config.limits);
+        let is_copy =
+            of.is_some_and(|of| matches!(of.step, Step::Page) && cx.is_in_own_region(of.peer));
+        let rate = match (cx.layouts.change(), is_copy) {
+            (Some(_), true) => cx.bootstrap_rate(limits.copy_bytes_per_second),
+            (Some(_), false) => cx.bootstrap_rate(limits.bootstrap_bytes_per_second),
+            (None, true) => limits.copy_bytes_per_second.max(1),
+            (None, false) => limits.anti_entropy_bytes_per_second.max(1),
         };
         let took = Duration::from_micros(bytes * 1_000_000 / rate);
         let saved = Time(now.0.saturating_sub(BUDGET_SAVED_MAX.as_micros() as u64));
@@ -496,7 +509,7 @@ impl AntiEntropy {
 
     /// Reserves budget for an answer of about this many bytes.
     pub(crate) fn reserve(&mut self, cx: &mut NodeContext, exchange: &mut Exchange, bytes: u64) {
-        exchange.reserved = self.pay(cx, bytes);
+        exchange.reserved = self.pay(cx, Some(exchange), bytes);
         let awaited = &mut self.awaited;
         *awaited.entry(exchange.peer).or_default() += exchange.reserved;
     }

@@ -163,6 +163,8 @@ pub enum Event {
     ExchangeBroken,
     /// An exchange merged two different records of a key.
     KeyReconciled,
+    /// A page of a stream was merged.
+    PageStreamed,
     /// This node found that it has lost state that it had acknowledged.
     LossFound,
     /// A vnode that had lost state has recovered all of it from the other replicas.

@@ -147,7 +147,7 @@ pub struct Limits {
     /// Beyond it, writes request no hints, so that a slow cluster does not get even more to do.
     pub hint_writes_max: usize,
     /// How much of the disk background work may use, in bytes per second. Hinted handoff, read
-    /// repair and tombstone garbage collection may each use this much.
+    /// repair, tombstone garbage collection and the scrub may each use this much.
     pub background_bytes_per_second: u64,
     /// The anti-entropy interval. In this time, this node compares each of its vnodes once with
     /// every other replica in its region, and with one replica in each other region.
@@ -158,8 +158,11 @@ pub struct Limits {
     /// The maximum rate of these exchanges while a layout change is in progress. Servers use one
     /// setting for both rates. The simulator lowers only this one, to make layout changes slow.
     pub bootstrap_bytes_per_second: u64,
+    /// The maximum rate of streams from this node's own region, in bytes per second. Streams from
+    /// other regions have the rate of exchanges.
+    pub copy_bytes_per_second: u64,
     /// The scrub interval. In this time, this node compares each of its Merkle trees with the
-    /// records.
+    /// records. It takes longer if `background_bytes_per_second` is too low for that.
     pub scrub_interval: Duration,
     /// The time between two passes of tombstone garbage collection. Confirmed tombstones are kept
     /// at least as long. If it is shorter than `timeout_max`, reads may return deleted values.
@@ -196,6 +199,7 @@ impl Default for Limits {
             anti_entropy_interval: Duration::from_secs(30),
             anti_entropy_bytes_per_second: 20 * 1024 * 1024,
             bootstrap_bytes_per_second: 20 * 1024 * 1024,
+            copy_bytes_per_second: 100 * 1024 * 1024,
             scrub_interval: Duration::from_secs(6 * 3600),
             tombstone_gc_interval: TIMEOUT_MAX,
         }

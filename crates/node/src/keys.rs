@@ -170,6 +170,14 @@ pub(crate) fn incomplete(vnode: VnodeId) -> Vec<u8> {
     [INCOMPLETE, &vnode_prefix(vnode)].concat()
 }
 
+/// The prefix of the rows that store how far the streams to vnodes have come.
+pub(crate) const STREAM: &[u8] = b"stream/";
+
+/// The key of the row for one vnode.
+pub(crate) fn stream(vnode: VnodeId) -> Vec<u8> {
+    [STREAM, &vnode_prefix(vnode)].concat()
+}
+
 /// The row that says that the stored sums of Merkle trees are valid. It exists only between a
 /// planned stop and the next start.
 pub(crate) const SUMS_STAMP: &[u8] = b"sums-stamp";

@@ -13,12 +13,14 @@
 //! - `layouts` handles messages about layouts, and switches to new ones.
 //! - `maintenance` starts the background work, and handles its messages.
 //! - `slices` runs the next slice of a long job.
+//! - `progress` estimates how long the background work will take.
 //! - `inspect` shows the state of the node to the driver and to tests.
 
 mod inspect;
 mod layouts;
 mod maintenance;
 mod messages;
+mod progress;
 mod requests;
 mod slices;
 
@@ -44,6 +46,7 @@ use crate::gc::tombstone_gc::TombstoneGc;
 use crate::handoff::Handoff;
 use crate::levels;
 use crate::membership::{Membership, paxos};
+use crate::node::progress::Progress;
 use crate::repair::corrupt_records::RecordRepairs;
 use crate::repair::missing::MissingValueChecks;
 use crate::repair::scrub::Scrub;
@@ -72,6 +75,7 @@ pub struct Node {
     /// When to report this node's commit number to the other nodes again.
     pub(crate) commit_report_at: Time,
     pub(crate) scrub: Scrub,
+    pub(crate) progress: Progress,
     /// What the driver waits for before this node is ready.
     pub(crate) awaited: Option<String>,
     /// See [`Node::unknown_level`].
@@ -132,6 +136,7 @@ impl Node {
             pruner: Pruner::default(),
             commit_report_at: Time::default(),
             scrub: Scrub::default(),
+            progress: Progress::default(),
             awaited: None,
             unknown_level: None,
         };

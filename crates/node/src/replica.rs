@@ -27,6 +27,7 @@ pub(crate) mod roots;
 pub(crate) mod scan;
 pub(crate) mod session;
 pub(crate) mod sizes;
+pub(crate) mod stream;
 pub(crate) mod sums;
 pub(crate) mod trees;
 pub(crate) mod units;

@@ -64,7 +64,8 @@ pub use listing::{
 pub use maintenance::{
     CommitReport, DotStatus, DotStatusRequest, DotStatuses, KeyDigest, KeyRecord, KeyTombstones,
     MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, Part, PartsRequest, RANGE_KEYS_MAX,
-    RANGES_MAX, ROOTS_MAX, Reconcile, RootRequest, TombstonesRequest, VnodeTombstones,
+    RANGES_MAX, ROOTS_MAX, Reconcile, RootRequest, StreamPage, StreamRequest, TombstonesRequest,
+    VnodeTombstones,
 };
 pub use message::{
     BucketsRequest, DecodeError, Header, KeyChange, LeadId, Merge, Message, PROTOCOL_VERSION, Read,
@@ -77,7 +78,10 @@ pub use progress::{LayoutProgress, NodeProgress, Part as LayoutPart, Stage as La
 pub use quorum_timeout::{QuorumCause, QuorumTimeout};
 pub use redis_traffic::{RedisRefusal, RedisTraffic};
 pub use regions::{RegionLink, RegionOverview, RegionReplicas, RegionState};
-pub use repair::{KEYS_WITH_TOMBSTONES_MAX, MaintenanceStatus, OldestExchange, Repair, Repaired};
+pub use repair::{
+    KEYS_WITH_TOMBSTONES_MAX, MaintenanceStatus, OldestExchange, Repair, Repaired, Work,
+    WorkProgress,
+};
 pub use request::{
     BUCKET_BYTES_MAX, Condition, Get, KEY_BYTES_MAX, META_BYTES_MAX, META_PAIRS_MAX, Options,
     QUORUM_COUNT_MAX, Quorum, Request, SIBLINGS_BYTES_FACTOR, SIBLINGS_MAX, TIMEOUT_DEFAULT,

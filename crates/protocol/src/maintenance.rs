@@ -44,6 +44,8 @@ pub enum MaintenanceRequest {
     Repair(VnodeId),
     /// Return the root hashes of the Merkle trees of these vnodes. At most [`ROOTS_MAX`].
     Roots(Vec<VnodeId>),
+    /// Return the next records of a vnode, in the order of your disk. Needs level 2.
+    Stream(StreamRequest),
 }
 
 impl MaintenanceRequest {
@@ -61,6 +63,7 @@ impl MaintenanceRequest {
             MaintenanceRequest::PurgeTombstones(_) => "purge tombstones",
             MaintenanceRequest::Repair(_) => "exchange now",
             MaintenanceRequest::Roots(_) => "get tree roots",
+            MaintenanceRequest::Stream(_) => "stream records",
         }
     }
 
@@ -126,6 +129,28 @@ pub struct TombstonesRequest {
     pub vnode: VnodeId,
     /// The position from which to continue, from the last reply. `None` to start at the beginning.
     pub from: Option<Bytes>,
+}
+
+/// Asks for the next records of a stream.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StreamRequest {
+    /// The vnode.
+    pub vnode: VnodeId,
+    /// The position from which to continue: partition, bucket and key. Empty for the beginning.
+    pub from: Bytes,
+    /// Decline if your vnode has fewer keys than this. 0 once the stream has begun.
+    pub keys_min: u64,
+}
+
+/// The next records of a stream.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct StreamPage {
+    /// Whole records, in ascending order of their buckets and keys.
+    pub records: Vec<KeyRecord>,
+    /// The position from which to continue. `None` at the end.
+    pub next: Option<Bytes>,
+    /// The number of keys of the sender's vnode, to show the progress. 0 if unknown.
+    pub keys: u64,
 }
 
 /// Sends records, and asks for the merged ones.
@@ -210,6 +235,8 @@ pub enum MaintenanceReply {
     /// The root hashes, in the order of the request. `None` for a vnode whose tree cannot be read
     /// now, or that the replica does not hold.
     Roots(Vec<Option<u128>>),
+    /// The next records of a stream. `None` if the replica declines.
+    Stream(Option<StreamPage>),
 }
 
 /// The contents of a range.

@@ -78,6 +78,35 @@ pub struct MaintenanceStatus {
     /// The pair of replicas whose last successful exchange is the oldest. Absent if this node
     /// shares no partition with other nodes.
     pub oldest: Option<OldestExchange>,
+    /// The long background work that is under way. Absent if there is none.
+    pub work: Option<Vec<WorkProgress>>,
+}
+
+/// Background work whose duration grows with the data of a node.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum Work {
+    /// The node gets partitions as streams from other replicas.
+    Copy,
+    /// It reads the leaves of its Merkle trees after a crash. Until then, it cannot compare them.
+    LoadTrees,
+    /// It deletes the data of a dropped bucket.
+    Purge,
+    /// It compares the records of all partitions with their Merkle trees, once.
+    Scrub,
+}
+
+/// How far some background work has come.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct WorkProgress {
+    /// The kind of work.
+    pub work: Work,
+    /// An estimate of how much is done, from 0 to 99.
+    pub percent: u8,
+    /// An estimate of the time left, at the speed so far. Absent until the speed is known.
+    pub seconds_left: Option<u64>,
 }
 
 /// The highest number of keys with tombstones that a status reports.

@@ -402,6 +402,7 @@ fn core_config(checked: &Checked, unclean: bool) -> Config {
             scrub_interval: interval(usual.scrub_interval),
             tombstone_gc_interval: interval(usual.tombstone_gc_interval),
             anti_entropy_bytes_per_second: config.anti_entropy_bytes_per_second as u64,
+            copy_bytes_per_second: config.copy_bytes_per_second as u64,
             bootstrap_bytes_per_second: config.anti_entropy_bytes_per_second as u64,
             ..usual
         },

@@ -219,6 +219,8 @@ pub enum Mutant {
     HideRemovals,
     /// Exchanges report that they have reconciled all differences, but do nothing.
     ExchangeNothing,
+    /// An incomplete vnode relies on its stream: its exchanges bring no records.
+    TrustStream,
     /// A node that knows a new layout accepts writes that name only the old one (against rule R4).
     TakeOldWrites,
     /// A node that knows that a layout change is complete answers reads by the old layout (against
@@ -263,7 +265,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// Every mutant.
-    pub const ALL: [Mutant; 40] = [
+    pub const ALL: [Mutant; 41] = [
         Mutant::DropContexts,
         Mutant::ReuseCounter,
         Mutant::AckBeforeSync,
@@ -288,6 +290,7 @@ impl Mutant {
         Mutant::AdoptWithoutTombstones,
         Mutant::HideRemovals,
         Mutant::ExchangeNothing,
+        Mutant::TrustStream,
         Mutant::TakeOldWrites,
         Mutant::ServeOldReads,
         Mutant::BootstrapNothing,
@@ -310,7 +313,9 @@ impl Mutant {
     #[must_use]
     pub fn profile(self) -> Profile {
         match self {
-            Mutant::OverwriteCorrupt | Mutant::ForgetCommits => Profile::LOSSES,
+            Mutant::OverwriteCorrupt | Mutant::ForgetCommits | Mutant::TrustStream => {
+                Profile::LOSSES
+            }
             Mutant::ForgetLevel => Profile::UPDATES,
             Mutant::IgnoreLeads | Mutant::StopSilently => Profile::HANDOVERS,
             Mutant::LoseMarks => Profile::REGIONS,

@@ -61,6 +61,7 @@ fn seeds_with_faults_hold() {
         "LossFound",
         "ReadForSession",
         "Recovered",
+        "PageStreamed",
         "ValueRestored",
         "ValuePruned",
     ];
@@ -160,6 +161,7 @@ test_mutants! {
         CountFallbackForPw
         PurgeEarly
         ExchangeNothing
+        TrustStream
         BootstrapNothing
         WriteNewAlone
         AcceptAnyLayout

@@ -1,10 +1,11 @@
 //! `quorate status`
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate_protocol::{
     MaintenanceStatus, NodeOverview, NonMember, Overview, RegionLink, RegionOverview, RegionState,
-    span_text,
+    Work, WorkProgress, span_text,
 };
 
 use crate::failure::Failure;
@@ -22,6 +23,8 @@ use crate::runtime;
 /// node. A key that has expired, or was deleted from a bucket that is not of kind `register`,
 /// counts until the node removes its record. A ~ marks an estimate, which a node shows until it has
 /// counted its keys after a start.
+///
+/// Below the table, a line shows the progress of each kind of long background work.
 ///
 /// MACHINE is shown if some machine has several nodes. They follow each other in the table.
 ///
@@ -84,6 +87,9 @@ fn show(overview: &Overview) -> Result<(), Failure> {
         output::lines(&between_regions(&overview.links))?;
         output::line("")?;
     }
+    for line in background_work(&overview.nodes) {
+        output::line(&line)?;
+    }
     for note in &overview.notes {
         output::line(note)?;
     }
@@ -94,6 +100,39 @@ fn show(overview: &Overview) -> Result<(), Failure> {
         output::line(&format!("! {concern}"))?;
     }
     Ok(())
+}
+
+/// A line for each kind of background work that is under way, about the node that is last in it.
+fn background_work(nodes: &[NodeOverview]) -> Vec<String> {
+    let mut by_kind: BTreeMap<Work, Vec<(&WorkProgress, &str)>> = BTreeMap::new();
+    for node in nodes {
+        let told = node.reported.iter();
+        let work = told.flat_map(|told| told.maintenance.work.iter().flatten());
+        for progress in work {
+            let alike = by_kind.entry(progress.work).or_default();
+            alike.push((progress, &node.name));
+        }
+    }
+    let line = |all: &Vec<(&WorkProgress, &str)>| {
+        let (last, name) = all.iter().min_by_key(|(progress, _)| progress.percent)?;
+        let what = match last.work {
+            Work::Copy => "Copying partitions",
+            Work::LoadTrees => "Loading Merkle trees",
+            Work::Purge => "Deleting dropped buckets",
+            Work::Scrub => "Scrubbing",
+        };
+        let left = last.seconds_left.map(span_text);
+        let left = left.map_or(String::new(), |span| format!(", about {span} left"));
+        let others = match all.len() {
+            1 => String::new(),
+            count => format!(" (the last of {count} nodes)"),
+        };
+        Some(format!(
+            "{what}: {name} is at {} %{left}{others}.",
+            last.percent
+        ))
+    };
+    by_kind.values().filter_map(line).collect()
 }
 
 /// The table's columns: a heading, and a text for each node.

@@ -29,6 +29,7 @@ use quorate_protocol::{
 use quorate_ring::NodeId;
 
 use crate::anti_entropy::AntiEntropy;
+use crate::anti_entropy::stream::{Stream, lacks_many};
 use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
@@ -87,6 +88,10 @@ pub(crate) struct Exchange {
     pub(crate) reserved: Duration,
     /// Whether the exchange has brought anything that this node did not have.
     pub(crate) learnt: bool,
+    /// The stream that the exchange waits for.
+    pub(crate) stream: Option<Stream>,
+    /// Whether the exchange has asked for a stream. It does so only once.
+    pub(crate) has_tried_stream: bool,
 }
 
 #[derive(Debug)]
@@ -107,6 +112,10 @@ pub(crate) enum Step {
     Tombstones,
     /// The other replica merges these tombstones, because this node hands over the vnode.
     SendTombstones(Vec<KeyTombstones>),
+    /// The other replica sends the next page of a stream.
+    Page,
+    /// This replica merges the page.
+    MergePage,
 }
 
 impl Exchange {
@@ -131,6 +140,8 @@ impl Exchange {
             cost: Repaired::default(),
             reserved: Duration::ZERO,
             learnt: false,
+            stream: None,
+            has_tried_stream: false,
         }
     }
 
@@ -169,12 +180,12 @@ impl AntiEntropy {
         if from != cx.config.me {
             let bytes = reply.bytes();
             exchange.cost.bytes += bytes;
-            self.pay(cx, bytes);
+            self.pay(cx, Some(&exchange), bytes);
         }
         exchange.answers.insert(from, reply);
         let needed = match exchange.step {
-            Step::Reconcile(_) | Step::Merge(_) | Step::Tombstones | Step::SendTombstones(_) => 1,
-            _ => 2,
+            Step::Root | Step::Parts(_) => 2,
+            _ => 1,
         };
         if exchange.answers.len() < needed {
             self.keep(exchange);
@@ -202,6 +213,10 @@ impl AntiEntropy {
                     if mine != theirs {
                         exchange.ranges.push(Range::ALL);
                     }
+                    if mine != theirs && exchange.adopts {
+                        exchange.try_stream(cx);
+                    }
+                    cx.replica.vnode_state(vnode).is_filled |= exchange.stream.is_none();
                     true
                 }
             },
@@ -224,6 +239,9 @@ impl AntiEntropy {
                     if exchange.is_handover {
                         exchange.cost.keys += records.len() as u64;
                         return self.take_next_step(cx, exchange);
+                    }
+                    if lacks_many(&sent) {
+                        exchange.try_stream(cx);
                     }
                     let pairs = sent.into_iter().zip(records);
                     let returned = pairs.map(|(sent, record)| {
@@ -253,6 +271,9 @@ impl AntiEntropy {
                 _,
                 Some(MaintenanceReply::TombstonesConfirmed(confirmed)),
             ) => exchange.add_unconfirmed(&sent, &confirmed),
+            (Step::Page, _, Some(MaintenanceReply::Stream(page))) => {
+                return self.on_page(cx, exchange, page);
+            }
             _ => false,
         };
         if !goes_on {
@@ -267,6 +288,9 @@ impl AntiEntropy {
         let (me, vnode, peer) = (cx.config.me, exchange.vnode, exchange.peer);
         if cx.is_paused(vnode) {
             return self.interrupt(cx, &exchange);
+        }
+        if let Some(stream) = exchange.stream.take() {
+            return self.continue_stream(cx, exchange, stream);
         }
         let enough = exchange.keys.len() >= MAINTENANCE_KEYS_MAX;
         if !exchange.ranges.is_empty() && !enough {

@@ -45,6 +45,9 @@ impl AntiEntropy {
         let Some(mut exchange) = self.under_way.remove(&vnode) else {
             return false; // The exchange was interrupted.
         };
+        if let Step::MergePage = exchange.step {
+            return self.merge_page_slice(cx, exchange, units);
+        }
         let mut records = match std::mem::replace(&mut exchange.step, Step::Root) {
             Step::Merge(records) => records,
             // The exchange of this job was interrupted, and this is a newer one.

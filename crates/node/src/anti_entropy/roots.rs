@@ -124,7 +124,7 @@ impl AntiEntropy {
     }
 
     fn pay_for_roots(&mut self, cx: &mut NodeContext, bytes: u64) {
-        self.pay(cx, bytes);
+        self.pay(cx, None, bytes);
         self.totals.bytes += bytes;
     }
 

@@ -169,9 +169,9 @@ impl NodeContext {
         self.layouts.throttle().is_paused() && self.is_bootstrapping(vnode)
     }
 
-    /// The rate at which this node is bootstrapped, in bytes of exchanges per second.
-    pub(crate) fn bootstrap_rate(&self) -> u64 {
-        let configured = self.config.limits.bootstrap_bytes_per_second;
+    /// The rate at which this node is bootstrapped, in bytes per second. An operator's throttle
+    /// replaces the `configured` rate.
+    pub(crate) fn bootstrap_rate(&self, configured: u64) -> u64 {
         let throttle = self.layouts.throttle().bytes_per_second;
         throttle
             .filter(|bytes| *bytes > 0)

@@ -10,7 +10,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::time::Duration;
 
-use quorate_protocol::{Refusal, RequestId, RootRequest, VnodeId};
+use quorate_protocol::{Refusal, RequestId, RootRequest, StreamRequest, VnodeId};
 use quorate_ring::NodeId;
 
 use crate::context::reconcile::ReconcileJob;
@@ -63,7 +63,9 @@ pub(crate) enum Job {
     Parts(PartsJob),
     /// Merges records that another replica has sent.
     Reconcile(ReconcileJob),
-    /// Merges the records that came back in the exchange of a vnode.
+    /// Returns the next records of a stream.
+    Stream(StreamRequest),
+    /// Merges the records that came back in the exchange of a vnode, or in its stream.
     Merge(VnodeId),
     /// Does one slice of the scrub.
     Scrub,
@@ -188,6 +190,7 @@ impl Jobs {
         self.queue.retain(|queued| match &queued.job {
             Job::Root(asked) => is_held(asked.vnode),
             Job::Roots(roots) => roots.vnodes().all(&is_held),
+            Job::Stream(asked) => is_held(asked.vnode),
             Job::Parts(parts) => is_held(parts.vnode()),
             Job::Reconcile(reconcile) => is_held(reconcile.vnode()),
             // A new job continues, with the vnodes that this node holds now.
@@ -228,6 +231,16 @@ impl Jobs {
     /// Whether the data of a dropped bucket is being deleted.
     pub(crate) fn is_purging(&self) -> bool {
         self.has(|job| matches!(job, Job::PurgeBucket(_)))
+    }
+
+    /// How many partitions are left in all purges of dropped buckets.
+    pub(crate) fn partitions_to_purge(&self) -> usize {
+        let running = self.queue.iter().filter_map(|queued| match &queued.job {
+            Job::PurgeBucket(job) => Some(job),
+            _ => None,
+        });
+        let all = running.chain(&self.bucket_purges);
+        all.map(BucketPurgeJob::partitions_left).sum()
     }
 
     /// Puts the next purge of a dropped bucket into the queue.

@@ -135,6 +135,7 @@ impl NodeContext {
             MaintenanceRequest::CommitReport(_) | MaintenanceRequest::Roots(_) => true,
             MaintenanceRequest::Repair(vnode) => self.is_replica(*vnode),
             MaintenanceRequest::Root(asked) => self.is_replica(asked.vnode),
+            MaintenanceRequest::Stream(asked) => self.is_replica(asked.vnode),
             MaintenanceRequest::Parts(asked) => self.is_replica(asked.vnode),
             MaintenanceRequest::Tombstones(asked) => self.is_replica(asked.vnode),
             MaintenanceRequest::Reconcile(asked) => self.is_replica(asked.vnode),

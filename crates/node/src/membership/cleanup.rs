@@ -189,6 +189,7 @@ impl Membership {
             (Family::Trees, prefix.clone()),
             (Family::Tombstones, prefix.clone()),
             (Family::Meta, in_meta(keys::INCOMPLETE)),
+            (Family::Meta, in_meta(keys::STREAM)),
             (Family::Meta, in_meta(keys::SUMS)),
             (Family::Meta, in_meta(keys::CORRUPT)),
             (Family::Meta, in_meta(keys::RESIDUAL_TOMBSTONES)),

@@ -227,6 +227,7 @@ impl Node {
             to_drop: self.membership.cleanups().len() as u64,
             unverified: !self.cx.replica.answers_reads(),
             oldest: self.cx.oldest_exchange(),
+            work: self.progress.report(self.cx.now),
         }
     }
 
@@ -323,7 +324,7 @@ impl Node {
             let to = keys::end_of(&from);
             let mut count = |row: &[u8], _: &[u8]| {
                 let bucket = keys::of_leaf(row).map(|(_, bucket, _)| bucket);
-                keys += bucket.map_or(0, |bucket| self.cx.replica.weights.of(bucket));
+                keys += bucket.map_or(0, |bucket| u64::from(!is_own_bucket(bucket)));
                 ControlFlow::Continue(())
             };
             let storage = self.cx.replica.storage();

@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use quorate_crdt::ValueKind;
 use quorate_protocol::{
-    MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, Refusal, ReplicaReply, RequestId,
+    MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, PartsRequest, Reconcile, Refusal,
+    ReplicaReply, RequestId,
 };
 use quorate_ring::NodeId;
 use quorate_storage::Batch;
@@ -87,6 +88,7 @@ impl Node {
                 .continue_bootstrap(&mut self.cx, has_handed_over);
             self.cx.begin_to_load_sums();
             self.cx.begin_to_trim();
+            self.measure_progress();
         }
         self.membership.retry_cleanups(&mut self.cx);
         self.cx.rebuild_clocks();
@@ -236,6 +238,16 @@ impl Node {
                 let until = self.cx.now.after(ANSWER_WITHIN / 2);
                 let job = Job::Roots(RootsJob::new(vnodes.collect(), until));
                 return self.cx.add_maintenance_job(waiter, job);
+            }
+            MaintenanceRequest::Stream(asked) => {
+                return self.cx.add_maintenance_job(waiter, Job::Stream(asked));
+            }
+            MaintenanceRequest::Parts(PartsRequest { vnode, .. })
+            | MaintenanceRequest::Reconcile(Reconcile { vnode, .. })
+                if self.anti_entropy.awaits_stream(&self.cx, vnode) =>
+            {
+                let why = "it is copying the partition from another replica";
+                Err(Refusal::Recovering(why.to_owned()))
             }
             MaintenanceRequest::Parts(asked) => match PartsJob::new(&asked) {
                 Ok(job) => return self.cx.add_maintenance_job(waiter, Job::Parts(job)),

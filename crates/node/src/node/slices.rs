@@ -38,6 +38,7 @@ impl Node {
             Job::Scan(scan) => scan.slice(&mut self.cx.replica, units),
             Job::Root(asked) => self.cx.replica.root(asked, units),
             Job::Roots(roots) => roots.slice(now, &mut self.cx.replica, units),
+            Job::Stream(asked) => Some(self.anti_entropy.send_page(&self.cx, asked, units)),
             Job::Parts(parts) => parts.slice(&mut self.cx.replica, units),
             Job::Reconcile(reconcile) => {
                 let is_late = queued.deadline <= now.after(ANSWER_WITHIN / 2);

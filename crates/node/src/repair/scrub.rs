@@ -48,6 +48,8 @@ pub(crate) struct Scrub {
     vnode_at: Time,
     /// The vnode that was begun last.
     last: Option<VnodeId>,
+    /// How many vnodes are still to be begun in this round through all vnodes.
+    round_left: usize,
     under_way: Option<Pass>,
 }
 
@@ -96,6 +98,11 @@ impl Scrub {
         }
     }
 
+    /// How many vnodes are not scrubbed yet in this round through all vnodes.
+    pub(crate) fn vnodes_left(&self) -> usize {
+        self.round_left + usize::from(self.under_way.is_some())
+    }
+
     /// Begins with the next vnode, or queues the next slice, if it is time.
     pub(crate) fn on_due(&mut self, cx: &mut NodeContext) {
         if self.due_at().is_none_or(|at| at > cx.now) {
@@ -127,6 +134,7 @@ impl Scrub {
             return;
         };
         self.last = Some(vnode);
+        self.round_left = self.round_left.checked_sub(1).unwrap_or(own.len() - 1);
         cx.replica.vnode_state(vnode).record_sums = Some(RunningSums {
             sums: Sums::default(),
             next: Some(keys::records_in(vnode.partition)),

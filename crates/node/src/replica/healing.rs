@@ -100,6 +100,7 @@ impl<W> Replica<W> {
         for id in vnodes {
             let vnode = self.vnode_state(*id);
             vnode.is_incomplete = true;
+            vnode.is_filled = false;
             vnode.residual.compare_again();
             batch.put(Family::Meta, keys::incomplete(*id), Bytes::new());
         }

@@ -17,6 +17,8 @@ pub(crate) struct Vnode {
     pub(crate) dots: LoadedDots,
     /// Whether the vnode may lack data (see `context::completeness`).
     pub(crate) is_incomplete: bool,
+    /// Whether an exchange has found since then that the vnode needs no stream, or has ended one.
+    pub(crate) is_filled: bool,
     /// The sums of the Merkle tree.
     pub(crate) sums: VnodeSums,
     /// While the vnode is scrubbed: the sums that the leaves should have, from the records.

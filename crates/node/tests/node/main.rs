@@ -57,6 +57,7 @@ mod scenarios;
 mod sessions;
 mod slices;
 mod slow_disks;
+mod streams;
 mod tombstone_gc;
 mod ttl;
 mod ttl_hints;

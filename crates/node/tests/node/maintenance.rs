@@ -187,6 +187,7 @@ pub(crate) fn is_exchange(e: &Envelope) -> bool {
                 | MaintenanceRequest::Parts(_)
                 | MaintenanceRequest::Tombstones(_)
                 | MaintenanceRequest::Reconcile(_)
+                | MaintenanceRequest::Stream(_)
         ),
         Message::Reply(_, ReplicaReply::Maintenance(reply)) => matches!(
             **reply,
@@ -195,6 +196,7 @@ pub(crate) fn is_exchange(e: &Envelope) -> bool {
                 | MaintenanceReply::Parts(_)
                 | MaintenanceReply::Tombstones(..)
                 | MaintenanceReply::Records(_)
+                | MaintenanceReply::Stream(_)
         ),
         _ => false,
     }

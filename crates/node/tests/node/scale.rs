@@ -1,7 +1,7 @@
 //! Nothing costs more because a partition holds more. Each scenario runs with [`FEW`] keys in one
 //! partition, and with 16 times as many. It counts the bytes that nodes read, write and send.
 
-use quorate_node::Limits;
+use quorate_node::{Input, Limits};
 use quorate_protocol::{Answer, BucketAction, Request};
 use quorate_storage::Family;
 
@@ -25,7 +25,10 @@ pub(crate) struct Filled {
 impl Filled {
     /// The order of the keys on disk is not the order of their dots.
     pub(crate) fn new(count: usize, limits: Limits) -> Filled {
-        let c = Cluster::at_rest(3, limits);
+        Filled::of(Cluster::at_rest(3, limits), count)
+    }
+
+    pub(crate) fn of(c: Cluster, count: usize) -> Filled {
         let vnode = c.vnode("key");
         let all = (0u32..).map(|i| format!("{:08x}", i.wrapping_mul(0x9e37_79b9)));
         let keys = all.filter(|key| c.vnode(key) == vnode).take(count);
@@ -55,7 +58,7 @@ impl Filled {
 
     /// Overwrites every other key, and waits until the tombstones are purged. So a copy of the
     /// partition has a hole in its clock for each of these keys.
-    fn with_holes(count: usize) -> Filled {
+    pub(crate) fn with_holes(count: usize) -> Filled {
         let mut filled = Filled::new(count, with_gc());
         for i in (0..count).step_by(2) {
             filled.put(i, &[0, 1, 2]);
@@ -234,4 +237,67 @@ fn asking_for_the_status() {
             assert_eq!(status.nodes[2].keys, count as u64);
         })
     });
+}
+
+/// The purge keeps the sums of the trees right, so no node reads its leaves again.
+#[test]
+fn replicas_are_compared_while_a_bucket_is_purged() {
+    let mut filled = Filled::new(MANY, calm());
+    let c = &mut filled.c;
+    c.ask(0, bucket(BUCKET, BucketAction::Drop));
+    c.run_for(SECOND / 10);
+    c.store_record(0, "key", &record_with(&[(foreign(1 << 40), "new")], &[]));
+    c.start_exchanges(1, 0);
+    filled.run_until(|c| c.live(1, "key") == ["new"]);
+    assert_eq!(filled.c.counted(1, "BucketPurged"), 0);
+    filled.run_until(|c| c.counted(1, "BucketPurged") == 1);
+    assert_eq!(filled.c.nodes[1].keys_held(), Some(1));
+}
+
+/// With slices of 8 units, a part of a tree gets detailed sums from 64 keys on. This vnode has 150
+/// keys in each part.
+#[test]
+fn one_missed_write_is_found_without_reading_the_leaves_of_its_part() {
+    let limits = Limits {
+        slice_units: 8,
+        ..calm()
+    };
+    let mut filled = Filled::new(2 * MANY, limits);
+    filled.c.run_for(30 * SECOND);
+    filled.put(0, &[0]);
+    let before = filled.c.disks[1].read_bytes();
+    filled.c.start_exchanges(1, 0);
+    let key = filled.keys[0].clone();
+    filled.run_until(|c| c.record(1, &key).digest() == c.record(0, &key).digest());
+    let read = filled.c.disks[1].read_bytes() - before;
+    assert!(read < 64 * 16, "{read} bytes");
+}
+
+#[test]
+fn stored_sums_are_not_used_after_a_later_commit() {
+    let mut filled = Filled::new(10, calm());
+    let c = &mut filled.c;
+    c.disconnect(2);
+    c.stop_and_start(2);
+    // The old sums equal those of the other nodes, and would hide this value.
+    c.store_record(2, "key", &record_with(&[(foreign(99), "new")], &[]));
+    c.reboot(2);
+    c.run_for(SECOND);
+    assert_eq!(c.live(0, "key"), ["new"]);
+}
+
+#[test]
+fn background_work_pauses_as_long_as_its_slices_demand() {
+    let mut filled = Filled::new(FEW, calm());
+    let c = &mut filled.c;
+    c.ask(0, bucket(BUCKET, BucketAction::Drop));
+    c.settle();
+    c.input(0, Input::Wake);
+    c.nodes[0].wake_took(SECOND / 10);
+    let before = c.disks[0].keys(Family::Records).len();
+    c.run_for(SECOND / 4);
+    let paused = c.disks[0].keys(Family::Records).len();
+    assert!(before - paused < 100, "{before} and {paused} keys");
+    c.run_for(SECOND / 2);
+    assert_eq!(c.counted(0, "BucketPurged"), 1);
 }

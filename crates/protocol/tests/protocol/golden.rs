@@ -179,12 +179,12 @@ variants! {
     ReplicaRequest: Merge Read Scan Bucket Buckets Status Maintenance Layout Lead Stopping;
     LayoutRequest: Tell Prepare Accept Name;
     MaintenanceRequest: CommitReport Root Parts Tombstones Reconcile DotStatuses ConfirmTombstones
-        PurgeTombstones Repair Roots;
+        PurgeTombstones Repair Roots Stream;
     ReplicaReply: Merged Record Digest Scanned Bucket Buckets Status Incomplete NotPassedOn Refused
         Maintenance Layout Done;
     LayoutReply: State Promised Accepted Rejected Named;
     MaintenanceReply: Known Root Roots Parts Tombstones Records DotStatuses TombstonesConfirmed
-        TombstonesPurged Repaired;
+        TombstonesPurged Repaired Stream;
 }
 
 /// The variants of a message on all levels.

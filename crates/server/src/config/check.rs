@@ -323,9 +323,11 @@ impl fmt::Display for Checked {
         )?;
         writeln!(
             f,
-            "  background   at most {} bytes per second on the disk for each kind of work, and {} \
-             for anti-entropy",
-            config.background_bytes_per_second, config.anti_entropy_bytes_per_second
+            "  background   at most {} bytes per second on the disk for each kind of work, {} \
+             for anti-entropy, and {} for copies within the region",
+            config.background_bytes_per_second,
+            config.anti_entropy_bytes_per_second,
+            config.copy_bytes_per_second
         )?;
         if let Some(endpoint) = &config.otlp_endpoint {
             writeln!(

@@ -69,7 +69,7 @@ const fn key(
 }
 
 /// All keys. `--help` and the documentation list this table.
-pub const KEYS: [Key; 50] = [
+pub const KEYS: [Key; 51] = [
     key(
         "name",
         "QUORATE_NAME",
@@ -340,7 +340,14 @@ pub const KEYS: [Key; 50] = [
         "QUORATE_ANTI_ENTROPY_BYTES_PER_SECOND",
         Some("20 MiB"),
         "the maximum rate of anti-entropy traffic, sent and received, in bytes per second; it also \
-         limits the bootstrap of partitions after a layout change",
+         limits copies of partitions from other regions",
+    ),
+    key(
+        "copy_bytes_per_second",
+        "QUORATE_COPY_BYTES_PER_SECOND",
+        Some("100 MiB"),
+        "the maximum rate at which this node copies whole partitions from its own region, in bytes \
+         per second",
     ),
     key(
         "disk_reserve",

@@ -138,8 +138,11 @@ pub struct NodeConfig {
     /// repair, garbage collection of tombstones and backups may each use this much.
     pub background_bytes_per_second: usize,
     /// The maximum rate of anti-entropy traffic, sent and received, in bytes per second. It also
-    /// limits the bootstrap of partitions after a layout change.
+    /// limits copies of partitions from other regions.
     pub anti_entropy_bytes_per_second: usize,
+    /// The maximum rate at which the node copies whole partitions from its own region, in bytes per
+    /// second.
+    pub copy_bytes_per_second: usize,
     /// For tests: the interval of anti-entropy, of the scrub, and of the garbage collection of
     /// tombstones. `None` if each has its own.
     pub(crate) test_interval: Option<Duration>,

@@ -163,6 +163,7 @@ fn node_config(path: &Path, settings: Settings) -> Result<NodeConfig, ConfigErro
             1,
             usize::MAX,
         )?,
+        copy_bytes_per_second: values.size("copy_bytes_per_second", 1, usize::MAX)?,
         test_interval: None,
         disk_reserve: values.disk_reserve()?,
         slow_request: values.duration("slow_request")?,
@@ -641,6 +642,8 @@ mod tests {
         assert_eq!(rate, limits.background_bytes_per_second);
         let rate = default("anti_entropy_bytes_per_second") as u64;
         assert_eq!(rate, limits.bootstrap_bytes_per_second);
+        let rate = default("copy_bytes_per_second") as u64;
+        assert_eq!(rate, limits.copy_bytes_per_second);
         let http = quorate_gateway::Limits::default();
         assert_eq!(default("http_connections_max"), http.connections_max);
         assert_eq!(default("http_client_percent"), http.client_percent);

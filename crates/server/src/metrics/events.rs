@@ -147,6 +147,8 @@ event_metrics! {
         "Anti-entropy exchanges that were interrupted, and are repeated later";
     KeyReconciled => "exchange_differing_keys",
         "Keys for which the two replicas of an exchange had different data";
+    PageStreamed => "stream_pages",
+        "Pages of records that this node got as a stream, because it lacked most of a partition";
     LossFound => "losses_found",
         "Times that this node learned that it had lost acknowledged data";
     Recovered => "partitions_recovered",

@@ -292,8 +292,13 @@ impl World {
                 {
                     report.clock_ms = self.clock_ms(to);
                 }
+                let sender = self.slots[from].node.as_ref();
+                let is_incomplete = || sender.is_some_and(|node| node.incomplete_vnodes() > 0);
                 let reply = match (mutant, &*asked) {
-                    (Mutant::ExchangeNothing, MaintenanceRequest::Reconcile(reconcile)) => {
+                    (
+                        Mutant::ExchangeNothing | Mutant::TrustStream,
+                        MaintenanceRequest::Reconcile(reconcile),
+                    ) if mutant == Mutant::ExchangeNothing || is_incomplete() => {
                         MaintenanceReply::Records(vec![None; reconcile.records.len()])
                     }
                     (Mutant::ConfirmExpiry, MaintenanceRequest::ConfirmTombstones(values))

@@ -92,6 +92,7 @@ impl World {
                     true => 2,
                     false => 10,
                 }),
+                copy_bytes_per_second: self.bootstrap_bytes_per_second,
                 bootstrap_bytes_per_second: self.bootstrap_bytes_per_second,
                 ..Limits::default()
             },

@@ -3,6 +3,8 @@
 
 use quorate_protocol::{BucketId, BucketKind};
 
+use quorate_protocol::KeyRecord;
+
 use super::*;
 use crate::types::KINDS;
 
@@ -101,15 +103,17 @@ impl World {
         if self.may_hold_typed(to) || !self.lost_disks.is_empty() {
             return;
         }
-        let Message::Replica(_, _, request) = message else {
-            return;
-        };
-        let buckets: Vec<BucketId> = match request {
-            ReplicaRequest::Merge(merge) => merge.changes.iter().map(|c| c.bucket).collect(),
-            ReplicaRequest::Maintenance(asked) => match &**asked {
-                MaintenanceRequest::Reconcile(asked) => {
-                    asked.records.iter().map(|r| r.bucket).collect()
-                }
+        let of = |records: &[KeyRecord]| records.iter().map(|r| r.bucket).collect();
+        let buckets: Vec<BucketId> = match message {
+            Message::Replica(_, _, ReplicaRequest::Merge(merge)) => {
+                merge.changes.iter().map(|c| c.bucket).collect()
+            }
+            Message::Replica(_, _, ReplicaRequest::Maintenance(asked)) => match &**asked {
+                MaintenanceRequest::Reconcile(asked) => of(&asked.records),
+                _ => return,
+            },
+            Message::Reply(_, ReplicaReply::Maintenance(reply)) => match &**reply {
+                MaintenanceReply::Stream(Some(page)) => of(&page.records),
                 _ => return,
             },
             _ => return,

@@ -50,6 +50,8 @@ impl World {
             return self.plan(CONNECTION_CHECK_US, Happening::Drained(stop));
         }
         self.check_all_answered(Some(i));
+        // The node stores the sums of its Merkle trees.
+        drop(self.slots[i].node.take().map(Node::into_storage));
         let disk = &self.slots[i].disk;
         disk.sync_up_to(disk.pending().last);
         self.crash(i, !self.faults.os_durability);

@@ -29,7 +29,7 @@ pub(crate) struct Pause {
 #[derive(clap::Args)]
 pub(crate) struct Resume {
     /// Maximum rate at which each node receives data, in bytes per second, such as 5000000
-    /// [default: anti_entropy_bytes_per_second of each node]
+    /// [default: copy_bytes_per_second or anti_entropy_bytes_per_second of each node]
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u64).range(1..))]
     bytes_per_second: Option<u64>,
 

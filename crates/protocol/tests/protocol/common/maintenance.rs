@@ -180,7 +180,7 @@ fn some_tombstones() -> KeyTombstones {
 }
 
 /// One request of each kind, with a name.
-pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 12] {
+pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 13] {
     let vnode_tombstones = || VnodeTombstones {
         vnode: VNODE,
         keys: vec![some_tombstones()],
@@ -267,11 +267,19 @@ pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 12] {
             "maintenance-roots",
             MaintenanceRequest::Roots(vec![VNODE, VNODE]),
         ),
+        (
+            "maintenance-stream",
+            MaintenanceRequest::Stream(StreamRequest {
+                vnode: VNODE,
+                from: Bytes::from_static(b"from"),
+                keys_min: 9,
+            }),
+        ),
     ]
 }
 
 /// One reply of each kind, with a name.
-pub(crate) fn replies() -> [(&'static str, MaintenanceReply); 12] {
+pub(crate) fn replies() -> [(&'static str, MaintenanceReply); 13] {
     let some = Bytes::from_static(&[1, 0, 0]);
     [
         ("maintenance-known", MaintenanceReply::Known(1_024)),
@@ -328,6 +336,14 @@ pub(crate) fn replies() -> [(&'static str, MaintenanceReply); 12] {
         (
             "maintenance-roots",
             MaintenanceReply::Roots(vec![Some(u128::MAX), None]),
+        ),
+        (
+            "maintenance-stream",
+            MaintenanceReply::Stream(Some(StreamPage {
+                records: Vec::new(),
+                next: Some(Bytes::from_static(b"next")),
+                keys: 9,
+            })),
         ),
     ]
 }

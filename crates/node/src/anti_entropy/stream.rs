@@ -1,0 +1,246 @@
+//! Streams: a vnode that lacks most data gets the records of another replica in the order of that
+//! replica's disk. This needs no Merkle tree, no random read at the sender, and few commits.
+//!
+//! A stream is a detour of an exchange. If the roots differ, an incomplete vnode first asks for a
+//! stream. So does any vnode whose exchange brings almost only keys that it lacks. The other
+//! replica agrees if it has more than twice as many keys. Afterwards, the exchange begins anew.
+//!
+//! *Invariant:* a stream only merges whole records. It adopts no dots, and counts as no exchange
+//! (rules R2 and R4). So it may miss any key: one that is written behind its position, one that is
+//! corrupt, or one that only another sender would have had. The exchanges find these.
+//!
+//! *Invariant (R6, R11):* a stream contains only the present generations of the buckets of its
+//! replica set. The partition also has buckets that must not leave their regions.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use quorate_protocol::{
+    KeyRecord, MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, ReplicaReply,
+    StreamPage, StreamRequest, VnodeId,
+};
+
+use crate::anti_entropy::AntiEntropy;
+use crate::anti_entropy::exchange::{Exchange, Step};
+use crate::api::Event;
+use crate::context::NodeContext;
+use crate::context::jobs::Job;
+use crate::levels::LARGE_NODES;
+use crate::replica::disk_order::{PAGE_BYTES_MAX, read_page};
+use crate::replica::units::{cost, refused};
+use crate::replica::unreadable;
+use crate::time::Time;
+
+/// The cost of merging a streamed key, in units. The bytes of its record cost extra.
+const KEY_UNITS: usize = 5;
+
+/// The stream of an exchange.
+#[derive(Debug)]
+pub(crate) struct Stream {
+    /// The position of the next page. `None` after the last one.
+    next: Option<Bytes>,
+    /// How many keys the sender must have. 0 once it has agreed.
+    keys_min: u64,
+    /// How many keys the sender has, once it has agreed.
+    sender_keys: u64,
+    /// The records that are still to be merged.
+    records: VecDeque<KeyRecord>,
+}
+
+/// Whether an answer shows that this replica may lack most keys: it lacked three quarters of the
+/// keys of a full request.
+pub(crate) fn lacks_many(sent: &[KeyRecord]) -> bool {
+    let lacked = sent.iter().filter(|own| own.record.is_empty());
+    4 * lacked.count() >= 3 * MAINTENANCE_KEYS_MAX
+}
+
+/// The number of keys of a vnode on this node. 0 if it is unknown.
+fn keys_of(cx: &NodeContext, vnode: VnodeId) -> u64 {
+    cx.replica.sums(vnode).map_or(0, |sums| sums.tree.count())
+}
+
+impl Exchange {
+    /// Makes the next step a request for a stream, unless the exchange has already asked for one.
+    pub(crate) fn try_stream(&mut self, cx: &mut NodeContext) {
+        if self.has_tried_stream || self.is_handover || cx.replica.level < LARGE_NODES {
+            return;
+        }
+        self.has_tried_stream = true;
+        cx.replica.vnode_state(self.vnode).peer_seen = None;
+        let position = cx.replica.stream_position(self.vnode);
+        // An interrupted stream may already have brought more than half of the keys.
+        let factor = if position.is_some() { 1 } else { 2 };
+        self.stream = Some(Stream {
+            next: Some(position.unwrap_or_default()),
+            keys_min: factor * keys_of(cx, self.vnode) + 1,
+            sender_keys: 0,
+            records: VecDeque::new(),
+        });
+    }
+}
+
+impl AntiEntropy {
+    /// Whether a vnode of this node gets a stream, or is about to ask for one. It then takes no
+    /// part in the exchanges of other nodes, because each of them would send it all keys once more.
+    pub(crate) fn awaits_stream(&self, cx: &NodeContext, vnode: VnodeId) -> bool {
+        let state = cx.replica.vnodes.get(&vnode);
+        let will_ask = state.is_some_and(|state| state.is_incomplete && !state.is_filled);
+        let stream = self.under_way.get(&vnode).and_then(|e| e.stream.as_ref());
+        let has_begun = stream.is_some_and(|stream| stream.keys_min == 0);
+        cx.replica.level >= LARGE_NODES && (will_ask || has_begun)
+    }
+
+    /// How many keys the streams still have to bring. A vnode
+    /// that waits for its turn is assumed to be of average size. `None` if no stream is under way.
+    pub(crate) fn keys_to_copy(&self, cx: &NodeContext) -> Option<u64> {
+        let sender_keys = |exchange: &Exchange| Some(exchange.stream.as_ref()?.sender_keys);
+        let known = self.under_way.values().filter_map(sender_keys);
+        let known: Vec<u64> = known.filter(|keys| *keys > 0).collect();
+        let average = known.iter().sum::<u64>().checked_div(known.len() as u64)?;
+        let left = |vnode: VnodeId| {
+            let all = self.under_way.get(&vnode).and_then(sender_keys);
+            let all = all.filter(|keys| *keys > 0).unwrap_or(average);
+            all.saturating_sub(keys_of(cx, vnode))
+        };
+        let own = cx.vnodes_in_use().into_iter();
+        Some(own.filter(|v| self.awaits_stream(cx, *v)).map(left).sum())
+    }
+
+    /// Reads the next page of a stream for another replica.
+    pub(crate) fn send_page(
+        &self,
+        cx: &NodeContext,
+        asked: &StreamRequest,
+        units: usize,
+    ) -> ReplicaReply {
+        let reply = |page| ReplicaReply::Maintenance(Box::new(MaintenanceReply::Stream(page)));
+        let (vnode, keys) = (asked.vnode, keys_of(cx, asked.vnode));
+        // A vnode that is being filled itself would end the stream too early.
+        if keys < asked.keys_min || (asked.keys_min > 0 && self.awaits_stream(cx, vnode)) {
+            return reply(None);
+        }
+        let is_wanted = |bucket| cx.buckets.set_of(bucket) == Some(vnode.set);
+        let from = (vnode.partition, &asked.from[..]);
+        match read_page(cx.replica.storage(), from, units, is_wanted) {
+            Ok(page) => reply(Some(StreamPage {
+                records: page.records,
+                next: page.next.map(Bytes::from),
+                keys,
+            })),
+            Err(error) => refused(unreadable(&error)),
+        }
+    }
+
+    /// Asks for the next page. After the last page, the exchange begins anew.
+    pub(crate) fn continue_stream(
+        &mut self,
+        cx: &mut NodeContext,
+        mut exchange: Exchange,
+        stream: Stream,
+    ) {
+        let (vnode, peer) = (exchange.vnode, exchange.peer);
+        let Some(from) = stream.next.clone() else {
+            return match cx.replica.end_stream(vnode) {
+                Ok(()) => self.begin_anew(cx, exchange),
+                Err(_) => self.interrupt(cx, &exchange),
+            };
+        };
+        let asked = MaintenanceRequest::Stream(StreamRequest {
+            vnode,
+            from,
+            keys_min: stream.keys_min,
+        });
+        let has_begun = stream.keys_min == 0;
+        exchange.stream = Some(stream);
+        if !self.can_pay(cx.now, peer) {
+            exchange.step = Step::Parked;
+            return self.keep(exchange);
+        }
+        exchange.step = Step::Page;
+        // The first request may be declined, and then costs nothing.
+        if has_begun {
+            self.reserve(cx, &mut exchange, PAGE_BYTES_MAX as u64);
+        }
+        self.keep(exchange);
+        self.ask_in_exchange(cx, vnode, peer, asked);
+    }
+
+    /// Forgets all that the exchange has found, and compares the roots again.
+    fn begin_anew(&mut self, cx: &mut NodeContext, old: Exchange) {
+        cx.replica.vnode_state(old.vnode).is_filled = true;
+        let mut exchange = Exchange::new(old.vnode, old.peer, cx.now);
+        exchange.has_tried_stream = true;
+        (exchange.demanded, exchange.cost, exchange.learnt) = (old.demanded, old.cost, old.learnt);
+        self.compare(cx, exchange, false);
+    }
+
+    /// Handles the answer to a request for a page. `None` if the other replica declines.
+    pub(crate) fn on_page(
+        &mut self,
+        cx: &mut NodeContext,
+        mut exchange: Exchange,
+        page: Option<StreamPage>,
+    ) {
+        let Some(page) = page else {
+            return self.begin_anew(cx, exchange);
+        };
+        let (vnode, records) = (exchange.vnode, page.records);
+        let is_unknown = |theirs: &KeyRecord| cx.buckets.is_unknown_generation(theirs.bucket);
+        if records.iter().any(is_unknown) {
+            cx.request_bucket_table(exchange.peer);
+            return self.interrupt(cx, &exchange);
+        }
+        // In one commit, the second record of a key would replace the first.
+        if !records.is_sorted_by(|a, b| (a.bucket, &a.key) < (b.bucket, &b.key))
+            || cx.add_job(None, Time(u64::MAX), Job::Merge(vnode)).is_err()
+        {
+            return self.interrupt(cx, &exchange);
+        }
+        exchange.stream = Some(Stream {
+            next: page.next,
+            keys_min: 0,
+            sender_keys: page.keys,
+            records: records.into(),
+        });
+        exchange.step = Step::MergePage;
+        self.keep(exchange);
+    }
+
+    /// Merges records of the page for about `units` units. Returns whether there are more.
+    pub(crate) fn merge_page_slice(
+        &mut self,
+        cx: &mut NodeContext,
+        mut exchange: Exchange,
+        units: usize,
+    ) -> bool {
+        let (vnode, mut units) = (exchange.vnode, units.max(1));
+        let mut records = Vec::new();
+        while units > 0
+            && let Some(stream) = &mut exchange.stream
+            && let Some(theirs) = stream.records.pop_front()
+        {
+            units = units.saturating_sub(KEY_UNITS + cost(&theirs.record));
+            // The sender may not know yet that the bucket was dropped.
+            if cx.may_touch(theirs.bucket, vnode.set) {
+                records.push(theirs);
+            }
+        }
+        if cx.replica.merge_streamed(vnode, &records).is_err() {
+            self.interrupt(cx, &exchange);
+            return false;
+        }
+        exchange.cost.keys += records.len() as u64;
+        exchange.learnt |= !records.is_empty();
+        if exchange
+            .stream
+            .as_ref()
+            .is_some_and(|s| !s.records.is_empty())
+        {
+            self.keep(exchange);
+            return true;
+        }
+        cx.emit(Event::PageStreamed);
+        self.take_next_step(cx, exchange);
+        false
+    }
+}

@@ -1,0 +1,89 @@
+//! How far the long background work has come, and how long it will take, for `quorate status`.
+
+use std::collections::BTreeMap;
+
+use quorate_protocol::{Work, WorkProgress};
+
+use crate::node::Node;
+use crate::time::Time;
+
+/// The work that is under way.
+#[derive(Debug, Default)]
+pub(crate) struct Progress(BTreeMap<Work, Measured>);
+
+/// Amounts of one kind of work, in its own unit: keys or partitions.
+#[derive(Debug)]
+struct Measured {
+    since: Time,
+    /// What was done since then.
+    done: u64,
+    left: u64,
+}
+
+impl Progress {
+    /// Notes how much of some work is left. 0 ends the work. If the amount has grown, there is more
+    /// work than before, and the speed stays valid.
+    fn note(&mut self, now: Time, work: Work, left: u64) {
+        if left == 0 {
+            self.0.remove(&work);
+            return;
+        }
+        let measured = self.0.entry(work).or_insert(Measured {
+            since: now,
+            done: 0,
+            left,
+        });
+        measured.done += measured.left.saturating_sub(left);
+        measured.left = left;
+    }
+
+    /// `None` if no work is under way.
+    pub(crate) fn report(&self, now: Time) -> Option<Vec<WorkProgress>> {
+        let all = self.0.iter().map(|(work, Measured { since, done, left })| {
+            let seconds = now.since(*since).as_secs();
+            WorkProgress {
+                work: *work,
+                percent: (100 * done / (done + left)) as u8,
+                seconds_left: seconds.saturating_mul(*left).checked_div(*done),
+            }
+        });
+        (!self.0.is_empty()).then(|| all.collect())
+    }
+}
+
+impl Node {
+    /// Measures what is left of each kind of work. Call this once a second.
+    pub(crate) fn measure_progress(&mut self) {
+        let cx = &self.cx;
+        let own = cx.own_vnodes();
+        let unloaded = own.iter().filter(|v| cx.replica.sums(**v).is_none());
+        for (work, left) in [
+            (Work::Copy, self.anti_entropy.keys_to_copy(cx).unwrap_or(0)),
+            (Work::LoadTrees, unloaded.count() as u64),
+            (Work::Purge, cx.jobs.partitions_to_purge() as u64),
+            (Work::Scrub, self.scrub.vnodes_left() as u64),
+        ] {
+            self.progress.note(cx.now, work, left);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_left_follows_from_the_speed_so_far() {
+        let at = |seconds: u64| Time(seconds * 1_000_000);
+        let mut progress = Progress::default();
+        let mut shown = |seconds, left| {
+            progress.note(at(seconds), Work::Copy, left);
+            let all = progress.report(at(seconds))?;
+            Some((all[0].percent, all[0].seconds_left))
+        };
+        assert_eq!(shown(5, 400), Some((0, None)));
+        assert_eq!(shown(15, 300), Some((25, Some(30))));
+        assert_eq!(shown(15, 900), Some((10, Some(90))));
+        assert_eq!(shown(99, 0), None);
+    }
+}

@@ -1,0 +1,55 @@
+//! Merges the records of a stream, many in one commit. `anti_entropy::stream` asks for them.
+
+use bytes::Bytes;
+use quorate_causal::Record;
+use quorate_protocol::{KeyRecord, Refusal, VnodeId};
+use quorate_storage::{Batch, Family};
+
+use crate::keys;
+use crate::replica::{Replica, Source, Uncommitted};
+
+impl<W> Replica<W> {
+    /// The storage key at which an interrupted stream to this vnode continues. `None` if there is
+    /// none, or if it cannot be read.
+    pub(crate) fn stream_position(&self, id: VnodeId) -> Option<Bytes> {
+        self.storage.get(Family::Meta, &keys::stream(id)).ok()?
+    }
+
+    /// Forgets the position, because the stream has ended.
+    pub(crate) fn end_stream(&mut self, id: VnodeId) -> Result<(), Refusal> {
+        let mut batch = Batch::new();
+        batch.delete(Family::Meta, keys::stream(id));
+        self.commit(batch)
+    }
+
+    /// Merges whole records of different keys, and stores the position after them in the same
+    /// commit. It skips keys that are corrupt here. The exchange after the stream finds these.
+    ///
+    /// # Errors
+    /// A refusal, for example if the disk is full. The records before that one are stored then.
+    pub(crate) fn merge_streamed(
+        &mut self,
+        id: VnodeId,
+        records: &[KeyRecord],
+    ) -> Result<(), Refusal> {
+        let (mut changes, mut merged) = (Uncommitted::default(), 0);
+        let result = records.iter().try_for_each(|theirs| {
+            let at = (id, theirs.bucket, &theirs.key[..]);
+            // A record that cannot be decoded is corrupt at the sender.
+            if let Ok(incoming) = Record::decode(&theirs.record) {
+                match self.load_and_merge(at, &incoming, Source::Replica, &mut changes) {
+                    Ok(_) | Err(Refusal::Corrupt(_)) => {}
+                    Err(refusal) => return Err(refusal),
+                }
+            }
+            merged += 1;
+            Ok(())
+        });
+        if let Some(last) = records[..merged].last() {
+            let next = [keys::record(id, last.bucket, &last.key), vec![0]].concat();
+            changes.batch.put(Family::Meta, keys::stream(id), next);
+            self.commit_merged(id, changes, Source::Replica);
+        }
+        result
+    }
+}

@@ -1,0 +1,183 @@
+//! Streams fill a vnode that lacks most data. `scale` has their costs.
+
+use quorate_causal::DotSet;
+use quorate_node::{LEVELS, Levels};
+use quorate_protocol::{
+    BucketAction, BucketId, MaintenanceReply, MaintenanceRequest, Message, ReplicaReply,
+    ReplicaRequest, Request, RequestId, StreamPage, StreamRequest,
+};
+use quorate_storage::Family;
+
+use crate::bucket_names::bucket;
+use crate::cluster::{BUCKET, Cluster, Envelope, foreign, record_with};
+use crate::maintenance::{SECOND, calm};
+use crate::scale::Filled;
+
+/// About six pages.
+const KEYS: usize = 3_000;
+
+fn page_in(envelope: &Envelope) -> Option<&StreamPage> {
+    match &envelope.message {
+        Message::Reply(_, ReplicaReply::Maintenance(reply)) => match &**reply {
+            MaintenanceReply::Stream(page) => page.as_ref(),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+fn reconciled(c: &Cluster) -> usize {
+    (0..3).map(|at| c.counted(at, "KeyReconciled")).sum()
+}
+
+/// Node 2 has lost its disk, and has merged this many pages.
+fn after_pages(pages: usize) -> Filled {
+    let mut filled = Filled::new(KEYS, calm());
+    filled.lose_disk();
+    while filled.c.counted(2, "PageStreamed") < pages {
+        filled.c.run_for(SECOND / 200);
+    }
+    filled
+}
+
+#[test]
+fn an_empty_vnode_gets_each_key_once_and_from_one_replica() {
+    let mut filled = after_pages(0);
+    filled.recover();
+    assert_eq!(filled.c.counted(2, "PageStreamed"), 6);
+    assert_eq!(reconciled(&filled.c), 0);
+}
+
+#[test]
+fn a_stream_continues_after_a_crash() {
+    let mut filled = after_pages(4);
+    filled.c.reboot(2);
+    filled.run_until(|c| c.nodes[2].incomplete_vnodes() == 0);
+    filled.assert_equal();
+    assert_eq!(filled.c.counted(2, "PageStreamed"), 6);
+    assert_eq!(reconciled(&filled.c), 0);
+}
+
+/// Rule R2: the stream has passed the key, and node 2 misses the write itself.
+#[test]
+fn the_exchanges_find_what_a_stream_has_missed() {
+    let mut filled = after_pages(2);
+    let first = (0..KEYS)
+        .min_by_key(|i| &filled.keys[*i])
+        .expect("there are keys");
+    filled.put(first, &[0, 1]);
+    filled.recover();
+    assert!(reconciled(&filled.c) > 0);
+}
+
+/// Rule R3: node 2 never had the replaced values, so only an exchange may tell it of their dots.
+#[test]
+fn a_stream_adopts_no_dots() {
+    let mut filled = Filled::with_holes(KEYS);
+    filled.lose_disk();
+    while filled.c.counted(2, "PageStreamed") < 6 {
+        filled.c.run_for(SECOND / 200);
+    }
+    let seen = |c: &Cluster| -> DotSet { c.nodes[2].seen_of(BUCKET, 0, "key").expect("readable") };
+    assert!(!seen(&filled.c).contains(foreign(1)));
+    assert_eq!(filled.c.nodes[2].incomplete_vnodes(), 1);
+    filled.recover();
+    assert!(seen(&filled.c).contains(foreign(1)));
+}
+
+#[test]
+fn a_complete_vnode_that_lacks_most_keys_gets_a_stream() {
+    let mut filled = Filled::new(0, calm());
+    filled.keys = Filled::new(KEYS, calm()).keys;
+    (0..KEYS).for_each(|i| filled.put(i, &[0, 1]));
+    filled.c.start_exchanges(2, 0);
+    filled.c.run_for(5 * SECOND);
+    filled.assert_equal();
+    assert_eq!(filled.c.counted(2, "PageStreamed"), 6);
+}
+
+#[test]
+fn a_vnode_that_has_lost_a_few_writes_gets_no_stream() {
+    let mut filled = Filled::new(KEYS, calm());
+    (0..10).for_each(|i| filled.put(i, &[0, 1]));
+    filled.c.disconnect(2);
+    filled.c.restart_unclean(2);
+    filled.c.reconnect(2);
+    filled.recover();
+    assert_eq!(filled.c.counted(2, "PageStreamed"), 0);
+}
+
+/// Rules R6 and R11.
+#[test]
+fn a_stream_has_only_the_present_buckets_of_its_replica_set() {
+    let mut filled = Filled::new(10, calm());
+    let c = &mut filled.c;
+    let changes = quorate_protocol::PropertyChanges {
+        n: Some(2),
+        ..Default::default()
+    };
+    c.ask(0, bucket("other", BucketAction::Create(changes)));
+    c.settle();
+    for i in 0..40 {
+        let mut put = crate::cluster::put(&format!("key-{i}"), "v");
+        if let Request::Write(write) = &mut put {
+            "other".clone_into(&mut write.keys[0].bucket);
+        }
+        c.ask(0, put);
+        c.settle();
+    }
+    c.ask(0, bucket(BUCKET, BucketAction::Drop));
+    c.settle();
+    let vnode = c.vnode("key");
+    let other = [
+        &vnode.partition.0.to_be_bytes()[..],
+        &BucketId::new("other", 1).0,
+    ]
+    .concat();
+    let has_other = |at: usize| {
+        let rows = c.disks[at].keys(Family::Records);
+        rows.iter().any(|row| row.starts_with(&other))
+    };
+    let sender = (0..3)
+        .find(|at| has_other(*at))
+        .expect("a node has the other bucket");
+    c.store_record(sender, "key", &record_with(&[(foreign(99), "new")], &[]));
+
+    let asked = MaintenanceRequest::Stream(StreamRequest {
+        vnode,
+        from: bytes::Bytes::new(),
+        keys_min: 0,
+    });
+    let asked = ReplicaRequest::Maintenance(Box::new(asked));
+    c.arrive(Envelope {
+        from: (sender + 1) % 3,
+        to: sender,
+        message: Message::Replica(RequestId(7), c.header(), asked),
+    });
+    c.run_without(SECOND, |envelope| page_in(envelope).is_some());
+    let page = c.wire.iter().find_map(page_in).expect("a page was sent");
+    let keys: Vec<_> = page
+        .records
+        .iter()
+        .map(|r| (r.bucket, &r.key[..]))
+        .collect();
+    assert_eq!(keys, [(BucketId::new(BUCKET, 1), &b"key"[..])]);
+}
+
+/// Version 0.1 must be able to read all that is sent and stored.
+#[test]
+fn level_1_has_no_streams_no_pages_and_no_stored_sums() {
+    const FIRST: Levels = &[LEVELS[0]];
+    let mut c = Cluster::with_levels(FIRST, &["here"; 3], 3, calm());
+    c.run_for(2 * SECOND);
+    let mut filled = Filled::of(c, 500);
+    // Node 2 gets every other dot.
+    (0..500).for_each(|i| filled.put(i, if i % 2 == 0 { &[0, 1, 2] } else { &[0, 1] }));
+    assert_eq!(filled.c.disks[2].keys(Family::Vnodes).len(), 1);
+    filled.lose_disk();
+    filled.recover();
+    filled.c.stop_and_start(2);
+    assert!(!filled.c.log.contains("Stream"));
+    let rows = filled.c.disks[2].keys(Family::Meta);
+    assert!(!rows.iter().any(|row| row.starts_with(b"sums")));
+}
