@@ -490,7 +490,7 @@ impl AntiEntropy {
     }
 
     /// Takes the cost of sent or received bytes from the budget of exchanges. Returns how long the
-    /// budget takes to recover. The bytes cost less if they belong to a stream within the region.
+    /// budget takes to recover. A stream within the region has the rate `copy_bytes_per_second`.
     pub(crate) fn pay(&mut self, cx: &NodeContext, of: Option<&Exchange>, bytes: u64) -> Duration {
         let (now, limits) = (cx.now, &cx.config.limits);
         let is_copy =

@@ -514,7 +514,7 @@ impl<W> Replica<W> {
         let vnode = self.vnodes.entry(id).or_default();
         if let LoadedDots::Unused = vnode.dots {
             vnode.dots = match VnodeDots::load(&*self.storage, id) {
-                Ok(dots) => LoadedDots::Loaded(dots),
+                Ok(dots) => LoadedDots::Loaded(Box::new(dots)),
                 Err(StorageError::Corrupt { .. }) => LoadedDots::Unreadable {
                     is_rebuilding: false,
                 },

@@ -41,8 +41,8 @@ use crate::time::Time;
 /// The most ranges in one request. For each range, the answer has up to 256 hashes or 64 keys. In
 /// total, these are about 80 KB of hashes, or 1 MB of keys if all have the maximum length.
 const RANGES_AT_ONCE: usize = 16;
-/// A request names no further range once its leaves fill this many slices. So the answer comes in
-/// time, however large the vnode is.
+/// The most leaves that one request reads, in slices. Its last range may exceed this. So the answer
+/// comes in time, however large the vnode is.
 const PARTS_SLICES_MAX: usize = 4;
 /// The most bytes of records in one message. A single record may be larger.
 const BYTES_AT_ONCE: usize = 256 * 1024;
@@ -450,6 +450,10 @@ impl AntiEntropy {
             }
         }
         cx.count_exchange(vnode, peer);
+        // Otherwise a later stream would begin in the middle.
+        if cx.replica.is_complete(vnode) && cx.replica.stream_position(vnode).is_some() {
+            let _ = cx.replica.end_stream(vnode);
+        }
         if exchange.learnt {
             self.pass_on_to_region(cx, vnode, peer);
         }

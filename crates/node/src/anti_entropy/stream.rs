@@ -1,7 +1,7 @@
 //! Streams: a vnode that lacks most data gets the records of another replica in the order of that
 //! replica's disk. This needs no Merkle tree, no random read at the sender, and few commits.
 //!
-//! A stream is a detour of an exchange. If the roots differ, an incomplete vnode first asks for a
+//! An exchange pauses for a stream. If the roots differ, an incomplete vnode first asks for a
 //! stream. So does any vnode whose exchange brings almost only keys that it lacks. The other
 //! replica agrees if it has more than twice as many keys. Afterwards, the exchange begins anew.
 //!
@@ -16,8 +16,8 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use quorate_protocol::{
-    KeyRecord, MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, ReplicaReply,
-    StreamPage, StreamRequest, VnodeId,
+    KeyRecord, MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, PartsRequest, Reconcile,
+    ReplicaReply, RootRequest, StreamPage, StreamRequest, VnodeId,
 };
 
 use crate::anti_entropy::AntiEntropy;
@@ -80,14 +80,37 @@ impl Exchange {
 }
 
 impl AntiEntropy {
-    /// Whether a vnode of this node gets a stream, or is about to ask for one. It then takes no
-    /// part in the exchanges of other nodes, because each of them would send it all keys once more.
-    pub(crate) fn awaits_stream(&self, cx: &NodeContext, vnode: VnodeId) -> bool {
+    /// Whether to refuse a request of another node's exchange, because that exchange would send
+    /// this node all keys beside its stream.
+    pub(crate) fn refuses(&self, cx: &NodeContext, asked: &MaintenanceRequest) -> bool {
+        let (vnode, is_busy) = match asked {
+            MaintenanceRequest::Parts(PartsRequest { vnode, .. })
+            | MaintenanceRequest::Reconcile(Reconcile { vnode, .. }) => {
+                (*vnode, self.awaits_stream(cx, *vnode))
+            }
+            // The clock has a hole for most keys now, so the answer would be large. Before its
+            // stream, a vnode must answer. Otherwise two such vnodes would wait for each other.
+            MaintenanceRequest::Root(RootRequest { vnode, seen: true }) => {
+                (*vnode, self.is_streaming(*vnode))
+            }
+            _ => return false,
+        };
+        // Only recovering replicas begin exchanges with a bootstrapping vnode. They must not wait
+        // for it, because an operator may pause its bootstrap.
+        is_busy && !cx.is_bootstrapping(vnode)
+    }
+
+    /// Whether a vnode of this node gets a stream, or is about to ask for one.
+    fn awaits_stream(&self, cx: &NodeContext, vnode: VnodeId) -> bool {
         let state = cx.replica.vnodes.get(&vnode);
         let will_ask = state.is_some_and(|state| state.is_incomplete && !state.is_filled);
+        cx.replica.level >= LARGE_NODES && (will_ask || self.is_streaming(vnode))
+    }
+
+    /// Whether another replica has agreed to a stream to this vnode.
+    fn is_streaming(&self, vnode: VnodeId) -> bool {
         let stream = self.under_way.get(&vnode).and_then(|e| e.stream.as_ref());
-        let has_begun = stream.is_some_and(|stream| stream.keys_min == 0);
-        cx.replica.level >= LARGE_NODES && (will_ask || has_begun)
+        stream.is_some_and(|stream| stream.keys_min == 0)
     }
 
     /// How many keys the streams still have to bring. A vnode
@@ -190,8 +213,10 @@ impl AntiEntropy {
             cx.request_bucket_table(exchange.peer);
             return self.interrupt(cx, &exchange);
         }
-        // In one commit, the second record of a key would replace the first.
+        // Reject duplicate keys, because a merge does not see earlier records of its own commit.
+        let from = exchange.stream.as_ref().and_then(|s| s.next.as_ref());
         if !records.is_sorted_by(|a, b| (a.bucket, &a.key) < (b.bucket, &b.key))
+            || page.next.as_ref().is_some_and(|next| Some(next) <= from)
             || cx.add_job(None, Time(u64::MAX), Job::Merge(vnode)).is_err()
         {
             return self.interrupt(cx, &exchange);
@@ -199,7 +224,7 @@ impl AntiEntropy {
         exchange.stream = Some(Stream {
             next: page.next,
             keys_min: 0,
-            sender_keys: page.keys,
+            sender_keys: page.keys.min(u32::MAX.into()),
             records: records.into(),
         });
         exchange.step = Step::MergePage;

@@ -13,8 +13,7 @@ use std::time::Duration;
 
 use quorate_crdt::ValueKind;
 use quorate_protocol::{
-    MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, PartsRequest, Reconcile, Refusal,
-    ReplicaReply, RequestId,
+    MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, Refusal, ReplicaReply, RequestId,
 };
 use quorate_ring::NodeId;
 use quorate_storage::Batch;
@@ -202,6 +201,9 @@ impl Node {
     /// Handles a maintenance request from another node, or from this node itself.
     pub(crate) fn on_maintenance_asked(&mut self, waiter: Waiter, asked: MaintenanceRequest) {
         let reply = match asked {
+            _ if self.anti_entropy.refuses(&self.cx, &asked) => Err(Refusal::Recovering(
+                "it is copying the partition from another replica".to_owned(),
+            )),
             MaintenanceRequest::CommitReport(report) => {
                 let Waiter::Peer(from, _) = waiter else {
                     return;
@@ -241,13 +243,6 @@ impl Node {
             }
             MaintenanceRequest::Stream(asked) => {
                 return self.cx.add_maintenance_job(waiter, Job::Stream(asked));
-            }
-            MaintenanceRequest::Parts(PartsRequest { vnode, .. })
-            | MaintenanceRequest::Reconcile(Reconcile { vnode, .. })
-                if self.anti_entropy.awaits_stream(&self.cx, vnode) =>
-            {
-                let why = "it is copying the partition from another replica";
-                Err(Refusal::Recovering(why.to_owned()))
             }
             MaintenanceRequest::Parts(asked) => match PartsJob::new(&asked) {
                 Ok(job) => return self.cx.add_maintenance_job(waiter, Job::Parts(job)),

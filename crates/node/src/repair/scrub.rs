@@ -62,7 +62,7 @@ struct Pass {
     slice_at: Option<Time>,
     /// The size of the records so far.
     size: PartitionSize,
-    /// Whether some data could not be read, so that the sums say nothing.
+    /// Whether some data was unreadable. Then the scrub checks every leaf.
     has_gap: bool,
 }
 

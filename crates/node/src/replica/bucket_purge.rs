@@ -152,8 +152,9 @@ impl<W> Replica<W> {
         };
         let vnodes: Vec<VnodeId> = vnodes.filter(may_have_leaves).collect();
         for id in vnodes.iter().copied() {
-            // Leaves are in the order of hashes. Read one only if the record does not tell enough.
-            let digest = match shape.filter(|_| vnodes.len() == 1) {
+            // Reading a leaf is slow, because leaves are in the order of hashes. It is needed if
+            // the record may have belonged to another replica set.
+            let digest = match shape.filter(|_| sets.len() == 1) {
                 Some(shape) => Ok(shape.digest()),
                 None => self.leaf_of(id, bucket, key),
             };

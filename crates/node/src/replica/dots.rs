@@ -237,3 +237,44 @@ impl VnodeDots {
         &self.clock
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_ring::{Partition, ReplicaSetId};
+    use quorate_storage::DurabilityLevel;
+    use quorate_storage::memory::MemoryDisk;
+
+    use super::*;
+
+    #[test]
+    fn no_dot_is_lost_when_the_level_rises_with_or_without_a_restart() {
+        let id = VnodeId {
+            partition: Partition(1),
+            set: ReplicaSetId(2),
+        };
+        let dot = |counter| Dot {
+            actor: Actor(3),
+            counter,
+        };
+        for restarts in [false, true] {
+            let mut storage = MemoryDisk::new().open();
+            let mut dots = VnodeDots::load(&storage, id).expect("an empty vnode");
+            dots.add_to_clock((1..1_000).step_by(2).map(dot));
+            dots.adopt(&(1_000..2_000).step_by(3).map(dot).collect());
+            for (level, rows) in [(1, 2..3), (LARGE_NODES, 20..60)] {
+                dots.add_to_clock([dot(2 * u64::from(level))].into_iter());
+                let mut batch = Batch::new();
+                dots.put_rows(level, &mut batch);
+                storage.commit(batch, DurabilityLevel::Written);
+                let stored = storage.scan(Family::Vnodes, &[], None, usize::MAX);
+                assert!(rows.contains(&stored.expect("readable").len()));
+                let loaded = VnodeDots::load(&storage, id).expect("readable");
+                assert_eq!(loaded.clock().to_set(), dots.clock().to_set());
+                assert_eq!(loaded.copy_of_seen(), dots.copy_of_seen());
+                if restarts {
+                    dots = loaded;
+                }
+            }
+        }
+    }
+}

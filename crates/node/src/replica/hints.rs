@@ -150,7 +150,7 @@ impl<W> Replica<W> {
             write.load(|key| self.hinted_record(write.vnode, key.bucket, &key.key, all))?;
         if self.dots(write.vnode).is_none() {
             let dots = VnodeDots::load(&*self.storage, write.vnode).map_err(|e| unreadable(&e))?;
-            self.vnode_state(write.vnode).dots = LoadedDots::Loaded(dots);
+            self.vnode_state(write.vnode).dots = LoadedDots::Loaded(Box::new(dots));
         }
         let made = self.changes(write, &records, Role::Fallback)?;
         let (mut batch, mut rows) = (Batch::new(), Vec::new());

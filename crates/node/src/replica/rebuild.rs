@@ -105,7 +105,7 @@ impl<W> Replica<W> {
         dots.rebuild(found);
         dots.put_rows(self.level, &mut batch);
         self.commit_numbered(batch, DurabilityLevel::Written);
-        self.vnode_state(id).dots = LoadedDots::Loaded(dots);
+        self.vnode_state(id).dots = LoadedDots::Loaded(Box::new(dots));
         Ok(())
     }
 }

@@ -45,7 +45,7 @@ const TRIM_AT_ONCE: usize = 128;
 pub(crate) struct ResidualTombstones {
     /// The number of keys that have some.
     keys: u64,
-    /// Their counters, and the counters that were trimmed since `keys` was last 0.
+    /// The counters of all residual tombstones. Trimmed counters stay until `keys` is 0.
     counters: PagedDots,
     /// The exchanges with all other replicas to forget these tombstones. `None` once they are done.
     comparison: Option<Comparison>,

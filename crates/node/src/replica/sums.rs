@@ -157,10 +157,14 @@ impl<W> Replica<W> {
         self.vnodes.get(&id)?.sums.current()
     }
 
-    /// Whether [`Replica::load_sums`] has something to do.
+    /// Whether [`Replica::load_sums`] has something to do. It leaves a vnode that is being scrubbed
+    /// to the scrub, which has a lower rate.
     pub(crate) fn needs_to_load_sums(&self, id: VnodeId, units: usize) -> bool {
         let vnode = self.vnodes.get(&id);
-        vnode.is_none_or(|vnode| vnode.sums.needs_loading(units))
+        vnode.is_none_or(|vnode| {
+            let is_scrubbed = vnode.record_sums.is_some() && vnode.sums.current.is_some();
+            !is_scrubbed && vnode.sums.needs_loading(units)
+        })
     }
 
     /// The root sum of a vnode. If there is none yet, this reads the next `units` leaves, and
@@ -229,7 +233,15 @@ impl<W> Replica<W> {
         }
         let stamp: [u8; 16] = self.rng.random();
         for id in vnodes {
-            let Some(sums) = self.sums(*id) else { continue };
+            // Sums that are being computed again may be wrong.
+            let state = self.vnodes.get(id).map(|vnode| &vnode.sums);
+            let Some(VnodeSums {
+                current: Some(sums),
+                loading: None,
+            }) = state
+            else {
+                continue;
+            };
             let row = [
                 &stamp,
                 &sums.own_keys.to_be_bytes()[..],

@@ -17,7 +17,7 @@ pub(crate) struct Vnode {
     pub(crate) dots: LoadedDots,
     /// Whether the vnode may lack data (see `context::completeness`).
     pub(crate) is_incomplete: bool,
-    /// Whether an exchange has found since then that the vnode needs no stream, or has ended one.
+    /// Whether the vnode needs no stream, or has finished one. A loss of state resets this.
     pub(crate) is_filled: bool,
     /// The sums of the Merkle tree.
     pub(crate) sums: VnodeSums,
@@ -38,7 +38,7 @@ pub(crate) struct Vnode {
 pub(crate) enum LoadedDots {
     #[default]
     Unused,
-    Loaded(VnodeDots),
+    Loaded(Box<VnodeDots>),
     /// The dot clock is corrupt. `is_rebuilding` says whether a job is rebuilding it (see
     /// `rebuild`).
     Unreadable {

@@ -643,7 +643,10 @@ fn replicas_send_no_unrequested_records_to_a_joining_node() {
     let (sent, asked_for) = (Cell::new(0), Cell::new(0));
     let count = |e: &Envelope| {
         if let Message::Replica(_, _, ReplicaRequest::Maintenance(asked)) = &e.message
-            && matches!(**asked, MaintenanceRequest::Reconcile(_))
+            && matches!(
+                **asked,
+                MaintenanceRequest::Reconcile(_) | MaintenanceRequest::Stream(_)
+            )
         {
             let which = if e.to == 3 { &sent } else { &asked_for };
             which.set(which.get() + 1);

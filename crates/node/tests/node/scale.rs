@@ -6,7 +6,7 @@ use quorate_protocol::{Answer, BucketAction, Request};
 use quorate_storage::Family;
 
 use crate::bucket_names::bucket;
-use crate::cluster::{BUCKET, Cluster, foreign, record_with};
+use crate::cluster::{BUCKET, Cluster, foreign, put, record_with};
 use crate::maintenance::{SECOND, calm, with_gc};
 
 /// Enough keys to fill the slices of all jobs.
@@ -41,6 +41,8 @@ impl Filled {
         for i in 0..count {
             filled.put(i, &[0, 1, 2]);
         }
+        // The nodes report their commits, so that a loss will be noticed.
+        filled.c.run_for(2 * SECOND);
         filled
     }
 
@@ -201,12 +203,15 @@ fn scrubbing() {
         let mut filled = Filled::new(count, limits);
         filled.c.disconnect(0);
         filled.c.disconnect(1);
-        let before = filled.c.disks[2].read_bytes();
-        let cost = filled.measure(count, |filled| {
-            while filled.c.counted(2, "VnodeScrubbed") < 8 {
+        let scrub = |filled: &mut Filled, vnodes: usize| {
+            filled.c.log.clear();
+            while filled.c.counted(2, "VnodeScrubbed") < vnodes {
                 filled.c.run_for(SECOND / 200);
             }
-        });
+        };
+        scrub(&mut filled, 1);
+        let before = filled.c.disks[2].read_bytes();
+        let cost = filled.measure(count, |filled| scrub(filled, 8));
         let read = filled.c.disks[2].read_bytes() - before;
         assert!(read > 100 * count as u64, "it has read only {read} bytes");
         cost
@@ -245,13 +250,15 @@ fn replicas_are_compared_while_a_bucket_is_purged() {
     let mut filled = Filled::new(MANY, calm());
     let c = &mut filled.c;
     c.ask(0, bucket(BUCKET, BucketAction::Drop));
+    c.settle();
+    c.ask(0, put("first", "v"));
     c.run_for(SECOND / 10);
     c.store_record(0, "key", &record_with(&[(foreign(1 << 40), "new")], &[]));
     c.start_exchanges(1, 0);
     filled.run_until(|c| c.live(1, "key") == ["new"]);
     assert_eq!(filled.c.counted(1, "BucketPurged"), 0);
     filled.run_until(|c| c.counted(1, "BucketPurged") == 1);
-    assert_eq!(filled.c.nodes[1].keys_held(), Some(1));
+    assert_eq!(filled.c.nodes[1].keys_held(), Some(2));
 }
 
 /// With slices of 8 units, a part of a tree gets detailed sums from 64 keys on. This vnode has 150

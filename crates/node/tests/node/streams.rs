@@ -9,7 +9,7 @@ use quorate_protocol::{
 use quorate_storage::Family;
 
 use crate::bucket_names::bucket;
-use crate::cluster::{BUCKET, Cluster, Envelope, foreign, record_with};
+use crate::cluster::{BUCKET, Cluster, Envelope, foreign, put};
 use crate::maintenance::{SECOND, calm};
 use crate::scale::Filled;
 
@@ -117,31 +117,26 @@ fn a_stream_has_only_the_present_buckets_of_its_replica_set() {
         ..Default::default()
     };
     c.ask(0, bucket("other", BucketAction::Create(changes)));
-    c.settle();
+    c.run_for(SECOND);
     for i in 0..40 {
-        let mut put = crate::cluster::put(&format!("key-{i}"), "v");
-        if let Request::Write(write) = &mut put {
+        let mut request = put(&format!("key-{i}"), "v");
+        if let Request::Write(write) = &mut request {
             "other".clone_into(&mut write.keys[0].bucket);
         }
-        c.ask(0, put);
+        c.ask(0, request);
         c.settle();
     }
     c.ask(0, bucket(BUCKET, BucketAction::Drop));
     c.settle();
+    c.ask(0, put("key", "new"));
+    c.settle();
     let vnode = c.vnode("key");
-    let other = [
-        &vnode.partition.0.to_be_bytes()[..],
-        &BucketId::new("other", 1).0,
-    ]
-    .concat();
-    let has_other = |at: usize| {
-        let rows = c.disks[at].keys(Family::Records);
-        rows.iter().any(|row| row.starts_with(&other))
-    };
+    let (partition, other) = (vnode.partition.0.to_be_bytes(), BucketId::new("other", 0));
+    let is_other = |row: &bytes::Bytes| row[..2] == partition && row[2..10] == other.0[..8];
+    let has_other = |at: usize| c.disks[at].keys(Family::Records).iter().any(is_other);
     let sender = (0..3)
         .find(|at| has_other(*at))
         .expect("a node has the other bucket");
-    c.store_record(sender, "key", &record_with(&[(foreign(99), "new")], &[]));
 
     let asked = MaintenanceRequest::Stream(StreamRequest {
         vnode,

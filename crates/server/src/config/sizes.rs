@@ -100,7 +100,8 @@ impl Sizes {
         let allowed = OpenFiles::of(machine.open_files, needs.nodes_in_process).database;
         let affordable = u32::try_from(memory / MEMORY_PER_OPEN_FILE).unwrap_or(u32::MAX);
         let open_files = allowed.min(affordable).max(1);
-        // Files are larger than a memtable only if those of a full disk could not all be open.
+        // A file has the size of a memtable. It is larger if a full disk would otherwise exceed the
+        // limit of open files.
         let reserve = saturated(DiskReserve::Auto.bytes_of(needs.disk_bytes));
         let file = disk_part(u64::from(open_files) * nodes as u64)
             .min(FILE_BYTES_MAX)

@@ -23,7 +23,7 @@ impl World {
         let has_records = matches!(
             message,
             Message::Reply(_, ReplicaReply::Maintenance(reply))
-                if matches!(**reply, MaintenanceReply::Records(_) | MaintenanceReply::Stream(Some(_)))
+                if matches!(**reply, MaintenanceReply::Records(_) | MaintenanceReply::Stream(_))
         );
         if !has_records {
             return 0;
