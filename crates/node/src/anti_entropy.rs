@@ -63,6 +63,9 @@ const BEGIN_EARLIER: Duration = Duration::from_millis(500);
 /// timeouts, and would have to send them again. This would also use up the budget of the exchanges
 /// with other nodes.
 const AWAITED_MAX: Duration = Duration::from_millis(300);
+/// The most pages of streams that are awaited from one node of this region. Round trips are short
+/// there. More pages would arrive in bursts, and the requests of clients would wait behind them.
+const PAGES_AWAITED_MAX: u32 = 2;
 
 /// The exchanges under way, and the next ones.
 #[derive(Debug, Default)]
@@ -493,8 +496,7 @@ impl AntiEntropy {
     /// budget takes to recover. A stream within the region has the rate `copy_bytes_per_second`.
     pub(crate) fn pay(&mut self, cx: &NodeContext, of: Option<&Exchange>, bytes: u64) -> Duration {
         let (now, limits) = (cx.now, &cx.config.limits);
-        let is_copy =
-            of.is_some_and(|of| matches!(of.step, Step::Page) && cx.is_in_own_region(of.peer));
+        let is_copy = of.is_some_and(|of| of.copies_within_region(cx));
         let rate = match (cx.layouts.change(), is_copy) {
             (Some(_), true) => cx.bootstrap_rate(limits.copy_bytes_per_second),
             (Some(_), false) => cx.bootstrap_rate(limits.bootstrap_bytes_per_second),
@@ -510,8 +512,11 @@ impl AntiEntropy {
     /// Reserves budget for an answer of about this many bytes.
     pub(crate) fn reserve(&mut self, cx: &mut NodeContext, exchange: &mut Exchange, bytes: u64) {
         exchange.reserved = self.pay(cx, Some(exchange), bytes);
-        let awaited = &mut self.awaited;
-        *awaited.entry(exchange.peer).or_default() += exchange.reserved;
+        exchange.awaited = match exchange.copies_within_region(cx) {
+            true => exchange.reserved.max(AWAITED_MAX / PAGES_AWAITED_MAX),
+            false => exchange.reserved,
+        };
+        *self.awaited.entry(exchange.peer).or_default() += exchange.awaited;
     }
 
     /// Gives back the budget that was reserved for an answer. Call this when the answer arrives,
@@ -519,7 +524,7 @@ impl AntiEntropy {
     pub(crate) fn release(&mut self, exchange: &mut Exchange) {
         let reserved = std::mem::take(&mut exchange.reserved);
         if let Some(awaited) = self.awaited.get_mut(&exchange.peer) {
-            *awaited -= reserved;
+            *awaited -= std::mem::take(&mut exchange.awaited);
         }
         let paid_until = self.paid_until.0;
         self.paid_until = Time(paid_until.saturating_sub(reserved.as_micros() as u64));

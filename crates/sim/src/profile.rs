@@ -219,7 +219,8 @@ pub enum Mutant {
     HideRemovals,
     /// Exchanges report that they have reconciled all differences, but do nothing.
     ExchangeNothing,
-    /// An incomplete vnode relies on its stream: its exchanges bring no records.
+    /// An incomplete vnode relies on its stream. The stream misses all keys, which alone does no
+    /// harm. But the exchanges of the vnode bring no records either.
     TrustStream,
     /// A node that knows a new layout accepts writes that name only the old one (against rule R4).
     TakeOldWrites,

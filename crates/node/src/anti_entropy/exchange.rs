@@ -86,6 +86,8 @@ pub(crate) struct Exchange {
     /// The part of the byte budget that is reserved for the awaited answer, as the time in which
     /// the budget recovers from it.
     pub(crate) reserved: Duration,
+    /// How much this answer counts for the limit of the answers that are awaited from the peer.
+    pub(crate) awaited: Duration,
     /// Whether the exchange has brought anything that this node did not have.
     pub(crate) learnt: bool,
     /// The stream that the exchange waits for.
@@ -139,6 +141,7 @@ impl Exchange {
             demanded: false,
             cost: Repaired::default(),
             reserved: Duration::ZERO,
+            awaited: Duration::ZERO,
             learnt: false,
             stream: None,
             has_tried_stream: false,

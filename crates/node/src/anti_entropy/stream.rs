@@ -60,6 +60,11 @@ fn keys_of(cx: &NodeContext, vnode: VnodeId) -> u64 {
 }
 
 impl Exchange {
+    /// Whether the exchange waits for a page from a node of this region.
+    pub(crate) fn copies_within_region(&self, cx: &NodeContext) -> bool {
+        matches!(self.step, Step::Page) && cx.is_in_own_region(self.peer)
+    }
+
     /// Makes the next step a request for a stream, unless the exchange has already asked for one.
     pub(crate) fn try_stream(&mut self, cx: &mut NodeContext) {
         if self.has_tried_stream || self.is_handover || cx.replica.level < LARGE_NODES {

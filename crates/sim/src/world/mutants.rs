@@ -343,6 +343,9 @@ impl World {
                             }
                         }
                     }
+                    (Mutant::TrustStream, MaintenanceReply::Stream(Some(page))) => {
+                        page.records.clear();
+                    }
                     (Mutant::ForgetCommits, MaintenanceReply::Known(before)) => *before = 0,
                     (Mutant::OverwriteCorrupt, MaintenanceReply::DotStatuses(_)) => {
                         self.overwrite_corrupt_records(to);
