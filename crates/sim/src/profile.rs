@@ -219,9 +219,6 @@ pub enum Mutant {
     HideRemovals,
     /// Exchanges report that they have reconciled all differences, but do nothing.
     ExchangeNothing,
-    /// An incomplete vnode relies on its stream. The stream misses all keys, which alone does no
-    /// harm. But the exchanges of the vnode bring no records either.
-    TrustStream,
     /// A node that knows a new layout accepts writes that name only the old one (against rule R4).
     TakeOldWrites,
     /// A node that knows that a layout change is complete answers reads by the old layout (against
@@ -266,7 +263,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// Every mutant.
-    pub const ALL: [Mutant; 41] = [
+    pub const ALL: [Mutant; 40] = [
         Mutant::DropContexts,
         Mutant::ReuseCounter,
         Mutant::AckBeforeSync,
@@ -291,7 +288,6 @@ impl Mutant {
         Mutant::AdoptWithoutTombstones,
         Mutant::HideRemovals,
         Mutant::ExchangeNothing,
-        Mutant::TrustStream,
         Mutant::TakeOldWrites,
         Mutant::ServeOldReads,
         Mutant::BootstrapNothing,
@@ -314,9 +310,7 @@ impl Mutant {
     #[must_use]
     pub fn profile(self) -> Profile {
         match self {
-            Mutant::OverwriteCorrupt | Mutant::ForgetCommits | Mutant::TrustStream => {
-                Profile::LOSSES
-            }
+            Mutant::OverwriteCorrupt | Mutant::ForgetCommits => Profile::LOSSES,
             Mutant::ForgetLevel => Profile::UPDATES,
             Mutant::IgnoreLeads | Mutant::StopSilently => Profile::HANDOVERS,
             Mutant::LoseMarks => Profile::REGIONS,

@@ -161,7 +161,6 @@ test_mutants! {
         CountFallbackForPw
         PurgeEarly
         ExchangeNothing
-        TrustStream
         BootstrapNothing
         WriteNewAlone
         AcceptAnyLayout

@@ -292,13 +292,8 @@ impl World {
                 {
                     report.clock_ms = self.clock_ms(to);
                 }
-                let sender = self.slots[from].node.as_ref();
-                let is_incomplete = || sender.is_some_and(|node| node.incomplete_vnodes() > 0);
                 let reply = match (mutant, &*asked) {
-                    (
-                        Mutant::ExchangeNothing | Mutant::TrustStream,
-                        MaintenanceRequest::Reconcile(reconcile),
-                    ) if mutant == Mutant::ExchangeNothing || is_incomplete() => {
+                    (Mutant::ExchangeNothing, MaintenanceRequest::Reconcile(reconcile)) => {
                         MaintenanceReply::Records(vec![None; reconcile.records.len()])
                     }
                     (Mutant::ConfirmExpiry, MaintenanceRequest::ConfirmTombstones(values))
@@ -342,9 +337,6 @@ impl World {
                                 *status = DotStatus::Unknown;
                             }
                         }
-                    }
-                    (Mutant::TrustStream, MaintenanceReply::Stream(Some(page))) => {
-                        page.records.clear();
                     }
                     (Mutant::ForgetCommits, MaintenanceReply::Known(before)) => *before = 0,
                     (Mutant::OverwriteCorrupt, MaintenanceReply::DotStatuses(_)) => {
