@@ -9,6 +9,7 @@ use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::ReplicaNode;
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
+use crate::coordinator::forward::ForwardState;
 use crate::coordinator::plan::Exclusive;
 
 /// The reachable nodes that may coordinate a request for this key, the best first. They are
@@ -59,4 +60,13 @@ pub(crate) fn candidates(
     let mut nodes = cx.ranked(replicas, kind);
     nodes.extend(is_replica.then_some(me));
     nodes
+}
+
+/// The nodes that may coordinate a forwarded request now, the best first.
+pub(crate) fn current_candidates(cx: &NodeContext, forward: &ForwardState) -> Vec<NodeId> {
+    let Some((bucket, key)) = forward.request.target() else {
+        return Vec::new();
+    };
+    let target = cx.target(bucket, key);
+    candidates(cx, &forward.request, forward.exclusive, &target)
 }

@@ -17,6 +17,10 @@ pub(crate) struct ForwardState {
     pub(crate) exclusive: Option<Exclusive>,
     /// The nodes that can coordinate the request and were not asked yet, the best first.
     candidates: Vec<NodeId>,
+    /// The nodes that have refused the request, and have not reconnected since.
+    refused: Vec<NodeId>,
+    /// The refusal of the latest candidate. The client gets it if no other candidate is left.
+    pub(crate) refusal: Option<Box<Answer>>,
     /// The node that coordinates the request now.
     at: Option<NodeId>,
     /// The second coordinator of a read. It was asked because the first one was overdue.
@@ -31,8 +35,8 @@ pub(crate) struct ForwardState {
     disconnected: Vec<NodeId>,
     /// Until when a read waits for one of them to reconnect. Set once no other candidate is left.
     pub(crate) reconnect_deadline: Option<Time>,
-    /// Whether the last candidate refused because it knows other layouts. The request is forwarded
-    /// again once this node knows them too.
+    /// Whether no candidate is left, and one has refused because it knows other layouts. The
+    /// request is forwarded again once this node knows them too.
     pub(crate) wrong_layout: bool,
     /// The latest candidate that has refused the request because of the layout.
     pub(crate) has_other_layout: Option<NodeId>,
@@ -43,14 +47,11 @@ pub(crate) struct ForwardState {
 /// What to do after an event.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// Send the request to the next candidate.
+    /// Send the request to the next candidate, if there is one.
     TryNext,
     /// Give this answer.
     Answer(Answer),
-    /// Wait until a lost node reconnects.
-    WaitForReconnect,
-    /// Do nothing for now. Another node still has the request, or the request waits for a newer
-    /// layout.
+    /// Do nothing for now, because another node still has the request.
     KeepWaiting,
 }
 
@@ -72,6 +73,8 @@ impl ForwardState {
             request,
             exclusive,
             candidates,
+            refused: Vec::new(),
+            refusal: None,
             at: None,
             hedge: None,
             hedged: false,
@@ -92,12 +95,23 @@ impl ForwardState {
         (self.wrong_layout, self.has_other_layout) = (false, None);
         self.hedged = true;
         self.candidates = candidates;
+        self.refused.clear();
         !self.candidates.is_empty() && self.attempts <= most
     }
 
-    /// Takes the next candidate, if there is one.
-    pub(crate) fn next(&mut self) -> Option<NodeId> {
+    /// Takes the next candidate, if there is one. Nodes may have restarted since the first
+    /// candidates were chosen, or the layout may have changed. So once these are used up, `current`
+    /// chooses again.
+    pub(crate) fn next(&mut self, current: impl FnOnce(&Self) -> Vec<NodeId>) -> Option<NodeId> {
+        if self.candidates.is_empty() {
+            let mut nodes = current(self);
+            nodes.retain(|node| !self.refused.contains(node) && !self.disconnected.contains(node));
+            self.candidates = nodes;
+        }
         self.at = (!self.candidates.is_empty()).then(|| self.candidates.remove(0));
+        if self.at.is_some() {
+            self.refusal = None;
+        }
         self.at
     }
 
@@ -169,19 +183,15 @@ impl ForwardState {
         if !may_continue {
             return Step::Answer(answer);
         }
-        let is_wrong_layout = matches!(answer, Answer::Refused(Refusal::WrongLayout { .. }));
-        if is_wrong_layout {
+        if matches!(answer, Answer::Refused(Refusal::WrongLayout { .. })) {
             self.has_other_layout = Some(node);
         }
-        match (self.leave(node), self.candidates.is_empty()) {
-            (true, _) => Step::KeepWaiting,
-            (false, false) => Step::TryNext,
-            (false, true) if is_wrong_layout => {
-                self.wrong_layout = true;
-                Step::KeepWaiting
-            }
-            (false, true) => Step::Answer(answer),
+        self.refused.push(node);
+        if self.leave(node) {
+            return Step::KeepWaiting;
         }
+        self.refusal = Some(Box::new(answer));
+        Step::TryNext
     }
 
     /// The connection to a coordinator was lost. A read is sent to another node, or to the same one
@@ -193,8 +203,6 @@ impl ForwardState {
             Step::KeepWaiting
         } else if self.request.is_write() {
             Step::Answer(self.without_quorum(QuorumFailure::Unreachable))
-        } else if self.candidates.is_empty() {
-            Step::WaitForReconnect
         } else {
             Step::TryNext
         }
@@ -213,6 +221,7 @@ impl ForwardState {
 
     /// A node is reachable again. Returns whether the request was waiting for it.
     pub(crate) fn on_reconnect(&mut self, node: NodeId) -> bool {
+        self.refused.retain(|n| *n != node);
         let was_gone = self.disconnected.contains(&node);
         if was_gone {
             self.disconnected.retain(|n| *n != node);

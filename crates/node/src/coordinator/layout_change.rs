@@ -16,7 +16,7 @@ use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::QuorumFailure;
 use crate::context::{Local, NodeContext, remaining_ms};
 use crate::coordinator::accept::{Terms, write_terms};
-use crate::coordinator::candidates::candidates;
+use crate::coordinator::candidates::current_candidates;
 use crate::coordinator::prepare::KeyRead;
 use crate::coordinator::{BucketCheck, Coordinator, Kind, Part, Timer};
 
@@ -263,7 +263,7 @@ impl Coordinator {
         }
     }
 
-    /// Forwards a request again, if the last candidate refused it because of its layouts. Sends the
+    /// Forwards a request again, if a candidate refused it because of its layouts. Sends the
     /// request to the replicas that answer reads in the current layouts.
     fn retarget_forward(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(forward) = self.forward_state_mut(id) else {
@@ -272,11 +272,7 @@ impl Coordinator {
         if !forward.wrong_layout || forward.at().is_some() {
             return;
         }
-        let Some((bucket, key)) = forward.request.target() else {
-            return;
-        };
-        let target = cx.target(bucket, key);
-        let candidates = candidates(cx, &forward.request, forward.exclusive, &target);
+        let candidates = current_candidates(cx, forward);
         if forward.again(candidates, ATTEMPTS_MAX) {
             cx.emit(Event::ForwardedAgain);
             self.send_to_next_coordinator(cx, id);

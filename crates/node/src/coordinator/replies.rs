@@ -13,7 +13,6 @@ use quorate_ring::NodeId;
 
 use crate::api::{Event, Output, Overwrite};
 use crate::cluster::latency::RpcKind;
-use crate::cluster::quorum::QuorumFailure;
 use crate::context::{NodeContext, remaining_ms};
 use crate::coordinator::forward::Step;
 use crate::coordinator::request_log::words_of;
@@ -197,15 +196,11 @@ impl Coordinator {
         if forward.is_at(from) {
             let won = forward.is_won_by(from);
             let step = forward.answered(from, given);
-            let wrong_layout = forward.wrong_layout;
             if won && matches!(step, Step::Answer(_)) {
                 cx.emit(Event::HedgeWon);
             }
             self.log_reply(cx, id, from, "answer");
             self.advance_forward(cx, id, step);
-            if wrong_layout {
-                cx.on_wrong_layout(from);
-            }
         }
     }
 
@@ -215,15 +210,8 @@ impl Coordinator {
             Step::Answer(answer) => self.finish(cx, id, answer),
             Step::KeepWaiting => {}
             Step::TryNext => {
-                cx.emit(Event::ForwardedAgain);
-                self.send_to_next_coordinator(cx, id);
-            }
-            Step::WaitForReconnect => {
-                if !self.awaits_reconnect(cx, id)
-                    && let Some(forward) = self.forward_state(id)
-                {
-                    let answer = forward.without_quorum(QuorumFailure::Unreachable);
-                    self.finish(cx, id, answer);
+                if self.send_to_next_coordinator(cx, id) {
+                    cx.emit(Event::ForwardedAgain);
                 }
             }
         }

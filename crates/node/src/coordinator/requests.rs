@@ -11,13 +11,13 @@ use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::cluster::latency::RpcKind;
-use crate::cluster::quorum::{QuorumSpec, QuorumState, ReplicaNode};
+use crate::cluster::quorum::{QuorumFailure, QuorumSpec, QuorumState, ReplicaNode};
 use crate::cluster::target::Target;
 use crate::context::{Local, NodeContext, ReplyTo, remaining_ms};
 use crate::coordinator::accept::Terms;
-use crate::coordinator::candidates::candidates;
+use crate::coordinator::candidates::{candidates, current_candidates};
 use crate::coordinator::explain::ExplainLog;
-use crate::coordinator::forward::{ForwardState, Step};
+use crate::coordinator::forward::ForwardState;
 use crate::coordinator::leads::WaitingWrite;
 use crate::coordinator::plan::{
     Decoded, Exclusive, PlannedKey, Writing, decode_operations, purpose_of,
@@ -287,18 +287,19 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Sends a forwarded request to its next candidate.
-    pub(crate) fn send_to_next_coordinator(&mut self, cx: &mut NodeContext, id: RequestId) {
+    /// Sends a forwarded request to its next candidate. Returns whether there was one.
+    pub(crate) fn send_to_next_coordinator(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
         let now = cx.now;
         let Some(state) = self.requests.get_mut(&id) else {
-            return;
+            return false;
         };
         let Kind::Forward(forward) = &mut state.kind else {
-            return;
+            return false;
         };
-        while let Some(node) = forward.next() {
+        while let Some(node) = forward.next(|forward| current_candidates(cx, forward)) {
             if node == cx.config.me {
-                return self.coordinate_forwarded(cx, id);
+                self.coordinate_forwarded(cx, id);
+                return true;
             }
             let peer = cx.peers.get_mut(&node);
             if let Some(peer) = peer.filter(|peer| peer.up && peer.stopping_until <= now) {
@@ -314,17 +315,38 @@ impl Coordinator {
                     log.passed_on(now, node);
                 }
                 self.set_forward_timer(cx, id);
-                return;
+                return true;
             }
             forward.skipped(node);
         }
+        self.on_no_candidate(cx, id);
+        false
+    }
+
+    /// No candidate is left for a forwarded request. It waits for a newer layout or for a lost
+    /// node, if that may help. Otherwise it fails.
+    fn on_no_candidate(&mut self, cx: &mut NodeContext, id: RequestId) {
+        let Some(forward) = self.forward_state_mut(id) else {
+            return;
+        };
+        let refusal = forward.refusal.take().map(|answer| *answer);
+        let was_last = matches!(refusal, Some(Answer::Refused(Refusal::WrongLayout { .. })));
         // In the other layout, there may be candidates that are in reach.
-        if let Some(node) = forward.has_other_layout.filter(|node| cx.is_up(*node)) {
+        if let Some(node) = forward.has_other_layout
+            && (was_last || cx.is_up(node))
+        {
             forward.wrong_layout = true;
             return cx.on_wrong_layout(node);
         }
+        if let Some(answer) = refusal {
+            return self.finish(cx, id, answer);
+        }
         if forward.may_wait_for_reconnect() {
-            return self.advance_forward(cx, id, Step::WaitForReconnect);
+            let answer = forward.without_quorum(QuorumFailure::Unreachable);
+            if !self.awaits_reconnect(cx, id) {
+                self.finish(cx, id, answer);
+            }
+            return;
         }
         let key = forward.request.target();
         let key = key.map(|(bucket, key)| (bucket.to_owned(), key.to_owned()));

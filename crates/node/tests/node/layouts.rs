@@ -317,6 +317,23 @@ fn a_leaving_node_finishes_forwarded_requests() {
     assert!(answer.is_some_and(is_written), "{answer:?}");
 }
 
+/// All replicas of the old layout are stopping, so none of them names the new layout in a refusal.
+#[test]
+fn a_forwarded_request_goes_to_the_replicas_of_the_new_layout() {
+    let mut c = stage(3);
+    let old = c.replicas(KEY);
+    let at = (0..5).find(|n| !old.contains(n)).expect("one");
+    let caller = c.ask_within(at, 30_000, put(KEY, "v").with(w(2)));
+    c.ask(at, layout_of([at, 5, 6, 7], &[]));
+    c.run_without(20 * SECOND, |e| matches!(e.message, Message::Request(..)));
+    assert_eq!((version(&c, at), c.answer_to(caller)), ((2, None), None));
+    for replica in old {
+        c.input(replica, Input::Drain);
+    }
+    c.settle();
+    assert!(c.is_written(caller), "{:?}", c.answer_to(caller));
+}
+
 /// Dead nodes count for the size of a quorum, but the coordinator does not wait for them.
 #[test]
 fn a_write_that_needs_dead_nodes_fails_at_once() {

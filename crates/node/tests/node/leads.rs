@@ -184,6 +184,21 @@ fn a_node_stops_only_after_it_has_answered_all_forwarded_requests() {
     assert_eq!(later.map(|caller| number(&c, caller)), [4, 5]);
 }
 
+/// The first replica held the request for a long time. Meanwhile, an operator restarted the others.
+#[test]
+fn a_forwarded_request_goes_to_a_replica_that_has_come_back() {
+    let mut c = Cluster::at_rest(5, calm());
+    let [first, second, third] = c.replicas("k").try_into().unwrap();
+    let at = (0..5).find(|at| !c.replicas("k").contains(at)).unwrap();
+    c.disconnect(third);
+    let caller = c.ask(at, put("k", "v").on_condition(Condition::Absent));
+    c.reconnect(third);
+    c.input(first, Input::Drain);
+    c.input(second, Input::Drain);
+    c.settle();
+    assert!(c.is_written(caller), "{:?}", c.answer_to(caller));
+}
+
 /// Version 0.1 cannot read these messages, and refuses them.
 #[test]
 fn nodes_of_the_first_release_delay_neither_leads_nor_stops() {
