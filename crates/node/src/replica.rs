@@ -457,7 +457,11 @@ impl<W> Replica<W> {
         for ((key, change), known) in write.keys.iter().zip(made).zip(known) {
             let at = (write.vnode, key.bucket, &key.key[..]);
             let merged = self.merge_record(at, known, &change.record, source, &mut changes)?;
-            written.push(Written::new(key, change, merged.record));
+            let shown = match self.ignores_own_values(write.vnode, key) {
+                true => change.record.clone(),
+                false => merged.record,
+            };
+            written.push(Written::new(key, change, shown));
         }
         Ok((self.commit_merged(write.vnode, changes, source), written))
     }

@@ -76,6 +76,14 @@ impl<W> Replica<W> {
         Ok(changes)
     }
 
+    /// Whether a write builds only on what a read quorum has returned. A replica that may have lost
+    /// state can have values that were deleted long ago. A new deadline must not show these to its
+    /// client, or send them to the other replicas.
+    pub(crate) fn ignores_own_values(&self, vnode: VnodeId, plan: &KeyPlan) -> bool {
+        let is_expire = matches!(plan.write.action, quorate_crdt::Action::Expire(_));
+        is_expire && !plan.kind.is_typed() && !(self.is_complete(vnode) && self.answers_reads())
+    }
+
     fn generator(&mut self, vnode: VnodeId) -> &mut DotGenerator {
         let dots = self.dots_mut(vnode).expect("the vnode was just loaded");
         dots.seen_and_generator().1
@@ -96,6 +104,10 @@ impl<W> Replica<W> {
         if plan.kind.builds_on_read(&plan.write.action) {
             self.refuse_late(write.vnode, plan, role, (record, read))?;
         }
+        let record = match role == Role::Replica && self.ignores_own_values(write.vnode, plan) {
+            true => &no_record,
+            false => record,
+        };
         // A full disk accepts marks, so clients could fill its reserve with those of absent keys.
         let marks_absent = plan.has_several_regions && !self.is_full();
         let at = keys::record(write.vnode, plan.bucket, &plan.key);

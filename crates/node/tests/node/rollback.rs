@@ -5,7 +5,7 @@ use quorate_causal::DotSet;
 use quorate_node::{Input, Limits};
 use quorate_protocol::{
     Answer, BucketAction, BucketId, BucketRequest, DotStatus, DotStatusRequest, MaintenanceReply,
-    MaintenanceRequest, Message, ReplicaReply, ReplicaRequest, Request, RequestId,
+    MaintenanceRequest, Message, Options, ReplicaReply, ReplicaRequest, Request, RequestId,
 };
 use quorate_ring::NodeId;
 use quorate_storage::Family;
@@ -15,7 +15,9 @@ use crate::cluster::{
     BUCKET, Cluster, Envelope, With, absent, changed, delete, foreign, get, is_written,
     nothing_happened, put, r, record_with, w,
 };
+use crate::deadlines::{HOUR, touch};
 use crate::maintenance::{SECOND, calm, has_dot_statuses, is_exchange, with_gc};
+use crate::ttl::{collecting, pass};
 
 pub(crate) const KEY: &str = "k";
 
@@ -117,6 +119,32 @@ fn a_rolled_back_replica_answers_no_reads_until_recovered() {
     c.run_for(2 * SECOND);
     assert_eq!(c.counted(2, "LossFound"), 1);
     assert_eq!(incomplete(&mut c, 2), 0);
+}
+
+#[test]
+fn a_new_deadline_shows_no_deleted_value_of_a_rolled_back_coordinator() {
+    let mut c = collecting(3);
+    done(&mut c, 0, put(KEY, "deleted").with(w(3)));
+    let copy = c.disks[2].copy();
+    done(&mut c, 0, delete(KEY).with(w(3)));
+    c.run_for(30 * SECOND);
+    assert!((0..3).all(|at| c.has_nothing(at, KEY)), "it is purged");
+    done(&mut c, 0, put(KEY, "new").with(w(3)));
+    await_commit_reports(&mut c);
+    roll_back(&mut c, 2, copy);
+    c.reconnect(2);
+    c.run_without(2 * SECOND, is_exchange);
+    pass(&mut c, SECOND / 100);
+    c.settle_without(&mut is_exchange);
+    assert_eq!(c.live(2, KEY), ["deleted"]);
+
+    let options = Options {
+        return_body: true,
+        ..r(2)
+    };
+    let caller = c.ask(2, touch(HOUR).with(options));
+    c.settle_without(&mut is_exchange);
+    assert_eq!(c.shown(caller), ["new"]);
 }
 
 /// n2 was rolled back to before a write, and is not connected to any other node yet. n1 is cut off,
