@@ -271,6 +271,8 @@ pub(crate) struct World {
     /// Maximum time until a message is handled while faults happen, in microseconds.
     late_us: u64,
     losses: Vec<Loss>,
+    /// The rows of the hints that were corrupted.
+    corrupt_hints: Vec<Bytes>,
     /// The nodes that have ever lost data from their disks.
     lost_disks: BTreeSet<usize>,
     pub(crate) violations: Vec<String>,
@@ -405,6 +407,7 @@ impl World {
             clocks_right_from: u64::MAX,
             late_us,
             losses: Vec::new(),
+            corrupt_hints: Vec::new(),
             lost_disks: BTreeSet::new(),
             violations: Vec::new(),
             events: BTreeMap::new(),

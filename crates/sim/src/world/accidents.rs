@@ -255,12 +255,18 @@ impl World {
     }
 
     /// Sometimes corrupts a hint, until the faults end. The node must hand over all others, and
-    /// must keep this one. Returns whether it did.
+    /// must keep this one. Returns whether it did. It spares the keys that have lost a record,
+    /// because that record and the hint may be the only two copies of a write.
     fn corrupt_hint(&mut self, victim: usize) -> bool {
         let disk = &self.slots[victim].disk;
-        let hints = disk.keys(Family::Hints);
+        let mut hints = disk.keys(Family::Hints);
+        for key in self.losses.iter().filter_map(|loss| loss.key.as_ref()) {
+            hints.retain(|hint| !hint.ends_with(key.as_bytes()));
+        }
         let hint = hints.choose(&mut self.rng);
-        hint.is_some_and(|hint| self.rng.random_bool(0.5) && disk.corrupt(Family::Hints, hint))
+        let hint = hint.filter(|row| self.rng.random_bool(0.5) && disk.corrupt(Family::Hints, row));
+        self.corrupt_hints.extend(hint.cloned());
+        hint.is_some()
     }
 
     /// Corrupts a row of a vnode's clock. This loses no value, but the node no longer knows about
@@ -287,12 +293,15 @@ impl World {
     /// Returns whether there was such a record.
     fn corrupt_or_lose_record(&mut self, victim: usize, accident: Accident) -> bool {
         let disk = self.slots[victim].disk.clone();
-        let hit =
-            |losses: &[Loss], key: &str| losses.iter().any(|loss| loss.key.as_deref() == Some(key));
+        let is_affected = |key: &str| {
+            let (mut losses, mut hints) = (self.losses.iter(), self.corrupt_hints.iter());
+            losses.any(|loss| loss.key.as_deref() == Some(key))
+                || hints.any(|hint| hint.ends_with(key.as_bytes()))
+        };
         let records = disk.keys(Family::Records).into_iter();
         let records = records.filter_map(|at| {
             let key = String::from_utf8(at.get(18..)?.to_vec()).ok()?;
-            Some((at, key)).filter(|(_, key)| !hit(&self.losses, key))
+            Some((at, key)).filter(|(_, key)| !is_affected(key))
         });
         let records: Vec<(Bytes, String)> = records.collect();
         let Some((at, key)) = records.choose(&mut self.rng).cloned() else {
