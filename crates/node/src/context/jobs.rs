@@ -31,6 +31,10 @@ pub(crate) const SLICE_EVERY: Duration = Duration::from_micros(500);
 /// share, a node with a terabyte could not be replaced within eight hours.
 const MAINTENANCE_SHARE: u32 = 3;
 
+/// How long after a request maintenance keeps to its share. Requests do not arrive evenly, so there
+/// are many slices without one even at a thousand requests a second.
+const BUSY_TIME: Duration = Duration::from_millis(20);
+
 /// The longest pause after a slice. A slice that seems to take longer was probably suspended with
 /// its process.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -111,8 +115,8 @@ pub(crate) struct Jobs {
     paced_from: Option<Time>,
     /// Whether requests arrived since the last slice.
     requested: bool,
-    /// Whether requests arrived since the last slice of maintenance.
-    requested_since_maintenance: bool,
+    /// Until when maintenance takes only its share of the thread, because of the last request.
+    busy_until: Time,
 }
 
 impl Jobs {
@@ -145,9 +149,9 @@ impl Jobs {
     }
 
     /// A request arrived, so maintenance takes less of the thread.
-    pub(crate) fn yield_to_requests(&mut self) {
+    pub(crate) fn yield_to_requests(&mut self, now: Time) {
         self.requested = true;
-        self.requested_since_maintenance = true;
+        self.busy_until = now.after(BUSY_TIME);
     }
 
     /// Drops the jobs that are past their deadline. Returns who waits for them. These must be
@@ -171,15 +175,12 @@ impl Jobs {
         let mut queue = self.queue.iter();
         let at = queue.position(|queued| may_maintain || !queued.job.is_maintenance())?;
         let queued = self.queue.remove(at)?;
-        let pause = |requested: &mut bool, busy| match std::mem::take(requested) {
-            true => now.after(busy),
-            false => now.after(idle),
-        };
-        self.next_slice = pause(&mut self.requested, SLICE_EVERY);
+        let pause = |is_busy, busy| now.after(if is_busy { busy } else { idle });
+        self.next_slice = pause(std::mem::take(&mut self.requested), SLICE_EVERY);
         if queued.job.is_maintenance() {
-            let requested = &mut self.requested_since_maintenance;
-            self.paced_from = requested.then_some(now);
-            self.next_maintenance = pause(requested, SLICE_EVERY * MAINTENANCE_SHARE);
+            let is_busy = now < self.busy_until;
+            self.paced_from = is_busy.then_some(now);
+            self.next_maintenance = pause(is_busy, SLICE_EVERY * MAINTENANCE_SHARE);
         }
         Some(queued)
     }

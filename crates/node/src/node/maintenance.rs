@@ -34,7 +34,7 @@ use crate::time::Time;
 impl Node {
     /// Slows down maintenance, because a request has arrived.
     pub(crate) fn yield_to_requests(&mut self) {
-        self.cx.jobs.yield_to_requests();
+        self.cx.jobs.yield_to_requests(self.cx.now);
         self.gc.yield_to_requests();
     }
 

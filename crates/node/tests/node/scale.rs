@@ -286,7 +286,7 @@ fn stored_sums_are_not_used_after_a_later_commit() {
     let c = &mut filled.c;
     c.disconnect(2);
     c.stop_and_start(2);
-    // The old sums equal those of the other nodes, and would hide this value.
+    // The old sums equal the sums of the other nodes, and would hide this value.
     c.store_record(2, "key", &record_with(&[(foreign(99), "new")], &[]));
     c.reboot(2);
     c.run_for(SECOND);
@@ -307,4 +307,18 @@ fn background_work_pauses_as_long_as_its_slices_demand() {
     assert!(before - paused < 100, "{before} and {paused} keys");
     c.run_for(SECOND / 2);
     assert_eq!(c.counted(0, "BucketPurged"), 1);
+}
+
+/// Requests do not arrive evenly. So a slice without one does not show that the node is idle.
+#[test]
+fn background_work_keeps_its_share_between_two_requests() {
+    let mut filled = Filled::new(FEW, calm());
+    let c = &mut filled.c;
+    c.ask(0, bucket(BUCKET, BucketAction::Drop));
+    c.settle();
+    let before = c.disks[0].keys(Family::Records).len();
+    c.run_for(SECOND / 200);
+    c.write(0);
+    let after = c.disks[0].keys(Family::Records).len();
+    assert!((1..400).contains(&(before - after)), "{before} and {after}");
 }
