@@ -92,7 +92,7 @@ fn limit_files(groups: &str, mounts: &str) -> Vec<PathBuf> {
 }
 
 /// The number of nodes on the machine of `own`, including `own`. Nodes share a machine if the
-/// layout says so, or if they have the same host, as those of a cluster for trying it out.
+/// layout says so, or if their addresses have the same host.
 fn count_nodes(own: &NodeSpec, nodes: &[NodeSpec]) -> usize {
     let is_here = |node: &&NodeSpec| {
         node.machine_name() == own.machine_name()

@@ -1,10 +1,11 @@
 //! Streams fill a vnode that lacks most data. `scale` has their costs.
 
+use bytes::Bytes;
 use quorate_causal::DotSet;
 use quorate_node::{LEVELS, Levels};
 use quorate_protocol::{
     BucketAction, BucketId, MaintenanceReply, MaintenanceRequest, Message, ReplicaReply,
-    ReplicaRequest, Request, RequestId, StreamPage, StreamRequest,
+    ReplicaRequest, Request, RequestId, RootRequest, StreamPage, StreamRequest,
 };
 use quorate_storage::Family;
 
@@ -15,6 +16,8 @@ use crate::scale::Filled;
 
 /// About six pages.
 const KEYS: usize = 3_000;
+/// The id of the requests that the tests send themselves.
+const ID: RequestId = RequestId(7);
 
 fn page_in(envelope: &Envelope) -> Option<&StreamPage> {
     match &envelope.message {
@@ -107,9 +110,83 @@ fn a_vnode_that_has_lost_a_few_writes_gets_no_stream() {
     assert_eq!(filled.c.counted(2, "PageStreamed"), 0);
 }
 
-/// Rules R6 and R11.
+/// Node 2 has merged two pages. `change` replaces the third one on its way.
+fn with_third_page(change: impl Fn(&mut Option<StreamPage>)) -> Filled {
+    let mut filled = after_pages(2);
+    let c = &mut filled.c;
+    c.run_without(SECOND / 10, |envelope| page_in(envelope).is_some());
+    for envelope in &mut c.wire {
+        if let Message::Reply(_, ReplicaReply::Maintenance(reply)) = &mut envelope.message
+            && let MaintenanceReply::Stream(page) = &mut **reply
+        {
+            change(page);
+        }
+    }
+    filled
+}
+
+/// A defective sender could otherwise keep a stream going for ever.
 #[test]
-fn a_stream_has_only_the_present_buckets_of_its_replica_set() {
+fn a_page_that_does_not_advance_interrupts_the_stream() {
+    let mut filled = with_third_page(|page| page.as_mut().unwrap().next = Some(Bytes::new()));
+    let before = filled.c.counted(2, "ExchangeBroken");
+    filled.c.settle();
+    assert_eq!(filled.c.counted(2, "ExchangeBroken"), before + 1);
+    filled.recover();
+}
+
+/// Otherwise a later stream would begin in the middle.
+#[test]
+fn a_complete_vnode_forgets_the_position_of_an_unfinished_stream() {
+    let has_position = |filled: &Filled| {
+        let rows = filled.c.disks[2].keys(Family::Meta);
+        rows.iter().any(|row| row.starts_with(b"stream"))
+    };
+    let mut filled = with_third_page(|page| *page = None);
+    assert!(has_position(&filled));
+    // The other sender declines too, because node 2 has all keys by then.
+    filled.c.disconnect(1);
+    filled.c.run_for(20 * SECOND);
+    filled.c.reconnect(1);
+    filled.recover();
+    assert!(!has_position(&filled));
+}
+
+/// The clock has a hole for most keys then, so the answer would be large.
+#[test]
+fn a_vnode_does_not_send_its_clock_during_its_stream() {
+    let c = &mut with_third_page(|_| {}).c;
+    let (vnode, seen) = (c.vnode("key"), true);
+    ask(c, 2, MaintenanceRequest::Root(RootRequest { vnode, seen }));
+    let is_refusal =
+        |e: &Envelope| matches!(e.message, Message::Reply(ID, ReplicaReply::Refused(_)));
+    assert!(c.wire.iter().any(is_refusal));
+}
+
+#[test]
+fn a_purge_keeps_the_sums_of_other_replica_sets() {
+    let c = &mut with_other_replica_set().c;
+    c.log.clear();
+    c.ask(0, bucket("other", BucketAction::Drop));
+    c.run_for(SECOND);
+    for at in 0..3 {
+        assert_eq!(c.counted(at, "BucketPurged"), 1);
+        assert_eq!(c.nodes[at].keys_held(), Some(10));
+    }
+}
+
+/// Sends a request to a node in the name of another one.
+fn ask(c: &mut Cluster, to: usize, asked: MaintenanceRequest) {
+    let asked = ReplicaRequest::Maintenance(Box::new(asked));
+    c.arrive(Envelope {
+        from: (to + 1) % 3,
+        to,
+        message: Message::Replica(ID, c.header(), asked),
+    });
+}
+
+/// Ten keys with three copies. The bucket `other` has forty keys with two copies.
+fn with_other_replica_set() -> Filled {
     let mut filled = Filled::new(10, calm());
     let c = &mut filled.c;
     let changes = quorate_protocol::PropertyChanges {
@@ -126,13 +203,20 @@ fn a_stream_has_only_the_present_buckets_of_its_replica_set() {
         c.ask(0, request);
         c.settle();
     }
+    filled
+}
+
+/// Rules R6 and R11.
+#[test]
+fn a_stream_has_only_the_present_buckets_of_its_replica_set() {
+    let c = &mut with_other_replica_set().c;
     c.ask(0, bucket(BUCKET, BucketAction::Drop));
     c.settle();
     c.ask(0, put("key", "new"));
     c.settle();
     let vnode = c.vnode("key");
     let (partition, other) = (vnode.partition.0.to_be_bytes(), BucketId::new("other", 0));
-    let is_other = |row: &bytes::Bytes| row[..2] == partition && row[2..10] == other.0[..8];
+    let is_other = |row: &Bytes| row[..2] == partition && row[2..10] == other.0[..8];
     let has_other = |at: usize| c.disks[at].keys(Family::Records).iter().any(is_other);
     let sender = (0..3)
         .find(|at| has_other(*at))
@@ -140,15 +224,10 @@ fn a_stream_has_only_the_present_buckets_of_its_replica_set() {
 
     let asked = MaintenanceRequest::Stream(StreamRequest {
         vnode,
-        from: bytes::Bytes::new(),
+        from: Bytes::new(),
         keys_min: 0,
     });
-    let asked = ReplicaRequest::Maintenance(Box::new(asked));
-    c.arrive(Envelope {
-        from: (sender + 1) % 3,
-        to: sender,
-        message: Message::Replica(RequestId(7), c.header(), asked),
-    });
+    ask(c, sender, asked);
     c.run_without(SECOND, |envelope| page_in(envelope).is_some());
     let page = c.wire.iter().find_map(page_in).expect("a page was sent");
     let keys: Vec<_> = page
