@@ -47,6 +47,6 @@ pub use dot::{Actor, Dot, DotRange};
 pub use dots::{DotSet, IntervalSet};
 pub use encoding::{DecodeError, Reader, put_varint};
 pub use expiry::{Deadline, Expiry};
-pub use pages::{PageId, PagedDots};
+pub use pages::{PAGE_BYTES_MAX, PageId, PagedDots};
 pub use record::{Change, Digest, NO_DATA, Record, Sibling};
 pub use view::{DotView, Union};

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{Actor, DecodeError, Dot, DotSet, DotView, IntervalSet, Reader};
 
-/// A larger page is split. A node writes a page for each dot that it adds. So with larger pages,
+/// By default, a larger page is split. A node writes a page for each dot that it adds. So with larger pages,
 /// copying a key would write more bytes than a put does. With smaller ones, a hole would need more
 /// memory: now it needs about four bytes.
-const PAGE_BYTES_MAX: usize = 80;
+pub const PAGE_BYTES_MAX: usize = 80;
 
 /// Identifies a page: its actor, and its first counter. The first page of an actor has 0 instead.
 pub type PageId = (Actor, u64);
@@ -32,16 +32,33 @@ pub type PageId = (Actor, u64);
 /// assert!(clock.contains(dot(5_000)) && !clock.contains(dot(5_002)));
 /// assert!(clock.take_changed().len() <= 3);
 /// ```
-#[derive(Clone, Default, Debug)]
+#[derive(Clone, Debug)]
 pub struct PagedDots {
     /// Invariant: no page is empty, and there is a hole between any two pages.
     actors: BTreeMap<Actor, Pages>,
     changed: BTreeSet<PageId>,
+    page_bytes_max: usize,
+}
+
+impl Default for PagedDots {
+    fn default() -> Self {
+        PagedDots {
+            actors: BTreeMap::new(),
+            changed: BTreeSet::new(),
+            page_bytes_max: PAGE_BYTES_MAX,
+        }
+    }
 }
 
 type Pages = BTreeMap<u64, Box<[u8]>>;
 
 impl PagedDots {
+    /// From now on, a page that changes is split above this size, and not above
+    /// [`PAGE_BYTES_MAX`]. A page always has room for one interval.
+    pub fn split_above(&mut self, page_bytes: usize) {
+        self.page_bytes_max = page_bytes;
+    }
+
     /// Adds one dot. Returns whether it was new.
     pub fn insert(&mut self, dot: Dot) -> bool {
         self.insert_interval(dot.actor, dot.counter, dot.counter)
@@ -83,7 +100,7 @@ impl PagedDots {
     /// Makes a page of these intervals, or several if they are too many.
     fn store(&mut self, (actor, start): PageId, intervals: &IntervalSet) {
         let page = intervals.encode();
-        if page.len() > PAGE_BYTES_MAX {
+        if page.len() > self.page_bytes_max && intervals.len() > 1 {
             let (left, middle, right) = intervals.halves();
             self.store((actor, start), &left);
             return self.store((actor, middle), &right);

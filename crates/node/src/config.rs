@@ -134,6 +134,9 @@ pub struct Limits {
     /// How long a job pauses after each slice while no requests arrive. Production nodes do not
     /// pause. The simulator does, to test what happens between two slices.
     pub slice_pause: Duration,
+    /// The size above which a page of a dot clock is split. The simulator has smaller pages, because
+    /// its clocks have few holes.
+    pub clock_page_bytes: usize,
     /// The maximum difference between the wall clocks of two nodes, see [`TTL_SKEW_MAX`]. It must
     /// be the same on all nodes.
     pub ttl_skew_max: Duration,
@@ -191,6 +194,7 @@ impl Default for Limits {
             reconnect_grace: Duration::from_millis(700),
             slice_units: 512,
             slice_pause: Duration::ZERO,
+            clock_page_bytes: quorate_causal::PAGE_BYTES_MAX,
             ttl_skew_max: TTL_SKEW_MAX,
             clock_off_max: CLOCK_OFF_MAX,
             hint_bytes_max: 256 * 1024 * 1024,

@@ -112,7 +112,7 @@ impl Node {
             storage,
             layouts.usable_level(),
             ChaCha12Rng::from_seed(replica_seed),
-            config.limits.disk_backlog_bytes_max,
+            &config.limits,
         )
         .map_err(|e| e.to_string())?;
         if config.maintenance {

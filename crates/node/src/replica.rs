@@ -49,6 +49,7 @@ use quorate_storage::{
 use rand_chacha::ChaCha12Rng;
 
 use crate::cluster::clocks::WallClock;
+use crate::config::Limits;
 use crate::host_stats::Full;
 use crate::keys;
 use crate::keys::KeyAt;
@@ -191,6 +192,7 @@ pub(crate) struct Replica<W> {
     pub(crate) rng: ChaCha12Rng,
     /// Which commits are on disk, and which requests wait for them.
     commits: CommitTracker<W>,
+    clock_page_bytes: usize,
     /// Set if the disk is too full to store values. Deletes and reads still work.
     full: Option<Full>,
     /// The time of day at the current input.
@@ -206,8 +208,7 @@ pub(crate) struct Replica<W> {
 }
 
 impl<W> Replica<W> {
-    /// Creates the replica over a store that was just opened. It refuses writes while at least
-    /// `backlog_bytes_max` bytes wait for the disk.
+    /// Creates the replica over a store that was just opened.
     ///
     /// # Errors
     /// If the store's metadata cannot be read.
@@ -215,7 +216,7 @@ impl<W> Replica<W> {
         storage: Box<dyn Storage>,
         level: u32,
         mut rng: ChaCha12Rng,
-        backlog_bytes_max: usize,
+        limits: &Limits,
     ) -> Result<Self, StorageError> {
         let rollback = RollbackDetector::load(&*storage, &mut rng)?;
         let corrupt_keys = corruption::count(&*storage)?;
@@ -239,7 +240,8 @@ impl<W> Replica<W> {
             awaiting_check: BTreeMap::new(),
             found_deleted: BTreeSet::new(),
             rng,
-            commits: CommitTracker::new(backlog_bytes_max),
+            commits: CommitTracker::new(limits.disk_backlog_bytes_max),
+            clock_page_bytes: limits.clock_page_bytes,
             full: None,
             wall_clock: WallClock::default(),
             sweep: Sweep::default(),
@@ -518,7 +520,7 @@ impl<W> Replica<W> {
         let vnode = self.vnodes.entry(id).or_default();
         if let LoadedDots::Unused = vnode.dots {
             vnode.dots = match VnodeDots::load(&*self.storage, id) {
-                Ok(dots) => LoadedDots::Loaded(Box::new(dots)),
+                Ok(dots) => LoadedDots::Loaded(Box::new(dots.split_above(self.clock_page_bytes))),
                 Err(StorageError::Corrupt { .. }) => LoadedDots::Unreadable {
                     is_rebuilding: false,
                 },

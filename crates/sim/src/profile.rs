@@ -259,11 +259,15 @@ pub enum Mutant {
     LoseMarks,
     /// Each command of a Redis client runs twice.
     RunTwice,
+    /// Of the pages of a dot clock, only the first one of each actor is stored.
+    LosePages,
+    /// A node starts with stored sums of its Merkle trees, although commits have followed them.
+    TrustOldSums,
 }
 
 impl Mutant {
     /// Every mutant.
-    pub const ALL: [Mutant; 40] = [
+    pub const ALL: [Mutant; 42] = [
         Mutant::DropContexts,
         Mutant::ReuseCounter,
         Mutant::AckBeforeSync,
@@ -304,6 +308,8 @@ impl Mutant {
         Mutant::LoseEnds,
         Mutant::LoseMarks,
         Mutant::RunTwice,
+        Mutant::LosePages,
+        Mutant::TrustOldSums,
     ];
 
     /// The profile whose seeds find this mutant most often.
@@ -312,7 +318,7 @@ impl Mutant {
         match self {
             Mutant::OverwriteCorrupt | Mutant::ForgetCommits => Profile::LOSSES,
             Mutant::ForgetLevel => Profile::UPDATES,
-            Mutant::IgnoreLeads | Mutant::StopSilently => Profile::HANDOVERS,
+            Mutant::IgnoreLeads | Mutant::StopSilently | Mutant::TrustOldSums => Profile::HANDOVERS,
             Mutant::LoseMarks => Profile::REGIONS,
             _ if self.needs_layout_changes() => Profile::CHANGES,
             _ => Profile::SHORT,

@@ -185,6 +185,8 @@ struct Slot {
     wakes: BTreeSet<u64>,
     /// Whether its disk is nearly full.
     full: bool,
+    /// The rows of the first sums that it has stored, for [`Mutant::TrustOldSums`].
+    first_sums: Vec<(Bytes, Bytes)>,
     /// The chance that reads from its disk fail while the node handles one input.
     reads_fail: f64,
     /// The permanent error of its clock, in milliseconds.
@@ -448,6 +450,7 @@ impl World {
                 disk_failed: false,
                 wakes: BTreeSet::new(),
                 full: false,
+                first_sums: Vec::new(),
                 reads_fail: 0.0,
                 offset_ms,
                 jump_ms: 0,

@@ -174,7 +174,9 @@ test_mutants! {
         ForgetLevel
         LoseEnds
         LoseMarks
-        RunTwice;
+        RunTwice
+        LosePages
+        TrustOldSums;
     rare:
         ForgetCommits
         ConfirmExpiry

@@ -91,6 +91,13 @@ impl VnodeDots {
         Ok((vnode, corrupt_rows))
     }
 
+    /// See [`PagedDots::split_above`].
+    pub(crate) fn split_above(mut self, page_bytes: usize) -> Self {
+        self.clock.split_above(page_bytes);
+        self.adopted.split_above(page_bytes);
+        self
+    }
+
     /// Rebuilds a clock that could not be read completely. `found` contains the dots that were
     /// found in the vnode's records. All rows have to be written again.
     pub(crate) fn rebuild(&mut self, found: &PagedDots) {

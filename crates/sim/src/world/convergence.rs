@@ -170,16 +170,32 @@ impl World {
         }
     }
 
+    /// Checks a node that has just started. If it uses stored sums, they must count its keys.
+    pub(super) fn check_stored_sums(&mut self, i: usize, node: &Node) {
+        let counted = node.keys_held();
+        if counted.is_some() && !self.may_corrupt() && counted != node.keys_stored() {
+            self.violations.push(format!(
+                "node {i} starts with sums of {counted:?} keys, but stores {:?}",
+                node.keys_stored()
+            ));
+        }
+    }
+
+    /// Whether rows of disks may be corrupted or lost in this run.
+    fn may_corrupt(&self) -> bool {
+        let is_corrupting = |a: &Accident| matches!(a, Accident::Corruption | Accident::RecordLoss);
+        self.possible_accidents.iter().any(is_corrupting)
+    }
+
     /// Checks that nodes find corruption only if a disk was corrupted. A read that fails once is
     /// not corruption.
     fn check_corruption_was_injected(&mut self) {
-        let is_corrupting = |a: &Accident| matches!(a, Accident::Corruption | Accident::RecordLoss);
         let found = self
             .events
             .get(&Event::CorruptionFound)
             .copied()
             .unwrap_or(0);
-        if found > 0 && !self.possible_accidents.iter().any(is_corrupting) {
+        if found > 0 && !self.may_corrupt() {
             self.violations.push(format!(
                 "nodes found {found} corrupt records, but no disk was corrupted"
             ));

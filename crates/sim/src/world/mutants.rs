@@ -2,15 +2,47 @@
 //! nodes.
 
 use quorate_protocol::{Action, KeyWrite, LayoutReply, LayoutRequest, LiveLayouts};
+use quorate_storage::{Batch, DurabilityLevel, Storage as _};
 
 use super::watch::value_ids;
 use super::*;
+
+/// The length of the storage key of a clock's page, except the first page of an actor. It has the
+/// vnode, the actor, the kind of the page, and its first counter.
+const LATER_PAGE_KEY_BYTES: usize = 10 + 16 + 1 + 8;
 
 fn is_put(key: &KeyWrite) -> bool {
     matches!(key.action, Action::Put(_))
 }
 
 impl World {
+    /// Applies the defects that concern the disk of a node that is about to start.
+    pub(super) fn mutate_disk(&mut self, i: usize) {
+        let slot = &mut self.slots[i];
+        match self.profile.mutant {
+            Some(Mutant::LosePages) => {
+                let rows = slot.disk.keys(Family::Vnodes);
+                for row in rows.iter().filter(|row| row.len() == LATER_PAGE_KEY_BYTES) {
+                    slot.disk.lose(Family::Vnodes, row);
+                }
+            }
+            Some(Mutant::TrustOldSums) => {
+                let mut storage = slot.disk.open();
+                if slot.first_sums.is_empty() {
+                    let rows = storage.scan(Family::Meta, b"sums", Some(b"sumt"), usize::MAX);
+                    slot.first_sums = rows.unwrap_or_default();
+                }
+                let mut batch = Batch::new();
+                for (key, value) in slot.first_sums.clone() {
+                    batch.put(Family::Meta, key, value);
+                }
+                storage.commit(batch, DurabilityLevel::Synced);
+                storage.close().ok();
+            }
+            _ => {}
+        }
+    }
+
     /// Applies the defects that concern requests of clients.
     pub(super) fn mutate_request(&mut self, mut request: Request) -> Request {
         match (self.profile.mutant, &mut request) {

@@ -23,6 +23,7 @@ impl World {
         if self.profile.mutant == Some(Mutant::ReuseCounter) {
             seed = self.slots[i].seed;
         }
+        self.mutate_disk(i);
         let config = self.config(i);
         let storage = self.slots[i].disk.open();
         let reads_fail = self.begin_failing_reads(i);
@@ -42,6 +43,7 @@ impl World {
             ..RequestLogConfig::default()
         });
         self.end_failing_reads(i, reads_fail);
+        self.check_stored_sums(i, &node);
         let slot = &mut self.slots[i];
         slot.node = Some(node);
         slot.unclean = false;
@@ -71,6 +73,7 @@ impl World {
             // events in between.
             limits: Limits {
                 slice_units: 10,
+                clock_page_bytes: 4,
                 slice_pause: Duration::from_micros(500),
                 ttl_skew_max: Duration::from_micros(self.ttl_skew_us),
                 hint_bytes_max: self.hint_bytes_max,
