@@ -29,10 +29,10 @@ pub(crate) const SLICE_EVERY: Duration = Duration::from_micros(500);
 
 /// While requests arrive, maintenance takes one part in this many of the thread. With a smaller
 /// share, a node with a terabyte could not be replaced within eight hours.
-const MAINTENANCE_SHARE: u32 = 3;
+const MAINTENANCE_SHARE: u32 = 2;
 
-/// How long after a request maintenance keeps to its share. Requests do not arrive evenly, so there
-/// are many slices without one even at a thousand requests a second.
+/// How long maintenance keeps to its share after a request. Requests arrive in bursts, so one slice
+/// without a request does not show that the node is idle.
 const BUSY_TIME: Duration = Duration::from_millis(20);
 
 /// The longest pause after a slice. A slice that seems to take longer was probably suspended with

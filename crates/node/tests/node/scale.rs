@@ -300,7 +300,7 @@ fn background_work_pauses_as_long_as_its_slices_demand() {
     c.ask(0, bucket(BUCKET, BucketAction::Drop));
     c.settle();
     c.input(0, Input::Wake);
-    c.nodes[0].wake_took(SECOND / 10);
+    c.nodes[0].wake_took(SECOND / 6);
     let before = c.disks[0].keys(Family::Records).len();
     c.run_for(SECOND / 4);
     let paused = c.disks[0].keys(Family::Records).len();
@@ -309,16 +309,15 @@ fn background_work_pauses_as_long_as_its_slices_demand() {
     assert_eq!(c.counted(0, "BucketPurged"), 1);
 }
 
-/// Requests do not arrive evenly. So a slice without one does not show that the node is idle.
+/// No request arrives between the first slice and the second one. The node is not idle, though.
 #[test]
 fn background_work_keeps_its_share_between_two_requests() {
     let mut filled = Filled::new(FEW, calm());
     let c = &mut filled.c;
     c.ask(0, bucket(BUCKET, BucketAction::Drop));
     c.settle();
-    let before = c.disks[0].keys(Family::Records).len();
-    c.run_for(SECOND / 200);
-    c.write(0);
-    let after = c.disks[0].keys(Family::Records).len();
-    assert!((1..400).contains(&(before - after)), "{before} and {after}");
+    for _ in 0..2 {
+        c.pass(SECOND / 200);
+        assert!(c.nodes[0].wake_at() > Some(c.now), "it does not pause");
+    }
 }
