@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{Actor, DecodeError, Dot, DotSet, DotView, IntervalSet, Reader};
 
-/// By default, a larger page is split. A node writes a page for each dot that it adds. So with larger pages,
-/// copying a key would write more bytes than a put does. With smaller ones, a hole would need more
-/// memory: now it needs about four bytes.
+/// The default size above which a page is split. A node writes a page for each dot that it adds. So
+/// with larger pages, copying a key would write more bytes than a put does. With smaller ones, a
+/// hole would need more memory: now it needs about four bytes.
 pub const PAGE_BYTES_MAX: usize = 80;
 
 /// Identifies a page: its actor, and its first counter. The first page of an actor has 0 instead.

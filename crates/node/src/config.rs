@@ -134,8 +134,8 @@ pub struct Limits {
     /// How long a job pauses after each slice while no requests arrive. Production nodes do not
     /// pause. The simulator does, to test what happens between two slices.
     pub slice_pause: Duration,
-    /// The size above which a page of a dot clock is split. The simulator has smaller pages, because
-    /// its clocks have few holes.
+    /// The size above which a page of a dot clock is split. The simulator has smaller pages,
+    /// because its clocks have few holes.
     pub clock_page_bytes: usize,
     /// The maximum difference between the wall clocks of two nodes, see [`TTL_SKEW_MAX`]. It must
     /// be the same on all nodes.

@@ -35,8 +35,8 @@ pub(crate) struct ForwardState {
     disconnected: Vec<NodeId>,
     /// Until when a read waits for one of them to reconnect. Set once no other candidate is left.
     pub(crate) reconnect_deadline: Option<Time>,
-    /// Whether no candidate is left, and one has refused because it knows other layouts. The
-    /// request is forwarded again once this node knows them too.
+    /// Whether the request waits for newer layouts. No candidate is left then, and one of them has
+    /// refused with [`Refusal::WrongLayout`].
     pub(crate) wrong_layout: bool,
     /// The latest candidate that has refused the request because of the layout.
     pub(crate) has_other_layout: Option<NodeId>,
@@ -99,10 +99,10 @@ impl ForwardState {
         !self.candidates.is_empty() && self.attempts <= most
     }
 
-    /// Takes the next candidate, if there is one. Nodes may have restarted since the first
-    /// candidates were chosen, or the layout may have changed. So once these are used up, `current`
-    /// chooses again.
+    /// Takes the next candidate. If the list is empty, calls `current` for a new one, because nodes
+    /// may have restarted, or the layout may have changed.
     pub(crate) fn next(&mut self, current: impl FnOnce(&Self) -> Vec<NodeId>) -> Option<NodeId> {
+        self.wrong_layout = false;
         if self.candidates.is_empty() {
             let mut nodes = current(self);
             nodes.retain(|node| !self.refused.contains(node) && !self.disconnected.contains(node));
@@ -219,15 +219,12 @@ impl ForwardState {
         !self.request.is_write() && !self.disconnected.is_empty()
     }
 
-    /// A node is reachable again. Returns whether the request was waiting for it.
+    /// A node is reachable again, so it may be a candidate again. Returns whether the request is
+    /// waiting for one.
     pub(crate) fn on_reconnect(&mut self, node: NodeId) -> bool {
         self.refused.retain(|n| *n != node);
-        let was_gone = self.disconnected.contains(&node);
-        if was_gone {
-            self.disconnected.retain(|n| *n != node);
-            self.candidates.push(node);
-        }
-        was_gone && self.at.is_none()
+        self.disconnected.retain(|n| *n != node);
+        self.at.is_none()
     }
 
     /// The answer if no coordinator has answered.
@@ -236,7 +233,7 @@ impl ForwardState {
             needed: 1,
             answered: 0,
             timed_out: failure == QuorumFailure::TimedOut,
-            may_have_written: self.request.is_write(),
+            may_have_written: self.request.is_write() && !self.wrong_layout,
             regions: Vec::new(),
             refused_for: None,
         })

@@ -73,7 +73,7 @@ impl Coordinator {
     }
 
     /// A node is reachable again. Reads that still need replies ask it. Forwarded requests that
-    /// waited for it are sent to it.
+    /// wait for a candidate look for one again.
     pub(crate) fn on_reconnect(&mut self, cx: &mut NodeContext, node: NodeId) {
         let waits = |kind: &Kind| matches!(kind, Kind::Read(_) | Kind::Forward(_));
         let waiting = self.requests.iter().filter(|(_, c)| waits(&c.kind));
@@ -90,9 +90,8 @@ impl Coordinator {
                 }
                 Some(Kind::Forward(forward)) => {
                     let waited = forward.on_reconnect(node);
-                    if waited {
+                    if waited && self.send_to_next_coordinator(cx, id) {
                         cx.emit(Event::AskedAfterReturn);
-                        self.send_to_next_coordinator(cx, id);
                     }
                 }
                 _ => {}

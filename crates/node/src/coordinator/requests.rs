@@ -330,10 +330,10 @@ impl Coordinator {
             return;
         };
         let refusal = forward.refusal.take().map(|answer| *answer);
-        let was_last = matches!(refusal, Some(Answer::Refused(Refusal::WrongLayout { .. })));
+        let is_wrong_layout = matches!(refusal, Some(Answer::Refused(Refusal::WrongLayout { .. })));
         // In the other layout, there may be candidates that are in reach.
         if let Some(node) = forward.has_other_layout
-            && (was_last || cx.is_up(node))
+            && (is_wrong_layout || cx.is_up(node))
         {
             forward.wrong_layout = true;
             return cx.on_wrong_layout(node);

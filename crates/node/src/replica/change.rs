@@ -76,9 +76,9 @@ impl<W> Replica<W> {
         Ok(changes)
     }
 
-    /// Whether a write builds only on what a read quorum has returned. A replica that may have lost
-    /// state can have values that were deleted long ago. A new deadline must not show these to its
-    /// client, or send them to the other replicas.
+    /// Whether a write ignores this replica's record, and uses only the result of its read. This is
+    /// true for a new deadline of whole values, if the replica may have lost state. Its record may
+    /// then have values that were deleted long ago, and the answer would show them.
     pub(crate) fn ignores_own_values(&self, vnode: VnodeId, plan: &KeyPlan) -> bool {
         let is_expire = matches!(plan.write.action, quorate_crdt::Action::Expire(_));
         is_expire && !plan.kind.is_typed() && !(self.is_complete(vnode) && self.answers_reads())

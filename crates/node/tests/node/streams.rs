@@ -149,10 +149,11 @@ fn a_complete_vnode_forgets_the_position_of_an_unfinished_stream() {
     filled.c.run_for(20 * SECOND);
     filled.c.reconnect(1);
     filled.recover();
+    assert_eq!(filled.c.counted(2, "PageStreamed"), 2);
     assert!(!has_position(&filled));
 }
 
-/// The clock has a hole for most keys then, so the answer would be large.
+/// During a stream, the clock has a hole for most keys. So the reply would be large.
 #[test]
 fn a_vnode_does_not_send_its_clock_during_its_stream() {
     let c = &mut with_third_page(|_| {}).c;
