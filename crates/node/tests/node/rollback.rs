@@ -4,8 +4,9 @@
 use quorate_causal::DotSet;
 use quorate_node::{Input, Limits};
 use quorate_protocol::{
-    Answer, BucketAction, BucketId, BucketRequest, DotStatus, DotStatusRequest, MaintenanceReply,
-    MaintenanceRequest, Message, Options, ReplicaReply, ReplicaRequest, Request, RequestId,
+    Answer, BucketAction, BucketId, BucketRequest, DotStatus, DotStatusRequest, Lifetime,
+    MaintenanceReply, MaintenanceRequest, Message, Options, ReplicaReply, ReplicaRequest, Request,
+    RequestId,
 };
 use quorate_ring::NodeId;
 use quorate_storage::Family;
@@ -15,7 +16,7 @@ use crate::cluster::{
     BUCKET, Cluster, Envelope, With, absent, changed, delete, foreign, get, is_written,
     nothing_happened, put, r, record_with, w,
 };
-use crate::deadlines::{HOUR, touch};
+use crate::deadlines::{HOUR, expire, ms};
 use crate::maintenance::{SECOND, calm, has_dot_statuses, is_exchange, with_gc};
 use crate::ttl::{collecting, pass};
 
@@ -129,7 +130,7 @@ fn a_new_deadline_shows_no_deleted_value_of_a_rolled_back_coordinator() {
     done(&mut c, 0, delete(KEY).with(w(3)));
     c.run_for(30 * SECOND);
     assert!((0..3).all(|at| c.has_nothing(at, KEY)), "it is purged");
-    done(&mut c, 0, put(KEY, "new").with(w(3)));
+    done(&mut c, 1, put(KEY, "new").with(w(3)));
     await_commit_reports(&mut c);
     roll_back(&mut c, 2, copy);
     c.reconnect(2);
@@ -142,7 +143,7 @@ fn a_new_deadline_shows_no_deleted_value_of_a_rolled_back_coordinator() {
         return_body: true,
         ..r(2)
     };
-    let caller = c.ask(2, touch(HOUR).with(options));
+    let caller = c.ask(2, expire(Lifetime::Ms(ms(HOUR))).with(options));
     c.settle_without(&mut is_exchange);
     assert_eq!(c.shown(caller), ["new"]);
 }

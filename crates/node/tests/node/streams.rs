@@ -166,13 +166,13 @@ fn a_vnode_does_not_send_its_clock_during_its_stream() {
 
 #[test]
 fn a_purge_keeps_the_sums_of_other_replica_sets() {
-    let c = &mut with_other_replica_set().c;
+    let c = &mut with_other_replica_set(KEYS).c;
     c.log.clear();
     c.ask(0, bucket("other", BucketAction::Drop));
     c.run_for(SECOND);
     for at in 0..3 {
         assert_eq!(c.counted(at, "BucketPurged"), 1);
-        assert_eq!(c.nodes[at].keys_held(), Some(10));
+        assert_eq!(c.nodes[at].keys_held(), Some(KEYS as u64));
     }
 }
 
@@ -186,9 +186,9 @@ fn ask(c: &mut Cluster, to: usize, asked: MaintenanceRequest) {
     });
 }
 
-/// Ten keys with three copies. The bucket `other` has forty keys with two copies.
-fn with_other_replica_set() -> Filled {
-    let mut filled = Filled::new(10, calm());
+/// The usual bucket has `keys` keys with three copies. The bucket `other` has forty with two.
+fn with_other_replica_set(keys: usize) -> Filled {
+    let mut filled = Filled::new(keys, calm());
     let c = &mut filled.c;
     let changes = quorate_protocol::PropertyChanges {
         n: Some(2),
@@ -210,7 +210,7 @@ fn with_other_replica_set() -> Filled {
 /// Rules R6 and R11.
 #[test]
 fn a_stream_has_only_the_present_buckets_of_its_replica_set() {
-    let c = &mut with_other_replica_set().c;
+    let c = &mut with_other_replica_set(10).c;
     c.ask(0, bucket(BUCKET, BucketAction::Drop));
     c.settle();
     c.ask(0, put("key", "new"));
