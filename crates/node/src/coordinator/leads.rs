@@ -26,6 +26,7 @@ use quorate_protocol::{
 use quorate_ring::NodeId;
 
 use crate::api::Event;
+use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::context::peers::CONNECT_TIME_MAX;
 use crate::coordinator::{Accepted, Coordinator, Kind};
@@ -102,6 +103,14 @@ impl Lead {
     }
 }
 
+/// The lead that the exclusive writes of a key need.
+pub(crate) fn lead_of(target: &Target) -> LeadId {
+    LeadId {
+        vnode: target.vnode,
+        is_local: target.policy.local_conditions,
+    }
+}
+
 /// The other replicas that may coordinate the same exclusive writes.
 fn rivals(cx: &NodeContext, id: LeadId) -> Vec<NodeId> {
     let mut nodes = cx.primaries(id.vnode);
@@ -114,6 +123,12 @@ impl Leads {
     pub(crate) fn may_begin_at_once(&self, id: LeadId) -> bool {
         let lead = self.all.get(&id);
         lead.is_some_and(|lead| lead.is_held && lead.askers.is_empty() && lead.waiting.is_empty())
+    }
+
+    /// Whether writes wait for this lead.
+    pub(crate) fn is_awaited(&self, id: LeadId) -> bool {
+        let lead = self.all.get(&id);
+        lead.is_some_and(|lead| !lead.waiting.is_empty())
     }
 
     /// When [`Coordinator::advance_leads`] has something to do, unless a message arrives before.

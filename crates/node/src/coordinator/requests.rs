@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_crdt::ValueKind;
 use quorate_protocol::{
-    Answer, Explanation, Header, LeadId, Message, RESERVED_PREFIX, Refusal, Request, RequestId,
+    Answer, Explanation, Header, Message, RESERVED_PREFIX, Refusal, Request, RequestId,
 };
 use quorate_ring::NodeId;
 
@@ -18,7 +18,7 @@ use crate::coordinator::accept::Terms;
 use crate::coordinator::candidates::{candidates, current_candidates};
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::ForwardState;
-use crate::coordinator::leads::WaitingWrite;
+use crate::coordinator::leads::{WaitingWrite, lead_of};
 use crate::coordinator::plan::{
     Decoded, Exclusive, PlannedKey, Writing, decode_operations, purpose_of,
 };
@@ -115,10 +115,7 @@ impl Coordinator {
         match candidates.first() {
             Some(first) if *first == me && exclusive.is_some() => {
                 if decoded.0.is_write() {
-                    let lead = LeadId {
-                        vnode: target.vnode,
-                        is_local: policy.local_conditions,
-                    };
+                    let lead = lead_of(&target);
                     if awaited_lead != Some(lead) && !self.leads.may_begin_at_once(lead) {
                         // This node must not take the lead only to refuse the write.
                         if cx.replica.is_full() && exclusive.is_some_and(|write| write.adds) {

@@ -16,6 +16,7 @@ use quorate_protocol::{BucketId, Header, Refusal, Request, RequestId};
 
 use crate::cluster::target::Target;
 use crate::context::{Local, NodeContext, ReplyTo, remaining_ms};
+use crate::coordinator::leads::lead_of;
 use crate::coordinator::plan::Decoded;
 use crate::coordinator::{Accepted, Coordinator, Timer};
 use crate::replica::session::Session;
@@ -86,7 +87,11 @@ impl Coordinator {
             return self.coordinate(cx, accepted, target, session, (request, operations));
         }
         let (key, turns) = ((target.id, target.key.clone()), &mut self.turns);
-        let may_begin = !request.is_write() && turns.by_key.len() < TURNS_MAX;
+        // Writes that wait for the lead may already have waited for a turn. A new one would hold
+        // them back again.
+        let may_begin = !request.is_write()
+            && turns.by_key.len() < TURNS_MAX
+            && !self.leads.is_awaited(lead_of(&target));
         let mut ends = None;
         match (turns.by_key.get_mut(&key), number) {
             (Some(turn), _) if number == Some(turn.number) => {

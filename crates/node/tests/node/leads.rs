@@ -10,7 +10,7 @@ use quorate_protocol::{
 
 use crate::cluster::{Cluster, Envelope, With as _, absent, get, put, r, refusal};
 use crate::maintenance::{SECOND, calm};
-use crate::redis::{cluster, reply, run};
+use crate::redis::{cluster, in_turn, reply, run};
 
 impl Cluster {
     /// Delivers only the messages about leads. So a waiting exclusive write begins.
@@ -111,6 +111,19 @@ fn a_replica_that_gets_the_lead_back_reads_what_it_has_missed() {
     c.settle();
     let refused = refusal(c.answer_to(lost));
     assert!(matches!(refused, Refusal::ConditionFailed(_)), "{refused}");
+}
+
+/// The write has to get the lead back after the turn. The next turn must not overtake it meanwhile.
+#[test]
+fn a_write_waits_for_only_one_turn_although_the_lead_changes() {
+    let (mut c, [first, second, _]) = counting();
+    for turn in [7, 8] {
+        c.ask(first, get("n").with(in_turn(turn)));
+    }
+    let increment = c.ask(first, run("n", "INCR"));
+    ask_as_first(&mut c, second, run("n", "INCR"));
+    c.run_for(3 * SECOND / 10);
+    assert_eq!(number(&c, increment), 3);
 }
 
 /// The first replica is back, and has dialled the second one. The second one has not dialled it

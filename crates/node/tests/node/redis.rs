@@ -298,7 +298,7 @@ fn the_commands_of_a_script_run_as_a_whole_and_have_one_reply() {
     assert_eq!(reply(&mut c, 0, "k", "STRLEN"), Reply::Int(100_000));
 }
 
-fn in_turn(number: u32) -> Options {
+pub(crate) fn in_turn(number: u32) -> Options {
     Options {
         before_write: Some(true),
         turn: Some(number),
