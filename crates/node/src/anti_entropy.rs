@@ -94,6 +94,7 @@ pub(crate) struct AntiEntropy {
     /// When the budget has recovered from what was spent. If this time is past, some of the budget
     /// is left.
     paid_until: Time,
+    copied: stream::Copied,
     /// The budget that is reserved for the awaited answers of each node, as the time in which it
     /// recovers.
     awaited: SmallMap<NodeId, Duration>,

@@ -47,6 +47,15 @@ pub(crate) struct Stream {
     records: VecDeque<KeyRecord>,
 }
 
+/// The sums of all streams since the vnodes of this node began to wait for them.
+#[derive(Debug, Default)]
+pub(crate) struct Copied {
+    streams: u64,
+    /// How many keys the senders had.
+    sender_keys: u64,
+    merged_keys: u64,
+}
+
 /// Whether an answer shows that this replica may lack most keys: it lacked three quarters of the
 /// keys of a full request.
 pub(crate) fn lacks_many(sent: &[KeyRecord]) -> bool {
@@ -118,20 +127,22 @@ impl AntiEntropy {
         stream.is_some_and(|stream| stream.keys_min == 0)
     }
 
-    /// How many keys the streams still have to bring. A vnode
-    /// that waits for its turn is assumed to be of average size. `None` if no stream is under way.
-    pub(crate) fn keys_to_copy(&self, cx: &NodeContext) -> Option<u64> {
-        let sender_keys = |exchange: &Exchange| Some(exchange.stream.as_ref()?.sender_keys);
-        let known = self.under_way.values().filter_map(sender_keys);
-        let known: Vec<u64> = known.filter(|keys| *keys > 0).collect();
-        let average = known.iter().sum::<u64>().checked_div(known.len() as u64)?;
+    /// How many keys the streams have brought, and how many they still have to bring. A vnode that
+    /// waits for its turn is assumed to be of average size. `None` if nothing is being copied.
+    pub(crate) fn measure_copy(&mut self, cx: &NodeContext) -> Option<(u64, u64)> {
+        let mut waiting = cx.vnodes_in_use();
+        waiting.retain(|vnode| self.awaits_stream(cx, *vnode));
+        if waiting.is_empty() {
+            self.copied = Copied::default();
+        }
+        let average = self.copied.sender_keys.checked_div(self.copied.streams)?;
         let left = |vnode: VnodeId| {
-            let all = self.under_way.get(&vnode).and_then(sender_keys);
-            let all = all.filter(|keys| *keys > 0).unwrap_or(average);
-            all.saturating_sub(keys_of(cx, vnode))
+            let stream = self.under_way.get(&vnode).and_then(|e| e.stream.as_ref());
+            let all = stream.map(|s| s.sender_keys).filter(|keys| *keys > 0);
+            all.unwrap_or(average).saturating_sub(keys_of(cx, vnode))
         };
-        let own = cx.vnodes_in_use().into_iter();
-        Some(own.filter(|v| self.awaits_stream(cx, *v)).map(left).sum())
+        let left: u64 = waiting.into_iter().map(left).sum();
+        Some((self.copied.merged_keys, left.max(1)))
     }
 
     /// Reads the next page of a stream for another replica.
@@ -226,10 +237,15 @@ impl AntiEntropy {
         {
             return self.interrupt(cx, &exchange);
         }
+        let sender_keys = page.keys.min(u32::MAX.into());
+        if exchange.stream.as_ref().is_some_and(|s| s.keys_min > 0) {
+            self.copied.streams += 1;
+            self.copied.sender_keys += sender_keys;
+        }
         exchange.stream = Some(Stream {
             next: page.next,
             keys_min: 0,
-            sender_keys: page.keys.min(u32::MAX.into()),
+            sender_keys,
             records: records.into(),
         });
         exchange.step = Step::MergePage;
@@ -260,6 +276,7 @@ impl AntiEntropy {
             return false;
         }
         exchange.cost.keys += records.len() as u64;
+        self.copied.merged_keys += records.len() as u64;
         exchange.learnt |= !records.is_empty();
         if exchange
             .stream

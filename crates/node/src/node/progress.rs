@@ -15,36 +15,41 @@ pub(crate) struct Progress(BTreeMap<Work, Measured>);
 #[derive(Debug)]
 struct Measured {
     since: Time,
-    /// What was done since then.
+    /// What was already done then. It does not count for the speed.
+    done_before: u64,
     done: u64,
     left: u64,
 }
 
 impl Progress {
     /// Notes how much of some work is left. 0 ends the work. If the amount has grown, there is more
-    /// work than before, and the speed stays valid.
-    fn note(&mut self, now: Time, work: Work, left: u64) {
+    /// work than before, and the speed stays valid. If `left` is only an estimate, `done` must say
+    /// how much is done.
+    fn note(&mut self, now: Time, work: Work, done: Option<u64>, left: u64) {
         if left == 0 {
             self.0.remove(&work);
             return;
         }
         let measured = self.0.entry(work).or_insert(Measured {
             since: now,
+            done_before: done.unwrap_or(0),
             done: 0,
             left,
         });
-        measured.done += measured.left.saturating_sub(left);
+        measured.done = done.unwrap_or(measured.done + measured.left.saturating_sub(left));
         measured.left = left;
     }
 
     /// `None` if no work is under way.
     pub(crate) fn report(&self, now: Time) -> Option<Vec<WorkProgress>> {
-        let all = self.0.iter().map(|(work, Measured { since, done, left })| {
-            let seconds = now.since(*since).as_secs();
+        let all = self.0.iter().map(|(work, measured)| {
+            let Measured { done, left, .. } = *measured;
+            let seconds = now.since(measured.since).as_secs();
+            let done_since = done.saturating_sub(measured.done_before);
             WorkProgress {
                 work: *work,
                 percent: (100 * done / (done + left)) as u8,
-                seconds_left: seconds.saturating_mul(*left).checked_div(*done),
+                seconds_left: seconds.saturating_mul(left).checked_div(done_since),
             }
         });
         (!self.0.is_empty()).then(|| all.collect())
@@ -55,15 +60,17 @@ impl Node {
     /// Measures what is left of each kind of work. Call this once a second.
     pub(crate) fn measure_progress(&mut self) {
         let cx = &self.cx;
+        let (copied, to_copy) = self.anti_entropy.measure_copy(cx).unwrap_or_default();
+        self.progress
+            .note(cx.now, Work::Copy, Some(copied), to_copy);
         let own = cx.own_vnodes();
         let unloaded = own.iter().filter(|v| cx.replica.sums(**v).is_none());
         for (work, left) in [
-            (Work::Copy, self.anti_entropy.keys_to_copy(cx).unwrap_or(0)),
             (Work::LoadTrees, unloaded.count() as u64),
             (Work::Purge, cx.jobs.partitions_to_purge() as u64),
             (Work::Scrub, self.scrub.vnodes_left() as u64),
         ] {
-            self.progress.note(cx.now, work, left);
+            self.progress.note(cx.now, work, None, left);
         }
     }
 }
@@ -77,7 +84,7 @@ mod tests {
         let at = |seconds: u64| Time(seconds * 1_000_000);
         let mut progress = Progress::default();
         let mut shown = |seconds, left| {
-            progress.note(at(seconds), Work::Copy, left);
+            progress.note(at(seconds), Work::Purge, None, left);
             let all = progress.report(at(seconds))?;
             Some((all[0].percent, all[0].seconds_left))
         };

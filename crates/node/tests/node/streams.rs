@@ -5,7 +5,7 @@ use quorate_causal::DotSet;
 use quorate_node::{LEVELS, Levels};
 use quorate_protocol::{
     BucketAction, BucketId, MaintenanceReply, MaintenanceRequest, Message, ReplicaReply,
-    ReplicaRequest, Request, RequestId, RootRequest, StreamPage, StreamRequest,
+    ReplicaRequest, Request, RequestId, RootRequest, StreamPage, StreamRequest, Work,
 };
 use quorate_storage::Family;
 
@@ -49,6 +49,17 @@ fn an_empty_vnode_gets_each_key_once_and_from_one_replica() {
     filled.recover();
     assert_eq!(filled.c.counted(2, "PageStreamed"), 6);
     assert_eq!(reconciled(&filled.c), 0);
+}
+
+/// The first page arrives before the node measures its progress for the first time.
+#[test]
+fn the_status_counts_all_keys_that_were_copied() {
+    let c = &mut with_third_page(|_| {}).c;
+    c.run_without(2 * SECOND, |envelope| page_in(envelope).is_some());
+    let work = c.nodes[2].maintenance_status().work.unwrap_or_default();
+    let copy = work.iter().find(|progress| progress.work == Work::Copy);
+    // Two of six pages.
+    assert_eq!(copy.map(|progress| progress.percent), Some(33));
 }
 
 #[test]
