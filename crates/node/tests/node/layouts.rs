@@ -317,46 +317,6 @@ fn a_leaving_node_finishes_forwarded_requests() {
     assert!(answer.is_some_and(is_written), "{answer:?}");
 }
 
-/// All replicas of the old layout are stopping, so none of them names the new layout in a refusal.
-#[test]
-fn a_forwarded_request_goes_to_the_replicas_of_the_new_layout() {
-    let mut c = stage(3);
-    let old = c.replicas(KEY);
-    let at = (0..5).find(|n| !old.contains(n)).expect("one");
-    let caller = c.ask_within(at, 30_000, put(KEY, "v").with(w(2)));
-    c.ask(at, layout_of([at, 5, 6, 7], &[]));
-    c.run_without(20 * SECOND, |e| matches!(e.message, Message::Request(..)));
-    assert_eq!((version(&c, at), c.answer_to(caller)), ((2, None), None));
-    for replica in old {
-        c.input(replica, Input::Drain);
-    }
-    c.settle();
-    assert!(c.is_written(caller), "{:?}", c.answer_to(caller));
-}
-
-/// All candidates refuse the write because of their layouts, and never tell which these are.
-#[test]
-fn a_write_that_waits_for_layouts_in_vain_has_stored_nothing() {
-    let mut c = stage(0);
-    let at = (0..5).find(|n| !c.replicas(KEY).contains(n)).expect("one");
-    let caller = c.ask_within(at, 1_000, put(KEY, "v"));
-    while let Some(Envelope { from, to, message }) = c.wire.pop() {
-        if let Message::Request(id, ..) = message {
-            let refused = Answer::Refused(Refusal::WrongLayout { version: 2 });
-            c.arrive(Envelope {
-                from: to,
-                to: from,
-                message: Message::Answer(id, refused),
-            });
-        }
-    }
-    c.pass(2 * SECOND);
-    let Some(Answer::QuorumTimeout(timeout)) = c.answer_to(caller) else {
-        panic!("{:?}", c.answer_to(caller));
-    };
-    assert!(!timeout.may_have_written);
-}
-
 /// Dead nodes count for the size of a quorum, but the coordinator does not wait for them.
 #[test]
 fn a_write_that_needs_dead_nodes_fails_at_once() {

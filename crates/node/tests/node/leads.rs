@@ -8,7 +8,7 @@ use quorate_protocol::{
     Answer, Condition, Header, KeyAnswer, Message, Refusal, ReplicaReply, ReplicaRequest, Request,
 };
 
-use crate::cluster::{Cluster, Envelope, With as _, absent, get, put, r, refusal};
+use crate::cluster::{Cluster, Envelope, With as _, get, put, r, refusal};
 use crate::maintenance::{SECOND, calm};
 use crate::redis::{cluster, in_turn, reply, run};
 
@@ -195,35 +195,6 @@ fn a_node_stops_only_after_it_has_answered_all_forwarded_requests() {
     c.disconnect(first);
     c.settle();
     assert_eq!(later.map(|caller| number(&c, caller)), [4, 5]);
-}
-
-/// The third replica is down when the request is forwarded. It comes back, and the others stop.
-#[test]
-fn a_forwarded_request_goes_to_a_replica_that_has_come_back() {
-    let mut c = Cluster::at_rest(5, calm());
-    let [first, second, third] = c.replicas("k").try_into().unwrap();
-    let at = (0..5).find(|at| !c.replicas("k").contains(at)).unwrap();
-    c.disconnect(third);
-    let caller = c.ask(at, put("k", "v").on_condition(Condition::Absent));
-    c.reconnect(third);
-    c.input(first, Input::Drain);
-    c.input(second, Input::Drain);
-    c.settle();
-    assert!(c.is_written(caller), "{:?}", c.answer_to(caller));
-}
-
-#[test]
-fn a_read_that_has_lost_its_coordinators_goes_to_a_replica_that_was_down_at_first() {
-    let mut c = Cluster::at_rest(5, calm());
-    let [first, second, third] = c.replicas("k").try_into().unwrap();
-    let at = (0..5).find(|at| !c.replicas("k").contains(at)).unwrap();
-    c.disconnect(third);
-    let caller = c.ask(at, get("k").with(r(1)));
-    c.disconnect(first);
-    c.disconnect(second);
-    c.reconnect(third);
-    c.settle();
-    assert_eq!(c.answer_to(caller), Some(&absent()));
 }
 
 /// Version 0.1 cannot read these messages, and refuses them.

@@ -24,6 +24,7 @@ mod exclusive;
 mod expired_data;
 mod explain;
 mod fairness;
+mod forwarding;
 mod full_disks;
 mod golden;
 mod groups;
