@@ -112,6 +112,7 @@ impl Node {
                     self.cx.replica.put_hint_deletion(row, *record, &mut batch);
                 }
                 for (at, shape) in &deleted {
+                    self.cx.replica.delete_index_rows(&sets, at, &mut batch);
                     self.cx.replica.note_purged(&sets, at, shape.as_ref());
                 }
                 if self.cx.replica.commit(batch).is_ok() && more {

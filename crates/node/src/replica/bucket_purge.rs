@@ -137,6 +137,22 @@ impl BucketPurgeJob {
 }
 
 impl<W> Replica<W> {
+    /// Deletes the rows of a purged record in the tombstone indexes of these replica sets.
+    ///
+    /// Most records have no such row, so this looks first. RocksDB stores a marker for each delete,
+    /// also of an absent row. A scan of the index has to skip all markers in one step.
+    pub(crate) fn delete_index_rows(&self, sets: &[ReplicaSetId], at: &[u8], batch: &mut Batch) {
+        let Some((partition, bucket, key)) = keys::of_record(at) else {
+            return;
+        };
+        for set in sets.iter().copied() {
+            let row = keys::tombstones(VnodeId { partition, set }, bucket, key);
+            if !matches!(self.storage.get(Family::Tombstones, &row), Ok(None)) {
+                batch.delete(Family::Tombstones, row);
+            }
+        }
+    }
+
     /// Removes the leaf of a purged record from the sums in memory. Call this before the commit
     /// that deletes it. `sets` are the replica sets to which it may have belonged.
     pub(crate) fn note_purged(&mut self, sets: &[ReplicaSetId], at: &[u8], shape: Option<&Shape>) {
@@ -181,9 +197,9 @@ pub(crate) enum Slice {
     Last(Batch, Vec<(Bytes, usize)>),
 }
 
-/// Deletes a stored record, its deadline rows, and its rows in the Merkle trees and the tombstone
-/// indexes of these replica sets. `record` is its encoded form, or empty if it cannot be read. The
-/// deadline rows of an unreadable record are deleted when the deadlines have passed.
+/// Deletes a stored record, its deadline rows, and its leaves in the Merkle trees of these replica
+/// sets. `record` is its encoded form, or empty if it cannot be read. The deadline rows of an
+/// unreadable record are deleted when the deadlines have passed.
 pub(crate) fn delete_record(at: &[u8], record: &[u8], sets: &[ReplicaSetId], batch: &mut Batch) {
     batch.delete(Family::Records, Bytes::copy_from_slice(at));
     for deadline in Record::deadlines_of(record).unwrap_or_default() {
@@ -199,7 +215,6 @@ pub(crate) fn delete_record(at: &[u8], record: &[u8], sets: &[ReplicaSetId], bat
         };
         let at = position(&bucket.0, key);
         batch.delete(Family::Trees, keys::leaf(vnode, at, bucket, key));
-        batch.delete(Family::Tombstones, keys::tombstones(vnode, bucket, key));
     }
 }
 

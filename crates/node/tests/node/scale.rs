@@ -229,6 +229,24 @@ fn dropping_the_bucket() {
     });
 }
 
+/// With ten million needless deletes in the tombstone index, each status stopped the node.
+#[test]
+fn a_purge_deletes_only_the_index_rows_that_exist() {
+    let [without, with] = [0, FEW].map(|overwritten| {
+        let mut filled = Filled::new(FEW, calm());
+        (0..overwritten).for_each(|i| filled.put(i, &[0, 1, 2]));
+        let c = &mut filled.c;
+        assert_eq!(c.disks[0].keys(Family::Tombstones).len(), overwritten);
+        let before = c.disks[0].committed_bytes();
+        c.ask(0, bucket(BUCKET, BucketAction::Drop));
+        c.run_for(2 * SECOND);
+        assert_eq!(c.counted(0, "BucketPurged"), 1);
+        assert!(c.disks[0].keys(Family::Tombstones).is_empty());
+        c.disks[0].committed_bytes() - before
+    });
+    assert!(10 * without < 8 * with, "{without} and {with} bytes");
+}
+
 #[test]
 fn asking_for_the_status() {
     assert_linear(|count| {
