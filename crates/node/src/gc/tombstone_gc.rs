@@ -42,7 +42,7 @@ const KEY_BYTES: u64 = 640;
 /// this is less.
 const SLOWDOWN_UNDER_LOAD: u128 = 8;
 /// How many times longer the other primaries wait than the first one. It collects a tombstone
-/// within two intervals, or a little more under load.
+/// within two of its passes.
 const OTHER_PRIMARIES_FACTOR: u32 = 3;
 /// How long a vnode waits after a replica has refused a round.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -108,6 +108,13 @@ impl TombstoneGc {
         cx.config.limits.tombstone_gc_interval * if is_first { 1 } else { OTHER_PRIMARIES_FACTOR }
     }
 
+    /// The time before the first pass of a vnode. Overwrites give all vnodes tombstones at once, so
+    /// their passes are spread over one more interval. Otherwise they would come as one burst.
+    fn first_wait(cx: &NodeContext, vnode: VnodeId) -> Duration {
+        let step = cx.config.limits.tombstone_gc_interval / u32::from(cx.layouts.partitions());
+        TombstoneGc::interval(cx, vnode) + step * u32::from(vnode.partition.0)
+    }
+
     /// Begins the next round, if one is due.
     pub(crate) fn on_gc(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
@@ -118,7 +125,7 @@ impl TombstoneGc {
         self.passes.retain(|vnode, _| vnodes.contains(vnode));
         for vnode in vnodes {
             self.passes.entry(*vnode).or_insert_with(|| Pass {
-                due: now.after(TombstoneGc::interval(cx, *vnode)),
+                due: now.after(TombstoneGc::first_wait(cx, *vnode)),
                 from: None,
                 starts: Vec::new(),
                 epoch: [0; 8],

@@ -553,3 +553,26 @@ fn a_replica_that_is_behind_confirms_earlier_tombstones() {
     assert_eq!(replies.collect::<Vec<_>>(), [&expected], "{}", c.log);
     assert_eq!(c.record(p[2], KEY), behind);
 }
+
+/// When all passes began together, the nodes were overloaded for one minute of every five.
+#[test]
+fn the_passes_of_the_partitions_are_spread_over_the_interval() {
+    let limits = Limits {
+        tombstone_gc_interval: 8 * SECOND,
+        ..calm()
+    };
+    let mut c = Cluster::at_rest(3, limits);
+    let tombstone = |i| record_with(&[], &[foreign(i)]);
+    for (i, at) in (1..100).flat_map(|i| [(i, 0), (i, 1), (i, 2)]) {
+        c.store_record(at, &format!("key-{i}"), &tombstone(i));
+    }
+    let passes_in_each_second = (0..17).map(|_| {
+        c.log.clear();
+        c.run_for(SECOND);
+        let passes = (0..3).map(|at| c.counted(at, "TombstonesConfirmed"));
+        passes.sum()
+    });
+    let passes: Vec<usize> = passes_in_each_second.collect();
+    assert_eq!(passes.iter().sum::<usize>(), 8, "{passes:?}");
+    assert!(passes.iter().all(|count| *count <= 2), "{passes:?}");
+}
