@@ -15,7 +15,7 @@
 //! is single-threaded and deterministic: it uses no clock and no randomness.
 
 use std::cell::{RefCell, RefMut};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::rc::Rc;
 
@@ -95,6 +95,8 @@ struct State {
     read_bytes: std::cell::Cell<u64>,
     /// The size of all batches that were committed.
     committed_bytes: u64,
+    /// The keys of the deleted entries of each family. See [`MemoryDisk::keep_delete_markers`].
+    markers: Option<[BTreeSet<Bytes>; Family::ALL.len()]>,
     failing: std::cell::Cell<FailingReads>,
 }
 
@@ -133,6 +135,15 @@ impl State {
         self.read_bytes
             .set(self.read_bytes.get() + value.len() as u64);
         Ok(value)
+    }
+
+    /// Counts the delete markers that a scan passes in this range.
+    fn pass_markers(&self, family: Family, range: (Bound<&[u8]>, Bound<&[u8]>)) {
+        if let Some(markers) = &self.markers {
+            let passed = markers[family as usize].range::<[u8], _>(range);
+            let bytes: usize = passed.map(Bytes::len).sum();
+            self.read_bytes.set(self.read_bytes.get() + bytes as u64);
+        }
     }
 
     fn check(&self) {
@@ -268,6 +279,12 @@ impl MemoryDisk {
     /// visits together.
     pub fn read_bytes(&self) -> u64 {
         self.state.borrow().read_bytes.get()
+    }
+
+    /// From now on, each delete leaves a marker, as it does in RocksDB until a compaction. The keys
+    /// of the markers that a scan passes count for [`MemoryDisk::read_bytes`].
+    pub fn keep_delete_markers(&self) {
+        self.state.borrow_mut().markers.get_or_insert_default();
     }
 
     /// The size of all batches that were committed, as [`Batch::size_bytes`] counts it.
@@ -529,10 +546,16 @@ impl Storage for MemoryStorage {
             })?;
             last = key;
             if visitor(key, &value).is_break() {
+                let passed = match reverse {
+                    true => (Bound::Included(last), range.1),
+                    false => (range.0, Bound::Included(last)),
+                };
+                state.pass_markers(family, passed);
                 return Ok(());
             }
             state.count_read(family)?;
         }
+        state.pass_markers(family, range);
         Ok(())
     }
 
@@ -554,6 +577,11 @@ impl Storage for MemoryStorage {
             state.sync_requested = state.last;
         }
         state.committed_bytes += batch.size_bytes() as u64;
+        if let Some(markers) = &mut state.markers {
+            for op in batch.ops().filter(|op| op.value.is_none()) {
+                markers[op.family as usize].insert(op.key.clone());
+            }
+        }
         state.visible.apply(&batch);
         state.tail.push_back(batch);
         state.last

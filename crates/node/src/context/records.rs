@@ -17,6 +17,7 @@ use crate::cluster::target::Target;
 use crate::cluster::ttl::ttl;
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
+use crate::keys;
 use crate::replica::rebuild::RebuildJob;
 use crate::replica::vnode::LoadedDots;
 use crate::replica::{Due, VnodeWrite, Written, decode};
@@ -247,12 +248,14 @@ impl NodeContext {
 
     /// The number of keys with tombstones, up to [`KEYS_WITH_TOMBSTONES_MAX`].
     pub(crate) fn keys_with_tombstones(&self) -> u64 {
-        let rows = self.replica.storage().scan(
-            Family::Tombstones,
-            &[],
-            None,
-            KEYS_WITH_TOMBSTONES_MAX as usize,
-        );
-        rows.map_or(0, |rows| rows.len() as u64)
+        let mut left = KEYS_WITH_TOMBSTONES_MAX;
+        // The index of other vnodes is empty, but a scan would have to pass its delete markers.
+        for vnode in &self.replica.vnodes_with_tombstones {
+            let from = keys::vnode_prefix(*vnode);
+            let (storage, to) = (self.replica.storage(), keys::end_of(&from));
+            let rows = storage.scan(Family::Tombstones, &from, to.as_deref(), left as usize);
+            left -= rows.map_or(0, |rows| rows.len() as u64);
+        }
+        KEYS_WITH_TOMBSTONES_MAX - left
     }
 }

@@ -11,7 +11,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use quorate_protocol::VnodeId;
 use quorate_ring::ReplicaSetId;
-use quorate_storage::{Batch, Family, StorageError};
+use quorate_storage::{Batch, Family, Storage, StorageError};
 
 use crate::api::Event;
 use crate::cluster::layouts::Layouts;
@@ -19,7 +19,7 @@ use crate::cluster::placement::Placement;
 use crate::context::NodeContext;
 use crate::keys;
 use crate::membership::Membership;
-use crate::replica::bucket_purge::{CleanupJob, delete_record};
+use crate::replica::bucket_purge::{CleanupJob, Rows, delete_record};
 use crate::replica::corruption;
 use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS, cost};
 
@@ -108,7 +108,7 @@ impl Membership {
                     true
                 })
             }
-            None => self.delete_rows(cx, vnode, &mut units, &mut batch),
+            None => delete_rows(cx.replica.storage(), &mut job.rows, &mut units, &mut batch),
         };
         cx.replica.forget_vnode(vnode);
         let more = match more {
@@ -134,8 +134,8 @@ impl Membership {
     }
 
     /// Deletes records of the vnode. Records of other replica sets in the same partition stay.
-    /// Returns the key from which to continue, if there are more. [`Membership::delete_rows`]
-    /// deletes the vnode's other rows afterwards.
+    /// Returns the key from which to continue, if there are more. [`delete_rows`] deletes
+    /// the vnode's other rows afterwards.
     fn delete_records(
         &self,
         cx: &NodeContext,
@@ -173,49 +173,36 @@ impl Membership {
         }
         Ok(last)
     }
+}
 
-    /// Deletes the vnode's Merkle tree, its tombstone index, its other rows, and finally its dot
-    /// clock. Returns whether there is more.
-    fn delete_rows(
-        &self,
-        cx: &NodeContext,
-        vnode: VnodeId,
-        units: &mut usize,
-        batch: &mut Batch,
-    ) -> Result<bool, StorageError> {
-        let prefix = keys::vnode_prefix(vnode);
-        let in_meta = |name: &[u8]| [name, &prefix].concat();
-        let ranges = [
-            (Family::Trees, prefix.clone()),
-            (Family::Tombstones, prefix.clone()),
-            (Family::Meta, in_meta(keys::INCOMPLETE)),
-            (Family::Meta, in_meta(keys::STREAM)),
-            (Family::Meta, in_meta(keys::SUMS)),
-            (Family::Meta, in_meta(keys::CORRUPT)),
-            (Family::Meta, in_meta(keys::RESIDUAL_TOMBSTONES)),
-            (Family::Vnodes, prefix.clone()),
-        ];
-        let storage = cx.replica.storage();
-        for (family, from) in ranges {
-            let to = keys::end_of(&from);
-            let mut more = false;
-            let visited = storage.visit(family, &from, to.as_deref(), &mut |row, _| {
-                if *units == 0 {
-                    more = true;
-                    return ControlFlow::Break(());
-                }
-                *units = units.saturating_sub(REMOVAL_UNITS);
-                batch.delete(family, Bytes::copy_from_slice(row));
-                ControlFlow::Continue(())
-            });
-            if let Some((row, _)) = corruption::skip_corrupt(visited, &from)? {
-                batch.delete(family, row);
-                more = true;
+/// Deletes the next rows of a vnode besides its records. Returns whether there are more.
+fn delete_rows(
+    storage: &dyn Storage,
+    left: &mut Vec<Rows>,
+    units: &mut usize,
+    batch: &mut Batch,
+) -> Result<bool, StorageError> {
+    // After an error, the batch is not committed. So `left` may only change at the end.
+    for (index, Rows { family, from, to }) in left.iter().enumerate().rev() {
+        let mut next = None;
+        let visited = storage.visit(*family, from, to.as_deref(), &mut |row, _| {
+            if *units == 0 {
+                next = Some(row.to_vec());
+                return ControlFlow::Break(());
             }
-            if more {
-                return Ok(true);
-            }
+            *units = units.saturating_sub(REMOVAL_UNITS);
+            batch.delete(*family, Bytes::copy_from_slice(row));
+            ControlFlow::Continue(())
+        });
+        if let Some((row, _)) = corruption::skip_corrupt(visited, from)? {
+            batch.delete(*family, row);
+            next = Some(from.clone());
         }
-        Ok(false)
+        if let Some(next) = next {
+            left.truncate(index + 1);
+            left[index].from = next;
+            return Ok(true);
+        }
     }
+    Ok(false)
 }

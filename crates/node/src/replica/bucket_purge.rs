@@ -225,12 +225,42 @@ pub(crate) struct CleanupJob {
     /// The key from which to continue deleting records. `None` once the records are deleted and
     /// only the vnode's other rows are left.
     pub(crate) records: Option<Vec<u8>>,
+    /// The ranges of these other rows that are left, the next one last.
+    pub(crate) rows: Vec<Rows>,
+}
+
+/// The rows with one prefix that are still to be deleted.
+#[derive(Debug)]
+pub(crate) struct Rows {
+    pub(crate) family: Family,
+    /// The first row that is left. A scan from an earlier row would have to pass the delete markers
+    /// of all rows in between.
+    pub(crate) from: Vec<u8>,
+    pub(crate) to: Option<Vec<u8>>,
 }
 
 impl CleanupJob {
     pub(crate) fn new(vnode: VnodeId) -> Self {
+        let prefix = keys::vnode_prefix(vnode);
+        let in_meta = |name: &[u8]| (Family::Meta, [name, &prefix].concat());
+        let prefixes = [
+            (Family::Trees, prefix.clone()),
+            (Family::Tombstones, prefix.clone()),
+            in_meta(keys::INCOMPLETE),
+            in_meta(keys::STREAM),
+            in_meta(keys::SUMS),
+            in_meta(keys::CORRUPT),
+            in_meta(keys::RESIDUAL_TOMBSTONES),
+            (Family::Vnodes, prefix.clone()),
+        ];
+        let rows = prefixes.into_iter().rev().map(|(family, from)| Rows {
+            family,
+            to: keys::end_of(&from),
+            from,
+        });
         CleanupJob {
             vnode,
+            rows: rows.collect(),
             records: Some(keys::records_in(vnode.partition)),
         }
     }

@@ -7,6 +7,7 @@ use quorate_storage::Family;
 
 use crate::bucket_names::bucket;
 use crate::cluster::{BUCKET, Cluster, foreign, put, record_with};
+use crate::layouts::layout_of;
 use crate::maintenance::{SECOND, calm, with_gc};
 
 /// Enough keys to fill the slices of all jobs.
@@ -58,16 +59,20 @@ impl Filled {
         }
     }
 
-    /// Overwrites every other key, and waits until the tombstones are purged. So a copy of the
-    /// partition has a hole in its clock for each of these keys.
     pub(crate) fn with_holes(count: usize) -> Filled {
         let mut filled = Filled::new(count, with_gc());
-        for i in (0..count).step_by(2) {
-            filled.put(i, &[0, 1, 2]);
+        filled.make_holes();
+        filled
+    }
+
+    /// Overwrites every other key, and waits until the tombstones are purged. So a copy of the
+    /// partition has a hole in its clock for each of these keys.
+    fn make_holes(&mut self) {
+        for i in (0..self.keys.len()).step_by(2) {
+            self.put(i, &[0, 1, 2]);
         }
         let is_purged = |c: &Cluster, at: usize| c.disks[at].keys(Family::Tombstones).is_empty();
-        filled.run_until(|c| (0..3).all(|at| is_purged(c, at)));
-        filled
+        self.run_until(|c| (0..3).all(|at| is_purged(c, at)));
     }
 
     pub(crate) fn run_until(&mut self, is_done: impl Fn(&Cluster) -> bool) {
@@ -229,6 +234,22 @@ fn dropping_the_bucket() {
     });
 }
 
+/// Each slice began at the first leaf, and passed the markers of all leaves that were deleted.
+#[test]
+fn deleting_a_partition_that_has_moved() {
+    assert_linear(|count| {
+        let mut c = Cluster::with_spares(&["here"; 4], 3, calm());
+        c.compares_tables = true;
+        c.quietly(|c| c.run_for(2 * SECOND));
+        let mut filled = Filled::of(c, count);
+        filled.c.disks[2].keep_delete_markers();
+        filled.measure(count, |filled| {
+            filled.c.ask(0, layout_of([0, 1, 3], &[]));
+            filled.run_until(|c| c.disks[2].keys(Family::Trees).is_empty());
+        })
+    });
+}
+
 /// With ten million needless deletes in the tombstone index, each status stopped the node.
 #[test]
 fn a_purge_deletes_only_the_index_rows_that_exist() {
@@ -258,6 +279,21 @@ fn asking_for_the_status() {
                 panic!("no status");
             };
             assert_eq!(status.nodes[2].keys, count as u64);
+        })
+    });
+}
+
+/// The status counts keys with tombstones. It passed the markers of all that were purged.
+#[test]
+fn asking_for_the_status_after_tombstones_were_purged() {
+    assert_linear(|count| {
+        let mut filled = Filled::new(count, with_gc());
+        filled.c.disks[0].keep_delete_markers();
+        filled.make_holes();
+        filled.c.run_for(30 * SECOND);
+        filled.measure(1, |filled| {
+            filled.c.ask(0, Request::Status);
+            filled.c.settle();
         })
     });
 }
