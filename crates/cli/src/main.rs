@@ -31,7 +31,8 @@ use crate::failure::Failure;
 use crate::output::Format;
 
 /// mimalloc suits the allocation pattern: a request allocates dozens of small buffers on one thread
-/// and frees them within a millisecond.
+/// and frees them within a millisecond. On Linux, it also replaces `malloc` for RocksDB. With the
+/// `malloc` of glibc, fragmentation made the block cache take one and a half times its size.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -155,7 +155,11 @@ pub(super) fn families(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
         table.set_metadata_block_size(4 << 10);
         table.set_pin_top_level_index_and_filter(true);
 
-        let mut cf = Options::default();
+        // The blocks of a file leave the cache when a compaction has replaced the file. Otherwise,
+        // overwrites fill the whole cache with such blocks, however little data there is.
+        let mut cf = Options::default()
+            .get_options_from_string("uncache_aggressiveness=300")
+            .expect("RocksDB has this option");
         cf.set_block_based_table_factory(&table);
         cf.set_compression_type(DBCompressionType::Lz4);
         if family == Family::Vnodes {
