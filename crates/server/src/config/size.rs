@@ -2,8 +2,8 @@
 
 /// Parses `8388608`, `8 MiB`, `512KiB`, `1 GB`.
 pub(crate) fn parse(text: &str) -> Result<usize, String> {
-    let fix = "write a number of bytes, or a number with one of the units KiB, MiB, GiB, kB, MB, \
-                GB, such as \"8 MiB\"";
+    let fix = "write a whole number of bytes, or a whole number with one of the units KiB, MiB, \
+                GiB, kB, MB, GB, such as \"1536 MiB\"";
     let text = text.trim();
     let digits = text
         .bytes()

@@ -606,7 +606,10 @@ impl Values<'_> {
         let setting = self.text(name)?;
         let size = size::parse(&setting.text).map_err(|reason| setting.wrong(reason))?;
         if size < min || size > max {
-            return Err(setting.wrong(format!("it must be from {min} to {max}")));
+            return Err(setting.wrong(match max {
+                usize::MAX => format!("it must be at least {min}"),
+                _ => format!("it must be from {min} to {max}"),
+            }));
         }
         Ok(size)
     }

@@ -185,6 +185,14 @@ fn a_bad_value_says_what_to_write() {
         &["value_bytes_max", "from 1 to"],
     );
     says(
+        &complaint(file, &os, &[("memory_bytes", "1.5GiB")]),
+        &["a whole number"],
+    );
+    says(
+        &complaint(file, &os, &[("memory_bytes", "1 MiB")]),
+        &["must be at least"],
+    );
+    says(
         &complaint(file, &os, &[("name", "")]),
         &["must not be empty"],
     );
