@@ -47,7 +47,7 @@ pub(crate) struct Stream {
     records: VecDeque<KeyRecord>,
 }
 
-/// The sums of all streams since the vnodes of this node began to wait for them.
+/// The totals of all streams since the vnodes of this node began to wait for them.
 #[derive(Debug, Default)]
 pub(crate) struct Copied {
     streams: u64,
@@ -128,7 +128,8 @@ impl AntiEntropy {
     }
 
     /// How many keys the streams have brought, and how many they still have to bring. A vnode that
-    /// waits for its turn is assumed to be of average size. `None` if nothing is being copied.
+    /// waits for its turn is assumed to be of average size. `None` if no vnode waits, or if no
+    /// stream has begun.
     pub(crate) fn measure_copy(&mut self, cx: &NodeContext) -> Option<(u64, u64)> {
         let mut waiting = cx.vnodes_in_use();
         waiting.retain(|vnode| self.awaits_stream(cx, *vnode));

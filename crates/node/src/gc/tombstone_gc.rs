@@ -41,8 +41,8 @@ const KEY_BYTES: u64 = 640;
 /// How many times slower tombstones are garbage-collected while requests arrive. If a pass is late,
 /// this is less.
 const SLOWDOWN_UNDER_LOAD: u128 = 8;
-/// How many times longer the other primaries wait than the first one. It collects a tombstone
-/// within two of its passes.
+/// How many times longer the other primaries wait than the first one. The first one purges a
+/// tombstone in its second pass, so the others do not have to ask about it.
 const OTHER_PRIMARIES_FACTOR: u32 = 3;
 /// How long a vnode waits after a replica has refused a round.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

@@ -182,7 +182,7 @@ fn delete_rows(
     units: &mut usize,
     batch: &mut Batch,
 ) -> Result<bool, StorageError> {
-    // After an error, the batch is not committed. So `left` may only change at the end.
+    // Change `left` only when no error can follow, because the caller then discards the batch.
     for (index, Rows { family, from, to }) in left.iter().enumerate().rev() {
         let mut next = None;
         let visited = storage.visit(*family, from, to.as_deref(), &mut |row, _| {

@@ -15,7 +15,7 @@ pub(crate) struct Progress(BTreeMap<Work, Measured>);
 #[derive(Debug)]
 struct Measured {
     since: Time,
-    /// What was already done then. It does not count for the speed.
+    /// The amount that was done at `since`. It does not count for the speed.
     done_before: u64,
     done: u64,
     left: u64,

@@ -139,14 +139,18 @@ impl BucketPurgeJob {
 impl<W> Replica<W> {
     /// Deletes the rows of a purged record in the tombstone indexes of these replica sets.
     ///
-    /// Most records have no such row, so this looks first. RocksDB stores a marker for each delete,
-    /// also of an absent row. A scan of the index has to skip all markers in one step.
+    /// Most records have no such row, so this checks whether it exists. RocksDB stores a marker for
+    /// each delete, also of an absent row. A scan blocks the node while it passes these markers.
     pub(crate) fn delete_index_rows(&self, sets: &[ReplicaSetId], at: &[u8], batch: &mut Batch) {
         let Some((partition, bucket, key)) = keys::of_record(at) else {
             return;
         };
         for set in sets.iter().copied() {
-            let row = keys::tombstones(VnodeId { partition, set }, bucket, key);
+            let vnode = VnodeId { partition, set };
+            if !self.vnodes_with_tombstones.contains(&vnode) {
+                continue;
+            }
+            let row = keys::tombstones(vnode, bucket, key);
             if !matches!(self.storage.get(Family::Tombstones, &row), Ok(None)) {
                 batch.delete(Family::Tombstones, row);
             }

@@ -156,7 +156,8 @@ pub(super) fn families(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
         table.set_pin_top_level_index_and_filter(true);
 
         // The blocks of a file leave the cache when a compaction has replaced the file. Otherwise,
-        // overwrites fill the whole cache with such blocks, however little data there is.
+        // overwrites fill the whole cache with such blocks, however little data there is. With 300,
+        // RocksDB gives up on a file if fewer than 5 % of its blocks seem to be in the cache.
         let mut cf = Options::default()
             .get_options_from_string("uncache_aggressiveness=300")
             .expect("RocksDB has this option");
