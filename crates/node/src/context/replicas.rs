@@ -320,20 +320,6 @@ impl NodeContext {
         replicas.any(|replica| replica.node == self.config.me)
     }
 
-    /// The same target in the latest generation of its bucket. `dropped` is the name of the bucket,
-    /// if a replica has reported that the generation of `target` is over. `None` if this node knows
-    /// no later generation, or if the later generation has another replica set or kind.
-    pub(crate) fn in_new_generation(
-        &self,
-        dropped: Option<&str>,
-        target: &Target,
-    ) -> Option<Target> {
-        let new = self.target(dropped?, &target.key);
-        let same_set = new.vnode.set == target.vnode.set;
-        let same_kind = new.policy.kind == target.policy.kind;
-        (new.id != target.id && same_set && same_kind).then_some(new)
-    }
-
     /// Whether a replica of the vnode was declared dead, and the layout change is not over. No
     /// tombstone can be purged then. The dead node may still run, and may become a replica again
     /// after the change. So its confirmation would be needed too.

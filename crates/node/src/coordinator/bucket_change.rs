@@ -333,22 +333,28 @@ impl Coordinator {
         cx.emit(Event::BucketChanged);
     }
 
-    /// Restarts a read in the new generation of the bucket. Returns whether it could.
+    /// Restarts or refuses a read that has met a later generation of its bucket. Returns false if
+    /// this node knows no later generation.
     pub(crate) fn read_again(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
         let Some(read) = self.read_state(id) else {
             return false;
         };
-        // A write is refused, because it may depend on what its client has seen in the old
-        // generation. Its client can repeat it.
-        if let (Some(name), Some(_)) = (&read.dropped_bucket, read.purpose.belongs_to()) {
+        let Some(name) = &read.dropped_bucket else {
+            return false;
+        };
+        let (old, target) = (&read.target, cx.target(name, &read.target.key));
+        // A write may depend on what its client has seen in the old generation. A get was checked
+        // for the old kind and replica set. The client can repeat both.
+        let is_different =
+            target.policy.kind != old.policy.kind || target.vnode.set != old.vnode.set;
+        if read.purpose.belongs_to().is_some() || is_different {
             let changed = Refusal::BucketChanged(Box::new(cx.buckets.entry(name)));
             self.finish(cx, id, Answer::Refused(changed));
             return true;
         }
-        let Some(target) = cx.in_new_generation(read.dropped_bucket.as_deref(), &read.target)
-        else {
+        if target.id == old.id {
             return false;
-        };
+        }
         let Some(state) = self.remove_request(cx, id) else {
             return false;
         };

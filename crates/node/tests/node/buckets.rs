@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use quorate_node::{BucketDefaults, Input, Limits};
 use quorate_protocol::{
-    Answer, BucketAction, BucketDescription, BucketRequest, List, PropertyChanges, Quorum, Refusal,
-    Request,
+    Answer, BucketAction, BucketDescription, BucketKind, BucketRequest, List, PropertyChanges,
+    Quorum, Refusal, Request,
 };
 use quorate_ring::NodeId;
 use quorate_storage::Family;
@@ -231,6 +231,25 @@ fn a_put_by_a_node_that_missed_a_drop_has_an_unknown_outcome() {
         c.settle();
         assert_eq!(c.shown(got), ["new"], "n{at}");
     }
+}
+
+/// The get cannot be repeated as it is, because it was checked for the old kind. Its client was
+/// told that the quorum was missed, and did not ask again (seed 11015038 of `handovers`).
+#[test]
+fn a_get_by_a_node_that_missed_a_new_kind_is_refused() {
+    let mut c = cluster(3);
+    disconnect(&mut c, 2);
+    let lww = PropertyChanges {
+        kind: Some(BucketKind::Lww),
+        ..PropertyChanges::default()
+    };
+    assert_eq!(described(&done(&mut c, 0, create(lww))).generation, 1);
+    reconnect(&mut c, 2);
+    c.wire.clear();
+    let first = done(&mut c, 2, get("k"));
+    let is_refused = matches!(first, Answer::Refused(Refusal::BucketChanged(_)));
+    assert!(is_refused, "{first:?}");
+    assert_eq!(done(&mut c, 2, get("k")), absent());
 }
 
 /// The coordinator learns of the drop before enough replicas have acknowledged the put. Regression
