@@ -15,6 +15,10 @@ use crate::replica::bucket_purge::Slice;
 use crate::replica::rebuild::RebuildJob;
 use crate::replica::vnode::LoadedDots;
 
+/// Jobs that delete data may fill one part in this many of the queue of the disk. They are faster
+/// than compactions, and with the whole queue, the node would refuse the writes of clients.
+const DELETION_BACKLOG_SHARE: usize = 32;
+
 impl Node {
     /// Does a slice of the next job, if one is due.
     pub(crate) fn on_jobs(&mut self) {
@@ -33,6 +37,12 @@ impl Node {
         else {
             return;
         };
+        let is_deletion = matches!(queued.job, Job::PurgeBucket(_) | Job::Cleanup(_));
+        let backlog_max = self.cx.config.limits.disk_backlog_bytes_max / DELETION_BACKLOG_SHARE;
+        if is_deletion && self.cx.replica.backlog_bytes() > backlog_max {
+            self.cx.jobs.back_off(now);
+            return self.cx.jobs.queue.push_back(queued);
+        }
         let units = self.cx.config.limits.slice_units;
         let reply = match &mut queued.job {
             Job::Scan(scan) => scan.slice(&mut self.cx.replica, units),

@@ -234,6 +234,30 @@ fn dropping_the_bucket() {
     });
 }
 
+/// With 50 million keys, the purge filled the queue of a disk that was behind with its compactions.
+#[test]
+fn a_purge_leaves_room_for_the_writes_of_clients() {
+    let limits = Limits {
+        disk_backlog_bytes_max: 100_000,
+        ..calm()
+    };
+    let mut filled = Filled::new(FEW, limits);
+    let c = &mut filled.c;
+    c.ask(0, bucket(BUCKET, BucketAction::Drop));
+    c.settle();
+    // The disks write nothing meanwhile.
+    for _ in 0..100 {
+        c.pass(SECOND / 200);
+    }
+    let caller = c.ask(0, put("new", "v"));
+    while !c.wire.is_empty() {
+        c.deliver_nth(0);
+    }
+    c.settle();
+    assert!(c.is_written(caller), "{:?}", c.answer_to(caller));
+    filled.run_until(|c| c.counted(0, "BucketPurged") == 1);
+}
+
 /// Each slice began at the first leaf, and passed the markers of all leaves that were deleted.
 #[test]
 fn deleting_a_partition_that_has_moved() {
