@@ -55,6 +55,9 @@ class Visitor:
         self.session = requests.Session()
         # Random, so that no limit of an earlier run applies
         self.session.headers["X-Forwarded-For"] = str(IPv4Address(random.getrandbits(32)))
+        # Node.js closes a connection after five idle seconds. If a request is sent at that moment,
+        # a real browser repeats it, but `requests` fails.
+        self.session.headers["Connection"] = "close"
 
     def get(self, path):
         return self.session.get(f"{self.site}/{path}", timeout=10)
