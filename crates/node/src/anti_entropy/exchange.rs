@@ -46,6 +46,9 @@ const RANGES_AT_ONCE: usize = 16;
 const PARTS_SLICES_MAX: usize = 4;
 /// The most bytes of records in one message. A single record may be larger.
 const BYTES_AT_ONCE: usize = 256 * 1024;
+/// An exchange is interrupted if this many keys of dropped buckets differ. One replica has then
+/// purged the vnode, and the other has not. Purging these keys costs much less than listing them.
+const DROPPED_KEYS_MAX: usize = 256;
 
 /// An exchange under way. A node has at most one for each vnode.
 #[derive(Debug)]
@@ -64,6 +67,8 @@ pub(crate) struct Exchange {
     pub(crate) seen: Option<DotSet>,
     pub(crate) ranges: Vec<Range>,
     pub(crate) keys: BTreeSet<(BucketId, Bytes)>,
+    /// How many of the keys that differed belong to dropped buckets.
+    dropped_keys: usize,
     /// Whether the exchange has asked for tombstones.
     tombstones_asked: bool,
     /// Where to continue with the other replica's tombstones. `None` if there are no more.
@@ -132,6 +137,7 @@ impl Exchange {
             seen: None,
             ranges: Vec::new(),
             keys: BTreeSet::new(),
+            dropped_keys: 0,
             tombstones_asked: false,
             tombstones_from: None,
             removed: BTreeMap::new(),
@@ -324,6 +330,10 @@ impl AntiEntropy {
                 return self.interrupt(cx, &exchange);
             }
             if !cx.may_touch(bucket, vnode.set) {
+                exchange.dropped_keys += 1;
+                if exchange.dropped_keys >= DROPPED_KEYS_MAX {
+                    return self.interrupt(cx, &exchange);
+                }
                 continue;
             }
             let Ok(record) = cx.replica.load_record(vnode, bucket, &key) else {

@@ -234,6 +234,23 @@ fn dropping_the_bucket() {
     });
 }
 
+/// Each exchange listed all keys that only one replica had purged. Its jobs took the turns of the
+/// purge, so the slower replica fell further behind.
+#[test]
+fn exchanges_do_not_list_the_keys_that_only_one_replica_has_purged() {
+    let mut filled = Filled::new(MANY, calm());
+    filled.c.disconnect(2);
+    filled.c.ask(0, bucket(BUCKET, BucketAction::Drop));
+    filled.run_until(|c| (0..2).all(|at| c.counted(at, "BucketPurged") == 1));
+    filled.c.compares_tables = true;
+    filled.sent_bytes = 0;
+    filled.c.reconnect(2);
+    filled.run_until(|c| c.counted(2, "BucketPurged") == 1);
+    let sent_for_each_key = filled.sent_bytes / MANY as u64;
+    assert!(sent_for_each_key < 20, "{sent_for_each_key} bytes");
+    filled.run_until(|c| c.counted(2, "Exchanged") >= 16);
+}
+
 /// With 50 million keys, the purge filled the queue of a disk that was behind with its compactions.
 #[test]
 fn a_purge_leaves_room_for_the_writes_of_clients() {
