@@ -33,6 +33,9 @@
 //! # Ok::<(), quorate_storage::StorageError>(())
 //! ```
 //!
+//! A synchronous read waits if its row is not in memory. So the caller first names the rows that it
+//! is about to read ([`Storage::warm`]), and does other work until other threads have read them.
+//!
 //! # What every engine guarantees
 //!
 //! - Batches become durable in the order of their sequence numbers, and each batch is atomic. A
@@ -58,6 +61,7 @@ mod level;
 pub mod memory;
 #[cfg(feature = "rocksdb")]
 pub mod rocks;
+mod warming;
 
 use std::ops::ControlFlow;
 
@@ -66,6 +70,7 @@ use bytes::Bytes;
 pub use batch::{Batch, Op};
 pub use error::StorageError;
 pub use level::Level;
+pub use warming::{Guide, Priority, Row, Ticket, Wanted, WantedRange};
 
 /// A column family: a set of entries with its own order and tuning. A batch may span several
 /// families.
@@ -258,6 +263,19 @@ pub trait Storage {
         Ok(found)
     }
 
+    /// Whether reads that miss the engine's cache take long at present. If not, they come from the
+    /// cache of the operating system, and cost less than [`Storage::warm`] would.
+    fn is_slow(&self) -> bool;
+
+    /// Begins to read this data into memory, without waiting for it. Returns `None` if all of it is
+    /// known to be there. The engine's owner is told when a ticket is done, and must then give the
+    /// caller a chance to look at its tickets.
+    ///
+    /// This is only a hint. The engine may stop early if the rows are large, and may drop them from
+    /// memory at any time.
+    #[must_use = "dropping the ticket cancels the reads"]
+    fn warm(&self, wanted: Vec<Wanted>, priority: Priority) -> Option<Ticket>;
+
     /// Takes a batch and returns its sequence number. It never waits for the disk:
     /// [`Storage::submit`] starts the write. A batch without operations is valid and gets a
     /// sequence number like any other. With [`DurabilityLevel::Synced`] it requests a sync of
@@ -343,6 +361,8 @@ pub struct Stats {
     pub write_buffer_bytes: u64,
     /// Bytes of memory for the cache of data that was read.
     pub block_cache_bytes: u64,
+    /// Whether a read of the disk has lately taken seconds, or is doing so now.
+    pub reads_hang: bool,
 }
 
 #[cfg(test)]

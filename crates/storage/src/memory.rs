@@ -14,6 +14,8 @@
 //! many of them as the caller says. Each batch survives whole, as in a log with checksums. The disk
 //! is single-threaded and deterministic: it uses no clock and no randomness.
 
+mod cache;
+
 use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -22,9 +24,10 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use crate::{
-    Batch, CommitEvent, CommitSeq, DurabilityLevel, DurableUpTo, Family, Level, RowRange, Storage,
-    StorageError, Visitor,
+    Batch, CommitEvent, CommitSeq, DurabilityLevel, DurableUpTo, Family, Level, Priority, RowRange,
+    Storage, StorageError, Ticket, Visitor, Wanted,
 };
+use cache::Cache;
 
 /// The content of one entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -98,6 +101,8 @@ struct State {
     /// The keys of the deleted entries of each family. See [`MemoryDisk::keep_delete_markers`].
     markers: Option<[BTreeSet<Bytes>; Family::ALL.len()]>,
     failing: std::cell::Cell<FailingReads>,
+    /// See [`MemoryDisk::make_slow`].
+    cache: Option<RefCell<Cache>>,
 }
 
 /// Injected read failures. Each entry that is read counts as one read.
@@ -110,6 +115,10 @@ struct FailingReads {
 }
 
 impl State {
+    fn cache(&self) -> Option<RefMut<'_, Cache>> {
+        self.cache.as_ref().map(RefCell::borrow_mut)
+    }
+
     /// Counts a read, and fails if a failure was injected for it.
     fn count_read(&self, family: Family) -> Result<(), StorageError> {
         let FailingReads { after, count } = self.failing.get();
@@ -174,6 +183,9 @@ impl State {
         self.last = CommitSeq(self.durable_up_to.synced.0 + self.tail.len() as u64);
         self.durable_up_to.written = self.last;
         self.sync_requested = self.sync_requested.min(self.last);
+        if let Some(mut cache) = self.cache() {
+            cache.end_process();
+        }
         self.failure = None;
         self.open = false;
         self.incarnation += 1;
@@ -503,6 +515,11 @@ impl Storage for MemoryStorage {
         let state = self.state();
         state.count_read(family)?;
         let entry = state.visible.family(family).get_key_value(key);
+        if let Some(mut cache) = state.cache()
+            && (entry.is_some() || family != Family::Meta)
+        {
+            cache.get(family, key);
+        }
         entry
             .map(|(key, cell)| state.read(family, key, cell))
             .transpose()
@@ -511,11 +528,12 @@ impl Storage for MemoryStorage {
     fn visit_range(
         &self,
         family: Family,
-        RowRange {
-            from, to, reverse, ..
-        }: RowRange<'_>,
+        rows: RowRange<'_>,
         visitor: &mut Visitor<'_>,
     ) -> Result<(), StorageError> {
+        let RowRange {
+            from, to, reverse, ..
+        } = rows;
         assert!(
             !reverse || family != Family::Vnodes,
             "RocksDB cannot read this family in reverse"
@@ -529,7 +547,10 @@ impl Storage for MemoryStorage {
         );
         let state = self.state();
         state.count_read(family)?;
-        let mut last = from;
+        if let Some(mut cache) = state.cache() {
+            cache.seek(family, &rows);
+        }
+        let (mut last, mut cold_bytes) = (from, 0);
         let mut entries = state.visible.family(family).range::<[u8], _>(range);
         let mut next = || match reverse {
             true => entries.next_back(),
@@ -545,6 +566,9 @@ impl Storage for MemoryStorage {
                 error
             })?;
             last = key;
+            if let Some(mut cache) = state.cache() {
+                cache.next(family, (key, &value), &mut cold_bytes);
+            }
             if visitor(key, &value).is_break() {
                 let passed = match reverse {
                     true => (Bound::Included(last), range.1),
@@ -557,6 +581,14 @@ impl Storage for MemoryStorage {
         }
         state.pass_markers(family, range);
         Ok(())
+    }
+
+    fn is_slow(&self) -> bool {
+        self.state().cache.is_some()
+    }
+
+    fn warm(&self, wanted: Vec<Wanted>, _: Priority) -> Option<Ticket> {
+        self.state().cache()?.warm(wanted)
     }
 
     fn mark_level(&mut self, level: Level) -> Result<(), StorageError> {
@@ -581,6 +613,11 @@ impl Storage for MemoryStorage {
             for op in batch.ops().filter(|op| op.value.is_none()) {
                 markers[op.family as usize].insert(op.key.clone());
             }
+        }
+        if let Some(mut cache) = state.cache() {
+            batch
+                .ops()
+                .for_each(|op| _ = cache.touch(op.family, &op.key));
         }
         state.visible.apply(&batch);
         state.tail.push_back(batch);

@@ -1,5 +1,5 @@
-//! Counters of a database since it was opened, for metrics. The core's thread and the committer's
-//! thread write them, and any thread may read them.
+//! Counters of a database since it was opened, for metrics. Any thread may write and read
+//! them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -59,7 +59,7 @@ impl Distribution {
 
 /// The upper bounds for durations, in microseconds. A sync takes 100 µs on good flash, and tens of
 /// milliseconds on a busy disk.
-const WRITE_BOUNDS_US: &[u64] = &[
+const DISK_BOUNDS_US: &[u64] = &[
     50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 500_000, 2_000_000,
 ];
 
@@ -74,12 +74,18 @@ pub struct Counters {
     pub commit_bytes: AtomicU64,
     /// Writes with a sync, and syncs without a write.
     pub syncs: AtomicU64,
+    /// Blocks that lookups and seeks have read from files, because they were not in the cache. Each
+    /// large value counts as one, even if it was there.
+    pub block_reads: AtomicU64,
     /// How many batches shared one write.
     pub batches_per_write: Distribution,
     /// The duration of each write without a sync, in microseconds.
     pub unsynced_us: Distribution,
     /// The duration of each write with its sync, and of each sync alone, in microseconds.
     pub synced_us: Distribution,
+    /// How long requests have waited until their rows were warmed, in microseconds. Requests whose
+    /// rows were in memory do not count.
+    pub read_wait_us: Distribution,
 }
 
 impl Default for Counters {
@@ -88,9 +94,11 @@ impl Default for Counters {
             commits: AtomicU64::new(0),
             commit_bytes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
+            block_reads: AtomicU64::new(0),
             batches_per_write: Distribution::new(BATCH_BOUNDS),
-            unsynced_us: Distribution::new(WRITE_BOUNDS_US),
-            synced_us: Distribution::new(WRITE_BOUNDS_US),
+            unsynced_us: Distribution::new(DISK_BOUNDS_US),
+            synced_us: Distribution::new(DISK_BOUNDS_US),
+            read_wait_us: Distribution::new(DISK_BOUNDS_US),
         }
     }
 }

@@ -17,6 +17,9 @@
 //! has it. *Invariant:* every batch is in the overlay, in the database, or in both. A read that
 //! looks at the overlay first therefore sees all of them.
 //!
+//! While the disk is slow, other threads read rows into the cache before the core needs them
+//! ([`Rocks::enable_warming`]).
+//!
 //! Only one process can use a data directory at a time. [`OpenError`] lists the reasons why a
 //! directory is refused, and what to do about each.
 
@@ -26,6 +29,8 @@ mod directory;
 mod live_files;
 mod options;
 mod overlay;
+mod read_times;
+mod readers;
 mod reads;
 mod space;
 mod transient;
@@ -37,16 +42,21 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use rocksdb::{ColumnFamily, DB, DBRawIterator, ErrorKind, ReadOptions, WriteBatch, WriteOptions};
+use rocksdb::{
+    ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ErrorKind, ReadOptions, WriteBatch,
+    WriteOptions,
+};
 
 use crate::{
     Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, DurableUpTo, Family, Level,
-    RowRange, Stats, Storage, StorageError, Visitor,
+    Priority, RowRange, Stats, Storage, StorageError, Ticket, Visitor, Wanted,
 };
 use committer::{Committer, Log, Queued};
 use directory::Directory;
 use live_files::LiveFiles;
 use overlay::Overlay;
+use read_times::{ReadStart, ReadTimes};
+use readers::Readers;
 use reads::ReadMemory;
 use space::Space;
 
@@ -103,6 +113,9 @@ pub struct Rocks {
     committer: Committer,
     counters: Arc<Counters>,
     reads: ReadMemory,
+    times: Arc<ReadTimes>,
+    /// `None` until warming is enabled.
+    readers: Option<Readers>,
     db: Arc<DB>,
     /// The last field, so that the lock is released only after the database is closed.
     directory: Directory,
@@ -197,6 +210,7 @@ impl Rocks {
         on_event: Box<dyn Fn(CommitEvent) + Send>,
     ) -> Result<Rocks, OpenError> {
         let counters = Arc::new(Counters::default());
+        let times = Arc::new(ReadTimes::new(Arc::clone(&counters)));
         let new_log = || -> Result<_, OpenError> {
             let files = LiveFiles::new(directory.database())?;
             Ok(RocksLog::new(Arc::clone(&db), Arc::clone(&counters), files))
@@ -222,9 +236,20 @@ impl Rocks {
             committer,
             counters,
             reads: ReadMemory::default(),
+            times,
+            readers: None,
             db,
             directory,
         })
+    }
+
+    /// Lets [`Storage::warm`] read rows on up to 32 threads. Without this call, it does nothing.
+    ///
+    /// `on_warmed` is called on one of these threads whenever a ticket is done. It should pass the
+    /// news on and return, and must not panic.
+    pub fn enable_warming(&mut self, on_warmed: Box<dyn Fn() + Send + Sync>) {
+        let (db, times) = (Arc::clone(&self.db), Arc::clone(&self.times));
+        self.readers = Some(Readers::new(db, times, self.counters(), on_warmed));
     }
 
     /// Waits until everything committed is written and synced, and closes the database. Dropping it
@@ -306,6 +331,46 @@ fn column(db: &DB, family: Family) -> &ColumnFamily {
         .expect("every family is opened with the database")
 }
 
+/// Looks up a row in the database, and measures the time.
+fn lookup<'a>(
+    db: &'a DB,
+    times: &ReadTimes,
+    family: Family,
+    key: &[u8],
+) -> Result<Option<DBPinnableSlice<'a>>, rocksdb::Error> {
+    let start = ReadStart::now();
+    let found = db.get_pinned_cf(column(db, family), key);
+    let has_blob =
+        matches!(&found, Ok(Some(value)) if value.len() as u64 >= options::BLOB_BYTES_MIN);
+    times.finish(&start, has_blob);
+    found
+}
+
+/// Returns an iterator at the first row of a range in the database, and measures the time.
+fn seek<'a>(
+    db: &'a DB,
+    times: &ReadTimes,
+    family: Family,
+    range: RowRange<'_>,
+) -> DBRawIterator<'a> {
+    let mut options = ReadOptions::default();
+    options.fill_cache(range.is_hot);
+    if let Some(to) = range.to {
+        options.set_iterate_upper_bound(to);
+    }
+    if range.reverse {
+        options.set_iterate_lower_bound(range.from);
+    }
+    let mut rows = db.raw_iterator_cf_opt(column(db, family), options);
+    let start = ReadStart::now();
+    match range.reverse {
+        true => rows.seek_to_last(),
+        false => rows.seek(range.from),
+    }
+    times.finish(&start, false);
+    rows
+}
+
 /// Converts the error of a failed read. `key` is the one that was read. For a scan, the failure is
 /// at or after `key`.
 fn unreadable(family: Family, key: &[u8], error: rocksdb::Error) -> StorageError {
@@ -329,7 +394,7 @@ impl Storage for Rocks {
         }
         // RocksDB verifies checksums by default. It reports a key as absent only if it read every
         // file that could contain the key, or excluded the file by its filter.
-        match self.db.get_pinned_cf(column(&self.db, family), key) {
+        match lookup(&self.db, &self.times, family, key) {
             Ok(value) => Ok(value.map(|value| self.reads.count(Bytes::copy_from_slice(&value)))),
             Err(error) => Err(unreadable(family, key, error)),
         }
@@ -347,22 +412,7 @@ impl Storage for Rocks {
         if to.is_some_and(|to| to <= from) {
             return Ok(());
         }
-        let mut options = ReadOptions::default();
-        options.fill_cache(range.is_hot);
-        if let Some(to) = to {
-            options.set_iterate_upper_bound(to);
-        }
-        if reverse {
-            options.set_iterate_lower_bound(from);
-        }
-        let mut stored = self
-            .db
-            .raw_iterator_cf_opt(column(&self.db, family), options);
-        if reverse {
-            stored.seek_to_last();
-        } else {
-            stored.seek(from);
-        }
+        let mut stored = seek(&self.db, &self.times, family, range);
         let fresh = self.overlay.range(family, from, to);
         let fresh: Box<dyn Iterator<Item = _>> = match reverse {
             true => Box::new(fresh.rev()),
@@ -416,6 +466,22 @@ impl Storage for Rocks {
             }
         }
         Ok(())
+    }
+
+    fn is_slow(&self) -> bool {
+        self.times.is_slow()
+    }
+
+    fn warm(&self, mut wanted: Vec<Wanted>, priority: Priority) -> Option<Ticket> {
+        let readers = self.readers.as_ref()?;
+        // Ranges are not probed, because that would cost as much as reading them.
+        wanted.retain(|one| match one {
+            Wanted::Row(row) => {
+                self.overlay.get(row.0, &row.1).is_none() && !readers.is_cached(row)
+            }
+            Wanted::Range(_) => true,
+        });
+        readers.warm(wanted, priority)
     }
 
     fn commit(&mut self, batch: Batch, level: DurabilityLevel) -> CommitSeq {
@@ -472,6 +538,9 @@ impl Storage for Rocks {
     }
 
     fn free_space(&self, disk: DiskSpace) {
+        if let Some(readers) = &self.readers {
+            readers.drop_cancelled();
+        }
         // A database that was opened read-only cannot be flushed.
         if !self.failed && self.read_only.is_none() {
             self.committer.free_space(disk);
@@ -502,6 +571,8 @@ impl Storage for Rocks {
             write_buffer_bytes: sum("rocksdb.size-all-mem-tables"),
             // All families share one cache.
             block_cache_bytes: number(Family::Records, "rocksdb.block-cache-usage"),
+            reads_hang: self.times.has_hung()
+                || self.readers.as_ref().is_some_and(Readers::has_hanging_read),
         }
     }
 
@@ -615,7 +686,7 @@ fn size_of(batches: &[Queued]) -> usize {
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "only for the metrics of this engine: no decision depends on it"
+    reason = "for metrics, and to decide on warming: no result of a read depends on it"
 )]
 fn stopwatch() -> Instant {
     Instant::now()

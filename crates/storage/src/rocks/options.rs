@@ -82,7 +82,7 @@ const DELETIONS_SHARE: f64 = 0.5;
 /// blocks. A seek reads the data block of the next entry even if that entry is outside of the
 /// range. With an 8 MiB value in that block, each seek would read 8 MiB. Smaller values stay in the
 /// data blocks, because a value in a blob file costs a second read.
-const BLOB_BYTES_MIN: u64 = 16 << 10;
+pub(super) const BLOB_BYTES_MIN: u64 = 16 << 10;
 
 /// The most that one compaction should rewrite, in bytes. The disk needs this much free space.
 const COMPACTION_BYTES_MAX: u64 = 1600 << 20;
@@ -182,6 +182,8 @@ pub(super) fn families(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
         if matches!(family, Family::Records | Family::Hints) {
             cf.set_enable_blob_files(true);
             cf.set_min_blob_size(BLOB_BYTES_MIN);
+            // Without a cache for blobs, a probe would take every large value for cold.
+            cf.set_blob_cache(&cache);
             cf.set_blob_compression_type(DBCompressionType::Lz4);
             cf.set_enable_blob_gc(true);
             // `space` raises the cutoff while there is garbage. Then RocksDB rewrites the oldest

@@ -1,0 +1,170 @@
+//! The cache of a simulated disk that is slow. It says which rows are in memory, and counts the
+//! reads for which a real node would wait.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, ControlFlow};
+
+use super::{Cell, Image, MemoryDisk};
+use crate::warming::TicketHandle;
+use crate::{Family, Row, RowRange, Ticket, Wanted};
+
+/// A scan reads the disk once for this many bytes.
+const BLOCK_BYTES: usize = 4096;
+
+#[derive(Debug, Default)]
+pub(super) struct Cache {
+    /// The rows that were read or written since the last eviction. A key also stands for the block
+    /// in which a seek to it ends.
+    cached: BTreeSet<Row>,
+    /// The rows that were warmed and not read since. They are not evicted. Otherwise a correct node
+    /// would have cold reads too.
+    announced: BTreeSet<Row>,
+    /// The rows that were evicted since the last [`MemoryDisk::age`], and those before. They must
+    /// be warmed again, but a read of them does not count as cold yet.
+    evicted: [BTreeSet<Row>; 2],
+    /// The tickets that are not done, by their numbers.
+    pending: BTreeMap<u64, (TicketHandle, Vec<Wanted>)>,
+    last_ticket: u64,
+    cold_reads: u64,
+}
+
+/// The key to which a scan seeks.
+fn start<'a>(range: &RowRange<'a>) -> &'a [u8] {
+    range.to.filter(|_| range.reverse).unwrap_or(range.from)
+}
+
+impl Cache {
+    /// Notes that a row is in memory now. Returns whether it was before, or lately.
+    pub(super) fn touch(&mut self, family: Family, key: &[u8]) -> bool {
+        let row = (family, key.to_vec());
+        let is_recent = self.evicted.iter().any(|rows| rows.contains(&row));
+        is_recent | self.announced.remove(&row) | !self.cached.insert(row)
+    }
+
+    /// Counts a lookup.
+    pub(super) fn get(&mut self, family: Family, key: &[u8]) {
+        self.cold_reads += u64::from(!self.touch(family, key));
+    }
+
+    /// Counts the beginning of a scan.
+    pub(super) fn seek(&mut self, family: Family, range: &RowRange<'_>) {
+        self.get(family, start(range));
+    }
+
+    /// Counts a row of a scan. `cold_bytes` is the size of the scan's cold rows so far.
+    pub(super) fn next(&mut self, family: Family, row: (&[u8], &[u8]), cold_bytes: &mut usize) {
+        if !self.touch(family, row.0) {
+            let blocks_before = *cold_bytes / BLOCK_BYTES;
+            *cold_bytes += row.0.len() + row.1.len();
+            self.cold_reads += u64::from(*cold_bytes / BLOCK_BYTES > blocks_before);
+        }
+    }
+
+    pub(super) fn warm(&mut self, wanted: Vec<Wanted>) -> Option<Ticket> {
+        let is_in_memory = |one: &Wanted| match one {
+            Wanted::Row(row) => self.cached.contains(row) || self.announced.contains(row),
+            Wanted::Range(_) => false,
+        };
+        if wanted.iter().all(is_in_memory) {
+            return None;
+        }
+        let (ticket, handle) = Ticket::new();
+        self.last_ticket += 1;
+        self.pending.insert(self.last_ticket, (handle, wanted));
+        Some(ticket)
+    }
+
+    /// Forgets everything that the process had in memory.
+    pub(super) fn end_process(&mut self) {
+        *self = Cache {
+            cold_reads: self.cold_reads,
+            last_ticket: self.last_ticket,
+            ..Cache::default()
+        };
+    }
+
+    fn load(&mut self, image: &Image, wanted: Wanted) {
+        let mut wanted = match wanted {
+            Wanted::Row(row) => return self.announced.extend([row]),
+            Wanted::Range(range) => range,
+        };
+        let family = wanted.family;
+        let (range, guide) = wanted.split();
+        if range.to.is_some_and(|to| to <= range.from) {
+            return;
+        }
+        self.announced.insert((family, start(&range).to_vec()));
+        let mut more = Vec::new();
+        let to = range.to.map_or(Bound::Unbounded, Bound::Excluded);
+        let all = image.family(family);
+        let mut entries = all.range::<[u8], _>((Bound::Included(range.from), to));
+        let mut next = || match range.reverse {
+            true => entries.next_back(),
+            false => entries.next(),
+        };
+        while let Some((key, Cell::Sound(value))) = next() {
+            self.announced.insert((family, key.to_vec()));
+            if guide(key, value, &mut more) == ControlFlow::Break(()) {
+                break;
+            }
+        }
+        self.announced.extend(more);
+    }
+}
+
+impl MemoryDisk {
+    /// From now on, [`Storage::is_slow`](crate::Storage::is_slow) is true, and rows are *cold*
+    /// until they are warmed, read or written.
+    pub fn make_slow(&self) {
+        self.state.borrow_mut().cache.get_or_insert_default();
+    }
+
+    /// Lets [`Storage::warm`](crate::Storage::warm) take all rows for cold again, except those that
+    /// were warmed and not read since.
+    pub fn evict(&self) {
+        if let Some(mut cache) = self.state.borrow().cache() {
+            let cached = std::mem::take(&mut cache.cached);
+            cache.evicted[0].extend(cached);
+        }
+    }
+
+    /// Reads of an evicted row count as cold only after two of these calls. A real cache keeps a row
+    /// for seconds, so a request may read it again after a round trip.
+    pub fn age(&self) {
+        if let Some(mut cache) = self.state.borrow().cache() {
+            cache.evicted[1] = std::mem::take(&mut cache.evicted[0]);
+        }
+    }
+
+    /// How often a read of a cold row would have waited for the disk. Each lookup and each seek
+    /// counts, and each 4 KiB of a scan. Lookups of absent rows in [`Family::Meta`] do not, because
+    /// the filters of this small family stay in memory.
+    pub fn cold_reads(&self) -> u64 {
+        let state = self.state.borrow();
+        state.cache().map_or(0, |cache| cache.cold_reads)
+    }
+
+    /// The numbers of the tickets that are not done, in the order in which they were issued. No
+    /// number is used twice.
+    pub fn pending_tickets(&self) -> Vec<u64> {
+        let state = self.state.borrow();
+        let numbers = state
+            .cache()
+            .map(|cache| cache.pending.keys().copied().collect());
+        numbers.unwrap_or_default()
+    }
+
+    /// Warms the rows of a ticket. Does nothing if it is not pending.
+    pub fn finish_ticket(&self, number: u64) {
+        let state = self.state.borrow();
+        if let Some(mut cache) = state.cache()
+            && let Some((handle, wanted)) = cache.pending.remove(&number)
+            && !handle.is_cancelled()
+        {
+            for one in wanted {
+                cache.load(&state.visible, one);
+            }
+            handle.finish();
+        }
+    }
+}

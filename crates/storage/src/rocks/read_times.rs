@@ -1,0 +1,194 @@
+//! Measures how long reads of files take, and decides whether the disk is slow or hangs.
+//!
+//! RocksDB cannot tell whether a block is in the page cache of the operating system. Such a block
+//! takes some microseconds, which is less than a change of threads. So the core warms its rows only
+//! while the mean time of these reads is long.
+//!
+//! *Invariant:* the mean includes all reads that miss RocksDB's cache, on any thread. Warming
+//! only moves them to other threads. So it does not change the mean that has turned it on.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use rocksdb::perf::{PerfContext, PerfMetric};
+
+use super::{Counters, stopwatch};
+
+/// The disk becomes slow above the first mean, and fast again below the second one. A block from
+/// the page cache takes about 10 µs, and one from a local SSD about 100 µs.
+const SLOW_ABOVE: Duration = Duration::from_micros(64);
+const FAST_BELOW: Duration = Duration::from_micros(32);
+
+/// Each read counts for one part in this many of the mean.
+const MEAN_READS: u64 = 256;
+
+/// No read counts for more than this, because its thread may only have waited for a core.
+const SAMPLE_MAX: Duration = Duration::from_millis(4);
+
+/// A read that takes this long makes the disk slow at once.
+const SLOW_AT_ONCE: Duration = Duration::from_millis(100);
+
+/// A read that takes this long hangs.
+pub(super) const HANG: Duration = Duration::from_secs(2);
+
+/// The disk counts as hanging for this long after such a read has ended. Otherwise a node would
+/// come back between two of them.
+const HANG_REMEMBERED: Duration = Duration::from_secs(3);
+
+thread_local! {
+    static PERF: PerfContext = PerfContext::default();
+}
+
+/// How many blocks this thread has read from files.
+fn blocks_read() -> u64 {
+    PERF.with(|perf| perf.metric(PerfMetric::BlockReadCount))
+}
+
+/// The beginning of a lookup or a seek.
+pub(super) struct ReadStart {
+    at: Instant,
+    blocks_before: u64,
+}
+
+impl ReadStart {
+    pub(super) fn now() -> Self {
+        ReadStart {
+            at: stopwatch(),
+            blocks_before: blocks_read(),
+        }
+    }
+}
+
+/// The times of the latest reads. All threads that read share it.
+#[derive(Debug)]
+pub(super) struct ReadTimes {
+    origin: Instant,
+    counters: Arc<Counters>,
+    mean_ns: AtomicU64,
+    is_slow: AtomicBool,
+    /// Until when the disk counts as hanging, in milliseconds since `origin`.
+    hangs_until_ms: AtomicU64,
+    /// When the last read has ended, in the same way.
+    last_read_ms: AtomicU64,
+}
+
+impl ReadTimes {
+    pub(super) fn new(counters: Arc<Counters>) -> Self {
+        ReadTimes {
+            counters,
+            origin: stopwatch(),
+            mean_ns: AtomicU64::new(0),
+            is_slow: AtomicBool::new(false),
+            hangs_until_ms: AtomicU64::new(0),
+            last_read_ms: AtomicU64::new(0),
+        }
+    }
+
+    /// A lookup or a seek has ended. RocksDB does not tell whether it has read a blob file, so the
+    /// caller does.
+    pub(super) fn finish(&self, start: &ReadStart, has_blob: bool) {
+        let reads = blocks_read().saturating_sub(start.blocks_before) + u64::from(has_blob);
+        if reads > 0 {
+            self.counters
+                .block_reads
+                .fetch_add(reads, Ordering::Relaxed);
+            self.count(start.at.elapsed() / u32::try_from(reads).unwrap_or(u32::MAX));
+        }
+    }
+
+    fn count(&self, took: Duration) {
+        let sample_ns = took.min(SAMPLE_MAX).as_nanos() as u64;
+        // If two threads do this at once, one sample is lost. That does not matter for a mean.
+        let mean_ns = match took >= SLOW_AT_ONCE {
+            true => sample_ns,
+            false => {
+                (self.mean_ns.load(Ordering::Relaxed) * (MEAN_READS - 1) + sample_ns) / MEAN_READS
+            }
+        };
+        self.mean_ns.store(mean_ns, Ordering::Relaxed);
+        let limit = if self.is_slow() {
+            FAST_BELOW
+        } else {
+            SLOW_ABOVE
+        };
+        self.is_slow
+            .store(Duration::from_nanos(mean_ns) > limit, Ordering::Relaxed);
+        let now = self.origin.elapsed();
+        self.last_read_ms
+            .store(now.as_millis() as u64, Ordering::Relaxed);
+        if took >= HANG {
+            let until = now + HANG_REMEMBERED;
+            self.hangs_until_ms
+                .store(until.as_millis() as u64, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn is_slow(&self) -> bool {
+        self.is_slow.load(Ordering::Relaxed)
+    }
+
+    /// The time since a read of a file has last ended.
+    pub(super) fn since_last_read(&self) -> Duration {
+        let last = Duration::from_millis(self.last_read_ms.load(Ordering::Relaxed));
+        self.origin.elapsed().saturating_sub(last)
+    }
+
+    /// Whether a read that has hung has ended only lately.
+    pub(super) fn has_hung(&self) -> bool {
+        self.origin.elapsed() < Duration::from_millis(self.hangs_until_ms.load(Ordering::Relaxed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Counts these reads again and again. Returns how often the disk has changed its state.
+    fn changes(times: &ReadTimes, reads_us: &[u64]) -> usize {
+        let all = reads_us.iter().cycle().take(10_000);
+        all.filter(|us| {
+            let before = times.is_slow();
+            times.count(Duration::from_micros(**us));
+            times.is_slow() != before
+        })
+        .count()
+    }
+
+    /// Reads from the page cache, of which one in `every` takes longer.
+    fn one_in(every: usize, slow_us: u64) -> Vec<u64> {
+        let mut reads = vec![10; every];
+        reads[0] = slow_us;
+        reads
+    }
+
+    #[test]
+    fn the_state_follows_the_disk_without_oscillating() {
+        let times = ReadTimes::new(Arc::default());
+        assert_eq!(changes(&times, &[10]), 0);
+        assert_eq!((changes(&times, &[1_000]), times.is_slow()), (1, true));
+        assert_eq!((changes(&times, &[10]), times.is_slow()), (1, false));
+        for every in 1..100 {
+            assert!(
+                changes(&times, &one_in(every, 1_000)) <= 1,
+                "one in {every}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_thread_that_sometimes_waits_for_a_core_does_not_make_the_disk_slow() {
+        assert_eq!(
+            changes(&ReadTimes::new(Arc::default()), &one_in(200, 30_000)),
+            0
+        );
+    }
+
+    #[test]
+    fn one_read_that_hangs_is_enough() {
+        let times = ReadTimes::new(Arc::default());
+        assert!(!times.has_hung());
+        times.count(HANG);
+        assert!(times.is_slow() && times.has_hung());
+    }
+}

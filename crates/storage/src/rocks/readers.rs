@@ -1,0 +1,403 @@
+//! The readers: threads that read rows into RocksDB's cache, so that the core's thread does not wait
+//! for the disk.
+//!
+//! A *task* has the rows of one ticket. Several readers work on it at the same time. The tasks of
+//! requests take turns after each row, so that a get does not wait for a large batch. Background
+//! tasks are done in their order, so that some of them finish in time on the slowest disk.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::ops::ControlFlow;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::thread::{Builder, JoinHandle};
+use std::time::Instant;
+
+use rocksdb::{DB, ReadOptions, ReadTier};
+
+use super::read_times::{HANG, ReadTimes};
+use super::{Counters, column, lookup, seek, stopwatch};
+use crate::warming::TicketHandle;
+use crate::{Family, Priority, Row, Ticket, Wanted};
+
+/// The most readers of one database. With 1 ms for a read, they do as many reads as a node can use.
+const READERS_MAX: usize = 32;
+
+/// The most readers that do background work at one time.
+const BACKGROUND_READERS_MAX: usize = 8;
+
+/// A task of background work ends when it has read this many bytes. No step needs more. A range
+/// never has more, either.
+const BACKGROUND_BYTES_MAX: usize = 4 << 20;
+
+/// A task of a request ends when it has read one part in this many of the cache. With more, tasks
+/// would evict their own rows.
+const REQUEST_CACHE_SHARE: u64 = 2;
+
+/// Called on a reader's thread when a ticket is done.
+pub(super) type OnWarmed = Box<dyn Fn() + Send + Sync>;
+
+struct Task {
+    ticket: TicketHandle,
+    priority: Priority,
+    began: Instant,
+    /// The reads that have not begun. The task is in its queue if there are any.
+    rest: VecDeque<Wanted>,
+    /// The number of reads under way.
+    running: usize,
+    /// How many more bytes it may read.
+    bytes_left: usize,
+}
+
+#[derive(Default)]
+struct State {
+    tasks: BTreeMap<u64, Task>,
+    last_task: u64,
+    request_bytes_max: usize,
+    requests: VecDeque<u64>,
+    background: VecDeque<u64>,
+    background_readers: usize,
+    /// For each reader: when it began its current read. `None` while it has none.
+    busy_since: Vec<Option<Instant>>,
+    threads: Vec<JoinHandle<()>>,
+    /// How many readers sleep, and were not told to wake up.
+    sleeping: usize,
+    is_closing: bool,
+}
+
+impl State {
+    fn queue(&mut self, priority: Priority) -> &mut VecDeque<u64> {
+        match priority {
+            Priority::Request => &mut self.requests,
+            Priority::Background => &mut self.background,
+        }
+    }
+
+    /// The queue from which a reader may take a read now.
+    fn next_priority(&self) -> Option<Priority> {
+        let has_background = !self.background.is_empty();
+        // Background work goes first if it has no reader, so that requests cannot stop it.
+        if has_background && self.background_readers == 0 {
+            Some(Priority::Background)
+        } else if !self.requests.is_empty() {
+            Some(Priority::Request)
+        } else {
+            let has_room = self.background_readers < BACKGROUND_READERS_MAX;
+            (has_background && has_room).then_some(Priority::Background)
+        }
+    }
+
+    /// Takes the next read, with the number of its task.
+    fn take(&mut self) -> Option<(u64, Wanted)> {
+        loop {
+            let priority = self.next_priority()?;
+            let id = self.queue(priority).pop_front()?;
+            let task = self.tasks.get_mut(&id).expect("queued tasks exist");
+            if task.ticket.is_cancelled() && task.running == 0 {
+                self.tasks.remove(&id);
+                continue;
+            }
+            let wanted = task.rest.pop_front().expect("queued tasks have reads");
+            task.running += 1;
+            match (task.rest.is_empty(), priority) {
+                (true, _) => {}
+                (false, Priority::Request) => self.requests.push_back(id),
+                (false, Priority::Background) => self.background.push_front(id),
+            }
+            self.background_readers += usize::from(priority == Priority::Background);
+            return Some((id, wanted));
+        }
+    }
+
+    /// A read has ended. It has found `bytes`, and has named `more` rows. Returns its task if that
+    /// is done.
+    fn finish(&mut self, id: u64, bytes: usize, more: Vec<Row>) -> Option<Task> {
+        let task = self.tasks.get_mut(&id).expect("it has a read under way");
+        let (priority, was_queued) = (task.priority, !task.rest.is_empty());
+        task.running -= 1;
+        task.bytes_left = task.bytes_left.saturating_sub(bytes);
+        task.rest.extend(more.into_iter().map(Wanted::Row));
+        if task.bytes_left == 0 || task.ticket.is_cancelled() {
+            task.rest.clear();
+        }
+        let (is_queued, is_running) = (!task.rest.is_empty(), task.running > 0);
+        self.background_readers -= usize::from(priority == Priority::Background);
+        match (was_queued, is_queued) {
+            (false, true) => self.queue(priority).push_front(id),
+            (true, false) => self.queue(priority).retain(|other| *other != id),
+            _ => {}
+        }
+        match is_queued || is_running {
+            true => None,
+            false => self.tasks.remove(&id),
+        }
+    }
+
+    fn add(&mut self, wanted: Vec<Wanted>, priority: Priority) -> Ticket {
+        let (ticket, handle) = Ticket::new();
+        self.last_task += 1;
+        let id = self.last_task;
+        let task = Task {
+            ticket: handle,
+            priority,
+            began: stopwatch(),
+            rest: wanted.into(),
+            running: 0,
+            bytes_left: match priority {
+                Priority::Request => self.request_bytes_max.max(BACKGROUND_BYTES_MAX),
+                Priority::Background => BACKGROUND_BYTES_MAX,
+            },
+        };
+        self.tasks.insert(id, task);
+        self.queue(priority).push_back(id);
+        ticket
+    }
+
+    /// Forgets the tasks for which nothing waits. While all readers hang, none of them would.
+    fn drop_cancelled(&mut self) {
+        let tasks = &mut self.tasks;
+        tasks.retain(|_, task| task.running > 0 || !task.ticket.is_cancelled());
+        self.requests.retain(|id| tasks.contains_key(id));
+        self.background.retain(|id| tasks.contains_key(id));
+    }
+}
+
+struct Shared {
+    state: Mutex<State>,
+    has_work: Condvar,
+    db: Arc<DB>,
+    times: Arc<ReadTimes>,
+    counters: Arc<Counters>,
+    on_warmed: OnWarmed,
+}
+
+impl Shared {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("nothing panics under this lock")
+    }
+
+    /// Wakes or starts one more reader if there is work for it. That reader does the same.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a read blocks, and the core's thread must not; `Readers::drop` joins the threads"
+    )]
+    fn add_reader(self: &Arc<Self>, state: &mut State) {
+        if state.next_priority().is_none() || state.is_closing {
+            return;
+        }
+        let index = state.threads.len();
+        if state.sleeping > 0 {
+            state.sleeping -= 1;
+            self.has_work.notify_one();
+        } else if index < READERS_MAX {
+            let shared = Arc::clone(self);
+            let reader = Builder::new().name("reader".to_owned());
+            // If the process may have no more threads, the other readers do the work.
+            if let Ok(thread) = reader.spawn(move || shared.run(index)) {
+                state.threads.push(thread);
+                state.busy_since.push(None);
+            }
+        }
+    }
+
+    fn run(self: &Arc<Self>, index: usize) {
+        let mut state = self.state();
+        while !state.is_closing {
+            let Some((id, wanted)) = state.take() else {
+                state.sleeping += 1;
+                state = self
+                    .has_work
+                    .wait(state)
+                    .expect("nothing panics under this lock");
+                continue;
+            };
+            state.busy_since[index] = Some(stopwatch());
+            self.add_reader(&mut state);
+            drop(state);
+            let mut more = Vec::new();
+            let bytes = self.read(index, wanted, &mut more);
+            state = self.state();
+            state.busy_since[index] = None;
+            if let Some(task) = state.finish(id, bytes, more) {
+                drop(state);
+                if task.priority == Priority::Request {
+                    self.counters.read_wait_us.count_us(task.began.elapsed());
+                }
+                task.ticket.finish();
+                (self.on_warmed)();
+                state = self.state();
+            }
+        }
+    }
+
+    /// Reads a row or a range, and returns its size. Ignores errors, because the core will get them
+    /// too.
+    fn read(&self, index: usize, wanted: Wanted, more: &mut Vec<Row>) -> usize {
+        let mut wanted = match wanted {
+            Wanted::Row((family, key)) => {
+                let found = lookup(&self.db, &self.times, family, &key);
+                return found.ok().flatten().map_or(0, |value| value.len());
+            }
+            Wanted::Range(range) => range,
+        };
+        let family = wanted.family;
+        let (range, guide) = wanted.split();
+        if range.to.is_some_and(|to| to <= range.from) {
+            return 0;
+        }
+        let mut rows = seek(&self.db, &self.times, family, range);
+        let (mut bytes, mut noted_at) = (0, stopwatch());
+        while let Some((key, value)) = rows.item() {
+            bytes += key.len() + value.len();
+            if guide(key, value, more) == ControlFlow::Break(()) || bytes >= BACKGROUND_BYTES_MAX {
+                break;
+            }
+            // A long range that makes progress does not hang.
+            if noted_at.elapsed() > HANG / 8 {
+                noted_at = stopwatch();
+                self.state().busy_since[index] = Some(noted_at);
+            }
+            match range.reverse {
+                true => rows.prev(),
+                false => rows.next(),
+            }
+        }
+        bytes
+    }
+}
+
+/// The handle of the core's thread to the readers. They are started when they are needed.
+pub(super) struct Readers {
+    shared: Arc<Shared>,
+    cache_only: ReadOptions,
+}
+
+impl fmt::Debug for Readers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Readers")
+    }
+}
+
+impl Readers {
+    pub(super) fn new(
+        db: Arc<DB>,
+        times: Arc<ReadTimes>,
+        counters: Arc<Counters>,
+        on_warmed: OnWarmed,
+    ) -> Self {
+        let mut cache_only = ReadOptions::default();
+        cache_only.set_read_tier(ReadTier::BlockCache);
+        let cache =
+            db.property_int_value_cf(column(&db, Family::Records), "rocksdb.block-cache-capacity");
+        let state = State {
+            request_bytes_max: (cache.ok().flatten().unwrap_or(0) / REQUEST_CACHE_SHARE) as usize,
+            ..State::default()
+        };
+        let shared = Arc::new(Shared {
+            state: Mutex::new(state),
+            has_work: Condvar::new(),
+            db,
+            times,
+            counters,
+            on_warmed,
+        });
+        Readers { shared, cache_only }
+    }
+
+    /// Whether RocksDB can look up a row without reading a file.
+    pub(super) fn is_cached(&self, (family, key): &Row) -> bool {
+        let db = &self.shared.db;
+        let probed = db.get_pinned_cf_opt(column(db, *family), key, &self.cache_only);
+        // RocksDB may return an empty value for a row that it would have to read. So the value of a
+        // probe must never be used.
+        probed.is_ok_and(|value| value.is_none_or(|value| !value.is_empty()))
+    }
+
+    /// Queues reads. Returns `None` if there are none, or if no reader can be started.
+    pub(super) fn warm(&self, wanted: Vec<Wanted>, priority: Priority) -> Option<Ticket> {
+        if wanted.is_empty() {
+            return None;
+        }
+        let mut state = self.shared.state();
+        let ticket = state.add(wanted, priority);
+        self.shared.add_reader(&mut state);
+        (!state.threads.is_empty()).then_some(ticket)
+    }
+
+    /// Frees the memory of cancelled tickets.
+    pub(super) fn drop_cancelled(&self) {
+        self.shared.state().drop_cancelled();
+    }
+
+    /// Whether a read under way hangs. A seek over many deleted rows may also take long, but other
+    /// reads of files end meanwhile.
+    pub(super) fn has_hanging_read(&self) -> bool {
+        let state = self.shared.state();
+        let mut busy = state.busy_since.iter().flatten();
+        busy.any(|since| since.elapsed() >= HANG) && self.shared.times.since_last_read() >= HANG
+    }
+}
+
+impl Drop for Readers {
+    fn drop(&mut self) {
+        let mut state = self.shared.state();
+        state.is_closing = true;
+        let threads = std::mem::take(&mut state.threads);
+        drop(state);
+        self.shared.has_work.notify_all();
+        for thread in threads {
+            let _ = thread.join();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rows(count: usize) -> Vec<Wanted> {
+        let row = |_| Wanted::Row((Family::Records, Vec::new()));
+        (0..count).map(row).collect()
+    }
+
+    /// The tasks of all reads that may begin now, up to this many.
+    fn take(state: &mut State, count: usize) -> Vec<u64> {
+        let reads = std::iter::from_fn(|| state.take()).take(count);
+        reads.map(|(task, _)| task).collect()
+    }
+
+    #[test]
+    fn a_get_does_not_wait_for_a_batch() {
+        let mut state = State::default();
+        let _tickets = [1_000, 1].map(|count| state.add(rows(count), Priority::Request));
+        assert_eq!(take(&mut state, 4), [1, 2, 1, 1]);
+    }
+
+    #[test]
+    fn background_work_gets_at_least_one_reader_and_at_most_its_share() {
+        let mut state = State::default();
+        let _background = [6, 100].map(|count| state.add(rows(count), Priority::Background));
+        let _request = state.add(rows(2), Priority::Request);
+        assert_eq!(take(&mut state, 100), [1, 3, 3, 1, 1, 1, 1, 1, 2, 2]);
+        assert!(state.finish(1, 0, Vec::new()).is_none());
+        assert_eq!(take(&mut state, 100), [2]);
+    }
+
+    #[test]
+    fn a_task_ends_early_if_its_rows_are_large() {
+        let mut state = State::default();
+        let _ticket = state.add(rows(100), Priority::Request);
+        assert_eq!(take(&mut state, 1), [1]);
+        assert!(state.finish(1, BACKGROUND_BYTES_MAX, Vec::new()).is_some());
+        assert!(state.take().is_none());
+    }
+
+    #[test]
+    fn cancelled_tasks_take_no_memory_while_the_readers_hang() {
+        let mut state = State::default();
+        let tickets = [1; 100].map(|count| state.add(rows(count), Priority::Request));
+        assert_eq!(take(&mut state, 1), [1]);
+        drop(tickets);
+        state.drop_cancelled();
+        assert_eq!((state.tasks.len(), state.requests.len()), (1, 0));
+    }
+}

@@ -1,0 +1,105 @@
+//! Warming: reading rows ahead on other threads, so that they are in memory when the core reads
+//! them.
+//!
+//! *Invariant:* warming is only a hint. It returns no data, and reports no errors. The caller reads
+//! the rows afterwards as usual, and gets their present state.
+
+use std::fmt;
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use crate::{Family, RowRange};
+
+/// A row: its family and its key.
+pub type Row = (Family, Vec<u8>);
+
+/// Gets the key and the value of each row of a range, and returns whether the next row is needed.
+/// It may add other rows to warm, such as the record that the row of an index names. It adds them
+/// to one list, which all its calls share.
+pub type Guide = dyn FnMut(&[u8], &[u8], &mut Vec<Row>) -> ControlFlow<()> + Send;
+
+/// Data that the caller is about to read.
+#[derive(Debug)]
+pub enum Wanted {
+    /// One row, which need not exist.
+    Row(Row),
+    /// The first rows of a range.
+    Range(WantedRange),
+}
+
+/// The first rows of a range. The bounds are those of [`RowRange`].
+pub struct WantedRange {
+    /// The family of the rows.
+    pub family: Family,
+    /// Only this key and greater ones.
+    pub from: Vec<u8>,
+    /// Only keys less than this one. `None` if there is no upper bound.
+    pub to: Option<Vec<u8>>,
+    /// Whether to begin with the greatest key.
+    pub reverse: bool,
+    /// Says how many rows are needed.
+    pub guide: Box<Guide>,
+}
+
+impl WantedRange {
+    /// The bounds of the range, and its guide.
+    pub(crate) fn split(&mut self) -> (RowRange<'_>, &mut Guide) {
+        let range = RowRange {
+            from: &self.from,
+            to: self.to.as_deref(),
+            reverse: self.reverse,
+            is_hot: true,
+        };
+        (range, &mut *self.guide)
+    }
+}
+
+impl fmt::Debug for WantedRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} from {:?}", self.family.name(), self.from)
+    }
+}
+
+/// Who waits for the rows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Priority {
+    /// A client.
+    Request,
+    /// Background work. It gets only a part of the threads.
+    Background,
+}
+
+/// Says whether some rows were warmed. Dropping it cancels the reads that have not begun.
+#[derive(Debug)]
+pub struct Ticket(Arc<AtomicBool>);
+
+impl Ticket {
+    /// A ticket that is not done, and the engine's side of it.
+    pub(crate) fn new() -> (Ticket, TicketHandle) {
+        let is_done = Arc::new(AtomicBool::new(false));
+        let handle = TicketHandle(Arc::downgrade(&is_done));
+        (Ticket(is_done), handle)
+    }
+
+    /// Whether the engine has finished. The rows are then probably in memory.
+    pub fn is_done(&self) -> bool {
+        self.0.load(Ordering::SeqCst)
+    }
+}
+
+/// The engine's side of a [`Ticket`].
+#[derive(Debug)]
+pub(crate) struct TicketHandle(Weak<AtomicBool>);
+
+impl TicketHandle {
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.0.strong_count() == 0
+    }
+
+    pub(crate) fn finish(&self) {
+        if let Some(is_done) = self.0.upgrade() {
+            is_done.store(true, Ordering::SeqCst);
+        }
+    }
+}
