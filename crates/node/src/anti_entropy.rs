@@ -200,11 +200,11 @@ impl AntiEntropy {
 
     /// The exchange that continues as soon as the budget allows it. Exchanges that a client
     /// requested come first.
-    fn parked(&self) -> Option<VnodeId> {
-        let parked = self.under_way.values().filter(|exchange| {
-            matches!(exchange.step, Step::Parked) && self.may_request(exchange.peer)
+    fn awaiting_budget(&self) -> Option<VnodeId> {
+        let waiting = self.under_way.values().filter(|exchange| {
+            matches!(exchange.step, Step::AwaitsBudget) && self.may_request(exchange.peer)
         });
-        let next = parked.min_by_key(|exchange| !exchange.demanded);
+        let next = waiting.min_by_key(|exchange| !exchange.demanded);
         next.map(|exchange| exchange.vnode)
     }
 }
@@ -213,8 +213,8 @@ impl AntiEntropy {
     /// When [`AntiEntropy::on_exchange`] has something to do. `None` if it can only wait for
     /// answers.
     pub(crate) fn exchange_at(&self) -> Option<Time> {
-        let parked = self.parked();
-        let resume_at = parked.map(|_| self.paid_until);
+        let waiting = self.awaiting_budget();
+        let resume_at = waiting.map(|_| self.paid_until);
         let is_full = self.under_way.len() >= EXCHANGES_MAX;
         let begin_at = (!is_full).then(|| {
             let retry = (!self.retries.is_empty()).then_some(self.retry_at);
@@ -329,8 +329,8 @@ impl AntiEntropy {
         {
             return self.begin_exchange(cx, pair, true);
         }
-        let parked = self.parked().filter(|_| self.paid_until <= now);
-        if let Some(exchange) = parked.and_then(|vnode| self.under_way.remove(&vnode)) {
+        let waiting = self.awaiting_budget().filter(|_| self.paid_until <= now);
+        if let Some(exchange) = waiting.and_then(|vnode| self.under_way.remove(&vnode)) {
             return if cx.is_up(exchange.peer) {
                 self.take_next_step(cx, exchange)
             } else {

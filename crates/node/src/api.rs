@@ -30,6 +30,9 @@ pub enum Input {
     Durable(DurableUpTo),
     /// A write or sync failed. Nothing after it may be acknowledged.
     DiskFailed(String),
+    /// Storage has finished a ticket of [`Storage::warm`](quorate_storage::Storage::warm). One such
+    /// input is enough for several tickets.
+    Warmed,
     /// Another node is reachable.
     Up(NodeId),
     /// Another node is not reachable any more. Requests that were sent to it and not answered are
@@ -228,6 +231,9 @@ pub enum Event {
     /// A write was refused because too many bytes wait for this node's disk. It came from a client
     /// or from another coordinator.
     DiskBehind,
+    /// A request was refused because too many wait for reads of this node's disk, or because it has
+    /// waited too long itself.
+    ParkedRefused,
 }
 
 /// What to report. The default is nothing.

@@ -92,6 +92,10 @@ pub struct Limits {
     /// The maximum size of the writes that wait for this node's disk, in bytes. Beyond it, this
     /// node refuses writes as overloaded. One record, however large, may exceed the limit.
     pub disk_backlog_bytes_max: usize,
+    /// The maximum number of requests that wait until their rows are read from the disk. Together,
+    /// they may have as many bytes as the writes that wait. Beyond that, this node refuses requests
+    /// that would have to wait.
+    pub parked_max: usize,
     /// The timeout of requests that do not give one.
     pub timeout: Duration,
     /// The longest timeout that a request may ask for.
@@ -182,6 +186,7 @@ impl Default for Limits {
             requests_max: 16 * 1024,
             requests_bytes_max: 512 * 1024 * 1024,
             disk_backlog_bytes_max: DISK_BACKLOG_BYTES_MAX,
+            parked_max: 4096,
             timeout: TIMEOUT_DEFAULT,
             timeout_max: TIMEOUT_MAX,
             read_escalation_timeout: Duration::from_millis(100),

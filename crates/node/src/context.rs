@@ -16,6 +16,7 @@ pub(crate) mod clocks;
 pub(crate) mod completeness;
 pub(crate) mod jobs;
 pub(crate) mod layouts;
+pub(crate) mod parked;
 pub(crate) mod peers;
 pub(crate) mod pending_requests;
 pub(crate) mod reconcile;
@@ -43,6 +44,7 @@ use crate::cluster::layouts::Layouts;
 use crate::cluster::target::Target;
 use crate::config::Config;
 use crate::context::jobs::Jobs;
+use crate::context::parked::Parked;
 use crate::context::pending_requests::PendingRequest;
 use crate::context::regions::Regions;
 use crate::context::timeouts::Timeouts;
@@ -71,6 +73,9 @@ pub(crate) struct NodeContext {
     /// The outputs of the current input.
     out: Vec<Output>,
     pub(crate) jobs: Jobs,
+    pub(crate) parked: Parked,
+    /// When this node last counted its keys with tombstones in a job, and the result.
+    pub(crate) counted_tombstones: Option<(Time, u64)>,
     pub(crate) timeouts: Timeouts,
     next_id: u64,
     pub(crate) host_stats: HostStats,
@@ -106,6 +111,8 @@ pub(crate) struct Peer {
     pub(crate) is_known: bool,
     /// Until when it counts as stopping. No requests are forwarded to it before.
     pub(crate) stopping_until: Time,
+    /// Until when its disk counts as hanging. It is the last choice for all requests before.
+    pub(crate) hangs_until: Time,
     /// How quickly it has been answering.
     pub(crate) stats: PeerStats,
     /// The id of the secret with which it authenticates contexts, once it has reported it.
@@ -121,6 +128,7 @@ impl Peer {
             up_since: Time::default(),
             is_known: false,
             stopping_until: Time::default(),
+            hangs_until: Time::default(),
             stats: PeerStats::at(distance),
             secret: None,
             full: None,
@@ -213,6 +221,8 @@ impl NodeContext {
             local: VecDeque::new(),
             out: Vec::new(),
             jobs: Jobs::default(),
+            parked: Parked::default(),
+            counted_tombstones: None,
             timeouts: Timeouts::default(),
             next_id,
             host_stats: HostStats::default(),

@@ -3,6 +3,7 @@
 //!
 //! - `candidates` chooses the node that coordinates a request.
 //! - `leads` lets one replica at a time coordinate exclusive writes. `stopping` has planned stops.
+//! - `waiting` has the writes that wait for the disk or for the lead.
 //! - `accept` and `requests` check a request and begin it. `steps` and `replies` continue and end
 //!   it. `answers` has the answers about keys.
 //! - `plan` decides what a write does to each of its keys. `prepare` reads the keys first, if the
@@ -52,10 +53,12 @@ pub(crate) mod status;
 pub(crate) mod steps;
 pub(crate) mod stopping;
 pub(crate) mod turns;
+pub(crate) mod waiting;
 pub(crate) mod write;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::{Answer, BucketRequest, LeadId, RequestId, Trace};
@@ -68,7 +71,7 @@ use crate::coordinator::bucket_proposal::ChangeState;
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::ForwardState;
 use crate::coordinator::hedging::Hedging;
-use crate::coordinator::leads::{Leads, WaitingWrite};
+use crate::coordinator::leads::Leads;
 use crate::coordinator::list::ListState;
 use crate::coordinator::prepare::{KeyRead, PrepareState};
 use crate::coordinator::read::ReadState;
@@ -77,6 +80,7 @@ use crate::coordinator::repairs::Repairs;
 use crate::coordinator::status::StatusState;
 use crate::coordinator::stopping::Stops;
 use crate::coordinator::turns::Turns;
+use crate::coordinator::waiting::WaitingWrite;
 use crate::coordinator::write::WriteState;
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -141,8 +145,7 @@ impl Coordinator {
 
     /// The deadline of the listing that a scan belongs to.
     pub(crate) fn deadline_of_scan(&self, scan: RequestId) -> Option<Time> {
-        let list = self.scans.get(&scan)?;
-        self.requests.get(list).map(|state| state.accepted.deadline)
+        self.deadline_of(*self.scans.get(&scan)?)
     }
 
     /// When the next timer of a request is due.
@@ -219,6 +222,8 @@ pub(crate) struct Accepted {
     pub(crate) limited_to: Vec<String>,
     /// The lead that the request needs, if it is an exclusive write or a read for one.
     pub(crate) lead: Option<LeadId>,
+    /// How long the request has waited for this node's disk. `None` if it was not parked.
+    pub(crate) disk_wait: Option<Duration>,
 }
 
 /// A request under way.
@@ -235,7 +240,7 @@ pub(crate) enum Kind {
     Forward(ForwardState),
     Change(ChangeState),
     List(Box<ListState>),
-    /// An exclusive write that waits for the lead.
+    /// A write that waits for the disk or for the lead.
     Waiting(Box<WaitingWrite>),
     /// A write that reads some of its keys first.
     Prepare(Box<PrepareState>),

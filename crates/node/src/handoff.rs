@@ -19,7 +19,8 @@ use quorate_ring::NodeId;
 use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::jobs::SLICE_EVERY;
-use crate::replica::hints::{Hint, HintKey};
+use crate::replica::hints::{Hint, HintKey, wanted_hints};
+use crate::replica::warming::Warming;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -81,6 +82,7 @@ pub(crate) struct Handoff {
     last: Option<NodeId>,
     /// When the budget allows the next slice.
     next: Time,
+    warming: Warming<NodeId>,
 }
 
 impl Handoff {
@@ -119,7 +121,7 @@ impl Handoff {
     /// When the next hint can be sent, or the next answer counts as lost.
     pub(crate) fn handoff_at(&self, cx: &NodeContext) -> Option<Time> {
         let expiry = self.sent.values().map(|sent| sent.until).min();
-        if cx.replica.disk_failure().is_some() {
+        if cx.replica.disk_failure().is_some() || self.warming.is_waiting() {
             return expiry;
         }
         let targets = cx.replica.held().keys();
@@ -147,6 +149,14 @@ impl Handoff {
         let Some(target) = self.next_target(cx) else {
             return;
         };
+        let from = self
+            .targets
+            .get(&target)
+            .and_then(|progress| progress.from.as_deref());
+        let wanted = || vec![wanted_hints(target, from, SLICE_COUNT, SLICE_BYTES)];
+        if !self.warming.may_run(cx.replica.storage(), target, wanted) {
+            return;
+        }
         self.last = Some(target);
         let mut progress = self.targets.remove(&target).unwrap_or_default();
         let from = progress.from.take();

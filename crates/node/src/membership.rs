@@ -71,6 +71,9 @@ pub(crate) struct Membership {
     tables_compared: BTreeSet<NodeId>,
     /// Vnodes that this node no longer holds, and whose data it is still deleting.
     cleanups: BTreeSet<VnodeId>,
+    /// The vnodes that had rows after the start, and were not deleted since. `None` until the disk
+    /// was searched.
+    found_on_disk: Option<BTreeSet<VnodeId>>,
     /// What this node has promised in the vote on the next layout.
     promised: Option<Promise>,
     /// The layouts that this node proposes, by the id of the client's request.

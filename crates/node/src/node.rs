@@ -13,6 +13,7 @@
 //! - `layouts` handles messages about layouts, and switches to new ones.
 //! - `maintenance` starts the background work, and handles its messages.
 //! - `slices` runs the next slice of a long job.
+//! - `warming` lets work wait until its rows are in memory.
 //! - `progress` estimates how long the background work will take.
 //! - `inspect` shows the state of the node to the driver and to tests.
 
@@ -23,6 +24,7 @@ mod messages;
 mod progress;
 mod requests;
 mod slices;
+mod warming;
 
 use std::time::Duration;
 
@@ -51,6 +53,7 @@ use crate::repair::corrupt_records::RecordRepairs;
 use crate::repair::missing::MissingValueChecks;
 use crate::repair::scrub::Scrub;
 use crate::replica::Replica;
+use crate::replica::warming::Warming;
 use crate::schema::Schema;
 use crate::time::Time;
 
@@ -66,6 +69,7 @@ pub struct Node {
     pub(crate) handoff: Handoff,
     /// When to continue deleting expired values, if there are more.
     pub(crate) sweep_at: Option<Time>,
+    pub(crate) sweep_warming: Warming,
     pub(crate) anti_entropy: AntiEntropy,
     pub(crate) checks: MissingValueChecks,
     pub(crate) record_repairs: RecordRepairs,
@@ -127,6 +131,7 @@ impl Node {
             schema: Schema::default(),
             handoff: Handoff::default(),
             sweep_at: None,
+            sweep_warming: Warming::default(),
             membership: Membership::new(promised),
             anti_entropy: AntiEntropy::default(),
             checks: MissingValueChecks::default(),
@@ -206,6 +211,10 @@ impl Node {
                     self.cx.reply(waiter, refused);
                 }
             }
+            Input::Warmed => {
+                self.continue_parked();
+                self.anti_entropy.on_warmed(&mut self.cx);
+            }
             Input::Up(node) => {
                 // Exchange layouts with a node that is in no layout known here, because one of the
                 // two may not know the latest layout. After the first layout change, exchange them
@@ -241,8 +250,9 @@ impl Node {
             }
             Input::HostStats(host_stats) => {
                 let full = host_stats.full();
-                if full.is_some() != self.cx.replica.is_full() {
-                    // Other coordinators refuse writes by this report.
+                let has_begun_to_hang = host_stats.reads_hang && !self.cx.host_stats.reads_hang;
+                if full.is_some() != self.cx.replica.is_full() || has_begun_to_hang {
+                    // Other nodes route and refuse requests by this report.
                     self.commit_report_at = now;
                 }
                 self.cx.replica.set_full(full);
@@ -256,6 +266,11 @@ impl Node {
                     .clocks
                     .tell(now, self.cx.host_stats.clock_ms, off_max);
                 self.cx.update_wall_clock();
+                if self.cx.host_stats.reads_hang {
+                    self.coordinator.pass_on_parked_writes(&mut self.cx);
+                    self.on_local();
+                    self.continue_parked();
+                }
                 self.on_sweep();
             }
             Input::Wake => {}
@@ -304,7 +319,8 @@ impl Node {
         let timer = self.coordinator.wake_at();
         let waited = timer.into_iter().chain(self.cx.jobs.wake_at());
         let waited = waited
-            .chain(self.sweep_at)
+            .chain(self.sweep_at.filter(|_| !self.sweep_warming.is_waiting()))
+            .chain(self.cx.parked.expires_at())
             .chain(self.handoff.handoff_at(&self.cx));
         let waited = waited
             .chain(self.maintenance_at())

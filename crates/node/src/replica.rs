@@ -32,6 +32,7 @@ pub(crate) mod sums;
 pub(crate) mod trees;
 pub(crate) mod units;
 pub(crate) mod vnode;
+pub(crate) mod warming;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

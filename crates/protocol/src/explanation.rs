@@ -67,6 +67,7 @@ pub struct ExplainedStep {
     /// - `taken`, `taken and synced`
     /// - for a fallback: `asked for what it keeps`, `sent the write to keep`
     /// - `lost`
+    /// - `waited for the disk` and the time, if the rows were not in the coordinator's memory
     /// - `refused: ` and the reason
     /// - `passed on`, if this node is to coordinate the request
     /// - `sent what it lacked`, as a read repair

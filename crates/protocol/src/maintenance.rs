@@ -100,6 +100,8 @@ pub struct CommitReport {
     pub secret: u32,
     /// If the sender's disk is nearly full: how many bytes are free, and how many must be.
     pub full: Option<(u64, u64)>,
+    /// Set if the reads of the sender's disk hang. It should coordinate no requests then.
+    pub reads_hang: Option<bool>,
 }
 
 /// Asks for the root hash of a vnode's Merkle tree.

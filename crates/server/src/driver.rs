@@ -159,6 +159,9 @@ pub(crate) struct Driver {
     woken: Instant,
     /// When the requests of HTTP clients that are gone were last ended.
     swept: Instant,
+    /// Whether storage has finished tickets in this turn. The core is told once, because it then
+    /// looks at all parked requests.
+    has_warmed: bool,
 }
 
 impl Driver {
@@ -199,6 +202,7 @@ impl Driver {
             health: HealthLog::default(),
             woken: Instant::now(),
             swept: Instant::now(),
+            has_warmed: false,
         };
         driver.refresh_roster();
         driver.metrics.hints(driver.peers.values(), &[]);
@@ -254,6 +258,9 @@ impl Driver {
                 if began.elapsed() > TURN_TIME_MAX {
                     break;
                 }
+            }
+            if std::mem::take(&mut self.has_warmed) {
+                self.input(Input::Warmed);
             }
             // While events arrive without a pause, the `select!` above never wakes the core, so
             // wake it here. Timeouts of requests do not depend on this: the core checks them with
@@ -398,6 +405,7 @@ impl Driver {
             Event::Commit(CommitEvent::DiskFailed(reason)) => {
                 self.on_commit(Input::DiskFailed(reason))
             }
+            Event::Warmed => self.has_warmed = true,
             Event::Members(members) => {
                 self.gossip_members = members;
                 self.is_roster_stale = true;

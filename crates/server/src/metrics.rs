@@ -179,6 +179,9 @@ pub(crate) struct Measurements {
     pub(crate) free_bytes: Option<u64>,
     pub(crate) reserve_bytes: u64,
     pub(crate) backlog_bytes: u64,
+    pub(crate) is_disk_slow: bool,
+    /// The number of requests that wait for reads of the disk.
+    pub(crate) parked: usize,
     pub(crate) uptime: Duration,
     pub(crate) ready: bool,
     pub(crate) peers: usize,
@@ -247,6 +250,9 @@ struct Gauges {
     backlog: Gauge,
     write_buffer: Gauge,
     block_cache: Gauge,
+    reads_slow: Gauge,
+    reads_hang: Gauge,
+    parked: Gauge,
     failed_neighbours: Gauge,
 }
 
@@ -429,6 +435,19 @@ impl Metrics {
                     "Memory for writes that are on disk only in the write-ahead log",
                 ),
                 block_cache: make.gauge("storage_block_cache_bytes", "Memory for cached blocks"),
+                reads_slow: make.gauge(
+                    "storage_reads_slow",
+                    "1 while reads of the disk are slow, so that other threads do them",
+                ),
+                reads_hang: make.gauge(
+                    "storage_reads_hang",
+                    "1 while reads of the disk take seconds, so that this node leaves requests to \
+                     the other replicas",
+                ),
+                parked: make.gauge(
+                    "requests_parked",
+                    "Requests that wait for reads of the disk",
+                ),
                 failed_neighbours: make.gauge(
                     "failed_neighbours",
                     "Nodes of the same process that cannot run; `quorate status` says why",
@@ -613,6 +632,9 @@ impl Metrics {
         set(&gauges.backlog, found.backlog_bytes);
         set(&gauges.write_buffer, found.stats.write_buffer_bytes);
         set(&gauges.block_cache, found.stats.block_cache_bytes);
+        set(&gauges.reads_slow, u64::from(found.is_disk_slow));
+        set(&gauges.reads_hang, u64::from(found.stats.reads_hang));
+        set(&gauges.parked, found.parked as u64);
         set(&gauges.failed_neighbours, found.failed_neighbours as u64);
         match found.free_bytes {
             Some(free) => set(&gauges.free, free),
@@ -645,6 +667,12 @@ fn storage_counters(make: &mut Maker, storage: &Arc<Counters>) {
         "Synced writes, and syncs without a write",
         of(|c| &c.syncs),
     );
+    make.at_scrape(
+        "storage_block_reads",
+        "Blocks that lookups read from files, because they were not in the block cache; each large \
+         value counts as one",
+        of(|c| &c.block_reads),
+    );
     make.0.register(
         "storage_batches_per_write",
         "Batches per write",
@@ -659,6 +687,12 @@ fn storage_counters(make: &mut Maker, storage: &Arc<Counters>) {
         "storage_write_duration_seconds",
         "Duration of a write without a sync",
         Sizes(storage.clone(), |c| &c.unsynced_us, MICRO),
+    );
+    make.0.register(
+        "storage_read_wait_seconds",
+        "Time for which a request waited for reads of this node's disk; requests whose data was in \
+         memory do not count",
+        Sizes(storage.clone(), |c| &c.read_wait_us, MICRO),
     );
 }
 

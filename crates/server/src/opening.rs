@@ -23,6 +23,17 @@ pub(crate) fn open_storage(
     events: &Events,
     queue: &mut UnboundedReceiver<Event>,
 ) -> Result<(Rocks, ShutdownMarker, Layout), StartError> {
+    let (mut storage, marker, first) = open_writable_or_read_only(checked, events, queue)?;
+    let events = events.clone();
+    storage.enable_warming(Box::new(move || _ = events.push(Event::Warmed)));
+    Ok((storage, marker, first))
+}
+
+fn open_writable_or_read_only(
+    checked: &Checked,
+    events: &Events,
+    queue: &mut UnboundedReceiver<Event>,
+) -> Result<(Rocks, ShutdownMarker, Layout), StartError> {
     let Checked { config, sizes, .. } = checked;
     let options = RocksOptions {
         durability: match config.durability {

@@ -35,6 +35,7 @@ use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
 use crate::replica::encoded;
 use crate::replica::trees::Differing;
+use crate::replica::warming::{self, Warming};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -49,6 +50,9 @@ const BYTES_AT_ONCE: usize = 256 * 1024;
 /// An exchange is interrupted if this many keys of dropped buckets differ. One replica has then
 /// purged the vnode, and the other has not. Purging these keys costs much less than listing them.
 const DROPPED_KEYS_MAX: usize = 256;
+/// Replicas that were not equal for this long do list such keys. A purge may have failed on corrupt
+/// data, and must not stop their exchanges for good.
+const PURGE_AWAITED_MAX: Duration = Duration::from_secs(3600);
 
 /// An exchange under way. A node has at most one for each vnode.
 #[derive(Debug)]
@@ -99,6 +103,8 @@ pub(crate) struct Exchange {
     pub(crate) stream: Option<Stream>,
     /// Whether the exchange has asked for a stream. It does so only once.
     pub(crate) has_tried_stream: bool,
+    /// Whether the rows of the next step are warm.
+    pub(crate) warming: Warming,
 }
 
 #[derive(Debug)]
@@ -108,7 +114,12 @@ pub(crate) enum Step {
     /// Both replicas send the hashes or the keys in these ranges.
     Parts(Vec<Range>),
     /// The exchange waits for the byte budget before it sends records. No request is under way.
-    Parked,
+    AwaitsBudget,
+    /// The exchange waits for the disk before its next step. No request is under way.
+    Warming,
+    /// The exchange waits for the disk before it handles a page of tombstones. The second field is
+    /// the position of the next page.
+    WarmingTombstones(Vec<KeyTombstones>, Option<Bytes>),
     /// The other replica merges these records into its own, and returns the results.
     Reconcile(Vec<KeyRecord>),
     /// This replica merges the results. For each key: the record that was sent, and the record that
@@ -151,6 +162,7 @@ impl Exchange {
             learnt: false,
             stream: None,
             has_tried_stream: false,
+            warming: Warming::default(),
         }
     }
 
@@ -262,18 +274,7 @@ impl AntiEntropy {
                 false
             }
             (Step::Tombstones, _, Some(MaintenanceReply::Tombstones(tombstones, next))) => {
-                if !self.take_tombstones(cx, &mut exchange, tombstones) {
-                    return self.interrupt(cx, &exchange);
-                }
-                exchange.tombstones_from = next.clone();
-                if !exchange.keys.is_empty() {
-                    return self.take_next_step(cx, exchange);
-                }
-                match next {
-                    Some(next) => self.request_tombstones(cx, exchange, Some(next)),
-                    None => self.finish_exchange(cx, exchange),
-                }
-                return;
+                return self.on_tombstones(cx, exchange, tombstones, next);
             }
             (
                 Step::SendTombstones(sent),
@@ -317,7 +318,20 @@ impl AntiEntropy {
             return;
         }
         if !exchange.keys.is_empty() && !self.can_pay(now, peer) {
-            exchange.step = Step::Parked;
+            // Rows that are warm now may be evicted until the budget allows the step.
+            (exchange.step, exchange.warming) = (Step::AwaitsBudget, Warming::default());
+            return self.keep(exchange);
+        }
+        let next = exchange.keys.iter().take(MAINTENANCE_KEYS_MAX);
+        let wanted = || {
+            warming::wanted(
+                cx.replica
+                    .rows_of(vnode, next.map(|(bucket, key)| (*bucket, &key[..]))),
+            )
+        };
+        if !exchange.keys.is_empty() && !exchange.warming.may_run(cx.replica.storage(), (), wanted)
+        {
+            exchange.step = Step::Warming;
             return self.keep(exchange);
         }
         let mut records = Vec::new();
@@ -331,7 +345,9 @@ impl AntiEntropy {
             }
             if !cx.may_touch(bucket, vnode.set) {
                 exchange.dropped_keys += 1;
-                if exchange.dropped_keys >= DROPPED_KEYS_MAX {
+                let equal_at = cx.last_equal_at.get(&(vnode, peer)).copied();
+                let may_wait = now.since(equal_at.unwrap_or_default()) < PURGE_AWAITED_MAX;
+                if exchange.dropped_keys >= DROPPED_KEYS_MAX && may_wait {
                     return self.interrupt(cx, &exchange);
                 }
                 continue;
@@ -398,6 +414,57 @@ impl AntiEntropy {
         self.keep(exchange);
         let asked = MaintenanceRequest::Tombstones(TombstonesRequest { vnode, from });
         self.ask_in_exchange(cx, vnode, peer, asked);
+    }
+
+    /// Continues the exchanges whose rows are warm now.
+    pub(crate) fn on_warmed(&mut self, cx: &mut NodeContext) {
+        let ready = self.under_way.values().filter(|exchange| {
+            matches!(exchange.step, Step::Warming | Step::WarmingTombstones(..))
+                && !exchange.warming.is_waiting()
+        });
+        for vnode in Vec::from_iter(ready.map(|exchange| exchange.vnode)) {
+            let Some(mut exchange) = self.under_way.remove(&vnode) else {
+                continue;
+            };
+            match std::mem::replace(&mut exchange.step, Step::Root) {
+                Step::WarmingTombstones(tombstones, next) => {
+                    self.on_tombstones(cx, exchange, tombstones, next)
+                }
+                _ => self.take_next_step(cx, exchange),
+            }
+        }
+    }
+
+    /// Continues with a page of the other replica's tombstones. `next` is the position after it.
+    fn on_tombstones(
+        &mut self,
+        cx: &mut NodeContext,
+        mut exchange: Exchange,
+        tombstones: Vec<KeyTombstones>,
+        next: Option<Bytes>,
+    ) {
+        let (vnode, keys) = (
+            exchange.vnode,
+            tombstones
+                .iter()
+                .map(|entry| (entry.bucket, &entry.key[..])),
+        );
+        let wanted = || warming::wanted(cx.replica.rows_of(vnode, keys));
+        if !exchange.warming.may_run(cx.replica.storage(), (), wanted) {
+            exchange.step = Step::WarmingTombstones(tombstones, next);
+            return self.keep(exchange);
+        }
+        if !self.take_tombstones(cx, &mut exchange, tombstones) {
+            return self.interrupt(cx, &exchange);
+        }
+        exchange.tombstones_from = next.clone();
+        if !exchange.keys.is_empty() {
+            return self.take_next_step(cx, exchange);
+        }
+        match next {
+            Some(next) => self.request_tombstones(cx, exchange, Some(next)),
+            None => self.finish_exchange(cx, exchange),
+        }
     }
 
     /// Handles the other replica's tombstones. If a tombstone would change what this replica shows,

@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use quorate_causal::{Dot, Record};
 use quorate_protocol::{KeyRecord, VnodeId};
+use quorate_storage::Wanted;
 
 use crate::anti_entropy::AntiEntropy;
 use crate::anti_entropy::exchange::{Exchange, Step};
@@ -14,7 +15,7 @@ use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::context::reconcile::KEY_UNITS;
 use crate::replica::units::cost;
-use crate::replica::{Source, decode};
+use crate::replica::{Source, decode, warming};
 use crate::time::Time;
 
 impl AntiEntropy {
@@ -32,6 +33,28 @@ impl AntiEntropy {
             return self.interrupt(cx, &exchange);
         }
         self.keep(exchange);
+    }
+
+    /// What the next [`AntiEntropy::merge_slice`] reads.
+    pub(crate) fn wanted_to_merge(
+        &self,
+        cx: &NodeContext,
+        vnode: VnodeId,
+        units: usize,
+    ) -> Vec<Wanted> {
+        let exchange = self.under_way.get(&vnode);
+        let rows = match exchange.map(|exchange| (&exchange.step, &exchange.stream)) {
+            Some((Step::MergePage, Some(stream))) => {
+                cx.replica.rows_of(vnode, stream.next_keys(units))
+            }
+            Some((Step::Merge(records), _)) => {
+                let next = records.iter().take(units.div_ceil(KEY_UNITS));
+                cx.replica
+                    .rows_to_reconcile(vnode, next.map(|(sent, _)| (sent.bucket, &sent.key[..])))
+            }
+            _ => Vec::new(),
+        };
+        warming::wanted(rows)
     }
 
     /// Continues for about `units` units. Returns whether there are more. At the end, the exchange

@@ -29,6 +29,7 @@ use crate::levels::LARGE_NODES;
 use crate::replica::disk_order::{PAGE_BYTES_MAX, read_page};
 use crate::replica::units::{cost, refused};
 use crate::replica::unreadable;
+use crate::replica::warming::Keys;
 use crate::time::Time;
 
 /// The cost of merging a streamed key, in units. The bytes of its record cost extra.
@@ -45,6 +46,14 @@ pub(crate) struct Stream {
     sender_keys: u64,
     /// The records that are still to be merged.
     records: VecDeque<KeyRecord>,
+}
+
+impl Stream {
+    /// The keys that a slice of `units` units merges at most.
+    pub(crate) fn next_keys(&self, units: usize) -> impl Keys<'_> {
+        let next = self.records.iter().take(units.div_ceil(KEY_UNITS + 1));
+        next.map(|theirs| (theirs.bucket, &theirs.key[..]))
+    }
 }
 
 /// The totals of all streams since the vnodes of this node began to wait for them.
@@ -193,7 +202,7 @@ impl AntiEntropy {
         let has_begun = stream.keys_min == 0;
         exchange.stream = Some(stream);
         if !self.can_pay(cx.now, peer) {
-            exchange.step = Step::Parked;
+            exchange.step = Step::AwaitsBudget;
             return self.keep(exchange);
         }
         exchange.step = Step::Page;

@@ -301,10 +301,10 @@ impl Buckets {
         known.map_or(&self.implicit, |known| &known.policy).values()
     }
 
-    /// Whether any bucket has kind `redis`.
-    pub(crate) fn has_redis(&self) -> bool {
-        let mut known = self.known.values();
-        known.any(|known| known.policy.kind == BucketKind::Redis)
+    /// The buckets of kind `redis`.
+    pub(crate) fn of_redis(&self) -> impl Iterator<Item = BucketId> {
+        let known = self.known.values();
+        known.filter_map(|known| (known.policy.kind == BucketKind::Redis).then_some(known.id))
     }
 
     /// The group of a key, if its bucket has groups. `None` if this generation is over.

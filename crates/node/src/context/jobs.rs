@@ -14,12 +14,14 @@ use quorate_protocol::{Refusal, RequestId, RootRequest, StreamRequest, VnodeId};
 use quorate_ring::NodeId;
 
 use crate::context::reconcile::ReconcileJob;
+use crate::context::records::TombstoneCount;
 use crate::context::{NodeContext, Waiter};
 use crate::replica::bucket_purge::{BucketPurgeJob, CleanupJob};
 use crate::replica::rebuild::RebuildJob;
 use crate::replica::roots::RootsJob;
 use crate::replica::scan::ScanJob;
 use crate::replica::trees::PartsJob;
+use crate::replica::warming::Warming;
 use crate::time::Time;
 
 /// The minimum time from the start of one slice to the start of the next, while requests arrive. A
@@ -77,6 +79,8 @@ pub(crate) enum Job {
     LoadSums(Vec<VnodeId>),
     /// Deletes residual tombstones that are not needed any more.
     TrimResidual,
+    /// Counts the keys with tombstones, for the status.
+    CountTombstones(TombstoneCount),
     /// Rebuilds the clock of a vnode from its records.
     Rebuild(RebuildJob),
     /// Deletes the data of a vnode that this node no longer holds.
@@ -85,7 +89,7 @@ pub(crate) enum Job {
 
 impl Job {
     /// Whether the job is maintenance, for which no client waits.
-    fn is_maintenance(&self) -> bool {
+    pub(crate) fn is_maintenance(&self) -> bool {
         !matches!(self, Job::Scan(_))
     }
 }
@@ -97,6 +101,24 @@ pub(crate) struct QueuedJob {
     pub(crate) waiter: Option<Waiter>,
     pub(crate) deadline: Time,
     pub(crate) job: Job,
+    /// Whether the next slice waits for the disk.
+    pub(crate) warming: Warming,
+}
+
+impl QueuedJob {
+    fn new(waiter: Option<Waiter>, deadline: Time, job: Job) -> Self {
+        QueuedJob {
+            waiter,
+            deadline,
+            job,
+            warming: Warming::default(),
+        }
+    }
+
+    /// A job for which no request waits.
+    fn without_deadline(job: Job) -> Self {
+        QueuedJob::new(None, Time(u64::MAX), job)
+    }
 }
 
 /// The jobs of a node.
@@ -120,12 +142,15 @@ pub(crate) struct Jobs {
 }
 
 impl Jobs {
-    /// When the next slice is due. `None` if there are no jobs.
+    /// When the next slice is due. `None` if there are no jobs, or all wait for the disk.
     pub(crate) fn wake_at(&self) -> Option<Time> {
-        if self.queue.is_empty() {
-            return None;
-        }
-        let is_all_maintenance = self.queue.iter().all(|queued| queued.job.is_maintenance());
+        let mut ready = self
+            .queue
+            .iter()
+            .filter(|queued| !queued.warming.is_waiting())
+            .peekable();
+        ready.peek()?;
+        let is_all_maintenance = ready.all(|queued| queued.job.is_maintenance());
         Some(match is_all_maintenance {
             true => self.next_slice.max(self.next_maintenance),
             false => self.next_slice,
@@ -173,7 +198,9 @@ impl Jobs {
         }
         let may_maintain = now >= self.next_maintenance;
         let mut queue = self.queue.iter();
-        let at = queue.position(|queued| may_maintain || !queued.job.is_maintenance())?;
+        let at = queue.position(|queued| {
+            !queued.warming.is_waiting() && (may_maintain || !queued.job.is_maintenance())
+        })?;
         let queued = self.queue.remove(at)?;
         let pause = |is_busy, busy| now.after(if is_busy { busy } else { idle });
         self.next_slice = pause(std::mem::take(&mut self.requested), SLICE_EVERY);
@@ -202,6 +229,7 @@ impl Jobs {
             | Job::Merge(_)
             | Job::Scrub
             | Job::TrimResidual
+            | Job::CountTombstones(_)
             | Job::Rebuild(_)
             | Job::Cleanup(_) => true,
         });
@@ -209,11 +237,8 @@ impl Jobs {
 
     /// Adds a job that deletes the data of a vnode that this node no longer holds.
     pub(crate) fn clean_up(&mut self, job: CleanupJob) {
-        self.queue.push_back(QueuedJob {
-            waiter: None,
-            deadline: Time(u64::MAX),
-            job: Job::Cleanup(job),
-        });
+        self.queue
+            .push_back(QueuedJob::without_deadline(Job::Cleanup(job)));
     }
 
     /// Adds a job that deletes the data of a dropped bucket.
@@ -246,12 +271,8 @@ impl Jobs {
 
     /// Puts the next purge of a dropped bucket into the queue.
     pub(crate) fn next_bucket_purge(&mut self) {
-        let next = self.bucket_purges.pop_front().map(|job| QueuedJob {
-            waiter: None,
-            deadline: Time(u64::MAX),
-            job: Job::PurgeBucket(job),
-        });
-        self.queue.extend(next);
+        let next = self.bucket_purges.pop_front().map(Job::PurgeBucket);
+        self.queue.extend(next.map(QueuedJob::without_deadline));
     }
 
     /// Drops the jobs of requesters that no longer wait. `gone` selects these requesters.
@@ -294,11 +315,9 @@ impl NodeContext {
         if waiter.is_some() && alike.count() >= jobs_max {
             return Err(Refusal::Overloaded);
         }
-        self.jobs.queue.push_back(QueuedJob {
-            waiter,
-            deadline,
-            job,
-        });
+        self.jobs
+            .queue
+            .push_back(QueuedJob::new(waiter, deadline, job));
         Ok(())
     }
 

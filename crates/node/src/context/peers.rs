@@ -31,10 +31,13 @@ impl NodeContext {
         self.peers.get(&node).is_some_and(|p| p.up)
     }
 
-    /// Whether another node has said that it is about to stop.
-    pub(crate) fn is_stopping(&self, node: NodeId) -> bool {
+    /// Whether a node should coordinate no requests: it is about to stop, or its disk hangs.
+    pub(crate) fn has_withdrawn(&self, node: NodeId) -> bool {
+        if node == self.config.me {
+            return self.host_stats.reads_hang;
+        }
         let peer = self.peers.get(&node);
-        peer.is_some_and(|peer| peer.stopping_until > self.now)
+        peer.is_some_and(|peer| peer.stopping_until.max(peer.hangs_until) > self.now)
     }
 
     /// Whether this node has just started, and has not been connected to this other node yet.
@@ -97,7 +100,10 @@ impl NodeContext {
         let responsive = up.iter().filter(|(_, s)| !s.is_unresponsive(now, limits));
         let best = responsive.filter_map(|(_, s)| s.mean_us(now, kind)).min();
         let rank = |(node, stats): (NodeId, &PeerStats)| {
-            let health = stats.health(now, kind, best.unwrap_or(0), limits);
+            let health = match self.peers[&node].hangs_until > now {
+                true => Health::Unresponsive,
+                false => stats.health(now, kind, best.unwrap_or(0), limits),
+            };
             let mean = stats.mean_us(now, kind).unwrap_or(0);
             (health, stats.distance, mean, node)
         };

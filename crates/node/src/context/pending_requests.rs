@@ -60,6 +60,7 @@ impl NodeContext {
             clock_ms: self.clocks.own_ms(now),
             secret: self.config.secret.id(),
             full: self.host_stats.full().map(|full| (full.free, full.needed)),
+            reads_hang: self.host_stats.reads_hang.then_some(true),
             ..self.replica.rollback.commit_report()
         });
         self.request_maintenance(node, report, Purpose::CommitReport);

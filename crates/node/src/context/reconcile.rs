@@ -3,10 +3,11 @@
 
 use bytes::Bytes;
 use quorate_protocol::{KeyRecord, MaintenanceReply, Reconcile, Refusal, ReplicaReply, VnodeId};
+use quorate_storage::Wanted;
 
 use crate::context::NodeContext;
 use crate::replica::units::{cost, refused};
-use crate::replica::{Source, encoded};
+use crate::replica::{Source, encoded, warming};
 
 /// The cost of reading, merging and writing a key, in units. The bytes of its records cost extra.
 pub(crate) const KEY_UNITS: usize = 30;
@@ -35,6 +36,15 @@ impl ReconcileJob {
 
     pub(crate) fn has_learnt(&self) -> bool {
         self.has_learnt
+    }
+
+    /// What the next slice reads.
+    pub(crate) fn wanted(&self, cx: &NodeContext, units: usize) -> Vec<Wanted> {
+        let next = self.asked.records.iter().skip(self.done.len());
+        let keys = next
+            .take(units.div_ceil(KEY_UNITS))
+            .map(|theirs| (theirs.bucket, &theirs.key[..]));
+        warming::wanted(cx.replica.rows_to_reconcile(self.vnode(), keys))
     }
 
     pub(crate) fn new(asked: Reconcile) -> Self {

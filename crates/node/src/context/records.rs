@@ -2,16 +2,17 @@
 //! replica itself does not know these.
 //!
 //! This module also begins the jobs that load the sums of Merkle trees, trim residual tombstones,
-//! and rebuild corrupt dot clocks.
+//! count tombstones, and rebuild corrupt dot clocks.
 
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use quorate_causal::DotView as _;
 use quorate_crdt::{DeadlineRule, NewDeadline};
 use quorate_protocol::{
     BucketKind, KEYS_WITH_TOMBSTONES_MAX, KeyChange, Lifetime, Merge, Refusal, TTL_MAX, VnodeId,
 };
-use quorate_storage::{Family, StorageError};
+use quorate_storage::{Family, StorageError, Wanted};
 
 use crate::cluster::target::Target;
 use crate::cluster::ttl::ttl;
@@ -20,22 +21,76 @@ use crate::context::jobs::Job;
 use crate::keys;
 use crate::replica::rebuild::RebuildJob;
 use crate::replica::vnode::LoadedDots;
-use crate::replica::{Due, VnodeWrite, Written, decode};
+use crate::replica::{Due, VnodeWrite, Written, decode, warming};
 use crate::time::Time;
+
+/// How often a node with a slow disk counts its keys with tombstones.
+const COUNT_TOMBSTONES_EVERY: Duration = Duration::from_secs(10);
+
+/// A count of the keys with tombstones, up to [`KEYS_WITH_TOMBSTONES_MAX`].
+#[derive(Debug)]
+pub(crate) struct TombstoneCount {
+    /// The vnodes that are left, the next one last.
+    rest: Vec<VnodeId>,
+    keys: u64,
+}
+
+impl TombstoneCount {
+    fn new(cx: &NodeContext) -> Self {
+        TombstoneCount {
+            // The index of other vnodes is empty, but a scan would have to pass its delete markers.
+            rest: cx.replica.vnodes_with_tombstones.iter().copied().collect(),
+            keys: 0,
+        }
+    }
+
+    /// The rows of the next vnode, and how many of them to count. `None` at the end.
+    fn next_rows(&self) -> Option<(warming::Bounds, usize)> {
+        let left = (KEYS_WITH_TOMBSTONES_MAX - self.keys) as usize;
+        let from = keys::vnode_prefix(*self.rest.last().filter(|_| left > 0)?);
+        let to = keys::end_of(&from);
+        Some(((from, to), left))
+    }
+
+    /// What the next [`TombstoneCount::count_next`] reads.
+    pub(crate) fn wanted(&self) -> Option<Wanted> {
+        let (bounds, count) = self.next_rows()?;
+        Some(warming::first_rows(Family::Tombstones, bounds, count))
+    }
+
+    /// Counts the keys of the next vnode. Returns the result at the end.
+    pub(crate) fn count_next(&mut self, cx: &NodeContext) -> Option<u64> {
+        let Some(((from, to), count)) = self.next_rows() else {
+            return Some(self.keys);
+        };
+        let rows = cx
+            .replica
+            .storage()
+            .scan(Family::Tombstones, &from, to.as_deref(), count);
+        self.keys += rows.map_or(0, |rows| rows.len() as u64);
+        self.rest.pop();
+        None
+    }
+}
 
 impl NodeContext {
     /// Merges a write into this node's records, or stores it as hints for another node.
     pub(crate) fn store_merge(&mut self, merge: &Merge) -> Result<Due, Refusal> {
         let limit = self.config.limits.hint_bytes_max;
-        match merge.hint_for {
-            None => {
-                let merged = self.replica.merge(merge);
-                if let Err(Refusal::Overloaded | Refusal::DiskFull { .. }) = merged {
-                    self.missed_writes_at.insert(merge.vnode, self.now);
-                }
-                merged
-            }
+        let merged = match merge.hint_for {
+            None => self.replica.merge(merge),
             Some(target) => self.replica.store_hint(target, merge, limit),
+        };
+        if let Err(Refusal::Overloaded | Refusal::DiskFull { .. }) = merged {
+            self.note_refused(merge);
+        }
+        merged
+    }
+
+    /// This node has refused a merge because of its disk. So its replica is behind (rule R17).
+    pub(crate) fn note_refused(&mut self, merge: &Merge) {
+        if merge.hint_for.is_none() {
+            self.missed_writes_at.insert(merge.vnode, self.now);
         }
     }
 
@@ -246,16 +301,26 @@ impl NodeContext {
         error.is_transient()
     }
 
-    /// The number of keys with tombstones, up to [`KEYS_WITH_TOMBSTONES_MAX`].
+    /// The number of keys with tombstones, up to [`KEYS_WITH_TOMBSTONES_MAX`]. If the disk is slow,
+    /// this is the last count of a job, because the status must not wait for the disk.
     pub(crate) fn keys_with_tombstones(&self) -> u64 {
-        let mut left = KEYS_WITH_TOMBSTONES_MAX;
-        // The index of other vnodes is empty, but a scan would have to pass its delete markers.
-        for vnode in &self.replica.vnodes_with_tombstones {
-            let from = keys::vnode_prefix(*vnode);
-            let (storage, to) = (self.replica.storage(), keys::end_of(&from));
-            let rows = storage.scan(Family::Tombstones, &from, to.as_deref(), left as usize);
-            left -= rows.map_or(0, |rows| rows.len() as u64);
+        if self.replica.storage().is_slow() {
+            return self.counted_tombstones.map_or(0, |(_, keys)| keys);
         }
-        KEYS_WITH_TOMBSTONES_MAX - left
+        let mut count = TombstoneCount::new(self);
+        while count.count_next(self).is_none() {}
+        count.keys
+    }
+
+    /// Begins to count the keys with tombstones, if the disk is slow and the last count is old.
+    pub(crate) fn begin_to_count_tombstones(&mut self) {
+        let is_old = |(at, _)| self.now.since(at) >= COUNT_TOMBSTONES_EVERY;
+        if self.replica.storage().is_slow()
+            && self.counted_tombstones.is_none_or(is_old)
+            && !self.jobs.has(|job| matches!(job, Job::CountTombstones(_)))
+        {
+            let job = Job::CountTombstones(TombstoneCount::new(self));
+            let _ = self.add_job(None, Time(u64::MAX), job);
+        }
     }
 }

@@ -19,7 +19,8 @@ use crate::coordinator::plan::Exclusive;
 ///   replica that answers fastest does.
 /// - An exclusive write goes to the first node of the preference list that is up. All nodes choose
 ///   the same one, so that it can detect conflicts. In a bucket with `local_conditions`, all nodes
-///   of a region do. A node that is about to stop comes last.
+///   of a region do. A node that is about to stop, or whose disk hangs, comes last.
+/// - While its disk hangs, this node is the last choice for all requests.
 /// - This node is the last choice for writes that it would refuse, because its disk is nearly full
 ///   or too slow, or because its clock is wrong. But it passes on only the exclusive writes that it
 ///   would refuse from any sender. Otherwise, the lead would change all the time.
@@ -46,11 +47,11 @@ pub(crate) fn candidates(
             up.retain(|replica| is_here(replica));
         }
         let mut nodes: Vec<NodeId> = up.iter().map(|replica| replica.node).collect();
-        nodes.sort_by_key(|node| (cx.is_stopping(*node), *node == me && always_refuses));
+        nodes.sort_by_key(|node| (cx.has_withdrawn(*node), *node == me && always_refuses));
         return nodes;
     }
     let lacks_room = request.is_write() && cx.replica.check_room().is_err();
-    if is_replica && !lacks_room {
+    if is_replica && !lacks_room && !cx.has_withdrawn(me) {
         return vec![me];
     }
     let kind = match request.is_write() {

@@ -4,6 +4,8 @@
 //! as `ReadState` do not know the log. Whenever the coordinator tells such a state what happened,
 //! it also tells the log.
 
+use std::time::Duration;
+
 use quorate_causal::{Digest, Dot, DotSet, Record};
 use quorate_protocol::{ExplainedReplica, ExplainedStep, Explanation, ReplicaReply, deadline_text};
 use quorate_ring::NodeId;
@@ -95,6 +97,12 @@ impl ExplainLog {
             }
             _ => {}
         }
+    }
+
+    /// The rows of the request were not in this node's memory, and have been read now.
+    pub(crate) fn waited_for_disk(&mut self, now: Time, me: NodeId, waited: Duration) {
+        let ms = waited.as_secs_f64() * 1e3;
+        self.note(now, me, &format!("waited for the disk for {ms:.1} ms"));
     }
 
     /// From now on, `node` is a fallback for a primary.

@@ -19,10 +19,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_protocol::{
-    Answer, Header, LeadId, Message, QuorumTimeout, ReplicaReply, ReplicaRequest, Request,
-    RequestId, VnodeId,
-};
+use quorate_protocol::{Header, LeadId, Message, ReplicaReply, ReplicaRequest, RequestId, VnodeId};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
@@ -39,27 +36,6 @@ const ASK_AGAIN: Duration = Duration::from_millis(250);
 /// How long writes wait for a permission. Healthy replicas grant it much sooner. Afterwards, each
 /// write reads its keys first, until the permission arrives.
 const PERMISSION_TIME_MAX: Duration = Duration::from_secs(2);
-
-/// An exclusive write that waits for the lead. Nothing was done for it yet.
-pub(crate) struct WaitingWrite {
-    pub(crate) lead: LeadId,
-    pub(crate) header: Header,
-    pub(crate) request: Request,
-}
-
-impl WaitingWrite {
-    /// The answer if this node does not get the lead before the deadline.
-    pub(crate) fn timeout() -> Answer {
-        Answer::QuorumTimeout(QuorumTimeout {
-            needed: 1,
-            answered: 0,
-            timed_out: true,
-            may_have_written: false,
-            regions: Vec::new(),
-            refused_for: None,
-        })
-    }
-}
 
 /// The leads of this node.
 #[derive(Default)]
@@ -111,6 +87,14 @@ pub(crate) fn lead_of(target: &Target) -> LeadId {
     }
 }
 
+/// The lead for which a request waits.
+fn awaited_by(kind: &Kind) -> Option<LeadId> {
+    match kind {
+        Kind::Waiting(write) => write.lead,
+        _ => None,
+    }
+}
+
 /// The other replicas that may coordinate the same exclusive writes.
 fn rivals(cx: &NodeContext, id: LeadId) -> Vec<NodeId> {
     let mut nodes = cx.primaries(id.vnode);
@@ -138,10 +122,9 @@ impl Leads {
 
     /// Notes that a request has begun.
     pub(crate) fn begun(&mut self, request: RequestId, accepted: &Accepted, kind: &Kind) {
-        if let Kind::Waiting(write) = kind {
-            let lead = self.all.entry(write.lead).or_default();
-            lead.waiting.insert(request);
-            self.due.insert(write.lead);
+        if let Some(id) = awaited_by(kind) {
+            self.all.entry(id).or_default().waiting.insert(request);
+            self.due.insert(id);
         } else if let Some(id) = accepted.lead {
             self.all.entry(id).or_default().running += 1;
         }
@@ -149,8 +132,8 @@ impl Leads {
 
     /// Notes that a request has ended.
     pub(crate) fn ended(&mut self, request: RequestId, accepted: &Accepted, kind: &Kind) {
-        let (id, is_waiting) = match (kind, accepted.lead) {
-            (Kind::Waiting(write), _) => (write.lead, true),
+        let (id, is_waiting) = match (awaited_by(kind), accepted.lead) {
+            (Some(id), _) => (id, true),
             (_, Some(id)) => (id, false),
             (_, None) => return,
         };
@@ -322,20 +305,5 @@ impl Coordinator {
             }
         }
         Some(new)
-    }
-
-    /// Begins a write that has waited for the lead. Another node may be its coordinator by now.
-    fn resume(&mut self, cx: &mut NodeContext, id: RequestId) {
-        let Some(state) = self.remove_request(cx, id) else {
-            return;
-        };
-        let (mut accepted, Kind::Waiting(write)) = (state.accepted, state.kind) else {
-            return;
-        };
-        let reply_to = accepted.reply_to;
-        accepted.lead = Some(write.lead);
-        if let Err(refusal) = self.route(cx, accepted, write.header, write.request) {
-            Self::refuse(cx, reply_to, refusal);
-        }
     }
 }

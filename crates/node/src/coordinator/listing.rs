@@ -326,10 +326,11 @@ impl Coordinator {
         scan: &Scan,
     ) {
         let begun = self.scan_job(cx, scan).and_then(|mut job| {
-            // A page of one group is little work, so begin at once. Other scans wait for their
-            // turn.
+            // A page of one group is little work, so begin at once, unless its rows must be
+            // warmed. Other scans wait for their turn.
             let units = cx.config.limits.slice_units;
             if job.is_single()
+                && !cx.replica.storage().is_slow()
                 && let Some(reply) = job.slice(&mut cx.replica, units)
             {
                 cx.reply_when_written(waiter, reply);

@@ -18,12 +18,13 @@ use crate::coordinator::accept::Terms;
 use crate::coordinator::candidates::{candidates, current_candidates};
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::ForwardState;
-use crate::coordinator::leads::{WaitingWrite, lead_of};
+use crate::coordinator::leads::lead_of;
 use crate::coordinator::plan::{
     Decoded, Exclusive, PlannedKey, Writing, decode_operations, purpose_of,
 };
 use crate::coordinator::read::{Purpose, ReadState, ReadTerms};
 use crate::coordinator::sloppy::explain_fallback;
+use crate::coordinator::waiting::{WaitingWrite, wait_for_disk};
 use crate::coordinator::write::{WriteState, WriteTerms};
 use crate::coordinator::{Accepted, Coordinator, Kind, RequestState, Timer, accept, explain};
 use crate::replica::VnodeWrite;
@@ -63,7 +64,7 @@ impl Coordinator {
         cx.answer(reply_to, Answer::Refused(refusal));
     }
 
-    /// Coordinates an accepted request, forwards it, or lets it wait for the lead.
+    /// Coordinates an accepted request, forwards it, or lets it wait for the disk or the lead.
     /// `accepted` names a lead if the request has waited for it.
     pub(crate) fn route(
         &mut self,
@@ -111,6 +112,18 @@ impl Coordinator {
         } else {
             candidates(cx, &request, exclusive, &target)
         };
+        let has_waited = awaited_lead.is_some() || accepted.disk_wait.is_some();
+        let may_coordinate = candidates
+            .first()
+            .map_or(!header.forwarded && policy.placement.may_store(), |first| {
+                *first == me
+            });
+        if may_coordinate
+            && !has_waited
+            && let Some(wait) = wait_for_disk(cx, &target, &request)
+        {
+            return self.park_write(cx, accepted, (header, request), wait);
+        }
         let decoded = (request, operations);
         match candidates.first() {
             Some(first) if *first == me && exclusive.is_some() => {
@@ -126,7 +139,7 @@ impl Coordinator {
                         }
                         let request = decoded.0;
                         let write = WaitingWrite {
-                            lead,
+                            lead: Some(lead),
                             header,
                             request,
                         };
@@ -180,6 +193,7 @@ impl Coordinator {
             trace: header.trace,
             limited_to: header.limited_to.clone(),
             lead: None,
+            disk_wait: None,
         })
     }
 
@@ -386,7 +400,10 @@ impl Coordinator {
         let (request, operations) = decoded;
         let explains = request.explains();
         if explains {
-            let log = self.new_explain_log(cx, accepted.began, &target, &request);
+            let mut log = self.new_explain_log(cx, accepted.began, &target, &request);
+            if let Some(waited) = accepted.disk_wait {
+                log.waited_for_disk(cx.now, cx.config.me, waited);
+            }
             accepted.explain_log = Some(Box::new(log));
         }
         let on_refusal = explains.then(|| accepted.clone());

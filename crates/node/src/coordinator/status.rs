@@ -81,6 +81,7 @@ impl Coordinator {
             .collect();
         let accepted = Accepted {
             lead: None,
+            disk_wait: None,
             reply_to,
             began: now,
             deadline: now.after(accept::timeout(header, limits)?.min(TIMEOUT)),

@@ -24,7 +24,8 @@ use crate::api::Event;
 use crate::cluster::quorum::ReplicaNode;
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
-use crate::replica::expired_data::Waiting;
+use crate::replica::expired_data::{KEYS_AT_ONCE, Waiting};
+use crate::replica::warming::{self, Warming};
 use crate::time::Time;
 
 /// The share of the disk that a visit of one key counts for, in bytes, besides its value. It is
@@ -44,6 +45,7 @@ pub(crate) struct ExpiredData {
     left_bytes: u64,
     /// The same for each vnode that a pass has finished.
     left: BTreeMap<VnodeId, u64>,
+    warming: Warming,
 }
 
 /// The expired values that replicas are confirming.
@@ -61,7 +63,7 @@ impl ExpiredData {
     /// When [`ExpiredData::on_due`] has something to do.
     pub(crate) fn due_at(&self, cx: &NodeContext) -> Option<Time> {
         let may_have_work = !cx.replica.vnodes_with_tombstones.is_empty();
-        (self.round.is_none() && may_have_work).then_some(self.due)
+        (self.round.is_none() && may_have_work && !self.warming.is_waiting()).then_some(self.due)
     }
 
     /// How many bytes of expired values wait for unreachable replicas, and these replicas.
@@ -83,6 +85,10 @@ impl ExpiredData {
         let Some((vnode, from)) = self.position.clone() else {
             return self.next_vnode(cx, None);
         };
+        let wanted = || vec![warming::tombstones(vnode, from.as_deref(), KEYS_AT_ONCE)];
+        if !self.warming.may_run(cx.replica.storage(), (), wanted) {
+            return;
+        }
         let buckets = &cx.buckets;
         let is_redis = |bucket| buckets.kind_of(bucket) == ValueKind::Redis;
         let Ok(waiting) = cx.replica.waiting_values(vnode, from, is_redis) else {
@@ -173,7 +179,8 @@ impl ExpiredData {
     fn next_vnode(&mut self, cx: &NodeContext, after: Option<VnodeId>) {
         let waits = |vnode: &VnodeId| cx.is_replica(*vnode) && !absent(cx, *vnode).is_empty();
         let vnodes = cx.replica.vnodes_with_tombstones.iter().copied();
-        let mut rest = vnodes.filter(|vnode| Some(*vnode) > after && cx.buckets.has_redis());
+        let has_redis = cx.buckets.of_redis().next().is_some();
+        let mut rest = vnodes.filter(|vnode| Some(*vnode) > after && has_redis);
         self.position = rest.find(waits).map(|vnode| (vnode, None));
         self.left_bytes = 0;
         if self.position.is_none() {

@@ -31,6 +31,7 @@ use rand::Rng;
 use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
+use crate::replica::warming::{self, Warming};
 use crate::time::Time;
 
 /// The maximum number of keys in one round. While a replica confirms or purges them, requests have
@@ -85,6 +86,7 @@ pub(crate) struct TombstoneGc {
     next: Time,
     /// Whether requests arrived since the last round.
     requested: bool,
+    warming: Warming<VnodeId>,
 }
 
 impl TombstoneGc {
@@ -95,11 +97,12 @@ impl TombstoneGc {
 
     /// When [`TombstoneGc::on_gc`] has something to do. The driver asks after every input, so this
     /// must not look at each vnode.
-    pub(crate) fn gc_at(&self, cx: &NodeContext) -> Time {
-        match cx.replica.vnodes_with_tombstones.len() == self.passes.len() {
+    pub(crate) fn gc_at(&self, cx: &NodeContext) -> Option<Time> {
+        let at = match cx.replica.vnodes_with_tombstones.len() == self.passes.len() {
             true => self.next.max(self.due),
             false => self.next,
-        }
+        };
+        (!self.warming.is_waiting()).then_some(at)
     }
 
     /// The time between two passes of a vnode.
@@ -118,7 +121,7 @@ impl TombstoneGc {
     /// Begins the next round, if one is due.
     pub(crate) fn on_gc(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
-        if now < self.gc_at(cx) {
+        if self.gc_at(cx).is_none_or(|at| now < at) {
             return;
         }
         let vnodes = &cx.replica.vnodes_with_tombstones;
@@ -151,6 +154,16 @@ impl TombstoneGc {
         let may_ask = cx.is_replica(vnode) && !cx.has_dead(vnode);
         if !may_ask || !primaries.iter().all(|node| cx.is_up(*node)) {
             pass.due = now.after(TombstoneGc::interval(cx, vnode));
+            return;
+        }
+        let wanted = || {
+            vec![warming::tombstones(
+                vnode,
+                pass.from.as_deref(),
+                KEYS_AT_ONCE,
+            )]
+        };
+        if !self.warming.may_run(cx.replica.storage(), vnode, wanted) {
             return;
         }
         let starts = primaries.iter();

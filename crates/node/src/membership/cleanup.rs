@@ -24,8 +24,24 @@ use crate::replica::corruption;
 use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS, cost};
 
 impl Membership {
-    /// All vnodes that have rows on disk.
-    fn stored_vnodes(&self, cx: &NodeContext) -> Result<BTreeSet<VnodeId>, StorageError> {
+    /// All vnodes that may have rows on disk. This searches the disk only once after a start,
+    /// because that takes three seeks for each vnode. All vnodes that get rows later are in memory.
+    fn stored_vnodes(&mut self, cx: &NodeContext) -> Result<BTreeSet<VnodeId>, StorageError> {
+        let found = match self.found_on_disk.take() {
+            Some(found) => found,
+            None => Membership::find_vnodes_on_disk(cx)?,
+        };
+        let mut all = self.found_on_disk.insert(found).clone();
+        let in_memory = cx
+            .replica
+            .vnodes
+            .iter()
+            .filter(|(_, vnode)| vnode.may_have_rows());
+        all.extend(in_memory.map(|(id, _)| *id));
+        Ok(all)
+    }
+
+    fn find_vnodes_on_disk(cx: &NodeContext) -> Result<BTreeSet<VnodeId>, StorageError> {
         let mut all = BTreeSet::new();
         for family in [Family::Vnodes, Family::Trees, Family::Tombstones] {
             let mut from = Some(Vec::new());
@@ -125,6 +141,9 @@ impl Membership {
         }
         if is_at_rows && !more {
             self.cleanups.remove(&vnode);
+            if let Some(found) = &mut self.found_on_disk {
+                found.remove(&vnode);
+            }
             cx.emit(Event::VnodeDropped);
             if let Some(layouts) = self.awaiting_cleanup.take() {
                 self.merge_layouts(cx, &layouts);

@@ -23,6 +23,8 @@ use crate::node::Node;
 use crate::replica::sizes;
 use crate::replica::sums::is_own_bucket;
 
+const READS_HANG: &str = "reads of its disk hang, so it leaves requests to the other replicas";
+
 impl Node {
     /// The table of buckets. For tests and for the simulator's checks.
     #[must_use]
@@ -34,6 +36,12 @@ impl Node {
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.coordinator.in_flight()
+    }
+
+    /// The number of requests that wait until their rows are read from the disk.
+    #[must_use]
+    pub fn parked(&self) -> usize {
+        self.cx.parked.len()
     }
 
     /// Whether the node was told to [drain](Input::Drain), has answered all requests, and all other
@@ -49,7 +57,8 @@ impl Node {
     pub fn is_idle(&self) -> bool {
         self.coordinator.is_idle()
             && self.cx.has_no_local()
-            && self.cx.jobs.wake_at().is_none()
+            && self.cx.jobs.queue.is_empty()
+            && self.cx.parked.len() == 0
             && self.sweep_at.is_none()
             && self.handoff.handoff_at(&self.cx).is_none()
     }
@@ -72,6 +81,9 @@ impl Node {
     pub fn ready(&self) -> Result<(), String> {
         if let Some(reason) = self.cx.replica.disk_failure() {
             return Err(format!("the disk failed: {reason}"));
+        }
+        if self.cx.host_stats.reads_hang {
+            return Err(READS_HANG.to_owned());
         }
         if self.coordinator.is_draining() {
             return Err("closing".to_owned());
@@ -290,7 +302,7 @@ impl Node {
     /// The disk space that expired Redis values still take. `None` if there is none.
     #[must_use]
     pub fn expired_space(&self) -> Option<ExpiredSpace> {
-        if !self.cx.buckets.has_redis() {
+        if self.cx.buckets.of_redis().next().is_none() {
             return None;
         }
         let (blocked_bytes, nodes) = self.expired_data.waiting(&self.cx);

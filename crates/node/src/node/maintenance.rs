@@ -9,9 +9,9 @@
 //! This module starts each mechanism when it is due, serves the maintenance requests of other
 //! nodes, and passes each reply to the mechanism that asked.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_crdt::ValueKind;
 use quorate_protocol::{
     MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, Refusal, ReplicaReply, RequestId,
 };
@@ -47,7 +47,7 @@ impl Node {
         let next = expiry
             .chain([self.commit_report_at])
             .chain(self.scrub.due_at())
-            .chain([self.gc.gc_at(&self.cx)])
+            .chain(self.gc.gc_at(&self.cx))
             .chain(self.expired_data.due_at(&self.cx))
             .chain(self.anti_entropy.exchange_at())
             .chain(self.checks.missing_values_at(&self.cx))
@@ -87,6 +87,7 @@ impl Node {
                 .continue_bootstrap(&mut self.cx, has_handed_over);
             self.cx.begin_to_load_sums();
             self.cx.begin_to_trim();
+            self.cx.begin_to_count_tombstones();
             self.measure_progress();
         }
         self.membership.retry_cleanups(&mut self.cx);
@@ -212,6 +213,9 @@ impl Node {
                 if let Some(peer) = self.cx.peers.get_mut(&from) {
                     peer.secret = Some(report.secret);
                     peer.full = report.full.map(|(free, needed)| Full { free, needed });
+                    if report.reads_hang == Some(true) {
+                        peer.hangs_until = self.cx.now.after(WITHDRAWN_FOR);
+                    }
                 }
                 if report.layouts != self.cx.layouts.digest() {
                     self.cx.tell_layouts(from);
@@ -318,6 +322,13 @@ impl Node {
 /// How often a node reports its commit number to the other nodes.
 pub(crate) const COMMIT_REPORT_EVERY: Duration = Duration::from_secs(1);
 
+/// How long a node is the last choice after it has reported that its reads hang. It repeats this in
+/// each report.
+const WITHDRAWN_FOR: Duration = Duration::from_millis(2_500);
+
+/// The sweep warms the rows that will be due within this time, because it runs a little later.
+const SWEEP_WARMS_AHEAD_MS: u64 = 1_000;
+
 impl Node {
     /// A node has become unreachable. If it is in another region, it may have been a relay, and
     /// writes that it had not passed on are lost. So this node compares its data with that region
@@ -343,13 +354,28 @@ impl Node {
     /// begins when the driver reports the time, which is once a second.
     pub(crate) fn on_sweep(&mut self) {
         let now = self.cx.now;
-        let (limits, buckets) = (&self.cx.config.limits, &self.cx.buckets);
+        let (limits, replica) = (&self.cx.config.limits, &self.cx.replica);
+        let redis = BTreeSet::from_iter(self.cx.buckets.of_redis());
+        let kept_ms = (limits.ttl_skew_max + 2 * limits.tombstone_gc_interval).as_millis() as u64;
+        let wanted = || {
+            let mut wanted =
+                vec![replica.wanted_to_sweep(limits.slice_units, SWEEP_WARMS_AHEAD_MS)];
+            if !redis.is_empty() {
+                wanted.push(replica.wanted_to_measure(
+                    kept_ms,
+                    SWEEP_WARMS_AHEAD_MS,
+                    redis.clone(),
+                ));
+            }
+            wanted
+        };
+        if !self.sweep_warming.may_run(replica.storage(), (), wanted) {
+            self.sweep_at = Some(now);
+            return;
+        }
         let mut more = self.cx.replica.sweep(limits.slice_units);
-        if buckets.has_redis() {
-            let kept = limits.ttl_skew_max + 2 * limits.tombstone_gc_interval;
-            let is_redis = |bucket| buckets.kind_of(bucket) == ValueKind::Redis;
-            let replica = &mut self.cx.replica;
-            more |= replica.measure_expired(kept.as_millis() as u64, is_redis);
+        if !redis.is_empty() {
+            more |= self.cx.replica.measure_expired(kept_ms, &redis);
         }
         self.sweep_at = more.then_some(Time(now.0 + SLICE_EVERY_US));
     }

@@ -1,9 +1,10 @@
 //! Handles messages from other nodes, and requests to this node as a replica. These come from other
 //! nodes or from this node's own coordinator.
 //!
-//! `on_message` checks whether a request is for this node, and fits the layouts that it knows.
-//! `on_replica_request` then carries it out. `on_local` does the same for the messages that this
-//! node sends to itself. `on_reply` passes each reply to the component that waits for it.
+//! `on_peer_request` checks whether a request is for this node, and fits the layouts that it knows.
+//! `on_replica_request` carries it out once its rows are warm (`warming`). `on_local` does the same
+//! for the messages that this node sends to itself. `on_reply` passes each reply to the component
+//! that waits for it.
 //!
 //! This module also tells every component that a node became unreachable (`lose_peer`).
 
@@ -20,6 +21,7 @@ use crate::cluster::clocks::ClockState;
 use crate::context::{Local, ReplyTo, Waiter};
 use crate::coordinator::accept;
 use crate::node::Node;
+use crate::node::warming::Arrival;
 
 impl Node {
     /// Handles a message from another node.
@@ -28,7 +30,6 @@ impl Node {
         if self.unknown_level.is_some() {
             return;
         }
-        let now = self.cx.now;
         let from = self.relay(from, &mut message);
         match message {
             Message::Request(id, header, request) => {
@@ -43,59 +44,8 @@ impl Node {
                 let status = ReplicaReply::Status(Box::new(self.own_status()));
                 self.cx.send(from, Message::Reply(id, status));
             }
-            // This check must come before those of the layout. Without the bucket's entry, this
-            // node may not know that it is a replica for the bucket.
-            Message::Replica(id, header, request)
-                if self.cx.is_for_unknown_generation(&request) =>
-            {
-                self.schema.park(&mut self.cx, from, id, header, request);
-            }
             Message::Replica(id, header, request) => {
-                let owns_request_target = self.cx.owns_request_target(&request);
-                let is_current = header.layout_version == self.cx.layouts.version();
-                if !self.cx.fits(&header, &request) || (!owns_request_target && !is_current) {
-                    return self.cx.refuse_wrong_layout(from, id);
-                }
-                // Refuse the request, because this node is not a replica for the key. No read would
-                // ask this node for what it stored.
-                if !owns_request_target {
-                    // The sender may know a bucket that this node does not know yet.
-                    self.cx.request_bucket_table(from);
-                    // The sender may not know yet that an earlier layout has retired. In that
-                    // layout, this node may have been a replica.
-                    if self.cx.layouts.current().version() > 1 {
-                        return self.cx.refuse_wrong_layout(from, id);
-                    }
-                    let refused = ReplicaReply::Refused(Refusal::Malformed(
-                        "this node is not a replica of that partition for that replica set, or the \
-                         request is about hints that this node does not store"
-                            .to_owned(),
-                    ));
-                    self.cx.send(from, Message::Reply(id, refused));
-                    return;
-                }
-                if let Some(refusal) = self.is_ahead(from, &header, &request) {
-                    let refused = Message::Reply(id, ReplicaReply::Refused(refusal));
-                    self.cx.send(from, refused);
-                    return;
-                }
-                if let ReplicaRequest::Scan(scan) = &request {
-                    let deadline = match accept::timeout(&header, &self.cx.config.limits) {
-                        Ok(timeout) => now.after(timeout),
-                        Err(refusal) => {
-                            let refused = Message::Reply(id, ReplicaReply::Refused(refusal));
-                            self.cx.send(from, refused);
-                            return;
-                        }
-                    };
-                    return self.coordinator.on_scan(
-                        &mut self.cx,
-                        Waiter::Peer(from, id),
-                        deadline,
-                        scan,
-                    );
-                }
-                self.on_replica_request(Waiter::Peer(from, id), request);
+                self.on_peer_request((from, id), (header, request), Arrival::New);
             }
             Message::Reply(id, reply) => self.on_reply(from, id, reply),
             Message::Abandon(ids) => {
@@ -107,6 +57,87 @@ impl Node {
                 self.coordinator.abandon(&mut self.cx, is_gone);
             }
         }
+    }
+
+    /// Checks a request of another node to this node as a replica, and carries it out.
+    pub(crate) fn on_peer_request(
+        &mut self,
+        (from, id): (NodeId, RequestId),
+        (header, request): (Header, ReplicaRequest),
+        arrival: Arrival,
+    ) {
+        // The node may have heard of a new level while the request was parked.
+        if self.unknown_level.is_some() {
+            return;
+        }
+        // This check must come before those of the layout. Without the bucket's entry, this node
+        // may not know that it is a replica for the bucket.
+        if self.cx.is_for_unknown_generation(&request) {
+            return self.schema.park(&mut self.cx, from, id, header, request);
+        }
+        let owns_request_target = self.cx.owns_request_target(&request);
+        let is_current = header.layout_version == self.cx.layouts.version();
+        if !self.cx.fits(&header, &request) || (!owns_request_target && !is_current) {
+            return self.cx.refuse_wrong_layout(from, id);
+        }
+        // Refuse the request, because this node is not a replica for the key. No read would
+        // ask this node for what it stored.
+        if !owns_request_target {
+            // The sender may know a bucket that this node does not know yet.
+            self.cx.request_bucket_table(from);
+            // The sender may not know yet that an earlier layout has retired. In that
+            // layout, this node may have been a replica.
+            if self.cx.layouts.current().version() > 1 {
+                return self.cx.refuse_wrong_layout(from, id);
+            }
+            let refused = ReplicaReply::Refused(Refusal::Malformed(
+                "this node is not a replica of that partition for that replica set, or the \
+                 request is about hints that this node does not store"
+                    .to_owned(),
+            ));
+            self.cx.send(from, Message::Reply(id, refused));
+            return;
+        }
+        if let Some(refusal) = self.is_ahead(from, &header, &request) {
+            let refused = Message::Reply(id, ReplicaReply::Refused(refusal));
+            self.cx.send(from, refused);
+            return;
+        }
+        if let ReplicaRequest::Scan(scan) = &request {
+            let deadline = match accept::timeout(&header, &self.cx.config.limits) {
+                Ok(timeout) => self.cx.now.after(timeout),
+                Err(refusal) => {
+                    let refused = Message::Reply(id, ReplicaReply::Refused(refusal));
+                    self.cx.send(from, refused);
+                    return;
+                }
+            };
+            return self
+                .coordinator
+                .on_scan(&mut self.cx, Waiter::Peer(from, id), deadline, scan);
+        }
+        self.serve_or_park(Waiter::Peer(from, id), (header, request), arrival);
+    }
+
+    /// Like [`Node::on_peer_request`], for a request of this node to itself.
+    pub(crate) fn on_own_request(
+        &mut self,
+        id: RequestId,
+        request: ReplicaRequest,
+        arrival: Arrival,
+    ) {
+        let version = self.cx.layouts.version();
+        // The partition has moved to other nodes. So this node refuses its own request, as it would
+        // refuse one of another node.
+        if !self.cx.owns_request_target(&request) {
+            let refused = ReplicaReply::Refused(Refusal::WrongLayout { version });
+            return self.cx.enqueue(Local::Reply(id, refused));
+        }
+        let header = Header {
+            layout_version: version,
+            ..Header::default()
+        };
+        self.serve_or_park(Waiter::Own(id), (header, request), arrival);
     }
 
     /// Handles the parked requests whose bucket generations are known now.
@@ -221,16 +252,11 @@ impl Node {
                             .on_scan(&mut self.cx, Waiter::Own(id), deadline, &scan);
                     }
                 }
-                // The partition has moved to other nodes. So this node refuses its own request, as
-                // it would refuse one of another node.
-                Local::Ask(id, request) if !self.cx.owns_request_target(&request) => {
-                    let version = self.cx.layouts.version();
-                    let refused = ReplicaReply::Refused(Refusal::WrongLayout { version });
-                    self.cx.enqueue(Local::Reply(id, refused));
+                // The read before a write that was parked. It must not wait behind later writes.
+                Local::Ask(id, request) if self.coordinator.has_waited_for_disk(id) => {
+                    self.on_own_request(id, request, Arrival::Resumed);
                 }
-                Local::Ask(id, request) => {
-                    self.on_replica_request(Waiter::Own(id), request);
-                }
+                Local::Ask(id, request) => self.on_own_request(id, request, Arrival::New),
                 Local::Write(id, write)
                     if self.coordinator.lacks_room_for_replies(&self.cx, &write) =>
                 {

@@ -125,5 +125,13 @@ impl Node {
         }
         self.schema.compare_tables_in_turn(&mut self.cx);
         self.schema.expire_parked(&mut self.cx);
+        if self
+            .cx
+            .parked
+            .expires_at()
+            .is_some_and(|at| at <= self.cx.now)
+        {
+            self.continue_parked();
+        }
     }
 }

@@ -5,6 +5,7 @@
 
 use quorate_protocol::{Refusal, ReplicaReply};
 use quorate_ring::ReplicaSetId;
+use quorate_storage::Priority;
 
 use crate::api::Event;
 use crate::context::Waiter;
@@ -42,6 +43,18 @@ impl Node {
         if is_deletion && self.cx.replica.backlog_bytes() > backlog_max {
             self.cx.jobs.back_off(now);
             return self.cx.jobs.queue.push_back(queued);
+        }
+        let priority = match queued.job.is_maintenance() {
+            true => Priority::Background,
+            false => Priority::Request,
+        };
+        let wanted = || self.wanted_by_job(&mut queued.job);
+        if !queued
+            .warming
+            .may_run_for(priority, self.cx.replica.storage(), (), wanted)
+        {
+            // It has not had its turn yet.
+            return self.cx.jobs.queue.push_front(queued);
         }
         let units = self.cx.config.limits.slice_units;
         let reply = match &mut queued.job {
@@ -86,6 +99,13 @@ impl Node {
                 }
                 return;
             }
+            Job::CountTombstones(count) => {
+                match count.count_next(&self.cx) {
+                    Some(keys) => self.cx.counted_tombstones = Some((now, keys)),
+                    None => self.cx.jobs.queue.push_back(queued),
+                }
+                return;
+            }
             Job::Rebuild(job) => {
                 if self.rebuild_slice(job, units) {
                     self.cx.jobs.queue.push_back(queued);
@@ -99,8 +119,7 @@ impl Node {
                 return;
             }
             Job::PurgeBucket(purge) => {
-                let sets: Vec<ReplicaSetId> =
-                    self.cx.buckets.placements().map(|p| p.set()).collect();
+                let sets = self.replica_sets();
                 let mut deleted = Vec::new();
                 // Corrupt rows, and rows that cannot be deleted, are tried again after the next
                 // start.
@@ -141,6 +160,11 @@ impl Node {
                 }
             }
         }
+    }
+
+    /// All replica sets that this node knows.
+    pub(crate) fn replica_sets(&self) -> Vec<ReplicaSetId> {
+        self.cx.buckets.placements().map(|p| p.set()).collect()
     }
 
     /// Continues to rebuild a dot clock for about `units` units. Returns whether there is more to

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_merkle::Range;
 use quorate_protocol::{KeyRecord, Refusal, VnodeId};
-use quorate_storage::Family;
+use quorate_storage::{Family, Wanted};
 use rand::Rng as _;
 
 use crate::api::Event;
@@ -29,6 +29,7 @@ use crate::replica::sizes::PartitionSize;
 use crate::replica::sums::{LeafChange, RunningSums, Sums};
 use crate::replica::trees::Shape;
 use crate::replica::units::{SEEK_UNITS, cost_of, value_bytes};
+use crate::replica::warming;
 use crate::time::Time;
 
 /// Reading a record for the scrub costs this many times as much as listing it, because the record
@@ -146,6 +147,33 @@ impl Scrub {
             size: PartitionSize::default(),
             has_gap: false,
         });
+    }
+
+    /// What the next slice reads, if anything.
+    pub(crate) fn wanted(&self, cx: &NodeContext) -> Option<Wanted> {
+        let Pass { vnode, step, .. } = self.under_way.as_ref().filter(|_| !cx.jobs.is_purging())?;
+        let (vnode, units) = (*vnode, cx.config.limits.slice_units);
+        Some(match step {
+            Step::Records => {
+                let running = cx.replica.vnodes.get(&vnode)?.record_sums.as_ref()?;
+                warming::page(
+                    vnode.partition,
+                    running.next.as_deref()?,
+                    units / RECORD_FACTOR,
+                )
+            }
+            Step::Leaves => cx.replica.wanted_for_sums(vnode, units),
+            Step::Lookups { ranges, from } => {
+                let (first, end) = keys::leaves_in(vnode, *ranges.last()?);
+                let bounds = (from.clone().unwrap_or(first), end);
+                warming::range(Family::Trees, bounds, units, move |row, _, more| {
+                    if let Some((_, bucket, key)) = keys::of_leaf(row) {
+                        more.push((Family::Records, keys::record(vnode, bucket, key)));
+                    }
+                    SEEK_UNITS
+                })
+            }
+        })
     }
 
     /// Does one slice. Calls `visit` for each record that it reads in the order of the disk.

@@ -13,14 +13,14 @@ use quorate_causal::Record;
 use quorate_merkle::position;
 use quorate_protocol::{BucketId, VnodeId};
 use quorate_ring::{Partition, ReplicaSetId};
-use quorate_storage::{Batch, Family, Storage, StorageError};
+use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
 
 use crate::keys;
 use crate::replica::hints::HintKey;
 use crate::replica::sums::LeafChange;
 use crate::replica::trees::Shape;
 use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS, cost};
-use crate::replica::{Replica, corruption};
+use crate::replica::{Replica, corruption, warming};
 
 /// The records of all generations of one bucket before a certain one.
 #[derive(Debug)]
@@ -51,8 +51,49 @@ impl BucketPurgeJob {
         self.rest.len()
     }
 
-    /// What to delete next: some records, or at the end the row that requested the purge. Adds the
-    /// storage keys of these records to `deleted`, each with its shape if it can be read.
+    /// The records that are left in a partition.
+    fn bounds(&self, partition: Partition) -> (Vec<u8>, Vec<u8>) {
+        let first = || keys::records_of(partition, self.before.with_generation(0));
+        let from = self.from.clone().unwrap_or_else(first);
+        (from, keys::records_of(partition, self.before))
+    }
+
+    /// What the next slice reads, with [`Replica::delete_index_rows`] and [`Replica::note_purged`].
+    pub(crate) fn wanted<W>(
+        &self,
+        replica: &Replica<W>,
+        sets: &[ReplicaSetId],
+        units: usize,
+    ) -> Wanted {
+        let Some(partition) = self.rest.last().copied() else {
+            let bounds = (self.from_hint.clone(), None);
+            return warming::range(Family::Hints, bounds, units, |_, record, _| cost(record));
+        };
+        let vnodes = sets.iter().map(|&set| VnodeId { partition, set });
+        let mut with_tombstones: Vec<VnodeId> = vnodes.clone().collect();
+        with_tombstones.retain(|vnode| replica.vnodes_with_tombstones.contains(vnode));
+        let with_leaves = vnodes.filter(|vnode| sets.len() > 1 && replica.may_have_leaves(*vnode));
+        let with_leaves: Vec<VnodeId> = with_leaves.collect();
+        let (from, to) = self.bounds(partition);
+        warming::range(
+            Family::Records,
+            (from, Some(to)),
+            units,
+            move |at, record, more| {
+                if let Some((_, bucket, key)) = keys::of_record(at) {
+                    let index_row =
+                        |id: &VnodeId| (Family::Tombstones, keys::tombstones(*id, bucket, key));
+                    more.extend(with_tombstones.iter().map(index_row));
+                    more.extend(with_leaves.iter().map(|id| warming::leaf(*id, bucket, key)));
+                }
+                REMOVAL_UNITS + cost(record)
+            },
+        )
+    }
+
+    /// What to delete next: some records of one partition, or at the end the hints and the row that
+    /// requested the purge. Adds the storage keys of these records to `deleted`, each with its
+    /// shape if it can be read.
     ///
     /// # Errors
     /// If corrupt data cannot be skipped. The purge is tried again after the next start.
@@ -65,16 +106,9 @@ impl BucketPurgeJob {
     ) -> Result<Slice, StorageError> {
         let mut batch = Batch::new();
         let mut hints = Vec::new();
-        let mut units = units.max(SEEK_UNITS + 1);
-        while let Some(partition) = self.rest.last().copied() {
-            if units <= SEEK_UNITS {
-                return Ok(Slice::More(batch, hints));
-            }
-            units -= SEEK_UNITS;
-            let from = self.from.take();
-            let from =
-                from.unwrap_or_else(|| keys::records_of(partition, self.before.with_generation(0)));
-            let to = keys::records_of(partition, self.before);
+        let mut units = units.saturating_sub(SEEK_UNITS).max(1);
+        if let Some(partition) = self.rest.last().copied() {
+            let (from, to) = self.bounds(partition);
             let mut last = None;
             let visited = storage.visit(Family::Records, &from, Some(&to), &mut |key, record| {
                 delete_record(key, record, sets, &mut batch);
@@ -88,7 +122,6 @@ impl BucketPurgeJob {
                 ControlFlow::Break(())
             });
             if visited.as_ref().is_err_and(StorageError::is_transient) {
-                self.from = Some(from);
                 return Ok(Slice::ReadFailed(batch, hints));
             }
             // A record that cannot be read is deleted too, because no replica needs it any more.
@@ -101,8 +134,6 @@ impl BucketPurgeJob {
                 self.rest.pop();
             }
             self.from = last;
-        }
-        if units <= SEEK_UNITS {
             return Ok(Slice::More(batch, hints));
         }
         // Hints are sorted by the node that they are for, so all of them have to be looked at.
@@ -157,6 +188,10 @@ impl<W> Replica<W> {
         }
     }
 
+    fn may_have_leaves(&self, id: VnodeId) -> bool {
+        self.vnodes.contains_key(&id) && self.sums(id).is_none_or(|sums| !sums.tree.is_empty())
+    }
+
     /// Removes the leaf of a purged record from the sums in memory. Call this before the commit
     /// that deletes it. `sets` are the replica sets to which it may have belonged.
     pub(crate) fn note_purged(&mut self, sets: &[ReplicaSetId], at: &[u8], shape: Option<&Shape>) {
@@ -167,10 +202,7 @@ impl<W> Replica<W> {
             partition,
             set: *set,
         });
-        let may_have_leaves = |id: &VnodeId| {
-            self.vnodes.contains_key(id) && self.sums(*id).is_none_or(|sums| !sums.tree.is_empty())
-        };
-        let vnodes: Vec<VnodeId> = vnodes.filter(may_have_leaves).collect();
+        let vnodes: Vec<VnodeId> = vnodes.filter(|id| self.may_have_leaves(*id)).collect();
         for id in vnodes.iter().copied() {
             // Reading a leaf is slow, because leaves are in the order of hashes. It is needed if
             // the record may have belonged to another replica set.
@@ -244,6 +276,21 @@ pub(crate) struct Rows {
 }
 
 impl CleanupJob {
+    /// What the next slice reads.
+    pub(crate) fn wanted(&self, units: usize) -> Vec<Wanted> {
+        if let Some(from) = &self.records {
+            return vec![warming::records(self.vnode.partition, from, units)];
+        }
+        let wanted = |Rows { family, from, to }: &Rows| {
+            warming::first_rows(
+                *family,
+                (from.clone(), to.clone()),
+                units.div_ceil(REMOVAL_UNITS),
+            )
+        };
+        self.rows.iter().map(wanted).collect()
+    }
+
     pub(crate) fn new(vnode: VnodeId) -> Self {
         let prefix = keys::vnode_prefix(vnode);
         let in_meta = |name: &[u8]| (Family::Meta, [name, &prefix].concat());

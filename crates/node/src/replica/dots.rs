@@ -239,6 +239,15 @@ impl VnodeDots {
         self.seen().among(&all)
     }
 
+    /// Whether the vnode has neither seen nor adopted any dot.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.clock
+            .actors()
+            .chain(self.adopted.actors())
+            .next()
+            .is_none()
+    }
+
     /// The dots that were committed here.
     pub(crate) fn clock(&self) -> &PagedDots {
         &self.clock

@@ -1,23 +1,23 @@
 //! Expired Redis values that still take disk space: finds them, measures them, and deletes their
 //! data. [`crate::gc::expired_data`] decides when that is allowed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{DotSet, Record};
 use quorate_crdt::redis;
 use quorate_protocol::{BucketId, KeyTombstones, Refusal, VnodeId};
-use quorate_storage::{Batch, DurabilityLevel, Family};
+use quorate_storage::{Batch, DurabilityLevel, Family, Wanted};
 
 use crate::keys;
 use crate::replica::expiry::{DATA_BYTES_MIN, expired};
 use crate::replica::trees::Shape;
 use crate::replica::units::cost_of;
-use crate::replica::{Replica, unreadable};
+use crate::replica::{Replica, unreadable, warming};
 
 /// The maximum number of keys in one round, and the most units of work for their records.
-const KEYS_AT_ONCE: usize = 64;
+pub(crate) const KEYS_AT_ONCE: usize = 64;
 const UNITS_AT_ONCE: usize = 256;
 
 /// The maximum number of rows that one step of the measurement passes, and how many of their
@@ -54,6 +54,13 @@ impl LatelyExpired {
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.values().sum()
     }
+}
+
+/// The storage key of the record that a row of deadlines names, if it is in one of these buckets.
+fn redis_record<'a>(row: &'a [u8], redis: &BTreeSet<BucketId>) -> Option<&'a [u8]> {
+    let at = keys::record_of_deadline(row)?;
+    let (_, bucket, _) = keys::of_record(at)?;
+    redis.contains(&bucket).then_some(at)
 }
 
 /// The size of the live values with these dots, in bytes.
@@ -125,14 +132,33 @@ impl<W> Replica<W> {
         Some(size(&smaller, &dots))
     }
 
-    /// Measures some of the Redis values that have just expired, and forgets the values that
-    /// expired more than `kept_ms` ago. If there are many, it reads a sample. Returns whether there
-    /// are more.
-    pub(crate) fn measure_expired(
-        &mut self,
+    /// What the next [`Replica::measure_expired`] reads, if it runs within `within_ms`.
+    pub(crate) fn wanted_to_measure(
+        &self,
         kept_ms: u64,
-        is_redis: impl Fn(BucketId) -> bool,
-    ) -> bool {
+        within_ms: u64,
+        redis: BTreeSet<BucketId>,
+    ) -> Wanted {
+        let now_ms = self.wall_clock.now_ms;
+        let first = now_ms.saturating_sub(kept_ms).to_be_bytes();
+        let from = self.lately_expired.from.clone().max(first.to_vec());
+        let bounds = (from, Some((now_ms + within_ms).to_be_bytes().to_vec()));
+        warming::range(
+            Family::Deadlines,
+            bounds,
+            MEASURED_ROWS_MAX,
+            move |row, _, more| {
+                let at = redis_record(row, &redis).filter(|_| more.len() < MEASURED_RECORDS_MAX);
+                more.extend(at.map(|at| (Family::Records, at.to_vec())));
+                1
+            },
+        )
+    }
+
+    /// Measures some of the Redis values that have just expired, and forgets the values that
+    /// expired more than `kept_ms` ago. If there are many, it reads only the first ones. `redis`
+    /// has the buckets of this kind. Returns whether there are more.
+    pub(crate) fn measure_expired(&mut self, kept_ms: u64, redis: &BTreeSet<BucketId>) -> bool {
         let now_ms = self.wall_clock.now_ms;
         let first_ms = now_ms.saturating_sub(kept_ms);
         let minutes = first_ms / MINUTE_MS..=now_ms / MINUTE_MS;
@@ -155,8 +181,7 @@ impl<W> Replica<W> {
                 return ControlFlow::Break(());
             }
             passed += 1;
-            let at = keys::record_of_deadline(row).and_then(keys::of_record);
-            if at.is_some_and(|(_, bucket, _)| is_redis(bucket)) {
+            if redis_record(row, redis).is_some() {
                 rows.push(Bytes::copy_from_slice(row));
             }
             ControlFlow::Continue(())
@@ -167,8 +192,7 @@ impl<W> Replica<W> {
         let has_more = next.is_some();
         lately.from = next.unwrap_or(to.to_vec());
         let (mut sampled, mut bytes, mut units) = (0, 0, 0);
-        let step = rows.len().div_ceil(MEASURED_RECORDS_MAX).max(1);
-        for row in rows.iter().step_by(step) {
+        for row in rows.iter().take(MEASURED_RECORDS_MAX) {
             let Some((deadline, at)) = row.split_first_chunk().filter(|_| units < UNITS_AT_ONCE)
             else {
                 break;

@@ -18,12 +18,12 @@ use bytes::Bytes;
 use quorate_causal::{DotSet, Record};
 use quorate_protocol::{Refusal, VnodeId};
 use quorate_ring::ReplicaSetId;
-use quorate_storage::{Batch, DurabilityLevel, Family, StorageError};
+use quorate_storage::{Batch, DurabilityLevel, Family, StorageError, Wanted};
 
 use crate::keys;
 use crate::replica::trees::Shape;
 use crate::replica::units::{SEEK_UNITS, cost_of};
-use crate::replica::{Replica, corruption};
+use crate::replica::{Replica, corruption, warming};
 
 /// The minimum time between two slices of the sweep, in microseconds. With 64 records in a slice,
 /// the sweep handles about ten thousand records a second. It then takes about a tenth of the
@@ -104,6 +104,16 @@ impl Sweep {
 }
 
 impl<W> Replica<W> {
+    /// What the next [`Replica::sweep`] reads, if it runs within `within_ms`.
+    pub(crate) fn wanted_to_sweep(&self, units: usize, within_ms: u64) -> Wanted {
+        let to = self.wall_clock.expired_up_to_ms.saturating_add(within_ms);
+        let bounds = (self.sweep.from.clone(), Some(to.to_be_bytes().to_vec()));
+        warming::range(Family::Deadlines, bounds, units, |row, _, more| {
+            more.extend(keys::record_of_deadline(row).map(|at| (Family::Records, at.to_vec())));
+            SEEK_UNITS
+        })
+    }
+
     /// Passes expired values on to the garbage collection, for about `units` units of work and at
     /// least one row of the index. Returns whether there may be more.
     pub(crate) fn sweep(&mut self, units: usize) -> bool {

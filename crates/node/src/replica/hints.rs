@@ -16,13 +16,14 @@ use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_protocol::{BucketId, Merge, Read, Refusal, ReplicaReply, VnodeId};
 use quorate_ring::{NodeId, Partition, ReplicaSetId};
-use quorate_storage::{Batch, DurabilityLevel, Family, StorageError};
+use quorate_storage::{Batch, DurabilityLevel, Family, StorageError, Wanted};
 
 use crate::keys;
 use crate::replica::corruption;
 use crate::replica::dot_generator::Role;
 use crate::replica::dots::VnodeDots;
 use crate::replica::vnode::LoadedDots;
+use crate::replica::warming;
 use crate::small_map::SmallMap;
 
 /// The number and size of the hints for one target.
@@ -69,6 +70,22 @@ impl HintKey {
             key: Bytes::copy_from_slice(key),
         })
     }
+}
+
+/// What [`Replica::hints_for`] reads.
+pub(crate) fn wanted_hints(
+    target: NodeId,
+    from: Option<&[u8]>,
+    count: usize,
+    bytes: usize,
+) -> Wanted {
+    let prefix = keys::hints_of(target);
+    let bounds = (from.unwrap_or(&prefix).to_vec(), keys::end_of(&prefix));
+    let mut size = 0;
+    warming::range(Family::Hints, bounds, count, move |row, record, _| {
+        size += row.len() + record.len();
+        if size < bytes { 1 } else { count }
+    })
 }
 
 impl<W> Replica<W> {

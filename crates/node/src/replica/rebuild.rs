@@ -15,13 +15,13 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use quorate_causal::{Dot, PagedDots, Record};
 use quorate_protocol::VnodeId;
-use quorate_storage::{Batch, DurabilityLevel, Family, Storage, StorageError};
+use quorate_storage::{Batch, DurabilityLevel, Family, Storage, StorageError, Wanted};
 
 use crate::keys;
 use crate::replica::dots::VnodeDots;
 use crate::replica::units::cost;
 use crate::replica::vnode::LoadedDots;
-use crate::replica::{Replica, corruption};
+use crate::replica::{Replica, corruption, warming};
 
 /// How far the rebuild of one vnode's clock has come.
 #[derive(Debug)]
@@ -40,6 +40,11 @@ impl RebuildJob {
             from: keys::records_in(vnode.partition),
             found: PagedDots::default(),
         }
+    }
+
+    /// What the next [`RebuildJob::read`] reads.
+    pub(crate) fn wanted(&self, units: usize) -> Wanted {
+        warming::records(self.vnode.partition, &self.from, units)
     }
 
     /// Continues for about `units` units. Returns whether there are more records.

@@ -29,13 +29,13 @@ use bytes::Bytes;
 use quorate_causal::{DotSet, DotView as _, PagedDots, Record};
 use quorate_protocol::{BucketId, KeyTombstones, Refusal, VnodeId};
 use quorate_ring::NodeId;
-use quorate_storage::{Batch, DurabilityLevel, Family, Storage, StorageError};
+use quorate_storage::{Batch, DurabilityLevel, Family, Storage, StorageError, Wanted};
 
 use crate::keys;
 use crate::keys::KeyAt;
 use crate::replica::corruption::parse_key_at;
 use crate::replica::vnode::Vnode;
-use crate::replica::{Replica, unreadable};
+use crate::replica::{Replica, unreadable, warming};
 
 /// The maximum number of keys that are trimmed at a time.
 const TRIM_AT_ONCE: usize = 128;
@@ -150,7 +150,7 @@ pub(crate) fn load(
 
 impl<W> Replica<W> {
     /// `None` if the vnode has no residual tombstones, as usual.
-    fn residual(&self, vnode: VnodeId) -> Option<&ResidualTombstones> {
+    pub(crate) fn residual(&self, vnode: VnodeId) -> Option<&ResidualTombstones> {
         let residual = &self.vnodes.get(&vnode)?.residual;
         (residual.keys > 0).then_some(residual)
     }
@@ -249,6 +249,13 @@ impl<W> Replica<W> {
         self.adopt(id, &comparison.seen)
     }
 
+    /// What the next [`Replica::trim_residual_tombstones`] reads.
+    pub(crate) fn wanted_to_trim(&self) -> Wanted {
+        let all = keys::RESIDUAL_TOMBSTONES;
+        let from = self.trimmed.clone().unwrap_or_else(|| all.to_vec());
+        warming::first_rows(Family::Meta, (from, keys::end_of(all)), TRIM_AT_ONCE)
+    }
+
     /// Deletes the residual tombstones whose counters this replica has seen since, and those of
     /// keys for which `is_over` is true. Checks a limited number of keys, and continues after them
     /// in the next call. Returns whether it has deleted some, and more keys follow.
@@ -282,6 +289,29 @@ impl<W> Replica<W> {
         }
         self.commit_numbered(batch, DurabilityLevel::Written);
         self.trimmed.is_some()
+    }
+
+    /// What [`Replica::all_tombstones_of`] reads.
+    pub(crate) fn wanted_tombstones(
+        &self,
+        vnode: VnodeId,
+        from: Option<&[u8]>,
+        count: usize,
+    ) -> Vec<Wanted> {
+        let prefix = [keys::RESIDUAL_TOMBSTONES, &keys::vnode_prefix(vnode)].concat();
+        let residual = |from: &[u8]| {
+            warming::first_rows(Family::Meta, (from.to_vec(), keys::end_of(&prefix)), count)
+        };
+        match from {
+            Some(from) if from.starts_with(&prefix) => vec![residual(from)],
+            from => {
+                let residual = self.residual(vnode).map(|_| residual(&prefix));
+                residual
+                    .into_iter()
+                    .chain([warming::tombstones(vnode, from, count)])
+                    .collect()
+            }
+        }
     }
 
     /// The tombstones of at most `count` keys of a vnode, for a replica that adopts this one's

@@ -1,6 +1,7 @@
 //! Reads the root hashes of several Merkle trees.
 
 use quorate_protocol::{MaintenanceReply, ReplicaReply, VnodeId};
+use quorate_storage::Wanted;
 
 use crate::replica::Replica;
 use crate::time::Time;
@@ -27,6 +28,18 @@ impl RootsJob {
 
     pub(crate) fn vnodes(&self) -> impl Iterator<Item = VnodeId> {
         self.vnodes.iter().copied().flatten()
+    }
+
+    /// What the next slice reads, if anything.
+    pub(crate) fn wanted<W>(
+        &self,
+        now: Time,
+        replica: &Replica<W>,
+        units: usize,
+    ) -> Option<Wanted> {
+        let mut rest = self.vnodes[self.roots.len()..].iter().flatten();
+        let wanted = rest.find_map(|vnode| replica.wanted_for_root(*vnode, units));
+        wanted.filter(|_| now < self.load_until)
     }
 
     /// Loads at most `units` units of one tree. Returns `None` if the job is not finished.

@@ -26,7 +26,7 @@ use quorate_protocol::{
     ScanEntry, Scanned, VnodeId,
 };
 use quorate_ring::{Partition, ReplicaSetId};
-use quorate_storage::{Family, RowRange, Storage, StorageError};
+use quorate_storage::{Family, RowRange, Storage, StorageError, Wanted, WantedRange};
 
 use crate::cluster::buckets::values_of;
 use crate::keys;
@@ -55,6 +55,9 @@ pub(crate) const NO_VALUE: u64 = 0;
 
 /// The blocks that scans for up to this number of keys read stay in the cache of the database.
 const HOT_KEYS_MAX: usize = 1_000;
+
+/// How many partitions are warmed for the first slice.
+const WARMED_FIRST: usize = 8;
 
 /// The keys that a listing covers, and their order.
 #[derive(Clone, Debug)]
@@ -183,6 +186,12 @@ pub(crate) struct ScanJob {
     bytes: usize,
     /// `found` is complete up to this key. `None` if no partition was cut off so far.
     horizon: Option<Bytes>,
+    /// How many further partitions the next slice may begin, because they were warmed. `None` if
+    /// nothing was warmed for it.
+    warmed: Option<usize>,
+    /// How many partitions to warm for the next slice. It is twice as many as the last slice has
+    /// begun, because a slice ends after few partitions if their records are large.
+    to_warm: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -282,6 +291,8 @@ impl ScanJob {
             found: Vec::new(),
             bytes: 0,
             horizon: None,
+            warmed: None,
+            to_warm: WARMED_FIRST,
         })
     }
 
@@ -299,20 +310,77 @@ impl ScanJob {
     ) -> Option<ReplicaReply> {
         self.end_if_changed(replica);
         let mut units = units.max(SEEK_UNITS + 1);
+        let (warmed, rest_before) = (self.warmed.take(), self.rest.len());
         while units > SEEK_UNITS {
+            let begun = rest_before - self.rest.len();
+            if self.reading.is_none() && !self.rest.is_empty() && warmed == Some(begun) {
+                break;
+            }
             let Some(mut cursor) = self.next_cursor() else {
                 return Some(ReplicaReply::Scanned(self.finish()));
             };
             units -= SEEK_UNITS;
             match self.read(replica, &mut cursor, &mut units) {
-                Ok(true) => self.reading = Some(cursor),
+                Ok(true) => {
+                    self.reading = Some(cursor);
+                    // The scan may go on beyond an empty range, and so beyond the warm rows.
+                    if warmed.is_some() {
+                        break;
+                    }
+                }
                 Ok(false) => {}
                 // Refuse instead of skipping the key, because an unreadable key is not an absent
                 // key.
                 Err(refusal) => return Some(refused(refusal)),
             }
         }
+        self.to_warm = 2 * (rest_before - self.rest.len()).max(1);
         None
+    }
+
+    /// What the next slice reads. That slice begins no other partitions.
+    pub(crate) fn wanted<W>(&mut self, replica: &Replica<W>, units: usize) -> Vec<Wanted> {
+        let count = self.to_warm.min(units.div_ceil(SEEK_UNITS));
+        self.warmed = Some(count);
+        let next = self.rest.iter().rev().take(count);
+        let next: Vec<Cursor> = next.map(|partition| self.cursor_of(*partition)).collect();
+        let (kind, now_ms, mut wanted) = (self.kind, replica.wall_clock.now_ms, Vec::new());
+        for cursor in self.reading.iter().chain(&next) {
+            let prefix = keys::records_of(cursor.partition, self.bucket);
+            let range = self.range_of(cursor);
+            let (from, to) = replica
+                .empty_ranges
+                .skip(range.rows(&prefix), range.reverse);
+            let (mut left, mut units) = (cursor.left, units.max(1));
+            let guide = move |_: &[u8], record: &[u8], _: &mut _| {
+                let is_listed = Record::has_values(record)
+                    && kind
+                        .digest(record, now_ms)
+                        .is_ok_and(|digest| digest.is_some());
+                left.keys -= usize::from(is_listed);
+                left.records -= 1;
+                units = units.saturating_sub(cost(record));
+                match left.keys.min(left.records).min(units) {
+                    0 => ControlFlow::Break(()),
+                    _ => ControlFlow::Continue(()),
+                }
+            };
+            wanted.push(Wanted::Range(WantedRange {
+                family: Family::Records,
+                from,
+                to,
+                reverse: range.reverse,
+                guide: Box::new(guide),
+            }));
+            let listed = self
+                .listed
+                .iter()
+                .filter(|key| self.is_single && range.contains(key));
+            wanted.extend(
+                listed.map(|key| Wanted::Row((Family::Records, [&prefix, &key[..]].concat()))),
+            );
+        }
+        wanted
     }
 
     /// Ends the scan of a partition if its vnode has changed since the last slice. Otherwise the
@@ -336,14 +404,26 @@ impl ScanJob {
     }
 
     fn next_cursor(&mut self) -> Option<Cursor> {
-        self.reading.take().or_else(|| {
-            Some(Cursor {
-                partition: self.rest.pop()?,
-                range: self.range.clone(),
-                left: self.share,
-                paused: None,
-            })
-        })
+        let reading = self.reading.take();
+        reading.or_else(|| self.rest.pop().map(|partition| self.cursor_of(partition)))
+    }
+
+    /// The beginning of a partition.
+    fn cursor_of(&self, partition: Partition) -> Cursor {
+        Cursor {
+            partition,
+            range: self.range.clone(),
+            left: self.share,
+            paused: None,
+        }
+    }
+
+    /// The keys from a cursor to the horizon.
+    fn range_of(&self, cursor: &Cursor) -> KeyRange {
+        match &self.horizon {
+            Some(horizon) => cursor.range.clone().up_to(horizon),
+            None => cursor.range.clone(),
+        }
     }
 
     /// Continues in one partition. Returns whether there may be more to read in it.
@@ -361,10 +441,7 @@ impl ScanJob {
             ..
         } = replica;
         let prefix = keys::records_of(cursor.partition, self.bucket);
-        let mut range = cursor.range.clone();
-        if let Some(horizon) = &self.horizon {
-            range = range.up_to(horizon);
-        }
+        let range = self.range_of(cursor);
         let rows = empty_ranges.skip(range.rows(&prefix), range.reverse);
         let is_hot = self.is_single && self.limit <= HOT_KEYS_MAX;
         let mut run = EmptyRun::default();

@@ -15,12 +15,12 @@ use std::sync::LazyLock;
 use quorate_causal::Digest;
 use quorate_merkle::{Sum, Tree, leaf, position};
 use quorate_protocol::{BucketId, CLUSTER_BUCKET, VnodeId};
-use quorate_storage::{Batch, DurabilityLevel, Family, StorageError};
+use quorate_storage::{Batch, DurabilityLevel, Family, StorageError, Wanted};
 use rand::Rng as _;
 
 use crate::keys;
 use crate::levels::LARGE_NODES;
-use crate::replica::Replica;
+use crate::replica::{Replica, warming};
 
 /// A part of a tree gets detailed sums if its leaves fill this many slices. By default these are
 /// 2,048 keys, so the sums take at most 16 bits for each key.
@@ -178,6 +178,25 @@ impl<W> Replica<W> {
             self.load_sums(id, units)?;
         }
         Ok(self.sums(id).map(|sums| sums.tree.root()))
+    }
+
+    /// What the next [`Replica::load_sums`] reads.
+    pub(crate) fn wanted_for_sums(&self, id: VnodeId, units: usize) -> Wanted {
+        let prefix = keys::vnode_prefix(id);
+        let loading = self
+            .vnodes
+            .get(&id)
+            .and_then(|vnode| vnode.sums.loading.as_ref());
+        let end = keys::end_of(&prefix);
+        let from = loading.and_then(|loading| loading.next.clone());
+        warming::first_rows(Family::Trees, (from.unwrap_or(prefix), end), units)
+    }
+
+    /// What the next [`Replica::load_root`] reads, if anything.
+    pub(crate) fn wanted_for_root(&self, id: VnodeId, units: usize) -> Option<Wanted> {
+        self.sums(id)
+            .is_none()
+            .then(|| self.wanted_for_sums(id, units))
     }
 
     /// Adds the next `units` leaves to the new sums of a vnode. Returns whether there are more.

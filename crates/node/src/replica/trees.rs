@@ -15,13 +15,13 @@ use quorate_protocol::{
     BucketId, KeyDigest, MaintenanceReply, Part, PartsRequest, RANGE_KEYS_MAX, RANGES_MAX, Refusal,
     ReplicaReply, RootRequest, VnodeId,
 };
-use quorate_storage::{Batch, Family, StorageError};
+use quorate_storage::{Batch, Family, StorageError, Wanted};
 
 use crate::keys;
 use crate::replica::expiry::deadlines;
 use crate::replica::sums::{LeafChange, Sums};
 use crate::replica::units::{SEEK_UNITS, refused};
-use crate::replica::{Replica, unreadable};
+use crate::replica::{Replica, unreadable, warming};
 
 /// The properties of a record that determine its entries in the other families.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -320,6 +320,19 @@ impl PartsJob {
                 "the request names an invalid range, or too many ranges".to_owned(),
             )),
         }
+    }
+
+    /// What the next slice reads.
+    pub(crate) fn wanted<W>(&self, replica: &Replica<W>, units: usize) -> Vec<Wanted> {
+        let mut from = self.from.clone();
+        let ranges = self.rest.iter().rev().take(units.div_ceil(SEEK_UNITS));
+        let wanted = ranges.filter_map(|range| {
+            let (first, to) = keys::leaves_in(self.vnode, *range);
+            let bounds = (from.take().unwrap_or(first), to);
+            let is_read = replica.sums_in_memory(self.vnode, *range).is_none();
+            is_read.then(|| warming::first_rows(Family::Trees, bounds, units))
+        });
+        wanted.collect()
     }
 
     /// Continues for about `units` entries. Returns the reply when the job is done.

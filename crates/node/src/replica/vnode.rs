@@ -64,6 +64,11 @@ impl Vnode {
         }
     }
 
+    /// Whether the vnode may have got rows since the start. Each row comes with a dot.
+    pub(crate) fn may_have_rows(&self) -> bool {
+        self.dots().is_some_and(|dots| !dots.is_empty())
+    }
+
     /// Whether the vnode has all the data that it should have, and its clock can be read.
     pub(crate) fn is_complete(&self) -> bool {
         !self.is_incomplete && !matches!(self.dots, LoadedDots::Unreadable { .. })

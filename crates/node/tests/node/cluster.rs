@@ -70,6 +70,10 @@ pub(crate) struct Cluster {
     pub(crate) read_bytes_max: u64,
     /// The same for the bytes that it has committed.
     pub(crate) committed_bytes_max: u64,
+    /// The same for its reads of cold rows, if its disk is slow.
+    pub(crate) cold_reads_max: u64,
+    /// The nodes whose disks warm no rows while the cluster settles.
+    pub(crate) hanging: BTreeSet<usize>,
     /// The levels that each node knows, from its next start on.
     pub(crate) levels: Vec<Levels>,
     /// Nodes that are disconnected from all others. Messages from and to them are lost.
@@ -180,6 +184,8 @@ impl Cluster {
             failed: vec![false; regions.len()],
             read_bytes_max: 0,
             committed_bytes_max: 0,
+            cold_reads_max: 0,
+            hanging: BTreeSet::new(),
             levels: vec![levels; regions.len()],
             disconnected: BTreeSet::new(),
             names: Names::new(),
@@ -257,7 +263,10 @@ impl Cluster {
         let now = self.now;
         let before = self.disks[at].read_bytes();
         let committed_before = self.disks[at].committed_bytes();
+        let cold_before = self.disks[at].cold_reads();
         self.nodes[at].handle(now, input, &mut out);
+        let cold_reads = self.disks[at].cold_reads() - cold_before;
+        self.cold_reads_max = self.cold_reads_max.max(cold_reads);
         let read_bytes = self.disks[at].read_bytes() - before;
         self.read_bytes_max = self.read_bytes_max.max(read_bytes);
         let committed_bytes = self.disks[at].committed_bytes() - committed_before;
@@ -409,7 +418,7 @@ impl Cluster {
                 self.deliver_nth(0);
                 continue;
             }
-            if !self.sync_one() {
+            if !self.sync_one() && !self.warm_all() {
                 return;
             }
         }

@@ -64,3 +64,4 @@ mod ttl;
 mod ttl_hints;
 mod typed;
 mod typed_deadlines;
+mod warming;

@@ -107,7 +107,7 @@ impl Cluster {
                 pending.durable_up_to.synced < pending.last
             });
             let behind: Vec<usize> = disks.collect();
-            if behind.is_empty() {
+            if behind.is_empty() && !self.warm_all() {
                 return;
             }
             for at in behind {

@@ -20,6 +20,8 @@ const FAULT_LOG_DELAY: Duration = Duration::from_secs(5);
 pub(super) struct HealthLog {
     /// Whether the disk was nearly full at the last check.
     disk_full: bool,
+    /// Whether its reads hung at the last check.
+    reads_hang: bool,
     /// The number of faults at the last check.
     faults: usize,
 }
@@ -43,6 +45,22 @@ impl HealthLog {
             );
         } else {
             tracing::info!(node, free, reserved, "the disk has enough free space again");
+        }
+    }
+
+    /// Logs once when reads begin to hang, and once when they work again.
+    fn log_hanging_reads(&mut self, node: &str, reads_hang: bool) {
+        match (
+            std::mem::replace(&mut self.reads_hang, reads_hang),
+            reads_hang,
+        ) {
+            (false, true) => tracing::warn!(
+                node,
+                "reads of the disk take seconds: this node leaves requests to the other replicas \
+                 until the disk answers again"
+            ),
+            (true, false) => tracing::info!(node, "the disk answers reads again"),
+            _ => {}
         }
     }
 
@@ -118,6 +136,8 @@ impl Driver {
             free_bytes: sample.free_bytes,
             reserve_bytes: sample.reserve_bytes,
             backlog_bytes: self.node.disk_backlog_bytes(),
+            is_disk_slow: self.node.storage().is_slow(),
+            parked: self.node.parked(),
             uptime,
             ready: self.node.ready().is_ok(),
             peers: self.peers.keys().filter(|n| self.is_member(**n)).count(),
@@ -147,6 +167,7 @@ impl Driver {
             disk_bytes: stats.disk_bytes,
             disk_free_bytes: sample.free_bytes,
             disk_reserve_bytes: sample.reserve_bytes,
+            reads_hang: stats.reads_hang,
             clock_ms: sample.clock_ms,
             certificate,
             links,
@@ -159,8 +180,12 @@ impl Driver {
             failed_neighbours,
         })));
         self.metrics.regions(&self.node.region_links());
+        if stats.reads_hang {
+            self.update_readiness();
+        }
         let (node, faults) = (&self.config.name, self.node.faults());
         self.health.log_full_disk(node, sample);
+        self.health.log_hanging_reads(node, stats.reads_hang);
         self.health.log_faults(node, uptime, &faults);
         let marker = &mut self.config.marker;
         if marker.has_unrecorded_loss()

@@ -65,6 +65,9 @@ event_metrics! {
         "Values refused because this node's disk is nearly full";
     DiskBehind => "disk_backlog_refusals",
         "Writes refused because too many bytes wait for this node's disk";
+    ParkedRefused => "disk_read_refusals",
+        "Requests that ended because they waited too long for reads of this node's disk, or because \
+         too many others did";
     ChangeAgain => "bucket_changes_again",
         "Bucket changes that conflicted with another change, and were proposed again on top of it";
     BucketLearnt => "buckets_learnt",

@@ -113,6 +113,7 @@ pub(crate) fn request() -> BoxedStrategy<MaintenanceRequest> {
                     clock_ms,
                     secret,
                     full: (secret % 2 == 0).then_some((base, number)),
+                    reads_hang: (secret % 3 == 0).then_some(true),
                 }
             )
         ),
@@ -201,6 +202,7 @@ pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 13] {
                 clock_ms: 1_700_000_000_000,
                 secret: 0x0123_4567,
                 full: None,
+                reads_hang: None,
             }),
         ),
         (

@@ -1,0 +1,204 @@
+//! Lets work wait until its rows are in memory, so that the node does not wait for the disk.
+//! Decision 42 gives the reasons.
+//!
+//! - Requests to the replica are parked here, and writes of clients in `coordinator::waiting`.
+//!   `context::parked` keeps both, and their order.
+//! - Background work and listings run in steps. Before each step, they ask their
+//!   [`Warming`](crate::replica::warming::Warming).
+
+use std::time::Duration;
+
+use quorate_protocol::{
+    Header, MAINTENANCE_KEYS_MAX, MaintenanceRequest, Refusal, ReplicaReply, ReplicaRequest,
+    RequestId,
+};
+use quorate_storage::Wanted;
+
+use crate::api::Event;
+use crate::context::Waiter;
+use crate::context::jobs::Job;
+use crate::context::parked::{Resumed, Wait, Work};
+use crate::context::replicas::about;
+use crate::coordinator::accept;
+use crate::node::Node;
+use crate::replica::warming::{self, hint_rows};
+use crate::time::Time;
+
+/// Whether a request has already been parked. It is parked only once.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Arrival {
+    New,
+    Resumed,
+}
+
+impl Node {
+    /// Carries out a request to this node as a replica that has passed all checks, or parks it.
+    pub(crate) fn serve_or_park(
+        &mut self,
+        waiter: Waiter,
+        (header, request): (Header, ReplicaRequest),
+        arrival: Arrival,
+    ) {
+        let wait = (arrival == Arrival::New).then(|| self.what_to_wait_for(&request));
+        let Some(wait) = wait.flatten() else {
+            return self.on_replica_request(waiter, request);
+        };
+        if self.cx.check_room_to_park().is_err() {
+            return self.refuse_parked(waiter, &request);
+        }
+        let deadline = self.deadline_to_park(waiter, &header, &request);
+        let (_, bytes) = about(&request);
+        let work = Work::Replica(waiter, Box::new((header, request)));
+        self.cx.park(work, wait, bytes, deadline);
+    }
+
+    /// Until when a request to this node as a replica may be parked.
+    fn deadline_to_park(&self, waiter: Waiter, header: &Header, request: &ReplicaRequest) -> Time {
+        let (now, limits) = (self.cx.now, &self.cx.config.limits);
+        let of_request = match waiter {
+            Waiter::Own(id) => self.coordinator.deadline_of(id),
+            Waiter::Peer(..) => accept::timeout(header, limits)
+                .ok()
+                .map(|timeout| now.after(timeout)),
+        };
+        let usual = now.after(limits.timeout);
+        match request {
+            // The replica needs the write even if its client no longer waits.
+            ReplicaRequest::Merge(_) => of_request.unwrap_or(usual).max(usual),
+            _ => of_request.unwrap_or(usual),
+        }
+    }
+
+    /// What a request to this node as a replica has to wait for. `None` if it may go on now.
+    fn what_to_wait_for(&self, request: &ReplicaRequest) -> Option<Wait> {
+        let replica = &self.cx.replica;
+        match request {
+            ReplicaRequest::Read(read) => self.cx.wait_for_rows(1, || {
+                let keys = [(read.bucket, &read.key[..])];
+                match read.hinted {
+                    true => hint_rows(&replica.hint_targets(), read.vnode, keys),
+                    false => replica.rows_of(read.vnode, keys),
+                }
+            }),
+            ReplicaRequest::Merge(merge) => self.cx.wait_for_rows(merge.changes.len(), || {
+                let keys = merge
+                    .changes
+                    .iter()
+                    .map(|change| (change.bucket, &change.key[..]));
+                match merge.hint_for {
+                    Some(target) => hint_rows(&[target], merge.vnode, keys),
+                    None => replica.rows_of(merge.vnode, keys),
+                }
+            }),
+            ReplicaRequest::Maintenance(asked) => {
+                self.cx.wait_in_background(|| self.wanted_by_request(asked))
+            }
+            _ => None,
+        }
+    }
+
+    /// What a request of maintenance reads. Nothing if it becomes a job.
+    fn wanted_by_request(&self, asked: &MaintenanceRequest) -> Vec<Wanted> {
+        let replica = &self.cx.replica;
+        match asked {
+            MaintenanceRequest::ConfirmTombstones(asked)
+            | MaintenanceRequest::PurgeTombstones(asked) => {
+                let keys = asked
+                    .keys
+                    .iter()
+                    .map(|entry| (entry.bucket, &entry.key[..]));
+                warming::wanted(replica.rows_of(asked.vnode, keys))
+            }
+            MaintenanceRequest::DotStatuses(asked) => {
+                warming::wanted(replica.rows_of(asked.vnode, [(asked.bucket, &asked.key[..])]))
+            }
+            MaintenanceRequest::Tombstones(asked) => {
+                replica.wanted_tombstones(asked.vnode, asked.from.as_deref(), MAINTENANCE_KEYS_MAX)
+            }
+            MaintenanceRequest::CommitReport(_)
+            | MaintenanceRequest::Repair(_)
+            | MaintenanceRequest::Root(_)
+            | MaintenanceRequest::Roots(_)
+            | MaintenanceRequest::Stream(_)
+            | MaintenanceRequest::Parts(_)
+            | MaintenanceRequest::Reconcile(_) => Vec::new(),
+        }
+    }
+
+    /// What the next slice of a job reads.
+    pub(crate) fn wanted_by_job(&self, job: &mut Job) -> Vec<Wanted> {
+        let (cx, replica) = (&self.cx, &self.cx.replica);
+        let units = cx.config.limits.slice_units;
+        match job {
+            Job::Scan(scan) => scan.wanted(replica, units),
+            Job::PurgeBucket(purge) => vec![purge.wanted(replica, &self.replica_sets(), units)],
+            Job::Root(asked) => Vec::from_iter(replica.wanted_for_root(asked.vnode, units)),
+            Job::Roots(roots) => Vec::from_iter(roots.wanted(cx.now, replica, units)),
+            Job::Parts(parts) => parts.wanted(replica, units),
+            Job::Reconcile(reconcile) => reconcile.wanted(cx, units),
+            Job::Stream(asked) => vec![warming::page(asked.vnode.partition, &asked.from, units)],
+            Job::Merge(vnode) => self.anti_entropy.wanted_to_merge(cx, *vnode, units),
+            Job::Scrub => Vec::from_iter(self.scrub.wanted(cx)),
+            Job::LoadSums(vnodes) => {
+                let next = vnodes
+                    .iter()
+                    .rfind(|vnode| replica.needs_to_load_sums(**vnode, units));
+                Vec::from_iter(next.map(|vnode| replica.wanted_for_sums(*vnode, units)))
+            }
+            Job::TrimResidual => vec![replica.wanted_to_trim()],
+            Job::CountTombstones(count) => Vec::from_iter(count.wanted()),
+            Job::Rebuild(rebuild) => vec![rebuild.wanted(units)],
+            Job::Cleanup(cleanup) => cleanup.wanted(units),
+        }
+    }
+
+    /// Resumes the parked requests whose rows are warm, and refuses those whose time is over.
+    pub(crate) fn continue_parked(&mut self) {
+        let mut after = 0;
+        while let Some(Resumed { work, waited }) = self.cx.parked.take_next(self.cx.now, &mut after)
+        {
+            match (work, waited) {
+                (Work::Write(id), Some(waited)) => {
+                    self.coordinator.note_disk_wait(&self.cx, id, waited);
+                    self.coordinator.resume(&mut self.cx, id);
+                }
+                // The coordinator's timer answers it.
+                (Work::Write(_), None) => self.cx.emit(Event::ParkedRefused),
+                (Work::Replica(waiter, asked), None) => self.refuse_parked(waiter, &asked.1),
+                (Work::Replica(Waiter::Peer(from, id), asked), Some(_)) => {
+                    self.on_peer_request((from, id), *asked, Arrival::Resumed);
+                }
+                (Work::Replica(Waiter::Own(id), asked), Some(waited)) => {
+                    self.resume_own_request(id, *asked, waited);
+                }
+            }
+            // A write reaches the replica as a message, which must come before the next request.
+            self.on_local();
+        }
+    }
+
+    /// Resumes a request of this node to itself. Only a read may continue under a new layout,
+    /// because the coordinator starts it again if it needs other replicas.
+    fn resume_own_request(
+        &mut self,
+        id: RequestId,
+        (header, request): (Header, ReplicaRequest),
+        waited: Duration,
+    ) {
+        let is_read = matches!(request, ReplicaRequest::Read(_));
+        if !is_read && header.layout_version != self.cx.layouts.version() {
+            return self.refuse_parked(Waiter::Own(id), &request);
+        }
+        self.coordinator.note_disk_wait(&self.cx, id, waited);
+        self.on_own_request(id, request, Arrival::Resumed);
+    }
+
+    fn refuse_parked(&mut self, waiter: Waiter, request: &ReplicaRequest) {
+        if let ReplicaRequest::Merge(merge) = request {
+            self.cx.note_refused(merge);
+        }
+        self.cx.emit(Event::ParkedRefused);
+        self.cx
+            .reply(waiter, ReplicaReply::Refused(Refusal::Overloaded));
+    }
+}

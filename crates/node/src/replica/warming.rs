@@ -1,0 +1,184 @@
+//! Names the rows that a piece of work will read, so that storage can warm them first. Decision 42
+//! gives the reasons.
+//!
+//! *Invariant:* warming is only a hint. If work reads other rows than it has named, it only makes
+//! the node wait for the disk.
+
+use std::ops::ControlFlow;
+
+use quorate_merkle::position;
+use quorate_protocol::{BucketId, VnodeId};
+use quorate_ring::{NodeId, Partition};
+use quorate_storage::{Family, Priority, Row, Storage, Ticket, Wanted, WantedRange};
+
+use crate::keys;
+use crate::replica::Replica;
+use crate::replica::disk_order::PAGE_BYTES_MAX;
+use crate::replica::units::cost;
+
+/// Lets work that runs in steps wait until the rows of its next step are warm. `K` tells the steps
+/// apart, if another one may be the next by then.
+#[derive(Debug)]
+pub(crate) struct Warming<K = ()>(Option<(K, Ticket)>);
+
+impl<K> Default for Warming<K> {
+    fn default() -> Self {
+        Warming(None)
+    }
+}
+
+impl<K: PartialEq> Warming<K> {
+    /// Whether the work waits for the disk. It must not ask to be woken then.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.0.as_ref().is_some_and(|(_, ticket)| !ticket.is_done())
+    }
+
+    /// Whether a step of background work may run now. If not, this begins to warm its rows. Ask
+    /// again after [`Input::Warmed`](crate::Input::Warmed). `wanted` is called only if the disk is
+    /// slow.
+    pub(crate) fn may_run(
+        &mut self,
+        storage: &dyn Storage,
+        step: K,
+        wanted: impl FnOnce() -> Vec<Wanted>,
+    ) -> bool {
+        self.may_run_for(Priority::Background, storage, step, wanted)
+    }
+
+    /// Like [`Warming::may_run`], with this priority.
+    pub(crate) fn may_run_for(
+        &mut self,
+        priority: Priority,
+        storage: &dyn Storage,
+        step: K,
+        wanted: impl FnOnce() -> Vec<Wanted>,
+    ) -> bool {
+        if self.is_waiting() {
+            return false;
+        }
+        // A step waits only once, even if its rows have been evicted again.
+        if self.0.take().is_some_and(|(warmed, _)| warmed == step) || !storage.is_slow() {
+            return true;
+        }
+        let ticket = storage.warm(wanted(), priority);
+        self.0 = ticket.map(|ticket| (step, ticket));
+        self.0.is_none()
+    }
+}
+
+/// The lower and the upper bound of a range of rows.
+pub(crate) type Bounds = (Vec<u8>, Option<Vec<u8>>);
+
+/// The rows of a range, until their `cost` adds up to `units`. `cost` may name further rows.
+pub(crate) fn range(
+    family: Family,
+    (from, to): Bounds,
+    mut units: usize,
+    mut cost: impl FnMut(&[u8], &[u8], &mut Vec<Row>) -> usize + Send + 'static,
+) -> Wanted {
+    // Many scans look at one more row, to learn where to continue.
+    let guide = move |key: &[u8], value: &[u8], more: &mut Vec<Row>| {
+        if units == 0 {
+            return ControlFlow::Break(());
+        }
+        units = units.saturating_sub(cost(key, value, more));
+        ControlFlow::Continue(())
+    };
+    Wanted::Range(WantedRange {
+        family,
+        from,
+        to,
+        reverse: false,
+        guide: Box::new(guide),
+    })
+}
+
+/// The first `count` rows of a range.
+pub(crate) fn first_rows(family: Family, bounds: Bounds, count: usize) -> Wanted {
+    range(family, bounds, count, |_, _, _| 1)
+}
+
+/// The records of a partition from the storage key `from` on, for `units` units.
+pub(crate) fn records(partition: Partition, from: &[u8], units: usize) -> Wanted {
+    let prefix = keys::records_in(partition);
+    let bounds = (from.max(&prefix).to_vec(), keys::end_of(&prefix));
+    range(Family::Records, bounds, units, |_, record, _| cost(record))
+}
+
+/// The records that [`read_page`](crate::replica::disk_order::read_page) reads.
+pub(crate) fn page(partition: Partition, from: &[u8], units: usize) -> Wanted {
+    let prefix = keys::records_in(partition);
+    let bounds = (from.max(&prefix).to_vec(), keys::end_of(&prefix));
+    let mut bytes = 0;
+    range(Family::Records, bounds, units, move |key, record, _| {
+        bytes += key.len() + record.len();
+        if bytes < PAGE_BYTES_MAX {
+            cost(record)
+        } else {
+            units
+        }
+    })
+}
+
+/// The next `count` rows of a vnode's tombstone index, and their records.
+pub(crate) fn tombstones(vnode: VnodeId, from: Option<&[u8]>, count: usize) -> Wanted {
+    let prefix = keys::vnode_prefix(vnode);
+    let bounds = (from.unwrap_or(&prefix).to_vec(), keys::end_of(&prefix));
+    range(Family::Tombstones, bounds, count, move |row, _, more| {
+        let key = keys::of_tombstones(row);
+        more.extend(key.map(|(bucket, key)| (Family::Records, keys::record(vnode, bucket, key))));
+        1
+    })
+}
+
+/// The row of a key's leaf.
+pub(crate) fn leaf(vnode: VnodeId, bucket: BucketId, key: &[u8]) -> Row {
+    (
+        Family::Trees,
+        keys::leaf(vnode, position(&bucket.0, key), bucket, key),
+    )
+}
+
+/// Keys, each with its bucket.
+pub(crate) trait Keys<'a>: IntoIterator<Item = (BucketId, &'a [u8])> {}
+
+impl<'a, T: IntoIterator<Item = (BucketId, &'a [u8])>> Keys<'a> for T {}
+
+/// Wants these rows.
+pub(crate) fn wanted(rows: impl IntoIterator<Item = Row>) -> Vec<Wanted> {
+    rows.into_iter().map(Wanted::Row).collect()
+}
+
+impl<W> Replica<W> {
+    /// The rows that a read or a merge of these keys looks up.
+    pub(crate) fn rows_of<'a>(&self, vnode: VnodeId, keys: impl Keys<'a>) -> Vec<Row> {
+        let mut rows = Vec::new();
+        for (bucket, key) in keys {
+            rows.push((Family::Records, keys::record(vnode, bucket, key)));
+            if self.residual(vnode).is_some() {
+                rows.push((Family::Meta, keys::residual_tombstones(vnode, bucket, key)));
+            }
+        }
+        rows
+    }
+
+    /// The rows that an exchange looks up to merge these keys. It also checks their leaves.
+    pub(crate) fn rows_to_reconcile<'a>(&self, vnode: VnodeId, keys: impl Keys<'a>) -> Vec<Row> {
+        let keys: Vec<_> = keys.into_iter().collect();
+        let mut rows = self.rows_of(vnode, keys.iter().copied());
+        rows.extend(
+            keys.into_iter()
+                .map(|(bucket, key)| leaf(vnode, bucket, key)),
+        );
+        rows
+    }
+}
+
+/// The rows of the hints of these keys for these targets.
+pub(crate) fn hint_rows<'a>(targets: &[NodeId], vnode: VnodeId, keys: impl Keys<'a>) -> Vec<Row> {
+    let of_key = |(bucket, key): (BucketId, &'a [u8])| {
+        let row = move |target: &NodeId| (Family::Hints, keys::hint(*target, vnode, bucket, key));
+        targets.iter().map(row)
+    };
+    keys.into_iter().flat_map(of_key).collect()
+}
