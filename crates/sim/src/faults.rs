@@ -30,6 +30,8 @@ pub(crate) struct Faults {
     pub(crate) sync_stall: f64,
     /// Chance that a sync fails. The node then acknowledges no more writes.
     pub(crate) sync_failure: f64,
+    /// Maximum time for which a request waits for reads of the disk, in microseconds.
+    pub(crate) parked_us_max: u64,
     /// Whether replicas acknowledge writes before the sync (`durability = "os"`). In this case,
     /// crashes lose no unsynced data, except for [`Accident::LoseUnsyncedData`].
     pub(crate) os_durability: bool,
@@ -96,6 +98,7 @@ impl Faults {
             sync_us_max: 3_000,
             sync_stall: 0.0,
             sync_failure: 0.0,
+            parked_us_max: 0,
             os_durability: false,
             accidents: Vec::new(),
             accident_gap_us: u64::MAX,
@@ -116,7 +119,8 @@ impl Faults {
         } else {
             0
         };
-        straggler.max(self.delay_us_max / 1_000 + 1) + self.region_delay_us / 1_000 + pause
+        let waits = pause + self.parked_us_max.div_ceil(1_000);
+        straggler.max(self.delay_us_max / 1_000 + 1) + self.region_delay_us / 1_000 + waits
     }
 
     /// Draws the faults of a seed. One in ten has none, because some rules hold only without.
@@ -181,6 +185,7 @@ impl Faults {
             sync_us_max: [200, 5_000, 50_000][rng.random_range(0..3)],
             sync_stall: maybe(rng, 0.05),
             sync_failure: maybe(rng, 0.01),
+            parked_us_max: 0,
             os_durability,
             accidents,
             accident_gap_us: rng.random_range(100_000..4_000_000),

@@ -4,6 +4,7 @@ mod accidents;
 mod asking;
 mod changes;
 mod clocks;
+mod cold_reads;
 mod combinations;
 mod convergence;
 mod disaster;
@@ -116,6 +117,12 @@ enum Happening {
         node: usize,
         epoch: u64,
         seq: CommitSeq,
+    },
+    /// A node's disk has read the rows of a ticket.
+    Warmed {
+        node: usize,
+        epoch: u64,
+        ticket: u64,
     },
     Wake {
         node: usize,
@@ -294,6 +301,8 @@ pub(crate) struct World {
     forwarded_writes: BTreeMap<(usize, RequestId), u64>,
     /// The most bytes that a node has read from its disk for one input, with the node and the time.
     most_read: (u64, usize, u64),
+    /// The slow disks, if the seed has them.
+    cold_reads: Option<cold_reads::ColdReads>,
     /// The clients of typed values, if the seed has any.
     typed_clients: Option<typed::TypedClients>,
     /// The client of values that expire, if the seed has it.
@@ -326,9 +335,11 @@ impl World {
             ..LayoutSpec::new((0..nodes).map(spec).collect())
         };
         let layout = Layout::first(ClusterId(1), spec).expect("a valid layout");
-        let faults = Faults::draw(profile, &mut rng);
-        let late_us = faults.late_ms() * 1_000;
+        let mut faults = Faults::draw(profile, &mut rng);
         let is_calm = faults.is_none() && !profile.changes && !profile.restarts;
+        let cold_reads = cold_reads::ColdReads::draw(seed, profile, faults.is_none());
+        faults.parked_us_max = cold_reads.as_ref().map_or(0, |cold| cold.wait_us_max());
+        let late_us = faults.late_ms() * 1_000;
         let mut workload = Workload::draw(profile.operations, seed, &layout, &mut rng);
         if is_calm && workload.has_groups {
             workload.meet_batches();
@@ -422,6 +433,7 @@ impl World {
             asked: BTreeMap::new(),
             forwarded_writes: BTreeMap::new(),
             most_read: (0, 0, 0),
+            cold_reads,
             typed_clients: typed::TypedClients::draw(seed),
             expiring: expiring::Expiring::draw(seed),
             // Their kind is new in an update.
@@ -497,6 +509,7 @@ impl World {
         self.faults = Faults {
             os_durability: self.faults.os_durability,
             slow_link_delay_us: self.faults.slow_link_delay_us,
+            parked_us_max: self.faults.parked_us_max,
             ..Faults::none()
         };
         self.network.heal();
@@ -595,6 +608,7 @@ impl World {
             Happening::Deliver { to, .. } => Some(*to),
             Happening::Ask { node, .. } | Happening::Leave(node, ..) => Some(*node),
             Happening::DiskDone { node, .. }
+            | Happening::Warmed { node, .. }
             | Happening::Wake { node, .. }
             | Happening::Drained(restarts::Stop { node, .. })
             | Happening::DiskHasRoom { node, .. } => Some(*node),
@@ -636,6 +650,11 @@ impl World {
             Happening::Begin(client) => self.begin(client),
             Happening::Answered { client, id, answer } => self.on_answer(client, id, answer),
             Happening::DiskDone { node, epoch, seq } => self.disk_done(node, epoch, seq),
+            Happening::Warmed {
+                node,
+                epoch,
+                ticket,
+            } => self.warmed(node, epoch, ticket),
             Happening::Wake { node, epoch } => {
                 if self.running_epoch(node) == Some(epoch) {
                     let slot = &mut self.slots[node];

@@ -64,6 +64,9 @@ fn seeds_with_faults_hold() {
         "PageStreamed",
         "ValueRestored",
         "ValuePruned",
+        "cold rows",
+        "hanging disk",
+        "ParkedRefused",
     ];
     hold((0..120).map(|seed| (seed, Profile::SHORT)), &sometimes);
 }

@@ -26,6 +26,7 @@ impl World {
         let host_stats = HostStats {
             disk_free_bytes: Some(u64::from(!self.slots[i].full)),
             disk_reserve_bytes: 1,
+            reads_hang: self.reads_hang(i),
             clock_ms: self.clock_ms(i),
             ..HostStats::default()
         };

@@ -109,6 +109,10 @@ impl World {
             return;
         }
         let reads_fail = self.begin_failing_reads(i);
+        let (cold_before, tickets) = (
+            self.begin_cold_reads(i),
+            self.slots[i].disk.pending_tickets(),
+        );
         let slot = &mut self.slots[i];
         let Some(node) = slot.node.as_mut() else {
             return;
@@ -119,6 +123,7 @@ impl World {
         let read_bytes = slot.disk.read_bytes() - before;
         self.most_read = self.most_read.max((read_bytes, i, self.now));
         self.end_failing_reads(i, reads_fail);
+        self.end_cold_reads(i, cold_before, &tickets);
         for output in out {
             self.output(i, output);
         }
@@ -198,6 +203,7 @@ impl World {
 
     /// Checks how much nodes have read from their disks for one input.
     pub(super) fn check_work(&mut self) {
+        self.check_cold_reads();
         let (bytes, node, at) = self.most_read;
         if self.has_read_too_much() {
             self.violations.push(format!(

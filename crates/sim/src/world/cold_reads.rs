@@ -1,0 +1,139 @@
+//! Slow disks: rows are cold until they are warmed, and warming finishes late and out of order. No
+//! input may read more than a few cold rows, because a real node would wait for each of them.
+
+use super::*;
+use crate::faults::ACCIDENT_US_MAX;
+
+/// The most cold reads for one input. Some rows cannot be named beforehand.
+const COLD_READS_MAX: u64 = 8;
+
+/// A node may read a row again for at least this long without warming it, in microseconds.
+const RECENT_US: u64 = 10_000_000;
+
+/// The slow disks of a seed.
+pub(super) struct ColdReads {
+    /// They have their own random numbers, so that seeds without slow disks do not change.
+    rng: ChaCha12Rng,
+    /// The longest time that warming takes, in microseconds, unless the disk hangs.
+    read_us_max: u64,
+    /// The chance that a node's cache is emptied before an input.
+    eviction: f64,
+    /// The chance that the disk begins to hang at a read.
+    hang: f64,
+    /// The only node whose disk may hang. `None` if all may.
+    hanging_node: Option<usize>,
+    /// Until when the disk of each node hangs.
+    hangs_until: BTreeMap<usize, u64>,
+    /// When the caches were last aged.
+    aged_at: u64,
+    /// The most cold reads for one input, with the node and the time.
+    most: (u64, usize, u64),
+}
+
+impl ColdReads {
+    /// Three seeds in ten have slow disks. If there are no other faults, only one disk may hang.
+    pub(super) fn draw(seed: u64, profile: &Profile, has_no_faults: bool) -> Option<Self> {
+        let mut rng = ChaCha12Rng::seed_from_u64(seed);
+        rng.set_stream(9);
+        rng.random_bool(0.3).then(|| ColdReads {
+            read_us_max: [200, 2_000, 20_000][rng.random_range(0..3)],
+            eviction: [0.02, 0.2][rng.random_range(0..2)],
+            hang: match profile.faults {
+                true => [0.0, 0.0005][rng.random_range(0..2)],
+                false => 0.0,
+            },
+            hanging_node: has_no_faults.then(|| rng.random_range(0..profile.nodes.0)),
+            hangs_until: BTreeMap::new(),
+            aged_at: 0,
+            most: (0, 0, 0),
+            rng,
+        })
+    }
+
+    /// The longest time for which a request is parked, in microseconds.
+    pub(super) fn wait_us_max(&self) -> u64 {
+        self.read_us_max + if self.hang > 0.0 { ACCIDENT_US_MAX } else { 0 }
+    }
+}
+
+impl World {
+    /// Prepares a node's disk for an input. Returns its number of cold reads so far.
+    pub(super) fn begin_cold_reads(&mut self, i: usize) -> u64 {
+        let disk = &self.slots[i].disk;
+        if let Some(cold) = &mut self.cold_reads {
+            disk.make_slow();
+            if self.now >= cold.aged_at + RECENT_US {
+                cold.aged_at = self.now;
+                self.slots.iter().for_each(|slot| slot.disk.age());
+            }
+            if cold.rng.random_bool(cold.eviction) {
+                disk.evict();
+            }
+        }
+        disk.cold_reads()
+    }
+
+    /// Counts the cold reads of an input, and plans when its new tickets are done. `tickets` are
+    /// those that were pending before.
+    pub(super) fn end_cold_reads(&mut self, i: usize, before: u64, tickets: &[u64]) {
+        let (Some(cold), slot) = (&mut self.cold_reads, &self.slots[i]) else {
+            return;
+        };
+        cold.most = cold
+            .most
+            .max((slot.disk.cold_reads() - before, i, self.now));
+        let (epoch, mut planned) = (slot.epoch, Vec::new());
+        let may_hang = !self.healing && cold.hanging_node.is_none_or(|node| node == i);
+        let hangs_until = cold.hangs_until.entry(i).or_default();
+        for ticket in slot.disk.pending_tickets() {
+            if Some(&ticket) <= tickets.last() {
+                continue;
+            }
+            if may_hang && *hangs_until <= self.now && cold.rng.random_bool(cold.hang) {
+                *hangs_until = self.now + cold.rng.random_range(0..ACCIDENT_US_MAX);
+                *self.accidents.entry("hanging disk").or_default() += 1;
+            }
+            let read_us = cold.rng.random_range(0..cold.read_us_max);
+            planned.push((hangs_until.saturating_sub(self.now) + read_us, ticket));
+        }
+        for (delay, ticket) in planned {
+            self.plan(
+                delay,
+                Happening::Warmed {
+                    node: i,
+                    epoch,
+                    ticket,
+                },
+            );
+        }
+    }
+
+    pub(super) fn warmed(&mut self, i: usize, epoch: u64, ticket: u64) {
+        if self.running_epoch(i) == Some(epoch) {
+            self.slots[i].disk.finish_ticket(ticket);
+            self.note(b"warmed", i, ticket);
+            *self.accidents.entry("cold rows").or_default() += 1;
+            self.input(i, Input::Warmed);
+        }
+    }
+
+    /// Whether a node's driver would report that its reads hang.
+    pub(super) fn reads_hang(&self, i: usize) -> bool {
+        let until = self
+            .cold_reads
+            .as_ref()
+            .and_then(|cold| cold.hangs_until.get(&i));
+        until.is_some_and(|until| *until > self.now)
+    }
+
+    /// Checks that no input has read many rows without warming them.
+    pub(super) fn check_cold_reads(&mut self) {
+        if let Some((count, node, at)) = self.cold_reads.as_ref().map(|cold| cold.most)
+            && count > COLD_READS_MAX
+        {
+            self.violations.push(format!(
+                "node {node} read {count} cold rows for one input at {at}"
+            ));
+        }
+    }
+}
