@@ -41,10 +41,12 @@ impl RedisClient {
 
     /// Sends a command, and returns its reply.
     pub fn ask(&mut self, words: &[impl AsRef<[u8]>]) -> String {
-        self.0
-            .get_mut()
-            .write_all(&RedisClient::encoded(words))
-            .unwrap();
+        self.send(&RedisClient::encoded(words))
+    }
+
+    /// Sends an encoded command, and returns its reply.
+    pub fn send(&mut self, command: &[u8]) -> String {
+        self.0.get_mut().write_all(command).unwrap();
         self.reply()
     }
 

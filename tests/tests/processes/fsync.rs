@@ -109,7 +109,7 @@ async fn acknowledged_writes_survive_a_power_failure_of_all_machines() {
     let synced_lengths = cluster.dir().join("synced");
     for number in 1..=3 {
         let mut server = cluster.server(number);
-        disk::control_syncs(&mut server, cluster.dir());
+        disk::control(&mut server, cluster.dir());
         server.env("SYNCED_LENGTHS", &synced_lengths);
         cluster.start_node_as(number, &mut server);
     }

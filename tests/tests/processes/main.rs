@@ -34,6 +34,7 @@ mod releases;
 mod reopening;
 mod repair;
 mod restarts;
+mod slow_reads;
 mod small_disk;
 mod traffic;
 mod transfer;

@@ -47,7 +47,7 @@ fn a_node_with_a_slow_disk_refuses_writes_and_is_named() {
     for number in 1..=3 {
         let mut server = cluster.server(number);
         if number == 3 {
-            disk::control_syncs(&mut server, cluster.dir());
+            disk::control(&mut server, cluster.dir());
             server.env("SLOW_DISK", &slow);
         }
         cluster.start_node_as(number, &mut server);
