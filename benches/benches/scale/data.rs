@@ -39,8 +39,13 @@ pub(crate) struct Data {
 
 /// Maps numbers below 2³² to different ones that are far apart. Ascending keys would be on the disk
 /// in the order of their dots, which is the cheapest case for a copy.
-pub(crate) fn scatter(number: u64) -> u64 {
+fn scatter(number: u64) -> u64 {
     u64::from((number as u32).wrapping_mul(0x9e37_79b9))
+}
+
+/// One of `keys` keys for the request with this number, chosen at random.
+pub(crate) fn pick(number: u64, keys: u64) -> u64 {
+    ChaCha8Rng::seed_from_u64(number).next_u64() % keys
 }
 
 /// Connects a client, and runs `requests` with it.
@@ -128,6 +133,16 @@ impl Data {
                 self.store(bucket.clone(), puts).await;
             }
         });
+    }
+
+    /// Replaces the values of these keys with one batch. Returns how long that has taken.
+    pub(crate) fn overwrite(self, nodes: &Nodes, numbers: impl Iterator<Item = u64>) -> Duration {
+        with_bucket(nodes, async |bucket| {
+            let began = Instant::now();
+            self.store(bucket, numbers.map(|number| (number, None)).collect())
+                .await;
+            began.elapsed()
+        })
     }
 
     /// Stores these keys on all nodes, with one request for each.

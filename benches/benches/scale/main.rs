@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cargo build --release
-//! cargo bench -p quorate-benches --bench scale -- [copy] [holes] [rate] [overwrites] [sizes]
+//! cargo bench -p quorate-benches --bench scale -- [PART]...
 //! ```
 //!
 //! - `copy`: a node loses its disk, and gets one partition with `BENCH_KEYS` (4,000,000) keys of
@@ -16,6 +16,8 @@
 //!   rate for `BENCH_MINUTES` (30). Prints the latency in each minute.
 //! - `sizes`: clusters with `BENCH_KEYS` (1000000,10000000,50000000) keys of 100 bytes. Prints a
 //!   table of what each operation costs, and draws a plot. The largest size needs 40 GB of disk.
+//! - `reads`: `BENCH_KEYS` (400,000) keys of 1 KiB, a cache of 64 MiB, and a disk that takes 1 ms
+//!   for each read. Prints rates and latencies with and without this delay.
 //!
 //! Without a name it runs all of them, which takes hours. Progress goes to standard error.
 //!
@@ -26,6 +28,7 @@
 //! | `BENCH_WAIT_SECONDS` | 7,200 | a step that takes longer has no figure, or `NaN` |
 //! | `BENCH_OUT` | `target/scale` | the directory for the figures and the plot of `sizes` |
 //! | `BENCH_CGROUP` | none | a memory cgroup, in which `sizes` may create one for each node |
+//! | `BENCH_KVROCKS` | none | the `kvrocks` binary, which `reads` then measures too |
 //! | `TMPDIR` | `/tmp` | the directory for the data |
 //!
 //! The nodes get all settings that begin with `QUORATE_`. `QUORATE_DURABILITY` is `os` by default.
@@ -33,6 +36,7 @@
 
 mod data;
 mod nodes;
+mod reads;
 mod report;
 mod sizes;
 
@@ -60,12 +64,13 @@ fn main() {
     }
     wanted.retain(|argument| !argument.starts_with('-'));
     type Part = (&'static str, fn(u64), &'static str);
-    let parts: [Part; 5] = [
+    let parts: [Part; 6] = [
         ("copy", copy, "4000000"),
         ("holes", holes, "40000"),
         ("rate", rate, "1000000"),
         ("overwrites", overwrites, "1000000"),
         ("sizes", sizes::measure, "1000000,10000000,50000000"),
+        ("reads", reads::measure, "400000"),
     ];
     for name in &wanted {
         assert!(parts.iter().any(|part| part.0 == name), "no part {name}");

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -31,9 +32,13 @@ pub(crate) enum Interval {
     Short,
 }
 
+/// Adds settings to the command that starts a node. It also gets the directory of the cluster.
+type Settings = Box<dyn Fn(u16, &mut Command, &Path) + Sync>;
+
 pub(crate) struct Nodes {
     pub(crate) cluster: Cluster,
     pids: [u32; 3],
+    settings: Settings,
     // Declared last, because a cgroup can only be removed after its processes have ended.
     cgroups: Vec<Cgroup>,
 }
@@ -41,9 +46,14 @@ pub(crate) struct Nodes {
 impl Nodes {
     /// Starts a new cluster, and waits until it is ready.
     pub(crate) fn start(interval: Interval) -> Nodes {
+        Nodes::start_with(interval, Box::new(|_, _, _| {}))
+    }
+
+    pub(crate) fn start_with(interval: Interval, settings: Settings) -> Nodes {
         let mut nodes = Nodes {
             cluster: Cluster::init(3),
             pids: [0; 3],
+            settings,
             cgroups: Vec::new(),
         };
         for node in ALL {
@@ -65,6 +75,7 @@ impl Nodes {
         if interval == Interval::Short {
             server.env("QUORATE_TEST_INTERVAL", "2s");
         }
+        (self.settings)(node, &mut server, self.cluster.dir());
         self.cluster.start_node_as(node, &mut server);
         self.pids[index] = self.cluster.node(node).id();
         Instant::now()

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use quorate_client::Bucket;
 
-use crate::data::{BUCKET, Data, Groups, scatter, with_bucket};
+use crate::data::{BUCKET, Data, Groups, pick, with_bucket};
 use crate::nodes::{ALL, Interval, Nodes, PARTITIONS, SUBJECT};
 use crate::report::{Report, Unit};
 use crate::window;
@@ -41,11 +41,11 @@ pub(crate) fn measure(keys: u64) {
     }
 
     let get = move |bucket: Bucket, number| async move {
-        let found = bucket.get(data.key(scatter(number) % keys)).await;
+        let found = bucket.get(data.key(pick(number, keys))).await;
         assert!(found.expect("it is read").is_some());
     };
     let put = move |bucket: Bucket, number| async move {
-        let key = data.key_beside(keys + number, scatter(number) % keys);
+        let key = data.key_beside(keys + number, pick(number, keys));
         let put = bucket.put(key, data.value(number));
         put.await.expect("it is stored");
     };
