@@ -60,8 +60,8 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} is not ready
           description: >-
-            {{ $labels.instance }} runs, but refuses some requests: its disk has failed, it reaches
-            too few other nodes, or it is recovering lost data.
+            {{ $labels.instance }} runs, but refuses some requests: its disk has failed or hangs, it
+            reaches too few other nodes, or it is recovering lost data.
           runbook_url: docs/running.md#a-node-is-not-ready
 
       - alert: QuorateNodeCutOff
