@@ -301,6 +301,11 @@ impl Buckets {
         known.map_or(&self.implicit, |known| &known.policy).values()
     }
 
+    /// Whether any bucket has kind `redis`.
+    pub(crate) fn has_redis(&self) -> bool {
+        self.of_redis().next().is_some()
+    }
+
     /// The buckets of kind `redis`.
     pub(crate) fn of_redis(&self) -> impl Iterator<Item = BucketId> {
         let known = self.known.values();

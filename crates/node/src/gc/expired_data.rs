@@ -179,8 +179,7 @@ impl ExpiredData {
     fn next_vnode(&mut self, cx: &NodeContext, after: Option<VnodeId>) {
         let waits = |vnode: &VnodeId| cx.is_replica(*vnode) && !absent(cx, *vnode).is_empty();
         let vnodes = cx.replica.vnodes_with_tombstones.iter().copied();
-        let has_redis = cx.buckets.of_redis().next().is_some();
-        let mut rest = vnodes.filter(|vnode| Some(*vnode) > after && has_redis);
+        let mut rest = vnodes.filter(|vnode| Some(*vnode) > after && cx.buckets.has_redis());
         self.position = rest.find(waits).map(|vnode| (vnode, None));
         self.left_bytes = 0;
         if self.position.is_none() {

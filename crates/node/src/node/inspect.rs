@@ -302,7 +302,7 @@ impl Node {
     /// The disk space that expired Redis values still take. `None` if there is none.
     #[must_use]
     pub fn expired_space(&self) -> Option<ExpiredSpace> {
-        if self.cx.buckets.of_redis().next().is_none() {
+        if !self.cx.buckets.has_redis() {
             return None;
         }
         let (blocked_bytes, nodes) = self.expired_data.waiting(&self.cx);
