@@ -193,7 +193,7 @@ impl Store<'_> {
     fn compact(&self) {
         let mut client = self.connect(0);
         client.ask(&["COMPACT"]);
-        // It refuses another compaction until the first one has ended. The second has nothing to do.
+        // It refuses a second compaction until the first one has ended.
         let is_done = || client.ask(&["COMPACT"]) == "+OK";
         assert!(wait_until(Duration::from_secs(600), is_done));
         thread::sleep(window());

@@ -66,8 +66,8 @@ event_metrics! {
     DiskBehind => "disk_backlog_refusals",
         "Writes refused because too many bytes wait for this node's disk";
     ParkedRefused => "disk_read_refusals",
-        "Requests that ended because they waited too long for reads of this node's disk, or because \
-         too many others did";
+        "Requests that ended because they waited too long for reads of this node's disk, or \
+         because too many others did";
     ChangeAgain => "bucket_changes_again",
         "Bucket changes that conflicted with another change, and were proposed again on top of it";
     BucketLearnt => "buckets_learnt",

@@ -128,8 +128,8 @@ impl MemoryDisk {
         }
     }
 
-    /// Reads of an evicted row count as cold only after two of these calls. A real cache keeps a row
-    /// for seconds, so a request may read it again after a round trip.
+    /// Reads of an evicted row count as cold only after two of these calls. A real cache keeps a
+    /// row for seconds, so a request may read it again after a round trip.
     pub fn age(&self) {
         if let Some(mut cache) = self.state.borrow().cache() {
             cache.evicted[1] = std::mem::take(&mut cache.evicted[0]);

@@ -1,5 +1,5 @@
-//! The readers: threads that read rows into RocksDB's cache, so that the core's thread does not wait
-//! for the disk.
+//! The readers: threads that read rows into RocksDB's cache, so that the core's thread does not
+//! wait for the disk.
 //!
 //! A *task* has the rows of one ticket. Several readers work on it at the same time. The tasks of
 //! requests take turns after each row, so that a get does not wait for a large batch. Background

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_storage::rocks::{Durability, Rocks, RocksOptions};
-use quorate_storage::{Batch, DiskSpace, DurabilityLevel, Family, Storage, StorageError};
+use quorate_storage::{
+    Batch, DiskSpace, DurabilityLevel, Family, Priority, Storage, StorageError, Wanted,
+};
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use rocksdb::{ColumnFamilyDescriptor, DB, Options};
 use tempfile::tempdir;
@@ -261,4 +263,30 @@ fn a_compaction_moves_large_values_out_of_data_blocks() {
     let has_moved = || !files(dir.path(), "blob").is_empty();
     wait_until(has_moved, "no large value has moved");
     whole(&rocks);
+}
+
+/// A probe must not take a row for warm that is only in a file, whether or not that is a blob file.
+#[test]
+fn small_and_large_values_are_cold_until_they_are_warmed() {
+    let dir = tempdir().unwrap();
+    let mut rocks = open(dir.path());
+    let mut batch = Batch::new();
+    for (key, bytes) in [("a-small", 8 << 10), ("b-large", 100 << 10)] {
+        batch.put(Family::Records, key, vec![7; bytes]);
+    }
+    rocks.commit(batch, DurabilityLevel::Written);
+    let mut rocks = reopened(rocks, dir.path());
+    let (tell, warmed) = std::sync::mpsc::channel();
+    rocks.enable_warming(Box::new(move || _ = tell.send(())));
+    for key in ["a-small", "b-large"] {
+        let warm = || {
+            rocks.warm(
+                vec![Wanted::Row((Family::Records, key.into()))],
+                Priority::Request,
+            )
+        };
+        let ticket = warm().expect("the row is cold");
+        warmed.recv_timeout(TIMEOUT).unwrap();
+        assert!(ticket.is_done() && warm().is_none(), "{key}");
+    }
 }
