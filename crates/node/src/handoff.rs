@@ -114,6 +114,7 @@ impl Handoff {
             self.take(id);
         }
         self.targets.remove(&target);
+        self.warming = Warming::default();
     }
 }
 
