@@ -44,7 +44,6 @@ impl Cluster {
         for disk in &self.disks {
             disk.make_slow();
             disk.evict();
-            (0..2).for_each(|_| disk.age());
         }
     }
 

@@ -7,7 +7,8 @@ use crate::faults::ACCIDENT_US_MAX;
 /// The most cold reads for one input. Some rows cannot be named beforehand.
 const COLD_READS_MAX: u64 = 8;
 
-/// A node may read a row again for at least this long without warming it, in microseconds.
+/// When a node continues its work, it may read a row again without warming it, if it has read the
+/// row within this time. In microseconds.
 const RECENT_US: u64 = 10_000_000;
 
 /// The slow disks of a seed.
@@ -58,10 +59,24 @@ impl ColdReads {
 
 impl World {
     /// Prepares a node's disk for an input. Returns its number of cold reads so far.
-    pub(super) fn begin_cold_reads(&mut self, i: usize) -> u64 {
+    pub(super) fn begin_cold_reads(&mut self, i: usize, input: &Input) -> u64 {
         let disk = &self.slots[i].disk;
         if let Some(cold) = &mut self.cold_reads {
             disk.make_slow();
+            // New work must warm all its rows. It begins with a request, or with a timer.
+            let is_new_work = matches!(
+                input,
+                Input::Request(..)
+                    | Input::Message(_, Message::Request(..) | Message::Replica(..))
+                    | Input::HostStats(_)
+                    | Input::Wake
+            );
+            // With any input, a timer may continue a request that is under way.
+            let has_requests = self.slots[i]
+                .node
+                .as_ref()
+                .is_some_and(|node| node.in_flight() > 0);
+            disk.allow_rereads(!is_new_work || has_requests);
             if self.now >= cold.aged_at + RECENT_US {
                 cold.aged_at = self.now;
                 self.slots.iter().for_each(|slot| slot.disk.age());

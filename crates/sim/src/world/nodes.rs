@@ -110,7 +110,7 @@ impl World {
         }
         let reads_fail = self.begin_failing_reads(i);
         let (cold_before, tickets) = (
-            self.begin_cold_reads(i),
+            self.begin_cold_reads(i, &input),
             self.slots[i].disk.pending_tickets(),
         );
         let slot = &mut self.slots[i];

@@ -20,11 +20,13 @@ pub(super) struct Cache {
     /// would have cold reads too.
     announced: BTreeSet<Row>,
     /// The rows that were evicted since the last [`MemoryDisk::age`], and those before. They must
-    /// be warmed again, but a read of them does not count as cold yet.
+    /// be warmed again.
     evicted: [BTreeSet<Row>; 2],
     /// The tickets that are not done, by their numbers.
     pending: BTreeMap<u64, (TicketHandle, Vec<Wanted>)>,
     last_ticket: u64,
+    /// Whether reads of these rows do not count as cold.
+    allows_rereads: bool,
     cold_reads: u64,
 }
 
@@ -34,10 +36,10 @@ fn start<'a>(range: &RowRange<'a>) -> &'a [u8] {
 }
 
 impl Cache {
-    /// Notes that a row is in memory now. Returns whether it was before, or lately.
+    /// Notes that a row is in memory now. Returns whether a read of it does not count as cold.
     pub(super) fn touch(&mut self, family: Family, key: &[u8]) -> bool {
         let row = (family, key.to_vec());
-        let is_recent = self.evicted.iter().any(|rows| rows.contains(&row));
+        let is_recent = self.allows_rereads && self.evicted.iter().any(|rows| rows.contains(&row));
         is_recent | self.announced.remove(&row) | !self.cached.insert(row)
     }
 
@@ -128,8 +130,15 @@ impl MemoryDisk {
         }
     }
 
-    /// Reads of an evicted row count as cold only after two of these calls. A real cache keeps a
-    /// row for seconds, so a request may read it again after a round trip.
+    /// Sets whether reads of rows that were evicted lately do not count as cold. A real cache keeps
+    /// a row for seconds, so a request may read it again after a round trip.
+    pub fn allow_rereads(&self, is_allowed: bool) {
+        if let Some(mut cache) = self.state.borrow().cache() {
+            cache.allows_rereads = is_allowed;
+        }
+    }
+
+    /// After two of these calls, a row no longer counts as evicted lately.
     pub fn age(&self) {
         if let Some(mut cache) = self.state.borrow().cache() {
             cache.evicted[1] = std::mem::take(&mut cache.evicted[0]);
