@@ -441,7 +441,7 @@ impl Metrics {
                 ),
                 reads_hang: make.gauge(
                     "storage_reads_hang",
-                    "1 while reads of the disk take seconds, so that this node leaves requests to \
+                    "1 while reads of the disk hang, so that this node leaves requests to \
                      the other replicas",
                 ),
                 parked: make.gauge(

@@ -56,10 +56,13 @@ impl HealthLog {
         ) {
             (false, true) => tracing::warn!(
                 node,
-                "reads of the disk take seconds: this node leaves requests to the other replicas \
-                 until the disk answers again"
+                "reads of the disk take a second or more: this node leaves requests to the other \
+                 replicas meanwhile"
             ),
-            (true, false) => tracing::info!(node, "the disk answers reads again"),
+            (true, false) => tracing::info!(
+                node,
+                "no read of the disk has hung for some seconds: this node takes requests again"
+            ),
             _ => {}
         }
     }

@@ -339,6 +339,9 @@ impl Readers {
 
 impl Drop for Readers {
     fn drop(&mut self) {
+        if self.has_hanging_read() {
+            tracing::warn!("a read of the disk hangs: the database closes when it has ended");
+        }
         let mut state = self.shared.state();
         state.is_closing = true;
         let threads = std::mem::take(&mut state.threads);
