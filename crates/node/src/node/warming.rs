@@ -133,7 +133,7 @@ impl Node {
             Job::Scan(scan) => scan.wanted(replica, units),
             Job::PurgeBucket(purge) => vec![purge.wanted(replica, &self.replica_sets(), units)],
             Job::Root(asked) => Vec::from_iter(replica.wanted_for_root(asked.vnode, units)),
-            Job::Roots(roots) => Vec::from_iter(roots.wanted(cx.now, replica, units)),
+            Job::Roots(roots) => roots.wanted(cx.now, replica, units),
             Job::Parts(parts) => parts.wanted(replica, units),
             Job::Reconcile(reconcile) => reconcile.wanted(cx, units),
             Job::Stream(asked) => vec![warming::page(asked.vnode.partition, &asked.from, units)],

@@ -1,9 +1,10 @@
 //! Reads the root hashes of several Merkle trees.
 
 use quorate_protocol::{MaintenanceReply, ReplicaReply, VnodeId};
-use quorate_storage::Wanted;
+use quorate_storage::{Family, Wanted};
 
-use crate::replica::Replica;
+use crate::keys;
+use crate::replica::{Replica, warming};
 use crate::time::Time;
 
 /// Loads the Merkle trees of some vnodes, and returns their root hashes.
@@ -30,16 +31,22 @@ impl RootsJob {
         self.vnodes.iter().copied().flatten()
     }
 
-    /// What the next slice reads, if anything.
-    pub(crate) fn wanted<W>(
-        &self,
-        now: Time,
-        replica: &Replica<W>,
-        units: usize,
-    ) -> Option<Wanted> {
-        let mut rest = self.vnodes[self.roots.len()..].iter().flatten();
-        let wanted = rest.find_map(|vnode| replica.wanted_for_root(*vnode, units));
-        wanted.filter(|_| now < self.load_until)
+    /// What the next slice reads: leaves of one tree, and the clocks that are not loaded yet.
+    pub(crate) fn wanted<W>(&self, now: Time, replica: &Replica<W>, units: usize) -> Vec<Wanted> {
+        let rest = self.vnodes[self.roots.len()..].iter().flatten();
+        let leaves = rest
+            .clone()
+            .find_map(|vnode| replica.wanted_for_root(*vnode, units));
+        let clocks = rest
+            .filter(|vnode| replica.dots(**vnode).is_none())
+            .map(|vnode| {
+                let prefix = keys::vnode_prefix(*vnode);
+                let end = keys::end_of(&prefix);
+                warming::first_rows(Family::Vnodes, (prefix, end), units)
+            });
+        clocks
+            .chain(leaves.filter(|_| now < self.load_until))
+            .collect()
     }
 
     /// Loads at most `units` units of one tree. Returns `None` if the job is not finished.

@@ -3,7 +3,7 @@
 
 use quorate_crdt::redis::Reply;
 use quorate_node::{HostStats, Input, Limits};
-use quorate_protocol::{Answer, BucketAction, List, Refusal, Request};
+use quorate_protocol::{Answer, BucketAction, List, PropertyChanges, Refusal, Request};
 use quorate_storage::Family;
 
 use crate::bucket_names::bucket;
@@ -360,6 +360,21 @@ fn drops_and_layout_changes_warm_their_rows() {
         });
         filled.c.assert_warmed();
     }
+}
+
+/// Seed 15 of `regions`: the first comparison of roots loaded the clocks of all new vnodes.
+#[test]
+fn a_new_replica_set_warms_its_clocks() {
+    let mut c = Cluster::with_partitions(&["here"; 3], 64, calm());
+    c.run_for(2 * SECOND);
+    c.make_cold();
+    let properties = PropertyChanges {
+        n: Some(2),
+        ..PropertyChanges::default()
+    };
+    done(&mut c, 0, bucket("pairs", BucketAction::Set(properties)));
+    c.run_for(10 * SECOND);
+    c.assert_warmed();
 }
 
 #[test]
