@@ -318,7 +318,7 @@ impl AntiEntropy {
             return;
         }
         if !exchange.keys.is_empty() && !self.can_pay(now, peer) {
-            // Rows that are warm now may be evicted until the budget allows the step.
+            // Rows that are warm now may be evicted before the budget allows the step.
             (exchange.step, exchange.warming) = (Step::AwaitsBudget, Warming::default());
             return self.keep(exchange);
         }

@@ -154,7 +154,7 @@ impl TombstoneGc {
         let may_ask = cx.is_replica(vnode) && !cx.has_dead(vnode);
         if !may_ask || !primaries.iter().all(|node| cx.is_up(*node)) {
             pass.due = now.after(TombstoneGc::interval(cx, vnode));
-            // Rows that are warm now will be evicted until then.
+            // Rows that are warm now will be evicted by then.
             self.warming = Warming::default();
             return;
         }

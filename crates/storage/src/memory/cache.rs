@@ -25,7 +25,7 @@ pub(super) struct Cache {
     /// The tickets that are not done, by their numbers.
     pending: BTreeMap<u64, (TicketHandle, Vec<Wanted>)>,
     last_ticket: u64,
-    /// Whether reads of these rows do not count as cold.
+    /// Whether reads of the rows in `evicted` do not count as cold.
     allows_rereads: bool,
     cold_reads: u64,
 }

@@ -354,7 +354,7 @@ fn seek<'a>(
     range: RowRange<'_>,
 ) -> DBRawIterator<'a> {
     let mut options = ReadOptions::default();
-    // These two families are small, and the core reads them without warming.
+    // The core repeats scans of these families, often without warming.
     options.fill_cache(range.is_hot || matches!(family, Family::Meta | Family::Vnodes));
     if let Some(to) = range.to {
         options.set_iterate_upper_bound(to);

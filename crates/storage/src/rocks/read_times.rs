@@ -29,8 +29,8 @@ const SAMPLE_MAX: Duration = Duration::from_millis(4);
 /// A read that takes this long makes the disk slow at once.
 const SLOW_AT_ONCE: Duration = Duration::from_millis(100);
 
-/// A read that takes this long hangs. A lookup may need three reads, so with much longer ones,
-/// requests would time out.
+/// A read that takes this long hangs. The limit is low, because a lookup may need three reads
+/// before its request times out.
 pub(super) const HANG: Duration = Duration::from_secs(1);
 
 /// The disk counts as hanging for this long after such a read has ended. Otherwise a node would
