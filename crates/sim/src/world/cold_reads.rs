@@ -88,8 +88,8 @@ impl World {
         disk.cold_reads()
     }
 
-    /// Counts the cold reads of an input, and plans when its new tickets are done. `tickets` are
-    /// those that were pending before.
+    /// Counts the cold reads of an input, and plans when its new tickets are done. `tickets` has
+    /// the tickets that were pending before the input.
     pub(super) fn end_cold_reads(&mut self, i: usize, before: u64, tickets: &[u64]) {
         let (Some(cold), slot) = (&mut self.cold_reads, &self.slots[i]) else {
             return;

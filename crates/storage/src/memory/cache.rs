@@ -121,8 +121,8 @@ impl MemoryDisk {
         self.state.borrow_mut().cache.get_or_insert_default();
     }
 
-    /// Lets [`Storage::warm`](crate::Storage::warm) take all rows for cold again, except those that
-    /// were warmed and not read since.
+    /// Makes all rows cold for [`Storage::warm`](crate::Storage::warm) again. A row stays warm if
+    /// it was warmed and not read since.
     pub fn evict(&self) {
         if let Some(mut cache) = self.state.borrow().cache() {
             let cached = std::mem::take(&mut cache.cached);
