@@ -32,7 +32,6 @@ mod handover;
 mod hints;
 mod interleavings;
 mod lag;
-mod layers;
 mod layouts;
 mod leads;
 mod levels;

@@ -1,0 +1,137 @@
+//! The modules of a crate form layers. A module imports only from the layers below its own.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// From bottom to top. A layer names its modules, with spaces between them. Modules in the same
+/// layer do not import from each other, except in the lowest one.
+type Layers = &'static [&'static str];
+
+#[test]
+fn node() {
+    let layers = &[
+        "api config host_stats keys levels small_map time",
+        "cluster",
+        "replica",
+        "context",
+        "anti_entropy gc handoff membership repair schema",
+        "coordinator",
+        "node",
+    ];
+    assert_layers("node", &[], layers);
+}
+
+#[test]
+fn every_way_to_write_an_import_is_found() {
+    let source = "use crate::{a::X, b::{Y, Z}};\nuse super::c;\n// crate::comment\n\
+        fn f() { super::super::d::g(crate::E) }\n#[cfg(test)]\nmod tests { use crate::t; }";
+    let found = imports(source, &["m".to_owned(), "n".to_owned()]);
+    let found: Vec<String> = found.iter().map(|path| path.join("::")).collect();
+    assert_eq!(found, ["a::X", "b::Y", "b::Z", "m::c", "d::g", "E"]);
+}
+
+/// Checks the modules of a crate, or those in one of its folders. A name that the crate's root or
+/// the folder exports again is above all layers.
+fn assert_layers(name: &str, folder: &[&str], layers: Layers) {
+    let layer_of = |module: &str| {
+        let mut all = layers.iter();
+        all.position(|layer| layer.split(' ').any(|member| member == module))
+    };
+    // The member of the folder to which a path leads.
+    let member = |path: &[String]| match path.split_at_checked(folder.len()) {
+        Some((first, [member, ..])) if first == folder => Some(member.clone()),
+        _ => None,
+    };
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../crates/{name}/src"));
+    let (mut found, mut wrong) = (Vec::new(), Vec::new());
+    for (file, path) in modules(&src, &[]) {
+        let Some(module) = member(&path) else {
+            continue;
+        };
+        let own = layer_of(&module).unwrap_or_else(|| panic!("add `{module}` to a layer"));
+        let source = fs::read_to_string(&file).expect("the file is readable");
+        for import in imports(&source, &path).iter().filter_map(|to| member(to)) {
+            let is_below = layer_of(&import).is_some_and(|layer| layer < own || layer == 0);
+            if import != module && !is_below {
+                wrong.push(format!("{} imports {import}", path.join("::")));
+            }
+        }
+        found.push(module);
+    }
+    for module in layers.iter().flat_map(|layer| layer.split(' ')) {
+        assert!(found.iter().any(|one| one == module), "`{module}` is gone");
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+/// The source files in a directory and below it, each with the path of its module. Files of tests
+/// are left out.
+fn modules(dir: &Path, parent: &[String]) -> Vec<(PathBuf, Vec<String>)> {
+    let mut all = Vec::new();
+    for entry in fs::read_dir(dir).expect("the folder is readable") {
+        let file = entry.expect("the entry is readable").path();
+        let name = file.file_stem().expect("it has a name").to_string_lossy();
+        let path = match &*name {
+            "tests" => continue,
+            "lib" | "mod" => parent.to_vec(),
+            name => [parent, &[name.to_owned()]].concat(),
+        };
+        if file.is_dir() {
+            all.extend(modules(&file, &path));
+        } else if file.extension().is_some_and(|extension| extension == "rs") {
+            all.push((file, path));
+        }
+    }
+    all
+}
+
+/// The paths within the crate that the code of a module names, without its comments and tests.
+fn imports(source: &str, module: &[String]) -> Vec<Vec<String>> {
+    let code = source.split("#[cfg(test)]\nmod tests {").next();
+    let lines = code.unwrap_or_default().lines();
+    let lines = lines.filter(|line| !line.trim_start().starts_with("//"));
+    let code = lines.collect::<Vec<_>>().join("\n");
+    let (mut found, mut rest) = (Vec::new(), &code[..]);
+    while !rest.is_empty() {
+        if rest.starts_with("crate::") || rest.starts_with("super::") {
+            read_paths(&mut rest, module.to_vec(), &mut found);
+        } else if take_word(&mut rest).is_empty() {
+            rest = &rest[rest.chars().next().map_or(0, char::len_utf8)..];
+        }
+    }
+    found
+}
+
+/// Reads a path, or a group of paths in braces, that continues `path`.
+fn read_paths(rest: &mut &str, mut path: Vec<String>, found: &mut Vec<Vec<String>>) {
+    if rest.starts_with('{') {
+        while !rest.starts_with('}') {
+            *rest = rest[1..].trim_start();
+            if !rest.starts_with('}') {
+                read_paths(rest, path.clone(), found);
+                *rest = &rest[rest.find([',', '}']).expect("the group ends")..];
+            }
+        }
+        *rest = &rest[1..];
+        return;
+    }
+    match take_word(rest) {
+        "crate" => path.clear(),
+        "super" => _ = path.pop(),
+        word => path.push(word.to_owned()),
+    }
+    match rest.strip_prefix("::") {
+        Some(further) => {
+            *rest = further;
+            read_paths(rest, path, found);
+        }
+        None => found.push(path),
+    }
+}
+
+fn take_word<'a>(rest: &mut &'a str) -> &'a str {
+    let end = rest.find(|c: char| !c.is_alphanumeric() && c != '_');
+    let (word, after) = rest.split_at(end.unwrap_or(rest.len()));
+    *rest = after;
+    word
+}
