@@ -1,7 +1,7 @@
 # Three nodes on this machine. Start them with: docker compose up --detach
 #
 # All nodes and the CA's key share one volume. That is enough for development, and for one machine.
-# The guide docs/containers.md explains more.
+# The guide docs/operating/containers.md explains more.
 name: quorate
 
 x-quorate: &quorate

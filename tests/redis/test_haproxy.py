@@ -1,4 +1,4 @@
-"""Runs HAProxy with the configuration in docs/redis.md, in front of three real nodes."""
+"""Runs HAProxy with the configuration in docs/using/redis.md, in front of three real nodes."""
 
 import csv
 import json
@@ -14,7 +14,7 @@ import redis
 from nodes import Nodes, free_ports
 from sites import eventually
 
-GUIDE = Path(__file__).parents[2] / "docs/redis.md"
+GUIDE = Path(__file__).parents[2] / "docs/using/redis.md"
 
 
 class HAProxy:

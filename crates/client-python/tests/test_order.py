@@ -20,7 +20,7 @@ import pytest
 
 from quorate_client import Client, ConditionError, ProblemError
 
-GUIDE = Path(__file__).parents[3] / "docs" / "an-order.md"
+GUIDE = Path(__file__).parents[3] / "docs/using/an-order.md"
 BUCKETS = ["carts", "orders", "open", "stock", "taken"]
 STOCK = {"tea": 25, "milk": 40}
 

@@ -1,5 +1,5 @@
 // Requests to the HTTP API of the node that serves this page, and the types of its answers. All of
-// them are described in docs/http-reference.md.
+// them are described in docs/reference/http.md.
 
 /** What a node says about a request that failed: a problem document (RFC 9457). */
 export interface ProblemBody {

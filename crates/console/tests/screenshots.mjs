@@ -1,4 +1,4 @@
-// Takes the pictures for docs/console.md. The same pages in dark and on a phone go to
+// Takes the pictures for docs/using/console.md. The same pages in dark and on a phone go to
 // target/console.
 //
 // usage: npm run screenshots
@@ -16,7 +16,7 @@ const PAGES = {
   try: "try",
 };
 
-const dirs = { docs: "../../docs/console", target: "../../target/console" };
+const dirs = { docs: "../../docs/using/console", target: "../../target/console" };
 const LOOKS = {
   light: { width: 1280, colorScheme: "light" },
   dark: { width: 1280, colorScheme: "dark" },

@@ -1,7 +1,8 @@
 //! Serves the OpenAPI document of the HTTP API, at `/openapi.json`.
 //!
-//! The document is the file `docs/openapi.json`. The tests generate it from [`description`], and
-//! fail if the file is not current. So a build of the server needs no generator.
+//! The document is the file `docs/reference/openapi.json`. The tests generate it from
+//! [`description`], and fail if the file is not current. So a build of the server needs no
+//! generator.
 
 #[cfg(test)]
 mod description;
@@ -17,7 +18,7 @@ use crate::response_memory::SharedBody;
 /// The path of the document.
 pub(crate) const PATH: &str = "/openapi.json";
 
-const DOCUMENT: &str = include_str!("../../../docs/openapi.json");
+const DOCUMENT: &str = include_str!("../../../docs/reference/openapi.json");
 
 const METHODS: &str = "GET, HEAD";
 

@@ -5,7 +5,7 @@
 //! label lookups or locks. Only scrapes, and the updates once a second, take locks. Labels have few
 //! values, such as operations, nodes and regions. Bucket names and keys are never labels.
 //!
-//! `docs/metrics.md` lists all metrics. A test compares it with the exported ones.
+//! `docs/reference/metrics.md` lists all metrics. A test compares it with the exported ones.
 
 mod events;
 mod gateway;

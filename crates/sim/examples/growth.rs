@@ -2,7 +2,7 @@
 //! `cargo run --release -p quorate-sim --example growth`.
 //!
 //! It runs in virtual time, so the figures are the same on every machine. They are in
-//! `docs/figures.md`.
+//! `docs/reference/figures.md`.
 
 fn main() {
     for seed in 0..3 {

@@ -179,7 +179,7 @@ groups:
           description: >-
             All nodes have failed to make backups for half an hour, or the latest backup began more
             than a day ago.
-          runbook_url: docs/backups.md#backups-on-schedule
+          runbook_url: docs/operating/backups.md#backups-on-schedule
 
       - alert: QuorateRegionBehind
         expr: max by (from_region, to_region) (quorate_region_replication_lag_seconds) > 60
@@ -191,7 +191,7 @@ groups:
           description: >-
             The data in region {{ $labels.to_region }} is {{ $value | humanizeDuration }} older than
             the data in region {{ $labels.from_region }}.
-          runbook_url: docs/regions.md#when-a-region-is-cut-off
+          runbook_url: docs/operating/regions.md#when-a-region-is-cut-off
 
       - alert: QuoratePartitionTooLarge
         expr: >-

@@ -14,8 +14,8 @@
 //! - A new query parameter: the compiler demands its description in [`parameters`].
 //!
 //! Then `QUORATE_UPDATE_DOCS=1 cargo test -p quorate-gateway the_documentation` writes the document
-//! and its rendering to `docs/`. The tests of the API compare every answer that they get with the
-//! document.
+//! and its rendering to `docs/reference`. The tests of the API compare every answer that they get
+//! with the document.
 #![expect(dead_code, reason = "these functions and types only describe the API")]
 
 mod batch;
@@ -37,7 +37,7 @@ use utoipa::{Modify, OpenApi};
 
 use super::PATH;
 
-const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/");
+const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/");
 
 /// The statuses of every operation that checks who its client is.
 const CLIENT_CHECKS: [u16; 5] = [401, 403, 421, 429, 503];
@@ -148,7 +148,7 @@ struct Api;
 fn the_documentation_is_current() {
     let document = Api::openapi().to_pretty_json().unwrap() + "\n";
     let reference = reference::render(&serde_json::from_str(&document).unwrap());
-    for (name, current) in [("openapi.json", document), ("http-reference.md", reference)] {
+    for (name, current) in [("openapi.json", document), ("http.md", reference)] {
         let file = format!("{DOCS}{name}");
         if std::env::var_os("QUORATE_UPDATE_DOCS").is_some() {
             std::fs::write(&file, &current).unwrap();
@@ -156,8 +156,8 @@ fn the_documentation_is_current() {
         let committed = std::fs::read_to_string(&file).unwrap_or_default();
         assert!(
             committed == current,
-            "docs/{name} is out of date: QUORATE_UPDATE_DOCS=1 cargo test -p quorate-gateway \
-             the_documentation"
+            "docs/reference/{name} is out of date: QUORATE_UPDATE_DOCS=1 cargo test -p \
+             quorate-gateway the_documentation"
         );
     }
 }

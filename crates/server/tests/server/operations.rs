@@ -375,7 +375,10 @@ fn the_documentation_lists_what_is_exported_and_nothing_else() {
         ])
     );
 
-    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md");
+    let file = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/reference/metrics.md"
+    );
     let mut labels_of: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for sample in exported.samples.keys() {
         let (name, labels) = sample.split_once('{').unwrap_or((sample, ""));
@@ -414,7 +417,7 @@ fn the_documentation_lists_what_is_exported_and_nothing_else() {
     let text = std::fs::read_to_string(file).unwrap_or_default();
     let (head, table) = text
         .split_once("\n| name |")
-        .expect("docs/metrics.md has a table");
+        .expect("docs/reference/metrics.md has a table");
     if std::env::var_os("QUORATE_UPDATE_DOCS").is_some() {
         let table = format!(
             "| name | type | labels | meaning |\n|---|---|---|---|\n{}\n",

@@ -1,4 +1,4 @@
-//! Renders the OpenAPI document as Markdown, for `docs/http-reference.md`.
+//! Renders the OpenAPI document as Markdown, for `docs/reference/http.md`.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,8 @@ pub(crate) fn render(document: &Json) -> String {
     let mut page = format!(
         "# HTTP reference\n\n\
          This page is generated from the [OpenAPI document](openapi.json), which every node \
-         returns at\n`/openapi.json`. [Using a cluster](using.md) explains the requests.\n\n{}\n",
+         returns at\n`/openapi.json`. [Using a cluster](../using.md) explains the \
+         requests.\n\n{}\n",
         text(&document["info"]["description"])
     );
     page += "\nAny answer may have these headers:\n\n| header | meaning |\n|---|---|\n";
