@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-GUIDE = Path(__file__).parents[3] / "docs/using.md"
+GUIDE = Path(__file__).parents[3] / "docs/using/values.md"
 CLIENTS = 30
 WINDOWS = 10
 

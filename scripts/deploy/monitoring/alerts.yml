@@ -1,5 +1,5 @@
 # Alerts for a Quorate cluster. Prometheus must scrape its nodes as the job `quorate`, and no other
-# cluster (docs/running.md#alerts). Severities:
+# cluster (docs/operating/monitoring.md#alerts). Severities:
 #
 #   critical  Clients get errors. Act at once.
 #   warning   The cluster still answers its clients. Act within a day.
@@ -18,7 +18,7 @@ groups:
           summary: Most nodes are down or not ready
           description: >-
             Only {{ $value }} nodes are ready. Requests that need a quorum fail.
-          runbook_url: docs/running.md#two-of-three-nodes-are-down
+          runbook_url: docs/operating/failures.md#two-of-three-nodes-are-down
 
       - alert: QuorateRequestsFail
         # Refusals for which the client is the reason do not count.
@@ -39,7 +39,7 @@ groups:
           description: >-
             {{ $value | humanizePercentage }} of the requests of clients to
             {{ $labels.instance }} were refused or timed out in the last 5 minutes.
-          runbook_url: docs/running.md#requests-fail
+          runbook_url: docs/operating/failures.md#requests-fail
 
       - alert: QuorateNodeDown
         expr: up{job="quorate"} == 0
@@ -50,7 +50,7 @@ groups:
           summary: Node {{ $labels.instance }} is down
           description: >-
             {{ $labels.instance }} does not answer Prometheus. The other nodes take its requests.
-          runbook_url: docs/running.md#a-node-is-down
+          runbook_url: docs/operating/failures.md#a-node-is-down
 
       - alert: QuorateNodeNotReady
         expr: quorate_ready == 0 or quorate_partitions_recovering > 0
@@ -62,7 +62,7 @@ groups:
           description: >-
             {{ $labels.instance }} runs, but refuses some requests: its disk has failed or hangs, it
             reaches too few other nodes, or it is recovering lost data.
-          runbook_url: docs/running.md#a-node-is-not-ready
+          runbook_url: docs/operating/failures.md#a-node-is-not-ready
 
       - alert: QuorateNodeCutOff
         # If a node is down, QuorateNodeDown reports it.
@@ -75,7 +75,7 @@ groups:
           description: >-
             {{ $labels.instance }} is connected with only {{ $value }} other nodes, although all
             nodes run.
-          runbook_url: docs/running.md#a-node-is-cut-off
+          runbook_url: docs/operating/failures.md#a-node-is-cut-off
 
       - alert: QuorateDiskNearlyFull
         expr: >-
@@ -89,7 +89,7 @@ groups:
           description: >-
             Only {{ $value | humanize1024 }}B are free on the disk of {{ $labels.instance }}. With
             less than disk_reserve, the node stores no more values.
-          runbook_url: docs/running.md#a-disk-is-nearly-full
+          runbook_url: docs/operating/failures.md#a-disk-is-nearly-full
 
       - alert: QuorateDiskSlow
         expr: rate(quorate_disk_backlog_refusals_total[2m]) > 0
@@ -101,7 +101,7 @@ groups:
           description: >-
             {{ $labels.instance }} refuses writes, because more than 128 MiB of writes wait for its
             disk.
-          runbook_url: docs/running.md#a-disk-is-slow
+          runbook_url: docs/operating/failures.md#a-disk-is-slow
 
       - alert: QuorateDiskCorrupt
         expr: increase(quorate_corrupt_records_found_total[1h]) > 0
@@ -112,7 +112,7 @@ groups:
           description: >-
             {{ $labels.instance }} found corrupt records in the last hour, and repairs them from
             other replicas.
-          runbook_url: docs/running.md#a-record-is-corrupt
+          runbook_url: docs/operating/failures.md#a-record-is-corrupt
 
       - alert: QuorateHintsFull
         expr: >-
@@ -127,7 +127,7 @@ groups:
             {{ $labels.peer }} has been away for so long that other nodes store
             {{ $value | humanize1024 }}B of writes for it, and refuse more. So writes get fewer
             acknowledgements, and can fail.
-          runbook_url: docs/running.md#hints
+          runbook_url: docs/operating/maintenance.md#hints
 
       - alert: QuorateRepairLate
         expr: quorate_exchange_age_max_seconds > 3600 unless on () up{job="quorate"} == 0
@@ -139,7 +139,7 @@ groups:
           description: >-
             {{ $labels.instance }} has not compared one of its partitions with another replica for
             {{ $value | humanizeDuration }}. Differences between them are not repaired.
-          runbook_url: docs/running.md#repair
+          runbook_url: docs/operating/maintenance.md#repair
 
       - alert: QuorateClockWrong
         expr: increase(quorate_refused_total{reason="clock_off"}[10m]) > 0
@@ -150,7 +150,7 @@ groups:
           description: >-
             {{ $labels.instance }} refuses writes that store the time, because its clock is more
             than 30 minutes off.
-          runbook_url: docs/running.md#the-clock-of-a-machine-is-wrong
+          runbook_url: docs/operating/failures.md#the-clock-of-a-machine-is-wrong
 
       - alert: QuorateCertificateDue
         # A timer that renews certificates once a day needs up to a day.
@@ -163,7 +163,7 @@ groups:
           description: >-
             The certificate of {{ $labels.instance }} is due for renewal. When it has expired, the
             node cannot connect with others.
-          runbook_url: docs/running.md#certificates
+          runbook_url: docs/operating/maintenance.md#certificates
 
       - alert: QuorateBackupsFail
         # No node could make a backup, or the latest one is old. If you set backup_interval to more
@@ -205,4 +205,4 @@ groups:
           description: >-
             A partition on {{ $labels.instance }} has {{ $value | humanize1024 }}B, more than four
             times the average. A very large group of keys is the usual reason.
-          runbook_url: docs/running.md#large-groups
+          runbook_url: docs/operating/maintenance.md#large-groups

@@ -143,12 +143,12 @@ Any node answers these requests.
 )]
 struct Api;
 
-/// With `QUORATE_UPDATE_DOCS=1` this test rewrites both files.
+/// With `QUORATE_UPDATE_DOCS=1` this test rewrites the document and its pages.
 #[test]
 fn the_documentation_is_current() {
     let document = Api::openapi().to_pretty_json().unwrap() + "\n";
-    let reference = reference::render(&serde_json::from_str(&document).unwrap());
-    for (name, current) in [("openapi.json", document), ("http.md", reference)] {
+    let pages = reference::render(&serde_json::from_str(&document).unwrap());
+    for (name, current) in pages.into_iter().chain([("openapi.json", document)]) {
         let file = format!("{DOCS}{name}");
         if std::env::var_os("QUORATE_UPDATE_DOCS").is_some() {
             std::fs::write(&file, &current).unwrap();

@@ -190,7 +190,7 @@ mod tests {
         Sizes::choose(machine, needs)
     }
 
-    /// The table in `docs/running.md`.
+    /// The table in `docs/reference/configuration.md`.
     #[test]
     fn sizes_grow_with_the_machine() {
         let row = |memory, cores, disk| {

@@ -1,18 +1,65 @@
-//! Renders the OpenAPI document as Markdown, for `docs/reference/http.md`.
+//! Renders the OpenAPI document as Markdown, for the pages `http*.md` in `docs/reference`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value as Json;
 
 /// A type with more words is only called a string.
 const WORDS_MAX: usize = 8;
 
-pub(crate) fn render(document: &Json) -> String {
+/// The names and contents of the pages: one for the requests, and two for their documents.
+pub(crate) fn render(document: &Json) -> Vec<(&'static str, String)> {
+    let mut about_data = BTreeSet::new();
+    let operations = object(&document["paths"]).flat_map(|(_, path)| object(path));
+    for (_, operation) in operations.filter(|(_, operation)| operation["tags"][0] != "cluster") {
+        collect_references(document, operation, &mut about_data);
+    }
+    let mut pages = vec![
+        ("http.md", requests(document)),
+        ("http-data.md", introduction("keys and buckets")),
+        ("http-cluster.md", introduction("the cluster")),
+    ];
+    let mut links = Vec::new();
+    for (name, schema) in object(&document["components"]["schemas"]) {
+        let is_data = about_data.contains(format!("#/components/schemas/{name}").as_str());
+        let (file, page) = &mut pages[if is_data { 1 } else { 2 }];
+        *page += &format!("\n## {name}\n\n{}", describe_schema(document, schema));
+        links.push((*file, name.to_lowercase()));
+    }
+    // `type_of` links to a section of the same page. Add the file if the section is elsewhere.
+    for (own, page) in &mut pages {
+        for (file, anchor) in links.iter().filter(|(file, _)| file != own) {
+            *page = page.replace(&format!("(#{anchor})"), &format!("({file}#{anchor})"));
+        }
+    }
+    pages
+}
+
+fn introduction(topic: &str) -> String {
+    format!(
+        "# HTTP documents about {topic}\n\n\
+         This page is generated. It lists JSON documents of the [HTTP reference](http.md).\n"
+    )
+}
+
+/// Adds all references that can be reached from `value`.
+fn collect_references<'a>(document: &'a Json, value: &'a Json, found: &mut BTreeSet<&'a str>) {
+    if value["$ref"].as_str().is_some_and(|to| found.insert(to)) {
+        collect_references(document, resolve(document, value), found);
+    }
+    let members = object(value).map(|(_, member)| member);
+    for inner in members.chain(value.as_array().into_iter().flatten()) {
+        collect_references(document, inner, found);
+    }
+}
+
+fn requests(document: &Json) -> String {
     let mut page = format!(
         "# HTTP reference\n\n\
          This page is generated from the [OpenAPI document](openapi.json), which every node \
-         returns at\n`/openapi.json`. [Using a cluster](../using.md) explains the \
-         requests.\n\n{}\n",
+         returns at\n`/openapi.json`. [The guides](../using/keys.md) explain the \
+         requests. Two more pages list the\nJSON documents: about [keys and \
+         buckets](http-data.md), and about [the cluster](http-cluster.md).\n\n{}\n",
         text(&document["info"]["description"])
     );
     page += "\nAny answer may have these headers:\n\n| header | meaning |\n|---|---|\n";
@@ -39,19 +86,19 @@ pub(crate) fn render(document: &Json) -> String {
     for (status, problem) in problems {
         page += &row([status, &about(problem).replace(". `", ".<br>`")]);
     }
-    page += "\n## Documents\n";
-    for (name, schema) in object(&document["components"]["schemas"]) {
-        page += &format!("\n### {name}\n\n{}\n\n", text(&schema["description"]));
-        let mut members = String::new();
-        for (name, member) in properties(document, schema) {
-            members += &row([&code(name), &type_of(member), &about(member)]);
-        }
-        page += &match members.as_str() {
-            "" => format!("Type: {}.\n", type_of(schema)),
-            members => format!("| member | type | meaning |\n|---|---|---|\n{members}"),
-        };
-    }
     page
+}
+
+fn describe_schema(document: &Json, schema: &Json) -> String {
+    let mut members = String::new();
+    for (name, member) in properties(document, schema) {
+        members += &row([&code(name), &type_of(member), &about(member)]);
+    }
+    let content = match members.as_str() {
+        "" => format!("Type: {}.\n", type_of(schema)),
+        members => format!("| member | type | meaning |\n|---|---|---|\n{members}"),
+    };
+    format!("{}\n\n{content}", text(&schema["description"]))
 }
 
 fn describe<'a>(
