@@ -1,4 +1,4 @@
-//! Runs the commands of the table on values in memory. `scripts/check-valkey-suite` compares their
+//! Runs the commands of the table on values in memory. `scripts/checks/valkey-suite` compares their
 //! replies with those of Valkey.
 
 use std::collections::BTreeSet;

@@ -1,5 +1,5 @@
-# Tests of the alerts for faults that take too long to make. `scripts/check-alerts` runs them with
-# promtool. `scripts/check-alerts --faults` tests the other alerts with real faults.
+# Tests of the alerts for faults that take too long to make. `scripts/checks/alerts` runs them with
+# promtool. `scripts/checks/alerts --faults` tests the other alerts with real faults.
 #
 # node-1 has a fault, and node-2 is healthy.
 rule_files: [alerts.yml]

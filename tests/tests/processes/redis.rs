@@ -1,4 +1,4 @@
-//! Redis clients, while a node hangs. `scripts/check-redis` has the other tests of their port.
+//! Redis clients, while a node hangs. `scripts/checks/redis` has the other tests of their port.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
