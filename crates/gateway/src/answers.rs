@@ -14,13 +14,13 @@ use quorate_protocol::{
     Answer, Explanation, FoundValue, KeyAnswer, KeyContent, Value, deadline_text,
 };
 
-use crate::accept;
-use crate::headers::{CONTEXT, META_PREFIX, encode_context};
+use crate::headers::{META_PREFIX, encode_context};
 use crate::params::Operation;
 use crate::problem::{Problem, ProblemKind};
 use crate::selection::Selection;
 use crate::siblings::Document;
-use crate::typed;
+use crate::tags::CONTEXT;
+use crate::{accept, typed};
 
 /// The number of siblings in a response.
 const SIBLINGS: HeaderName = HeaderName::from_static("quorate-siblings");

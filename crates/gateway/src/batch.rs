@@ -38,16 +38,15 @@ use quorate_protocol::{Answer, Options, Request, Write};
 use serde_json::{Value as Json, json};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::batch_operation;
 use crate::batch_result::ResultWriter;
-use crate::dispatch::{AnswerExtras, Gateway, ValuesCharged, discard};
+use crate::gateway::{AnswerExtras, Gateway, ValuesCharged, discard};
 use crate::params::{self, Operation, Params};
 use crate::problem::{Problem, ProblemKind};
 use crate::response_memory::{Reserved, ResponseMemory, status_without_body};
 use crate::session::SESSION;
 use crate::shares::Share;
 use crate::siblings::Document;
-use crate::{answers, headers, json_body};
+use crate::{answers, batch_operation, headers, json_body};
 
 const METHODS: &str = "POST";
 

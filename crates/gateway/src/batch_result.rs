@@ -4,10 +4,11 @@ use axum::http::StatusCode;
 use quorate_protocol::{Answer, KeyAnswer, KeyContent};
 use serde_json::{Value as Json, json};
 
-use crate::dispatch::AnswerExtras;
+use crate::gateway::AnswerExtras;
 use crate::params::Operation;
 use crate::problem::Problem;
 use crate::siblings::{self, Document};
+use crate::tags::NO_VALUE;
 use crate::{answers, explain, headers, typed};
 
 /// The place of a result in the response, and what came with the answer.
@@ -47,7 +48,7 @@ impl ResultWriter {
     pub(crate) fn problem(&self, problem: &Problem) -> (StatusCode, Document) {
         let mut members = json!({ "error": problem });
         if problem.is_absent() {
-            members["context"] = headers::NO_VALUE.into();
+            members["context"] = NO_VALUE.into();
         }
         self.members(problem.status(), &members)
     }

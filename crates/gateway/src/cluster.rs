@@ -15,6 +15,7 @@ use quorate_protocol::{
 use quorate_ring::Layout;
 
 use crate::access::Restricted;
+use crate::backend::parse_layout;
 use crate::problem::{Problem, ProblemKind};
 use crate::{accept, exposition, repair, trace};
 
@@ -201,14 +202,8 @@ async fn staged_changes(
     }
 }
 
-pub(crate) fn parse(json: &[u8]) -> Result<Layout, Problem> {
-    serde_json::from_slice(json).map_err(|error| {
-        tracing::error!(%error, "the layout cannot be decoded");
-        Problem::new(
-            ProblemKind::Internal,
-            "The node's layout cannot be read. This is a defect.",
-        )
-    })
+fn parse(json: &[u8]) -> Result<Layout, Problem> {
+    parse_layout(json).map_err(|why| Problem::new(ProblemKind::Internal, why))
 }
 
 /// The layout that the node knows.

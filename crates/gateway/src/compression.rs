@@ -20,6 +20,7 @@ use tokio::sync::Semaphore;
 
 use crate::response_memory::{self, ResponseMemory, SharedBody};
 use crate::slices::slices;
+use crate::tags::TAG_END;
 
 /// Smaller responses are not compressed. The encoder would cost more than the network gains.
 const SIZE_MIN: usize = 16 << 10;
@@ -31,11 +32,6 @@ const SLICE_BYTES: usize = 64 << 10;
 /// The memory of a zstd encoder, which needs more than a gzip encoder. It stays in use until the
 /// client has read the response.
 const ENCODER_BYTES: usize = 3 << 19;
-
-/// The end of the entity tag of a compressed response. The tags of the compressed and the original
-/// bytes must differ. Otherwise a client could complete an interrupted compressed response with a
-/// range of the original bytes.
-const TAG_END: &str = ";z";
 
 /// A task needs the permit to compress a slice. There is only one permit, so compression uses at
 /// most one processor core.
@@ -142,12 +138,6 @@ fn compressed(
         let (data, encoder) = encoded.map_err(axum::Error::new)?;
         Ok(Some((Bytes::from(data), (slices, encoder))))
     })
-}
-
-/// The text of an entity tag without the mark of a compressed response. Both tags stand for the
-/// same value.
-pub(crate) fn uncompressed(text: &str) -> &str {
-    text.strip_suffix(TAG_END).unwrap_or(text)
 }
 
 fn is_worthwhile(response: &Response) -> bool {

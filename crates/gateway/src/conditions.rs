@@ -7,9 +7,9 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use quorate_protocol::Condition;
 
-use crate::compression::uncompressed;
 use crate::headers;
 use crate::problem::{Problem, ProblemKind};
+use crate::tags::uncompressed;
 
 /// Reads the condition of a write from its headers.
 ///

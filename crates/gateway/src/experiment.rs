@@ -5,32 +5,13 @@ use axum::http::Method;
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::http::request::Parts;
 use axum::response::Response;
-use quorate_protocol::Refusal;
-use serde::{Deserialize, Serialize};
 
 use crate::cluster::get;
-use crate::dispatch::{Gateway, discard};
+use crate::gateway::{Gateway, discard};
 use crate::problem::{Problem, ProblemKind};
 use crate::{headers, json_body};
 
 pub(crate) const PATH: &str = "/v1/cluster/experiment";
-
-/// The simulated failures of a cluster.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[serde(default, deny_unknown_fields)]
-pub struct Experiment {
-    /// The names of the nodes that are stopped.
-    pub stopped: Vec<String>,
-    /// The names of the regions that are cut off from all others.
-    pub cut_off: Vec<String>,
-}
-
-/// The refusal of a cluster that has no experiments.
-#[must_use]
-pub fn no_experiments() -> Refusal {
-    Refusal::NotFound("only a cluster of `quorate dev` has experiments".to_owned())
-}
 
 /// Returns the experiment under way, or begins another one.
 pub(crate) async fn respond(

@@ -13,12 +13,8 @@ use quorate_protocol::{META_BYTES_MAX, Refusal};
 use crate::params::Operation;
 use crate::problem::{Problem, ProblemKind};
 use crate::session::SESSION;
+use crate::tags::{CONTEXT, NO_VALUE};
 
-/// The header with a context, in base64url without padding.
-pub(crate) const CONTEXT: HeaderName = HeaderName::from_static("quorate-context");
-/// The text of an empty context: the client has seen no value. No other context has this text,
-/// because all others are longer.
-pub(crate) const NO_VALUE: &str = "none";
 /// The prefix of headers with metadata.
 pub(crate) const META_PREFIX: &str = "quorate-meta-";
 

@@ -10,7 +10,7 @@ use quorate_protocol::{
     Write,
 };
 
-use crate::dispatch::{Gateway, discard};
+use crate::gateway::{Gateway, discard};
 use crate::key_path::{KeyPath, KeyRoute, Target};
 use crate::params::{self, Operation, ParamError, Params};
 use crate::problem::Problem;

@@ -33,17 +33,14 @@ use quorate_protocol::{
 };
 use serde::Serialize;
 
-use crate::accept;
 use crate::access::Restricted;
-use crate::cursor;
-use crate::dispatch::Gateway;
-use crate::headers;
+use crate::gateway::Gateway;
 use crate::key_path::bounded;
 use crate::params::{self, Operation, ParamError, Params};
 use crate::problem::{Problem, ProblemKind};
 use crate::response_memory::{Reserved, ResponseMemory};
 use crate::siblings::{self, Document};
-use crate::{trace, typed};
+use crate::{accept, cursor, headers, trace, typed};
 
 const METHODS: &str = "GET, HEAD";
 const NDJSON: HeaderValue = HeaderValue::from_static("application/x-ndjson");

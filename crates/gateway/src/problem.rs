@@ -1,7 +1,5 @@
 //! Errors as `application/problem+json` (RFC 9457).
 
-use std::time::Duration;
-
 use axum::body::Body;
 use axum::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
@@ -10,7 +8,8 @@ use quorate_protocol::{QuorumCause, QuorumTimeout, Refusal, RegionReplicas};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::{Value as Json, json};
 
-use crate::headers::{CONTEXT, NO_VALUE};
+use crate::quotas::Exceeded;
+use crate::tags::{CONTEXT, NO_VALUE};
 
 /// The kinds of problems. Slug and status are a public contract, because other programs rely on
 /// them.
@@ -299,8 +298,13 @@ impl Problem {
         problem
     }
 
-    /// The problem for a client that has exceeded a rate limit, and may continue after `wait`.
-    pub(crate) fn too_many_requests(detail: String, wait: Duration) -> Self {
+    /// The problem for a credential that has exceeded a rate limit.
+    pub(crate) fn too_many_requests(credential: &str, exceeded: Exceeded) -> Self {
+        let Exceeded { setting, wait } = exceeded;
+        let detail = format!(
+            "The credential '{credential}' has exceeded its rate limit on this node ({setting}). \
+             Nothing was done."
+        );
         let mut problem = Problem::new(ProblemKind::TooManyRequests, detail);
         problem.retry_after_s = Some(wait.as_secs_f64().ceil().max(1.0) as u32);
         problem

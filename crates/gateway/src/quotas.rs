@@ -9,17 +9,10 @@
 //! cost before the transfer.
 
 use std::collections::HashMap;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use axum::body::{Body, HttpBody};
-use bytes::Bytes;
-use hyper::body::{Frame, SizeHint};
-
-use crate::Limits;
-use crate::problem::Problem;
+use crate::limits::Limits;
 
 /// The rate limits, and what each credential may still use.
 #[derive(Debug)]
@@ -28,6 +21,15 @@ pub(crate) struct Quotas {
     bytes: Rate,
     /// Each credential by its name. Only valid credentials get here, so their number is limited.
     left: Mutex<HashMap<String, Remaining>>,
+}
+
+/// A credential has used up an allowance. Each protocol reports this in its own way.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Exceeded {
+    /// The setting with the limit.
+    pub(crate) setting: &'static str,
+    /// How long until the allowance covers the request.
+    pub(crate) wait: Duration,
 }
 
 /// A rate per second. `None` means no limit.
@@ -73,27 +75,15 @@ impl Quotas {
         })
     }
 
-    /// Charges one request. Refuses it if the credential has used up an allowance.
-    pub(crate) fn admit(&self, credential: &str) -> Result<(), Problem> {
-        let taken = self.take(credential);
-        taken.map_err(|(rate, wait)| exceeded(credential, rate, wait))
-    }
-
-    /// Charges one request. Returns false if the credential has used up an allowance.
-    pub(crate) fn try_admit(&self, credential: &str) -> bool {
-        self.take(credential).is_ok()
-    }
-
     /// Charges one request, once the allowances of the credential cover it.
     pub(crate) async fn wait(&self, credential: &str) {
-        while let Err((_, wait)) = self.take(credential) {
+        while let Err(Exceeded { wait, .. }) = self.admit(credential) {
             tokio::time::sleep(wait).await;
         }
     }
 
-    /// Charges one request. If an allowance is used up, returns its name, and how long until it
-    /// covers the request.
-    fn take(&self, credential: &str) -> Result<(), (&'static str, Duration)> {
+    /// Charges one request. Refuses it if the credential has used up an allowance.
+    pub(crate) fn admit(&self, credential: &str) -> Result<(), Exceeded> {
         let mut all = self.lock();
         let left = self.remaining_of(&mut all, credential, Instant::now());
         let requests = self.requests.wait(left.requests);
@@ -102,36 +92,31 @@ impl Quotas {
             left.requests -= 1.0;
             return Ok(());
         }
-        let (rate, wait) = match bytes > requests {
+        let (setting, wait) = match bytes > requests {
             true => ("http_bytes_per_second_max", bytes),
             false => ("http_requests_per_second_max", requests),
         };
-        Err((rate, wait.unwrap_or_default()))
+        let wait = wait.unwrap_or_default();
+        Err(Exceeded { setting, wait })
     }
 
     /// Charges a batch for every operation but the first, which `admit` has already charged.
     /// Refuses the batch if other requests have used up the allowance since.
-    pub(crate) fn charge_requests(&self, credential: &str, count: usize) -> Result<(), Problem> {
+    pub(crate) fn charge_requests(&self, credential: &str, count: usize) -> Result<(), Exceeded> {
         let mut all = self.lock();
         let left = self.remaining_of(&mut all, credential, Instant::now());
         if self.requests.0.is_some() && left.requests < 0.0 {
             let wait = self.requests.wait(left.requests).unwrap_or_default();
-            return Err(exceeded(credential, "http_requests_per_second_max", wait));
+            let setting = "http_requests_per_second_max";
+            return Err(Exceeded { setting, wait });
         }
         left.requests -= count as f64;
         Ok(())
     }
 
-    /// Charges the bytes of a body as they are transferred.
-    pub(crate) fn charge_body(self: &Arc<Self>, credential: &Arc<str>, body: Body) -> Body {
-        if self.bytes.0.is_none() {
-            return body;
-        }
-        Body::new(ChargedBody {
-            body,
-            quotas: Arc::clone(self),
-            credential: Arc::clone(credential),
-        })
+    /// Whether the rate of bytes is limited.
+    pub(crate) fn limits_bytes(&self) -> bool {
+        self.bytes.0.is_some()
     }
 
     pub(crate) fn charge_bytes(&self, credential: &str, count: usize) {
@@ -163,57 +148,20 @@ impl Quotas {
         left
     }
 
+    /// Moves the credential's last request into the past.
+    #[cfg(test)]
+    pub(crate) fn let_pass(&self, credential: &str, time: Duration) {
+        self.lock().get_mut(credential).unwrap().at -= time;
+    }
+
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Remaining>> {
         // Nothing panics under this lock.
         self.left.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn exceeded(credential: &str, rate: &str, wait: Duration) -> Problem {
-    let detail = format!(
-        "The credential '{credential}' has exceeded its rate limit on this node ({rate}). Nothing \
-         was done."
-    );
-    Problem::too_many_requests(detail, wait)
-}
-
-/// A body whose bytes are charged as they are transferred.
-struct ChargedBody {
-    body: Body,
-    quotas: Arc<Quotas>,
-    credential: Arc<str>,
-}
-
-impl HttpBody for ChargedBody {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let polled = Pin::new(&mut self.body).poll_frame(context);
-        if let Poll::Ready(Some(Ok(frame))) = &polled
-            && let Some(data) = frame.data_ref()
-        {
-            self.quotas.charge_bytes(&self.credential, data.len());
-        }
-        polled
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use http_body_util::BodyExt as _;
-
     use super::*;
 
     fn quotas(requests: usize, bytes: usize) -> Arc<Quotas> {
@@ -224,49 +172,15 @@ mod tests {
         })
     }
 
-    /// Moves the credential's last request into the past.
-    fn let_pass(quotas: &Quotas, credential: &str, time: Duration) {
-        quotas.lock().get_mut(credential).unwrap().at -= time;
-    }
-
     #[test]
     fn each_credential_has_its_own_allowance() {
         let quotas = quotas(2, 0);
         assert!(quotas.admit("a").is_ok() && quotas.admit("a").is_ok());
         assert!(quotas.admit("a").is_err());
         assert!(quotas.admit("b").is_ok());
-        let_pass(&quotas, "a", Duration::from_secs(60));
+        quotas.let_pass("a", Duration::from_secs(60));
         assert!(quotas.admit("a").is_ok() && quotas.admit("a").is_ok());
         assert!(quotas.admit("a").is_err(), "it holds one second's worth");
-    }
-
-    #[tokio::test]
-    async fn a_large_body_is_charged_when_it_is_transferred() {
-        let quotas = quotas(0, 100);
-        let name = Arc::from("a");
-        let body = quotas.charge_body(&name, Body::from(vec![0; 1000]));
-        assert_eq!(body.size_hint().exact(), Some(1000));
-        assert!(quotas.admit("a").is_ok(), "it is only announced");
-        body.collect().await.unwrap();
-        assert!(quotas.admit("a").is_err());
-        let_pass(&quotas, "a", Duration::from_secs(8));
-        assert!(quotas.admit("a").is_err());
-        let_pass(&quotas, "a", Duration::from_secs(2));
-        assert!(quotas.admit("a").is_ok());
-    }
-
-    #[tokio::test]
-    async fn streams_are_charged_as_they_flow() {
-        let quotas = quotas(0, 100);
-        let name = Arc::from("a");
-        let chunk = |size| Ok::<_, std::io::Error>(Bytes::from(vec![0; size]));
-        let stream = futures_util::stream::iter([chunk(60), chunk(6000)]);
-        let stream = Body::from_stream(stream);
-        let mut stream = quotas.charge_body(&name, stream);
-        stream.frame().await.unwrap().unwrap();
-        assert!(quotas.admit("a").is_ok());
-        stream.frame().await.unwrap().unwrap();
-        assert!(quotas.admit("a").is_err());
     }
 
     #[test]

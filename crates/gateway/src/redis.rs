@@ -43,11 +43,14 @@ use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
 
 use crate::access::{AccessRules, Restricted};
+use crate::backend::Backend;
+use crate::connections::{DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, accept};
+use crate::limits::Limits;
+use crate::listener::Listener;
 use crate::min_rate::MinRateStream;
 use crate::quotas::Quotas;
-use crate::serve::{DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, accept};
 use crate::shares::{Client, Shares};
-use crate::{Backend, Limits, Listener, Tls};
+use crate::tls::Tls;
 use connection::Connection;
 use databases::Databases;
 use scan::Scans;

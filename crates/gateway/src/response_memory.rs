@@ -14,8 +14,8 @@ use bytes::Bytes;
 use http_body_util::BodyExt as _;
 
 use crate::answers::empty;
+use crate::connections::ConnectionStats;
 use crate::problem::{Problem, ProblemKind};
-use crate::serve::ConnectionStats;
 use crate::shares::{Client, Share, Shares};
 use crate::{degraded, explain};
 

@@ -7,8 +7,8 @@ use axum::http::header::{HeaderName, IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 
-use crate::compression::uncompressed;
 use crate::problem::{Problem, ProblemKind};
+use crate::tags::uncompressed;
 
 /// What a get returns of a value.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,13 +1,10 @@
-//! Accepts connections, limits their number and duration, and closes them.
+//! Serves HTTP connections, limits their duration, and closes them.
 
 use std::convert::Infallible;
 use std::future::Future;
-use std::io::{self, Read as _, Write as _};
-use std::net::Shutdown;
-use std::pin::pin;
+use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
@@ -24,30 +21,18 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tower::ServiceExt as _;
 
+use crate::connections::{ConnectionStats, DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, accept};
+use crate::http2;
+use crate::limits::Limits;
+use crate::listener::Listener;
 use crate::min_rate::MinRateStream;
-use crate::shares::{Client, Share};
+use crate::shares::Client;
 use crate::tls::{self, Tls};
-use crate::{Limits, Listener, http2};
-
-/// How long current requests may continue after a shutdown begins. This is longer than the default
-/// timeout of a request, so that ordinary requests can end. It is limited, because a client that
-/// never finishes its body must not delay the shutdown.
-pub const DRAIN_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// How long idle connections stay open after a shutdown begins. A client may be sending its next
 /// request just then. If the connection were closed at once, the client could not know whether the
 /// request was carried out. Instead, the response to that request says `Connection: close`.
 const IDLE_TIME_MAX: Duration = Duration::from_millis(500);
-
-/// The pause after `accept` has failed because no file descriptor is free. The connection stays in
-/// the system's queue, so without a pause the next attempt would fail at once.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-
-/// A port logs at most one refused connection in this time.
-const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
-
-/// How long a client may take for the TLS handshake.
-pub(crate) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
 /// The response to a connection beyond the limit.
 const TOO_MANY: &str = "HTTP/1.1 503 Service Unavailable\r\n\
@@ -57,144 +42,6 @@ const TOO_MANY: &str = "HTTP/1.1 503 Service Unavailable\r\n\
     retry-after: 1\r\n\
     \r\n\
     Too many connections to this node, or from this address: use those that are open.\n";
-
-/// Statistics about the connections of a gateway, since its start.
-#[derive(Debug, Default)]
-pub struct ConnectionStats {
-    open: AtomicUsize,
-    accepted: AtomicU64,
-    refused: AtomicU64,
-    timed_out: AtomicU64,
-    response_bytes: AtomicUsize,
-}
-
-impl ConnectionStats {
-    /// The number of open connections.
-    #[must_use]
-    pub fn open(&self) -> usize {
-        self.open.load(Ordering::Relaxed)
-    }
-
-    /// How many connections were accepted.
-    #[must_use]
-    pub fn accepted(&self) -> u64 {
-        self.accepted.load(Ordering::Relaxed)
-    }
-
-    /// How many connections were refused because the limit was reached.
-    #[must_use]
-    pub fn refused(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
-    }
-
-    /// How many connections were closed because the client was idle, read a response too slowly, or
-    /// took too long for the TLS handshake or the head of a request.
-    #[must_use]
-    pub fn timed_out(&self) -> u64 {
-        self.timed_out.load(Ordering::Relaxed)
-    }
-
-    /// The memory of all responses that clients have not read yet, in bytes. Responses of up to
-    /// 1 KiB are not counted.
-    #[must_use]
-    pub fn response_bytes(&self) -> usize {
-        self.response_bytes.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn add_response_bytes(&self, count: usize) {
-        self.response_bytes.fetch_add(count, Ordering::Relaxed);
-    }
-
-    pub(crate) fn remove_response_bytes(&self, count: usize) {
-        self.response_bytes.fetch_sub(count, Ordering::Relaxed);
-    }
-}
-
-/// The place of an open connection. A port has a limited number of them.
-pub(crate) struct OpenConnection {
-    _slot: Share,
-    pub(crate) stats: Arc<ConnectionStats>,
-}
-
-impl Drop for OpenConnection {
-    fn drop(&mut self) {
-        self.stats.open.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// Accepts connections until `shutdown` completes. `connect` serves each of them in a task of its
-/// own.
-///
-/// A client gets the text `too_many` if the port, or the client, has too many connections. It is
-/// `None` if clients expect TLS, because they could not read it. After an error of `accept` (too
-/// many open files), it pauses and tries again.
-pub(crate) async fn accept(
-    listener: impl Into<Listener>,
-    limits: &Limits,
-    stats: &Arc<ConnectionStats>,
-    too_many: Option<&str>,
-    shutdown: impl Future<Output = ()>,
-    mut connect: impl FnMut(TcpStream, Client, OpenConnection),
-) {
-    let mut listener = listener.into();
-    let slots = limits.connections();
-    let mut logged_at: Option<Instant> = None;
-    let mut shutdown = pin!(shutdown);
-    loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            () = &mut shutdown => return,
-        };
-        let (stream, address) = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                tracing::debug!(%error, "a connection could not be accepted");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-                continue;
-            }
-        };
-        let client = Client::at(address.ip());
-        let mut slot = slots.share(Some(client));
-        if !slot.grow(1) {
-            stats.refused.fetch_add(1, Ordering::Relaxed);
-            if logged_at.is_none_or(|at| at.elapsed() >= REFUSAL_LOG_INTERVAL) {
-                logged_at = Some(Instant::now());
-                let is_full = !slots.share(None).grow(1);
-                log_refusal(&listener, client, limits, is_full);
-            }
-            if let Some(text) = too_many {
-                refuse(stream, text);
-            }
-            continue;
-        }
-        // A small answer would otherwise wait for the acknowledgement of the previous one.
-        if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, "TCP_NODELAY could not be set");
-        }
-        stats.open.fetch_add(1, Ordering::Relaxed);
-        stats.accepted.fetch_add(1, Ordering::Relaxed);
-        let stats = Arc::clone(stats);
-        connect(stream, client, OpenConnection { _slot: slot, stats });
-    }
-}
-
-/// Logs a refused connection, with the setting that has caused it. `is_full` says whether the limit
-/// of the whole port was reached, and not only that of the client.
-fn log_refusal(listener: &Listener, client: Client, limits: &Limits, is_full: bool) {
-    let why = match is_full {
-        true => "the port has too many: see http_connections_max and the limit of open files",
-        false => {
-            "one address has too many: if it is a load balancer, set http_client_percent = 100"
-        }
-    };
-    tracing::warn!(
-        port = listener.local_addr().map_or(0, |address| address.port()),
-        %client,
-        connections_max = limits.connections_max,
-        client_percent = limits.client_percent,
-        "connections are refused, because {why} (logged once a minute)"
-    );
-}
 
 /// Accepts connections and serves them until `shutdown` completes. Then it accepts no more, and
 /// announces in each response that the connection ends. It closes idle connections half a second
@@ -291,7 +138,7 @@ fn connect(
             }
         };
         if is_timeout {
-            place.stats.timed_out.fetch_add(1, Ordering::Relaxed);
+            place.stats.count_timeout();
         }
     });
 }
@@ -319,21 +166,6 @@ fn is_timeout(error: &hyper::Error) -> bool {
     let cause = std::error::Error::source(error);
     let cause = cause.and_then(|cause| cause.downcast_ref::<io::Error>());
     error.is_timeout() || cause.is_some_and(|cause| cause.kind() == io::ErrorKind::TimedOut)
-}
-
-/// Sends the reason, as far as this is possible without waiting, and closes the connection.
-fn refuse(stream: TcpStream, reason: &str) {
-    let say = || {
-        let mut stream = stream.into_std()?;
-        stream.write_all(reason.as_bytes())?;
-        stream.shutdown(Shutdown::Write)?;
-        // Closing a socket with unread bytes resets the connection, and the client might lose the
-        // answer.
-        stream.read(&mut [0; 4096])
-    };
-    if let Err(error) = say() {
-        tracing::trace!(%error, "a client could not be told why its connection was refused");
-    }
 }
 
 #[cfg(test)]

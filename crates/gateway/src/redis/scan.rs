@@ -19,6 +19,7 @@ use tokio::sync::OnceCell;
 use super::budget::Memory;
 use super::errors::error_of;
 use super::store::Caller;
+use crate::backend::parse_layout;
 
 /// The number of bits of a cursor. Some clients read it as a floating-point number.
 const BITS: u32 = 52;
@@ -259,9 +260,9 @@ impl Caller {
     /// The number of partitions of the cluster.
     async fn partitions(self: &Arc<Self>) -> Result<u16, Error> {
         let ask = async || match self.enter().await?.call(Request::Describe).await {
-            Answer::Described(node) => match crate::cluster::parse(&node.layout) {
+            Answer::Described(node) => match parse_layout(&node.layout) {
                 Ok(layout) => Ok(layout.partitions()),
-                Err(why) => Err(Error::Unavailable(why.detail().to_owned().into())),
+                Err(why) => Err(Error::Unavailable(why.into())),
             },
             answer => Err(error_of(answer, false)),
         };

@@ -157,7 +157,7 @@ impl Caller {
     /// Charges one request to the rate of the credential. Returns false if it must wait.
     pub(super) fn admit(&self) -> bool {
         let credential = self.credential.as_ref();
-        credential.is_none_or(|name| self.port.quotas.try_admit(name))
+        credential.is_none_or(|name| self.port.quotas.admit(name).is_ok())
     }
 
     /// Charges one request, once the rate of the credential allows it.

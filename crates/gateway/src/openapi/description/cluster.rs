@@ -6,7 +6,7 @@ use quorate_protocol::{LayoutPlan, LayoutProgress, Overview};
 use utoipa::ToSchema;
 
 use super::problems;
-use crate::Experiment;
+use crate::backend::Experiment;
 use crate::repair::RepairedPartition;
 
 /// Which node holds which partitions.

@@ -1,0 +1,94 @@
+//! The way to the store. Every protocol sends its requests through a [`Backend`].
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+
+use quorate_access::{Credential, Denied};
+use quorate_protocol::{Answer, Header, Refusal, Request};
+use quorate_ring::Layout;
+use serde::{Deserialize, Serialize};
+
+/// A result that is still to come.
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// Carries out requests: a node in this process, or a client of a remote cluster.
+///
+/// The gateway is not generic over its backend, because the compiler would generate all of its code
+/// again for each one.
+pub trait Backend: Send + Sync + 'static {
+    /// Carries out the request and returns its answer.
+    ///
+    /// The backend has to answer within the `timeout_ms` of the header, because the gateway has no
+    /// timer of its own. 0 means the backend's default. If the HTTP client disconnects, the gateway
+    /// drops the future. The backend should then end the request, because it may wait for minutes.
+    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Answer>;
+
+    /// Whether requests can be served now.
+    ///
+    /// # Errors
+    /// The reason, as a sentence. `/readyz` returns it.
+    fn ready(&self) -> Result<(), String>;
+
+    /// Begins an experiment with the cluster, if one is `wanted`. Returns the one under way.
+    ///
+    /// # Errors
+    /// If the cluster has no experiments, or if this experiment is impossible.
+    fn experiment(&self, wanted: Option<Experiment>) -> BoxFuture<'_, Result<Experiment, Refusal>> {
+        let _ = wanted;
+        Box::pin(async { Err(no_experiments()) })
+    }
+
+    /// The node's metrics as OpenMetrics text.
+    ///
+    /// # Errors
+    /// If the backend is not a node, or if the client may not read them.
+    fn metrics(&self) -> Result<String, Refusal> {
+        let why = "there are no metrics here: ask a node";
+        Err(Refusal::NotFound(why.to_owned()))
+    }
+
+    /// The credential that a bearer token belongs to.
+    ///
+    /// # Errors
+    /// Why the token is not accepted.
+    fn credential(&self, _token: &str) -> Result<Arc<Credential>, Denied> {
+        Err(Denied::Unknown)
+    }
+
+    /// Reads the credentials again, because a client has sent an unknown token, which may be new.
+    fn refresh_credentials(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
+    /// Receives the status of every response, for metrics.
+    fn responded(&self, _status: u16) {}
+}
+
+/// The simulated failures of a cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(default, deny_unknown_fields)]
+pub struct Experiment {
+    /// The names of the nodes that are stopped.
+    pub stopped: Vec<String>,
+    /// The names of the regions that are cut off from all others.
+    pub cut_off: Vec<String>,
+}
+
+/// The refusal of a cluster that has no experiments.
+#[must_use]
+pub fn no_experiments() -> Refusal {
+    Refusal::NotFound("only a cluster of `quorate dev` has experiments".to_owned())
+}
+
+/// Decodes the layout that a node has sent.
+///
+/// # Errors
+/// The reason, as a sentence.
+pub(crate) fn parse_layout(json: &[u8]) -> Result<Layout, &'static str> {
+    serde_json::from_slice(json).map_err(|error| {
+        tracing::error!(%error, "the layout cannot be decoded");
+        "The node's layout cannot be read. This is a defect."
+    })
+}

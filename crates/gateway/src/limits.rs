@@ -1,0 +1,117 @@
+//! The limits of a port.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_protocol::{SIBLINGS_BYTES_FACTOR, VALUE_BYTES_MAX};
+
+use crate::shares::{self, Shares};
+
+/// The limits of a gateway.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Limits {
+    /// The largest value, in bytes. If a request announces more, it is refused before its body is
+    /// read.
+    pub value_bytes_max: usize,
+    /// The maximum size of all unfinished bodies in memory, in bytes, over all connections. When
+    /// they reach this size, the gateway refuses further bodies with 503 until one is finished. A
+    /// limit below `value_bytes_max` is raised to `value_bytes_max`. Each compressed body needs
+    /// half a MiB more. Without a limit, a thousand slow uploads of the largest value would use
+    /// gigabytes.
+    pub body_bytes_max: usize,
+    /// The maximum size of all responses in memory, in bytes, over all connections. A response is
+    /// in memory until its client has read it. When they reach this size, the gateway answers
+    /// requests with 503. A limit below the largest possible response is raised.
+    pub response_bytes_max: usize,
+    /// The maximum number of open connections. Each takes a file descriptor.
+    pub connections_max: usize,
+    /// The maximum number of requests that the backend handles at the same time. Operations of a
+    /// batch count as requests.
+    pub requests_max: usize,
+    /// How many percent of `connections_max`, `body_bytes_max`, `response_bytes_max` and
+    /// `requests_max` one client may use. A client is an IPv4 address, or the /64 network of an
+    /// IPv6 address. With 100, one client can shut out all others.
+    pub client_percent: usize,
+    /// How long a connection may take to send the complete head of a request. The time starts when
+    /// the connection opens or when the last answer was sent, so this also limits how long a
+    /// connection may be idle.
+    pub idle_max: Duration,
+    /// The time in which a body or an answer must make progress. If it has transferred at least
+    /// `bytes_per_second_min` on average, it gets another window. Otherwise a body is refused with
+    /// 408, and the connection of an answer is closed. A shorter window would disconnect clients on
+    /// bad links. With a longer one, slow clients would occupy memory for longer.
+    pub rate_window: Duration,
+    /// The minimum rate at which a client must send a body or read an answer.
+    pub bytes_per_second_min: usize,
+    /// The maximum rate of requests for each credential. More are refused with 429. 0 means no
+    /// limit.
+    pub requests_per_second_max: usize,
+    /// The maximum rate of the bodies of each credential's requests and responses together. 0 means
+    /// no limit.
+    pub bytes_per_second_max: usize,
+}
+
+impl Default for Limits {
+    /// Values of up to [`VALUE_BYTES_MAX`] bytes, 256 MiB of unfinished bodies, 256 MiB of
+    /// responses, 4096 connections, and 16,384 requests. One client may use half of each. A
+    /// connection may be idle for 60 seconds. A client must transfer at least 4 KiB per second,
+    /// checked every 30 seconds. Each credential may send 50,000 requests and transfer 1 GiB per
+    /// second.
+    fn default() -> Self {
+        Limits {
+            value_bytes_max: VALUE_BYTES_MAX,
+            body_bytes_max: 256 << 20,
+            response_bytes_max: 256 << 20,
+            connections_max: 4096,
+            requests_max: 16 * 1024,
+            client_percent: 50,
+            idle_max: Duration::from_secs(60),
+            rate_window: Duration::from_secs(30),
+            bytes_per_second_min: 4 << 10,
+            requests_per_second_max: 50_000,
+            bytes_per_second_max: 1 << 30,
+        }
+    }
+}
+
+impl Limits {
+    /// The memory for unfinished bodies, shared by all clients.
+    pub(crate) fn bodies(&self) -> Arc<Shares> {
+        let max = self.body_bytes_max.max(self.value_bytes_max);
+        Shares::new(max, self.client_percent, self.value_bytes_max)
+    }
+
+    /// The memory for responses, shared by all clients.
+    pub(crate) fn responses(&self) -> Arc<Shares> {
+        let max = self.response_memory_max();
+        Shares::new(max, self.client_percent, self.response_max())
+    }
+
+    /// The memory for responses: `response_bytes_max`, or the largest response if that is more.
+    #[must_use]
+    pub fn response_memory_max(&self) -> usize {
+        self.response_bytes_max.max(self.response_max())
+    }
+
+    /// The largest response has all siblings of a key, in base64.
+    fn response_max(&self) -> usize {
+        self.value_bytes_max
+            .saturating_mul(2 * SIBLINGS_BYTES_FACTOR)
+    }
+
+    /// How many requests the backend handles for one client at the same time.
+    #[must_use]
+    pub fn client_requests_max(&self) -> usize {
+        shares::part(self.requests_max, self.client_percent).max(1)
+    }
+
+    /// The requests that the backend handles at the same time, shared by all clients.
+    pub(crate) fn requests(&self) -> Arc<Shares> {
+        Shares::new(self.requests_max, self.client_percent, 1)
+    }
+
+    /// The connections, shared by all clients.
+    pub(crate) fn connections(&self) -> Arc<Shares> {
+        Shares::new(self.connections_max, self.client_percent, 1)
+    }
+}
