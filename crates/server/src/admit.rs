@@ -8,10 +8,11 @@ use quorate_access::OPERATOR;
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_transport::{Authority, Identity};
 
+use crate::addresses::is_loopback;
 use crate::config::settings_of_nodes;
 use crate::files::{
-    ClusterFiles, InitError, NodeFiles, VALIDITY, io_error, is_loopback, move_into, read_json,
-    staging_in, write_client, write_json,
+    ClusterFiles, InitError, NodeFiles, VALIDITY, io_error, move_into, read_json, staging_in,
+    write_client, write_json,
 };
 use crate::init::{addresses, check_name};
 

@@ -9,8 +9,8 @@ use quorate_protocol::{Answer, Header, QuorumTimeout, Refusal, Request};
 use tokio::sync::oneshot;
 
 use crate::access::Access;
-use crate::dev::ExperimentClient;
 use crate::event::{Event, Events, HttpRequest};
+use crate::experiments::ExperimentClient;
 use crate::metrics::Metrics;
 
 /// Whether the node can serve, as last determined by the driver. Shared with the gateway's tasks.

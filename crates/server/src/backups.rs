@@ -5,11 +5,10 @@
 //! nodes make a backup at the same time after all, the one that is complete first counts.
 
 use std::panic::resume_unwind;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use quorate_backup::{CreateOptions, Error, KeepRule, Key, Next, Repository, Schedule};
+use quorate_backup::{CreateOptions, Error, Next, Repository, Schedule};
 use quorate_client::Client;
 use quorate_client::internal::InProcess;
 use quorate_protocol::{Answer, BackupStatus, Header, Request};
@@ -17,6 +16,7 @@ use quorate_ring::{Layout, NodeId};
 use tokio::sync::oneshot;
 
 use crate::backend::LocalNode;
+use crate::config::BackupConfig;
 
 /// How much later each next node of the layout begins.
 const TURN: Duration = Duration::from_secs(30);
@@ -30,30 +30,7 @@ const OPENS_WITHIN: Duration = Duration::from_secs(60);
 /// The pause before a node asks itself for the layout again, if it is in none yet.
 const START_PAUSE: Duration = Duration::from_secs(1);
 
-/// How a node makes backups.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct BackupConfig {
-    /// A directory or a URL.
-    pub to: String,
-    /// The file with the key of the backups.
-    pub key: PathBuf,
-    /// The time from the beginning of one backup to that of the next.
-    pub interval: Duration,
-    /// Which backups to keep. `None` for all.
-    pub keep: Option<KeepRule>,
-    /// The maximum rate at which values are read.
-    pub bytes_per_second: usize,
-}
-
 impl BackupConfig {
-    /// Opens the destination.
-    ///
-    /// # Errors
-    /// If the key or the directory is missing, or the URL is wrong.
-    pub(crate) fn open(&self) -> Result<Repository, Error> {
-        Repository::open(&self.to, Key::load(&self.key)?)
-    }
-
     /// As [`BackupConfig::open`], but ends in time even if the file system hangs.
     async fn open_in_time(&self) -> Result<Repository, Error> {
         let config = self.clone();

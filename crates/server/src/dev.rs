@@ -26,8 +26,7 @@ use crate::running::NodeFailure;
 use crate::running_nodes::{NodeStartError, RunningNodes};
 use crate::start_error::StartError;
 
-pub(crate) use experiments::ExperimentClient;
-use experiments::ExperimentRequest;
+use crate::experiments::{ExperimentClient, ExperimentRequest};
 
 /// The port of Redis, which clients use by default.
 pub const REDIS_PORT: u16 = 6379;

@@ -13,8 +13,6 @@ use quorate_transport::{CloseReason, Identity, Sender};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use crate::host_sample::HostSample;
-
 /// The maximum number of HTTP requests in the queue. The driver empties the queue in each turn, so
 /// the queue is this long only if the driver is far behind. Further requests are refused at once.
 const HTTP_WAITING_MAX: usize = 4096;
@@ -30,6 +28,25 @@ pub(crate) enum Direction {
     Dialled(NodeId),
     /// The peer dialled this node: requests come in, and answers go out.
     Accepted(Identity),
+}
+
+/// A measurement of the free disk space and of the clock.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct HostSample {
+    /// The free bytes on the file system that this process may use. `None` if unknown.
+    pub(crate) free_bytes: Option<u64>,
+    /// The number of bytes that must stay free.
+    pub(crate) reserve_bytes: u64,
+    /// Milliseconds since the Unix epoch. 0 if the clock is before it.
+    pub(crate) clock_ms: u64,
+}
+
+impl HostSample {
+    /// Whether less than the reserve is free.
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        self.free_bytes
+            .is_some_and(|free| free < self.reserve_bytes)
+    }
 }
 
 /// An input of the driver.

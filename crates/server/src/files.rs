@@ -17,7 +17,7 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv6Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -27,6 +27,8 @@ use quorate_transport::{Authority, AuthorityError, Identity};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
+
+use crate::addresses::is_loopback;
 
 /// The default validity of certificates: as long as the CA. Without a node that has the CA's key,
 /// nothing renews certificates. A long validity is then better than a cluster whose nodes suddenly
@@ -290,18 +292,6 @@ pub(crate) fn client_toml(layout: &Layout, region: Option<&str>, urls: &[String]
          \"client/client.pem\"\nkey = \"client/client.key\"\n\n# Where the Python client finds the \
          HTTP API.\n{urls}\n{region}"
     )
-}
-
-/// The host of an address `host:port`.
-pub fn host_of(address: &str) -> &str {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    host.trim_start_matches('[').trim_end_matches(']')
-}
-
-/// Whether an address is a loopback address, which only this machine can reach.
-pub fn is_loopback(address: &str) -> bool {
-    let host = host_of(address);
-    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T, InitError> {

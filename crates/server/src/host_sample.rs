@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::config::DiskReserve;
-use crate::event::{Event, Events};
+use crate::event::{Event, Events, HostSample};
 
 /// The time between two measurements. The disk reserve must be large enough for all writes that the
 /// disk can take in this time.
@@ -15,25 +15,6 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The node gets one of this many measurements, and the one that finds the disk nearly full.
 const SAMPLES_PER_REPORT: u32 = 10;
-
-/// The result of a measurement.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct HostSample {
-    /// The free bytes on the file system that this process may use. `None` if unknown.
-    pub(crate) free_bytes: Option<u64>,
-    /// The number of bytes that must stay free.
-    pub(crate) reserve_bytes: u64,
-    /// Milliseconds since the Unix epoch. 0 if the clock is before it.
-    pub(crate) clock_ms: u64,
-}
-
-impl HostSample {
-    /// Whether less than the reserve is free.
-    pub(crate) fn is_nearly_full(&self) -> bool {
-        self.free_bytes
-            .is_some_and(|free| free < self.reserve_bytes)
-    }
-}
 
 /// Takes one measurement.
 pub(crate) fn take(dir: &Path, reserve: DiskReserve) -> HostSample {

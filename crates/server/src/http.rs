@@ -5,15 +5,14 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_gateway::{
-    AccessRules, Backend, ConnectionStats, Limits, Listener, RedisStats, Routes, Tls,
-};
+use quorate_gateway::{AccessRules, Backend, Limits, Listener, Routes, Tls};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
+use crate::addresses::bindable;
 use crate::config::HttpConfig;
-use crate::running::bindable;
+use crate::metrics::PortStats;
 use crate::start_error::StartError;
 
 /// How often the node checks whether the files of its HTTPS certificate were replaced.
@@ -22,13 +21,6 @@ const CHECK_EVERY: Duration = Duration::from_secs(60);
 /// The maximum number of connections to the address for administrators. The limit is separate, so
 /// that clients cannot shut out an administrator.
 const ADMIN_CONNECTIONS_MAX: usize = 64;
-
-/// What the ports for HTTP and for Redis clients count.
-#[derive(Debug, Default)]
-pub(crate) struct PortStats {
-    pub(crate) http: Arc<ConnectionStats>,
-    pub(crate) redis: Arc<RedisStats>,
-}
 
 /// The sockets on which a node listens for HTTP and for Redis clients.
 #[derive(Debug)]

@@ -22,6 +22,7 @@
 //! which nodes exist and where they are.
 
 mod access;
+mod addresses;
 mod admit;
 mod backend;
 mod backups;
@@ -30,6 +31,7 @@ mod dev;
 mod distances;
 mod driver;
 mod event;
+mod experiments;
 mod files;
 mod gossip;
 mod host_sample;
@@ -54,13 +56,14 @@ mod start_error;
 mod supervision;
 mod telemetry;
 
+pub use addresses::{host_of, is_loopback};
 pub use admit::{AdmitOptions, admit, issue, issue_client, prepare};
 pub use config::{
     Checked, ConfigError, DiskReserve, Durability, HttpConfig, LogFormat, Network, NodeConfig,
 };
 pub use dev::{DevCluster, DevError, DevNode, DevOptions, REDIS_PORT};
 pub use distances::Distance;
-pub use files::{InitError, NodeFiles, host_of, is_loopback};
+pub use files::{InitError, NodeFiles};
 pub use init::{InitOptions, InitReport, init, init_at};
 pub use quorate_transport::check_reachable;
 pub use running::{NodeFailure, RunningNode};

@@ -8,7 +8,7 @@ use quorate_ring::NodeSpec;
 use quorate_trust::replace_file;
 use tokio::sync::watch;
 
-use crate::files::{host_of, is_loopback};
+use crate::addresses::{host_of, is_loopback};
 use crate::open_files;
 
 /// The memory of a machine that does not tell its size.

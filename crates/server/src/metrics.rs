@@ -39,8 +39,8 @@ use quorate_protocol::{
 use quorate_storage::Stats;
 use quorate_storage::rocks::{Counters, Distribution};
 
-use crate::http::PortStats;
 pub(crate) use gateway::GatewayMetrics;
+pub(crate) use http::PortStats;
 use make::{Label, Maker, Number, Seconds, Sizes};
 
 /// The bounds of the histogram buckets, in microseconds. They range from a read in memory to 30

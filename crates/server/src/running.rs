@@ -1,7 +1,7 @@
 //! Runs a node on a thread, from reading its configuration to closing its database.
 
 use std::any::Any;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
@@ -21,6 +21,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 
 use crate::access::{self, Access};
+use crate::addresses::bindable;
 use crate::backend::{LocalNode, Readiness};
 use crate::backups::{self, BackupReport};
 use crate::config::{Checked, Network, NodeConfig};
@@ -32,7 +33,7 @@ use crate::http::{self, Listeners};
 use crate::levels::levels;
 use crate::links::{self, Redials};
 use crate::machine;
-use crate::metrics::{Metrics, NodeLabels};
+use crate::metrics::{Metrics, NodeLabels, PortStats};
 use crate::open_files::{self, OpenFiles};
 use crate::opening::{log_loss, open_storage};
 use crate::reopening::{self, Backoff};
@@ -367,16 +368,6 @@ fn run_once(
     })
 }
 
-/// Replaces `[::]`, which means every address of the machine, by `0.0.0.0` if the machine has no
-/// IPv6.
-pub(crate) fn bindable(address: SocketAddr) -> SocketAddr {
-    let any = Ipv6Addr::UNSPECIFIED;
-    match address.ip() == any && UdpSocket::bind((any, 0)).is_err() {
-        true => SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port()),
-        false => address,
-    }
-}
-
 fn core_config(checked: &Checked, unclean: bool) -> Config {
     let Checked { config, sizes, .. } = checked;
     let responses = config.http.limits.response_memory_max();
@@ -522,7 +513,7 @@ async fn serve(
         region: own.region.clone(),
         zone: own.zone.clone(),
     };
-    let traffic = http::PortStats::default();
+    let traffic = PortStats::default();
     let metrics = Arc::new(Metrics::new(labels, counters, &traffic));
     let (tracer, exporter) = telemetry::start(checked, &metrics);
     let redials = Redials::default();

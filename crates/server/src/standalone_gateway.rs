@@ -19,7 +19,7 @@ use crate::access::{Access, AccessReader};
 use crate::backend::Readiness;
 use crate::config::HttpConfig;
 use crate::http::{self, Listeners};
-use crate::metrics::GatewayMetrics;
+use crate::metrics::{GatewayMetrics, PortStats};
 use crate::open_files::{self, OpenFiles};
 use crate::start_error::StartError;
 
@@ -61,7 +61,7 @@ impl StandaloneGateway {
         let redis = listeners.redis_addr();
         let redis = redis.map_err(|error| StartError::Internal(error.to_string()))?;
         let (access_reader, access) = Access::new(None);
-        let traffic = http::PortStats::default();
+        let traffic = PortStats::default();
         let (closes, closing) = watch::channel(false);
         let cluster = RemoteCluster {
             closing: closing.clone(),

@@ -9,6 +9,7 @@
 //! Relative paths in the file are relative to the file's directory. All other relative paths are
 //! relative to the current directory.
 
+mod backups;
 mod check;
 mod error;
 mod http;
@@ -24,10 +25,10 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::backups::BackupConfig;
-use crate::dev::ExperimentClient;
+use crate::experiments::ExperimentClient;
 use crate::neighbours::Neighbours;
 
+pub use backups::BackupConfig;
 pub use check::Checked;
 pub use error::{ConfigError, Origin};
 pub use http::HttpConfig;

@@ -10,9 +10,9 @@ use quorate_transport::check_reachable;
 
 use super::keys::{KEYS, Key};
 use super::reserve::{self, DiskReserve};
-use crate::backups::BackupConfig;
-
-use super::{ConfigError, Durability, HttpConfig, LogFormat, Network, NodeConfig, Origin, size};
+use super::{
+    BackupConfig, ConfigError, Durability, HttpConfig, LogFormat, Network, NodeConfig, Origin, size,
+};
 
 /// The largest `value_bytes_max` that may be configured. Several such values must fit into a
 /// connection's send queue.

@@ -7,7 +7,7 @@ use quorate_protocol::Traffic;
 use quorate_storage::rocks::is_transient;
 
 use super::Driver;
-use crate::host_sample::HostSample;
+use crate::event::HostSample;
 use crate::metrics::Measurements;
 use crate::neighbours::Neighbours;
 

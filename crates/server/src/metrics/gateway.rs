@@ -4,9 +4,9 @@ use prometheus_client::encoding::text;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
+use super::PortStats;
 use super::http::Http;
 use super::make::Maker;
-use crate::http::PortStats;
 
 /// The metrics of the HTTP API, of the port for Redis clients, and of the process.
 #[derive(Debug)]

@@ -3,9 +3,16 @@
 use std::sync::Arc;
 
 use prometheus_client::metrics::counter::Counter;
-use quorate_gateway::ConnectionStats;
+use quorate_gateway::{ConnectionStats, RedisStats};
 
 use super::make::{Maker, Number};
+
+/// What the ports for HTTP and for Redis clients count.
+#[derive(Debug, Default)]
+pub(crate) struct PortStats {
+    pub(crate) http: Arc<ConnectionStats>,
+    pub(crate) redis: Arc<RedisStats>,
+}
 
 /// The classes of HTTP statuses.
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];

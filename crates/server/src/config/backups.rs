@@ -1,0 +1,31 @@
+//! The configuration of backups.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use quorate_backup::{Error, KeepRule, Key, Repository};
+
+/// How a node makes backups.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BackupConfig {
+    /// A directory or a URL.
+    pub to: String,
+    /// The file with the key of the backups.
+    pub key: PathBuf,
+    /// The time from the beginning of one backup to that of the next.
+    pub interval: Duration,
+    /// Which backups to keep. `None` for all.
+    pub keep: Option<KeepRule>,
+    /// The maximum rate at which values are read.
+    pub bytes_per_second: usize,
+}
+
+impl BackupConfig {
+    /// Opens the destination.
+    ///
+    /// # Errors
+    /// If the key or the directory is missing, or the URL is wrong.
+    pub(crate) fn open(&self) -> Result<Repository, Error> {
+        Repository::open(&self.to, Key::load(&self.key)?)
+    }
+}
