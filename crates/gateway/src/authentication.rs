@@ -22,9 +22,9 @@ use quorate_access::Denied;
 use quorate_protocol::Refusal;
 use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
 
-use crate::access::{AccessRules, Routes, Sender};
-use crate::backend::Backend;
 use crate::problem::{Problem, ProblemKind};
+use crate::shared::access::{AccessRules, Routes, Sender};
+use crate::shared::backend::Backend;
 use crate::{console, openapi, tags};
 
 /// Browsers say in this header whether the page belongs to the same site.

@@ -44,7 +44,7 @@ use crate::params::{self, Operation, Params};
 use crate::problem::{Problem, ProblemKind};
 use crate::response_memory::{Reserved, ResponseMemory, status_without_body};
 use crate::session::SESSION;
-use crate::shares::Share;
+use crate::shared::shares::Share;
 use crate::siblings::Document;
 use crate::{answers, batch_operation, headers, json_body};
 

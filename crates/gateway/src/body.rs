@@ -11,10 +11,10 @@ use quorate_protocol::Refusal;
 use tokio::time::{Instant, timeout_at};
 
 use crate::decompression::Content;
-use crate::limits::Limits;
-use crate::min_rate;
 use crate::problem::{Problem, ProblemKind};
-use crate::shares::Share;
+use crate::shared::limits::Limits;
+use crate::shared::min_rate;
+use crate::shared::shares::Share;
 
 /// How many bytes of a refused body are read and discarded before the connection is closed. If the
 /// gateway closed a socket with unread bytes, the connection would be reset. Many clients would

@@ -12,9 +12,9 @@ use quorate_protocol::{
 use serde::Serialize;
 use serde_json::{Map, Value as Json, json};
 
-use crate::access::Restricted;
 use crate::key_path::bounded;
 use crate::problem::{Problem, ProblemKind};
+use crate::shared::access::Restricted;
 use crate::{headers, params, trace};
 
 const PREFIX: &str = "/v1/buckets";

@@ -8,7 +8,7 @@ use axum::body::{Body, HttpBody};
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 
-use crate::quotas::Quotas;
+use crate::shared::quotas::Quotas;
 
 /// Charges the bytes of a body as they are transferred.
 pub(crate) fn charge_body(quotas: &Arc<Quotas>, credential: &Arc<str>, body: Body) -> Body {
@@ -62,7 +62,7 @@ mod tests {
     use http_body_util::BodyExt as _;
 
     use super::*;
-    use crate::limits::Limits;
+    use crate::shared::limits::Limits;
 
     fn quotas(bytes_per_second_max: usize) -> Arc<Quotas> {
         Quotas::new(&Limits {

@@ -14,9 +14,9 @@ use quorate_protocol::{
 };
 use quorate_ring::Layout;
 
-use crate::access::Restricted;
-use crate::backend::parse_layout;
 use crate::problem::{Problem, ProblemKind};
+use crate::shared::access::Restricted;
+use crate::shared::backend::parse_layout;
 use crate::{accept, exposition, repair, trace};
 
 const METHODS: &str = "GET, HEAD";

@@ -15,16 +15,16 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use tracing::Instrument as _;
 
-use crate::access::{AccessRules, Sender};
-use crate::backend::Backend;
 use crate::buckets::{self, BucketPath};
 use crate::charged_body::charge_body;
 use crate::gateway::{Gateway, ValuesCharged, discard};
 use crate::key_path::{self, KeyPath};
-use crate::limits::Limits;
 use crate::problem::{Problem, ProblemKind};
 use crate::request_id::{self, REQUEST_ID};
-use crate::shares::Client;
+use crate::shared::access::{AccessRules, Sender};
+use crate::shared::backend::Backend;
+use crate::shared::limits::Limits;
+use crate::shared::shares::Client;
 use crate::{batch, body, cluster, compression, console, experiment, keys, listing, openapi};
 
 const PROBE_METHODS: &str = "GET, HEAD";

@@ -10,14 +10,14 @@ use axum::response::Response;
 use bytes::Bytes;
 use quorate_protocol::{Answer, Explanation, Header, KeyAnswer, KeyContent, Request};
 
-use crate::access::{Restricted, Sender};
-use crate::backend::Backend;
-use crate::limits::Limits;
 use crate::params::Params;
 use crate::problem::{Problem, ProblemKind};
-use crate::quotas::Quotas;
 use crate::response_memory::ResponseMemory;
-use crate::shares::{Client, Share, Shares};
+use crate::shared::access::{Restricted, Sender};
+use crate::shared::backend::Backend;
+use crate::shared::limits::Limits;
+use crate::shared::quotas::Quotas;
+use crate::shared::shares::{Client, Share, Shares};
 use crate::{body, degraded, explain, session, trace};
 
 /// The gateway as one client sees it.

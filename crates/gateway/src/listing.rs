@@ -33,12 +33,12 @@ use quorate_protocol::{
 };
 use serde::Serialize;
 
-use crate::access::Restricted;
 use crate::gateway::Gateway;
 use crate::key_path::bounded;
 use crate::params::{self, Operation, ParamError, Params};
 use crate::problem::{Problem, ProblemKind};
 use crate::response_memory::{Reserved, ResponseMemory};
+use crate::shared::access::Restricted;
 use crate::siblings::{self, Document};
 use crate::{accept, cursor, headers, trace, typed};
 

@@ -8,7 +8,7 @@ use quorate_protocol::{QuorumCause, QuorumTimeout, Refusal, RegionReplicas};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::{Value as Json, json};
 
-use crate::quotas::Exceeded;
+use crate::shared::quotas::Exceeded;
 use crate::tags::{CONTEXT, NO_VALUE};
 
 /// The kinds of problems. Slug and status are a public contract, because other programs rely on

@@ -18,10 +18,9 @@ use futures_util::stream;
 use quorate_protocol::{Answer, Header, Repair, Repaired, Request, TIMEOUT_MAX};
 use serde::Serialize;
 
-use crate::access::Restricted;
-use crate::cluster;
 use crate::problem::{Problem, ProblemKind};
-use crate::trace;
+use crate::shared::access::Restricted;
+use crate::{cluster, trace};
 
 const METHODS: &str = "POST";
 const NDJSON: HeaderValue = HeaderValue::from_static("application/x-ndjson");

@@ -14,9 +14,9 @@ use bytes::Bytes;
 use http_body_util::BodyExt as _;
 
 use crate::answers::empty;
-use crate::connections::ConnectionStats;
 use crate::problem::{Problem, ProblemKind};
-use crate::shares::{Client, Share, Shares};
+use crate::shared::connections::ConnectionStats;
+use crate::shared::shares::{Client, Share, Shares};
 use crate::{degraded, explain};
 
 /// Responses up to this size are not counted. So errors and health checks reach a client even if

@@ -21,13 +21,15 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tower::ServiceExt as _;
 
-use crate::connections::{ConnectionStats, DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, accept};
 use crate::http2;
-use crate::limits::Limits;
-use crate::listener::Listener;
-use crate::min_rate::MinRateStream;
-use crate::shares::Client;
-use crate::tls::{self, Tls};
+use crate::shared::connections::{
+    ConnectionStats, DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, accept,
+};
+use crate::shared::limits::Limits;
+use crate::shared::listener::Listener;
+use crate::shared::min_rate::MinRateStream;
+use crate::shared::shares::Client;
+use crate::shared::tls::{self, Tls};
 
 /// How long idle connections stay open after a shutdown begins. A client may be sending its next
 /// request just then. If the connection were closed at once, the client could not know whether the

@@ -16,7 +16,7 @@ use super::Port;
 use super::budget::{Memory, Pace, SMALL_REPLY_BYTES};
 use super::rounds::{self, Call};
 use super::store::{Caller, Store, TIMEOUT, check_key};
-use crate::shares::Client;
+use crate::shared::shares::Client;
 
 /// A batch takes no further command if it has so many, or if they have so many bytes.
 const COMMANDS_MAX: usize = 1_000;

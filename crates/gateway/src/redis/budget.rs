@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use quorate_redis::{Error, WORD_BYTES};
 
-use crate::shares::Share;
+use crate::shared::shares::Share;
 
 /// After handling so many bytes, a connection lets other tasks run. They take about a millisecond.
 const SLICE_BYTES: usize = 256 << 10;

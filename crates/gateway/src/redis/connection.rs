@@ -16,7 +16,7 @@ use super::inbox::Inbox;
 use super::session::{self, Session};
 use super::transaction::Transaction;
 use super::{Outcome, Port, info_text};
-use crate::shares::Client;
+use crate::shared::shares::Client;
 
 /// The first words of the lines of an HTTP request.
 const BROWSER: [&[u8]; 2] = [b"post", b"host:"];

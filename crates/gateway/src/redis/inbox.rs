@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use super::Port;
 use super::budget::{Memory, Pace, size_of};
-use crate::min_rate::bytes_in;
-use crate::shares::Client;
+use crate::shared::min_rate::bytes_in;
+use crate::shared::shares::Client;
 
 /// The memory for received bytes that every connection has.
 const OWN_BYTES: usize = 32 << 10;

@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use quorate_protocol::{Answer, Header, List, Listing, Request};
 
 use super::stats::{Outcome, RedisStats};
-use crate::access::Restricted;
+use crate::shared::access::Restricted;
 
 /// Clients use what this version of Redis has.
 pub(super) const REDIS_VERSION: &str = "7.2.0";

@@ -19,7 +19,7 @@ use tokio::sync::OnceCell;
 use super::budget::Memory;
 use super::errors::error_of;
 use super::store::Caller;
-use crate::backend::parse_layout;
+use crate::shared::backend::parse_layout;
 
 /// The number of bits of a cursor. Some clients read it as a floating-point number.
 const BITS: u32 = 52;

@@ -10,8 +10,8 @@ use quorate_redis::{Arguments, DATABASES, Error, REDIS_VERSION, Reply, Version};
 
 use super::Port;
 use super::store::Caller;
-use crate::access::Sender;
-use crate::shares::Client;
+use crate::shared::access::Sender;
+use crate::shared::shares::Client;
 
 /// The channel on which `StackExchange.Redis` listens for a new master. It does so on every
 /// connection. Quorate has no master, so no message ever comes.

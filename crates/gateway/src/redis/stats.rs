@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::info_text::KeyCounts;
-use crate::connections::ConnectionStats;
+use crate::shared::connections::ConnectionStats;
 
 /// The log shows at most so many characters of an error, because a client can choose parts of it.
 const LOGGED_CHARS_MAX: usize = 300;

@@ -19,8 +19,8 @@ use super::Port;
 use super::budget::{Memory, SMALL_REPLY_BYTES};
 use super::databases::{BUCKET_MAX, BUCKET_PAUSE, bucket_of};
 use super::errors::{error_of, error_of_refusal, is_lost};
-use crate::access::Restricted;
-use crate::shares::Client;
+use crate::shared::access::Restricted;
+use crate::shared::shares::Client;
 
 /// The time for one request of the store. Some clients send a command again if they have no reply
 /// after 5 s. So a command that has waited this long must not run later.

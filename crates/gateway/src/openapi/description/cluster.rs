@@ -6,8 +6,8 @@ use quorate_protocol::{LayoutPlan, LayoutProgress, Overview};
 use utoipa::ToSchema;
 
 use super::problems;
-use crate::backend::Experiment;
 use crate::repair::RepairedPartition;
+use crate::shared::backend::Experiment;
 
 /// Which node holds which partitions.
 #[derive(ToSchema)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_protocol::{SIBLINGS_BYTES_FACTOR, VALUE_BYTES_MAX};
 
-use crate::shares::{self, Shares};
+use super::shares::{self, Shares};
 
 /// The limits of a gateway.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use tokio::net::TcpStream;
 
-use crate::limits::Limits;
-use crate::listener::Listener;
-use crate::shares::{Client, Share};
+use super::limits::Limits;
+use super::listener::Listener;
+use super::shares::{Client, Share};
 
 /// How long current requests may continue after a shutdown begins. This is longer than the default
 /// timeout of a request, so that ordinary requests can end. It is limited, because a client that

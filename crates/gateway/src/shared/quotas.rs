@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::limits::Limits;
+use super::limits::Limits;
 
 /// The rate limits, and what each credential may still use.
 #[derive(Debug)]

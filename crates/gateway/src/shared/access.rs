@@ -5,8 +5,8 @@ use std::sync::Arc;
 use quorate_access::{Credential, Denied, audit};
 use quorate_protocol::{Answer, Header, Refusal, Request};
 
-use crate::backend::{Backend, Experiment};
-use crate::shares::{Client, Shares};
+use super::backend::{Backend, Experiment};
+use super::shares::{Client, Shares};
 
 /// Who may use a gateway.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

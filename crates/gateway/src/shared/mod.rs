@@ -1,0 +1,16 @@
+//! What both protocols share. Nothing here knows HTTP or the protocol of Redis.
+//!
+//! - `backend` is the way to the store, and `access` lets only allowed requests take it.
+//! - `listener`, `connections`, `tls` and `min_rate` accept connections and watch them.
+//! - `limits` has the limits of a port. `shares` divides them between addresses, and `quotas`
+//!   between credentials.
+
+pub(crate) mod access;
+pub(crate) mod backend;
+pub(crate) mod connections;
+pub(crate) mod limits;
+pub(crate) mod listener;
+pub(crate) mod min_rate;
+pub(crate) mod quotas;
+pub(crate) mod shares;
+pub(crate) mod tls;
