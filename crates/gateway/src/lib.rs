@@ -36,6 +36,9 @@
 //! | `GET /` | the console: web pages that show the cluster |
 //! | `GET /openapi.json` | the OpenAPI document, which describes all of these |
 //!
+//! The folders `http` and `redis` have one protocol each, and neither imports the other. The folder
+//! `shared` lies below both.
+//!
 //! *Invariant:* the key is everything after `/keys/` in the raw path, percent-decoded exactly once.
 //! No router processes the path first, so a key may contain `//` and `..`, and `%2F` means the same
 //! as `/`.
@@ -67,55 +70,14 @@
 //! let app: axum::Router = router(Arc::new(Empty), Limits::default(), AccessRules::default());
 //! ```
 
-mod accept;
-mod answers;
-mod authentication;
-mod batch;
-mod batch_operation;
-mod batch_result;
-mod body;
-mod buckets;
-mod charged_body;
-mod cluster;
-mod compression;
-mod conditions;
-mod console;
-mod cursor;
-mod decompression;
-mod degraded;
-mod dispatch;
-mod experiment;
-mod explain;
-mod exposition;
-mod gateway;
-mod headers;
-mod http2;
-mod json_body;
-mod key_path;
-mod keys;
-mod listing;
-mod openapi;
-mod params;
-mod percent;
-mod problem;
+mod http;
 mod redis;
-mod repair;
-mod request_id;
-mod response_memory;
-mod selection;
-mod serve;
-mod session;
 mod shared;
-mod siblings;
-mod slices;
-mod tags;
-mod trace;
-mod typed;
 
-pub use dispatch::router;
+pub use http::dispatch::router;
+pub use http::request::request_id::REQUEST_ID;
+pub use http::serve::serve;
 pub use redis::{CommandCount, Outcome, RedisStats, serve_redis};
-pub use request_id::REQUEST_ID;
-pub use serve::serve;
 pub use shared::access::{AccessRules, Routes};
 pub use shared::backend::{Backend, BoxFuture, Experiment, no_experiments};
 pub use shared::connections::{ConnectionStats, DRAIN_TIME_MAX};

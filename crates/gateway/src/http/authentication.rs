@@ -1,0 +1,250 @@
+//! Decides who has sent an HTTP request, and whether this sender may use the gateway.
+//!
+//! Every request passes [`AccessRules::check`] before its body is read. A request with a bearer
+//! token may do what the token's credential allows. A request without one may do everything, unless
+//! the rules require a token.
+//!
+//! A gateway without tokens on a developer's machine must also be safe from web pages, because
+//! every page that a browser shows can send requests to `127.0.0.1`:
+//!
+//! - A page can send a request. But the browser adds the page's `Origin`, or says in
+//!   `Sec-Fetch-Site` that the page belongs to another site. Such requests are refused.
+//! - By DNS rebinding, an attacker's host name can resolve to `127.0.0.1`. The browser then takes
+//!   page and gateway for the same site. But the `Host` header still has the attacker's name, so
+//!   unknown names are refused.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use axum::http::header::{AUTHORIZATION, CONTENT_RANGE, ETAG, HOST, ORIGIN};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderName, Method};
+use quorate_access::Denied;
+use quorate_protocol::Refusal;
+use tower_http::cors::{AllowHeaders, AllowOrigin, CorsLayer};
+
+use super::problem::{Problem, ProblemKind};
+use super::routes::{console, openapi};
+use super::tags;
+use crate::shared::access::{AccessRules, Routes, Sender};
+use crate::shared::backend::Backend;
+
+/// Browsers say in this header whether the page belongs to the same site.
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+
+/// The headers of responses that pages of other origins may read.
+const EXPOSED_HEADERS: [HeaderName; 6] = [
+    CONTENT_RANGE,
+    ETAG,
+    tags::CONTEXT,
+    HeaderName::from_static("quorate-siblings"),
+    HeaderName::from_static("quorate-session"),
+    HeaderName::from_static("quorate-expires"),
+];
+
+impl AccessRules {
+    /// Lets browsers show the responses to pages of the allowed origins.
+    pub(crate) fn cors(&self) -> CorsLayer {
+        let origins = self.origins.iter().filter_map(|origin| origin.parse().ok());
+        CorsLayer::new()
+            .allow_origin(AllowOrigin::list(origins))
+            .allow_methods([
+                Method::GET,
+                Method::HEAD,
+                Method::PUT,
+                Method::POST,
+                Method::DELETE,
+            ])
+            .allow_headers(AllowHeaders::mirror_request())
+            .expose_headers(EXPOSED_HEADERS)
+    }
+
+    /// Checks who sent a request. Returns its credential, or `None` if it needs none.
+    pub(crate) async fn check(
+        &self,
+        backend: &dyn Backend,
+        parts: &Parts,
+    ) -> Result<Option<Sender>, Problem> {
+        // These answers are public. Load balancers and supervisors request them, under any name.
+        let path = parts.uri.path();
+        if matches!(path, "/healthz" | "/readyz" | openapi::PATH) || console::has(path) {
+            return Ok(None);
+        }
+        let elsewhere = match (self.routes, is_admin(parts.uri.path())) {
+            (Routes::Clients, true) => Some("administrators (admin_listen)"),
+            (Routes::Administrators, false) => Some("clients (http_listen)"),
+            _ => None,
+        };
+        if let Some(whose) = elsewhere {
+            return Err(Problem::new(
+                ProblemKind::NotAllowed,
+                format!("This route is answered only at the address for {whose}."),
+            ));
+        }
+        let host = parts.uri.authority().map(|authority| authority.as_str());
+        let host = host.or(text(&parts.headers, HOST));
+        let site = text(&parts.headers, SEC_FETCH_SITE);
+        match text(&parts.headers, ORIGIN) {
+            Some(origin) => self.check_origin(origin, host)?,
+            // Browsers send no origin with a request for an image or a script.
+            None if matches!(site, Some("cross-site" | "same-site")) => {
+                return Err(foreign("another site"));
+            }
+            None => {}
+        }
+        let token = text(&parts.headers, AUTHORIZATION).and_then(bearer_token);
+        match token {
+            Some(token) => Ok(Some(Sender::of(backend, token).await?)),
+            None if self.requires_token => Err(unauthenticated(
+                "This gateway needs a token: send the header 'Authorization: Bearer TOKEN'. An \
+                 operator can create one with `quorate access create`.",
+            )),
+            None => self.check_host(host).map(|()| None),
+        }
+    }
+
+    fn check_origin(&self, origin: &str, host: Option<&str>) -> Result<(), Problem> {
+        let is_own = origin
+            .split_once("://")
+            .is_some_and(|(_, from)| host == Some(from));
+        if is_own || self.origins.iter().any(|allowed| allowed == origin) {
+            return Ok(());
+        }
+        Err(foreign(origin))
+    }
+
+    fn check_host(&self, host: Option<&str>) -> Result<(), Problem> {
+        // Browsers always send it, so a request without it is no DNS rebinding.
+        let Some(host) = host else {
+            return Ok(());
+        };
+        let name = name_of(host);
+        let is_address = name.parse::<Ipv4Addr>().is_ok()
+            || name
+                .strip_prefix('[')
+                .and_then(|name| name.strip_suffix(']'))
+                .is_some_and(|name| name.parse::<Ipv6Addr>().is_ok());
+        let is_known = |known: &String| known.eq_ignore_ascii_case(name);
+        if is_address || name.eq_ignore_ascii_case("localhost") || self.hosts.iter().any(is_known) {
+            return Ok(());
+        }
+        Err(Problem::new(
+            ProblemKind::WrongHost,
+            format!(
+                "This gateway does not know the host name '{name}'. Use an IP address, send a \
+                 token, or add the name to http_hosts in the node's configuration."
+            ),
+        ))
+    }
+}
+
+fn is_admin(path: &str) -> bool {
+    let below = path.strip_prefix("/v1/cluster");
+    path == "/metrics" || below.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+fn foreign(origin: &str) -> Problem {
+    Problem::new(
+        ProblemKind::ForeignOrigin,
+        format!(
+            "A web page from {origin} may not use this gateway. To allow it, add its origin to \
+             http_origins in the node's configuration."
+        ),
+    )
+}
+
+fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+    headers.get(name).map(|value| value.to_str().unwrap_or(""))
+}
+
+/// The host without its port.
+fn name_of(host: &str) -> &str {
+    match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
+        _ => host,
+    }
+}
+
+fn bearer_token(authorization: &str) -> Option<&str> {
+    let (scheme, token) = authorization.split_once(' ')?;
+    let token = token.trim();
+    (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then_some(token)
+}
+
+fn unauthenticated(detail: &str) -> Problem {
+    Problem::new(ProblemKind::Unauthenticated, detail)
+}
+
+impl From<Denied> for Problem {
+    fn from(denied: Denied) -> Self {
+        match denied {
+            Denied::NotLoaded => Refusal::Recovering(denied.to_string()).into(),
+            _ => unauthenticated(&format!("The token is not accepted: {denied}.")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_known_hosts_are_accepted() {
+        let rules = AccessRules {
+            hosts: vec!["db1.example.org".to_owned()],
+            ..AccessRules::default()
+        };
+        for known in [
+            "127.0.0.1",
+            "127.0.0.1:7401",
+            "[::1]:7401",
+            "localhost:7401",
+            "LOCALHOST",
+            "10.0.0.7:80",
+            "db1.example.org:7401",
+        ] {
+            assert!(rules.check_host(Some(known)).is_ok(), "{known}");
+        }
+        for unknown in [
+            "evil.example",
+            "evil.example:7401",
+            "127.0.0.1.evil.example",
+            "localhost.evil.example",
+            "db1.example.org.evil.example",
+            "[::1].evil.example",
+            "",
+        ] {
+            let refused = rules.check_host(Some(unknown)).unwrap_err();
+            assert_eq!(refused.kind(), ProblemKind::WrongHost, "{unknown}");
+        }
+    }
+
+    #[test]
+    fn only_own_and_allowed_origins_are_accepted() {
+        let rules = AccessRules {
+            origins: vec!["https://shop.example".to_owned()],
+            ..AccessRules::default()
+        };
+        let host = Some("127.0.0.1:7401");
+        assert!(rules.check_origin("http://127.0.0.1:7401", host).is_ok());
+        assert!(rules.check_origin("https://shop.example", host).is_ok());
+        for foreign in [
+            "null",
+            "",
+            "http://127.0.0.1:8080",
+            "http://shop.example",
+            "https://shop.example.evil",
+        ] {
+            let refused = rules.check_origin(foreign, host).unwrap_err();
+            assert_eq!(refused.kind(), ProblemKind::ForeignOrigin, "{foreign}");
+        }
+    }
+
+    #[test]
+    fn tokens_follow_the_scheme_bearer() {
+        assert_eq!(bearer_token("Bearer abc"), Some("abc"));
+        assert_eq!(bearer_token("bearer  abc "), Some("abc"));
+        for wrong in ["", "abc", "Bearer", "Bearer ", "Basic abc"] {
+            assert_eq!(bearer_token(wrong), None, "{wrong}");
+        }
+    }
+}

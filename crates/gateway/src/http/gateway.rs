@@ -1,0 +1,229 @@
+//! What a route may use: the backend, the memory and the quotas of the client that sent a request.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::HeaderMap;
+use axum::http::header::{CONTENT_ENCODING, EXPECT};
+use axum::http::request::Parts;
+use axum::response::Response;
+use bytes::Bytes;
+use quorate_protocol::{Answer, Explanation, Header, KeyAnswer, KeyContent, Request};
+
+use super::problem::{Problem, ProblemKind};
+use super::request::params::Params;
+use super::request::{body, session, trace};
+use super::response::memory::ResponseMemory;
+use super::response::{degraded, explain};
+use crate::shared::access::{Restricted, Sender};
+use crate::shared::backend::Backend;
+use crate::shared::limits::Limits;
+use crate::shared::quotas::Quotas;
+use crate::shared::shares::{Client, Share, Shares};
+
+/// The gateway as one client sees it.
+#[derive(Clone)]
+pub(crate) struct Gateway {
+    pub(crate) backend: Restricted,
+    pub(crate) limits: Limits,
+    /// The memory for unfinished bodies, over all connections.
+    in_flight: Arc<Shares>,
+    pub(crate) quotas: Arc<Quotas>,
+    /// The name of the client's credential, if it has one.
+    credential: Option<Arc<str>>,
+    /// The memory for responses, over all connections.
+    responses: Arc<Shares>,
+}
+
+/// Marks a response with values. The client was charged when they were read, so the response is not
+/// charged again.
+#[derive(Clone, Copy)]
+pub(crate) struct ValuesCharged;
+
+/// Additional information that came with an answer.
+#[derive(Default)]
+pub(crate) struct AnswerExtras {
+    pub(crate) explanation: Option<Explanation>,
+    /// The new session token, which says what the client's session has seen of the key.
+    seen: Option<Bytes>,
+    /// Whether the answer is that of a single replica, because the quorum could not be reached.
+    pub(crate) is_degraded: bool,
+}
+
+impl AnswerExtras {
+    /// Adds all of it to the response.
+    pub(crate) fn attach(
+        &self,
+        mut response: Result<Response, Problem>,
+    ) -> Result<Response, Problem> {
+        if let Ok(response) = &mut response {
+            response.extensions_mut().insert(ValuesCharged);
+        }
+        let response = explain::attach(response, self.explanation.as_ref());
+        let response = session::attach(response, self.seen.as_ref());
+        match self.is_degraded {
+            true => degraded::mark(response),
+            false => response,
+        }
+    }
+}
+
+impl Gateway {
+    pub(crate) fn new(backend: Arc<dyn Backend>, limits: Limits) -> Gateway {
+        Gateway {
+            backend: Restricted::new(backend, limits.requests()),
+            in_flight: limits.bodies(),
+            quotas: Quotas::new(&limits),
+            credential: None,
+            responses: limits.responses(),
+            limits,
+        }
+    }
+
+    /// The same gateway for the client with this credential.
+    pub(crate) fn restrict(&self, sender: Option<Sender>, parts: &Parts) -> Gateway {
+        Gateway {
+            credential: sender.as_ref().map(|sender| Arc::clone(&sender.name)),
+            backend: self.backend.of(sender, parts.extensions.get().copied()),
+            limits: self.limits.clone(),
+            in_flight: Arc::clone(&self.in_flight),
+            quotas: Arc::clone(&self.quotas),
+            responses: Arc::clone(&self.responses),
+        }
+    }
+
+    /// Charges the client for more requests than the one that it has sent.
+    pub(crate) fn charge_requests(&self, count: usize) -> Result<(), Problem> {
+        let Some(credential) = &self.credential else {
+            return Ok(());
+        };
+        let charged = self.quotas.charge_requests(credential, count);
+        charged.map_err(|exceeded| Problem::too_many_requests(credential, exceeded))
+    }
+
+    /// A share of the memory for bodies, for the client of this request.
+    pub(crate) fn share(&self, parts: &Parts) -> Share {
+        self.in_flight
+            .share(parts.extensions.get::<Client>().copied())
+    }
+
+    /// The memory for the response to this request.
+    pub(crate) fn response_memory(&self, parts: &Parts) -> ResponseMemory {
+        ResponseMemory::new(&self.responses, parts)
+    }
+
+    /// Reads a body of up to the maximum size of a value. Discards the rest if that fails.
+    pub(crate) async fn read(
+        &self,
+        parts: &Parts,
+        mut body: Body,
+    ) -> Result<(Bytes, Share), Problem> {
+        let read = body::read(&parts.headers, &mut body, &self.limits, self.share(parts)).await;
+        match (&read, &self.credential) {
+            (Err(_), _) => discard(&parts.headers, body),
+            // Until now, only the compressed bytes were charged.
+            (Ok((data, _)), Some(credential)) if parts.headers.contains_key(CONTENT_ENCODING) => {
+                self.quotas.charge_bytes(credential, data.len());
+            }
+            _ => {}
+        }
+        read
+    }
+
+    /// Sends the request to the backend. Returns its answer and the additional information. With
+    /// `degraded=one`, it sends the request again for one replica, if the first attempt missed its
+    /// quorum and changed nothing.
+    pub(crate) async fn ask(
+        &self,
+        parts: &Parts,
+        params: &Params,
+        request: Request,
+    ) -> Result<(Answer, AnswerExtras), Problem> {
+        let header = Header {
+            timeout_ms: params.timeout_ms,
+            trace: trace::of(parts),
+            session: session::of(&parts.headers)?,
+            ..Header::default()
+        };
+        let for_one = match params.degraded {
+            true => degraded::for_one_replica(&request),
+            false => None,
+        };
+        let (answer, extras) = self.ask_once(header.clone(), request).await?;
+        match for_one {
+            Some(request) if degraded::lacks_quorum(&answer) => {
+                let (answer, mut extras) = self.ask_once(header, request).await?;
+                extras.is_degraded = true;
+                Ok((answer, extras))
+            }
+            _ => Ok((answer, extras)),
+        }
+    }
+
+    async fn ask_once(
+        &self,
+        header: Header,
+        request: Request,
+    ) -> Result<(Answer, AnswerExtras), Problem> {
+        let opened = open(self.backend.call(header, request).await).map_err(|why| {
+            tracing::error!(why, "the answer of the backend cannot be decoded");
+            Problem::new(
+                ProblemKind::Internal,
+                "The answer cannot be read. This is a defect; whether anything was changed is \
+                 unknown.",
+            )
+        })?;
+        // The client pays for all values that were read, even if its response has none of them, as
+        // for HEAD.
+        if let Some(credential) = &self.credential {
+            self.quotas.charge_bytes(credential, value_bytes(&opened.0));
+        }
+        Ok(opened)
+    }
+}
+
+/// The size of all values in an answer.
+fn value_bytes(answer: &Answer) -> usize {
+    let Answer::Keys(keys) = answer else {
+        return 0;
+    };
+    let sizes = keys.iter().map(|key| match key {
+        KeyAnswer::Found(KeyContent::Values { siblings, .. }) => {
+            siblings.iter().map(|found| found.value.data.len()).sum()
+        }
+        KeyAnswer::Found(KeyContent::Typed(typed)) => typed.value.len(),
+        KeyAnswer::Written { .. } | KeyAnswer::Absent => 0,
+        KeyAnswer::Replies(replies) => replies.len(),
+    });
+    sizes.sum()
+}
+
+/// Separates an answer from the additional information.
+fn open(answer: Answer) -> Result<(Answer, AnswerExtras), String> {
+    let mut extras = AnswerExtras::default();
+    let answer = match answer {
+        Answer::Explained(explained) => {
+            let (answer, explanation) = explained.open()?;
+            extras.explanation = Some(explanation);
+            answer
+        }
+        answer => answer,
+    };
+    let answer = match answer {
+        Answer::InSession(answer) => {
+            let (answer, seen) = answer.open()?;
+            extras.seen = Some(seen);
+            answer
+        }
+        answer => answer,
+    };
+    Ok((answer, extras))
+}
+
+/// Discards the body of a refused request. A client that sent `Expect: 100-continue` has not sent
+/// its body yet. Reading would then tell it to send the body, so nothing is read.
+pub(crate) fn discard(headers: &HeaderMap, body: Body) {
+    if !headers.contains_key(EXPECT) {
+        body::linger(body);
+    }
+}

@@ -1,0 +1,19 @@
+//! The HTTP API. A request passes these modules from top to bottom:
+//!
+//! - `serve` and `http2` serve connections.
+//! - `dispatch` finds the route, after `authentication` has found the sender.
+//! - `routes` has a module for each group of paths. They reach the store through `gateway`.
+//! - `request` reads the parts of a request, and `response` builds the response.
+//! - `problem` has the errors.
+
+mod authentication;
+pub(crate) mod dispatch;
+mod gateway;
+mod http2;
+mod problem;
+pub(crate) mod request;
+mod response;
+mod routes;
+pub(crate) mod serve;
+mod slices;
+mod tags;

@@ -1,0 +1,511 @@
+//! Errors as `application/problem+json` (RFC 9457).
+
+use axum::body::Body;
+use axum::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+use quorate_protocol::{QuorumCause, QuorumTimeout, Refusal, RegionReplicas};
+use serde::ser::{Serialize, SerializeMap, Serializer};
+use serde_json::{Value as Json, json};
+
+use super::tags::{CONTEXT, NO_VALUE};
+use crate::shared::quotas::Exceeded;
+
+/// The kinds of problems. Slug and status are a public contract, because other programs rely on
+/// them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ProblemKind {
+    Malformed,
+    BadParameter,
+    BadContext,
+    BadBody,
+    UnsupportedEncoding,
+    Unauthenticated,
+    NotAllowed,
+    ForeignOrigin,
+    WrongHost,
+    WrongMediaType,
+    TooManyRequests,
+    Absent,
+    NoSuchRoute,
+    MethodNotAllowed,
+    BodyStalled,
+    TooManySiblings,
+    TooLarge,
+    RangeNotSatisfiable,
+    Impossible,
+    NotYet,
+    Internal,
+    Unavailable,
+    Overloaded,
+    Draining,
+    DiskFailed,
+    WrongLayout,
+    Corrupt,
+    Recovering,
+    NotReady,
+    BadProperties,
+    ConditionFailed,
+    Conflict,
+    NotFound,
+    BucketChanged,
+    DiskFull,
+    HintsFull,
+    SessionNotSatisfied,
+    ReadFailed,
+    ClockOff,
+    QuorumTimeout,
+}
+
+impl ProblemKind {
+    /// Every kind, for the OpenAPI document.
+    #[cfg(test)]
+    pub(crate) const ALL: [ProblemKind; 40] = [
+        ProblemKind::Malformed,
+        ProblemKind::BadParameter,
+        ProblemKind::BadContext,
+        ProblemKind::BadBody,
+        ProblemKind::UnsupportedEncoding,
+        ProblemKind::Unauthenticated,
+        ProblemKind::NotAllowed,
+        ProblemKind::ForeignOrigin,
+        ProblemKind::WrongHost,
+        ProblemKind::WrongMediaType,
+        ProblemKind::TooManyRequests,
+        ProblemKind::RangeNotSatisfiable,
+        ProblemKind::Absent,
+        ProblemKind::NoSuchRoute,
+        ProblemKind::MethodNotAllowed,
+        ProblemKind::BodyStalled,
+        ProblemKind::TooManySiblings,
+        ProblemKind::TooLarge,
+        ProblemKind::Impossible,
+        ProblemKind::NotYet,
+        ProblemKind::Internal,
+        ProblemKind::Unavailable,
+        ProblemKind::Overloaded,
+        ProblemKind::Draining,
+        ProblemKind::DiskFailed,
+        ProblemKind::WrongLayout,
+        ProblemKind::Corrupt,
+        ProblemKind::Recovering,
+        ProblemKind::NotReady,
+        ProblemKind::BadProperties,
+        ProblemKind::ConditionFailed,
+        ProblemKind::Conflict,
+        ProblemKind::NotFound,
+        ProblemKind::BucketChanged,
+        ProblemKind::DiskFull,
+        ProblemKind::HintsFull,
+        ProblemKind::SessionNotSatisfied,
+        ProblemKind::ReadFailed,
+        ProblemKind::ClockOff,
+        ProblemKind::QuorumTimeout,
+    ];
+
+    /// The status, the last part of the type's URN, and the title.
+    pub(crate) fn describe(self) -> (StatusCode, &'static str, &'static str) {
+        use StatusCode as S;
+        match self {
+            ProblemKind::Malformed => (S::BAD_REQUEST, "malformed", "Malformed request"),
+            ProblemKind::BadParameter => (S::BAD_REQUEST, "bad-parameter", "Bad query parameter"),
+            ProblemKind::BadContext => (S::BAD_REQUEST, "bad-context", "Bad context"),
+            ProblemKind::BadBody => (S::BAD_REQUEST, "bad-body", "The body is incomplete"),
+            ProblemKind::UnsupportedEncoding => (
+                S::UNSUPPORTED_MEDIA_TYPE,
+                "unsupported-encoding",
+                "Content encoding not supported",
+            ),
+            ProblemKind::Unauthenticated => (S::UNAUTHORIZED, "unauthenticated", "No valid token"),
+            ProblemKind::NotAllowed => (S::FORBIDDEN, "not-allowed", "Not allowed"),
+            ProblemKind::ForeignOrigin => (S::FORBIDDEN, "foreign-origin", "Foreign web page"),
+            ProblemKind::WrongHost => (S::MISDIRECTED_REQUEST, "wrong-host", "Unknown host name"),
+            ProblemKind::WrongMediaType => (
+                S::UNSUPPORTED_MEDIA_TYPE,
+                "wrong-media-type",
+                "The body is not JSON",
+            ),
+            ProblemKind::TooManyRequests => (
+                S::TOO_MANY_REQUESTS,
+                "too-many-requests",
+                "Too many requests",
+            ),
+            ProblemKind::Absent => (S::NOT_FOUND, "absent", "No value"),
+            ProblemKind::NoSuchRoute => (S::NOT_FOUND, "no-such-route", "No such route"),
+            ProblemKind::MethodNotAllowed => (
+                S::METHOD_NOT_ALLOWED,
+                "method-not-allowed",
+                "Method not allowed",
+            ),
+            ProblemKind::BodyStalled => (S::REQUEST_TIMEOUT, "body-stalled", "The body stalled"),
+            ProblemKind::TooManySiblings => (S::CONFLICT, "too-many-siblings", "Too many siblings"),
+            ProblemKind::TooLarge => (S::PAYLOAD_TOO_LARGE, "too-large", "Value too large"),
+            ProblemKind::RangeNotSatisfiable => (
+                S::RANGE_NOT_SATISFIABLE,
+                "range-not-satisfiable",
+                "The range is outside of the value",
+            ),
+            ProblemKind::Impossible => {
+                (S::UNPROCESSABLE_ENTITY, "impossible", "Impossible request")
+            }
+            ProblemKind::NotYet => (S::UNPROCESSABLE_ENTITY, "not-yet", "Not supported yet"),
+            ProblemKind::Internal => (S::INTERNAL_SERVER_ERROR, "internal", "Internal error"),
+            ProblemKind::Unavailable => (
+                S::SERVICE_UNAVAILABLE,
+                "unavailable",
+                "Too few replicas can be reached",
+            ),
+            ProblemKind::Overloaded => (S::SERVICE_UNAVAILABLE, "overloaded", "Overloaded"),
+            ProblemKind::Draining => (
+                S::SERVICE_UNAVAILABLE,
+                "draining",
+                "The node is shutting down",
+            ),
+            ProblemKind::DiskFailed => (
+                S::SERVICE_UNAVAILABLE,
+                "disk-failed",
+                "The node's disk failed",
+            ),
+            ProblemKind::WrongLayout => (S::SERVICE_UNAVAILABLE, "wrong-layout", "Layouts differ"),
+            ProblemKind::Corrupt => (S::SERVICE_UNAVAILABLE, "corrupt", "A record is corrupt"),
+            ProblemKind::Recovering => (
+                S::SERVICE_UNAVAILABLE,
+                "recovering",
+                "The replica may lack data",
+            ),
+            ProblemKind::NotReady => (S::SERVICE_UNAVAILABLE, "not-ready", "Not ready"),
+            ProblemKind::BadProperties => (S::BAD_REQUEST, "bad-properties", "Bad properties"),
+            ProblemKind::ConditionFailed => (
+                S::PRECONDITION_FAILED,
+                "condition-failed",
+                "The condition does not hold",
+            ),
+            ProblemKind::Conflict => (S::CONFLICT, "conflict", "Conflict"),
+            ProblemKind::NotFound => (S::NOT_FOUND, "not-found", "Not found"),
+            ProblemKind::BucketChanged => (
+                S::SERVICE_UNAVAILABLE,
+                "bucket-changed",
+                "The bucket has just changed",
+            ),
+            ProblemKind::DiskFull => (
+                S::INSUFFICIENT_STORAGE,
+                "disk-full",
+                "The disk is nearly full",
+            ),
+            ProblemKind::HintsFull => (
+                S::SERVICE_UNAVAILABLE,
+                "hints-full",
+                "Too many hints for an unreachable node",
+            ),
+            ProblemKind::SessionNotSatisfied => (
+                S::SERVICE_UNAVAILABLE,
+                "session-not-satisfied",
+                "No reachable node has all that the session has seen",
+            ),
+            ProblemKind::ReadFailed => (
+                S::SERVICE_UNAVAILABLE,
+                "read-failed",
+                "The disk could not be read",
+            ),
+            ProblemKind::ClockOff => (
+                S::SERVICE_UNAVAILABLE,
+                "clock-off",
+                "The node's clock is wrong",
+            ),
+            ProblemKind::QuorumTimeout => (
+                S::GATEWAY_TIMEOUT,
+                "quorum-timeout",
+                "Too few replicas answered in time",
+            ),
+        }
+    }
+
+    /// The seconds after which another attempt makes sense. `None` if it does not.
+    fn retry_after_s(self) -> Option<u32> {
+        match self {
+            // These take longer to resolve. A node whose disk failed, for example, refuses requests
+            // until it is restarted.
+            ProblemKind::DiskFailed
+            | ProblemKind::DiskFull
+            | ProblemKind::HintsFull
+            | ProblemKind::ClockOff => Some(30),
+            ProblemKind::TooManyRequests
+            | ProblemKind::Unavailable
+            | ProblemKind::BucketChanged
+            | ProblemKind::Overloaded
+            | ProblemKind::Draining
+            | ProblemKind::WrongLayout
+            | ProblemKind::SessionNotSatisfied
+            | ProblemKind::ReadFailed
+            | ProblemKind::Corrupt
+            | ProblemKind::Recovering
+            | ProblemKind::NotReady
+            | ProblemKind::QuorumTimeout => Some(1),
+            _ => None,
+        }
+    }
+}
+
+/// One problem: its kind, a text that says what happened and what to do, and further members.
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) struct Problem {
+    kind: ProblemKind,
+    detail: String,
+    members: Vec<(&'static str, Json)>,
+    allow: Option<&'static str>,
+    retry_after_s: Option<u32>,
+}
+
+impl Problem {
+    /// Creates a problem. `detail` is one or more whole sentences.
+    pub(crate) fn new(kind: ProblemKind, detail: impl Into<String>) -> Self {
+        Problem {
+            kind,
+            detail: detail.into(),
+            members: Vec::new(),
+            allow: None,
+            retry_after_s: kind.retry_after_s(),
+        }
+    }
+
+    /// Adds a member.
+    pub(crate) fn with(mut self, name: &'static str, value: impl Into<Json>) -> Self {
+        self.members.push((name, value.into()));
+        self
+    }
+
+    /// Names the part of the request that the problem is in.
+    pub(crate) fn within(mut self, place: &str) -> Self {
+        self.detail = format!("{place}: {}", self.detail);
+        self
+    }
+
+    /// Adds the regions with missing replicas, if they are known.
+    fn with_regions(self, regions: &[RegionReplicas]) -> Self {
+        match regions {
+            [] => self,
+            regions => self.with("regions", json!(regions)),
+        }
+    }
+
+    /// The problem for a method that the route does not support. `allow` lists the supported ones.
+    pub(crate) fn method_not_allowed(method: &str, allow: &'static str) -> Self {
+        let mut problem = Problem::new(
+            ProblemKind::MethodNotAllowed,
+            format!("{method} is not a method of this route; it has {allow}."),
+        );
+        problem.allow = Some(allow);
+        problem
+    }
+
+    /// The problem for a credential that has exceeded a rate limit.
+    pub(crate) fn too_many_requests(credential: &str, exceeded: Exceeded) -> Self {
+        let Exceeded { setting, wait } = exceeded;
+        let detail = format!(
+            "The credential '{credential}' has exceeded its rate limit on this node ({setting}). \
+             Nothing was done."
+        );
+        let mut problem = Problem::new(ProblemKind::TooManyRequests, detail);
+        problem.retry_after_s = Some(wait.as_secs_f64().ceil().max(1.0) as u32);
+        problem
+    }
+
+    /// Whether the same request may succeed a little later.
+    pub(crate) fn is_transient(&self) -> bool {
+        self.retry_after_s.is_some()
+    }
+
+    /// Whether the key that was read has no value.
+    pub(crate) fn is_absent(&self) -> bool {
+        self.kind == ProblemKind::Absent
+    }
+
+    /// The status of the response.
+    pub(crate) fn status(&self) -> StatusCode {
+        self.kind.describe().0
+    }
+
+    /// What happened, as text.
+    pub(crate) fn detail(&self) -> &str {
+        &self.detail
+    }
+
+    #[cfg(test)]
+    pub(crate) fn kind(&self) -> ProblemKind {
+        self.kind
+    }
+}
+
+impl Serialize for Problem {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (status, slug, title) = self.kind.describe();
+        let mut map = serializer.serialize_map(Some(4 + self.members.len()))?;
+        map.serialize_entry("type", &format_args!("urn:quorate:problem:{slug}"))?;
+        map.serialize_entry("title", title)?;
+        map.serialize_entry("status", &status.as_u16())?;
+        map.serialize_entry("detail", &self.detail)?;
+        for (name, value) in &self.members {
+            map.serialize_entry(name, value)?;
+        }
+        map.end()
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        // Strings, numbers and maps with string keys always serialise.
+        let body = serde_json::to_vec(&self).unwrap_or_default();
+        let mut response = Response::new(Body::from(body));
+        *response.status_mut() = self.status();
+        let headers = response.headers_mut();
+        headers.insert(
+            CONTENT_TYPE,
+            HeaderValue::from_static("application/problem+json"),
+        );
+        if let Some(seconds) = self.retry_after_s {
+            headers.insert(RETRY_AFTER, seconds.into());
+        }
+        if self.is_absent() {
+            headers.insert(CONTEXT, HeaderValue::from_static(NO_VALUE));
+        }
+        if self.kind == ProblemKind::Unauthenticated {
+            headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        if let Some(allow) = self.allow {
+            headers.insert(ALLOW, HeaderValue::from_static(allow));
+        }
+        response
+    }
+}
+
+impl From<Refusal> for Problem {
+    fn from(refusal: Refusal) -> Self {
+        let detail = sentence(&refusal.to_string());
+        let problem = |kind| Problem::new(kind, detail.clone());
+        match refusal {
+            Refusal::Malformed(_) => problem(ProblemKind::Malformed),
+            Refusal::BadContext(_) => problem(ProblemKind::BadContext),
+            Refusal::TooLarge { size, limit } => problem(ProblemKind::TooLarge)
+                .with("size", size)
+                .with("limit", limit),
+            Refusal::Impossible(_) => problem(ProblemKind::Impossible),
+            Refusal::TooManySiblings { count, limit } => problem(ProblemKind::TooManySiblings)
+                .with("count", count)
+                .with("limit", limit),
+            Refusal::SiblingsTooLarge { size, limit } => problem(ProblemKind::TooManySiblings)
+                .with("size", size)
+                .with("limit", limit),
+            Refusal::Unavailable {
+                needed,
+                answered,
+                regions,
+            } => problem(ProblemKind::Unavailable)
+                .with("needed", needed)
+                .with("answered", answered)
+                .with_regions(&regions),
+            Refusal::Overloaded => problem(ProblemKind::Overloaded),
+            Refusal::Draining => problem(ProblemKind::Draining),
+            Refusal::DiskFailed(_) => Problem::new(
+                ProblemKind::DiskFailed,
+                format!("{detail} Ask another node."),
+            ),
+            Refusal::WrongLayout { version } => Problem::new(
+                ProblemKind::WrongLayout,
+                format!("{detail} Nothing was changed: try again."),
+            )
+            .with("layout_version", version),
+            Refusal::Corrupt(_) => Problem::new(
+                ProblemKind::Corrupt,
+                format!("{detail} Nothing was changed: try again, or ask another node."),
+            ),
+            Refusal::Recovering(_) => Problem::new(
+                ProblemKind::Recovering,
+                format!("{detail} Nothing was changed."),
+            ),
+            Refusal::NotAllowed(_) => problem(ProblemKind::NotAllowed),
+            Refusal::ConditionFailed(_) => problem(ProblemKind::ConditionFailed),
+            Refusal::Conflict(_) => problem(ProblemKind::Conflict),
+            Refusal::NotFound(_) => problem(ProblemKind::NotFound),
+            Refusal::BucketChanged(_) => problem(ProblemKind::BucketChanged),
+            Refusal::DiskFull { .. } => problem(ProblemKind::DiskFull),
+            Refusal::HintsFull { .. } => problem(ProblemKind::HintsFull),
+            Refusal::SessionNotSatisfied => problem(ProblemKind::SessionNotSatisfied),
+            Refusal::ReadFailed(_) => Problem::new(
+                ProblemKind::ReadFailed,
+                format!("{detail} Nothing was changed."),
+            ),
+            Refusal::ClockOff(_) => problem(ProblemKind::ClockOff),
+        }
+    }
+}
+
+impl From<QuorumTimeout> for Problem {
+    fn from(timeout: QuorumTimeout) -> Self {
+        let advice = "Read the key to find out. It is safe to repeat a put with the same context, \
+                      though the first may remain as a sibling.";
+        Problem::quorum_timeout(timeout, advice)
+    }
+}
+
+impl Problem {
+    /// The problem for an operation on a typed value that missed its quorum. The operation may have
+    /// happened.
+    pub(crate) fn of_change(timeout: QuorumTimeout) -> Self {
+        let advice = "If it had an op_id, send it again with the same op_id and \"again\": true: a \
+                      counter counts it once. Without one, read the value first.";
+        Problem::quorum_timeout(timeout, advice)
+    }
+
+    fn quorum_timeout(timeout: QuorumTimeout, if_unknown: &str) -> Self {
+        let advice = match timeout.may_have_written {
+            true => if_unknown,
+            false => "Try again, allow more time with timeout=, or ask for fewer replicas.",
+        };
+        let first = match timeout.cause() {
+            QuorumCause::DisksFull => " Delete something, make room, or add nodes.",
+            _ => "",
+        };
+        Problem::new(
+            ProblemKind::QuorumTimeout,
+            format!("{}{first} {advice}", sentence(&timeout.to_string())),
+        )
+        .with("needed", timeout.needed)
+        .with("answered", timeout.answered)
+        .with("timed_out", timeout.timed_out)
+        .with("cause", timeout.cause().name())
+        .with("may_have_written", json!(timeout.may_have_written))
+        .with_regions(&timeout.regions)
+    }
+}
+
+/// Ends the text with a full stop. It is not capitalised, because it may begin with the name of a
+/// parameter.
+fn sentence(text: &str) -> String {
+    match text.trim_end() {
+        "" => "No reason was given.".to_owned(),
+        text if text.ends_with(['.', '!', '?']) => text.to_owned(),
+        text => format!("{text}."),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_standard_members_come_first() {
+        let problem = Problem::new(ProblemKind::Absent, "Nothing here.").with("count", 3);
+        assert_eq!(
+            serde_json::to_string(&problem).unwrap(),
+            "{\"type\":\"urn:quorate:problem:absent\",\"title\":\"No value\",\
+             \"status\":404,\"detail\":\"Nothing here.\",\"count\":3}"
+        );
+    }
+
+    #[test]
+    fn sentences() {
+        assert_eq!(sentence("w is more than n"), "w is more than n.");
+        assert_eq!(sentence("Done."), "Done.");
+        assert_eq!(sentence(""), "No reason was given.");
+    }
+}

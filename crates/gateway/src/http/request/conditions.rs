@@ -1,0 +1,272 @@
+//! `If-Match` and `If-None-Match` on a write (RFC 9110, section 13).
+
+use axum::http::HeaderMap;
+use axum::http::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use quorate_protocol::Condition;
+
+use super::headers;
+use crate::http::problem::{Problem, ProblemKind};
+use crate::http::tags::uncompressed;
+
+/// Reads the condition of a write from its headers.
+///
+/// `If-None-Match: *` requires that the key has no value, and `If-Match: *` that it has any.
+/// `If-Match` with entity tags requires that the key has exactly one value, with one of these tags.
+/// A weak tag never matches, because the standard requires the strong comparison here.
+pub(crate) fn of(headers: &HeaderMap) -> Result<Option<Condition>, Problem> {
+    combine(
+        Tags::read(headers, &IF_MATCH)?,
+        Tags::read(headers, &IF_NONE_MATCH)?,
+    )
+}
+
+/// Reads the condition of a write in a batch. Each text is `*`, an entity tag, a dot or a context.
+/// Returns the context of the write, too.
+pub(crate) fn of_members(
+    if_match: Option<&str>,
+    if_none_match: Option<&str>,
+    context: Option<Bytes>,
+) -> Result<(Option<Condition>, Option<Bytes>), Problem> {
+    let tags = |given: &str| match given {
+        "*" => Tags::Any,
+        given => Tags::These(vec![Tag {
+            weak: false,
+            text: given.trim_matches('"').to_owned(),
+        }]),
+    };
+    let condition = combine(if_match.map(tags), if_none_match.map(tags))?;
+    of_context(condition, context)
+}
+
+/// The condition of a write if its entity tag is a context, as for counters, sets and maps. The
+/// value must then be exactly what this context names. The entity tag may also be a dot, which a
+/// failed write has named. Only dots have colons. Returns the context of the write, too.
+pub(crate) fn of_context(
+    condition: Option<Condition>,
+    context: Option<Bytes>,
+) -> Result<(Option<Condition>, Option<Bytes>), Problem> {
+    let tags = match condition {
+        Some(Condition::Dots(tags)) if !tags.iter().any(|tag| tag.contains(':')) => tags,
+        condition => return Ok((condition, context)),
+    };
+    match (&tags[..], context) {
+        ([tag], None) => {
+            let context = headers::open_context("text in 'if-match'", tag.as_bytes())?;
+            Ok((Some(Condition::Unchanged), Some(context)))
+        }
+        ([_], Some(_)) => Err(Problem::new(
+            ProblemKind::Impossible,
+            "The write has a context, and 'if-match' has one, too. Send one of them.",
+        )),
+        _ => Err(Problem::new(
+            ProblemKind::NotYet,
+            "For a counter, set or map, 'if-match' supports only '*' or a single ETag that is not \
+             weak.",
+        )),
+    }
+}
+
+fn combine(matching: Option<Tags>, none: Option<Tags>) -> Result<Option<Condition>, Problem> {
+    match (matching, none) {
+        (None, None) => Ok(None),
+        (Some(_), Some(_)) => Err(Problem::new(
+            ProblemKind::Impossible,
+            "'if-match' requires a value and 'if-none-match' requires none, so both never hold. \
+             Send one of them.",
+        )),
+        (Some(Tags::Any), None) => Ok(Some(Condition::Present)),
+        (Some(Tags::These(tags)), None) => {
+            let strong = tags.into_iter().filter(|tag| !tag.weak);
+            Ok(Some(Condition::Dots(
+                strong.map(|tag| dot(&tag.text)).collect(),
+            )))
+        }
+        (None, Some(Tags::Any)) => Ok(Some(Condition::Absent)),
+        (None, Some(Tags::These(_))) => Err(Problem::new(
+            ProblemKind::NotYet,
+            "'if-none-match' with entity tags is supported only for GET and HEAD. With a write, \
+             send 'if-none-match: *' if the key must be absent, or 'if-match' with the ETag of the \
+             value to replace.",
+        )),
+    }
+}
+
+/// The dot that an entity tag stands for. If the tag begins with an equals sign, the dot is the
+/// decoded base64url text after it. Otherwise the dot is the tag itself. A tag that no node has
+/// issued matches no value.
+fn dot(tag: &str) -> String {
+    let tag = uncompressed(tag);
+    let coded = tag.strip_prefix('=');
+    let decoded = coded.and_then(|coded| URL_SAFE_NO_PAD.decode(coded).ok());
+    let text = decoded.and_then(|bytes| String::from_utf8(bytes).ok());
+    text.unwrap_or_else(|| tag.to_owned())
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Tags {
+    Any,
+    These(Vec<Tag>),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Tag {
+    weak: bool,
+    /// The text between the quotation marks.
+    text: String,
+}
+
+impl Tags {
+    /// Reads the tags from all lines of the header.
+    fn read(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, Problem> {
+        let mut lines = headers.get_all(name).iter().peekable();
+        if lines.peek().is_none() {
+            return Ok(None);
+        }
+        let malformed = |why: &str| {
+            Problem::new(
+                ProblemKind::Malformed,
+                format!(
+                    "The header '{name}' cannot be read: {why}. Send '*', or the ETag of an answer \
+                     unchanged, with its quotation marks; separate several ETags with commas."
+                ),
+            )
+        };
+        let (mut any, mut tags) = (false, Vec::new());
+        for line in lines {
+            let text = line
+                .to_str()
+                .map_err(|_| malformed("it has bytes that are not printable ASCII"))?;
+            let mut rest = text;
+            loop {
+                rest = rest.trim_start_matches([' ', '\t', ',']);
+                if rest.is_empty() {
+                    break;
+                }
+                if let Some(after) = rest.strip_prefix('*') {
+                    any = true;
+                    rest = after;
+                } else {
+                    let (tag, after) = Tag::read(rest)
+                        .ok_or_else(|| malformed("an entity tag must be in quotation marks"))?;
+                    tags.push(tag);
+                    rest = after;
+                }
+                if !rest.is_empty() && !rest.starts_with([' ', '\t', ',']) {
+                    return Err(malformed("a comma is missing between entity tags"));
+                }
+            }
+        }
+        match (any, tags.is_empty()) {
+            (true, true) => Ok(Some(Tags::Any)),
+            (true, false) => Err(malformed("'*' cannot be combined with entity tags")),
+            (false, true) => Err(malformed("it is empty")),
+            (false, false) => Ok(Some(Tags::These(tags))),
+        }
+    }
+}
+
+impl Tag {
+    /// Reads the tag at the start of `text`. Returns it with the remaining text. A tag cannot
+    /// contain a quotation mark.
+    fn read(text: &str) -> Option<(Tag, &str)> {
+        let (weak, quoted) = match text.strip_prefix("W/") {
+            Some(quoted) => (true, quoted),
+            None => (false, text),
+        };
+        let (inside, after) = quoted.strip_prefix('"')?.split_once('"')?;
+        let allowed = inside.bytes().all(|byte| (0x21..=0x7e).contains(&byte));
+        allowed.then(|| {
+            let text = inside.to_owned();
+            (Tag { weak, text }, after)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::HeaderValue;
+
+    use super::*;
+    use crate::http::response::answers::entity_tag;
+
+    fn headers(pairs: &[(&'static str, &'static [u8])]) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        for (name, value) in pairs {
+            headers.append(*name, HeaderValue::from_bytes(value).unwrap());
+        }
+        headers
+    }
+
+    fn dots(dots: &[&str]) -> Condition {
+        Condition::Dots(dots.iter().map(|d| (*d).to_owned()).collect())
+    }
+
+    #[test]
+    fn well_formed_conditions_are_read() {
+        for (pairs, condition) in [
+            (&[][..], None),
+            (&[("if-none-match", &b"*"[..])], Some(Condition::Absent)),
+            (&[("if-match", b" * ")], Some(Condition::Present)),
+            (&[("if-match", b"\"a:1\"")], Some(dots(&["a:1"]))),
+            (
+                &[("if-match", b"\"a,b\",\t\"c\" ,, \"\"")],
+                Some(dots(&["a,b", "c", ""])),
+            ),
+            (
+                &[("if-match", b"\"a\""), ("if-match", b"\"b\"")],
+                Some(dots(&["a", "b"])),
+            ),
+            // The tag of a compressed response.
+            (&[("if-match", b"\"a:1;z\"")], Some(dots(&["a:1"]))),
+            // A weak tag is well-formed and matches nothing.
+            (&[("if-match", b"W/\"a:1\"")], Some(dots(&[]))),
+            (&[("if-match", b"W/\"a:1\", \"b:2\"")], Some(dots(&["b:2"]))),
+            // The first was encoded by this gateway, the others were not.
+            (&[("if-match", b"\"=w7wiCg\"")], Some(dots(&["\u{fc}\"\n"]))),
+            (&[("if-match", b"\"=!\"")], Some(dots(&["=!"]))),
+            (&[("if-match", b"\"=_w\"")], Some(dots(&["=_w"]))),
+        ] {
+            assert_eq!(of(&headers(pairs)), Ok(condition), "{pairs:?}");
+        }
+    }
+
+    #[test]
+    fn malformed_conditions_are_refused() {
+        for (pairs, kind) in [
+            (&[("if-match", &b""[..])][..], ProblemKind::Malformed),
+            (&[("if-match", b",")], ProblemKind::Malformed),
+            (&[("if-match", b"a:1")], ProblemKind::Malformed),
+            (&[("if-match", b"\"a:1")], ProblemKind::Malformed),
+            (&[("if-match", b"\"a\"\"b\"")], ProblemKind::Malformed),
+            (&[("if-match", b"\"a\" b")], ProblemKind::Malformed),
+            (&[("if-match", b"\"a b\"")], ProblemKind::Malformed),
+            (&[("if-match", b"w/\"a\"")], ProblemKind::Malformed),
+            (&[("if-match", b"*, \"a\"")], ProblemKind::Malformed),
+            (&[("if-match", b"**")], ProblemKind::Malformed),
+            (&[("if-match", b"\"\xff\"")], ProblemKind::Malformed),
+            (&[("if-none-match", b"nothing")], ProblemKind::Malformed),
+            (&[("if-none-match", b"\"a:1\"")], ProblemKind::NotYet),
+            (
+                &[("if-none-match", b"*"), ("if-match", b"\"a\"")],
+                ProblemKind::Impossible,
+            ),
+        ] {
+            let problem = of(&headers(pairs)).unwrap_err();
+            assert_eq!(problem.kind(), kind, "{pairs:?}: {problem:?}");
+        }
+    }
+
+    #[test]
+    fn an_entity_tag_decodes_to_its_dot() {
+        for shown in ["0a1b2c3d:17", "", "=", "\u{fc}\"\n", "a b", "a,b", "*"] {
+            let tag = entity_tag(shown);
+            let value = HeaderValue::from_str(&tag).unwrap();
+            let mut headers = HeaderMap::new();
+            headers.insert(IF_MATCH, value);
+            assert_eq!(of(&headers), Ok(Some(dots(&[shown]))), "{tag}");
+        }
+    }
+}

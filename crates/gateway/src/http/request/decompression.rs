@@ -1,0 +1,215 @@
+//! Decompresses request bodies while they arrive.
+//!
+//! A few kilobytes can decompress to gigabytes. So a body is decompressed in pieces, and the caller
+//! stops reading at its limits.
+
+use std::io;
+use std::pin::Pin;
+
+use async_compression::tokio::bufread::{GzipDecoder, ZstdDecoder};
+use async_compression::zstd::DParameter;
+use axum::body::{Body, HttpBody as _};
+use axum::http::HeaderMap;
+use axum::http::header::CONTENT_ENCODING;
+use bytes::Bytes;
+use futures_util::TryStreamExt as _;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio_util::io::StreamReader;
+
+use super::body::next_data;
+use crate::http::problem::{Problem, ProblemKind};
+use crate::http::slices::slices;
+
+/// The maximum size of a decompressed piece.
+const PIECE_BYTES: usize = 64 << 10;
+
+/// How many bytes the decoder gets at a time.
+const SENT_BYTES: usize = 4 << 10;
+
+/// The memory of a decoder, without the bytes that it has decompressed.
+const DECODER_BYTES: usize = 512 << 10;
+
+/// The largest window of a zstd frame, as a power of two. RFC 9659 requires at least 8 MiB. A
+/// decoder keeps this many of the bytes that it has decompressed.
+const ZSTD_WINDOW_LOG_MAX: u32 = 23;
+
+/// The content of a body.
+pub(crate) enum Content<'a> {
+    /// As the client sent it.
+    Plain(&'a mut Body),
+    /// Decompressed, through a buffer for one piece.
+    Decoded(Pin<Box<dyn AsyncRead + Send + 'a>>, Vec<u8>),
+}
+
+impl<'a> Content<'a> {
+    /// The content of a body that was sent with these headers.
+    pub(crate) fn of(headers: &HeaderMap, body: &'a mut Body) -> Result<Self, Problem> {
+        let codings: Vec<String> = headers
+            .get_all(CONTENT_ENCODING)
+            .iter()
+            .flat_map(|value| value.to_str().unwrap_or("?").split(','))
+            .map(|coding| coding.trim().to_ascii_lowercase())
+            .filter(|coding| !coding.is_empty() && coding != "identity")
+            .collect();
+        let codings = codings.join(", ");
+        if codings.is_empty() {
+            return Ok(Content::Plain(body));
+        }
+        // The decoder gets small slices, because even bytes that decompress to nothing take time,
+        // for example empty gzip members.
+        let sent = Box::pin(slices(body, SENT_BYTES).map_err(io::Error::other));
+        let sent = StreamReader::new(sent);
+        let decoder: Pin<Box<dyn AsyncRead + Send>> = match codings.as_str() {
+            "gzip" | "x-gzip" => {
+                let mut decoder = GzipDecoder::new(sent);
+                // Otherwise everything after the first member would be lost.
+                decoder.multiple_members(true);
+                Box::pin(decoder)
+            }
+            "zstd" => {
+                let window = DParameter::window_log_max(ZSTD_WINDOW_LOG_MAX);
+                let mut decoder = ZstdDecoder::with_params(sent, &[window]);
+                decoder.multiple_members(true);
+                Box::pin(decoder)
+            }
+            _ => {
+                return Err(Problem::new(
+                    ProblemKind::UnsupportedEncoding,
+                    format!(
+                        "The content encoding '{codings}' is not supported. Send the value as it \
+                         is, or in gzip or zstd. It is stored and returned uncompressed."
+                    ),
+                ));
+            }
+        };
+        Ok(Content::Decoded(decoder, vec![0; PIECE_BYTES]))
+    }
+
+    /// The length, if the client has announced it.
+    pub(crate) fn announced(&self) -> Option<u64> {
+        match self {
+            Content::Plain(body) => body.size_hint().exact(),
+            Content::Decoded(..) => None,
+        }
+    }
+
+    /// The memory of the decoder, if there is one.
+    pub(crate) fn decoder_bytes(&self) -> usize {
+        match self {
+            Content::Plain(_) => 0,
+            Content::Decoded(..) => DECODER_BYTES,
+        }
+    }
+
+    /// The next piece, or why there is none.
+    pub(crate) async fn next(&mut self) -> Option<Result<Bytes, String>> {
+        match self {
+            Content::Plain(body) => {
+                let data = next_data(body).await?;
+                Some(data.map_err(|error| error.to_string()))
+            }
+            Content::Decoded(decoder, piece) => {
+                // A decoder can return many pieces without waiting for the network. Other requests
+                // are handled in between, because the node runs on this thread.
+                tokio::task::yield_now().await;
+                match decoder.read(piece).await {
+                    Ok(0) => None,
+                    Ok(length) => Some(Ok(Bytes::copy_from_slice(&piece[..length]))),
+                    Err(error) => Some(Err(format!("it cannot be decompressed: {error}"))),
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use async_compression::tokio::write::{GzipEncoder, ZstdEncoder};
+    use axum::http::HeaderValue;
+    use futures_util::stream;
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
+
+    async fn gzip(data: &[u8]) -> Vec<u8> {
+        let mut encoder = GzipEncoder::new(Vec::new());
+        encoder.write_all(data).await.unwrap();
+        encoder.shutdown().await.unwrap();
+        encoder.into_inner()
+    }
+
+    async fn zstd(data: &[u8]) -> Vec<u8> {
+        let mut encoder = ZstdEncoder::new(Vec::new());
+        encoder.write_all(data).await.unwrap();
+        encoder.shutdown().await.unwrap();
+        encoder.into_inner()
+    }
+
+    /// Reads a body that arrives in pieces of three bytes.
+    async fn read(coding: &'static str, body: Vec<u8>) -> Result<Vec<u8>, String> {
+        let pieces: Vec<_> = body.chunks(3).map(Bytes::copy_from_slice).collect();
+        let mut body = Body::from_stream(stream::iter(pieces.into_iter().map(Ok::<_, io::Error>)));
+        let mut headers = HeaderMap::new();
+        headers.insert(CONTENT_ENCODING, HeaderValue::from_static(coding));
+        let mut content = Content::of(&headers, &mut body).map_err(|e| e.detail().to_owned())?;
+        let mut all = Vec::new();
+        while let Some(piece) = content.next().await {
+            all.extend_from_slice(&piece?);
+        }
+        Ok(all)
+    }
+
+    #[tokio::test]
+    async fn all_members_of_a_body_are_decompressed() {
+        let (one, two) = (vec![b'1'; 100_000], b"two".to_vec());
+        let both = [one.clone(), two.clone()].concat();
+        for (coding, first, second) in [
+            ("gzip", gzip(&one).await, gzip(&two).await),
+            ("X-GZIP", gzip(&one).await, gzip(&two).await),
+            ("identity, zstd", zstd(&one).await, zstd(&two).await),
+        ] {
+            let read = read(coding, [first, second].concat()).await;
+            assert!(read.as_ref() == Ok(&both), "{coding}: {:?}", read.err());
+        }
+        assert_eq!(read("Identity", two.clone()).await, Ok(two));
+    }
+
+    #[tokio::test]
+    async fn damaged_bodies_are_refused() {
+        for (coding, whole) in [
+            ("gzip", gzip(b"value").await),
+            ("zstd", zstd(b"value").await),
+        ] {
+            let (half, trailing) = (whole[..whole.len() / 2].to_vec(), b"garbage".to_vec());
+            for damaged in [
+                Vec::new(),
+                half,
+                b"value".to_vec(),
+                [whole, trailing].concat(),
+            ] {
+                let error = read(coding, damaged.clone()).await.unwrap_err();
+                assert!(
+                    error.contains("decompressed"),
+                    "{coding} {damaged:?}: {error}"
+                );
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn unknown_and_repeated_encodings_are_refused() {
+        for coding in ["br", "gzip, gzip", "gzip, zstd"] {
+            let error = read(coding, Vec::new()).await.unwrap_err();
+            assert!(error.contains(coding), "{error}");
+        }
+    }
+
+    /// A decoder would otherwise allocate a window of up to 2 GiB for a few bytes.
+    #[tokio::test]
+    async fn a_zstd_frame_with_a_huge_window_is_refused() {
+        // The magic number, a descriptor without content size, and a window of 2^31 bytes.
+        let frame = [0x28, 0xb5, 0x2f, 0xfd, 0x00, 21 << 3, 0x01, 0x00, 0x00];
+        let error = read("zstd", frame.to_vec()).await.unwrap_err();
+        assert!(error.contains("decompressed"), "{error}");
+    }
+}

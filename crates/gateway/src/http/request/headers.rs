@@ -1,0 +1,312 @@
+//! Reads the headers that describe a value, and refuses headers that are not supported.
+
+use axum::http::HeaderMap;
+use axum::http::header::{
+    CONTENT_RANGE, CONTENT_TYPE, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH,
+    IF_UNMODIFIED_SINCE,
+};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use quorate_protocol::{META_BYTES_MAX, Refusal};
+
+use super::params::Operation;
+use super::session::SESSION;
+use crate::http::problem::{Problem, ProblemKind};
+use crate::http::tags::{CONTEXT, NO_VALUE};
+
+/// The prefix of headers with metadata.
+pub(crate) const META_PREFIX: &str = "quorate-meta-";
+
+/// The content type and metadata of a value.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Described {
+    pub(crate) content_type: Option<String>,
+    pub(crate) meta: Vec<(String, String)>,
+}
+
+/// Reads the content type and metadata of a put.
+pub(crate) fn described(headers: &HeaderMap) -> Result<Described, Problem> {
+    let mut described = Described::default();
+    if let Some(value) = only(headers, &CONTENT_TYPE)? {
+        let text = printable(&CONTENT_TYPE, value)?;
+        if !text.is_empty() {
+            described.content_type = Some(text.to_owned());
+        }
+    }
+    let mut size = described.content_type.as_ref().map_or(0, String::len);
+    for (name, value) in headers {
+        // Header names are already in lower case here.
+        let Some(meta) = name.as_str().strip_prefix(META_PREFIX) else {
+            continue;
+        };
+        if meta.is_empty() {
+            return Err(malformed(format!(
+                "The header '{name}' has no metadata name after its last hyphen."
+            )));
+        }
+        // In JSON answers, metadata is an object, which cannot hold two values for one name.
+        only(headers, name)?;
+        let text = std::str::from_utf8(value.as_bytes()).map_err(|_| {
+            malformed(format!(
+                "The header '{name}' is not UTF-8; encode other bytes, for example in base64."
+            ))
+        })?;
+        size += meta.len() + text.len();
+        described.meta.push((meta.to_owned(), text.to_owned()));
+    }
+    if size > META_BYTES_MAX {
+        let refusal = Refusal::TooLarge {
+            size: size as u64,
+            limit: META_BYTES_MAX as u64,
+        };
+        return Err(Problem::new(
+            ProblemKind::TooLarge,
+            format!("Content type and metadata together: {refusal}."),
+        )
+        .with("size", size)
+        .with("limit", META_BYTES_MAX));
+    }
+    Ok(described)
+}
+
+/// Reads the context that a client sends back.
+pub(crate) fn context(headers: &HeaderMap) -> Result<Option<Bytes>, Problem> {
+    let Some(value) = only(headers, &CONTEXT)? else {
+        return Ok(None);
+    };
+    // An empty header must not count as no context. The write would then replace values that the
+    // client has not read.
+    if value.is_empty() {
+        return Err(Problem::new(
+            ProblemKind::BadContext,
+            "The header 'quorate-context' is empty. Leave it out to write without a context, or \
+             send 'none' if you have read no value.",
+        ));
+    }
+    open_context("header 'quorate-context'", value.as_bytes()).map(Some)
+}
+
+/// Reads the context in a JSON document.
+pub(crate) fn decode_context(text: &str) -> Result<Bytes, Problem> {
+    open_context("member 'context'", text.as_bytes())
+}
+
+/// Decodes a context. `what` names its place in the request.
+pub(crate) fn open_context(what: &str, text: &[u8]) -> Result<Bytes, Problem> {
+    match text == NO_VALUE.as_bytes() {
+        true => Ok(Bytes::new()),
+        false => decode(what, text),
+    }
+}
+
+/// Decodes a token that nodes have created and clients send back. `what` names its place in the
+/// request.
+pub(crate) fn decode(what: &str, text: &[u8]) -> Result<Bytes, Problem> {
+    URL_SAFE_NO_PAD
+        .decode(text)
+        .map(Bytes::from)
+        .map_err(|error| {
+            Problem::new(
+                ProblemKind::BadContext,
+                format!(
+                    "The {what} is not base64url without padding: {error}. Send the text of an \
+                     earlier answer unchanged."
+                ),
+            )
+        })
+}
+
+/// Encodes a context for headers and documents.
+pub(crate) fn encode_context(context: &[u8]) -> String {
+    URL_SAFE_NO_PAD.encode(context)
+}
+
+/// Refuses headers that would change the meaning of the request if they were ignored.
+pub(crate) fn refuse_unsupported(operation: Operation, headers: &HeaderMap) -> Result<(), Problem> {
+    let conditions: &[HeaderName] = match operation {
+        // A get and a write support both If-Match and If-None-Match.
+        Operation::Get => &[],
+        Operation::List => &[IF_MATCH, IF_NONE_MATCH],
+        Operation::Put | Operation::Delete | Operation::Change => &[IF_UNMODIFIED_SINCE],
+        Operation::Expire | Operation::Batch => &[IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE],
+    };
+    if operation == Operation::List && headers.contains_key(SESSION) {
+        return Err(Problem::new(
+            ProblemKind::NotYet,
+            "Listings do not support sessions: a listing may lack what the session has seen. Leave \
+             'quorate-session' out.",
+        ));
+    }
+    if let Some(condition) = conditions.iter().find(|name| headers.contains_key(*name)) {
+        return Err(Problem::new(
+            ProblemKind::NotYet,
+            format!(
+                "This method does not support the condition '{condition}' yet, and nothing was \
+                 done. To replace exactly what was read, send its context as 'quorate-context', \
+                 or its ETag with a write as 'if-match'."
+            ),
+        ));
+    }
+    let has_body = matches!(
+        operation,
+        Operation::Put | Operation::Change | Operation::Batch
+    );
+    if has_body && headers.contains_key(CONTENT_RANGE) {
+        return Err(malformed(
+            "Partial bodies are not supported: leave 'content-range' out.".to_owned(),
+        ));
+    }
+    Ok(())
+}
+
+/// The value of a header that may be given only once.
+fn only<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a HeaderValue>, Problem> {
+    let mut all = headers.get_all(name).iter();
+    match (all.next(), all.next()) {
+        (_, Some(_)) => Err(malformed(format!(
+            "The header '{name}' is given more than once; give it once."
+        ))),
+        (first, None) => Ok(first),
+    }
+}
+
+fn printable<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a str, Problem> {
+    value.to_str().map_err(|_| {
+        malformed(format!(
+            "The header '{name}' has bytes that are not printable ASCII; encode other text, in \
+             percent-encoding or base64."
+        ))
+    })
+}
+
+fn malformed(detail: String) -> Problem {
+    Problem::new(ProblemKind::Malformed, detail)
+}
+
+/// Checks that a body is declared as JSON. A web page cannot send such a body to another site
+/// without a CORS preflight.
+pub(crate) fn require_json(headers: &HeaderMap) -> Result<(), Problem> {
+    let declared = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
+    let media_type = declared.unwrap_or_default().split(|b| *b == b';').next();
+    let media_type = media_type.unwrap_or_default().trim_ascii();
+    if media_type.eq_ignore_ascii_case(b"application/json") {
+        return Ok(());
+    }
+    Err(Problem::new(
+        ProblemKind::WrongMediaType,
+        "The body must be JSON: send the header 'Content-Type: application/json'.",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(pairs: &[(&str, &[u8])]) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        for (name, value) in pairs {
+            headers.append(
+                HeaderName::from_bytes(name.as_bytes()).unwrap(),
+                HeaderValue::from_bytes(value).unwrap(),
+            );
+        }
+        headers
+    }
+
+    #[test]
+    fn content_type_and_metadata_are_kept_in_order() {
+        let described = described(&headers(&[
+            ("content-type", b"text/plain; charset=utf-8"),
+            ("Quorate-Meta-Zeta", b"1"),
+            ("x-other", b"no"),
+            ("quorate-meta-alpha", "Zoë".as_bytes()),
+        ]))
+        .unwrap();
+        assert_eq!(
+            described,
+            Described {
+                content_type: Some("text/plain; charset=utf-8".to_owned()),
+                meta: vec![
+                    ("zeta".to_owned(), "1".to_owned()),
+                    ("alpha".to_owned(), "Zoë".to_owned())
+                ],
+            }
+        );
+    }
+
+    #[test]
+    fn invalid_metadata_is_refused() {
+        for (pairs, kind) in [
+            (&[("quorate-meta-", &b"x"[..])][..], ProblemKind::Malformed),
+            (&[("quorate-meta-a", b"\xff")], ProblemKind::Malformed),
+            (
+                &[("quorate-meta-a", b"1"), ("quorate-meta-a", b"2")],
+                ProblemKind::Malformed,
+            ),
+            (
+                &[("content-type", b"a/b"), ("content-type", b"c/d")],
+                ProblemKind::Malformed,
+            ),
+            (&[("content-type", b"text/\xfc")], ProblemKind::Malformed),
+            (
+                &[("quorate-meta-a", &[b'x'; META_BYTES_MAX])],
+                ProblemKind::TooLarge,
+            ),
+        ] {
+            let problem = described(&headers(pairs)).unwrap_err();
+            assert_eq!(problem.kind(), kind, "{problem:?}");
+        }
+        assert!(described(&headers(&[("quorate-meta-a", &[b'x'; META_BYTES_MAX - 1])])).is_ok());
+    }
+
+    #[test]
+    fn contexts_round_trip() {
+        let bytes = [0u8, 255, 254, 3, 62];
+        let text = encode_context(&bytes);
+        let read = context(&headers(&[("quorate-context", text.as_bytes())])).unwrap();
+        assert_eq!(read.as_deref(), Some(&bytes[..]));
+        assert_eq!(context(&HeaderMap::new()).unwrap(), None);
+        let none = context(&headers(&[("quorate-context", b"none")])).unwrap();
+        assert_eq!(none, Some(Bytes::new()));
+        assert_eq!(decode_context("none").unwrap(), Bytes::new());
+    }
+
+    #[test]
+    fn malformed_contexts_are_refused() {
+        for bad in [&b""[..], b"AA==", b"a+b/", b"A", b"not base64!", b"\xff"] {
+            let problem = context(&headers(&[("quorate-context", bad)])).unwrap_err();
+            assert_eq!(problem.kind(), ProblemKind::BadContext, "{bad:?}");
+        }
+        let twice = headers(&[("quorate-context", b"AA"), ("quorate-context", b"AA")]);
+        assert_eq!(context(&twice).unwrap_err().kind(), ProblemKind::Malformed);
+    }
+
+    #[test]
+    fn unsupported_headers() {
+        use Operation::{Delete, Get, Put};
+        for (operation, name, value, kind) in [
+            (
+                Put,
+                "content-range",
+                "bytes 0-1/2",
+                Some(ProblemKind::Malformed),
+            ),
+            (Put, "if-unmodified-since", "x", Some(ProblemKind::NotYet)),
+            (
+                Delete,
+                "if-unmodified-since",
+                "x",
+                Some(ProblemKind::NotYet),
+            ),
+            (Put, "if-match", "\"a\"", None),
+            (Put, "if-none-match", "*", None),
+            (Delete, "if-match", "*", None),
+            (Get, "if-match", "*", None),
+            (Get, "if-none-match", "*", None),
+        ] {
+            let result = refuse_unsupported(operation, &headers(&[(name, value.as_bytes())]));
+            assert_eq!(result.err().map(|p| p.kind()), kind, "{name}: {value}");
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Reads bucket and key from the raw path of a URL.
+
+use quorate_protocol::{BUCKET_BYTES_MAX, KEY_BYTES_MAX};
+
+use super::percent::{self, PercentError};
+use crate::http::problem::{Problem, ProblemKind};
+
+const BUCKETS: &str = "/v1/buckets/";
+
+/// The routes for keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum KeyRoute {
+    /// `/v1/buckets/B/keys/K`, for whole values.
+    Keys,
+    /// `/v1/buckets/B/crdt/K`, for counters, sets and maps.
+    Crdt,
+    /// `/v1/buckets/B/ttl/K`, for the time to live of any value.
+    Ttl,
+}
+
+/// A path on one of these routes, with its parts not decoded yet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct KeyPath<'a> {
+    pub(crate) route: KeyRoute,
+    bucket: &'a str,
+    key: &'a str,
+}
+
+/// The bucket and key of a request. Both have a valid length.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Target {
+    pub(crate) bucket: String,
+    pub(crate) key: String,
+}
+
+impl<'a> KeyPath<'a> {
+    /// Splits a raw path. Returns `None` if it has another form. The bucket ends at the first
+    /// slash. The key is everything after `/keys/`, with any slashes, dots and empty segments.
+    pub(crate) fn split(path: &'a str) -> Option<Self> {
+        let (bucket, rest) = path.strip_prefix(BUCKETS)?.split_once('/')?;
+        let (route, key) = rest.split_once('/')?;
+        let route = match route {
+            "keys" => KeyRoute::Keys,
+            "crdt" => KeyRoute::Crdt,
+            "ttl" => KeyRoute::Ttl,
+            _ => return None,
+        };
+        Some(KeyPath { route, bucket, key })
+    }
+
+    /// Decodes both parts and checks their lengths.
+    pub(crate) fn decode(self) -> Result<Target, Problem> {
+        let bucket = bounded("bucket name", self.bucket, BUCKET_BYTES_MAX)?;
+        let key = bounded("key", self.key, KEY_BYTES_MAX)?;
+        Ok(Target { bucket, key })
+    }
+}
+
+/// Decodes a part of a path and checks its length.
+pub(crate) fn bounded(what: &str, sent: &str, limit: usize) -> Result<String, Problem> {
+    let text = percent::decode(sent).map_err(|e| undecodable(what, e))?;
+    check_length(what, &text, limit)?;
+    Ok(text)
+}
+
+/// Checks the lengths of a bucket name and a key that were not in a path.
+pub(crate) fn check(bucket: &str, key: &str) -> Result<(), Problem> {
+    check_length("bucket name", bucket, BUCKET_BYTES_MAX)?;
+    check_length("key", key, KEY_BYTES_MAX)
+}
+
+/// The bucket in a path of the form `/v1/buckets/B/keys`, not decoded yet.
+pub(crate) fn bucket_of_keys(path: &str) -> Option<&str> {
+    let (bucket, rest) = path.strip_prefix(BUCKETS)?.split_once('/')?;
+    (rest == "keys").then_some(bucket)
+}
+
+fn undecodable(what: &str, error: PercentError) -> Problem {
+    Problem::new(
+        ProblemKind::Malformed,
+        format!(
+            "The {what} cannot be read from the path: {error}. It is UTF-8, percent-encoded once."
+        ),
+    )
+}
+
+fn check_length(what: &str, text: &str, limit: usize) -> Result<(), Problem> {
+    let size = text.len();
+    if (1..=limit).contains(&size) {
+        return Ok(());
+    }
+    let found = if size == 0 {
+        "empty".to_owned()
+    } else {
+        format!("{size} bytes long")
+    };
+    Err(Problem::new(
+        ProblemKind::Impossible,
+        format!(
+            "The {what} is {found}; it has 1 to {limit} bytes of UTF-8, without percent-encoding."
+        ),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn target(path: &str) -> (String, String) {
+        let target = KeyPath::split(path).unwrap().decode().unwrap();
+        (target.bucket, target.key)
+    }
+
+    #[test]
+    fn the_key_is_everything_after_keys() {
+        for (path, bucket, key) in [
+            ("/v1/buckets/b/keys/k", "b", "k"),
+            ("/v1/buckets/b/keys/a//b/", "b", "a//b/"),
+            ("/v1/buckets/b/keys//", "b", "/"),
+            ("/v1/buckets/b/keys/..", "b", ".."),
+            ("/v1/buckets/b/keys/%2e%2e/x", "b", "../x"),
+            ("/v1/buckets/b/keys/a%2Fb", "b", "a/b"),
+            ("/v1/buckets/b/keys/a%252Fb", "b", "a%2Fb"),
+            ("/v1/buckets/a%2Fb/keys/x", "a/b", "x"),
+            ("/v1/buckets/b/keys/keys/x", "b", "keys/x"),
+            ("/v1/buckets/b/keys/a+b", "b", "a+b"),
+        ] {
+            assert_eq!(target(path), (bucket.to_owned(), key.to_owned()), "{path}");
+        }
+    }
+
+    #[test]
+    fn other_paths_are_not_split() {
+        for path in [
+            "",
+            "/",
+            "/v1/buckets",
+            "/v1/buckets/",
+            "/v1/buckets/b",
+            "/v1/buckets/b/",
+            "/v1/buckets/b/keys",
+            "/v1/buckets/b/key/x",
+            "/v1/buckets/b//keys/x",
+            "/V1/buckets/b/keys/x",
+            "//v1/buckets/b/keys/x",
+            "/v1/%62uckets/b/keys/x",
+        ] {
+            assert_eq!(KeyPath::split(path), None, "{path}");
+        }
+    }
+
+    #[test]
+    fn lengths_count_decoded_bytes() {
+        let long = format!("/v1/buckets/b/keys/{}", "%C3%BC".repeat(512));
+        assert_eq!(target(&long).1.len(), 1024);
+        let longer = format!("{long}x");
+        let refused = KeyPath::split(&longer).unwrap().decode().unwrap_err();
+        assert_eq!(refused.kind(), ProblemKind::Impossible);
+        for path in ["/v1/buckets//keys/x", "/v1/buckets/b/keys/"] {
+            let refused = KeyPath::split(path).unwrap().decode().unwrap_err();
+            assert_eq!(refused.kind(), ProblemKind::Impossible, "{path}");
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! Decides what a get returns of a single value: its conditions and its range (RFC 9110, sections
+//! 13 and 14).
+
+use std::ops::Range;
+
+use axum::http::header::{HeaderName, IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method};
+
+use crate::http::problem::{Problem, ProblemKind};
+use crate::http::tags::uncompressed;
+
+/// What a get returns of a value.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Selection<'a> {
+    /// Nothing: the client has the value already, under this entity tag.
+    Known(&'a str),
+    /// All bytes.
+    Whole,
+    /// These bytes, at least one.
+    Part(Range<usize>),
+    /// Nothing: the range begins after the last byte.
+    Beyond,
+}
+
+impl<'a> Selection<'a> {
+    /// The selection of a request, for a value with this entity tag and this size in bytes.
+    pub(crate) fn new(parts: &'a Parts, tag: &'a str, size: usize) -> Result<Self, Problem> {
+        Ok(match known(&parts.headers, tag)? {
+            Some(known) => Selection::Known(known),
+            None => range(parts, tag, size).unwrap_or(Selection::Whole),
+        })
+    }
+}
+
+/// Checks the conditions of a get of a value with this entity tag. If the client has the value
+/// already, returns the tag under which it does.
+///
+/// # Errors
+/// A problem, if the client requires another value.
+pub(crate) fn known<'a>(headers: &'a HeaderMap, tag: &'a str) -> Result<Option<&'a str>, Problem> {
+    let mut required = given(headers, IF_MATCH);
+    if headers.contains_key(IF_MATCH) && !required.any(|given| is_tag_of(given, tag)) {
+        return Err(Problem::new(
+            ProblemKind::ConditionFailed,
+            format!("The condition 'if-match' does not hold: the key's value has the ETag {tag}."),
+        ));
+    }
+    // The weak comparison is enough here.
+    let mut known = given(headers, IF_NONE_MATCH).map(|tag| tag.strip_prefix("W/").unwrap_or(tag));
+    Ok(match known.find(|given| is_tag_of(given, tag)) {
+        Some("*") => Some(tag),
+        known => known,
+    })
+}
+
+/// The entity tags in all lines of a header. Splitting at commas is enough, because the tags of
+/// this gateway contain none.
+fn given(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+    let lines = headers.get_all(name).into_iter();
+    let lines = lines.filter_map(|line| line.to_str().ok());
+    lines.flat_map(|line| line.split(',')).map(str::trim)
+}
+
+/// Whether a client's entity tag stands for the value with this tag, compressed or not.
+fn is_tag_of(given: &str, tag: &str) -> bool {
+    let text = given.strip_suffix('"').map(uncompressed);
+    given == "*" || (text.is_some() && text == tag.strip_suffix('"'))
+}
+
+/// The selection of the `Range` header. `None` if the header does not apply. The standard allows
+/// servers to ignore any `Range` header. This function ignores a header with several ranges.
+fn range<'a>(parts: &Parts, tag: &str, size: usize) -> Option<Selection<'a>> {
+    let mut lines = parts.headers.get_all(RANGE).iter();
+    let (Some(line), None) = (lines.next(), lines.next()) else {
+        return None;
+    };
+    // A range is a part of the original bytes. It cannot complete a compressed value. So only the
+    // tag of the original bytes matches.
+    let condition = parts.headers.get(IF_RANGE);
+    let has_original = !parts.headers.contains_key(IF_MATCH)
+        || given(&parts.headers, IF_MATCH).any(|given| given == "*" || given == tag);
+    let applies =
+        has_original && condition.is_none_or(|condition| condition.as_bytes() == tag.as_bytes());
+    if parts.method != Method::GET || !applies {
+        return None;
+    }
+    let (unit, range) = line.to_str().ok()?.split_once('=')?;
+    let (first, last) = range.trim().split_once('-')?;
+    if !unit.eq_ignore_ascii_case("bytes") {
+        return None;
+    }
+    match (position(first)?, position(last)?) {
+        (None, None) => None,
+        (Some(first), Some(last)) if last < first => None,
+        (Some(first), _) if first >= size => Some(Selection::Beyond),
+        (Some(first), last) => {
+            let end = last.map_or(size, |last| last.saturating_add(1).min(size));
+            Some(Selection::Part(first..end))
+        }
+        (None, Some(0)) => Some(Selection::Beyond),
+        (None, Some(_)) if size == 0 => None,
+        (None, Some(length)) => Some(Selection::Part(size.saturating_sub(length)..size)),
+    }
+}
+
+/// A position in a range, or `Some(None)` if it is left out. `None` if it is malformed. A number
+/// that is too large for `usize` is valid, and lies beyond every value.
+fn position(text: &str) -> Option<Option<usize>> {
+    let is_number = text.bytes().all(|byte| byte.is_ascii_digit());
+    let number = || text.parse().unwrap_or(usize::MAX);
+    is_number.then(|| (!text.is_empty()).then(number))
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::Request;
+
+    use super::*;
+
+    fn parts(method: Method, headers: &[(HeaderName, &str)]) -> Parts {
+        let mut request = Request::builder().method(method);
+        for (name, value) in headers {
+            request = request.header(name, *value);
+        }
+        request.body(()).unwrap().into_parts().0
+    }
+
+    #[test]
+    fn ranges() {
+        use Selection::{Beyond, Part, Whole};
+        for (range, size, expected) in [
+            ("bytes=0-4", 10, Part(0..5)),
+            ("bytes=0-0", 10, Part(0..1)),
+            ("Bytes= 5-", 10, Part(5..10)),
+            ("bytes=-3", 10, Part(7..10)),
+            ("bytes=-30", 10, Part(0..10)),
+            ("bytes=9-99999999999999999999999999", 10, Part(9..10)),
+            ("bytes=10-", 10, Beyond),
+            ("bytes=99999999999999999999999999-", 10, Beyond),
+            ("bytes=-0", 10, Beyond),
+            ("bytes=0-", 0, Beyond),
+            ("bytes=-1", 0, Whole),
+            ("bytes=5-4", 10, Whole),
+            ("bytes=0-1,3-4", 10, Whole),
+            ("bytes=-", 10, Whole),
+            ("bytes=", 10, Whole),
+            ("bytes=a-b", 10, Whole),
+            ("bytes=--1", 10, Whole),
+            ("items=0-4", 10, Whole),
+            ("0-4", 10, Whole),
+        ] {
+            let get = parts(Method::GET, &[(RANGE, range)]);
+            let selected = Selection::new(&get, "\"a:1\"", size);
+            assert_eq!(selected, Ok(expected), "{range}");
+            let head = parts(Method::HEAD, &[(RANGE, range)]);
+            assert_eq!(Selection::new(&head, "\"a:1\"", size), Ok(Whole));
+        }
+    }
+
+    #[test]
+    fn conditions() {
+        use Selection::{Known, Part, Whole};
+        let tag = "\"a:1\"";
+        let date = "Thu, 01 Jan 1970 00:00:00 GMT";
+        for (name, value, expected) in [
+            (IF_NONE_MATCH, "\"a:1\"", Some(Known(tag))),
+            (IF_NONE_MATCH, "*", Some(Known(tag))),
+            (IF_NONE_MATCH, "W/\"a:1\"", Some(Known(tag))),
+            (
+                IF_NONE_MATCH,
+                "\"b:1\", \"a:1;z\"",
+                Some(Known("\"a:1;z\"")),
+            ),
+            (IF_NONE_MATCH, "\"b:1\"", Some(Part(2..3))),
+            (IF_NONE_MATCH, "a:1", Some(Part(2..3))),
+            (IF_NONE_MATCH, "", Some(Part(2..3))),
+            (IF_MATCH, "*", Some(Part(2..3))),
+            (IF_MATCH, "\"b:1\", \"a:1\"", Some(Part(2..3))),
+            (IF_MATCH, "\"a:1;z\"", Some(Whole)),
+            (IF_MATCH, "W/\"a:1\"", None),
+            (IF_MATCH, "\"b:1\"", None),
+            (IF_MATCH, "a:1", None),
+            (IF_RANGE, "\"a:1\"", Some(Part(2..3))),
+            (IF_RANGE, "\"a:1;z\"", Some(Whole)),
+            (IF_RANGE, "W/\"a:1\"", Some(Whole)),
+            (IF_RANGE, date, Some(Whole)),
+        ] {
+            let get = parts(Method::GET, &[(name.clone(), value), (RANGE, "bytes=2-2")]);
+            let selected = Selection::new(&get, tag, 10);
+            assert_eq!(selected.ok(), expected, "{name}: {value}");
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! The `Quorate-Session` header, which says what a client has seen of a key. A later answer in the
+//! same session contains at least the same writes.
+
+use axum::http::HeaderMap;
+use axum::http::header::{HeaderName, HeaderValue};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+
+use super::headers::{decode, encode_context};
+use crate::http::problem::{Problem, ProblemKind};
+
+/// The header with a session token, in base64url without padding.
+pub(crate) const SESSION: HeaderName = HeaderName::from_static("quorate-session");
+
+/// The maximum length of the header. Common clients accept 16 to 64 KiB for all headers of a
+/// response together.
+const HEADER_BYTES_MAX: usize = 16 * 1024;
+
+/// The value in a request whose session has not seen the key yet.
+const NEW: &str = "new";
+
+/// Reads the session tokens of a request. `None` if the request has no session. After concurrent
+/// requests a client has several tokens. It then sends all of them, separated by commas or in
+/// several headers.
+pub(crate) fn of(headers: &HeaderMap) -> Result<Option<Vec<Bytes>>, Problem> {
+    let mut given = headers.get_all(&SESSION).iter().peekable();
+    if given.peek().is_none() {
+        return Ok(None);
+    }
+    let mut tokens = Vec::new();
+    for value in given {
+        for part in value.as_bytes().split(|byte| *byte == b',') {
+            let part = part.trim_ascii();
+            if part.is_empty() {
+                return Err(Problem::new(
+                    ProblemKind::BadContext,
+                    format!(
+                        "The header '{SESSION}' is empty, or has an empty part. A session begins \
+                         with '{NEW}'."
+                    ),
+                ));
+            }
+            if part != NEW.as_bytes() {
+                tokens.push(decode("header 'quorate-session'", part)?);
+            }
+        }
+    }
+    Ok(Some(tokens))
+}
+
+/// Adds the session's new token to the response, even if the key has no value. The token is left
+/// out if it is too long for a header, which happens for sets of thousands of elements.
+pub(crate) fn attach(
+    response: Result<Response, Problem>,
+    seen: Option<&Bytes>,
+) -> Result<Response, Problem> {
+    let seen = seen.map(|seen| encode_context(seen));
+    let Some(seen) = seen.filter(|seen| seen.len() <= HEADER_BYTES_MAX) else {
+        return response;
+    };
+    let mut response = response.unwrap_or_else(IntoResponse::into_response);
+    // Base64url has only letters, digits, hyphens and underscores.
+    let seen = HeaderValue::from_str(&seen);
+    let seen = seen.expect("base64 is a valid header value");
+    response.headers_mut().insert(SESSION, seen);
+    Ok(response)
+}

@@ -1,0 +1,166 @@
+//! Limits the memory of responses that clients have not read yet.
+//!
+//! The server takes a whole body from the gateway, and keeps the bytes until the client has read
+//! them. So the memory is released when the bytes are dropped, not when the body is.
+
+use std::sync::Arc;
+
+use axum::body::{Body, HttpBody};
+use axum::http::header::CONTENT_LENGTH;
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
+use axum::response::Response;
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+
+use super::answers::empty;
+use super::{degraded, explain};
+use crate::http::problem::{Problem, ProblemKind};
+use crate::shared::connections::ConnectionStats;
+use crate::shared::shares::{Client, Share, Shares};
+
+/// Responses up to this size are not counted. So errors and health checks reach a client even if
+/// its other responses use its whole share.
+const SMALL_BYTES_MAX: usize = 1024;
+
+/// Marks a response whose body is the same for all clients. It takes no memory of its own.
+#[derive(Clone, Copy)]
+pub(crate) struct SharedBody;
+
+/// The memory for the responses to one client.
+#[derive(Clone, Debug)]
+pub(crate) struct ResponseMemory {
+    shares: Arc<Shares>,
+    client: Option<Client>,
+    /// `None` for requests that did not come over a socket, as in tests.
+    stats: Option<Arc<ConnectionStats>>,
+}
+
+/// Memory that is released when all clones are dropped. `None` for a small response.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Reserved(Option<Arc<Reservation>>);
+
+#[derive(Debug)]
+struct Reservation {
+    _share: Share,
+    size: usize,
+    stats: Option<Arc<ConnectionStats>>,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        if let Some(stats) = &self.stats {
+            stats.remove_response_bytes(self.size);
+        }
+    }
+}
+
+/// Bytes of a response, with the memory that is reserved for it.
+struct HeldBytes {
+    data: Bytes,
+    _memory: Arc<Reservation>,
+}
+
+impl AsRef<[u8]> for HeldBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+impl Reserved {
+    /// The same bytes. The memory stays reserved until they are dropped.
+    pub(crate) fn keep(&self, data: Bytes) -> Bytes {
+        match &self.0 {
+            None => data,
+            Some(memory) => Bytes::from_owner(HeldBytes {
+                data,
+                _memory: Arc::clone(memory),
+            }),
+        }
+    }
+}
+
+impl ResponseMemory {
+    /// The part of `shares` for the client that sent this request.
+    pub(crate) fn new(shares: &Arc<Shares>, parts: &Parts) -> Self {
+        ResponseMemory {
+            shares: Arc::clone(shares),
+            client: parts.extensions.get().copied(),
+            stats: parts.extensions.get().cloned(),
+        }
+    }
+
+    /// Reserves memory for a response, or for a part of one.
+    pub(crate) fn reserve(&self, size: usize) -> Result<Reserved, Problem> {
+        if size <= SMALL_BYTES_MAX {
+            return Ok(Reserved::default());
+        }
+        let mut share = self.shares.share(self.client);
+        if !share.grow(size) {
+            return Err(Problem::new(
+                ProblemKind::Overloaded,
+                "Responses that were not read yet use the memory for responses, or this client's \
+                 share of it. Read them, or try again later.",
+            ));
+        }
+        if let Some(stats) = &self.stats {
+            stats.add_response_bytes(size);
+        }
+        Ok(Reserved(Some(Arc::new(Reservation {
+            _share: share,
+            size,
+            stats: self.stats.clone(),
+        }))))
+    }
+
+    /// Reserves memory for a response until the client has read it. A stream, whose length is
+    /// unknown, has to reserve its memory itself.
+    pub(crate) fn hold(
+        &self,
+        method: &Method,
+        mut response: Response,
+    ) -> Result<Response, Problem> {
+        let is_shared = response.extensions().get::<SharedBody>().is_some();
+        let size = length(&response).filter(|size| *size > SMALL_BYTES_MAX && !is_shared);
+        let Some(size) = size else {
+            return Ok(response);
+        };
+        let memory = match self.reserve(size) {
+            Ok(memory) => memory,
+            Err(problem) if method.is_safe() => return Err(problem),
+            Err(_) => {
+                let mut without = empty(status_without_body(response.status()));
+                for name in [degraded::DEGRADED, explain::EXPLAIN] {
+                    if let Some(value) = response.headers_mut().remove(&name) {
+                        without.headers_mut().insert(name, value);
+                    }
+                }
+                return Ok(without);
+            }
+        };
+        let keep = move |data| memory.keep(data);
+        let mut response =
+            response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(&keep))));
+        response.headers_mut().insert(CONTENT_LENGTH, size.into());
+        Ok(response)
+    }
+}
+
+/// The status of a write whose response has to be sent without its body, for lack of memory. It
+/// must not be 503, because the write was executed.
+pub(crate) fn status_without_body(status: StatusCode) -> StatusCode {
+    match status {
+        StatusCode::OK => StatusCode::NO_CONTENT,
+        other => other,
+    }
+}
+
+/// The length of a response in bytes, if it is known.
+pub(crate) fn length(response: &Response) -> Option<usize> {
+    let announced = || {
+        let length = response.headers().get(CONTENT_LENGTH)?;
+        length.to_str().ok()?.parse().ok()
+    };
+    let length = response.body().size_hint().exact().or_else(announced)?;
+    Some(usize::try_from(length).unwrap_or(usize::MAX))
+}

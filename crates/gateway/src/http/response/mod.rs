@@ -1,0 +1,10 @@
+//! Builds responses from the answers of the store.
+
+pub(crate) mod answers;
+pub(crate) mod compression;
+pub(crate) mod degraded;
+pub(crate) mod explain;
+pub(crate) mod exposition;
+pub(crate) mod memory;
+pub(crate) mod siblings;
+pub(crate) mod typed;

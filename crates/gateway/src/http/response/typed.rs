@@ -1,0 +1,115 @@
+//! Counters, sets and maps. Operations arrive as JSON, and values are returned as JSON.
+
+use axum::body::Body;
+use axum::http::StatusCode;
+use axum::http::header::{CONTENT_TYPE, ETAG, HeaderValue, VARY};
+use axum::http::request::Parts;
+use axum::response::Response;
+use bytes::Bytes;
+use quorate_crdt::Value;
+use quorate_crdt::json::Request as Document;
+use quorate_protocol::{Change, Explanation, Lifetime, TypedValue, deadline_text};
+use serde_json::{Value as Json, json};
+
+use super::{answers, explain};
+use crate::http::problem::{Problem, ProblemKind};
+use crate::http::request::params::Operation;
+use crate::http::request::{headers, selection};
+
+/// The maximum length of an entity tag, which grows with the number of elements. By default, nginx
+/// accepts 4 KiB for all headers of a response together. The body always has the context, and a
+/// client can send it as a tag.
+const TAG_BYTES_MAX: usize = 2 * 1024;
+
+/// Parses the operation in a body. Also returns the context in it.
+pub(crate) fn parse(
+    document: &[u8],
+    lifetime: Option<Lifetime>,
+) -> Result<(Change, Option<Bytes>), Problem> {
+    let json: Json = serde_json::from_slice(document).map_err(|error| {
+        malformed(format!(
+            "The body is not JSON: {error}. Send an operation such as {{\"increment\": 1}}."
+        ))
+    })?;
+    change(&json, lifetime)
+}
+
+/// Reads an operation. `lifetime` is the new time to live of the whole value. Also returns the
+/// context that the client sent with it.
+pub(crate) fn change(
+    json: &Json,
+    lifetime: Option<Lifetime>,
+) -> Result<(Change, Option<Bytes>), Problem> {
+    let asked = Document::from_json(json).map_err(|error| {
+        malformed(format!("The operation cannot be read: {error}.")).with("at", error.at)
+    })?;
+    let context = asked.context.as_deref().map(headers::decode_context);
+    let change = Change {
+        operations: vec![asked.operation.encode()],
+        op_id: asked.op_id,
+        again: asked.again,
+        lifetime,
+    };
+    Ok((change, context.transpose()?))
+}
+
+fn malformed(detail: String) -> Problem {
+    Problem::new(ProblemKind::Malformed, detail)
+}
+
+/// The response with a value. Its entity tag is its context. A get has no body if the client has
+/// the value already.
+pub(crate) fn respond(
+    operation: Operation,
+    parts: &Parts,
+    typed: &TypedValue,
+    explanation: Option<&Explanation>,
+) -> Result<Response, Problem> {
+    let tag = format!("\"{}\"", headers::encode_context(&typed.context));
+    let known = match operation {
+        Operation::Get => selection::known(&parts.headers, &tag)?,
+        _ => None,
+    };
+    let mut response = Response::default();
+    let out = response.headers_mut();
+    // Base64url is always a valid header value.
+    if tag.len() <= TAG_BYTES_MAX
+        && let Ok(tag) = HeaderValue::from_str(known.unwrap_or(&tag))
+    {
+        out.insert(ETAG, tag);
+    }
+    answers::put_expires(out, typed.expires_ms);
+    if known.is_some() {
+        // The document may be sent compressed.
+        out.insert(VARY, HeaderValue::from_static("accept-encoding"));
+        *response.status_mut() = StatusCode::NOT_MODIFIED;
+        return Ok(response);
+    }
+    out.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    let mut document = show(typed)?;
+    if let Some(explanation) = explanation {
+        document["explain"] = explain::member(explanation);
+    }
+    *response.body_mut() = Body::from(document.to_string());
+    Ok(response)
+}
+
+/// A value as a JSON document.
+pub(crate) fn show(typed: &TypedValue) -> Result<Json, Problem> {
+    let value = Value::decode(&typed.value).map_err(|error| {
+        tracing::error!(%error, "a typed value cannot be decoded");
+        Problem::new(
+            ProblemKind::Internal,
+            "The value cannot be read. This is a defect.",
+        )
+    })?;
+    let mut document = json!({
+        "type": typed.kind.name(),
+        "value": value.to_json(),
+        "context": headers::encode_context(&typed.context),
+    });
+    if let Some(expires_ms) = typed.expires_ms {
+        document["expires"] = deadline_text(expires_ms).into();
+    }
+    Ok(document)
+}

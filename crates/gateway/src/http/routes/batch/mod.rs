@@ -1,0 +1,282 @@
+//! `POST /v1/batch`: several operations in one request, each with its own result.
+//!
+//! ```text
+//! {"ops": [{"op": "get", "bucket": "cart", "key": "ann"},
+//!          {"op": "put", "bucket": "cart", "key": "bob", "value": "milk", "context": "AtI…"},
+//!          {"op": "delete", "bucket": "cart", "key": "eve"},
+//!          {"op": "change", "bucket": "hits", "key": "home", "increment": 5}]}
+//! {"results": [{"status": 200, "context": "AtI…", "siblings": [{"value": "eggs", …}]},
+//!              {"status": 204, "context": "AtI…"},
+//!              {"status": 204},
+//!              {"status": 422, "error": {"type": "urn:quorate:problem:impossible", …}}]}
+//! ```
+//!
+//! Each operation succeeds or fails alone. The gateway refuses the whole batch only if it is
+//! malformed, before any operation has begun. With `"atomic": true`, all operations are one write
+//! of the backend, and succeed or fail together. Their keys must be of one group. A failure is then
+//! the answer to the whole request, as for a single write.
+//!
+//! The results are streamed in the order of the operations. Only [`CONCURRENT_MAX`] operations are
+//! in progress or wait for the client to read their results. So memory does not depend on the size
+//! of the results. If the client disconnects, the remaining operations are not executed. The
+//! exception is a batch without any values in its results: it is executed before the response
+//! begins.
+
+mod operation;
+mod result;
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::panic::resume_unwind;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::http::Method;
+use axum::http::header::{CONTENT_TYPE, HeaderValue};
+use axum::http::request::Parts;
+use axum::response::Response;
+use bytes::Bytes;
+use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
+use quorate_protocol::{Answer, Options, Request, Write};
+use serde_json::{Value as Json, json};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::http::gateway::{AnswerExtras, Gateway, ValuesCharged, discard};
+use crate::http::problem::{Problem, ProblemKind};
+use crate::http::request::params::{self, Operation, Params};
+use crate::http::request::session::SESSION;
+use crate::http::request::{headers, json_body};
+use crate::http::response::answers;
+use crate::http::response::memory::{Reserved, ResponseMemory, status_without_body};
+use crate::http::response::siblings::Document;
+use crate::shared::shares::Share;
+use result::ResultWriter;
+
+const METHODS: &str = "POST";
+
+/// How many operations of one batch are executed at the same time.
+const CONCURRENT_MAX: usize = 8;
+
+/// The maximum number of operations in a batch.
+const OPERATIONS_MAX: usize = 1000;
+
+/// A batch in progress.
+struct Batch {
+    gateway: Gateway,
+    parts: Parts,
+    params: Params,
+    memory: ResponseMemory,
+    /// The memory of the operations.
+    _share: Share,
+}
+
+/// Executes the batch in a request.
+pub(crate) async fn respond(
+    gateway: &Gateway,
+    parts: &Parts,
+    body: Body,
+) -> Result<Response, Problem> {
+    let params = match params_of(parts) {
+        Ok(params) => params,
+        Err(problem) => {
+            discard(&parts.headers, body);
+            return Err(problem);
+        }
+    };
+    let (document, share) = gateway.read(parts, body).await?;
+    headers::require_json(&parts.headers)?;
+    let options = params.options;
+    let parsed = json_body::parse(document, move |document| parse(document, options)).await?;
+    let (operations, is_atomic) = parsed;
+    gateway.charge_requests(operations.len().saturating_sub(1))?;
+    if is_atomic {
+        return together(gateway, parts, &params, operations).await;
+    }
+    let has_values = options.return_body || operations.iter().any(|(op, _)| *op == Operation::Get);
+    let batch = Arc::new(Batch {
+        gateway: gateway.clone(),
+        parts: parts.clone(),
+        params,
+        memory: gateway.response_memory(parts),
+        _share: share,
+    });
+    let results = stream::iter(operations.into_iter().enumerate())
+        .map(move |(index, (operation, request))| {
+            // A task of its own reserves the memory for the result as soon as the answer arrives,
+            // even if the client reads nothing.
+            let run = Arc::clone(&batch).run(index, operation, request);
+            let task = AbortOnDropHandle::new(tokio::spawn(run));
+            task.map(|ended| ended.unwrap_or_else(|error| resume_unwind(error.into_panic())))
+        })
+        .buffered(CONCURRENT_MAX)
+        .flat_map(|(document, memory)| {
+            stream::iter(document.into_bytes().map(move |bytes| memory.keep(bytes)))
+        });
+    let text = |text: &'static str| stream::iter([Bytes::from_static(text.as_bytes())]);
+    let whole = text("{\"results\":[").chain(results).chain(text("\n]}\n"));
+    Ok(match has_values {
+        true => json_response(whole),
+        // The results are small. All writes are executed before the client sees a status, because
+        // some clients close the connection then.
+        false => json_response(stream::iter(whole.collect::<Vec<Bytes>>().await)),
+    })
+}
+
+/// Executes writes that succeed or fail together.
+async fn together(
+    gateway: &Gateway,
+    parts: &Parts,
+    params: &Params,
+    operations: Vec<(Operation, Request)>,
+) -> Result<Response, Problem> {
+    let (operations, requests): (Vec<_>, Vec<_>) = operations.into_iter().unzip();
+    let mut keys = Vec::with_capacity(operations.len());
+    for request in requests {
+        let Request::Write(write) = request else {
+            return Err(Problem::new(
+                ProblemKind::Impossible,
+                "An atomic batch has only writes.",
+            ));
+        };
+        keys.extend(write.keys);
+    }
+    let options = params.options;
+    // If the keys are in several groups, the node refuses the write.
+    let write = Request::Write(Write { keys, options });
+    let (answer, mut extras) = gateway.ask(parts, params, write).await?;
+    let answers = match answer {
+        Answer::Keys(answers) => answers,
+        failure => {
+            let operation = match operations.contains(&Operation::Change) {
+                true => Operation::Change,
+                false => Operation::Put,
+            };
+            return extras.attach(Err(answers::failure(operation, failure)));
+        }
+    };
+    let memory = gateway.response_memory(parts);
+    let mut body = vec![Bytes::from_static(b"{\"results\":[")];
+    for (index, (operation, answer)) in operations.into_iter().zip(answers).enumerate() {
+        let writer = ResultWriter {
+            index,
+            extras: std::mem::take(&mut extras),
+        };
+        let (result, held) = result(&writer, operation, Ok(answer.into()), &memory);
+        // The explanation is that of the whole batch, and only the first result has it.
+        extras.is_degraded = writer.extras.is_degraded;
+        body.extend(result.into_bytes().map(|bytes| held.keep(bytes)));
+    }
+    body.push(Bytes::from_static(b"\n]}\n"));
+    Ok(json_response(stream::iter(body)))
+}
+
+/// The result of an operation, and the memory that it takes until the client has read it. Without
+/// enough memory, the result of a write is only its status.
+fn result(
+    writer: &ResultWriter,
+    operation: Operation,
+    answer: Result<Answer, Problem>,
+    memory: &ResponseMemory,
+) -> (Document, Reserved) {
+    let (status, result) = answer
+        .and_then(|answer| writer.answer(operation, answer))
+        .unwrap_or_else(|problem| writer.problem(&problem));
+    let length = usize::try_from(result.length()).unwrap_or(usize::MAX);
+    match memory.reserve(length) {
+        Ok(memory) => (result, memory),
+        Err(problem) => {
+            let (_, result) = match operation {
+                Operation::Get => writer.problem(&problem),
+                _ => writer.members(status_without_body(status), &json!({})),
+            };
+            (result, Reserved::default())
+        }
+    }
+}
+
+/// A response with these parts. They have reserved their memory.
+fn json_response(parts: impl Stream<Item = Bytes> + Send + 'static) -> Response {
+    let mut response = Response::new(Body::from_stream(parts.map(Ok::<_, Infallible>)));
+    let json = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(CONTENT_TYPE, json);
+    response.extensions_mut().insert(ValuesCharged);
+    response
+}
+
+/// Reads the options, which apply to all operations.
+fn params_of(parts: &Parts) -> Result<Params, Problem> {
+    if parts.method != Method::POST {
+        return Err(Problem::method_not_allowed(parts.method.as_str(), METHODS));
+    }
+    headers::refuse_unsupported(Operation::Batch, &parts.headers)?;
+    if parts.headers.contains_key(SESSION) {
+        return Err(Problem::new(
+            ProblemKind::NotYet,
+            "Batches do not support sessions. Leave 'quorate-session' out, or send the operations \
+             as single requests.",
+        ));
+    }
+    Ok(params::parse(Operation::Batch, parts.uri.query())?)
+}
+
+/// Parses a batch. Also returns whether its operations must succeed or fail together. If an
+/// operation is malformed, the problem names its index.
+fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>, bool), Problem> {
+    #[derive(serde::Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct Sent {
+        ops: Vec<Json>,
+        #[serde(default)]
+        atomic: bool,
+    }
+    let sent: Sent = serde_json::from_slice(document).map_err(|error| {
+        let detail = format!("The body is not a batch: {error}. Send {{\"ops\": [...]}}.");
+        Problem::new(ProblemKind::Malformed, detail)
+    })?;
+    if sent.ops.len() > OPERATIONS_MAX {
+        let detail = format!("The batch has more than {OPERATIONS_MAX} operations. Divide it.");
+        return Err(Problem::new(ProblemKind::Impossible, detail).with("limit", OPERATIONS_MAX));
+    }
+    let operations = sent.ops.into_iter().enumerate().map(|(index, sent)| {
+        let read = operation::read(sent, options);
+        read.map_err(|problem| {
+            problem
+                .within(&format!("ops[{index}]"))
+                .with("index", index)
+        })
+    });
+    let operations: Vec<_> = operations.collect::<Result<_, _>>()?;
+    let mut indexes = HashMap::new();
+    for (index, (_, request)) in operations.iter().enumerate() {
+        if let Some(first) = indexes.insert(request.target(), index) {
+            return Err(Problem::new(
+                ProblemKind::Impossible,
+                format!(
+                    "ops[{first}] and ops[{index}] have the same key. Operations of a batch run at \
+                     the same time, so their order would be undefined. Send them in two requests."
+                ),
+            )
+            .with("index", index));
+        }
+    }
+    Ok((operations, sent.atomic))
+}
+
+impl Batch {
+    /// Executes an operation. Returns its result, and the memory that this takes until the client
+    /// has read it.
+    async fn run(
+        self: Arc<Self>,
+        index: usize,
+        operation: Operation,
+        request: Request,
+    ) -> (Document, Reserved) {
+        let asked = self.gateway.ask(&self.parts, &self.params, request).await;
+        let (answer, extras) = match asked {
+            Ok((answer, extras)) => (Ok(answer), extras),
+            Err(problem) => (Err(problem), AnswerExtras::default()),
+        };
+        let writer = ResultWriter { index, extras };
+        result(&writer, operation, answer, &self.memory)
+    }
+}

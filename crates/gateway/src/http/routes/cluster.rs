@@ -1,0 +1,247 @@
+//! `/v1/cluster` and the paths below it, and `/metrics`: the status of the nodes.
+
+use std::collections::BTreeMap;
+use std::panic::resume_unwind;
+
+use axum::body::Body;
+use axum::http::header::{CONTENT_TYPE, HeaderValue, VARY};
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
+use axum::response::Response;
+use quorate_protocol::{
+    Answer, CLUSTER_BUCKET, Get, Header, KeyAnswer, KeyContent, LIST_KEYS_MAX, LayoutPlan,
+    LayoutProgress, List, Options, Overview, Request, STAGED_PREFIX, StagedChange, apply_staged,
+};
+use quorate_ring::Layout;
+
+use super::repair;
+use crate::http::problem::{Problem, ProblemKind};
+use crate::http::request::{accept, trace};
+use crate::http::response::exposition;
+use crate::shared::access::Restricted;
+use crate::shared::backend::parse_layout;
+
+const METHODS: &str = "GET, HEAD";
+
+/// The media types by which scrapers recognise the formats.
+const PROMETHEUS: HeaderValue =
+    HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+const OPEN_METRICS: HeaderValue =
+    HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
+
+/// Answers a request about the cluster or the node. Returns `None` for any other path.
+pub(crate) async fn respond(
+    backend: &Restricted,
+    parts: &Parts,
+) -> Option<Result<Response, Problem>> {
+    Some(match parts.uri.path() {
+        "/metrics" => get(parts, METHODS).and_then(|()| metrics(backend, parts)),
+        "/v1/cluster" => match get(parts, METHODS) {
+            Ok(()) => overview(backend, parts).await,
+            Err(problem) => Err(problem),
+        },
+        "/v1/cluster/repair" => repair::on_repair(backend, parts).await,
+        "/v1/cluster/layout" => match get(parts, METHODS) {
+            Ok(()) => layout(backend, parts).await.map(|json| ok(JSON, json)),
+            Err(problem) => Err(problem),
+        },
+        "/v1/cluster/plan" => match get(parts, METHODS) {
+            Ok(()) => plan(backend, parts).await,
+            Err(problem) => Err(problem),
+        },
+        "/v1/cluster/progress" => match get(parts, METHODS) {
+            Ok(()) => progress(backend, parts).await,
+            Err(problem) => Err(problem),
+        },
+        _ => return None,
+    })
+}
+
+/// Checks a request without parameters. `methods` are those of the route.
+pub(crate) fn get(parts: &Parts, methods: &'static str) -> Result<(), Problem> {
+    if parts.method != Method::GET && parts.method != Method::HEAD {
+        return Err(Problem::method_not_allowed(parts.method.as_str(), methods));
+    }
+    match parts.uri.query() {
+        None | Some("") => Ok(()),
+        Some(_) => Err(Problem::new(
+            ProblemKind::BadParameter,
+            "This route has no parameters; leave out everything after the question mark.",
+        )),
+    }
+}
+
+fn ok(content_type: HeaderValue, body: impl Into<Body>) -> Response {
+    let mut response = Response::new(body.into());
+    *response.status_mut() = StatusCode::OK;
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
+    response
+}
+
+fn metrics(backend: &Restricted, parts: &Parts) -> Result<Response, Problem> {
+    let text = backend.metrics()?;
+    let mut response = match accept::wants_open_metrics(&parts.headers) {
+        true => ok(OPEN_METRICS, text),
+        false => ok(PROMETHEUS, exposition::to_prometheus(&text)),
+    };
+    let accept = HeaderValue::from_static("accept");
+    response.headers_mut().insert(VARY, accept);
+    Ok(response)
+}
+
+async fn overview(backend: &Restricted, parts: &Parts) -> Result<Response, Problem> {
+    let json = layout(backend, parts).await?;
+    let status = match backend.call(header(parts), Request::Status).await {
+        Answer::Status(status) => status,
+        other => return Err(unexpected_answer(other)),
+    };
+    let layout = parse(&json)?;
+    let overview = Overview::new(&status, &layout, 0);
+    // Strings, numbers and lists always serialise.
+    let body = serde_json::to_vec(&overview).unwrap_or_default();
+    Ok(ok(JSON, body))
+}
+
+/// The progress of a layout change.
+async fn progress(backend: &Restricted, parts: &Parts) -> Result<Response, Problem> {
+    let known = match backend.call(header(parts), Request::Layouts).await {
+        Answer::Layouts(known) => known,
+        other => return Err(unexpected_answer(other)),
+    };
+    let status = match backend.call(header(parts), Request::Status).await {
+        Answer::Status(status) => status,
+        other => return Err(unexpected_answer(other)),
+    };
+    let body = serde_json::to_vec(&LayoutProgress::new(&known, &status)).unwrap_or_default();
+    Ok(ok(JSON, body))
+}
+
+/// The staged changes, and what they would do.
+async fn plan(backend: &Restricted, parts: &Parts) -> Result<Response, Problem> {
+    let staged = staged_changes(backend, parts).await?;
+    let layout = layout_of(backend, parts).await?;
+    let plan = match staged.is_empty() {
+        // The console asks for this again and again.
+        true => LayoutPlan {
+            version: layout.version() + 1,
+            ..LayoutPlan::default()
+        },
+        false => {
+            let status = match backend.call(header(parts), Request::Status).await {
+                Answer::Status(status) => status,
+                other => return Err(unexpected_answer(other)),
+            };
+            // Computing a layout takes milliseconds, and this thread serves the whole node.
+            let computed = tokio::task::spawn_blocking(move || {
+                let apply = apply_staged(&staged, &layout)?;
+                let next = layout.next(apply.nodes).map_err(|error| {
+                    format!("The staged changes do not result in a valid layout: {error}.")
+                })?;
+                Ok(LayoutPlan::new(&layout, &next, &staged, &status))
+            });
+            let computed: Result<LayoutPlan, String> = computed
+                .await
+                .unwrap_or_else(|error| resume_unwind(error.into_panic()));
+            computed.map_err(|why| Problem::new(ProblemKind::Impossible, why))?
+        }
+    };
+    Ok(ok(JSON, serde_json::to_vec(&plan).unwrap_or_default()))
+}
+
+async fn staged_changes(
+    backend: &Restricted,
+    parts: &Parts,
+) -> Result<BTreeMap<String, StagedChange>, Problem> {
+    let header = Header {
+        is_command: true,
+        ..header(parts)
+    };
+    let mut staged = BTreeMap::new();
+    let mut after = None;
+    loop {
+        let list = Request::List(List {
+            bucket: CLUSTER_BUCKET.to_owned(),
+            prefix: STAGED_PREFIX.to_owned(),
+            after,
+            limit: LIST_KEYS_MAX,
+            options: Options::default(),
+            ..List::default()
+        });
+        let listing = match backend.call(header.clone(), list).await {
+            Answer::Listed(listing) => listing,
+            other => return Err(unexpected_answer(other)),
+        };
+        for key in listing.keys {
+            let get = Request::Get(Get::new(CLUSTER_BUCKET, key.clone(), Options::default()));
+            let siblings = match backend.call(header.clone(), get).await.of_key() {
+                Ok(KeyAnswer::Found(KeyContent::Values { siblings, .. })) => siblings,
+                Ok(KeyAnswer::Absent) => continue,
+                Ok(other) => return Err(unexpected_answer(other.into())),
+                Err(other) => return Err(unexpected_answer(other)),
+            };
+            let name = &key[STAGED_PREFIX.len()..];
+            let changes = siblings
+                .iter()
+                .map(|s| serde_json::from_slice(&s.value.data).ok());
+            let mut changes: Vec<Option<StagedChange>> = changes.collect();
+            changes.dedup();
+            let [Some(change)] = &changes[..] else {
+                return Err(Problem::new(
+                    ProblemKind::Impossible,
+                    format!(
+                        "Different changes of {name} are staged, or one that cannot be read: see \
+                         `quorate cluster plan`."
+                    ),
+                ));
+            };
+            staged.insert(name.to_owned(), change.clone());
+        }
+        match listing.next {
+            Some(next) => after = Some(next),
+            None => return Ok(staged),
+        }
+    }
+}
+
+fn parse(json: &[u8]) -> Result<Layout, Problem> {
+    parse_layout(json).map_err(|why| Problem::new(ProblemKind::Internal, why))
+}
+
+/// The layout that the node knows.
+pub(crate) async fn layout_of(backend: &Restricted, parts: &Parts) -> Result<Layout, Problem> {
+    parse(&layout(backend, parts).await?)
+}
+
+/// The layout that the node knows, as JSON.
+async fn layout(backend: &Restricted, parts: &Parts) -> Result<bytes::Bytes, Problem> {
+    match backend.call(header(parts), Request::Describe).await {
+        Answer::Described(description) => Ok(description.layout),
+        other => Err(unexpected_answer(other)),
+    }
+}
+
+fn header(parts: &Parts) -> Header {
+    Header {
+        trace: trace::of(parts),
+        ..Header::default()
+    }
+}
+
+/// The problem to return if the answer is a refusal or does not fit the request.
+pub(crate) fn unexpected_answer(answer: Answer) -> Problem {
+    match answer {
+        Answer::Refused(refusal) => refusal.into(),
+        Answer::QuorumTimeout(timeout) => timeout.into(),
+        other => {
+            tracing::error!(
+                answer = other.name(),
+                "the answer of the backend does not fit the request"
+            );
+            Problem::new(
+                ProblemKind::Internal,
+                "The answer does not fit the request. This is a defect in Quorate.",
+            )
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! `/v1/cluster/experiment`: stops nodes and cuts off regions, in a cluster that runs for that.
+
+use axum::body::Body;
+use axum::http::Method;
+use axum::http::header::{CONTENT_TYPE, HeaderValue};
+use axum::http::request::Parts;
+use axum::response::Response;
+
+use super::cluster::get;
+use crate::http::gateway::{Gateway, discard};
+use crate::http::problem::{Problem, ProblemKind};
+use crate::http::request::{headers, json_body};
+
+pub(crate) const PATH: &str = "/v1/cluster/experiment";
+
+/// Returns the experiment under way, or begins another one.
+pub(crate) async fn respond(
+    gateway: &Gateway,
+    parts: &Parts,
+    body: Body,
+) -> Result<Response, Problem> {
+    let wanted = if parts.method == Method::PUT {
+        let (document, _share) = gateway.read(parts, body).await?;
+        headers::require_json(&parts.headers)?;
+        let parsed = json_body::parse(document, |document| {
+            serde_json::from_slice(document).map_err(|error| {
+                let why = format!("The experiment cannot be read: {error}.");
+                Problem::new(ProblemKind::Malformed, why)
+            })
+        });
+        Some(parsed.await?)
+    } else {
+        discard(&parts.headers, body);
+        get(parts, "GET, HEAD, PUT")?;
+        None
+    };
+    let experiment = gateway.backend.experiment(wanted).await?;
+    // Strings and lists always serialise.
+    let mut response = Response::new(serde_json::to_vec(&experiment).unwrap_or_default().into());
+    let json = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(CONTENT_TYPE, json);
+    Ok(response)
+}

@@ -1,0 +1,341 @@
+//! Listings: one page as a JSON document, or the whole bucket as a stream of lines.
+//!
+//! `GET /v1/buckets/B/keys` returns `{"keys": [...], "next": "..."}`. `next` is the `after` of the
+//! next request, or null at the end (see `cursor`).
+//!
+//! With `Accept: application/x-ndjson` it returns a line `{"key":"..."}` for each key, to the end
+//! of the bucket or to `limit`. The gateway requests a page only when the client has read the
+//! previous one, so a slow reader costs one page of memory. That page is reserved before the stream
+//! begins.
+//!
+//! With `values=true`, the answer has what each key holds, in the form of the results of a batch. A
+//! page is then `{"items": [{"key": "...", "context": "...", "siblings": [...]}], "next": "..."}`,
+//! and the lines of a stream are such items.
+//!
+//! After the start of the stream, an error can no longer change the HTTP status. The last line is
+//! then `{"error":{...}}` with the problem document. The gateway also aborts the connection instead
+//! of ending the stream. So even clients that ignore the line do not mistake the listing for a
+//! complete one.
+
+use std::io;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::Method;
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, VARY};
+use axum::http::request::Parts;
+use axum::response::Response;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use quorate_protocol::{
+    Answer, BUCKET_BYTES_MAX, Header, KEY_BYTES_MAX, KeyContent, LIST_KEYS_DEFAULT, LIST_KEYS_MAX,
+    List, Listing, Request,
+};
+use serde::Serialize;
+
+use crate::http::gateway::Gateway;
+use crate::http::problem::{Problem, ProblemKind};
+use crate::http::request::key_path::bounded;
+use crate::http::request::params::{self, Operation, ParamError, Params};
+use crate::http::request::{accept, cursor, headers, trace};
+use crate::http::response::memory::{Reserved, ResponseMemory};
+use crate::http::response::siblings::{self, Document};
+use crate::http::response::typed;
+use crate::shared::access::Restricted;
+
+const METHODS: &str = "GET, HEAD";
+const NDJSON: HeaderValue = HeaderValue::from_static("application/x-ndjson");
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
+
+/// How many times the gateway requests a page before it aborts the stream, and the first pause
+/// between two attempts. The pause doubles each time. All attempts together take long enough for a
+/// short overload or the loss of a node.
+const ATTEMPTS_MAX: u32 = 5;
+const PAUSE_FIRST: Duration = Duration::from_millis(50);
+
+/// The memory of a stream: one page with the longest keys. A page with larger values reserves more.
+const PAGE_BYTES_MAX: usize = LIST_KEYS_DEFAULT as usize * KEY_BYTES_MAX;
+
+/// The size at which a page of values ends, unless the client asks for another one, in bytes.
+const VALUE_BYTES_DEFAULT: u32 = 1024 * 1024;
+
+/// The parameters of a listing.
+struct ListingRequest {
+    header: Header,
+    list: List,
+    /// How many keys are still to be returned. For a stream, this may be more than one page.
+    left: u64,
+}
+
+/// Answers a listing of the bucket in the path.
+pub(crate) async fn on_keys(
+    gateway: &Gateway,
+    parts: &Parts,
+    bucket: &str,
+) -> Result<Response, Problem> {
+    if parts.method != Method::GET && parts.method != Method::HEAD {
+        return Err(Problem::method_not_allowed(parts.method.as_str(), METHODS));
+    }
+    let bucket = bounded("bucket name", bucket, BUCKET_BYTES_MAX)?;
+    let params = params::parse(Operation::List, parts.uri.query())?;
+    headers::refuse_unsupported(Operation::List, &parts.headers)?;
+    let is_stream = accept::wants_lines(&parts.headers);
+    let asked = ListingRequest::new(bucket, params, is_stream, parts)?;
+    if is_stream {
+        let memory = gateway.response_memory(parts);
+        let page = memory.reserve(PAGE_BYTES_MAX)?;
+        lines(gateway.backend.clone(), asked, (memory, page)).await
+    } else {
+        page(&gateway.backend, asked).await
+    }
+}
+
+impl ListingRequest {
+    fn new(
+        bucket: String,
+        params: Params,
+        is_stream: bool,
+        parts: &Parts,
+    ) -> Result<Self, Problem> {
+        let left = match params.limit {
+            None if is_stream => u64::MAX,
+            None => u64::from(LIST_KEYS_DEFAULT),
+            Some(limit) if !is_stream && limit > u64::from(LIST_KEYS_MAX) => {
+                return Err(ParamError::Impossible {
+                    name: "limit",
+                    value: limit.to_string(),
+                    why: format!(
+                        "a page has at most {LIST_KEYS_MAX} keys; go on with after=, or ask for \
+                         application/x-ndjson"
+                    ),
+                }
+                .into());
+            }
+            Some(limit) => limit,
+        };
+        Ok(ListingRequest {
+            header: Header {
+                timeout_ms: params.timeout_ms,
+                trace: trace::of(parts),
+                ..Header::default()
+            },
+            list: List {
+                bucket,
+                prefix: params.prefix,
+                start: params.start,
+                end: params.end,
+                reverse: params.reverse,
+                after: params.after,
+                limit: 0,
+                bytes_max: match params.max_bytes {
+                    0 => VALUE_BYTES_DEFAULT,
+                    bytes => bytes,
+                },
+                options: params.options,
+                values: params.values,
+                partition: None,
+            },
+            left,
+        })
+    }
+
+    /// Requests the next page, with at most `most` keys.
+    async fn next(&mut self, backend: &Restricted, most: u32) -> Result<Listing, Problem> {
+        self.list.limit = u32::try_from(self.left).unwrap_or(u32::MAX).min(most);
+        let request = Request::List(self.list.clone());
+        match backend.call(self.header.clone(), request).await {
+            Answer::Listed(listing) => {
+                self.left = self.left.saturating_sub(listing.keys.len() as u64);
+                self.list.after = listing.next.clone().or(self.list.after.take());
+                if listing.next.is_none() {
+                    self.left = 0;
+                }
+                Ok(listing)
+            }
+            Answer::Refused(refusal) => Err(refusal.into()),
+            Answer::QuorumTimeout(timeout) => Err(timeout.into()),
+            answer => {
+                tracing::error!(
+                    answer = answer.name(),
+                    "the answer of the backend does not fit a listing"
+                );
+                Err(Problem::new(
+                    ProblemKind::Internal,
+                    "The answer does not fit the request. This is a defect; nothing was changed.",
+                ))
+            }
+        }
+    }
+
+    /// Like [`ListingRequest::next`], but retries after temporary errors.
+    async fn next_with_retries(&mut self, backend: &Restricted) -> Result<Listing, Problem> {
+        let mut pause = PAUSE_FIRST;
+        for _ in 1..ATTEMPTS_MAX {
+            match self.next(backend, LIST_KEYS_DEFAULT).await {
+                Err(problem) if problem.is_transient() => tokio::time::sleep(pause).await,
+                result => return result,
+            }
+            pause *= 2;
+        }
+        self.next(backend, LIST_KEYS_DEFAULT).await
+    }
+}
+
+/// One page.
+async fn page(backend: &Restricted, mut asked: ListingRequest) -> Result<Response, Problem> {
+    let listing = asked.next(backend, LIST_KEYS_MAX).await?;
+    let next = to_json(&listing.next.as_deref().map(cursor::encode));
+    let mut body = match asked.list.values {
+        false => format!("{{\"keys\":{}", to_json(&listing.keys)).into_bytes(),
+        true => {
+            let mut body = b"{\"items\":[".to_vec();
+            for (at, item) in items(listing)?.into_iter().enumerate() {
+                if at > 0 {
+                    body.push(b',');
+                }
+                item.into_bytes().for_each(|bytes| body.extend(bytes));
+            }
+            body.push(b']');
+            body
+        }
+    };
+    body.extend(format!(",\"next\":{next}}}").into_bytes());
+    let mut response = Response::new(Body::empty());
+    let out = response.headers_mut();
+    out.insert(CONTENT_TYPE, JSON);
+    out.insert(VARY, HeaderValue::from_static("accept"));
+    out.insert(CONTENT_LENGTH, body.len().into());
+    *response.body_mut() = Body::from(body);
+    Ok(response)
+}
+
+/// What each key of a listing holds, as a JSON document.
+fn items(listing: Listing) -> Result<Vec<Document>, Problem> {
+    let contents = listing.keys.into_iter().zip(listing.contents);
+    let item = |(key, content): (String, KeyContent)| match content {
+        KeyContent::Values { siblings, context } => {
+            let opening = format!("{{\"key\":{},", to_json(&key));
+            Ok(siblings::json(&opening, siblings, &context, None))
+        }
+        KeyContent::Typed(typed) => {
+            let mut document = typed::show(&typed)?;
+            document["key"] = key.into();
+            Ok(Document::of_json(document.to_string()))
+        }
+    };
+    contents.map(item).collect()
+}
+
+/// Strings, and lists of strings, always serialise.
+fn to_json(value: &impl Serialize) -> String {
+    serde_json::to_string(value).unwrap_or_default()
+}
+
+/// The state of a stream.
+enum Stream {
+    /// A page has arrived, and its lines can be sent.
+    Lines(Restricted, ListingRequest, Listing),
+    /// The lines were sent, and there may be more pages.
+    More(Restricted, ListingRequest),
+}
+
+/// Returns all pages, one after the other. The first page is requested before the response begins,
+/// so that a refusal gets an HTTP status.
+async fn lines(
+    backend: Restricted,
+    mut asked: ListingRequest,
+    (memory, page): (ResponseMemory, Reserved),
+) -> Result<Response, Problem> {
+    let first = asked.next(&backend, LIST_KEYS_DEFAULT).await?;
+    let pages = stream::unfold(Some(Stream::Lines(backend, asked, first)), async |state| {
+        let (backend, mut asked, listing) = match state? {
+            Stream::Lines(backend, asked, listing) => (backend, asked, listing),
+            Stream::More(_, ListingRequest { left: 0, .. }) => return None,
+            Stream::More(backend, mut asked) => match asked.next_with_retries(&backend).await {
+                Ok(listing) => (backend, asked, listing),
+                Err(problem) => return Some((Err(problem), None)),
+            },
+        };
+        // A page may be empty without being the last one, but a chunk must not be empty.
+        let mut listing = listing;
+        while listing.keys.is_empty() && asked.left > 0 {
+            match asked.next_with_retries(&backend).await {
+                Ok(next) => listing = next,
+                Err(problem) => return Some((Err(problem), None)),
+            }
+        }
+        if listing.keys.is_empty() {
+            return None;
+        }
+        let lines = match asked.list.values {
+            true => items(listing).map(item_lines),
+            false => Ok(key_lines(&listing.keys)),
+        };
+        Some((lines, Some(Stream::More(backend, asked))))
+    });
+    let pages = pages.flat_map(move |lines| {
+        let held = lines.and_then(|lines| match lines.len() {
+            length if length <= PAGE_BYTES_MAX => Ok(page.keep(lines)),
+            length => Ok(memory.reserve(length)?.keep(lines)),
+        });
+        match held {
+            Ok(lines) => stream::iter([Ok(lines)]).left_stream(),
+            Err(problem) => abort(&problem).right_stream(),
+        }
+    });
+    let mut response = Response::new(Body::from_stream(pages));
+    let out = response.headers_mut();
+    out.insert(CONTENT_TYPE, NDJSON);
+    out.insert(VARY, HeaderValue::from_static("accept"));
+    Ok(response)
+}
+
+/// Ends a stream: sends an error line, and then breaks the response off.
+fn abort(problem: &Problem) -> impl futures_util::Stream<Item = io::Result<Bytes>> + use<> {
+    tracing::warn!("a listing was aborted");
+    stream::iter([Ok(error_line(problem))]).chain(stream::once(async {
+        // Gives the server time to send the error line. Otherwise, it would be lost.
+        tokio::task::yield_now().await;
+        Err(io::Error::other(
+            "the listing was aborted: its last line says why",
+        ))
+    }))
+}
+
+fn key_lines(keys: &[String]) -> Bytes {
+    #[derive(Serialize)]
+    struct Line<'a> {
+        key: &'a str,
+    }
+    let size = keys.iter().map(|key| key.len() + 12).sum();
+    let mut lines = Vec::with_capacity(size);
+    for key in keys {
+        line(&mut lines, &Line { key });
+    }
+    lines.into()
+}
+
+fn item_lines(items: Vec<Document>) -> Bytes {
+    let mut lines = Vec::new();
+    for item in items {
+        item.into_bytes().for_each(|bytes| lines.extend(bytes));
+        lines.push(b'\n');
+    }
+    lines.into()
+}
+
+fn error_line(problem: &Problem) -> Bytes {
+    #[derive(Serialize)]
+    struct Line<'a> {
+        error: &'a Problem,
+    }
+    let mut lines = Vec::new();
+    line(&mut lines, &Line { error: problem });
+    lines.into()
+}
+
+fn line(lines: &mut Vec<u8>, what: &impl Serialize) {
+    // Writing to memory cannot fail, and strings always serialise.
+    let _ = serde_json::to_writer(&mut *lines, what);
+    lines.push(b'\n');
+}

@@ -1,0 +1,236 @@
+//! The parameters of the operations.
+
+use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
+use utoipa::openapi::schema::{ObjectBuilder, OneOfBuilder, Schema, Type};
+use utoipa::openapi::{Ref, RefOr, Required};
+use utoipa::{IntoParams, PartialSchema, ToSchema};
+
+use crate::http::request::params::{self, Name, Operation};
+
+/// The bucket in a path.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(super) struct BucketPath {
+    /// The bucket's name: 1 to 128 bytes of UTF-8.
+    #[param(min_length = 1, max_length = 128)]
+    bucket: String,
+}
+
+/// The key in a path.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(super) struct KeyPath {
+    /// The key: 1 to 1,024 bytes of UTF-8. It may contain slashes, encoded as `%2F` or not.
+    #[param(min_length = 1, max_length = 1024)]
+    key: String,
+}
+
+/// The header of a request in a session.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+pub(super) struct SessionHeader {
+    /// Begins a session with `new`, or continues it with the token of an earlier answer for the
+    /// same key. Separate several tokens with commas.
+    #[param(rename = "Quorate-Session", required = false, example = "new")]
+    session: String,
+}
+
+/// The header with a context.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+pub(super) struct ContextHeader {
+    /// The context of an earlier answer for the same key. The write replaces or deletes exactly
+    /// the values that this answer had. With `none`, it replaces nothing.
+    #[param(rename = "Quorate-Context", required = false)]
+    context: String,
+}
+
+/// The conditions of a get.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+pub(super) struct ReadConditions {
+    /// The `ETag` of a value that the client has. If it is still the only value, the answer is
+    /// `304`.
+    #[param(rename = "If-None-Match", required = false)]
+    if_none_match: String,
+    /// Return the value only if it has this `ETag`, or with `*`, if there is one. Otherwise the
+    /// answer is `412`.
+    #[param(rename = "If-Match", required = false)]
+    if_match: String,
+}
+
+/// The part of a value that a get returns.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+pub(super) struct ValueRange {
+    /// The part of the value to return, such as `bytes=0-99`.
+    #[param(rename = "Range", required = false, example = "bytes=0-99")]
+    range: String,
+    /// Use `Range` only if the value still has this `ETag`. Otherwise the whole value is returned.
+    #[param(rename = "If-Range", required = false)]
+    if_range: String,
+}
+
+/// The conditions of a write.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+pub(super) struct WriteConditions {
+    /// Write only if the key has exactly the value with this `ETag`, or with `*`, if it has any.
+    #[param(rename = "If-Match", required = false, example = "*")]
+    if_match: String,
+    /// Write only if the key does not exist. The value is `*`.
+    #[param(rename = "If-None-Match", required = false, example = "*")]
+    if_none_match: String,
+}
+
+/// The conditions of a change of a bucket.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+pub(super) struct BucketConditions {
+    /// Change the bucket only if it exists. The value is `*`.
+    #[param(rename = "If-Match", required = false, example = "*")]
+    if_match: String,
+    /// Create the bucket only if it is new. The value is `*`.
+    #[param(rename = "If-None-Match", required = false, example = "*")]
+    if_none_match: String,
+}
+
+/// Declares a type for the query of each operation.
+macro_rules! queries {
+    ($($name:ident)*) => {$(
+        pub(super) struct $name;
+
+        impl IntoParams for $name {
+            fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
+                query(Operation::$name)
+            }
+        }
+    )*};
+}
+
+queries!(Get Put Delete List Change Expire Batch);
+
+/// The parameters that the gateway accepts in the query of an operation.
+fn query(operation: Operation) -> Vec<Parameter> {
+    let describe = |(name, text): (Name, &str)| {
+        let (schema, description) = describe(name);
+        ParameterBuilder::new()
+            .name(text)
+            .parameter_in(ParameterIn::Query)
+            .required(Required::False)
+            .description(Some(description))
+            .schema(Some(schema))
+            .build()
+    };
+    params::accepted(operation).map(describe).collect()
+}
+
+/// A time to live in a JSON document.
+pub(super) struct Ttl;
+
+impl PartialSchema for Ttl {
+    fn schema() -> RefOr<Schema> {
+        let text = ObjectBuilder::new()
+            .schema_type(Type::String)
+            .pattern(Some(r"^(none|([1-9][0-9]*(s|m|h|d))+)$"));
+        let seconds = ObjectBuilder::new()
+            .schema_type(Type::Integer)
+            .minimum(Some(1));
+        OneOfBuilder::new()
+            .description(Some(
+                "How long a value lives: a number of seconds, a duration such as `12h`, or `none`.",
+            ))
+            .item(seconds)
+            .item(text)
+            .into()
+    }
+}
+
+impl ToSchema for Ttl {}
+
+fn describe(name: Name) -> (RefOr<Schema>, &'static str) {
+    let of_type = |kind| ObjectBuilder::new().schema_type(kind);
+    let boolean = || of_type(Type::Boolean).into();
+    let text = |pattern| of_type(Type::String).pattern(Some(pattern)).into();
+    let ttl = || text(r"^([1-9][0-9]*|([1-9][0-9]*(s|m|h|d))+)$");
+    let part_of_key = || of_type(Type::String).max_length(Some(1024)).into();
+    let quorum = || Ref::from_schema_name("Quorum").into();
+    let optional_quorum = || Ref::from_schema_name("OptionalQuorum").into();
+    match name {
+        Name::R => (
+            quorum(),
+            "How many replicas must answer a read. A write begins with a read if it has a \
+             condition, if it removes something without a context, or if it only sets a time to \
+             live.",
+        ),
+        Name::W => (quorum(), "How many replicas must have stored the write."),
+        Name::Pr => (
+            optional_quorum(),
+            "How many of the replicas for `r` must be primaries.",
+        ),
+        Name::Pw => (
+            optional_quorum(),
+            "How many of the replicas for `w` must be primaries.",
+        ),
+        Name::Dw => (
+            optional_quorum(),
+            "How many nodes must have synced the write to disk.",
+        ),
+        Name::Timeout => (
+            text(r"^([1-9][0-9]*|([1-9][0-9]*(s|m|ms))+)$"),
+            "How long the request may take: a number of seconds, or a duration such as `250ms`. \
+             Default `5s`, at most `5m`.",
+        ),
+        Name::Sloppy => (
+            boolean(),
+            "Whether other nodes may replace unreachable primaries.",
+        ),
+        Name::ReturnBody => (
+            boolean(),
+            "Whether to return what the key has after the write.",
+        ),
+        Name::Explain => (boolean(), "Whether to explain how the request was handled."),
+        Name::Degraded => (
+            text("^one$"),
+            "With `one`, a single replica is enough if the quorum cannot be had.",
+        ),
+        Name::Ttl => (
+            text(r"^(none|[1-9][0-9]*|([1-9][0-9]*(s|m|h|d))+)$"),
+            "How long the value lives from now on: a number of seconds, a duration such as `12h`, \
+             or `none`. It is from `1s` to `3650d`.",
+        ),
+        Name::TtlIfNew => (
+            ttl(),
+            "Like `ttl`, but only if the request creates the value. A value that exists keeps its \
+             expiry time.",
+        ),
+        Name::Touch => (
+            ttl(),
+            "Also keep the value for at least this time from now on. This needs the role `write`.",
+        ),
+        Name::OnlyLater => (
+            boolean(),
+            "Whether to change nothing if the value would expire earlier than before.",
+        ),
+        Name::Prefix => (part_of_key(), "List only keys that begin with this text."),
+        Name::Start => (part_of_key(), "List only this key and greater ones."),
+        Name::End => (part_of_key(), "List only keys less than this one."),
+        Name::Reverse => (boolean(), "Whether to begin with the greatest key."),
+        Name::Values => (boolean(), "Whether to return what the keys hold."),
+        Name::MaxBytes => (
+            of_type(Type::Integer)
+                .minimum(Some(1))
+                .maximum(Some(4_194_304))
+                .into(),
+            "The size at which a page of values ends, in bytes. A page has at least one key.",
+        ),
+        Name::After => (
+            of_type(Type::String).into(),
+            "List only keys after this one: the `next` of the previous page, or any key.",
+        ),
+        Name::Limit => (
+            of_type(Type::Integer).minimum(Some(1)).into(),
+            "The maximum number of keys. A page has at most 10,000.",
+        ),
+    }
+}

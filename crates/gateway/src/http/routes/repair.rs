@@ -1,0 +1,118 @@
+//! `POST /v1/cluster/repair`: runs anti-entropy exchanges now.
+//!
+//! With `?partition=P` the gateway returns one JSON document, after the replicas of that partition
+//! have compared their data. Without the parameter, it repairs all partitions, one after the other,
+//! and returns a line of JSON for each. It stops if the client disconnects. If a partition could
+//! not be repaired completely, the reasons are in `unfinished`, and the gateway continues with the
+//! next partition.
+
+use std::convert::Infallible;
+
+use axum::body::Body;
+use axum::http::Method;
+use axum::http::header::{CONTENT_TYPE, HeaderValue};
+use axum::http::request::Parts;
+use axum::response::Response;
+use bytes::Bytes;
+use futures_util::stream;
+use quorate_protocol::{Answer, Header, Repair, Repaired, Request, TIMEOUT_MAX};
+use serde::Serialize;
+
+use super::cluster;
+use crate::http::problem::{Problem, ProblemKind};
+use crate::http::request::trace;
+use crate::shared::access::Restricted;
+
+const METHODS: &str = "POST";
+const NDJSON: HeaderValue = HeaderValue::from_static("application/x-ndjson");
+const JSON: HeaderValue = HeaderValue::from_static("application/json");
+
+/// The result of a partition's exchanges.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct RepairedPartition {
+    /// The partition's number.
+    partition: u16,
+    #[serde(flatten)]
+    result: Repaired,
+}
+
+/// The response to a request for repairs.
+pub(crate) async fn on_repair(backend: &Restricted, parts: &Parts) -> Result<Response, Problem> {
+    if parts.method != Method::POST {
+        return Err(Problem::method_not_allowed(parts.method.as_str(), METHODS));
+    }
+    let header = Header {
+        timeout_ms: TIMEOUT_MAX.as_millis() as u32,
+        trace: trace::of(parts),
+        ..Header::default()
+    };
+    if let Some(partition) = partition(parts.uri.query())? {
+        let result = repair(backend, header, partition).await?;
+        let line = RepairedPartition { partition, result };
+        return Ok(ok(JSON, text(&line)));
+    }
+    let layout = cluster::layout_of(backend, parts).await?;
+    // The first partition is repaired before the response begins, so that a refusal gets an HTTP
+    // status.
+    let first = repair(backend, header.clone(), 0).await?;
+    let state = (backend.clone(), 0, Some(first));
+    let lines = stream::unfold(state, move |(backend, partition, result)| {
+        let header = header.clone();
+        let partitions = layout.partitions();
+        async move {
+            if partition >= partitions {
+                return None;
+            }
+            let result = match result {
+                Some(result) => result,
+                None => match repair(&backend, header, partition).await {
+                    Ok(result) => result,
+                    Err(problem) => Repaired {
+                        unfinished: vec![problem.detail().to_owned()],
+                        ..Repaired::default()
+                    },
+                },
+            };
+            let line = Bytes::from(text(&RepairedPartition { partition, result }) + "\n");
+            Some((Ok::<_, Infallible>(line), (backend, partition + 1, None)))
+        }
+    });
+    Ok(ok(NDJSON, Body::from_stream(lines)))
+}
+
+/// The partition in the query, or `None` if the query is empty.
+fn partition(query: Option<&str>) -> Result<Option<u16>, Problem> {
+    let query = query.unwrap_or_default();
+    if query.is_empty() {
+        return Ok(None);
+    }
+    let number = query.strip_prefix("partition=");
+    match number.and_then(|number| number.parse().ok()) {
+        Some(partition) => Ok(Some(partition)),
+        None => Err(Problem::new(
+            ProblemKind::BadParameter,
+            "The only parameter of this route is partition=P, with a partition's number; leave it \
+             out for all partitions.",
+        )),
+    }
+}
+
+async fn repair(backend: &Restricted, header: Header, partition: u16) -> Result<Repaired, Problem> {
+    let request = Request::Repair(Repair { partition });
+    match backend.call(header, request).await {
+        Answer::Repaired(result) => Ok(result),
+        other => Err(cluster::unexpected_answer(other)),
+    }
+}
+
+fn text(line: &RepairedPartition) -> String {
+    // Strings, numbers and lists always serialise.
+    serde_json::to_string(line).unwrap_or_default()
+}
+
+fn ok(content_type: HeaderValue, body: impl Into<Body>) -> Response {
+    let mut response = Response::new(body.into());
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
+    response
+}

@@ -1,0 +1,186 @@
+//! Serves HTTP connections, limits their duration, and closes them.
+
+use std::convert::Infallible;
+use std::future::Future;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::header::{CONNECTION, CONTENT_LENGTH, HeaderValue};
+use axum::http::{StatusCode, Version};
+use axum::response::Response;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::graceful::{GracefulShutdown, Watcher};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tower::ServiceExt as _;
+
+use super::http2;
+use crate::shared::connections::{
+    ConnectionStats, DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, accept,
+};
+use crate::shared::limits::Limits;
+use crate::shared::listener::Listener;
+use crate::shared::min_rate::MinRateStream;
+use crate::shared::shares::Client;
+use crate::shared::tls::{self, Tls};
+
+/// How long idle connections stay open after a shutdown begins. A client may be sending its next
+/// request just then. If the connection were closed at once, the client could not know whether the
+/// request was carried out. Instead, the response to that request says `Connection: close`.
+const IDLE_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// The response to a connection beyond the limit.
+const TOO_MANY: &str = "HTTP/1.1 503 Service Unavailable\r\n\
+    content-type: text/plain; charset=utf-8\r\n\
+    content-length: 82\r\n\
+    connection: close\r\n\
+    retry-after: 1\r\n\
+    \r\n\
+    Too many connections to this node, or from this address: use those that are open.\n";
+
+/// Accepts connections and serves them until `shutdown` completes. Then it accepts no more, and
+/// announces in each response that the connection ends. It closes idle connections half a second
+/// later, and waits up to [`DRAIN_TIME_MAX`] for current requests. Connections that are still open
+/// after that end with the runtime.
+///
+/// With `tls` it serves HTTPS, as HTTP/1.1 or HTTP/2, and otherwise HTTP/1.1.
+///
+/// Pass the same `limits` as to the router. It needs a tokio runtime with I/O and timer enabled.
+pub async fn serve<F>(
+    listener: impl Into<Listener>,
+    tls: Option<Arc<Tls>>,
+    router: Router,
+    limits: Limits,
+    stats: Arc<ConnectionStats>,
+    shutdown: F,
+) where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let open = GracefulShutdown::new();
+    // Each connection has a receiver.
+    let (closes, closing) = watch::channel(false);
+    let connect = |stream, client, place| {
+        let server = (&router, &limits, &tls, &closing);
+        connect(stream, client, place, server, open.watcher());
+    };
+    let too_many = tls.is_none().then_some(TOO_MANY);
+    accept(listener, &limits, &stats, too_many, shutdown, connect).await;
+    drop(closing);
+    closes.send_replace(true);
+    let _ = tokio::time::timeout(IDLE_TIME_MAX, closes.closed()).await;
+    if tokio::time::timeout(DRAIN_TIME_MAX, open.shutdown())
+        .await
+        .is_err()
+    {
+        tracing::warn!("requests were still under way {DRAIN_TIME_MAX:?} after the shutdown began");
+    }
+}
+
+/// Serves a connection in its own task.
+fn connect(
+    stream: TcpStream,
+    client: Client,
+    place: OpenConnection,
+    (router, limits, tls, closing): (&Router, &Limits, &Option<Arc<Tls>>, &watch::Receiver<bool>),
+    watcher: Watcher,
+) {
+    let stream = MinRateStream::new(stream, limits.rate_window, limits.bytes_per_second_min);
+    let (router, idle_max, tls) = (router.clone(), limits.idle_max, tls.clone());
+    let (stats, closing) = (Arc::clone(&place.stats), closing.clone());
+    tokio::spawn(async move {
+        let respond = move |request: hyper::Request<Incoming>| {
+            let mut request = request.map(Body::new);
+            request.extensions_mut().insert(client);
+            request.extensions_mut().insert(Arc::clone(&stats));
+            let (router, closing) = (router.clone(), closing.clone());
+            let version = request.version();
+            async move {
+                let mut response = router.oneshot(request).await?;
+                // HTTP/2 has another way to say this.
+                if *closing.borrow() && version < Version::HTTP_2 {
+                    let close = HeaderValue::from_static("close");
+                    response.headers_mut().insert(CONNECTION, close);
+                }
+                // For an empty body, the router announces a length of 0, which is wrong here (RFC
+                // 9110, section 8.6).
+                if matches!(
+                    response.status(),
+                    StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
+                ) {
+                    response.headers_mut().remove(CONTENT_LENGTH);
+                }
+                Ok(response)
+            }
+        };
+        let served = match tls {
+            None => serve_http1(stream, respond, idle_max, watcher).await,
+            Some(tls) => match tokio::time::timeout(HANDSHAKE_MAX, tls.accept(stream)).await {
+                Ok(Ok(stream)) if tls::is_http2(&stream) => {
+                    http2::serve(stream, respond, idle_max, watcher).await
+                }
+                Ok(Ok(stream)) => serve_http1(stream, respond, idle_max, watcher).await,
+                Ok(Err(error)) => {
+                    return tracing::trace!(%error, "a client did not complete the TLS handshake");
+                }
+                Err(_) => Ok(false),
+            },
+        };
+        let is_timeout = match served {
+            Ok(is_done) => !is_done,
+            Err(error) => {
+                tracing::trace!(%error, "a connection failed");
+                is_timeout(&error)
+            }
+        };
+        if is_timeout {
+            place.stats.count_timeout();
+        }
+    });
+}
+
+async fn serve_http1<I, R, F>(
+    stream: I,
+    respond: R,
+    idle_max: Duration,
+    watcher: Watcher,
+) -> Result<bool, hyper::Error>
+where
+    I: AsyncRead + AsyncWrite + Unpin + 'static,
+    R: Fn(hyper::Request<Incoming>) -> F,
+    F: Future<Output = Result<Response, Infallible>>,
+{
+    let connection = http1::Builder::new()
+        .timer(TokioTimer::new())
+        // hyper also applies this timeout while it waits for the next request.
+        .header_read_timeout(idle_max)
+        .serve_connection(TokioIo::new(stream), service_fn(respond));
+    watcher.watch(connection).await.map(|()| true)
+}
+
+fn is_timeout(error: &hyper::Error) -> bool {
+    let cause = std::error::Error::source(error);
+    let cause = cause.and_then(|cause| cause.downcast_ref::<io::Error>());
+    error.is_timeout() || cause.is_some_and(|cause| cause.kind() == io::ErrorKind::TimedOut)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_refusal_of_a_connection_has_the_right_length() {
+        let (head, body) = TOO_MANY.split_once("\r\n\r\n").unwrap();
+        assert!(
+            head.contains(&format!("content-length: {}\r\n", body.len())),
+            "{}",
+            body.len()
+        );
+    }
+}
