@@ -20,53 +20,35 @@
 //!
 //! `gossip` runs beside the driver and uses datagrams on the same connections. It tells the driver
 //! which nodes exist and where they are.
+//!
+//! Each folder imports only from the rows below its own:
+//!
+//! | folder | what it does |
+//! |---|---|
+//! | `dev` | runs a whole cluster in one process |
+//! | `run` | runs a node or a gateway |
+//! | `setup`, `observe` | write the files of a cluster; export metrics and traces |
+//! | `config` | reads and checks the configuration |
+//! | `host`, `levels` | describe the machine, the process and this program |
 
-mod access;
-mod addresses;
-mod admit;
-mod backend;
-mod backups;
 pub mod config;
 mod dev;
-mod distances;
-mod driver;
-mod event;
-mod experiments;
-mod files;
-mod gossip;
-mod host_sample;
-mod http;
-mod identity;
-mod init;
+mod host;
 mod levels;
-mod links;
-mod machine;
-mod metrics;
-mod neighbours;
-mod open_files;
-mod opening;
-mod permissions;
-mod reopening;
-mod running;
-mod running_nodes;
-mod shutdown_marker;
-mod slow;
-mod standalone_gateway;
-mod start_error;
-mod supervision;
-mod telemetry;
+mod observe;
+mod run;
+mod setup;
 
-pub use addresses::{host_of, is_loopback};
-pub use admit::{AdmitOptions, admit, issue, issue_client, prepare};
 pub use config::{
     Checked, ConfigError, DiskReserve, Durability, HttpConfig, LogFormat, Network, NodeConfig,
 };
-pub use dev::{DevCluster, DevError, DevNode, DevOptions, REDIS_PORT};
-pub use distances::Distance;
-pub use files::{InitError, NodeFiles};
-pub use init::{InitOptions, InitReport, init, init_at};
+pub use dev::{DevCluster, DevError, DevNode, DevOptions, Distance, REDIS_PORT};
+pub use host::addresses::{host_of, is_loopback};
 pub use quorate_transport::check_reachable;
-pub use running::{NodeFailure, RunningNode};
-pub use running_nodes::{NodeStartError, RunningNodes};
-pub use standalone_gateway::StandaloneGateway;
-pub use start_error::StartError;
+pub use run::node::{NodeFailure, RunningNode};
+pub use run::nodes::{NodeStartError, RunningNodes};
+pub use run::standalone_gateway::StandaloneGateway;
+pub use run::start_error::StartError;
+pub use setup::admit::{AdmitOptions, admit, issue, issue_client, prepare};
+pub use setup::files::{InitError, NodeFiles};
+pub use setup::init::{InitOptions, InitReport, init, init_at};

@@ -14,7 +14,7 @@ use quorate_trust::Signing;
 
 use super::sizes::{Needs, Sizes};
 use super::{ConfigError, Durability, Network, NodeConfig};
-use crate::machine::{self, Machine};
+use crate::host::machine::{self, Machine};
 
 /// A checked configuration, with the contents of all files that it names. Its `Display` output
 /// summarises the configuration for people.

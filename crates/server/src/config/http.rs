@@ -8,7 +8,7 @@ use quorate_gateway::{AccessRules, Limits, Routes, Tls};
 
 use super::values::{VALUE_BYTES_CEILING, Values};
 use super::{ConfigError, sizes};
-use crate::machine::Machine;
+use crate::host::machine::Machine;
 
 /// The distance between the port for clients and the default port for administrators.
 const ADMIN_PORT_OFFSET: u16 = 1000;

@@ -25,8 +25,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::experiments::ExperimentClient;
-use crate::neighbours::Neighbours;
+use crate::host::experiments::ExperimentClient;
+use crate::host::neighbours::Neighbours;
 
 pub use backups::BackupConfig;
 pub use check::Checked;

@@ -6,8 +6,8 @@ use std::fmt;
 use quorate_protocol::{DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN};
 
 use super::{DiskReserve, NodeConfig};
-use crate::machine::Machine;
-use crate::open_files::OpenFiles;
+use crate::host::machine::Machine;
+use crate::host::open_files::OpenFiles;
 
 const MIB: usize = 1 << 20;
 

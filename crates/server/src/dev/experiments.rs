@@ -6,7 +6,7 @@ use quorate_gateway::Experiment;
 use quorate_shaper::Link;
 
 use super::DevCluster;
-use crate::experiments::lock;
+use crate::host::experiments::lock;
 
 impl DevCluster {
     /// Stops, starts and cuts off whatever the experiment needs. Blocks for as long as the nodes

@@ -1,0 +1,527 @@
+//! Runs a whole cluster in one process, for trying it out and for development. The nodes are the
+//! same as in production, and talk over real sockets.
+
+mod distances;
+mod experiments;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::net::{Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::{Arc, Mutex};
+
+use quorate_gateway::Experiment;
+use quorate_ring::{Layout, NodeId, NodeSpec};
+use quorate_shaper::Network;
+use serde::{Deserialize, Serialize};
+use tempfile::TempDir;
+use tokio::sync::mpsc;
+
+use crate::config::{ConfigError, NodeConfig};
+use crate::host::experiments::{ExperimentClient, ExperimentRequest};
+use crate::run::node::NodeFailure;
+use crate::run::nodes::{NodeStartError, RunningNodes};
+use crate::run::start_error::StartError;
+use crate::setup::files::{InitError, client_toml};
+use crate::setup::init::{init_at, region_of};
+pub use distances::Distance;
+
+/// The port of Redis, which clients use by default.
+pub const REDIS_PORT: u16 = 6379;
+
+/// The largest block cache of a node. The machine of a developer runs other programs, too.
+const BLOCK_CACHE_BYTES_MAX: usize = 64 << 20;
+
+/// This file marks a directory that [`DevCluster`] created, and records its options.
+const OPTIONS_FILE: &str = "dev.json";
+
+/// The cluster to start.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DevOptions {
+    /// The number of nodes, at least 1.
+    pub nodes: u16,
+    /// The regions, assigned to the nodes in turn. Empty for a single region.
+    pub regions: Vec<String>,
+    /// Simulates latency between regions: the given distances, and typical ones between all other
+    /// pairs. `None` simulates nothing.
+    pub latency: Option<Vec<Distance>>,
+    /// The directory for the cluster's files. A cluster that an earlier run created there is used
+    /// again. `None` uses a temporary directory, which is removed at the end.
+    pub data_dir: Option<PathBuf>,
+    /// The HTTP port of the first node on 127.0.0.1. The other nodes use the ports after it. 0 lets
+    /// the system choose.
+    pub http_port: u16,
+    /// The same for Redis clients. `None` uses 6379 and the ports after it, unless one of them is
+    /// in use or `http_port` is 0. Then the system chooses.
+    pub redis_port: Option<u16>,
+}
+
+impl Default for DevOptions {
+    /// Three nodes in one region, a temporary directory, and HTTP from port 8080.
+    fn default() -> Self {
+        DevOptions {
+            nodes: 3,
+            regions: Vec::new(),
+            latency: None,
+            data_dir: None,
+            http_port: 8080,
+            redis_port: None,
+        }
+    }
+}
+
+/// One node of the cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct DevNode {
+    /// Its name.
+    pub name: String,
+    /// Its region.
+    pub region: String,
+    /// The node's HTTP address, `http://host:port`.
+    pub url: String,
+    /// The node's QUIC address, `host:port`.
+    pub quic: String,
+    /// The node's address for Redis clients, `host:port`.
+    pub redis: String,
+}
+
+/// Why the cluster did not start. No node is running then.
+#[derive(Debug, thiserror::Error)]
+pub enum DevError {
+    /// The cluster's files could not be created.
+    #[error(transparent)]
+    Init(#[from] InitError),
+    /// A node's configuration is not usable.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// The options are invalid, or do not match the cluster in the directory.
+    #[error("{0}")]
+    Options(String),
+    /// An operation on the file system failed.
+    #[error("cannot {action} {}: {source}", .path.display())]
+    Io {
+        /// The failed operation.
+        action: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: io::Error,
+    },
+    /// A port for clients is in use.
+    #[error(
+        "{node}: TCP {address} is in use already: stop the process that holds it (`ss -tlpn` names \
+         it), or give another with --http-port or --redis-port"
+    )]
+    HttpPort {
+        /// The node's name.
+        node: String,
+        /// The address.
+        address: SocketAddr,
+    },
+    /// A node did not start.
+    #[error("{node}: {source}")]
+    Start {
+        /// The node's name.
+        node: String,
+        /// The reason.
+        source: StartError,
+    },
+}
+
+pub(crate) fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DevError {
+    let path = path.to_owned();
+    move |source| DevError::Io {
+        action,
+        path,
+        source,
+    }
+}
+
+#[derive(PartialEq, Eq, Debug, Serialize, Deserialize)]
+struct SavedOptions {
+    nodes: u16,
+    regions: Vec<String>,
+}
+
+/// A running cluster. Dropping it stops all nodes.
+#[derive(Debug)]
+pub struct DevCluster {
+    // Declared before the directory, because fields drop in this order: no node may have files open
+    // when the directory is removed.
+    running: RunningNodes,
+    /// The configurations of all nodes, to start them again.
+    configs: Vec<NodeConfig>,
+    distances: Vec<Distance>,
+    network: Option<Network>,
+    /// The experiments that the nodes ask for.
+    requests: mpsc::UnboundedReceiver<ExperimentRequest>,
+    experiment: Arc<Mutex<Experiment>>,
+    nodes: Vec<DevNode>,
+    client_config: PathBuf,
+    dir: PathBuf,
+    _temporary: Option<TempDir>,
+}
+
+impl DevCluster {
+    /// Starts a cluster, and creates its files first if there are none. The nodes listen on
+    /// 127.0.0.1, for HTTP and Redis clients also on `::1`. They connect within a second.
+    ///
+    /// # Errors
+    ///
+    /// Any [`DevError`].
+    pub fn start(options: DevOptions) -> Result<DevCluster, DevError> {
+        if options.nodes == 0 {
+            return Err(DevError::Options(
+                "0 nodes: a cluster has at least one".into(),
+            ));
+        }
+        let redis_port = first_redis_port(&options)?;
+        let distances = match &options.latency {
+            Some(given) => distances::of_all(&options.regions, given)?,
+            None => Vec::new(),
+        };
+        let (dir, temporary) = match &options.data_dir {
+            Some(dir) => (
+                std::path::absolute(dir).map_err(io_error("use", dir))?,
+                None,
+            ),
+            None => {
+                let made = tempfile::Builder::new().prefix("quorate-dev-").tempdir();
+                let made = made.map_err(io_error("make a directory in", &std::env::temp_dir()))?;
+                (made.path().to_owned(), Some(made))
+            }
+        };
+        prepare(&dir, &options)?;
+
+        let layout_file = dir.join("layout.json");
+        let layout = fs::read_to_string(&layout_file).map_err(io_error("read", &layout_file))?;
+        let layout: Layout = serde_json::from_str(&layout).map_err(|error| {
+            DevError::Options(format!("{}: not a layout: {error}", layout_file.display()))
+        })?;
+        // The simulated links listen at the addresses in the layout, and the nodes listen
+        // elsewhere.
+        let (mut network, mut quic_ports) = (None, Vec::new());
+        if !distances.is_empty() {
+            let is_named = |port: &u16| {
+                let end = format!(":{port}");
+                layout.nodes().iter().any(|node| node.quic.ends_with(&end))
+            };
+            // Request twice as many ports, because the free ports may include those in the layout.
+            quic_ports = free_udp_ports(2 * options.nodes)?;
+            quic_ports.retain(|port| !is_named(port));
+            network = Some(distances::simulate(&distances, &layout, &quic_ports)?);
+        }
+        let (sender, requests) = mpsc::unbounded_channel();
+        let experiment = Arc::default();
+        let mut configs = Vec::new();
+        for (at, spec) in (0..).zip(layout.nodes()) {
+            let address = |first: u16| {
+                let port = if first == 0 { 0 } else { first + at };
+                format!("127.0.0.1:{port}")
+            };
+            let mut overrides = BTreeMap::from([
+                ("http_listen".to_owned(), address(options.http_port)),
+                ("redis_listen".to_owned(), address(redis_port)),
+            ]);
+            if let Some(port) = quic_ports.get(usize::from(at)) {
+                overrides.insert("quic_listen".into(), format!("127.0.0.1:{port}"));
+            }
+            let file = dir.join(format!("{}.toml", spec.name));
+            let mut config = NodeConfig::load(&file, [], overrides)?;
+            config.http.adds_ipv6_loopback = true;
+            config.auto_cache_bytes_max = BLOCK_CACHE_BYTES_MAX;
+            config.experiments = Some(ExperimentClient::new(&spec.name, &sender, &experiment));
+            configs.push(config);
+        }
+        let running = RunningNodes::start(configs.clone()).map_err(start_error)?;
+        for (config, node) in configs.iter_mut().zip(running.iter()) {
+            // The system may have chosen the port.
+            config.http.listen = node.http_addr();
+            config.http.redis_listen = node.redis_addr();
+        }
+        let nodes: Vec<DevNode> = running
+            .iter()
+            .zip(layout.nodes())
+            .map(|(node, spec)| DevNode {
+                name: node.name().to_owned(),
+                region: spec.region.clone(),
+                url: format!("http://{}", node.http_addr()),
+                quic: spec.quic.clone(),
+                redis: node
+                    .redis_addr()
+                    .map_or(String::new(), |address| address.to_string()),
+            })
+            .collect();
+        // With simulated latency, every client belongs to a region.
+        let client_config = match options.regions.first().filter(|_| !distances.is_empty()) {
+            Some(region) => format!("client-{region}.toml"),
+            None => "client.toml".into(),
+        };
+        // The HTTP ports may differ from those of the last start.
+        let urls: Vec<String> = nodes.iter().map(|node| node.url.clone()).collect();
+        let mut files = vec![("client.toml".to_owned(), None)];
+        if !distances.is_empty() {
+            let regions = layout.regions();
+            files.extend(regions.map(|region| (format!("client-{region}.toml"), Some(region))));
+        }
+        for (name, region) in files {
+            let path = dir.join(name);
+            let text = client_toml(&layout, region, &urls);
+            fs::write(&path, text).map_err(io_error("write", &path))?;
+        }
+        Ok(DevCluster {
+            running,
+            configs,
+            distances,
+            network,
+            requests,
+            experiment,
+            nodes,
+            client_config: dir.join(client_config),
+            dir,
+            _temporary: temporary,
+        })
+    }
+
+    /// The nodes, in order.
+    #[must_use]
+    pub fn nodes(&self) -> &[DevNode] {
+        &self.nodes
+    }
+
+    /// The simulated distances between regions. Empty if latency is not simulated.
+    #[must_use]
+    pub fn distances(&self) -> &[Distance] {
+        &self.distances
+    }
+
+    /// The client configuration. With simulated latency it is for clients in the first region, and
+    /// each other region has its own `client-REGION.toml` beside it.
+    #[must_use]
+    pub fn client_config(&self) -> &Path {
+        &self.client_config
+    }
+
+    /// The directory with all files of the cluster.
+    #[must_use]
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Stops the node with this name. The node shuts down cleanly, so the other nodes learn of it
+    /// at once. Returns `false` if no such node is running.
+    ///
+    /// # Errors
+    ///
+    /// [`NodeFailure`] if the node had already ended for another reason.
+    pub fn stop_node(&mut self, name: &str) -> Result<bool, NodeFailure> {
+        self.running.stop_node(name)
+    }
+
+    /// Waits until any node has ended by itself, and returns its name and how it ended. Meanwhile,
+    /// it carries out the experiments that the nodes are asked for over HTTP. Cancelling this
+    /// future loses nothing.
+    pub async fn wait(&mut self) -> (String, Result<(), NodeFailure>) {
+        loop {
+            tokio::select! {
+                ended = self.running.wait_for_any() => return ended,
+                Some((wanted, done)) = self.requests.recv() => {
+                    let _ = done.send(self.begin(wanted));
+                }
+            }
+        }
+    }
+
+    /// Stops all nodes, and removes the directory if it was temporary.
+    ///
+    /// # Errors
+    ///
+    /// The first [`NodeFailure`] of a node that had already ended for another reason. All other
+    /// nodes are stopped nevertheless.
+    pub fn stop(self) -> Result<(), NodeFailure> {
+        self.running.stop()
+    }
+}
+
+/// Chooses the first port for Redis clients, and checks that all nodes can have their ports.
+fn first_redis_port(options: &DevOptions) -> Result<u16, DevError> {
+    let (nodes, http) = (options.nodes, options.http_port);
+    let overlaps = |redis: u16| http != 0 && redis != 0 && http.abs_diff(redis) < nodes;
+    let redis = options.redis_port.unwrap_or_else(|| {
+        let mut all = (REDIS_PORT..=u16::MAX).take(nodes.into());
+        match http != 0 && !overlaps(REDIS_PORT) && all.all(is_free) {
+            true => REDIS_PORT,
+            false => 0,
+        }
+    });
+    let last = |port: u16| {
+        port.checked_add(nodes - 1).ok_or_else(|| {
+            DevError::Options(format!(
+                "port {port} leaves no room for {nodes} nodes: ports end at 65535"
+            ))
+        })
+    };
+    let (last_http, last_redis) = (last(http)?, last(redis)?);
+    if overlaps(redis) {
+        return Err(DevError::Options(format!(
+            "the HTTP ports {http} to {last_http} and the Redis ports {redis} to {last_redis} \
+             overlap, because each node has its own: choose another --http-port or --redis-port"
+        )));
+    }
+    Ok(redis)
+}
+
+/// Whether no process has this TCP port at a loopback address. The machine may have no IPv6.
+fn is_free(port: u16) -> bool {
+    let ipv6 = TcpListener::bind((Ipv6Addr::LOCALHOST, port));
+    let is_taken = ipv6.is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
+    !is_taken && TcpListener::bind(("127.0.0.1", port)).is_ok()
+}
+
+/// An HTTP port can be chosen on the command line, so the error names the option.
+fn start_error(NodeStartError { node, source }: NodeStartError) -> DevError {
+    match source {
+        StartError::Http { address, source } if source.kind() == io::ErrorKind::AddrInUse => {
+            DevError::HttpPort { node, address }
+        }
+        source => DevError::Start { node, source },
+    }
+}
+
+/// Creates the cluster's files, or checks that the existing files match the options.
+fn prepare(dir: &Path, options: &DevOptions) -> Result<(), DevError> {
+    let options_file = dir.join(OPTIONS_FILE);
+    let wanted = SavedOptions {
+        nodes: options.nodes,
+        regions: options.regions.clone(),
+    };
+    match fs::read_to_string(&options_file) {
+        Ok(text) => {
+            let found: SavedOptions = serde_json::from_str(&text).map_err(|error| {
+                DevError::Options(format!("{}: {error}", options_file.display()))
+            })?;
+            if found == wanted {
+                return Ok(());
+            }
+            return Err(DevError::Options(format!(
+                "{} holds a cluster of {} nodes in regions [{}], but the options ask for {} in \
+                 [{}]: use the same options, or choose another directory",
+                dir.display(),
+                found.nodes,
+                found.regions.join(", "),
+                wanted.nodes,
+                wanted.regions.join(", ")
+            )));
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => return Err(io_error("read", &options_file)(error)),
+    }
+    let ports = free_udp_ports(options.nodes)?;
+    let nodes: Vec<NodeSpec> = (0..options.nodes)
+        .zip(ports)
+        .map(|(at, quic)| {
+            let http = if options.http_port == 0 {
+                quic
+            } else {
+                options.http_port + at
+            };
+            let name = format!("node-{}", at + 1);
+            NodeSpec {
+                id: NodeId(u64::from(at) + 1),
+                region: region_of(&options.regions, usize::from(at)),
+                zone: name.clone(),
+                name,
+                weight: 1,
+                quic: format!("127.0.0.1:{quic}"),
+                http: format!("127.0.0.1:{http}"),
+                machine: None,
+            }
+        })
+        .collect();
+    init_at(dir, nodes)?;
+    let text = serde_json::to_string(&wanted).expect("the options serialise");
+    fs::write(&options_file, text).map_err(io_error("write", &options_file))
+}
+
+/// The system does not assign ports from this range to other sockets. A port that is free now, and
+/// is written to a file, is therefore likely to be free at the next start.
+const PORTS: std::ops::Range<u16> = 16_000..32_000;
+
+/// Finds distinct UDP ports that are free at this moment.
+fn free_udp_ports(count: u16) -> Result<Vec<u16>, DevError> {
+    // Calls in one process start at different ports, and so do different processes.
+    static TRIED: AtomicU16 = AtomicU16::new(0);
+    let start = std::process::id().wrapping_mul(89);
+    let room = u32::from(PORTS.end - PORTS.start);
+    let mut sockets = Vec::new();
+    let mut ports = Vec::new();
+    for _ in PORTS {
+        if ports.len() == usize::from(count) {
+            break;
+        }
+        let tried = u32::from(TRIED.fetch_add(1, Ordering::Relaxed));
+        let offset = (start % room + tried) % room;
+        let port = PORTS.start + u16::try_from(offset).expect("less than the room");
+        if let Ok(socket) = UdpSocket::bind(("127.0.0.1", port)) {
+            sockets.push(socket);
+            ports.push(port);
+        }
+    }
+    if ports.len() < usize::from(count) {
+        return Err(DevError::Options(format!(
+            "{count} free UDP ports from {} to {} are needed, and there are {}",
+            PORTS.start,
+            PORTS.end - 1,
+            ports.len()
+        )));
+    }
+    Ok(ports)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wait_returns_the_name_of_a_node_that_ends() {
+        let options = DevOptions {
+            http_port: 0,
+            ..DevOptions::default()
+        };
+        let mut cluster = DevCluster::start(options).unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build()
+            .unwrap();
+        runtime.block_on(async {
+            let a_moment = std::time::Duration::from_millis(50);
+            let none = tokio::time::timeout(a_moment, cluster.wait()).await;
+            assert!(none.is_err(), "no node should have ended: {none:?}");
+            let second = cluster.running.iter().nth(1);
+            second.expect("two nodes run").request_stop();
+            assert_eq!(cluster.wait().await, ("node-2".to_owned(), Ok(())));
+        });
+    }
+
+    #[test]
+    fn the_error_names_a_taken_port_of_a_simulated_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = DevOptions {
+            regions: vec!["eu".into(), "us".into()],
+            latency: Some(Vec::new()),
+            data_dir: Some(dir.path().to_owned()),
+            http_port: 0,
+            ..DevOptions::default()
+        };
+        prepare(dir.path(), &options).unwrap();
+        let layout = fs::read_to_string(dir.path().join("layout.json")).unwrap();
+        let layout: Layout = serde_json::from_str(&layout).unwrap();
+        let address = &layout.nodes()[1].quic;
+        let _taken = UdpSocket::bind(address).unwrap();
+        let error = DevCluster::start(options).unwrap_err().to_string();
+        let expected = format!("node-2: UDP {address} is in use already: stop the process");
+        assert!(error.starts_with(&expected), "{error}");
+    }
+}

@@ -1,0 +1,239 @@
+//! What the machine or the container offers, and how many nodes share it.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use quorate_ring::NodeSpec;
+use quorate_trust::replace_file;
+use tokio::sync::watch;
+
+use super::addresses::{host_of, is_loopback};
+use super::open_files;
+
+/// The memory of a machine that does not tell its size.
+const MEMORY_BYTES_UNKNOWN: u64 = 2 << 30;
+
+/// This file in the data directory has the number of nodes on the machine. The current layout is
+/// in the database, but a node needs the number before it opens the database.
+const NODES_FILE: &str = "NODES_ON_MACHINE";
+
+/// The resources that this process may use.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Machine {
+    /// The memory of the machine, or the lowest limit of the control groups of this process.
+    pub(crate) memory_bytes: u64,
+    /// The number of cores, also within the limits of the control groups.
+    pub(crate) cores: usize,
+    /// The limit of open files.
+    pub(crate) open_files: u64,
+}
+
+impl Machine {
+    pub(crate) fn read() -> Machine {
+        Machine {
+            memory_bytes: memory_bytes(|path| fs::read_to_string(path).ok()),
+            cores: std::thread::available_parallelism().map_or(1, usize::from),
+            open_files: open_files::highest_limit(),
+        }
+    }
+}
+
+/// The size of the file system of a directory, which need not exist yet. `u64::MAX` if unknown.
+pub(crate) fn disk_bytes(dir: &Path) -> u64 {
+    let dir = std::path::absolute(dir).unwrap_or_default();
+    let disk = dir
+        .ancestors()
+        .find_map(|dir| rustix::fs::statvfs(dir).ok());
+    disk.map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize))
+}
+
+/// The memory that this process may use. `read` returns the text of a file.
+fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> u64 {
+    let text = |path: &str| read(Path::new(path)).unwrap_or_default();
+    let installed = text("/proc/meminfo").lines().find_map(|line| {
+        let kib = line.strip_prefix("MemTotal:")?.strip_suffix("kB")?;
+        Some(kib.trim().parse::<u64>().ok()?.saturating_mul(1024))
+    });
+    let files = limit_files(&text("/proc/self/cgroup"), &text("/proc/self/mountinfo"));
+    // A group without a limit has the word "max", or a huge number.
+    let limits = files
+        .iter()
+        .filter_map(|file| read(file)?.trim().parse().ok());
+    limits.fold(installed.unwrap_or(MEMORY_BYTES_UNKNOWN), u64::min)
+}
+
+/// The files with the memory limits of this process's control group and of its parents, in both
+/// versions of control groups. `man 7 cgroups` and `man 5 proc_pid_mountinfo` have the formats.
+fn limit_files(groups: &str, mounts: &str) -> Vec<PathBuf> {
+    let of_mount = |line: &str| {
+        let (mount, system) = line.split_once(" - ")?;
+        let mut mount = mount.split(' ').skip(3);
+        let (root, point) = (mount.next()?, Path::new(mount.next()?));
+        let has = |list: &str, name| list.split(',').any(|item| item == name);
+        let (controller, names): (_, &[_]) = match system.split(' ').collect::<Vec<_>>()[..] {
+            ["cgroup2", ..] => ("", &["memory.max", "memory.high"]),
+            ["cgroup", _, options] if has(options, "memory") => {
+                ("memory", &["memory.limit_in_bytes"])
+            }
+            _ => return None,
+        };
+        let group = groups.lines().find_map(|line| {
+            let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
+            has(controllers, controller).then_some(Path::new(group))
+        })?;
+        // In a container, the mount often begins at the container's own group.
+        let own = point.join(group.strip_prefix(root).unwrap_or(Path::new("")));
+        let dirs = own.ancestors().take_while(|dir| dir.starts_with(point));
+        let files = dirs.flat_map(|dir| names.iter().map(|name| dir.join(name)));
+        Some(files.collect::<Vec<_>>())
+    };
+    mounts.lines().filter_map(of_mount).flatten().collect()
+}
+
+/// The number of nodes on the machine of `own`, including `own`. Nodes share a machine if the
+/// layout says so, or if their addresses have the same host.
+fn count_nodes(own: &NodeSpec, nodes: &[NodeSpec]) -> usize {
+    let is_here = |node: &&NodeSpec| {
+        node.machine_name() == own.machine_name()
+            || host_of(&node.quic) == host_of(&own.quic)
+            || (is_loopback(&node.quic) && is_loopback(&own.quic))
+    };
+    let here = nodes.iter().filter(is_here).chain([own]);
+    here.map(|node| node.id).collect::<BTreeSet<_>>().len()
+}
+
+/// The number of nodes on this machine when the node last ran. Before its first start, the number
+/// follows from the nodes of the `first` layout.
+pub(crate) fn nodes(data_dir: &Path, own: &NodeSpec, first: &[NodeSpec]) -> usize {
+    let saved = fs::read_to_string(data_dir.join(NODES_FILE)).ok();
+    let saved = saved.and_then(|text| text.trim().parse().ok());
+    saved.unwrap_or_else(|| count_nodes(own, first))
+}
+
+/// Saves the number of nodes on this machine for the next start, whenever it changes.
+pub(crate) async fn save_nodes(
+    data_dir: PathBuf,
+    own: NodeSpec,
+    mut saved: usize,
+    mut members: watch::Receiver<Vec<NodeSpec>>,
+) {
+    while members.changed().await.is_ok() {
+        let nodes = count_nodes(&own, &members.borrow_and_update());
+        if nodes == saved {
+            continue;
+        }
+        let file = data_dir.join(NODES_FILE);
+        let save = move || replace_file(&file, format!("{nodes}\n").as_bytes(), 0o600);
+        let node = &own.name;
+        match tokio::task::spawn_blocking(save).await {
+            Ok(Ok(())) => {
+                saved = nodes;
+                tracing::info!(
+                    node,
+                    nodes,
+                    "the number of nodes on this machine has changed: this node adapts its share \
+                     of the memory at its next start"
+                );
+            }
+            Ok(Err(error)) => {
+                tracing::warn!(node, %error, "cannot save the number of nodes on this machine");
+            }
+            // The node is about to end.
+            Err(_) => return,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_ring::NodeId;
+
+    use super::*;
+
+    const V1: &str = "30 25 0:26 / /sys/fs/cgroup/cpu rw - cgroup cgroup rw,cpu\n\
+                      31 25 0:27 / /sys/fs/cgroup/memory rw shared:9 - cgroup cgroup rw,memory";
+    const V2: &str = "29 23 0:26 / /sys/fs/cgroup rw shared:4 - cgroup2 cgroup2 rw,nsdelegate";
+
+    /// The memory on a machine with 16 GiB. `limits` are files below `/sys/fs/cgroup`.
+    fn memory(groups: &str, mounts: &str, limits: &[(&str, &str)]) -> u64 {
+        memory_bytes(|path| {
+            let text = match path.to_str()? {
+                "/proc/meminfo" => "MemTotal:       16777216 kB\nMemFree:  12 kB",
+                "/proc/self/cgroup" => groups,
+                "/proc/self/mountinfo" => mounts,
+                path => {
+                    let name = path.strip_prefix("/sys/fs/cgroup/")?;
+                    limits.iter().find(|(file, _)| *file == name)?.1
+                }
+            };
+            Some(format!("{text}\n"))
+        })
+    }
+
+    #[test]
+    fn the_lowest_limit_of_a_group_and_its_parents_counts() {
+        assert_eq!(memory("", "", &[]), 16 << 30);
+        assert_eq!(memory("0::/a", V2, &[("a/memory.max", "max")]), 16 << 30);
+        assert_eq!(memory("0::/", V2, &[("memory.max", "500")]), 500);
+        assert_eq!(memory("0::/a", V2, &[("a/memory.high", "400")]), 400);
+        let nested = [
+            ("a/b/memory.max", "700"),
+            ("a/memory.max", "600"),
+            ("c/memory.max", "1"),
+        ];
+        assert_eq!(memory("0::/a/b", V2, &nested), 600);
+
+        let groups = "5:cpu:/c\n4:memory:/a/b\n0::/";
+        let unlimited = ("memory/a/b/memory.limit_in_bytes", "9223372036854771712");
+        assert_eq!(memory(groups, V1, &[unlimited]), 16 << 30);
+        let parent = ("memory/a/memory.limit_in_bytes", "300");
+        assert_eq!(memory(groups, V1, &[unlimited, parent]), 300);
+        let of_container = "31 25 0:27 /a /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory";
+        let own = ("memory/b/memory.limit_in_bytes", "200");
+        assert_eq!(memory(groups, of_container, &[own]), 200);
+    }
+
+    fn node(id: u64, host: &str, machine: Option<&str>) -> NodeSpec {
+        NodeSpec {
+            id: NodeId(id),
+            name: format!("node-{id}"),
+            region: "local".to_owned(),
+            zone: "a".to_owned(),
+            weight: 1,
+            quic: format!("{host}:740{id}"),
+            http: format!("{host}:740{id}"),
+            machine: machine.map(str::to_owned),
+        }
+    }
+
+    #[test]
+    fn nodes_share_a_machine_by_its_name_or_by_their_host() {
+        let nodes = [
+            node(1, "db1", None),
+            node(2, "10.0.0.1", Some("node-1")),
+            node(3, "db2", None),
+            node(4, "db3", None),
+            node(5, "db3", None),
+            node(6, "127.0.0.1", None),
+            node(7, "127.0.0.2", None),
+        ];
+        let counts = nodes.each_ref().map(|own| count_nodes(own, &nodes));
+        assert_eq!(counts, [2, 2, 1, 2, 2, 2, 2]);
+        let joining = node(8, "db3", None);
+        assert_eq!(count_nodes(&joining, &nodes), 3);
+    }
+
+    #[tokio::test]
+    async fn the_next_start_knows_of_a_node_that_has_joined_the_machine() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = [node(1, "db1", None), node(2, "db2", None)];
+        let own = &first[0];
+        assert_eq!(nodes(dir.path(), own, &first), 1);
+        let (members, changes) = watch::channel(Vec::new());
+        members.send_replace(vec![first[1].clone(), node(3, "db1", None)]);
+        drop(members);
+        save_nodes(dir.path().to_owned(), own.clone(), 1, changes).await;
+        assert_eq!(nodes(dir.path(), own, &first), 2);
+    }
+}

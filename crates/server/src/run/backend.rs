@@ -1,0 +1,112 @@
+//! Connects the HTTP gateway to the node in this process.
+
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use quorate_access::{Credential, Denied};
+use quorate_gateway::{Backend, BoxFuture, Experiment, no_experiments};
+use quorate_protocol::{Answer, Header, QuorumTimeout, Refusal, Request};
+use tokio::sync::oneshot;
+
+use super::access::Access;
+use super::event::{Event, Events, HttpRequest};
+use crate::host::experiments::ExperimentClient;
+use crate::observe::metrics::Metrics;
+
+/// Whether the node can serve, as last determined by the driver. Shared with the gateway's tasks.
+#[derive(Clone, Debug)]
+pub(crate) struct Readiness(Arc<Mutex<Result<(), String>>>);
+
+impl Readiness {
+    pub(crate) fn new() -> Self {
+        Readiness(Arc::new(Mutex::new(Err("starting".to_owned()))))
+    }
+
+    pub(crate) fn set(&self, ready: Result<(), String>) {
+        *self.0.lock().expect("no panic under this lock") = ready;
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        self.0.lock().expect("no panic under this lock").is_ok()
+    }
+
+    pub(crate) fn get(&self) -> Result<(), String> {
+        self.0.lock().expect("no panic under this lock").clone()
+    }
+}
+
+/// Passes the gateway's requests to the driver.
+#[derive(Clone, Debug)]
+pub(crate) struct LocalNode {
+    pub(crate) events: Events,
+    pub(crate) readiness: Readiness,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) access: Access,
+    /// Sends experiments to the [`DevCluster`](crate::DevCluster). `None` in all other clusters.
+    pub(crate) experiments: Option<ExperimentClient>,
+}
+
+impl LocalNode {
+    /// Asks the node. `is_own` says whether the node itself asks.
+    pub(crate) async fn ask(&self, header: Header, request: Request, is_own: bool) -> Answer {
+        let Some(slot) = self.events.reserve_http_slot(is_own) else {
+            return Answer::Refused(Refusal::Overloaded);
+        };
+        let read_only = !request.is_write();
+        let (answer_to, answer) = oneshot::channel();
+        let http = HttpRequest {
+            since: Instant::now(),
+            header,
+            request,
+            answer_to,
+            is_own,
+            _slot: slot,
+        };
+        if !self.events.push(Event::Http(Box::new(http))) {
+            return Answer::Refused(Refusal::Draining);
+        }
+        // If the node shuts down before it answers, the outcome is unknown.
+        let unknown = QuorumTimeout {
+            needed: 1,
+            answered: 0,
+            timed_out: false,
+            may_have_written: !read_only,
+            regions: Vec::new(),
+            refused_for: None,
+        };
+        answer.await.unwrap_or(Answer::QuorumTimeout(unknown))
+    }
+}
+
+impl Backend for LocalNode {
+    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Answer> {
+        Box::pin(self.ask(header, request, false))
+    }
+
+    fn ready(&self) -> Result<(), String> {
+        self.readiness.get()
+    }
+
+    fn experiment(&self, wanted: Option<Experiment>) -> BoxFuture<'_, Result<Experiment, Refusal>> {
+        match &self.experiments {
+            Some(experiments) => Box::pin(experiments.ask(wanted)),
+            None => Box::pin(async { Err(no_experiments()) }),
+        }
+    }
+
+    fn metrics(&self) -> Result<String, Refusal> {
+        Ok(self.metrics.text())
+    }
+
+    fn credential(&self, token: &str) -> Result<Arc<Credential>, Denied> {
+        self.access.of_token(token)
+    }
+
+    fn refresh_credentials(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.access.refresh())
+    }
+
+    fn responded(&self, status: u16) {
+        self.metrics.responded(status);
+    }
+}

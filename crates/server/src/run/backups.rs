@@ -1,0 +1,256 @@
+//! Makes backups on schedule.
+//!
+//! Every node with the setting `backup_to` takes part. [`Schedule`] decides when a node makes a
+//! backup. The first node of the layout begins first, and the next one half a minute later. If two
+//! nodes make a backup at the same time after all, the one that is complete first counts.
+
+use std::panic::resume_unwind;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use quorate_backup::{CreateOptions, Error, Next, Repository, Schedule};
+use quorate_client::Client;
+use quorate_client::internal::InProcess;
+use quorate_protocol::{Answer, BackupStatus, Header, Request};
+use quorate_ring::{Layout, NodeId};
+use tokio::sync::oneshot;
+
+use super::backend::LocalNode;
+use crate::config::BackupConfig;
+
+/// How much later each next node of the layout begins.
+const TURN: Duration = Duration::from_secs(30);
+
+/// How often a node looks for newer backups at most, and how long it waits after a failure.
+const LOOK_EVERY_MAX: Duration = Duration::from_secs(300);
+
+/// How long a node waits for the file system when it opens the destination.
+const OPENS_WITHIN: Duration = Duration::from_secs(60);
+
+/// The pause before a node asks itself for the layout again, if it is in none yet.
+const START_PAUSE: Duration = Duration::from_secs(1);
+
+impl BackupConfig {
+    /// As [`BackupConfig::open`], but ends in time even if the file system hangs.
+    async fn open_in_time(&self) -> Result<Repository, Error> {
+        let config = self.clone();
+        let opened = tokio::task::spawn_blocking(move || config.open());
+        match tokio::time::timeout(OPENS_WITHIN, opened).await {
+            Ok(opened) => opened.unwrap_or_else(|error| resume_unwind(error.into_panic())),
+            Err(_) => Err(Error::Hangs {
+                doing: format!("open {}", self.to),
+                after: OPENS_WITHIN,
+            }),
+        }
+    }
+}
+
+/// What a node reports about its backups. `None` if it makes none.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BackupReport(Arc<Mutex<Option<Reported>>>);
+
+#[derive(Clone, Debug, Default)]
+struct Reported {
+    status: BackupStatus,
+    /// How long ago the latest backup began, at this moment.
+    age: Option<(Duration, Instant)>,
+}
+
+impl BackupReport {
+    /// The time of the latest backup follows from its age. So it is right even if the clock of the
+    /// node that made the backup was not, or if the clock of this node is changed later.
+    pub(crate) fn get(&self) -> Option<BackupStatus> {
+        let Reported { status, age } = self.lock().clone()?;
+        let age = age.map(|(age, at)| age + at.elapsed());
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        let began = now
+            .unwrap_or_default()
+            .saturating_sub(age.unwrap_or(Duration::MAX));
+        Some(BackupStatus {
+            last_s: began.as_secs(),
+            ..status
+        })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Reported>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn update(&self, change: impl FnOnce(&mut BackupStatus)) {
+        change(&mut self.lock().get_or_insert_default().status);
+    }
+
+    /// Reports what the schedule knows about the backups.
+    fn show(&self, schedule: &Schedule, repository: &Repository) {
+        let age = schedule.age(repository).map(|age| (age, Instant::now()));
+        self.lock().get_or_insert_default().age = age;
+        self.update(|status| status.warning = schedule.warning(repository));
+    }
+}
+
+/// Makes backups until the future is dropped. They have a thread of their own, because they
+/// compress and encrypt. The node's own thread must not wait for that.
+pub(crate) async fn run(
+    config: Option<BackupConfig>,
+    node: LocalNode,
+    me: NodeId,
+    report: BackupReport,
+) {
+    let Some(config) = config else {
+        return;
+    };
+    report.update(|status| status.interval_s = config.interval.as_secs());
+    let (_running, stopped) = oneshot::channel::<()>();
+    let body = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = { runtime }.enable_all().build();
+        let runtime = runtime.expect("the system can create another runtime");
+        runtime.block_on(async {
+            tokio::select! {
+                _ = stopped => {}
+                () = back_up_on_schedule(&config, &node, me, &report) => {}
+            }
+        });
+    };
+    let thread = std::thread::Builder::new().name("backups".to_owned());
+    thread
+        .spawn(body)
+        .expect("the system can start another thread");
+    // `_running` is dropped together with this future, and ends the thread.
+    std::future::pending().await
+}
+
+async fn back_up_on_schedule(
+    config: &BackupConfig,
+    node: &LocalNode,
+    me: NodeId,
+    report: &BackupReport,
+) {
+    let mut schedule = Schedule::new(config.interval, config.keep.clone());
+    loop {
+        // The layout may have changed since the last backup. A node that has not joined yet waits.
+        let layout = own_layout(node).await;
+        let Some(layout) = layout.filter(|layout| layout.node(me).is_some()) else {
+            tokio::time::sleep(START_PAUSE).await;
+            continue;
+        };
+        let own = OwnNode {
+            node: node.clone(),
+            me,
+            layout,
+        };
+        let client = Client::in_process(Arc::new(own));
+        let pause = match back_up_if_due(config, &mut schedule, &client, me, report).await {
+            Ok(pause) => pause,
+            Err(error) => {
+                tracing::warn!(to = config.to, %error, "a backup has failed");
+                report.update(|status| {
+                    status.failures += 1;
+                    status.error = Some(error.to_string());
+                });
+                LOOK_EVERY_MAX
+            }
+        };
+        tokio::time::sleep(pause.min(config.interval)).await;
+    }
+}
+
+/// Makes a backup if it is this node's turn. Returns how long to wait before the next look.
+async fn back_up_if_due(
+    config: &BackupConfig,
+    schedule: &mut Schedule,
+    client: &Client,
+    me: NodeId,
+    report: &BackupReport,
+) -> Result<Duration, Error> {
+    let repository = config.open_in_time().await?;
+    let layout = client.layout();
+    let cluster = layout.cluster().to_string();
+    let nodes = layout.nodes().iter();
+    let turn = nodes.filter(|node| node.id < me).count() as u32;
+    let next = schedule.look(&repository, &cluster, TURN * turn).await?;
+    report.show(schedule, &repository);
+    match next {
+        Next::Due(pause) => {
+            report.update(|status| status.error = None);
+            return Ok(pause.min(LOOK_EVERY_MAX));
+        }
+        // If the last attempt has failed, its error stays until there is a backup.
+        Next::UnderWay(pause) => return Ok(pause),
+        Next::BackUp => {}
+    }
+    let options = CreateOptions {
+        bytes_per_second: Some(config.bytes_per_second as u64),
+        ..CreateOptions::default()
+    };
+    report.update(|status| status.running = true);
+    let created = schedule.back_up(client, &repository, options).await;
+    report.update(|status| status.running = false);
+    let created = created?;
+    report.show(schedule, &repository);
+    report.update(|status| status.error = None);
+    let backup = &created.manifest;
+    let (keys, uploaded) = (backup.keys(), backup.uploaded);
+    tracing::info!(to = config.to, keys, uploaded, "made a backup");
+    if created.is_first {
+        tracing::warn!(to = config.to, "no earlier backup was found there");
+    }
+    if backup.lacks_region {
+        tracing::warn!("a region could not be reached: the backup may lack its latest writes");
+    }
+    if !backup.missing.is_empty() {
+        let buckets = backup.missing.join(", ");
+        tracing::warn!(
+            buckets,
+            "no node with these buckets could be reached: the backup lacks them"
+        );
+    }
+    if let Some(warning) = schedule.warning(&repository) {
+        tracing::warn!(to = config.to, warning, "look at the backups");
+    }
+    Ok(LOOK_EVERY_MAX)
+}
+
+async fn own_layout(node: &LocalNode) -> Option<Layout> {
+    match node.ask(Header::default(), Request::Describe, true).await {
+        Answer::Described(description) => serde_json::from_slice(&description.layout).ok(),
+        _ => None,
+    }
+}
+
+/// This node, as a client in its own process sees it. It passes requests on to the other nodes.
+#[derive(Debug)]
+struct OwnNode {
+    node: LocalNode,
+    me: NodeId,
+    /// The layout at the start.
+    layout: Layout,
+}
+
+impl InProcess for OwnNode {
+    fn layout(&self) -> Layout {
+        self.layout.clone()
+    }
+
+    fn is_running(&self, node: NodeId) -> bool {
+        node == self.me
+    }
+
+    fn ask(
+        &self,
+        node: NodeId,
+        header: Header,
+        request: Request,
+        answer: oneshot::Sender<Answer>,
+    ) -> Result<(), String> {
+        if node != self.me {
+            return Err("only this process's own node is used".to_owned());
+        }
+        let node = self.node.clone();
+        tokio::spawn(async move {
+            // The client may have stopped waiting.
+            let _ = answer.send(node.ask(header, request, true).await);
+        });
+        Ok(())
+    }
+}

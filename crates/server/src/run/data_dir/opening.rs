@@ -1,0 +1,145 @@
+//! Opens the data directory of a node, and checks what it has lost.
+
+use quorate_node::newest_level;
+use quorate_ring::Layout;
+use quorate_storage::rocks::{self, OpenError, Rocks, RocksOptions};
+use quorate_storage::{CommitEvent, Storage, StorageError};
+use tokio::sync::mpsc::UnboundedReceiver;
+
+use super::identity::{self, IdentityError, IdentityRecord};
+use super::reopening;
+use super::shutdown_marker::{LossCause, ShutdownMarker};
+use crate::config::{Checked, Durability};
+use crate::host::permissions;
+use crate::levels::levels;
+use crate::run::event::{Event, Events};
+use crate::run::start_error::StartError;
+
+/// Opens the data directory, and checks that it belongs to this node. If the directory cannot be
+/// written now, for example because the disk is full, it is opened read-only. The database then
+/// reports a failure at once, and is reopened later like any other failed database.
+pub(crate) fn open_storage(
+    checked: &Checked,
+    events: &Events,
+    queue: &mut UnboundedReceiver<Event>,
+) -> Result<(Rocks, ShutdownMarker, Layout), StartError> {
+    let (mut storage, marker, first) = open_writable_or_read_only(checked, events, queue)?;
+    let events = events.clone();
+    storage.enable_warming(Box::new(move || _ = events.push(Event::Warmed)));
+    Ok((storage, marker, first))
+}
+
+fn open_writable_or_read_only(
+    checked: &Checked,
+    events: &Events,
+    queue: &mut UnboundedReceiver<Event>,
+) -> Result<(Rocks, ShutdownMarker, Layout), StartError> {
+    let Checked { config, sizes, .. } = checked;
+    let options = RocksOptions {
+        durability: match config.durability {
+            Durability::Fsync => rocks::Durability::Fsync,
+            Durability::Os => rocks::Durability::Os,
+        },
+        block_cache_bytes: sizes.block_cache,
+        write_buffer_bytes: sizes.write_buffers,
+        file_bytes: sizes.file,
+        open_files_max: sizes.open_files,
+        compactions_max: sizes.compactions,
+        databases_in_process: config.nodes_in_process,
+        newest_level: newest_level(levels()),
+    };
+    let error = match open_writable(checked, options.clone(), events, queue) {
+        Err(error) if rocks::is_transient(&error.to_string()) => error,
+        result => return result,
+    };
+    // Discard the events of the database that failed to open.
+    if reopening::discard_events(queue) {
+        events.push(Event::Stop);
+    }
+    let reason = error.to_string();
+    // A directory that was never used cannot be opened read-only either. Report the first error
+    // then.
+    let Ok(mut storage) = Rocks::open_read_only(&config.data_dir, options, reason) else {
+        return Err(error);
+    };
+    let Ok(IdentityRecord { first, .. }) = identity::check(&mut storage, checked) else {
+        return Err(error);
+    };
+    match ShutdownMarker::open_read_only(&config.data_dir, config.durability) {
+        Ok(marker) => Ok((storage, marker, first)),
+        Err(_) => Err(error),
+    }
+}
+
+fn open_writable(
+    checked: &Checked,
+    options: RocksOptions,
+    events: &Events,
+    queue: &mut UnboundedReceiver<Event>,
+) -> Result<(Rocks, ShutdownMarker, Layout), StartError> {
+    let config = &checked.config;
+    let committed = events.clone();
+    let on_event = Box::new(move |event| {
+        committed.push(Event::Commit(event));
+    });
+    let mut storage = Rocks::open(&config.data_dir, options, on_event)?;
+    permissions::warn_if_shared(&checked.own.name, &config.data_dir);
+    let IdentityRecord { first, created } =
+        identity::check(&mut storage, checked).map_err(|error| match error {
+            IdentityError::Storage(error) => StartError::Storage(error),
+            IdentityError::Refused(reason) => StartError::NotThisNode {
+                dir: config.data_dir.clone(),
+                reason,
+            },
+        })?;
+    // Record the use of the directory before the node stores data of clients. Otherwise a loss of
+    // this data could go unnoticed.
+    let marker = ShutdownMarker::open(&config.data_dir, config.durability, created.is_some());
+    let marker = marker.map_err(|source| OpenError::Io {
+        doing: "read or write the record of the last use of",
+        path: config.data_dir.clone(),
+        source,
+    })?;
+    // The runtime is not running yet. So apart from the committer, only the owner of the node can
+    // send events, for example to stop it. They are for the running node.
+    let mut early = Vec::new();
+    while let Some(seq) = created {
+        match queue.blocking_recv() {
+            Some(Event::Commit(CommitEvent::Durable(durable_up_to))) => {
+                storage.advance(durable_up_to);
+                if durable_up_to.synced >= seq {
+                    break;
+                }
+            }
+            Some(Event::Commit(CommitEvent::DiskFailed(reason))) => {
+                return Err(StorageError::DiskFailed { reason }.into());
+            }
+            Some(event) => early.push(event),
+            None => unreachable!("this function has a sender of the queue"),
+        }
+    }
+    for event in early {
+        events.push(event);
+    }
+    Ok((storage, marker, first))
+}
+
+/// Whether this node may have lost writes that it acknowledged. Logs a warning if so.
+pub(crate) fn log_loss(checked: &Checked, marker: &ShutdownMarker) -> bool {
+    let node = &checked.config.name;
+    match marker.loss_cause() {
+        None => return false,
+        Some(LossCause::Unsynced) => tracing::warn!(
+            node,
+            "the machine went down while this node ran with durability \"os\", so acknowledged \
+             writes may be lost: the node recovers its data from the other replicas before it \
+             answers reads"
+        ),
+        Some(LossCause::Restored) => tracing::warn!(
+            node,
+            "the data directory was restored from a backup, according to the file RESTORED: the \
+             node recovers its data from the other replicas before it answers reads"
+        ),
+    }
+    true
+}

@@ -1,0 +1,170 @@
+//! Reopens a node's database after a transient failure, such as a full disk or too many open files.
+//!
+//! After a failed write or sync the storage engine acknowledges nothing more. It does not retry,
+//! because the operating system may have dropped the pages that it could not write. The node can
+//! therefore continue only with a newly opened database. Reopening works like every start: the
+//! database recovers the synced writes from its log, and every vnode takes a new actor id. Until
+//! the old database is closed, it still answers reads.
+//!
+//! *Invariant:* a database is reopened only after the old one is closed, and after this process
+//! could write to the directory.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::oneshot;
+
+use crate::run::event::{Event, Events};
+
+/// The time between two attempts to write. An attempt on a full disk is cheap.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The minimum and maximum pause before the database is reopened. The pause doubles each time that
+/// the database soon fails again. The node is unavailable for about a second while it reopens the
+/// database, so this must not happen too often.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// After the database has worked for this long, the next pause is the minimum again.
+const STABLE_AFTER: Duration = Duration::from_secs(600);
+
+/// The number of bytes that must be writable before the database is reopened. When it opens, the
+/// database writes up to this much: the data that was only in its memory and its log. If its write
+/// buffers are smaller, their size is enough.
+const PROBE_BYTES: usize = 64 << 20;
+const PROBE: &str = "PROBE";
+
+/// The number of file descriptors that must be free before the database is reopened. Opening takes
+/// about ten, and the rest is for connections.
+const PROBE_FILES: usize = 64;
+
+/// The pause before the database is reopened.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Backoff {
+    next: Duration,
+    opened: Instant,
+}
+
+impl Backoff {
+    /// The pause for a database that is opened for the first time now.
+    pub(crate) fn new() -> Backoff {
+        Backoff {
+            next: PAUSE_MIN,
+            opened: Instant::now(),
+        }
+    }
+
+    /// The length of the pause after a failure.
+    pub(crate) fn delay(&self) -> Duration {
+        match self.opened.elapsed() > STABLE_AFTER {
+            true => PAUSE_MIN,
+            false => self.next,
+        }
+    }
+
+    /// Returns the pause after the next failure, for a database that is reopened now. It is twice
+    /// as long as this pause, up to the maximum.
+    pub(crate) fn next_backoff(&self) -> Backoff {
+        Backoff {
+            next: (self.delay() * 2).min(PAUSE_MAX),
+            opened: Instant::now(),
+        }
+    }
+}
+
+/// Waits until the database has failed and the directory is writable again. Then asks the node to
+/// reopen its database.
+pub(crate) async fn watch(
+    dir: PathBuf,
+    write_buffer_bytes: usize,
+    backoff: Backoff,
+    failed: oneshot::Receiver<()>,
+    events: Events,
+) {
+    if failed.await.is_err() {
+        return;
+    }
+    tokio::time::sleep(backoff.delay()).await;
+    loop {
+        let dir = dir.clone();
+        match tokio::task::spawn_blocking(move || try_writing(&dir, write_buffer_bytes)).await {
+            Ok(Ok(())) => {
+                events.push(Event::Reopen);
+                return;
+            }
+            Ok(Err(error)) => tracing::debug!(%error, "the data directory is not writable yet"),
+            Err(error) => tracing::debug!(%error, "could not start a thread to test the data \
+                                                   directory"),
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Tests whether there is enough disk space and enough file descriptors for a working database.
+fn try_writing(dir: &Path, write_buffer_bytes: usize) -> io::Result<()> {
+    let path = dir.join(PROBE);
+    let write = || {
+        let mut probe = File::create(&path)?;
+        let part = vec![0; 1 << 20];
+        for _ in 0..PROBE_BYTES.min(write_buffer_bytes) / part.len() {
+            probe.write_all(&part)?;
+        }
+        probe.sync_all()?;
+        let spare: io::Result<Vec<File>> = (0..PROBE_FILES).map(|_| File::open(&path)).collect();
+        spare.map(drop)
+    };
+    let written = write();
+    match fs::remove_file(&path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => written,
+    }
+}
+
+/// Discards the remaining events of a node whose database and connections are closed. Returns
+/// whether the node was asked to stop.
+pub(crate) fn discard_events(queue: &mut UnboundedReceiver<Event>) -> bool {
+    let mut is_stopped = false;
+    while let Ok(event) = queue.try_recv() {
+        is_stopped |= matches!(event, Event::Stop);
+    }
+    is_stopped
+}
+
+/// Waits for the given time, or until the node is asked to stop. Returns true if it was asked.
+pub(crate) fn is_stopped_within(queue: &mut UnboundedReceiver<Event>, backoff: Duration) -> bool {
+    let until = Instant::now() + backoff;
+    while Instant::now() < until {
+        if discard_events(queue) {
+            return true;
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pause_doubles_up_to_a_maximum_while_the_database_keeps_failing() {
+        let mut backoff = Backoff::new();
+        let mut lengths = Vec::new();
+        for _ in 0..8 {
+            lengths.push(backoff.delay().as_secs());
+            backoff = backoff.next_backoff();
+        }
+        assert_eq!(lengths, [1, 2, 4, 8, 16, 32, 60, 60]);
+    }
+
+    #[test]
+    fn a_write_attempt_leaves_no_file() {
+        let dir = tempfile::tempdir().expect("a directory");
+        try_writing(dir.path(), PROBE_BYTES).expect("there is room");
+        assert_eq!(fs::read_dir(dir.path()).expect("a directory").count(), 0);
+        assert!(try_writing(&dir.path().join("none"), PROBE_BYTES).is_err());
+    }
+}

@@ -1,0 +1,249 @@
+//! The open connections of a node: with other nodes, and with clients.
+//!
+//! Requests to a node leave on the connection that this node dialled. Answers to a node leave on a
+//! connection that this node accepted from it.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use quorate_node::{Input, SmallMap};
+use quorate_protocol::Message;
+use quorate_ring::NodeId;
+use quorate_transport::{CloseReason, Identity, Sender};
+
+use super::Driver;
+use super::warnings::PeerWarning;
+use crate::run::event::{ConnectionId, Direction};
+
+/// An open connection.
+pub(super) struct Link {
+    pub(super) direction: Direction,
+    pub(super) sender: Sender,
+}
+
+/// All open connections.
+///
+/// *Invariant:* `dialled` and `accepted` contain only connections in `links`.
+#[derive(Default)]
+pub(super) struct Connections {
+    links: HashMap<ConnectionId, Link>,
+    /// The connections that this node dialled, by peer. The core considers exactly these peers to
+    /// be up.
+    dialled: SmallMap<NodeId, ConnectionId>,
+    /// The connection that each node last sent a request on, or its first connection if it sent
+    /// none. Answers to the node go there.
+    accepted: SmallMap<NodeId, ConnectionId>,
+}
+
+impl Connections {
+    pub(super) fn get(&self, id: ConnectionId) -> Option<&Link> {
+        self.links.get(&id)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&ConnectionId, &Link)> {
+        self.links.iter()
+    }
+
+    /// Whether this node has dialled the peer and is connected with it.
+    pub(super) fn is_dialled(&self, node: NodeId) -> bool {
+        self.dialled.contains_key(&node)
+    }
+
+    /// The connection for requests to the peer.
+    pub(super) fn dialled(&self, node: NodeId) -> Option<ConnectionId> {
+        self.dialled.get(&node).copied()
+    }
+
+    /// The connection for answers to the peer.
+    pub(super) fn accepted(&self, node: NodeId) -> Option<ConnectionId> {
+        self.accepted.get(&node).copied()
+    }
+
+    /// The connections that this node dialled, with their peers.
+    pub(super) fn all_dialled(&self) -> impl Iterator<Item = (NodeId, ConnectionId)> {
+        self.dialled.iter().map(|(node, id)| (*node, *id))
+    }
+
+    /// The number of connections with nodes, and the number of connections with clients.
+    pub(super) fn counts(&self) -> (usize, usize) {
+        let clients = self.clients().count();
+        (self.links.len() - clients, clients)
+    }
+
+    /// The connections with clients.
+    pub(super) fn clients(&self) -> impl Iterator<Item = ConnectionId> {
+        let clients = self
+            .links
+            .iter()
+            .filter(|(_, link)| is_client(&link.direction));
+        clients.map(|(id, _)| *id)
+    }
+
+    /// Sends further answers to the peer on the given connection, which must be open.
+    pub(super) fn answer_on(&mut self, node: NodeId, id: ConnectionId) {
+        self.accepted.insert(node, id);
+    }
+
+    /// Adds a connection. Returns true if it replaces an older one that this node dialled to the
+    /// same peer.
+    fn insert(&mut self, id: ConnectionId, direction: Direction, sender: Sender) -> bool {
+        let mut replaced = None;
+        match &direction {
+            Direction::Dialled(node) => {
+                replaced = self.dialled.insert(*node, id);
+            }
+            // The peer need not be in a layout. Its certificate proves that it belongs to this
+            // cluster, and it may be about to join or have left.
+            //
+            // Do not replace an older connection, because answers go where the peer last sent a
+            // request. The new connection may be a short one for discovery.
+            Direction::Accepted(Identity::Node(node)) => {
+                self.accepted.entry(NodeId(*node)).or_insert(id);
+            }
+            Direction::Accepted(Identity::Client(_)) => {}
+        }
+        if let Some(old) = replaced {
+            self.links.remove(&old);
+        }
+        self.links.insert(id, Link { direction, sender });
+        replaced.is_some()
+    }
+
+    /// Removes a connection, and returns its direction. `None` if it was removed before.
+    fn remove(&mut self, id: ConnectionId) -> Option<Direction> {
+        let direction = self.links.remove(&id)?.direction;
+        match &direction {
+            Direction::Dialled(node) => {
+                self.dialled.remove(node);
+            }
+            Direction::Accepted(Identity::Node(node)) => {
+                let node = NodeId(*node);
+                if self.accepted.get(&node) == Some(&id) {
+                    self.accepted.remove(&node);
+                    // Send further answers on the newest remaining connection. If the peer uses
+                    // another one, because an abandoned dial finished its handshake late, its next
+                    // request corrects this.
+                    let rest = self.links.iter();
+                    let rest = rest.filter(|(_, link)| link.direction == direction);
+                    if let Some(newest) = rest.map(|(id, _)| *id).max() {
+                        self.accepted.insert(node, newest);
+                    }
+                }
+            }
+            Direction::Accepted(Identity::Client(_)) => {}
+        }
+        Some(direction)
+    }
+
+    /// Closes all connections, and waits up to this time until the peers have received everything.
+    pub(super) async fn finish(self, within: Duration) {
+        let mut finishing = tokio::task::JoinSet::new();
+        for link in self.links.into_values() {
+            finishing.spawn(async move { link.sender.finish(within).await });
+        }
+        finishing.join_all().await;
+    }
+}
+
+fn is_client(direction: &Direction) -> bool {
+    matches!(direction, Direction::Accepted(Identity::Client(_)))
+}
+
+impl Driver {
+    pub(super) fn on_connection(&mut self, id: ConnectionId, direction: Direction, sender: Sender) {
+        let Direction::Dialled(node) = direction else {
+            let is_too_late = self.stop_deadline.is_some() && is_client(&direction);
+            self.connections.insert(id, direction, sender);
+            if is_too_late {
+                let _ = self.send_frame(id, Message::STOPPING.encode());
+            }
+            if self.is_starting {
+                self.update_readiness();
+            }
+            return;
+        };
+        // The node was removed from the roster while it was being dialled.
+        if !self.peers.contains_key(&node) {
+            sender.close("this node is in no layout any more");
+            return;
+        }
+        let address = sender.remote_address();
+        if self.connections.insert(id, direction, sender) {
+            self.input(Input::Down(node));
+        }
+        tracing::info!(
+            node = self.config.name,
+            peer = self.peers.get(&node),
+            %address,
+            "up"
+        );
+        self.input(Input::Up(node));
+        self.update_readiness();
+    }
+
+    /// Removes a connection that is closed, or that this node has given up.
+    pub(super) fn remove_connection(&mut self, id: ConnectionId, reason: &dyn std::fmt::Display) {
+        let Some(direction) = self.connections.remove(id) else {
+            return;
+        };
+        self.processes.remove(id);
+        match direction {
+            Direction::Dialled(node) => {
+                // The node's address may have changed.
+                self.is_roster_stale = true;
+                tracing::info!(
+                    node = self.config.name,
+                    peer = self.peers.get(&node),
+                    %reason,
+                    "down"
+                );
+                self.input(Input::Down(node));
+                self.update_readiness();
+            }
+            Direction::Accepted(Identity::Node(_)) => {}
+            Direction::Accepted(Identity::Client(_)) => {
+                let gone = self.pending.remove_client(id, |_| true);
+                if !gone.is_empty() {
+                    self.input(Input::ClientsGone(gone));
+                }
+            }
+        }
+    }
+
+    /// Closes the connection of a peer that violated the protocol. Other connections are not
+    /// affected.
+    pub(super) fn close_violator(&mut self, id: ConnectionId, what: &str) {
+        let Some(link) = self.connections.get(id) else {
+            return;
+        };
+        let sender = link.sender.clone();
+        let peer = sender.peer().to_string();
+        if self.warnings.should_log(PeerWarning::BreaksProtocol, &peer) {
+            let address = sender.remote_address();
+            tracing::warn!(peer, %address, reason = what, "closed the connection of a peer that \
+                                                           violated the protocol");
+        }
+        sender.close(what);
+        self.remove_connection(id, &CloseReason::Local(what.to_owned()));
+    }
+
+    /// Handles a suspension or starvation of this process that lasted longer than the peers'
+    /// timeout. The peers consider their connections lost, although these still look open here. So
+    /// the node closes all connections that it dialled, before it sends requests on them, and dials
+    /// again. It is not ready until enough nodes are connected again.
+    pub(super) fn on_process_stall(&mut self, stopped: Duration) {
+        let node = &self.config.name;
+        tracing::warn!(
+            node,
+            ?stopped,
+            "this process was suspended for longer than the peers' timeout: reconnecting"
+        );
+        let reason = CloseReason::Local("this node was suspended".to_owned());
+        for (_, id) in self.connections.all_dialled().collect::<Vec<_>>() {
+            if let Some(link) = self.connections.get(id) {
+                link.sender.close("this node was suspended");
+            }
+            self.remove_connection(id, &reason);
+        }
+    }
+}

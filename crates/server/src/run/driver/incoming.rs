@@ -1,0 +1,173 @@
+//! Incoming messages of nodes and clients.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use quorate_node::Input;
+use quorate_protocol::{Answer, CertificateAnswer, CertificateMessage, Header, Message, Refusal};
+use quorate_ring::NodeId;
+use quorate_transport::Identity;
+
+use super::Driver;
+use super::requests::AnswerTo;
+use crate::run::event::{ConnectionId, Direction};
+
+impl Driver {
+    pub(super) fn on_frame(&mut self, id: ConnectionId, frame: &Bytes, since: Instant) {
+        // The connection is gone if an earlier frame of the same batch violated the protocol.
+        let Some(link) = self.connections.get(id) else {
+            return;
+        };
+        self.metrics.received(frame.len());
+        // The driver handles certificate messages itself, because the core knows nothing of files
+        // and sockets.
+        if let Some(message) = CertificateMessage::decode(frame) {
+            return match (&link.direction, message) {
+                (Direction::Accepted(from), Ok(CertificateMessage::Ask(request, asked))) => {
+                    if let Identity::Client(name) = from
+                        && let Err(refusal) = self.config.access.check_operator(name)
+                    {
+                        let refused = CertificateAnswer::Refused(refusal.to_string());
+                        let refused = CertificateMessage::Answer(request, refused);
+                        let _ = self.send_frame(id, refused.encode());
+                        return;
+                    }
+                    let certificates = &self.config.certificates;
+                    certificates.ask(request, asked, &link.sender);
+                }
+                (_, Ok(_)) => self.close_violator(id, "unexpected answer about certificates"),
+                (_, Err(error)) => self.close_violator(id, &error.to_string()),
+            };
+        }
+        let decoded = match &link.direction {
+            Direction::Accepted(Identity::Client(_)) => Message::decode_request(frame),
+            Direction::Accepted(Identity::Node(_)) | Direction::Dialled(_) => {
+                Message::decode(frame)
+            }
+        };
+        let message = match decoded {
+            Ok(message) => message,
+            Err(error) => match (&link.direction, Message::failure(frame, &error)) {
+                // A later version has sent it. Other requests on this connection go on.
+                (Direction::Dialled(_), Some(failure)) => failure,
+                (Direction::Accepted(_), Some(failure)) => {
+                    let _ = self.send_frame(id, failure.encode());
+                    return;
+                }
+                _ => return self.close_violator(id, &error.to_string()),
+            },
+        };
+        match (&link.direction, message) {
+            (Direction::Dialled(node), message @ (Message::Answer(..) | Message::Reply(..))) => {
+                let node = *node;
+                self.defer_until_connected(Input::Message(node, message));
+            }
+            (
+                Direction::Accepted(Identity::Node(node)),
+                Message::Replica(request, mut header, body),
+            ) => {
+                let node = NodeId(*node);
+                if !self.is_only_process(id, node, &body) {
+                    return;
+                }
+                self.connections.answer_on(node, id);
+                self.metrics.replica_asked(&body);
+                if !deduct_queue_time(&mut header, since.elapsed()) {
+                    return self.metrics.count_overdue_request();
+                }
+                let message = Message::Replica(request, header, body);
+                self.defer_until_connected(Input::Message(node, message));
+            }
+            (
+                Direction::Accepted(Identity::Node(node)),
+                Message::Request(request, mut header, body),
+            ) if header.forwarded => {
+                let node = NodeId(*node);
+                self.connections.answer_on(node, id);
+                if !deduct_queue_time(&mut header, since.elapsed()) {
+                    return self.metrics.count_overdue_request();
+                }
+                let message = Message::Request(request, header, body);
+                self.input(Input::Message(node, message));
+            }
+            (
+                Direction::Accepted(Identity::Client(name)),
+                Message::Request(request, mut header, body),
+            ) if !header.forwarded => {
+                let access = &self.config.access;
+                let requests_max = self.config.http.limits.client_requests_max();
+                let admitted = match self.pending.of_connection(id) < requests_max {
+                    true => access.admit_client(name, &mut header, &body),
+                    false => Err(Refusal::Overloaded),
+                };
+                if let Err(refusal) = admitted {
+                    let refused = Message::Answer(request, Answer::Refused(refusal));
+                    let _ = self.send_frame(id, refused.encode());
+                    return;
+                }
+                quorate_access::audit(name, &body);
+                let answer_to = AnswerTo::Client {
+                    connection: id,
+                    request,
+                    writes: body.is_write(),
+                };
+                self.ask(answer_to, header, body, since);
+            }
+            (Direction::Accepted(Identity::Node(node)), message @ Message::Abandon(_)) => {
+                let node = NodeId(*node);
+                self.input(Input::Message(node, message));
+            }
+            (Direction::Accepted(Identity::Client(_)), Message::Abandon(requests)) => {
+                let requests = BTreeSet::from_iter(requests);
+                let gone = self
+                    .pending
+                    .remove_client(id, |request| requests.contains(&request));
+                self.input(Input::ClientsGone(gone));
+            }
+            (Direction::Accepted(Identity::Client(_)), Message::Request(..)) => {
+                self.close_violator(id, "only nodes may forward requests");
+            }
+            (Direction::Accepted(_), _) => {
+                self.close_violator(id, "only requests are allowed in this direction")
+            }
+            (Direction::Dialled(_), _) => {
+                self.close_violator(id, "only answers are allowed in this direction")
+            }
+        }
+    }
+}
+
+/// Subtracts the time that a request spent in the queue from its remaining time. Returns false if
+/// no time is left, because the sender has given up the request then.
+pub(super) fn deduct_queue_time(header: &mut Header, waited: Duration) -> bool {
+    let waited_ms = u32::try_from(waited.as_millis()).unwrap_or(u32::MAX);
+    // 0 means the default deadline, or none.
+    if header.timeout_ms == 0 || waited_ms == 0 {
+        return true;
+    }
+    header.timeout_ms = header.timeout_ms.saturating_sub(waited_ms);
+    header.timeout_ms > 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queue_time_is_deducted_from_the_timeout() {
+        let of = |timeout_ms: u32, waited_ms: u64| {
+            let mut header = Header {
+                timeout_ms,
+                ..Header::default()
+            };
+            let goes_on = deduct_queue_time(&mut header, Duration::from_millis(waited_ms));
+            goes_on.then_some(header.timeout_ms)
+        };
+        assert_eq!(of(100, 0), Some(100));
+        assert_eq!(of(100, 99), Some(1));
+        assert_eq!(of(100, 100), None);
+        assert_eq!(of(100, u64::MAX / 2), None);
+        assert_eq!(of(0, 5_000), Some(0), "no deadline");
+    }
+}

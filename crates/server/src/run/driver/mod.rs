@@ -1,0 +1,453 @@
+//! The event loop of a node. It passes events to the core (`quorate-node`) and executes the core's
+//! outputs. It is one loop on one thread.
+//!
+//! *Invariant:* the loop handles all waiting events, up to `EVENTS_PER_TURN_MAX`, before it sends
+//! anything. The frames of many requests therefore leave in one write, and no request needs a task
+//! of its own. Only large batches wait for a turn of their own ([`LargeBatches`]).
+//!
+//! *Invariant:* the core learns of a lost connection after all messages that arrived on it, and
+//! before all messages that arrive on the next connection to the same node. The only exception is a
+//! message with a new layout, which may be held back (`new_layouts`).
+
+use std::collections::BTreeSet;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorate_gossip::Member;
+use quorate_node::{Input, Node, Output, RequestLogConfig, SmallMap, Time, unknown_level};
+use quorate_protocol::Message;
+use quorate_ring::{NodeId, NodeSpec};
+use quorate_storage::{CommitEvent, Storage};
+use quorate_trust::CertificateHandle;
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::{Notify, oneshot, watch};
+use tokio::time::{Sleep, sleep_until};
+
+use super::access::Access;
+use super::backend::Readiness;
+use super::backups::BackupReport;
+use super::data_dir::shutdown_marker::ShutdownMarker;
+use super::event::{Event, HttpRequest};
+use super::peers::gossip::LocalInfo;
+use crate::config::HttpConfig;
+use crate::host::neighbours::Neighbours;
+use crate::levels::levels;
+use crate::observe::metrics::Metrics;
+use crate::observe::slow::SlowLog;
+use crate::observe::telemetry::Tracer;
+
+mod connections;
+mod health;
+mod incoming;
+mod new_layouts;
+mod outgoing;
+mod processes;
+mod requests;
+mod roster;
+mod traffic;
+mod urgency;
+mod warnings;
+
+use connections::Connections;
+use health::HealthLog;
+use processes::Processes;
+use requests::{AnswerTo, LargeBatches, PendingRequests};
+use traffic::Traffic;
+use warnings::PeerWarnings;
+
+/// The maximum number of events that are handled before anything is sent. It is enough for a burst
+/// from all clients at once. It is bounded so that an endless stream of events does not delay the
+/// first answers.
+const EVENTS_PER_TURN_MAX: usize = 1024;
+
+/// A turn begins no further event after this time. Each request has a budget, but those of many
+/// requests add up, and the connections of the node need the thread, too.
+const TURN_TIME_MAX: Duration = Duration::from_millis(20);
+
+/// How long pending requests may take after the node was asked to stop.
+const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// How long a node that stops waits until its QUIC clients have closed their connections. They do
+/// so after one round trip. Clients of version 0.1 never do.
+const CLIENTS_CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// While full batches of events arrive, the node postpones its own maintenance, but for no longer
+/// than this. Otherwise hints and tombstones would accumulate without bound.
+const MAINTENANCE_DELAY_MAX: Duration = Duration::from_millis(50);
+
+/// The loop runs at least this often, so that it notices when the process was suspended.
+const HEARTBEAT: Duration = Duration::from_millis(200);
+
+/// The driver's configuration, and its channels to the other tasks of the process.
+pub(crate) struct DriverConfig {
+    /// This node's name.
+    pub(crate) name: String,
+    /// Its id.
+    pub(crate) id: NodeId,
+    /// The nodes to dial. The task that dials subscribes to it.
+    pub(crate) roster: watch::Sender<Vec<NodeSpec>>,
+    /// The other nodes of the live layouts, with the addresses in these layouts. Gossip does not
+    /// change them.
+    pub(crate) layout_members: watch::Sender<Vec<NodeSpec>>,
+    /// The version of the latest layout, and this node's address in it. The gossip task subscribes
+    /// to them.
+    pub(crate) local_info: watch::Sender<LocalInfo>,
+    /// How the node serves HTTP. Its limit on the requests of one client also applies to QUIC.
+    pub(crate) http: HttpConfig,
+    /// Requests that take longer than this are logged.
+    pub(crate) slow_request: Option<Duration>,
+    /// After this time without packets from this node, every peer considers the connection lost.
+    pub(crate) silence_max: Duration,
+    /// Records in the data directory whether the node was shut down cleanly.
+    pub(crate) marker: ShutdownMarker,
+    /// Notified once if the database fails with a transient error. The node is then asked to open
+    /// the database again.
+    pub(crate) failed: Option<oneshot::Sender<()>>,
+    /// Handles requests about certificates.
+    pub(crate) certificates: CertificateHandle,
+    /// Notified to check the files of the HTTPS certificate.
+    pub(crate) check_https: Arc<Notify>,
+    /// Which clients may do what.
+    pub(crate) access: Access,
+    /// Records traces, if they are exported or logged.
+    pub(crate) tracer: Option<Tracer>,
+    /// The backups that this node makes on schedule.
+    pub(crate) backups: BackupReport,
+    /// The other nodes of this process. `None` if there are none.
+    pub(crate) neighbours: Option<Neighbours>,
+}
+
+pub(crate) struct Driver {
+    node: Node,
+    config: DriverConfig,
+    readiness: Readiness,
+    /// The zero of the core's clock.
+    origin: Instant,
+    /// Whether the node has just started and is not connected with all other nodes yet.
+    is_starting: bool,
+    connections: Connections,
+    /// The names of the nodes that this node dials.
+    peers: SmallMap<NodeId, String>,
+    /// Nodes outside all layouts that are dialled nevertheless, until the given time. They have
+    /// just left, or may be about to join.
+    extra_peers: SmallMap<NodeId, (NodeSpec, Instant)>,
+    /// The other nodes of the cluster according to gossip, including nodes in no layout.
+    gossip_members: Vec<Member>,
+    /// Messages with a new layout, held back until the nodes in the first field are connected, or
+    /// until the given time.
+    deferred: Vec<(BTreeSet<NodeId>, Instant, Input)>,
+    /// Whether the roster must be rebuilt, because the layouts, the gossip members or the
+    /// connections have changed.
+    is_roster_stale: bool,
+    pending: PendingRequests,
+    large_batches: LargeBatches,
+    outputs: Vec<Output>,
+    /// Inputs for the core that result from messages that could not be sent.
+    follow_ups: Vec<Input>,
+    warnings: PeerWarnings,
+    processes: Processes,
+    traffic: Traffic,
+    /// Set once the node was asked to stop: when it stops even if requests are pending.
+    stop_deadline: Option<Instant>,
+    /// Whether the node stops only to open its database again.
+    is_reopening: bool,
+    metrics: Arc<Metrics>,
+    slow_log: SlowLog,
+    health: HealthLog,
+    /// When the core was last woken.
+    woken: Instant,
+    /// When the requests of HTTP clients that are gone were last ended.
+    swept: Instant,
+    /// Whether storage has finished tickets in this turn. The core is told once, because it then
+    /// looks at all parked requests.
+    has_warmed: bool,
+}
+
+impl Driver {
+    pub(crate) fn new(
+        mut node: Node,
+        config: DriverConfig,
+        readiness: Readiness,
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        node.set_request_log(RequestLogConfig {
+            own_replica: config.tracer.is_some(),
+            slower_than: config.slow_request,
+            overwrites: false,
+        });
+        let mut driver = Driver {
+            node,
+            config,
+            readiness,
+            origin: Instant::now(),
+            is_starting: true,
+            connections: Connections::default(),
+            peers: SmallMap::new(),
+            extra_peers: SmallMap::new(),
+            gossip_members: Vec::new(),
+            deferred: Vec::new(),
+            is_roster_stale: false,
+            pending: PendingRequests::default(),
+            large_batches: LargeBatches::default(),
+            outputs: Vec::new(),
+            follow_ups: Vec::new(),
+            warnings: PeerWarnings::default(),
+            processes: Processes::default(),
+            traffic: Traffic::default(),
+            stop_deadline: None,
+            is_reopening: false,
+            metrics,
+            slow_log: SlowLog::default(),
+            health: HealthLog::default(),
+            woken: Instant::now(),
+            swept: Instant::now(),
+            has_warmed: false,
+        };
+        driver.refresh_roster();
+        driver.metrics.hints(driver.peers.values(), &[]);
+        driver.metrics.regions(&driver.node.region_links());
+        driver
+    }
+
+    /// Runs until the node was asked to stop and no request is pending any more, but no longer than
+    /// [`DRAIN_TIME_MAX`] after it was asked. Calls `on_stop` when draining begins.
+    pub(crate) async fn run(
+        &mut self,
+        events: &mut UnboundedReceiver<Event>,
+        on_stop: impl FnOnce(),
+    ) {
+        let mut on_stop = Some(on_stop);
+        let mut batch = Vec::with_capacity(EVENTS_PER_TURN_MAX);
+        // The events that the last turn had no time for.
+        let mut unhandled = VecDeque::new();
+        let mut timer = std::pin::pin!(sleep_until(tokio::time::Instant::now() + HEARTBEAT));
+        let mut last_turn = Instant::now();
+        self.update_readiness();
+        while !self.is_done() {
+            self.set_timer(timer.as_mut());
+            let is_due = self.is_due();
+            let needs_events = unhandled.is_empty();
+            let has_work = !self.large_batches.is_empty() || !needs_events;
+            let is_timer_due = tokio::select! {
+                biased;
+                count = events.recv_many(&mut batch, EVENTS_PER_TURN_MAX), if needs_events => {
+                    // The gateway and the links hold senders of this channel while the driver runs.
+                    assert!(count > 0, "the event queue is closed while the node runs");
+                    false
+                }
+                // The core wants to be woken now. Let all other tasks run once before that. Do not
+                // wait for the timer below, because it would fire up to a millisecond late.
+                () = tokio::task::yield_now(), if is_due || has_work => is_due,
+                () = timer.as_mut() => true,
+            };
+            let began = Instant::now();
+            if is_timer_due {
+                self.wake();
+            }
+            let stopped = last_turn.elapsed();
+            last_turn += stopped;
+            if stopped > self.config.silence_max + HEARTBEAT {
+                self.on_process_stall(stopped);
+            }
+            let defers_maintenance =
+                batch.len() == EVENTS_PER_TURN_MAX && self.woken.elapsed() < MAINTENANCE_DELAY_MAX;
+            unhandled.extend(batch.drain(..));
+            while let Some(event) = unhandled.pop_front() {
+                self.on_event(event);
+                if began.elapsed() > TURN_TIME_MAX {
+                    break;
+                }
+            }
+            if std::mem::take(&mut self.has_warmed) {
+                self.input(Input::Warmed);
+            }
+            // While events arrive without a pause, the `select!` above never wakes the core, so
+            // wake it here. Timeouts of requests do not depend on this: the core checks them with
+            // every input.
+            if !defers_maintenance && self.is_due() {
+                self.wake();
+            }
+            self.carry_out();
+            if self.begin_large_batch() {
+                self.carry_out();
+            }
+            // Any message may have changed the readiness.
+            if !self.readiness.is_ready() {
+                self.update_readiness();
+            }
+            self.metrics.in_flight(self.node.in_flight());
+            self.metrics.turned(began.elapsed());
+            if self.stop_deadline.is_some()
+                && let Some(on_stop) = on_stop.take()
+            {
+                on_stop();
+            }
+        }
+        if !self.pending.is_empty() {
+            tracing::warn!(
+                requests = self.pending.len(),
+                "the node closes while requests are pending"
+            );
+        }
+    }
+
+    /// Writes what the core has committed, and sends its messages and answers.
+    fn carry_out(&mut self) {
+        loop {
+            while let Some(input) = self.node.submit() {
+                self.on_commit(input);
+            }
+            self.refresh_stale_roster();
+            self.release_deferred();
+            if self.outputs.is_empty() && self.follow_ups.is_empty() {
+                break;
+            }
+            self.flush();
+        }
+    }
+
+    /// Closes all connections, and waits up to this time until the peers have received everything.
+    pub(crate) async fn finish(&mut self, within: Duration) {
+        std::mem::take(&mut self.connections).finish(within).await;
+    }
+
+    /// Whether the node stopped only to open its database again.
+    pub(crate) fn reopens(&self) -> bool {
+        self.is_reopening
+    }
+
+    /// Why the node has stopped, if its version does not know the level of its cluster.
+    pub(crate) fn unknown_level(&self) -> Option<String> {
+        let level = self.node.unknown_level()?;
+        Some(unknown_level(levels(), level))
+    }
+
+    /// Returns the storage, which the caller must close, and the shutdown marker of its directory.
+    pub(crate) fn into_storage(self) -> (Box<dyn Storage>, ShutdownMarker) {
+        (self.node.into_storage(), self.config.marker)
+    }
+
+    fn now(&self) -> Time {
+        Time(self.origin.elapsed().as_micros() as u64)
+    }
+
+    fn is_done(&self) -> bool {
+        self.stop_deadline.is_some_and(|until| {
+            let left = until.saturating_duration_since(Instant::now());
+            let awaits_clients = left > DRAIN_TIME_MAX - CLIENTS_CLOSE_TIME_MAX
+                && self.connections.clients().next().is_some();
+            left.is_zero() || (self.pending.is_empty() && self.node.is_drained() && !awaits_clients)
+        })
+    }
+
+    /// Sets the timer to the next time that the core wants to be woken. A running timer is never
+    /// moved to a later time, because firing too early is harmless. Otherwise nearly every request
+    /// would move the timer, because most requests end long before their deadline.
+    fn set_timer(&self, timer: std::pin::Pin<&mut Sleep>) {
+        let next_wake = self
+            .node
+            .wake_at()
+            .map(|at| self.origin + Duration::from_micros(at.0));
+        let heartbeat = Instant::now() + HEARTBEAT;
+        let deferred = self.deferred.iter().map(|(_, until, _)| *until).min();
+        let wake_times = [next_wake, self.stop_deadline, deferred]
+            .into_iter()
+            .flatten();
+        let next_wake = tokio::time::Instant::from_std(wake_times.fold(heartbeat, Instant::min));
+        if timer.is_elapsed() || next_wake < timer.deadline() {
+            timer.reset(next_wake);
+        }
+    }
+
+    fn input(&mut self, mut input: Input) {
+        if let Some(tracer) = &mut self.config.tracer {
+            tracer.on_input(&mut input);
+        }
+        let now = self.now();
+        self.node.handle(now, input, &mut self.outputs);
+    }
+
+    /// Whether the time has come at which the core wants to be woken.
+    fn is_due(&self) -> bool {
+        self.node.wake_at().is_some_and(|at| at <= self.now())
+    }
+
+    /// Lets the core handle its timers, including maintenance.
+    fn wake(&mut self) {
+        self.woken = Instant::now();
+        self.input(Input::Wake);
+        self.node.wake_took(self.woken.elapsed());
+    }
+
+    fn on_event(&mut self, event: Event) {
+        match event {
+            Event::Frames(id, frames, since, _room) => {
+                for frame in &frames {
+                    self.on_frame(id, frame, since);
+                }
+            }
+            Event::Http(http) => {
+                let HttpRequest {
+                    since,
+                    header,
+                    request,
+                    answer_to,
+                    is_own,
+                    _slot,
+                } = *http;
+                let answer_to = AnswerTo::Http { answer_to, is_own };
+                self.ask(answer_to, header, request, since);
+            }
+            Event::Commit(CommitEvent::Durable(durable_up_to)) => {
+                self.on_commit(Input::Durable(durable_up_to));
+            }
+            Event::Commit(CommitEvent::DiskFailed(reason)) => {
+                self.on_commit(Input::DiskFailed(reason))
+            }
+            Event::Warmed => self.has_warmed = true,
+            Event::Members(members) => {
+                self.gossip_members = members;
+                self.is_roster_stale = true;
+            }
+            Event::NewerLayout(node) => self.input(Input::NewerLayout(node)),
+            Event::HostSample(sample) => {
+                self.end_abandoned_requests();
+                self.on_host_sample(&sample);
+            }
+            Event::Opened(id, direction, sender) => self.on_connection(id, direction, sender),
+            Event::Closed(id, reason) => self.remove_connection(id, &reason),
+            Event::Reload => {
+                self.config.certificates.check_files();
+                self.config.check_https.notify_one();
+            }
+            Event::Stop => {
+                self.is_reopening = false;
+                self.drain();
+            }
+            Event::Reopen => {
+                self.is_reopening = self.stop_deadline.is_none();
+                self.drain();
+            }
+        }
+    }
+
+    /// Stops accepting requests, and tells nodes and clients to send no more. The loop ends when
+    /// they have all their answers.
+    pub(super) fn drain(&mut self) {
+        if self.stop_deadline.is_some() {
+            return;
+        }
+        tracing::info!(
+            node = self.config.name,
+            requests = self.pending.len(),
+            "draining"
+        );
+        self.stop_deadline = Some(Instant::now() + DRAIN_TIME_MAX);
+        self.input(Input::Drain);
+        for id in self.connections.clients().collect::<Vec<_>>() {
+            let _ = self.send_frame(id, Message::STOPPING.encode());
+        }
+        self.update_readiness();
+    }
+}

@@ -1,0 +1,225 @@
+//! Executes the outputs of the core, and sends messages to nodes and clients.
+
+use bytes::Bytes;
+use quorate_node::{Input, Output};
+use quorate_protocol::{Answer, Message, QuorumTimeout, Refusal, ReplicaReply, ReplicaRequest};
+use quorate_ring::NodeId;
+use quorate_transport::{Priority, SendError};
+
+use super::Driver;
+use super::urgency::background_priority;
+use super::warnings::PeerWarning;
+use crate::run::event::ConnectionId;
+
+/// Replaces the answer to a write if that answer is too large. "Refused" would wrongly say that
+/// nothing was written.
+pub(super) const OUTCOME_UNKNOWN: QuorumTimeout = QuorumTimeout {
+    needed: 1,
+    answered: 0,
+    timed_out: false,
+    may_have_written: true,
+    regions: Vec::new(),
+    refused_for: None,
+};
+
+impl Driver {
+    /// Executes the core's outputs until there are none left.
+    pub(super) fn flush(&mut self) {
+        while !self.outputs.is_empty() || !self.follow_ups.is_empty() {
+            for mut output in std::mem::take(&mut self.outputs) {
+                if let Some(tracer) = &mut self.config.tracer {
+                    tracer.on_output(&mut output, &self.peers);
+                }
+                match output {
+                    Output::Send(node, message) => self.send(node, message),
+                    Output::Answer(caller, answer) => self.answer(caller, answer),
+                    Output::Event(event) => {
+                        self.on_layout_event(event);
+                        self.metrics.event(event);
+                    }
+                    Output::SlowRequest(slow) => {
+                        self.metrics.count_slow_request();
+                        self.slow_log.add(&self.config.name, &self.peers, &slow);
+                    }
+                    // The tracer has seen the first. The driver does not ask for the second.
+                    Output::OwnReplica(_) | Output::Overwrite(_) => {}
+                }
+            }
+            for input in std::mem::take(&mut self.follow_ups) {
+                self.input(input);
+            }
+        }
+    }
+
+    /// Logs the progress of a layout change, and marks the roster as stale. Ignores all other
+    /// events.
+    fn on_layout_event(&mut self, event: quorate_node::Event) {
+        use quorate_node::Event as NodeEvent;
+        // This event repeats, so it is logged only now and then.
+        if event == NodeEvent::LayoutsUnsound
+            && !self.warnings.should_log(PeerWarning::UnsoundLayouts, "")
+        {
+            return;
+        }
+        if event == NodeEvent::LevelUnknown {
+            return self.drain();
+        }
+        let node = &self.config.name;
+        let version = self.layout_version();
+        match event {
+            NodeEvent::LayoutBegun => {
+                tracing::info!(node, version, "a layout change has begun");
+            }
+            NodeEvent::LayoutComplete => tracing::info!(
+                node,
+                version,
+                "every node of the newer layout has its data: reads now use this layout"
+            ),
+            NodeEvent::LayoutOvertaken => {
+                tracing::info!(
+                    node,
+                    version,
+                    "a newer layout replaced one whose change was still in progress"
+                );
+            }
+            NodeEvent::LayoutRetired => {
+                tracing::info!(
+                    node,
+                    version,
+                    "the old layout is retired: the layout change is over"
+                );
+            }
+            NodeEvent::LayoutsUnsound => {
+                tracing::error!(
+                    node,
+                    version,
+                    "another node sent layouts that contradict those of this node: ignored them"
+                );
+                return;
+            }
+            _ => return,
+        }
+        self.is_roster_stale = true;
+    }
+
+    fn send(&mut self, node: NodeId, message: Message) {
+        let id = match message {
+            Message::Request(..) | Message::Replica(..) | Message::Abandon(_) => {
+                self.connections.dialled(node)
+            }
+            Message::Answer(..) | Message::Reply(..) => self.connections.accepted(node),
+        };
+        // Without a connection the peer is down. The core and the peer know that already, or are
+        // about to learn it.
+        let Some(id) = id else {
+            return;
+        };
+        let link = self.connections.get(id);
+        if link.is_some_and(|link| !self.node.may_send(&message, link.sender.level())) {
+            return;
+        }
+        let sent = match background_priority(&message) {
+            None => self.send_frame(id, message.encode()),
+            Some(priority) => self.send_background(id, message.encode(), priority),
+        };
+        // If a message cannot be sent, a refusal takes its place. Otherwise the node that waits for
+        // an answer would wait until its timeout. Dropped read repairs and other background merges
+        // need no refusal, because no request waits for them and anti-entropy delivers their data
+        // later. Hints (`durable`) do need one, because handoff waits for the answer.
+        let Err(refusal) = sent else {
+            return;
+        };
+        if let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = &message
+            && refusal == Refusal::Overloaded
+            && !merge.durable
+        {
+            return;
+        }
+        match message {
+            Message::Request(request, ..) => {
+                let refused = Message::Answer(request, Answer::Refused(refusal));
+                self.follow_ups.push(Input::Message(node, refused));
+            }
+            Message::Replica(request, ..) => {
+                let refused = Message::Reply(request, ReplicaReply::Refused(refusal));
+                self.follow_ups.push(Input::Message(node, refused));
+            }
+            Message::Answer(request, _) => {
+                // The original request is not known here. It may have been a write that succeeded,
+                // so "refused" would be wrong.
+                let unknown = Message::Answer(request, Answer::QuorumTimeout(OUTCOME_UNKNOWN));
+                let _ = self.send_frame(id, unknown.encode());
+            }
+            Message::Reply(request, _) => {
+                let refused = Message::Reply(request, ReplicaReply::Refused(refusal));
+                let _ = self.send_frame(id, refused.encode());
+            }
+            // The other node ends the requests at their deadlines.
+            Message::Abandon(_) => {}
+        }
+    }
+
+    /// Queues a frame with low priority, unless too many bytes are queued already.
+    fn send_background(
+        &mut self,
+        id: ConnectionId,
+        frame: Bytes,
+        priority: Priority,
+    ) -> Result<(), Refusal> {
+        let Some(link) = self.connections.get(id) else {
+            return Ok(());
+        };
+        let bytes = frame.len();
+        match link.sender.send_background(frame, priority) {
+            Ok(()) => self.metrics.sent(bytes),
+            Err(SendError::TooLarge { length, max }) => {
+                return Err(Refusal::TooLarge {
+                    size: length as u64,
+                    limit: max as u64,
+                });
+            }
+            Err(SendError::Backlogged { .. }) => {
+                self.metrics.dropped(bytes);
+                // Frames with the lowest priority are copies of writes. No request waits for them,
+                // so report only the others.
+                if priority == Priority::Low {
+                    return Err(Refusal::Overloaded);
+                }
+            }
+            Err(SendError::Closed | SendError::Empty) => {}
+        }
+        Ok(())
+    }
+
+    pub(super) fn send_frame(&mut self, id: ConnectionId, frame: Bytes) -> Result<(), Refusal> {
+        let Some(link) = self.connections.get(id) else {
+            return Ok(());
+        };
+        let bytes = frame.len();
+        match link.sender.send(frame) {
+            Ok(()) => {
+                self.metrics.sent(bytes);
+                Ok(())
+            }
+            // The event that reports the closed connection follows shortly.
+            Err(SendError::Closed) => Ok(()),
+            Err(SendError::TooLarge { length, max }) => Err(Refusal::TooLarge {
+                size: length as u64,
+                limit: max as u64,
+            }),
+            // The peer reads too slowly or not at all. Close the connection. The core then treats
+            // the peer as down, and pending requests continue without it.
+            Err(error @ (SendError::Backlogged { .. } | SendError::Empty)) => {
+                let sender = link.sender.clone();
+                let peer = sender.peer().to_string();
+                if self.warnings.should_log(PeerWarning::TooFarBehind, &peer) {
+                    tracing::warn!(peer, %error, "closed the connection of a peer that reads too \
+                                                  slowly");
+                }
+                sender.close("this peer reads too slowly");
+                self.remove_connection(id, &error);
+                Ok(())
+            }
+        }
+    }
+}

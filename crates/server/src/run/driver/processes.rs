@@ -1,0 +1,259 @@
+//! Detects two processes that run with the files of one node.
+//!
+//! A copy of a node's files includes the node's certificate, so both processes connect to the
+//! others as the same node. Answers then go to either process, and their reports about their stores
+//! contradict each other. Each open store has a random number, which the node sends every second
+//! (`CommitReport`). If a second number arrives from another address while the first process is
+//! still connected, one of the two is refused. It is the second process, unless this node has
+//! dialled that one itself.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use quorate_node::SmallMap;
+use quorate_protocol::{MaintenanceRequest, NonMember, ReplicaRequest};
+use quorate_ring::NodeId;
+use quorate_transport::CloseReason;
+
+use super::Driver;
+use super::warnings::PeerWarning;
+use crate::run::event::ConnectionId;
+
+/// Refusals further apart than this are treated as separate incidents.
+const INCIDENT_GAP_MAX: Duration = Duration::from_secs(10);
+
+/// The process at the other end of an accepted connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Process {
+    node: NodeId,
+    /// The random number of the process's open store.
+    open: u128,
+    from: SocketAddr,
+}
+
+/// All processes that are connected as nodes.
+#[derive(Default)]
+pub(super) struct Processes {
+    known: SmallMap<ConnectionId, Process>,
+    /// Refusals of a second process, by node.
+    refused: SmallMap<NodeId, Refusals>,
+}
+
+/// The first and the last refusal of a node's second process, and the address of that process.
+struct Refusals {
+    first: Instant,
+    last: Instant,
+    at: SocketAddr,
+}
+
+/// The decision about a process that sent its number.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Decision {
+    /// The process is accepted as the node.
+    Accepted,
+    /// The process is accepted as the node. The process of the given connection is not the node, or
+    /// has ended.
+    Replaces(ConnectionId, SocketAddr),
+    /// Rejected: the process at the given address is the node.
+    Refused(SocketAddr),
+}
+
+impl Processes {
+    /// Forgets a closed connection.
+    pub(super) fn remove(&mut self, id: ConnectionId) {
+        self.known.remove(&id);
+    }
+
+    /// Decides whether a process that sent its number is accepted as the node. `dialled` is the
+    /// address at which this node has dialled that peer, if it is connected.
+    fn check(
+        &mut self,
+        id: ConnectionId,
+        process: Process,
+        dialled: Option<SocketAddr>,
+    ) -> Decision {
+        let is_duplicate = |p: &Process| p.node == process.node && p.open != process.open;
+        let duplicate = self.known.iter().find(|(_, p)| is_duplicate(p));
+        let Some((&other, &Process { from, .. })) = duplicate else {
+            self.known.insert(id, process);
+            return Decision::Accepted;
+        };
+        // Two processes cannot share one address. So if the addresses are equal, the node was
+        // restarted, and its old connection has not timed out yet. Otherwise, the process that this
+        // node has dialled itself takes precedence.
+        if from == process.from || (dialled == Some(process.from) && dialled != Some(from)) {
+            self.known.remove(&other);
+            self.known.insert(id, process);
+            return Decision::Replaces(other, from);
+        }
+        Decision::Refused(from)
+    }
+
+    /// Records the refusal of a node's second process at this address.
+    fn refuse(&mut self, node: NodeId, at: SocketAddr, now: Instant) {
+        let refusals = self.refused.entry(node);
+        let refusals = refusals.or_insert(Refusals {
+            first: now,
+            last: now,
+            at,
+        });
+        if now.duration_since(refusals.last) > INCIDENT_GAP_MAX {
+            refusals.first = now;
+        }
+        (refusals.last, refusals.at) = (now, at);
+    }
+
+    /// The addresses of second processes, by node. Omits processes that were refused for no longer
+    /// than `at_least`. A node that was restarted at another address is also refused, until its old
+    /// connection times out.
+    fn duplicates(
+        &self,
+        now: Instant,
+        at_least: Duration,
+    ) -> impl Iterator<Item = (NodeId, SocketAddr)> {
+        let refused = self.refused.iter().filter(move |(_, refusals)| {
+            now.duration_since(refusals.last) <= INCIDENT_GAP_MAX
+                && refusals.last.duration_since(refusals.first) > at_least
+        });
+        refused.map(|(node, refusals)| (*node, refusals.at))
+    }
+}
+
+impl Driver {
+    /// Checks the process number in a node's request, if it contains one. Returns false if another
+    /// process is that node. The connection is closed then, and the caller must ignore the request.
+    pub(super) fn is_only_process(
+        &mut self,
+        id: ConnectionId,
+        node: NodeId,
+        request: &ReplicaRequest,
+    ) -> bool {
+        let open = match request {
+            ReplicaRequest::Maintenance(maintenance) => match &**maintenance {
+                MaintenanceRequest::CommitReport(report) => report.open,
+                _ => return true,
+            },
+            _ => return true,
+        };
+        let address = |id: ConnectionId| Some(self.connections.get(id)?.sender.remote_address());
+        let Some(from) = address(id) else {
+            return true;
+        };
+        let dialled = self.connections.dialled(node).and_then(address);
+        let process = Process { node, open, from };
+        let (refused, stays, refused_at) = match self.processes.check(id, process, dialled) {
+            Decision::Accepted => return true,
+            Decision::Replaces(other, at) => (other, from, at),
+            Decision::Refused(at) => (id, at, from),
+        };
+        let name = self.peers.get(&node).cloned().unwrap_or_default();
+        let why = format!("another process runs as {name}, at {stays}");
+        if let Some(link) = self.connections.get(refused) {
+            link.sender.close(&why);
+        }
+        self.remove_connection(refused, &CloseReason::Local(why));
+        if stays != refused_at {
+            self.processes.refuse(node, refused_at, Instant::now());
+            let is_copy = self.duplicates().any(|(copied, _)| copied == node);
+            if is_copy && self.warnings.should_log(PeerWarning::TwoProcesses, &name) {
+                tracing::warn!(
+                    node = name,
+                    at = %stays,
+                    refused = %refused_at,
+                    "two processes run with the files of one node, and the second is refused: stop \
+                     it, and create files of its own for it with `quorate admit`"
+                );
+            }
+        }
+        refused != id
+    }
+
+    /// The processes that run with a copy of another node's files, by node.
+    fn duplicates(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
+        let at_least = self.config.silence_max * 2;
+        self.processes.duplicates(Instant::now(), at_least)
+    }
+
+    /// The same processes, as entries for the cluster status.
+    pub(super) fn duplicate_processes(&self) -> impl Iterator<Item = NonMember> {
+        self.duplicates().map(|(node, at)| NonMember {
+            id: node,
+            name: self.peers.get(&node).cloned().unwrap_or_default(),
+            quic: at.to_string(),
+            is_copy: true,
+            http: String::new(),
+            has_left: false,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn process(open: u128, port: u16) -> Process {
+        Process {
+            node: NodeId(3),
+            open,
+            from: SocketAddr::from(([127, 0, 0, 1], port)),
+        }
+    }
+
+    #[test]
+    fn the_second_process_of_a_node_is_refused_while_the_first_is_connected() {
+        let mut all = Processes::default();
+        let [first, copy] = [process(1, 7403), process(2, 7503)];
+        let (one, two, three) = (ConnectionId(1), ConnectionId(2), ConnectionId(3));
+        assert_eq!(all.check(one, first, None), Decision::Accepted);
+        assert_eq!(all.check(one, first, None), Decision::Accepted);
+        assert_eq!(all.check(two, copy, None), Decision::Refused(first.from));
+        let other_node = Process {
+            node: NodeId(4),
+            ..copy
+        };
+        assert_eq!(all.check(three, other_node, None), Decision::Accepted);
+        // Once the first process has ended, the number may come from another address.
+        all.remove(one);
+        assert_eq!(all.check(two, copy, None), Decision::Accepted);
+        // The process that this node dialled itself takes precedence, whichever came first.
+        let decision = all.check(one, first, Some(first.from));
+        assert_eq!(decision, Decision::Replaces(two, copy.from));
+        let decision = all.check(two, copy, Some(first.from));
+        assert_eq!(decision, Decision::Refused(first.from));
+    }
+
+    #[test]
+    fn a_node_may_be_restarted_at_once() {
+        let mut all = Processes::default();
+        let [before, after] = [process(1, 7403), process(2, 7403)];
+        let (one, two) = (ConnectionId(1), ConnectionId(2));
+        assert_eq!(
+            all.check(one, before, Some(before.from)),
+            Decision::Accepted
+        );
+        let decision = all.check(two, after, Some(before.from));
+        assert_eq!(decision, Decision::Replaces(one, before.from));
+    }
+
+    #[test]
+    fn only_processes_that_are_refused_repeatedly_are_reported() {
+        let mut all = Processes::default();
+        let start = Instant::now();
+        let second = Duration::from_secs(1);
+        let copy = process(2, 7503);
+        let mut refused = |after| {
+            let now = start + second * after;
+            all.refuse(copy.node, copy.from, now);
+            let copies: Vec<_> = all.duplicates(now, second).collect();
+            assert!(copies.is_empty() || copies == [(copy.node, copy.from)]);
+            !copies.is_empty()
+        };
+        assert!(!refused(0) && !refused(1) && refused(2) && refused(3));
+        assert!(!refused(30) && !refused(31) && refused(32));
+        assert_eq!(
+            all.duplicates(start + second * 43, second).count(),
+            0,
+            "gone"
+        );
+    }
+}

@@ -1,0 +1,322 @@
+//! Requests of this node's clients: the driver passes them to the core, and returns the answers.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use quorate_node::{Caller, Input, Output, Time};
+use quorate_protocol::{Answer, Header, Message, Refusal, Request, RequestId};
+use tokio::sync::oneshot;
+
+use super::Driver;
+use super::incoming::deduct_queue_time;
+use super::outgoing::OUTCOME_UNKNOWN;
+use crate::observe::metrics::Operation;
+use crate::run::event::ConnectionId;
+use crate::run::peers::gossip;
+
+/// A client request that waited this long in the queue is refused. This node is overloaded then,
+/// and another node may handle the request at once. With a much shorter limit, one slow sync or a
+/// burst would cause refusals of requests that could finish in time. With a much longer limit,
+/// clients would have given up before their answers arrive.
+const QUEUE_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// A batch with more writes is large. The core needs about as long for it as for ten gets.
+const SMALL_BATCH_WRITES: usize = 32;
+
+/// If at least half of `requests_max` are pending, the requests of clients that are gone are ended
+/// this often. Otherwise a client that reconnects again and again could take all places. Each time
+/// costs a look at every pending request.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The destination of the answer.
+pub(super) enum AnswerTo {
+    Http {
+        answer_to: oneshot::Sender<Answer>,
+        /// Whether the node itself asks. See [`HttpRequest`](crate::run::event::HttpRequest).
+        is_own: bool,
+    },
+    Client {
+        connection: ConnectionId,
+        request: RequestId,
+        writes: bool,
+    },
+}
+
+/// A request of a client of this node that has no answer yet.
+struct PendingRequest {
+    answer_to: AnswerTo,
+    /// `None` if the metrics do not count the request.
+    operation: Option<Operation>,
+    since: Time,
+}
+
+/// A request that the core does not know yet.
+struct NewRequest {
+    caller: Caller,
+    header: Header,
+    request: Request,
+    /// When it arrived.
+    since: Instant,
+    is_own: bool,
+    is_http: bool,
+}
+
+/// Large batches that wait for their turn. The driver begins one after each turn of its loop. If it
+/// began all of them in one turn, the answers to all other clients would wait for all of them.
+#[derive(Default)]
+pub(super) struct LargeBatches(VecDeque<NewRequest>);
+
+impl LargeBatches {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// All requests of clients of this node that have no answer yet.
+#[derive(Default)]
+pub(super) struct PendingRequests {
+    requests: HashMap<Caller, PendingRequest>,
+    /// How many of them each QUIC client has.
+    by_connection: HashMap<ConnectionId, usize>,
+    last_caller: u64,
+}
+
+impl PendingRequests {
+    pub(super) fn len(&self) -> usize {
+        self.requests.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    /// Adds a request, and returns the number by which the core knows it.
+    fn insert(&mut self, request: PendingRequest) -> Caller {
+        self.last_caller += 1;
+        let caller = Caller(self.last_caller);
+        if let AnswerTo::Client { connection, .. } = request.answer_to {
+            *self.by_connection.entry(connection).or_default() += 1;
+        }
+        self.requests.insert(caller, request);
+        caller
+    }
+
+    fn remove(&mut self, caller: Caller) -> Option<PendingRequest> {
+        let request = self.requests.remove(&caller)?;
+        self.release(&request.answer_to);
+        Some(request)
+    }
+
+    /// How many requests a QUIC client has.
+    pub(super) fn of_connection(&self, id: ConnectionId) -> usize {
+        self.by_connection.get(&id).copied().unwrap_or(0)
+    }
+
+    fn release(&mut self, answer_to: &AnswerTo) {
+        if let AnswerTo::Client { connection, .. } = answer_to
+            && let Some(count) = self.by_connection.get_mut(connection)
+        {
+            *count -= 1;
+            if *count == 0 {
+                self.by_connection.remove(connection);
+            }
+        }
+    }
+
+    /// Removes those requests of a QUIC client whose ids are wanted.
+    pub(super) fn remove_client(
+        &mut self,
+        id: ConnectionId,
+        is_wanted: impl Fn(RequestId) -> bool,
+    ) -> BTreeSet<Caller> {
+        self.remove_all(|answer_to| match answer_to {
+            AnswerTo::Client {
+                connection,
+                request,
+                ..
+            } => *connection == id && is_wanted(*request),
+            AnswerTo::Http { .. } => false,
+        })
+    }
+
+    /// Removes the requests of HTTP clients that are gone.
+    fn remove_abandoned(&mut self) -> BTreeSet<Caller> {
+        self.remove_all(|answer_to| match answer_to {
+            AnswerTo::Http { answer_to, .. } => answer_to.is_closed(),
+            AnswerTo::Client { .. } => false,
+        })
+    }
+
+    /// Removes requests whose clients are gone, and returns the numbers by which the core knows
+    /// them.
+    fn remove_all(&mut self, is_unneeded: impl Fn(&AnswerTo) -> bool) -> BTreeSet<Caller> {
+        let removed = self
+            .requests
+            .extract_if(|_, request| is_unneeded(&request.answer_to));
+        let removed: Vec<_> = removed.collect();
+        for (_, request) in &removed {
+            self.release(&request.answer_to);
+        }
+        removed.into_iter().map(|(caller, _)| caller).collect()
+    }
+}
+
+impl Driver {
+    /// Ends the requests of HTTP clients that have closed their connections.
+    pub(super) fn end_abandoned_requests(&mut self) {
+        self.swept = Instant::now();
+        let abandoned = self.pending.remove_abandoned();
+        if !abandoned.is_empty() {
+            self.input(Input::ClientsGone(abandoned));
+        }
+    }
+
+    /// Handles a request of a client of this node. The request has waited in the queue since
+    /// `since`.
+    pub(super) fn ask(
+        &mut self,
+        answer_to: AnswerTo,
+        header: Header,
+        request: Request,
+        since: Instant,
+    ) {
+        let is_half_full = self.pending.len() >= self.config.http.limits.requests_max / 2;
+        if is_half_full && self.swept.elapsed() >= SWEEP_INTERVAL {
+            self.end_abandoned_requests();
+        }
+        let is_own = matches!(answer_to, AnswerTo::Http { is_own: true, .. });
+        let is_http = matches!(answer_to, AnswerTo::Http { is_own: false, .. });
+        if !is_own {
+            self.metrics.asked(&request);
+        }
+        let caller = self.pending.insert(PendingRequest {
+            answer_to,
+            operation: (!is_own).then(|| Operation::of(&request)),
+            since: self.now(),
+        });
+        let is_large =
+            matches!(&request, Request::Write(write) if write.keys.len() > SMALL_BATCH_WRITES);
+        let new = NewRequest {
+            caller,
+            header,
+            request,
+            since,
+            is_own,
+            is_http,
+        };
+        match is_large {
+            true => self.large_batches.0.push_back(new),
+            false => self.begin(new),
+        }
+    }
+
+    /// Begins the large batch that has waited longest. Returns whether there was one.
+    pub(super) fn begin_large_batch(&mut self) -> bool {
+        while let Some(new) = self.large_batches.0.pop_front() {
+            // Its client may be gone.
+            if self.pending.requests.contains_key(&new.caller) {
+                self.begin(new);
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Passes a request to the core, unless it has waited too long.
+    fn begin(&mut self, new: NewRequest) {
+        let NewRequest {
+            caller,
+            mut header,
+            request,
+            since,
+            is_own,
+            is_http,
+        } = new;
+        let waited = since.elapsed();
+        let is_late = !is_own && waited > QUEUE_TIME_MAX;
+        // Values stay in memory until their clients have received them. So refuse a read before the
+        // core reads the value.
+        let is_get = request.target().is_some() && !request.is_write();
+        let is_memory_full = is_http
+            && is_get
+            && self.node.storage().read_bytes_in_use()
+                >= self.config.http.limits.response_memory_max();
+        if is_late || is_memory_full || !deduct_queue_time(&mut header, waited) {
+            // Nothing was done for this request.
+            let refused = Answer::Refused(Refusal::Overloaded);
+            self.outputs.push(Output::Answer(caller, refused));
+            return;
+        }
+        self.defer_until_connected(Input::Request(caller, header, request));
+    }
+
+    pub(super) fn answer(&mut self, caller: Caller, mut answer: Answer) {
+        let Some(waiting) = self.pending.remove(caller) else {
+            return;
+        };
+        if let Answer::Status(status) = &mut answer {
+            let is_member = |node| self.is_member(node);
+            let has_left = |node| self.node.was_in_a_layout(node);
+            status.non_members = gossip::non_members(&self.gossip_members, is_member, has_left);
+            status.non_members.extend(self.duplicate_processes());
+        }
+        let took = self.now().since(waiting.since);
+        if let Some(operation) = waiting.operation {
+            self.metrics.answered(operation, took, &answer);
+        }
+        match waiting.answer_to {
+            // The client may be gone.
+            AnswerTo::Http { answer_to, .. } => drop(answer_to.send(answer)),
+            AnswerTo::Client {
+                connection,
+                request,
+                writes,
+            } => {
+                let frame = Message::Answer(request, answer).encode();
+                if let Err(refusal) = self.send_frame(connection, frame) {
+                    let instead = if writes {
+                        Answer::QuorumTimeout(OUTCOME_UNKNOWN)
+                    } else {
+                        Answer::Refused(refusal)
+                    };
+                    let _ = self.send_frame(connection, Message::Answer(request, instead).encode());
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_are_counted_for_each_connection_until_they_end() {
+        let mut pending = PendingRequests::default();
+        let mut begin = |connection, request| {
+            pending.insert(PendingRequest {
+                answer_to: AnswerTo::Client {
+                    connection: ConnectionId(connection),
+                    request: RequestId(request),
+                    writes: false,
+                },
+                operation: None,
+                since: Time::default(),
+            })
+        };
+        let first = begin(1, 1);
+        begin(1, 2);
+        begin(1, 3);
+        begin(2, 1);
+        let counts =
+            |pending: &PendingRequests| [1, 2].map(|id| pending.of_connection(ConnectionId(id)));
+        assert_eq!(counts(&pending), [3, 1]);
+        assert!(pending.remove(first).is_some());
+        assert!(pending.remove(first).is_none());
+        pending.remove_client(ConnectionId(1), |request| request == RequestId(2));
+        assert_eq!(counts(&pending), [1, 1]);
+        pending.remove_client(ConnectionId(1), |_| true);
+        assert_eq!(counts(&pending), [0, 1]);
+        assert_eq!(pending.by_connection.len(), 1);
+    }
+}

@@ -1,0 +1,129 @@
+//! The nodes that this node connects with, and whether it is ready.
+
+use std::time::{Duration, Instant};
+
+use quorate_node::SmallMap;
+use quorate_ring::{NodeId, NodeSpec};
+use quorate_transport::CloseReason;
+
+use super::Driver;
+use crate::run::peers::gossip::{self, LocalInfo};
+
+/// How long this node keeps connections to nodes that left the layout, so that they can finish and
+/// answer forwarded requests. The same time applies to nodes that may be about to join.
+pub(super) const EXTRA_PEER_TIME: Duration = Duration::from_secs(30);
+
+/// After its start, a node waits up to this long for connections with all other nodes, in both
+/// directions, before it reports that it is ready. A client that waited for all nodes of a new
+/// cluster can then use all replicas. Nodes that are running connect within tens of milliseconds. A
+/// node that is down delays the readiness of the others by this time.
+const START_TIME_MAX: Duration = Duration::from_secs(1);
+
+impl Driver {
+    /// Builds the roster of nodes to dial: the nodes of the live layouts, running nodes that are in
+    /// no layout and, for a while, nodes that have left the layouts.
+    pub(super) fn refresh_roster(&mut self) {
+        let now = Instant::now();
+        self.is_roster_stale = false;
+        let mut all: SmallMap<NodeId, NodeSpec> = SmallMap::new();
+        // Later layouts override the addresses of earlier ones.
+        for layout in self.node.layouts().all() {
+            all.extend(layout.nodes().iter().map(|spec| (spec.id, spec.clone())));
+        }
+        let own = all.remove(&self.config.id);
+        self.config.local_info.send_replace(LocalInfo {
+            layout: self.layout_version(),
+            quic: own.map(|spec| spec.quic),
+        });
+        let members: Vec<NodeSpec> = all.values().cloned().collect();
+        self.config.layout_members.send_if_modified(|known| {
+            let has_changed = *known != members;
+            *known = members;
+            has_changed
+        });
+        let before = self.config.roster.borrow().clone();
+        let connected = |node| {
+            let spec = before.iter().find(|spec| spec.id == node)?;
+            self.connections.is_dialled(node).then(|| spec.quic.clone())
+        };
+        gossip::update_roster(&mut all, &self.gossip_members, connected);
+        for spec in self.config.roster.borrow().iter() {
+            if !all.contains_key(&spec.id) && !self.extra_peers.contains_key(&spec.id) {
+                self.extra_peers
+                    .insert(spec.id, (spec.clone(), now + EXTRA_PEER_TIME));
+            }
+        }
+        self.extra_peers
+            .retain(|node, (_, until)| *until > now && !all.contains_key(node));
+        let extra_peers = self.extra_peers.values().map(|(spec, _)| spec.clone());
+        all.extend(extra_peers.map(|spec| (spec.id, spec)));
+        let is_gone = |spec: &&NodeSpec| all.get(&spec.id).is_none_or(|now| now.quic != spec.quic);
+        for gone in before.iter().filter(is_gone) {
+            if let Some(id) = self.connections.dialled(gone.id)
+                && let Some(link) = self.connections.get(id)
+            {
+                let why = "this node is in no layout any more, or its address has changed";
+                link.sender.close(why);
+                self.remove_connection(id, &CloseReason::Local(why.to_owned()));
+            }
+        }
+        self.peers = all
+            .values()
+            .map(|spec| (spec.id, spec.name.clone()))
+            .collect();
+        let roster: Vec<NodeSpec> = all.into_iter().map(|(_, spec)| spec).collect();
+        if roster != before {
+            self.config.roster.send_replace(roster);
+        }
+        self.update_readiness();
+    }
+
+    /// Rebuilds the roster if the layouts changed, or if the time of a node outside the layouts is
+    /// over.
+    pub(super) fn refresh_stale_roster(&mut self) {
+        let now = Instant::now();
+        if self.is_roster_stale || self.extra_peers.values().any(|(_, until)| *until <= now) {
+            self.refresh_roster();
+        }
+    }
+
+    /// Whether a live layout contains this node.
+    pub(super) fn is_member(&self, node: NodeId) -> bool {
+        self.node.layouts().node(node).is_some()
+    }
+
+    /// The version of the core's latest layout.
+    pub(super) fn layout_version(&self) -> u64 {
+        self.node.layouts().newest().version()
+    }
+
+    /// What this node still waits for after its start, apart from what the core knows.
+    fn awaited(&self) -> Option<String> {
+        if self.config.http.access.requires_token && !self.config.access.is_loaded() {
+            return Some("reading the credentials of the clients".to_owned());
+        }
+        if !self.is_starting {
+            return None;
+        }
+        let others = self.peers.iter().filter(|(node, _)| self.is_member(**node));
+        let missing: Vec<&str> = others
+            .filter(|(node, _)| {
+                let connections = &self.connections;
+                !connections.is_dialled(**node) || connections.accepted(**node).is_none()
+            })
+            .map(|(_, name)| name.as_str())
+            .collect();
+        (!missing.is_empty()).then(|| format!("connecting with {}", missing.join(", ")))
+    }
+
+    /// Updates the readiness that the core and the gateway report. Once a node has been connected
+    /// with all others, losing one of them does not make it unready.
+    pub(super) fn update_readiness(&mut self) {
+        self.is_starting &= self.origin.elapsed() < START_TIME_MAX;
+        let awaited = self.awaited();
+        self.node.set_awaited(awaited);
+        let ready = self.node.ready();
+        self.is_starting &= ready.is_err();
+        self.readiness.set(ready);
+    }
+}

@@ -1,0 +1,726 @@
+//! Runs a node on a thread, from reading its configuration to closing its database.
+
+use std::any::Any;
+use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use quorate_causal::ContextKey;
+use quorate_gossip::Gossip;
+use quorate_node::{Config, Limits, Node, newest_level};
+use quorate_protocol::{Answer, Refusal, SIBLINGS_BYTES_FACTOR, request_bytes_max};
+use quorate_storage::rocks::{self, Counters, OpenError};
+use quorate_transport::{Acceptor, Endpoint, Tuning};
+use quorate_trust::{CertificateManager, Files};
+use rand::RngCore;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::sync::{Notify, oneshot, watch};
+use tokio::task::JoinSet;
+
+use super::access::{self, Access};
+use super::backend::{LocalNode, Readiness};
+use super::backups::{self, BackupReport};
+use super::data_dir::opening::{log_loss, open_storage};
+use super::data_dir::reopening::{self, Backoff};
+use super::data_dir::shutdown_marker::{LossCause, ShutdownMarker};
+use super::driver::{Driver, DriverConfig};
+use super::event::{Event, Events};
+use super::host_sample;
+use super::peers::gossip::{self, GossipTransport, LocalInfo};
+use super::peers::links::{self, Redials};
+use super::ports::{self, Listeners};
+use super::start_error::StartError;
+use super::supervision::{propagate_panics, supervise};
+use crate::config::{Checked, Network, NodeConfig};
+use crate::host::addresses::bindable;
+use crate::host::machine;
+use crate::host::open_files::{self, OpenFiles};
+use crate::levels::levels;
+use crate::observe::metrics::{Metrics, NodeLabels, PortStats};
+use crate::observe::telemetry;
+
+/// How long this node waits for its peers to receive the last answers, after all requests are done.
+const CLOSE_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// How long this node waits for the gateway to end. This includes the half second in which the
+/// gateway keeps idle connections open.
+const GATEWAY_CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// The failure of a node that ended without having been asked to.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct NodeFailure(pub String);
+
+/// A node that runs on its own thread. Dropping it stops the node and waits until it has ended.
+#[derive(Debug)]
+pub struct RunningNode {
+    name: String,
+    addresses: Addresses,
+    events: Events,
+    thread: Option<JoinHandle<()>>,
+    ended: watch::Receiver<Option<Result<(), NodeFailure>>>,
+    /// Why the node did not start, if it tries again because it has neighbours in its process.
+    pub(crate) start_error: Option<StartError>,
+}
+
+/// The addresses on which a node listens.
+#[derive(Clone, Copy, Debug)]
+struct Addresses {
+    quic: SocketAddr,
+    http: SocketAddr,
+    redis: Option<SocketAddr>,
+}
+
+impl RunningNode {
+    /// Starts a node: checks the configuration, opens the data directory and both ports, and begins
+    /// to serve. All of this is done when the function returns. The node may not be connected with
+    /// a majority of its region's nodes yet; `/readyz` and `quorate ready` report that.
+    ///
+    /// Raises the process's limit of open files as far as possible.
+    ///
+    /// # Errors
+    ///
+    /// Any [`StartError`].
+    pub fn start(mut config: NodeConfig) -> Result<RunningNode, StartError> {
+        let limit = open_files::raise().map_err(|limit| StartError::OpenFiles { limit })?;
+        // The nodes of a process share its file descriptors.
+        let nodes = config.neighbours.as_ref().map_or(1, |all| all.count);
+        config.nodes_in_process = nodes;
+        let files = OpenFiles::of(limit, nodes);
+        let connections_max = &mut config.http.limits.connections_max;
+        *connections_max = files.http.min(*connections_max);
+        let (name, has_neighbours) = (config.name.clone(), nodes > 1);
+        let configured = Addresses {
+            quic: config.quic_listen,
+            http: config.http.listen,
+            redis: config.http.redis_listen,
+        };
+        let (events, queue) = Events::new(max_frame(&config));
+        let (report, started) = sync_channel(1);
+        let (end, ended) = watch::channel(None);
+        let own_events = events.clone();
+        let body = move || {
+            let result = run(config, own_events, queue, &report);
+            end.send_replace(Some(result.map_err(|error| {
+                let failure = NodeFailure(error.to_string());
+                // If the start was already reported, the caller does not receive this.
+                let _ = report.try_send(Err(error));
+                failure
+            })));
+        };
+        let thread = std::thread::Builder::new()
+            .name(name.clone())
+            .spawn(body)
+            .map_err(|error| StartError::Internal(error.to_string()))?;
+        let reported = started.recv();
+        let reported = reported.unwrap_or_else(|_| {
+            Err(StartError::Internal(
+                "the node's thread ended at once".into(),
+            ))
+        });
+        let (addresses, start_error) = match reported {
+            Ok(addresses) => (addresses, None),
+            Err(error) if is_tried_again(&error, true, has_neighbours) => (configured, Some(error)),
+            Err(error) => {
+                // The thread is about to end. Wait for it, because only then its resources are
+                // free.
+                let _ = thread.join();
+                return Err(error);
+            }
+        };
+        Ok(RunningNode {
+            name,
+            addresses,
+            events,
+            thread: Some(thread),
+            ended,
+            start_error,
+        })
+    }
+
+    /// The node's name in the layout.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The address on which the node listens for HTTP.
+    #[must_use]
+    pub fn http_addr(&self) -> SocketAddr {
+        self.addresses.http
+    }
+
+    /// The address on which the node listens for Redis clients, if it does.
+    #[must_use]
+    pub fn redis_addr(&self) -> Option<SocketAddr> {
+        self.addresses.redis
+    }
+
+    /// The address on which the node listens for QUIC.
+    #[must_use]
+    pub fn quic_addr(&self) -> SocketAddr {
+        self.addresses.quic
+    }
+
+    /// Asks the node to accept no more requests, finish the pending ones, and end. Does not wait
+    /// for it.
+    pub fn request_stop(&self) {
+        self.events.push(Event::Stop);
+    }
+
+    /// Tells the node to check now whether its certificate files were replaced. The node also
+    /// checks every minute.
+    pub fn reload(&self) {
+        self.events.push(Event::Reload);
+    }
+
+    /// Asks the node to stop, and blocks until it has ended. That takes as long as the pending
+    /// requests, at most 7 seconds, plus the time to close the database.
+    ///
+    /// # Errors
+    ///
+    /// [`NodeFailure`] if the node had already ended for another reason.
+    pub fn stop(mut self) -> Result<(), NodeFailure> {
+        self.end();
+        self.ended.borrow().clone().unwrap_or(Ok(()))
+    }
+
+    /// Waits until the node has ended for any reason. Cancelling this future loses nothing, and the
+    /// function can be called again.
+    ///
+    /// # Errors
+    ///
+    /// [`NodeFailure`] if the node ended without having been asked to.
+    pub async fn wait(&mut self) -> Result<(), NodeFailure> {
+        match self.ended.wait_for(Option::is_some).await {
+            Ok(result) => result.clone().unwrap_or(Ok(())),
+            Err(_) => Err(NodeFailure("the node's thread is gone".into())),
+        }
+    }
+
+    fn end(&mut self) {
+        self.request_stop();
+        if let Some(thread) = self.thread.take() {
+            // Panics of the thread were caught and reported there.
+            let _ = thread.join();
+        }
+    }
+}
+
+impl Drop for RunningNode {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+type Report = SyncSender<Result<Addresses, StartError>>;
+
+/// The body of the node's thread. Each iteration starts the node, runs it, and closes its database.
+fn run(
+    mut config: NodeConfig,
+    events: Events,
+    mut queue: UnboundedReceiver<Event>,
+    report: &Report,
+) -> Result<(), StartError> {
+    let neighbours = config.neighbours.clone();
+    let mut backoff = Backoff::new();
+    let mut started = None;
+    let mut checked = None;
+    let mut is_first = true;
+    loop {
+        let ended = check(&config, checked.take()).and_then(|now| {
+            let now: &Checked = checked.insert(now);
+            let channels = (report, &mut started);
+            let once = || run_once(now, &events, &mut queue, channels, backoff);
+            catch_unwind(AssertUnwindSafe(once)).unwrap_or_else(|panic| {
+                let error = StartError::Panic(panic_message(&*panic));
+                tracing::error!(node = now.config.name, "{error}");
+                Err(error)
+            })
+        });
+        is_first &= started.is_none();
+        let is_stopped = reopening::discard_events(&mut queue);
+        match ended {
+            Ok(reopens) if is_stopped || !reopens => return Ok(()),
+            Ok(_) => {}
+            Err(error) if is_tried_again(&error, is_first, neighbours.is_some()) => {
+                let (node, wait) = (&config.name, backoff.delay());
+                tracing::error!(node, %error, ?wait, "the node cannot run now, and tries again");
+                if let Some(neighbours) = &neighbours {
+                    neighbours.failed(node, error.to_string());
+                }
+                // Only the first start has a receiver.
+                let _ = report.try_send(Err(error));
+                if is_stopped || reopening::is_stopped_within(&mut queue, wait) {
+                    return Ok(());
+                }
+            }
+            Err(error) => return Err(error),
+        }
+        is_first = false;
+        backoff = backoff.next_backoff();
+        if let Some(Addresses { quic, http, redis }) = started {
+            // Keep the ports at which others know this node, even if the system had chosen them.
+            config.quic_listen.set_port(quic.port());
+            config.http.listen.set_port(http.port());
+            config.http.redis_listen = redis;
+        }
+    }
+}
+
+/// Reads the files that the configuration names. They may have changed since the last start: for
+/// example, the certificate may have been renewed. If they are not usable any more, the node goes
+/// on with what it has read before.
+fn check(config: &NodeConfig, before: Option<Checked>) -> Result<Checked, StartError> {
+    match (config.check(), before) {
+        (Err(error), Some(before)) => {
+            tracing::warn!(%error, "the configuration is not usable any more: the node continues \
+                                    with the previous one");
+            // It has the ports of the first start.
+            let mut config = config.clone();
+            config.http.set_default_memory(before.sizes.http);
+            Ok(Checked { config, ..before })
+        }
+        (checked, _) => Ok(checked?),
+    }
+}
+
+/// Whether the node tries to start again after this error. If not, its process ends.
+///
+/// If the process has other nodes, they go on in any case: a node with a corrupt file must not end
+/// its neighbours. But if the first start shows a mistake in how the process was started, that is
+/// reported to whoever starts it.
+fn is_tried_again(error: &StartError, is_first: bool, has_neighbours: bool) -> bool {
+    use StartError::{Http, Internal, Open, OpenFiles, Quic};
+    // For example, a port is occupied.
+    let is_of_process = matches!(error, Quic(_) | Http { .. } | Internal(_));
+    match is_first {
+        true => {
+            let is_in_use = matches!(error, Open(OpenError::InUse { .. }) | OpenFiles { .. });
+            has_neighbours && !is_of_process && !is_in_use
+        }
+        false => has_neighbours || is_of_process || rocks::is_transient(&error.to_string()),
+    }
+}
+
+/// Starts the node once, and runs it until its database is closed. Returns whether the database
+/// should be reopened. `started` receives the addresses once the node listens.
+fn run_once(
+    checked: &Checked,
+    events: &Events,
+    queue: &mut UnboundedReceiver<Event>,
+    (report, started): (&Report, &mut Option<Addresses>),
+    backoff: Backoff,
+) -> Result<bool, StartError> {
+    let internal = |error: &dyn std::fmt::Display| StartError::Internal(error.to_string());
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| internal(&error))?;
+    let (storage, marker, first) = open_storage(checked, events, queue)?;
+    let unclean = log_loss(checked, &marker);
+    let mut seed = [0; 32];
+    rand::rng().fill_bytes(&mut seed);
+    let counters = storage.counters();
+    let node = Node::new(
+        core_config(checked, unclean),
+        first,
+        Box::new(storage),
+        seed,
+    )
+    .map_err(|reason| StartError::NotThisNode {
+        dir: checked.config.data_dir.clone(),
+        reason,
+    })?;
+    let network = checked.network(node.layouts().all());
+    runtime.block_on(async {
+        let config = &checked.config;
+        let address = bindable(config.quic_listen);
+        let tuning = tuning(checked, network);
+        let (endpoint, acceptor) = Endpoint::bind(address, &checked.credentials, tuning)?;
+        let http = Listeners::bind(&config.http).await?;
+        let addresses = Addresses {
+            quic: endpoint.local_addr(),
+            http: http.local_addr().map_err(|e| internal(&e))?,
+            redis: http.redis_addr().map_err(|e| internal(&e))?,
+        };
+        announce(checked, addresses);
+        let _ = report.try_send(Ok(addresses));
+        *started = Some(addresses);
+        if let Some(neighbours) = &config.neighbours {
+            neighbours.started(&config.name);
+        }
+        let sockets = Sockets {
+            endpoint,
+            acceptor,
+            http,
+        };
+        let core = Core {
+            node,
+            counters,
+            marker,
+            backoff,
+        };
+        Box::pin(serve(checked, core, sockets, events.clone(), queue)).await
+    })
+}
+
+fn core_config(checked: &Checked, unclean: bool) -> Config {
+    let Checked { config, sizes, .. } = checked;
+    let responses = config.http.limits.response_memory_max();
+    let usual = Limits::default();
+    let interval = |usual| config.test_interval.unwrap_or(usual);
+    Config {
+        me: checked.id,
+        levels: levels(),
+        secret: ContextKey::new(&checked.secret),
+        defaults: Default::default(),
+        limits: Limits {
+            value_bytes_max: config.value_bytes_max,
+            max_siblings: config.max_siblings,
+            siblings_bytes_max: SIBLINGS_BYTES_FACTOR * config.value_bytes_max,
+            requests_max: config.requests_max,
+            // HTTP responses have a limit of their own, so clients that read slowly do not block
+            // other requests.
+            requests_bytes_max: sizes.requests.saturating_add(responses),
+            disk_backlog_bytes_max: sizes.disk_backlog,
+            hedge_percent: config.hedge_percent as u32,
+            background_bytes_per_second: config.background_bytes_per_second as u64,
+            anti_entropy_interval: interval(usual.anti_entropy_interval),
+            scrub_interval: interval(usual.scrub_interval),
+            tombstone_gc_interval: interval(usual.tombstone_gc_interval),
+            anti_entropy_bytes_per_second: config.anti_entropy_bytes_per_second as u64,
+            copy_bytes_per_second: config.copy_bytes_per_second as u64,
+            bootstrap_bytes_per_second: config.anti_entropy_bytes_per_second as u64,
+            ..usual
+        },
+        maintenance: true,
+        unclean,
+    }
+}
+
+/// The gossip state machine, with the description of this node that other nodes get.
+fn new_gossip(checked: &Checked, generation: u64) -> Gossip {
+    let Checked { config, own, .. } = checked;
+    let identity = quorate_gossip::Identity {
+        node: own.id,
+        generation,
+        name: own.name.clone(),
+        quic: config.advertise.as_ref().unwrap_or(&own.quic).clone(),
+        http: own.http.clone(),
+    };
+    Gossip::new(identity, rand::rng().next_u64())
+}
+
+/// The maximum size of a frame. A frame can contain a whole record. One put may leave siblings of
+/// up to `SIBLINGS_BYTES_FACTOR` times the largest value. Four coordinators that were partitioned
+/// from each other may each have accepted that much.
+fn max_frame(config: &NodeConfig) -> usize {
+    let records = 4 * SIBLINGS_BYTES_FACTOR * config.value_bytes_max;
+    Tuning::default().max_frame.max(records)
+}
+
+fn tuning(checked: &Checked, network: Network) -> Tuning {
+    let Checked { config, sizes, .. } = checked;
+    let default = Tuning::default();
+    let max_frame = max_frame(config);
+    // Between regions, a round trip can take longer than the keep-alive interval within one region.
+    // So longer timeouts are needed.
+    let default = match network {
+        Network::Lan => default,
+        Network::Wan => Tuning {
+            initial_rtt: Duration::from_millis(100),
+            keep_alive: Duration::from_millis(500),
+            max_idle: Duration::from_secs(2),
+            ..default
+        },
+    };
+    Tuning {
+        level: newest_level(levels()),
+        max_frame,
+        max_client_frame: request_bytes_max(config.value_bytes_max),
+        max_queued: sizes.send_queue.min(2 * max_frame),
+        connection_window: sizes.send_queue.min(default.connection_window),
+        ..default
+    }
+}
+
+fn announce(checked: &Checked, addresses: Addresses) {
+    let Addresses { quic, http, redis } = addresses;
+    let Checked { config, layout, .. } = checked;
+    tracing::info!(
+        version = env!("CARGO_PKG_VERSION"),
+        node = config.name,
+        %quic,
+        %http,
+        admin = config.http.admin_listen.map(tracing::field::display),
+        redis = redis.map(tracing::field::display),
+        data_dir = %config.data_dir.display(),
+        durability = ?config.durability,
+        cluster = %layout.cluster(),
+        layout = layout.version(),
+        "started"
+    );
+}
+
+/// The core of a node with its open database.
+struct Core {
+    node: Node,
+    /// The counters of the database.
+    counters: Arc<Counters>,
+    marker: ShutdownMarker,
+    /// The pause before the database is reopened.
+    backoff: Backoff,
+}
+
+struct Sockets {
+    endpoint: Endpoint,
+    acceptor: Acceptor,
+    http: Listeners,
+}
+
+/// Runs all tasks of a node until it is asked to stop, and shuts them down in order. Returns
+/// whether the node stopped only to reopen its database.
+async fn serve(
+    checked: &Checked,
+    core: Core,
+    sockets: Sockets,
+    events: Events,
+    queue: &mut UnboundedReceiver<Event>,
+) -> Result<bool, StartError> {
+    let Sockets {
+        endpoint,
+        acceptor,
+        http,
+    } = sockets;
+    let Core {
+        node,
+        counters,
+        marker,
+        backoff,
+    } = core;
+    let config = &checked.config;
+    let readiness = Readiness::new();
+    let network = checked.network(node.layouts().all());
+    let tuning = tuning(checked, network);
+    let own = &checked.own;
+    let labels = NodeLabels {
+        id: own.id.0,
+        name: own.name.clone(),
+        region: own.region.clone(),
+        zone: own.zone.clone(),
+    };
+    let traffic = PortStats::default();
+    let metrics = Arc::new(Metrics::new(labels, counters, &traffic));
+    let (tracer, exporter) = telemetry::start(checked, &metrics);
+    let redials = Redials::default();
+    let (roster, roster_receiver) = watch::channel(Vec::new());
+    let (layout_members, layout_members_receiver) = watch::channel(Vec::new());
+    let (local_info, local_info_updates) = watch::channel(LocalInfo::default());
+    let (transport, packets) = GossipTransport::new();
+    let files = Files {
+        ca: checked.config.ca.clone(),
+        certificate: checked.config.certificate.clone(),
+        key: checked.config.key.clone(),
+    };
+    let (certificate_manager, certificates) = CertificateManager::new(
+        (own.name.clone(), own.id),
+        (files, &checked.credentials),
+        endpoint.clone(),
+        checked.signing.clone(),
+    );
+
+    let is_restored = marker.loss_cause() == Some(LossCause::Restored);
+    let (access_reader, access) = Access::new(access::load(&config.data_dir, is_restored));
+
+    // If one of these tasks panics, the node ends.
+    let mut tasks = JoinSet::new();
+    let (readers, mut new_readers) = unbounded_channel();
+    let accept = links::accept(
+        acceptor,
+        events.clone(),
+        redials.clone(),
+        transport.clone(),
+        access.clone(),
+        readers,
+    );
+    let accepting = tasks.spawn(accept);
+    // The readers have a set of their own, because they must outlive the other tasks. They keep
+    // their connections open until the peers have received the last answers.
+    let mut reading = JoinSet::new();
+    let dialling = links::keep_all_dialled(
+        endpoint.clone(),
+        events.clone(),
+        redials,
+        transport.clone(),
+        roster_receiver,
+        layout_members_receiver.clone(),
+    );
+    tasks.spawn(dialling);
+    tasks.spawn(certificate_manager.run());
+    if let Some(signing) = &checked.signing {
+        let renewal = quorate_trust::renew_all(
+            own.name.clone(),
+            signing.clone(),
+            layout_members_receiver.clone(),
+        );
+        tasks.spawn(renewal);
+    }
+    if !config.seeds.is_empty() {
+        let seeds = config.seeds.clone();
+        let dialling_seeds =
+            gossip::dial_seeds(endpoint.clone(), seeds, transport.clone(), events.clone());
+        tasks.spawn(dialling_seeds);
+    }
+    let (leave, leave_receiver) = oneshot::channel();
+    let task = gossip::GossipTask {
+        core: new_gossip(checked, marker.generation()),
+        is_advertised: config.advertise.is_some(),
+        transport,
+        events: events.clone(),
+        metrics: metrics.clone(),
+    };
+    let mut gossip_task = Box::pin(gossip::run(
+        task,
+        packets,
+        local_info_updates,
+        leave_receiver,
+    ));
+    let (dir, reserve) = (config.data_dir.clone(), config.disk_reserve);
+    // The first measurement must come before the first request. Otherwise the node could write to a
+    // full disk, or return expired values.
+    events.push(Event::HostSample(host_sample::take(&dir, reserve)));
+    tasks.spawn(host_sample::run(dir.clone(), reserve, events.clone()));
+    let (failed, failed_receiver) = oneshot::channel();
+    tasks.spawn(reopening::watch(
+        dir,
+        checked.sizes.write_buffers,
+        backoff,
+        failed_receiver,
+        events.clone(),
+    ));
+    tasks.spawn(machine::save_nodes(
+        config.data_dir.clone(),
+        own.clone(),
+        checked.nodes_on_machine,
+        layout_members_receiver.clone(),
+    ));
+    let save_changes = access::save_changes(access.clone(), config.data_dir.clone());
+    tasks.spawn(save_changes);
+    let backend = LocalNode {
+        metrics: metrics.clone(),
+        events,
+        readiness: readiness.clone(),
+        access: access.clone(),
+        experiments: config.experiments.clone(),
+    };
+    let backups = BackupReport::default();
+    let (schedule, reported) = (config.backups.clone(), backups.clone());
+    tasks.spawn(backups::run(
+        schedule,
+        backend.clone(),
+        checked.id,
+        reported,
+    ));
+    let own_node = backend.clone();
+    let ask = async move |header, request| own_node.ask(header, request, true).await;
+    tasks.spawn(access_reader.run(ask));
+    let (close_http, closes) = watch::channel(false);
+    let tls = checked.tls.clone();
+    let mut gateway = ports::spawn(http, &config.http, tls, Arc::new(backend), &traffic, closes);
+    let check_https = Arc::new(Notify::new());
+    tasks.spawn(ports::keep_certificate_current(
+        own.name.clone(),
+        checked.tls.clone(),
+        Arc::clone(&check_https),
+    ));
+
+    let driver_config = DriverConfig {
+        name: checked.config.name.clone(),
+        id: checked.id,
+        roster,
+        layout_members,
+        local_info,
+        http: config.http.clone(),
+        slow_request: config.slow_request,
+        silence_max: tuning.max_idle + tuning.keep_alive,
+        marker,
+        failed: Some(failed),
+        certificates,
+        check_https,
+        access,
+        tracer,
+        backups,
+        neighbours: config.neighbours.clone(),
+    };
+    let mut driver = Driver::new(node, driver_config, readiness, metrics);
+    let run = driver.run(queue, || {
+        // Refuse new connections. Serve the existing ones until the end.
+        accepting.abort();
+        close_http.send_replace(true);
+    });
+    tokio::select! {
+        () = run => {}
+        () = &mut gossip_task => unreachable!("gossip was not told to leave"),
+        () = propagate_panics(&mut tasks) => unreachable!("it ends only by a panic"),
+        () = supervise(&mut new_readers, &mut reading) => unreachable!("it ends only by a panic"),
+    }
+    let mut reopens = driver.reopens();
+    tokio::select! {
+        _ = tokio::time::timeout(GATEWAY_CLOSE_TIME_MAX, &mut gateway) => {}
+        () = refuse(queue, &mut reopens) => unreachable!("the links hold the other end"),
+    }
+    tasks.abort_all();
+    // Announce that this node leaves, so that the others need not detect it.
+    let _ = leave.send(());
+    gossip_task.await;
+    driver.finish(CLOSE_TIME_MAX).await;
+    endpoint.close("the node is closing");
+    endpoint.wait_idle(CLOSE_TIME_MAX).await;
+    let node = &checked.config.name;
+    let unknown_level = driver.unknown_level();
+    let (storage, mut marker) = driver.into_storage();
+    let mut recorded = Ok(());
+    match storage.close_with(&mut || recorded = marker.on_closed()) {
+        Ok(()) if recorded.is_ok() => tracing::info!(node, "closed"),
+        Ok(()) => {
+            let error = recorded.expect_err("the guard of the previous arm was false");
+            tracing::warn!(node, %error, "closed, but could not record in the data directory that \
+                                          it was closed");
+        }
+        Err(error) if reopens => {
+            tracing::info!(node, %error, "closed in order to reopen the database");
+        }
+        Err(error) => tracing::error!(node, %error, "some writes did not reach the disk"),
+    }
+    if let Some(exporter) = exporter {
+        exporter.finish(CLOSE_TIME_MAX);
+    }
+    match unknown_level {
+        Some(reason) => Err(StartError::Level(reason)),
+        None => Ok(reopens),
+    }
+}
+
+/// Refuses the HTTP requests that are still in the queue after the driver has ended. Nothing was
+/// done for them. If the node is asked to stop in the meantime, it does not reopen its database.
+async fn refuse(queue: &mut UnboundedReceiver<Event>, reopens: &mut bool) {
+    while let Some(event) = queue.recv().await {
+        match event {
+            Event::Http(http) => drop(http.answer_to.send(Answer::Refused(Refusal::Draining))),
+            Event::Stop => *reopens = false,
+            _ => {}
+        }
+    }
+}
+
+fn panic_message(panic: &(dyn Any + Send)) -> String {
+    match (panic.downcast_ref::<&str>(), panic.downcast_ref::<String>()) {
+        (Some(message), _) => (*message).to_owned(),
+        (_, Some(message)) => message.clone(),
+        _ => "a panic without a message".to_owned(),
+    }
+}

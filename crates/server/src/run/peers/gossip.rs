@@ -1,0 +1,336 @@
+//! Runs gossip among all nodes of the cluster. It learns which nodes exist and where they are.
+//! Packets travel as datagrams on the existing connections between nodes.
+//!
+//! A connection shows the state of the peer more reliably than gossip, so the core learns only from
+//! connections which nodes are up or down. Gossip covers nodes without a connection to this one:
+//! nodes whose address changed, and nodes that are in no layout. Like the driver, this module
+//! contains no decisions; `quorate-gossip` makes them.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use quorate_gossip::{Gossip, Input, Member, Output, State};
+use quorate_node::SmallMap;
+use quorate_protocol::NonMember;
+use quorate_ring::{NodeId, NodeSpec};
+use quorate_transport::{Datagrams, Endpoint, Expected, Identity, Sender, resolve};
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::observe::metrics::Metrics;
+use crate::run::event::{ConnectionId, Event, Events};
+
+/// The maximum number of received packets that wait to be handled. Further packets are dropped,
+/// because only fresh ones are useful.
+const PACKETS_WAITING_MAX: usize = 256;
+
+/// How often the seeds are dialled while this node has no connection.
+const SEED_INTERVAL_ALONE: Duration = Duration::from_secs(1);
+/// How often the seeds are dialled otherwise. Without it, two parts of a cluster would never find
+/// each other if all their nodes changed addresses.
+const SEED_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a connection to a seed is kept. In this time the node learns the addresses of the seed
+/// and of all other nodes, and dials them.
+const SEED_CONNECTION_TIME: Duration = Duration::from_secs(10);
+
+/// The open connections to other nodes.
+type Routes = SmallMap<NodeId, SmallMap<ConnectionId, Sender>>;
+
+/// The connections that gossip uses. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct GossipTransport {
+    routes: Arc<watch::Sender<Routes>>,
+    packets: mpsc::Sender<(NodeId, Bytes)>,
+}
+
+/// Keeps a connection among the routes until it is dropped.
+struct Route<'a>(&'a GossipTransport, NodeId, ConnectionId);
+
+impl Drop for Route<'_> {
+    fn drop(&mut self) {
+        let Route(transport, node, id) = self;
+        transport.routes.send_modify(|routes| {
+            if let Some(connections) = routes.get_mut(node) {
+                connections.remove(id);
+                if connections.is_empty() {
+                    routes.remove(node);
+                }
+            }
+        });
+    }
+}
+
+impl GossipTransport {
+    pub(crate) fn new() -> (Self, mpsc::Receiver<(NodeId, Bytes)>) {
+        let (packets, received) = mpsc::channel(PACKETS_WAITING_MAX);
+        let routes = Arc::new(watch::Sender::new(Routes::new()));
+        (GossipTransport { routes, packets }, received)
+    }
+
+    /// Carries gossip over a connection until the future is dropped. Only nodes take part;
+    /// datagrams from clients are ignored.
+    pub(crate) async fn carry(&self, id: ConnectionId, sender: &Sender, datagrams: Datagrams) {
+        if let Identity::Node(peer) = sender.peer() {
+            let peer = NodeId(*peer);
+            let _route = Route(self, peer, id);
+            self.routes.send_modify(|routes| {
+                routes.entry(peer).or_default().insert(id, sender.clone());
+            });
+            while let Some(packet) = datagrams.recv().await {
+                let _ = self.packets.try_send((peer, packet));
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Whether there is a connection to this address.
+    fn is_connected_to(&self, address: SocketAddr) -> bool {
+        let routes = self.routes.borrow();
+        let mut all = routes.values().flat_map(SmallMap::values);
+        all.any(|sender| sender.remote_address() == address)
+    }
+
+    /// The address from which a node is connected, if it is.
+    pub(crate) fn address_of(&self, node: NodeId) -> Option<SocketAddr> {
+        let routes = self.routes.borrow();
+        let (_, latest) = routes.get(&node)?.last()?;
+        Some(latest.remote_address())
+    }
+
+    /// Sends a packet over the latest open connection to a node, if there is one.
+    fn send(&self, node: NodeId, packet: &Bytes) {
+        let routes = self.routes.borrow();
+        let connections = routes.get(&node).into_iter().flatten();
+        let open = connections.rev().find(|(_, sender)| !sender.is_closed());
+        if let Some((_, sender)) = open
+            && let Err(error) = sender.send_datagram(packet.clone())
+        {
+            tracing::debug!(%node, %error, "could not send a gossip packet");
+        }
+    }
+}
+
+/// Information that the driver passes to gossip.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct LocalInfo {
+    /// The version of the latest layout that this node knows.
+    pub(crate) layout: u64,
+    /// This node's address in that layout. `None` if the layout does not contain this node.
+    pub(crate) quic: Option<String>,
+}
+
+/// The parts that the gossip task needs.
+pub(crate) struct GossipTask {
+    pub(crate) core: Gossip,
+    /// Whether the configuration sets this node's address. It then overrides the address in the
+    /// layout.
+    pub(crate) is_advertised: bool,
+    pub(crate) transport: GossipTransport,
+    pub(crate) events: Events,
+    pub(crate) metrics: Arc<Metrics>,
+}
+
+/// Runs gossip until `leave` is signalled, and then announces that this node leaves.
+pub(crate) async fn run(
+    task: GossipTask,
+    mut packets: mpsc::Receiver<(NodeId, Bytes)>,
+    mut local_info: watch::Receiver<LocalInfo>,
+    mut leave: oneshot::Receiver<()>,
+) {
+    let GossipTask {
+        mut core,
+        is_advertised,
+        transport,
+        events,
+        metrics,
+    } = task;
+    let origin = Instant::now();
+    let mut routes = transport.routes.subscribe();
+    routes.mark_changed();
+    let mut out = Vec::new();
+    let mut is_leaving = false;
+    while !is_leaving {
+        let wake_at = core.wake_at().map(|at| origin + at);
+        let wake_at = wake_at.unwrap_or_else(|| Instant::now() + SEED_INTERVAL);
+        let packet;
+        let input = tokio::select! {
+            Some((from, bytes)) = packets.recv() => {
+                packet = bytes;
+                Input::Packet(from, &packet)
+            }
+            Ok(()) = routes.changed() => {
+                Input::Contacts(routes.borrow_and_update().keys().copied().collect())
+            }
+            Ok(()) = local_info.changed() => {
+                let LocalInfo { layout, quic } = local_info.borrow_and_update().clone();
+                if let Some(quic) = quic.filter(|_| !is_advertised) {
+                    core.handle(origin.elapsed(), Input::Moved(quic), &mut out);
+                }
+                Input::Layout(layout)
+            }
+            _ = &mut leave => {
+                is_leaving = true;
+                Input::Leave
+            }
+            () = tokio::time::sleep_until(wake_at.into()) => Input::Wake,
+        };
+        let is_wake = matches!(input, Input::Wake);
+        core.handle(origin.elapsed(), input, &mut out);
+        for output in out.drain(..) {
+            match output {
+                Output::Send(node, packet) => transport.send(node, &packet),
+                Output::Changed => {
+                    events.push(Event::Members(core.members().collect()));
+                }
+                Output::RequestLayout(node) => {
+                    events.push(Event::NewerLayout(node));
+                }
+            }
+        }
+        // Updating the metrics a few times per second is enough.
+        if is_wake {
+            metrics.gossip(&core);
+        }
+    }
+}
+
+/// Dials the seeds periodically. A reachable seed tells this node the addresses of all others.
+pub(crate) async fn dial_seeds(
+    endpoint: Endpoint,
+    seeds: Vec<String>,
+    transport: GossipTransport,
+    events: Events,
+) {
+    // The list of seeds is usually the same on all nodes, so it may contain this node.
+    let mut own = None;
+    loop {
+        let is_alone = transport.routes.borrow().is_empty();
+        for seed in &seeds {
+            if let Err(reason) =
+                exchange_with_seed(&endpoint, seed, &mut own, &transport, &events).await
+            {
+                tracing::debug!(seed, reason, "could not reach a seed");
+            }
+        }
+        let pause = if is_alone {
+            SEED_INTERVAL_ALONE
+        } else {
+            SEED_INTERVAL
+        };
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Exchanges gossip with the node at this address for a while. `own` is the address at which this
+/// node has reached itself.
+async fn exchange_with_seed(
+    endpoint: &Endpoint,
+    seed: &str,
+    own: &mut Option<SocketAddr>,
+    transport: &GossipTransport,
+    events: &Events,
+) -> Result<(), String> {
+    let mut last = String::new();
+    let addresses = resolve(seed).await.map_err(|e| e.to_string())?;
+    if addresses
+        .iter()
+        .any(|address| *own == Some(*address) || transport.is_connected_to(*address))
+    {
+        return Ok(());
+    }
+    for address in addresses {
+        let connection = match endpoint.dial(address, Expected::AnyNode).await {
+            Ok(connection) => connection,
+            Err(error) => {
+                last = error.to_string();
+                continue;
+            }
+        };
+        let is_known = |peer: &Identity| match peer {
+            Identity::Node(id) => transport.routes.borrow().contains_key(&NodeId(*id)),
+            Identity::Client(_) => true,
+        };
+        if connection.peer() == endpoint.identity() {
+            *own = Some(address);
+            return Ok(());
+        }
+        if is_known(connection.peer()) {
+            return Ok(());
+        }
+        let (sender, receiver) = connection.split();
+        let gossip = transport.carry(events.next_connection_id(), &sender, receiver.datagrams());
+        let _ = tokio::time::timeout(SEED_CONNECTION_TIME, async {
+            tokio::select! {
+                () = gossip => {}
+                _ = sender.closed() => {}
+            }
+        })
+        .await;
+        return Ok(());
+    }
+    Err(last)
+}
+
+/// The maximum number of nodes outside all layouts that are dialled. Without a limit, anyone with a
+/// valid certificate could announce any number of nodes.
+const NON_MEMBERS_MAX: usize = 64;
+
+/// Updates the addresses in a roster from gossip, and adds running nodes that are in no layout. A
+/// connected node keeps the address at which it was reached, because that address is known to work.
+pub(crate) fn update_roster(
+    roster: &mut SmallMap<NodeId, NodeSpec>,
+    members: &[Member],
+    connected: impl Fn(NodeId) -> Option<String>,
+) {
+    let mut non_members = SmallMap::new();
+    for Member { identity, state } in members {
+        let address = connected(identity.node).or_else(|| {
+            let quic = identity.quic.clone();
+            (!quic.is_empty()).then_some(quic)
+        });
+        let Some(quic) = address else {
+            continue;
+        };
+        match roster.get_mut(&identity.node) {
+            Some(spec) => spec.quic = quic,
+            None if *state != State::Down => {
+                let spec = NodeSpec {
+                    id: identity.node,
+                    name: identity.name.clone(),
+                    region: String::new(),
+                    zone: String::new(),
+                    weight: 0,
+                    quic,
+                    http: identity.http.clone(),
+                    machine: None,
+                };
+                non_members.insert(identity.node, spec);
+            }
+            None => {}
+        }
+    }
+    // The map is sorted by node id. So the limit selects the same nodes each time, even if gossip
+    // reports them in another order.
+    roster.extend(non_members.into_iter().take(NON_MEMBERS_MAX));
+}
+
+/// The running members that no layout contains.
+pub(crate) fn non_members(
+    members: &[Member],
+    is_member: impl Fn(NodeId) -> bool,
+    has_left: impl Fn(NodeId) -> bool,
+) -> Vec<NonMember> {
+    let runs = members.iter().filter(|member| member.state != State::Down);
+    runs.map(|member| &member.identity)
+        .filter(|identity| !is_member(identity.node))
+        .map(|identity| NonMember {
+            id: identity.node,
+            name: identity.name.clone(),
+            quic: identity.quic.clone(),
+            http: identity.http.clone(),
+            has_left: has_left(identity.node),
+            is_copy: false,
+        })
+        .collect()
+}

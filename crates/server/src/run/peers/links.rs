@@ -1,0 +1,323 @@
+//! Connections between nodes. A node dials every other node of the live layouts and keeps that
+//! connection open. It also accepts connections from others.
+//!
+//! A node sends requests on the connections that it dialled, and the answers come back on the same
+//! connection. Two nodes therefore have two connections, and need not agree on which of them to
+//! keep.
+
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use quorate_node::SmallMap;
+use quorate_ring::{NodeId, NodeSpec};
+use quorate_transport::{
+    Acceptor, Connection, DialError, Endpoint, Expected, Identity, Receiver, ResolveError, Sender,
+    resolve,
+};
+use rand::Rng;
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::{Notify, watch};
+use tokio::task::{AbortHandle, JoinSet};
+
+use super::gossip::GossipTransport;
+use crate::run::access::Access;
+use crate::run::event::{ConnectionId, Direction, Event, Events};
+
+/// The minimum and maximum pause between attempts to dial. The pause doubles after each attempt.
+/// With a shorter minimum, a dead node would cost its peers a CPU core. With a longer maximum, the
+/// peers would notice a returned node only after seconds.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// A node that is unreachable for this long is logged. Earlier warnings would be noise, because no
+/// node is reachable when a cluster starts.
+const WARN_AFTER: Duration = Duration::from_secs(2);
+
+/// Notifications for the nodes that are being dialled. A peer that dials this node is running, so
+/// this node can dial it at once.
+#[derive(Clone, Default)]
+pub(crate) struct Redials(Arc<Mutex<SmallMap<NodeId, Arc<Notify>>>>);
+
+impl Redials {
+    fn of(&self, node: NodeId) -> Arc<Notify> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.entry(node).or_default().clone()
+    }
+
+    fn notify(&self, node: NodeId) {
+        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(redial) = all.get(&node) {
+            redial.notify_waiters();
+        }
+    }
+}
+
+/// Keeps a connection open to each node in the roster. Ends only by a panic.
+pub(crate) async fn keep_all_dialled(
+    endpoint: Endpoint,
+    events: Events,
+    redials: Redials,
+    transport: GossipTransport,
+    mut roster: watch::Receiver<Vec<NodeSpec>>,
+    layout_members: watch::Receiver<Vec<NodeSpec>>,
+) {
+    let mut dials = JoinSet::new();
+    let mut running: SmallMap<NodeId, (NodeSpec, AbortHandle)> = SmallMap::new();
+    loop {
+        let wanted = roster.borrow_and_update().clone();
+        running.retain(|id, (spec, task)| {
+            // Only a changed address requires a new dial.
+            let stays = wanted.iter().any(|w| w.id == *id && w.quic == spec.quic);
+            if !stays {
+                task.abort();
+            }
+            stays
+        });
+        for spec in wanted {
+            running.entry(spec.id).or_insert_with(|| {
+                let dial = keep_dialled(
+                    endpoint.clone(),
+                    events.clone(),
+                    (spec.clone(), layout_members.clone()),
+                    (redials.clone(), transport.clone()),
+                );
+                (spec, dials.spawn(dial))
+            });
+        }
+        loop {
+            tokio::select! {
+                changed = roster.changed() => match changed {
+                    Ok(()) => break,
+                    // The driver has ended, and this task will be aborted.
+                    Err(_) => std::future::pending().await,
+                },
+                Some(ended) = dials.join_next() => {
+                    if let Err(error) = ended
+                        && error.is_panic()
+                    {
+                        std::panic::resume_unwind(error.into_panic());
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Keeps a connection to one node open until the task is aborted.
+async fn keep_dialled(
+    endpoint: Endpoint,
+    events: Events,
+    (peer, layout_members): (NodeSpec, watch::Receiver<Vec<NodeSpec>>),
+    (redials, transport): (Redials, GossipTransport),
+) {
+    let redial = &*redials.of(peer.id);
+    let mut pause = PAUSE_MIN;
+    let mut away_since = Instant::now();
+    let mut logged = None;
+    // A dial is restarted at most once. Otherwise two distant nodes could interrupt each other's
+    // dials for minutes.
+    let mut may_restart = true;
+    loop {
+        let layout_address = layout_members
+            .borrow()
+            .iter()
+            .find(|spec| spec.id == peer.id)
+            .map(|spec| spec.quic.clone());
+        let attempt = tokio::select! {
+            attempt = dial(&endpoint, &peer, layout_address, &transport) => attempt,
+            // The peer has just dialled this node, so it is running. The first packets of this dial
+            // may have been lost while it was down, and the next retransmission may be a second
+            // away. So start a new dial.
+            () = late_redial(redial), if may_restart => {
+                may_restart = false;
+                continue;
+            }
+        };
+        may_restart = true;
+        match attempt {
+            Ok(connection) => {
+                let began = Instant::now();
+                logged = None;
+                let id = events.next_connection_id();
+                let (sender, receiver) = connection.split();
+                events.push(Event::Opened(
+                    id,
+                    Direction::Dialled(peer.id),
+                    sender.clone(),
+                ));
+                read(&events, &transport, id, sender, receiver).await;
+                away_since = Instant::now();
+                // A connection that breaks at once must not reset the pause.
+                if began.elapsed() > PAUSE_MAX {
+                    pause = PAUSE_MIN;
+                }
+            }
+            Err(reason) => {
+                let reason = reason.to_string();
+                tracing::debug!(node = peer.name, reason, "a dial failed");
+                if away_since.elapsed() > WARN_AFTER && logged.as_ref() != Some(&reason) {
+                    tracing::warn!(node = peer.name, reason, "cannot reach a node; retrying");
+                    logged = Some(reason);
+                }
+            }
+        }
+        // A random pause, so that nodes that lost each other at the same moment do not dial in
+        // lockstep.
+        let spread = rand::rng().random_range(0.5..=1.0);
+        tokio::select! {
+            () = tokio::time::sleep(pause.mul_f64(spread)) => {}
+            () = redial.notified() => {}
+        }
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+}
+
+/// Waits until the peer dials this node. Ignores the first moments of this node's own dial: if both
+/// nodes dial at the same time, both dials usually succeed within these moments.
+async fn late_redial(redial: &Notify) {
+    tokio::time::sleep(PAUSE_MIN * 2).await;
+    redial.notified().await;
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error(transparent)]
+    Resolve(#[from] ResolveError),
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    #[error(
+        "{source}. The node connects from {seen}, but does not answer there either: set its \
+         address with `advertise` in its configuration"
+    )]
+    WrongAddress {
+        seen: SocketAddr,
+        source: Box<Failure>,
+    },
+}
+
+/// Dials a node. It tries the address in the roster first, then the address in the layout, because
+/// gossip may be outdated or wrong. Finally it tries the address from which the node is connected
+/// to this one. This works even if the port was changed in the node's configuration, because a node
+/// dials from the port on which it listens.
+async fn dial(
+    endpoint: &Endpoint,
+    peer: &NodeSpec,
+    layout_address: Option<String>,
+    transport: &GossipTransport,
+) -> Result<Connection, Failure> {
+    let mut found = dial_at(endpoint, peer.id, &peer.quic).await;
+    if let (Err(_), Some(address)) = (&found, layout_address.filter(|a| *a != peer.quic)) {
+        found = dial_at(endpoint, peer.id, &address).await;
+    }
+    let (Err(failure), Some(seen)) = (&found, transport.address_of(peer.id)) else {
+        return found;
+    };
+    // The last attempt is useless if the node answered or refused, or if this address was just
+    // tried.
+    let is_silent = matches!(
+        failure,
+        Failure::Dial(DialError::Unreachable { address, .. }) if *address != seen
+    );
+    if !is_silent {
+        return found;
+    }
+    match endpoint.dial(seen, Expected::Node(peer.id.0)).await {
+        Ok(connection) => {
+            tracing::warn!(
+                node = peer.name,
+                configured = peer.quic,
+                found = %seen,
+                "a node does not answer at its configured address, but was reached at the address \
+                 it connects from: clients cannot find it, so set its address with `advertise` in \
+                 its configuration"
+            );
+            Ok(connection)
+        }
+        Err(_) => found.map_err(|source| Failure::WrongAddress {
+            seen,
+            source: Box::new(source),
+        }),
+    }
+}
+
+/// Tries all addresses of a host name in turn. The name is resolved each time, because its
+/// addresses may change.
+async fn dial_at(endpoint: &Endpoint, peer: NodeId, at: &str) -> Result<Connection, Failure> {
+    let mut addresses = resolve(at).await?.into_iter();
+    let mut last = addresses.next().expect("a resolved name has an address");
+    loop {
+        match (
+            endpoint.dial(last, Expected::Node(peer.0)).await,
+            addresses.next(),
+        ) {
+            (Ok(connection), _) => return Ok(connection),
+            (Err(error), None) => return Err(error.into()),
+            (Err(_), Some(next)) => last = next,
+        }
+    }
+}
+
+/// The task that reads one accepted connection to its end.
+pub(crate) type Reader = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// Accepts connections until the endpoint is closed. Their readers are sent to another task,
+/// because they outlive this one.
+pub(crate) async fn accept(
+    mut acceptor: Acceptor,
+    events: Events,
+    redials: Redials,
+    transport: GossipTransport,
+    access: Access,
+    readers: UnboundedSender<Reader>,
+) {
+    while let Some(connection) = acceptor.accept().await {
+        let id = events.next_connection_id();
+        let (sender, receiver) = connection.split();
+        if let Identity::Node(peer) = sender.peer() {
+            redials.notify(NodeId(*peer));
+        }
+        let direction = Direction::Accepted(sender.peer().clone());
+        events.push(Event::Opened(id, direction, sender.clone()));
+        let (events, transport, access) = (events.clone(), transport.clone(), access.clone());
+        let reader = Box::pin(async move {
+            if let Identity::Client(name) = sender.peer() {
+                access.refresh_for_client(name).await;
+            }
+            read(&events, &transport, id, sender, receiver).await
+        });
+        if readers.send(reader).is_err() {
+            return;
+        }
+    }
+}
+
+/// Queues the frames of a connection until it ends, and then reports the reason. Also carries
+/// gossip over the connection.
+async fn read(
+    events: &Events,
+    transport: &GossipTransport,
+    id: ConnectionId,
+    sender: Sender,
+    mut receiver: Receiver,
+) {
+    let gossip = transport.carry(id, &sender, receiver.datagrams());
+    let frames = async {
+        while let Some(frames) = receiver.recv().await {
+            if !events.push_frames(id, frames).await {
+                return false;
+            }
+        }
+        true
+    };
+    let is_queued = tokio::select! {
+        is_queued = frames => is_queued,
+        () = gossip => unreachable!("it lasts until it is dropped"),
+    };
+    if !is_queued {
+        return;
+    }
+    let reason = sender.closed().await;
+    events.push(Event::Closed(id, reason));
+}

@@ -1,0 +1,187 @@
+//! Serves HTTP.
+
+use std::io;
+use std::net::{Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_gateway::{AccessRules, Backend, Limits, Listener, Routes, Tls};
+use tokio::net::TcpListener;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinHandle;
+
+use super::start_error::StartError;
+use crate::config::HttpConfig;
+use crate::host::addresses::bindable;
+use crate::observe::metrics::PortStats;
+
+/// How often the node checks whether the files of its HTTPS certificate were replaced.
+const CHECK_EVERY: Duration = Duration::from_secs(60);
+
+/// The maximum number of connections to the address for administrators. The limit is separate, so
+/// that clients cannot shut out an administrator.
+const ADMIN_CONNECTIONS_MAX: usize = 64;
+
+/// The sockets on which a node listens for HTTP and for Redis clients.
+#[derive(Debug)]
+pub(crate) struct Listeners {
+    clients: Listener,
+    /// `None` if the other one serves administrators too.
+    admin: Option<Listener>,
+    /// For Redis clients, if they are served.
+    redis: Option<Listener>,
+}
+
+impl Listeners {
+    pub(crate) async fn bind(config: &HttpConfig) -> Result<Listeners, StartError> {
+        let listen_if_set = async |address: Option<SocketAddr>| match address {
+            Some(address) => listen(address, config).await.map(Some),
+            None => Ok(None),
+        };
+        Ok(Listeners {
+            clients: listen(config.listen, config).await?,
+            admin: listen_if_set(config.admin_listen).await?,
+            redis: listen_if_set(config.redis_listen).await?,
+        })
+    }
+
+    /// The address for clients.
+    pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.clients.local_addr()
+    }
+
+    /// The address for Redis clients, if they are served.
+    pub(crate) fn redis_addr(&self) -> io::Result<Option<SocketAddr>> {
+        self.redis.as_ref().map(Listener::local_addr).transpose()
+    }
+}
+
+async fn listen(address: SocketAddr, config: &HttpConfig) -> Result<Listener, StartError> {
+    let address = bindable(address);
+    let bound = TcpListener::bind(address).await;
+    let mut listener =
+        Listener::from(bound.map_err(|source| StartError::Http { address, source })?);
+    if config.adds_ipv6_loopback
+        && let Ok(bound) = listener.local_addr()
+    {
+        let address = SocketAddr::from((Ipv6Addr::LOCALHOST, bound.port()));
+        match TcpListener::bind(address).await {
+            Ok(socket) => listener.add(socket),
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => tracing::warn!(
+                %address,
+                "another process has this address, and may get the clients of `localhost`: use \
+                 127.0.0.1"
+            ),
+            Err(error) => tracing::debug!(%address, %error, "this machine has no IPv6"),
+        }
+    }
+    Ok(listener)
+}
+
+/// Serves HTTP and Redis clients in a task of its own until `closes` is true.
+pub(crate) fn spawn(
+    listeners: Listeners,
+    config: &HttpConfig,
+    tls: Option<Arc<Tls>>,
+    backend: Arc<dyn Backend>,
+    stats: &PortStats,
+    closes: watch::Receiver<bool>,
+) -> JoinHandle<()> {
+    let Listeners {
+        clients,
+        admin,
+        redis,
+    } = listeners;
+    // A certificate is rarely valid for a loopback address.
+    let tls_at = |address: Option<SocketAddr>| {
+        let is_local = address.is_some_and(|address| address.ip().is_loopback());
+        tls.clone().filter(|_| !is_local)
+    };
+    let redis = redis.map(|listener| {
+        let mut closes = closes.clone();
+        quorate_gateway::serve_redis(
+            listener,
+            tls_at(config.redis_listen),
+            Arc::clone(&backend),
+            config.limits.clone(),
+            config.access.clone(),
+            Arc::clone(&stats.redis),
+            async move {
+                let _ = closes.wait_for(|closes| *closes).await;
+            },
+        )
+    });
+    let serve = |listener: Listener, tls, limits: &Limits, routes| {
+        let access = AccessRules {
+            routes,
+            ..config.access.clone()
+        };
+        let mut closes = closes.clone();
+        let closed = async move {
+            // An error means that the node has ended.
+            let _ = closes.wait_for(|closes| *closes).await;
+        };
+        let router = quorate_gateway::router(Arc::clone(&backend), limits.clone(), access);
+        let stats = Arc::clone(&stats.http);
+        quorate_gateway::serve(listener, tls, router, limits.clone(), stats, closed)
+    };
+    let routes = match admin {
+        Some(_) => Routes::Clients,
+        None => Routes::All,
+    };
+    let clients = serve(clients, tls.clone(), &config.limits, routes);
+    let admin = admin.map(|listener| {
+        let limits = Limits {
+            connections_max: ADMIN_CONNECTIONS_MAX,
+            client_percent: 100,
+            ..config.limits.clone()
+        };
+        let tls = tls_at(config.admin_listen);
+        serve(listener, tls, &limits, Routes::Administrators)
+    });
+    tokio::spawn(async move {
+        let admin = async {
+            if let Some(admin) = admin {
+                admin.await;
+            }
+        };
+        let redis = async {
+            if let Some(redis) = redis {
+                redis.await;
+            }
+        };
+        tokio::join!(clients, admin, redis);
+    })
+}
+
+/// Reloads the HTTPS certificate every minute, and when notified. Never returns.
+pub(crate) async fn keep_certificate_current(
+    node: String,
+    tls: Option<Arc<Tls>>,
+    check: Arc<Notify>,
+) {
+    let Some(tls) = tls else {
+        return std::future::pending().await;
+    };
+    let mut last_error = None;
+    loop {
+        let _ = tokio::time::timeout(CHECK_EVERY, check.notified()).await;
+        let reloading = Arc::clone(&tls);
+        // The disk may be slow, and this thread serves the whole node.
+        let reloaded = tokio::task::spawn_blocking(move || reloading.reload()).await;
+        let reloaded =
+            reloaded.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        if let Ok(true) = reloaded {
+            tracing::info!(node, "a new HTTPS certificate is in use");
+        }
+        let error = reloaded.err();
+        if let Some(why) = error.as_ref().filter(|_| error != last_error) {
+            tracing::warn!(
+                node,
+                why,
+                "the HTTPS certificate files are not usable: the previous certificate stays in use"
+            );
+        }
+        last_error = error;
+    }
+}

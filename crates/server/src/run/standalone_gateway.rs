@@ -1,0 +1,231 @@
+//! A gateway without a node: it serves the HTTP API for a cluster that it reaches over QUIC.
+//!
+//! It stores nothing, so any number of them can run behind a load balancer. The client crate routes
+//! each request to a replica of its key, and asks another node if that one fails.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use quorate_access::{Credential, Denied};
+use quorate_client::Client;
+use quorate_client::internal::Described;
+use quorate_gateway::{Backend, BoxFuture};
+use quorate_protocol::{Answer, Header, Refusal, Request};
+use tokio::sync::{Notify, watch};
+use tokio::task::{JoinHandle, JoinSet};
+
+use super::access::{Access, AccessReader};
+use super::backend::Readiness;
+use super::ports::{self, Listeners};
+use super::start_error::StartError;
+use crate::config::HttpConfig;
+use crate::host::open_files::{self, OpenFiles};
+use crate::observe::metrics::{GatewayMetrics, PortStats};
+
+/// How often the gateway checks whether a node is ready.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
+
+/// The gateway is not ready if the check takes longer. This is enough to give up on a node that
+/// hangs, and to ask another one.
+const CHECK_TIME_MAX: Duration = Duration::from_millis(2_500);
+
+/// A running gateway. It is not ready, and refuses requests, until it gets a client of a cluster.
+#[derive(Debug)]
+pub struct StandaloneGateway {
+    address: SocketAddr,
+    redis: Option<SocketAddr>,
+    cluster: RemoteCluster,
+    access_reader: AccessReader,
+    closes: watch::Sender<bool>,
+    check_certificate: Arc<Notify>,
+    serving: JoinHandle<()>,
+    tasks: JoinSet<()>,
+}
+
+impl StandaloneGateway {
+    /// Starts to listen. Needs a tokio runtime.
+    ///
+    /// # Errors
+    ///
+    /// [`StartError`] if the certificate for HTTPS cannot be used, or an address is in use.
+    pub async fn start(mut config: HttpConfig) -> Result<Self, StartError> {
+        let tls = config.load_tls("the flags of `quorate gateway`".as_ref())?;
+        let tls = tls.map(Arc::new);
+        let limit = open_files::raise().map_err(|limit| StartError::OpenFiles { limit })?;
+        let connections_max = &mut config.limits.connections_max;
+        *connections_max = OpenFiles::of(limit, 1).http.min(*connections_max);
+        let listeners = Listeners::bind(&config).await?;
+        let address = listeners.local_addr();
+        let address = address.map_err(|error| StartError::Internal(error.to_string()))?;
+        let redis = listeners.redis_addr();
+        let redis = redis.map_err(|error| StartError::Internal(error.to_string()))?;
+        let (access_reader, access) = Access::new(None);
+        let traffic = PortStats::default();
+        let (closes, closing) = watch::channel(false);
+        let cluster = RemoteCluster {
+            closing: closing.clone(),
+            client: Arc::default(),
+            readiness: Readiness::new(),
+            access,
+            requires_token: config.access.requires_token,
+            metrics: Arc::new(GatewayMetrics::new(&traffic)),
+        };
+        let check_certificate = Arc::new(Notify::new());
+        let (name, certificate) = ("gateway".to_owned(), tls.clone());
+        let check = Arc::clone(&check_certificate);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(ports::keep_certificate_current(name, certificate, check));
+        let serving = ports::spawn(
+            listeners,
+            &config,
+            tls,
+            Arc::new(cluster.clone()),
+            &traffic,
+            closing,
+        );
+        Ok(StandaloneGateway {
+            address,
+            redis,
+            cluster,
+            access_reader,
+            closes,
+            check_certificate,
+            serving,
+            tasks,
+        })
+    }
+
+    /// Passes requests to the cluster of this client from now on. Only the first call has an
+    /// effect.
+    pub fn connect(&mut self, client: Client) {
+        if self.cluster.client.set(client.clone()).is_err() {
+            return;
+        }
+        let commands = client.for_commands();
+        let ask = async move |header, request| commands.forward(header, request).await;
+        self.tasks.spawn(self.access_reader.clone().run(ask));
+        let readiness = self.cluster.readiness.clone();
+        self.tasks.spawn(check_cluster(client, readiness));
+    }
+
+    /// The address for clients.
+    #[must_use]
+    pub fn http_addr(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The address for Redis clients, if they are served.
+    #[must_use]
+    pub fn redis_addr(&self) -> Option<SocketAddr> {
+        self.redis
+    }
+
+    /// Checks now whether the files of the HTTPS certificate were replaced. The gateway also checks
+    /// every minute.
+    pub fn reload(&self) {
+        self.check_certificate.notify_one();
+    }
+
+    /// Accepts no more connections, and waits up to
+    /// [`DRAIN_TIME_MAX`](quorate_gateway::DRAIN_TIME_MAX) for current requests.
+    pub async fn stop(self) {
+        self.closes.send_replace(true);
+        if let Err(error) = self.serving.await
+            && error.is_panic()
+        {
+            std::panic::resume_unwind(error.into_panic());
+        }
+    }
+}
+
+/// Records whether a node is ready. Never returns.
+async fn check_cluster(client: Client, readiness: Readiness) {
+    loop {
+        let mut check = std::pin::pin!(client.any_ready());
+        let checked = match tokio::time::timeout(CHECK_TIME_MAX, &mut check).await {
+            Ok(checked) => checked,
+            Err(_) => {
+                report(&readiness, Err("no node answers".to_owned()));
+                check.await
+            }
+        };
+        let ready = match checked {
+            Ok(Described {
+                node,
+                not_ready: Some(reason),
+                ..
+            }) => Err(format!("{node} is not ready: {reason}")),
+            Ok(described) => Ok(described.node),
+            Err(error) => Err(error.to_string()),
+        };
+        report(&readiness, ready);
+        tokio::time::sleep(CHECK_EVERY).await;
+    }
+}
+
+/// Records the name of a node that is ready, or why there is none. Logs each change.
+fn report(readiness: &Readiness, ready: Result<String, String>) {
+    match (&ready, readiness.is_ready()) {
+        (Ok(node), false) => tracing::info!(node, "ready"),
+        (Err(reason), true) => tracing::warn!(reason, "no node is ready"),
+        _ => {}
+    }
+    readiness.set(ready.map(drop));
+}
+
+/// Passes the gateway's requests to a cluster.
+#[derive(Clone, Debug)]
+struct RemoteCluster {
+    client: Arc<OnceLock<Client>>,
+    readiness: Readiness,
+    /// Whether the gateway was asked to stop.
+    closing: watch::Receiver<bool>,
+    access: Access,
+    requires_token: bool,
+    metrics: Arc<GatewayMetrics>,
+}
+
+impl Backend for RemoteCluster {
+    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Answer> {
+        Box::pin(async move {
+            match self.client.get() {
+                Some(client) => client.forward(header, request).await,
+                None => Answer::Refused(Refusal::Recovering(
+                    "this gateway has just started, and has not reached a node yet".to_owned(),
+                )),
+            }
+        })
+    }
+
+    fn ready(&self) -> Result<(), String> {
+        if *self.closing.borrow() {
+            return Err("closing".to_owned());
+        }
+        self.readiness.get()?;
+        match self.requires_token && !self.access.is_loaded() {
+            true => Err(
+                "the gateway has not read the cluster's credentials yet: if this lasts, check that \
+                 its certificate has the role 'metrics'"
+                    .to_owned(),
+            ),
+            false => Ok(()),
+        }
+    }
+
+    fn metrics(&self) -> Result<String, Refusal> {
+        Ok(self.metrics.text())
+    }
+
+    fn credential(&self, token: &str) -> Result<Arc<Credential>, Denied> {
+        self.access.of_token(token)
+    }
+
+    fn refresh_credentials(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.access.refresh())
+    }
+
+    fn responded(&self, status: u16) {
+        self.metrics.responded(status);
+    }
+}

@@ -1,0 +1,29 @@
+//! Watches the tasks of a node: if one of them panics, the node ends.
+
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::task::JoinSet;
+
+use super::peers::links::Reader;
+
+/// Propagates the panic of a task. Tasks that end without a panic are ignored.
+pub(crate) async fn propagate_panics(tasks: &mut JoinSet<()>) {
+    loop {
+        match tasks.join_next().await {
+            Some(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            Some(_) => {}
+            None => std::future::pending().await,
+        }
+    }
+}
+
+/// Runs the readers, and propagates the panic of any of them.
+pub(crate) async fn supervise(new: &mut UnboundedReceiver<Reader>, running: &mut JoinSet<()>) {
+    loop {
+        tokio::select! {
+            Some(reader) = new.recv() => {
+                running.spawn(reader);
+            }
+            () = propagate_panics(running) => {}
+        }
+    }
+}

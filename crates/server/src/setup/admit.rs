@@ -1,0 +1,280 @@
+//! Creates the files of single nodes and clients, with the key of the cluster's CA.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quorate_access::OPERATOR;
+use quorate_ring::{Layout, NodeId, NodeSpec};
+use quorate_transport::{Authority, Identity};
+
+use super::files::{
+    ClusterFiles, InitError, NodeFiles, VALIDITY, io_error, move_into, read_json, staging_in,
+    write_client, write_json,
+};
+use super::init::{addresses, check_name};
+use crate::config::settings_of_nodes;
+use crate::host::addresses::is_loopback;
+
+/// The directory with the descriptions of all nodes, beside the CA's key.
+const RECORD: &str = "nodes";
+
+/// The node to admit.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct AdmitOptions {
+    /// The node's name, which is also the name of its files. `None` takes the next free `node-I`.
+    pub name: Option<String>,
+    /// The node's region. `None` takes the region of the cluster's first node.
+    pub region: Option<String>,
+    /// The node's failure domain. `None` makes its machine a zone of its own.
+    pub zone: Option<String>,
+    /// The node's machine, if other nodes run on it too.
+    pub machine: Option<String>,
+    /// The node's capacity relative to the other nodes, at least 1.
+    pub weight: u32,
+    /// The host at which other nodes reach this node. `None` means this machine, and is allowed
+    /// only if all other nodes run on it.
+    pub host: Option<String>,
+    /// The node's port: UDP for QUIC and TCP for HTTP. `None` takes the next port after those of
+    /// the known nodes.
+    pub port: Option<u16>,
+}
+
+/// Creates the files of a new node in the directory of its cluster. The node gets an id that no
+/// other node has or had.
+///
+/// # Errors
+///
+/// [`InitError`]. Nothing is changed on failure, except that the new node's id and name
+/// may be used up.
+pub fn admit(dir: &Path, options: &AdmitOptions) -> Result<NodeFiles, InitError> {
+    let dir = std::path::absolute(dir).map_err(io_error("use", dir))?;
+    let mut files = ClusterFiles::read(&dir)?;
+    let ca = dir.join("ca");
+    let nodes = recorded(&ca)?;
+    files.settings = settings_of(&dir, &nodes)?;
+    let node = plan(&dir, options, &nodes)?;
+    record(&ca, &node)?;
+    let staging = staging_in(&dir)?;
+    files.write_nodes(staging.path(), &node.name, &[&node], VALIDITY)?;
+    move_into(staging.path(), &dir)?;
+    Ok(NodeFiles::new(&dir, &node.name, &node))
+}
+
+fn plan(dir: &Path, options: &AdmitOptions, nodes: &[NodeSpec]) -> Result<NodeSpec, InitError> {
+    let id = nodes.iter().map(|node| node.id.0).max().unwrap_or(0) + 1;
+    let exists = |file: &str| dir.join(file).symlink_metadata().is_ok();
+    let is_taken = |name: &str| {
+        nodes.iter().any(|node| node.name == name)
+            || exists(name)
+            || exists(&format!("{name}.toml"))
+    };
+    let name = match &options.name {
+        Some(name) => name.clone(),
+        None => (id..)
+            .map(|number| format!("node-{number}"))
+            .find(|name| !is_taken(name))
+            .expect("there is always another number"),
+    };
+    check_name(&name)?;
+    if is_taken(&name) {
+        return Err(InitError::Options(format!(
+            "the name {name:?} is taken in {}: choose another",
+            dir.display()
+        )));
+    }
+    let port_of = |node: &NodeSpec| node.quic.rsplit_once(':')?.1.parse::<u16>().ok();
+    let greatest = nodes.iter().filter_map(port_of).max().unwrap_or(7400);
+    let port = options.port.or(greatest.checked_add(1)).ok_or_else(|| {
+        InitError::Options(
+            "the next port after those of the other nodes is above 65535: choose a port with \
+             --port"
+                .to_owned(),
+        )
+    })?;
+    let host = match &options.host {
+        Some(host) => host.as_str(),
+        None if nodes.iter().all(|node| is_loopback(&node.quic)) => "127.0.0.1",
+        None => {
+            return Err(InitError::Options(
+                "the other nodes are not all on this machine: name the host at which nodes and \
+                 clients reach the new node, with --host"
+                    .to_owned(),
+            ));
+        }
+    };
+    let (quic, http) = addresses(host, port)?;
+    let region = options.region.as_ref().or(nodes.first().map(|n| &n.region));
+    let zone = options.zone.as_ref().or(options.machine.as_ref());
+    Ok(NodeSpec {
+        id: NodeId(id),
+        region: region.map_or("local", String::as_str).to_owned(),
+        zone: zone.unwrap_or(&name).clone(),
+        name,
+        weight: options.weight.max(1),
+        quic,
+        http,
+        machine: options.machine.clone(),
+    })
+}
+
+/// Reads the settings that the nodes of the cluster share from their configuration files.
+fn settings_of(dir: &Path, nodes: &[NodeSpec]) -> Result<String, InitError> {
+    let names = nodes.iter().flat_map(|n| [&*n.name, n.machine_name()]);
+    let files = names.map(|name| dir.join(format!("{name}.toml")));
+    let files: Vec<PathBuf> = files.filter(|file| file.exists()).collect();
+    if files.is_empty() {
+        return Err(InitError::Options(format!(
+            "cannot find the settings of the cluster, because {} no longer contains the \
+             configuration of any node: copy one there, such as node-1.toml",
+            dir.display()
+        )));
+    }
+    let settings = settings_of_nodes(&files);
+    let settings = settings.map_err(|error| InitError::Options(error.to_string()))?;
+    Ok(format!("# Taken over from the other nodes.\n{settings}"))
+}
+
+/// Creates the files of a node in a container, and those of a client with all roles. Returns the
+/// node, and whether the first layout contains it. If it does not, the node must join.
+///
+/// A container cannot ask an operator for a node id, and several containers can start at the same
+/// time. So the number at the end of a node's name is its id: `node-4` is node 4. `cluster` can be
+/// read-only. It needs only `layout.json`, and `ca.pem`, `ca.key` and `secret` from `ca`.
+///
+/// # Errors
+///
+/// [`InitError`]. Some files may then exist in `dir`.
+pub fn prepare(
+    cluster: &Path,
+    dir: &Path,
+    name: &str,
+    host: &str,
+    zone: Option<&str>,
+) -> Result<(NodeSpec, bool), InitError> {
+    let files = ClusterFiles::read(cluster)?;
+    let first = files.layout.node_by_name(name);
+    let node = match first {
+        Some(node) => node.clone(),
+        None => numbered(&files.layout, name, host, zone)?,
+    };
+    files.write_nodes(dir, name, &[&node], VALIDITY)?;
+    write_client(dir, &files.authority, OPERATOR, VALIDITY, &files.layout)?;
+    Ok((node, first.is_some()))
+}
+
+/// Describes a node that the first layout does not contain.
+fn numbered(
+    layout: &Layout,
+    name: &str,
+    host: &str,
+    zone: Option<&str>,
+) -> Result<NodeSpec, InitError> {
+    check_name(name)?;
+    let digits = name.len() - name.trim_end_matches(|c: char| c.is_ascii_digit()).len();
+    let number = name[name.len() - digits..].parse().ok();
+    let is_free = |id: &NodeId| id.0 > 0 && layout.node(*id).is_none();
+    let id = number.map(NodeId).filter(is_free).ok_or_else(|| {
+        InitError::Options(format!(
+            "the name {name:?} does not end with the id of a new node: write a name such as node-4"
+        ))
+    })?;
+    // `init` uses the same rule: the base port + the number of the node.
+    let first = &layout.nodes()[0];
+    let port = first.quic.rsplit_once(':').and_then(|(_, port)| {
+        let port = port.parse::<u64>().ok()? + id.0;
+        u16::try_from(port.checked_sub(first.id.0)?).ok()
+    });
+    let port = port.ok_or_else(|| {
+        InitError::Options(format!(
+            "there is no port for node {}: ports end at 65535",
+            id.0
+        ))
+    })?;
+    let (quic, http) = addresses(host, port)?;
+    Ok(NodeSpec {
+        id,
+        name: name.to_owned(),
+        region: first.region.clone(),
+        zone: zone.unwrap_or(name).to_owned(),
+        weight: 1,
+        quic,
+        http,
+        machine: None,
+    })
+}
+
+/// Creates a new certificate and key for a node that has lost them: `node.pem` and `node.key` in
+/// `dir`.
+///
+/// # Errors
+///
+/// [`InitError`], also if one of the files already exists.
+pub fn issue(ca: &Path, node: &str, valid: Duration, dir: &Path) -> Result<(), InitError> {
+    let authority = Authority::load(ca)?;
+    let nodes = recorded(ca)?;
+    let Some(found) = nodes.iter().find(|found| found.name == node) else {
+        let names: Vec<&str> = nodes.iter().map(|node| &*node.name).collect();
+        return Err(InitError::Options(format!(
+            "this authority has admitted no node named {node:?}, but only {}; for a client, add \
+             --role",
+            names.join(", ")
+        )));
+    };
+    let issued = authority.issue(&Identity::Node(found.id.0), valid)?;
+    fs::create_dir_all(dir).map_err(io_error("make", dir))?;
+    Ok(issued.save(&dir.join("node.pem"), &dir.join("node.key"))?)
+}
+
+/// Creates the configuration of a client, with a new certificate and key: `client.toml` and the
+/// directory `client`, as [`init()`](crate::init()) does for the operator.
+///
+/// # Errors
+///
+/// [`InitError`], also if they already exist.
+pub fn issue_client(
+    ca: &Path,
+    name: &str,
+    valid: Duration,
+    layout: &Layout,
+    dir: &Path,
+) -> Result<(), InitError> {
+    let authority = Authority::load(ca)?;
+    fs::create_dir_all(dir).map_err(io_error("make", dir))?;
+    write_client(dir, &authority, name, valid, layout)
+}
+
+/// Records a node beside the CA's key. An id is never assigned twice, because it identifies a
+/// node's data long after the node has left. So this fails if the id is recorded already.
+pub(crate) fn record(ca: &Path, node: &NodeSpec) -> Result<(), InitError> {
+    let dir = ca.join(RECORD);
+    fs::create_dir_all(&dir).map_err(io_error("make", &dir))?;
+    let path = dir.join(format!("{}.json", node.id.0));
+    // A file that a crash or a full disk has cut off would stop all later commands. So the file
+    // gets its name only when it is complete.
+    let draft = staging_in(ca)?;
+    let complete = draft.path().join("node.json");
+    write_json(&complete, node)?;
+    fs::hard_link(&complete, &path).map_err(io_error("write", &path))?;
+    let synced = fs::File::open(&dir).and_then(|dir| dir.sync_all());
+    synced.map_err(io_error("sync", &dir))
+}
+
+/// All recorded nodes, in the order of their ids.
+fn recorded(ca: &Path) -> Result<Vec<NodeSpec>, InitError> {
+    let dir = ca.join(RECORD);
+    let entries = fs::read_dir(&dir).map_err(|error| {
+        InitError::Options(format!(
+            "cannot read {}, which records the assigned ids ({error}): copy it from the directory \
+             where the cluster was created",
+            dir.display()
+        ))
+    })?;
+    let mut nodes = Vec::new();
+    for entry in entries {
+        let entry = entry.map_err(io_error("read", &dir))?;
+        nodes.push(read_json::<NodeSpec>(&entry.path())?);
+    }
+    nodes.sort_by_key(|node| node.id);
+    Ok(nodes)
+}

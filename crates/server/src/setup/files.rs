@@ -1,0 +1,366 @@
+//! The files of nodes and clients. [`init()`](crate::init()), [`admit()`](crate::admit()) and
+//! [`prepare()`](crate::prepare()) choose the nodes, and this module writes their files.
+//!
+//! ```text
+//!   DIR/layout.json        the first layout; every node has a copy
+//!   DIR/ca/ca.pem, ca.key  the CA; its key admits nodes and renews certificates, and stays here
+//!   DIR/ca/secret          the cluster's context secret; every node has a copy
+//!   DIR/ca/nodes/          descriptions of all nodes, so that no id is assigned twice
+//!   DIR/node-1.toml        the first node's configuration, which refers to these files:
+//!   DIR/node-1/ca.pem, layout.json, node.json, node.key, node.pem, secret
+//!   DIR/node-1/data/       created by the node at its first start
+//!   DIR/client.toml, client/ca.pem, client.pem, client.key
+//! ```
+//!
+//! A node's host needs only the node's `.toml` file and directory. If machines have several nodes,
+//! there is one `.toml` file for each machine, such as `machine-1.toml`.
+
+use std::fs;
+use std::io::{self, Write};
+use std::net::{Ipv6Addr, SocketAddr};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quorate_ring::{Layout, LayoutError, NodeSpec};
+use quorate_transport::{Authority, AuthorityError, Identity};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tempfile::TempDir;
+
+use crate::host::addresses::is_loopback;
+
+/// The default validity of certificates: as long as the CA. Without a node that has the CA's key,
+/// nothing renews certificates. A long validity is then better than a cluster whose nodes suddenly
+/// reject each other.
+pub(crate) const VALIDITY: Duration = Duration::from_secs(10 * 365 * 86_400);
+
+/// The settings of a new cluster that its nodes share.
+pub(crate) const FIRST_SETTINGS: &str = r#"# When a write is acknowledged:
+# "fsync": when the disk has it.
+# "os": when the operating system has it.
+durability = "fsync"
+"#;
+
+/// Why the files of a cluster, a node or a client could not be created.
+#[derive(Debug, thiserror::Error)]
+pub enum InitError {
+    /// The directory already contains a cluster.
+    #[error("{} already holds a cluster ({} exists); nothing was changed: choose another \
+             directory, or start its nodes with `quorate server --config`", .dir.display(), .found)]
+    Exists {
+        /// The directory.
+        dir: PathBuf,
+        /// The file that shows it.
+        found: String,
+    },
+    /// The options are invalid.
+    #[error("{0}")]
+    Options(String),
+    /// The nodes do not form a valid layout.
+    #[error("these nodes do not form a valid layout: {0}")]
+    Layout(#[from] LayoutError),
+    /// A certificate could not be created.
+    #[error(transparent)]
+    Authority(#[from] AuthorityError),
+    /// An operation on the file system failed.
+    #[error("cannot {action} {}: {source}", .path.display())]
+    Io {
+        /// The failed operation.
+        action: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: io::Error,
+    },
+}
+
+pub(crate) fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> InitError {
+    let path = path.to_owned();
+    move |source| InitError::Io {
+        action,
+        path,
+        source,
+    }
+}
+
+/// The files and addresses of a new node.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct NodeFiles {
+    /// The node's name.
+    pub name: String,
+    /// The node's configuration file. Nodes on the same machine may share one.
+    pub config: PathBuf,
+    /// The file that describes the node.
+    pub node: PathBuf,
+    /// The node's data directory, which does not exist yet.
+    pub data_dir: PathBuf,
+    /// The node's QUIC address, `host:port`.
+    pub quic: String,
+    /// The node's HTTP address, `host:port`.
+    pub http: String,
+}
+
+impl NodeFiles {
+    /// The files that [`ClusterFiles::write_nodes`] writes.
+    pub(crate) fn new(dir: &Path, config: &str, node: &NodeSpec) -> NodeFiles {
+        let own = dir.join(&node.name);
+        NodeFiles {
+            name: node.name.clone(),
+            config: dir.join(format!("{config}.toml")),
+            node: own.join("node.json"),
+            data_dir: own.join("data"),
+            quic: node.quic.clone(),
+            http: node.http.clone(),
+        }
+    }
+}
+
+/// What the files of all nodes of a cluster contain.
+pub(crate) struct ClusterFiles {
+    pub(crate) authority: Authority,
+    /// The first layout.
+    pub(crate) layout: Layout,
+    /// The contents of the file with the context secret.
+    pub(crate) secret: String,
+    /// The settings that the nodes share, as lines of TOML.
+    pub(crate) settings: String,
+}
+
+impl ClusterFiles {
+    /// Reads the files of a cluster from the directory that [`init()`](crate::init()) created. In a
+    /// container, the files of `ca` may be beside the layout.
+    pub(crate) fn read(dir: &Path) -> Result<ClusterFiles, InitError> {
+        let within = dir.join("ca");
+        let ca = if within.is_dir() {
+            within.as_path()
+        } else {
+            dir
+        };
+        let secret = ca.join("secret");
+        Ok(ClusterFiles {
+            authority: Authority::load(ca)?,
+            layout: read_json(&dir.join("layout.json"))?,
+            secret: fs::read_to_string(&secret).map_err(io_error("read", &secret))?,
+            settings: FIRST_SETTINGS.to_owned(),
+        })
+    }
+
+    /// Writes the configuration `config.toml`, and a directory for each of its nodes. One process
+    /// runs all of these nodes.
+    pub(crate) fn write_nodes(
+        &self,
+        dir: &Path,
+        config: &str,
+        nodes: &[&NodeSpec],
+        valid: Duration,
+    ) -> Result<(), InitError> {
+        for node in nodes {
+            let own = dir.join(&node.name);
+            make_dir(&own)?;
+            write(&own.join("ca.pem"), self.authority.certificate_pem(), 0o644)?;
+            write_json(&own.join("layout.json"), &self.layout)?;
+            write_json(&own.join("node.json"), node)?;
+            write(&own.join("secret"), &self.secret, 0o600)?;
+            let issued = self.authority.issue(&Identity::Node(node.id.0), valid)?;
+            issued.save(&own.join("node.pem"), &own.join("node.key"))?;
+        }
+        let text = node_toml(nodes, &self.settings);
+        write(&dir.join(format!("{config}.toml")), &text, 0o644)
+    }
+}
+
+/// The configuration of one node, or of all nodes of a machine.
+fn node_toml(nodes: &[&NodeSpec], settings: &str) -> String {
+    let names: Vec<&str> = nodes.iter().map(|node| &*node.name).collect();
+    let scope = match names.len() {
+        1 => "",
+        _ => {
+            "# One process runs all of these nodes. The keys above the first table are for all of \
+             them.\n"
+        }
+    };
+    let mut text = format!(
+        r#"# {} of a Quorate cluster. Relative paths are relative to this file.
+# Every key can also be given as an environment variable, such as QUORATE_DURABILITY.
+# `quorate server --config FILE --check-config` checks and explains this file.
+{scope}
+{settings}"#,
+        names.join(", ")
+    );
+    for node in nodes {
+        let name = &node.name;
+        let heading = match names.len() {
+            1 => format!("name = \"{name}\""),
+            _ => format!("[nodes.{name}]"),
+        };
+        text.push_str(&format!(
+            r#"
+{heading}
+data_dir = "{name}/data"
+quic_listen = "{}"
+# Only this machine reaches this address. Others need http_authentication, http_certificate and
+# http_key.
+http_listen = "{}"
+layout = "{name}/layout.json"
+# Describes this node until a layout contains it.
+node = "{name}/node.json"
+secret = "{name}/secret"
+ca = "{name}/ca.pem"
+certificate = "{name}/node.pem"
+key = "{name}/node.key"
+"#,
+            quic_listen(&node.quic),
+            node.http
+        ));
+    }
+    text
+}
+
+/// The address at which a node listens. It is the address at which others reach the node, if that
+/// contains an IP address. For a host name it is every address of the machine, because the name may
+/// resolve to IPv4 or IPv6.
+fn quic_listen(address: &str) -> String {
+    match (address.parse::<SocketAddr>(), address.rsplit_once(':')) {
+        (Err(_), Some((_, port))) => format!("[{}]:{port}", Ipv6Addr::UNSPECIFIED),
+        _ => address.to_owned(),
+    }
+}
+
+/// Writes the configuration of a client with a new certificate: `client.toml` and the directory
+/// `client`.
+pub(crate) fn write_client(
+    dir: &Path,
+    authority: &Authority,
+    name: &str,
+    valid: Duration,
+    layout: &Layout,
+) -> Result<(), InitError> {
+    let own = dir.join("client");
+    make_dir(&own)?;
+    write(&own.join("ca.pem"), authority.certificate_pem(), 0o644)?;
+    let issued = authority.issue(&Identity::Client(name.to_owned()), valid)?;
+    issued.save(&own.join("client.pem"), &own.join("client.key"))?;
+    // Other machines cannot reach the HTTP addresses in the layout.
+    let nodes = layout.nodes();
+    let urls: Vec<String> = match nodes.iter().all(|node| is_loopback(&node.quic)) {
+        true => nodes.iter().map(|n| format!("http://{}", n.http)).collect(),
+        false => Vec::new(),
+    };
+    let text = client_toml(layout, None, &urls);
+    write(&dir.join("client.toml"), &text, 0o644)
+}
+
+/// A client's configuration. The endpoints alternate between regions. A client dials the first few,
+/// so it finds the cluster quickly even if a whole region is unreachable. The endpoints in the
+/// client's own `region` come first. `urls` are those of the HTTP API.
+pub(crate) fn client_toml(layout: &Layout, region: Option<&str>, urls: &[String]) -> String {
+    let regions: Vec<&str> = layout.regions().collect();
+    let mut endpoints: Vec<(usize, &NodeSpec)> = Vec::new();
+    for region in &regions {
+        let nodes = layout.nodes().iter().filter(|n| n.region == *region);
+        endpoints.extend(nodes.enumerate());
+    }
+    let is_own = |node: &NodeSpec| Some(&*node.region) == region;
+    endpoints.sort_by_key(|(turn, node)| (!is_own(node), *turn));
+    let lines = endpoints.iter().map(|(_, node)| match regions.len() {
+        1 => format!("    {:?},\n", node.quic),
+        _ => format!("    {:?}, # {}\n", node.quic, node.region),
+    });
+    let lines: String = lines.collect();
+    let line = match region {
+        Some(region) => format!("region = {region:?}"),
+        None => format!("#region = {:?}", regions.first().unwrap_or(&"")),
+    };
+    let region = match regions.len() {
+        0 | 1 => String::new(),
+        _ => format!(
+            "\n# The region of this client: one of {}. Its requests go there, and to the nearest \
+             other region\n# while that does not answer. Without this line, the client uses the \
+             region with the shortest\n# round trip. QUORATE_REGION=REGION has the same effect on \
+             the command line.\n{line}\n",
+            regions.join(", ")
+        ),
+    };
+    let urls = match urls {
+        [] => "#urls = [\"https://db.example.org\"]".to_owned(),
+        urls => format!("urls = {urls:?}"),
+    };
+    format!(
+        "# How clients find this cluster: `quorate get --config FILE ...`, or \
+         QUORATE_CONFIG=FILE.\n\nendpoints = [\n{lines}]\nca = \"client/ca.pem\"\ncertificate = \
+         \"client/client.pem\"\nkey = \"client/client.key\"\n\n# Where the Python client finds the \
+         HTTP API.\n{urls}\n{region}"
+    )
+}
+
+pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T, InitError> {
+    let text = fs::read_to_string(path).map_err(io_error("read", path))?;
+    serde_json::from_str(&text).map_err(|error| {
+        InitError::Options(format!(
+            "{} is damaged, or of another kind: {error}",
+            path.display()
+        ))
+    })
+}
+
+pub(crate) fn write_json<T: Serialize>(path: &Path, value: &T) -> Result<(), InitError> {
+    let json = serde_json::to_string(value).expect("layouts and nodes serialise");
+    write(path, &format!("{json}\n"), 0o644)
+}
+
+/// Writes a new file.
+pub(crate) fn write(path: &Path, text: &str, mode: u32) -> Result<(), InitError> {
+    let mut options = fs::OpenOptions::new();
+    options.write(true).create_new(true).mode(mode);
+    options
+        .open(path)
+        .and_then(|mut file| {
+            file.write_all(text.as_bytes())?;
+            file.sync_all()
+        })
+        .map_err(io_error("write", path))
+}
+
+pub(crate) fn make_dir(path: &Path) -> Result<(), InitError> {
+    fs::DirBuilder::new()
+        .mode(0o700)
+        .create(path)
+        .map_err(io_error("make", path))
+}
+
+/// A temporary directory for new files. [`move_into`] moves them into place, so a failure before
+/// that changes nothing.
+pub(crate) fn staging_in(dir: &Path) -> Result<TempDir, InitError> {
+    tempfile::Builder::new()
+        .prefix(".quorate-new-")
+        .tempdir_in(dir)
+        .map_err(io_error("make a directory in", dir))
+}
+
+/// Moves new files into a directory: all of them or none. The layout goes last, because its
+/// presence marks a complete cluster.
+pub(crate) fn move_into(made: &Path, dir: &Path) -> Result<(), InitError> {
+    let entries = fs::read_dir(made).map_err(io_error("read", made))?;
+    let names = entries.map(|entry| entry.map(|entry| entry.file_name()));
+    let mut names: Vec<_> = names
+        .collect::<Result<_, _>>()
+        .map_err(io_error("read", made))?;
+    names.sort_by_key(|name| name == "layout.json");
+    let mut moved: Vec<PathBuf> = Vec::new();
+    for name in names {
+        let to = dir.join(&name);
+        if let Err(source) = fs::rename(made.join(&name), &to) {
+            for path in moved {
+                let _ = fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path));
+            }
+            return Err(io_error("move files to", &to)(source));
+        }
+        moved.push(to);
+    }
+    // Sync the directory, so that the new names survive a power failure. The CA's key cannot be
+    // created again.
+    fs::File::open(dir)
+        .and_then(|dir| dir.sync_all())
+        .map_err(io_error("sync", dir))
+}

@@ -1,0 +1,257 @@
+//! Creates the files of a new cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quorate_access::OPERATOR;
+use quorate_node::newest_level;
+use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
+use quorate_transport::{Authority, check_reachable};
+use rand::RngCore;
+use serde::Serialize;
+
+use super::admit::record;
+use super::files::{
+    ClusterFiles, FIRST_SETTINGS, InitError, NodeFiles, VALIDITY, io_error, move_into, staging_in,
+    write, write_client, write_json,
+};
+use crate::levels::levels;
+
+/// The cluster to create.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct InitOptions {
+    /// The number of nodes, at least 1. They are named `node-1` and so on.
+    pub nodes: u16,
+    /// The regions, assigned to the machines in turn. Empty for a single region named `local`.
+    pub regions: Vec<String>,
+    /// The number of nodes on each machine. `nodes` is a multiple of it.
+    pub nodes_per_machine: u16,
+    /// The host at which all nodes are reached, or one host for each machine, in order. Hosts are
+    /// given without a port.
+    pub hosts: Vec<String>,
+    /// Node I (counted from 1) uses this port + I: UDP for QUIC and TCP for HTTP.
+    pub base_port: u16,
+    /// The validity of the nodes' certificates, at most that of the CA. The client's certificate is
+    /// valid as long as the CA.
+    pub valid: Duration,
+}
+
+impl Default for InitOptions {
+    /// Three nodes in one region on this machine, from port 7401.
+    fn default() -> Self {
+        InitOptions {
+            nodes: 3,
+            regions: Vec::new(),
+            nodes_per_machine: 1,
+            hosts: vec!["127.0.0.1".into()],
+            base_port: 7400,
+            valid: VALIDITY,
+        }
+    }
+}
+
+/// The files and addresses of a new cluster.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct InitReport {
+    /// The cluster's id in hexadecimal.
+    pub cluster: String,
+    /// The configuration file for clients.
+    pub client: PathBuf,
+    /// The nodes, in order.
+    pub nodes: Vec<NodeFiles>,
+}
+
+/// Creates a cluster's files in a directory. The directory may exist, but must not contain a
+/// cluster.
+///
+/// # Errors
+///
+/// [`InitError`]. A failure leaves no files.
+pub fn init(dir: &Path, options: &InitOptions) -> Result<InitReport, InitError> {
+    create(dir, plan(options)?, options.valid)
+}
+
+/// Like [`init()`], for given nodes. Their HTTP addresses must be addresses of their machines.
+///
+/// # Errors
+///
+/// The same as for [`init()`].
+pub fn init_at(dir: &Path, nodes: Vec<NodeSpec>) -> Result<InitReport, InitError> {
+    create(dir, nodes, VALIDITY)
+}
+
+fn create(dir: &Path, nodes: Vec<NodeSpec>, valid: Duration) -> Result<InitReport, InitError> {
+    let dir = std::path::absolute(dir).map_err(io_error("use", dir))?;
+    for node in &nodes {
+        check_name(&node.name)?;
+    }
+    let mut rng = rand::rng();
+    let mut id = [0; 16];
+    rng.fill_bytes(&mut id);
+    let cluster = ClusterId(u128::from_be_bytes(id));
+    let files = ClusterFiles {
+        authority: Authority::create(cluster.0)?,
+        layout: Layout::first(
+            cluster,
+            LayoutSpec {
+                level: newest_level(levels()),
+                ..LayoutSpec::new(nodes)
+            },
+        )?,
+        secret: new_secret(&mut rng),
+        settings: FIRST_SETTINGS.to_owned(),
+    };
+    // The nodes of a machine have one configuration.
+    let mut configs: BTreeMap<&str, Vec<&NodeSpec>> = BTreeMap::new();
+    for node in files.layout.nodes() {
+        configs.entry(node.machine_name()).or_default().push(node);
+    }
+    check_no_cluster(&dir, &configs)?;
+
+    let parent = dir.parent().unwrap_or(Path::new("/"));
+    fs::create_dir_all(parent).map_err(io_error("make", parent))?;
+    let staging = staging_in(parent)?;
+    let staged = staging.path();
+    let ca = staged.join("ca");
+    files.authority.save(&ca)?;
+    write(&ca.join("secret"), &files.secret, 0o600)?;
+    for (config, nodes) in &configs {
+        files.write_nodes(staged, config, nodes, valid)?;
+        nodes.iter().try_for_each(|node| record(&ca, node))?;
+    }
+    write_client(staged, &files.authority, OPERATOR, VALIDITY, &files.layout)?;
+    write_json(&staged.join("layout.json"), &files.layout)?;
+    fs::create_dir_all(&dir).map_err(io_error("make", &dir))?;
+    move_into(staged, &dir)?;
+    let nodes = files.layout.nodes().iter();
+    Ok(InitReport {
+        cluster: cluster.to_string(),
+        client: dir.join("client.toml"),
+        nodes: nodes
+            .map(|node| NodeFiles::new(&dir, node.machine_name(), node))
+            .collect(),
+    })
+}
+
+fn plan(options: &InitOptions) -> Result<Vec<NodeSpec>, InitError> {
+    if options.nodes == 0 {
+        return Err(InitError::Options(
+            "0 nodes: a cluster has at least one".into(),
+        ));
+    }
+    if options.base_port.checked_add(options.nodes).is_none() {
+        return Err(InitError::Options(format!(
+            "base port {} leaves no room for {} nodes: ports end at 65535",
+            options.base_port, options.nodes
+        )));
+    }
+    let per_machine = options.nodes_per_machine;
+    if per_machine == 0 || !options.nodes.is_multiple_of(per_machine) {
+        return Err(InitError::Options(format!(
+            "{} nodes cannot be divided into machines with {per_machine} nodes each",
+            options.nodes
+        )));
+    }
+    let (hosts, machines) = (&options.hosts, options.nodes / per_machine);
+    if hosts.len() != 1 && hosts.len() != usize::from(machines) {
+        return Err(InitError::Options(format!(
+            "{} hosts for {machines} {}: name one host for all of them, or one for each",
+            hosts.len(),
+            if per_machine == 1 {
+                "nodes"
+            } else {
+                "machines"
+            },
+        )));
+    }
+    let node = |number: u16| {
+        let at = usize::from((number - 1) / per_machine);
+        let name = format!("node-{number}");
+        let machine = (per_machine > 1).then(|| format!("machine-{}", at + 1));
+        let (quic, http) = addresses(&hosts[at % hosts.len()], options.base_port + number)?;
+        Ok(NodeSpec {
+            id: NodeId(number.into()),
+            region: region_of(&options.regions, at),
+            zone: machine.as_ref().unwrap_or(&name).clone(),
+            name,
+            weight: 1,
+            quic,
+            http,
+            machine,
+        })
+    };
+    (1..=options.nodes).map(node).collect()
+}
+
+/// The QUIC and HTTP addresses of a node that others reach at this host. The HTTP address is always
+/// a loopback address, because HTTP is neither encrypted nor authenticated.
+pub(crate) fn addresses(host: &str, port: u16) -> Result<(String, String), InitError> {
+    let ip: Option<IpAddr> = host.parse().ok();
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
+    if ip.is_none() && (host.is_empty() || !host.chars().all(is_allowed)) {
+        return Err(InitError::Options(format!(
+            "{host:?} is no host: write a name or an address, without a port"
+        )));
+    }
+    let quic = match ip {
+        Some(ip) => SocketAddr::new(ip, port).to_string(),
+        None => format!("{host}:{port}"),
+    };
+    check_reachable(&quic).map_err(|error| InitError::Options(error.to_string()))?;
+    let local = ip.filter(IpAddr::is_loopback);
+    let http = SocketAddr::new(local.unwrap_or(Ipv4Addr::LOCALHOST.into()), port);
+    Ok((quic, http.to_string()))
+}
+
+/// The region of the node at this position. Regions are assigned in turn.
+pub(crate) fn region_of(regions: &[String], at: usize) -> String {
+    match regions.len() {
+        0 => "local".to_owned(),
+        count => regions[at % count].clone(),
+    }
+}
+
+/// Checks a node's name. Names become file names, so they must not contain path separators or clash
+/// with other files of the cluster.
+pub(crate) fn check_name(name: &str) -> Result<(), InitError> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    let is_reserved = matches!(name, "ca" | "client" | "layout");
+    if name.is_empty() || name.starts_with('.') || !name.chars().all(is_allowed) || is_reserved {
+        return Err(InitError::Options(format!(
+            "{name:?} is no name for a node: use letters, digits, '-', '_' and '.', but not \
+             \"ca\", \"client\" or \"layout\""
+        )));
+    }
+    Ok(())
+}
+
+fn check_no_cluster(dir: &Path, configs: &BTreeMap<&str, Vec<&NodeSpec>>) -> Result<(), InitError> {
+    let mut ours: BTreeSet<String> = ["client.toml", "client"].map(String::from).into();
+    for (config, nodes) in configs {
+        ours.insert(format!("{config}.toml"));
+        ours.extend(nodes.iter().map(|node| node.name.clone()));
+    }
+    // The most meaningful file first, because the error names it.
+    let first = ["layout.json", "ca"].map(String::from);
+    let mut all = first.iter().chain(&ours);
+    match all.find(|name| dir.join(name).symlink_metadata().is_ok()) {
+        Some(found) => Err(InitError::Exists {
+            dir: dir.to_owned(),
+            found: found.clone(),
+        }),
+        None => Ok(()),
+    }
+}
+
+fn new_secret(rng: &mut impl RngCore) -> String {
+    let mut secret = [0; 32];
+    rng.fill_bytes(&mut secret);
+    let digits: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
+    format!(
+        "# The secret with which the nodes of this cluster authenticate contexts.\n# It is the \
+         same on every node. Anyone who can read it can forge contexts.\n{digits}\n"
+    )
+}

@@ -1,0 +1,5 @@
+//! Sets up a cluster: writes the files of its nodes and clients. Nothing here runs a node.
+
+pub(crate) mod admit;
+pub(crate) mod files;
+pub(crate) mod init;
