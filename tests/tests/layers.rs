@@ -22,6 +22,43 @@ fn node() {
 }
 
 #[test]
+fn gateway() {
+    assert_layers("gateway", &[], &["shared", "http redis"]);
+    let shared = &[
+        "backend listener min_rate shares tls",
+        "access limits",
+        "connections quotas",
+    ];
+    assert_layers("gateway", &["shared"], shared);
+    let http = &[
+        "http2 slices tags",
+        "problem",
+        "request",
+        "response",
+        "gateway",
+        "routes",
+        "authentication",
+        "dispatch serve",
+    ];
+    assert_layers("gateway", &["http"], http);
+}
+
+#[test]
+fn server() {
+    let layers = &["host levels", "config", "observe setup", "run", "dev"];
+    assert_layers("server", &[], layers);
+    let run = &[
+        "access event start_error",
+        "backend data_dir host_sample peers ports",
+        "backups supervision",
+        "driver",
+        "node standalone_gateway",
+        "nodes",
+    ];
+    assert_layers("server", &["run"], run);
+}
+
+#[test]
 fn every_way_to_write_an_import_is_found() {
     let source = "use crate::{a::X, b::{Y, Z}};\nuse super::c;\n// crate::comment\n\
         fn f() { super::super::d::g(crate::E) }\n#[cfg(test)]\nmod tests { use crate::t; }";
