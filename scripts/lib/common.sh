@@ -65,7 +65,7 @@ has_libclang() {
 }
 
 # Installs the missing packages that RocksDB's build needs. With the argument `tests`, also those for
-# tests in Python and in a browser.
+# tests in Python, in a browser, and of the tour.
 need_packages() {
     local missing=()
     command -v g++ >/dev/null 2>&1 || missing+=(g++)
@@ -75,6 +75,8 @@ need_packages() {
     if [ "${1:-}" = tests ]; then
         python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
         command -v npm >/dev/null 2>&1 || missing+=(nodejs npm)
+        command -v redis-cli >/dev/null 2>&1 || missing+=(redis-tools)
+        command -v curl >/dev/null 2>&1 || missing+=(curl)
         [ -n "${CHROMIUM:-}" ] || command -v chromium chromium-browser google-chrome >/dev/null ||
             missing+=(chromium)
     fi
