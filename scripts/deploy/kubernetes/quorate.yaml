@@ -1,5 +1,5 @@
 # A Quorate cluster: the pod node-1 is the node node-1, and so on. Nodes that are added by scaling
-# join by themselves. The guide docs/operating/containers.md explains how to install, scale and update it.
+# join by themselves. docs/operating/containers.md explains how to install, scale and update it.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
