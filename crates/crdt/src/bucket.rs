@@ -7,20 +7,20 @@ use std::fmt;
 use bytes::Bytes;
 use quorate_causal::{DecodeError, Digest, Dot, DotSet, Record, Sibling};
 
-use crate::deadline;
-use crate::field::Kind;
-use crate::item::{is_removal, is_shown};
+use crate::base::deadline;
+use crate::base::field::Kind;
+use crate::base::operation::Operation;
+use crate::base::seen::Seen;
+use crate::base::stamp::Stamp;
+use crate::base::value::Value;
+use crate::base::write::{Action, Change, Known, NextDot, Operations, Refusal, Write};
 use crate::lww::{self, Latest};
-use crate::obsolete::obsolete;
-use crate::operation::Operation;
 use crate::redis;
 use crate::register;
-use crate::seen::Seen;
-use crate::stamp::Stamp;
 use crate::typed;
-use crate::value::Value;
-use crate::view::View;
-use crate::write::{Action, Change, Known, NextDot, Operations, Refusal, Write};
+use crate::typed::item::{is_removal, is_shown};
+use crate::typed::obsolete::obsolete;
+use crate::typed::view::View;
 
 /// How the values of a bucket behave.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]

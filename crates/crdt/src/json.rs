@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Number, Value as Json};
 use thiserror::Error;
 
-use crate::field::{Field, Kind};
-use crate::op_id::OpId;
-use crate::operation::{Bound, DEPTH_MAX, NAMED_MAX, NAMES_TOO_MANY, Operation};
+use crate::base::field::{Field, Kind};
+use crate::base::op_id::OpId;
+use crate::base::operation::{Bound, DEPTH_MAX, NAMED_MAX, NAMES_TOO_MANY, Operation};
+use crate::base::value::Value;
 use crate::redis::{RedisValue, from_text, to_text};
-use crate::value::Value;
 
 /// What is wrong with the JSON of an operation, where, and how to fix it.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]

@@ -89,40 +89,29 @@
 //! The crate is pure: it uses no clock, no randomness, and no input or output. Decision 23 explains
 //! why values are stored in this way.
 
+mod base;
 mod bucket;
-mod counter;
-mod deadline;
-mod difference;
-mod field;
-mod item;
 #[cfg(feature = "json")]
 pub mod json;
 pub mod lww;
-mod obsolete;
-mod op_id;
-mod operation;
 pub mod redis;
 mod register;
-mod room;
-mod seen;
-mod stamp;
-mod targets;
 mod typed;
-mod value;
-mod view;
-mod wire;
-mod write;
 
+pub use base::deadline::{DeadlineRule, NewDeadline};
+pub use base::difference::TooFar;
+pub use base::field::{Field, FieldError, Kind, NAME_BYTES_MAX};
+pub use base::op_id::{
+    OP_ID_BYTES_MAX, OpId, OpIdError, REMEMBERED_AGAIN_MS, REMEMBERED_MS, RETRY_MS,
+};
+pub use base::operation::{Bound, DEPTH_MAX, NAMED_MAX, Operation};
+pub use base::seen::Seen;
+pub use base::stamp::{DRIFT_MAX_MS, Stamp};
+pub use base::value::Value;
+pub use base::write::{
+    Action, Change, Known, Limits, NewValue, NextDot, Operations, Refusal, Write,
+};
 pub use bucket::{Content, Shown, ValueKind, WholeValue, adds_value, has_nothing_to_do};
-pub use deadline::{DeadlineRule, NewDeadline};
-pub use difference::TooFar;
-pub use field::{Field, FieldError, Kind, NAME_BYTES_MAX};
-pub use item::{compared_digest, hides_others, is_removal, lacks_data, without_data};
-pub use obsolete::{DEFERRED_KEPT_MS, obsolete};
-pub use op_id::{OP_ID_BYTES_MAX, OpId, OpIdError, REMEMBERED_AGAIN_MS, REMEMBERED_MS, RETRY_MS};
-pub use operation::{Bound, DEPTH_MAX, NAMED_MAX, Operation};
 pub use register::SIBLINGS_SHOWN_MAX;
-pub use seen::Seen;
-pub use stamp::{DRIFT_MAX_MS, Stamp};
-pub use value::Value;
-pub use write::{Action, Change, Known, Limits, NewValue, NextDot, Operations, Refusal, Write};
+pub use typed::item::{compared_digest, hides_others, is_removal, lacks_data, without_data};
+pub use typed::obsolete::{DEFERRED_KEPT_MS, obsolete};

@@ -9,12 +9,12 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use quorate_causal::{DecodeError, Dot, DotRange, DotSet, Expiry, Record, Sibling};
 
+use crate::base::seen::Seen;
+use crate::base::stamp::Stamp;
+use crate::base::write::{Change, Known, NewValue, NextDot, Refusal};
 use crate::bucket;
-use crate::item::{Content, Place, parse};
-use crate::obsolete::DEFERRED_KEPT_MS;
-use crate::seen::Seen;
-use crate::stamp::Stamp;
-use crate::write::{Change, Known, NewValue, NextDot, Refusal};
+use crate::typed::item::{Content, Place, parse};
+use crate::typed::obsolete::DEFERRED_KEPT_MS;
 
 /// The value that is shown.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -117,7 +117,7 @@ pub fn change(
 
 /// A change that removes everything that no replica needs any more: all values that are not shown.
 /// The change also contains the shown value. With `agreed`, it also removes a delete that is a day
-/// old, and a value that has expired a day ago. `agreed` means the same as in [`crate::obsolete`].
+/// old, and a value that has expired a day ago. `agreed` means the same as in [`crate::typed::obsolete`].
 ///
 /// # Errors
 /// If the record does not belong to such a bucket.

@@ -5,9 +5,9 @@
 use bytes::Bytes;
 use quorate_causal::{DotSet, Record, Sibling};
 
+use crate::base::seen::Seen;
+use crate::base::write::{Change, Known, Limits, NewValue, NextDot, Refusal};
 use crate::bucket::{Content, Shown, WholeValue};
-use crate::seen::Seen;
-use crate::write::{Change, Known, Limits, NewValue, NextDot, Refusal};
 
 /// The maximum number of siblings that an answer shows. After merges, a record may have more. A
 /// client sees the others once it has replaced the first ones.

@@ -1,22 +1,28 @@
 //! Counters, sets and maps: computes the change that operations make to their items.
 
+pub(crate) mod counter;
+pub(crate) mod item;
+pub(crate) mod obsolete;
+pub(crate) mod targets;
+pub(crate) mod view;
+
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_causal::{Actor, Dot, DotRange, DotSet, Expiry, Record, Sibling};
 
-use crate::deadline;
-use crate::field::{Field, Kind};
-use crate::item::{self, Content, Deferred, Place, Receipt, Receipts};
-use crate::obsolete::{DEFERRED_KEPT_MS, oldest_removals};
-use crate::op_id::{OpId, REMEMBERED_AGAIN_MS, REMEMBERED_MS, RETRY_MS};
-use crate::operation::{Bound, DEPTH_MAX, Operation};
-use crate::seen::{Seen, sum_of};
-use crate::stamp::Stamp;
-use crate::targets::{covers, normalized};
-use crate::view::View;
-use crate::write::{Change, Known, Limits, NextDot, Operations, Refusal};
+use crate::base::deadline;
+use crate::base::field::{Field, Kind};
+use crate::base::op_id::{OpId, REMEMBERED_AGAIN_MS, REMEMBERED_MS, RETRY_MS};
+use crate::base::operation::{Bound, DEPTH_MAX, Operation};
+use crate::base::seen::{Seen, sum_of};
+use crate::base::stamp::Stamp;
+use crate::base::write::{Change, Known, Limits, NextDot, Operations, Refusal};
+use crate::typed::item::{Content, Deferred, Place, Receipt, Receipts};
+use crate::typed::obsolete::{DEFERRED_KEPT_MS, oldest_removals};
+use crate::typed::targets::{covers, normalized};
+use crate::typed::view::View;
 
 /// Deferred removals with the same targets are merged if they expire within this time of each
 /// other, in milliseconds: an hour.

@@ -9,8 +9,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{Deadline, DecodeError, Reader, Sibling, put_varint};
 
 use super::epoch::began_ms;
-use crate::stamp::Stamp;
-use crate::wire::{put_signed, put_wide, signed, wide};
+use crate::base::stamp::Stamp;
+use crate::base::wire::{put_signed, put_wide, signed, wide};
 
 /// The format of payloads. The items of counters, sets and maps have format 1.
 const FORMAT: u8 = 2;

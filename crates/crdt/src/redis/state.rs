@@ -17,8 +17,8 @@ use quorate_redis::{RedisValue, number};
 
 use super::epoch::began_ms;
 use super::item::{Content, Item, Total, epoch_of};
-use crate::seen::Seen;
-use crate::stamp::Stamp;
+use crate::base::seen::Seen;
+use crate::base::stamp::Stamp;
 
 /// The items of a record, with what is known about their epochs.
 pub(super) struct State<'a> {

@@ -7,7 +7,7 @@ use proptest::sample::select;
 use quorate_causal::{Actor, DotRange};
 
 use super::*;
-use crate::write::Limits;
+use crate::base::write::Limits;
 
 const HOUR_MS: u64 = 3_600_000;
 

@@ -9,9 +9,9 @@ use quorate_redis::{Changes, Draft, FieldChange, RedisValue};
 use super::epoch;
 use super::item::{Content, Item, Total, name_of};
 use super::state::{State, start_of};
-use crate::room::Room;
-use crate::stamp::Stamp;
-use crate::write::{Known, NextDot};
+use crate::base::room::Room;
+use crate::base::stamp::Stamp;
+use crate::base::write::{Known, NextDot};
 
 pub(super) struct Writer<'a, 'n> {
     state: &'a State<'a>,

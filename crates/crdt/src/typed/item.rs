@@ -9,13 +9,13 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, Digest, NO_DATA, Reader, Record, put_varint};
 
-use crate::field::{Field, Kind};
+use crate::base::field::{Field, Kind};
+use crate::base::operation::DEPTH_MAX;
+use crate::base::seen::Seen;
+use crate::base::stamp::Stamp;
+use crate::base::wire::{as_text, put_signed, put_text, put_wide, signed, text, wide};
 use crate::lww;
-use crate::operation::DEPTH_MAX;
 use crate::redis;
-use crate::seen::Seen;
-use crate::stamp::Stamp;
-use crate::wire::{as_text, put_signed, put_text, put_wide, signed, text, wide};
 
 /// The format of payloads.
 const FORMAT: u8 = 1;

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 
 use quorate_causal::{DecodeError, DotSet, Record};
 
-use crate::counter::{Counter, Remembered};
-use crate::item::{Content, Deferred};
-use crate::room::Room;
-use crate::seen::Seen;
-use crate::seen::sum_of;
-use crate::view::View;
+use crate::base::room::Room;
+use crate::base::seen::Seen;
+use crate::base::seen::sum_of;
+use crate::typed::counter::{Counter, Remembered};
+use crate::typed::item::{Content, Deferred};
+use crate::typed::view::View;
 
 /// How long a deferred removal is kept at least, in milliseconds: a day. This applies if a node
 /// that is not a replica, such as a fallback, may still send the removed item. If it sends the item

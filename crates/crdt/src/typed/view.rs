@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
 
-use crate::counter::Counter;
-use crate::item::{Content, Deferred, Item, parse};
-use crate::seen::sum_of;
-use crate::stamp::Stamp;
-use crate::targets::covers;
+use crate::base::seen::sum_of;
+use crate::base::stamp::Stamp;
+use crate::typed::counter::Counter;
+use crate::typed::item::{Content, Deferred, Item, parse};
+use crate::typed::targets::covers;
 
 pub(crate) struct View<'a> {
     pub(crate) items: Vec<(&'a Sibling, Item<'a>)>,

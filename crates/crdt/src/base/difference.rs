@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use thiserror::Error;
 
-use crate::field::Field;
-use crate::operation::Operation;
+use crate::base::field::Field;
+use crate::base::operation::Operation;
+use crate::base::value::Value;
 use crate::redis::KeyCommand;
-use crate::value::Value;
 
 /// The difference between a counter and its new total does not fit into one operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{Actor, DecodeError, Dot, DotSet, Reader, Record, Sibling, put_varint};
 
-use crate::item::Content;
-use crate::stamp::Stamp;
-use crate::view::View;
-use crate::wire::{put_wide, wide};
+use crate::base::stamp::Stamp;
+use crate::base::wire::{put_wide, wide};
+use crate::typed::item::Content;
+use crate::typed::view::View;
 
 /// The sum of one actor's increments of one counter, up to one of its dots.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 
 use quorate_causal::{Deadline, DecodeError, DotRange, DotSet, Expiry, Record, Sibling};
 
+use crate::base::field::Kind;
+use crate::base::room::Room;
+use crate::base::seen::Seen;
+use crate::base::write::{Change, Known, Limits, NextDot, Operations, Refusal};
 use crate::bucket::{ValueKind, items, latest, unexpired};
-use crate::field::Kind;
-use crate::item::{is_removal, is_shown};
-use crate::room::Room;
-use crate::seen::Seen;
-use crate::write::{Change, Known, Limits, NextDot, Operations, Refusal};
+use crate::typed::item::{is_removal, is_shown};
 
 /// The deadline that a write sets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

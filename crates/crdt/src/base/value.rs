@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, Dot, Reader, Record, put_varint};
 
-use crate::field::{Field, Kind};
-use crate::item::{Content, fields};
-use crate::operation::{DEPTH_MAX, put_field, read_field};
+use crate::base::field::{Field, Kind};
+use crate::base::operation::{DEPTH_MAX, put_field, read_field};
+use crate::base::stamp::Stamp;
+use crate::base::wire::{malformed, put_text, put_wide, rest, text, wide};
 use crate::redis::RedisValue;
-use crate::stamp::Stamp;
-use crate::view::View;
-use crate::wire::{malformed, put_text, put_wide, rest, text, wide};
+use crate::typed::item::{Content, fields};
+use crate::typed::view::View;
 
 /// The format version of [`Value::encode`].
 const FORMAT: u8 = 1;

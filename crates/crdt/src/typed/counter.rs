@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 
 use quorate_causal::{Actor, Dot};
 
-use crate::item::{Receipt, Receipts};
-use crate::seen::{Sum, Sums};
+use crate::base::seen::{Sum, Sums};
+use crate::typed::item::{Receipt, Receipts};
 
 #[derive(Default, Debug)]
 pub(crate) struct Counter {

@@ -8,13 +8,13 @@ use bytes::Bytes;
 use quorate_causal::{DecodeError, DotRange, DotView, Record, Sibling};
 use thiserror::Error;
 
+use crate::base::deadline::NewDeadline;
+use crate::base::field::{FieldError, Kind};
+use crate::base::op_id::{OpId, RETRY_MS};
+use crate::base::operation::{Bound, DEPTH_MAX, Operation};
+use crate::base::seen::Seen;
 use crate::bucket::ValueKind;
-use crate::deadline::NewDeadline;
-use crate::field::{FieldError, Kind};
-use crate::op_id::{OpId, RETRY_MS};
-use crate::operation::{Bound, DEPTH_MAX, Operation};
 use crate::redis::Reply;
-use crate::seen::Seen;
 
 /// What a client's write does to one key.
 #[derive(Clone, PartialEq, Eq, Debug)]

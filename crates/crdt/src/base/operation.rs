@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, Reader, put_varint};
 
-use crate::field::{Field, Kind};
+use crate::base::field::{Field, Kind};
+use crate::base::wire::{malformed, put_signed, put_text, rest, signed, text};
 use crate::redis::KeyCommand;
-use crate::wire::{malformed, put_signed, put_text, rest, signed, text};
 
 /// How deep maps may be nested.
 pub const DEPTH_MAX: usize = 8;

@@ -1,0 +1,13 @@
+//! What all kinds share. Nothing here knows how a kind stores its values.
+
+pub(crate) mod deadline;
+pub(crate) mod difference;
+pub(crate) mod field;
+pub(crate) mod op_id;
+pub(crate) mod operation;
+pub(crate) mod room;
+pub(crate) mod seen;
+pub(crate) mod stamp;
+pub(crate) mod value;
+pub(crate) mod wire;
+pub(crate) mod write;
