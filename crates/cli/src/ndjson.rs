@@ -184,7 +184,7 @@ impl Entry {
         match &self.content {
             Content::Typed(StoredTyped { value, expires_ms }) => {
                 written.typed = Some(WrittenTyped {
-                    r#type: value.kind().name(),
+                    r#type: value.kind_name(),
                     value: value.to_json(),
                     expires: expires_ms.map(deadline_text),
                 });
@@ -283,7 +283,7 @@ impl Entry {
             if siblings.is_some() || !only.is_nothing() {
                 return Err(format!(
                     "a {} can have no other members beside \"value\" and \"expires\"",
-                    value.kind()
+                    value.kind_name()
                 ));
             }
             let content = Content::Typed(StoredTyped { value, expires_ms });
@@ -325,14 +325,19 @@ fn unknown(why: &str) -> String {
 }
 
 fn read_typed(kind: &str, value: Option<&Json>) -> Result<TypedValue, String> {
-    let known = Kind::of_name(kind);
-    let Some(kind @ (Kind::Counter | Kind::Set | Kind::Map | Kind::Redis)) = known else {
-        return Err(unknown(&format!(
-            "\"type\" is '{kind}': give counter, set, map or redis, or leave it out"
-        )));
+    let value = || value.ok_or_else(|| format!("there is no \"value\" of the {kind} in it"));
+    let read = match Kind::of_name(kind) {
+        Some(kind @ (Kind::Counter | Kind::Set | Kind::Map)) => {
+            TypedValue::from_json(kind, value()?)
+        }
+        None if kind == "redis" => TypedValue::redis_from_json(value()?),
+        _ => {
+            return Err(unknown(&format!(
+                "\"type\" is '{kind}': give counter, set, map or redis, or leave it out"
+            )));
+        }
     };
-    let value = value.ok_or_else(|| format!("there is no \"value\" of the {kind} in it"))?;
-    TypedValue::from_json(kind, value).map_err(|error| error.to_string())
+    read.map_err(|error| error.to_string())
 }
 
 #[derive(Deserialize)]

@@ -8,9 +8,7 @@
 use std::hint::black_box;
 
 use quorate_causal::{Actor, Dot, DotRange, DotSet, Record};
-use quorate_crdt::{
-    Action, Kind, Known, Limits, OpId, Operation, Operations, Seen, Value, ValueKind, Write,
-};
+use quorate_crdt::{Action, Known, Limits, OpId, Operation, Operations, ValueKind, Write};
 use rustix::time::{ClockId, clock_gettime};
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -22,7 +20,7 @@ struct Vnode {
 }
 
 impl Vnode {
-    fn change(&mut self, kind: Kind, write: &Write) -> Record {
+    fn change(&mut self, kind: ValueKind, write: &Write) -> Record {
         // Three replicas coordinate in turn. Each also uses counters for other keys.
         self.turn += 1;
         let actor = Actor(0x1234_5678_9abc_def0_1234_5678_9abc_def0 + self.turn % 3);
@@ -51,7 +49,7 @@ impl Vnode {
                 ..Limits::default()
             },
         };
-        let change = ValueKind::Typed(kind).change(write, known, &mut next_dot);
+        let change = kind.rules().change(write, known, &mut next_dot);
         change.expect("nothing is refused").record
     }
 }
@@ -87,7 +85,7 @@ fn time<T>(mut run: impl FnMut() -> T) -> f64 {
     times[times.len() / 2]
 }
 
-fn line(what: &str, kind: Kind, vnode: &mut Vnode, next: &Write) {
+fn line(what: &str, kind: ValueKind, vnode: &mut Vnode, next: &Write) {
     let stored = vnode.record.encode();
     let change = vnode.change(kind, next);
     let sent = change.encode();
@@ -105,10 +103,8 @@ fn line(what: &str, kind: Kind, vnode: &mut Vnode, next: &Write) {
     let digest = time(|| Record::digest_of(&stored, 0));
     let show = time(|| {
         let record = Record::decode(&stored).unwrap();
-        (
-            Value::of(kind, &record).unwrap(),
-            Seen::of(&record).unwrap().encode(),
-        )
+        let shown = kind.rules().show(&record, 0).unwrap();
+        shown.map(|shown| (shown.content, shown.seen.encode()))
     });
     println!(
         "| {what} | {} | {} | {coordinate:.0} | {merge:.0} | {digest:.0} | {show:.0} |",
@@ -136,7 +132,7 @@ fn main() {
             turn: 0,
         };
         for i in 0..size {
-            let change = vnode.change(Kind::Set, &add(format!("element {i:05}")));
+            let change = vnode.change(ValueKind::Set, &add(format!("element {i:05}")));
             vnode.record.merge(&change);
         }
         // All replicas have confirmed the removals by now.
@@ -144,7 +140,7 @@ fn main() {
         vnode.record.purge(&tombstones);
         line(
             &format!("add to a set of {size}"),
-            Kind::Set,
+            ValueKind::Set,
             &mut vnode,
             &add("another one".to_owned()),
         );
@@ -166,12 +162,12 @@ fn main() {
         };
         let increment = |i| write(Operation::Increment(1), Some(id(i).unwrap()));
         for i in 0..size {
-            let change = vnode.change(Kind::Counter, &increment(i));
+            let change = vnode.change(ValueKind::Counter, &increment(i));
             vnode.record.merge(&change);
         }
         let tombstones = vnode.record.tombstones().clone();
         vnode.record.purge(&tombstones);
         let what = format!("increment that remembers {size} {sort}");
-        line(&what, Kind::Counter, &mut vnode, &increment(size));
+        line(&what, ValueKind::Counter, &mut vnode, &increment(size));
     }
 }

@@ -3,11 +3,15 @@
 pub(crate) mod deadline;
 pub(crate) mod difference;
 pub(crate) mod field;
+pub(crate) mod format;
 pub(crate) mod op_id;
 pub(crate) mod operation;
+pub(crate) mod properties;
 pub(crate) mod room;
+pub(crate) mod rules;
 pub(crate) mod seen;
 pub(crate) mod stamp;
 pub(crate) mod value;
+pub(crate) mod whole;
 pub(crate) mod wire;
 pub(crate) mod write;

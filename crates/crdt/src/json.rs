@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Number, Value as Json};
 use thiserror::Error;
 
-use crate::base::field::{Field, Kind};
+use crate::base::field::{Field, FieldError, Kind};
 use crate::base::op_id::OpId;
 use crate::base::operation::{Bound, DEPTH_MAX, NAMED_MAX, NAMES_TOO_MANY, Operation};
 use crate::base::value::Value;
@@ -203,7 +203,7 @@ fn field_operation(
 ) -> Result<Operation, JsonError> {
     match (kind, change) {
         (Kind::Register, Json::String(text)) => Ok(Operation::Assign(text.clone())),
-        (Kind::Register | Kind::Redis, other) => Err(expected(at, "a string", other)),
+        (Kind::Register, other) => Err(expected(at, "a string", other)),
         (Kind::Flag, Json::Bool(is_set)) => Ok(Operation::Flag(*is_set)),
         (Kind::Flag, Json::String(word)) if word == "enable" => Ok(Operation::Flag(true)),
         (Kind::Flag, Json::String(word)) if word == "disable" => Ok(Operation::Flag(false)),
@@ -217,7 +217,7 @@ fn field_operation(
 
 fn field(word: &str, at: &str) -> Result<Field, JsonError> {
     word.parse()
-        .map_err(|e: crate::FieldError| wrong(at, e.to_string()))
+        .map_err(|e: FieldError| wrong(at, e.to_string()))
 }
 
 fn wrong(at: &str, problem: String) -> JsonError {
@@ -281,6 +281,14 @@ impl Value {
     pub fn from_json(kind: Kind, json: &Json) -> Result<Self, JsonError> {
         value(kind, json, "value", 0)
     }
+
+    /// Reads the output of [`Value::to_json`] for the value of a Redis client.
+    ///
+    /// # Errors
+    /// What is wrong, and where.
+    pub fn redis_from_json(json: &Json) -> Result<Self, JsonError> {
+        redis_value(json, "value").map(Value::Redis)
+    }
 }
 
 fn value(kind: Kind, json: &Json, at: &str, depth: usize) -> Result<Value, JsonError> {
@@ -320,7 +328,6 @@ fn value(kind: Kind, json: &Json, at: &str, depth: usize) -> Result<Value, JsonE
         (Kind::Flag, _) => Err(expected(at, "true, or no such field", json)),
         (Kind::Register, Json::String(text)) => Ok(Value::Register(text.clone())),
         (Kind::Register, _) => Err(expected(at, "a string", json)),
-        (Kind::Redis, _) => redis_value(json, at).map(Value::Redis),
     }
 }
 

@@ -2,24 +2,21 @@
 //! of value.
 //!
 //! All values are stored as a [`Record`](quorate_causal::Record): live values under dots, and
-//! tombstones. The code that merges records therefore handles all kinds alike. A [`ValueKind`]
-//! knows the rest:
+//! tombstones. The code that merges records therefore handles all kinds alike. The [`Rules`] of a
+//! [`ValueKind`] know the rest. Each kind has its own module, and imports only from `base`:
 //!
-//! - *Whole values*. If they are concurrent, they stay as siblings (`register`), or the last writer
-//!   wins ([`lww`]).
-//! - *Values of Redis clients* ([`redis`]): strings, hashes and sets, which clients change by Redis
-//!   commands.
-//! - *Typed values* (CRDTs): counters, sets and maps. Each live value of such a record is a small
-//!   *item*: an element of a set, a flag, the text of a register in a map, or the sum that one
-//!   actor has added to a counter.
+//! - `register`: whole values. If they are concurrent, they stay as siblings.
+//! - [`lww`]: whole values, of which the last writer wins.
+//! - [`typed`]: counters, sets and maps.
+//! - [`redis`]: strings, hashes and sets, which clients change by Redis commands.
 //!
 //! ```
 //! use quorate_causal::{Actor, Dot, DotRange, DotSet, Record};
 //! use quorate_crdt::{
-//!     Action, Content, Kind, Known, Limits, Operation, Operations, Value, ValueKind, Write,
+//!     Action, Content, Known, Limits, Operation, Operations, Value, ValueKind, Write,
 //! };
 //!
-//! let (kind, now_ms) = (ValueKind::Typed(Kind::Set), 1_800_000_000_000);
+//! let (rules, now_ms) = (ValueKind::Set.rules(), 1_800_000_000_000);
 //! let mut last_counter = 0;
 //! let mut next_dot = || {
 //!     last_counter += 1;
@@ -45,19 +42,19 @@
 //!         limits: Limits::default(),
 //!     };
 //!     // The replica merges this change and sends it to the other replicas.
-//!     let change = kind.change(&write, known, &mut next_dot).unwrap();
+//!     let change = rules.change(&write, known, &mut next_dot).unwrap();
 //!     assert_eq!(change.record.live().len(), 1);
 //!     here.merge(&change.record);
 //! }
 //!
-//! let shown = kind.show(&here, now_ms).unwrap().unwrap();
+//! let shown = rules.show(&here, now_ms).unwrap().unwrap();
 //! let both = Value::Set(["eggs", "milk"].map(String::from).into());
 //! assert_eq!(shown.content, Content::Typed(both, None));
 //! ```
 //!
 //! # How a node uses this crate
 //!
-//! *Writes.* The vnode that creates the dots executes a [`Write`]: [`ValueKind::change`] takes what
+//! *Writes.* The vnode that creates the dots executes a [`Write`]: [`Rules::change`] takes what
 //! that vnode holds, and returns a record. The vnode merges this record and sends it to the other
 //! replicas. `change` calls the closure `next_dot` once for each new live value, after all checks
 //! that could refuse the write.
@@ -68,14 +65,14 @@
 //! means that the write had no effect. The context of a client never removes anything by itself
 //! (rule R7), so `change` takes it as [`Seen`].
 //!
-//! *Reads.* The coordinator merges whole records, and then asks [`ValueKind::show`] what the client
+//! *Reads.* The coordinator merges whole records, and then asks [`Rules::show`] what the client
 //! sees. The context of the answer is sealed by `ContextKey::seal`.
 //!
 //! *Merges, hints, read repair, anti-entropy, tombstone garbage collection and missing-value
 //! checks* are the same for all kinds. They must not depend on how many live values a record has.
 //!
 //! *Maintenance.* Where a record may contain items that are no longer needed
-//! ([`ValueKind::dispensable`]), the node regularly asks all primaries. If all of them hold the
+//! ([`Rules::dispensable`]), the node regularly asks all primaries. If all of them hold the
 //! same record, the node removes these items.
 //!
 //! *Actor ids.* An actor continues from its own total. A vnode may get back a value that it wrote
@@ -90,28 +87,137 @@
 //! why values are stored in this way.
 
 mod base;
-mod bucket;
 #[cfg(feature = "json")]
 pub mod json;
 pub mod lww;
 pub mod redis;
 mod register;
-mod typed;
+pub mod typed;
+
+use bytes::Bytes;
+use quorate_causal::{Digest, DotSet, Record, Sibling};
 
 pub use base::deadline::{DeadlineRule, NewDeadline};
 pub use base::difference::TooFar;
 pub use base::field::{Field, FieldError, Kind, NAME_BYTES_MAX};
+use base::format::Format;
 pub use base::op_id::{
     OP_ID_BYTES_MAX, OpId, OpIdError, REMEMBERED_AGAIN_MS, REMEMBERED_MS, RETRY_MS,
 };
 pub use base::operation::{Bound, DEPTH_MAX, NAMED_MAX, Operation};
+pub use base::properties::KindProperties;
+pub use base::room::DEFERRED_KEPT_MS;
+pub use base::rules::{Content, Rules, Shown, WholeValue};
 pub use base::seen::Seen;
 pub use base::stamp::{DRIFT_MAX_MS, Stamp};
 pub use base::value::Value;
 pub use base::write::{
     Action, Change, Known, Limits, NewValue, NextDot, Operations, Refusal, Write,
 };
-pub use bucket::{Content, Shown, ValueKind, WholeValue, adds_value, has_nothing_to_do};
+pub use quorate_redis::{KeyCommand, Reply};
 pub use register::SIBLINGS_SHOWN_MAX;
-pub use typed::item::{compared_digest, hides_others, is_removal, lacks_data, without_data};
-pub use typed::obsolete::{DEFERRED_KEPT_MS, obsolete};
+
+/// The kind of the values in a bucket.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum ValueKind {
+    /// Whole values. Concurrent ones stay as siblings.
+    Register,
+    /// Whole values, of which the last writer wins.
+    Lww,
+    /// Numbers that clients add to.
+    Counter,
+    /// Sets of texts.
+    Set,
+    /// Maps of fields, each with a value of its own kind.
+    Map,
+    /// Strings, hashes and sets, which clients change by Redis commands.
+    Redis,
+}
+
+impl ValueKind {
+    /// How values of this kind behave.
+    #[must_use]
+    pub fn rules(self) -> &'static dyn Rules {
+        match self {
+            ValueKind::Register => &register::Register,
+            ValueKind::Lww => &lww::Lww,
+            ValueKind::Counter => &typed::Typed(Kind::Counter),
+            ValueKind::Set => &typed::Typed(Kind::Set),
+            ValueKind::Map => &typed::Typed(Kind::Map),
+            ValueKind::Redis => &redis::Redis,
+        }
+    }
+}
+
+/// The format of a payload, which its first bytes name. A replica cannot ask the bucket instead,
+/// because it also stores and compares the records of buckets that it does not know yet.
+fn format_of(payload: &[u8]) -> &'static dyn Format {
+    match payload {
+        _ if payload.starts_with(&lww::PREFIX) => &lww::Lww,
+        [typed::FORMAT, ..] => &typed::Items,
+        [redis::FORMAT, ..] => &redis::Redis,
+        _ => &register::Register,
+    }
+}
+
+/// The format of the payloads in a record. A deadline has no payload.
+fn format_in(record: &Record) -> &'static dyn Format {
+    let first = record.live().iter().find(|s| !s.is_deadline());
+    format_of(first.map_or(&[], |first| &first.payload))
+}
+
+/// Whether a payload only removes other values. Always false for payloads of registers.
+#[must_use]
+pub fn is_removal(payload: &[u8]) -> bool {
+    format_of(payload).is_removal(payload)
+}
+
+/// Whether a change adds a value to a record. An item that only records a removal does not count.
+#[must_use]
+pub fn adds_value(record: &Record, change: &Record) -> bool {
+    let mut live = change.live().iter();
+    live.any(|s| record.find(s.range.dot).is_none() && !is_removal(&s.payload))
+}
+
+/// The payload of an expired value without its data. It still hides what the value has replaced.
+/// `None` if one replica alone may delete nothing of it.
+#[must_use]
+pub fn without_data(payload: &[u8]) -> Option<Bytes> {
+    format_of(payload).without_data(payload)
+}
+
+/// The record without the data of the `expired` items, for a kind whose replicas
+/// [confirm expiry](KindProperties::confirms_expiry). `None` for other kinds, or if this saves fewer
+/// than `saved_min` bytes.
+#[must_use]
+pub fn without_confirmed_data(
+    record: &Record,
+    expired: &DotSet,
+    saved_min: usize,
+) -> Option<Record> {
+    format_in(record).without_confirmed_data(record, expired, saved_min)
+}
+
+/// Whether the data of a value in this record was deleted, because the value had expired.
+#[must_use]
+pub fn lacks_data(record: &Record) -> bool {
+    let lacks_data = |value: &Sibling| format_of(&value.payload).lacks_data(value);
+    record.live().iter().any(lacks_data)
+}
+
+/// The digest by which exchanges compare a record. It is [`Record::digest`], unless a value needs
+/// its data back. Then it differs from that of a replica with the data.
+#[must_use]
+pub fn compared_digest(record: &Record) -> Digest {
+    match format_in(record).needs_data(record) {
+        true => record.digest().inverted(),
+        false => record.digest(),
+    }
+}
+
+/// Whether an expired value in this record must stay, because it hides others. The others are
+/// [dispensable](Rules::dispensable).
+#[must_use]
+pub fn hides_others(record: &Record) -> bool {
+    format_in(record).hides_others(record)
+}

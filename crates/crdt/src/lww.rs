@@ -3,18 +3,106 @@
 //! Each write replaces all values that its coordinator has, like a put with their context. Of two
 //! concurrent writes, the one with the later [`Stamp`] is shown. A delete is a write without a
 //! value, and is ordered in the same way (rule R10). The caller encodes the value.
+//!
+//! A payload has `PREFIX`, the stamp, and then 0 for a delete, or 1 and the value.
 
-use std::borrow::Cow;
+use bytes::{BufMut, Bytes, BytesMut};
+use quorate_causal::{DecodeError, Dot, DotRange, DotSet, Expiry, Reader, Record, Sibling};
 
-use bytes::Bytes;
-use quorate_causal::{DecodeError, Dot, DotRange, DotSet, Expiry, Record, Sibling};
-
+use crate::base::format::Format;
+use crate::base::properties::KindProperties;
+use crate::base::room::DEFERRED_KEPT_MS;
+use crate::base::rules::{Content, Rules, Shown, WholeValue};
 use crate::base::seen::Seen;
 use crate::base::stamp::Stamp;
-use crate::base::write::{Change, Known, NewValue, NextDot, Refusal};
-use crate::bucket;
-use crate::typed::item::{Content, Place, parse};
-use crate::typed::obsolete::DEFERRED_KEPT_MS;
+use crate::base::whole;
+use crate::base::write::{Action, Change, Known, NewValue, NextDot, Refusal, Write};
+
+/// The first bytes of each payload: the format of typed items, and a type that none of them has.
+pub(crate) const PREFIX: [u8; 2] = [1, 22];
+
+/// The rules of the kind `lww`.
+#[derive(Debug)]
+pub(crate) struct Lww;
+
+impl Rules for Lww {
+    fn properties(&self) -> KindProperties {
+        KindProperties {
+            is_ordered_by_time: true,
+            ..KindProperties::plain("lww")
+        }
+    }
+
+    fn check(&self, action: &Action) -> Result<(), String> {
+        whole::check(self.properties().name, action)
+    }
+
+    fn change(
+        &self,
+        write: &Write,
+        known: Known<'_>,
+        next_dot: NextDot<'_>,
+    ) -> Result<Change, Refusal> {
+        match &write.action {
+            Action::Put(values) => match &values[..] {
+                [only] => put(Some(only), write.seen.as_ref(), known, next_dot),
+                _ => Err(Refusal::NotOneValue(values.len())),
+            },
+            Action::Delete => put(None, write.seen.as_ref(), known, next_dot),
+            Action::Expire(new) => whole::expire(self, *new, known),
+            Action::Change(_) => panic!("operations in a bucket of kind lww"),
+        }
+    }
+
+    fn show(&self, record: &Record, now_ms: u64) -> Result<Option<Shown>, DecodeError> {
+        let Some(value) = shown(record, now_ms)? else {
+            return Ok(None);
+        };
+        Ok(Some(Shown {
+            content: Content::Whole(vec![value]),
+            seen: self.context(record)?,
+        }))
+    }
+
+    fn shown_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError> {
+        Ok(Vec::from_iter(shown(record, now_ms)?.map(|one| one.dot)))
+    }
+
+    fn context(&self, record: &Record) -> Result<Seen, DecodeError> {
+        Ok(Seen {
+            latest: latest(record)?.map(|last| last.stamp).unwrap_or_default(),
+            ..Seen::of(record.live())
+        })
+    }
+
+    fn dispensable(&self, record: &Record, now_ms: u64) -> Record {
+        cleanup(record, true, now_ms).unwrap_or_default()
+    }
+
+    fn stamp_ahead(&self, change: &Bytes, now_ms: u64) -> Option<Stamp> {
+        ahead(&Record::decode(change).ok()?, now_ms).ok()?
+    }
+}
+
+impl Format for Lww {
+    fn is_removal(&self, payload: &[u8]) -> bool {
+        matches!(decode(payload), Ok((_, None)))
+    }
+
+    fn without_data(&self, payload: &[u8]) -> Option<Bytes> {
+        let (stamp, value) = decode(payload).ok()?;
+        value.map(|_| encode(stamp, None))
+    }
+
+    fn lacks_data(&self, value: &Sibling) -> bool {
+        // A delete has no deadline.
+        value.expiry.has_any() && self.is_removal(&value.payload)
+    }
+
+    fn hides_others(&self, _record: &Record) -> bool {
+        true
+    }
+}
 
 /// The value that is shown.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -37,14 +125,14 @@ pub struct Latest {
 pub fn latest(record: &Record) -> Result<Option<Latest>, DecodeError> {
     let mut latest: Option<Latest> = None;
     for sibling in record.live() {
-        let (stamp, value) = whole(sibling)?;
+        let (stamp, value) = decode(&sibling.payload)?;
         let dot = sibling.range.dot;
         let is_later = |last: &Latest| (stamp, dot) > (last.stamp, last.dot);
         if latest.as_ref().is_none_or(is_later) {
             latest = Some(Latest {
                 dot,
                 stamp,
-                value,
+                value: value.map(|value| sibling.payload.slice_ref(value)),
                 expiry: sibling.expiry,
             });
         }
@@ -52,25 +140,35 @@ pub fn latest(record: &Record) -> Result<Option<Latest>, DecodeError> {
     Ok(latest)
 }
 
+/// The value that clients see. `None` if the key was never written, if the latest write was a
+/// delete, or if its value has expired.
+fn shown(record: &Record, now_ms: u64) -> Result<Option<WholeValue>, DecodeError> {
+    let last = latest(record)?.filter(|last| !last.expiry.is_over(now_ms));
+    Ok(last.and_then(|last| {
+        Some(WholeValue {
+            dot: last.dot,
+            payload: last.value?,
+            expires_ms: last.expiry.at_ms(),
+        })
+    }))
+}
+
 /// The change that a client's write makes: a put, or a delete if `new` is `None`.
 ///
 /// As for registers, the change includes the tombstones that the read before it has found. Perhaps
 /// only one replica has them so far.
-pub(crate) fn write(
+fn put(
     new: Option<&NewValue>,
     seen: Option<&Seen>,
     known: Known<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, Refusal> {
-    let mut all = Cow::Borrowed(known.own);
-    if !known.read.is_empty() {
-        all.to_mut().merge(known.read);
-    }
+    let all = known.merged();
     let value = match new {
         None => None,
         Some(new) => {
-            let replaced = bucket::latest(&all, known.now_ms)?;
-            let replaced = replaced.into_iter().map(|latest| latest.expiry.at_ms());
+            let replaced = shown(&all, known.now_ms)?;
+            let replaced = replaced.into_iter().map(|value| value.expires_ms);
             Some((&new.payload[..], new.deadline.of_new_value(replaced)))
         }
     };
@@ -109,7 +207,7 @@ pub fn change(
     let (value, expiry) = value.unzip();
     let written = Sibling {
         range: next_dot(),
-        payload: Place::root().payload(&Content::Whole(stamp, value)),
+        payload: encode(stamp, value),
         expiry: expiry.unwrap_or_default(),
     };
     Ok(Record::from_parts(vec![written], removed))
@@ -117,7 +215,8 @@ pub fn change(
 
 /// A change that removes everything that no replica needs any more: all values that are not shown.
 /// The change also contains the shown value. With `agreed`, it also removes a delete that is a day
-/// old, and a value that has expired a day ago. `agreed` means the same as in [`crate::typed::obsolete`].
+/// old, and a value that has expired a day ago. Set `agreed` only if all primaries durably hold
+/// exactly the live dots of this record.
 ///
 /// # Errors
 /// If the record does not belong to such a bucket.
@@ -143,16 +242,6 @@ pub fn cleanup(record: &Record, agreed: bool, now_ms: u64) -> Result<Record, Dec
     }
 }
 
-/// The payload of a value without the value itself. It still hides earlier writes. `None` if this
-/// is not the payload of a value in such a bucket.
-#[must_use]
-pub fn without_value(payload: &[u8]) -> Option<Bytes> {
-    match parse(payload).ok()?.content {
-        Content::Whole(stamp, Some(_)) => Some(Place::root().payload(&Content::Whole(stamp, None))),
-        _ => None,
-    }
-}
-
 /// A stamp in the record that is further ahead of this clock than a correct clock could be, if
 /// there is one. A replica refuses such a write from its coordinator, because the clock of the
 /// coordinator must have jumped. Records that other replicas already hold are merged anyway.
@@ -161,7 +250,7 @@ pub fn without_value(payload: &[u8]) -> Option<Bytes> {
 /// If the record does not belong to such a bucket.
 pub fn ahead(record: &Record, now_ms: u64) -> Result<Option<Stamp>, DecodeError> {
     for sibling in record.live() {
-        let (stamp, _) = whole(sibling)?;
+        let (stamp, _) = decode(&sibling.payload)?;
         if stamp.is_ahead(now_ms) {
             return Ok(Some(stamp));
         }
@@ -169,14 +258,22 @@ pub fn ahead(record: &Record, now_ms: u64) -> Result<Option<Stamp>, DecodeError>
     Ok(None)
 }
 
-fn whole(sibling: &Sibling) -> Result<(Stamp, Option<Bytes>), DecodeError> {
-    let item = parse(&sibling.payload)?;
-    match item.content {
-        Content::Whole(stamp, value) if item.place == Place::root().bytes() => {
-            Ok((stamp, value.map(|value| sibling.payload.slice_ref(value))))
-        }
-        _ => Err(DecodeError::NotCanonical(
-            "a part of a typed value in a bucket of kind lww",
-        )),
+/// The payload of a write. `value` is `None` for a delete.
+fn encode(stamp: Stamp, value: Option<&[u8]>) -> Bytes {
+    let mut out = BytesMut::from(&PREFIX[..]);
+    stamp.put(&mut out);
+    out.put_u8(value.is_some().into());
+    out.put_slice(value.unwrap_or_default());
+    out.freeze()
+}
+
+fn decode(payload: &[u8]) -> Result<(Stamp, Option<&[u8]>), DecodeError> {
+    let other = DecodeError::NotCanonical("a value of another kind in a bucket of kind lww");
+    let mut reader = Reader::new(payload.strip_prefix(&PREFIX).ok_or(other)?);
+    let stamp = Stamp::read(&mut reader)?;
+    match reader.bytes(reader.remaining() as u64)? {
+        [0] => Ok((stamp, None)),
+        [1, value @ ..] => Ok((stamp, Some(value))),
+        _ => Err(DecodeError::NotCanonical("an invalid value marker")),
     }
 }

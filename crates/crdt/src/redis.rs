@@ -30,92 +30,170 @@ mod writer;
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
 use quorate_redis::{Budget, Draft, ValueLimits};
 
-pub(crate) use item::is_removal;
+pub(crate) use item::FORMAT;
 pub use item::{has_no_data, is_item};
 pub use key_name::{from_text, to_text};
-pub(crate) use no_data::needs_data;
-pub use no_data::without_data;
 pub use quorate_redis::{KeyCommand, RedisValue, Reply};
 
 use crate::base::deadline::{DeadlineRule, NewDeadline};
+use crate::base::format::Format;
+use crate::base::operation::Operation;
+use crate::base::properties::KindProperties;
+use crate::base::room::DEFERRED_KEPT_MS;
+use crate::base::rules::{Content as ShownContent, Rules, Shown};
 use crate::base::seen::Seen;
 use crate::base::stamp::{DRIFT_MAX_MS, Stamp};
 use crate::base::value::Value;
-use crate::base::write::{Change, Known, NextDot, Refusal};
-use crate::bucket::{Content as ShownContent, Shown};
-use crate::typed::obsolete::DEFERRED_KEPT_MS;
+use crate::base::write::{Action, Change, Known, NextDot, Refusal, Write};
 use epoch::began_ms;
 use item::Content;
 use state::State;
 use writer::Writer;
 
-/// What clients see of a record. `None` if the key has no value.
-pub(crate) fn show(record: &Record, now_ms: u64) -> Result<Option<Shown>, DecodeError> {
-    let state = State::of(record, now_ms)?;
-    Ok(state.value().map(|value| Shown {
-        content: ShownContent::Typed(Value::Redis(value), state.end_ms()),
-        seen: state.seen(),
-    }))
+/// The rules of the kind `redis`.
+#[derive(Debug)]
+pub(crate) struct Redis;
+
+impl Rules for Redis {
+    fn properties(&self) -> KindProperties {
+        KindProperties {
+            name: "redis",
+            has_siblings: false,
+            has_items: true,
+            is_ordered_by_time: true,
+            has_commands: true,
+            is_exclusive: true,
+            allows_groups: false,
+            // Redis has no longest time to live, and a backup must restore every value.
+            allows_any_deadline: true,
+            // Another replica may have extended the value, and its change has only the deadline.
+            confirms_expiry: true,
+            expects_eviction: true,
+        }
+    }
+
+    fn check(&self, action: &Action) -> Result<(), String> {
+        let is_command = |operation: &Operation| matches!(operation, Operation::Redis(_));
+        match action {
+            Action::Put(_) => Err(
+                "has kind redis, whose values cannot be put as a whole: use a Redis client".into(),
+            ),
+            Action::Change(one) if one.id.is_some() || !one.operations.iter().all(is_command) => {
+                Err(
+                    "has kind redis: its values are changed by the commands of Redis clients"
+                        .into(),
+                )
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn change(
+        &self,
+        write: &Write,
+        known: Known<'_>,
+        next_dot: NextDot<'_>,
+    ) -> Result<Change, Refusal> {
+        match &write.action {
+            Action::Change(change) => {
+                let commands = change.operations.iter().filter_map(|one| match one {
+                    Operation::Redis(command) => Some(command),
+                    _ => None,
+                });
+                run(&Vec::from_iter(commands), change.deadline, known, next_dot)
+            }
+            Action::Delete => run(&[&delete()], None, known, next_dot),
+            Action::Expire(deadline) => run(&[&expire(*deadline)], None, known, next_dot),
+            Action::Put(_) => panic!("a put in a bucket of kind redis"),
+        }
+    }
+
+    fn show(&self, record: &Record, now_ms: u64) -> Result<Option<Shown>, DecodeError> {
+        let state = State::of(record, now_ms)?;
+        Ok(state.value().map(|value| Shown {
+            content: ShownContent::Typed(Value::Redis(value), state.end_ms()),
+            seen: state.seen(),
+        }))
+    }
+
+    fn shown_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError> {
+        Ok(State::of(record, now_ms)?.dots())
+    }
+
+    fn context(&self, record: &Record) -> Result<Seen, DecodeError> {
+        Ok(State::of(record, 0)?.seen())
+    }
+
+    fn has_value(&self, record: &Record, now_ms: u64) -> Result<bool, DecodeError> {
+        Ok(State::of(record, now_ms)?.has_value())
+    }
+
+    fn is_unchanged(&self, record: &Record, seen: &Seen, now_ms: u64) -> Result<bool, DecodeError> {
+        Ok(State::of(record, now_ms)?.seen() == *seen)
+    }
+
+    /// The command decides that.
+    fn keeps_deadline(&self, _: &Record, _: NewDeadline, _: u64) -> Result<bool, DecodeError> {
+        Ok(false)
+    }
+
+    /// Runs the commands as far as the budget of a request covers them. Builds only the part of the
+    /// value that they need.
+    fn run_reads(
+        &self,
+        record: &Record,
+        commands: &[KeyCommand],
+        now_ms: u64,
+        bytes_max: usize,
+    ) -> Result<Vec<Reply>, DecodeError> {
+        let state = State::of(record, now_ms)?;
+        let named: Option<Vec<_>> = commands.iter().map(KeyCommand::named_parts).collect();
+        let named: Option<BTreeSet<&[u8]>> =
+            named.map(|all| all.into_iter().flatten().map(|name| &name[..]).collect());
+        let value = state.part_of_value(|name| named.as_ref().is_none_or(|all| all.contains(name)));
+        let mut draft = Draft::new(value, state.end_ms(), now_ms);
+        Ok(draft.run_some(commands, Budget::for_values(bytes_max)))
+    }
+
+    fn dispensable(&self, record: &Record, now_ms: u64) -> Record {
+        Record::from_parts(Vec::new(), needless(record, now_ms).unwrap_or_default())
+    }
+
+    fn stamp_ahead(&self, change: &Bytes, now_ms: u64) -> Option<Stamp> {
+        let change = Record::decode(change).ok()?;
+        let latest = state::start_of(State::of(&change, 0).ok()?.latest);
+        latest.is_ahead(now_ms).then_some(latest)
+    }
 }
 
-pub(crate) fn has_value(record: &Record, now_ms: u64) -> Result<bool, DecodeError> {
-    Ok(State::of(record, now_ms)?.has_value())
-}
+impl Format for Redis {
+    fn is_removal(&self, payload: &[u8]) -> bool {
+        item::is_removal(payload)
+    }
 
-/// The dots of what clients see. Empty if the key has no value.
-pub(crate) fn shown_dots(record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError> {
-    let state = State::of(record, now_ms)?;
-    Ok(match state.has_value() {
-        true => state.dots(),
-        false => Vec::new(),
-    })
-}
+    fn without_confirmed_data(&self, record: &Record, dots: &DotSet, min: usize) -> Option<Record> {
+        no_data::without_data(record, dots, min)
+    }
 
-/// Runs commands that only read, as far as the budget of a request covers them. Builds only the
-/// part of the value that they need. `bytes_max` is the limit of a value.
-///
-/// # Errors
-/// If the record does not belong to a bucket of kind `redis`.
-pub fn read(
-    record: &Record,
-    commands: &[KeyCommand],
-    now_ms: u64,
-    bytes_max: usize,
-) -> Result<Vec<Reply>, DecodeError> {
-    let state = State::of(record, now_ms)?;
-    let named: Option<Vec<_>> = commands.iter().map(KeyCommand::named_parts).collect();
-    let named: Option<BTreeSet<&[u8]>> =
-        named.map(|all| all.into_iter().flatten().map(|name| &name[..]).collect());
-    let value = state.part_of_value(|name| named.as_ref().is_none_or(|all| all.contains(name)));
-    let mut draft = Draft::new(value, state.end_ms(), now_ms);
-    Ok(draft.run_some(commands, Budget::for_values(bytes_max)))
-}
+    fn lacks_data(&self, value: &Sibling) -> bool {
+        has_no_data(&value.payload)
+    }
 
-/// The context of an answer that shows this record. In place of the latest stamp, it has the
-/// deadline of the value, so that a changed deadline is a change, too.
-pub(crate) fn context(record: &Record, now_ms: u64) -> Result<Seen, DecodeError> {
-    Ok(State::of(record, now_ms)?.seen())
-}
+    fn needs_data(&self, record: &Record) -> bool {
+        no_data::needs_data(record)
+    }
 
-/// Whether an item hides another one that is still in the record. An expired item must stay so
-/// long.
-pub(crate) fn hides_others(record: &Record) -> bool {
-    let state = State::of(record, 0);
-    state.is_ok_and(|state| !state.hidden().is_empty())
-}
-
-/// An epoch in the record that is further ahead of this clock than a correct clock could be, if
-/// there is one.
-pub(crate) fn ahead(record: &Record, now_ms: u64) -> Result<Option<Stamp>, DecodeError> {
-    let latest = state::start_of(State::of(record, 0)?.latest);
-    Ok(Some(latest).filter(|latest| latest.is_ahead(now_ms)))
+    fn hides_others(&self, record: &Record) -> bool {
+        State::of(record, 0).is_ok_and(|state| !state.hidden().is_empty())
+    }
 }
 
 /// The command that sets a deadline.
-pub(crate) fn expire(deadline: NewDeadline) -> KeyCommand {
+fn expire(deadline: NewDeadline) -> KeyCommand {
     let at_ms = deadline.at_ms.map(|ms| ms.min(i64::MAX as u64));
     let line = match (at_ms, deadline.rule) {
         (Some(ms), DeadlineRule::Set) => format!("PEXPIREAT {ms}"),
@@ -139,24 +217,23 @@ pub fn delete() -> KeyCommand {
 ///
 /// The commands of a write with a condition come from scripts, which have seen the replies already.
 /// So all of them run or none, and the only reply is `OK` or the first error.
-pub(crate) fn change(
+fn run(
     commands: &[&KeyCommand],
     ttl: Option<NewDeadline>,
     known: Known<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, Refusal> {
     let now_ms = known.now_ms;
-    let mut all = known.own.clone();
-    all.merge(known.read);
+    let all = known.merged();
     let state = State::of(&all, now_ms)?;
     // The deadline may have passed on the way here. Then the new value ends at once.
     let ttl_ms = ttl.and_then(|ttl| Some(ttl.at_ms?.saturating_sub(now_ms)));
     let mut draft = Draft::new(state.value(), state.end_ms(), now_ms).with_limits(ValueLimits {
         items_max: known.limits.items_max,
-        bytes_max: known.limits.bytes_max,
+        bytes_max: known.limits.value_bytes_max,
         ttl_ms,
     });
-    let budget = Budget::for_values(known.limits.bytes_max);
+    let budget = Budget::for_values(known.limits.value_bytes_max);
     let replies = if known.is_conditional {
         if let Err(error) = draft.repeat(commands.iter().copied(), budget) {
             return Ok(Change {
@@ -191,7 +268,7 @@ pub(crate) fn change(
 }
 
 /// The items that are no longer needed, if all replicas have the same record.
-pub(crate) fn dispensable(record: &Record, now_ms: u64) -> Result<DotSet, DecodeError> {
+fn needless(record: &Record, now_ms: u64) -> Result<DotSet, DecodeError> {
     let state = State::of(record, 0)?;
     let mut removed = state.hidden();
     let is_old = |ms: u64| ms.saturating_add(DEFERRED_KEPT_MS) <= now_ms;

@@ -3,32 +3,95 @@
 //! A put removes exactly the values that its client has read, and adds its own (rule R8).
 
 use bytes::Bytes;
-use quorate_causal::{DotSet, Record, Sibling};
+use quorate_causal::{DecodeError, Digest, Dot, DotSet, NO_DATA, Record, Sibling};
 
+use crate::base::format::Format;
+use crate::base::properties::KindProperties;
+use crate::base::rules::{Content, Rules, Shown, WholeValue};
 use crate::base::seen::Seen;
-use crate::base::write::{Change, Known, Limits, NewValue, NextDot, Refusal};
-use crate::bucket::{Content, Shown, WholeValue};
+use crate::base::whole;
+use crate::base::write::{Action, Change, Known, Limits, NewValue, NextDot, Refusal, Write};
 
 /// The maximum number of siblings that an answer shows. After merges, a record may have more. A
 /// client sees the others once it has replaced the first ones.
 pub const SIBLINGS_SHOWN_MAX: usize = 1024;
 
-/// The values that clients see. `None` if there are none.
-pub(crate) fn show(record: &Record, now_ms: u64) -> Option<Shown> {
-    let live = record.live().iter().filter(|s| !s.is_expired(now_ms));
-    let live = live.take(SIBLINGS_SHOWN_MAX);
-    let values: Vec<WholeValue> = live
-        .clone()
-        .map(|sibling| WholeValue {
+/// The rules of the kind `register`. A payload is the value, as the caller has encoded it.
+#[derive(Debug)]
+pub(crate) struct Register;
+
+impl Rules for Register {
+    fn properties(&self) -> KindProperties {
+        KindProperties {
+            has_siblings: true,
+            ..KindProperties::plain("register")
+        }
+    }
+
+    fn check(&self, action: &Action) -> Result<(), String> {
+        whole::check(self.properties().name, action)
+    }
+
+    fn change(
+        &self,
+        write: &Write,
+        known: Known<'_>,
+        next_dot: NextDot<'_>,
+    ) -> Result<Change, Refusal> {
+        match &write.action {
+            Action::Put(values) => put(values, write.seen.as_ref(), known, next_dot),
+            Action::Delete => put(&[], write.seen.as_ref(), known, next_dot),
+            Action::Expire(new) => whole::expire(self, *new, known),
+            Action::Change(_) => panic!("operations in a bucket of kind register"),
+        }
+    }
+
+    fn show(&self, record: &Record, now_ms: u64) -> Result<Option<Shown>, DecodeError> {
+        let live = unexpired(record, now_ms).take(SIBLINGS_SHOWN_MAX);
+        let values = live.clone().map(|sibling| WholeValue {
             dot: sibling.range.dot,
             payload: sibling.payload.clone(),
             expires_ms: sibling.expiry.at_ms(),
-        })
-        .collect();
-    (!values.is_empty()).then(|| Shown {
-        content: Content::Whole(values),
-        seen: Seen::of_whole(live),
-    })
+        });
+        let values: Vec<WholeValue> = values.collect();
+        Ok((!values.is_empty()).then(|| Shown {
+            content: Content::Whole(values),
+            seen: Seen::of(live),
+        }))
+    }
+
+    fn shown_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError> {
+        Ok(unexpired(record, now_ms).map(|s| s.range.dot).collect())
+    }
+
+    fn context(&self, record: &Record) -> Result<Seen, DecodeError> {
+        Ok(Seen::of(record.live()))
+    }
+
+    fn has_value(&self, record: &Record, now_ms: u64) -> Result<bool, DecodeError> {
+        Ok(unexpired(record, now_ms).next().is_some())
+    }
+
+    fn digest(&self, record: &[u8], now_ms: u64) -> Result<Option<Digest>, DecodeError> {
+        let digest = Record::digest_of(record, now_ms)?;
+        // Most values have no deadline. Only if all have one, the record may show none of them.
+        let has_value = Record::deadlines_of(record)?.is_empty() || digest != Digest::of_nothing();
+        Ok(has_value.then_some(digest))
+    }
+}
+
+impl Format for Register {
+    fn without_data(&self, _payload: &[u8]) -> Option<Bytes> {
+        Some(Bytes::from_static(NO_DATA))
+    }
+
+    fn lacks_data(&self, value: &Sibling) -> bool {
+        value.has_no_data()
+    }
+}
+
+fn unexpired(record: &Record, now_ms: u64) -> impl Iterator<Item = &Sibling> + Clone {
+    record.live().iter().filter(move |s| !s.is_expired(now_ms))
 }
 
 /// The change that a put makes. Without values, the change of a delete.
@@ -37,7 +100,7 @@ pub(crate) fn show(record: &Record, now_ms: u64) -> Option<Shown> {
 /// before it has found. So does a conditional put, because the condition was true for these values.
 /// The tombstones that the read found are stored again, because a single replica may have them. If
 /// they were lost with that replica, a deleted value would come back beside the new one.
-pub(crate) fn change(
+fn put(
     values: &[NewValue],
     seen: Option<&Seen>,
     known: Known<'_>,

@@ -1,39 +1,160 @@
-//! Counters, sets and maps: computes the change that operations make to their items.
+//! Counters, sets and maps: buckets of the kinds `counter`, `set` and `map`.
+//!
+//! Each live value of such a record is a small *item*: an element of a set, a flag, the text of a
+//! register in a map, or the sum that one actor has added to a counter. Decision 23 explains why.
 
-pub(crate) mod counter;
-pub(crate) mod item;
-pub(crate) mod obsolete;
-pub(crate) mod targets;
-pub(crate) mod view;
+mod change;
+mod counter;
+mod deadline;
+mod item;
+mod obsolete;
+mod shown;
+mod targets;
+mod view;
 
-use std::borrow::Cow;
-use std::collections::BTreeSet;
+use quorate_causal::{DecodeError, Dot, Record};
 
-use bytes::Bytes;
-use quorate_causal::{Actor, Dot, DotRange, DotSet, Expiry, Record, Sibling};
+pub(crate) use item::FORMAT;
+pub use obsolete::obsolete;
+pub use shown::{context, value_of};
 
-use crate::base::deadline;
-use crate::base::field::{Field, Kind};
-use crate::base::op_id::{OpId, REMEMBERED_AGAIN_MS, REMEMBERED_MS, RETRY_MS};
-use crate::base::operation::{Bound, DEPTH_MAX, Operation};
-use crate::base::seen::{Seen, sum_of};
-use crate::base::stamp::Stamp;
-use crate::base::write::{Change, Known, Limits, NextDot, Operations, Refusal};
-use crate::typed::item::{Content, Deferred, Place, Receipt, Receipts};
-use crate::typed::obsolete::{DEFERRED_KEPT_MS, oldest_removals};
-use crate::typed::targets::{covers, normalized};
-use crate::typed::view::View;
+use crate::base::deadline::NewDeadline;
+use crate::base::field::Kind;
+use crate::base::format::Format;
+use crate::base::op_id::OpId;
+use crate::base::operation::Operation;
+use crate::base::properties::KindProperties;
+use crate::base::rules::{Content, Rules, Shown};
+use crate::base::seen::Seen;
+use crate::base::write::{Action, Change, Known, NextDot, Operations, Refusal, Write};
+use change::change_items;
+use shown::{end, items, unexpired};
+use view::View;
 
-/// Deferred removals with the same targets are merged if they expire within this time of each
-/// other, in milliseconds: an hour.
-const JOINED_MS: u64 = 3_600_000;
+/// The rules of typed values of this kind.
+#[derive(Debug)]
+pub(crate) struct Typed(pub(crate) Kind);
 
-/// A deferred removal of this size is not merged with further ones, in bytes. Otherwise the removal
-/// of a counter that is reset again and again would never expire, and would grow each time.
-const JOINED_BYTES_MAX: usize = 4 << 10;
+impl Rules for Typed {
+    fn properties(&self) -> KindProperties {
+        KindProperties {
+            has_items: true,
+            ..KindProperties::plain(self.0.name())
+        }
+    }
+
+    fn check(&self, action: &Action) -> Result<(), String> {
+        let kind = self.0;
+        match action {
+            Action::Put(_) => Err(format!(
+                "has kind {kind}, whose values cannot be put as a whole: use the operations for a \
+                 {kind} (over HTTP: /v1/buckets/BUCKET/crdt/KEY)"
+            )),
+            Action::Change(change) if !change.operations.iter().all(|one| one.is_for(kind)) => {
+                let by = match kind {
+                    Kind::Counter => "increment",
+                    Kind::Set => "add and remove",
+                    _ => "update and remove",
+                };
+                Err(format!("has kind {kind}: its values are changed by {by}"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn change(
+        &self,
+        write: &Write,
+        known: Known<'_>,
+        next_dot: NextDot<'_>,
+    ) -> Result<Change, Refusal> {
+        let (kind, seen) = (self.0, write.seen.as_ref());
+        match &write.action {
+            Action::Change(operations) => apply(kind, operations, seen, known, next_dot),
+            Action::Delete => {
+                let operations = Operations {
+                    operations: vec![Operation::Delete],
+                    ..Operations::default()
+                };
+                apply(kind, &operations, seen, known, next_dot)
+            }
+            Action::Expire(new) => deadline::expire(kind, *new, known, next_dot),
+            Action::Put(_) => panic!("a put in a bucket of kind {kind}"),
+        }
+    }
+
+    fn show(&self, record: &Record, now_ms: u64) -> Result<Option<Shown>, DecodeError> {
+        let record = unexpired(record, now_ms);
+        let Some(value) = value_of(self.0, &record)? else {
+            return Ok(None);
+        };
+        Ok(Some(Shown {
+            content: Content::Typed(value, end(&record)),
+            seen: context(&record)?,
+        }))
+    }
+
+    fn shown_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError> {
+        let record = unexpired(record, now_ms);
+        if value_of(self.0, &record)?.is_none() {
+            return Ok(Vec::new());
+        }
+        let items = items(&record);
+        Ok(items.iter().map(|(item, _)| item.range.dot).collect())
+    }
+
+    fn context(&self, record: &Record) -> Result<Seen, DecodeError> {
+        context(record)
+    }
+
+    fn has_value(&self, record: &Record, now_ms: u64) -> Result<bool, DecodeError> {
+        Ok(value_of(self.0, &unexpired(record, now_ms))?.is_some())
+    }
+
+    fn is_unchanged(&self, record: &Record, seen: &Seen, now_ms: u64) -> Result<bool, DecodeError> {
+        Ok(context(&unexpired(record, now_ms))?.has_same_items(seen))
+    }
+
+    fn keeps_deadline(
+        &self,
+        record: &Record,
+        new: NewDeadline,
+        now_ms: u64,
+    ) -> Result<bool, DecodeError> {
+        let shown = unexpired(record, now_ms);
+        Ok(items(&shown).iter().all(|(_, end)| new.keeps(*end)))
+    }
+
+    fn was_counted(&self, record: &Record, id: OpId, now_ms: u64) -> Result<bool, DecodeError> {
+        Ok(change::was_counted(
+            &View::of(&unexpired(record, now_ms))?,
+            id,
+        ))
+    }
+
+    fn dispensable(&self, record: &Record, now_ms: u64) -> Record {
+        let mut obsolete = obsolete(record, true, now_ms).unwrap_or_default();
+        if matches!(self.has_value(record, 0), Ok(false)) {
+            // A deadline is left from a value that was deleted before it could expire.
+            for deadline in record.deadlines() {
+                obsolete.insert_range(deadline.range);
+            }
+        }
+        Record::from_parts(Vec::new(), obsolete)
+    }
+}
+
+/// The format of the items of all typed values.
+pub(crate) struct Items;
+
+impl Format for Items {
+    fn is_removal(&self, payload: &[u8]) -> bool {
+        item::is_removal(payload)
+    }
+}
 
 /// The change that operations on a counter, set or map make.
-pub(crate) fn change(
+fn apply(
     kind: Kind,
     operations: &Operations,
     seen: Option<&Seen>,
@@ -44,7 +165,7 @@ pub(crate) fn change(
     let has_deadline = operations.deadline.is_some() || live.any(|s| s.expiry.has_any());
     let change = match has_deadline {
         true => deadline::change_dated(kind, operations, seen, known, next_dot),
-        false => operations.change_items(kind, known, seen, known.limits, next_dot),
+        false => change_items(kind, operations, known, seen, known.limits, next_dot),
     }?;
     if !known.was_read {
         return Ok(change.into());
@@ -56,559 +177,4 @@ pub(crate) fn change(
         true => known.with_all(&change).into(),
         false => change.into(),
     })
-}
-
-impl<'a> Known<'a> {
-    /// A change, together with everything that is known. A replica that learns that an item was
-    /// replaced must also get the new item.
-    pub(crate) fn with_all(self, change: &Record) -> Record {
-        // The replicas that have deleted an expired value would first have to check whether it is
-        // gone, and store nothing of this record until then.
-        let mut all = self.read.clone();
-        all.hide_expired(self.now_ms);
-        all.merge(self.own);
-        all.merge(change);
-        all
-    }
-
-    /// The live values of both records.
-    fn shown(self) -> impl Iterator<Item = &'a Sibling> {
-        let others = self.read.live().iter();
-        let others = others.filter(move |s| self.own.find(s.range.dot).is_none());
-        self.own.live().iter().chain(others)
-    }
-
-    /// For a dot that is not live here: whether this vnode has seen it, or knows that it is
-    /// removed.
-    fn has_seen(self, dot: Dot) -> bool {
-        let records = [self.own, self.read];
-        self.clock.contains(dot) || records.iter().any(|r| r.tombstones().contains(dot))
-    }
-
-    fn has_seen_all(self, dots: &DotSet) -> bool {
-        let mut rest = dots.clone();
-        rest.subtract(self.own.tombstones());
-        rest.subtract(self.read.tombstones());
-        self.clock.lacking(&rest).is_empty()
-    }
-
-    /// Whether a client has seen items that have not arrived here yet.
-    fn lacks_some(self, seen: &Seen) -> bool {
-        let mut totals = seen.sums.iter().map(|(began, sum)| Dot {
-            counter: sum.through,
-            ..began
-        });
-        !self.has_seen_all(&seen.dots) || totals.any(|dot| !self.has_seen(dot))
-    }
-}
-
-impl Operations {
-    /// Computes the change that the operations make to a value.
-    ///
-    /// `next_dot` creates the next dot of the vnode for this key. It is called once for each new
-    /// live value, and only after all checks that could refuse the operations.
-    ///
-    /// If the operations were already executed, the change is the whole record of the key. It
-    /// contains nothing new for this vnode, but other replicas may still lack the operations. So
-    /// the coordinator sends the record to them, and a retry is acknowledged by the same quorum as
-    /// any other write.
-    pub(crate) fn change_items(
-        &self,
-        kind: Kind,
-        known: Known<'_>,
-        seen: Option<&Seen>,
-        limits: Limits,
-        next_dot: &mut dyn FnMut() -> DotRange,
-    ) -> Result<Record, Refusal> {
-        let now_ms = known.now_ms;
-        let mut all = Cow::Borrowed(known.own);
-        if !known.read.is_empty() {
-            all.to_mut().merge(known.read);
-        }
-        let view = View::of(&all)?;
-        if let Some(id) = self.id {
-            if was_counted(&view, id) {
-                return Ok(all.as_ref().clone());
-            }
-            let age_ms = id.made_ms().and_then(|made| now_ms.checked_sub(made));
-            if let Some(age_ms) = age_ms.filter(|age_ms| *age_ms > RETRY_MS) {
-                let age_s = age_ms / 1000;
-                return Err(Refusal::TooOld { age_s });
-            }
-        }
-        let mut plan = Plan::default();
-        for operation in &self.operations {
-            plan.take(operation, kind, &Place::root(), 0)?;
-        }
-        if self.operations.len() > 1 {
-            plan.combine()?;
-        }
-        let mut removed = DotSet::new();
-        plan.replace(&view, &mut removed);
-        let deferred = plan.remove(known, seen, &mut removed)?;
-        if deferred.is_some() {
-            removed.join(&oldest_removals(&all, &view, |seen| {
-                known.lacks_some(seen)
-            })?);
-        }
-        plan.check(&view, &removed, self.id.is_some(), limits)?;
-
-        // Nothing is refused after this point.
-        let mut live = Vec::new();
-        let item = |range: DotRange, payload: Bytes| Sibling {
-            range,
-            payload,
-            expiry: Expiry::default(),
-        };
-        for payload in std::mem::take(&mut plan.payloads) {
-            live.push(item(next_dot(), payload));
-        }
-        if !plan.texts.is_empty() {
-            let read = seen.map(|seen| seen.latest);
-            let latest = view.latest().max(read.unwrap_or_default());
-            let stamp = Stamp::after(latest, now_ms.max(known.not_before_ms));
-            for (place, text) in &plan.texts {
-                live.push(item(next_dot(), place.payload(&Content::Text(stamp, text))));
-            }
-        }
-        for Count { place, by, .. } in &plan.counts {
-            let range = next_dot();
-            let mine = OwnTotal::of(&view, known.own, place, range);
-            let sum = mine.sum.saturating_add((*by).into());
-            let began = mine.began;
-            live.push(item(range, place.payload(&Content::Total { began, sum })));
-            removed.join(&mine.replaced);
-            let receipts = mine.receipts(&view, known.own, place);
-            let Some(id) = self.id else {
-                // A replica that receives a total also needs the receipts of the operations in it.
-                live.extend(receipts.into_iter().map(|(sibling, _)| sibling.clone()));
-                continue;
-            };
-            let remembered_ms = match self.again {
-                true => REMEMBERED_AGAIN_MS,
-                false => REMEMBERED_MS,
-            };
-            let next = Receipt {
-                id: id.key,
-                at: range.dot.counter,
-                change: *by,
-                until_ms: now_ms + remembered_ms,
-            };
-            let counter = view.counters.get(place.bytes());
-            let remembered = counter.map(|counter| counter.remembered(false, now_ms));
-            let is_remembered = |r: &&Receipt| {
-                remembered
-                    .as_ref()
-                    .is_some_and(|all| all.has(mine.actor, r))
-            };
-            let mut counted = Vec::new();
-            for (sibling, receipts) in receipts {
-                removed.insert_range(sibling.range);
-                counted.extend(receipts.counted.iter().filter(is_remembered));
-            }
-            counted.push(next);
-            counted.sort_by_key(|receipt| receipt.at);
-            counted.dedup_by_key(|receipt| receipt.at);
-            let receipts = Content::Receipts(Receipts { began, counted });
-            live.push(item(next_dot(), place.payload(&receipts)));
-        }
-        if let Some(deferred) = deferred {
-            // A replica that learns of the removal of a total also needs the receipts of the
-            // operations in it. Otherwise, if another actor has counted the same operation, that
-            // copy would be shown.
-            let began_with = |dot: Dot, counter| Dot { counter, ..dot };
-            let mut needed_totals: BTreeSet<Dot> =
-                deferred.seen.sums.iter().map(|(dot, _)| dot).collect();
-            let stays = |sibling: &Sibling| {
-                covers(&deferred.targets, &sibling.payload) && !removed.contains(sibling.range.dot)
-            };
-            let there = view.items.iter().filter(|(sibling, _)| stays(sibling));
-            needed_totals.extend(
-                there
-                    .clone()
-                    .filter_map(|(sibling, item)| match &item.content {
-                        Content::Total { began, .. } => Some(began_with(sibling.range.dot, *began)),
-                        _ => None,
-                    }),
-            );
-            for (sibling, item) in there {
-                let dot = sibling.range.dot;
-                let is_needed = match &item.content {
-                    Content::Total { .. } => true,
-                    Content::Receipts(receipts) => {
-                        needed_totals.contains(&began_with(dot, receipts.began))
-                    }
-                    _ => false,
-                };
-                if is_needed && live.iter().all(|s| s.range.dot != dot) {
-                    live.push((*sibling).clone());
-                }
-            }
-            let deferred = Content::Deferred(Box::new(deferred));
-            live.push(item(next_dot(), Place::root().payload(&deferred)));
-        }
-        Ok(Record::from_parts(live, removed))
-    }
-}
-
-/// The total of the actor that creates the next dot, at one place, as far as it is not removed. The
-/// next total continues from it.
-struct OwnTotal {
-    actor: Actor,
-    /// The counter of the dot that began the total. Without a total, that of the next write.
-    began: u64,
-    sum: i128,
-    /// The totals that the next one replaces.
-    replaced: DotSet,
-}
-
-impl OwnTotal {
-    /// Uses only what the vnode itself holds, because another replica may show an earlier total of
-    /// this actor.
-    fn of(view: &View<'_>, own: &Record, place: &Place, next: DotRange) -> Self {
-        let Dot { actor, counter } = next.dot;
-        let mut mine = OwnTotal {
-            actor,
-            began: counter,
-            sum: 0,
-            replaced: DotSet::new(),
-        };
-        // The totals are in ascending order. Each one includes all earlier ones that began with the
-        // same dot.
-        for (sibling, item) in &view.items {
-            let dot = sibling.range.dot;
-            let began_with = |counter| Dot { actor, counter };
-            if let Content::Total { began, sum } = item.content
-                && dot.actor == actor
-                && own.find(dot).is_some()
-                && item.place == place.bytes()
-                && !view.counters[item.place].is_removed(began_with(began), dot.counter)
-            {
-                if began != mine.began {
-                    mine.replaced = DotSet::new();
-                }
-                (mine.began, mine.sum) = (began, sum);
-                mine.replaced.insert_range(sibling.range);
-            }
-        }
-        mine
-    }
-
-    /// The receipts of this total.
-    fn receipts<'v>(
-        &self,
-        view: &'v View<'_>,
-        own: &Record,
-        place: &Place,
-    ) -> Vec<(&'v Sibling, &'v Receipts)> {
-        let items = view.items.iter();
-        let receipts = items.filter_map(|(sibling, item)| match &item.content {
-            Content::Receipts(receipts)
-                if receipts.began == self.began
-                    && sibling.range.dot.actor == self.actor
-                    && own.find(sibling.range.dot).is_some()
-                    && item.place == place.bytes() =>
-            {
-                Some((*sibling, receipts))
-            }
-            _ => None,
-        });
-        receipts.collect()
-    }
-}
-
-/// Whether any receipt contains the operation.
-pub(crate) fn was_counted(view: &View<'_>, id: OpId) -> bool {
-    view.items.iter().any(|(_, item)| match &item.content {
-        Content::Receipts(receipts) => receipts.counted.iter().any(|r| r.id == id.key),
-        _ => false,
-    })
-}
-
-/// What to add to a counter.
-struct Count {
-    place: Place,
-    by: i64,
-    /// The bounds of the result.
-    bounds: Vec<Bound>,
-}
-
-/// The parts of the operations before any dot is created.
-#[derive(Default)]
-struct Plan<'o> {
-    /// New elements and flags.
-    payloads: BTreeSet<Bytes>,
-    texts: Vec<(Place, &'o str)>,
-    counts: Vec<Count>,
-    /// Prefixes of the payloads that the new items replace.
-    replaced: Vec<Bytes>,
-    /// Prefixes of the payloads to remove.
-    removed: Vec<Bytes>,
-}
-
-impl<'o> Plan<'o> {
-    fn take(
-        &mut self,
-        operation: &'o Operation,
-        kind: Kind,
-        place: &Place,
-        depth: usize,
-    ) -> Result<(), Refusal> {
-        match (operation, kind) {
-            (Operation::Increment(by), Kind::Counter) => self.counts.push(Count {
-                place: place.clone(),
-                by: *by,
-                bounds: Vec::new(),
-            }),
-            (Operation::BoundedIncrement { by, bound }, Kind::Counter) => self.counts.push(Count {
-                place: place.clone(),
-                by: *by,
-                bounds: vec![*bound],
-            }),
-            (Operation::Change { add, remove }, Kind::Set) => {
-                let added: BTreeSet<&String> = add.iter().collect();
-                if let Some(both) = remove.iter().find(|element| added.contains(element)) {
-                    return Err(Refusal::Contradiction(both.clone()));
-                }
-                let element = |text: &String| place.payload(&Content::Element(text));
-                self.payloads.extend(add.iter().map(element));
-                self.replaced.extend(add.iter().map(element));
-                self.removed.extend(remove.iter().map(element));
-            }
-            (Operation::Change { add, remove }, Kind::Map) if add.is_empty() => {
-                for word in remove {
-                    let field: Field = word.parse()?;
-                    self.remove_field(place, &field);
-                }
-            }
-            (Operation::Update { update, remove }, Kind::Map) => {
-                if depth > DEPTH_MAX {
-                    return Err(Refusal::TooDeep);
-                }
-                for (field, operation) in update {
-                    self.take(operation, field.kind(), &place.within(field), depth + 1)?;
-                }
-                for field in remove {
-                    if update.contains_key(field) {
-                        return Err(Refusal::Contradiction(field.to_string()));
-                    }
-                    self.remove_field(place, field);
-                }
-            }
-            (Operation::Assign(text), Kind::Register) => {
-                self.texts.push((place.clone(), text));
-                self.replaced.push(place.texts());
-            }
-            (Operation::Flag(is_set), Kind::Flag) => {
-                let payload = place.payload(&Content::Flag);
-                if *is_set {
-                    self.payloads.insert(payload.clone());
-                    self.replaced.push(payload);
-                } else {
-                    self.removed.push(payload);
-                }
-            }
-            (Operation::Delete, _) => self.removed.push(Bytes::copy_from_slice(place.bytes())),
-            _ => {
-                let name = item::named(place.bytes())?;
-                return Err(Refusal::Kind(name, kind));
-            }
-        }
-        Ok(())
-    }
-
-    /// Combines what several operations do to the same item. An operation id marks one addition to
-    /// each counter, so several of them become one.
-    ///
-    /// # Errors
-    /// If one operation removes what another one changes.
-    fn combine(&mut self) -> Result<(), Refusal> {
-        self.counts
-            .sort_by(|a, b| a.place.bytes().cmp(b.place.bytes()));
-        self.counts.dedup_by(|later, first| {
-            let sum = first.by.checked_add(later.by);
-            let sum = sum.filter(|_| later.place == first.place);
-            if let Some(sum) = sum {
-                first.by = sum;
-                first.bounds.append(&mut later.bounds);
-            }
-            sum.is_some()
-        });
-        if self
-            .counts
-            .windows(2)
-            .any(|both| both[0].place == both[1].place)
-        {
-            return Err(Refusal::Overflow { total: 0 });
-        }
-        let removed = normalized(self.removed.clone());
-        let counters = self.counts.iter().map(|count| &count.place);
-        for place in counters.chain(self.texts.iter().map(|(place, _)| place)) {
-            if covers(&removed, place.bytes()) {
-                return Err(Refusal::Contradiction(item::named(place.bytes())?));
-            }
-        }
-        if let Some(payload) = self.payloads.iter().find(|p| covers(&removed, p)) {
-            let item = item::parse(payload)?;
-            return Err(Refusal::Contradiction(match item.content {
-                Content::Element(element) => element.to_owned(),
-                _ => item::named(item.place)?,
-            }));
-        }
-        Ok(())
-    }
-
-    fn remove_field(&mut self, place: &Place, field: &Field) {
-        let place = place.within(field);
-        self.removed.push(Bytes::copy_from_slice(place.bytes()));
-    }
-
-    /// The new items supersede all items that they replace and that are known here (rule R7).
-    fn replace(&mut self, view: &View<'_>, removed: &mut DotSet) {
-        self.replaced = normalized(std::mem::take(&mut self.replaced));
-        for (sibling, _) in &view.items {
-            if covers(&self.replaced, &sibling.payload) {
-                removed.insert_range(sibling.range);
-            }
-        }
-    }
-
-    /// Removes the items that the client has seen and wants removed. Some removals cannot be
-    /// expressed as tombstones of live dots: those of the sums of counters, and of dots that the
-    /// client has seen but that are not live here. The function returns a deferred removal for
-    /// these, if there are any.
-    fn remove(
-        &mut self,
-        known: Known<'_>,
-        seen: Option<&Seen>,
-        removed: &mut DotSet,
-    ) -> Result<Option<Deferred>, Refusal> {
-        let now_ms = known.now_ms;
-        if self.removed.is_empty() {
-            return Ok(None);
-        }
-        let targets = normalized(std::mem::take(&mut self.removed));
-        let mut deferred_seen = Seen::default();
-        let mut unmatched = seen.cloned().unwrap_or_default();
-        // This includes items that are live in one record and removed in the other, because further
-        // replicas may not know of that removal either.
-        let view = View::of_siblings(known.shown())?;
-        for (sibling, item) in &view.items {
-            let dot = sibling.range.dot;
-            let was_seen = match &item.content {
-                Content::Receipts(_) | Content::Deferred(_) => continue,
-                Content::Total { began, sum } => {
-                    let (began, sum) = sum_of(dot, *began, *sum)?;
-                    let read = match seen {
-                        Some(_) => unmatched.sums.remove(began),
-                        None => Some(sum),
-                    };
-                    if let Some(read) = read.filter(|_| covers(&targets, &sibling.payload)) {
-                        deferred_seen.sums.note(began, read);
-                    }
-                    read.is_some_and(|read| read.through >= sum.through)
-                }
-                _ => seen.is_none_or(|seen| seen.dots.contains(dot)),
-            };
-            if was_seen && covers(&targets, &sibling.payload) {
-                removed.insert_range(sibling.range);
-            }
-        }
-        // Usually a deferred removal is kept until all replicas have it. It is kept longer if the
-        // items that it removes may still come from a node that is no replica.
-        let mut is_lasting = !deferred_seen.sums.is_empty();
-        for (began, sum) in unmatched.sums.iter() {
-            let counter = sum.through;
-            is_lasting |= !known.has_seen(Dot { counter, ..began });
-            deferred_seen.sums.note(began, sum);
-        }
-        if !unmatched.dots.is_empty() {
-            let mut live = DotSet::new();
-            known.shown().for_each(|s| _ = live.insert_range(s.range));
-            unmatched.dots.subtract(&live);
-        }
-        deferred_seen.dots = unmatched.dots;
-        is_lasting |= !known.has_seen_all(&deferred_seen.dots);
-        if deferred_seen.is_empty() {
-            return Ok(None);
-        }
-        let mut until_ms = if is_lasting {
-            now_ms + DEFERRED_KEPT_MS
-        } else {
-            0
-        };
-        // A merged removal lasts as long as its longest part. Old removals are therefore not
-        // merged, so that they can expire.
-        let since_ms = until_ms.saturating_sub(JOINED_MS);
-        let is_old = |d: &Deferred| d.until_ms > 0 && d.until_ms < since_ms;
-        for (sibling, deferred) in view.deferred() {
-            let is_small = sibling.payload.len() < JOINED_BYTES_MAX;
-            if deferred.targets == targets && !is_old(deferred) && is_small {
-                removed.insert_range(sibling.range);
-                deferred_seen.dots.join(&deferred.seen.dots);
-                for (began, sum) in deferred.seen.sums.iter() {
-                    deferred_seen.sums.note(began, sum);
-                }
-                until_ms = until_ms.max(deferred.until_ms);
-            }
-        }
-        Ok(Some(Deferred {
-            until_ms,
-            targets,
-            seen: deferred_seen,
-        }))
-    }
-
-    /// Refuses an operation that would exceed a limit. If the value already exceeds a limit, an
-    /// operation that does not enlarge it is accepted. Otherwise the value could never be reduced.
-    fn check(
-        &self,
-        view: &View<'_>,
-        removed: &DotSet,
-        has_id: bool,
-        limits: Limits,
-    ) -> Result<(), Refusal> {
-        let siblings = view.items.iter().map(|(sibling, _)| sibling);
-        let size = |s: &&&Sibling| s.payload.len();
-        let before = siblings.clone().count();
-        let before_bytes: usize = siblings.clone().map(|s| size(&s)).sum();
-        let kept = siblings.filter(|s| !removed.contains(s.range.dot));
-        let mut count = kept.clone().count() + self.payloads.len() + self.texts.len();
-        let mut bytes: usize = kept.map(|s| size(&s)).sum();
-        bytes += self.payloads.iter().map(Bytes::len).sum::<usize>();
-        bytes += self.texts.iter().map(|(_, text)| text.len()).sum::<usize>();
-        if !self.counts.is_empty() {
-            for Count { place, by, bounds } in &self.counts {
-                let counter = view.counters.get(place.bytes());
-                if counter.is_none() {
-                    count += 1;
-                }
-                let total = counter.and_then(|c| c.value()).unwrap_or(0);
-                let after = total.saturating_add((*by).into());
-                if let Some(&bound) = bounds.iter().find(|bound| !bound.allows(after)) {
-                    return Err(Refusal::OutOfBounds { total, bound });
-                }
-                let is_worse = after.unsigned_abs() > total.unsigned_abs();
-                if i64::try_from(after).is_err() && is_worse {
-                    return Err(Refusal::Overflow { total });
-                }
-            }
-        }
-        // An operation that only removes is always accepted, even if it adds a deferred removal.
-        if self.payloads.is_empty() && self.texts.is_empty() && self.counts.is_empty() {
-            return Ok(());
-        }
-        if count > limits.items_max && count > before {
-            let limit = limits.items_max;
-            return Err(Refusal::TooMany { count, limit });
-        }
-        let (size, limit) = (bytes, limits.bytes_max);
-        if size > limit && !self.counts.is_empty() && has_id {
-            return Err(Refusal::TooManyIds { size, limit });
-        }
-        if size > limit && size > before_bytes {
-            return Err(Refusal::TooLarge { size, limit });
-        }
-        Ok(())
-    }
 }

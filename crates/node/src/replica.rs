@@ -40,8 +40,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::{DecodeError, Digest, Dot, DotSet, DotView, Record, Sibling, Union};
-use quorate_crdt::redis::Reply;
-use quorate_crdt::{Action, Change, Seen};
+use quorate_crdt::{Action, Change, Reply, Seen};
 use quorate_protocol::{BucketId, Merge, Read, Refusal, ReplicaReply, VnodeId};
 use quorate_ring::NodeId;
 use quorate_storage::{
@@ -133,7 +132,7 @@ impl Written {
     /// The result of this change, after which the key has this record.
     fn new(plan: &KeyPlan, change: Change, record: Record) -> Self {
         let stored = match plan.write.action {
-            Action::Put(_) => plan.kind.context(&change.record).unwrap_or_default(),
+            Action::Put(_) => plan.rules.context(&change.record).unwrap_or_default(),
             _ => Seen::default(),
         };
         Written {

@@ -321,7 +321,7 @@ pub(crate) fn print(
     if format == Format::Json {
         let mut document = json!({ "bucket": key.bucket, "key": key.key, "value": null });
         if let Some(shown) = shown {
-            document["type"] = shown.typed().kind().name().into();
+            document["type"] = shown.typed().kind_name().into();
             document["value"] = shown.typed().to_json();
             document["context"] = output::context_text(&shown.context).into();
             if let Some(expires_ms) = shown.expires_ms {

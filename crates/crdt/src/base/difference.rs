@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_redis::KeyCommand;
 use thiserror::Error;
 
 use crate::base::field::Field;
 use crate::base::operation::Operation;
 use crate::base::value::Value;
-use crate::redis::KeyCommand;
 
 /// The difference between a counter and its new total does not fit into one operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]

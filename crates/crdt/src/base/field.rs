@@ -8,8 +8,8 @@ use thiserror::Error;
 /// Maximum length of a field's name in bytes, without its suffix.
 pub const NAME_BYTES_MAX: usize = 1024;
 
-/// The kind of a typed value. A bucket has one of the first three kinds or the last one. The fields
-/// of a map can have any of the others.
+/// The kind of a typed value. A bucket has one of the first three kinds. The fields of a map can
+/// have any of them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Kind {
     /// A number that clients add to.
@@ -22,18 +22,15 @@ pub enum Kind {
     Flag,
     /// A text, only in maps. The last writer wins.
     Register,
-    /// A string, hash or set of Redis clients, never in maps.
-    Redis,
 }
 
 impl Kind {
-    const ALL: [Kind; 6] = [
+    const ALL: [Kind; 5] = [
         Kind::Counter,
         Kind::Set,
         Kind::Map,
         Kind::Flag,
         Kind::Register,
-        Kind::Redis,
     ];
 
     /// The name of the kind, which is also the suffix of field names.
@@ -45,7 +42,6 @@ impl Kind {
             Kind::Map => "map",
             Kind::Flag => "flag",
             Kind::Register => "register",
-            Kind::Redis => "redis",
         }
     }
 
@@ -62,7 +58,6 @@ impl Kind {
             Kind::Map => 3,
             Kind::Flag => 4,
             Kind::Register => 5,
-            Kind::Redis => 6,
         }
     }
 
@@ -105,7 +100,7 @@ impl Field {
     /// # Errors
     /// If the name is empty or too long.
     pub fn new(name: &str, kind: Kind) -> Result<Self, FieldError> {
-        if name.is_empty() || kind == Kind::Redis {
+        if name.is_empty() {
             return Err(FieldError::NoKind(format!("{name}_{kind}")));
         }
         if name.len() > NAME_BYTES_MAX {

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, Reader, put_varint};
+use quorate_redis::KeyCommand;
 
 use crate::base::field::{Field, Kind};
 use crate::base::wire::{malformed, put_signed, put_text, rest, signed, text};
-use crate::redis::KeyCommand;
 
 /// How deep maps may be nested.
 pub const DEPTH_MAX: usize = 8;
@@ -125,6 +125,21 @@ impl Operation {
         match self {
             Operation::Redis(command) => command.is_blind(),
             _ => true,
+        }
+    }
+
+    /// The name of the only kind that has this operation, if it is a command.
+    #[must_use]
+    pub fn kind_of_command(&self) -> Option<&'static str> {
+        matches!(self, Operation::Redis(_)).then_some("redis")
+    }
+
+    /// The command that the operation runs, if it is one.
+    #[must_use]
+    pub fn into_command(self) -> Option<KeyCommand> {
+        match self {
+            Operation::Redis(command) => Some(command),
+            _ => None,
         }
     }
 

@@ -3,6 +3,11 @@
 //! Some items only say what to do with changes that may still arrive. Each write reads and writes
 //! all of them. So a write keeps only the newest ones, as many as fit into a [`Room`].
 
+/// How long a removal is kept at least, in milliseconds: a day. This applies if a node
+/// that is not a replica, such as a fallback, may still send the removed item. If it sends the item
+/// after that time, the item is visible again.
+pub const DEFERRED_KEPT_MS: u64 = 86_400_000;
+
 /// How many more hidden items of one sort a record may keep, and how many bytes of them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Room {

@@ -3,12 +3,10 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_causal::{Actor, DecodeError, Dot, DotSet, Reader, Record, Sibling, put_varint};
+use quorate_causal::{Actor, DecodeError, Dot, DotSet, Reader, Sibling, put_varint};
 
 use crate::base::stamp::Stamp;
 use crate::base::wire::{put_wide, wide};
-use crate::typed::item::Content;
-use crate::typed::view::View;
 
 /// The sum of one actor's increments of one counter, up to one of its dots.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -120,57 +118,14 @@ impl From<DotSet> for Seen {
 }
 
 impl Seen {
-    /// What a client sees in an answer with these whole values.
+    /// What a client sees in an answer with these values, unless they are totals.
     #[must_use]
-    pub fn of_whole<'a>(values: impl IntoIterator<Item = &'a Sibling>) -> Self {
+    pub fn of<'a>(values: impl IntoIterator<Item = &'a Sibling>) -> Self {
         let mut dots = DotSet::new();
         for value in values {
             dots.insert_range(value.range);
         }
         dots.into()
-    }
-
-    /// What a client sees in an answer that shows this record of a typed value, or of an `lww`
-    /// bucket.
-    ///
-    /// # Errors
-    /// If the record has values of a register.
-    pub fn of(record: &Record) -> Result<Self, DecodeError> {
-        let view = View::of(record)?;
-        let removals = view.removals();
-        let mut seen = Seen::default();
-        for (sibling, item) in &view.items {
-            match &item.content {
-                // These items are not visible to the client.
-                Content::Receipts(_) | Content::Deferred(_) => continue,
-                Content::Total { began, sum } => {
-                    let (began, sum) = sum_of(sibling.range.dot, *began, *sum)?;
-                    if !view.counters[item.place].is_removed(began, sum.through) {
-                        seen.sums.note(began, sum);
-                    }
-                    continue;
-                }
-                _ if removals.take(sibling) => continue,
-                Content::Text(stamp, _) | Content::Whole(stamp, _) => {
-                    seen.latest = seen.latest.max(*stamp);
-                }
-                Content::Element(_) | Content::Flag => {}
-            }
-            seen.dots.insert_range(sibling.range);
-        }
-        Ok(seen)
-    }
-
-    /// What a client sees in an answer that shows these items of a `redis` value, and its deadline.
-    pub(crate) fn of_redis(dots: DotSet, end_ms: Option<u64>) -> Self {
-        Seen {
-            dots,
-            sums: Sums::default(),
-            latest: Stamp {
-                ms: end_ms.unwrap_or(0),
-                tick: 0,
-            },
-        }
     }
 
     /// The latest stamp that was read.

@@ -3,18 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_causal::{DecodeError, Dot, Reader, Record, put_varint};
+use quorate_causal::{DecodeError, Reader, put_varint};
+use quorate_redis::RedisValue;
 
 use crate::base::field::{Field, Kind};
 use crate::base::operation::{DEPTH_MAX, put_field, read_field};
-use crate::base::stamp::Stamp;
 use crate::base::wire::{malformed, put_text, put_wide, rest, text, wide};
-use crate::redis::RedisValue;
-use crate::typed::item::{Content, fields};
-use crate::typed::view::View;
 
 /// The format version of [`Value::encode`].
 const FORMAT: u8 = 1;
+
+/// Stands for the value of a Redis client, in place of the code of a [`Kind`].
+const REDIS: u8 = 6;
 
 /// A typed value.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -35,79 +35,23 @@ pub enum Value {
 }
 
 impl Value {
-    /// The value that a record shows in a bucket of this kind. `None` if nothing was written, or if
-    /// everything was removed. An empty set or map is therefore absent. A counter that was counted
-    /// down to 0 is present.
-    ///
-    /// # Errors
-    /// If the record does not belong to such a bucket.
-    pub fn of(kind: Kind, record: &Record) -> Result<Option<Value>, DecodeError> {
-        let view = View::of(record)?;
-        let removals = view.removals();
-        let mut value = None;
-        let mut sets: BTreeMap<&[u8], Vec<&str>> = BTreeMap::new();
-        let mut registers: BTreeMap<&[u8], (Stamp, Dot, &str)> = BTreeMap::new();
-        for (sibling, item) in &view.items {
-            let is_shown = || !removals.take(sibling);
-            match &item.content {
-                Content::Element(element) if is_shown() => {
-                    sets.entry(item.place).or_default().push(*element);
-                }
-                Content::Flag if is_shown() => {
-                    at(&mut value, kind, item.place, Kind::Flag)?;
-                }
-                Content::Text(stamp, text) if is_shown() => {
-                    let written = (*stamp, sibling.range.dot, *text);
-                    let latest = registers.entry(item.place).or_insert(written);
-                    *latest = written.max(*latest);
-                }
-                Content::Whole(..) => {
-                    return Err(DecodeError::NotCanonical(
-                        "a whole value in a bucket of another kind",
-                    ));
-                }
-                _ => {}
-            }
-        }
-        for (place, elements) in sets {
-            let elements = elements.into_iter().map(str::to_owned).collect();
-            *at(&mut value, kind, place, Kind::Set)? = Value::Set(elements);
-        }
-        for (place, (_, _, text)) in registers {
-            let register = at(&mut value, kind, place, Kind::Register)?;
-            *register = Value::Register(text.to_owned());
-        }
-        for (place, counter) in &view.counters {
-            if let Some(total) = counter.value() {
-                *at(&mut value, kind, place, Kind::Counter)? = Value::Counter(total);
-            }
-        }
-        Ok(value)
-    }
-
-    /// An empty value of this kind.
-    fn empty(kind: Kind) -> Self {
-        match kind {
-            Kind::Counter => Value::Counter(0),
-            Kind::Set => Value::Set(BTreeSet::new()),
-            Kind::Map => Value::Map(BTreeMap::new()),
-            Kind::Flag => Value::Flag,
-            Kind::Register => Value::Register(String::new()),
-            Kind::Redis => unreachable!("its record has no items of typed values"),
-        }
-    }
-
-    /// The kind of the value.
+    /// The kind of the value. `None` for the value of a Redis client, which no map can contain.
     #[must_use]
-    pub fn kind(&self) -> Kind {
-        match self {
+    pub fn kind(&self) -> Option<Kind> {
+        Some(match self {
             Value::Counter(_) => Kind::Counter,
             Value::Set(_) => Kind::Set,
             Value::Map(_) => Kind::Map,
             Value::Flag => Kind::Flag,
             Value::Register(_) => Kind::Register,
-            Value::Redis(_) => Kind::Redis,
-        }
+            Value::Redis(_) => return None,
+        })
+    }
+
+    /// The name of the value's kind, as users write it.
+    #[must_use]
+    pub fn kind_name(&self) -> &'static str {
+        self.kind().map_or("redis", Kind::name)
     }
 
     /// Encodes the value, for the answer to a client.
@@ -115,7 +59,7 @@ impl Value {
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_u8(FORMAT);
-        out.put_u8(self.kind().code());
+        out.put_u8(self.kind().map_or(REDIS, Kind::code));
         self.put(&mut out);
         out.freeze()
     }
@@ -130,9 +74,14 @@ impl Value {
             FORMAT => {}
             format => return Err(DecodeError::Format(format)),
         }
-        let kind = Kind::of_code(reader.byte()?);
-        let kind = kind.ok_or(DecodeError::NotCanonical("a value of unknown kind"))?;
-        let value = Value::read(&mut reader, kind, 0)?;
+        let code = reader.byte()?;
+        let value = match Kind::of_code(code) {
+            Some(kind) => Value::read(&mut reader, kind, 0)?,
+            None if code == REDIS => {
+                Value::Redis(RedisValue::decode(rest(&mut reader)?).map_err(malformed)?)
+            }
+            None => return Err(DecodeError::NotCanonical("a value of unknown kind")),
+        };
         match reader.is_empty() {
             true => Ok(value),
             false => Err(DecodeError::NotCanonical("bytes are left over")),
@@ -197,32 +146,6 @@ impl Value {
             }
             Kind::Flag => Value::Flag,
             Kind::Register => Value::Register(text(reader)?.to_owned()),
-            Kind::Redis => Value::Redis(RedisValue::decode(rest(reader)?).map_err(malformed)?),
         })
     }
-}
-
-/// Returns the value at a place in the value of a bucket. Creates it if it does not exist.
-fn at<'v>(
-    value: &'v mut Option<Value>,
-    bucket: Kind,
-    place: &[u8],
-    wanted: Kind,
-) -> Result<&'v mut Value, DecodeError> {
-    let fields = fields(place)?;
-    if fields.last().map_or(bucket, |(kind, _)| *kind) != wanted {
-        return Err(DecodeError::NotCanonical("a value of another kind"));
-    }
-    let mut at = value.get_or_insert_with(|| Value::empty(bucket));
-    for (kind, name) in fields {
-        let Value::Map(within) = at else {
-            return Err(DecodeError::NotCanonical(
-                "a field of a value that is not a map",
-            ));
-        };
-        let field = Field::new(name, kind)
-            .map_err(|_| DecodeError::NotCanonical("a field's name is too long"))?;
-        at = within.entry(field).or_insert_with(|| Value::empty(kind));
-    }
-    Ok(at)
 }

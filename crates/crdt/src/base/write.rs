@@ -4,8 +4,11 @@
 //! The vnode that creates the dots merges it, and so do the other replicas. From then on, the kind
 //! of the value does not matter.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use quorate_causal::{DecodeError, DotRange, DotView, Record, Sibling};
+use quorate_redis::Reply;
 use thiserror::Error;
 
 use crate::base::deadline::NewDeadline;
@@ -13,8 +16,6 @@ use crate::base::field::{FieldError, Kind};
 use crate::base::op_id::{OpId, RETRY_MS};
 use crate::base::operation::{Bound, DEPTH_MAX, Operation};
 use crate::base::seen::Seen;
-use crate::bucket::ValueKind;
-use crate::redis::Reply;
 
 /// What a client's write does to one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -96,6 +97,29 @@ pub struct Known<'a> {
     pub limits: Limits,
 }
 
+impl<'a> Known<'a> {
+    /// The record of the vnode, merged with what the read has found.
+    pub(crate) fn merged(self) -> Cow<'a, Record> {
+        let mut all = Cow::Borrowed(self.own);
+        if !self.read.is_empty() {
+            all.to_mut().merge(self.read);
+        }
+        all
+    }
+
+    /// A change, together with everything that is known. A replica that learns that an item was
+    /// replaced must also get the new item.
+    pub(crate) fn with_all(self, change: &Record) -> Record {
+        // The replicas that have deleted an expired value would first have to check whether it is
+        // gone, and store nothing of this record until then.
+        let mut all = self.read.clone();
+        all.hide_expired(self.now_ms);
+        all.merge(self.own);
+        all.merge(change);
+        all
+    }
+}
+
 /// Size limits for the value of one key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
@@ -108,6 +132,9 @@ pub struct Limits {
     pub items_max: usize,
     /// Maximum size of all these items in bytes.
     pub bytes_max: usize,
+    /// Maximum size of a whole value in bytes. It replaces `bytes_max` for Redis clients, because
+    /// they also store what others would put as a whole.
+    pub value_bytes_max: usize,
 }
 
 impl Default for Limits {
@@ -119,6 +146,7 @@ impl Default for Limits {
             siblings_bytes_max: usize::MAX,
             items_max: 10_000,
             bytes_max: 1 << 20,
+            value_bytes_max: 1 << 20,
         }
     }
 }
@@ -267,12 +295,18 @@ impl Write {
         }
     }
 
-    /// Whether the write stores a time of day: a deadline, or a stamp that decides which write
-    /// wins.
+    /// The id by which a retry of the write is recognised.
     #[must_use]
-    pub fn stores_time(&self, kind: ValueKind) -> bool {
+    pub fn id(&self) -> Option<OpId> {
         match &self.action {
-            _ if matches!(kind, ValueKind::Lww | ValueKind::Redis) => true,
+            Action::Change(change) => change.id,
+            _ => None,
+        }
+    }
+
+    /// Whether the write stores a time of day, whatever the kind of its value is.
+    pub(crate) fn stores_time(&self) -> bool {
+        match &self.action {
             Action::Put(values) => values.iter().any(|new| new.deadline.at_ms.is_some()),
             Action::Delete => false,
             Action::Change(change) => {

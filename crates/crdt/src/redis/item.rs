@@ -13,7 +13,7 @@ use crate::base::stamp::Stamp;
 use crate::base::wire::{put_signed, put_wide, signed, wide};
 
 /// The format of payloads. The items of counters, sets and maps have format 1.
-const FORMAT: u8 = 2;
+pub(crate) const FORMAT: u8 = 2;
 
 /// Less than all other types, so that a merge with a complete copy of the item restores its data.
 const NO_DATA: u8 = 0;

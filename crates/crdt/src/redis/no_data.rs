@@ -12,8 +12,7 @@ use super::state::State;
 
 /// The record without the data of the items with these dots. Pass only items that have expired.
 /// `None` if this saves fewer than `saved_min` bytes, or if the record is not of kind `redis`.
-#[must_use]
-pub fn without_data(record: &Record, expired: &DotSet, saved_min: usize) -> Option<Record> {
+pub(super) fn without_data(record: &Record, expired: &DotSet, saved_min: usize) -> Option<Record> {
     let (mut live, mut saved) = (Vec::with_capacity(record.live().len()), 0);
     for (sibling, end_ms) in record.ends() {
         let mut sibling = sibling.clone();

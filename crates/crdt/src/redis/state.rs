@@ -316,10 +316,14 @@ impl<'a> State<'a> {
         ends.reduce(|a, b| Some(a?.max(b?))).flatten()
     }
 
-    /// What a client sees of the record.
+    /// The context of an answer that shows the record. In place of the latest stamp, it has the
+    /// deadline of the value, so that a changed deadline is a change, too.
     pub(super) fn seen(&self) -> Seen {
-        let dots = dots_in(self.visible().map(|part| part.sibling.range));
-        Seen::of_redis(dots, self.end_ms())
+        let ms = self.end_ms().unwrap_or(0);
+        Seen {
+            latest: Stamp { ms, tick: 0 },
+            ..Seen::of(self.visible().map(|part| part.sibling))
+        }
     }
 
     /// Whether all parts end at the same time. If not, an item that another one replaces now may be

@@ -70,18 +70,18 @@ impl Replica {
             not_before_ms: 0,
             limits: Limits::default(),
         };
-        let change = change(commands, None, known, &mut next_dot).unwrap();
+        let change = run(commands, None, known, &mut next_dot).unwrap();
         self.record.merge(&change.record);
         change.replies
     }
 
     /// Removes what is no longer needed, as pruning and garbage collection do.
     fn tidy(&mut self, now_ms: u64) {
-        let dots = dispensable(&self.record, now_ms).unwrap();
+        let dots = needless(&self.record, now_ms).unwrap();
         self.record.merge(&Record::from_parts(Vec::new(), dots));
         let tombstones = self.record.tombstones().clone();
         self.record.purge(&tombstones);
-        if !hides_others(&self.record) {
+        if !Redis.hides_others(&self.record) {
             self.record.hide_expired(now_ms - HOUR_MS);
         }
     }
@@ -123,7 +123,7 @@ proptest! {
             for line in ["TYPE", "PTTL", "GET", "HMGET a z", "HLEN", "SISMEMBER y", "SMEMBERS"] {
                 let command = [command(line)];
                 let expected = memory.run_some(&command, Budget::for_values(0));
-                let replies = read(&replica.record, &command, now_ms, 0).unwrap();
+                let replies = Redis.run_reads(&replica.record, &command, now_ms, 0).unwrap();
                 prop_assert_eq!(replies, expected, "{}", line);
             }
         }
@@ -152,7 +152,7 @@ proptest! {
             }
             let mut all = replicas[0].record.clone();
             all.merge(&replicas[1].record);
-            let removal = Record::from_parts(Vec::new(), dispensable(&all, now_ms).unwrap());
+            let removal = Record::from_parts(Vec::new(), needless(&all, now_ms).unwrap());
             let mut pruned = all.clone();
             pruned.merge(&removal);
             for later_ms in [0, 1, 30_000, 100_000, HOUR_MS, 3 * HOUR_MS, 60 * HOUR_MS] {

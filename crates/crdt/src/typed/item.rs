@@ -7,18 +7,16 @@
 //! items do.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_causal::{DecodeError, Digest, NO_DATA, Reader, Record, put_varint};
+use quorate_causal::{DecodeError, Reader, put_varint};
 
 use crate::base::field::{Field, Kind};
 use crate::base::operation::DEPTH_MAX;
 use crate::base::seen::Seen;
 use crate::base::stamp::Stamp;
 use crate::base::wire::{as_text, put_signed, put_text, put_wide, signed, text, wide};
-use crate::lww;
-use crate::redis;
 
 /// The format of payloads.
-const FORMAT: u8 = 1;
+pub(crate) const FORMAT: u8 = 1;
 
 // The item types. Their codes are above those of kinds, so that the decoder recognises the end of
 // the place.
@@ -28,7 +26,7 @@ const TEXT: u8 = 18;
 const TOTAL: u8 = 19;
 const RECEIPTS: u8 = 20;
 const DEFERRED: u8 = 21;
-const WHOLE: u8 = 22;
+// 22 is taken by the values of kind `lww`, whose payloads have the same format.
 
 /// The content of an item.
 #[derive(Clone, PartialEq, Debug)]
@@ -45,8 +43,6 @@ pub(crate) enum Content<'a> {
     Receipts(Receipts),
     /// A removal of items that may still arrive.
     Deferred(Box<Deferred>),
-    /// A whole value where the last writer wins. `None` if it was deleted.
-    Whole(Stamp, Option<&'a [u8]>),
 }
 
 /// The operations with an id that are included in one total of one actor, in ascending order of
@@ -128,11 +124,6 @@ impl Place {
             }),
             Content::Receipts(receipts) => self.with(RECEIPTS, |out| receipts.put(out)),
             Content::Deferred(deferred) => self.with(DEFERRED, |out| deferred.put(out)),
-            Content::Whole(stamp, value) => self.with(WHOLE, |out| {
-                stamp.put(out);
-                out.put_u8(value.is_some().into());
-                out.put_slice(value.unwrap_or_default());
-            }),
         }
     }
 
@@ -176,14 +167,6 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
         }
         RECEIPTS => Content::Receipts(Receipts::read(&mut reader)?),
         DEFERRED => Content::Deferred(Box::new(Deferred::read(&mut reader)?)),
-        WHOLE => {
-            let stamp = Stamp::read(&mut reader)?;
-            match reader.byte()? {
-                0 => Content::Whole(stamp, None),
-                1 => Content::Whole(stamp, Some(rest(&mut reader)?)),
-                _ => return Err(DecodeError::NotCanonical("an invalid value marker")),
-            }
-        }
         _ => return Err(DecodeError::NotCanonical("an item of unknown type")),
     };
     match reader.is_empty() {
@@ -192,80 +175,17 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
     }
 }
 
-/// Whether a payload only removes other items. Always false for payloads of registers.
-#[must_use]
-pub fn is_removal(payload: &[u8]) -> bool {
-    if redis::is_item(payload) {
-        return redis::is_removal(payload);
-    }
-    let item = is_item(payload).then(|| parse(payload).ok()).flatten();
-    item.is_some_and(|item| matches!(item.content, Content::Deferred(_) | Content::Whole(_, None)))
+/// Whether a payload only removes other items.
+pub(crate) fn is_removal(payload: &[u8]) -> bool {
+    parse(payload).is_ok_and(|item| matches!(item.content, Content::Deferred(_)))
 }
 
 /// Whether a payload is a part of the value that clients see. Receipts of counted operations are
 /// not, and may outlive the counter.
-#[must_use]
 pub(crate) fn is_shown(payload: &[u8]) -> bool {
-    let item = is_item(payload).then(|| parse(payload).ok()).flatten();
-    item.is_some_and(|item| match item.content {
+    parse(payload).is_ok_and(|item| match item.content {
         Content::Element(_) | Content::Flag | Content::Text(..) | Content::Total { .. } => true,
-        Content::Whole(_, value) => value.is_some(),
         Content::Receipts(_) | Content::Deferred(_) => false,
-    })
-}
-
-/// Whether a payload is an item, and not the value of a register.
-#[must_use]
-pub(crate) fn is_item(payload: &[u8]) -> bool {
-    payload.first() == Some(&FORMAT)
-}
-
-/// The payload of an expired value without its data. Some items have none that could go: `None`.
-///
-/// It still hides what the value has replaced.
-#[must_use]
-pub fn without_data(payload: &[u8]) -> Option<Bytes> {
-    match payload {
-        // Another replica may have extended the value, and its change then has only the deadline.
-        // So several replicas must agree first. See `redis::without_data`.
-        _ if redis::is_item(payload) => None,
-        _ if is_item(payload) => lww::without_value(payload),
-        _ => Some(Bytes::from_static(NO_DATA)),
-    }
-}
-
-/// Whether the data of a value in this record was deleted, because the value had expired.
-#[must_use]
-pub fn lacks_data(record: &Record) -> bool {
-    record.live().iter().any(|sibling| {
-        // A delete in an `lww` bucket has no deadline.
-        let is_lww = sibling.expiry.has_any() && sibling.payload.starts_with(&[FORMAT, WHOLE]);
-        sibling.has_no_data()
-            || redis::has_no_data(&sibling.payload)
-            || (is_lww && is_removal(&sibling.payload))
-    })
-}
-
-/// The digest by which exchanges compare a record. It is [`Record::digest`], unless a Redis value
-/// needs its data back. Then it differs from that of a replica with the data.
-#[must_use]
-pub fn compared_digest(record: &Record) -> Digest {
-    match redis::needs_data(record) {
-        true => record.digest().inverted(),
-        false => record.digest(),
-    }
-}
-
-/// Whether an expired value in this record must stay, because it hides others. The others are
-/// [dispensable](crate::ValueKind::dispensable).
-#[must_use]
-pub fn hides_others(record: &Record) -> bool {
-    // A value of an `lww` bucket always hides earlier ones.
-    let is_whole = |payload: &[u8]| payload.starts_with(&[FORMAT, WHOLE]);
-    let mut live = record.live().iter().filter(|s| !s.is_deadline());
-    live.next().is_some_and(|first| match &first.payload[..] {
-        payload if redis::is_item(payload) => redis::hides_others(record),
-        payload => is_whole(payload),
     })
 }
 

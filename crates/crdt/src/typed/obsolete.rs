@@ -12,11 +12,6 @@ use crate::typed::counter::{Counter, Remembered};
 use crate::typed::item::{Content, Deferred};
 use crate::typed::view::View;
 
-/// How long a deferred removal is kept at least, in milliseconds: a day. This applies if a node
-/// that is not a replica, such as a fallback, may still send the removed item. If it sends the item
-/// after that time, the item is visible again.
-pub const DEFERRED_KEPT_MS: u64 = 86_400_000;
-
 /// The dots of the items that are no longer needed, because a deferred removal has removed them.
 /// The caller sends them to the other replicas as a removal.
 ///

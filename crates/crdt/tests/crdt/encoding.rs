@@ -4,7 +4,8 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_causal::{Actor, Dot, DotRange, DotSet, Expiry, Record, Sibling};
-use quorate_crdt::{Bound, Kind, NAMED_MAX, OpId, Operation, Seen, Value, lww, obsolete};
+use quorate_crdt::typed::{self, obsolete, value_of};
+use quorate_crdt::{Bound, Kind, NAMED_MAX, OpId, Operation, Seen, Value, lww};
 
 use crate::common::{Replica, START_MS, Write, at, known, named, plain};
 
@@ -102,12 +103,12 @@ fn read_all(record: &Record) {
         Kind::Flag,
         Kind::Register,
     ] {
-        if let Ok(Some(value)) = Value::of(kind, record) {
-            assert_eq!(value.kind(), kind);
+        if let Ok(Some(value)) = value_of(kind, record) {
+            assert_eq!(value.kind(), Some(kind));
             assert_eq!(Value::decode(&value.encode()), Ok(value));
         }
     }
-    if let Ok(seen) = Seen::of(record) {
+    if let Ok(seen) = typed::context(record) {
         assert_eq!(Seen::decode(&seen.encode()), Ok(seen));
     }
     let _ = obsolete(record, true, START_MS);
@@ -132,7 +133,7 @@ fn read_all(record: &Record) {
         if let Ok(change) = write.change(kind, known(record, START_MS), next_dot) {
             let mut after = record.clone();
             after.merge(&change);
-            assert!(Value::of(kind, &after).is_ok() || Value::of(kind, record).is_err());
+            assert!(value_of(kind, &after).is_ok() || value_of(kind, record).is_err());
         }
     }
 }

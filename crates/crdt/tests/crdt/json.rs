@@ -192,8 +192,9 @@ fn value(depth: u32) -> impl Strategy<Value = Value> {
     ];
     leaf.prop_recursive(depth, 12, 4, move |inner| {
         prop::collection::vec((text(), inner), 1..4).prop_map(|fields| {
-            let field =
-                |(name, value): (String, Value)| (Field::new(&name, value.kind()).unwrap(), value);
+            let field = |(name, value): (String, Value)| {
+                (Field::new(&name, value.kind().unwrap()).unwrap(), value)
+            };
             Value::Map(fields.into_iter().map(field).collect())
         })
     })
@@ -205,12 +206,12 @@ proptest! {
     #[test]
     fn change_from_turns_any_value_into_any_other(before in value(3), after in value(3)) {
         for value in [&before, &after] {
-            let read = Value::from_json(value.kind(), &value.to_json());
+            let read = Value::from_json(value.kind().unwrap(), &value.to_json());
             prop_assert_eq!(read.as_ref(), Ok(value));
         }
         // Every kind of value can be in a map.
         let map = |value: &Value| {
-            Value::Map([(Field::new("f", value.kind()).unwrap(), value.clone())].into())
+            Value::Map([(Field::new("f", value.kind().unwrap()).unwrap(), value.clone())].into())
         };
         let mut replica = Replica::new(1);
         for wanted in [map(&before), map(&after)] {

@@ -13,8 +13,7 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use quorate_causal::Record;
 use quorate_crdt::{
-    Action, Content, DeadlineRule, Kind, NewDeadline, NewValue, Operation, Operations, ValueKind,
-    Write,
+    Action, Content, DeadlineRule, NewDeadline, NewValue, Operation, Operations, ValueKind, Write,
 };
 
 use crate::common::{Replica, START_MS, at};
@@ -32,9 +31,9 @@ const HEAD_BYTES: usize = 48;
 fn writes_of(kind: ValueKind) -> Vec<&'static str> {
     let own: &[&str] = match kind {
         ValueKind::Register | ValueKind::Lww => &["put a", "put b", "ttl 60 put c"],
-        ValueKind::Typed(Kind::Counter) => &["count", "count", "ttl 60 count"],
-        ValueKind::Typed(Kind::Set) => &["add a", "add b", "remove a", "ttl 60 add c"],
-        ValueKind::Typed(_) => &[
+        ValueKind::Counter => &["count", "count", "ttl 60 count"],
+        ValueKind::Set => &["add a", "add b", "remove a", "ttl 60 add c"],
+        ValueKind::Map => &[
             "count a_counter",
             "ttl 60 count b_counter",
             "assign c_register",
@@ -79,7 +78,7 @@ fn habits_of(kind: ValueKind) -> Vec<Habit> {
             habit(&["ttl 1 put {}"]),
             habit(&["put {}", "expire 86400"]),
         ],
-        ValueKind::Typed(Kind::Counter) => vec![
+        ValueKind::Counter => vec![
             habit(&["ttl 1 count"]),
             habit(&["ttl 86400 count", "expire 1"]),
             Habit {
@@ -88,13 +87,13 @@ fn habits_of(kind: ValueKind) -> Vec<Habit> {
                 ..habit(&["count", "delete"])
             },
         ],
-        ValueKind::Typed(Kind::Set) => vec![
+        ValueKind::Set => vec![
             habit(&["add {}", "remove {}"]),
             habit(&["add a", "expire 86400", "remove a"]),
             habit(&["ttl 86400 add a", "remove a"]),
             habit(&["ttl 1 add {}"]),
         ],
-        ValueKind::Typed(_) => vec![
+        ValueKind::Map => vec![
             habit(&["assign {}_register", "remove {}_register"]),
             Habit {
                 rounds: 1_200,
@@ -128,7 +127,7 @@ fn habits_of(kind: ValueKind) -> Vec<Habit> {
 fn hidden_bytes_max(kind: ValueKind) -> usize {
     match kind {
         ValueKind::Register | ValueKind::Lww => 1 << 10,
-        ValueKind::Typed(_) => 192 << 10,
+        ValueKind::Counter | ValueKind::Set | ValueKind::Map => 192 << 10,
         ValueKind::Redis => 40 << 10,
     }
 }
@@ -183,6 +182,7 @@ impl Key {
         let mut replicas = [1, 2, 3].map(Replica::new);
         for replica in &mut replicas {
             replica.limits.bytes_max = 8 << 20;
+            replica.limits.value_bytes_max = 8 << 20;
         }
         Key {
             kind,
@@ -203,12 +203,12 @@ impl Key {
         let change = replica.change(self.kind, &write, &read, self.now_ms);
         self.under_way.push(change.unwrap().record);
         let record = &replica.record;
-        let shown = self.kind.shown_dots(record, self.now_ms).unwrap();
+        let shown = self.kind.rules().shown_dots(record, self.now_ms).unwrap();
         let size = |dot| record.find(dot).unwrap().payload.len() + HEAD_BYTES;
         let shown_bytes: usize = shown.into_iter().map(size).sum();
         let hidden = record.encode().len().saturating_sub(shown_bytes);
         let kind = self.kind;
-        assert!(hidden <= hidden_bytes_max(kind), "{kind}: {hidden} bytes");
+        assert!(hidden <= hidden_bytes_max(kind), "{kind:?}: {hidden} bytes");
         hidden
     }
 
@@ -232,13 +232,17 @@ impl Key {
     fn prune(&mut self) {
         self.scrubbed_ms = self.now_ms;
         let before = self.replicas[0].record.clone();
-        let removal = self.kind.dispensable(&before, self.now_ms);
+        let removal = self.kind.rules().dispensable(&before, self.now_ms);
         for replica in &mut self.replicas {
             replica.merge(&removal);
         }
         for later_ms in [0, 1, MINUTE_MS, HOUR_MS, 60 * HOUR_MS] {
             let shown = |record: &Record| -> Option<Content> {
-                let shown = self.kind.show(record, self.now_ms + later_ms).unwrap();
+                let shown = self
+                    .kind
+                    .rules()
+                    .show(record, self.now_ms + later_ms)
+                    .unwrap();
                 shown.map(|shown| shown.content)
             };
             let after = &self.replicas[0].record;
@@ -287,7 +291,7 @@ fn check_habit(kind: ValueKind, habit: &Habit) {
     key.prune();
     // Numbers get longer with time.
     let allowed = most[0] + most[0] / 4 + 16;
-    assert!(most[1] <= allowed, "{kind} {:?}: {most:?}", habit.writes);
+    assert!(most[1] <= allowed, "{kind:?} {:?}: {most:?}", habit.writes);
 }
 
 macro_rules! laws_hold {
@@ -305,8 +309,8 @@ macro_rules! laws_hold {
 laws_hold! {
     for_registers: ValueKind::Register,
     for_lww_values: ValueKind::Lww,
-    for_counters: ValueKind::Typed(Kind::Counter),
-    for_sets: ValueKind::Typed(Kind::Set),
-    for_maps: ValueKind::Typed(Kind::Map),
+    for_counters: ValueKind::Counter,
+    for_sets: ValueKind::Set,
+    for_maps: ValueKind::Map,
     for_redis_values: ValueKind::Redis,
 }

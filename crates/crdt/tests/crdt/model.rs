@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 use proptest::sample::Index;
 use quorate_causal::{DotSet, Record};
-use quorate_crdt::{DEFERRED_KEPT_MS, Field, Kind, OpId, Operation, Seen, Value, obsolete};
+use quorate_crdt::typed::obsolete;
+use quorate_crdt::{DEFERRED_KEPT_MS, Field, Kind, OpId, Operation, Seen, Value};
 
 use crate::common::{self, Replica, START_MS, at, plain};
 
@@ -120,7 +121,6 @@ fn find<'v>(root: &'v mut Option<Value>, kind: Kind, place: &Place) -> &'v mut V
         Kind::Set => Value::Set(BTreeSet::new()),
         Kind::Map => Value::Map(BTreeMap::new()),
         Kind::Flag => Value::Flag,
-        Kind::Redis => unreachable!("the model has no such values"),
         Kind::Register => Value::Register(String::new()),
     };
     let mut at = root.get_or_insert_with(|| empty(kind));

@@ -64,7 +64,10 @@ impl Region {
 
     fn value(&self, at_ms: u64) -> Option<(RedisValue, Option<u64>)> {
         let now_ms = START_MS + self.ahead_ms + at_ms;
-        let shown = ValueKind::Redis.show(&self.replica.record, now_ms).unwrap();
+        let shown = ValueKind::Redis
+            .rules()
+            .show(&self.replica.record, now_ms)
+            .unwrap();
         shown.map(|shown| match shown.content {
             Content::Typed(Value::Redis(value), end) => (value, end),
             other => panic!("{other:?}"),

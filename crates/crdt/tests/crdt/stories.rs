@@ -2,9 +2,10 @@
 //! scenarios use.
 
 use quorate_causal::Record;
+use quorate_crdt::typed::obsolete;
 use quorate_crdt::{
     Bound, DEFERRED_KEPT_MS, Kind, Known, Limits, OpId, Operation, REMEMBERED_AGAIN_MS,
-    REMEMBERED_MS, RETRY_MS, Refusal, Value, lww, obsolete,
+    REMEMBERED_MS, RETRY_MS, Refusal, Value, lww,
 };
 
 use crate::common::{Replica, START_MS, Write, add, at, known, named, plain, remove, set};

@@ -29,7 +29,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_crdt::{Kind, ValueKind};
+use quorate_crdt::{KindProperties, Rules, ValueKind};
 use quorate_protocol::{
     BUCKETS_MAX, BucketAction, BucketDescription, BucketEntry, BucketId, BucketKind,
     GROUP_BY_BYTES_MAX, LIMITED_BUCKETS_MAX, Lifetime, Properties, Quorum, REGIONS_MAX,
@@ -72,26 +72,32 @@ pub(crate) struct Policy {
 
 impl Policy {
     /// How its values behave.
-    pub(crate) fn values(&self) -> ValueKind {
-        values_of(self.kind)
+    pub(crate) fn rules(&self) -> &'static dyn Rules {
+        rules_of(self.kind)
+    }
+
+    /// The properties of its kind.
+    pub(crate) fn properties(&self) -> KindProperties {
+        self.rules().properties()
     }
 }
 
-/// Whether conditions hold within a region. Redis clients never wait for another region.
+/// Whether conditions hold within a region.
 fn has_local_conditions(kind: BucketKind, local_conditions: bool) -> bool {
-    local_conditions || kind == BucketKind::Redis
+    local_conditions || rules_of(kind).properties().is_exclusive
 }
 
 /// How the values of a bucket of this kind behave.
-pub(crate) fn values_of(kind: BucketKind) -> ValueKind {
-    match kind {
+pub(crate) fn rules_of(kind: BucketKind) -> &'static dyn Rules {
+    let kind = match kind {
         BucketKind::Register => ValueKind::Register,
         BucketKind::Lww => ValueKind::Lww,
-        BucketKind::Counter => ValueKind::Typed(Kind::Counter),
-        BucketKind::Set => ValueKind::Typed(Kind::Set),
-        BucketKind::Map => ValueKind::Typed(Kind::Map),
+        BucketKind::Counter => ValueKind::Counter,
+        BucketKind::Set => ValueKind::Set,
+        BucketKind::Map => ValueKind::Map,
         BucketKind::Redis => ValueKind::Redis,
-    }
+    };
+    kind.rules()
 }
 
 #[derive(Debug)]
@@ -146,7 +152,7 @@ impl Buckets {
             defaults: config.defaults.clone(),
             max_siblings: config.limits.max_siblings,
             implicit: Arc::new(Policy {
-                kind: BucketKind::Register,
+                kind: BucketKind::default(),
                 placement: placement.clone(),
                 defaults: config.defaults.clone(),
                 max_siblings: config.limits.max_siblings,
@@ -292,24 +298,20 @@ impl Buckets {
         }
     }
 
-    /// The kind of a generation's values. If the table does not have this generation, it is that of
-    /// buckets that no client has created.
-    pub(crate) fn kind_of(&self, id: BucketId) -> ValueKind {
+    /// The rules of a generation's values. If the table does not have this generation, they are
+    /// those of buckets that no client has created.
+    pub(crate) fn rules_of(&self, id: BucketId) -> &'static dyn Rules {
         let latest = self.latest.get(&id.with_generation(0));
         let latest = latest.filter(|latest| latest.id == id);
         let known = latest.and_then(|latest| self.known.get(&latest.name));
-        known.map_or(&self.implicit, |known| &known.policy).values()
+        known.map_or(&self.implicit, |known| &known.policy).rules()
     }
 
-    /// Whether any bucket has kind `redis`.
-    pub(crate) fn has_redis(&self) -> bool {
-        self.of_redis().next().is_some()
-    }
-
-    /// The buckets of kind `redis`.
-    pub(crate) fn of_redis(&self) -> impl Iterator<Item = BucketId> {
+    /// The buckets whose replicas [confirm expiry](KindProperties::confirms_expiry).
+    pub(crate) fn confirming_expiry(&self) -> impl Iterator<Item = BucketId> {
         let known = self.known.values();
-        known.filter_map(|known| (known.policy.kind == BucketKind::Redis).then_some(known.id))
+        let confirming = known.filter(|known| known.policy.properties().confirms_expiry);
+        confirming.map(|known| known.id)
     }
 
     /// The group of a key, if its bucket has groups. `None` if this generation is over.
@@ -623,8 +625,8 @@ impl Buckets {
                 }
             }
         }
-        let kind = given.kind;
-        if kind != BucketKind::Register && given.max_siblings.is_some() {
+        let (kind, properties) = (given.kind, rules_of(given.kind).properties());
+        if !properties.has_siblings && given.max_siblings.is_some() {
             return impossible(format!(
                 "a bucket of kind {kind} has no max_siblings, because it never has siblings"
             ));
@@ -632,8 +634,8 @@ impl Buckets {
         if let Some(ms) = given.ttl_ms {
             ttl::ttl(ms)?;
         }
-        if kind == BucketKind::Redis && given.group_by.is_some() {
-            return impossible("a bucket of kind redis has no groups".to_owned());
+        if !properties.allows_groups && given.group_by.is_some() {
+            return impossible(format!("a bucket of kind {kind} has no groups"));
         }
         if let Some(separator) = &given.group_by
             && separator.len() > GROUP_BY_BYTES_MAX

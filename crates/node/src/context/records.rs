@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_causal::DotView as _;
 use quorate_crdt::{DeadlineRule, NewDeadline};
 use quorate_protocol::{
-    BucketKind, KEYS_WITH_TOMBSTONES_MAX, KeyChange, Lifetime, Merge, Refusal, TTL_MAX, VnodeId,
+    KEYS_WITH_TOMBSTONES_MAX, KeyChange, Lifetime, Merge, Refusal, TTL_MAX, VnodeId,
 };
 use quorate_storage::{Family, StorageError, Wanted};
 
@@ -167,7 +167,7 @@ impl NodeContext {
         let default = target
             .policy
             .ttl_ms
-            .map(match target.policy.values().is_typed() {
+            .map(match target.policy.properties().has_items {
                 true => Lifetime::MsIfNew,
                 false => Lifetime::Ms,
             });
@@ -178,8 +178,9 @@ impl NodeContext {
             _ => DeadlineRule::Set,
         };
         let new = |at_ms| NewDeadline { at_ms, rule };
-        // Redis has no longest time to live, and a backup must restore every value.
-        if let (Some(Lifetime::Until(at)), BucketKind::Redis) = (lifetime, target.policy.kind) {
+        if let Some(Lifetime::Until(at)) = lifetime
+            && target.policy.properties().allows_any_deadline
+        {
             self.check_clock()?;
             return Ok(Some(new(Some(at))));
         }

@@ -4,8 +4,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_crdt::redis::{self, Reply};
-use quorate_crdt::{Content, Seen, Shown, WholeValue};
+use quorate_crdt::{Content, Reply, Seen, Shown, WholeValue};
 use quorate_protocol::{
     Answer, FoundValue, KeyAnswer, KeyContent, Refusal, TypedValue, decode_value,
 };
@@ -28,7 +27,7 @@ impl Coordinator {
         record: &Record,
         now_ms: u64,
     ) -> Result<KeyAnswer, Refusal> {
-        let shown = target.policy.values().show(record, now_ms);
+        let shown = target.policy.rules().show(record, now_ms);
         let Some(Shown { content, seen }) = shown.map_err(corrupt)? else {
             return Ok(KeyAnswer::Absent);
         };
@@ -68,7 +67,8 @@ impl Coordinator {
     ) -> Result<KeyAnswer, Refusal> {
         let bytes_max = read.needed.options.answer_bytes_max;
         if let Purpose::Commands(commands) = &read.purpose {
-            let replies = redis::read(record, commands, now_ms, cx.config.limits.value_bytes_max);
+            let (rules, limits) = (read.target.policy.rules(), &cx.config.limits);
+            let replies = rules.run_reads(record, commands, now_ms, limits.value_bytes_max);
             let replies = replies.map_err(corrupt)?;
             check_answer_bytes(replies.iter().map(Reply::size).sum(), bytes_max)?;
             return Ok(KeyAnswer::Replies(Reply::encode(&replies)));
@@ -99,14 +99,14 @@ impl Coordinator {
         // shows.
         let made = key.made.as_ref().expect("the write was made");
         let change = Record::decode(&made.delta).expect("a change that was just encoded");
-        let kind = key.target.policy.values();
-        let mut session_after = session.learnt(kind, &change);
+        let rules = key.target.policy.rules();
+        let mut session_after = session.learnt(rules, &change);
         if let Some(record) = made
             .record
             .as_ref()
             .filter(|_| shows_values && !key.is_delete)
         {
-            session_after = session_after.learnt(kind, &session.without_removed(record));
+            session_after = session_after.learnt(rules, &session.without_removed(record));
         }
         self.wrap_in_session(cx, &key.target, &session_after, &answer)
     }

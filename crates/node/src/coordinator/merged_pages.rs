@@ -10,7 +10,7 @@ use quorate_causal::Record;
 use quorate_protocol::{BucketId, KeyChange, Refusal, ScanEntry, Scanned};
 use quorate_ring::NodeId;
 
-use crate::cluster::buckets::values_of;
+use crate::cluster::buckets::rules_of;
 use crate::coordinator::list::ListQuery;
 use crate::replica::scan::{KeyRange, NO_VALUE, first_half};
 use crate::replica::units::STEP_ITEMS_MAX;
@@ -86,10 +86,10 @@ impl MergedPages {
                     first.clone()
                 }
                 _ => {
-                    let kind = values_of(query.kind);
+                    let rules = rules_of(query.kind);
                     let mut record = merge((query.id, key), &copies, &mut missing)?;
-                    let has_value = kind.has_value(&record, now_ms).map_err(corrupt)?;
-                    kind.hide_expired(&mut record, now_ms);
+                    let has_value = rules.has_value(&record, now_ms).map_err(corrupt)?;
+                    rules.hide_expired(&mut record, now_ms);
                     ScanEntry {
                         key: key.clone(),
                         digest: match has_value {

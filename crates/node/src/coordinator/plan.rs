@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_crdt::{NAMED_MAX, NewValue, OpId, Operation, Operations, Seen, ValueKind};
+use quorate_crdt::{KindProperties, NAMED_MAX, NewValue, OpId, Operation, Operations, Seen};
 use quorate_protocol::{
     Action, Condition, Get, KeyWrite, Lifetime, Options, Refusal, Write, encode_value,
 };
@@ -77,11 +77,11 @@ fn decode_all(operations: &[Bytes], named: &mut usize) -> Result<Vec<Operation>,
 pub(crate) fn purpose_of(get: &Get, target: &Target) -> Result<Purpose, Refusal> {
     // In other buckets, the answer shows the client that the bucket is empty or has another kind.
     let commands = get.commands.as_ref();
-    let Some(commands) = commands.filter(|_| target.policy.values() == ValueKind::Redis) else {
+    let Some(commands) = commands.filter(|_| target.policy.properties().has_commands) else {
         return Ok(Purpose::Answer);
     };
-    let read_only = |operation| match operation {
-        Operation::Redis(command) if command.only_reads() => Ok(command),
+    let read_only = |operation: Operation| match operation.into_command() {
+        Some(command) if command.only_reads() => Ok(command),
         _ => Err(Refusal::Malformed(
             "the commands of a get must only read".to_owned(),
         )),
@@ -91,8 +91,8 @@ pub(crate) fn purpose_of(get: &Get, target: &Target) -> Result<Purpose, Refusal>
 }
 
 /// An *exclusive* write: if several clients send it at the same time, only one succeeds. Examples
-/// are a put on condition that the key is absent, and an increment with a minimum. All writes of
-/// kind `redis` are exclusive, and so are the reads before them.
+/// are a put on condition that the key is absent, and an increment with a minimum. Some kinds have
+/// only exclusive writes ([`KindProperties::is_exclusive`]).
 ///
 /// Only the replica that makes a write can check and write in one step. So all nodes send the
 /// exclusive writes of a key to the same coordinator: the first node of its preference list that is
@@ -107,10 +107,10 @@ pub(crate) struct Exclusive {
 
 impl Exclusive {
     /// `None` if the write is not exclusive. `kind` is that of its bucket.
-    pub(crate) fn of(kind: ValueKind, write: &Write, operations: &Decoded) -> Option<Self> {
+    pub(crate) fn of(kind: KindProperties, write: &Write, operations: &Decoded) -> Option<Self> {
         let mut conditions = write.keys.iter().filter_map(|key| key.condition.as_ref());
         // A delete and a new deadline have no operations.
-        let is_exclusive = kind == ValueKind::Redis
+        let is_exclusive = kind.is_exclusive
             || conditions.any(|condition| *condition != Condition::Present)
             || operations.iter().flatten().any(Operation::is_exclusive);
         let puts = |key: &KeyWrite| matches!(key.action, Action::Put(_));
@@ -129,19 +129,19 @@ impl PlannedKey {
         asked: KeyWrite,
         operations: Vec<Operation>,
     ) -> Result<Self, Refusal> {
-        let kind = target.policy.values();
+        let (rules, kind) = (target.policy.rules(), target.policy.properties());
         let KeyWrite {
             action,
             context,
             condition,
             ..
         } = asked;
-        let action = action_of(cx, &target, kind, action, operations)?;
+        let action = action_of(cx, &target, action, operations)?;
         let seen = match seen(cx, &target, context.as_deref())? {
             // A put without a context replaces what its session has seen. All other writes read
             // first.
             None if matches!(action, quorate_crdt::Action::Put(_)) => {
-                session.and_then(|session| session.context(kind))
+                session.and_then(|session| session.context(rules))
             }
             seen => seen,
         };
@@ -150,8 +150,7 @@ impl PlannedKey {
             // This happens only right after the start.
             return Err(Refusal::Overloaded);
         }
-        let has_commands =
-            kind == ValueKind::Redis && matches!(write.action, quorate_crdt::Action::Change(_));
+        let has_commands = kind.runs_commands(&write.action);
         let condition_reads = match &condition {
             None => false,
             // Like any other command that depends on the value, it reads only if this node's
@@ -159,12 +158,12 @@ impl PlannedKey {
             Some(Condition::Unchanged) if has_commands => false,
             // If another value has been stored since, both stay as siblings. So this node's own
             // replica is enough to find out.
-            Some(Condition::Unchanged) => !kind.has_siblings(),
+            Some(Condition::Unchanged) => !kind.has_siblings,
             Some(_) => true,
         };
         let overwrites = matches!(write.action, quorate_crdt::Action::Put(_))
             && write.seen.is_none()
-            && kind.has_siblings();
+            && kind.has_siblings;
         let (depends_on_value, is_behind) = match &write.action {
             quorate_crdt::Action::Change(change) => {
                 let is_blind = change.operations.iter().all(Operation::is_blind);
@@ -196,7 +195,7 @@ impl PlannedKey {
                 bucket: target.id,
                 bucket_name: target.bucket.clone(),
                 key: target.key_bytes(),
-                kind,
+                rules,
                 write,
                 read: None,
                 condition,
@@ -292,14 +291,15 @@ impl Coordinator {
 fn action_of(
     cx: &NodeContext,
     target: &Target,
-    kind: ValueKind,
     action: Action,
     operations: Vec<Operation>,
 ) -> Result<quorate_crdt::Action, Refusal> {
     use quorate_crdt::Action as To;
-    if kind != ValueKind::Redis && matches!(operations.first(), Some(Operation::Redis(_))) {
+    if let Some(kind) = operations.first().and_then(Operation::kind_of_command)
+        && kind != target.policy.properties().name
+    {
         // The bucket may be new, and not be known here yet.
-        let why = format!("there is no bucket '{}' of kind redis", target.bucket);
+        let why = format!("there is no bucket '{}' of kind {kind}", target.bucket);
         return Err(Refusal::NotFound(why));
     }
     let action = match action {
@@ -332,7 +332,7 @@ fn action_of(
             To::Expire(deadline.unwrap_or_default())
         }
     };
-    match kind.check(&action) {
+    match target.policy.rules().check(&action) {
         Ok(()) => Ok(action),
         Err(why) => Err(Refusal::Impossible(format!(
             "bucket '{}' {why}",

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_crdt::has_nothing_to_do;
 use quorate_protocol::{Answer, KeyAnswer, Refusal, RequestId};
 
 use crate::context::NodeContext;
@@ -244,7 +243,9 @@ impl Coordinator {
                 1 => refusal,
                 _ => refusal.of_key(&target.bucket, &target.key),
             })?;
-            is_done &= has_nothing_to_do(plan.kind, &plan.write, read, *are_equal, now_ms)
+            is_done &= plan
+                .rules
+                .has_nothing_to_do(&plan.write, read, *are_equal, now_ms)
                 .map_err(corrupt)?;
         }
         if !is_done {
@@ -258,7 +259,7 @@ impl Coordinator {
         };
         let PlannedKey { target, plan, .. } = &writing.keys[0];
         let read = plan.read.as_ref().expect("the key was read");
-        let session = session.read(plan.kind, read, now_ms);
+        let session = session.read(plan.rules, read, now_ms);
         Ok(Some(self.wrap_in_session(cx, target, &session, &answer)))
     }
 

@@ -10,8 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_causal::{Digest, DotSet, Record};
-use quorate_crdt::lacks_data;
-use quorate_crdt::redis::KeyCommand;
+use quorate_crdt::{KeyCommand, lacks_data};
 use quorate_protocol::{Answer, Options, QuorumCause, QuorumTimeout, Refusal, RequestId};
 use quorate_ring::NodeId;
 

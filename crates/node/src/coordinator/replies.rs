@@ -5,7 +5,6 @@
 
 use bytes::Bytes;
 use quorate_causal::{DecodeError, Digest, DotSet, Record};
-use quorate_crdt::{Action, ValueKind};
 use quorate_protocol::{
     Answer, Header, Merge, Message, Refusal, ReplicaReply, ReplicaRequest, RequestId, Route,
 };
@@ -23,9 +22,10 @@ impl Coordinator {
     /// Whether there is no memory for the replies of this write. A small request may have large
     /// replies, and many writes may have been accepted before the first one was made.
     pub(crate) fn lacks_room_for_replies(&self, cx: &NodeContext, write: &VnodeWrite) -> bool {
-        let has_replies = write.keys.iter().any(|key| {
-            key.kind == ValueKind::Redis && matches!(key.write.action, Action::Change(_))
-        });
+        let has_replies = write
+            .keys
+            .iter()
+            .any(|key| key.rules.properties().runs_commands(&key.write.action));
         has_replies && self.bytes_in_flight > cx.config.limits.requests_bytes_max
     }
 
@@ -67,12 +67,12 @@ impl Coordinator {
         let mut log = log.as_mut().zip(delta.as_ref());
         if let Some((log, delta)) = &mut log {
             log.sent(now, cx.config.me, delta);
-            if write.target.policy.values().has_siblings() {
+            if write.target.policy.properties().has_siblings {
                 log.left(&written[0].record, delta);
             }
         }
         for (key, written) in write.keys.iter().zip(&written) {
-            let is_put = !written.stored.is_empty() && key.target.policy.values().has_siblings();
+            let is_put = !written.stored.is_empty() && key.target.policy.properties().has_siblings;
             if is_put && written.record.live().len() > 1 {
                 cx.emit(Event::Siblings);
             }

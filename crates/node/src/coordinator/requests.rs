@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_crdt::ValueKind;
 use quorate_protocol::{
     Answer, Explanation, Header, Message, RESERVED_PREFIX, Refusal, Request, RequestId,
 };
@@ -83,7 +82,7 @@ impl Coordinator {
             _ => Decoded::new(),
         };
         let exclusive = match &request {
-            Request::Write(write) => Exclusive::of(target.policy.values(), write, &operations),
+            Request::Write(write) => Exclusive::of(target.policy.properties(), write, &operations),
             // It goes to the node that will make the write, which may add data.
             Request::Get(get) if get.options.before_write == Some(true) => {
                 Some(Exclusive { adds: true })
@@ -134,7 +133,7 @@ impl Coordinator {
                         if cx.replica.is_full() && exclusive.is_some_and(|write| write.adds) {
                             cx.replica.check_room()?;
                         }
-                        if policy.values() == ValueKind::Redis {
+                        if policy.properties().needs_clock_to_lead() {
                             cx.check_clock()?;
                         }
                         let request = decoded.0;
@@ -527,7 +526,7 @@ impl Coordinator {
                 cx.use_bucket(target, &accepted.limited_to)?;
             }
             // Check the wall clock here too, because it may have jumped while a quorum was read.
-            if plan.write.stores_time(plan.kind) {
+            if plan.rules.properties().stores_time(&plan.write) {
                 cx.check_clock()?;
             }
         }

@@ -183,9 +183,9 @@ impl Coordinator {
             }
         }
         let session = read.needed.session.as_deref();
-        let kind = read.target.policy.values();
+        let rules = read.target.policy.rules();
         let log = accepted.explain_log.as_mut();
-        if let Some(log) = log.filter(|_| kind.has_siblings()) {
+        if let Some(log) = log.filter(|_| rules.properties().has_siblings) {
             log.found(&outcome.record, now_ms);
         }
         if outcome.record.expired(now_ms).next().is_some() {
@@ -208,7 +208,7 @@ impl Coordinator {
         let mut answer = shown.map_or_else(Answer::Refused, Answer::from);
         closing_log.report(&answer, cx);
         if let Some(session) = session.filter(|_| !matches!(answer, Answer::Refused(_))) {
-            let session = session.read(kind, &outcome.record, now_ms);
+            let session = session.read(rules, &outcome.record, now_ms);
             answer = self.wrap_in_session(cx, &read.target, &session, &answer);
         }
         self.send_answer(cx, accepted, answer);

@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_causal::DotSet;
-use quorate_crdt::ValueKind;
 use quorate_protocol::{
     KeyTombstones, MaintenanceReply, MaintenanceRequest, VnodeId, VnodeTombstones,
 };
@@ -90,8 +89,8 @@ impl ExpiredData {
             return;
         }
         let buckets = &cx.buckets;
-        let is_redis = |bucket| buckets.kind_of(bucket) == ValueKind::Redis;
-        let Ok(waiting) = cx.replica.waiting_values(vnode, from, is_redis) else {
+        let confirms_expiry = |bucket| buckets.rules_of(bucket).properties().confirms_expiry;
+        let Ok(waiting) = cx.replica.waiting_values(vnode, from, confirms_expiry) else {
             return self.next_vnode(cx, Some(vnode));
         };
         let Waiting {
@@ -179,7 +178,8 @@ impl ExpiredData {
     fn next_vnode(&mut self, cx: &NodeContext, after: Option<VnodeId>) {
         let waits = |vnode: &VnodeId| cx.is_replica(*vnode) && !absent(cx, *vnode).is_empty();
         let vnodes = cx.replica.vnodes_with_tombstones.iter().copied();
-        let mut rest = vnodes.filter(|vnode| Some(*vnode) > after && cx.buckets.has_redis());
+        let is_needed = cx.buckets.confirming_expiry().next().is_some();
+        let mut rest = vnodes.filter(|vnode| Some(*vnode) > after && is_needed);
         self.position = rest.find(waits).map(|vnode| (vnode, None));
         self.left_bytes = 0;
         if self.position.is_none() {

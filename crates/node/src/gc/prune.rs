@@ -48,13 +48,13 @@ impl Pruner {
         key: &Bytes,
         record: &Record,
     ) {
-        let kind = cx.buckets.kind_of(bucket);
+        let rules = cx.buckets.rules_of(bucket);
         let now_ms = cx.replica.wall_clock.now_ms;
-        let is_skipped = !kind.is_pruned()
+        let is_skipped = !rules.properties().is_pruned()
             || now_ms == 0
             || self.found.len() >= FOUND_MAX
             || cx.primaries(vnode).first() != Some(&cx.config.me);
-        if !is_skipped && !kind.dispensable(record, now_ms).is_empty() {
+        if !is_skipped && !rules.dispensable(record, now_ms).is_empty() {
             self.found.insert((vnode, bucket, key.clone()));
         }
     }
@@ -67,8 +67,8 @@ impl Pruner {
         bucket: BucketId,
         key: &Bytes,
     ) {
-        let kind = cx.buckets.kind_of(bucket);
-        if kind.is_pruned()
+        let rules = cx.buckets.rules_of(bucket);
+        if rules.properties().is_pruned()
             && let Ok(record) = cx.replica.load_record(vnode, bucket, key)
         {
             self.note_record(cx, vnode, bucket, key, &record);
@@ -157,11 +157,11 @@ impl Pruner {
             return;
         };
         let (vnode, bucket, key) = at;
-        let kind = cx.buckets.kind_of(*bucket);
+        let rules = cx.buckets.rules_of(*bucket);
         let Ok(record) = cx.replica.load_record(*vnode, *bucket, key) else {
             return;
         };
-        let removal = kind.dispensable(&record, cx.replica.wall_clock.now_ms);
+        let removal = rules.dispensable(&record, cx.replica.wall_clock.now_ms);
         if record.digest() != digest || removal.is_empty() || !cx.is_replica(*vnode) {
             return;
         }

@@ -6,7 +6,6 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::DotSet;
-use quorate_crdt::ValueKind;
 use quorate_protocol::{
     BucketEntry, BucketId, ExpiredSpace, LargestGroup, LargestPartition, LayoutReply,
     LayoutRequest, LiveLayouts, MaintenanceStatus, Message, PendingHints, RegionLink, ReplicaReply,
@@ -299,12 +298,10 @@ impl Node {
         })
     }
 
-    /// The disk space that expired Redis values still take. `None` if there is none.
+    /// The disk space of expired values that wait for confirmation. `None` if there is none.
     #[must_use]
     pub fn expired_space(&self) -> Option<ExpiredSpace> {
-        if !self.cx.buckets.has_redis() {
-            return None;
-        }
+        self.cx.buckets.confirming_expiry().next()?;
         let (blocked_bytes, nodes) = self.expired_data.waiting(&self.cx);
         let space = ExpiredSpace {
             lately_bytes: self.cx.replica.lately_expired.bytes(),
@@ -314,11 +311,11 @@ impl Node {
         (space != ExpiredSpace::default()).then_some(space)
     }
 
-    /// The bucket of Redis clients that has grown most by keys without a deadline.
+    /// The bucket that has grown most by keys without a deadline, if its clients expect eviction.
     pub(crate) fn undated_keys(&self) -> Option<UndatedKeys> {
         let grown = self.cx.replica.undated.iter();
-        let of_redis = |bucket: &BucketId| self.cx.buckets.kind_of(*bucket) == ValueKind::Redis;
-        let grown = grown.filter(|(bucket, keys)| **keys > 0 && of_redis(bucket));
+        let kind = |bucket: &BucketId| self.cx.buckets.rules_of(*bucket).properties();
+        let grown = grown.filter(|(bucket, keys)| **keys > 0 && kind(bucket).expects_eviction);
         let (bucket, keys) = grown.max_by_key(|(_, keys)| **keys)?;
         Some(UndatedKeys {
             bucket: self.cx.buckets.name_of(*bucket)?.to_owned(),

@@ -355,16 +355,16 @@ impl Node {
     pub(crate) fn on_sweep(&mut self) {
         let now = self.cx.now;
         let (limits, replica) = (&self.cx.config.limits, &self.cx.replica);
-        let redis = BTreeSet::from_iter(self.cx.buckets.of_redis());
+        let buckets = BTreeSet::from_iter(self.cx.buckets.confirming_expiry());
         let kept_ms = (limits.ttl_skew_max + 2 * limits.tombstone_gc_interval).as_millis() as u64;
         let wanted = || {
             let mut wanted =
                 vec![replica.wanted_to_sweep(limits.slice_units, SWEEP_WARMS_AHEAD_MS)];
-            if !redis.is_empty() {
+            if !buckets.is_empty() {
                 wanted.push(replica.wanted_to_measure(
                     kept_ms,
                     SWEEP_WARMS_AHEAD_MS,
-                    redis.clone(),
+                    buckets.clone(),
                 ));
             }
             wanted
@@ -374,8 +374,8 @@ impl Node {
             return;
         }
         let mut more = self.cx.replica.sweep(limits.slice_units);
-        if !redis.is_empty() {
-            more |= self.cx.replica.measure_expired(kept_ms, &redis);
+        if !buckets.is_empty() {
+            more |= self.cx.replica.measure_expired(kept_ms, &buckets);
         }
         self.sweep_at = more.then_some(Time(now.0 + SLICE_EVERY_US));
     }

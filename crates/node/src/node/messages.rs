@@ -392,8 +392,8 @@ impl Node {
         let now_ms = self.cx.replica.wall_clock.now_ms;
         let mut changes = merge.changes.iter();
         let stamp = changes.find_map(|change| {
-            let kind = self.cx.buckets.kind_of(change.bucket);
-            kind.stamp_ahead(&change.record, now_ms)
+            let rules = self.cx.buckets.rules_of(change.bucket);
+            rules.stamp_ahead(&change.record, now_ms)
         })?;
         Some(Refusal::ClockOff(format!(
             "{}'s clock is {} ahead of that of {}",

@@ -8,8 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotSet, DotView, Record, Union};
-use quorate_crdt::redis::Reply;
-use quorate_crdt::{Change, Known, Limits, ValueKind};
+use quorate_crdt::{Change, Known, Limits, Reply, Rules};
 use quorate_protocol::{BucketId, Condition, Refusal, SIBLINGS_BYTES_FACTOR, VnodeId};
 use rand::Rng as _;
 
@@ -25,7 +24,7 @@ pub(crate) struct KeyPlan {
     /// For errors.
     pub(crate) bucket_name: Arc<str>,
     pub(crate) key: Bytes,
-    pub(crate) kind: ValueKind,
+    pub(crate) rules: &'static dyn Rules,
     pub(crate) write: quorate_crdt::Write,
     /// What a read quorum has returned, if it was asked first.
     pub(crate) read: Option<Record>,
@@ -81,7 +80,9 @@ impl<W> Replica<W> {
     /// then have values that were deleted long ago, and the answer would show them.
     pub(crate) fn ignores_own_values(&self, vnode: VnodeId, plan: &KeyPlan) -> bool {
         let is_expire = matches!(plan.write.action, quorate_crdt::Action::Expire(_));
-        is_expire && !plan.kind.is_typed() && !(self.is_complete(vnode) && self.answers_reads())
+        is_expire
+            && !plan.rules.properties().has_items
+            && !(self.is_complete(vnode) && self.answers_reads())
     }
 
     fn generator(&mut self, vnode: VnodeId) -> &mut DotGenerator {
@@ -101,7 +102,8 @@ impl<W> Replica<W> {
         let (no_record, no_dots) = (Record::new(), DotSet::new());
         let read = plan.read.as_ref().unwrap_or(&no_record);
         plan.check_condition(record, write.session.as_deref(), now_ms)?;
-        if plan.kind.builds_on_read(&plan.write.action) {
+        let kind = plan.rules.properties();
+        if kind.builds_on_read(&plan.write.action) {
             self.refuse_late(write.vnode, plan, role, (record, read))?;
         }
         let record = match role == Role::Replica && self.ignores_own_values(write.vnode, plan) {
@@ -118,15 +120,14 @@ impl<W> Replica<W> {
         if plan.write.counts() {
             generator.prepare_to_count(role);
         }
-        let random = match plan.kind {
-            ValueKind::Redis => self.rng.random(),
-            _ => 0,
+        let random = match kind.has_commands {
+            true => self.rng.random(),
+            false => 0,
         };
-        // Redis commands read only because this replica may be behind. If it is not, they send
-        // their change as usual, and not the whole record. A replica that is being bootstrapped may
+        // Commands read only because this replica may be behind. If it is not, they send their
+        // change as usual, and not the whole record. A replica that is being bootstrapped may
         // refuse values that it is about to copy.
-        let has_commands = plan.kind == ValueKind::Redis
-            && matches!(plan.write.action, quorate_crdt::Action::Change(_));
+        let has_commands = kind.runs_commands(&plan.write.action);
         let was_read = plan.read.is_some() && !(has_commands && read.missing_in(record).is_empty());
         let known = Known {
             own: record,
@@ -145,16 +146,12 @@ impl<W> Replica<W> {
             limits: Limits {
                 siblings_max: plan.max_siblings,
                 siblings_bytes_max: write.siblings_bytes_max,
-                bytes_max: match plan.kind {
-                    // Redis clients also store what others would put as a whole.
-                    ValueKind::Redis => write.siblings_bytes_max / SIBLINGS_BYTES_FACTOR,
-                    _ => Limits::default().bytes_max,
-                },
+                value_bytes_max: write.siblings_bytes_max / SIBLINGS_BYTES_FACTOR,
                 ..Limits::default()
             },
         };
         let mut next_dot = || generator.next_dot(&at, &mut self.rng);
-        let change = plan.kind.change(&plan.write, known, &mut next_dot);
+        let change = plan.rules.change(&plan.write, known, &mut next_dot);
         let change = change.map_err(refused)?;
         let bytes = change.replies.iter().map(Reply::size).sum();
         check_answer_bytes(bytes, write.answer_bytes_max)?;

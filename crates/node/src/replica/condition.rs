@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use quorate_causal::{Dot, Record};
-use quorate_crdt::{Seen, ValueKind};
+use quorate_crdt::{Rules, Seen};
 use quorate_protocol::{Condition, Refusal};
 
 use crate::replica::change::KeyPlan;
@@ -33,14 +33,22 @@ impl KeyPlan {
             all.to_mut().merge(read);
         }
         // The condition was true when the operations were counted. This is a retry.
-        if self.write.was_counted(&all, now_ms).map_err(corrupt)? {
+        if let Some(id) = self.write.id()
+            && self.rules.was_counted(&all, id, now_ms).map_err(corrupt)?
+        {
             return Ok(());
         }
         // The condition is about what a read would have shown the client.
         if let Some(session) = session {
             all = Cow::Owned(session.without_removed(&all));
         }
-        check(condition, self.kind, &all, self.write.seen.as_ref(), now_ms)
+        check(
+            condition,
+            self.rules,
+            &all,
+            self.write.seen.as_ref(),
+            now_ms,
+        )
     }
 }
 
@@ -51,17 +59,17 @@ impl KeyPlan {
 /// A refusal that says what the key has now.
 fn check(
     condition: &Condition,
-    kind: ValueKind,
+    rules: &'static dyn Rules,
     record: &Record,
     seen: Option<&Seen>,
     now_ms: u64,
 ) -> Result<(), Refusal> {
     if *condition != Condition::Unchanged {
-        let live = kind.shown_dots(record, now_ms).map_err(corrupt)?;
+        let live = rules.shown_dots(record, now_ms).map_err(corrupt)?;
         return holds(condition, &live).map_err(Refusal::ConditionFailed);
     }
     let nothing = Seen::default();
-    let is_unchanged = kind.is_unchanged(record, seen.unwrap_or(&nothing), now_ms);
+    let is_unchanged = rules.is_unchanged(record, seen.unwrap_or(&nothing), now_ms);
     match is_unchanged.map_err(corrupt)? {
         true => Ok(()),
         false => Err(Refusal::ConditionFailed(
@@ -140,7 +148,13 @@ mod tests {
     #[test]
     fn expired_values_count_as_absent() {
         let holds = |condition: &Condition, record: &Record, now| {
-            check(condition, ValueKind::Register, record, None, now)
+            check(
+                condition,
+                quorate_crdt::ValueKind::Register.rules(),
+                record,
+                None,
+                now,
+            )
         };
         let two = record(&[1, 2]);
         assert!(holds(&Condition::Absent, &two, 101).is_err());
@@ -181,7 +195,7 @@ mod tests {
         ] {
             let held = check(
                 &condition,
-                ValueKind::Register,
+                quorate_crdt::ValueKind::Register.rules(),
                 &record(counters),
                 None,
                 100,

@@ -1,12 +1,12 @@
-//! Expired Redis values that still take disk space: finds them, measures them, and deletes their
-//! data. [`crate::gc::expired_data`] decides when that is allowed.
+//! Expired values whose data stays until other replicas confirm their expiry: finds them, measures
+//! them, and deletes their data. [`crate::gc::expired_data`] decides when that is allowed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{DotSet, Record};
-use quorate_crdt::redis;
+use quorate_crdt::without_confirmed_data;
 use quorate_protocol::{BucketId, KeyTombstones, Refusal, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel, Family, Wanted};
 
@@ -40,7 +40,7 @@ pub(crate) struct Waiting {
     pub(crate) next: Option<Vec<u8>>,
 }
 
-/// An estimate of the Redis values that have expired too lately for the garbage collection.
+/// An estimate of the values that have expired too lately for the garbage collection.
 #[derive(Debug, Default)]
 pub(crate) struct LatelyExpired {
     /// The next row in the index of deadlines.
@@ -57,10 +57,10 @@ impl LatelyExpired {
 }
 
 /// The storage key of the record that a row of deadlines names, if it is in one of these buckets.
-fn redis_record<'a>(row: &'a [u8], redis: &BTreeSet<BucketId>) -> Option<&'a [u8]> {
+fn record_in<'a>(row: &'a [u8], buckets: &BTreeSet<BucketId>) -> Option<&'a [u8]> {
     let at = keys::record_of_deadline(row)?;
     let (_, bucket, _) = keys::of_record(at)?;
-    redis.contains(&bucket).then_some(at)
+    buckets.contains(&bucket).then_some(at)
 }
 
 /// The size of the live values with these dots, in bytes.
@@ -70,13 +70,13 @@ fn size(record: &Record, dots: &DotSet) -> u64 {
 }
 
 impl<W> Replica<W> {
-    /// Returns the next expired Redis values that the sweep has passed on to the garbage
+    /// Returns the next expired values that the sweep has passed on to the garbage
     /// collection, beginning at row `from` of the tombstone index.
     pub(crate) fn waiting_values(
         &mut self,
         vnode: VnodeId,
         from: Option<Vec<u8>>,
-        is_redis: impl Fn(BucketId) -> bool,
+        confirms_expiry: impl Fn(BucketId) -> bool,
     ) -> Result<Waiting, Refusal> {
         let prefix = keys::vnode_prefix(vnode);
         let (end, from) = (keys::end_of(&prefix), from.unwrap_or(prefix));
@@ -86,14 +86,15 @@ impl<W> Replica<W> {
         let (mut waiting, mut units) = (Waiting::default(), 0);
         for (row, _) in &rows {
             waiting.visited += 1;
-            if let Some((bucket, key)) = keys::of_tombstones(row).filter(|(of, _)| is_redis(*of))
+            if let Some((bucket, key)) =
+                keys::of_tombstones(row).filter(|(of, _)| confirms_expiry(*of))
                 && let Ok(record) = self.load_record(vnode, bucket, key)
             {
                 units += cost_of(&record);
                 let dots = expired(&record, self.wall_clock.expired_up_to_ms);
                 let bytes = size(&record, &dots);
                 waiting.bytes += bytes;
-                if bytes > 0 && redis::without_data(&record, &dots, DATA_BYTES_MIN).is_some() {
+                if bytes > 0 && without_confirmed_data(&record, &dots, DATA_BYTES_MIN).is_some() {
                     let entry = KeyTombstones {
                         bucket,
                         key: row.slice_ref(key),
@@ -125,7 +126,7 @@ impl<W> Replica<W> {
         if !confirmed.covers(&dots) || self.is_corrupt(vnode, *bucket, key).ok()? {
             return None;
         }
-        let smaller = redis::without_data(&record, &dots, DATA_BYTES_MIN)?;
+        let smaller = without_confirmed_data(&record, &dots, DATA_BYTES_MIN)?;
         let (before, mut batch) = (Shape::of(&record), Batch::new());
         self.put_record(vnode, *bucket, key, &before, &smaller, &mut batch);
         self.commit_numbered(batch, DurabilityLevel::Written);
@@ -137,7 +138,7 @@ impl<W> Replica<W> {
         &self,
         kept_ms: u64,
         within_ms: u64,
-        redis: BTreeSet<BucketId>,
+        buckets: BTreeSet<BucketId>,
     ) -> Wanted {
         let now_ms = self.wall_clock.now_ms;
         let first = now_ms.saturating_sub(kept_ms).to_be_bytes();
@@ -148,17 +149,17 @@ impl<W> Replica<W> {
             bounds,
             MEASURED_ROWS_MAX,
             move |row, _, more| {
-                let at = redis_record(row, &redis).filter(|_| more.len() < MEASURED_RECORDS_MAX);
+                let at = record_in(row, &buckets).filter(|_| more.len() < MEASURED_RECORDS_MAX);
                 more.extend(at.map(|at| (Family::Records, at.to_vec())));
                 1
             },
         )
     }
 
-    /// Measures some of the Redis values that have just expired, and forgets the values that
-    /// expired more than `kept_ms` ago. If there are many, it reads only the first ones. `redis`
-    /// has the buckets of this kind. Returns whether there are more.
-    pub(crate) fn measure_expired(&mut self, kept_ms: u64, redis: &BTreeSet<BucketId>) -> bool {
+    /// Measures some of the values that have just expired, and forgets the values that
+    /// expired more than `kept_ms` ago. If there are many, it reads only the first ones. It looks only
+    /// at these `buckets`. Returns whether there are more.
+    pub(crate) fn measure_expired(&mut self, kept_ms: u64, buckets: &BTreeSet<BucketId>) -> bool {
         let now_ms = self.wall_clock.now_ms;
         let first_ms = now_ms.saturating_sub(kept_ms);
         let minutes = first_ms / MINUTE_MS..=now_ms / MINUTE_MS;
@@ -181,7 +182,7 @@ impl<W> Replica<W> {
                 return ControlFlow::Break(());
             }
             passed += 1;
-            if redis_record(row, redis).is_some() {
+            if record_in(row, buckets).is_some() {
                 rows.push(Bytes::copy_from_slice(row));
             }
             ControlFlow::Continue(())

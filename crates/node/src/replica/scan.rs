@@ -20,7 +20,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{Digest, Record};
-use quorate_crdt::ValueKind;
+use quorate_crdt::Rules;
 use quorate_protocol::{
     BucketId, KEY_BYTES_MAX, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, Refusal, ReplicaReply, Scan,
     ScanEntry, Scanned, VnodeId,
@@ -28,7 +28,7 @@ use quorate_protocol::{
 use quorate_ring::{Partition, ReplicaSetId};
 use quorate_storage::{Family, RowRange, Storage, StorageError, Wanted, WantedRange};
 
-use crate::cluster::buckets::values_of;
+use crate::cluster::buckets::rules_of;
 use crate::keys;
 use crate::replica::empty_ranges::RECORDS_MIN;
 use crate::replica::units::{SEEK_UNITS, cost, page_bytes, refused};
@@ -161,7 +161,7 @@ fn successor(key: &[u8]) -> Bytes {
 pub(crate) struct ScanJob {
     set: ReplicaSetId,
     bucket: BucketId,
-    kind: ValueKind,
+    rules: &'static dyn Rules,
     range: KeyRange,
     limit: usize,
     /// Whether to return the records.
@@ -271,7 +271,7 @@ impl ScanJob {
         Ok(ScanJob {
             set: scan.set,
             bucket: scan.bucket,
-            kind: values_of(scan.kind),
+            rules: rules_of(scan.kind),
             range: KeyRange::of(scan),
             limit,
             records: scan.records,
@@ -344,7 +344,7 @@ impl ScanJob {
         self.warmed = Some(count);
         let next = self.rest.iter().rev().take(count);
         let next: Vec<Cursor> = next.map(|partition| self.cursor_of(*partition)).collect();
-        let (kind, now_ms, mut wanted) = (self.kind, replica.wall_clock.now_ms, Vec::new());
+        let (rules, now_ms, mut wanted) = (self.rules, replica.wall_clock.now_ms, Vec::new());
         for cursor in self.reading.iter().chain(&next) {
             let prefix = keys::records_of(cursor.partition, self.bucket);
             let range = self.range_of(cursor);
@@ -354,7 +354,7 @@ impl ScanJob {
             let (mut left, mut units) = (cursor.left, units.max(1));
             let guide = move |_: &[u8], record: &[u8], _: &mut _| {
                 let is_listed = Record::has_values(record)
-                    && kind
+                    && rules
                         .digest(record, now_ms)
                         .is_ok_and(|digest| digest.is_some());
                 left.keys -= usize::from(is_listed);
@@ -458,7 +458,7 @@ impl ScanJob {
             let mut reason = None;
             if Record::has_values(record) {
                 found_empty.extend(run.end(&range, Some(key)));
-                match self.kind.digest(record, wall_clock.now_ms) {
+                match self.rules.digest(record, wall_clock.now_ms) {
                     Ok(None) => {}
                     Ok(Some(digest)) => {
                         cursor.left.keys -= 1;

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{Context, DecodeError, Dot, DotRange, DotSet, Reader, Record, put_varint};
-use quorate_crdt::{Seen, Stamp, ValueKind};
+use quorate_crdt::{Rules, Seen, Stamp};
 use quorate_protocol::Refusal;
 
 /// The first byte of an encoded session. Contexts are authenticated in the same way, but none
@@ -59,13 +59,13 @@ pub(crate) fn bad(error: DecodeError) -> Refusal {
 
 impl Session {
     /// The session of a client that has seen this record and nothing else.
-    fn of(kind: ValueKind, record: &Record) -> Self {
-        let (replaces, latest) = match kind.has_siblings() {
+    fn of(rules: &'static dyn Rules, record: &Record) -> Self {
+        let (replaces, latest) = match rules.properties().has_siblings {
             true => (record.context().ranges().to_vec(), Stamp::default()),
             // If the record is malformed, the client is not shown anything from it either.
             false => (
                 Vec::new(),
-                kind.context(record).unwrap_or_default().latest(),
+                rules.context(record).unwrap_or_default().latest(),
             ),
         };
         Session {
@@ -140,9 +140,9 @@ impl Session {
 
     /// The context of a write in this session that has none itself. `None` if the session has had
     /// no answer for the key yet, or if concurrent values do not become siblings.
-    pub(crate) fn context(&self, kind: ValueKind) -> Option<Seen> {
+    pub(crate) fn context(&self, rules: &'static dyn Rules) -> Option<Seen> {
         let replaces = || Context::new(self.replaces.iter().copied()).removed();
-        (self.knows_key && kind.has_siblings()).then(|| replaces().into())
+        (self.knows_key && rules.properties().has_siblings).then(|| replaces().into())
     }
 
     /// The minimum timestamp for a write of this session, so that it is later than everything the
@@ -169,13 +169,13 @@ impl Session {
 
     /// The session after a read that returned `record` at the time `now_ms`. Everything else that
     /// the session had seen counts as removed.
-    pub(crate) fn read(&self, kind: ValueKind, record: &Record, now_ms: u64) -> Session {
+    pub(crate) fn read(&self, rules: &'static dyn Rules, record: &Record, now_ms: u64) -> Session {
         let mut record = record.clone();
         // An expired value does not count as removed, because another region may have extended it.
         let mut gone = self.shown.clone();
         gone.subtract(&live_dots(&record));
-        kind.hide_expired(&mut record, now_ms);
-        let mut session = Session::of(kind, &record);
+        rules.hide_expired(&mut record, now_ms);
+        let mut session = Session::of(rules, &record);
         session.removed.join(&gone);
         session.removed.join(&self.removed);
         session.removed = latest_intervals(&session.removed);
@@ -185,9 +185,9 @@ impl Session {
 
     /// The session after a write that made the change `record`, or after an answer that showed
     /// `record`. The record may be incomplete, so nothing that it lacks counts as removed.
-    pub(crate) fn learnt(&self, kind: ValueKind, record: &Record) -> Session {
+    pub(crate) fn learnt(&self, rules: &'static dyn Rules, record: &Record) -> Session {
         let mut session = self.clone();
-        session.join(Session::of(kind, record));
+        session.join(Session::of(rules, record));
         session
     }
 }
@@ -221,7 +221,7 @@ mod tests {
     /// key, and the value of that dot would count as removed.
     #[test]
     fn a_dot_range_is_replaced_whole_or_not_at_all() {
-        let register = ValueKind::Register;
+        let register = quorate_crdt::ValueKind::Register.rules();
         let begun = Session::default().learnt(register, &record(&[range(8, 5), range(9, 8)], &[]));
         // Another request found the first value gone, without a tombstone.
         let gone = begun.read(register, &record(&[range(9, 8)], &[]), 0);
@@ -245,7 +245,10 @@ mod tests {
     #[test]
     fn a_session_that_only_writes_stays_small() {
         // Each put replaces the one before. The actor writes to other keys in between.
-        let (register, mut session) = (ValueKind::Register, Session::default());
+        let (register, mut session) = (
+            quorate_crdt::ValueKind::Register.rules(),
+            Session::default(),
+        );
         let mut sizes = Vec::new();
         for i in 1..2_000 {
             let (last, next) = (range(3 * i, 3 * i - 1), range(3 * i + 3, 3 * i + 2));

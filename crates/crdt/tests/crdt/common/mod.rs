@@ -6,6 +6,7 @@
 use std::sync::LazyLock;
 
 use quorate_causal::{Actor, Dot, DotRange, DotSet, Record};
+use quorate_crdt::typed::{self, value_of};
 use quorate_crdt::{
     Action, Change, Kind, Known, Limits, OpId, Operation, Operations, Refusal, Seen, Value,
     ValueKind,
@@ -49,7 +50,7 @@ impl Replica {
         read: &Record,
         now_ms: u64,
     ) -> Result<Record, Refusal> {
-        let change = self.change(ValueKind::Typed(kind), &write.write(), read, now_ms)?;
+        let change = self.change(bucket_of(kind), &write.write(), read, now_ms)?;
         Ok(change.record)
     }
 
@@ -77,7 +78,7 @@ impl Replica {
             random: self.actor.0 as u16,
             ..known(&self.record, now_ms)
         };
-        let change = kind.change(write, known, &mut next_dot)?;
+        let change = kind.rules().change(write, known, &mut next_dot)?;
         self.merge(&change.record);
         Ok(change)
     }
@@ -92,11 +93,19 @@ impl Replica {
     }
 
     pub fn value(&self, kind: Kind) -> Option<Value> {
-        Value::of(kind, &self.record).unwrap()
+        value_of(kind, &self.record).unwrap()
     }
 
     pub fn shown(&self) -> Seen {
-        Seen::of(&self.record).unwrap()
+        typed::context(&self.record).unwrap()
+    }
+}
+
+fn bucket_of(kind: Kind) -> ValueKind {
+    match kind {
+        Kind::Counter => ValueKind::Counter,
+        Kind::Set => ValueKind::Set,
+        _ => ValueKind::Map,
     }
 }
 
@@ -117,7 +126,9 @@ impl Write {
         known: Known<'_>,
         mut next_dot: impl FnMut() -> DotRange,
     ) -> Result<Record, Refusal> {
-        let change = ValueKind::Typed(kind).change(&self.write(), known, &mut next_dot)?;
+        let change = bucket_of(kind)
+            .rules()
+            .change(&self.write(), known, &mut next_dot)?;
         Ok(change.record)
     }
 

@@ -1,0 +1,180 @@
+//! What a kind of value does. A node treats all records alike, and asks the [`Rules`] of a bucket's
+//! kind for the rest.
+
+use std::fmt::Debug;
+
+use bytes::Bytes;
+use quorate_causal::{DecodeError, Digest, Dot, Record};
+use quorate_redis::{KeyCommand, Reply};
+
+use crate::base::deadline::NewDeadline;
+use crate::base::op_id::OpId;
+use crate::base::properties::KindProperties;
+use crate::base::seen::Seen;
+use crate::base::stamp::Stamp;
+use crate::base::value::Value;
+use crate::base::write::{Action, Change, Known, NextDot, Refusal, Write};
+
+/// How writes change the records of one kind, and what clients see of them.
+///
+/// `now_ms` is always the time of day, in milliseconds since the Unix epoch. A [`DecodeError`]
+/// always means that the record does not belong to a bucket of this kind.
+pub trait Rules: Debug + Sync {
+    /// What a node must know to route, check and maintain values of this kind.
+    fn properties(&self) -> KindProperties;
+
+    /// Checks that values of this kind support an action.
+    ///
+    /// # Errors
+    /// What to do instead, as the end of a sentence about the bucket.
+    fn check(&self, action: &Action) -> Result<(), String>;
+
+    /// Computes the change that a write makes to a record.
+    ///
+    /// # Panics
+    /// If [`Rules::check`] refuses the action.
+    fn change(
+        &self,
+        write: &Write,
+        known: Known<'_>,
+        next_dot: NextDot<'_>,
+    ) -> Result<Change, Refusal>;
+
+    /// What clients see of a record. `None` if the key has no value.
+    fn show(&self, record: &Record, now_ms: u64) -> Result<Option<Shown>, DecodeError>;
+
+    /// The dots of what clients see. Empty if the key has no value.
+    fn shown_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError>;
+
+    /// The context of an answer that shows everything in this record.
+    fn context(&self, record: &Record) -> Result<Seen, DecodeError>;
+
+    /// Whether a record shows any value.
+    fn has_value(&self, record: &Record, now_ms: u64) -> Result<bool, DecodeError> {
+        Ok(!self.shown_dots(record, now_ms)?.is_empty())
+    }
+
+    /// Whether clients see nothing that is not in this context. A value of many items must also
+    /// still have everything that is in it.
+    fn is_unchanged(&self, record: &Record, seen: &Seen, now_ms: u64) -> Result<bool, DecodeError> {
+        let shown = self.shown_dots(record, now_ms)?;
+        Ok(shown.iter().all(|dot| seen.has(*dot)))
+    }
+
+    /// Whether a new deadline changes nothing, because the value keeps its present one.
+    fn keeps_deadline(
+        &self,
+        record: &Record,
+        new: NewDeadline,
+        now_ms: u64,
+    ) -> Result<bool, DecodeError> {
+        let shown = self.shown_dots(record, now_ms)?;
+        let mut values = shown.iter().filter_map(|dot| record.find(*dot));
+        Ok(values.all(|value| new.keeps(value.expiry.at_ms())))
+    }
+
+    /// Whether the operation with this id was counted before. Then its write is a retry.
+    fn was_counted(&self, _record: &Record, _id: OpId, _now_ms: u64) -> Result<bool, DecodeError> {
+        Ok(false)
+    }
+
+    /// Runs commands that only read, if the kind [has commands](KindProperties::has_commands).
+    /// `bytes_max` is the limit of a value.
+    fn run_reads(
+        &self,
+        _record: &Record,
+        _commands: &[KeyCommand],
+        _now_ms: u64,
+        _bytes_max: usize,
+    ) -> Result<Vec<Reply>, DecodeError> {
+        Ok(Vec::new())
+    }
+
+    /// The part of a record that may be pruned if all replicas have the same values. Empty if there
+    /// is none, or if the record is malformed.
+    fn dispensable(&self, _record: &Record, _now_ms: u64) -> Record {
+        Record::new()
+    }
+
+    /// A stamp in an encoded change that is further ahead of this clock than a correct clock could
+    /// be. The clock of the coordinator must have jumped.
+    fn stamp_ahead(&self, _change: &Bytes, _now_ms: u64) -> Option<Stamp> {
+        None
+    }
+
+    /// The digest of the live dots of an encoded record. `None` if it shows no value.
+    fn digest(&self, record: &[u8], now_ms: u64) -> Result<Option<Digest>, DecodeError> {
+        let hidden_ms = match self.properties().is_ordered_by_time {
+            true => 0,
+            false => now_ms,
+        };
+        let digest = Record::digest_of(record, hidden_ms)?;
+        let record = Record::decode(&Bytes::copy_from_slice(record))?;
+        Ok(self.has_value(&record, now_ms)?.then_some(digest))
+    }
+}
+
+/// What follows from the rules in the same way for all kinds.
+impl dyn Rules {
+    /// Leaves out what clients do not see any more, because it has expired.
+    pub fn hide_expired(&self, record: &mut Record, now_ms: u64) {
+        if !self.properties().is_ordered_by_time {
+            record.hide_expired(now_ms);
+        } else if matches!(self.has_value(record, now_ms), Ok(false)) {
+            *record = Record::from_parts(Vec::new(), record.tombstones().clone());
+        }
+    }
+
+    /// Whether a write whose read has returned this record has nothing to do. This is so for a
+    /// delete if there is no trace of the key, and for a new deadline if the value keeps its
+    /// present one. `are_equal` says whether all replicas have returned the same.
+    ///
+    /// If the read has found tombstones alone, a delete writes them again. One of them may be on a
+    /// single replica, while another replica still has the value.
+    pub fn has_nothing_to_do(
+        &self,
+        write: &Write,
+        read: &Record,
+        are_equal: bool,
+        now_ms: u64,
+    ) -> Result<bool, DecodeError> {
+        Ok(match &write.action {
+            Action::Delete => {
+                let has_seen = write.seen.as_ref().is_some_and(|seen| !seen.is_empty());
+                read.is_empty() && !has_seen && !self.properties().is_ordered_by_time
+            }
+            Action::Expire(_) if !self.has_value(read, now_ms)? => true,
+            Action::Expire(new) => are_equal && self.keeps_deadline(read, *new, now_ms)?,
+            Action::Put(_) | Action::Change(_) => false,
+        })
+    }
+}
+
+/// What clients see of a record.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Shown {
+    /// The value, or several concurrent ones.
+    pub content: Content,
+    /// The context of the answer: exactly what `content` shows (rule R8).
+    pub seen: Seen,
+}
+
+/// The content of a [`Shown`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Content {
+    /// At least one value, in ascending order of the dots.
+    Whole(Vec<WholeValue>),
+    /// A typed value, and when it expires, in milliseconds since the Unix epoch.
+    Typed(Value, Option<u64>),
+}
+
+/// A whole value.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct WholeValue {
+    /// The dot of the write that stored it.
+    pub dot: Dot,
+    /// The value, as the client's write has encoded it.
+    pub payload: Bytes,
+    /// When it expires, in milliseconds since the Unix epoch. `None` if it does not expire.
+    pub expires_ms: Option<u64>,
+}

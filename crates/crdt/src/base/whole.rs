@@ -1,0 +1,43 @@
+//! What the kinds share whose values are put as a whole. Each such value has its own deadline.
+
+use quorate_causal::Record;
+
+use crate::base::deadline::NewDeadline;
+use crate::base::rules::Rules;
+use crate::base::write::{Action, Change, Known, Refusal};
+
+/// [`Rules::check`] for the kind with this name.
+pub(crate) fn check(kind: &str, action: &Action) -> Result<(), String> {
+    match action {
+        Action::Change(_) => Err(format!(
+            "has kind {kind}: use put, get and delete (over HTTP: /v1/buckets/BUCKET/keys/KEY), or \
+             create a bucket for counters, sets or maps"
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// The change that a new deadline makes, and nothing else. Empty if there is no value, for example
+/// because it was deleted since the read.
+pub(crate) fn expire(
+    rules: &dyn Rules,
+    deadline: NewDeadline,
+    known: Known<'_>,
+) -> Result<Change, Refusal> {
+    let mut all = known.read.clone();
+    all.merge(known.own);
+    let shown = rules.shown_dots(&all, known.now_ms)?;
+    if shown.is_empty() {
+        return Ok(Change::default());
+    }
+    let live = shown.iter().filter_map(|dot| all.find(*dot));
+    let mut live: Vec<_> = live.cloned().collect();
+    for value in &mut live {
+        if !deadline.keeps(value.expiry.at_ms()) {
+            value.expiry.change(deadline.at_ms);
+        }
+    }
+    // The change contains the values too, because a replica may lack them. Then it also needs the
+    // tombstones of the values that they have replaced.
+    Ok(Record::from_parts(live, all.tombstones().clone()).into())
+}

@@ -1,0 +1,249 @@
+//! The deadline of a counter, set or map. It is a sibling without a payload, and counts for all
+//! items ([`Sibling::is_deadline`]).
+
+use std::collections::BTreeSet;
+
+use quorate_causal::{Deadline, DotRange, DotSet, Expiry, Record, Sibling};
+
+use crate::base::deadline::NewDeadline;
+use crate::base::field::Kind;
+use crate::base::room::Room;
+use crate::base::seen::Seen;
+use crate::base::write::{Change, Known, Limits, NextDot, Operations, Refusal};
+use crate::typed::change::change_items;
+use crate::typed::item::{is_removal, is_shown};
+use crate::typed::shown::{items, unexpired, value_of};
+
+/// A change of a typed value that has a deadline, or gets one. What has expired here does not
+/// belong to the value any more. The change also removes [`outdated`] parts of the record.
+pub(crate) fn change_dated(
+    kind: Kind,
+    operations: &Operations,
+    seen: Option<&Seen>,
+    known: Known<'_>,
+    next_dot: NextDot<'_>,
+) -> Result<Record, Refusal> {
+    let (now_ms, deadline) = (known.now_ms, operations.deadline);
+    let mut all = known.own.clone();
+    all.merge(known.read);
+    let shown = unexpired(&all, now_ms);
+    let items = items(&shown);
+    // If nodes have created the value at the same time, its items have different deadlines.
+    let latest = items.iter().max_by_key(|(item, end)| {
+        let is_dated = item.expiry.has_any();
+        (end.unwrap_or(u64::MAX), is_dated, item.value_name())
+    });
+    // An item names its value. So it expires together with this value, even if it arrives late,
+    // when the key has another value.
+    let name = match latest {
+        Some((latest, _)) => latest.value_name(),
+        None => {
+            let first = deadline.and_then(|deadline| deadline.at_ms);
+            Deadline::new(first.map(|first| unused(first, &all, now_ms)))
+        }
+    };
+    let expiry = Expiry::of_item(name);
+    // An increment adds to the total of its node. But if this total has another deadline, the
+    // increment begins a new one. Otherwise, a counter that is always in use would never expire.
+    let mut continued = known.own.live().to_vec();
+    continued.retain(|item| {
+        let is_same = item.expiry == expiry || !is_shown(&item.payload);
+        is_same && shown.find(item.range.dot).is_some()
+    });
+    let continued = Record::from_parts(continued, known.own.tombstones().clone());
+    let own = Known {
+        own: &continued,
+        read: &shown,
+        ..known
+    };
+    // A write that begins a new value removes what had expired before the last one began.
+    let last_began = all.deadlines().map(|deadline| deadline.expiry.since_ms());
+    let up_to_ms = last_began.max().filter(|_| items.is_empty()).unwrap_or(0);
+    // The clock of the node that began it may be ahead.
+    let up_to_ms = up_to_ms.min(now_ms);
+    let (mut removed, limits) = outdated(&all, known.limits, up_to_ms, now_ms);
+    let mut change = change_items(kind, operations, own, seen, limits, next_dot);
+    let has_no_room = |why: &Refusal| {
+        matches!(
+            why,
+            Refusal::TooMany { .. } | Refusal::TooLarge { .. } | Refusal::TooManyIds { .. }
+        )
+    };
+    if limits != known.limits && change.as_ref().is_err_and(has_no_room) {
+        // Remove everything that has expired.
+        removed = outdated(&all, known.limits, now_ms, now_ms).0;
+        change = change_items(kind, operations, own, seen, known.limits, next_dot);
+    }
+    let change = change?;
+    let adds = |item: &&Sibling| !is_removal(&item.payload);
+    if !change.live().iter().any(|item| adds(&item)) {
+        return Ok(change);
+    }
+    let mut live = change.live().to_vec();
+    for item in &mut live {
+        if adds(&&*item) && shown.find(item.range.dot).is_none() {
+            item.expiry = expiry;
+        }
+    }
+    removed.join(change.tombstones());
+    let deadlines = match latest {
+        Some(_) => {
+            let items = items.iter().map(|(item, _)| *item);
+            let items: Vec<&Sibling> = items.chain(live.iter().filter(adds)).collect();
+            deadlines_of(&items, &all, deadline, known, next_dot)
+        }
+        None => {
+            let begun = Expiry::of_value(name, name, now_ms);
+            let begun = expiry.has_any().then(|| stored(next_dot(), begun));
+            Record::from_parts(begun.into_iter().collect(), DotSet::new())
+        }
+    };
+    let mut change = Record::from_parts(live, removed);
+    change.merge(&deadlines);
+    Ok(change)
+}
+
+/// The expired parts of a typed value's record that a write removes, and the limits that the other
+/// expired parts leave for the present value. Without such removals, the record of a rate limiter
+/// would grow with each period. `all` is the record of the key.
+///
+/// This removes items that had expired at the time `up_to_ms`. A deadline is removed after its last
+/// item, unless it was shortened: then a late item would return without it, until the first
+/// deadline of its value. Such deadlines stay until then, but only the newest ones.
+fn outdated(all: &Record, mut limits: Limits, up_to_ms: u64, now_ms: u64) -> (DotSet, Limits) {
+    let mut removed = DotSet::new();
+    let (mut used, mut unused) = (BTreeSet::new(), Vec::new());
+    let is_over = |end: Option<u64>, at_ms| end.is_some_and(|end| end <= at_ms);
+    for (item, end) in all.ends().filter(|(s, _)| !s.is_deadline()) {
+        if is_over(end, up_to_ms) {
+            removed.insert_range(item.range);
+            continue;
+        }
+        used.insert(item.value_name());
+        if is_over(end, now_ms) {
+            limits.items_max = limits.items_max.saturating_sub(1);
+            limits.bytes_max = limits.bytes_max.saturating_sub(item.payload.len());
+        }
+    }
+    for (deadline, end) in all.ends().filter(|(s, _)| s.is_deadline()) {
+        let name = deadline.value_name();
+        if used.contains(&name) {
+            continue;
+        }
+        if is_over(name.at_ms(), now_ms) && is_over(end, up_to_ms) {
+            removed.insert_range(deadline.range);
+        } else {
+            unused.push(deadline);
+        }
+    }
+    unused.sort_by_key(|deadline| std::cmp::Reverse(deadline.expiry.since_ms()));
+    let mut room = Room::DEADLINES;
+    for deadline in unused.iter().filter(|_| !room.take(0)) {
+        removed.insert_range(deadline.range);
+    }
+    (removed, limits)
+}
+
+/// A first deadline that no other value of the key has, at `first` or slightly later. Otherwise an
+/// expired value could return with the deadline of the new one. `first` may have passed while this
+/// node was reading.
+fn unused(first: u64, all: &Record, now_ms: u64) -> u64 {
+    let mut firsts = first.max(now_ms + 1)..;
+    let unused = firsts.find(|first| !is_used(all, Deadline::new(Some(*first))));
+    unused.expect("a record has fewer values")
+}
+
+/// Whether a record has a part of the typed value with this name.
+fn is_used(all: &Record, name: Deadline) -> bool {
+    all.live().iter().any(|s| s.value_name() == name)
+}
+
+/// The sibling that stores the deadline of a typed value.
+fn stored(range: DotRange, expiry: Expiry) -> Sibling {
+    Sibling {
+        range,
+        payload: bytes::Bytes::new(),
+        expiry,
+    }
+}
+
+/// The deadlines of the typed values to which these items belong. `all` is the record of the key.
+/// If a client sets a `deadline`, the result also contains the items that had none.
+fn deadlines_of(
+    items: &[&Sibling],
+    all: &Record,
+    deadline: Option<NewDeadline>,
+    known: Known<'_>,
+    next_dot: NextDot<'_>,
+) -> Record {
+    let now_ms = known.now_ms;
+    // Leave out the deadlines of earlier values. Otherwise these would come back.
+    let shown = unexpired(all, now_ms);
+    let (mut live, mut removed) = (Vec::new(), DotSet::new());
+    let dated = items.iter().filter(|item| item.expiry.has_any());
+    let names: BTreeSet<Deadline> = dated.map(|item| item.value_name()).collect();
+    for name in names {
+        let stored_here = || shown.deadlines().filter(|s| s.value_name() == name);
+        let greatest = stored_here().max_by_key(|s| s.expiry.deadline());
+        let present = greatest.map_or(name, |s| s.expiry.deadline());
+        let new = deadline.filter(|new| !new.keeps(present.at_ms()));
+        let deadline = new.map_or(present, |new| present.changed(new.at_ms));
+        let since_ms = greatest.map_or(now_ms, |s| s.expiry.since_ms());
+        let expiry = Expiry::of_value(name, deadline, since_ms);
+        match greatest.filter(|_| !known.is_fallback) {
+            Some(greatest) => live.push(stored(greatest.range, expiry)),
+            // The items expire at this time even if no deadline is stored.
+            None if deadline == name => {}
+            None => {
+                let range = next_dot();
+                // A fallback replaces the deadline that it has stored before.
+                let own = stored_here().filter(|s| s.range.dot.actor == range.dot.actor);
+                own.for_each(|s| _ = removed.insert_range(s.range));
+                live.push(stored(range, expiry));
+            }
+        }
+    }
+    let is_undated = |item: &&Sibling| !item.expiry.has_any();
+    if let Some(new) = deadline.filter(|new| !new.keeps(None))
+        && let Some(at_ms) = new.at_ms
+        && items.iter().any(is_undated)
+    {
+        let name = Deadline::name_of_undated(|name| is_used(all, name));
+        let deadline = Deadline::default().changed(Some(at_ms));
+        let expiry = Expiry::of_value(name, deadline, now_ms);
+        live.push(stored(next_dot(), expiry));
+        // A replica that receives a total also needs the receipts of the operations in it.
+        let parts = shown.live().iter().chain(items.iter().copied());
+        let parts = parts.filter(is_undated);
+        let parts = parts.filter(|item| !is_removal(&item.payload));
+        live.extend(parts.map(|item| Sibling {
+            expiry: Expiry::of_item(name),
+            ..item.clone()
+        }));
+    }
+    Record::from_parts(live, removed)
+}
+
+/// The change that a new deadline makes, and nothing else. Empty if there is no value, for example
+/// because it was deleted since the read.
+pub(crate) fn expire(
+    kind: Kind,
+    deadline: NewDeadline,
+    known: Known<'_>,
+    next_dot: NextDot<'_>,
+) -> Result<Change, Refusal> {
+    let mut all = known.read.clone();
+    all.merge(known.own);
+    let shown = unexpired(&all, known.now_ms);
+    if value_of(kind, &shown)?.is_none() {
+        return Ok(Change::default());
+    }
+    let items: Vec<&Sibling> = items(&shown).into_iter().map(|(item, _)| item).collect();
+    let mut change = deadlines_of(&items, &all, Some(deadline), known, next_dot);
+    let is_known = |item: &Sibling| known.own.find(item.range.dot).is_some();
+    if !shown.live().iter().all(is_known) {
+        // The answer to the client shows what this vnode has after the write.
+        change.merge(&shown);
+    }
+    Ok(change.into())
+}

@@ -1,0 +1,156 @@
+//! What clients see of the items in a record.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
+
+use crate::base::field::{Field, Kind};
+use crate::base::seen::{Seen, sum_of};
+use crate::base::stamp::Stamp;
+use crate::base::value::Value;
+use crate::typed::item::{Content, fields, is_shown};
+use crate::typed::obsolete::obsolete;
+use crate::typed::view::View;
+
+/// The value that a record shows in a bucket of this kind. `None` if nothing was written, or if
+/// everything was removed. An empty set or map is therefore absent. A counter that was counted
+/// down to 0 is present.
+///
+/// # Errors
+/// If the record does not belong to such a bucket.
+pub fn value_of(kind: Kind, record: &Record) -> Result<Option<Value>, DecodeError> {
+    let view = View::of(record)?;
+    let removals = view.removals();
+    let mut value = None;
+    let mut sets: BTreeMap<&[u8], Vec<&str>> = BTreeMap::new();
+    let mut registers: BTreeMap<&[u8], (Stamp, Dot, &str)> = BTreeMap::new();
+    for (sibling, item) in &view.items {
+        let is_shown = || !removals.take(sibling);
+        match &item.content {
+            Content::Element(element) if is_shown() => {
+                sets.entry(item.place).or_default().push(*element);
+            }
+            Content::Flag if is_shown() => {
+                at(&mut value, kind, item.place, Kind::Flag)?;
+            }
+            Content::Text(stamp, text) if is_shown() => {
+                let written = (*stamp, sibling.range.dot, *text);
+                let latest = registers.entry(item.place).or_insert(written);
+                *latest = written.max(*latest);
+            }
+            _ => {}
+        }
+    }
+    for (place, elements) in sets {
+        let elements = elements.into_iter().map(str::to_owned).collect();
+        *at(&mut value, kind, place, Kind::Set)? = Value::Set(elements);
+    }
+    for (place, (_, _, text)) in registers {
+        let register = at(&mut value, kind, place, Kind::Register)?;
+        *register = Value::Register(text.to_owned());
+    }
+    for (place, counter) in &view.counters {
+        if let Some(total) = counter.value() {
+            *at(&mut value, kind, place, Kind::Counter)? = Value::Counter(total);
+        }
+    }
+    Ok(value)
+}
+
+/// An empty value of this kind.
+fn empty(kind: Kind) -> Value {
+    match kind {
+        Kind::Counter => Value::Counter(0),
+        Kind::Set => Value::Set(BTreeSet::new()),
+        Kind::Map => Value::Map(BTreeMap::new()),
+        Kind::Flag => Value::Flag,
+        Kind::Register => Value::Register(String::new()),
+    }
+}
+
+/// Returns the value at a place in the value of a bucket. Creates it if it does not exist.
+fn at<'v>(
+    value: &'v mut Option<Value>,
+    bucket: Kind,
+    place: &[u8],
+    wanted: Kind,
+) -> Result<&'v mut Value, DecodeError> {
+    let fields = fields(place)?;
+    if fields.last().map_or(bucket, |(kind, _)| *kind) != wanted {
+        return Err(DecodeError::NotCanonical("a value of another kind"));
+    }
+    let mut at = value.get_or_insert_with(|| empty(bucket));
+    for (kind, name) in fields {
+        let Value::Map(within) = at else {
+            return Err(DecodeError::NotCanonical(
+                "a field of a value that is not a map",
+            ));
+        };
+        let field = Field::new(name, kind)
+            .map_err(|_| DecodeError::NotCanonical("a field's name is too long"))?;
+        at = within.entry(field).or_insert_with(|| empty(kind));
+    }
+    Ok(at)
+}
+
+/// The context of an answer that shows this record.
+///
+/// # Errors
+/// If the record does not belong to a counter, set or map.
+pub fn context(record: &Record) -> Result<Seen, DecodeError> {
+    let view = View::of(record)?;
+    let removals = view.removals();
+    let mut seen = Seen::default();
+    for (sibling, item) in &view.items {
+        match &item.content {
+            // These items are not visible to the client.
+            Content::Receipts(_) | Content::Deferred(_) => continue,
+            Content::Total { began, sum } => {
+                let (began, sum) = sum_of(sibling.range.dot, *began, *sum)?;
+                if !view.counters[item.place].is_removed(began, sum.through) {
+                    seen.sums.note(began, sum);
+                }
+                continue;
+            }
+            _ if removals.take(sibling) => continue,
+            Content::Text(stamp, _) => {
+                seen.latest = seen.latest.max(*stamp);
+            }
+            Content::Element(_) | Content::Flag => {}
+        }
+        seen.dots.insert_range(sibling.range);
+    }
+    Ok(seen)
+}
+
+/// The items of a typed value that clients see, and when each of them expires, in milliseconds
+/// since the Unix epoch. `None` for an item that does not expire. Usually, all have the same
+/// deadline.
+pub(crate) fn items(record: &Record) -> Vec<(&Sibling, Option<u64>)> {
+    // A removal may have arrived before the items that it removes.
+    let removed = obsolete(record, false, 0).unwrap_or_default();
+    let items = record
+        .ends()
+        .filter(|(item, _)| is_shown(&item.payload) && !removed.contains(item.range.dot));
+    items.collect()
+}
+
+/// When a typed value expires, in milliseconds since the Unix epoch. `None` if it does not.
+pub(crate) fn end(record: &Record) -> Option<u64> {
+    let mut live = record.live().iter();
+    live.any(|s| s.expiry.has_any()).then(|| {
+        let ends = items(record).into_iter().map(|(_, end)| end);
+        ends.reduce(|a, b| Some(a?.max(b?))).flatten()
+    })?
+}
+
+/// The part of a typed value's record that has not expired at the time `now_ms`.
+pub(crate) fn unexpired(record: &Record, now_ms: u64) -> Cow<'_, Record> {
+    let expired: DotSet = record.expired(now_ms).map(|range| range.dot).collect();
+    let mut shown = Cow::Borrowed(record);
+    if !expired.is_empty() {
+        shown.to_mut().drop_values(&expired);
+    }
+    shown
+}
