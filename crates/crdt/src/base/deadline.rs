@@ -28,6 +28,16 @@ fn end(at_ms: Option<u64>) -> u64 {
     at_ms.unwrap_or(u64::MAX)
 }
 
+/// Whether a deadline has passed at the time `at_ms`.
+pub(crate) fn is_over(end_ms: Option<u64>, at_ms: u64) -> bool {
+    end_ms.is_some_and(|end_ms| end_ms <= at_ms)
+}
+
+/// When a value expires whose items expire at these times. `None` if it does not, or has no items.
+pub(crate) fn latest_end(ends: impl Iterator<Item = Option<u64>>) -> Option<u64> {
+    ends.reduce(|a, b| Some(a?.max(b?))).flatten()
+}
+
 impl NewDeadline {
     /// Whether the result depends on the present deadline of the value.
     pub(crate) fn needs_present(self) -> bool {

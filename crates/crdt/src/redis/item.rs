@@ -10,7 +10,8 @@ use quorate_causal::{Deadline, DecodeError, Reader, Sibling, put_varint};
 
 use super::epoch::began_ms;
 use crate::base::stamp::Stamp;
-use crate::base::wire::{put_signed, put_wide, signed, wide};
+use crate::base::totals::Total;
+use crate::base::wire::{put_signed, signed};
 
 /// The format of payloads. The items of counters, sets and maps have format 1.
 pub(crate) const FORMAT: u8 = 2;
@@ -51,20 +52,18 @@ pub(super) enum Content<'a> {
     /// An element of a set.
     Element(&'a [u8]),
     /// What one actor has added to a number.
-    Total(Total<'a>),
+    Total(Added<'a>),
 }
 
-/// The sum of the increments of one actor.
+/// The total of one actor, and the number to which it belongs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Total<'a> {
+pub(super) struct Added<'a> {
     /// The field of a hash. `None` for a string.
     pub(super) field: Option<&'a [u8]>,
     /// The stamp of the text to which the actor has added. A text with a later one replaces the
     /// total.
     pub(super) base: Stamp,
-    /// The counter of the dot that began the total.
-    pub(super) began: u64,
-    pub(super) sum: i128,
+    pub(super) total: Total,
 }
 
 /// Whether a payload is an item of a `redis` value.
@@ -116,15 +115,11 @@ impl<'a> Item<'a> {
                 out.put_slice(name);
                 out.put_slice(text.unwrap_or_default());
             }
-            Content::Total(total) => {
-                put_varint(
-                    &mut out,
-                    total.field.map_or(0, |name| name.len() as u64 + 1),
-                );
-                out.put_slice(total.field.unwrap_or_default());
-                self.put_stamp(&mut out, total.base);
-                put_varint(&mut out, total.began);
-                put_wide(&mut out, total.sum);
+            Content::Total(Added { field, base, total }) => {
+                put_varint(&mut out, field.map_or(0, |name| name.len() as u64 + 1));
+                out.put_slice(field.unwrap_or_default());
+                self.put_stamp(&mut out, base);
+                total.put(&mut out);
             }
         }
         out.freeze()
@@ -178,11 +173,10 @@ impl<'a> Item<'a> {
                     0 => None,
                     len => Some(reader.bytes(len - 1)?),
                 };
-                Content::Total(Total {
+                Content::Total(Added {
                     field,
                     base: stamp(&mut reader)?,
-                    began: reader.varint()?,
-                    sum: wide(&mut reader)?,
+                    total: Total::read(&mut reader)?,
                 })
             }
             _ => return Err(DecodeError::NotCanonical("an item of unknown type")),
@@ -220,11 +214,10 @@ mod tests {
     #[test]
     fn items_round_trip() {
         let stamp = Stamp { ms: 99, tick: 3 };
-        let total = Total {
+        let total = Added {
             field: Some(b""),
             base: stamp,
-            began: 1,
-            sum: -5,
+            total: Total { began: 1, sum: -5 },
         };
         for content in [
             Content::Mark,
@@ -234,7 +227,7 @@ mod tests {
             Content::Field(stamp, b"", None),
             Content::Element(b"\xff"),
             Content::Total(total),
-            Content::Total(Total {
+            Content::Total(Added {
                 field: None,
                 ..total
             }),

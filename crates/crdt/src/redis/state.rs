@@ -12,13 +12,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_causal::{Actor, DecodeError, Dot, DotRange, DotSet, Record, Sibling};
+use quorate_causal::{DecodeError, Dot, DotRange, DotSet, Record, Sibling};
 use quorate_redis::{RedisValue, number};
 
 use super::epoch::began_ms;
-use super::item::{Content, Item, Total, epoch_of};
+use super::item::{Added, Content, Item, epoch_of};
+use crate::base::deadline::{is_over, latest_end};
 use crate::base::seen::Seen;
 use crate::base::stamp::Stamp;
+use crate::base::totals::{Sum, Sums};
 
 /// The items of a record, with what is known about their epochs.
 pub(super) struct State<'a> {
@@ -53,9 +55,7 @@ pub(super) struct Part<'a> {
 #[derive(Default)]
 pub(super) struct Cell<'a> {
     pub(super) assigned: Option<Assigned<'a>>,
-    /// By the actors and the counters that began the totals. Of two states of a total, the later
-    /// one includes the earlier one.
-    totals: BTreeMap<(Actor, u64), Sum<'a>>,
+    totals: Sums<StoredTotal<'a>>,
 }
 
 #[derive(Clone, Copy)]
@@ -67,10 +67,10 @@ pub(super) struct Assigned<'a> {
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Sum<'a> {
+pub(super) struct StoredTotal<'a> {
     pub(super) sibling: &'a Sibling,
     pub(super) epoch: u64,
-    pub(super) total: Total<'a>,
+    pub(super) added: Added<'a>,
 }
 
 impl<'a> Content<'a> {
@@ -78,7 +78,7 @@ impl<'a> Content<'a> {
     pub(super) fn field(&self) -> Option<&'a [u8]> {
         match self {
             Content::Field(_, name, _) => Some(name),
-            Content::Total(total) => total.field,
+            Content::Total(added) => added.field,
             Content::Mark | Content::NoData | Content::String(_) | Content::Element(_) => None,
         }
     }
@@ -180,16 +180,16 @@ impl<'a> State<'a> {
             let (stamp, text) = match part.item.content {
                 Content::String(text) => (start_of(epoch), Some(text)),
                 Content::Field(stamp, _, text) => (stamp, text),
-                Content::Total(total) => {
-                    let sum = Sum {
+                Content::Total(added) => {
+                    let sum = StoredTotal {
                         sibling,
                         epoch,
-                        total,
+                        added,
                     };
-                    let began = (sibling.range.dot.actor, total.began);
-                    // The parts are in ascending order.
-                    let cell = self.cells.entry(field).or_default();
-                    cell.totals.insert(began, sum);
+                    let dot = sibling.range.dot;
+                    let through = dot.counter;
+                    let totals = &mut self.cells.entry(field).or_default().totals;
+                    totals.note(added.total.first_dot(dot), Sum { through, sum });
                     continue;
                 }
                 Content::Mark | Content::NoData | Content::Element(_) => continue,
@@ -277,16 +277,10 @@ impl<'a> State<'a> {
     pub(super) fn stamp(&self) -> Stamp {
         let stamps = self.parts.iter().map(|part| match part.item.content {
             Content::Field(stamp, ..) => stamp,
-            Content::Total(total) => total.base,
+            Content::Total(added) => added.base,
             _ => Stamp::default(),
         });
         stamps.max().unwrap_or_default()
-    }
-
-    /// The deadline of an epoch. If nodes have set one at the same time, the greatest counts.
-    pub(super) fn deadline(&self, epoch: u64) -> Option<&'a Sibling> {
-        let stored = self.deadlines_of(epoch);
-        stored.max_by_key(|sibling| sibling.expiry.deadline())
     }
 
     /// All deadlines that are stored for an epoch.
@@ -298,7 +292,7 @@ impl<'a> State<'a> {
 
     /// Whether an item has arrived after the deadline of its epoch was deleted, and has ended, too.
     pub(super) fn is_late(&self, part: &Part<'a>, now_ms: u64) -> bool {
-        self.deadline(part.item.epoch).is_none() && is_over(part.item.end_ms, now_ms)
+        self.deadlines_of(part.item.epoch).next().is_none() && is_over(part.item.end_ms, now_ms)
     }
 
     /// The deadlines without items.
@@ -312,8 +306,7 @@ impl<'a> State<'a> {
     /// When the value ends, in milliseconds since the Unix epoch. `None` if it does not, or if
     /// there is none.
     pub(super) fn end_ms(&self) -> Option<u64> {
-        let ends = self.visible().map(|part| part.end_ms);
-        ends.reduce(|a, b| Some(a?.max(b?))).flatten()
+        latest_end(self.visible().map(|part| part.end_ms))
     }
 
     /// The context of an answer that shows the record. In place of the latest stamp, it has the
@@ -388,10 +381,6 @@ fn dots_in(ranges: impl Iterator<Item = DotRange>) -> DotSet {
     dots
 }
 
-fn is_over(end_ms: Option<u64>, at_ms: u64) -> bool {
-    end_ms.is_some_and(|end_ms| end_ms <= at_ms)
-}
-
 impl Part<'_> {
     fn is_current(&self) -> bool {
         !self.is_expired && !self.is_hidden
@@ -413,10 +402,10 @@ pub(super) fn start_of(epoch: u64) -> Stamp {
 
 impl<'a> Cell<'a> {
     /// What was added to the latest text.
-    pub(super) fn sums(&self) -> impl DoubleEndedIterator<Item = &Sum<'a>> {
+    pub(super) fn sums(&self) -> impl DoubleEndedIterator<Item = StoredTotal<'a>> {
         let stamp = self.assigned.map_or(Stamp::default(), |one| one.stamp);
-        let sums = self.totals.values();
-        sums.filter(move |sum| sum.total.base >= stamp)
+        let sums = self.totals.iter().map(|(_, latest)| latest.sum);
+        sums.filter(move |sum| sum.added.base >= stamp)
     }
 
     fn has_text(&self) -> bool {
@@ -428,7 +417,7 @@ impl<'a> Cell<'a> {
             let bytes = assigned.text?;
             Some(assigned.sibling.payload.slice_ref(bytes))
         });
-        let mut sums = self.sums().map(|sum| sum.total.sum).peekable();
+        let mut sums = self.sums().map(|sum| sum.added.total.sum).peekable();
         if sums.peek().is_none() {
             return text;
         }

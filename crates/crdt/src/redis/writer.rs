@@ -7,10 +7,12 @@ use quorate_causal::{Deadline, DotRange, DotSet, Expiry, Record, Sibling};
 use quorate_redis::{Changes, Draft, FieldChange, RedisValue};
 
 use super::epoch;
-use super::item::{Content, Item, Total, name_of};
+use super::item::{Added, Content, Item, name_of};
 use super::state::{State, start_of};
 use crate::base::room::Room;
+use crate::base::shared_deadline::{SharedDeadline, forget_oldest};
 use crate::base::stamp::Stamp;
+use crate::base::totals::Total;
 use crate::base::write::{Known, NextDot};
 
 pub(super) struct Writer<'a, 'n> {
@@ -96,7 +98,8 @@ impl<'a, 'n> Writer<'a, 'n> {
         let marks = self.state.marks();
         marks.for_each(|mark| _ = self.removed.insert_range(mark.range));
         self.forget_removed_fields();
-        self.forget_deadlines();
+        let unused = self.state.unused_deadlines().collect();
+        forget_oldest(unused, Sibling::value_name, &mut self.removed);
     }
 
     /// Keeps only the newest removed fields. What the others have replaced is removed with them.
@@ -122,16 +125,6 @@ impl<'a, 'n> Writer<'a, 'n> {
             if is_replaced && content.field().is_some_and(|name| forgotten.contains(name)) {
                 self.removed.insert_range(part.sibling.range);
             }
-        }
-    }
-
-    /// Keeps only the newest deadlines without items.
-    fn forget_deadlines(&mut self) {
-        let mut unused: Vec<&Sibling> = self.state.unused_deadlines().collect();
-        unused.sort_by_key(|deadline| Reverse(deadline.value_name()));
-        let mut room = Room::DEADLINES;
-        for deadline in unused.iter().filter(|_| !room.take(0)) {
-            self.removed.insert_range(deadline.range);
         }
     }
 
@@ -222,7 +215,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             };
             if is_changed || (is_over && part.is_visible) {
                 self.removed.insert_range(part.sibling.range);
-                if let Content::Total(Total { field, .. }) = content {
+                if let Content::Total(Added { field, .. }) = content {
                     had_totals.extend(field);
                 }
             }
@@ -236,11 +229,10 @@ impl<'a, 'n> Writer<'a, 'n> {
         let cell = self.state.cell(field);
         let text = cell.and_then(|cell| cell.assigned);
         let base = text.map_or(Stamp::default(), |text| text.stamp);
-        let mut total = Total {
+        let mut added = Added {
             field,
             base: base.max(start_of(self.epoch)),
-            began: range.dot.counter,
-            sum: 0,
+            total: Total::new(range.dot),
         };
         let mut sums = cell.into_iter().flat_map(|cell| cell.sums().rev());
         let own = sums.find(|sum| {
@@ -249,25 +241,25 @@ impl<'a, 'n> Writer<'a, 'n> {
                 && self.known.own.find(dot).is_some()
         });
         if let Some(own) = own {
-            total = own.total;
+            added = own.added;
             self.removed.insert_range(own.sibling.range);
         }
-        total.sum = total.sum.saturating_add(by);
-        self.put_at(range, Content::Total(total));
+        added.total = added.total.plus(by);
+        self.put_at(range, Content::Total(added));
         // A replica that lacks the text would show a wrong number.
         self.live.extend(text.map(|text| text.sibling.clone()));
     }
 
     fn write_deadlines(&mut self) {
-        let (draft, now_ms) = (self.draft, self.known.now_ms);
+        let (draft, known) = (self.draft, self.known);
         if draft.value().is_none() {
             return;
         }
         if self.is_new {
             if draft.expires_ms().is_some() {
-                let deadline = Deadline::new(draft.expires_ms());
-                let expiry = Expiry::of_value(name_of(self.epoch), deadline, now_ms);
-                self.put_deadline(None, expiry);
+                let first = Deadline::new(draft.expires_ms());
+                let new = SharedDeadline::new(name_of(self.epoch), []);
+                self.live.push(new.store(first, known, self.next_dot));
             }
             return;
         }
@@ -275,34 +267,11 @@ impl<'a, 'n> Writer<'a, 'n> {
             return;
         }
         for epoch in self.state.epochs() {
-            let stored = self.state.deadline(epoch);
-            let present = stored.map_or(Deadline::default(), |s| s.expiry.deadline());
-            let since_ms = stored.map_or(now_ms, |s| s.expiry.since_ms());
-            let deadline = present.changed(draft.expires_ms());
-            let expiry = Expiry::of_value(name_of(epoch), deadline, since_ms);
-            // The primaries may delete a deadline before they get the hint of a fallback. So a
-            // fallback adds a new one, in place of its last one.
-            let replaced = stored.filter(|_| !self.known.is_fallback);
-            let range = self.put_deadline(replaced, expiry);
-            for earlier in self.state.deadlines_of(epoch) {
-                let is_own = earlier.range.dot.actor == range.dot.actor;
-                if is_own && earlier.range.dot != range.dot {
-                    self.removed.insert_range(earlier.range);
-                }
-            }
+            let shared = SharedDeadline::new(name_of(epoch), self.state.deadlines_of(epoch));
+            let present = shared.present().unwrap_or_default();
+            let new = shared.store(present.changed(draft.expires_ms()), known, self.next_dot);
+            shared.remove_earlier(new.range.dot, &mut self.removed);
+            self.live.push(new);
         }
-    }
-
-    fn put_deadline(&mut self, replaces: Option<&Sibling>, expiry: Expiry) -> DotRange {
-        let range = match replaces {
-            Some(stored) => stored.range,
-            None => (self.next_dot)(),
-        };
-        self.live.push(Sibling {
-            range,
-            payload: bytes::Bytes::new(),
-            expiry,
-        });
-        range
     }
 }

@@ -9,8 +9,9 @@ use crate::base::field::{Field, Kind};
 use crate::base::op_id::{OpId, REMEMBERED_AGAIN_MS, REMEMBERED_MS, RETRY_MS};
 use crate::base::operation::{Bound, DEPTH_MAX, Operation};
 use crate::base::room::DEFERRED_KEPT_MS;
-use crate::base::seen::{Seen, sum_of};
+use crate::base::seen::Seen;
 use crate::base::stamp::Stamp;
+use crate::base::totals::Total;
 use crate::base::write::{Known, Limits, NextDot, Operations, Refusal};
 use crate::typed::item::{self, Content, Deferred, Place, Receipt, Receipts};
 use crate::typed::obsolete::oldest_removals;
@@ -125,9 +126,8 @@ pub(crate) fn change_items(
     for Count { place, by, .. } in &plan.counts {
         let range = next_dot();
         let mine = OwnTotal::of(&view, known.own, place, range);
-        let sum = mine.sum.saturating_add((*by).into());
-        let began = mine.began;
-        live.push(item(range, place.payload(&Content::Total { began, sum })));
+        let total = mine.total.plus((*by).into());
+        live.push(item(range, place.payload(&Content::Total(total))));
         removed.join(&mine.replaced);
         let receipts = mine.receipts(&view, known.own, place);
         let Some(id) = operations.id else {
@@ -160,6 +160,7 @@ pub(crate) fn change_items(
         counted.push(next);
         counted.sort_by_key(|receipt| receipt.at);
         counted.dedup_by_key(|receipt| receipt.at);
+        let began = total.began;
         let receipts = Content::Receipts(Receipts { began, counted });
         live.push(item(next_dot(), place.payload(&receipts)));
     }
@@ -178,14 +179,14 @@ pub(crate) fn change_items(
             there
                 .clone()
                 .filter_map(|(sibling, item)| match &item.content {
-                    Content::Total { began, .. } => Some(began_with(sibling.range.dot, *began)),
+                    Content::Total(total) => Some(total.first_dot(sibling.range.dot)),
                     _ => None,
                 }),
         );
         for (sibling, item) in there {
             let dot = sibling.range.dot;
             let is_needed = match &item.content {
-                Content::Total { .. } => true,
+                Content::Total(_) => true,
                 Content::Receipts(receipts) => {
                     needed_totals.contains(&began_with(dot, receipts.began))
                 }
@@ -205,9 +206,8 @@ pub(crate) fn change_items(
 /// next total continues from it.
 struct OwnTotal {
     actor: Actor,
-    /// The counter of the dot that began the total. Without a total, that of the next write.
-    began: u64,
-    sum: i128,
+    /// If the actor has none, a new one that begins with the next dot.
+    total: Total,
     /// The totals that the next one replaces.
     replaced: DotSet,
 }
@@ -216,28 +216,26 @@ impl OwnTotal {
     /// Uses only what the vnode itself holds, because another replica may show an earlier total of
     /// this actor.
     fn of(view: &View<'_>, own: &Record, place: &Place, next: DotRange) -> Self {
-        let Dot { actor, counter } = next.dot;
+        let actor = next.dot.actor;
         let mut mine = OwnTotal {
             actor,
-            began: counter,
-            sum: 0,
+            total: Total::new(next.dot),
             replaced: DotSet::new(),
         };
         // The totals are in ascending order. Each one includes all earlier ones that began with the
         // same dot.
         for (sibling, item) in &view.items {
             let dot = sibling.range.dot;
-            let began_with = |counter| Dot { actor, counter };
-            if let Content::Total { began, sum } = item.content
+            if let Content::Total(total) = item.content
                 && dot.actor == actor
                 && own.find(dot).is_some()
                 && item.place == place.bytes()
-                && !view.counters[item.place].is_removed(began_with(began), dot.counter)
+                && !view.counters[item.place].is_removed(total.first_dot(dot), dot.counter)
             {
-                if began != mine.began {
+                if total.began != mine.total.began {
                     mine.replaced = DotSet::new();
                 }
-                (mine.began, mine.sum) = (began, sum);
+                mine.total = total;
                 mine.replaced.insert_range(sibling.range);
             }
         }
@@ -254,7 +252,7 @@ impl OwnTotal {
         let items = view.items.iter();
         let receipts = items.filter_map(|(sibling, item)| match &item.content {
             Content::Receipts(receipts)
-                if receipts.began == self.began
+                if receipts.began == self.total.began
                     && sibling.range.dot.actor == self.actor
                     && own.find(sibling.range.dot).is_some()
                     && item.place == place.bytes() =>
@@ -447,8 +445,8 @@ impl<'o> Plan<'o> {
             let dot = sibling.range.dot;
             let was_seen = match &item.content {
                 Content::Receipts(_) | Content::Deferred(_) => continue,
-                Content::Total { began, sum } => {
-                    let (began, sum) = sum_of(dot, *began, *sum)?;
+                Content::Total(total) => {
+                    let (began, sum) = total.sum_at(dot)?;
                     let read = match seen {
                         Some(_) => unmatched.sums.remove(began),
                         None => Some(sum),

@@ -1,9 +1,8 @@
 //! Computes the value of a counter.
 //!
-//! Each actor stores one running *total* of its own increments. Only this actor replaces it, with
-//! its next total. Of two versions of a total, the one with the later dot therefore includes the
-//! other (rule R7). A removal subtracts, from each total, the sum that the client had read.
-//! Increments that the client had not read are kept.
+//! The value is the sum of the [totals](crate::base::totals) of all actors. A removal subtracts,
+//! from each total, the sum that the client had read. Increments that the client had not read are
+//! kept.
 //!
 //! If a client retries an operation at another node, two actors may both count it. Each of them
 //! keeps a receipt of the operation, so that the value includes it only once.
@@ -12,7 +11,7 @@ use std::collections::BTreeSet;
 
 use quorate_causal::{Actor, Dot};
 
-use crate::base::seen::{Sum, Sums};
+use crate::base::totals::{Sum, Sums};
 use crate::typed::item::{Receipt, Receipts};
 
 #[derive(Default, Debug)]

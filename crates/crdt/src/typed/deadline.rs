@@ -1,14 +1,13 @@
-//! The deadline of a counter, set or map. It is a sibling without a payload, and counts for all
-//! items ([`Sibling::is_deadline`]).
+//! The [deadline](crate::base::shared_deadline) of a counter, set or map.
 
 use std::collections::BTreeSet;
 
-use quorate_causal::{Deadline, DotRange, DotSet, Expiry, Record, Sibling};
+use quorate_causal::{Deadline, DotSet, Expiry, Record, Sibling};
 
-use crate::base::deadline::NewDeadline;
+use crate::base::deadline::{NewDeadline, is_over};
 use crate::base::field::Kind;
-use crate::base::room::Room;
 use crate::base::seen::Seen;
+use crate::base::shared_deadline::{SharedDeadline, forget_oldest};
 use crate::base::write::{Change, Known, Limits, NextDot, Operations, Refusal};
 use crate::typed::change::change_items;
 use crate::typed::item::{is_removal, is_shown};
@@ -93,8 +92,8 @@ pub(crate) fn change_dated(
             deadlines_of(&items, &all, deadline, known, next_dot)
         }
         None => {
-            let begun = Expiry::of_value(name, name, now_ms);
-            let begun = expiry.has_any().then(|| stored(next_dot(), begun));
+            let new = SharedDeadline::new(name, []);
+            let begun = expiry.has_any().then(|| new.store(name, known, next_dot));
             Record::from_parts(begun.into_iter().collect(), DotSet::new())
         }
     };
@@ -113,7 +112,6 @@ pub(crate) fn change_dated(
 fn outdated(all: &Record, mut limits: Limits, up_to_ms: u64, now_ms: u64) -> (DotSet, Limits) {
     let mut removed = DotSet::new();
     let (mut used, mut unused) = (BTreeSet::new(), Vec::new());
-    let is_over = |end: Option<u64>, at_ms| end.is_some_and(|end| end <= at_ms);
     for (item, end) in all.ends().filter(|(s, _)| !s.is_deadline()) {
         if is_over(end, up_to_ms) {
             removed.insert_range(item.range);
@@ -136,11 +134,7 @@ fn outdated(all: &Record, mut limits: Limits, up_to_ms: u64, now_ms: u64) -> (Do
             unused.push(deadline);
         }
     }
-    unused.sort_by_key(|deadline| std::cmp::Reverse(deadline.expiry.since_ms()));
-    let mut room = Room::DEADLINES;
-    for deadline in unused.iter().filter(|_| !room.take(0)) {
-        removed.insert_range(deadline.range);
-    }
+    forget_oldest(unused, |deadline| deadline.expiry.since_ms(), &mut removed);
     (removed, limits)
 }
 
@@ -158,15 +152,6 @@ fn is_used(all: &Record, name: Deadline) -> bool {
     all.live().iter().any(|s| s.value_name() == name)
 }
 
-/// The sibling that stores the deadline of a typed value.
-fn stored(range: DotRange, expiry: Expiry) -> Sibling {
-    Sibling {
-        range,
-        payload: bytes::Bytes::new(),
-        expiry,
-    }
-}
-
 /// The deadlines of the typed values to which these items belong. `all` is the record of the key.
 /// If a client sets a `deadline`, the result also contains the items that had none.
 fn deadlines_of(
@@ -176,32 +161,26 @@ fn deadlines_of(
     known: Known<'_>,
     next_dot: NextDot<'_>,
 ) -> Record {
-    let now_ms = known.now_ms;
     // Leave out the deadlines of earlier values. Otherwise these would come back.
-    let shown = unexpired(all, now_ms);
+    let shown = unexpired(all, known.now_ms);
     let (mut live, mut removed) = (Vec::new(), DotSet::new());
     let dated = items.iter().filter(|item| item.expiry.has_any());
     let names: BTreeSet<Deadline> = dated.map(|item| item.value_name()).collect();
     for name in names {
-        let stored_here = || shown.deadlines().filter(|s| s.value_name() == name);
-        let greatest = stored_here().max_by_key(|s| s.expiry.deadline());
-        let present = greatest.map_or(name, |s| s.expiry.deadline());
+        let stored = shown.deadlines().filter(|s| s.value_name() == name);
+        let shared = SharedDeadline::new(name, stored);
+        let present = shared.present().unwrap_or(name);
         let new = deadline.filter(|new| !new.keeps(present.at_ms()));
         let deadline = new.map_or(present, |new| present.changed(new.at_ms));
-        let since_ms = greatest.map_or(now_ms, |s| s.expiry.since_ms());
-        let expiry = Expiry::of_value(name, deadline, since_ms);
-        match greatest.filter(|_| !known.is_fallback) {
-            Some(greatest) => live.push(stored(greatest.range, expiry)),
-            // The items expire at this time even if no deadline is stored.
-            None if deadline == name => {}
-            None => {
-                let range = next_dot();
-                // A fallback replaces the deadline that it has stored before.
-                let own = stored_here().filter(|s| s.range.dot.actor == range.dot.actor);
-                own.for_each(|s| _ = removed.insert_range(s.range));
-                live.push(stored(range, expiry));
-            }
+        // The items expire at their first deadline even if none is stored.
+        if deadline == name && (known.is_fallback || shared.present().is_none()) {
+            continue;
         }
+        let new = shared.store(deadline, known, next_dot);
+        if known.is_fallback {
+            shared.remove_earlier(new.range.dot, &mut removed);
+        }
+        live.push(new);
     }
     let is_undated = |item: &&Sibling| !item.expiry.has_any();
     if let Some(new) = deadline.filter(|new| !new.keeps(None))
@@ -210,8 +189,7 @@ fn deadlines_of(
     {
         let name = Deadline::name_of_undated(|name| is_used(all, name));
         let deadline = Deadline::default().changed(Some(at_ms));
-        let expiry = Expiry::of_value(name, deadline, now_ms);
-        live.push(stored(next_dot(), expiry));
+        live.push(SharedDeadline::new(name, []).store(deadline, known, next_dot));
         // A replica that receives a total also needs the receipts of the operations in it.
         let parts = shown.live().iter().chain(items.iter().copied());
         let parts = parts.filter(is_undated);

@@ -13,7 +13,8 @@ use crate::base::field::{Field, Kind};
 use crate::base::operation::DEPTH_MAX;
 use crate::base::seen::Seen;
 use crate::base::stamp::Stamp;
-use crate::base::wire::{as_text, put_signed, put_text, put_wide, signed, text, wide};
+use crate::base::totals::Total;
+use crate::base::wire::{as_text, put_signed, put_text, signed, text};
 
 /// The format of payloads.
 pub(crate) const FORMAT: u8 = 1;
@@ -37,8 +38,8 @@ pub(crate) enum Content<'a> {
     Flag,
     /// The text of a register in a map.
     Text(Stamp, &'a str),
-    /// The sum of one actor's increments since its dot with the counter `began`.
-    Total { began: u64, sum: i128 },
+    /// The sum of one actor's increments.
+    Total(Total),
     /// The operations that one actor has counted.
     Receipts(Receipts),
     /// A removal of items that may still arrive.
@@ -118,10 +119,7 @@ impl Place {
                 stamp.put(out);
                 out.put_slice(text.as_bytes());
             }),
-            Content::Total { began, sum } => self.with(TOTAL, |out| {
-                put_varint(out, *began);
-                put_wide(out, *sum);
-            }),
+            Content::Total(total) => self.with(TOTAL, |out| total.put(out)),
             Content::Receipts(receipts) => self.with(RECEIPTS, |out| receipts.put(out)),
             Content::Deferred(deferred) => self.with(DEFERRED, |out| deferred.put(out)),
         }
@@ -160,11 +158,7 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
         ELEMENT => Content::Element(text(&mut reader)?),
         FLAG => Content::Flag,
         TEXT => Content::Text(Stamp::read(&mut reader)?, as_text(rest(&mut reader)?)?),
-        TOTAL => {
-            let began = reader.varint()?;
-            let sum = wide(&mut reader)?;
-            Content::Total { began, sum }
-        }
+        TOTAL => Content::Total(Total::read(&mut reader)?),
         RECEIPTS => Content::Receipts(Receipts::read(&mut reader)?),
         DEFERRED => Content::Deferred(Box::new(Deferred::read(&mut reader)?)),
         _ => return Err(DecodeError::NotCanonical("an item of unknown type")),
@@ -184,7 +178,7 @@ pub(crate) fn is_removal(payload: &[u8]) -> bool {
 /// not, and may outlive the counter.
 pub(crate) fn is_shown(payload: &[u8]) -> bool {
     parse(payload).is_ok_and(|item| match item.content {
-        Content::Element(_) | Content::Flag | Content::Text(..) | Content::Total { .. } => true,
+        Content::Element(_) | Content::Flag | Content::Text(..) | Content::Total(_) => true,
         Content::Receipts(_) | Content::Deferred(_) => false,
     })
 }

@@ -7,7 +7,6 @@ use quorate_causal::{DecodeError, DotSet, Record};
 
 use crate::base::room::Room;
 use crate::base::seen::Seen;
-use crate::base::seen::sum_of;
 use crate::typed::counter::{Counter, Remembered};
 use crate::typed::item::{Content, Deferred};
 use crate::typed::view::View;
@@ -33,8 +32,8 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
     for (sibling, item) in &view.items {
         let dot = sibling.range.dot;
         let is_obsolete = match &item.content {
-            Content::Total { began, sum } => {
-                let (began, sum) = sum_of(dot, *began, *sum)?;
+            Content::Total(total) => {
+                let (began, sum) = total.sum_at(dot)?;
                 view.counters[item.place].is_removed(began, sum.through)
             }
             Content::Receipts(receipts) => {

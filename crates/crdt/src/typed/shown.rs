@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
 
+use crate::base::deadline::latest_end;
 use crate::base::field::{Field, Kind};
-use crate::base::seen::{Seen, sum_of};
+use crate::base::seen::Seen;
 use crate::base::stamp::Stamp;
 use crate::base::value::Value;
 use crate::typed::item::{Content, fields, is_shown};
@@ -106,8 +107,8 @@ pub fn context(record: &Record) -> Result<Seen, DecodeError> {
         match &item.content {
             // These items are not visible to the client.
             Content::Receipts(_) | Content::Deferred(_) => continue,
-            Content::Total { began, sum } => {
-                let (began, sum) = sum_of(sibling.range.dot, *began, *sum)?;
+            Content::Total(total) => {
+                let (began, sum) = total.sum_at(sibling.range.dot)?;
                 if !view.counters[item.place].is_removed(began, sum.through) {
                     seen.sums.note(began, sum);
                 }
@@ -139,10 +140,9 @@ pub(crate) fn items(record: &Record) -> Vec<(&Sibling, Option<u64>)> {
 /// When a typed value expires, in milliseconds since the Unix epoch. `None` if it does not.
 pub(crate) fn end(record: &Record) -> Option<u64> {
     let mut live = record.live().iter();
-    live.any(|s| s.expiry.has_any()).then(|| {
-        let ends = items(record).into_iter().map(|(_, end)| end);
-        ends.reduce(|a, b| Some(a?.max(b?))).flatten()
-    })?
+    let ends = || items(record).into_iter().map(|(_, end)| end);
+    live.any(|s| s.expiry.has_any())
+        .then(|| latest_end(ends()))?
 }
 
 /// The part of a typed value's record that has not expired at the time `now_ms`.

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
 
-use crate::base::seen::sum_of;
 use crate::base::stamp::Stamp;
 use crate::typed::counter::Counter;
 use crate::typed::item::{Content, Deferred, Item, parse};
@@ -70,8 +69,8 @@ impl<'a> View<'a> {
         for (sibling, item) in &self.items {
             let dot = sibling.range.dot;
             let (counter, began) = match &item.content {
-                Content::Total { began, sum } => {
-                    let (began, sum) = sum_of(dot, *began, *sum)?;
+                Content::Total(total) => {
+                    let (began, sum) = total.sum_at(dot)?;
                     let counter = counters.entry(item.place).or_default();
                     counter.totals.note(began, sum);
                     (counter, began)

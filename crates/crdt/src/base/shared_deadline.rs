@@ -1,0 +1,71 @@
+//! The deadline that all items of a value share. It is a sibling without a payload
+//! ([`Sibling::is_deadline`]).
+
+use std::cmp::Reverse;
+
+use bytes::Bytes;
+use quorate_causal::{Deadline, Dot, DotSet, Expiry, Sibling};
+
+use crate::base::room::Room;
+use crate::base::write::{Known, NextDot};
+
+/// What a record stores of the deadline of one value. If nodes have set it at the same time, there
+/// are several siblings, and the greatest deadline counts.
+pub(crate) struct SharedDeadline<'a> {
+    /// The name of the value, which each of its items repeats.
+    name: Deadline,
+    stored: Vec<&'a Sibling>,
+}
+
+impl<'a> SharedDeadline<'a> {
+    pub(crate) fn new(name: Deadline, stored: impl IntoIterator<Item = &'a Sibling>) -> Self {
+        let stored = stored.into_iter().collect();
+        SharedDeadline { name, stored }
+    }
+
+    fn greatest(&self) -> Option<&'a Sibling> {
+        let stored = self.stored.iter().copied();
+        stored.max_by_key(|sibling| sibling.expiry.deadline())
+    }
+
+    /// The deadline that counts. `None` if none is stored.
+    pub(crate) fn present(&self) -> Option<Deadline> {
+        self.greatest().map(|sibling| sibling.expiry.deadline())
+    }
+
+    /// The sibling that stores this deadline. A replica changes the present sibling. A fallback
+    /// adds a new one, because the primaries may delete the present one before they get the hint.
+    pub(crate) fn store(&self, new: Deadline, known: Known<'_>, next_dot: NextDot<'_>) -> Sibling {
+        let greatest = self.greatest();
+        let since_ms = greatest.map_or(known.now_ms, |sibling| sibling.expiry.since_ms());
+        let changed = greatest.filter(|_| !known.is_fallback);
+        Sibling {
+            range: changed.map_or_else(next_dot, |sibling| sibling.range),
+            payload: Bytes::new(),
+            expiry: Expiry::of_value(self.name, new, since_ms),
+        }
+    }
+
+    /// Removes the other siblings that the actor of this dot has stored.
+    pub(crate) fn remove_earlier(&self, dot: Dot, removed: &mut DotSet) {
+        for range in self.stored.iter().map(|sibling| sibling.range) {
+            if range.dot.actor == dot.actor && range.dot != dot {
+                removed.insert_range(range);
+            }
+        }
+    }
+}
+
+/// Of these deadlines without items, removes the oldest ones, for which a record has no room.
+/// `began` tells when a value began.
+pub(crate) fn forget_oldest<T: Ord>(
+    mut unused: Vec<&Sibling>,
+    began: impl Fn(&Sibling) -> T,
+    removed: &mut DotSet,
+) {
+    unused.sort_by_key(|deadline| Reverse(began(deadline)));
+    let mut room = Room::DEADLINES;
+    for deadline in unused.iter().filter(|_| !room.take(0)) {
+        removed.insert_range(deadline.range);
+    }
+}

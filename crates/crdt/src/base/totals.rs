@@ -1,0 +1,152 @@
+//! The totals of actors. Counters and the numbers of Redis clients consist of them.
+//!
+//! Each actor stores one running *total* of its own increments. Only this actor replaces it, with
+//! its next total. Of two versions of a total, the one with the later dot therefore includes the
+//! other (rule R7). An actor begins a new total if its last one was lost or removed.
+
+use std::collections::BTreeMap;
+
+use bytes::{BufMut, BytesMut};
+use quorate_causal::{Actor, DecodeError, Dot, Reader, put_varint};
+
+use crate::base::wire::{put_wide, wide};
+
+/// A total, as an item stores it. Its actor is that of the item's dot.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Total {
+    /// The counter of the dot that began the total.
+    pub(crate) began: u64,
+    pub(crate) sum: i128,
+}
+
+impl Total {
+    /// A total that begins with this dot.
+    pub(crate) fn new(dot: Dot) -> Self {
+        let began = dot.counter;
+        Total { began, sum: 0 }
+    }
+
+    /// The next version of the total.
+    pub(crate) fn plus(self, by: i128) -> Self {
+        let sum = self.sum.saturating_add(by);
+        Total { sum, ..self }
+    }
+
+    /// The dot that began the total, if it is stored under `dot`.
+    pub(crate) fn first_dot(self, dot: Dot) -> Dot {
+        let counter = self.began;
+        Dot { counter, ..dot }
+    }
+
+    /// The dot that began the total, and the sum up to `dot`, under which it is stored.
+    pub(crate) fn sum_at(self, dot: Dot) -> Result<(Dot, Sum), DecodeError> {
+        if self.began == 0 || self.began > dot.counter {
+            return Err(DecodeError::NotCanonical(
+                "a total that begins after its end",
+            ));
+        }
+        let (through, sum) = (dot.counter, self.sum);
+        Ok((self.first_dot(dot), Sum { through, sum }))
+    }
+
+    pub(crate) fn put(self, out: &mut BytesMut) {
+        put_varint(out, self.began);
+        put_wide(out, self.sum);
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let began = reader.varint()?;
+        let sum = wide(reader)?;
+        Ok(Total { began, sum })
+    }
+}
+
+/// One version of a total: a number, or the item that stores it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Sum<T = i128> {
+    /// The counter of the last dot in the sum.
+    pub(crate) through: u64,
+    pub(crate) sum: T,
+}
+
+/// The latest known versions of totals, by the dots that began them.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Sums<T = i128>(BTreeMap<Dot, Sum<T>>);
+
+impl<T> Default for Sums<T> {
+    fn default() -> Self {
+        Sums(BTreeMap::new())
+    }
+}
+
+impl<T: Copy> Sums<T> {
+    pub(crate) fn get(&self, began: Dot) -> Option<Sum<T>> {
+        self.0.get(&began).copied()
+    }
+
+    pub(crate) fn remove(&mut self, began: Dot) -> Option<Sum<T>> {
+        self.0.remove(&began)
+    }
+
+    /// Adds a version of a total, unless a later one is known.
+    pub(crate) fn note(&mut self, began: Dot, sum: Sum<T>) {
+        let known = self.0.entry(began).or_insert(sum);
+        if sum.through > known.through {
+            *known = sum;
+        }
+    }
+
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (Dot, Sum<T>)> + '_ {
+        self.0.iter().map(|(began, sum)| (*began, *sum))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl Sums {
+    /// Writes the number of actors, and for each actor its sums in ascending order.
+    pub(crate) fn put(&self, out: &mut BytesMut) {
+        let mut by_actor: BTreeMap<Actor, Vec<(u64, Sum)>> = BTreeMap::new();
+        for (began, sum) in self.iter() {
+            let sums = by_actor.entry(began.actor).or_default();
+            sums.push((began.counter, sum));
+        }
+        put_varint(out, by_actor.len() as u64);
+        for (actor, sums) in by_actor {
+            out.put_u128(actor.0);
+            put_varint(out, sums.len() as u64);
+            for (began, Sum { through, sum }) in sums {
+                put_varint(out, began);
+                put_varint(out, through - began);
+                put_wide(out, sum);
+            }
+        }
+    }
+
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let mut sums = Self::default();
+        for _ in 0..reader.count(20)? {
+            let actor = reader.actor()?;
+            let count = reader.count(3)?;
+            if count == 0 {
+                return Err(DecodeError::NotCanonical("an actor without sums"));
+            }
+            for _ in 0..count {
+                let counter = reader.varint()?;
+                let through = reader.varint()?.checked_add(counter);
+                let through =
+                    through.ok_or(DecodeError::NotCanonical("a counter above 64 bits"))?;
+                let began = Dot { actor, counter };
+                let last = sums.0.last_key_value();
+                if counter == 0 || last.is_some_and(|(last, _)| *last >= began) {
+                    return Err(DecodeError::NotCanonical("sums out of order"));
+                }
+                let sum = wide(reader)?;
+                sums.0.insert(began, Sum { through, sum });
+            }
+        }
+        Ok(sums)
+    }
+}
