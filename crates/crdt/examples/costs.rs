@@ -8,7 +8,7 @@
 use std::hint::black_box;
 
 use quorate_causal::{Actor, Dot, DotRange, DotSet, Record};
-use quorate_crdt::{Action, Known, Limits, OpId, Operation, Operations, ValueKind, Write};
+use quorate_crdt::{Action, Limits, OpId, Operation, Operations, ValueKind, Write, WriteInputs};
 use rustix::time::{ClockId, clock_gettime};
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -32,7 +32,7 @@ impl Vnode {
                 counter: *last_counter,
             })
         };
-        let known = Known {
+        let inputs = WriteInputs {
             own: &self.record,
             read: &Record::new(),
             was_read: false,
@@ -49,7 +49,7 @@ impl Vnode {
                 ..Limits::default()
             },
         };
-        let change = kind.rules().change(write, known, &mut next_dot);
+        let change = kind.rules().change(write, inputs, &mut next_dot);
         change.expect("nothing is refused").record
     }
 }

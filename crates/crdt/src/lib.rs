@@ -13,7 +13,7 @@
 //! ```
 //! use quorate_causal::{Actor, Dot, DotRange, DotSet, Record};
 //! use quorate_crdt::{
-//!     Action, Content, Known, Limits, Operation, Operations, Value, ValueKind, Write,
+//!     Action, Limits, Operation, Operations, ShownValue, Value, ValueKind, Write, WriteInputs,
 //! };
 //!
 //! let (rules, now_ms) = (ValueKind::Set.rules(), 1_800_000_000_000);
@@ -28,7 +28,7 @@
 //!     let add = Operation::Change { add: vec![element.to_owned()], remove: vec![] };
 //!     let operations = Operations { operations: vec![add], ..Operations::default() };
 //!     let write = Write { action: Action::Change(operations), seen: None };
-//!     let known = Known {
+//!     let inputs = WriteInputs {
 //!         own: &here,
 //!         read: &Record::new(),
 //!         was_read: false,
@@ -42,14 +42,14 @@
 //!         limits: Limits::default(),
 //!     };
 //!     // The replica merges this change and sends it to the other replicas.
-//!     let change = rules.change(&write, known, &mut next_dot).unwrap();
+//!     let change = rules.change(&write, inputs, &mut next_dot).unwrap();
 //!     assert_eq!(change.record.live().len(), 1);
 //!     here.merge(&change.record);
 //! }
 //!
 //! let shown = rules.show(&here, now_ms).unwrap().unwrap();
 //! let both = Value::Set(["eggs", "milk"].map(String::from).into());
-//! assert_eq!(shown.content, Content::Typed(both, None));
+//! assert_eq!(shown.content, ShownValue::Typed(both, None));
 //! ```
 //!
 //! # How a node uses this crate
@@ -60,7 +60,7 @@
 //! that could refuse the write.
 //!
 //! If [`Write::needs_read`], the coordinator first reads the whole records of a read quorum and
-//! passes them in [`Known::read`]. The change then includes the tombstones of these records.
+//! passes them in [`WriteInputs::read`]. The change then includes the tombstones of these records.
 //! Otherwise a removal could be acknowledged although only one replica has it. An empty change
 //! means that the write had no effect. The context of a client never removes anything by itself
 //! (rule R7), so `change` takes it as [`Seen`].
@@ -107,12 +107,12 @@ pub use base::op_id::{
 pub use base::operation::{Bound, DEPTH_MAX, NAMED_MAX, Operation};
 pub use base::properties::KindProperties;
 pub use base::room::DEFERRED_KEPT_MS;
-pub use base::rules::{Content, Rules, Shown, WholeValue};
+pub use base::rules::{Rules, Shown, ShownValue, WholeValue};
 pub use base::seen::Seen;
 pub use base::stamp::{DRIFT_MAX_MS, Stamp};
 pub use base::value::Value;
 pub use base::write::{
-    Action, Change, Known, Limits, NewValue, NextDot, Operations, Refusal, Write,
+    Action, Change, Limits, NewValue, NextDot, Operations, Refusal, Write, WriteInputs,
 };
 pub use quorate_redis::{KeyCommand, Reply};
 pub use register::SIBLINGS_SHOWN_MAX;
@@ -187,8 +187,8 @@ pub fn without_data(payload: &[u8]) -> Option<Bytes> {
 }
 
 /// The record without the data of the `expired` items, for a kind whose replicas
-/// [confirm expiry](KindProperties::confirms_expiry). `None` for other kinds, or if this saves fewer
-/// than `saved_min` bytes.
+/// [confirm expiry](KindProperties::confirms_expiry). `None` for other kinds, or if this saves
+/// fewer than `saved_min` bytes.
 #[must_use]
 pub fn without_confirmed_data(
     record: &Record,

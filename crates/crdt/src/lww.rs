@@ -12,11 +12,11 @@ use quorate_causal::{DecodeError, Dot, DotRange, DotSet, Expiry, Reader, Record,
 use crate::base::format::Format;
 use crate::base::properties::KindProperties;
 use crate::base::room::DEFERRED_KEPT_MS;
-use crate::base::rules::{Content, Rules, Shown, WholeValue};
+use crate::base::rules::{Rules, Shown, ShownValue, WholeValue};
 use crate::base::seen::Seen;
 use crate::base::stamp::Stamp;
 use crate::base::whole;
-use crate::base::write::{Action, Change, Known, NewValue, NextDot, Refusal, Write};
+use crate::base::write::{Action, Change, NewValue, NextDot, Refusal, Write, WriteInputs};
 
 /// The first bytes of each payload: the format of typed items, and a type that none of them has.
 pub(crate) const PREFIX: [u8; 2] = [1, 22];
@@ -40,16 +40,16 @@ impl Rules for Lww {
     fn change(
         &self,
         write: &Write,
-        known: Known<'_>,
+        inputs: WriteInputs<'_>,
         next_dot: NextDot<'_>,
     ) -> Result<Change, Refusal> {
         match &write.action {
             Action::Put(values) => match &values[..] {
-                [only] => put(Some(only), write.seen.as_ref(), known, next_dot),
+                [only] => put(Some(only), write.seen.as_ref(), inputs, next_dot),
                 _ => Err(Refusal::NotOneValue(values.len())),
             },
-            Action::Delete => put(None, write.seen.as_ref(), known, next_dot),
-            Action::Expire(new) => whole::expire(self, *new, known),
+            Action::Delete => put(None, write.seen.as_ref(), inputs, next_dot),
+            Action::Expire(new) => whole::expire(self, *new, inputs),
             Action::Change(_) => panic!("operations in a bucket of kind lww"),
         }
     }
@@ -59,7 +59,7 @@ impl Rules for Lww {
             return Ok(None);
         };
         Ok(Some(Shown {
-            content: Content::Whole(vec![value]),
+            content: ShownValue::Whole(vec![value]),
             seen: self.context(record)?,
         }))
     }
@@ -160,24 +160,24 @@ fn shown(record: &Record, now_ms: u64) -> Result<Option<WholeValue>, DecodeError
 fn put(
     new: Option<&NewValue>,
     seen: Option<&Seen>,
-    known: Known<'_>,
+    inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, Refusal> {
-    let all = known.merged();
+    let all = inputs.merged();
     let value = match new {
         None => None,
         Some(new) => {
-            let replaced = shown(&all, known.now_ms)?;
+            let replaced = shown(&all, inputs.now_ms)?;
             let replaced = replaced.into_iter().map(|value| value.expires_ms);
             Some((&new.payload[..], new.deadline.of_new_value(replaced)))
         }
     };
-    let now_ms = known.now_ms.max(known.not_before_ms);
+    let now_ms = inputs.now_ms.max(inputs.not_before_ms);
     let mut record = change(value, &all, seen, now_ms, next_dot)?;
-    if !known.read.tombstones().is_empty() {
+    if !inputs.read.tombstones().is_empty() {
         record.merge(&Record::from_parts(
             Vec::new(),
-            known.read.tombstones().clone(),
+            inputs.read.tombstones().clone(),
         ));
     }
     Ok(record.into())

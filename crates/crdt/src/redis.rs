@@ -44,13 +44,13 @@ use crate::base::format::Format;
 use crate::base::operation::Operation;
 use crate::base::properties::KindProperties;
 use crate::base::room::DEFERRED_KEPT_MS;
-use crate::base::rules::{Content as ShownContent, Rules, Shown};
+use crate::base::rules::{Rules, Shown, ShownValue};
 use crate::base::seen::Seen;
 use crate::base::stamp::{DRIFT_MAX_MS, Stamp};
 use crate::base::value::Value;
-use crate::base::write::{Action, Change, Known, NextDot, Refusal, Write};
+use crate::base::write::{Action, Change, NextDot, Refusal, Write, WriteInputs};
 use epoch::began_ms;
-use item::Content;
+use item::RedisContent;
 use state::State;
 use writer::Writer;
 
@@ -95,7 +95,7 @@ impl Rules for Redis {
     fn change(
         &self,
         write: &Write,
-        known: Known<'_>,
+        inputs: WriteInputs<'_>,
         next_dot: NextDot<'_>,
     ) -> Result<Change, Refusal> {
         match &write.action {
@@ -104,10 +104,10 @@ impl Rules for Redis {
                     Operation::Redis(command) => Some(command),
                     _ => None,
                 });
-                run(&Vec::from_iter(commands), change.deadline, known, next_dot)
+                run(&Vec::from_iter(commands), change.deadline, inputs, next_dot)
             }
-            Action::Delete => run(&[&delete()], None, known, next_dot),
-            Action::Expire(deadline) => run(&[&expire(*deadline)], None, known, next_dot),
+            Action::Delete => run(&[&delete()], None, inputs, next_dot),
+            Action::Expire(deadline) => run(&[&expire(*deadline)], None, inputs, next_dot),
             Action::Put(_) => panic!("a put in a bucket of kind redis"),
         }
     }
@@ -115,7 +115,7 @@ impl Rules for Redis {
     fn show(&self, record: &Record, now_ms: u64) -> Result<Option<Shown>, DecodeError> {
         let state = State::of(record, now_ms)?;
         Ok(state.value().map(|value| Shown {
-            content: ShownContent::Typed(Value::Redis(value), state.end_ms()),
+            content: ShownValue::Typed(Value::Redis(value), state.end_ms()),
             seen: state.seen(),
         }))
     }
@@ -220,21 +220,21 @@ pub fn delete() -> KeyCommand {
 fn run(
     commands: &[&KeyCommand],
     ttl: Option<NewDeadline>,
-    known: Known<'_>,
+    inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, Refusal> {
-    let now_ms = known.now_ms;
-    let all = known.merged();
+    let now_ms = inputs.now_ms;
+    let all = inputs.merged();
     let state = State::of(&all, now_ms)?;
     // The deadline may have passed on the way here. Then the new value ends at once.
     let ttl_ms = ttl.and_then(|ttl| Some(ttl.at_ms?.saturating_sub(now_ms)));
     let mut draft = Draft::new(state.value(), state.end_ms(), now_ms).with_limits(ValueLimits {
-        items_max: known.limits.items_max,
-        bytes_max: known.limits.value_bytes_max,
+        items_max: inputs.limits.items_max,
+        bytes_max: inputs.limits.value_bytes_max,
         ttl_ms,
     });
-    let budget = Budget::for_values(known.limits.value_bytes_max);
-    let replies = if known.is_conditional {
+    let budget = Budget::for_values(inputs.limits.value_bytes_max);
+    let replies = if inputs.is_conditional {
         if let Err(error) = draft.repeat(commands.iter().copied(), budget) {
             return Ok(Change {
                 replies: vec![Reply::Error(error)],
@@ -245,19 +245,19 @@ fn run(
     } else {
         draft.run_some(commands.iter().copied(), budget)
     };
-    let change = Writer::new(&state, &draft, known, next_dot).write();
+    let change = Writer::new(&state, &draft, inputs, next_dot).write();
     // The replies are based on the removals that this replica or the read has found. So the
     // replicas that acknowledge this write must know them.
     let removes = |command: &&KeyCommand| !command.adds() && !command.only_reads();
-    let follows_read = known.was_read && !change.is_empty();
+    let follows_read = inputs.was_read && !change.is_empty();
     // A client repeats a delete if its outcome was unknown.
     let may_be_repeated = (change.is_empty() || state.is_blank()) && commands.iter().any(removes);
     let has_removals = || !all.tombstones().is_empty() || state.has_marks();
     // The other replicas may delete the data of a value whose new deadline only this one knows.
-    let is_unknown = |item: &Sibling| known.own.find(item.range.dot).is_none();
-    let lacks_data = follows_read && known.read.live().iter().any(is_unknown);
+    let is_unknown = |item: &Sibling| inputs.own.find(item.range.dot).is_none();
+    let lacks_data = follows_read && inputs.read.live().iter().any(is_unknown);
     let record = match lacks_data || ((follows_read || may_be_repeated) && has_removals()) {
-        true => known.with_all(&change),
+        true => inputs.with_all(&change),
         false => change,
     };
     Ok(Change {
@@ -272,21 +272,21 @@ fn needless(record: &Record, now_ms: u64) -> Result<DotSet, DecodeError> {
     let state = State::of(record, 0)?;
     let mut removed = state.hidden();
     let is_old = |ms: u64| ms.saturating_add(DEFERRED_KEPT_MS) <= now_ms;
-    let others = state.parts.iter().map(|part| part.item);
-    let others = others.filter(|item| item.content != Content::Mark);
+    let others = state.items.iter().map(|stored| stored.item);
+    let others = others.filter(|item| item.content != RedisContent::Mark);
     let ends_together = state.ends_together();
     let floor_of_others = others.map(|item| item.floor).max().unwrap_or(0);
-    for part in &state.parts {
-        let floor = part.item.floor;
-        let is_needed = match part.item.content {
-            Content::Mark => !is_old(began_ms(floor)) && floor > floor_of_others,
-            Content::Field(stamp, _, None) => !is_old(stamp.ms) || !ends_together,
-            _ => part.is_visible || !ends_together,
+    for stored in &state.items {
+        let floor = stored.item.floor;
+        let is_needed = match stored.item.content {
+            RedisContent::Mark => !is_old(began_ms(floor)) && floor > floor_of_others,
+            RedisContent::Field(stamp, _, None) => !is_old(stamp.ms) || !ends_together,
+            _ => stored.is_visible || !ends_together,
         };
         // Garbage collection finds only items whose deadline is in the record.
-        let is_late = state.is_late(part, now_ms.saturating_sub(DRIFT_MAX_MS));
+        let is_late = state.is_late(stored, now_ms.saturating_sub(DRIFT_MAX_MS));
         if is_late || !is_needed {
-            removed.insert_range(part.sibling.range);
+            removed.insert_range(stored.sibling.range);
         }
     }
     for deadline in state.unused_deadlines() {

@@ -7,10 +7,10 @@ use quorate_causal::{DecodeError, Digest, Dot, DotSet, NO_DATA, Record, Sibling}
 
 use crate::base::format::Format;
 use crate::base::properties::KindProperties;
-use crate::base::rules::{Content, Rules, Shown, WholeValue};
+use crate::base::rules::{Rules, Shown, ShownValue, WholeValue};
 use crate::base::seen::Seen;
 use crate::base::whole;
-use crate::base::write::{Action, Change, Known, Limits, NewValue, NextDot, Refusal, Write};
+use crate::base::write::{Action, Change, Limits, NewValue, NextDot, Refusal, Write, WriteInputs};
 
 /// The maximum number of siblings that an answer shows. After merges, a record may have more. A
 /// client sees the others once it has replaced the first ones.
@@ -35,13 +35,13 @@ impl Rules for Register {
     fn change(
         &self,
         write: &Write,
-        known: Known<'_>,
+        inputs: WriteInputs<'_>,
         next_dot: NextDot<'_>,
     ) -> Result<Change, Refusal> {
         match &write.action {
-            Action::Put(values) => put(values, write.seen.as_ref(), known, next_dot),
-            Action::Delete => put(&[], write.seen.as_ref(), known, next_dot),
-            Action::Expire(new) => whole::expire(self, *new, known),
+            Action::Put(values) => put(values, write.seen.as_ref(), inputs, next_dot),
+            Action::Delete => put(&[], write.seen.as_ref(), inputs, next_dot),
+            Action::Expire(new) => whole::expire(self, *new, inputs),
             Action::Change(_) => panic!("operations in a bucket of kind register"),
         }
     }
@@ -55,7 +55,7 @@ impl Rules for Register {
         });
         let values: Vec<WholeValue> = values.collect();
         Ok((!values.is_empty()).then(|| Shown {
-            content: Content::Whole(values),
+            content: ShownValue::Whole(values),
             seen: Seen::of(live),
         }))
     }
@@ -103,15 +103,15 @@ fn unexpired(record: &Record, now_ms: u64) -> impl Iterator<Item = &Sibling> + C
 fn put(
     values: &[NewValue],
     seen: Option<&Seen>,
-    known: Known<'_>,
+    inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, Refusal> {
-    let Known {
+    let WriteInputs {
         own, read, now_ms, ..
-    } = known;
+    } = inputs;
     let mut removed = seen.map(|seen| seen.dots.clone()).unwrap_or_default();
     let mut overwritten = Vec::new();
-    if seen.is_none() || known.is_conditional {
+    if seen.is_none() || inputs.is_conditional {
         for sibling in read.live() {
             removed.insert_range(sibling.range);
         }
@@ -136,7 +136,7 @@ fn put(
     // The limit applies to puts, because they accumulate siblings. A restore brings back as many as
     // there were.
     if let [only] = values {
-        check_siblings(own, known.limits, &removed, &only.payload)?;
+        check_siblings(own, inputs.limits, &removed, &only.payload)?;
     }
     let replaced = || {
         let live = own.live().iter().chain(read.live());

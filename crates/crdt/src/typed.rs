@@ -24,9 +24,9 @@ use crate::base::format::Format;
 use crate::base::op_id::OpId;
 use crate::base::operation::Operation;
 use crate::base::properties::KindProperties;
-use crate::base::rules::{Content, Rules, Shown};
+use crate::base::rules::{Rules, Shown, ShownValue};
 use crate::base::seen::Seen;
-use crate::base::write::{Action, Change, Known, NextDot, Operations, Refusal, Write};
+use crate::base::write::{Action, Change, NextDot, Operations, Refusal, Write, WriteInputs};
 use change::change_items;
 use shown::{end, items, unexpired};
 use view::View;
@@ -65,20 +65,20 @@ impl Rules for Typed {
     fn change(
         &self,
         write: &Write,
-        known: Known<'_>,
+        inputs: WriteInputs<'_>,
         next_dot: NextDot<'_>,
     ) -> Result<Change, Refusal> {
         let (kind, seen) = (self.0, write.seen.as_ref());
         match &write.action {
-            Action::Change(operations) => apply(kind, operations, seen, known, next_dot),
+            Action::Change(operations) => apply(kind, operations, seen, inputs, next_dot),
             Action::Delete => {
                 let operations = Operations {
                     operations: vec![Operation::Delete],
                     ..Operations::default()
                 };
-                apply(kind, &operations, seen, known, next_dot)
+                apply(kind, &operations, seen, inputs, next_dot)
             }
-            Action::Expire(new) => deadline::expire(kind, *new, known, next_dot),
+            Action::Expire(new) => deadline::expire(kind, *new, inputs, next_dot),
             Action::Put(_) => panic!("a put in a bucket of kind {kind}"),
         }
     }
@@ -89,7 +89,7 @@ impl Rules for Typed {
             return Ok(None);
         };
         Ok(Some(Shown {
-            content: Content::Typed(value, end(&record)),
+            content: ShownValue::Typed(value, end(&record)),
             seen: context(&record)?,
         }))
     }
@@ -158,23 +158,25 @@ fn apply(
     kind: Kind,
     operations: &Operations,
     seen: Option<&Seen>,
-    known: Known<'_>,
+    inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, Refusal> {
-    let mut live = known.own.live().iter().chain(known.read.live());
+    let mut live = inputs.own.live().iter().chain(inputs.read.live());
     let has_deadline = operations.deadline.is_some() || live.any(|s| s.expiry.has_any());
     let change = match has_deadline {
-        true => deadline::change_dated(kind, operations, seen, known, next_dot),
-        false => change_items(kind, operations, known, seen, known.limits, next_dot),
+        true => deadline::change_dated(kind, operations, seen, inputs, next_dot),
+        false => change_items(kind, operations, inputs, seen, inputs.limits, next_dot),
     }?;
-    if !known.was_read {
+    if !inputs.was_read {
         return Ok(change.into());
     }
     // The answer to the client is based on the removals that the read found. So the replicas that
     // acknowledge this write must know these removals.
     let has_removals = |record: &Record| !record.tombstones().is_empty();
-    Ok(match has_removals(known.read) || has_removals(known.own) {
-        true => known.with_all(&change).into(),
-        false => change.into(),
-    })
+    Ok(
+        match has_removals(inputs.read) || has_removals(inputs.own) {
+            true => inputs.with_all(&change).into(),
+            false => change.into(),
+        },
+    )
 }

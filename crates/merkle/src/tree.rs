@@ -7,13 +7,13 @@ use crate::{Range, Sum};
 /// from the keys when they are requested. So a tree takes 8 KiB, and 4 KiB for each detailed part.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Tree {
-    parts: Vec<Part>,
+    parts: Vec<PartSums>,
     /// Whether a part becomes detailed with its first key.
     adds_details: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-struct Part {
+struct PartSums {
     sum: Sum,
     count: u32,
     details: Option<Box<[Sum; 256]>>,
@@ -30,7 +30,7 @@ impl Tree {
     #[must_use]
     pub fn new() -> Tree {
         Tree {
-            parts: vec![Part::default(); 256],
+            parts: vec![PartSums::default(); 256],
             adds_details: false,
         }
     }
@@ -64,7 +64,7 @@ impl Tree {
     /// Adds the leaf of a key.
     pub fn add(&mut self, position: u64, leaf: Sum) {
         let part = &mut self.parts[usize::from(Range::ALL.part(position))];
-        if self.adds_details && *part == Part::default() {
+        if self.adds_details && *part == PartSums::default() {
             part.details = Some(Box::new([Sum::default(); 256]));
         }
         part.count = part.count.saturating_add(1);
@@ -121,7 +121,7 @@ impl Tree {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let parts = (0..=255u8).zip(&self.parts);
-        for (number, part) in parts.filter(|(_, part)| **part != Part::default()) {
+        for (number, part) in parts.filter(|(_, part)| **part != PartSums::default()) {
             out.push(number);
             out.extend(part.count.to_be_bytes());
             out.extend(part.sum.0.to_be_bytes());
@@ -151,7 +151,7 @@ impl Tree {
     }
 }
 
-impl Part {
+impl PartSums {
     fn change(&mut self, position: u64, change: impl Fn(Sum) -> Sum) {
         self.sum = change(self.sum);
         if let Some(details) = &mut self.details {

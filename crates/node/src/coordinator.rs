@@ -110,7 +110,7 @@ pub(crate) struct Coordinator {
     request_log: RequestLogConfig,
     /// The finished parts of other requests. For each of them, the queue of local messages has a
     /// [`Local::PartFinished`].
-    finished_parts: VecDeque<Part>,
+    finished_parts: VecDeque<Subrequest>,
 }
 
 impl Coordinator {
@@ -181,14 +181,14 @@ macro_rules! states {
             $(
                 pub(crate) fn $get(&self, id: RequestId) -> Option<&$state> {
                     match &self.requests.get(&id)?.kind {
-                        Kind::$kind(state) => Some(state),
+                        RequestKind::$kind(state) => Some(state),
                         _ => None,
                     }
                 }
 
                 pub(crate) fn $get_mut(&mut self, id: RequestId) -> Option<&mut $state> {
                     match &mut self.requests.get_mut(&id)?.kind {
-                        Kind::$kind(state) => Some(state),
+                        RequestKind::$kind(state) => Some(state),
                         _ => None,
                     }
                 }
@@ -229,12 +229,12 @@ pub(crate) struct Accepted {
 /// A request under way.
 pub(crate) struct RequestState {
     pub(crate) accepted: Accepted,
-    pub(crate) kind: Kind,
+    pub(crate) kind: RequestKind,
     /// The nodes that have replied, and when. Empty unless slow requests are reported.
     heard: Vec<(NodeId, Time)>,
 }
 
-pub(crate) enum Kind {
+pub(crate) enum RequestKind {
     Write(WriteState),
     Read(ReadState),
     Forward(ForwardState),
@@ -270,24 +270,28 @@ pub(crate) enum Timer {
     Turn,
 }
 
-impl Kind {
+impl RequestKind {
     /// The size of the values that the request holds, in bytes. A write also holds its replies
     /// once it is made.
     pub(crate) fn bytes(&self) -> usize {
         match self {
-            Kind::Write(write) => write.bytes,
-            Kind::Forward(forward) => forward.request.bytes(),
-            Kind::Read(read) => read.purpose.bytes(),
-            Kind::Waiting(write) => write.request.bytes(),
-            Kind::Prepare(state) => state.writing.bytes,
-            Kind::Change(_) | Kind::List(_) | Kind::Status(_) | Kind::Repair(_) | Kind::Apply => 0,
+            RequestKind::Write(write) => write.bytes,
+            RequestKind::Forward(forward) => forward.request.bytes(),
+            RequestKind::Read(read) => read.purpose.bytes(),
+            RequestKind::Waiting(write) => write.request.bytes(),
+            RequestKind::Prepare(state) => state.writing.bytes,
+            RequestKind::Change(_)
+            | RequestKind::List(_)
+            | RequestKind::Status(_)
+            | RequestKind::Repair(_)
+            | RequestKind::Apply => 0,
         }
     }
 }
 
 /// A request that is only a part of another one has ended. The coordinator goes on with the other
 /// one in a step of its own.
-pub(crate) enum Part {
+pub(crate) enum Subrequest {
     /// A listing has checked whether a bucket has keys. Some changes of a bucket need to know that.
     BucketCheck(Box<BucketCheck>),
     /// A key was read before a write.
@@ -296,7 +300,7 @@ pub(crate) enum Part {
 
 impl Coordinator {
     /// A part of another request has ended.
-    pub(crate) fn part_ended(&mut self, cx: &mut NodeContext, part: Part) {
+    pub(crate) fn part_ended(&mut self, cx: &mut NodeContext, part: Subrequest) {
         self.finished_parts.push_back(part);
         cx.enqueue(Local::PartFinished);
     }
@@ -304,8 +308,8 @@ impl Coordinator {
     /// Goes on with the request to which the oldest finished part belongs.
     pub(crate) fn on_part_finished(&mut self, cx: &mut NodeContext) {
         match self.finished_parts.pop_front() {
-            Some(Part::BucketCheck(check)) => self.on_bucket_checked(cx, *check),
-            Some(Part::KeyRead(read)) => self.on_key_read(cx, read),
+            Some(Subrequest::BucketCheck(check)) => self.on_bucket_checked(cx, *check),
+            Some(Subrequest::KeyRead(read)) => self.on_key_read(cx, read),
             None => {}
         }
     }

@@ -20,7 +20,7 @@ const PLACE: &str = "s3://backups/shop";
 
 /// What the clients know about a key.
 #[derive(Clone, Copy, Debug)]
-struct Known {
+struct LastWrite {
     /// The value of the last acknowledged write. `None` for a delete.
     value: Option<u32>,
     acknowledged: Instant,
@@ -28,7 +28,7 @@ struct Known {
     is_uncertain: bool,
 }
 
-type Keys = Mutex<BTreeMap<String, Known>>;
+type Keys = Mutex<BTreeMap<String, LastWrite>>;
 
 /// The number of keys that each client writes.
 const KEYS: u32 = 1_000;
@@ -57,7 +57,7 @@ fn write(cluster_url: impl Fn(u16, &str) -> String, client: u32, keys: &Keys, en
         let is_acknowledged = answer.is_ok_and(|answer| answer.status() == 204);
         let mut keys = keys.lock().expect("no panic under this lock");
         if is_acknowledged {
-            let known = Known {
+            let known = LastWrite {
                 value,
                 acknowledged: Instant::now(),
                 is_uncertain: false,

@@ -13,7 +13,7 @@ use crate::base::properties::KindProperties;
 use crate::base::seen::Seen;
 use crate::base::stamp::Stamp;
 use crate::base::value::Value;
-use crate::base::write::{Action, Change, Known, NextDot, Refusal, Write};
+use crate::base::write::{Action, Change, NextDot, Refusal, Write, WriteInputs};
 
 /// How writes change the records of one kind, and what clients see of them.
 ///
@@ -36,7 +36,7 @@ pub trait Rules: Debug + Sync {
     fn change(
         &self,
         write: &Write,
-        known: Known<'_>,
+        inputs: WriteInputs<'_>,
         next_dot: NextDot<'_>,
     ) -> Result<Change, Refusal>;
 
@@ -154,14 +154,14 @@ impl dyn Rules {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Shown {
     /// The value, or several concurrent ones.
-    pub content: Content,
+    pub content: ShownValue,
     /// The context of the answer: exactly what `content` shows (rule R8).
     pub seen: Seen,
 }
 
 /// The content of a [`Shown`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Content {
+pub enum ShownValue {
     /// At least one value, in ascending order of the dots.
     Whole(Vec<WholeValue>),
     /// A typed value, and when it expires, in milliseconds since the Unix epoch.

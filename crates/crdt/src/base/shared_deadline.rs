@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_causal::{Deadline, Dot, DotSet, Expiry, Sibling};
 
 use crate::base::room::Room;
-use crate::base::write::{Known, NextDot};
+use crate::base::write::{NextDot, WriteInputs};
 
 /// What a record stores of the deadline of one value. If nodes have set it at the same time, there
 /// are several siblings, and the greatest deadline counts.
@@ -35,10 +35,15 @@ impl<'a> SharedDeadline<'a> {
 
     /// The sibling that stores this deadline. A replica changes the present sibling. A fallback
     /// adds a new one, because the primaries may delete the present one before they get the hint.
-    pub(crate) fn store(&self, new: Deadline, known: Known<'_>, next_dot: NextDot<'_>) -> Sibling {
+    pub(crate) fn store(
+        &self,
+        new: Deadline,
+        inputs: WriteInputs<'_>,
+        next_dot: NextDot<'_>,
+    ) -> Sibling {
         let greatest = self.greatest();
-        let since_ms = greatest.map_or(known.now_ms, |sibling| sibling.expiry.since_ms());
-        let changed = greatest.filter(|_| !known.is_fallback);
+        let since_ms = greatest.map_or(inputs.now_ms, |sibling| sibling.expiry.since_ms());
+        let changed = greatest.filter(|_| !inputs.is_fallback);
         Sibling {
             range: changed.map_or_else(next_dot, |sibling| sibling.range),
             payload: Bytes::new(),

@@ -4,7 +4,7 @@ use quorate_causal::Record;
 
 use crate::base::deadline::NewDeadline;
 use crate::base::rules::Rules;
-use crate::base::write::{Action, Change, Known, Refusal};
+use crate::base::write::{Action, Change, Refusal, WriteInputs};
 
 /// [`Rules::check`] for the kind with this name.
 pub(crate) fn check(kind: &str, action: &Action) -> Result<(), String> {
@@ -22,11 +22,11 @@ pub(crate) fn check(kind: &str, action: &Action) -> Result<(), String> {
 pub(crate) fn expire(
     rules: &dyn Rules,
     deadline: NewDeadline,
-    known: Known<'_>,
+    inputs: WriteInputs<'_>,
 ) -> Result<Change, Refusal> {
-    let mut all = known.read.clone();
-    all.merge(known.own);
-    let shown = rules.shown_dots(&all, known.now_ms)?;
+    let mut all = inputs.read.clone();
+    all.merge(inputs.own);
+    let shown = rules.shown_dots(&all, inputs.now_ms)?;
     if shown.is_empty() {
         return Ok(Change::default());
     }

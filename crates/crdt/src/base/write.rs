@@ -66,7 +66,7 @@ pub struct Operations {
 
 /// What the vnode that makes a write knows about the key.
 #[derive(Clone, Copy, Debug)]
-pub struct Known<'a> {
+pub struct WriteInputs<'a> {
     /// The record of the vnode that creates the dots.
     pub own: &'a Record,
     /// The merged records of a read quorum, if it was asked first. Otherwise empty.
@@ -97,7 +97,7 @@ pub struct Known<'a> {
     pub limits: Limits,
 }
 
-impl<'a> Known<'a> {
+impl<'a> WriteInputs<'a> {
     /// The record of the vnode, merged with what the read has found.
     pub(crate) fn merged(self) -> Cow<'a, Record> {
         let mut all = Cow::Borrowed(self.own);

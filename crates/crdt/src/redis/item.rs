@@ -36,11 +36,11 @@ pub(super) struct Item<'a> {
     /// epoch. It counts if the deadline of the epoch is not in the record any more, because the
     /// item has arrived late.
     pub(super) end_ms: Option<u64>,
-    pub(super) content: Content<'a>,
+    pub(super) content: RedisContent<'a>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Content<'a> {
+pub(super) enum RedisContent<'a> {
     /// Nothing but the floor, for example after a delete.
     Mark,
     /// What is left of an expired item whose data was deleted.
@@ -88,13 +88,13 @@ impl<'a> Item<'a> {
         let mut out = BytesMut::new();
         out.put_u8(FORMAT);
         out.put_u8(match self.content {
-            Content::Mark => MARK,
-            Content::NoData => NO_DATA,
-            Content::String(_) => STRING,
-            Content::Field(_, _, Some(_)) => FIELD,
-            Content::Field(_, _, None) => NO_FIELD,
-            Content::Element(_) => ELEMENT,
-            Content::Total(_) => TOTAL,
+            RedisContent::Mark => MARK,
+            RedisContent::NoData => NO_DATA,
+            RedisContent::String(_) => STRING,
+            RedisContent::Field(_, _, Some(_)) => FIELD,
+            RedisContent::Field(_, _, None) => NO_FIELD,
+            RedisContent::Element(_) => ELEMENT,
+            RedisContent::Total(_) => TOTAL,
         });
         // Most floors are 0 or the epoch itself, and take one byte.
         put_varint(
@@ -107,15 +107,15 @@ impl<'a> Item<'a> {
         let lifetime = |end_ms: u64| end_ms.saturating_sub(began_ms(self.epoch)) + 1;
         put_varint(&mut out, self.end_ms.map_or(0, lifetime));
         match self.content {
-            Content::Mark | Content::NoData => {}
-            Content::String(bytes) | Content::Element(bytes) => out.put_slice(bytes),
-            Content::Field(stamp, name, text) => {
+            RedisContent::Mark | RedisContent::NoData => {}
+            RedisContent::String(bytes) | RedisContent::Element(bytes) => out.put_slice(bytes),
+            RedisContent::Field(stamp, name, text) => {
                 self.put_stamp(&mut out, stamp);
                 put_varint(&mut out, name.len() as u64);
                 out.put_slice(name);
                 out.put_slice(text.unwrap_or_default());
             }
-            Content::Total(Added { field, base, total }) => {
+            RedisContent::Total(Added { field, base, total }) => {
                 put_varint(&mut out, field.map_or(0, |name| name.len() as u64 + 1));
                 out.put_slice(field.unwrap_or_default());
                 self.put_stamp(&mut out, base);
@@ -154,9 +154,9 @@ impl<'a> Item<'a> {
             Ok::<_, DecodeError>(Stamp { ms, tick })
         };
         let content = match what {
-            MARK => Content::Mark,
-            NO_DATA => Content::NoData,
-            STRING => Content::String(rest(&mut reader)?),
+            MARK => RedisContent::Mark,
+            NO_DATA => RedisContent::NoData,
+            STRING => RedisContent::String(rest(&mut reader)?),
             FIELD | NO_FIELD => {
                 let stamp = stamp(&mut reader)?;
                 let len = reader.varint()?;
@@ -165,15 +165,15 @@ impl<'a> Item<'a> {
                     FIELD => Some(rest(&mut reader)?),
                     _ => None,
                 };
-                Content::Field(stamp, name, text)
+                RedisContent::Field(stamp, name, text)
             }
-            ELEMENT => Content::Element(rest(&mut reader)?),
+            ELEMENT => RedisContent::Element(rest(&mut reader)?),
             TOTAL => {
                 let field = match reader.varint()? {
                     0 => None,
                     len => Some(reader.bytes(len - 1)?),
                 };
-                Content::Total(Added {
+                RedisContent::Total(Added {
                     field,
                     base: stamp(&mut reader)?,
                     total: Total::read(&mut reader)?,
@@ -220,14 +220,14 @@ mod tests {
             total: Total { began: 1, sum: -5 },
         };
         for content in [
-            Content::Mark,
-            Content::NoData,
-            Content::String(b"text"),
-            Content::Field(stamp, b"name", Some(b"text")),
-            Content::Field(stamp, b"", None),
-            Content::Element(b"\xff"),
-            Content::Total(total),
-            Content::Total(Added {
+            RedisContent::Mark,
+            RedisContent::NoData,
+            RedisContent::String(b"text"),
+            RedisContent::Field(stamp, b"name", Some(b"text")),
+            RedisContent::Field(stamp, b"", None),
+            RedisContent::Element(b"\xff"),
+            RedisContent::Total(total),
+            RedisContent::Total(Added {
                 field: None,
                 ..total
             }),

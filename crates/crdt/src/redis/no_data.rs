@@ -7,7 +7,7 @@
 
 use quorate_causal::{DotSet, Record};
 
-use super::item::{Content, Item, has_no_data, is_removal};
+use super::item::{Item, RedisContent, has_no_data, is_removal};
 use super::state::State;
 
 /// The record without the data of the items with these dots. Pass only items that have expired.
@@ -20,7 +20,7 @@ pub(super) fn without_data(record: &Record, expired: &DotSet, saved_min: usize) 
         if has_data && expired.contains(sibling.range.dot) {
             let rest = Item {
                 end_ms,
-                content: Content::NoData,
+                content: RedisContent::NoData,
                 ..Item::of(&sibling).ok()?
             };
             let rest = rest.payload();

@@ -16,7 +16,7 @@ use quorate_causal::{DecodeError, Dot, DotRange, DotSet, Record, Sibling};
 use quorate_redis::{RedisValue, number};
 
 use super::epoch::began_ms;
-use super::item::{Added, Content, Item, epoch_of};
+use super::item::{Added, Item, RedisContent, epoch_of};
 use crate::base::deadline::{is_over, latest_end};
 use crate::base::seen::Seen;
 use crate::base::stamp::Stamp;
@@ -25,7 +25,7 @@ use crate::base::totals::{Sum, Sums};
 /// The items of a record, with what is known about their epochs.
 pub(super) struct State<'a> {
     /// In ascending order of their dots.
-    pub(super) parts: Vec<Part<'a>>,
+    pub(super) items: Vec<StoredItem<'a>>,
     /// Deadlines, with their epochs, and when these end.
     deadlines: Vec<(u64, &'a Sibling, Option<u64>)>,
     /// Everything in earlier epochs is gone.
@@ -39,7 +39,7 @@ pub(super) struct State<'a> {
     cells: BTreeMap<Option<&'a [u8]>, Cell<'a>>,
 }
 
-pub(super) struct Part<'a> {
+pub(super) struct StoredItem<'a> {
     pub(super) sibling: &'a Sibling,
     pub(super) item: Item<'a>,
     /// When its epoch ends, in milliseconds since the Unix epoch.
@@ -73,13 +73,16 @@ pub(super) struct StoredTotal<'a> {
     pub(super) added: Added<'a>,
 }
 
-impl<'a> Content<'a> {
+impl<'a> RedisContent<'a> {
     /// The field to which an item of a hash belongs.
     pub(super) fn field(&self) -> Option<&'a [u8]> {
         match self {
-            Content::Field(_, name, _) => Some(name),
-            Content::Total(added) => added.field,
-            Content::Mark | Content::NoData | Content::String(_) | Content::Element(_) => None,
+            RedisContent::Field(_, name, _) => Some(name),
+            RedisContent::Total(added) => added.field,
+            RedisContent::Mark
+            | RedisContent::NoData
+            | RedisContent::String(_)
+            | RedisContent::Element(_) => None,
         }
     }
 }
@@ -88,7 +91,7 @@ impl<'a> State<'a> {
     /// Reads a record. `now_ms` is the time of day, in milliseconds since the Unix epoch.
     pub(super) fn of(record: &'a Record, now_ms: u64) -> Result<Self, DecodeError> {
         let mut state = State {
-            parts: Vec::with_capacity(record.live().len()),
+            items: Vec::with_capacity(record.live().len()),
             deadlines: Vec::new(),
             floor: 0,
             last_ended: 0,
@@ -110,7 +113,7 @@ impl<'a> State<'a> {
                 false => item.end_ms,
             };
             state.floor = state.floor.max(item.floor);
-            state.parts.push(Part {
+            state.items.push(StoredItem {
                 sibling,
                 item,
                 end_ms,
@@ -122,40 +125,45 @@ impl<'a> State<'a> {
         state.expire_incomplete();
         state.hide_earlier();
         state.fill_cells();
-        for part in &mut state.parts {
-            let dot = part.sibling.range.dot;
-            let cell = || state.cells.get(&part.item.content.field());
-            part.is_visible = part.is_current()
-                && match part.item.content {
-                    Content::Mark | Content::NoData | Content::Field(_, _, None) => false,
-                    Content::Element(_) => true,
-                    Content::String(_) | Content::Field(..) => cell()
+        for stored in &mut state.items {
+            let dot = stored.sibling.range.dot;
+            let cell = || state.cells.get(&stored.item.content.field());
+            stored.is_visible = stored.is_current()
+                && match stored.item.content {
+                    RedisContent::Mark | RedisContent::NoData | RedisContent::Field(_, _, None) => {
+                        false
+                    }
+                    RedisContent::Element(_) => true,
+                    RedisContent::String(_) | RedisContent::Field(..) => cell()
                         .and_then(|cell| cell.assigned)
                         .is_some_and(|assigned| assigned.sibling.range.dot == dot),
-                    Content::Total(_) => cell()
+                    RedisContent::Total(_) => cell()
                         .is_some_and(|cell| cell.sums().any(|sum| sum.sibling.range.dot == dot)),
                 };
         }
         Ok(state)
     }
 
-    fn without_data(&self) -> impl Iterator<Item = &Part<'a>> {
-        let parts = self.parts.iter();
-        parts.filter(|part| part.item.content == Content::NoData)
+    fn without_data(&self) -> impl Iterator<Item = &StoredItem<'a>> {
+        let items = self.items.iter();
+        items.filter(|stored| stored.item.content == RedisContent::NoData)
     }
 
     /// An epoch whose data was deleted stays expired, also if it has a later deadline by now.
     fn expire_incomplete(&mut self) {
-        let epochs: BTreeSet<u64> = self.without_data().map(|part| part.item.epoch).collect();
-        for part in &mut self.parts {
-            part.is_expired |= epochs.contains(&part.item.epoch);
+        let epochs: BTreeSet<u64> = self
+            .without_data()
+            .map(|stored| stored.item.epoch)
+            .collect();
+        for stored in &mut self.items {
+            stored.is_expired |= epochs.contains(&stored.item.epoch);
         }
     }
 
     /// Whether an epoch whose data was deleted has got a later deadline since.
     pub(super) fn needs_data(&self) -> bool {
-        let mut parts = self.without_data();
-        parts.any(|part| !is_over(part.end_ms, part.item.end_ms.unwrap_or(0)))
+        let mut items = self.without_data();
+        items.any(|stored| !is_over(stored.end_ms, stored.item.end_ms.unwrap_or(0)))
     }
 
     fn hide_earlier(&mut self) {
@@ -165,22 +173,22 @@ impl<'a> State<'a> {
             .iter()
             .filter(|(_, _, end_ms)| is_over(*end_ms, began_ms));
         self.last_ended = ended.map(|(epoch, ..)| *epoch).max().unwrap_or(0);
-        for part in &mut self.parts {
-            let epoch = part.item.epoch;
+        for stored in &mut self.items {
+            let epoch = stored.item.epoch;
             let mut deadlines = self.deadlines.iter();
-            part.is_hidden = epoch < self.floor
+            stored.is_hidden = epoch < self.floor
                 || (epoch < self.last_ended && !deadlines.any(|(of, ..)| *of == epoch));
         }
     }
 
     fn fill_cells(&mut self) {
-        for part in self.parts.iter().filter(|part| part.is_current()) {
-            let (sibling, epoch) = (part.sibling, part.item.epoch);
-            let field = part.item.content.field();
-            let (stamp, text) = match part.item.content {
-                Content::String(text) => (start_of(epoch), Some(text)),
-                Content::Field(stamp, _, text) => (stamp, text),
-                Content::Total(added) => {
+        for stored in self.items.iter().filter(|stored| stored.is_current()) {
+            let (sibling, epoch) = (stored.sibling, stored.item.epoch);
+            let field = stored.item.content.field();
+            let (stamp, text) = match stored.item.content {
+                RedisContent::String(text) => (start_of(epoch), Some(text)),
+                RedisContent::Field(stamp, _, text) => (stamp, text),
+                RedisContent::Total(added) => {
                     let sum = StoredTotal {
                         sibling,
                         epoch,
@@ -192,7 +200,7 @@ impl<'a> State<'a> {
                     totals.note(added.total.first_dot(dot), Sum { through, sum });
                     continue;
                 }
-                Content::Mark | Content::NoData | Content::Element(_) => continue,
+                RedisContent::Mark | RedisContent::NoData | RedisContent::Element(_) => continue,
             };
             let new = Assigned {
                 stamp,
@@ -207,65 +215,65 @@ impl<'a> State<'a> {
         }
     }
 
-    pub(super) fn current(&self) -> impl Iterator<Item = &Part<'a>> {
-        self.parts.iter().filter(|part| part.is_current())
+    pub(super) fn current(&self) -> impl Iterator<Item = &StoredItem<'a>> {
+        self.items.iter().filter(|stored| stored.is_current())
     }
 
     pub(super) fn marks(&self) -> impl Iterator<Item = &'a Sibling> {
-        let marks = self.parts.iter();
-        let marks = marks.filter(|part| part.item.content == Content::Mark);
-        marks.map(|part| part.sibling)
+        let marks = self.items.iter();
+        let marks = marks.filter(|stored| stored.item.content == RedisContent::Mark);
+        marks.map(|stored| stored.sibling)
     }
 
     pub(super) fn has_marks(&self) -> bool {
         self.marks().next().is_some()
     }
 
-    fn visible(&self) -> impl Iterator<Item = &Part<'a>> {
-        self.parts.iter().filter(|part| part.is_visible)
+    fn visible(&self) -> impl Iterator<Item = &StoredItem<'a>> {
+        self.items.iter().filter(|stored| stored.is_visible)
     }
 
     /// The epochs of the value that clients see.
     pub(super) fn epochs(&self) -> BTreeSet<u64> {
-        self.visible().map(|part| part.item.epoch).collect()
+        self.visible().map(|stored| stored.item.epoch).collect()
     }
 
     /// The epoch to which a change of the present value belongs: the one that ends last.
     pub(super) fn epoch_of_changes(&self) -> Option<u64> {
-        let last = self.visible().max_by_key(|part| part.end());
-        last.map(|part| part.item.epoch)
+        let last = self.visible().max_by_key(|stored| stored.end());
+        last.map(|stored| stored.item.epoch)
     }
 
     /// Whether there is nothing that a `DEL` could remove. An expired value counts, because another
     /// replica may have extended it.
     pub(super) fn is_blank(&self) -> bool {
-        self.deadlines.is_empty() && self.marks().count() == self.parts.len()
+        self.deadlines.is_empty() && self.marks().count() == self.items.len()
     }
 
     /// The items that later epochs hide, with the deadlines that nothing needs any more.
     pub(super) fn hidden(&self) -> DotSet {
-        let parts = self.parts.iter().filter(|part| part.is_hidden);
-        let parts = parts.map(|part| part.sibling.range);
+        let items = self.items.iter().filter(|stored| stored.is_hidden);
+        let items = items.map(|stored| stored.sibling.range);
         let deadlines = self.deadlines.iter();
         let deadlines = deadlines.filter(|(epoch, ..)| *epoch < self.floor);
         let deadlines = deadlines.map(|(_, sibling, _)| sibling.range);
-        dots_in(parts.chain(deadlines))
+        dots_in(items.chain(deadlines))
     }
 
     pub(super) fn everything(&self) -> DotSet {
-        let parts = self.parts.iter().map(|part| part.sibling.range);
+        let items = self.items.iter().map(|stored| stored.sibling.range);
         let deadlines = self.deadlines.iter();
         let deadlines = deadlines.map(|(_, sibling, _)| sibling.range);
-        dots_in(parts.chain(deadlines))
+        dots_in(items.chain(deadlines))
     }
 
     /// The epochs that had expired at the time `now_ms`, and when the latest one began. Without
     /// their removal, the record of a rate limiter would grow with each window.
     pub(super) fn ended(&self, now_ms: u64) -> DotSet {
-        let parts = self.parts.iter();
-        let parts = parts.map(|part| (part.item.epoch, part.sibling, part.end_ms));
+        let items = self.items.iter();
+        let items = items.map(|stored| (stored.item.epoch, stored.sibling, stored.end_ms));
         let mut dots = DotSet::new();
-        for (epoch, sibling, end_ms) in parts.chain(self.deadlines.iter().copied()) {
+        for (epoch, sibling, end_ms) in items.chain(self.deadlines.iter().copied()) {
             if epoch < self.last_ended && is_over(end_ms, now_ms) {
                 dots.insert_range(sibling.range);
             }
@@ -275,9 +283,9 @@ impl<'a> State<'a> {
 
     /// The latest time at which a field was set.
     pub(super) fn stamp(&self) -> Stamp {
-        let stamps = self.parts.iter().map(|part| match part.item.content {
-            Content::Field(stamp, ..) => stamp,
-            Content::Total(added) => added.base,
+        let stamps = self.items.iter().map(|stored| match stored.item.content {
+            RedisContent::Field(stamp, ..) => stamp,
+            RedisContent::Total(added) => added.base,
             _ => Stamp::default(),
         });
         stamps.max().unwrap_or_default()
@@ -291,13 +299,13 @@ impl<'a> State<'a> {
     }
 
     /// Whether an item has arrived after the deadline of its epoch was deleted, and has ended, too.
-    pub(super) fn is_late(&self, part: &Part<'a>, now_ms: u64) -> bool {
-        self.deadlines_of(part.item.epoch).next().is_none() && is_over(part.item.end_ms, now_ms)
+    pub(super) fn is_late(&self, stored: &StoredItem<'a>, now_ms: u64) -> bool {
+        self.deadlines_of(stored.item.epoch).next().is_none() && is_over(stored.item.end_ms, now_ms)
     }
 
     /// The deadlines without items.
     pub(super) fn unused_deadlines(&self) -> impl Iterator<Item = &'a Sibling> {
-        let used: BTreeSet<u64> = self.parts.iter().map(|part| part.item.epoch).collect();
+        let used: BTreeSet<u64> = self.items.iter().map(|stored| stored.item.epoch).collect();
         let deadlines = self.deadlines.iter();
         let unused = deadlines.filter(move |(epoch, ..)| !used.contains(epoch));
         unused.map(|(_, sibling, _)| *sibling)
@@ -306,7 +314,7 @@ impl<'a> State<'a> {
     /// When the value ends, in milliseconds since the Unix epoch. `None` if it does not, or if
     /// there is none.
     pub(super) fn end_ms(&self) -> Option<u64> {
-        latest_end(self.visible().map(|part| part.end_ms))
+        latest_end(self.visible().map(|stored| stored.end_ms))
     }
 
     /// The context of an answer that shows the record. In place of the latest stamp, it has the
@@ -315,24 +323,26 @@ impl<'a> State<'a> {
         let ms = self.end_ms().unwrap_or(0);
         Seen {
             latest: Stamp { ms, tick: 0 },
-            ..Seen::of(self.visible().map(|part| part.sibling))
+            ..Seen::of(self.visible().map(|stored| stored.sibling))
         }
     }
 
     /// Whether all parts end at the same time. If not, an item that another one replaces now may be
     /// visible again. So may an item whose epoch gets its data back.
     pub(super) fn ends_together(&self) -> bool {
-        let parts = self
+        let items = self
             .current()
-            .filter(|part| part.item.content != Content::Mark);
-        let mut ends = parts.map(|part| part.end_ms);
+            .filter(|stored| stored.item.content != RedisContent::Mark);
+        let mut ends = items.map(|stored| stored.end_ms);
         let first = ends.next();
         ends.all(|end| Some(end) == first) && self.without_data().next().is_none()
     }
 
     /// The dots of what a client sees.
     pub(super) fn dots(&self) -> Vec<Dot> {
-        self.visible().map(|part| part.sibling.range.dot).collect()
+        self.visible()
+            .map(|stored| stored.sibling.range.dot)
+            .collect()
     }
 
     /// The string itself (`None`), or a field of the hash.
@@ -364,12 +374,14 @@ impl<'a> State<'a> {
             });
             return Some(RedisValue::Hash(fields.collect()));
         }
-        let elements = self.visible().filter_map(|part| match part.item.content {
-            Content::Element(element) if is_wanted(element) => {
-                Some(part.sibling.payload.slice_ref(element))
-            }
-            _ => None,
-        });
+        let elements = self
+            .visible()
+            .filter_map(|stored| match stored.item.content {
+                RedisContent::Element(element) if is_wanted(element) => {
+                    Some(stored.sibling.payload.slice_ref(element))
+                }
+                _ => None,
+            });
         self.has_value()
             .then(|| RedisValue::Set(elements.collect()))
     }
@@ -381,7 +393,7 @@ fn dots_in(ranges: impl Iterator<Item = DotRange>) -> DotSet {
     dots
 }
 
-impl Part<'_> {
+impl StoredItem<'_> {
     fn is_current(&self) -> bool {
         !self.is_expired && !self.is_hidden
     }

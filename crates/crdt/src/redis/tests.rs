@@ -57,7 +57,7 @@ impl Replica {
                 counter: self.last_counter,
             })
         };
-        let known = Known {
+        let inputs = WriteInputs {
             own: &self.record,
             read: &Record::new(),
             was_read: false,
@@ -70,7 +70,7 @@ impl Replica {
             not_before_ms: 0,
             limits: Limits::default(),
         };
-        let change = run(commands, None, known, &mut next_dot).unwrap();
+        let change = run(commands, None, inputs, &mut next_dot).unwrap();
         self.record.merge(&change.record);
         change.replies
     }

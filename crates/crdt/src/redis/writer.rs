@@ -7,18 +7,18 @@ use quorate_causal::{Deadline, DotRange, DotSet, Expiry, Record, Sibling};
 use quorate_redis::{Changes, Draft, FieldChange, RedisValue};
 
 use super::epoch;
-use super::item::{Added, Content, Item, name_of};
+use super::item::{Added, Item, RedisContent, name_of};
 use super::state::{State, start_of};
 use crate::base::room::Room;
 use crate::base::shared_deadline::{SharedDeadline, forget_oldest};
 use crate::base::stamp::Stamp;
 use crate::base::totals::Total;
-use crate::base::write::{Known, NextDot};
+use crate::base::write::{NextDot, WriteInputs};
 
 pub(super) struct Writer<'a, 'n> {
     state: &'a State<'a>,
     draft: &'a Draft,
-    known: Known<'a>,
+    inputs: WriteInputs<'a>,
     next_dot: NextDot<'n>,
     /// The epoch of new items, and their floor.
     epoch: u64,
@@ -36,10 +36,10 @@ impl<'a, 'n> Writer<'a, 'n> {
     pub(super) fn new(
         state: &'a State<'a>,
         draft: &'a Draft,
-        known: Known<'a>,
+        inputs: WriteInputs<'a>,
         next_dot: NextDot<'n>,
     ) -> Self {
-        let now_ms = known.now_ms;
+        let now_ms = inputs.now_ms;
         let is_renewed = draft.changes().is_renewed;
         // A clock may have jumped, and then the last epoch is far ahead. Its successor need not be
         // later if it removes everything.
@@ -47,7 +47,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             true => 0,
             false => state.latest,
         };
-        let next = epoch::after(latest, now_ms, known.random);
+        let next = epoch::after(latest, now_ms, inputs.random);
         let (epoch, floor) = match state.epoch_of_changes() {
             _ if is_renewed => (next, next),
             Some(present) if !draft.changes().has_begun => (present, state.floor),
@@ -57,7 +57,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         Writer {
             state,
             draft,
-            known,
+            inputs,
             next_dot,
             epoch,
             floor,
@@ -72,7 +72,7 @@ impl<'a, 'n> Writer<'a, 'n> {
     pub(super) fn write(mut self) -> Record {
         let changes = self.draft.changes();
         let stays_absent = self.draft.value().is_none() && self.state.is_blank();
-        let is_needless = stays_absent && !(changes.is_renewed && self.known.marks_absent);
+        let is_needless = stays_absent && !(changes.is_renewed && self.inputs.marks_absent);
         if is_needless || *changes == Changes::default() {
             return Record::new();
         }
@@ -93,7 +93,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             return;
         }
         self.removed.join(&self.state.hidden());
-        self.removed.join(&self.state.ended(self.known.now_ms));
+        self.removed.join(&self.state.ended(self.inputs.now_ms));
         // The new items have the floor of the marks.
         let marks = self.state.marks();
         marks.for_each(|mark| _ = self.removed.insert_range(mark.range));
@@ -104,9 +104,9 @@ impl<'a, 'n> Writer<'a, 'n> {
 
     /// Keeps only the newest removed fields. What the others have replaced is removed with them.
     fn forget_removed_fields(&mut self) {
-        let parts = self.state.parts.iter();
-        let fields = parts.filter_map(|part| match part.item.content {
-            Content::Field(stamp, name, None) => Some((stamp, name, part.sibling.range)),
+        let items = self.state.items.iter();
+        let fields = items.filter_map(|stored| match stored.item.content {
+            RedisContent::Field(stamp, name, None) => Some((stamp, name, stored.sibling.range)),
             _ => None,
         });
         let fields = fields.filter(|(.., range)| !self.removed.contains(range.dot));
@@ -119,21 +119,21 @@ impl<'a, 'n> Writer<'a, 'n> {
                 forgotten.insert(name);
             }
         }
-        for part in self.state.current().filter(|part| !part.is_visible) {
-            let content = part.item.content;
-            let is_replaced = !matches!(content, Content::Field(_, _, None));
+        for stored in self.state.current().filter(|stored| !stored.is_visible) {
+            let content = stored.item.content;
+            let is_replaced = !matches!(content, RedisContent::Field(_, _, None));
             if is_replaced && content.field().is_some_and(|name| forgotten.contains(name)) {
-                self.removed.insert_range(part.sibling.range);
+                self.removed.insert_range(stored.sibling.range);
             }
         }
     }
 
-    fn put(&mut self, content: Content<'_>) {
+    fn put(&mut self, content: RedisContent<'_>) {
         let range = (self.next_dot)();
         self.put_at(range, content);
     }
 
-    fn put_at(&mut self, range: DotRange, content: Content<'_>) {
+    fn put_at(&mut self, range: DotRange, content: RedisContent<'_>) {
         let item = Item {
             epoch: self.epoch,
             floor: self.floor,
@@ -149,17 +149,17 @@ impl<'a, 'n> Writer<'a, 'n> {
 
     fn write_all(&mut self) {
         match self.draft.value() {
-            None => self.put(Content::Mark),
-            Some(RedisValue::String(text)) => self.put(Content::String(text)),
+            None => self.put(RedisContent::Mark),
+            Some(RedisValue::String(text)) => self.put(RedisContent::String(text)),
             Some(RedisValue::Hash(fields)) => {
                 for (name, text) in fields {
-                    self.put(Content::Field(self.stamp, name, Some(text)));
+                    self.put(RedisContent::Field(self.stamp, name, Some(text)));
                 }
             }
             Some(RedisValue::Set(elements)) => {
                 elements
                     .iter()
-                    .for_each(|element| self.put(Content::Element(element)));
+                    .for_each(|element| self.put(RedisContent::Element(element)));
             }
         }
     }
@@ -177,23 +177,23 @@ impl<'a, 'n> Writer<'a, 'n> {
             };
             match (change, text) {
                 (FieldChange::Added(by), Some(_)) => self.add(Some(name), *by),
-                (_, Some(text)) => self.put(Content::Field(self.stamp, name, Some(text))),
+                (_, Some(text)) => self.put(RedisContent::Field(self.stamp, name, Some(text))),
                 // Another node may be adding to the field.
                 (_, None) if had_totals.contains(&name[..]) && self.room.take(name.len()) => {
-                    self.put(Content::Field(self.stamp, name, None));
+                    self.put(RedisContent::Field(self.stamp, name, None));
                 }
                 (_, None) => {}
             }
         }
         let elements = draft.changes().elements.iter();
         let added = elements.filter(|(_, is_added)| **is_added);
-        added.for_each(|(element, _)| self.put(Content::Element(element)));
+        added.for_each(|(element, _)| self.put(RedisContent::Element(element)));
         let mut kept = self.state.current();
-        let has_floor = kept.any(|part| {
-            part.item.floor >= self.floor && !self.removed.contains(part.sibling.range.dot)
+        let has_floor = kept.any(|stored| {
+            stored.item.floor >= self.floor && !self.removed.contains(stored.sibling.range.dot)
         });
         if self.floor > 0 && self.live.is_empty() && !has_floor {
-            self.put(Content::Mark);
+            self.put(RedisContent::Mark);
         }
     }
 
@@ -203,19 +203,19 @@ impl<'a, 'n> Writer<'a, 'n> {
     fn remove_changed(&mut self) -> BTreeSet<&'a [u8]> {
         let (changes, mut had_totals) = (self.draft.changes(), BTreeSet::new());
         let is_over = self.draft.value().is_none() || changes.has_begun;
-        for part in self.state.current() {
-            let content = part.item.content;
+        for stored in self.state.current() {
+            let content = stored.item.content;
             let is_changed = match (content, content.field()) {
-                (Content::Element(element), _) => changes.elements.contains_key(element),
+                (RedisContent::Element(element), _) => changes.elements.contains_key(element),
                 (_, Some(name)) => {
                     let change = changes.fields.get(name);
                     change.is_some_and(|change| !matches!(change, FieldChange::Added(_)))
                 }
                 _ => false,
             };
-            if is_changed || (is_over && part.is_visible) {
-                self.removed.insert_range(part.sibling.range);
-                if let Content::Total(Added { field, .. }) = content {
+            if is_changed || (is_over && stored.is_visible) {
+                self.removed.insert_range(stored.sibling.range);
+                if let RedisContent::Total(Added { field, .. }) = content {
                     had_totals.extend(field);
                 }
             }
@@ -238,20 +238,20 @@ impl<'a, 'n> Writer<'a, 'n> {
         let own = sums.find(|sum| {
             let dot = sum.sibling.range.dot;
             (sum.epoch, dot.actor) == (self.epoch, range.dot.actor)
-                && self.known.own.find(dot).is_some()
+                && self.inputs.own.find(dot).is_some()
         });
         if let Some(own) = own {
             added = own.added;
             self.removed.insert_range(own.sibling.range);
         }
         added.total = added.total.plus(by);
-        self.put_at(range, Content::Total(added));
+        self.put_at(range, RedisContent::Total(added));
         // A replica that lacks the text would show a wrong number.
         self.live.extend(text.map(|text| text.sibling.clone()));
     }
 
     fn write_deadlines(&mut self) {
-        let (draft, known) = (self.draft, self.known);
+        let (draft, inputs) = (self.draft, self.inputs);
         if draft.value().is_none() {
             return;
         }
@@ -259,7 +259,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             if draft.expires_ms().is_some() {
                 let first = Deadline::new(draft.expires_ms());
                 let new = SharedDeadline::new(name_of(self.epoch), []);
-                self.live.push(new.store(first, known, self.next_dot));
+                self.live.push(new.store(first, inputs, self.next_dot));
             }
             return;
         }
@@ -269,7 +269,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         for epoch in self.state.epochs() {
             let shared = SharedDeadline::new(name_of(epoch), self.state.deadlines_of(epoch));
             let present = shared.present().unwrap_or_default();
-            let new = shared.store(present.changed(draft.expires_ms()), known, self.next_dot);
+            let new = shared.store(present.changed(draft.expires_ms()), inputs, self.next_dot);
             shared.remove_earlier(new.range.dot, &mut self.removed);
             self.live.push(new);
         }

@@ -12,8 +12,8 @@ use crate::base::room::DEFERRED_KEPT_MS;
 use crate::base::seen::Seen;
 use crate::base::stamp::Stamp;
 use crate::base::totals::Total;
-use crate::base::write::{Known, Limits, NextDot, Operations, Refusal};
-use crate::typed::item::{self, Content, Deferred, Place, Receipt, Receipts};
+use crate::base::write::{Limits, NextDot, Operations, Refusal, WriteInputs};
+use crate::typed::item::{self, Deferred, Place, Receipt, Receipts, TypedContent};
 use crate::typed::obsolete::oldest_removals;
 use crate::typed::targets::{covers, normalized};
 use crate::typed::view::View;
@@ -26,7 +26,7 @@ const JOINED_MS: u64 = 3_600_000;
 /// of a counter that is reset again and again would never expire, and would grow each time.
 const JOINED_BYTES_MAX: usize = 4 << 10;
 
-impl<'a> Known<'a> {
+impl<'a> WriteInputs<'a> {
     /// The live values of both records.
     fn shown(self) -> impl Iterator<Item = &'a Sibling> {
         let others = self.read.live().iter();
@@ -70,13 +70,13 @@ impl<'a> Known<'a> {
 pub(crate) fn change_items(
     kind: Kind,
     operations: &Operations,
-    known: Known<'_>,
+    inputs: WriteInputs<'_>,
     seen: Option<&Seen>,
     limits: Limits,
     next_dot: NextDot<'_>,
 ) -> Result<Record, Refusal> {
-    let now_ms = known.now_ms;
-    let all = known.merged();
+    let now_ms = inputs.now_ms;
+    let all = inputs.merged();
     let view = View::of(&all)?;
     if let Some(id) = operations.id {
         if was_counted(&view, id) {
@@ -97,10 +97,10 @@ pub(crate) fn change_items(
     }
     let mut removed = DotSet::new();
     plan.replace(&view, &mut removed);
-    let deferred = plan.remove(known, seen, &mut removed)?;
+    let deferred = plan.remove(inputs, seen, &mut removed)?;
     if deferred.is_some() {
         removed.join(&oldest_removals(&all, &view, |seen| {
-            known.lacks_some(seen)
+            inputs.lacks_some(seen)
         })?);
     }
     plan.check(&view, &removed, operations.id.is_some(), limits)?;
@@ -118,18 +118,21 @@ pub(crate) fn change_items(
     if !plan.texts.is_empty() {
         let read = seen.map(|seen| seen.latest);
         let latest = view.latest().max(read.unwrap_or_default());
-        let stamp = Stamp::after(latest, now_ms.max(known.not_before_ms));
+        let stamp = Stamp::after(latest, now_ms.max(inputs.not_before_ms));
         for (place, text) in &plan.texts {
-            live.push(item(next_dot(), place.payload(&Content::Text(stamp, text))));
+            live.push(item(
+                next_dot(),
+                place.payload(&TypedContent::Text(stamp, text)),
+            ));
         }
     }
     for Count { place, by, .. } in &plan.counts {
         let range = next_dot();
-        let mine = OwnTotal::of(&view, known.own, place, range);
+        let mine = OwnTotal::of(&view, inputs.own, place, range);
         let total = mine.total.plus((*by).into());
-        live.push(item(range, place.payload(&Content::Total(total))));
+        live.push(item(range, place.payload(&TypedContent::Total(total))));
         removed.join(&mine.replaced);
-        let receipts = mine.receipts(&view, known.own, place);
+        let receipts = mine.receipts(&view, inputs.own, place);
         let Some(id) = operations.id else {
             // A replica that receives a total also needs the receipts of the operations in it.
             live.extend(receipts.into_iter().map(|(sibling, _)| sibling.clone()));
@@ -161,7 +164,7 @@ pub(crate) fn change_items(
         counted.sort_by_key(|receipt| receipt.at);
         counted.dedup_by_key(|receipt| receipt.at);
         let began = total.began;
-        let receipts = Content::Receipts(Receipts { began, counted });
+        let receipts = TypedContent::Receipts(Receipts { began, counted });
         live.push(item(next_dot(), place.payload(&receipts)));
     }
     if let Some(deferred) = deferred {
@@ -179,15 +182,15 @@ pub(crate) fn change_items(
             there
                 .clone()
                 .filter_map(|(sibling, item)| match &item.content {
-                    Content::Total(total) => Some(total.first_dot(sibling.range.dot)),
+                    TypedContent::Total(total) => Some(total.first_dot(sibling.range.dot)),
                     _ => None,
                 }),
         );
         for (sibling, item) in there {
             let dot = sibling.range.dot;
             let is_needed = match &item.content {
-                Content::Total(_) => true,
-                Content::Receipts(receipts) => {
+                TypedContent::Total(_) => true,
+                TypedContent::Receipts(receipts) => {
                     needed_totals.contains(&began_with(dot, receipts.began))
                 }
                 _ => false,
@@ -196,7 +199,7 @@ pub(crate) fn change_items(
                 live.push((*sibling).clone());
             }
         }
-        let deferred = Content::Deferred(Box::new(deferred));
+        let deferred = TypedContent::Deferred(Box::new(deferred));
         live.push(item(next_dot(), Place::root().payload(&deferred)));
     }
     Ok(Record::from_parts(live, removed))
@@ -226,7 +229,7 @@ impl OwnTotal {
         // same dot.
         for (sibling, item) in &view.items {
             let dot = sibling.range.dot;
-            if let Content::Total(total) = item.content
+            if let TypedContent::Total(total) = item.content
                 && dot.actor == actor
                 && own.find(dot).is_some()
                 && item.place == place.bytes()
@@ -251,7 +254,7 @@ impl OwnTotal {
     ) -> Vec<(&'v Sibling, &'v Receipts)> {
         let items = view.items.iter();
         let receipts = items.filter_map(|(sibling, item)| match &item.content {
-            Content::Receipts(receipts)
+            TypedContent::Receipts(receipts)
                 if receipts.began == self.total.began
                     && sibling.range.dot.actor == self.actor
                     && own.find(sibling.range.dot).is_some()
@@ -268,7 +271,7 @@ impl OwnTotal {
 /// Whether any receipt contains the operation.
 pub(crate) fn was_counted(view: &View<'_>, id: OpId) -> bool {
     view.items.iter().any(|(_, item)| match &item.content {
-        Content::Receipts(receipts) => receipts.counted.iter().any(|r| r.id == id.key),
+        TypedContent::Receipts(receipts) => receipts.counted.iter().any(|r| r.id == id.key),
         _ => false,
     })
 }
@@ -318,7 +321,7 @@ impl<'o> Plan<'o> {
                 if let Some(both) = remove.iter().find(|element| added.contains(element)) {
                     return Err(Refusal::Contradiction(both.clone()));
                 }
-                let element = |text: &String| place.payload(&Content::Element(text));
+                let element = |text: &String| place.payload(&TypedContent::Element(text));
                 self.payloads.extend(add.iter().map(element));
                 self.replaced.extend(add.iter().map(element));
                 self.removed.extend(remove.iter().map(element));
@@ -348,7 +351,7 @@ impl<'o> Plan<'o> {
                 self.replaced.push(place.texts());
             }
             (Operation::Flag(is_set), Kind::Flag) => {
-                let payload = place.payload(&Content::Flag);
+                let payload = place.payload(&TypedContent::Flag);
                 if *is_set {
                     self.payloads.insert(payload.clone());
                     self.replaced.push(payload);
@@ -399,7 +402,7 @@ impl<'o> Plan<'o> {
         if let Some(payload) = self.payloads.iter().find(|p| covers(&removed, p)) {
             let item = item::parse(payload)?;
             return Err(Refusal::Contradiction(match item.content {
-                Content::Element(element) => element.to_owned(),
+                TypedContent::Element(element) => element.to_owned(),
                 _ => item::named(item.place)?,
             }));
         }
@@ -427,11 +430,11 @@ impl<'o> Plan<'o> {
     /// these, if there are any.
     fn remove(
         &mut self,
-        known: Known<'_>,
+        inputs: WriteInputs<'_>,
         seen: Option<&Seen>,
         removed: &mut DotSet,
     ) -> Result<Option<Deferred>, Refusal> {
-        let now_ms = known.now_ms;
+        let now_ms = inputs.now_ms;
         if self.removed.is_empty() {
             return Ok(None);
         }
@@ -440,12 +443,12 @@ impl<'o> Plan<'o> {
         let mut unmatched = seen.cloned().unwrap_or_default();
         // This includes items that are live in one record and removed in the other, because further
         // replicas may not know of that removal either.
-        let view = View::of_siblings(known.shown())?;
+        let view = View::of_siblings(inputs.shown())?;
         for (sibling, item) in &view.items {
             let dot = sibling.range.dot;
             let was_seen = match &item.content {
-                Content::Receipts(_) | Content::Deferred(_) => continue,
-                Content::Total(total) => {
+                TypedContent::Receipts(_) | TypedContent::Deferred(_) => continue,
+                TypedContent::Total(total) => {
                     let (began, sum) = total.sum_at(dot)?;
                     let read = match seen {
                         Some(_) => unmatched.sums.remove(began),
@@ -467,16 +470,16 @@ impl<'o> Plan<'o> {
         let mut is_lasting = !deferred_seen.sums.is_empty();
         for (began, sum) in unmatched.sums.iter() {
             let counter = sum.through;
-            is_lasting |= !known.has_seen(Dot { counter, ..began });
+            is_lasting |= !inputs.has_seen(Dot { counter, ..began });
             deferred_seen.sums.note(began, sum);
         }
         if !unmatched.dots.is_empty() {
             let mut live = DotSet::new();
-            known.shown().for_each(|s| _ = live.insert_range(s.range));
+            inputs.shown().for_each(|s| _ = live.insert_range(s.range));
             unmatched.dots.subtract(&live);
         }
         deferred_seen.dots = unmatched.dots;
-        is_lasting |= !known.has_seen_all(&deferred_seen.dots);
+        is_lasting |= !inputs.has_seen_all(&deferred_seen.dots);
         if deferred_seen.is_empty() {
             return Ok(None);
         }

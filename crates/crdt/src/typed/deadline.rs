@@ -8,7 +8,7 @@ use crate::base::deadline::{NewDeadline, is_over};
 use crate::base::field::Kind;
 use crate::base::seen::Seen;
 use crate::base::shared_deadline::{SharedDeadline, forget_oldest};
-use crate::base::write::{Change, Known, Limits, NextDot, Operations, Refusal};
+use crate::base::write::{Change, Limits, NextDot, Operations, Refusal, WriteInputs};
 use crate::typed::change::change_items;
 use crate::typed::item::{is_removal, is_shown};
 use crate::typed::shown::{items, unexpired, value_of};
@@ -19,12 +19,12 @@ pub(crate) fn change_dated(
     kind: Kind,
     operations: &Operations,
     seen: Option<&Seen>,
-    known: Known<'_>,
+    inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Record, Refusal> {
-    let (now_ms, deadline) = (known.now_ms, operations.deadline);
-    let mut all = known.own.clone();
-    all.merge(known.read);
+    let (now_ms, deadline) = (inputs.now_ms, operations.deadline);
+    let mut all = inputs.own.clone();
+    all.merge(inputs.read);
     let shown = unexpired(&all, now_ms);
     let items = items(&shown);
     // If nodes have created the value at the same time, its items have different deadlines.
@@ -44,23 +44,23 @@ pub(crate) fn change_dated(
     let expiry = Expiry::of_item(name);
     // An increment adds to the total of its node. But if this total has another deadline, the
     // increment begins a new one. Otherwise, a counter that is always in use would never expire.
-    let mut continued = known.own.live().to_vec();
+    let mut continued = inputs.own.live().to_vec();
     continued.retain(|item| {
         let is_same = item.expiry == expiry || !is_shown(&item.payload);
         is_same && shown.find(item.range.dot).is_some()
     });
-    let continued = Record::from_parts(continued, known.own.tombstones().clone());
-    let own = Known {
+    let continued = Record::from_parts(continued, inputs.own.tombstones().clone());
+    let own = WriteInputs {
         own: &continued,
         read: &shown,
-        ..known
+        ..inputs
     };
     // A write that begins a new value removes what had expired before the last one began.
     let last_began = all.deadlines().map(|deadline| deadline.expiry.since_ms());
     let up_to_ms = last_began.max().filter(|_| items.is_empty()).unwrap_or(0);
     // The clock of the node that began it may be ahead.
     let up_to_ms = up_to_ms.min(now_ms);
-    let (mut removed, limits) = outdated(&all, known.limits, up_to_ms, now_ms);
+    let (mut removed, limits) = outdated(&all, inputs.limits, up_to_ms, now_ms);
     let mut change = change_items(kind, operations, own, seen, limits, next_dot);
     let has_no_room = |why: &Refusal| {
         matches!(
@@ -68,10 +68,10 @@ pub(crate) fn change_dated(
             Refusal::TooMany { .. } | Refusal::TooLarge { .. } | Refusal::TooManyIds { .. }
         )
     };
-    if limits != known.limits && change.as_ref().is_err_and(has_no_room) {
+    if limits != inputs.limits && change.as_ref().is_err_and(has_no_room) {
         // Remove everything that has expired.
-        removed = outdated(&all, known.limits, now_ms, now_ms).0;
-        change = change_items(kind, operations, own, seen, known.limits, next_dot);
+        removed = outdated(&all, inputs.limits, now_ms, now_ms).0;
+        change = change_items(kind, operations, own, seen, inputs.limits, next_dot);
     }
     let change = change?;
     let adds = |item: &&Sibling| !is_removal(&item.payload);
@@ -89,11 +89,11 @@ pub(crate) fn change_dated(
         Some(_) => {
             let items = items.iter().map(|(item, _)| *item);
             let items: Vec<&Sibling> = items.chain(live.iter().filter(adds)).collect();
-            deadlines_of(&items, &all, deadline, known, next_dot)
+            deadlines_of(&items, &all, deadline, inputs, next_dot)
         }
         None => {
             let new = SharedDeadline::new(name, []);
-            let begun = expiry.has_any().then(|| new.store(name, known, next_dot));
+            let begun = expiry.has_any().then(|| new.store(name, inputs, next_dot));
             Record::from_parts(begun.into_iter().collect(), DotSet::new())
         }
     };
@@ -158,11 +158,11 @@ fn deadlines_of(
     items: &[&Sibling],
     all: &Record,
     deadline: Option<NewDeadline>,
-    known: Known<'_>,
+    inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
 ) -> Record {
     // Leave out the deadlines of earlier values. Otherwise these would come back.
-    let shown = unexpired(all, known.now_ms);
+    let shown = unexpired(all, inputs.now_ms);
     let (mut live, mut removed) = (Vec::new(), DotSet::new());
     let dated = items.iter().filter(|item| item.expiry.has_any());
     let names: BTreeSet<Deadline> = dated.map(|item| item.value_name()).collect();
@@ -173,11 +173,11 @@ fn deadlines_of(
         let new = deadline.filter(|new| !new.keeps(present.at_ms()));
         let deadline = new.map_or(present, |new| present.changed(new.at_ms));
         // The items expire at their first deadline even if none is stored.
-        if deadline == name && (known.is_fallback || shared.present().is_none()) {
+        if deadline == name && (inputs.is_fallback || shared.present().is_none()) {
             continue;
         }
-        let new = shared.store(deadline, known, next_dot);
-        if known.is_fallback {
+        let new = shared.store(deadline, inputs, next_dot);
+        if inputs.is_fallback {
             shared.remove_earlier(new.range.dot, &mut removed);
         }
         live.push(new);
@@ -189,7 +189,7 @@ fn deadlines_of(
     {
         let name = Deadline::name_of_undated(|name| is_used(all, name));
         let deadline = Deadline::default().changed(Some(at_ms));
-        live.push(SharedDeadline::new(name, []).store(deadline, known, next_dot));
+        live.push(SharedDeadline::new(name, []).store(deadline, inputs, next_dot));
         // A replica that receives a total also needs the receipts of the operations in it.
         let parts = shown.live().iter().chain(items.iter().copied());
         let parts = parts.filter(is_undated);
@@ -207,18 +207,18 @@ fn deadlines_of(
 pub(crate) fn expire(
     kind: Kind,
     deadline: NewDeadline,
-    known: Known<'_>,
+    inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, Refusal> {
-    let mut all = known.read.clone();
-    all.merge(known.own);
-    let shown = unexpired(&all, known.now_ms);
+    let mut all = inputs.read.clone();
+    all.merge(inputs.own);
+    let shown = unexpired(&all, inputs.now_ms);
     if value_of(kind, &shown)?.is_none() {
         return Ok(Change::default());
     }
     let items: Vec<&Sibling> = items(&shown).into_iter().map(|(item, _)| item).collect();
-    let mut change = deadlines_of(&items, &all, Some(deadline), known, next_dot);
-    let is_known = |item: &Sibling| known.own.find(item.range.dot).is_some();
+    let mut change = deadlines_of(&items, &all, Some(deadline), inputs, next_dot);
+    let is_known = |item: &Sibling| inputs.own.find(item.range.dot).is_some();
     if !shown.live().iter().all(is_known) {
         // The answer to the client shows what this vnode has after the write.
         change.merge(&shown);

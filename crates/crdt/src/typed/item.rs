@@ -31,7 +31,7 @@ const DEFERRED: u8 = 21;
 
 /// The content of an item.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) enum Content<'a> {
+pub(crate) enum TypedContent<'a> {
     /// An element of a set.
     Element(&'a str),
     /// A flag that is set.
@@ -81,7 +81,7 @@ pub(crate) struct Deferred {
 pub(crate) struct Item<'a> {
     /// Includes the format byte.
     pub(crate) place: &'a [u8],
-    pub(crate) content: Content<'a>,
+    pub(crate) content: TypedContent<'a>,
 }
 
 /// The place of items, as the first bytes of their payloads.
@@ -111,17 +111,17 @@ impl Place {
     }
 
     /// The payload of an item at this place.
-    pub(crate) fn payload(&self, content: &Content<'_>) -> Bytes {
+    pub(crate) fn payload(&self, content: &TypedContent<'_>) -> Bytes {
         match content {
-            Content::Element(element) => self.with(ELEMENT, |out| put_text(out, element)),
-            Content::Flag => self.with(FLAG, |_| {}),
-            Content::Text(stamp, text) => self.with(TEXT, |out| {
+            TypedContent::Element(element) => self.with(ELEMENT, |out| put_text(out, element)),
+            TypedContent::Flag => self.with(FLAG, |_| {}),
+            TypedContent::Text(stamp, text) => self.with(TEXT, |out| {
                 stamp.put(out);
                 out.put_slice(text.as_bytes());
             }),
-            Content::Total(total) => self.with(TOTAL, |out| total.put(out)),
-            Content::Receipts(receipts) => self.with(RECEIPTS, |out| receipts.put(out)),
-            Content::Deferred(deferred) => self.with(DEFERRED, |out| deferred.put(out)),
+            TypedContent::Total(total) => self.with(TOTAL, |out| total.put(out)),
+            TypedContent::Receipts(receipts) => self.with(RECEIPTS, |out| receipts.put(out)),
+            TypedContent::Deferred(deferred) => self.with(DEFERRED, |out| deferred.put(out)),
         }
     }
 
@@ -155,12 +155,12 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
         field_name(&mut reader)?;
     };
     let content = match what {
-        ELEMENT => Content::Element(text(&mut reader)?),
-        FLAG => Content::Flag,
-        TEXT => Content::Text(Stamp::read(&mut reader)?, as_text(rest(&mut reader)?)?),
-        TOTAL => Content::Total(Total::read(&mut reader)?),
-        RECEIPTS => Content::Receipts(Receipts::read(&mut reader)?),
-        DEFERRED => Content::Deferred(Box::new(Deferred::read(&mut reader)?)),
+        ELEMENT => TypedContent::Element(text(&mut reader)?),
+        FLAG => TypedContent::Flag,
+        TEXT => TypedContent::Text(Stamp::read(&mut reader)?, as_text(rest(&mut reader)?)?),
+        TOTAL => TypedContent::Total(Total::read(&mut reader)?),
+        RECEIPTS => TypedContent::Receipts(Receipts::read(&mut reader)?),
+        DEFERRED => TypedContent::Deferred(Box::new(Deferred::read(&mut reader)?)),
         _ => return Err(DecodeError::NotCanonical("an item of unknown type")),
     };
     match reader.is_empty() {
@@ -171,15 +171,18 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
 
 /// Whether a payload only removes other items.
 pub(crate) fn is_removal(payload: &[u8]) -> bool {
-    parse(payload).is_ok_and(|item| matches!(item.content, Content::Deferred(_)))
+    parse(payload).is_ok_and(|item| matches!(item.content, TypedContent::Deferred(_)))
 }
 
 /// Whether a payload is a part of the value that clients see. Receipts of counted operations are
 /// not, and may outlive the counter.
 pub(crate) fn is_shown(payload: &[u8]) -> bool {
     parse(payload).is_ok_and(|item| match item.content {
-        Content::Element(_) | Content::Flag | Content::Text(..) | Content::Total(_) => true,
-        Content::Receipts(_) | Content::Deferred(_) => false,
+        TypedContent::Element(_)
+        | TypedContent::Flag
+        | TypedContent::Text(..)
+        | TypedContent::Total(_) => true,
+        TypedContent::Receipts(_) | TypedContent::Deferred(_) => false,
     })
 }
 

@@ -8,7 +8,7 @@ use quorate_causal::{DecodeError, DotSet, Record};
 use crate::base::room::Room;
 use crate::base::seen::Seen;
 use crate::typed::counter::{Counter, Remembered};
-use crate::typed::item::{Content, Deferred};
+use crate::typed::item::{Deferred, TypedContent};
 use crate::typed::view::View;
 
 /// The dots of the items that are no longer needed, because a deferred removal has removed them.
@@ -32,16 +32,16 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
     for (sibling, item) in &view.items {
         let dot = sibling.range.dot;
         let is_obsolete = match &item.content {
-            Content::Total(total) => {
+            TypedContent::Total(total) => {
                 let (began, sum) = total.sum_at(dot)?;
                 view.counters[item.place].is_removed(began, sum.through)
             }
-            Content::Receipts(receipts) => {
+            TypedContent::Receipts(receipts) => {
                 let remembered = &remembered[item.place];
                 let mut counted = receipts.counted.iter();
                 agreed && !counted.any(|receipt| remembered.has(dot.actor, receipt))
             }
-            Content::Deferred(removal) => {
+            TypedContent::Deferred(removal) => {
                 agreed
                     && removal.until_ms <= now_ms
                     && !view.counters.values().any(|c| is_reduced(c, removal))

@@ -10,7 +10,7 @@ use crate::base::field::{Field, Kind};
 use crate::base::seen::Seen;
 use crate::base::stamp::Stamp;
 use crate::base::value::Value;
-use crate::typed::item::{Content, fields, is_shown};
+use crate::typed::item::{TypedContent, fields, is_shown};
 use crate::typed::obsolete::obsolete;
 use crate::typed::view::View;
 
@@ -29,13 +29,13 @@ pub fn value_of(kind: Kind, record: &Record) -> Result<Option<Value>, DecodeErro
     for (sibling, item) in &view.items {
         let is_shown = || !removals.take(sibling);
         match &item.content {
-            Content::Element(element) if is_shown() => {
+            TypedContent::Element(element) if is_shown() => {
                 sets.entry(item.place).or_default().push(*element);
             }
-            Content::Flag if is_shown() => {
+            TypedContent::Flag if is_shown() => {
                 at(&mut value, kind, item.place, Kind::Flag)?;
             }
-            Content::Text(stamp, text) if is_shown() => {
+            TypedContent::Text(stamp, text) if is_shown() => {
                 let written = (*stamp, sibling.range.dot, *text);
                 let latest = registers.entry(item.place).or_insert(written);
                 *latest = written.max(*latest);
@@ -106,8 +106,8 @@ pub fn context(record: &Record) -> Result<Seen, DecodeError> {
     for (sibling, item) in &view.items {
         match &item.content {
             // These items are not visible to the client.
-            Content::Receipts(_) | Content::Deferred(_) => continue,
-            Content::Total(total) => {
+            TypedContent::Receipts(_) | TypedContent::Deferred(_) => continue,
+            TypedContent::Total(total) => {
                 let (began, sum) = total.sum_at(sibling.range.dot)?;
                 if !view.counters[item.place].is_removed(began, sum.through) {
                     seen.sums.note(began, sum);
@@ -115,10 +115,10 @@ pub fn context(record: &Record) -> Result<Seen, DecodeError> {
                 continue;
             }
             _ if removals.take(sibling) => continue,
-            Content::Text(stamp, _) => {
+            TypedContent::Text(stamp, _) => {
                 seen.latest = seen.latest.max(*stamp);
             }
-            Content::Element(_) | Content::Flag => {}
+            TypedContent::Element(_) | TypedContent::Flag => {}
         }
         seen.dots.insert_range(sibling.range);
     }

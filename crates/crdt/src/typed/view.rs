@@ -6,7 +6,7 @@ use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
 
 use crate::base::stamp::Stamp;
 use crate::typed::counter::Counter;
-use crate::typed::item::{Content, Deferred, Item, parse};
+use crate::typed::item::{Deferred, Item, TypedContent, parse};
 use crate::typed::targets::covers;
 
 pub(crate) struct View<'a> {
@@ -37,7 +37,7 @@ impl<'a> View<'a> {
     pub(crate) fn deferred(&self) -> Vec<(&'a Sibling, &Deferred)> {
         let items = self.items.iter();
         let deferred = items.filter_map(|(sibling, item)| match &item.content {
-            Content::Deferred(deferred) => Some((*sibling, &**deferred)),
+            TypedContent::Deferred(deferred) => Some((*sibling, &**deferred)),
             _ => None,
         });
         deferred.collect()
@@ -57,7 +57,7 @@ impl<'a> View<'a> {
             .items
             .iter()
             .filter_map(|(_, item)| match item.content {
-                Content::Text(stamp, _) => Some(stamp),
+                TypedContent::Text(stamp, _) => Some(stamp),
                 _ => None,
             });
         stamps.max().unwrap_or_default()
@@ -69,13 +69,13 @@ impl<'a> View<'a> {
         for (sibling, item) in &self.items {
             let dot = sibling.range.dot;
             let (counter, began) = match &item.content {
-                Content::Total(total) => {
+                TypedContent::Total(total) => {
                     let (began, sum) = total.sum_at(dot)?;
                     let counter = counters.entry(item.place).or_default();
                     counter.totals.note(began, sum);
                     (counter, began)
                 }
-                Content::Receipts(receipts) => {
+                TypedContent::Receipts(receipts) => {
                     let counter = counters.entry(item.place).or_default();
                     counter.receipts.push((dot.actor, receipts.clone()));
                     let began = Dot {

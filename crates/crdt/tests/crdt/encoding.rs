@@ -7,7 +7,7 @@ use quorate_causal::{Actor, Dot, DotRange, DotSet, Expiry, Record, Sibling};
 use quorate_crdt::typed::{self, obsolete, value_of};
 use quorate_crdt::{Bound, Kind, NAMED_MAX, OpId, Operation, Seen, Value, lww};
 
-use crate::common::{Replica, START_MS, Write, at, known, named, plain};
+use crate::common::{Replica, START_MS, Write, at, inputs, named, plain};
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -130,7 +130,7 @@ fn read_all(record: &Record) {
                 counter,
             })
         };
-        if let Ok(change) = write.change(kind, known(record, START_MS), next_dot) {
+        if let Ok(change) = write.change(kind, inputs(record, START_MS), next_dot) {
             let mut after = record.clone();
             after.merge(&change);
             assert!(value_of(kind, &after).is_ok() || value_of(kind, record).is_err());

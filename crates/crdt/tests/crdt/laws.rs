@@ -13,7 +13,8 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use quorate_causal::Record;
 use quorate_crdt::{
-    Action, Content, DeadlineRule, NewDeadline, NewValue, Operation, Operations, ValueKind, Write,
+    Action, DeadlineRule, NewDeadline, NewValue, Operation, Operations, ShownValue, ValueKind,
+    Write,
 };
 
 use crate::common::{Replica, START_MS, at};
@@ -237,7 +238,7 @@ impl Key {
             replica.merge(&removal);
         }
         for later_ms in [0, 1, MINUTE_MS, HOUR_MS, 60 * HOUR_MS] {
-            let shown = |record: &Record| -> Option<Content> {
+            let shown = |record: &Record| -> Option<ShownValue> {
                 let shown = self
                     .kind
                     .rules()

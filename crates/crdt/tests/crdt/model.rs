@@ -140,7 +140,7 @@ fn find<'v>(root: &'v mut Option<Value>, kind: Kind, place: &Place) -> &'v mut V
 enum Step {
     Write {
         by: usize,
-        what: What,
+        what: Edit,
         place: Index,
         /// Another replica that is read first.
         read: Option<usize>,
@@ -160,7 +160,7 @@ enum Step {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum What {
+enum Edit {
     Count(i8),
     Add(u8),
     Remove(u8),
@@ -181,12 +181,12 @@ const ELEMENTS: [&str; 3] = ["a", "b", "ab"];
 
 fn step() -> impl Strategy<Value = Step> {
     let what = prop_oneof![
-        4 => any::<i8>().prop_map(What::Count),
-        3 => (0..3u8).prop_map(What::Add),
-        2 => (0..3u8).prop_map(What::Remove),
-        2 => Just(What::Put),
-        1 => Just(What::Clear),
-        2 => (0..3u8).prop_map(What::Drop),
+        4 => any::<i8>().prop_map(Edit::Count),
+        3 => (0..3u8).prop_map(Edit::Add),
+        2 => (0..3u8).prop_map(Edit::Remove),
+        2 => Just(Edit::Put),
+        1 => Just(Edit::Clear),
+        2 => (0..3u8).prop_map(Edit::Drop),
     ];
     let id = prop_oneof![
         2 => Just(Id::None),
@@ -297,7 +297,7 @@ impl World {
     fn write(
         &mut self,
         by: usize,
-        what: What,
+        what: Edit,
         place: Index,
         read: Option<usize>,
         seen: Option<Index>,
@@ -306,7 +306,7 @@ impl World {
     ) {
         let (mut place, mut what) = (place, what);
         let mut named = None;
-        if let What::Count(change) = what {
+        if let Edit::Count(change) = what {
             match id {
                 Id::None => {}
                 Id::New => {
@@ -317,7 +317,7 @@ impl World {
                 }
                 Id::Again(which) if !self.ids.is_empty() => {
                     let (id, first, change) = *which.get(&self.ids);
-                    (named, place, what) = (Some(id), first, What::Count(change));
+                    (named, place, what) = (Some(id), first, Edit::Count(change));
                 }
                 Id::Again(_) => {}
             }
@@ -328,11 +328,11 @@ impl World {
             None => self.kind == kind,
         };
         let (inner, adds) = match what {
-            What::Count(by) if of_kind(Kind::Counter) => {
+            Edit::Count(by) if of_kind(Kind::Counter) => {
                 let by = i64::from(by);
                 (Operation::Increment(by), Adds::Count(by, (0, 0), named))
             }
-            What::Add(which) if of_kind(Kind::Set) => {
+            Edit::Add(which) if of_kind(Kind::Set) => {
                 let element = ELEMENTS[usize::from(which)];
                 let add = vec![element.to_owned()];
                 (
@@ -343,7 +343,7 @@ impl World {
                     Adds::Element(element),
                 )
             }
-            What::Remove(which) if of_kind(Kind::Set) => {
+            Edit::Remove(which) if of_kind(Kind::Set) => {
                 let remove = vec![ELEMENTS[usize::from(which)].to_owned()];
                 (
                     Operation::Change {
@@ -353,22 +353,22 @@ impl World {
                     Adds::Nothing,
                 )
             }
-            What::Put if of_kind(Kind::Flag) => (Operation::Flag(true), Adds::Flag),
-            What::Clear if of_kind(Kind::Flag) => (Operation::Flag(false), Adds::Nothing),
-            What::Put if of_kind(Kind::Register) => {
+            Edit::Put if of_kind(Kind::Flag) => (Operation::Flag(true), Adds::Flag),
+            Edit::Clear if of_kind(Kind::Flag) => (Operation::Flag(false), Adds::Nothing),
+            Edit::Put if of_kind(Kind::Register) => {
                 let text = self.now_ms.to_string();
                 (Operation::Assign(text.clone()), Adds::Text(text))
             }
-            What::Drop(_) => (Operation::Delete, Adds::Nothing),
+            Edit::Drop(_) => (Operation::Delete, Adds::Nothing),
             _ => return,
         };
         let reached = match what {
-            What::Drop(depth) => place[..usize::from(depth).min(place.len())].to_vec(),
+            Edit::Drop(depth) => place[..usize::from(depth).min(place.len())].to_vec(),
             _ => place.clone(),
         };
         let operation = match (what, reached.split_last()) {
             // There are two ways to express this.
-            (What::Drop(_), Some((field, outer))) if self.now_ms.is_multiple_of(2) => {
+            (Edit::Drop(_), Some((field, outer))) if self.now_ms.is_multiple_of(2) => {
                 let remove = vec![field.parse().unwrap()];
                 at(
                     outer,
@@ -399,17 +399,17 @@ impl World {
             both.merge(&other);
             there = both.live().iter().map(|s| s.range.dot).collect();
         }
-        let mut known = self.heard[by].clone();
-        known.extend(read.iter().flat_map(|r| self.heard[*r].iter().copied()));
+        let mut inputs = self.heard[by].clone();
+        inputs.extend(read.iter().flat_map(|r| self.heard[*r].iter().copied()));
         let was_known = named.is_some_and(|id| {
-            let mut counted = known.iter().map(|e| &self.model.events[*e].adds);
+            let mut counted = inputs.iter().map(|e| &self.model.events[*e].adds);
             counted.any(|adds| matches!(adds, Adds::Count(_, _, Some(other)) if *other == id))
         });
         let change = self.replicas[by]
             .write(self.kind, &write, &other, self.now_ms)
             .unwrap();
         let events = if was_known {
-            known
+            inputs
         } else {
             let event = self.happen(
                 by,
@@ -425,8 +425,8 @@ impl World {
             // A deferred removal is sent with the counted operations that it concerns.
             let told = &self.model.events[event];
             if matches!(told.adds, Adds::Nothing) && !told.dots.is_empty() {
-                let live = self.model.live(&known);
-                let counted = known.iter().copied().filter(|e| {
+                let live = self.model.live(&inputs);
+                let counted = inputs.iter().copied().filter(|e| {
                     let other = &self.model.events[*e];
                     let is_there = live.contains(e) || told.removes.contains(e);
                     matches!(other.adds, Adds::Count(..))
@@ -451,16 +451,16 @@ impl World {
         by: usize,
         other: Option<usize>,
         place: Place,
-        what: What,
+        what: Edit,
         mut adds: Adds,
         was_read: Option<&Events>,
         there: &DotSet,
         change: &Record,
     ) -> Event {
         let event = self.model.events.len();
-        let mut known = self.heard[by].clone();
-        known.extend(other.iter().flat_map(|r| self.heard[*r].iter().copied()));
-        let live = self.model.live(&known);
+        let mut inputs = self.heard[by].clone();
+        inputs.extend(other.iter().flat_map(|r| self.heard[*r].iter().copied()));
+        let live = self.model.live(&inputs);
         let actor = self.replicas[by].actor.0;
         if let Adds::Count(_, since, _) = &mut adds {
             // An actor continues its total, unless all of it is removed.
@@ -475,18 +475,18 @@ impl World {
         let same = |e: &Event| {
             let other = &self.model.events[*e];
             match (&adds, what, &other.adds) {
-                (_, What::Drop(_), _) => other.place.starts_with(&place),
+                (_, Edit::Drop(_), _) => other.place.starts_with(&place),
                 (Adds::Count(..), ..) => false,
-                (_, What::Add(i) | What::Remove(i), Adds::Element(element)) => {
+                (_, Edit::Add(i) | Edit::Remove(i), Adds::Element(element)) => {
                     other.place == place && *element == ELEMENTS[usize::from(i)]
                 }
-                (_, What::Put | What::Clear, Adds::Flag | Adds::Text(_)) => other.place == place,
+                (_, Edit::Put | Edit::Clear, Adds::Flag | Adds::Text(_)) => other.place == place,
                 _ => false,
             }
         };
         let is_removal = matches!(adds, Adds::Nothing);
         let dots = |e: &Event| &self.model.events[*e].dots;
-        let shown = known.iter().copied();
+        let shown = inputs.iter().copied();
         let shown: Events = shown
             .filter(|e| !dots(e).intersection(there).is_empty())
             .collect();
@@ -535,10 +535,10 @@ impl World {
         let heard: Events = self.heard.iter().flatten().copied().collect();
         let mut seen = self.replicas[0].seen.clone();
         self.replicas.iter().for_each(|r| _ = seen.join(&r.seen));
-        for (replica, known) in self.replicas.iter_mut().zip(&mut self.heard) {
+        for (replica, inputs) in self.replicas.iter_mut().zip(&mut self.heard) {
             replica.merge(&all);
             replica.seen.join(&seen);
-            known.clone_from(&heard);
+            inputs.clone_from(&heard);
         }
         self.check();
         let records = self.replicas.iter().map(|r| r.record.encode());

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_crdt::redis::{KeyCommand, RedisValue, Reply};
-use quorate_crdt::{Action, Content, Operation, Operations, Value, ValueKind, Write};
+use quorate_crdt::{Action, Operation, Operations, ShownValue, Value, ValueKind, Write};
 use quorate_redis::Error;
 
 use crate::common::{Replica, START_MS};
@@ -69,7 +69,7 @@ impl Region {
             .show(&self.replica.record, now_ms)
             .unwrap();
         shown.map(|shown| match shown.content {
-            Content::Typed(Value::Redis(value), end) => (value, end),
+            ShownValue::Typed(Value::Redis(value), end) => (value, end),
             other => panic!("{other:?}"),
         })
     }

@@ -4,11 +4,11 @@
 use quorate_causal::Record;
 use quorate_crdt::typed::obsolete;
 use quorate_crdt::{
-    Bound, DEFERRED_KEPT_MS, Kind, Known, Limits, OpId, Operation, REMEMBERED_AGAIN_MS,
-    REMEMBERED_MS, RETRY_MS, Refusal, Value, lww,
+    Bound, DEFERRED_KEPT_MS, Kind, Limits, OpId, Operation, REMEMBERED_AGAIN_MS, REMEMBERED_MS,
+    RETRY_MS, Refusal, Value, WriteInputs, lww,
 };
 
-use crate::common::{Replica, START_MS, Write, add, at, known, named, plain, remove, set};
+use crate::common::{Replica, START_MS, Write, add, at, inputs, named, plain, remove, set};
 
 fn count(by: i64) -> Write {
     plain(Operation::Increment(by))
@@ -200,8 +200,8 @@ fn op_ids_expire_and_operations_with_expired_ids_are_refused() {
         a.record.encode().len()
     );
     let in_time = START_MS + RETRY_MS + 2_000;
-    let known = a.write(Kind::Counter, &with(id(3)), &nothing, in_time);
-    assert_eq!(known.as_ref(), Ok(&a.record));
+    let inputs = a.write(Kind::Counter, &with(id(3)), &nothing, in_time);
+    assert_eq!(inputs.as_ref(), Ok(&a.record));
 
     let too_late = START_MS + 2 * REMEMBERED_MS;
     let next = named(Operation::Increment(1), "next");
@@ -310,12 +310,12 @@ fn a_deleted_counter_leaves_nothing_behind_after_a_day() {
 fn invalid_operations_are_refused_before_a_dot_is_generated() {
     let refused = |kind, operation: Operation, own: &Record, limits| {
         let write = plain(operation);
-        let known = Known {
+        let inputs = WriteInputs {
             limits,
-            ..known(own, START_MS)
+            ..inputs(own, START_MS)
         };
         write
-            .change(kind, known, || panic!("a dot was generated"))
+            .change(kind, inputs, || panic!("a dot was generated"))
             .unwrap_err()
             .to_string()
     };

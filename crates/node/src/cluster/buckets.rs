@@ -101,7 +101,7 @@ pub(crate) fn rules_of(kind: BucketKind) -> &'static dyn Rules {
 }
 
 #[derive(Debug)]
-struct Known {
+struct KnownBucket {
     entry: BucketEntry,
     id: BucketId,
     policy: Arc<Policy>,
@@ -126,7 +126,7 @@ pub(crate) struct Buckets {
     max_siblings: usize,
     /// The properties of buckets that are not in the table.
     implicit: Arc<Policy>,
-    known: BTreeMap<String, Known>,
+    known: BTreeMap<String, KnownBucket>,
     /// The latest known generation of each bucket in the table. The key is the id of the bucket's
     /// first generation.
     latest: BTreeMap<BucketId, LatestGeneration>,
@@ -428,7 +428,7 @@ impl Buckets {
             group_by: given.group_by.filter(|s| !s.is_empty()).map(Arc::from),
             local_conditions: has_local_conditions(given.kind, given.local_conditions),
         };
-        let known = Known {
+        let known = KnownBucket {
             id,
             policy: Arc::new(policy),
             entry,

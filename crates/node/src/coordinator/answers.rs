@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_crdt::{Content, Reply, Seen, Shown, WholeValue};
+use quorate_crdt::{Reply, Seen, Shown, ShownValue, WholeValue};
 use quorate_protocol::{
     Answer, FoundValue, KeyAnswer, KeyContent, Refusal, TypedValue, decode_value,
 };
@@ -33,7 +33,7 @@ impl Coordinator {
         };
         let context = self.seal(cx, target, &seen);
         Ok(KeyAnswer::Found(match content {
-            Content::Whole(values) => {
+            ShownValue::Whole(values) => {
                 let found = |value: WholeValue| {
                     Ok(FoundValue {
                         dot: value.dot.to_string(),
@@ -47,7 +47,7 @@ impl Coordinator {
                     context,
                 }
             }
-            Content::Typed(value, expires_ms) => KeyContent::Typed(TypedValue {
+            ShownValue::Typed(value, expires_ms) => KeyContent::Typed(TypedValue {
                 kind: target.policy.kind,
                 value: cx.replica.storage().count_as_read(value.encode()),
                 context,

@@ -23,7 +23,7 @@ use crate::cluster::quorum::{QuorumFailure, QuorumState};
 use crate::context::{Local, NodeContext};
 use crate::coordinator::bucket_proposal::ChangeState;
 use crate::coordinator::layout_change::ATTEMPTS_MAX;
-use crate::coordinator::{Accepted, BucketCheck, Coordinator, Kind, accept};
+use crate::coordinator::{Accepted, BucketCheck, Coordinator, RequestKind, accept};
 use crate::levels::level_of;
 
 impl Coordinator {
@@ -76,7 +76,7 @@ impl Coordinator {
             cx.check_reachable(spec)?;
         }
         let state = ChangeState::new(request, proposed, needed);
-        let id = self.start(cx, accepted, Kind::Change(state));
+        let id = self.start(cx, accepted, RequestKind::Change(state));
         self.send_change(cx, id);
         Ok(())
     }
@@ -291,12 +291,12 @@ impl Coordinator {
         let Some(state) = self.remove_request(cx, id) else {
             return;
         };
-        let Kind::Change(change) = state.kind else {
+        let RequestKind::Change(change) = state.kind else {
             return;
         };
         cx.emit(Event::ChangeAgain);
         let change = change.again(proposed, needed);
-        let id = self.start(cx, state.accepted, Kind::Change(change));
+        let id = self.start(cx, state.accepted, RequestKind::Change(change));
         self.send_change(cx, id);
     }
 
@@ -323,11 +323,11 @@ impl Coordinator {
         entry: &BucketEntry,
     ) {
         match self.requests.get_mut(&id).map(|c| &mut c.kind) {
-            Some(Kind::Read(read)) => read.dropped_bucket = Some(entry.name.clone()),
+            Some(RequestKind::Read(read)) => read.dropped_bucket = Some(entry.name.clone()),
             // A write is not repeated in the new generation, so its outcome is unknown. Another
             // client may have read the value in the old generation and deleted it. A repeated write
             // would bring the value back.
-            Some(Kind::Write(_)) => {}
+            Some(RequestKind::Write(_)) => {}
             _ => return,
         }
         cx.emit(Event::BucketChanged);
@@ -358,7 +358,7 @@ impl Coordinator {
         let Some(state) = self.remove_request(cx, id) else {
             return false;
         };
-        let Kind::Read(mut read) = state.kind else {
+        let RequestKind::Read(mut read) = state.kind else {
             return false;
         };
         // Forget what the client's session has seen, because that belongs to the old generation.

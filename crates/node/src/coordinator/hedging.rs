@@ -25,7 +25,7 @@ use crate::cluster::latency::{Health, RpcKind};
 use crate::cluster::target::Target;
 use crate::config::Limits;
 use crate::context::{NodeContext, remaining_ms};
-use crate::coordinator::{Coordinator, Kind, Timer};
+use crate::coordinator::{Coordinator, RequestKind, Timer};
 use crate::time::Time;
 
 /// The price of one hedge. Each deposit adds `hedge_percent` to the budget.
@@ -160,7 +160,7 @@ impl Coordinator {
         let Some(state) = self.requests.get_mut(&id) else {
             return;
         };
-        let Kind::Read(read) = &mut state.kind else {
+        let RequestKind::Read(read) = &mut state.kind else {
             return;
         };
         let overdue: Vec<NodeId> = read
@@ -217,7 +217,7 @@ impl Coordinator {
         let Some(state) = self.requests.get_mut(&id) else {
             return;
         };
-        let Kind::Forward(forward) = &mut state.kind else {
+        let RequestKind::Forward(forward) = &mut state.kind else {
             return;
         };
         let kind = forward.rpc_kind();

@@ -18,7 +18,7 @@ use crate::context::{Local, NodeContext, remaining_ms};
 use crate::coordinator::accept::{Terms, write_terms};
 use crate::coordinator::candidates::current_candidates;
 use crate::coordinator::prepare::KeyRead;
-use crate::coordinator::{BucketCheck, Coordinator, Kind, Part, Timer};
+use crate::coordinator::{BucketCheck, Coordinator, RequestKind, Subrequest, Timer};
 
 impl Coordinator {
     /// Adapts the requests under way to the layouts that are live now. `reads_switch` says whether
@@ -27,11 +27,11 @@ impl Coordinator {
         let ids: Vec<RequestId> = self.requests.keys().copied().collect();
         for id in ids {
             match self.requests.get(&id).map(|c| &c.kind) {
-                Some(Kind::Write(_)) => self.retarget_write(cx, id),
-                Some(Kind::Read(_)) => self.retarget_read(cx, id, reads_switch),
-                Some(Kind::Forward(_)) => self.retarget_forward(cx, id),
-                Some(Kind::Change(_)) => self.retarget_change(cx, id),
-                Some(Kind::List(list)) if reads_switch => {
+                Some(RequestKind::Write(_)) => self.retarget_write(cx, id),
+                Some(RequestKind::Read(_)) => self.retarget_read(cx, id, reads_switch),
+                Some(RequestKind::Forward(_)) => self.retarget_forward(cx, id),
+                Some(RequestKind::Change(_)) => self.retarget_change(cx, id),
+                Some(RequestKind::List(list)) if reads_switch => {
                     self.retarget_list(cx, id);
                 }
                 _ => {}
@@ -92,7 +92,7 @@ impl Coordinator {
             return;
         };
         let (deadline, trace) = (state.accepted.deadline, state.accepted.trace);
-        let Kind::Write(write) = &mut state.kind else {
+        let RequestKind::Write(write) = &mut state.kind else {
             return;
         };
         let Some(changes) = write.changes() else {
@@ -174,7 +174,7 @@ impl Coordinator {
         let Some(state) = self.remove_request(cx, id) else {
             return;
         };
-        let Kind::Read(read) = state.kind else {
+        let RequestKind::Read(read) = state.kind else {
             return;
         };
         let of = read.purpose.belongs_to();
@@ -197,7 +197,7 @@ impl Coordinator {
                 let (found, log) = (Err(refused), accepted.explain_log);
                 self.part_ended(
                     cx,
-                    Part::KeyRead(KeyRead {
+                    Subrequest::KeyRead(KeyRead {
                         of,
                         read: id,
                         found,
@@ -217,7 +217,7 @@ impl Coordinator {
         let Some(state) = self.remove_request(cx, id) else {
             return;
         };
-        let Kind::List(list) = state.kind else {
+        let RequestKind::List(list) = state.kind else {
             return;
         };
         let mut accepted = state.accepted;
@@ -233,7 +233,7 @@ impl Coordinator {
                         request: change,
                         found: refused,
                     };
-                    self.part_ended(cx, Part::BucketCheck(Box::new(check)));
+                    self.part_ended(cx, Subrequest::BucketCheck(Box::new(check)));
                 }
                 None => self.send_answer(cx, accepted, refused),
             }
@@ -248,14 +248,14 @@ impl Coordinator {
                 continue;
             };
             match &mut state.kind {
-                Kind::Write(write) if write.had_wrong_layout(from) => {
+                RequestKind::Write(write) if write.had_wrong_layout(from) => {
                     self.send_write_to(cx, id, from);
                     self.advance_write(cx, id);
                 }
-                Kind::Forward(forward) if forward.wrong_layout && forward.at().is_none() => {
+                RequestKind::Forward(forward) if forward.wrong_layout && forward.at().is_none() => {
                     self.retarget_forward(cx, id);
                 }
-                Kind::Change(change) if change.had_wrong_layout(from) => {
+                RequestKind::Change(change) if change.had_wrong_layout(from) => {
                     self.propose_to(cx, id, from);
                 }
                 _ => {}

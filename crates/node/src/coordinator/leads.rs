@@ -26,7 +26,7 @@ use crate::api::Event;
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::context::peers::CONNECT_TIME_MAX;
-use crate::coordinator::{Accepted, Coordinator, Kind};
+use crate::coordinator::{Accepted, Coordinator, RequestKind};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -88,9 +88,9 @@ pub(crate) fn lead_of(target: &Target) -> LeadId {
 }
 
 /// The lead for which a request waits.
-fn awaited_by(kind: &Kind) -> Option<LeadId> {
+fn awaited_by(kind: &RequestKind) -> Option<LeadId> {
     match kind {
-        Kind::Waiting(write) => write.lead,
+        RequestKind::Waiting(write) => write.lead,
         _ => None,
     }
 }
@@ -121,7 +121,7 @@ impl Leads {
     }
 
     /// Notes that a request has begun.
-    pub(crate) fn begun(&mut self, request: RequestId, accepted: &Accepted, kind: &Kind) {
+    pub(crate) fn begun(&mut self, request: RequestId, accepted: &Accepted, kind: &RequestKind) {
         if let Some(id) = awaited_by(kind) {
             self.all.entry(id).or_default().waiting.insert(request);
             self.due.insert(id);
@@ -131,7 +131,7 @@ impl Leads {
     }
 
     /// Notes that a request has ended.
-    pub(crate) fn ended(&mut self, request: RequestId, accepted: &Accepted, kind: &Kind) {
+    pub(crate) fn ended(&mut self, request: RequestId, accepted: &Accepted, kind: &RequestKind) {
         let (id, is_waiting) = match (awaited_by(kind), accepted.lead) {
             (Some(id), _) => (id, true),
             (_, Some(id)) => (id, false),

@@ -17,7 +17,7 @@ use crate::context::jobs::Job;
 use crate::context::{Local, NodeContext, Waiter};
 use crate::coordinator::accept::Terms;
 use crate::coordinator::list::{ListQuery, ListState, ListedKey, NodeScan, Page, PageRepair};
-use crate::coordinator::{Accepted, Coordinator, Kind, Timer, accept};
+use crate::coordinator::{Accepted, Coordinator, RequestKind, Timer, accept};
 use crate::keys;
 use crate::replica::decode;
 use crate::replica::scan;
@@ -94,7 +94,7 @@ impl Coordinator {
         let mut state = ListState::new(asked, parts.into_iter());
         state.change = change;
         let deadline = accepted.deadline;
-        let id = self.start(cx, accepted, Kind::List(Box::new(state)));
+        let id = self.start(cx, accepted, RequestKind::List(Box::new(state)));
         let escalates_at = now.after(cx.config.limits.list_escalation_timeout);
         if escalates_at < deadline {
             self.timers.insert((escalates_at, id, Timer::Escalation));
@@ -137,7 +137,7 @@ impl Coordinator {
             return;
         };
         let trace = state.accepted.trace;
-        let Kind::List(list) = &mut state.kind else {
+        let RequestKind::List(list) = &mut state.kind else {
             return;
         };
         let scans = list.take_scans();
@@ -222,7 +222,7 @@ impl Coordinator {
             return;
         };
         let (deadline, trace) = (state.accepted.deadline, state.accepted.trace);
-        let Kind::List(list) = &mut state.kind else {
+        let RequestKind::List(list) = &mut state.kind else {
             return;
         };
         for ask in asks {

@@ -19,7 +19,7 @@ use crate::coordinator::accept::Terms;
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::plan::{FirstRead, PlannedKey, Writing};
 use crate::coordinator::read::Purpose;
-use crate::coordinator::{Accepted, Coordinator, Kind};
+use crate::coordinator::{Accepted, Coordinator, RequestKind};
 use crate::replica::corrupt;
 use crate::replica::units::BatchSize;
 use crate::small_map::SmallMap;
@@ -109,7 +109,7 @@ impl Coordinator {
             next: 0,
             reads: SmallMap::new(),
         };
-        let id = self.start(cx, accepted, Kind::Prepare(Box::new(state)));
+        let id = self.start(cx, accepted, RequestKind::Prepare(Box::new(state)));
         self.read_keys(cx, id);
         Ok(())
     }
@@ -164,7 +164,7 @@ impl Coordinator {
         let Some(state) = self.remove_request(cx, id) else {
             return;
         };
-        let (mut accepted, Kind::Prepare(prepared)) = (state.accepted, state.kind) else {
+        let (mut accepted, RequestKind::Prepare(prepared)) = (state.accepted, state.kind) else {
             return;
         };
         accepted.began = cx.now;

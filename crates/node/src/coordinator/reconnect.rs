@@ -14,15 +14,15 @@ use quorate_ring::NodeId;
 use crate::api::Event;
 use crate::cluster::quorum::QuorumState;
 use crate::context::NodeContext;
-use crate::coordinator::{Coordinator, Kind, Timer};
+use crate::coordinator::{Coordinator, RequestKind, Timer};
 use crate::time::Time;
 
-impl Kind {
+impl RequestKind {
     /// Until when the request waits for a lost node to reconnect, if it waits.
     pub(crate) fn reconnect_deadline(&self) -> Option<Time> {
         match self {
-            Kind::Read(read) => read.reconnect_deadline,
-            Kind::Forward(forward) => forward.reconnect_deadline,
+            RequestKind::Read(read) => read.reconnect_deadline,
+            RequestKind::Forward(forward) => forward.reconnect_deadline,
             _ => None,
         }
     }
@@ -37,8 +37,10 @@ impl Coordinator {
             return false;
         };
         let (may_wait, reconnect_deadline) = match &mut state.kind {
-            Kind::Read(read) => (read.may_wait_for_reconnect(), &mut read.reconnect_deadline),
-            Kind::Forward(forward) => (
+            RequestKind::Read(read) => {
+                (read.may_wait_for_reconnect(), &mut read.reconnect_deadline)
+            }
+            RequestKind::Forward(forward) => (
                 forward.may_wait_for_reconnect(),
                 &mut forward.reconnect_deadline,
             ),
@@ -63,8 +65,8 @@ impl Coordinator {
         answer: Answer,
     ) {
         let is_stuck = match self.requests.get(&id).map(|c| &c.kind) {
-            Some(Kind::Read(read)) => read.quorum_state() == QuorumState::Unreachable,
-            Some(Kind::Forward(forward)) => forward.at().is_none(),
+            Some(RequestKind::Read(read)) => read.quorum_state() == QuorumState::Unreachable,
+            Some(RequestKind::Forward(forward)) => forward.at().is_none(),
             _ => false,
         };
         if is_stuck {
@@ -75,12 +77,13 @@ impl Coordinator {
     /// A node is reachable again. Reads that still need replies ask it. Forwarded requests that
     /// wait for a candidate look for one again.
     pub(crate) fn on_reconnect(&mut self, cx: &mut NodeContext, node: NodeId) {
-        let waits = |kind: &Kind| matches!(kind, Kind::Read(_) | Kind::Forward(_));
+        let waits =
+            |kind: &RequestKind| matches!(kind, RequestKind::Read(_) | RequestKind::Forward(_));
         let waiting = self.requests.iter().filter(|(_, c)| waits(&c.kind));
         let ids: Vec<RequestId> = waiting.map(|(id, _)| *id).collect();
         for id in ids {
             match self.requests.get_mut(&id).map(|c| &mut c.kind) {
-                Some(Kind::Read(read)) => {
+                Some(RequestKind::Read(read)) => {
                     let waited = read.quorum_state() == QuorumState::Unreachable;
                     read.on_reconnect(node);
                     if waited {
@@ -88,7 +91,7 @@ impl Coordinator {
                     }
                     self.advance_read(cx, id);
                 }
-                Some(Kind::Forward(forward)) => {
+                Some(RequestKind::Forward(forward)) => {
                     let waited = forward.on_reconnect(node);
                     if waited && self.send_to_next_coordinator(cx, id) {
                         cx.emit(Event::AskedAfterReturn);

@@ -12,7 +12,7 @@ use quorate_ring::{NodeId, Partition};
 
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
-use crate::coordinator::{Accepted, Coordinator, Kind};
+use crate::coordinator::{Accepted, Coordinator, RequestKind};
 use crate::small_map::SmallMap;
 
 impl Coordinator {
@@ -61,7 +61,7 @@ impl Coordinator {
             }
         }
         let awaited = state.awaited.clone();
-        let id = self.start(cx, accepted, Kind::Repair(state));
+        let id = self.start(cx, accepted, RequestKind::Repair(state));
         for (vnode, node) in awaited {
             let purpose = Purpose::Repair(id, vnode);
             cx.request_maintenance(node, MaintenanceRequest::Repair(vnode), purpose);
@@ -113,7 +113,7 @@ impl Coordinator {
         let Some(state) = self.remove_request(cx, id) else {
             return;
         };
-        let Kind::Repair(mut repair) = state.kind else {
+        let RequestKind::Repair(mut repair) = state.kind else {
             return;
         };
         for (vnode, node) in repair.awaited {

@@ -15,7 +15,7 @@ use crate::cluster::latency::RpcKind;
 use crate::context::{NodeContext, remaining_ms};
 use crate::coordinator::forward::Step;
 use crate::coordinator::request_log::words_of;
-use crate::coordinator::{Coordinator, Kind, relay};
+use crate::coordinator::{Coordinator, RequestKind, relay};
 use crate::replica::{VnodeWrite, Written};
 
 impl Coordinator {
@@ -50,7 +50,7 @@ impl Coordinator {
             return;
         };
         let (deadline, trace) = (state.accepted.deadline, state.accepted.trace);
-        let Kind::Write(write) = &mut state.kind else {
+        let RequestKind::Write(write) = &mut state.kind else {
             return;
         };
         if write.is_conditional {
@@ -219,13 +219,18 @@ impl Coordinator {
 
     /// If a request failed because too few replicas answered, adds to the answer in which regions
     /// they are missing.
-    pub(crate) fn add_silent_regions(&self, cx: &NodeContext, request: &Kind, answer: &mut Answer) {
+    pub(crate) fn add_silent_regions(
+        &self,
+        cx: &NodeContext,
+        request: &RequestKind,
+        answer: &mut Answer,
+    ) {
         let Answer::QuorumTimeout(timeout) = answer else {
             return;
         };
         let shortage = match request {
-            Kind::Write(write) => write.shortage(),
-            Kind::Read(read) => read.shortage(),
+            RequestKind::Write(write) => write.shortage(),
+            RequestKind::Read(read) => read.shortage(),
             _ => None,
         };
         let Some(shortage) = shortage else {
@@ -271,7 +276,7 @@ impl Coordinator {
             log.replied(now, from, &reply);
         }
         match &mut state.kind {
-            Kind::Write(write) => {
+            RequestKind::Write(write) => {
                 match reply {
                     ReplicaReply::Merged { synced } => {
                         let before = write.hints_outstanding();
@@ -298,7 +303,7 @@ impl Coordinator {
                 }
                 self.advance_write(cx, id);
             }
-            Kind::Read(read) => {
+            RequestKind::Read(read) => {
                 match reply {
                     ReplicaReply::Digest(digest) => read.digest(from, Digest(digest)),
                     ReplicaReply::Record(bytes) => match decode_reply(&bytes) {
@@ -325,14 +330,14 @@ impl Coordinator {
                 }
                 self.advance_read(cx, id);
             }
-            Kind::Change(_) => self.on_change_reply(cx, from, id, reply),
-            Kind::List(_) => {
+            RequestKind::Change(_) => self.on_change_reply(cx, from, id, reply),
+            RequestKind::List(_) => {
                 if let ReplicaReply::Refused(Refusal::WrongLayout { .. }) = reply {
                     cx.on_wrong_layout(from);
                 }
                 self.on_scanned(cx, id, message_id, Some(reply));
             }
-            Kind::Status(status) => {
+            RequestKind::Status(status) => {
                 match reply {
                     ReplicaReply::Status(told) => status.told(from, *told),
                     _ => status.lost(from),
@@ -340,11 +345,11 @@ impl Coordinator {
                 self.advance_status(cx, id);
             }
             // `membership` gets the replies about layouts.
-            Kind::Apply
-            | Kind::Forward(_)
-            | Kind::Repair(_)
-            | Kind::Prepare(_)
-            | Kind::Waiting(_) => {}
+            RequestKind::Apply
+            | RequestKind::Forward(_)
+            | RequestKind::Repair(_)
+            | RequestKind::Prepare(_)
+            | RequestKind::Waiting(_) => {}
         }
     }
 
@@ -374,7 +379,7 @@ impl Coordinator {
                 log.lost(now, node);
             }
             match &mut state.kind {
-                Kind::Write(write) => {
+                RequestKind::Write(write) => {
                     let lacks_write = !write.has_acknowledged(node);
                     let relayed = write.relayed_by(node);
                     self.mark_write_failed(id, node);
@@ -383,29 +388,32 @@ impl Coordinator {
                     }
                     self.send_past_relay(cx, id, relayed);
                 }
-                Kind::Read(read) => {
+                RequestKind::Read(read) => {
                     if read.awaits(node) {
                         read.on_disconnect(node);
                         self.advance_read(cx, id);
                     }
                 }
-                Kind::Change(change) => {
+                RequestKind::Change(change) => {
                     change.lost(node);
                     self.advance_change(cx, id);
                 }
-                Kind::List(list) => {
+                RequestKind::List(list) => {
                     for scan in list.scans_at(node) {
                         self.on_scanned(cx, id, scan, None);
                     }
                 }
                 // The maintenance requests of a repair report this themselves.
-                Kind::Repair(_) => {}
-                Kind::Status(status) => {
+                RequestKind::Repair(_) => {}
+                RequestKind::Status(status) => {
                     status.lost(node);
                     self.advance_status(cx, id);
                 }
                 // The reads before a write notice the loss themselves.
-                Kind::Apply | Kind::Forward(_) | Kind::Prepare(_) | Kind::Waiting(_) => {}
+                RequestKind::Apply
+                | RequestKind::Forward(_)
+                | RequestKind::Prepare(_)
+                | RequestKind::Waiting(_) => {}
             }
         }
     }

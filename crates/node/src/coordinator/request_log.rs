@@ -7,7 +7,7 @@ use quorate_ring::NodeId;
 
 use crate::api::{Output, OwnReplicaStep, SlowRequest};
 use crate::context::NodeContext;
-use crate::coordinator::{Accepted, Coordinator, Kind, RequestState};
+use crate::coordinator::{Accepted, Coordinator, RequestKind, RequestState};
 
 impl Coordinator {
     /// Records that a node has replied to a message of a request.
@@ -51,7 +51,7 @@ impl Coordinator {
                 partition: cx.target(bucket, key).vnode.partition,
                 outcome: "",
                 took,
-                forwarded: matches!(state.kind, Kind::Forward(_)),
+                forwarded: matches!(state.kind, RequestKind::Forward(_)),
                 replicas: heard.map(|(node, at)| (*node, at.since(began))).collect(),
                 silent: silent(state),
             })
@@ -71,8 +71,8 @@ fn report_own_replica(cx: &mut NodeContext, accepted: &Accepted, what: &'static 
 
 /// Whether this node's own copy of a write is not on disk yet. When it is, the request has ended,
 /// and the reply of the own replica is not reported.
-fn awaits_own_copy(kind: &Kind, me: NodeId) -> bool {
-    let Kind::Write(write) = kind else {
+fn awaits_own_copy(kind: &RequestKind, me: NodeId) -> bool {
+    let RequestKind::Write(write) = kind else {
         return false;
     };
     let has_replied = write.has_acknowledged(me) || write.has_failed(me);
@@ -82,9 +82,9 @@ fn awaits_own_copy(kind: &Kind, me: NodeId) -> bool {
 /// The nodes that were asked for an answer and have not sent one.
 fn silent(state: &RequestState) -> Vec<NodeId> {
     let mut asked = match &state.kind {
-        Kind::Write(write) => write.asked(),
-        Kind::Read(read) => read.asked(),
-        Kind::Forward(forward) => forward.asked(),
+        RequestKind::Write(write) => write.asked(),
+        RequestKind::Read(read) => read.asked(),
+        RequestKind::Forward(forward) => forward.asked(),
         _ => Vec::new(),
     };
     asked.retain(|node| state.heard.iter().all(|(heard, _)| heard != node));
@@ -106,28 +106,33 @@ impl ClosingLog {
 
 /// The operation, bucket and key of a request. `None` if the request is not about a key or a
 /// bucket.
-fn about(kind: &Kind) -> Option<(&'static str, &str, &str)> {
+fn about(kind: &RequestKind) -> Option<(&'static str, &str, &str)> {
     match kind {
-        Kind::Write(write) => Some((write.operation, &write.target.bucket, &write.target.key)),
-        Kind::Read(read) => {
+        RequestKind::Write(write) => {
+            Some((write.operation, &write.target.bucket, &write.target.key))
+        }
+        RequestKind::Read(read) => {
             // The write is the request of the client, not the read before it.
             let is_own = read.purpose.belongs_to().is_none();
             is_own.then_some(("get", &read.target.bucket, &read.target.key))
         }
-        Kind::Forward(forward) => {
+        RequestKind::Forward(forward) => {
             let (bucket, key) = forward.request.target()?;
             Some((forward.request.name(), bucket, key))
         }
-        Kind::Waiting(write) => {
+        RequestKind::Waiting(write) => {
             let (bucket, key) = write.request.target()?;
             Some((write.request.name(), bucket, key))
         }
-        Kind::Prepare(state) => {
+        RequestKind::Prepare(state) => {
             let target = state.writing.target();
             Some((state.writing.operation, &target.bucket, &target.key))
         }
-        Kind::Change(change) => Some(("bucket", &change.bucket, "")),
-        Kind::Status(_) | Kind::List(_) | Kind::Repair(_) | Kind::Apply => None,
+        RequestKind::Change(change) => Some(("bucket", &change.bucket, "")),
+        RequestKind::Status(_)
+        | RequestKind::List(_)
+        | RequestKind::Repair(_)
+        | RequestKind::Apply => None,
     }
 }
 

@@ -25,7 +25,9 @@ use crate::coordinator::read::{Purpose, ReadState, ReadTerms};
 use crate::coordinator::sloppy::explain_fallback;
 use crate::coordinator::waiting::{WaitingWrite, wait_for_disk};
 use crate::coordinator::write::{WriteState, WriteTerms};
-use crate::coordinator::{Accepted, Coordinator, Kind, RequestState, Timer, accept, explain};
+use crate::coordinator::{
+    Accepted, Coordinator, RequestKind, RequestState, Timer, accept, explain,
+};
 use crate::replica::VnodeWrite;
 use crate::replica::session::Session;
 use crate::time::Time;
@@ -142,7 +144,7 @@ impl Coordinator {
                             header,
                             request,
                         };
-                        self.start(cx, accepted, Kind::Waiting(Box::new(write)));
+                        self.start(cx, accepted, RequestKind::Waiting(Box::new(write)));
                         return Ok(());
                     }
                     accepted.lead = Some(lead);
@@ -289,7 +291,7 @@ impl Coordinator {
         state.header.layout_version = cx.layouts.version();
         state.header.forwarded = true;
         let is_read = !request.is_write();
-        let id = self.start(cx, accepted, Kind::Forward(state));
+        let id = self.start(cx, accepted, RequestKind::Forward(state));
         if is_read {
             self.hedging.deposit(&cx.config.limits);
         }
@@ -303,7 +305,7 @@ impl Coordinator {
         let Some(state) = self.requests.get_mut(&id) else {
             return false;
         };
-        let Kind::Forward(forward) = &mut state.kind else {
+        let RequestKind::Forward(forward) = &mut state.kind else {
             return false;
         };
         while let Some(node) = forward.next(|forward| current_candidates(cx, forward)) {
@@ -372,7 +374,7 @@ impl Coordinator {
         let Some(state) = self.remove_request(cx, id) else {
             return;
         };
-        let Kind::Forward(forward) = state.kind else {
+        let RequestKind::Forward(forward) = state.kind else {
             return;
         };
         let Accepted {
@@ -486,7 +488,7 @@ impl Coordinator {
         &mut self,
         cx: &mut NodeContext,
         accepted: Accepted,
-        kind: Kind,
+        kind: RequestKind,
     ) -> RequestId {
         let id = cx.fresh_id();
         self.timers.insert((accepted.deadline, id, Timer::Deadline));
@@ -569,7 +571,7 @@ impl Coordinator {
                 self.hint_writes += 1;
             }
         }
-        let id = self.start(cx, accepted, Kind::Write(state));
+        let id = self.start(cx, accepted, RequestKind::Write(state));
         cx.enqueue(Local::Write(id, write));
         Ok(())
     }
@@ -597,7 +599,7 @@ impl Coordinator {
         if sloppy {
             allow_fallbacks(cx, &mut state);
         }
-        let id = self.start(cx, accepted, Kind::Read(state));
+        let id = self.start(cx, accepted, RequestKind::Read(state));
         self.advance_read(cx, id);
         self.watch_read(cx, id);
         Ok(id)

@@ -20,7 +20,7 @@ use crate::cluster::quorum::ReplicaNode;
 use crate::cluster::target::Target;
 use crate::context::{Local, NodeContext, remaining_ms};
 use crate::coordinator::explain::ExplainLog;
-use crate::coordinator::{Coordinator, Kind};
+use crate::coordinator::{Coordinator, RequestKind};
 
 /// Adds a fallback and its primary to the explanation of a request.
 pub(crate) fn explain_fallback(
@@ -106,7 +106,7 @@ impl Coordinator {
         let Some(state) = self.requests.get_mut(&id) else {
             return;
         };
-        let Kind::Write(write) = &mut state.kind else {
+        let RequestKind::Write(write) = &mut state.kind else {
             return;
         };
         if !write.terms.sloppy {

@@ -15,7 +15,7 @@ use quorate_ring::NodeId;
 
 use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::requests::RESERVED_REQUESTS;
-use crate::coordinator::{Accepted, Coordinator, Kind, accept};
+use crate::coordinator::{Accepted, Coordinator, RequestKind, accept};
 use crate::small_map::SmallMap;
 
 /// How long the other nodes have to answer. This is much longer than a healthy node needs, and
@@ -91,7 +91,7 @@ impl Coordinator {
         };
         let (deadline, trace) = (accepted.deadline, accepted.trace);
         let state = StatusState::new(cx.config.me, own, asked.iter().copied());
-        let id = self.start(cx, accepted, Kind::Status(state));
+        let id = self.start(cx, accepted, RequestKind::Status(state));
         for node in asked {
             let header = Header {
                 trace,
@@ -107,7 +107,7 @@ impl Coordinator {
     /// Ends a status request if no more answers are expected.
     pub(crate) fn advance_status(&mut self, cx: &mut NodeContext, id: RequestId) {
         if let Some(state) = self.requests.get(&id)
-            && let Kind::Status(status) = &state.kind
+            && let RequestKind::Status(status) = &state.kind
             && status.is_done()
         {
             self.finish_status(cx, id);
@@ -119,7 +119,7 @@ impl Coordinator {
         let Some(state) = self.remove_request(cx, id) else {
             return;
         };
-        let Kind::Status(status) = state.kind else {
+        let RequestKind::Status(status) = state.kind else {
             return;
         };
         let silent = cx.layouts.nodes().into_iter();

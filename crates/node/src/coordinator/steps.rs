@@ -30,7 +30,9 @@ use crate::coordinator::read::{Ask, ReadTerms};
 use crate::coordinator::requests::allow_fallbacks;
 use crate::coordinator::sloppy::explain_fallback;
 use crate::coordinator::waiting::WaitingWrite;
-use crate::coordinator::{Accepted, BucketCheck, Coordinator, Kind, Part, RequestState, Timer};
+use crate::coordinator::{
+    Accepted, BucketCheck, Coordinator, RequestKind, RequestState, Subrequest, Timer,
+};
 use crate::time::Time;
 
 /// How long an exclusive write waits for a slow primary, although a fallback could take its place.
@@ -44,7 +46,7 @@ impl Coordinator {
             let Some(state) = self.requests.get_mut(&id) else {
                 return;
             };
-            let Kind::Read(read) = &mut state.kind else {
+            let RequestKind::Read(read) = &mut state.kind else {
                 return;
             };
             let asks = read.next(now);
@@ -135,7 +137,7 @@ impl Coordinator {
                 };
                 cx.send(ask.node, Message::Replica(message_id, header, request));
             } else if let Some(state) = self.requests.get_mut(&id) {
-                if let Kind::Read(read) = &mut state.kind {
+                if let RequestKind::Read(read) = &mut state.kind {
                     read.on_disconnect(ask.node);
                 }
                 if let Some(log) = &mut state.accepted.explain_log {
@@ -152,7 +154,7 @@ impl Coordinator {
             return;
         };
         let closing_log = self.closing_log(cx, &state);
-        let Kind::Read(read) = state.kind else {
+        let RequestKind::Read(read) = state.kind else {
             return;
         };
         let mut accepted = state.accepted;
@@ -199,7 +201,7 @@ impl Coordinator {
                 found: Ok(Found { record, are_equal }),
                 log: accepted.explain_log,
             };
-            return self.part_ended(cx, Part::KeyRead(read));
+            return self.part_ended(cx, Subrequest::KeyRead(read));
         }
         if let Some(session) = session {
             outcome.record = Cow::Owned(session.without_removed(&outcome.record));
@@ -278,7 +280,7 @@ impl Coordinator {
         }
         self.bytes_in_flight -= state.kind.bytes();
         self.leads.ended(id, &state.accepted, &state.kind);
-        if let Kind::Write(write) = &state.kind {
+        if let RequestKind::Write(write) = &state.kind {
             self.hint_writes -= write.hints_outstanding();
             if state.accepted.lead.is_some() {
                 let until = state.accepted.began.after(PRIMARIES_TIME_MAX);
@@ -293,16 +295,16 @@ impl Coordinator {
         let limits = &cx.config.limits;
         let list_escalates_at = state.accepted.began.after(limits.list_escalation_timeout);
         let timer = match &state.kind {
-            Kind::Read(read) => read.timer,
-            Kind::Forward(forward) => forward.timer,
-            Kind::List(_) => Some((list_escalates_at, Timer::Escalation)),
-            Kind::Write(write) => write.relays_due.map(|at| (at, Timer::Relay)),
-            Kind::Prepare(_)
-            | Kind::Waiting(_)
-            | Kind::Change(_)
-            | Kind::Status(_)
-            | Kind::Repair(_)
-            | Kind::Apply => None,
+            RequestKind::Read(read) => read.timer,
+            RequestKind::Forward(forward) => forward.timer,
+            RequestKind::List(_) => Some((list_escalates_at, Timer::Escalation)),
+            RequestKind::Write(write) => write.relays_due.map(|at| (at, Timer::Relay)),
+            RequestKind::Prepare(_)
+            | RequestKind::Waiting(_)
+            | RequestKind::Change(_)
+            | RequestKind::Status(_)
+            | RequestKind::Repair(_)
+            | RequestKind::Apply => None,
         };
         if let Some((at, timer)) = timer {
             self.timers.remove(&(at, id, timer));
@@ -311,11 +313,11 @@ impl Coordinator {
             self.timers.remove(&(at, id, Timer::Reconnect));
         }
         let reads: Vec<RequestId> = match &mut state.kind {
-            Kind::List(list) => {
+            RequestKind::List(list) => {
                 self.forget_scans(cx, list.take_scans());
                 Vec::new()
             }
-            Kind::Prepare(state) => state.reads().collect(),
+            RequestKind::Prepare(state) => state.reads().collect(),
             _ => Vec::new(),
         };
         for read in reads {
@@ -329,7 +331,7 @@ impl Coordinator {
     pub(crate) fn finish(&mut self, cx: &mut NodeContext, id: RequestId, mut answer: Answer) {
         if let Some(state) = self.remove_request(cx, id) {
             self.add_silent_regions(cx, &state.kind, &mut answer);
-            if let Kind::Read(read) = &state.kind
+            if let RequestKind::Read(read) = &state.kind
                 && let Some(of) = read.purpose.belongs_to()
             {
                 let read = KeyRead {
@@ -338,9 +340,9 @@ impl Coordinator {
                     found: Err(answer),
                     log: state.accepted.explain_log,
                 };
-                return self.part_ended(cx, Part::KeyRead(read));
+                return self.part_ended(cx, Subrequest::KeyRead(read));
             }
-            if let Kind::List(list) = &state.kind
+            if let RequestKind::List(list) = &state.kind
                 && let Some(request) = &list.change
             {
                 let check = BucketCheck {
@@ -348,7 +350,7 @@ impl Coordinator {
                     request: request.clone(),
                     found: answer,
                 };
-                return self.part_ended(cx, Part::BucketCheck(Box::new(check)));
+                return self.part_ended(cx, Subrequest::BucketCheck(Box::new(check)));
             }
             self.closing_log(cx, &state).report(&answer, cx);
             if matches!(answer, Answer::QuorumTimeout(QuorumTimeout { .. })) {
@@ -371,11 +373,17 @@ impl Coordinator {
     pub(crate) fn abandon(&mut self, cx: &mut NodeContext, is_gone: impl Fn(ReplyTo) -> bool) {
         self.turns.abandon(&is_gone);
         let may_end = |state: &RequestState| match &state.kind {
-            Kind::Write(_) | Kind::Forward(_) | Kind::Prepare(_) | Kind::Waiting(_) => true,
+            RequestKind::Write(_)
+            | RequestKind::Forward(_)
+            | RequestKind::Prepare(_)
+            | RequestKind::Waiting(_) => true,
             // The reads before a write end with it.
-            Kind::Read(read) => read.purpose.belongs_to().is_none(),
-            Kind::List(list) => list.change.is_none(),
-            Kind::Change(_) | Kind::Status(_) | Kind::Repair(_) | Kind::Apply => false,
+            RequestKind::Read(read) => read.purpose.belongs_to().is_none(),
+            RequestKind::List(list) => list.change.is_none(),
+            RequestKind::Change(_)
+            | RequestKind::Status(_)
+            | RequestKind::Repair(_)
+            | RequestKind::Apply => false,
         };
         let requests = self.requests.iter();
         let abandoned =
@@ -415,39 +423,41 @@ impl Coordinator {
             return;
         };
         match (timer, &mut state.kind) {
-            (Timer::Deadline, Kind::Write(write)) => {
+            (Timer::Deadline, RequestKind::Write(write)) => {
                 let answer = write.without_quorum(QuorumFailure::TimedOut);
                 self.finish(cx, id, answer);
             }
-            (Timer::Deadline, Kind::Waiting(_)) => self.finish(cx, id, WaitingWrite::timeout()),
+            (Timer::Deadline, RequestKind::Waiting(_)) => {
+                self.finish(cx, id, WaitingWrite::timeout())
+            }
             // Its reads have the same deadline, and say which replicas have not answered.
-            (Timer::Deadline, Kind::Prepare(_)) => {}
-            (Timer::Deadline, Kind::Read(read)) => {
+            (Timer::Deadline, RequestKind::Prepare(_)) => {}
+            (Timer::Deadline, RequestKind::Read(read)) => {
                 let answer = read.without_quorum(QuorumFailure::TimedOut);
                 self.finish(cx, id, answer);
             }
-            (Timer::Deadline, Kind::Change(change)) => {
+            (Timer::Deadline, RequestKind::Change(change)) => {
                 let answer = change.without_quorum(QuorumFailure::TimedOut);
                 self.finish(cx, id, answer);
             }
-            (Timer::Deadline, Kind::Status(_)) => self.finish_status(cx, id),
-            (Timer::Deadline, Kind::Repair(_)) => self.finish_repair(cx, id),
+            (Timer::Deadline, RequestKind::Status(_)) => self.finish_status(cx, id),
+            (Timer::Deadline, RequestKind::Repair(_)) => self.finish_repair(cx, id),
             // `membership` answers this request.
-            (Timer::Deadline, Kind::Apply) => {}
-            (Timer::Deadline, Kind::Forward(forward)) => {
+            (Timer::Deadline, RequestKind::Apply) => {}
+            (Timer::Deadline, RequestKind::Forward(forward)) => {
                 let answer = forward.without_quorum(QuorumFailure::TimedOut);
                 self.finish(cx, id, answer);
             }
-            (Timer::Deadline, Kind::List(list)) => {
+            (Timer::Deadline, RequestKind::List(list)) => {
                 let answer = list.without_quorum(QuorumFailure::TimedOut);
                 self.finish(cx, id, answer);
             }
-            (Timer::Escalation, Kind::Write(write)) => {
+            (Timer::Escalation, RequestKind::Write(write)) => {
                 write.prefers_primaries = false;
                 self.advance_write(cx, id);
             }
-            (Timer::Escalation, Kind::List(_)) => self.escalate_list(cx, id),
-            (Timer::Escalation, Kind::Read(read)) => {
+            (Timer::Escalation, RequestKind::List(_)) => self.escalate_list(cx, id),
+            (Timer::Escalation, RequestKind::Read(read)) => {
                 let asks = read.escalate(now);
                 if let Some(log) = &mut state.accepted.explain_log {
                     log.asked(now, &asks);
@@ -459,18 +469,18 @@ impl Coordinator {
                 self.send_asks(cx, id, deadline, &target, asks);
                 self.advance_read(cx, id);
             }
-            (Timer::Reconnect, Kind::Read(read)) => {
+            (Timer::Reconnect, RequestKind::Read(read)) => {
                 let answer = read.without_quorum(QuorumFailure::Unreachable);
                 self.on_reconnect_timeout(cx, id, answer);
             }
-            (Timer::Reconnect, Kind::Forward(forward)) => {
+            (Timer::Reconnect, RequestKind::Forward(forward)) => {
                 let answer = forward.without_quorum(QuorumFailure::Unreachable);
                 self.on_reconnect_timeout(cx, id, answer);
             }
-            (Timer::Hedge, Kind::Read(_)) => self.on_hedge(cx, id),
-            (Timer::Hedge, Kind::Forward(_)) => self.hedge_forward(cx, id),
-            (Timer::Relay, Kind::Write(_)) => self.bypass_relays(cx, id),
-            (Timer::Resend, Kind::Write(_)) => self.resend_write(cx, id),
+            (Timer::Hedge, RequestKind::Read(_)) => self.on_hedge(cx, id),
+            (Timer::Hedge, RequestKind::Forward(_)) => self.hedge_forward(cx, id),
+            (Timer::Relay, RequestKind::Write(_)) => self.bypass_relays(cx, id),
+            (Timer::Resend, RequestKind::Write(_)) => self.resend_write(cx, id),
             (
                 Timer::Hedge
                 | Timer::Escalation

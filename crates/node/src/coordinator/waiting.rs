@@ -12,7 +12,7 @@ use crate::api::Event;
 use crate::cluster::target::Target;
 use crate::context::parked::{Wait, Work};
 use crate::context::{NodeContext, ReplyTo};
-use crate::coordinator::{Accepted, Coordinator, Kind};
+use crate::coordinator::{Accepted, Coordinator, RequestKind};
 use crate::replica::warming::hint_rows;
 use crate::time::Time;
 
@@ -73,7 +73,7 @@ impl Coordinator {
             header,
             request,
         };
-        let id = self.start(cx, accepted, Kind::Waiting(Box::new(write)));
+        let id = self.start(cx, accepted, RequestKind::Waiting(Box::new(write)));
         cx.park(Work::Write(id), wait, bytes, deadline);
         Ok(())
     }
@@ -83,7 +83,7 @@ impl Coordinator {
         let Some(state) = self.remove_request(cx, id) else {
             return;
         };
-        let (mut accepted, Kind::Waiting(write)) = (state.accepted, state.kind) else {
+        let (mut accepted, RequestKind::Waiting(write)) = (state.accepted, state.kind) else {
             return;
         };
         let reply_to = accepted.reply_to;

@@ -18,7 +18,7 @@ use rand::RngCore;
 use crate::api::Event;
 use crate::cluster::layouts::Layouts;
 use crate::context::{ReplyTo, Waiter};
-use crate::coordinator::Kind;
+use crate::coordinator::RequestKind;
 use crate::keys;
 use crate::levels::newest;
 use crate::node::Node;
@@ -231,7 +231,9 @@ impl Node {
         let attempt = self.cx.rng.next_u64();
         let proposal = self.membership.check_apply(&self.cx, apply, attempt)?;
         let deadline = accepted.deadline;
-        let id = self.coordinator.start(&mut self.cx, accepted, Kind::Apply);
+        let id = self
+            .coordinator
+            .start(&mut self.cx, accepted, RequestKind::Apply);
         self.membership
             .propose(&mut self.cx, id, proposal, deadline);
         self.answer_ended_proposals();

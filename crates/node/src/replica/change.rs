@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotSet, DotView, Record, Union};
-use quorate_crdt::{Change, Known, Limits, Reply, Rules};
+use quorate_crdt::{Change, Limits, Reply, Rules, WriteInputs};
 use quorate_protocol::{BucketId, Condition, Refusal, SIBLINGS_BYTES_FACTOR, VnodeId};
 use rand::Rng as _;
 
@@ -129,7 +129,7 @@ impl<W> Replica<W> {
         // refuse values that it is about to copy.
         let has_commands = kind.runs_commands(&plan.write.action);
         let was_read = plan.read.is_some() && !(has_commands && read.missing_in(record).is_empty());
-        let known = Known {
+        let inputs = WriteInputs {
             own: record,
             read,
             was_read,
@@ -151,7 +151,7 @@ impl<W> Replica<W> {
             },
         };
         let mut next_dot = || generator.next_dot(&at, &mut self.rng);
-        let change = plan.rules.change(&plan.write, known, &mut next_dot);
+        let change = plan.rules.change(&plan.write, inputs, &mut next_dot);
         let change = change.map_err(refused)?;
         let bytes = change.replies.iter().map(Reply::size).sum();
         check_answer_bytes(bytes, write.answer_bytes_max)?;

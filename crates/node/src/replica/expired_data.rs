@@ -157,8 +157,8 @@ impl<W> Replica<W> {
     }
 
     /// Measures some of the values that have just expired, and forgets the values that
-    /// expired more than `kept_ms` ago. If there are many, it reads only the first ones. It looks only
-    /// at these `buckets`. Returns whether there are more.
+    /// expired more than `kept_ms` ago. If there are many, it reads only the first ones. It looks
+    /// only at these `buckets`. Returns whether there are more.
     pub(crate) fn measure_expired(&mut self, kept_ms: u64, buckets: &BTreeSet<BucketId>) -> bool {
         let now_ms = self.wall_clock.now_ms;
         let first_ms = now_ms.saturating_sub(kept_ms);

@@ -8,8 +8,8 @@ use std::sync::LazyLock;
 use quorate_causal::{Actor, Dot, DotRange, DotSet, Record};
 use quorate_crdt::typed::{self, value_of};
 use quorate_crdt::{
-    Action, Change, Kind, Known, Limits, OpId, Operation, Operations, Refusal, Seen, Value,
-    ValueKind,
+    Action, Change, Kind, Limits, OpId, Operation, Operations, Refusal, Seen, Value, ValueKind,
+    WriteInputs,
 };
 
 pub const START_MS: u64 = 1_800_000_000_000;
@@ -71,14 +71,14 @@ impl Replica {
             let dot = Dot { actor, counter };
             DotRange { dot, after }
         };
-        let known = Known {
+        let inputs = WriteInputs {
             read,
             clock: &self.seen,
             limits: self.limits,
             random: self.actor.0 as u16,
-            ..known(&self.record, now_ms)
+            ..inputs(&self.record, now_ms)
         };
-        let change = kind.rules().change(write, known, &mut next_dot)?;
+        let change = kind.rules().change(write, inputs, &mut next_dot)?;
         self.merge(&change.record);
         Ok(change)
     }
@@ -123,12 +123,12 @@ impl Write {
     pub fn change(
         &self,
         kind: Kind,
-        known: Known<'_>,
+        inputs: WriteInputs<'_>,
         mut next_dot: impl FnMut() -> DotRange,
     ) -> Result<Record, Refusal> {
         let change = bucket_of(kind)
             .rules()
-            .change(&self.write(), known, &mut next_dot)?;
+            .change(&self.write(), inputs, &mut next_dot)?;
         Ok(change.record)
     }
 
@@ -146,9 +146,9 @@ impl Write {
 }
 
 /// What a vnode knows that has only this record.
-pub fn known(own: &Record, now_ms: u64) -> Known<'_> {
+pub fn inputs(own: &Record, now_ms: u64) -> WriteInputs<'_> {
     static NOTHING: LazyLock<(Record, DotSet)> = LazyLock::new(Default::default);
-    Known {
+    WriteInputs {
         own,
         read: &NOTHING.0,
         was_read: false,
