@@ -15,7 +15,7 @@ use crate::cluster::quorum::{QuorumSpec, ReplicaNode};
 use crate::cluster::target::Target;
 use crate::config::{BucketDefaults, Limits};
 use crate::coordinator::read::ReadTerms;
-use crate::coordinator::write::WriteTerms;
+use crate::coordinator::write::state::WriteTerms;
 use crate::replica::session::Session;
 
 /// Checks the name of a bucket.

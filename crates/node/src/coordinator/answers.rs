@@ -13,7 +13,7 @@ use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
 use crate::coordinator::read::{Purpose, ReadState};
-use crate::coordinator::write::{KeyState, WriteState};
+use crate::coordinator::write::state::{KeyState, WriteState};
 use crate::replica::change::check_answer_bytes;
 use crate::replica::corrupt;
 

@@ -6,7 +6,7 @@ use quorate_ring::NodeId;
 use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::QuorumFailure;
 use crate::coordinator::Timer;
-use crate::coordinator::plan::Exclusive;
+use crate::coordinator::write::plan::Exclusive;
 use crate::time::Time;
 
 /// The state of a request that another node coordinates.

@@ -15,7 +15,8 @@ use crate::cluster::latency::RpcKind;
 use crate::context::{NodeContext, remaining_ms};
 use crate::coordinator::forward::Step;
 use crate::coordinator::request_log::words_of;
-use crate::coordinator::{Coordinator, RequestKind, relay};
+use crate::coordinator::write::relay;
+use crate::coordinator::{Coordinator, RequestKind};
 use crate::replica::{VnodeWrite, Written};
 
 impl Coordinator {

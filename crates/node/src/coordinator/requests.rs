@@ -17,14 +17,14 @@ use crate::coordinator::accept::Terms;
 use crate::coordinator::candidates::{candidates, current_candidates};
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::ForwardState;
-use crate::coordinator::leads::lead_of;
-use crate::coordinator::plan::{
+use crate::coordinator::read::{Purpose, ReadState, ReadTerms};
+use crate::coordinator::write::leads::lead_of;
+use crate::coordinator::write::plan::{
     Decoded, Exclusive, PlannedKey, Writing, decode_operations, purpose_of,
 };
-use crate::coordinator::read::{Purpose, ReadState, ReadTerms};
-use crate::coordinator::sloppy::explain_fallback;
-use crate::coordinator::waiting::{WaitingWrite, wait_for_disk};
-use crate::coordinator::write::{WriteState, WriteTerms};
+use crate::coordinator::write::sloppy::explain_fallback;
+use crate::coordinator::write::state::{WriteState, WriteTerms};
+use crate::coordinator::write::waiting::{WaitingWrite, wait_for_disk};
 use crate::coordinator::{
     Accepted, Coordinator, RequestKind, RequestState, Timer, accept, explain,
 };

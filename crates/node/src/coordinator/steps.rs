@@ -25,11 +25,11 @@ use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::{QuorumFailure, QuorumState};
 use crate::cluster::target::Target;
 use crate::context::{Local, NodeContext, ReplyTo};
-use crate::coordinator::prepare::{Found, KeyRead};
 use crate::coordinator::read::{Ask, ReadTerms};
 use crate::coordinator::requests::allow_fallbacks;
-use crate::coordinator::sloppy::explain_fallback;
-use crate::coordinator::waiting::WaitingWrite;
+use crate::coordinator::write::prepare::{Found, KeyRead};
+use crate::coordinator::write::sloppy::explain_fallback;
+use crate::coordinator::write::waiting::WaitingWrite;
 use crate::coordinator::{
     Accepted, BucketCheck, Coordinator, RequestKind, RequestState, Subrequest, Timer,
 };

@@ -1,7 +1,8 @@
 //! Lets work wait until its rows are in memory, so that the node does not wait for the disk.
 //! Decision 42 gives the reasons.
 //!
-//! - Requests to the replica are parked here, and writes of clients in `coordinator::waiting`.
+//! - Requests to the replica are parked here, and writes of clients in
+//!   `coordinator::write::waiting`.
 //!   `context::parked` keeps both, and their order.
 //! - Background work and listings run in steps. Before each step, they ask their
 //!   [`Warming`](crate::replica::warming::Warming).

@@ -16,8 +16,8 @@ use quorate_protocol::{BucketId, Header, Refusal, Request, RequestId};
 
 use crate::cluster::target::Target;
 use crate::context::{Local, NodeContext, ReplyTo, remaining_ms};
-use crate::coordinator::leads::lead_of;
-use crate::coordinator::plan::Decoded;
+use crate::coordinator::write::leads::lead_of;
+use crate::coordinator::write::plan::Decoded;
 use crate::coordinator::{Accepted, Coordinator, Timer};
 use crate::replica::session::Session;
 use crate::time::Time;

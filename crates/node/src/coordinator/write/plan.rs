@@ -13,7 +13,7 @@ use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::coordinator::accept::{Terms, write_terms};
 use crate::coordinator::read::Purpose;
-use crate::coordinator::write::WriteTerms;
+use crate::coordinator::write::state::WriteTerms;
 use crate::coordinator::{Accepted, Coordinator};
 use crate::replica::change::KeyPlan;
 use crate::replica::session::Session;

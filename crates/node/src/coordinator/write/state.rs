@@ -1,0 +1,444 @@
+//! The state of one write, and its replicas.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_causal::Record;
+use quorate_crdt::{Action, Seen};
+use quorate_protocol::{Answer, KeyChange, Options, QuorumCause, QuorumTimeout};
+use quorate_ring::NodeId;
+
+use crate::cluster::fallbacks::Fallbacks;
+use crate::cluster::quorum::{QuorumFailure, QuorumSpec, QuorumState, Shortage};
+use crate::cluster::target::Target;
+use crate::coordinator::write::plan::{PlannedKey, Writing};
+use crate::replica::Written;
+use crate::replica::session::Session;
+use crate::small_map::SmallMap;
+use crate::time::Time;
+
+/// The quorums and options of a write.
+#[derive(Clone, Debug)]
+pub(crate) struct WriteTerms {
+    /// How many replicas must have the write. If `sloppy` is true, fallbacks may take the place of
+    /// primaries.
+    pub(crate) w: QuorumSpec,
+    /// How many primaries must have the write.
+    pub(crate) pw: QuorumSpec,
+    /// Whether fallbacks may take the place of primaries, except for `pw`.
+    pub(crate) sloppy: bool,
+    /// How many replicas must have synced the write to disk.
+    pub(crate) dw: QuorumSpec,
+    /// Whether acknowledgements must wait for a sync.
+    pub(crate) durable: bool,
+    /// Whether the answer contains the values of the key.
+    pub(crate) return_body: bool,
+    /// The options of the client's request. After a layout change, the quorums are computed from
+    /// them again.
+    pub(crate) options: Options,
+    /// What the client's session has seen of the key. `None` if the write is not part of a session.
+    pub(crate) session: Option<Arc<Session>>,
+}
+
+impl WriteTerms {
+    /// Whether an acknowledgement from this replica can help to meet the terms.
+    pub(crate) fn needs_answer_of(&self, node: NodeId) -> bool {
+        let all = [&self.w, &self.pw, &self.dw];
+        all.iter().any(|needed| needed.counts(node))
+    }
+}
+
+/// What a node has done with a write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum CopyState {
+    /// It has the write, but may not have synced it.
+    Written,
+    Synced,
+    /// It refused the write or was lost, so it will not acknowledge.
+    Failed,
+}
+
+/// The state of one write. It owns no timer and sends nothing. The coordinator tells it what
+/// arrived. It returns whether the write has enough acknowledgements.
+#[derive(Debug)]
+pub(crate) struct WriteState {
+    /// Its first key. All keys have the same replicas.
+    pub(crate) target: Target,
+    pub(crate) terms: WriteTerms,
+    pub(crate) keys: Vec<KeyState>,
+    /// When this node's own replica has made the write, in milliseconds since the Unix epoch. 0
+    /// until then.
+    pub(crate) written_ms: u64,
+    /// The name of the operation, for logs.
+    pub(crate) operation: &'static str,
+    /// Whether the write has a condition.
+    pub(crate) is_conditional: bool,
+    /// Whether fallbacks count only if the primaries cannot meet the quorum. This is so for an
+    /// exclusive write, until it has waited too long.
+    pub(crate) prefers_primaries: bool,
+    /// How many bytes of memory the request holds.
+    pub(crate) bytes: usize,
+    /// The fallbacks that store hints for primaries that did not accept the write.
+    pub(crate) fallbacks: Fallbacks,
+    /// Whether this node itself stores the write, as a replica or as a fallback.
+    pub(crate) stores_copy: bool,
+    /// Why nodes have refused the write, if any has.
+    pub(crate) refused_for: Option<QuorumCause>,
+    /// What each node has reported. Nodes that have not reported anything are missing.
+    copies: SmallMap<NodeId, CopyState>,
+    /// The nodes that were asked as replicas, and how often.
+    asked: SmallMap<NodeId, u32>,
+    /// The nodes of `asked` that refused because they know other layouts, or are being
+    /// bootstrapped for one. They may still accept the write.
+    wrong_layout: BTreeSet<NodeId>,
+    /// The nodes of `asked` that send no acknowledgement, because the write does not wait for them.
+    quiet: BTreeSet<NodeId>,
+    /// The replicas that get the write from a relay, and their relays.
+    relays: SmallMap<NodeId, NodeId>,
+    /// When relays that have not answered are overdue. `None` if the write waits for no relay.
+    pub(crate) relays_due: Option<Time>,
+    /// When to send the write again to the replicas that refused it for now.
+    pub(crate) resend_at: Option<Time>,
+    /// Nodes that became replicas during this write, after they had been fallbacks or had stopped
+    /// being replicas. Their acknowledgements do not count. See [`WriteState::promote`].
+    promoted: BTreeSet<NodeId>,
+    /// Nodes that were asked as replicas, and then stopped being replicas.
+    left: BTreeSet<NodeId>,
+}
+
+/// One key of a write.
+#[derive(Debug)]
+pub(crate) struct KeyState {
+    pub(crate) target: Target,
+    pub(crate) key: Bytes,
+    pub(crate) is_delete: bool,
+    /// Whether the write only changes the deadline of the value.
+    pub(crate) is_expire: bool,
+    /// What this node's own replica has made of the write. `None` until then.
+    pub(crate) made: Option<MadeChange>,
+}
+
+/// The change of one key.
+#[derive(Debug)]
+pub(crate) struct MadeChange {
+    /// The change, encoded, for nodes that are asked later.
+    pub(crate) delta: Bytes,
+    /// The context that names exactly the values that a put has stored (rule R8).
+    pub(crate) stored: Seen,
+    /// The record afterwards, if the answer depends on it.
+    pub(crate) record: Option<Record>,
+    /// The encoded replies to the Redis commands of the write. Empty if it has none.
+    pub(crate) replies: Bytes,
+}
+
+impl KeyState {
+    fn new(planned: &PlannedKey) -> Self {
+        let action = &planned.plan.write.action;
+        KeyState {
+            target: planned.target.clone(),
+            key: planned.plan.key.clone(),
+            is_delete: *action == Action::Delete,
+            is_expire: matches!(action, Action::Expire(_)),
+            made: None,
+        }
+    }
+}
+
+impl WriteState {
+    /// The state of a new write.
+    pub(crate) fn new(writing: &Writing, terms: WriteTerms) -> Self {
+        WriteState {
+            target: writing.target().clone(),
+            terms,
+            operation: writing.operation,
+            is_conditional: writing.keys.iter().any(|key| key.plan.condition.is_some()),
+            prefers_primaries: false,
+            bytes: writing.bytes,
+            keys: writing.keys.iter().map(KeyState::new).collect(),
+            written_ms: 0,
+            fallbacks: Fallbacks::default(),
+            stores_copy: true,
+            refused_for: None,
+            copies: SmallMap::new(),
+            asked: SmallMap::new(),
+            wrong_layout: BTreeSet::new(),
+            quiet: BTreeSet::new(),
+            relays: SmallMap::new(),
+            relays_due: None,
+            resend_at: None,
+            promoted: BTreeSet::new(),
+            left: BTreeSet::new(),
+        }
+    }
+
+    /// Notes that a replica is asked to store the write.
+    pub(crate) fn mark_asked(&mut self, node: NodeId) {
+        *self.asked.entry(node).or_default() += 1;
+        self.wrong_layout.remove(&node);
+        self.quiet.remove(&node);
+    }
+
+    /// Notes that a replica is asked to store the write, and to answer only if it refuses.
+    pub(crate) fn mark_asked_quietly(&mut self, node: NodeId) {
+        self.mark_asked(node);
+        self.quiet.insert(node);
+    }
+
+    /// The replicas that were asked for an acknowledgement.
+    pub(crate) fn asked(&self) -> Vec<NodeId> {
+        let asked = self.asked.keys().copied();
+        asked.filter(|node| !self.quiet.contains(node)).collect()
+    }
+
+    /// Notes that a replica gets the write from a relay.
+    pub(crate) fn mark_relayed(&mut self, node: NodeId, relay: NodeId) {
+        self.relays.insert(node, relay);
+    }
+
+    /// The relay from which a replica gets the write, if there is one.
+    pub(crate) fn relay_of(&self, node: NodeId) -> Option<NodeId> {
+        self.relays.get(&node).copied()
+    }
+
+    /// The replicas that get the write from this relay.
+    pub(crate) fn relayed_by(&self, relay: NodeId) -> Vec<NodeId> {
+        let relayed = self.relays.iter().filter(|(_, by)| **by == relay);
+        relayed.map(|(node, _)| *node).collect()
+    }
+
+    /// The relays that have not answered, and that must pass the write on to a replica whose
+    /// acknowledgement is needed.
+    pub(crate) fn awaited_relays(&self) -> BTreeSet<NodeId> {
+        let relays = self.relays.iter();
+        let awaited = relays.filter(|(node, relay)| {
+            let is_silent = !self.copies.contains_key(relay) && !self.copies.contains_key(node);
+            is_silent && self.terms.needs_answer_of(**node)
+        });
+        awaited.map(|(_, relay)| *relay).collect()
+    }
+
+    /// Notes that no relay passes the write on to this replica any more. Returns whether the
+    /// replica may still lack the write.
+    pub(crate) fn leave_relay(&mut self, node: NodeId) -> bool {
+        self.relays.remove(&node).is_some() && !self.copies.contains_key(&node)
+    }
+
+    /// Whether a replica was asked, and need not be asked again. It must be asked again in two
+    /// cases: it has refused because of its layouts, or it was asked to send no acknowledgement and
+    /// one is needed now.
+    pub(crate) fn was_asked(&self, node: NodeId) -> bool {
+        let is_silent = self.quiet.contains(&node) && self.terms.needs_answer_of(node);
+        self.asked.contains_key(&node) && !self.wrong_layout.contains(&node) && !is_silent
+    }
+
+    /// Notes that a replica refused because it knows other layouts. It may accept the write once
+    /// both nodes know the same layouts.
+    pub(crate) fn on_wrong_layout(&mut self, node: NodeId) {
+        if self.asked.contains_key(&node) && !self.copies.contains_key(&node) {
+            self.wrong_layout.insert(node);
+        }
+    }
+
+    /// Whether the replica refused because of its layouts, and is to be asked again.
+    pub(crate) fn had_wrong_layout(&self, node: NodeId) -> bool {
+        self.wrong_layout.contains(&node)
+    }
+
+    /// Whether a replica was asked so often that it is not asked again.
+    pub(crate) fn was_asked_too_often(&self, node: NodeId, most: u32) -> bool {
+        self.asked.get(&node).is_some_and(|times| *times >= most)
+    }
+
+    /// Updates the state after a layout change. `replicas` are the replicas now.
+    ///
+    /// A node may have been a fallback, and be a replica now. It must be asked again, because a
+    /// hint is not part of its own data. But its acknowledgements do not count any more, because
+    /// this node could not tell whether they are for the hint or for the write.
+    ///
+    /// The same holds for a node that stopped being a replica and is one again. It has deleted the
+    /// write in the meantime.
+    pub(crate) fn promote(&mut self, replicas: &[NodeId]) {
+        let asked = self.asked.keys().filter(|n| !replicas.contains(n));
+        let left = asked.filter(|n| !self.fallbacks.has(**n));
+        self.left.extend(left);
+        for node in replicas {
+            if self.fallbacks.remove(*node) | self.left.remove(node) {
+                self.promoted.insert(*node);
+                self.copies.insert(*node, CopyState::Failed);
+                self.asked.remove(node);
+            }
+        }
+    }
+
+    /// Whether a node may be asked as a fallback. It may not if it was asked as a replica, because
+    /// this node could not tell whether an acknowledgement is for the write or for the hint.
+    pub(crate) fn may_be_fallback(&self, node: NodeId) -> bool {
+        !self.fallbacks.has(node)
+            && !self.asked.contains_key(&node)
+            && !self.promoted.contains(&node)
+    }
+
+    /// Notes that this node's own replica has made the write at the time `now_ms`, with these
+    /// results.
+    pub(crate) fn mark_written(&mut self, written: Vec<Written>, now_ms: u64) {
+        self.written_ms = now_ms;
+        for (key, written) in self.keys.iter_mut().zip(written) {
+            let shows_record = self.terms.return_body || key.is_expire;
+            key.made = Some(MadeChange {
+                delta: written.delta,
+                stored: written.stored,
+                record: Some(written.record).filter(|_| shows_record),
+                replies: written.replies,
+            });
+        }
+    }
+
+    /// Whether this node's own replica has made the write.
+    pub(crate) fn is_written(&self) -> bool {
+        self.keys.iter().all(|key| key.made.is_some())
+    }
+
+    /// The changes of all keys, for nodes that are asked later. `None` until the write was made.
+    pub(crate) fn changes(&self) -> Option<Vec<KeyChange>> {
+        let keys = self.keys.iter();
+        let changes = keys.map(|key| {
+            Some(KeyChange {
+                bucket: key.target.id,
+                key: key.key.clone(),
+                record: key.made.as_ref()?.delta.clone(),
+            })
+        });
+        changes.collect()
+    }
+
+    /// Notes that a node has acknowledged the write.
+    pub(crate) fn mark_acknowledged(&mut self, node: NodeId, synced: bool) {
+        if self.promoted.contains(&node) {
+            return;
+        }
+        let copy = self.copies.entry(node).or_insert(CopyState::Written);
+        if synced {
+            *copy = CopyState::Synced;
+        } else if *copy == CopyState::Failed {
+            *copy = CopyState::Written;
+        }
+    }
+
+    /// Notes that a node refused, or was lost before it answered. An earlier acknowledgement still
+    /// counts.
+    pub(crate) fn mark_failed(&mut self, node: NodeId) {
+        self.copies.entry(node).or_insert(CopyState::Failed);
+    }
+
+    /// Marks the dead replicas as failed, because they are not asked.
+    pub(crate) fn mark_dead_as_failed(&mut self, target: &Target) {
+        let placement = &target.policy.placement;
+        for node in placement.dead(target.vnode.partition) {
+            self.mark_failed(node);
+        }
+    }
+
+    /// Whether the write has enough acknowledgements for all its quorums.
+    pub(crate) fn quorum_state(&self) -> QuorumState {
+        let has = |n: NodeId| self.has_acknowledged(n);
+        let failed = |n: NodeId| self.has_failed(n);
+        let w = self.fallbacks.quorum_state(&self.terms.w, has, failed);
+        // The replica that takes the lead next reads from primaries. So fallbacks count for an
+        // exclusive write only if the primaries cannot meet its quorum.
+        let w = match self.prefers_primaries {
+            true if self.terms.w.quorum_state(has, failed) == QuorumState::Pending => {
+                QuorumState::Pending
+            }
+            _ => w,
+        };
+        let pw = self.terms.pw.quorum_state(has, failed);
+        // A replica that acknowledged without a sync will not report the sync later.
+        let dw = self.fallbacks.quorum_state(
+            &self.terms.dw,
+            |n| self.copies.get(&n) == Some(&CopyState::Synced),
+            |n| {
+                let copy = self.copies.get(&n);
+                matches!(copy, Some(CopyState::Written | CopyState::Failed))
+            },
+        );
+        w.and(pw).and(dw)
+    }
+
+    /// What the write still lacks: copies, copies on primaries, or synced copies.
+    pub(crate) fn shortage(&self) -> Option<Shortage> {
+        let has = |n| self.has_acknowledged(n);
+        let taken = |n, regional| has(n) || self.fallbacks.of(n, regional).any(has);
+        let is_synced = |n: NodeId| self.copies.get(&n) == Some(&CopyState::Synced);
+        let synced = |n, regional| is_synced(n) || self.fallbacks.of(n, regional).any(is_synced);
+        let terms = &self.terms;
+        let shortage = terms.w.shortage(taken);
+        let shortage = shortage.or_else(|| terms.pw.shortage(|n, _| has(n)));
+        shortage.or_else(|| terms.dw.shortage(synced))
+    }
+
+    /// Whether a fallback for this primary has the write, or may still acknowledge it.
+    pub(crate) fn has_fallback_for(&self, primary: NodeId) -> bool {
+        let mut all = self.fallbacks.of(primary, false);
+        all.any(|n| !self.has_failed(n))
+    }
+
+    /// How many fallbacks were asked to store a hint and have not answered.
+    pub(crate) fn hints_outstanding(&self) -> usize {
+        let asked = self.fallbacks.nodes();
+        asked.filter(|n| !self.copies.contains_key(n)).count()
+    }
+
+    /// Whether `node` has acknowledged the write.
+    pub(crate) fn has_acknowledged(&self, node: NodeId) -> bool {
+        let copy = self.copies.get(&node);
+        matches!(copy, Some(CopyState::Written | CopyState::Synced))
+    }
+
+    /// Whether `node` will never acknowledge the write.
+    pub(crate) fn has_failed(&self, node: NodeId) -> bool {
+        self.copies.get(&node) == Some(&CopyState::Failed)
+    }
+
+    /// The answer if the bucket was dropped during the write. The outcome is unknown, because the
+    /// nodes that stored the write delete it with the rest of the bucket.
+    pub(crate) fn dropped_bucket_answer(&self) -> Answer {
+        Answer::QuorumTimeout(QuorumTimeout {
+            needed: self.terms.w.needed(),
+            answered: 0,
+            timed_out: false,
+            may_have_written: true,
+            regions: Vec::new(),
+            refused_for: Some(QuorumCause::BucketDropped),
+        })
+    }
+
+    /// The answer if too few nodes have acknowledged the write. The outcome is unknown, because
+    /// some nodes may have stored it. The numbers in the answer are for `w`. If `w` was met, they
+    /// are for `pw` or `dw`, whichever was not.
+    pub(crate) fn without_quorum(&self, failure: QuorumFailure) -> Answer {
+        let copies = self.copies.iter();
+        let copies = copies.filter(|(_, copy)| **copy != CopyState::Failed);
+        let taken = copies.clone().count() as u32;
+        let primaries = copies.clone().filter(|(n, _)| !self.fallbacks.has(**n));
+        let primaries = primaries.count() as u32;
+        let synced = copies.filter(|(_, copy)| **copy == CopyState::Synced);
+        let synced = synced.count() as u32;
+        let (w, pw) = (self.terms.w.needed(), self.terms.pw.needed());
+        let (needed, answered) = if taken >= w && primaries < pw {
+            (pw, primaries)
+        } else if taken >= w && self.terms.durable {
+            (self.terms.dw.needed(), synced)
+        } else {
+            (w, taken)
+        };
+        Answer::QuorumTimeout(QuorumTimeout {
+            needed,
+            answered,
+            timed_out: failure == QuorumFailure::TimedOut,
+            may_have_written: true,
+            regions: Vec::new(),
+            refused_for: self.refused_for,
+        })
+    }
+}
