@@ -41,7 +41,7 @@ use crate::config::Config;
 use crate::context::layouts::witnesses;
 use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::Coordinator;
-use crate::coordinator::hedging::Hedging;
+use crate::coordinator::read::hedging::Hedging;
 use crate::gc::expired_data::ExpiredData;
 use crate::gc::prune::Pruner;
 use crate::gc::tombstone_gc::TombstoneGc;

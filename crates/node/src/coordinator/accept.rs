@@ -14,7 +14,7 @@ use crate::cluster::placement::Placement;
 use crate::cluster::quorum::{QuorumSpec, ReplicaNode};
 use crate::cluster::target::Target;
 use crate::config::{BucketDefaults, Limits};
-use crate::coordinator::read::ReadTerms;
+use crate::coordinator::read::state::ReadTerms;
 use crate::coordinator::write::state::WriteTerms;
 use crate::replica::session::Session;
 

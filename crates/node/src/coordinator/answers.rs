@@ -12,7 +12,7 @@ use quorate_protocol::{
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
-use crate::coordinator::read::{Purpose, ReadState};
+use crate::coordinator::read::state::{Purpose, ReadState};
 use crate::coordinator::write::state::{KeyState, WriteState};
 use crate::replica::change::check_answer_bytes;
 use crate::replica::corrupt;

@@ -10,7 +10,7 @@ use quorate_causal::{Digest, Dot, DotSet, Record};
 use quorate_protocol::{ExplainedReplica, ExplainedStep, Explanation, ReplicaReply, deadline_text};
 use quorate_ring::NodeId;
 
-use crate::coordinator::read::Ask;
+use crate::coordinator::read::state::Ask;
 use crate::time::Time;
 
 /// The maximum number of dots in one step, and of siblings in an explanation. Merges may leave more

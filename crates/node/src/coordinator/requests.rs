@@ -17,7 +17,7 @@ use crate::coordinator::accept::Terms;
 use crate::coordinator::candidates::{candidates, current_candidates};
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::ForwardState;
-use crate::coordinator::read::{Purpose, ReadState, ReadTerms};
+use crate::coordinator::read::state::{Purpose, ReadState, ReadTerms};
 use crate::coordinator::write::leads::lead_of;
 use crate::coordinator::write::plan::{
     Decoded, Exclusive, PlannedKey, Writing, decode_operations, purpose_of,

@@ -25,7 +25,7 @@ use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::{QuorumFailure, QuorumState};
 use crate::cluster::target::Target;
 use crate::context::{Local, NodeContext, ReplyTo};
-use crate::coordinator::read::{Ask, ReadTerms};
+use crate::coordinator::read::state::{Ask, ReadTerms};
 use crate::coordinator::requests::allow_fallbacks;
 use crate::coordinator::write::prepare::{Found, KeyRead};
 use crate::coordinator::write::sloppy::explain_fallback;

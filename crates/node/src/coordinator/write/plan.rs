@@ -12,7 +12,7 @@ use quorate_protocol::{
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::coordinator::accept::{Terms, write_terms};
-use crate::coordinator::read::Purpose;
+use crate::coordinator::read::state::Purpose;
 use crate::coordinator::write::state::WriteTerms;
 use crate::coordinator::{Accepted, Coordinator};
 use crate::replica::change::KeyPlan;

@@ -17,7 +17,7 @@ use quorate_protocol::{Answer, KeyAnswer, Refusal, RequestId};
 use crate::context::NodeContext;
 use crate::coordinator::accept::Terms;
 use crate::coordinator::explain::ExplainLog;
-use crate::coordinator::read::Purpose;
+use crate::coordinator::read::state::Purpose;
 use crate::coordinator::write::plan::{FirstRead, PlannedKey, Writing};
 use crate::coordinator::{Accepted, Coordinator, RequestKind};
 use crate::replica::corrupt;

@@ -1,0 +1,574 @@
+//! The state of one read: what its coordinator has asked the replicas of the key, and their
+//! answers.
+
+mod hedge;
+mod session_guarantees;
+mod stale_hints;
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use quorate_causal::{Digest, DotSet, Record};
+use quorate_crdt::{KeyCommand, lacks_data};
+use quorate_protocol::{Answer, Options, QuorumCause, QuorumTimeout, Refusal, RequestId};
+use quorate_ring::NodeId;
+
+use crate::cluster::fallbacks::{Fallbacks, choose};
+use crate::cluster::quorum::{QuorumFailure, QuorumSpec, QuorumState, ReplicaNode, Shortage};
+use crate::cluster::target::Target;
+use crate::coordinator::Timer;
+use crate::replica::session::Session;
+use crate::small_map::SmallMap;
+use crate::time::Time;
+
+/// What a replica has answered.
+#[derive(Debug)]
+enum Heard {
+    Digest(Digest),
+    Record(Record),
+    /// It refused, or became unreachable.
+    Lost,
+}
+
+/// A replica that was asked for its record or digest.
+#[derive(Clone, Debug)]
+struct AskedReplica {
+    /// Whether it was last asked for the whole record.
+    whole: bool,
+    /// When it was last asked. A read may first ask for a digest and later for the record. Then
+    /// this is the time of the second message.
+    at: Time,
+    /// The values of the hints that had arrived when it was last asked. See `stale_hints`.
+    hinted_dots: DotSet,
+    /// How often it was asked again because of a hint.
+    repeats: u32,
+}
+
+/// The quorums and options of a read.
+#[derive(Clone, Debug)]
+pub(crate) struct ReadTerms {
+    /// How many must answer.
+    pub(crate) r: QuorumSpec,
+    /// How many of these must be primaries.
+    pub(crate) pr: QuorumSpec,
+    /// Whether fallbacks may take the place of primaries, except for `pr`.
+    pub(crate) sloppy: bool,
+    /// The options of the client's request. After a layout change, the quorums are computed from
+    /// them again.
+    pub(crate) options: Options,
+    /// What the client's session has seen of the key, if the request belongs to a session.
+    pub(crate) session: Option<Arc<Session>>,
+}
+
+impl ReadTerms {
+    /// Whether a replica that may have lost acknowledged writes must refuse this read. A read with
+    /// `r=1` and without a session may miss writes anyway, so any replica may answer it.
+    pub(crate) fn is_strict(&self) -> bool {
+        self.r.needed() > 1 || self.pr.needed() > 0 || self.session.is_some()
+    }
+}
+
+/// What the record is read for.
+#[derive(Clone, Debug)]
+pub(crate) enum Purpose {
+    /// To answer the client.
+    Answer,
+    /// To answer the client with the replies to these commands.
+    Commands(Arc<[KeyCommand]>),
+    /// To continue with this write. Such a read asks for records only, not for digests. The write
+    /// must also store the tombstones that the read finds, and digests do not cover them.
+    Write(RequestId),
+}
+
+impl Purpose {
+    /// The write that waits for the read.
+    pub(crate) fn belongs_to(&self) -> Option<RequestId> {
+        match self {
+            Purpose::Write(of) => Some(*of),
+            Purpose::Answer | Purpose::Commands(_) => None,
+        }
+    }
+
+    /// The size of the commands, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Purpose::Commands(all) => all.iter().map(KeyCommand::encoded_len).sum(),
+            Purpose::Answer | Purpose::Write(_) => 0,
+        }
+    }
+}
+
+/// The state of one read. It owns no timer and sends nothing. The coordinator tells it what
+/// arrived. It returns which replicas to ask next, and whether the read is done.
+#[derive(Debug)]
+pub(crate) struct ReadState {
+    pub(crate) target: Target,
+    pub(crate) purpose: Purpose,
+    pub(crate) needed: ReadTerms,
+    /// The bucket's name, if a replica has reported that this generation of the bucket is over.
+    pub(crate) dropped_bucket: Option<String>,
+    /// The latest refusal of a replica.
+    pub(crate) refusal: Option<Refusal>,
+    /// The replicas that were not asked yet, the best first.
+    candidates: Vec<NodeId>,
+    /// All primaries, in the order of the preference list.
+    primaries: Vec<ReplicaNode>,
+    /// The reachable fallbacks, in the order of the preference list.
+    reachable_fallbacks: Vec<ReplicaNode>,
+    /// The fallbacks that were asked.
+    fallbacks: Fallbacks,
+    asked: SmallMap<NodeId, AskedReplica>,
+    heard: SmallMap<NodeId, Heard>,
+    /// The digests of the records in `heard`. That of a large record takes long to compute.
+    record_digests: SmallMap<NodeId, Digest>,
+    /// For each replica: the values that the session has seen, or that are in hints, and that the
+    /// replica once had and lacks now.
+    removed: SmallMap<NodeId, DotSet>,
+    /// The primaries whose connections ended. If they reconnect, they can be asked again, because a
+    /// read changes nothing.
+    disconnected: BTreeSet<NodeId>,
+    hedge: hedge::Hedge,
+    /// What the client's session has seen.
+    guarantees: session_guarantees::Guarantees,
+    /// The timer that is set: for the hedge, or for asking all other replicas.
+    pub(crate) timer: Option<(Time, Timer)>,
+    /// Until when the read waits for a lost replica to reconnect. Set once the read cannot go on
+    /// without one.
+    pub(crate) reconnect_deadline: Option<Time>,
+}
+
+/// A message that the read wants to send to a replica.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Ask {
+    pub(crate) node: NodeId,
+    pub(crate) digest_only: bool,
+    /// For a fallback: the primary in whose place it is asked for its hints.
+    pub(crate) in_place_of: Option<NodeId>,
+    /// The values of all hints that have arrived. The replica reports which of them it once had and
+    /// lacks now.
+    pub(crate) hinted_dots: DotSet,
+    /// How often the replica was asked again because of a hint. If this is not 0, the message gets
+    /// an id of its own, so that a late copy of an earlier reply is not mistaken for the new one.
+    pub(crate) repeats: u32,
+}
+
+/// The result of a read: the merged record of all replies, and what each replica lacks of it.
+#[derive(Debug)]
+pub(crate) struct Outcome<'a> {
+    pub(crate) record: Cow<'a, Record>,
+    pub(crate) repairs: Vec<(NodeId, Record)>,
+}
+
+impl ReadState {
+    /// A read of these replicas, the best first.
+    pub(crate) fn new(
+        target: Target,
+        needed: ReadTerms,
+        candidates: Vec<NodeId>,
+        purpose: Purpose,
+    ) -> Self {
+        // A local quorum neither asks replicas in other regions nor waits for them.
+        let (candidates, elsewhere): (Vec<_>, Vec<_>) = candidates
+            .into_iter()
+            .partition(|node| needed.r.counts(*node) || needed.pr.counts(*node));
+        let guarantees = session_guarantees::Guarantees::new(needed.session.as_deref(), elsewhere);
+        ReadState {
+            target,
+            purpose,
+            needed,
+            dropped_bucket: None,
+            refusal: None,
+            candidates,
+            primaries: Vec::new(),
+            reachable_fallbacks: Vec::new(),
+            fallbacks: Fallbacks::default(),
+            asked: SmallMap::new(),
+            heard: SmallMap::new(),
+            record_digests: SmallMap::new(),
+            removed: SmallMap::new(),
+            disconnected: BTreeSet::new(),
+            hedge: hedge::Hedge::default(),
+            guarantees,
+            timer: None,
+            reconnect_deadline: None,
+        }
+    }
+
+    /// Lets these fallbacks, all of them reachable, take the place of primaries that do not answer.
+    pub(crate) fn set_fallbacks(&mut self, primaries: &[ReplicaNode], fallbacks: Vec<ReplicaNode>) {
+        self.primaries = primaries.to_vec();
+        self.reachable_fallbacks = fallbacks;
+    }
+
+    /// Whether a sloppy read has asked only primaries so far, and now needs fallbacks. A primary
+    /// that is recovering will soon answer, so the client should rather try again.
+    pub(crate) fn needs_fallbacks_after_all(&self) -> bool {
+        let is_lasting = |refusal: &Refusal| !matches!(refusal, Refusal::Recovering(_));
+        self.needed.sloppy
+            && self.primaries.is_empty()
+            && self.refusal.as_ref().is_some_and(is_lasting)
+    }
+
+    /// The replicas that were asked.
+    pub(crate) fn asked(&self) -> Vec<NodeId> {
+        self.asked.keys().copied().collect()
+    }
+
+    /// A replica has sent the digest of its record.
+    pub(crate) fn digest(&mut self, node: NodeId, digest: Digest) {
+        if self.asked.contains_key(&node) {
+            self.heard.entry(node).or_insert(Heard::Digest(digest));
+        }
+    }
+
+    /// A replica has sent its whole record, in reply to the message with this number of repeats.
+    /// `removed` contains those of the requested values that it once had and lacks now.
+    pub(crate) fn record(&mut self, node: NodeId, record: Record, removed: DotSet, repeats: u32) {
+        if self
+            .asked
+            .get(&node)
+            .is_some_and(|asked| asked.repeats == repeats)
+        {
+            let digest = match lacks_data(&record) {
+                // Another replica may have the same dots, and also their data.
+                true => record.digest().inverted(),
+                false => record.digest(),
+            };
+            self.record_digests.insert(node, digest);
+            self.heard.insert(node, Heard::Record(record));
+            self.removed.insert(node, removed);
+        }
+    }
+
+    /// This node has lost the connection to a replica.
+    pub(crate) fn on_disconnect(&mut self, node: NodeId) {
+        self.lost(node);
+        if self.is_lost(node) && !self.fallbacks.has(node) {
+            self.disconnected.insert(node);
+        }
+    }
+
+    /// A node is reachable again. It can be asked, unless it has replied or refused before.
+    pub(crate) fn on_reconnect(&mut self, node: NodeId) {
+        if self.disconnected.remove(&node) && self.is_lost(node) {
+            self.heard.remove(&node);
+            self.asked.remove(&node);
+        }
+        let is_new = !self.asked.contains_key(&node) && !self.candidates.contains(&node);
+        if is_new && (self.needed.r.counts(node) || self.needed.pr.counts(node)) {
+            self.candidates.push(node);
+        }
+    }
+
+    /// Whether the read could still succeed if all lost primaries reconnected.
+    pub(crate) fn may_wait_for_reconnect(&self) -> bool {
+        let refused = |n: NodeId| self.is_lost(n) && !self.disconnected.contains(&n);
+        let met = self
+            .fallbacks
+            .quorum_state(&self.needed.r, |_| false, refused);
+        let met = met.and(self.needed.pr.quorum_state(|_| false, refused));
+        !self.disconnected.is_empty() && met != QuorumState::Unreachable
+    }
+
+    fn is_lost(&self, node: NodeId) -> bool {
+        matches!(self.heard.get(&node), Some(Heard::Lost))
+    }
+
+    /// A replica refused, or became unreachable. If it has sent a record, the record still counts,
+    /// unless it was asked again because of a hint. If it has sent a digest and was then asked for
+    /// its record, the digest does not count any more.
+    pub(crate) fn lost(&mut self, node: NodeId) {
+        let entry = self.heard.entry(node).or_insert(Heard::Lost);
+        let whole = self.asked.get(&node).is_some_and(|a| a.whole);
+        if matches!(entry, Heard::Digest(_)) && whole {
+            *entry = Heard::Lost;
+        }
+    }
+
+    /// Asks all other replicas for their records, because some replicas are slow to answer.
+    pub(crate) fn escalate(&mut self, now: Time) -> Vec<Ask> {
+        let rest = std::mem::take(&mut self.candidates);
+        let asks = rest.into_iter().map(|node| self.ask(now, node, false));
+        asks.collect()
+    }
+
+    /// Returns which replicas to ask now. Call this after every change, before
+    /// [`ReadState::quorum_state`].
+    pub(crate) fn next(&mut self, now: Time) -> Vec<Ask> {
+        let mut asks = Vec::new();
+        if !self.agreed() && self.needs_records() {
+            // If digests differ, *every* replica that sent only a digest must send its record, even
+            // if its digest equals that of a record. The replica may have a tombstone for a value
+            // that a third replica still shows.
+            let digests: Vec<NodeId> = self
+                .heard
+                .iter()
+                .filter(|(node, heard)| {
+                    matches!(heard, Heard::Digest(_))
+                        && self.asked.get(node).is_some_and(|a| !a.whole)
+                })
+                .map(|(node, _)| *node)
+                .collect();
+            for node in digests {
+                asks.push(self.ask(now, node, false));
+            }
+        }
+        asks.extend(self.ask_about_hints(now));
+        // Ask more replicas, until the quorum would be met if all of them replied.
+        while self.state_if_all_answer() != QuorumState::Reached {
+            if self.candidates.is_empty() {
+                match self.ask_fallback(now) {
+                    Some(ask) => asks.push(ask),
+                    None => break,
+                }
+                continue;
+            }
+            let node = self.candidates.remove(0);
+            let first = self.asked.is_empty();
+            let in_doubt =
+                self.heard.values().any(|h| matches!(h, Heard::Lost)) || self.needs_records();
+            let digest_will_do = self.purpose.belongs_to().is_none();
+            asks.push(self.ask(now, node, digest_will_do && !first && !in_doubt));
+        }
+        if asks.is_empty() {
+            asks = self.ask_for_session(now);
+        }
+        asks
+    }
+
+    /// The records that have arrived, from primaries and fallbacks.
+    fn records(&self) -> impl Iterator<Item = (NodeId, &Record)> {
+        self.heard.iter().filter_map(|(node, heard)| match heard {
+            Heard::Record(record) => Some((*node, record)),
+            _ => None,
+        })
+    }
+
+    /// The records of primaries that have arrived.
+    fn primary_records(&self) -> impl Iterator<Item = (NodeId, &Record)> {
+        self.records()
+            .filter(|(node, _)| !self.fallbacks.has(*node))
+    }
+
+    /// Notes that a replica is asked, and returns the message for it.
+    fn ask(&mut self, now: Time, node: NodeId, digest_only: bool) -> Ask {
+        let repeats = self.asked.get(&node).map_or(0, |asked| asked.repeats);
+        let hinted_dots = match self.fallbacks.has(node) {
+            true => DotSet::new(),
+            false => self.hinted_dots(),
+        };
+        let asked = AskedReplica {
+            whole: !digest_only,
+            at: now,
+            hinted_dots: hinted_dots.clone(),
+            repeats,
+        };
+        self.asked.insert(node, asked);
+        Ask {
+            node,
+            digest_only,
+            in_place_of: None,
+            hinted_dots,
+            repeats,
+        }
+    }
+
+    /// The next fallback to ask, if the primaries alone are too few for `r`. It is asked for its
+    /// whole hint, not for a digest. The hint contains only what was written while a primary was
+    /// away, so its digest would differ from all others.
+    fn ask_fallback(&mut self, now: Time) -> Option<Ask> {
+        if self.r_state_if_all_answer() == QuorumState::Reached {
+            return None;
+        }
+        let lost = |n: NodeId| matches!(self.heard.get(&n), Some(Heard::Lost));
+        let may_answer = |n: NodeId| self.asked.contains_key(&n) && !lost(n);
+        let place = self.primaries.iter().find_map(|primary| {
+            let is_open = self.needed.r.counts(primary.node)
+                && !may_answer(primary.node)
+                && !self.fallbacks.of(primary.node, false).any(may_answer);
+            let fallback = choose(&self.reachable_fallbacks, *primary, |n| {
+                !self.fallbacks.has(n)
+            });
+            fallback.filter(|_| is_open).map(|f| (f, *primary))
+        });
+        let (fallback, primary) = place?;
+        self.fallbacks.add(fallback, primary);
+        Some(Ask {
+            in_place_of: Some(primary.node),
+            ..self.ask(now, fallback.node, false)
+        })
+    }
+
+    /// Whether enough replicas have replied.
+    fn reply_state(&self) -> QuorumState {
+        let agreed = self.agreed();
+        let has = |n: NodeId| match self.heard.get(&n) {
+            Some(Heard::Record(_)) => true,
+            Some(Heard::Digest(_)) => agreed,
+            _ => false,
+        };
+        let lost = |n: NodeId| matches!(self.heard.get(&n), Some(Heard::Lost));
+        let met = self.fallbacks.quorum_state(&self.needed.r, has, lost);
+        met.and(self.needed.pr.quorum_state(has, lost))
+    }
+
+    /// Whether enough replicas have replied, and the client can get an answer from their replies.
+    pub(crate) fn quorum_state(&self) -> QuorumState {
+        match self.reply_state() {
+            QuorumState::Reached => self.session_state(),
+            QuorumState::Pending
+                if self.state_if_all_answer() != QuorumState::Reached
+                    && self.candidates.is_empty() =>
+            {
+                QuorumState::Unreachable
+            }
+            state => state,
+        }
+    }
+
+    /// The quorum state if every replica that was asked replies with its data.
+    fn state_if_all_answer(&self) -> QuorumState {
+        let lost = |n: NodeId| matches!(self.heard.get(&n), Some(Heard::Lost));
+        let may_answer = |n: NodeId| self.asked.contains_key(&n) && !lost(n);
+        self.r_state_if_all_answer()
+            .and(self.needed.pr.quorum_state(may_answer, lost))
+    }
+
+    /// Like [`ReadState::state_if_all_answer`], but only for `r`. Fallbacks count for `r`, but not
+    /// for `pr`.
+    fn r_state_if_all_answer(&self) -> QuorumState {
+        let lost = |n: NodeId| matches!(self.heard.get(&n), Some(Heard::Lost));
+        let may_answer = |n: NodeId| self.asked.contains_key(&n) && !lost(n);
+        self.fallbacks
+            .quorum_state(&self.needed.r, may_answer, lost)
+    }
+
+    /// Whether all replies show the same values, and at least one of them is a record.
+    fn agreed(&self) -> bool {
+        self.has_record() && self.digests().len() == 1
+    }
+
+    /// Whether the read must ask for more records. It must if the replies differ, or if no record
+    /// has arrived and none is on its way.
+    fn needs_records(&self) -> bool {
+        let outstanding_record = self
+            .asked
+            .iter()
+            .any(|(node, asked)| asked.whole && !self.heard.contains_key(node));
+        self.digests().len() > 1
+            || (!self.has_record() && !outstanding_record && !self.heard.is_empty())
+    }
+
+    /// Whether a record has arrived from which the client can be answered. The empty record of a
+    /// fallback does not count, because a fallback without a hint knows nothing about the key.
+    fn has_record(&self) -> bool {
+        let heard = self.heard.iter();
+        let mut records = heard.filter_map(|(node, heard)| match heard {
+            Heard::Record(record) => Some((node, record)),
+            _ => None,
+        });
+        records.any(|(node, record)| !record.is_empty() || !self.fallbacks.has(*node))
+    }
+
+    /// The different digests of all replies.
+    fn digests(&self) -> BTreeSet<Digest> {
+        let heard = self.heard.iter();
+        heard
+            .filter_map(|(node, heard)| match heard {
+                Heard::Digest(digest) => Some(*digest),
+                Heard::Record(record) if record.is_empty() && self.fallbacks.has(*node) => None,
+                Heard::Record(_) => self.record_digests.get(node).copied(),
+                Heard::Lost => None,
+            })
+            .collect()
+    }
+
+    /// Whether a reply of `node` is outstanding.
+    pub(crate) fn awaits(&self, node: NodeId) -> bool {
+        matches!(
+            (self.asked.get(&node), self.heard.get(&node)),
+            (Some(_), None)
+                | (
+                    Some(AskedReplica { whole: true, .. }),
+                    Some(Heard::Digest(_))
+                )
+        )
+    }
+
+    /// Merges the records of the replicas. Call this once the quorum is reached.
+    pub(crate) fn outcome(&self) -> Outcome<'_> {
+        let mut merged: Cow<'_, Record> = Cow::Owned(Record::new());
+        let mut ignores_part = false;
+        for (node, record) in self.records() {
+            let shown = self.used_part(node, record);
+            ignores_part |= matches!(shown, Cow::Owned(_));
+            // Most reads have one record, which may be large.
+            match merged.is_empty() {
+                true => merged = shown,
+                false => _ = merged.to_mut().merge(&shown),
+            }
+        }
+        let mut repairs = Vec::new();
+        // If all replicas show the same values, repair nothing, even if their tombstones differ. So
+        // reads of a healthy key write nothing. Also repair nothing if the read ignores a part of a
+        // hint. Otherwise a replica could get a value without the tombstones of what it replaced.
+        // The fallback will hand over both.
+        if self.digests().len() > 1 && !ignores_part {
+            for (node, heard) in &self.heard {
+                // Fallbacks are not repaired, because a hint is not their own data.
+                if let Heard::Record(record) = heard
+                    && !self.fallbacks.has(*node)
+                {
+                    let missing = merged.missing_in(record);
+                    if !missing.is_empty() {
+                        repairs.push((*node, missing));
+                    }
+                }
+            }
+        }
+        Outcome {
+            record: merged,
+            repairs,
+        }
+    }
+
+    /// What the read still lacks: replies, or replies of primaries.
+    pub(crate) fn shortage(&self) -> Option<Shortage> {
+        let has = |n: NodeId| !matches!(self.heard.get(&n), None | Some(Heard::Lost));
+        let heard = |n, regional| has(n) || self.fallbacks.of(n, regional).any(has);
+        let shortage = self.needed.r.shortage(heard);
+        shortage.or_else(|| self.needed.pr.shortage(|n, _| has(n)))
+    }
+
+    /// The answer if too few replicas have replied. Nothing was written, even if the client's
+    /// request is a write that waited for this read.
+    pub(crate) fn without_quorum(&self, failure: QuorumFailure) -> Answer {
+        if self.fails_session() {
+            return Answer::Refused(Refusal::SessionNotSatisfied);
+        }
+        // For example, this node has just started. Another coordinator may reach enough replicas.
+        if let Some(refusal @ Refusal::Recovering(_)) = &self.refusal
+            && failure == QuorumFailure::Unreachable
+        {
+            return Answer::Refused(refusal.clone());
+        }
+        let heard = self.heard.iter();
+        let heard = heard.filter(|(_, h)| !matches!(h, Heard::Lost));
+        let heard: Vec<NodeId> = heard.map(|(node, _)| *node).collect();
+        let primaries = heard.iter().filter(|n| !self.fallbacks.has(**n)).count() as u32;
+        let (r, pr) = (self.needed.r.needed(), self.needed.pr.needed());
+        let (needed, answered) = match primaries < pr && heard.len() as u32 >= r {
+            true => (pr, primaries),
+            false => (r, heard.len() as u32),
+        };
+        Answer::QuorumTimeout(QuorumTimeout {
+            needed,
+            answered,
+            timed_out: failure == QuorumFailure::TimedOut,
+            may_have_written: false,
+            regions: Vec::new(),
+            refused_for: self.refusal.as_ref().map(QuorumCause::of),
+        })
+    }
+}
