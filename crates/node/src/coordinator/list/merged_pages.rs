@@ -11,7 +11,7 @@ use quorate_protocol::{BucketId, KeyChange, Refusal, ScanEntry, Scanned};
 use quorate_ring::NodeId;
 
 use crate::cluster::buckets::rules_of;
-use crate::coordinator::list::ListQuery;
+use crate::coordinator::list::state::ListQuery;
 use crate::replica::scan::{KeyRange, NO_VALUE, first_half};
 use crate::replica::units::STEP_ITEMS_MAX;
 use crate::replica::{corrupt, decode};

@@ -1,0 +1,571 @@
+//! The state of one listing at its coordinator.
+//!
+//! A listing needs the same read quorum as a get, for every partition. The coordinator sends one
+//! *scan* to each node, for all partitions that this node is asked about. The replies have the keys
+//! with digests of their values. If the client also wants the values, one replica of each partition
+//! returns its records as well. Usually all replicas of a partition agree, and the page is done.
+//!
+//! If they disagree about a key, the coordinator scans its partition again, and all replicas return
+//! their records. It merges these pages, and repairs stale replicas. Each replica reads its page of
+//! one partition at one moment, and stores a batch in one commit. So the merged page has all writes
+//! of a batch or none. If the coordinator read single keys instead, it could show a part of a later
+//! batch.
+//!
+//! In the second scan, a replica also returns the tombstones of the keys that the first scans have
+//! found. If another key has appeared since, a replica may know that it was deleted. The partition
+//! is then scanned once more.
+//!
+//! A scan may stop early, and reports up to which key it is complete. The page ends at the first of
+//! these keys.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_protocol::{
+    Answer, BucketEntry, BucketId, BucketKind, BucketRequest, KeyChange, List, QuorumTimeout,
+    Refusal, ReplicaReply, RequestId, ScanEntry, Scanned,
+};
+use quorate_ring::{NodeId, Partition, ReplicaSetId};
+
+use crate::cluster::quorum::{QuorumFailure, QuorumSpec, QuorumState};
+use crate::coordinator::list::merged_pages::{MergedPages, ReplicaPage};
+use crate::replica::scan::{KeyRange, NO_VALUE};
+use crate::replica::units::page_bytes;
+use crate::small_map::SmallMap;
+
+/// How often a partition is scanned again at most. If new keys appear all the time, the page shows
+/// them although one may have been deleted.
+const RESCANS_MAX: u32 = 4;
+
+/// One partition of a listing.
+#[derive(Debug)]
+struct PartitionScan {
+    partition: Partition,
+    needed: QuorumSpec,
+    /// The replicas that count, the best one first.
+    replicas: Vec<NodeId>,
+    /// The nodes that were not asked yet.
+    candidates: Vec<NodeId>,
+    progress: SmallMap<NodeId, ScanProgress>,
+    /// The replica that was asked for its records, unless it was lost.
+    sends_records: Option<NodeId>,
+    /// If the replicas disagreed: the keys of the page in this partition. The partition is scanned
+    /// again, and all replicas return their records.
+    disputed: Option<Vec<Bytes>>,
+    /// How often the partition was scanned again.
+    rescans: u32,
+}
+
+/// How far the scan of a partition at one replica has come.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ScanProgress {
+    /// It was asked, and has not answered.
+    Awaited,
+    Scanned,
+    /// The replica refused, or the connection to it was lost.
+    Lost,
+}
+
+impl PartitionScan {
+    fn has_progress(&self, node: NodeId, what: ScanProgress) -> bool {
+        self.progress.get(&node) == Some(&what)
+    }
+
+    fn quorum_state(&self) -> QuorumState {
+        let met = self.needed.quorum_state(
+            |n| self.has_progress(n, ScanProgress::Scanned),
+            |n| self.has_progress(n, ScanProgress::Lost),
+        );
+        match met {
+            QuorumState::Pending
+                if self.state_if_all_answer() != QuorumState::Reached
+                    && self.candidates.is_empty() =>
+            {
+                QuorumState::Unreachable
+            }
+            state => state,
+        }
+    }
+
+    /// The quorum state if every replica that was asked and has not failed answers.
+    fn state_if_all_answer(&self) -> QuorumState {
+        self.needed.quorum_state(
+            |n| {
+                let progress = self.progress.get(&n);
+                progress.is_some_and(|progress| *progress != ScanProgress::Lost)
+            },
+            |n| self.has_progress(n, ScanProgress::Lost),
+        )
+    }
+
+    /// Whether these pages differ in keys that have appeared since the last scan. A replica that
+    /// lacks such a key may have its tombstone.
+    fn differ_in_new_keys(&self, pages: &[ReplicaPage]) -> bool {
+        let known: BTreeSet<&Bytes> = self.disputed.iter().flatten().collect();
+        let new = |page: &ReplicaPage| {
+            let keys = page.scanned.entries.iter().map(|entry| &entry.key);
+            keys.filter(|key| !known.contains(key)).cloned().collect()
+        };
+        let mut new = pages.iter().map(new);
+        let first: Option<Vec<Bytes>> = new.next();
+        new.any(|keys| Some(keys) != first)
+    }
+}
+
+/// The answer to one scan.
+#[derive(Debug)]
+struct ScanAnswer {
+    parts: BTreeSet<usize>,
+    entries: Vec<ScanEntry>,
+    upto: Option<Bytes>,
+}
+
+/// A scan of these parts at one node. A disputed part is scanned alone.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct NodeScan {
+    pub(crate) node: NodeId,
+    /// Whether the node returns its records.
+    pub(crate) records: bool,
+    pub(crate) parts: Vec<usize>,
+    /// For a disputed part: the keys of the page.
+    pub(crate) listed: Vec<Bytes>,
+}
+
+/// A key of a page.
+#[derive(Debug)]
+pub(crate) struct ListedKey {
+    pub(crate) key: String,
+    /// The first half of the digest of its live dots.
+    pub(crate) version: u64,
+    /// Its encoded record, if the client wants the values.
+    pub(crate) record: Bytes,
+}
+
+/// The result of the scans so far.
+#[derive(Debug)]
+pub(crate) enum Page {
+    /// The keys of the page, in order, and where the next one begins.
+    Complete(Vec<ListedKey>, Option<String>),
+    /// Replicas disagree about this number of keys. Their partitions must be scanned again.
+    Disputed(usize),
+}
+
+/// What a replica of a partition lacks of the merged page.
+#[derive(Debug)]
+pub(crate) struct PageRepair {
+    pub(crate) partition: Partition,
+    pub(crate) node: NodeId,
+    pub(crate) changes: Vec<KeyChange>,
+}
+
+/// The state of one page of a listing. It owns no timer and sends nothing. The coordinator tells it
+/// what arrived. It returns which nodes to ask next, and whether the page is done.
+#[derive(Debug)]
+pub(crate) struct ListState {
+    pub(crate) query: ListQuery,
+    /// The bucket change that needs to know whether the bucket has keys, and the generation that is
+    /// checked. `None` for a client's listing.
+    pub(crate) change: Option<(BucketRequest, u32)>,
+    parts: Vec<PartitionScan>,
+    answers: Vec<ScanAnswer>,
+    /// The answers to the scans of disputed parts, each with the index of its part.
+    pages: Vec<(usize, ReplicaPage)>,
+    /// The scans under way, by the ids of their messages.
+    scans: BTreeMap<RequestId, NodeScan>,
+    /// Whether a node refused because it was overloaded.
+    overloaded: bool,
+    /// The bucket's current entry, if a node refused because the listed generation is over.
+    newer_entry: Option<Box<BucketEntry>>,
+    /// The last key of the page, if it was found before disputed partitions were scanned again.
+    ends_at: Option<Bytes>,
+}
+
+/// What to list.
+#[derive(Debug)]
+pub(crate) struct ListQuery {
+    pub(crate) list: List,
+    /// The keys that the page may contain.
+    pub(crate) range: KeyRange,
+    /// The size of the values at which the page ends, in bytes.
+    pub(crate) bytes_max: usize,
+    /// The generation of the bucket that is listed.
+    pub(crate) id: BucketId,
+    pub(crate) kind: BucketKind,
+    pub(crate) set: ReplicaSetId,
+    /// The separator of groups when the listing began. See [`quorate_protocol::group_of`].
+    pub(crate) group_by: Option<Arc<str>>,
+}
+
+impl ListState {
+    /// A listing over these partitions. Each comes with the quorum that it needs and the replicas
+    /// to ask, the best one first.
+    pub(crate) fn new(
+        query: ListQuery,
+        parts: impl Iterator<Item = (Partition, QuorumSpec, Vec<NodeId>)>,
+    ) -> Self {
+        let parts = parts.map(|(partition, needed, mut candidates)| {
+            candidates.retain(|node| needed.counts(*node));
+            PartitionScan {
+                partition,
+                needed,
+                replicas: candidates.clone(),
+                candidates,
+                progress: SmallMap::new(),
+                sends_records: None,
+                disputed: None,
+                rescans: 0,
+            }
+        });
+        ListState {
+            query,
+            change: None,
+            parts: parts.collect(),
+            answers: Vec::new(),
+            pages: Vec::new(),
+            scans: BTreeMap::new(),
+            overloaded: false,
+            newer_entry: None,
+            ends_at: None,
+        }
+    }
+
+    /// The scans to request now. Call this after every change, before [`ListState::quorum_state`].
+    pub(crate) fn next(&mut self) -> Vec<NodeScan> {
+        self.asks(|part| part.state_if_all_answer() != QuorumState::Reached)
+    }
+
+    /// Scans to request from all other replicas of the partitions that lack answers, because some
+    /// of the replicas that were asked are slow.
+    pub(crate) fn escalate(&mut self) -> Vec<NodeScan> {
+        self.asks(|part| part.quorum_state() != QuorumState::Reached)
+    }
+
+    /// Asks further replicas of each partition while `needs_more` says so. Combines all partitions
+    /// for which one node is asked into one scan, except for disputed ones.
+    fn asks(&mut self, needs_more: impl Fn(&PartitionScan) -> bool) -> Vec<NodeScan> {
+        let values = self.query.list.values;
+        let mut asks: SmallMap<(NodeId, bool, Option<usize>), Vec<usize>> = SmallMap::new();
+        for (at, part) in self.parts.iter_mut().enumerate() {
+            while !part.candidates.is_empty() && needs_more(part) {
+                let node = part.candidates.remove(0);
+                part.progress.insert(node, ScanProgress::Awaited);
+                let is_disputed = part.disputed.is_some();
+                let records = is_disputed || (values && part.sends_records.is_none());
+                if records {
+                    part.sends_records = Some(node);
+                }
+                let alone = is_disputed.then_some(at);
+                asks.entry((node, records, alone)).or_default().push(at);
+            }
+        }
+        let scan = |((node, records, alone), parts): ((_, _, Option<usize>), _)| NodeScan {
+            node,
+            records,
+            parts,
+            listed: alone
+                .and_then(|at| self.parts[at].disputed.clone())
+                .unwrap_or_default(),
+        };
+        asks.into_iter().map(scan).collect()
+    }
+
+    /// The keys that a scan covers. The second scan of a partition ends where the page ends.
+    pub(crate) fn range_of(&self, scan: &NodeScan) -> KeyRange {
+        let range = self.query.range.clone();
+        match &self.ends_at {
+            Some(last) if !scan.listed.is_empty() => range.up_to(last),
+            _ => range,
+        }
+    }
+
+    /// A scan was requested.
+    pub(crate) fn note_scan(&mut self, id: RequestId, scan: NodeScan) {
+        self.scans.insert(id, scan);
+    }
+
+    /// The partitions of these parts.
+    pub(crate) fn partitions<'a>(
+        &'a self,
+        parts: &'a [usize],
+    ) -> impl Iterator<Item = Partition> + 'a {
+        parts.iter().map(|at| self.parts[*at].partition)
+    }
+
+    /// A scan has ended. `reply` is `None` if the node was lost. Returns whether the listing was
+    /// waiting for this scan.
+    pub(crate) fn scan_ended(&mut self, scan: RequestId, reply: Option<ReplicaReply>) -> bool {
+        let Some(scan) = self.scans.remove(&scan) else {
+            return false;
+        };
+        let NodeScan {
+            node,
+            parts,
+            listed,
+            ..
+        } = scan;
+        let scanned = match reply {
+            Some(ReplicaReply::Scanned(scanned)) if self.is_valid(&scanned) => Some(scanned),
+            Some(ReplicaReply::Refused(Refusal::Overloaded)) => {
+                self.overloaded = true;
+                None
+            }
+            Some(ReplicaReply::Refused(Refusal::BucketChanged(entry))) => {
+                self.newer_entry = Some(entry);
+                None
+            }
+            _ => None,
+        };
+        let progress = match scanned {
+            Some(_) => ScanProgress::Scanned,
+            None => ScanProgress::Lost,
+        };
+        for at in &parts {
+            let part = &mut self.parts[*at];
+            part.progress.insert(node, progress);
+            if progress == ScanProgress::Lost {
+                part.sends_records.take_if(|sender| *sender == node);
+            }
+        }
+        if let Some(scanned) = scanned {
+            match parts[..] {
+                [at] if !listed.is_empty() => self.pages.push((at, ReplicaPage { node, scanned })),
+                _ => self.answers.push(ScanAnswer {
+                    parts: parts.into_iter().collect(),
+                    entries: scanned.entries,
+                    upto: scanned.upto,
+                }),
+            }
+        }
+        true
+    }
+
+    /// Whether a scan's answer is valid: its keys are in order, are valid UTF-8, and lie in the
+    /// requested range.
+    fn is_valid(&self, scanned: &Scanned) -> bool {
+        let range = &self.query.range;
+        let mut keys = scanned.entries.iter().map(|e| &e.key).chain(&scanned.upto);
+        let is_key = |key: &Bytes| !key.is_empty() && std::str::from_utf8(key).is_ok();
+        let is_within = |key: &Bytes| range.contains(key) && is_key(key);
+        let is_sorted = scanned
+            .entries
+            .is_sorted_by(|a, b| range.order(&a.key, &b.key).is_lt());
+        let last = scanned.entries.last().zip(scanned.upto.as_ref());
+        let covers_all = last.is_none_or(|(last, upto)| range.order(&last.key, upto).is_le());
+        is_sorted && covers_all && keys.all(is_within)
+    }
+
+    /// Whether enough replicas of every partition have answered.
+    pub(crate) fn quorum_state(&self) -> QuorumState {
+        let mut state = QuorumState::Reached;
+        for part in &self.parts {
+            match part.quorum_state() {
+                QuorumState::Reached => {}
+                QuorumState::Pending => state = QuorumState::Pending,
+                QuorumState::Unreachable => return QuorumState::Unreachable,
+            }
+        }
+        state
+    }
+
+    /// Builds the page from the answers. Call this once the quorum is reached. If replicas
+    /// disagree, the state then expects further scans.
+    pub(crate) fn page(&mut self, partition_of: impl Fn(&str) -> Partition) -> Page {
+        let range = self.query.range.clone();
+        let horizons = self.answers.iter().filter_map(|t| t.upto.as_ref());
+        let horizons = horizons.chain(&self.ends_at);
+        let horizon = horizons.min_by(|a, b| range.order(a, b)).cloned();
+        let part_at: SmallMap<Partition, usize> = {
+            let parts = self.parts.iter().enumerate();
+            parts.map(|(at, part)| (part.partition, at)).collect()
+        };
+        let part_of = |key: &str| part_at.get(&partition_of(key)).copied();
+        let mut rests: Vec<std::slice::Iter<'_, ScanEntry>> =
+            self.answers.iter().map(|t| t.entries.iter()).collect();
+        let (mut keys, mut bytes) = (Vec::<ListedKey>::new(), 0);
+        let (mut disputed, mut mismatches) = (BTreeSet::new(), 0);
+        let next = loop {
+            let heads = rests.iter().filter_map(|rest| rest.as_slice().first());
+            let heads = heads.map(|e| &e.key);
+            let Some(key) = heads.min_by(|a, b| range.order(a, b)).cloned() else {
+                break horizon;
+            };
+            let is_beyond = |horizon: &Bytes| range.order(&key, horizon).is_gt();
+            if horizon.as_ref().is_some_and(is_beyond) {
+                break horizon;
+            }
+            if keys.len() >= self.query.list.limit as usize || bytes >= self.query.bytes_max {
+                break keys.last().map(|last| Bytes::from(last.key.clone()));
+            }
+            let mut record = Bytes::new();
+            let mut digests: Vec<Option<u64>> = Vec::with_capacity(rests.len());
+            for rest in &mut rests {
+                let here = rest.as_slice().first().filter(|e| e.key == key);
+                digests.push(here.map(|e| e.digest));
+                if let Some(entry) = here {
+                    if record.is_empty() {
+                        record = entry.record.clone();
+                    }
+                    rest.next();
+                }
+            }
+            // `is_valid` has checked that the key is valid UTF-8.
+            let text = String::from_utf8_lossy(&key).into_owned();
+            let first = digests.iter().flatten().next().copied();
+            // Usually all answers agree, and the partition of the key need not be computed.
+            let agreed = digests.iter().all(|d| *d == first) || {
+                let at = part_of(&text);
+                let asked = self.answers.iter().zip(&digests);
+                let mut asked = asked.filter(|(t, _)| at.is_some_and(|at| t.parts.contains(&at)));
+                asked.all(|(_, digest)| *digest == first)
+            };
+            if !agreed || (self.query.list.values && record.is_empty()) {
+                disputed.extend(part_of(&text));
+                mismatches += 1;
+            }
+            bytes += page_bytes(&record);
+            keys.push(ListedKey {
+                key: text,
+                version: first.unwrap_or_default(),
+                record,
+            });
+        };
+        if disputed.is_empty() {
+            let next = next.map(|next| String::from_utf8_lossy(&next).into_owned());
+            return Page::Complete(keys, next);
+        }
+        self.ends_at = next;
+        let all: Vec<(usize, Bytes)> = {
+            let all = keys.into_iter();
+            let all = all.filter_map(|listed| Some((part_of(&listed.key)?, listed.key.into())));
+            all.filter(|(at, _)| disputed.contains(at)).collect()
+        };
+        self.scan_again(&disputed, all, part_of);
+        Page::Disputed(mismatches)
+    }
+
+    /// Forgets what was heard about these parts, and prepares to scan them again. `listed` has the
+    /// keys of the page there.
+    fn scan_again(
+        &mut self,
+        disputed: &BTreeSet<usize>,
+        listed: Vec<(usize, Bytes)>,
+        part_of: impl Fn(&str) -> Option<usize>,
+    ) {
+        for at in disputed {
+            let part = &mut self.parts[*at];
+            // The replicas that have just answered come first.
+            let has_answered = |node: &NodeId| part.has_progress(*node, ScanProgress::Scanned);
+            let (mut first, others): (Vec<_>, Vec<_>) =
+                part.replicas.iter().copied().partition(has_answered);
+            first.extend(others);
+            part.candidates = first;
+            part.progress = SmallMap::new();
+            part.sends_records = None;
+            part.disputed = Some(Vec::new());
+            part.rescans += 1;
+        }
+        for (at, key) in listed {
+            self.parts[at].disputed.get_or_insert_default().push(key);
+        }
+        for answer in &mut self.answers {
+            answer.parts.retain(|at| !disputed.contains(at));
+            let is_settled = |entry: &ScanEntry| {
+                let at = part_of(&String::from_utf8_lossy(&entry.key));
+                at.is_some_and(|at| !disputed.contains(&at))
+            };
+            if !answer.parts.is_empty() {
+                answer.entries.retain(is_settled);
+            }
+        }
+        self.answers.retain(|answer| !answer.parts.is_empty());
+    }
+
+    /// Merges the pages of each disputed part, and notes the results as answers. Call this once the
+    /// quorum is reached. Returns what replicas lack. If the pages of a part differ in new keys,
+    /// they become answers without a merge, so that [`ListState::page`] finds the difference.
+    ///
+    /// # Errors
+    /// A refusal, if a record cannot be decoded.
+    pub(crate) fn merge_pages(&mut self, now_ms: u64) -> Result<Vec<PageRepair>, Refusal> {
+        let mut parts: BTreeMap<usize, Vec<ReplicaPage>> = BTreeMap::new();
+        for (at, page) in std::mem::take(&mut self.pages) {
+            parts.entry(at).or_default().push(page);
+        }
+        let mut merged = MergedPages::new(&self.query.range, parts.values().flatten());
+        let mut repairs = Vec::new();
+        let mut settled = BTreeSet::new();
+        for (at, mut pages) in parts {
+            let part = &self.parts[at];
+            if part.rescans < RESCANS_MAX && part.differ_in_new_keys(&pages) {
+                for ReplicaPage { scanned, .. } in &mut pages {
+                    scanned.entries.retain(|entry| entry.digest != NO_VALUE);
+                }
+                self.answers
+                    .extend(pages.into_iter().map(|page| ScanAnswer {
+                        parts: [at].into(),
+                        entries: page.scanned.entries,
+                        upto: page.scanned.upto,
+                    }));
+                continue;
+            }
+            settled.insert(at);
+            let missing = merged.add(&self.query, &pages, now_ms)?;
+            let partition = part.partition;
+            let missing = pages.iter().zip(missing);
+            let missing = missing.filter(|(_, changes)| !changes.is_empty());
+            repairs.extend(missing.map(|(page, changes)| PageRepair {
+                partition,
+                node: page.node,
+                changes,
+            }));
+        }
+        if !settled.is_empty() {
+            let Scanned { entries, upto } = merged.finish(&self.query.range);
+            self.answers.push(ScanAnswer {
+                parts: settled,
+                entries,
+                upto,
+            });
+        }
+        Ok(repairs)
+    }
+
+    /// Ends all scans that are under way, because they are not needed any more, and returns them.
+    pub(crate) fn take_scans(&mut self) -> BTreeMap<RequestId, NodeScan> {
+        std::mem::take(&mut self.scans)
+    }
+
+    /// The scans that are under way at a node.
+    pub(crate) fn scans_at(&self, node: NodeId) -> Vec<RequestId> {
+        let scans = self.scans.iter().filter(|(_, scan)| scan.node == node);
+        scans.map(|(id, _)| *id).collect()
+    }
+
+    /// The answer if too few replicas have answered.
+    pub(crate) fn without_quorum(&self, failure: QuorumFailure) -> Answer {
+        if let Some(entry) = &self.newer_entry {
+            return Answer::Refused(Refusal::BucketChanged(entry.clone()));
+        }
+        if self.overloaded && failure != QuorumFailure::TimedOut {
+            return Answer::Refused(Refusal::Overloaded);
+        }
+        let worst = self.parts.iter().map(|part| {
+            let scanned = part
+                .progress
+                .values()
+                .filter(|s| **s == ScanProgress::Scanned);
+            let met = part.quorum_state() == QuorumState::Reached;
+            (met, scanned.count() as u32, part.needed.needed())
+        });
+        let (_, answered, needed) = worst.min().unwrap_or_default();
+        Answer::QuorumTimeout(QuorumTimeout {
+            needed,
+            answered,
+            timed_out: failure == QuorumFailure::TimedOut,
+            may_have_written: false,
+            regions: Vec::new(),
+            refused_for: None,
+        })
+    }
+}
