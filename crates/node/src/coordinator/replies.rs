@@ -13,7 +13,7 @@ use quorate_ring::NodeId;
 use crate::api::{Event, Output, Overwrite};
 use crate::cluster::latency::RpcKind;
 use crate::context::{NodeContext, remaining_ms};
-use crate::coordinator::forward::Step;
+use crate::coordinator::forward::state::Step;
 use crate::coordinator::request_log::words_of;
 use crate::coordinator::write::relay;
 use crate::coordinator::{Coordinator, RequestKind};

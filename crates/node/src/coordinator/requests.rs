@@ -14,9 +14,9 @@ use crate::cluster::quorum::{QuorumFailure, QuorumSpec, QuorumState, ReplicaNode
 use crate::cluster::target::Target;
 use crate::context::{Local, NodeContext, ReplyTo, remaining_ms};
 use crate::coordinator::accept::Terms;
-use crate::coordinator::candidates::{candidates, current_candidates};
 use crate::coordinator::explain::ExplainLog;
-use crate::coordinator::forward::ForwardState;
+use crate::coordinator::forward::candidates::{candidates, current_candidates};
+use crate::coordinator::forward::state::ForwardState;
 use crate::coordinator::read::state::{Purpose, ReadState, ReadTerms};
 use crate::coordinator::write::leads::lead_of;
 use crate::coordinator::write::plan::{

@@ -8,7 +8,7 @@ use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::ReplicaNode;
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
-use crate::coordinator::forward::ForwardState;
+use crate::coordinator::forward::state::ForwardState;
 use crate::coordinator::write::plan::Exclusive;
 
 /// The reachable nodes that may coordinate a request for this key, the best first. They are

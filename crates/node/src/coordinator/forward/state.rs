@@ -1,0 +1,260 @@
+//! The state of a request that this node forwards, because another node should coordinate it.
+
+use quorate_protocol::{Answer, Header, QuorumTimeout, Refusal, Request};
+use quorate_ring::NodeId;
+
+use crate::cluster::latency::RpcKind;
+use crate::cluster::quorum::QuorumFailure;
+use crate::coordinator::Timer;
+use crate::coordinator::write::plan::Exclusive;
+use crate::time::Time;
+
+/// The state of a request that another node coordinates.
+#[derive(Debug)]
+pub(crate) struct ForwardState {
+    pub(crate) header: Header,
+    pub(crate) request: Request,
+    pub(crate) exclusive: Option<Exclusive>,
+    /// The nodes that can coordinate the request and were not asked yet, the best first.
+    candidates: Vec<NodeId>,
+    /// The nodes that have refused the request, and have not reconnected since.
+    refused: Vec<NodeId>,
+    /// The refusal of the latest candidate. The client gets it if no other candidate is left.
+    pub(crate) refusal: Option<Box<Answer>>,
+    /// The node that coordinates the request now.
+    at: Option<NodeId>,
+    /// The second coordinator of a read. It was asked because the first one was overdue.
+    hedge: Option<NodeId>,
+    /// Whether the request was hedged, or must not be hedged any more.
+    hedged: bool,
+    /// When the request was sent to `at`.
+    pub(crate) sent_at: Time,
+    /// The timer for the hedge, if it is set.
+    pub(crate) timer: Option<(Time, Timer)>,
+    /// The nodes whose connections ended. If one of them reconnects, a read may be sent to it.
+    disconnected: Vec<NodeId>,
+    /// Until when a read waits for one of them to reconnect. Set once no other candidate is left.
+    pub(crate) reconnect_deadline: Option<Time>,
+    /// Whether the request waits for newer layouts. No candidate is left then, and one of them has
+    /// refused with [`Refusal::WrongLayout`].
+    pub(crate) wrong_layout: bool,
+    /// The latest candidate that has refused the request because of the layout.
+    pub(crate) has_other_layout: Option<NodeId>,
+    /// How often the request was forwarded again because of layouts.
+    attempts: u32,
+}
+
+/// What to do after an event.
+#[derive(Debug)]
+pub(crate) enum Step {
+    /// Send the request to the next candidate, if there is one.
+    TryNext,
+    /// Give this answer.
+    Answer(Answer),
+    /// Do nothing for now, because another node still has the request.
+    KeepWaiting,
+}
+
+impl ForwardState {
+    /// The nodes that coordinate the request now.
+    pub(crate) fn asked(&self) -> Vec<NodeId> {
+        self.at.into_iter().chain(self.hedge).collect()
+    }
+
+    /// The state of a new request. Any of the `candidates` can coordinate it.
+    pub(crate) fn new(
+        header: Header,
+        request: Request,
+        exclusive: Option<Exclusive>,
+        candidates: Vec<NodeId>,
+    ) -> Self {
+        ForwardState {
+            header,
+            request,
+            exclusive,
+            candidates,
+            refused: Vec::new(),
+            refusal: None,
+            at: None,
+            hedge: None,
+            hedged: false,
+            sent_at: Time::default(),
+            timer: None,
+            disconnected: Vec::new(),
+            reconnect_deadline: None,
+            wrong_layout: false,
+            has_other_layout: None,
+            attempts: 0,
+        }
+    }
+
+    /// Replaces the candidates with the nodes that can coordinate the request in the current
+    /// layouts. Returns whether the request may be forwarded once more.
+    pub(crate) fn again(&mut self, candidates: Vec<NodeId>, most: u32) -> bool {
+        self.attempts += 1;
+        (self.wrong_layout, self.has_other_layout) = (false, None);
+        self.hedged = true;
+        self.candidates = candidates;
+        self.refused.clear();
+        !self.candidates.is_empty() && self.attempts <= most
+    }
+
+    /// Takes the next candidate. If the list is empty, calls `current` for a new one, because nodes
+    /// may have restarted, or the layout may have changed.
+    pub(crate) fn next(&mut self, current: impl FnOnce(&Self) -> Vec<NodeId>) -> Option<NodeId> {
+        self.wrong_layout = false;
+        if self.candidates.is_empty() {
+            let mut nodes = current(self);
+            nodes.retain(|node| !self.refused.contains(node) && !self.disconnected.contains(node));
+            self.candidates = nodes;
+        }
+        self.at = (!self.candidates.is_empty()).then(|| self.candidates.remove(0));
+        if self.at.is_some() {
+            self.refusal = None;
+        }
+        self.at
+    }
+
+    /// The node that coordinates the request now, if there is one.
+    pub(crate) fn at(&self) -> Option<NodeId> {
+        self.at
+    }
+
+    /// Whether `node` coordinates the request, as the first or the second coordinator.
+    pub(crate) fn is_at(&self, node: NodeId) -> bool {
+        self.at == Some(node) || self.hedge == Some(node)
+    }
+
+    /// The nodes that coordinate the request now.
+    pub(crate) fn coordinators(&self) -> impl Iterator<Item = NodeId> {
+        self.at.into_iter().chain(self.hedge)
+    }
+
+    /// What the coordinators are asked to do.
+    pub(crate) fn rpc_kind(&self) -> RpcKind {
+        match self.request.is_write() {
+            true => RpcKind::ForwardedWrite,
+            false => RpcKind::ForwardedRead,
+        }
+    }
+
+    /// The nodes that may become the second coordinator. Empty if the request must not be hedged:
+    /// it is a write or precedes one, was hedged before, or has no coordinator now.
+    pub(crate) fn unasked(&self) -> &[NodeId] {
+        let is_fixed = self.request.is_write() || self.exclusive.is_some();
+        match self.hedged || is_fixed || self.at.is_none() {
+            true => &[],
+            false => &self.candidates,
+        }
+    }
+
+    /// Makes `node` the second coordinator. `None` if there is none. In both cases, the request is
+    /// not hedged again.
+    pub(crate) fn hedge(&mut self, node: Option<NodeId>) {
+        self.hedged = true;
+        self.hedge = node;
+        self.candidates.retain(|candidate| Some(*candidate) != node);
+    }
+
+    /// Whether `node` is the second coordinator, and the first one has not answered yet.
+    pub(crate) fn is_won_by(&self, node: NodeId) -> bool {
+        self.hedge == Some(node) && self.at.is_some()
+    }
+
+    /// A node no longer coordinates the request. Returns whether another node does.
+    fn leave(&mut self, node: NodeId) -> bool {
+        self.hedge.take_if(|hedge| *hedge == node);
+        if self.at == Some(node) {
+            self.at = self.hedge.take();
+        }
+        self.at.is_some()
+    }
+
+    /// A coordinator has answered. If it refused before it did anything, the next candidate is
+    /// tried. If two nodes coordinate a read and one of them has lost its replicas, the read goes
+    /// on, because the other one may still answer.
+    pub(crate) fn answered(&mut self, node: NodeId, answer: Answer) -> Step {
+        let is_double = self.at.is_some() && self.hedge.is_some();
+        // If a node is overloaded, it refuses only some of the exclusive writes. So another node
+        // must not coordinate the others, because both could succeed.
+        let is_final = is_overloaded(&answer) && self.exclusive.is_some();
+        let may_continue =
+            !is_final && (answer.may_succeed_elsewhere() || (is_double && is_cut_off(&answer)));
+        if !may_continue {
+            return Step::Answer(answer);
+        }
+        if matches!(answer, Answer::Refused(Refusal::WrongLayout { .. })) {
+            self.has_other_layout = Some(node);
+        }
+        self.refused.push(node);
+        if self.leave(node) {
+            return Step::KeepWaiting;
+        }
+        self.refusal = Some(Box::new(answer));
+        Step::TryNext
+    }
+
+    /// The connection to a coordinator was lost. A read is sent to another node, or to the same one
+    /// if it reconnects. The outcome of a write is unknown.
+    pub(crate) fn lost(&mut self, node: NodeId) -> Step {
+        self.disconnected.push(node);
+        let is_elsewhere = self.leave(node);
+        if is_elsewhere {
+            Step::KeepWaiting
+        } else if self.request.is_write() {
+            Step::Answer(self.without_quorum(QuorumFailure::Unreachable))
+        } else {
+            Step::TryNext
+        }
+    }
+
+    /// The next candidate is unreachable.
+    pub(crate) fn skipped(&mut self, node: NodeId) {
+        self.at = None;
+        self.disconnected.push(node);
+    }
+
+    /// Whether the request may wait for a lost node to reconnect. Only a read may.
+    pub(crate) fn may_wait_for_reconnect(&self) -> bool {
+        !self.request.is_write() && !self.disconnected.is_empty()
+    }
+
+    /// A node is reachable again, so it may be a candidate again. Returns whether the request is
+    /// waiting for one.
+    pub(crate) fn on_reconnect(&mut self, node: NodeId) -> bool {
+        self.refused.retain(|n| *n != node);
+        self.disconnected.retain(|n| *n != node);
+        self.at.is_none()
+    }
+
+    /// The answer if no coordinator has answered.
+    pub(crate) fn without_quorum(&self, failure: QuorumFailure) -> Answer {
+        Answer::QuorumTimeout(QuorumTimeout {
+            needed: 1,
+            answered: 0,
+            timed_out: failure == QuorumFailure::TimedOut,
+            may_have_written: self.request.is_write() && !self.wrong_layout,
+            regions: Vec::new(),
+            refused_for: None,
+        })
+    }
+}
+
+/// Whether a coordinator has refused because it has too many requests.
+fn is_overloaded(answer: &Answer) -> bool {
+    match answer {
+        Answer::Refused(refusal) => *refusal == Refusal::Overloaded,
+        Answer::Explained(explained) => explained.answer().is_ok_and(|inner| is_overloaded(&inner)),
+        _ => false,
+    }
+}
+
+/// Whether a coordinator reports that it has lost the replicas that it needed. A timeout does not
+/// count, because another coordinator would have no time left either.
+fn is_cut_off(answer: &Answer) -> bool {
+    match answer {
+        Answer::QuorumTimeout(timeout) => !timeout.timed_out,
+        Answer::Explained(explained) => explained.answer().is_ok_and(|inner| is_cut_off(&inner)),
+        _ => false,
+    }
+}
