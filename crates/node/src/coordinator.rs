@@ -1,22 +1,14 @@
 //! Coordinates the requests of clients: sends them to replicas, collects the replies, and answers.
 //! Some requests are forwarded to another coordinator.
 //!
-//! - `candidates` chooses the node that coordinates a request.
-//! - `leads` lets one replica at a time coordinate exclusive writes. `stopping` has planned stops.
-//! - `waiting` has the writes that wait for the disk or for the lead.
+//! Each sort of request has a folder: `write`, `read`, `list`, `forward` and `admin`. A `state` in
+//! these folders sends nothing. [`Coordinator`] tells it what has arrived, and it says which node
+//! to ask next and whether the request is done. The other files serve all requests:
+//!
 //! - `accept` and `requests` check a request and begin it. `steps` and `replies` continue and end
 //!   it. `answers` has the answers about keys.
-//! - `plan` decides what a write does to each of its keys. `prepare` reads the keys first, if the
-//!   write depends on their values.
-//! - `read`, `write`, `forward`, `bucket_proposal` and `list` have the state of one request. They
-//!   send nothing. [`Coordinator`] tells them what arrived, and they say which node to ask next and
-//!   whether the request is done.
-//! - `hedging`, `reconnect`, `sloppy` and `relay` deal with nodes that are slow, unreachable or far
-//!   away.
-//! - `bucket_change`, `listing`, `repair` and `status` have the steps of requests that concern many
-//!   keys or nodes.
 //! - `layout_change` adapts the requests under way to new layouts.
-//! - `session`, `turns` and `explain` have what only some requests need.
+//! - `session`, `explain` and `request_log` have what only some requests need.
 //!
 //! [`Coordinator`] owns the requests under way, their timers, the budget for hedges and the limits
 //! on read repair.
@@ -25,20 +17,17 @@
 //! Background work belongs in the folder of its mechanism, such as `handoff` or `anti_entropy`.
 
 pub(crate) mod accept;
+pub(crate) mod admin;
 pub(crate) mod answers;
-pub(crate) mod bucket_change;
-pub(crate) mod bucket_proposal;
 pub(crate) mod explain;
 pub(crate) mod forward;
 pub(crate) mod layout_change;
 pub(crate) mod list;
 pub(crate) mod read;
-pub(crate) mod repair;
 pub(crate) mod replies;
 pub(crate) mod request_log;
 pub(crate) mod requests;
 pub(crate) mod session;
-pub(crate) mod status;
 pub(crate) mod steps;
 pub(crate) mod write;
 
@@ -53,7 +42,9 @@ use quorate_ring::NodeId;
 use crate::api::RequestLogConfig;
 use crate::cluster::layouts;
 use crate::context::{Local, NodeContext, ReplyTo};
-use crate::coordinator::bucket_proposal::ChangeState;
+use crate::coordinator::admin::bucket_proposal::ChangeState;
+use crate::coordinator::admin::partition_repair::RepairState;
+use crate::coordinator::admin::status::StatusState;
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::state::ForwardState;
 use crate::coordinator::forward::stopping::Stops;
@@ -61,8 +52,6 @@ use crate::coordinator::list::state::ListState;
 use crate::coordinator::read::hedging::Hedging;
 use crate::coordinator::read::read_repair::Repairs;
 use crate::coordinator::read::state::ReadState;
-use crate::coordinator::repair::RepairState;
-use crate::coordinator::status::StatusState;
 use crate::coordinator::write::leads::Leads;
 use crate::coordinator::write::prepare::{KeyRead, PrepareState};
 use crate::coordinator::write::state::WriteState;

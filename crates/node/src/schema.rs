@@ -2,7 +2,7 @@
 //! other node in turn, and parks requests for bucket generations that this node does not know yet.
 //!
 //! The table itself is in `cluster::buckets`. `context::buckets` merges entries into it, and
-//! `coordinator::bucket_change` makes the changes that clients request.
+//! `coordinator::admin::bucket_change` makes the changes that clients request.
 //!
 //! # Parked requests
 //!

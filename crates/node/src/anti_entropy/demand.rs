@@ -1,7 +1,8 @@
 //! Exchanges on demand. A client requests them for one partition, and learns what differed and what
 //! they cost.
 //!
-//! `coordinator::repair` chooses one replica for each vnode of the partition. That replica
+//! `coordinator::admin::partition_repair` chooses one replica for each vnode of the partition. That
+//! replica
 //! exchanges with all others, before it makes any other exchange. If an exchange brings new data,
 //! the earlier ones are repeated, because their peers lack that data.
 

@@ -21,7 +21,7 @@ use quorate_ring::NodeId;
 use crate::api::Event;
 use crate::cluster::quorum::{QuorumFailure, QuorumState};
 use crate::context::{Local, NodeContext};
-use crate::coordinator::bucket_proposal::ChangeState;
+use crate::coordinator::admin::bucket_proposal::ChangeState;
 use crate::coordinator::layout_change::ATTEMPTS_MAX;
 use crate::coordinator::{Accepted, BucketCheck, Coordinator, RequestKind, accept};
 use crate::levels::level_of;
