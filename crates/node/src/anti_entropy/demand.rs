@@ -2,9 +2,8 @@
 //! they cost.
 //!
 //! `coordinator::admin::partition_repair` chooses one replica for each vnode of the partition. That
-//! replica
-//! exchanges with all others, before it makes any other exchange. If an exchange brings new data,
-//! the earlier ones are repeated, because their peers lack that data.
+//! replica exchanges with all others, before it makes any other exchange. If an exchange brings new
+//! data, the earlier ones are repeated, because their peers lack that data.
 
 use std::collections::VecDeque;
 use std::time::Duration;
