@@ -10,7 +10,7 @@ type Layers = &'static [&'static str];
 #[test]
 fn node() {
     let layers = &[
-        "api config host_stats keys levels small_map time",
+        "api config host_stats keys kinds levels small_map time",
         "cluster",
         "replica",
         "context",
@@ -19,6 +19,46 @@ fn node() {
         "node",
     ];
     assert_layers("node", &[], layers);
+}
+
+#[test]
+fn node_names_kinds_only_where_it_maps_them_and_in_its_levels() {
+    let names_kind = |file: &Path| {
+        let code = code_in(&fs::read_to_string(file).expect("the file is readable"));
+        let code = code.replace("BucketKind::default", "");
+        let words = ["ValueKind", "BucketKind::", "Redis", "redis", "Lww", "lww"];
+        words.iter().any(|word| code.contains(word))
+    };
+    let mut all = modules(&sources_of("node"), &[]);
+    all.retain(|(file, _)| names_kind(file));
+    all.sort();
+    let naming: Vec<String> = all.iter().map(|(_, path)| path.join("::")).collect();
+    assert_eq!(naming, ["kinds", "levels"]);
+}
+
+#[test]
+fn crdt() {
+    assert_layers("crdt", &[], &["base", "lww redis register typed", "json"]);
+    let base = &[
+        "wire",
+        "deadline field format op_id room stamp totals",
+        "operation seen",
+        "value write",
+        "difference properties shared_deadline",
+        "rules",
+        "whole",
+    ];
+    assert_layers("crdt", &["base"], base);
+    let typed = &[
+        "targets",
+        "item",
+        "counter",
+        "view",
+        "obsolete",
+        "change shown",
+        "deadline",
+    ];
+    assert_layers("crdt", &["typed"], typed);
 }
 
 #[test]
@@ -79,9 +119,8 @@ fn assert_layers(name: &str, folder: &[&str], layers: Layers) {
         Some((first, [member, ..])) if first == folder => Some(member.clone()),
         _ => None,
     };
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../crates/{name}/src"));
     let (mut found, mut wrong) = (Vec::new(), Vec::new());
-    for (file, path) in modules(&src, &[]) {
+    for (file, path) in modules(&sources_of(name), &[]) {
         let Some(module) = member(&path) else {
             continue;
         };
@@ -99,6 +138,10 @@ fn assert_layers(name: &str, folder: &[&str], layers: Layers) {
         assert!(found.iter().any(|one| one == module), "`{module}` is gone");
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+fn sources_of(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../crates/{name}/src"))
 }
 
 /// The source files in a directory and below it, each with the path of its module. Files of tests
@@ -122,12 +165,17 @@ fn modules(dir: &Path, parent: &[String]) -> Vec<(PathBuf, Vec<String>)> {
     all
 }
 
-/// The paths within the crate that the code of a module names, without its comments and tests.
-fn imports(source: &str, module: &[String]) -> Vec<Vec<String>> {
+/// A source file without its comments and tests.
+fn code_in(source: &str) -> String {
     let code = source.split("#[cfg(test)]\nmod tests {").next();
     let lines = code.unwrap_or_default().lines();
     let lines = lines.filter(|line| !line.trim_start().starts_with("//"));
-    let code = lines.collect::<Vec<_>>().join("\n");
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+/// The paths within the crate that the code of a module names.
+fn imports(source: &str, module: &[String]) -> Vec<Vec<String>> {
+    let code = code_in(source);
     let (mut found, mut rest) = (Vec::new(), &code[..]);
     while !rest.is_empty() {
         if rest.starts_with("crate::") || rest.starts_with("super::") {

@@ -41,6 +41,7 @@ mod gc;
 mod handoff;
 mod host_stats;
 mod keys;
+mod kinds;
 mod levels;
 mod membership;
 mod node;

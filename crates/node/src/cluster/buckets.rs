@@ -29,7 +29,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_crdt::{KindProperties, Rules, ValueKind};
+use quorate_crdt::{KindProperties, Rules};
 use quorate_protocol::{
     BUCKETS_MAX, BucketAction, BucketDescription, BucketEntry, BucketId, BucketKind,
     GROUP_BY_BYTES_MAX, LIMITED_BUCKETS_MAX, Lifetime, Properties, Quorum, REGIONS_MAX,
@@ -44,6 +44,7 @@ use crate::cluster::quorum::{QuorumSpec, ReplicaNode};
 use crate::cluster::ttl;
 use crate::config::{BucketDefaults, Config};
 use crate::keys;
+use crate::kinds::rules_of;
 use crate::small_map::SmallMap;
 
 /// The number of rows that are read at a time when the table is loaded.
@@ -85,19 +86,6 @@ impl Policy {
 /// Whether conditions hold within a region.
 fn has_local_conditions(kind: BucketKind, local_conditions: bool) -> bool {
     local_conditions || rules_of(kind).properties().is_exclusive
-}
-
-/// How the values of a bucket of this kind behave.
-pub(crate) fn rules_of(kind: BucketKind) -> &'static dyn Rules {
-    let kind = match kind {
-        BucketKind::Register => ValueKind::Register,
-        BucketKind::Lww => ValueKind::Lww,
-        BucketKind::Counter => ValueKind::Counter,
-        BucketKind::Set => ValueKind::Set,
-        BucketKind::Map => ValueKind::Map,
-        BucketKind::Redis => ValueKind::Redis,
-    };
-    kind.rules()
 }
 
 #[derive(Debug)]

@@ -28,8 +28,8 @@ use quorate_protocol::{
 use quorate_ring::{Partition, ReplicaSetId};
 use quorate_storage::{Family, RowRange, Storage, StorageError, Wanted, WantedRange};
 
-use crate::cluster::buckets::rules_of;
 use crate::keys;
+use crate::kinds::rules_of;
 use crate::replica::empty_ranges::RECORDS_MIN;
 use crate::replica::units::{SEEK_UNITS, cost, page_bytes, refused};
 use crate::replica::{Replica, unreadable};

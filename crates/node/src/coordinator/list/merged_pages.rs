@@ -10,8 +10,8 @@ use quorate_causal::Record;
 use quorate_protocol::{BucketId, KeyChange, Refusal, ScanEntry, Scanned};
 use quorate_ring::NodeId;
 
-use crate::cluster::buckets::rules_of;
 use crate::coordinator::list::state::ListQuery;
+use crate::kinds::rules_of;
 use crate::replica::scan::{KeyRange, NO_VALUE, first_half};
 use crate::replica::units::STEP_ITEMS_MAX;
 use crate::replica::{corrupt, decode};
