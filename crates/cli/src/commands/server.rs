@@ -54,9 +54,10 @@ impl<const GATEWAY: bool> clap::Args for KeyFlags<GATEWAY> {
             let help = match key.default {
                 Some(default) => format!(
                     "{} [default: {default}] [env: {}]",
-                    key.meaning, key.variable
+                    key.meaning,
+                    key.variable()
                 ),
-                None => format!("{} [env: {}]", key.meaning, key.variable),
+                None => format!("{} [env: {}]", key.meaning, key.variable()),
             };
             clap::Arg::new(key.name)
                 .long(key.name.replace('_', "-"))

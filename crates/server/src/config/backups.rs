@@ -5,6 +5,9 @@ use std::time::Duration;
 
 use quorate_backup::{Error, KeepRule, Key, Repository};
 
+use super::ConfigError;
+use super::sources::Values;
+
 /// How a node makes backups.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BackupConfig {
@@ -27,5 +30,21 @@ impl BackupConfig {
     /// If the key or the directory is missing, or the URL is wrong.
     pub(crate) fn open(&self) -> Result<Repository, Error> {
         Repository::open(&self.to, Key::load(&self.key)?)
+    }
+}
+
+impl Values<'_> {
+    /// The settings of backups. They are checked even if the node makes none.
+    pub(super) fn backups(&self) -> Result<Option<BackupConfig>, ConfigError> {
+        let (key, keep) = (self.backup_key()?, self.backup_keep()?);
+        let interval = self.backup_interval()?;
+        let bytes_per_second = self.background_bytes_per_second()?;
+        Ok(self.backup_to()?.map(|to| BackupConfig {
+            to,
+            key,
+            interval,
+            keep,
+            bytes_per_second,
+        }))
     }
 }

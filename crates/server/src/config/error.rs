@@ -114,7 +114,7 @@ fn suggestion(nearest: Option<&str>) -> String {
         Some(nearest) => format!(": did you mean '{nearest}'?"),
         None => format!(
             "; the keys are {}",
-            super::KEYS.map(|key| key.name).join(", ")
+            Vec::from_iter(super::KEYS.iter().map(|key| key.name)).join(", ")
         ),
     }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_gateway::{AccessRules, Limits, Routes, Tls};
 
-use super::values::{VALUE_BYTES_CEILING, Values};
+use super::sources::Values;
 use super::{ConfigError, sizes};
 use crate::host::machine::Machine;
 
@@ -51,7 +51,7 @@ impl HttpConfig {
         env: impl IntoIterator<Item = (String, String)>,
         overrides: BTreeMap<String, String>,
     ) -> Result<Self, ConfigError> {
-        let mut config = super::values::load_http(env, overrides)?;
+        let mut config = super::sources::load_http(env, overrides)?;
         let memory = sizes::saturated(Machine::read().memory_bytes);
         config.set_default_memory(sizes::http_bytes(memory / 8));
         Ok(config)
@@ -83,27 +83,24 @@ impl HttpConfig {
 impl Values<'_> {
     /// Parses all settings of HTTP.
     pub(super) fn http(&self) -> Result<HttpConfig, ConfigError> {
-        let certificate = self.path_or_none("http_certificate")?;
-        let key = self.path_or_none("http_key")?;
+        let certificate = self.http_certificate()?;
+        let key = self.http_key()?;
         if certificate.is_some() != key.is_some() {
-            let setting = self.text("http_certificate")?;
+            let setting = self.setting("http_certificate")?;
             return Err(setting.wrong("set both http_certificate and http_key, or neither"));
         }
         let access = AccessRules {
-            requires_token: self.requires_token()?,
-            hosts: self.hosts()?,
-            origins: self.origins()?,
+            requires_token: self.http_authentication()?,
+            hosts: self.http_hosts()?,
+            origins: self.http_origins()?,
             routes: Routes::All,
-            refuses_scripts: !self.flag("redis_scripts")?,
+            refuses_scripts: !self.redis_scripts()?,
         };
         let is_protected = access.requires_token && certificate.is_some();
-        let is_accepted = self.flag("http_insecure")?;
-        let listen = self.address("http_listen")?;
+        let is_accepted = self.http_insecure()?;
+        let listen = self.http_listen()?;
         let admin_listen = self.admin_address(listen)?;
-        let redis_listen = match self.text("redis_listen")?.text.as_str() {
-            "none" => None,
-            _ => Some(self.address("redis_listen")?),
-        };
+        let redis_listen = self.redis_listen()?;
         if !is_protected && !is_accepted {
             self.check_local("http_listen", listen)?;
             self.check_local("admin_listen", admin_listen.unwrap_or(listen))?;
@@ -117,17 +114,17 @@ impl Values<'_> {
             access,
             certificate,
             key,
-            body_bytes_max: self.size_or_auto("http_body_bytes_max", 0)?,
-            response_bytes_max: self.size_or_auto("http_response_bytes_max", 0)?,
+            body_bytes_max: self.http_body_bytes_max()?,
+            response_bytes_max: self.http_response_bytes_max()?,
             limits: Limits {
-                value_bytes_max: self.size("value_bytes_max", 1, VALUE_BYTES_CEILING)?,
-                connections_max: self.size("http_connections_max", 1, 1 << 20)?,
-                requests_max: self.size("requests_max", 1, 1 << 20)?,
-                client_percent: self.size("http_client_percent", 1, 100)?,
-                idle_max: self.interval("http_idle_max")?,
-                bytes_per_second_min: self.size("http_bytes_per_second_min", 0, 1 << 30)?,
-                requests_per_second_max: self.size("http_requests_per_second_max", 0, 1 << 30)?,
-                bytes_per_second_max: self.size("http_bytes_per_second_max", 0, 1 << 40)?,
+                value_bytes_max: self.value_bytes_max()?,
+                connections_max: self.http_connections_max()?,
+                requests_max: self.requests_max()?,
+                client_percent: self.http_client_percent()?,
+                idle_max: self.http_idle_max()?,
+                bytes_per_second_min: self.http_bytes_per_second_min()?,
+                requests_per_second_max: self.http_requests_per_second_max()?,
+                bytes_per_second_max: self.http_bytes_per_second_max()?,
                 ..Limits::default()
             },
         })
@@ -135,16 +132,14 @@ impl Values<'_> {
 
     /// The address for administrators, if it is not the one for clients.
     fn admin_address(&self, listen: SocketAddr) -> Result<Option<SocketAddr>, ConfigError> {
-        let setting = self.text("admin_listen")?;
-        let admin = match setting.text.as_str() {
-            "auto" if listen.ip().is_loopback() => listen,
-            "auto" => {
-                let port = listen.port();
-                let port = port.checked_add(ADMIN_PORT_OFFSET);
+        let admin = match self.admin_listen()? {
+            Some(admin) => admin,
+            None if listen.ip().is_loopback() => listen,
+            None => {
+                let port = listen.port().checked_add(ADMIN_PORT_OFFSET);
                 let port = port.unwrap_or_else(|| listen.port() - ADMIN_PORT_OFFSET);
                 SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)
             }
-            _ => self.address("admin_listen")?,
         };
         Ok((admin != listen).then_some(admin))
     }
@@ -154,63 +149,11 @@ impl Values<'_> {
         if address.ip().is_loopback() {
             return Ok(());
         }
-        Err(self.text(name)?.wrong(
+        Err(self.setting(name)?.wrong(
             "other machines can reach this address, and HTTP is not protected. Set \
              http_authentication = \"token\", http_certificate and http_key. Or listen on \
              127.0.0.1. Or set http_insecure = true, if something else protects the address, such \
              as a proxy or a private network",
         ))
-    }
-
-    fn flag(&self, name: &'static str) -> Result<bool, ConfigError> {
-        let setting = self.text(name)?;
-        match setting.text.as_str() {
-            "true" => Ok(true),
-            "false" => Ok(false),
-            _ => Err(setting.wrong("write true or false")),
-        }
-    }
-
-    fn requires_token(&self) -> Result<bool, ConfigError> {
-        let setting = self.text("http_authentication")?;
-        match setting.text.as_str() {
-            "none" => Ok(false),
-            "token" => Ok(true),
-            _ => Err(setting
-                .wrong("write \"token\" (clients need a token) or \"none\" (they need nothing)")),
-        }
-    }
-
-    /// Parses host names without ports.
-    fn hosts(&self) -> Result<Vec<String>, ConfigError> {
-        let hosts = self.list("http_hosts")?;
-        let is_name = |host: &String| {
-            let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
-            !host.is_empty() && host.chars().all(is_allowed)
-        };
-        match hosts.iter().find(|host| !is_name(host)) {
-            Some(wrong) => Err(self.text("http_hosts")?.wrong(format!(
-                "'{wrong}' is not a host name: leave out the scheme and the port"
-            ))),
-            None => Ok(hosts),
-        }
-    }
-
-    /// Parses the origins of web pages, exactly as browsers send them.
-    fn origins(&self) -> Result<Vec<String>, ConfigError> {
-        let origins = self.list("http_origins")?;
-        let is_origin = |origin: &String| {
-            origin.split_once("://").is_some_and(|(scheme, host)| {
-                matches!(scheme, "http" | "https")
-                    && !host.is_empty()
-                    && !host.contains(|c: char| c == '/' || c == '*' || !c.is_ascii_graphic())
-            })
-        };
-        match origins.iter().find(|origin| !is_origin(origin)) {
-            Some(wrong) => Err(self.text("http_origins")?.wrong(format!(
-                "'{wrong}' is not an origin: write it as https://shop.example.org, without a path"
-            ))),
-            None => Ok(origins),
-        }
     }
 }

@@ -3,12 +3,13 @@
 
 use std::path::PathBuf;
 
-use super::values::{Settings, from_file};
+use super::key::Scope;
+use super::sources::{Settings, from_file};
 use super::{ConfigError, KEYS};
 
 /// Formats the shared settings among these as lines of TOML.
 fn to_toml(settings: &Settings) -> String {
-    let shared = KEYS.iter().filter(|key| key.is_shared());
+    let shared = KEYS.iter().filter(|key| key.scope == Scope::Shared);
     let lines = shared.filter_map(|key| {
         let text = &settings.get(key.name)?.text;
         let value = match text.parse() {

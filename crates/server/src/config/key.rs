@@ -1,0 +1,52 @@
+//! What the table of settings says about a key.
+
+/// A key of the configuration.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Key {
+    /// The key's name in the file. The flag has the same name with `-` for `_`.
+    pub name: &'static str,
+    /// The default value. `None` if the key is required.
+    pub default: Option<&'static str>,
+    /// A description of the key for people.
+    pub meaning: &'static str,
+    pub(super) scope: Scope,
+    pub(super) form: Form,
+}
+
+/// Which nodes have the same value for a key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Scope {
+    /// A new node takes over the value of the other nodes.
+    Shared,
+    /// The key describes a single node, for example its files. `http_insecure` is such a key,
+    /// because it permits one `http_listen`.
+    Own,
+    /// The same, and two nodes of a machine must have different values.
+    Unique,
+}
+
+/// What a file may have for a key, besides a text or a whole number.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Form {
+    Text,
+    Flag,
+    List,
+}
+
+impl Key {
+    /// The environment variable for this key.
+    #[must_use]
+    pub fn variable(&self) -> String {
+        format!("QUORATE_{}", self.name.to_uppercase())
+    }
+
+    /// Whether a gateway without a node has this key too.
+    #[must_use]
+    pub fn is_for_gateways(&self) -> bool {
+        self.name.starts_with("http_")
+            || matches!(
+                self.name,
+                "admin_listen" | "redis_listen" | "redis_scripts" | "value_bytes_max"
+            )
+    }
+}

@@ -1,0 +1,217 @@
+//! Parses the text of a setting. An error says what to write instead.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+
+use quorate_backup::KeepRule;
+use quorate_gossip::ADDRESS_BYTES_MAX;
+use quorate_transport::check_reachable;
+
+use super::sources::Setting;
+use super::{DiskReserve, Durability, Network, Origin, reserve};
+
+/// The valid range of intervals for periodic background work.
+const INTERVAL_RANGE: std::ops::RangeInclusive<Duration> =
+    Duration::from_millis(10)..=Duration::from_secs(365 * 24 * 3600);
+
+/// The minimum validity of certificates. With less, a node that is busy for a moment could miss its
+/// renewal.
+const VALID_MIN: Duration = Duration::from_secs(10);
+
+type Parser<T> = fn(&Setting) -> Result<T, String>;
+
+/// `none` gives `None`.
+pub(super) fn or_none<T>(setting: &Setting, parse: Parser<T>) -> Result<Option<T>, String> {
+    (setting.text != "none").then(|| parse(setting)).transpose()
+}
+
+/// `auto` gives `None`.
+pub(super) fn or_auto<T>(setting: &Setting, parse: Parser<T>) -> Result<Option<T>, String> {
+    (setting.text != "auto").then(|| parse(setting)).transpose()
+}
+
+/// Parses a list that is separated by commas. `none` gives an empty one.
+pub(super) fn list<T>(setting: &Setting, parse: Parser<T>) -> Result<Vec<T>, String> {
+    if setting.text == "none" {
+        return Ok(Vec::new());
+    }
+    let items = setting.text.split(',').map(|text| {
+        let mut item = setting.clone();
+        item.text = text.trim().to_owned();
+        parse(&item)
+    });
+    items.collect()
+}
+
+pub(super) fn text(setting: &Setting) -> Result<String, String> {
+    Ok(setting.text.clone())
+}
+
+pub(super) fn from_str<T: FromStr<Err = String>>(setting: &Setting) -> Result<T, String> {
+    setting.text.parse()
+}
+
+/// Parses one of two words.
+fn either<T>(setting: &Setting, words: [(&str, T); 2], fix: &str) -> Result<T, String> {
+    let found = words.into_iter().find(|(word, _)| setting.text == *word);
+    found.map(|(_, value)| value).ok_or_else(|| fix.to_owned())
+}
+
+pub(super) fn flag(setting: &Setting) -> Result<bool, String> {
+    let fix = "write true or false";
+    either(setting, [("true", true), ("false", false)], fix)
+}
+
+pub(super) fn requires_token(setting: &Setting) -> Result<bool, String> {
+    let fix = "write \"token\" (clients need a token) or \"none\" (they need nothing)";
+    either(setting, [("token", true), ("none", false)], fix)
+}
+
+pub(super) fn network(setting: &Setting) -> Result<Network, String> {
+    let fix = "write \"auto\", \"lan\" (nodes within one region) or \"wan\" (nodes in several \
+               regions)";
+    either(setting, [("lan", Network::Lan), ("wan", Network::Wan)], fix)
+}
+
+pub(super) fn durability(setting: &Setting) -> Result<Durability, String> {
+    let fix = "write \"fsync\" (a write is acknowledged when it is on disk) or \"os\" (when the \
+               operating system has it: it survives a crash of the process, but not a power \
+               failure)";
+    let words = [("fsync", Durability::Fsync), ("os", Durability::Os)];
+    either(setting, words, fix)
+}
+
+/// A path in a file is relative to the file's directory.
+pub(super) fn path(setting: &Setting) -> Result<PathBuf, String> {
+    Ok(match &setting.origin {
+        Origin::File(file) => file.parent().unwrap_or(Path::new("")).join(&setting.text),
+        _ => PathBuf::from(&setting.text),
+    })
+}
+
+pub(super) fn data_path(setting: &Setting) -> Result<PathBuf, String> {
+    path(setting).map(outside_etc)
+}
+
+/// Only settings belong in `/etc`. So data that would be there is in `/var/lib` instead.
+fn outside_etc(dir: PathBuf) -> PathBuf {
+    let absolute = std::path::absolute(&dir).unwrap_or_default();
+    match absolute.strip_prefix("/etc") {
+        Ok(rest) => Path::new("/var/lib").join(rest),
+        Err(_) => dir,
+    }
+}
+
+pub(super) fn address(setting: &Setting) -> Result<SocketAddr, String> {
+    let fix = "write an IP address and a port, such as 127.0.0.1:7401, 0.0.0.0:7401 or [::]:7401";
+    setting.text.parse().map_err(|_| fix.to_owned())
+}
+
+/// Parses the address of a node. Host names are allowed.
+pub(super) fn public_address(setting: &Setting) -> Result<String, String> {
+    check_reachable(&setting.text).map_err(|error| error.to_string())?;
+    if setting.text.len() > ADDRESS_BYTES_MAX {
+        return Err(format!("at most {ADDRESS_BYTES_MAX} bytes are expected"));
+    }
+    text(setting)
+}
+
+/// Parses a host name without a port.
+pub(super) fn host_name(setting: &Setting) -> Result<String, String> {
+    let (host, fix) = (&setting.text, "leave out the scheme and the port");
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
+    match !host.is_empty() && host.chars().all(is_allowed) {
+        true => text(setting),
+        false => Err(format!("'{host}' is not a host name: {fix}")),
+    }
+}
+
+/// Parses the origin of a web page, exactly as browsers send it.
+pub(super) fn web_origin(setting: &Setting) -> Result<String, String> {
+    let fix = "write it as https://shop.example.org, without a path";
+    let is_host = |host: &str| {
+        !host.is_empty() && !host.contains(|c: char| c == '/' || c == '*' || !c.is_ascii_graphic())
+    };
+    match setting.text.split_once("://") {
+        Some(("http" | "https", host)) if is_host(host) => text(setting),
+        _ => Err(format!("'{}' is not an origin: {fix}", setting.text)),
+    }
+}
+
+/// Parses the URL of an OpenTelemetry collector. Each signal has a path below it, so the result has
+/// no `/` at the end.
+pub(super) fn collector(setting: &Setting) -> Result<String, String> {
+    let fix = "write the URL of a collector that accepts OTLP over HTTP, such as \
+               http://127.0.0.1:4318. Nodes do not send it over HTTPS. If the traces must leave \
+               this machine encrypted, run an OpenTelemetry Collector here that forwards them";
+    let url = setting.text.parse::<ureq::http::Uri>();
+    match url.is_ok_and(|url| url.scheme_str() == Some("http") && url.query().is_none()) {
+        true => Ok(setting.text.trim_end_matches('/').to_owned()),
+        false => Err(fix.to_owned()),
+    }
+}
+
+/// Parses a duration. 0 gives `None`.
+pub(super) fn duration(setting: &Setting) -> Result<Option<Duration>, String> {
+    if setting.text == "0" {
+        return Ok(None);
+    }
+    match humantime::parse_duration(&setting.text) {
+        Ok(duration) => Ok((!duration.is_zero()).then_some(duration)),
+        Err(_) => Err("write a duration, such as 250ms, 2s or 1h30m; or 0".to_owned()),
+    }
+}
+
+/// Parses the interval of a periodic task. It must be above 0, and short enough that the task does
+/// run.
+pub(super) fn interval(setting: &Setting) -> Result<Duration, String> {
+    let interval = duration(setting)?.filter(|interval| INTERVAL_RANGE.contains(interval));
+    interval.ok_or_else(|| "it must be from 10ms to 1 year; it cannot be turned off".to_owned())
+}
+
+/// Parses the validity of certificates, which must leave enough time for renewal.
+pub(super) fn validity(setting: &Setting) -> Result<Duration, String> {
+    let valid = duration(setting)?.filter(|valid| *valid >= VALID_MIN);
+    valid.ok_or_else(|| "it must be at least 10s, such as 90d".to_owned())
+}
+
+pub(super) fn disk_reserve(setting: &Setting) -> Result<DiskReserve, String> {
+    reserve::parse(&setting.text)
+}
+
+/// `all` gives `None`.
+pub(super) fn keep_rule(setting: &Setting) -> Result<Option<KeepRule>, String> {
+    let rule = (setting.text != "all").then(|| from_str(setting));
+    rule.transpose()
+}
+
+pub(super) fn size(setting: &Setting, min: usize, max: usize) -> Result<usize, String> {
+    match super::size::parse(&setting.text)? {
+        size if (min..=max).contains(&size) => Ok(size),
+        _ if max == usize::MAX => Err(format!("it must be at least {min}")),
+        _ => Err(format!("it must be from {min} to {max}")),
+    }
+}
+
+/// `auto` gives `None`.
+pub(super) fn size_or_auto(setting: &Setting, min: usize) -> Result<Option<usize>, String> {
+    let size = (setting.text != "auto").then(|| size(setting, min, usize::MAX));
+    size.transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_configuration_in_etc_has_its_data_in_var_lib() {
+        let data = |dir: &str| outside_etc(dir.into());
+        assert_eq!(
+            data("/etc/quorate/node-1/data"),
+            Path::new("/var/lib/quorate/node-1/data")
+        );
+        assert_eq!(data("/srv/etc/data"), Path::new("/srv/etc/data"));
+    }
+}
