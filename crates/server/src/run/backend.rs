@@ -107,6 +107,6 @@ impl Backend for LocalNode {
     }
 
     fn responded(&self, status: u16) {
-        self.metrics.responded(status);
+        self.metrics.http.responded(status);
     }
 }

@@ -39,7 +39,7 @@ use crate::host::addresses::bindable;
 use crate::host::machine;
 use crate::host::open_files::{self, OpenFiles};
 use crate::levels::levels;
-use crate::observe::metrics::{Metrics, NodeLabels, PortStats};
+use crate::observe::metrics::{Metrics, PortStats};
 use crate::observe::telemetry;
 
 /// How long this node waits for its peers to receive the last answers, after all requests are done.
@@ -507,14 +507,8 @@ async fn serve(
     let network = checked.network(node.layouts().all());
     let tuning = tuning(checked, network);
     let own = &checked.own;
-    let labels = NodeLabels {
-        id: own.id.0,
-        name: own.name.clone(),
-        region: own.region.clone(),
-        zone: own.zone.clone(),
-    };
     let traffic = PortStats::default();
-    let metrics = Arc::new(Metrics::new(labels, counters, &traffic));
+    let metrics = Arc::new(Metrics::new(own, &counters, &traffic));
     let (tracer, exporter) = telemetry::start(checked, &metrics);
     let redials = Redials::default();
     let (roster, roster_receiver) = watch::channel(Vec::new());

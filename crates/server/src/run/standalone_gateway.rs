@@ -226,6 +226,6 @@ impl Backend for RemoteCluster {
     }
 
     fn responded(&self, status: u16) {
-        self.metrics.responded(status);
+        self.metrics.http.responded(status);
     }
 }

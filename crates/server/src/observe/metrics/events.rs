@@ -1,31 +1,14 @@
 //! The counters of the node's events.
 
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
 use quorate_node::Event;
 
-use super::make::Maker;
+use super::make::by_variant;
 
-/// Defines [`METRICS`] and [`row`] from one row for each event.
-///
-/// An event with no row or with two rows is a compile error.
-macro_rules! event_metrics {
-    ($($event:ident => $name:literal, $help:literal;)*) => {
-        /// The name and the help text of each event's counter.
-        const METRICS: &[(&str, &str)] = &[$(($name, $help)),*];
-
-        /// The index of an event's counter in [`METRICS`].
-        fn row(event: Event) -> usize {
-            enum Row {
-                $($event),*
-            }
-            match event {
-                $(Event::$event => Row::$event as usize),*
-            }
-        }
-    };
-}
-
-event_metrics! {
+by_variant! {
+    /// The name and the help text of each event's counter.
+    METRICS: [(&str, &str)], row(Event);
     Forwarded => "forwarded",
         "Requests that were forwarded to a replica of their key";
     ForwardedAgain => "forwarded_again",
@@ -186,15 +169,19 @@ event_metrics! {
 }
 
 /// One counter for each row of [`METRICS`].
-pub(super) struct Events(Vec<Counter>);
+pub(crate) struct Events(Vec<Counter>);
 
 impl Events {
-    pub(super) fn new(make: &mut Maker) -> Self {
-        let counters = METRICS.iter().map(|(name, help)| make.counter(name, help));
+    pub(super) fn register(registry: &mut Registry) -> Self {
+        let counters = METRICS.iter().map(|(name, help)| {
+            let counter = Counter::default();
+            registry.register(*name, *help, counter.clone());
+            counter
+        });
         Events(counters.collect())
     }
 
-    pub(super) fn count(&self, event: Event) {
-        self.0[row(event)].inc();
+    pub(crate) fn count(&self, event: Event) {
+        self.0[row(&event)].inc();
     }
 }

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
 use quorate_gateway::{ConnectionStats, RedisStats};
 
-use super::make::{Maker, Number};
+use super::make::{Labelled, each, metrics, scraped};
 
 /// What the ports for HTTP and for Redis clients count.
 #[derive(Debug, Default)]
@@ -17,65 +18,52 @@ pub(crate) struct PortStats {
 /// The classes of HTTP statuses.
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
+metrics! {
+    /// The responses of the HTTP API.
+    Responses {
+        http_responses: Labelled<Counter>, "HTTP responses, by the class of their status";
+        http_requests_throttled: Counter,
+            "HTTP requests that were refused because their token had exceeded a rate limit";
+    }
+}
+
 /// The counters of responses.
 #[derive(Debug)]
-pub(super) struct Http {
-    responses: [Counter; CLASSES.len()],
+pub(crate) struct Http {
+    by_class: Vec<Counter>,
     throttled: Counter,
 }
 
 impl Http {
-    pub(super) fn new(make: &mut Maker, traffic: &Arc<ConnectionStats>) -> Http {
-        register_connections(make, traffic);
+    pub(super) fn register(registry: &mut Registry, stats: &Arc<ConnectionStats>) -> Http {
+        register_connections(registry, stats);
+        let responses = Responses::register(registry);
         Http {
-            responses: make.counters(
-                "http_responses",
-                "HTTP responses, by the class of their status",
-                "class",
-                CLASSES,
-            ),
-            throttled: make.counter(
-                "http_requests_throttled",
-                "HTTP requests that were refused because their token had exceeded a rate limit",
-            ),
+            by_class: each(&responses.http_responses, "class", &CLASSES),
+            throttled: responses.http_requests_throttled,
         }
     }
 
     /// Counts a response.
-    pub(super) fn responded(&self, status: u16) {
+    pub(crate) fn responded(&self, status: u16) {
         let class = usize::from(status / 100).clamp(1, CLASSES.len());
-        self.responses[class - 1].inc();
+        self.by_class[class - 1].inc();
         if status == 429 {
             self.throttled.inc();
         }
     }
 }
 
-fn register_connections(make: &mut Maker, traffic: &Arc<ConnectionStats>) {
-    let of = |number: fn(&ConnectionStats) -> Number| {
-        let traffic = Arc::clone(traffic);
-        move || number(&traffic)
-    };
-    make.at_scrape(
-        "http_connections",
-        "Open HTTP connections",
-        of(|traffic| Number::Gauge(traffic.open() as i64)),
-    );
-    make.at_scrape(
-        "http_response_bytes",
-        "Bytes of HTTP responses that clients have not read yet",
-        of(|traffic| Number::Gauge(traffic.response_bytes() as i64)),
-    );
-    make.at_scrape(
-        "http_connections_refused",
-        "HTTP connections that were closed at once, because the limit for this node or for the \
-         client was reached",
-        of(|traffic| Number::Counter(traffic.refused() as f64)),
-    );
-    make.at_scrape(
-        "http_connections_timed_out",
-        "HTTP connections that were closed because the client was idle, or read its response too \
-         slowly",
-        of(|traffic| Number::Counter(traffic.timed_out() as f64)),
-    );
+fn register_connections(registry: &mut Registry, stats: &Arc<ConnectionStats>) {
+    scraped!(registry, stats, {
+        http_connections: Gauge = stats.open(), "Open HTTP connections";
+        http_response_bytes: Gauge = stats.response_bytes(),
+            "Bytes of HTTP responses that clients have not read yet";
+        http_connections_refused: Counter = stats.refused(),
+            "HTTP connections that were closed at once, because the limit for this node or for the \
+             client was reached";
+        http_connections_timed_out: Counter = stats.timed_out(),
+            "HTTP connections that were closed because the client was idle, or read its response \
+             too slowly";
+    });
 }

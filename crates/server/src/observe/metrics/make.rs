@@ -1,53 +1,147 @@
-//! Registers metrics, and encodes them for a scrape.
+//! Defines metrics by tables, and encodes them for a scrape.
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
+use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet, text};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::info::Info;
 use prometheus_client::metrics::{MetricType, TypedMetric};
 use prometheus_client::registry::Registry;
 use quorate_storage::rocks::{Counters, Distribution};
 
-use super::MICRO;
+/// The bounds of the histogram buckets, in microseconds. They range from a read in memory to 30
+/// seconds, six times the default timeout.
+const REQUEST_BOUNDS_US: &[u64] = &[
+    100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 200_000, 500_000,
+    1_000_000, 2_000_000, 5_000_000, 30_000_000,
+];
 
-pub(super) type Label<const N: usize> = [(&'static str, &'static str); N];
+pub(super) const MICRO: f64 = 1e-6;
 
-/// Registers metrics, and returns the handles that count them.
-pub(super) struct Maker(pub(super) Registry);
+/// A metric with `N` labels, whose values are known in advance.
+pub(super) type Labelled<M, const N: usize = 1> = Family<[(&'static str, &'static str); N], M>;
 
-impl Maker {
-    pub(super) fn counter(&mut self, name: &str, help: &str) -> Counter {
-        let counter = Counter::default();
-        self.0.register(name, help, counter.clone());
-        counter
+/// Defines a group of metrics from one row for each: its name, its type and its help text. Each row
+/// becomes a field, and `register` registers them in their order.
+///
+/// If the group names a source, `update` sets each metric to the expression in its row.
+macro_rules! metrics {
+    ($(#[$doc:meta])* $group:ident { $($name:ident: $type:ty, $help:literal;)* }) => {
+        $(#[$doc])*
+        #[derive(Debug, Default)]
+        pub(crate) struct $group {
+            $(pub(crate) $name: $type,)*
+        }
+
+        impl $group {
+            pub(super) fn register(registry: &mut prometheus_client::registry::Registry) -> Self {
+                let group = Self::default();
+                $(registry.register(stringify!($name), $help, group.$name.clone());)*
+                group
+            }
+        }
+    };
+    ($(#[$doc:meta])* $group:ident($($source:ident: $source_type:ty),*) {
+        $($name:ident: $type:ty = $value:expr, $help:literal;)*
+    }) => {
+        metrics! { $(#[$doc])* $group { $($name: $type, $help;)* } }
+
+        impl $group {
+            pub(crate) fn update(&self, $($source: $source_type),*) {
+                $(super::make::Report::report(&self.$name, $value);)*
+            }
+        }
+    };
+}
+
+/// Registers metrics that each scrape reads. A row has the name, the variant of [`Number`], the
+/// value and the help text. The values may use one `source`, which is an `&Arc`.
+macro_rules! scraped {
+    ($registry:ident, $source:ident, {
+        $($name:ident: $kind:ident = $value:expr, $help:literal;)*
+    }) => {$({
+        let $source = std::sync::Arc::clone($source);
+        scraped!($registry, { $name: $kind = $value, $help; });
+    })*};
+    ($registry:ident, { $($name:ident: $kind:ident = $value:expr, $help:literal;)* }) => {$(
+        let read = move || super::make::Number::$kind($value as _);
+        $registry.register(stringify!($name), $help, super::make::AtScrape(read));
+    )*};
+}
+
+/// Defines a list with a row for each variant of an enum, and a function that finds the index of a
+/// variant's row. A variant with no row or with two rows is a compile error.
+macro_rules! by_variant {
+    (
+        $(#[$doc:meta])* $list:ident: [$row:ty], $index:ident($enum:ident);
+        $($variant:ident => $($text:literal),+;)*
+    ) => {
+        $(#[$doc])*
+        pub(super) const $list: &[$row] = &[$(($($text),+)),*];
+
+        pub(super) fn $index(value: &$enum) -> usize {
+            enum Row {
+                $($variant),*
+            }
+            match value {
+                $($enum::$variant { .. } => Row::$variant as usize),*
+            }
+        }
+    };
+}
+
+pub(super) use {by_variant, metrics, scraped};
+
+/// A registry that has only the release.
+pub(super) fn new_registry() -> Registry {
+    let mut registry = Registry::with_prefix("quorate");
+    let info = Info::new(vec![("version", env!("CARGO_PKG_VERSION"))]);
+    registry.register("build", "The running release", info);
+    registry
+}
+
+/// All metrics as OpenMetrics text.
+pub(super) fn text_of(registry: &Registry) -> String {
+    let mut out = String::with_capacity(32 * 1024);
+    text::encode(&mut out, registry).expect("writing to memory succeeds");
+    out
+}
+
+/// Looks up the metric for each value of a label, so that counting needs no lookup.
+pub(super) fn each<M: Clone + Default>(
+    family: &Labelled<M>,
+    label: &'static str,
+    values: &[&'static str],
+) -> Vec<M> {
+    let metric = |value: &&'static str| family.get_or_create_owned(&[(label, *value)]);
+    values.iter().map(metric).collect()
+}
+
+/// Sets a metric to a number that another component keeps.
+pub(crate) trait Report {
+    fn report(&self, number: impl TryInto<i64>);
+}
+
+impl Report for Gauge {
+    fn report(&self, number: impl TryInto<i64>) {
+        self.set(number.try_into().unwrap_or(i64::MAX));
     }
+}
 
-    pub(super) fn gauge(&mut self, name: &str, help: &str) -> Gauge {
-        let gauge = Gauge::default();
-        self.0.register(name, help, gauge.clone());
-        gauge
+impl Report for Counter {
+    fn report(&self, number: impl TryInto<i64>) {
+        let number = number.try_into().unwrap_or(i64::MAX);
+        self.inner().store(number as u64, Ordering::Relaxed);
     }
+}
 
-    /// Registers a counter for each value of one label.
-    pub(super) fn counters<const N: usize>(
-        &mut self,
-        name: &str,
-        help: &str,
-        label: &'static str,
-        values: [&'static str; N],
-    ) -> [Counter; N] {
-        let family = Family::<Label<1>, Counter>::default();
-        self.0.register(name, help, family.clone());
-        values.map(|value| family.get_or_create_owned(&[(label, value)]))
-    }
-
-    /// Registers a metric whose value is determined at each scrape.
-    pub(super) fn at_scrape(&mut self, name: &str, help: &str, read: impl ScrapeFn) {
-        self.0.register(name, help, AtScrape(read));
-    }
+/// -1 stands for an unknown number.
+pub(super) fn or_unknown(number: Option<u64>) -> i128 {
+    number.map_or(-1, i128::from)
 }
 
 /// The value of a metric at a scrape.
@@ -56,13 +150,9 @@ pub(super) enum Number {
     Gauge(i64),
 }
 
-/// A function that determines a metric's value at each scrape. It must always return the same
-/// variant.
-pub(super) trait ScrapeFn: Fn() -> Number + Send + Sync + 'static {}
-
-impl<F: Fn() -> Number + Send + Sync + 'static> ScrapeFn for F {}
-
-struct AtScrape<F>(F);
+/// A metric whose value a function determines at each scrape. The function must always return the
+/// same variant.
+pub(super) struct AtScrape<F>(pub(super) F);
 
 impl<F> fmt::Debug for AtScrape<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -70,7 +160,7 @@ impl<F> fmt::Debug for AtScrape<F> {
     }
 }
 
-impl<F: ScrapeFn> EncodeMetric for AtScrape<F> {
+impl<F: Fn() -> Number> EncodeMetric for AtScrape<F> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         match (self.0)() {
             // Write whole numbers as integers, so that a byte counter does not appear as 1.2e9.
@@ -94,7 +184,13 @@ impl<F: ScrapeFn> EncodeMetric for AtScrape<F> {
 
 /// A distribution in microseconds, exported in seconds.
 #[derive(Clone, Debug)]
-pub(super) struct Seconds(pub(super) Arc<Distribution>);
+pub(crate) struct Seconds(pub(crate) Arc<Distribution>);
+
+impl Default for Seconds {
+    fn default() -> Self {
+        Seconds(Arc::new(Distribution::new(REQUEST_BOUNDS_US)))
+    }
+}
 
 impl TypedMetric for Seconds {
     const TYPE: MetricType = MetricType::Histogram;
@@ -111,19 +207,19 @@ impl EncodeMetric for Seconds {
 }
 
 /// A distribution of the storage engine, multiplied by a factor.
-pub(super) struct Sizes(
+pub(super) struct StorageHistogram(
     pub(super) Arc<Counters>,
     pub(super) fn(&Counters) -> &Distribution,
     pub(super) f64,
 );
 
-impl fmt::Debug for Sizes {
+impl fmt::Debug for StorageHistogram {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Sizes")
+        f.write_str("StorageHistogram")
     }
 }
 
-impl EncodeMetric for Sizes {
+impl EncodeMetric for StorageHistogram {
     fn encode(&self, encoder: MetricEncoder<'_>) -> fmt::Result {
         encode((self.1)(&self.0), self.2, encoder)
     }

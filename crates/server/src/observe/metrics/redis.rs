@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
 use quorate_gateway::{CommandCount, Outcome, RedisStats};
 use quorate_protocol::{RedisRefusal, RedisTraffic};
 
-use super::make::{Maker, Number};
+use super::make::scraped;
 use super::traffic::SECONDS;
 
 /// The status names a refusal for so many seconds after it last occurred.
@@ -18,53 +19,22 @@ const REFUSAL_AGE_S_MAX: u64 = 3_600;
 /// The status names at most so many kinds of refusals, the most frequent ones.
 const REFUSALS_MAX: usize = 20;
 
-pub(super) fn register(make: &mut Maker, stats: &Arc<RedisStats>) {
-    make.0.register(
-        "redis_commands",
-        "Commands of Redis clients, by name and outcome",
-        Commands(Arc::clone(stats)),
-    );
-    let mut counter = |name, help, number: fn(&RedisStats) -> u64| {
-        let stats = Arc::clone(stats);
-        make.at_scrape(name, help, move || Number::Counter(number(&stats) as f64));
-    };
-    counter(
-        "redis_connections_accepted",
-        "Connections that Redis clients have opened",
-        |stats| stats.connections().accepted(),
-    );
-    counter(
-        "redis_connections_refused",
-        "Connections of Redis clients that were closed at once, because the limit for this node \
-         or for the client was reached",
-        |stats| stats.connections().refused(),
-    );
-    counter(
-        "redis_received_bytes",
-        "Bytes that Redis clients have sent",
-        RedisStats::received_bytes,
-    );
-    counter(
-        "redis_sent_bytes",
-        "Bytes of replies to Redis clients",
-        RedisStats::sent_bytes,
-    );
-    counter(
-        "redis_hits",
-        "Reads of Redis clients that found a value",
-        RedisStats::hits,
-    );
-    counter(
-        "redis_misses",
-        "Reads of Redis clients that found no value",
-        RedisStats::misses,
-    );
-    let stats = Arc::clone(stats);
-    make.at_scrape(
-        "redis_connections",
-        "Open connections of Redis clients",
-        move || Number::Gauge(stats.connections().open() as i64),
-    );
+pub(super) fn register(registry: &mut Registry, stats: &Arc<RedisStats>) {
+    let help = "Commands of Redis clients, by name and outcome";
+    registry.register("redis_commands", help, Commands(Arc::clone(stats)));
+    scraped!(registry, stats, {
+        redis_connections_accepted: Counter = stats.connections().accepted(),
+            "Connections that Redis clients have opened";
+        redis_connections_refused: Counter = stats.connections().refused(),
+            "Connections of Redis clients that were closed at once, because the limit for this \
+             node or for the client was reached";
+        redis_received_bytes: Counter = stats.received_bytes(),
+            "Bytes that Redis clients have sent";
+        redis_sent_bytes: Counter = stats.sent_bytes(), "Bytes of replies to Redis clients";
+        redis_hits: Counter = stats.hits(), "Reads of Redis clients that found a value";
+        redis_misses: Counter = stats.misses(), "Reads of Redis clients that found no value";
+        redis_connections: Gauge = stats.connections().open(), "Open connections of Redis clients";
+    });
 }
 
 /// A counter for each name and outcome that has occurred.

@@ -2,57 +2,32 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Mutex, PoisonError};
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use quorate_protocol::RegionLink;
 
-use super::Metrics;
-use super::make::Maker;
+use super::make::metrics;
+use super::{Metrics, lock};
 
 /// This node's region and another region.
-type Pair = [(&'static str, String); 2];
+pub(super) type Pair = [(&'static str, String); 2];
 type Seconds = Family<Pair, Gauge<f64, AtomicU64>>;
 
-/// The metrics.
-#[derive(Default)]
-pub(super) struct Regions {
-    /// The pairs that have exported values.
-    pairs: Mutex<BTreeSet<Pair>>,
-    reachable: Family<Pair, Gauge>,
-    round_trip: Seconds,
-    lag: Seconds,
-    sent: Family<Pair, Counter>,
-}
-
-impl Regions {
-    pub(super) fn new(make: &mut Maker) -> Self {
-        let all = Regions::default();
-        make.0.register(
-            "region_reachable",
-            "1 if this node is connected to a node of the other region",
-            all.reachable.clone(),
-        );
-        make.0.register(
-            "region_round_trip_seconds",
-            "Round trip to the nearest node of the other region; -1 if unknown",
-            all.round_trip.clone(),
-        );
-        make.0.register(
-            "region_replication_lag_seconds",
+metrics! {
+    /// The links to other regions.
+    Regions {
+        region_reachable: Family<Pair, Gauge>,
+            "1 if this node is connected to a node of the other region";
+        region_round_trip_seconds: Seconds,
+            "Round trip to the nearest node of the other region; -1 if unknown";
+        region_replication_lag_seconds: Seconds,
             "How much older the other region's data is than this node's. Usually the time in which \
              99 % of recent writes arrived there; after an interruption, the time since its start, \
-             until the replicas were compared",
-            all.lag.clone(),
-        );
-        make.0.register(
-            "region_sent_bytes",
-            "Bytes sent to nodes of the other region, in UDP packets",
-            all.sent.clone(),
-        );
-        all
+             until the replicas were compared";
+        region_sent_bytes: Family<Pair, Counter>,
+            "Bytes sent to nodes of the other region, in UDP packets";
     }
 }
 
@@ -68,12 +43,12 @@ impl Metrics {
     pub(crate) fn regions(&self, links: &[RegionLink]) {
         let all = &self.regions;
         let now: BTreeSet<Pair> = links.iter().map(|l| pair(&l.from, &l.to)).collect();
-        let mut pairs = all.pairs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pairs = lock(&self.region_pairs);
         for gone in pairs.difference(&now) {
-            all.reachable.remove(gone);
-            all.round_trip.remove(gone);
-            all.lag.remove(gone);
-            all.sent.remove(gone);
+            all.region_reachable.remove(gone);
+            all.region_round_trip_seconds.remove(gone);
+            all.region_replication_lag_seconds.remove(gone);
+            all.region_sent_bytes.remove(gone);
         }
         for link in links {
             let pair = pair(&link.from, &link.to);
@@ -81,20 +56,24 @@ impl Metrics {
                 family.get_or_create(&pair).set(seconds.unwrap_or(-1.0));
             };
             let round_trip = Some(link.round_trip_us).filter(|us| *us > 0);
-            set(&all.round_trip, round_trip.map(|us| us as f64 / 1e6));
-            set(&all.lag, Some(link.lag_ms as f64 / 1e3));
-            let reachable = all.reachable.get_or_create(&pair);
+            set(
+                &all.region_round_trip_seconds,
+                round_trip.map(|us| us as f64 / 1e6),
+            );
+            set(
+                &all.region_replication_lag_seconds,
+                Some(link.lag_ms as f64 / 1e3),
+            );
+            let reachable = all.region_reachable.get_or_create(&pair);
             reachable.set(i64::from(link.unreachable_s.is_none()));
-            all.sent.get_or_create(&pair).inc_by(0);
+            all.region_sent_bytes.get_or_create(&pair).inc_by(0);
         }
         *pairs = now;
     }
 
     /// Counts bytes that were sent from this node's region to another.
     pub(crate) fn sent_to_region(&self, from: &str, to: &str, bytes: u64) {
-        self.regions
-            .sent
-            .get_or_create(&pair(from, to))
-            .inc_by(bytes);
+        let sent = &self.regions.region_sent_bytes;
+        sent.get_or_create(&pair(from, to)).inc_by(bytes);
     }
 }

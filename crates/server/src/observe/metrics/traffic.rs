@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 
 use quorate_protocol::{RedisTraffic, Traffic};
 
-use super::{Metrics, OPERATIONS, OUTCOMES};
+use super::labels::{OPERATIONS, OUTCOMES};
+use super::{Metrics, lock};
 
 /// The operations of clients on keys.
 const READS: [&str; 2] = ["get", "list"];
@@ -94,14 +95,14 @@ impl Metrics {
     /// Takes a sample. Returns what the node has done in the last ten seconds and in the last hour,
     /// without the slow requests. Call this once a second.
     pub(crate) fn recent_traffic(&self) -> Traffic {
-        let mut samples = self.samples.lock().unwrap_or_else(|e| e.into_inner());
+        let mut samples = lock(&self.samples);
         samples.push(self.sample());
         samples.traffic()
     }
 
     /// The same for the commands of Redis clients.
     pub(crate) fn recent_redis_traffic(&self) -> RedisTraffic {
-        let mut samples = self.redis_samples.lock().unwrap_or_else(|e| e.into_inner());
+        let mut samples = lock(&self.redis_samples);
         samples.take(&self.redis)
     }
 

@@ -71,7 +71,7 @@ impl Exporter {
         resource: Value,
         metrics: Arc<Metrics>,
     ) -> io::Result<(SpanQueue, Exporter)> {
-        let (queue, spans) = SpanQueue::new(QUEUE_MAX, metrics.spans().dropped.clone());
+        let (queue, spans) = SpanQueue::new(QUEUE_MAX, metrics.spans.spans_dropped.clone());
         let config = ureq::Agent::config_builder().timeout_global(Some(REQUEST_TIME_MAX));
         let agent: ureq::Agent = config.build().into();
         let signal = |name| Signal {
@@ -127,10 +127,10 @@ impl Worker {
                 let is_sent = self
                     .trace_signal
                     .send(&otlp::traces(&self.resource, &batch));
-                let counters = self.metrics.spans();
+                let counters = &self.metrics.spans;
                 let counter = match is_sent {
-                    true => &counters.exported,
-                    false => &counters.dropped,
+                    true => &counters.spans_exported,
+                    false => &counters.spans_dropped,
                 };
                 counter.inc_by(batch.len() as u64);
             }

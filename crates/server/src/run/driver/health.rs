@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_node::{HostStats, Input};
 use quorate_protocol::Traffic;
+use quorate_storage::Stats;
 use quorate_storage::rocks::is_transient;
 
 use super::Driver;
@@ -129,41 +130,18 @@ impl Driver {
     pub(super) fn on_host_sample(&mut self, sample: &HostSample) {
         let stats = self.node.storage().stats();
         let uptime = self.origin.elapsed();
-        let (node_connections, client_connections) = self.connections.counts();
-        let dialled = self.connections.all_dialled();
         let certificate = self.config.certificates.times();
         let neighbours = self.config.neighbours.as_ref();
         let failed_neighbours = neighbours.map(Neighbours::failures).unwrap_or_default();
-        self.metrics.measured(&Measurements {
-            stats,
-            free_bytes: sample.free_bytes,
-            reserve_bytes: sample.reserve_bytes,
-            backlog_bytes: self.node.disk_backlog_bytes(),
-            is_disk_slow: self.node.storage().is_slow(),
-            parked: self.node.parked(),
-            uptime,
-            ready: self.node.ready().is_ok(),
-            peers: self.peers.keys().filter(|n| self.is_member(**n)).count(),
-            layout_version: self.layout_version(),
-            certificate,
-            peers_up: dialled.filter(|(n, _)| self.is_member(*n)).count(),
-            node_connections,
-            client_connections,
-            failed_neighbours: failed_neighbours.len(),
-        });
-        let maintenance = self.node.maintenance_status();
-        self.metrics
-            .maintenance(&maintenance, self.node.vnodes_with_tombstones());
+        let status = self.node.maintenance_status();
+        let with_tombstones = self.node.vnodes_with_tombstones();
+        self.metrics.maintenance.update(&status, with_tombstones);
         let pending = self.node.pending_hints();
         self.metrics.hints(self.peers.values(), &pending);
         let links = self.measure_traffic();
         let backup = self.config.backups.get();
-        self.metrics.backups(backup.as_ref());
-        if let Some(largest) = self.node.largest_partition() {
-            self.metrics.largest_partition(&largest);
-        }
         let serves_redis = self.config.http.redis_listen.is_some();
-        self.input(Input::HostStats(Box::new(HostStats {
+        let host = HostStats {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_s: uptime.as_secs(),
             records: stats.records_estimate,
@@ -181,7 +159,9 @@ impl Driver {
             },
             backup,
             failed_neighbours,
-        })));
+        };
+        self.report_health(&host, &stats);
+        self.input(Input::HostStats(Box::new(host)));
         self.metrics.regions(&self.node.region_links());
         if stats.reads_hang {
             self.update_readiness();
@@ -199,5 +179,26 @@ impl Driver {
             tracing::warn!(node, %error, "recorded the data loss in the database, but could not \
                                           delete the marker file");
         }
+    }
+
+    fn report_health(&self, host: &HostStats, storage: &Stats) {
+        let (node_connections, client_connections) = self.connections.counts();
+        let dialled = self.connections.all_dialled();
+        if let Some(backup) = &host.backup {
+            self.metrics.backups.update(backup);
+        }
+        if let Some(largest) = self.node.largest_partition() {
+            self.metrics.partitions.update(&largest);
+        }
+        self.metrics.health.update(&Measurements {
+            host,
+            storage,
+            node: &self.node,
+            layout_version: self.layout_version(),
+            peers: self.peers.keys().filter(|n| self.is_member(**n)).count(),
+            peers_up: dialled.filter(|(n, _)| self.is_member(*n)).count(),
+            node_connections,
+            client_connections,
+        });
     }
 }

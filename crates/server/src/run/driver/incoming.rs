@@ -19,7 +19,8 @@ impl Driver {
         let Some(link) = self.connections.get(id) else {
             return;
         };
-        self.metrics.received(frame.len());
+        let bytes = frame.len() as u64;
+        self.metrics.work.quic_received_bytes.inc_by(bytes);
         // The driver handles certificate messages itself, because the core knows nothing of files
         // and sockets.
         if let Some(message) = CertificateMessage::decode(frame) {
@@ -74,7 +75,8 @@ impl Driver {
                 self.connections.answer_on(node, id);
                 self.metrics.replica_asked(&body);
                 if !deduct_queue_time(&mut header, since.elapsed()) {
-                    return self.metrics.count_overdue_request();
+                    self.metrics.delays.replica_requests_overdue.inc();
+                    return;
                 }
                 let message = Message::Replica(request, header, body);
                 self.defer_until_connected(Input::Message(node, message));
@@ -86,7 +88,8 @@ impl Driver {
                 let node = NodeId(*node);
                 self.connections.answer_on(node, id);
                 if !deduct_queue_time(&mut header, since.elapsed()) {
-                    return self.metrics.count_overdue_request();
+                    self.metrics.delays.replica_requests_overdue.inc();
+                    return;
                 }
                 let message = Message::Request(request, header, body);
                 self.input(Input::Message(node, message));

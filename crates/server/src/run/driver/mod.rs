@@ -33,7 +33,7 @@ use super::peers::gossip::LocalInfo;
 use crate::config::HttpConfig;
 use crate::host::neighbours::Neighbours;
 use crate::levels::levels;
-use crate::observe::metrics::Metrics;
+use crate::observe::metrics::{Metrics, Report as _};
 use crate::observe::slow::SlowLog;
 use crate::observe::telemetry::Tracer;
 
@@ -276,8 +276,9 @@ impl Driver {
             if !self.readiness.is_ready() {
                 self.update_readiness();
             }
-            self.metrics.in_flight(self.node.in_flight());
-            self.metrics.turned(began.elapsed());
+            let work = &self.metrics.work;
+            work.requests_in_flight.report(self.node.in_flight());
+            work.busy_duration_seconds.0.count_us(began.elapsed());
             if self.stop_deadline.is_some()
                 && let Some(on_stop) = on_stop.take()
             {

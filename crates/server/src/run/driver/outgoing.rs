@@ -35,10 +35,10 @@ impl Driver {
                     Output::Answer(caller, answer) => self.answer(caller, answer),
                     Output::Event(event) => {
                         self.on_layout_event(event);
-                        self.metrics.event(event);
+                        self.metrics.events.count(event);
                     }
                     Output::SlowRequest(slow) => {
-                        self.metrics.count_slow_request();
+                        self.metrics.delays.slow_requests.inc();
                         self.slow_log.add(&self.config.name, &self.peers, &slow);
                     }
                     // The tracer has seen the first. The driver does not ask for the second.
@@ -169,9 +169,9 @@ impl Driver {
         let Some(link) = self.connections.get(id) else {
             return Ok(());
         };
-        let bytes = frame.len();
+        let bytes = frame.len() as u64;
         match link.sender.send_background(frame, priority) {
-            Ok(()) => self.metrics.sent(bytes),
+            Ok(()) => _ = self.metrics.work.quic_sent_bytes.inc_by(bytes),
             Err(SendError::TooLarge { length, max }) => {
                 return Err(Refusal::TooLarge {
                     size: length as u64,
@@ -179,7 +179,8 @@ impl Driver {
                 });
             }
             Err(SendError::Backlogged { .. }) => {
-                self.metrics.dropped(bytes);
+                self.metrics.work.background_dropped.inc();
+                self.metrics.work.background_dropped_bytes.inc_by(bytes);
                 // Frames with the lowest priority are copies of writes. No request waits for them,
                 // so report only the others.
                 if priority == Priority::Low {
@@ -195,10 +196,10 @@ impl Driver {
         let Some(link) = self.connections.get(id) else {
             return Ok(());
         };
-        let bytes = frame.len();
+        let bytes = frame.len() as u64;
         match link.sender.send(frame) {
             Ok(()) => {
-                self.metrics.sent(bytes);
+                self.metrics.work.quic_sent_bytes.inc_by(bytes);
                 Ok(())
             }
             // The event that reports the closed connection follows shortly.

@@ -1,0 +1,94 @@
+//! The values of labels.
+
+use quorate_protocol::{Answer, KeyAnswer, Refusal, ReplicaRequest, Request};
+
+use super::make::by_variant;
+
+/// The names of all requests, as in [`Request::name`].
+pub(super) const OPERATIONS: [&str; 15] = [
+    "get",
+    "put",
+    "delete",
+    "change",
+    "expire",
+    "batch",
+    "list",
+    "bucket",
+    "buckets",
+    "status",
+    "describe",
+    "repair",
+    "apply",
+    "layouts",
+    "set_throttle",
+];
+pub(super) const OUTCOMES: [&str; 4] = ["ok", "absent", "refused", "quorum_timeout"];
+
+/// The operation of a client request: an index into [`OPERATIONS`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Operation(pub(super) usize);
+
+impl Operation {
+    pub(crate) fn of(request: &Request) -> Self {
+        let name = request.name();
+        let at = OPERATIONS.iter().position(|operation| *operation == name);
+        Operation(at.expect("the list has the names of all requests"))
+    }
+}
+
+pub(super) fn outcome(answer: &Answer) -> usize {
+    match answer {
+        Answer::Keys(keys) if keys[..] == [KeyAnswer::Absent] => 1,
+        Answer::Refused(_) => 2,
+        Answer::QuorumTimeout(_) => 3,
+        _ => 0,
+    }
+}
+
+by_variant! {
+    /// The kinds of requests from other nodes.
+    REPLICA_REQUESTS: [&str], replica_request(ReplicaRequest);
+    Merge => "merge";
+    Read => "read";
+    Scan => "scan";
+    Bucket => "bucket";
+    Buckets => "buckets";
+    Status => "status";
+    Maintenance => "maintenance";
+    Layout => "layout";
+    Lead => "lead";
+    Stopping => "stopping";
+}
+
+by_variant! {
+    /// The reasons for refusals.
+    REASONS: [&str], reason(Refusal);
+    Malformed => "malformed";
+    BadContext => "bad_context";
+    TooLarge => "too_large";
+    Impossible => "impossible";
+    TooManySiblings => "too_many_siblings";
+    SiblingsTooLarge => "siblings_too_large";
+    Unavailable => "unavailable";
+    Overloaded => "overloaded";
+    Draining => "draining";
+    DiskFailed => "disk_failed";
+    WrongLayout => "wrong_layout";
+    Corrupt => "corrupt";
+    NotAllowed => "not_allowed";
+    ConditionFailed => "condition_failed";
+    Conflict => "conflict";
+    NotFound => "not_found";
+    BucketChanged => "bucket_changed";
+    DiskFull => "disk_full";
+    HintsFull => "hints_full";
+    SessionNotSatisfied => "session_not_satisfied";
+    ReadFailed => "read_failed";
+    ClockOff => "clock_off";
+    Recovering => "recovering";
+}
+
+/// The name of a reason for refusals, as in the label `reason`.
+pub(crate) fn reason_name(refusal: &Refusal) -> &'static str {
+    REASONS[reason(refusal)]
+}

@@ -1,0 +1,147 @@
+//! The tables of the metrics that the driver counts or measures.
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use quorate_node::{HostStats, Node};
+use quorate_protocol::{BackupStatus, LargestPartition};
+use quorate_storage::Stats;
+
+use super::make::{Labelled, Seconds, metrics, or_unknown};
+
+/// A metric with the name of another node as its label.
+type ByPeer = Family<[(&'static str, String); 1], Gauge>;
+
+metrics! {
+    /// The requests and messages of a node.
+    Work {
+        requests: Labelled<Counter, 2>,
+            "Answered requests of this node's own clients, by operation and outcome";
+        request_duration_seconds: Labelled<Seconds>,
+            "Time from accepting a request of an own client to its answer, by operation";
+        busy_duration_seconds: Seconds,
+            "Time that the node's event loop was busy without a pause; new events waited for that \
+             long";
+        hints_pending: ByPeer, "Hints stored for other nodes, by target node";
+        hints_pending_bytes: ByPeer, "Bytes of hints stored for other nodes, by target node";
+        refused: Labelled<Counter>,
+            "Refused requests of own clients, by reason; nothing was done for them";
+        replica_requests: Labelled<Counter>,
+            "Requests from other nodes to this node as a replica, by kind";
+        requests_in_flight: Gauge, "Requests that this node currently coordinates or has forwarded";
+        put_bytes: Counter, "Bytes of the values that own clients wrote";
+        get_bytes: Counter, "Bytes of the values that own clients read";
+        reads_with_siblings: Counter, "Answers to own clients that contained siblings";
+        quic_received_bytes: Counter, "Bytes of messages received from nodes and native clients";
+        quic_sent_bytes: Counter, "Bytes of messages sent to nodes and native clients";
+        background_dropped: Counter,
+            "Background messages that were dropped because 16 MiB were queued for their node; \
+             anti-entropy delivers their data later";
+        background_dropped_bytes: Counter, "Bytes of dropped background messages";
+    }
+}
+
+metrics! {
+    /// The spans of traces that this node has recorded.
+    Spans {
+        spans_exported: Counter, "Spans of traces that the OpenTelemetry collector accepted";
+        spans_dropped: Counter,
+            "Spans of traces that were lost, because the OpenTelemetry collector was unreachable, \
+             too slow, or refused them";
+    }
+}
+
+metrics! {
+    /// The requests that took too long.
+    Delays {
+        slow_requests: Counter,
+            "Requests that took longer than slow_request, whether logged or not";
+        replica_requests_overdue: Counter,
+            "Requests from other nodes that had timed out before their turn came, and were not \
+             executed";
+    }
+}
+
+metrics! {
+    /// The scheduled backups.
+    Backups(status: &BackupStatus) {
+        backup_failures: Counter = status.failures,
+            "Scheduled backups of this node that failed";
+        backup_last_timestamp_seconds: Gauge = status.last_s,
+            "When the latest scheduled backup of any node began, in seconds since the Unix epoch; \
+             0 if there is none";
+    }
+}
+
+metrics! {
+    /// The largest partition of the node.
+    Partitions(largest: &LargestPartition) {
+        partition_max_bytes: Gauge = largest.bytes,
+            "Size of this node's largest partition when it was last scrubbed";
+        partition_average_bytes: Gauge = largest.average_bytes,
+            "Average size of the partitions with the same replica set";
+        group_max_bytes: Gauge = largest.group.as_ref().map_or(0, |group| group.bytes),
+            "Size of the largest group of keys in the largest partition";
+    }
+}
+
+/// What the driver knows about its node, once a second.
+pub(crate) struct Measurements<'a> {
+    pub(crate) node: &'a Node,
+    pub(crate) host: &'a HostStats,
+    pub(crate) storage: &'a Stats,
+    pub(crate) layout_version: u64,
+    pub(crate) peers: usize,
+    pub(crate) peers_up: usize,
+    pub(crate) node_connections: usize,
+    pub(crate) client_connections: usize,
+}
+
+metrics! {
+    /// The state of the node and of its disk.
+    Health(now: &Measurements<'_>) {
+        ready: Gauge = now.node.ready().is_ok(),
+            "1 if the node can serve requests with the quorums of its region";
+        uptime_seconds: Gauge = now.host.uptime_s,
+            "Time since this node started";
+        layout_version: Gauge = now.layout_version,
+            "Version of the latest layout that this node knows";
+        certificate_end_timestamp_seconds: Gauge = now.host.certificate.until_s,
+            "When this node's certificate expires, since the Unix epoch";
+        certificate_renewal_timestamp_seconds: Gauge = now.host.certificate.renew_s,
+            "When this node's certificate is due for renewal, since the Unix epoch";
+        peers: Gauge = now.peers,
+            "Other nodes in the live layouts";
+        peers_up: Gauge = now.peers_up,
+            "Other nodes that this node is connected to";
+        node_connections: Gauge = now.node_connections,
+            "Open connections with other nodes, in both directions";
+        client_connections: Gauge = now.client_connections,
+            "Open connections of native clients";
+        records: Gauge = now.host.records,
+            "Approximate number of stored records; overwritten and deleted records count until \
+             compaction";
+        disk_bytes: Gauge = now.host.disk_bytes,
+            "Disk space that this node's data uses";
+        disk_free_bytes: Gauge = or_unknown(now.host.disk_free_bytes),
+            "Free bytes on the file system of the data directory; -1 if unknown";
+        disk_reserve_bytes: Gauge = now.host.disk_reserve_bytes,
+            "Bytes that must stay free on the disk; with less, new values are refused";
+        disk_backlog_bytes: Gauge = now.node.disk_backlog_bytes(),
+            "Bytes of writes that wait for this node's disk; beyond 64 to 128 MiB, writes are \
+             refused";
+        storage_write_buffer_bytes: Gauge = now.storage.write_buffer_bytes,
+            "Memory for writes that are on disk only in the write-ahead log";
+        storage_block_cache_bytes: Gauge = now.storage.block_cache_bytes,
+            "Memory for cached blocks";
+        storage_reads_slow: Gauge = now.node.storage().is_slow(),
+            "1 while reads of the disk are slow, so that other threads do them";
+        storage_reads_hang: Gauge = now.storage.reads_hang,
+            "1 while reads of the disk hang, so that this node leaves requests to the other \
+             replicas";
+        requests_parked: Gauge = now.node.parked(),
+            "Requests that wait for reads of the disk";
+        failed_neighbours: Gauge = now.host.failed_neighbours.len(),
+            "Nodes of the same process that cannot run; `quorate status` says why";
+    }
+}

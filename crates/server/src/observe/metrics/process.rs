@@ -1,0 +1,73 @@
+//! The metrics of the process and of the storage engine. Each scrape reads them.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use prometheus_client::registry::Registry;
+use quorate_storage::rocks::Counters;
+
+use super::make::{MICRO, StorageHistogram, or_unknown, scraped};
+
+pub(super) fn register_storage(registry: &mut Registry, storage: &Arc<Counters>) {
+    scraped!(registry, storage, {
+        storage_commits: Counter = storage.commits.load(Relaxed), "Batches committed";
+        storage_commit_bytes: Counter = storage.commit_bytes.load(Relaxed),
+            "Bytes of keys and values committed";
+        storage_syncs: Counter = storage.syncs.load(Relaxed),
+            "Synced writes, and syncs without a write";
+        storage_block_reads: Counter = storage.block_reads.load(Relaxed),
+            "Blocks that lookups read from files, because they were not in the block cache; each \
+             large value counts as one";
+    });
+    registry.register(
+        "storage_batches_per_write",
+        "Batches per write",
+        StorageHistogram(storage.clone(), |c| &c.batches_per_write, 1.0),
+    );
+    registry.register(
+        "storage_sync_duration_seconds",
+        "Duration of a write with its sync, or of a sync alone",
+        StorageHistogram(storage.clone(), |c| &c.synced_us, MICRO),
+    );
+    registry.register(
+        "storage_write_duration_seconds",
+        "Duration of a write without a sync",
+        StorageHistogram(storage.clone(), |c| &c.unsynced_us, MICRO),
+    );
+    registry.register(
+        "storage_read_wait_seconds",
+        "Time for which a request waited for reads of this node's disk; requests whose data was in \
+         memory do not count",
+        StorageHistogram(storage.clone(), |c| &c.read_wait_us, MICRO),
+    );
+}
+
+/// Registers the metrics of the process. Nodes in the same process, as in `quorate dev`, report the
+/// same values.
+pub(super) fn register(registry: &mut Registry) {
+    scraped!(registry, {
+        process_cpu_seconds: Counter = cpu_seconds(),
+            "CPU time of the whole process, in user and system mode";
+        process_resident_memory_bytes: Gauge = or_unknown(resident_bytes()),
+            "Resident memory of the whole process; -1 if unknown";
+        process_open_files: Gauge = or_unknown(open_files()),
+            "Open files and sockets of the process; -1 if unknown";
+    });
+}
+
+fn cpu_seconds() -> f64 {
+    let spent = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+    spent.tv_sec as f64 + spent.tv_nsec as f64 / 1e9
+}
+
+fn open_files() -> Option<u64> {
+    Some(std::fs::read_dir("/proc/self/fd").ok()?.count() as u64)
+}
+
+/// The resident memory of this process. The second number in `statm` is the number of resident
+/// pages.
+fn resident_bytes() -> Option<u64> {
+    let text = std::fs::read_to_string("/proc/self/statm").ok()?;
+    let pages: u64 = text.split_whitespace().nth(1)?.parse().ok()?;
+    Some(pages * rustix::param::page_size() as u64)
+}
