@@ -8,8 +8,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::Method;
 use axum::http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderName, HeaderValue,
-    X_CONTENT_TYPE_OPTIONS,
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderName, HeaderValue, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
@@ -21,7 +20,7 @@ use super::request::body;
 use super::request::charged_body::charge_body;
 use super::request::key_path::{self, KeyPath};
 use super::request::request_id::{self, REQUEST_ID};
-use super::response::compression;
+use super::response::{answers, compression};
 use super::routes::buckets::{self, BucketPath};
 use super::routes::{batch, cluster, console, experiment, keys, listing, openapi};
 use crate::shared::access::{AccessRules, Sender};
@@ -207,8 +206,6 @@ fn probe(
     if method != Method::GET && method != Method::HEAD {
         return Err(Problem::method_not_allowed(method.as_str(), PROBE_METHODS));
     }
-    let mut response = Response::new(Body::from(check()?));
     let text = HeaderValue::from_static("text/plain; charset=utf-8");
-    response.headers_mut().insert(CONTENT_TYPE, text);
-    Ok(response)
+    Ok(answers::ok(text, check()?))
 }

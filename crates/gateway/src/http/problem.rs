@@ -11,239 +11,86 @@ use serde_json::{Value as Json, json};
 use super::tags::{CONTEXT, NO_VALUE};
 use crate::shared::quotas::Exceeded;
 
-/// The kinds of problems. Slug and status are a public contract, because other programs rely on
-/// them.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ProblemKind {
-    Malformed,
-    BadParameter,
-    BadContext,
-    BadBody,
-    UnsupportedEncoding,
-    Unauthenticated,
-    NotAllowed,
-    ForeignOrigin,
-    WrongHost,
-    WrongMediaType,
-    TooManyRequests,
-    Absent,
-    NoSuchRoute,
-    MethodNotAllowed,
-    BodyStalled,
-    TooManySiblings,
-    TooLarge,
-    RangeNotSatisfiable,
-    Impossible,
-    NotYet,
-    Internal,
-    Unavailable,
-    Overloaded,
-    Draining,
-    DiskFailed,
-    WrongLayout,
-    Corrupt,
-    Recovering,
-    NotReady,
-    BadProperties,
-    ConditionFailed,
-    Conflict,
-    NotFound,
-    BucketChanged,
-    DiskFull,
-    HintsFull,
-    SessionNotSatisfied,
-    ReadFailed,
-    ClockOff,
-    QuorumTimeout,
+/// Defines [`ProblemKind`] from one row for each kind: its status, slug and title, and the seconds
+/// after which another attempt makes sense, if it does.
+macro_rules! kinds {
+    ($($kind:ident: $status:ident, $slug:literal, $title:literal $(, retry $after:literal)?;)*) => {
+        /// The kinds of problems. Slug and status are a public contract, because other programs
+        /// rely on them.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        pub(crate) enum ProblemKind {
+            $($kind),*
+        }
+
+        impl ProblemKind {
+            /// Every kind, for the OpenAPI document.
+            #[cfg(test)]
+            pub(crate) const ALL: &[ProblemKind] = &[$(ProblemKind::$kind),*];
+
+            /// The status, the last part of the type's URN, and the title.
+            pub(crate) fn describe(self) -> (StatusCode, &'static str, &'static str) {
+                match self {
+                    $(ProblemKind::$kind => (StatusCode::$status, $slug, $title)),*
+                }
+            }
+
+            fn retry_after_s(self) -> Option<u32> {
+                match self {
+                    $($(ProblemKind::$kind => Some($after),)?)*
+                    _ => None,
+                }
+            }
+        }
+    };
 }
 
-impl ProblemKind {
-    /// Every kind, for the OpenAPI document.
-    #[cfg(test)]
-    pub(crate) const ALL: [ProblemKind; 40] = [
-        ProblemKind::Malformed,
-        ProblemKind::BadParameter,
-        ProblemKind::BadContext,
-        ProblemKind::BadBody,
-        ProblemKind::UnsupportedEncoding,
-        ProblemKind::Unauthenticated,
-        ProblemKind::NotAllowed,
-        ProblemKind::ForeignOrigin,
-        ProblemKind::WrongHost,
-        ProblemKind::WrongMediaType,
-        ProblemKind::TooManyRequests,
-        ProblemKind::RangeNotSatisfiable,
-        ProblemKind::Absent,
-        ProblemKind::NoSuchRoute,
-        ProblemKind::MethodNotAllowed,
-        ProblemKind::BodyStalled,
-        ProblemKind::TooManySiblings,
-        ProblemKind::TooLarge,
-        ProblemKind::Impossible,
-        ProblemKind::NotYet,
-        ProblemKind::Internal,
-        ProblemKind::Unavailable,
-        ProblemKind::Overloaded,
-        ProblemKind::Draining,
-        ProblemKind::DiskFailed,
-        ProblemKind::WrongLayout,
-        ProblemKind::Corrupt,
-        ProblemKind::Recovering,
-        ProblemKind::NotReady,
-        ProblemKind::BadProperties,
-        ProblemKind::ConditionFailed,
-        ProblemKind::Conflict,
-        ProblemKind::NotFound,
-        ProblemKind::BucketChanged,
-        ProblemKind::DiskFull,
-        ProblemKind::HintsFull,
-        ProblemKind::SessionNotSatisfied,
-        ProblemKind::ReadFailed,
-        ProblemKind::ClockOff,
-        ProblemKind::QuorumTimeout,
-    ];
-
-    /// The status, the last part of the type's URN, and the title.
-    pub(crate) fn describe(self) -> (StatusCode, &'static str, &'static str) {
-        use StatusCode as S;
-        match self {
-            ProblemKind::Malformed => (S::BAD_REQUEST, "malformed", "Malformed request"),
-            ProblemKind::BadParameter => (S::BAD_REQUEST, "bad-parameter", "Bad query parameter"),
-            ProblemKind::BadContext => (S::BAD_REQUEST, "bad-context", "Bad context"),
-            ProblemKind::BadBody => (S::BAD_REQUEST, "bad-body", "The body is incomplete"),
-            ProblemKind::UnsupportedEncoding => (
-                S::UNSUPPORTED_MEDIA_TYPE,
-                "unsupported-encoding",
-                "Content encoding not supported",
-            ),
-            ProblemKind::Unauthenticated => (S::UNAUTHORIZED, "unauthenticated", "No valid token"),
-            ProblemKind::NotAllowed => (S::FORBIDDEN, "not-allowed", "Not allowed"),
-            ProblemKind::ForeignOrigin => (S::FORBIDDEN, "foreign-origin", "Foreign web page"),
-            ProblemKind::WrongHost => (S::MISDIRECTED_REQUEST, "wrong-host", "Unknown host name"),
-            ProblemKind::WrongMediaType => (
-                S::UNSUPPORTED_MEDIA_TYPE,
-                "wrong-media-type",
-                "The body is not JSON",
-            ),
-            ProblemKind::TooManyRequests => (
-                S::TOO_MANY_REQUESTS,
-                "too-many-requests",
-                "Too many requests",
-            ),
-            ProblemKind::Absent => (S::NOT_FOUND, "absent", "No value"),
-            ProblemKind::NoSuchRoute => (S::NOT_FOUND, "no-such-route", "No such route"),
-            ProblemKind::MethodNotAllowed => (
-                S::METHOD_NOT_ALLOWED,
-                "method-not-allowed",
-                "Method not allowed",
-            ),
-            ProblemKind::BodyStalled => (S::REQUEST_TIMEOUT, "body-stalled", "The body stalled"),
-            ProblemKind::TooManySiblings => (S::CONFLICT, "too-many-siblings", "Too many siblings"),
-            ProblemKind::TooLarge => (S::PAYLOAD_TOO_LARGE, "too-large", "Value too large"),
-            ProblemKind::RangeNotSatisfiable => (
-                S::RANGE_NOT_SATISFIABLE,
-                "range-not-satisfiable",
-                "The range is outside of the value",
-            ),
-            ProblemKind::Impossible => {
-                (S::UNPROCESSABLE_ENTITY, "impossible", "Impossible request")
-            }
-            ProblemKind::NotYet => (S::UNPROCESSABLE_ENTITY, "not-yet", "Not supported yet"),
-            ProblemKind::Internal => (S::INTERNAL_SERVER_ERROR, "internal", "Internal error"),
-            ProblemKind::Unavailable => (
-                S::SERVICE_UNAVAILABLE,
-                "unavailable",
-                "Too few replicas can be reached",
-            ),
-            ProblemKind::Overloaded => (S::SERVICE_UNAVAILABLE, "overloaded", "Overloaded"),
-            ProblemKind::Draining => (
-                S::SERVICE_UNAVAILABLE,
-                "draining",
-                "The node is shutting down",
-            ),
-            ProblemKind::DiskFailed => (
-                S::SERVICE_UNAVAILABLE,
-                "disk-failed",
-                "The node's disk failed",
-            ),
-            ProblemKind::WrongLayout => (S::SERVICE_UNAVAILABLE, "wrong-layout", "Layouts differ"),
-            ProblemKind::Corrupt => (S::SERVICE_UNAVAILABLE, "corrupt", "A record is corrupt"),
-            ProblemKind::Recovering => (
-                S::SERVICE_UNAVAILABLE,
-                "recovering",
-                "The replica may lack data",
-            ),
-            ProblemKind::NotReady => (S::SERVICE_UNAVAILABLE, "not-ready", "Not ready"),
-            ProblemKind::BadProperties => (S::BAD_REQUEST, "bad-properties", "Bad properties"),
-            ProblemKind::ConditionFailed => (
-                S::PRECONDITION_FAILED,
-                "condition-failed",
-                "The condition does not hold",
-            ),
-            ProblemKind::Conflict => (S::CONFLICT, "conflict", "Conflict"),
-            ProblemKind::NotFound => (S::NOT_FOUND, "not-found", "Not found"),
-            ProblemKind::BucketChanged => (
-                S::SERVICE_UNAVAILABLE,
-                "bucket-changed",
-                "The bucket has just changed",
-            ),
-            ProblemKind::DiskFull => (
-                S::INSUFFICIENT_STORAGE,
-                "disk-full",
-                "The disk is nearly full",
-            ),
-            ProblemKind::HintsFull => (
-                S::SERVICE_UNAVAILABLE,
-                "hints-full",
-                "Too many hints for an unreachable node",
-            ),
-            ProblemKind::SessionNotSatisfied => (
-                S::SERVICE_UNAVAILABLE,
-                "session-not-satisfied",
-                "No reachable node has all that the session has seen",
-            ),
-            ProblemKind::ReadFailed => (
-                S::SERVICE_UNAVAILABLE,
-                "read-failed",
-                "The disk could not be read",
-            ),
-            ProblemKind::ClockOff => (
-                S::SERVICE_UNAVAILABLE,
-                "clock-off",
-                "The node's clock is wrong",
-            ),
-            ProblemKind::QuorumTimeout => (
-                S::GATEWAY_TIMEOUT,
-                "quorum-timeout",
-                "Too few replicas answered in time",
-            ),
-        }
-    }
-
-    /// The seconds after which another attempt makes sense. `None` if it does not.
-    fn retry_after_s(self) -> Option<u32> {
-        match self {
-            // These take longer to resolve. A node whose disk failed, for example, refuses requests
-            // until it is restarted.
-            ProblemKind::DiskFailed
-            | ProblemKind::DiskFull
-            | ProblemKind::HintsFull
-            | ProblemKind::ClockOff => Some(30),
-            ProblemKind::TooManyRequests
-            | ProblemKind::Unavailable
-            | ProblemKind::BucketChanged
-            | ProblemKind::Overloaded
-            | ProblemKind::Draining
-            | ProblemKind::WrongLayout
-            | ProblemKind::SessionNotSatisfied
-            | ProblemKind::ReadFailed
-            | ProblemKind::Corrupt
-            | ProblemKind::Recovering
-            | ProblemKind::NotReady
-            | ProblemKind::QuorumTimeout => Some(1),
-            _ => None,
-        }
-    }
+kinds! {
+    Malformed: BAD_REQUEST, "malformed", "Malformed request";
+    BadParameter: BAD_REQUEST, "bad-parameter", "Bad query parameter";
+    BadContext: BAD_REQUEST, "bad-context", "Bad context";
+    BadBody: BAD_REQUEST, "bad-body", "The body is incomplete";
+    UnsupportedEncoding: UNSUPPORTED_MEDIA_TYPE, "unsupported-encoding",
+        "Content encoding not supported";
+    Unauthenticated: UNAUTHORIZED, "unauthenticated", "No valid token";
+    NotAllowed: FORBIDDEN, "not-allowed", "Not allowed";
+    ForeignOrigin: FORBIDDEN, "foreign-origin", "Foreign web page";
+    WrongHost: MISDIRECTED_REQUEST, "wrong-host", "Unknown host name";
+    WrongMediaType: UNSUPPORTED_MEDIA_TYPE, "wrong-media-type", "The body is not JSON";
+    TooManyRequests: TOO_MANY_REQUESTS, "too-many-requests", "Too many requests", retry 1;
+    RangeNotSatisfiable: RANGE_NOT_SATISFIABLE, "range-not-satisfiable",
+        "The range is outside of the value";
+    Absent: NOT_FOUND, "absent", "No value";
+    NoSuchRoute: NOT_FOUND, "no-such-route", "No such route";
+    MethodNotAllowed: METHOD_NOT_ALLOWED, "method-not-allowed", "Method not allowed";
+    BodyStalled: REQUEST_TIMEOUT, "body-stalled", "The body stalled";
+    TooManySiblings: CONFLICT, "too-many-siblings", "Too many siblings";
+    TooLarge: PAYLOAD_TOO_LARGE, "too-large", "Value too large";
+    Impossible: UNPROCESSABLE_ENTITY, "impossible", "Impossible request";
+    NotYet: UNPROCESSABLE_ENTITY, "not-yet", "Not supported yet";
+    Internal: INTERNAL_SERVER_ERROR, "internal", "Internal error";
+    Unavailable: SERVICE_UNAVAILABLE, "unavailable", "Too few replicas can be reached", retry 1;
+    Overloaded: SERVICE_UNAVAILABLE, "overloaded", "Overloaded", retry 1;
+    Draining: SERVICE_UNAVAILABLE, "draining", "The node is shutting down", retry 1;
+    // Some problems take longer to resolve. A node whose disk failed, for example, refuses requests
+    // until it is restarted.
+    DiskFailed: SERVICE_UNAVAILABLE, "disk-failed", "The node's disk failed", retry 30;
+    WrongLayout: SERVICE_UNAVAILABLE, "wrong-layout", "Layouts differ", retry 1;
+    Corrupt: SERVICE_UNAVAILABLE, "corrupt", "A record is corrupt", retry 1;
+    Recovering: SERVICE_UNAVAILABLE, "recovering", "The replica may lack data", retry 1;
+    NotReady: SERVICE_UNAVAILABLE, "not-ready", "Not ready", retry 1;
+    BadProperties: BAD_REQUEST, "bad-properties", "Bad properties";
+    ConditionFailed: PRECONDITION_FAILED, "condition-failed", "The condition does not hold";
+    Conflict: CONFLICT, "conflict", "Conflict";
+    NotFound: NOT_FOUND, "not-found", "Not found";
+    BucketChanged: SERVICE_UNAVAILABLE, "bucket-changed", "The bucket has just changed", retry 1;
+    DiskFull: INSUFFICIENT_STORAGE, "disk-full", "The disk is nearly full", retry 30;
+    HintsFull: SERVICE_UNAVAILABLE, "hints-full",
+        "Too many hints for an unreachable node", retry 30;
+    SessionNotSatisfied: SERVICE_UNAVAILABLE, "session-not-satisfied",
+        "No reachable node has all that the session has seen", retry 1;
+    ReadFailed: SERVICE_UNAVAILABLE, "read-failed", "The disk could not be read", retry 1;
+    ClockOff: SERVICE_UNAVAILABLE, "clock-off", "The node's clock is wrong", retry 30;
+    QuorumTimeout: GATEWAY_TIMEOUT, "quorum-timeout", "Too few replicas answered in time", retry 1;
 }
 
 /// One problem: its kind, a text that says what happened and what to do, and further members.
@@ -266,6 +113,11 @@ impl Problem {
             allow: None,
             retry_after_s: kind.retry_after_s(),
         }
+    }
+
+    /// The problem for a request that has the wrong form.
+    pub(crate) fn malformed(detail: impl Into<String>) -> Self {
+        Problem::new(ProblemKind::Malformed, detail)
     }
 
     /// Adds a member.
@@ -382,6 +234,7 @@ impl From<Refusal> for Problem {
     fn from(refusal: Refusal) -> Self {
         let detail = sentence(&refusal.to_string());
         let problem = |kind| Problem::new(kind, detail.clone());
+        let advised = |kind, advice| Problem::new(kind, format!("{detail} {advice}"));
         match refusal {
             Refusal::Malformed(_) => problem(ProblemKind::Malformed),
             Refusal::BadContext(_) => problem(ProblemKind::BadContext),
@@ -405,23 +258,16 @@ impl From<Refusal> for Problem {
                 .with_regions(&regions),
             Refusal::Overloaded => problem(ProblemKind::Overloaded),
             Refusal::Draining => problem(ProblemKind::Draining),
-            Refusal::DiskFailed(_) => Problem::new(
-                ProblemKind::DiskFailed,
-                format!("{detail} Ask another node."),
-            ),
-            Refusal::WrongLayout { version } => Problem::new(
-                ProblemKind::WrongLayout,
-                format!("{detail} Nothing was changed: try again."),
-            )
-            .with("layout_version", version),
-            Refusal::Corrupt(_) => Problem::new(
+            Refusal::DiskFailed(_) => advised(ProblemKind::DiskFailed, "Ask another node."),
+            Refusal::WrongLayout { version } => {
+                advised(ProblemKind::WrongLayout, "Nothing was changed: try again.")
+                    .with("layout_version", version)
+            }
+            Refusal::Corrupt(_) => advised(
                 ProblemKind::Corrupt,
-                format!("{detail} Nothing was changed: try again, or ask another node."),
+                "Nothing was changed: try again, or ask another node.",
             ),
-            Refusal::Recovering(_) => Problem::new(
-                ProblemKind::Recovering,
-                format!("{detail} Nothing was changed."),
-            ),
+            Refusal::Recovering(_) => advised(ProblemKind::Recovering, "Nothing was changed."),
             Refusal::NotAllowed(_) => problem(ProblemKind::NotAllowed),
             Refusal::ConditionFailed(_) => problem(ProblemKind::ConditionFailed),
             Refusal::Conflict(_) => problem(ProblemKind::Conflict),
@@ -430,10 +276,7 @@ impl From<Refusal> for Problem {
             Refusal::DiskFull { .. } => problem(ProblemKind::DiskFull),
             Refusal::HintsFull { .. } => problem(ProblemKind::HintsFull),
             Refusal::SessionNotSatisfied => problem(ProblemKind::SessionNotSatisfied),
-            Refusal::ReadFailed(_) => Problem::new(
-                ProblemKind::ReadFailed,
-                format!("{detail} Nothing was changed."),
-            ),
+            Refusal::ReadFailed(_) => advised(ProblemKind::ReadFailed, "Nothing was changed."),
             Refusal::ClockOff(_) => problem(ProblemKind::ClockOff),
         }
     }

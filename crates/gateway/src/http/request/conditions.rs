@@ -126,13 +126,10 @@ impl Tags {
             return Ok(None);
         }
         let malformed = |why: &str| {
-            Problem::new(
-                ProblemKind::Malformed,
-                format!(
-                    "The header '{name}' cannot be read: {why}. Send '*', or the ETag of an answer \
+            Problem::malformed(format!(
+                "The header '{name}' cannot be read: {why}. Send '*', or the ETag of an answer \
                      unchanged, with its quotation marks; separate several ETags with commas."
-                ),
-            )
+            ))
         };
         let (mut any, mut tags) = (false, Vec::new());
         for line in lines {

@@ -41,14 +41,14 @@ pub(crate) fn described(headers: &HeaderMap) -> Result<Described, Problem> {
             continue;
         };
         if meta.is_empty() {
-            return Err(malformed(format!(
+            return Err(Problem::malformed(format!(
                 "The header '{name}' has no metadata name after its last hyphen."
             )));
         }
         // In JSON answers, metadata is an object, which cannot hold two values for one name.
         only(headers, name)?;
         let text = std::str::from_utf8(value.as_bytes()).map_err(|_| {
-            malformed(format!(
+            Problem::malformed(format!(
                 "The header '{name}' is not UTF-8; encode other bytes, for example in base64."
             ))
         })?;
@@ -153,8 +153,8 @@ pub(crate) fn refuse_unsupported(operation: Operation, headers: &HeaderMap) -> R
         Operation::Put | Operation::Change | Operation::Batch
     );
     if has_body && headers.contains_key(CONTENT_RANGE) {
-        return Err(malformed(
-            "Partial bodies are not supported: leave 'content-range' out.".to_owned(),
+        return Err(Problem::malformed(
+            "Partial bodies are not supported: leave 'content-range' out.",
         ));
     }
     Ok(())
@@ -164,7 +164,7 @@ pub(crate) fn refuse_unsupported(operation: Operation, headers: &HeaderMap) -> R
 fn only<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a HeaderValue>, Problem> {
     let mut all = headers.get_all(name).iter();
     match (all.next(), all.next()) {
-        (_, Some(_)) => Err(malformed(format!(
+        (_, Some(_)) => Err(Problem::malformed(format!(
             "The header '{name}' is given more than once; give it once."
         ))),
         (first, None) => Ok(first),
@@ -173,15 +173,11 @@ fn only<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a Head
 
 fn printable<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a str, Problem> {
     value.to_str().map_err(|_| {
-        malformed(format!(
+        Problem::malformed(format!(
             "The header '{name}' has bytes that are not printable ASCII; encode other text, in \
              percent-encoding or base64."
         ))
     })
-}
-
-fn malformed(detail: String) -> Problem {
-    Problem::new(ProblemKind::Malformed, detail)
 }
 
 /// Checks that a body is declared as JSON. A web page cannot send such a body to another site

@@ -36,9 +36,8 @@ pub(crate) async fn parse<T: Send + 'static>(
 }
 
 fn too_many() -> Problem {
-    Problem::new(
-        ProblemKind::Malformed,
-        format!("The body names more than {NAMED_MAX} elements and fields: send several requests."),
-    )
+    Problem::malformed(format!(
+        "The body names more than {NAMED_MAX} elements and fields: send several requests."
+    ))
     .with("limit", NAMED_MAX)
 }

@@ -76,12 +76,9 @@ pub(crate) fn bucket_of_keys(path: &str) -> Option<&str> {
 }
 
 fn undecodable(what: &str, error: PercentError) -> Problem {
-    Problem::new(
-        ProblemKind::Malformed,
-        format!(
-            "The {what} cannot be read from the path: {error}. It is UTF-8, percent-encoded once."
-        ),
-    )
+    Problem::malformed(format!(
+        "The {what} cannot be read from the path: {error}. It is UTF-8, percent-encoded once."
+    ))
 }
 
 fn check_length(what: &str, text: &str, limit: usize) -> Result<(), Problem> {

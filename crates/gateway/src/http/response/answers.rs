@@ -13,6 +13,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     Answer, Explanation, FoundValue, KeyAnswer, KeyContent, Value, deadline_text,
 };
+use serde::Serialize;
 
 use super::siblings::Document;
 use super::typed;
@@ -31,6 +32,8 @@ const EXPIRES: HeaderName = HeaderName::from_static("quorate-expires");
 /// may have such entries.
 const UNSHOWN_META: HeaderName = HeaderName::from_static("quorate-unshown-meta");
 
+pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
+pub(crate) const NDJSON: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
 /// What the backend has answered about a key.
@@ -135,6 +138,19 @@ fn unexpected_answer(operation: Operation, answer: &Answer) -> Problem {
 
 fn absent() -> Problem {
     Problem::new(ProblemKind::Absent, "The key has no value.")
+}
+
+/// A response with the status 200.
+pub(crate) fn ok(content_type: HeaderValue, body: impl Into<Body>) -> Response {
+    let mut response = Response::new(body.into());
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
+    response
+}
+
+/// A response with the status 200 and a JSON document.
+pub(crate) fn ok_json(document: &impl Serialize) -> Response {
+    // Strings, numbers and lists always serialise.
+    ok(JSON, serde_json::to_vec(document).unwrap_or_default())
 }
 
 pub(crate) fn empty(status: StatusCode) -> Response {

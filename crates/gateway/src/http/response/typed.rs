@@ -27,7 +27,7 @@ pub(crate) fn parse(
     lifetime: Option<Lifetime>,
 ) -> Result<(Change, Option<Bytes>), Problem> {
     let json: Json = serde_json::from_slice(document).map_err(|error| {
-        malformed(format!(
+        Problem::malformed(format!(
             "The body is not JSON: {error}. Send an operation such as {{\"increment\": 1}}."
         ))
     })?;
@@ -41,7 +41,7 @@ pub(crate) fn change(
     lifetime: Option<Lifetime>,
 ) -> Result<(Change, Option<Bytes>), Problem> {
     let asked = Document::from_json(json).map_err(|error| {
-        malformed(format!("The operation cannot be read: {error}.")).with("at", error.at)
+        Problem::malformed(format!("The operation cannot be read: {error}.")).with("at", error.at)
     })?;
     let context = asked.context.as_deref().map(headers::decode_context);
     let change = Change {
@@ -51,10 +51,6 @@ pub(crate) fn change(
         lifetime,
     };
     Ok((change, context.transpose()?))
-}
-
-fn malformed(detail: String) -> Problem {
-    Problem::new(ProblemKind::Malformed, detail)
 }
 
 /// The response with a value. Its entity tag is its context. A get has no body if the client has

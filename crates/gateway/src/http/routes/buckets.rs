@@ -1,7 +1,6 @@
 //! Manages buckets over HTTP. Their properties are JSON documents.
 
-use axum::body::Body;
-use axum::http::header::{CONTENT_TYPE, HeaderValue, IF_MATCH, IF_NONE_MATCH};
+use axum::http::header::{HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::Response;
@@ -15,6 +14,7 @@ use serde_json::{Map, Value as Json, json};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::key_path::bounded;
 use crate::http::request::{headers, params, trace};
+use crate::http::response::answers::{JSON, empty, ok};
 use crate::shared::access::Restricted;
 
 const PREFIX: &str = "/v1/buckets";
@@ -113,11 +113,7 @@ where
         ..Header::default()
     };
     match backend.call(header, request).await {
-        Answer::Bucket(_) if success == StatusCode::NO_CONTENT => {
-            let mut response = Response::new(Body::empty());
-            *response.status_mut() = success;
-            Ok(response)
-        }
+        Answer::Bucket(_) if success == StatusCode::NO_CONTENT => Ok(empty(success)),
         Answer::Bucket(bucket) => Ok(document_of(&BucketDocument::from(&*bucket))),
         Answer::Buckets(buckets) => {
             let all: Vec<BucketDocument<'_>> = buckets.iter().map(BucketDocument::from).collect();
@@ -143,8 +139,7 @@ fn condition(headers: &HeaderMap) -> Result<fn(PropertyChanges) -> BucketAction,
         (None, None) => Ok(BucketAction::Set),
         (Some(b"*"), None) => Ok(BucketAction::Create),
         (None, Some(b"*")) => Ok(BucketAction::Update),
-        _ => Err(Problem::new(
-            ProblemKind::Malformed,
+        _ => Err(Problem::malformed(
             "A bucket has no entity tags: send If-None-Match: * to create it only if it is new, \
              or If-Match: * to change it only if it exists.",
         )),
@@ -184,10 +179,7 @@ fn document_of(document: &impl Serialize) -> Response {
     // Strings and numbers always serialise.
     let mut bytes = serde_json::to_vec(document).unwrap_or_default();
     bytes.push(b'\n');
-    let mut response = Response::new(Body::from(bytes));
-    let json = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(CONTENT_TYPE, json);
-    response
+    ok(JSON, bytes)
 }
 
 #[cfg(test)]

@@ -3,20 +3,21 @@
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
 
-use axum::body::Body;
-use axum::http::header::{CONTENT_TYPE, HeaderValue, VARY};
+use axum::http::Method;
+use axum::http::header::{HeaderValue, VARY};
 use axum::http::request::Parts;
-use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use quorate_protocol::{
-    Answer, CLUSTER_BUCKET, Get, Header, KeyAnswer, KeyContent, LIST_KEYS_MAX, LayoutPlan,
-    LayoutProgress, List, Options, Overview, Request, STAGED_PREFIX, StagedChange, apply_staged,
+    Answer, CLUSTER_BUCKET, ClusterStatus, Get, Header, KeyAnswer, KeyContent, LIST_KEYS_MAX,
+    LayoutPlan, LayoutProgress, List, Options, Overview, Request, STAGED_PREFIX, StagedChange,
+    apply_staged,
 };
 use quorate_ring::Layout;
 
 use super::repair;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::{accept, trace};
+use crate::http::response::answers::{JSON, ok, ok_json};
 use crate::http::response::exposition;
 use crate::shared::access::Restricted;
 use crate::shared::backend::parse_layout;
@@ -28,34 +29,34 @@ const PROMETHEUS: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 const OPEN_METRICS: HeaderValue =
     HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
-const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// Answers a request about the cluster or the node. Returns `None` for any other path.
 pub(crate) async fn respond(
     backend: &Restricted,
     parts: &Parts,
 ) -> Option<Result<Response, Problem>> {
+    let checked = || get(parts, METHODS);
     Some(match parts.uri.path() {
-        "/metrics" => get(parts, METHODS).and_then(|()| metrics(backend, parts)),
-        "/v1/cluster" => match get(parts, METHODS) {
-            Ok(()) => overview(backend, parts).await,
-            Err(problem) => Err(problem),
-        },
+        "/metrics" => checked().and_then(|()| metrics(backend, parts)),
+        "/v1/cluster" => after(checked(), overview(backend, parts)).await,
         "/v1/cluster/repair" => repair::on_repair(backend, parts).await,
-        "/v1/cluster/layout" => match get(parts, METHODS) {
-            Ok(()) => layout(backend, parts).await.map(|json| ok(JSON, json)),
-            Err(problem) => Err(problem),
-        },
-        "/v1/cluster/plan" => match get(parts, METHODS) {
-            Ok(()) => plan(backend, parts).await,
-            Err(problem) => Err(problem),
-        },
-        "/v1/cluster/progress" => match get(parts, METHODS) {
-            Ok(()) => progress(backend, parts).await,
-            Err(problem) => Err(problem),
-        },
+        "/v1/cluster/layout" => {
+            let json = after(checked(), layout(backend, parts)).await;
+            json.map(|json| ok(JSON, json))
+        }
+        "/v1/cluster/plan" => after(checked(), plan(backend, parts)).await,
+        "/v1/cluster/progress" => after(checked(), progress(backend, parts)).await,
         _ => return None,
     })
+}
+
+/// Runs a route only if its request has passed the check.
+async fn after<T>(
+    check: Result<(), Problem>,
+    route: impl Future<Output = Result<T, Problem>>,
+) -> Result<T, Problem> {
+    check?;
+    route.await
 }
 
 /// Checks a request without parameters. `methods` are those of the route.
@@ -72,13 +73,6 @@ pub(crate) fn get(parts: &Parts, methods: &'static str) -> Result<(), Problem> {
     }
 }
 
-fn ok(content_type: HeaderValue, body: impl Into<Body>) -> Response {
-    let mut response = Response::new(body.into());
-    *response.status_mut() = StatusCode::OK;
-    response.headers_mut().insert(CONTENT_TYPE, content_type);
-    response
-}
-
 fn metrics(backend: &Restricted, parts: &Parts) -> Result<Response, Problem> {
     let text = backend.metrics()?;
     let mut response = match accept::wants_open_metrics(&parts.headers) {
@@ -92,15 +86,15 @@ fn metrics(backend: &Restricted, parts: &Parts) -> Result<Response, Problem> {
 
 async fn overview(backend: &Restricted, parts: &Parts) -> Result<Response, Problem> {
     let json = layout(backend, parts).await?;
-    let status = match backend.call(header(parts), Request::Status).await {
-        Answer::Status(status) => status,
-        other => return Err(unexpected_answer(other)),
-    };
-    let layout = parse(&json)?;
-    let overview = Overview::new(&status, &layout, 0);
-    // Strings, numbers and lists always serialise.
-    let body = serde_json::to_vec(&overview).unwrap_or_default();
-    Ok(ok(JSON, body))
+    let status = status(backend, parts).await?;
+    Ok(ok_json(&Overview::new(&status, &parse(&json)?, 0)))
+}
+
+async fn status(backend: &Restricted, parts: &Parts) -> Result<ClusterStatus, Problem> {
+    match backend.call(header(parts), Request::Status).await {
+        Answer::Status(status) => Ok(status),
+        other => Err(unexpected_answer(other)),
+    }
 }
 
 /// The progress of a layout change.
@@ -109,12 +103,8 @@ async fn progress(backend: &Restricted, parts: &Parts) -> Result<Response, Probl
         Answer::Layouts(known) => known,
         other => return Err(unexpected_answer(other)),
     };
-    let status = match backend.call(header(parts), Request::Status).await {
-        Answer::Status(status) => status,
-        other => return Err(unexpected_answer(other)),
-    };
-    let body = serde_json::to_vec(&LayoutProgress::new(&known, &status)).unwrap_or_default();
-    Ok(ok(JSON, body))
+    let status = status(backend, parts).await?;
+    Ok(ok_json(&LayoutProgress::new(&known, &status)))
 }
 
 /// The staged changes, and what they would do.
@@ -128,10 +118,7 @@ async fn plan(backend: &Restricted, parts: &Parts) -> Result<Response, Problem> 
             ..LayoutPlan::default()
         },
         false => {
-            let status = match backend.call(header(parts), Request::Status).await {
-                Answer::Status(status) => status,
-                other => return Err(unexpected_answer(other)),
-            };
+            let status = status(backend, parts).await?;
             // Computing a layout takes milliseconds, and this thread serves the whole node.
             let computed = tokio::task::spawn_blocking(move || {
                 let apply = apply_staged(&staged, &layout)?;
@@ -146,7 +133,7 @@ async fn plan(backend: &Restricted, parts: &Parts) -> Result<Response, Problem> 
             computed.map_err(|why| Problem::new(ProblemKind::Impossible, why))?
         }
     };
-    Ok(ok(JSON, serde_json::to_vec(&plan).unwrap_or_default()))
+    Ok(ok_json(&plan))
 }
 
 async fn staged_changes(

@@ -2,14 +2,14 @@
 
 use axum::body::Body;
 use axum::http::Method;
-use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::http::request::Parts;
 use axum::response::Response;
 
 use super::cluster::get;
 use crate::http::gateway::{Gateway, discard};
-use crate::http::problem::{Problem, ProblemKind};
+use crate::http::problem::Problem;
 use crate::http::request::{headers, json_body};
+use crate::http::response::answers::ok_json;
 
 pub(crate) const PATH: &str = "/v1/cluster/experiment";
 
@@ -25,7 +25,7 @@ pub(crate) async fn respond(
         let parsed = json_body::parse(document, |document| {
             serde_json::from_slice(document).map_err(|error| {
                 let why = format!("The experiment cannot be read: {error}.");
-                Problem::new(ProblemKind::Malformed, why)
+                Problem::malformed(why)
             })
         });
         Some(parsed.await?)
@@ -34,10 +34,5 @@ pub(crate) async fn respond(
         get(parts, "GET, HEAD, PUT")?;
         None
     };
-    let experiment = gateway.backend.experiment(wanted).await?;
-    // Strings and lists always serialise.
-    let mut response = Response::new(serde_json::to_vec(&experiment).unwrap_or_default().into());
-    let json = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(CONTENT_TYPE, json);
-    Ok(response)
+    Ok(ok_json(&gateway.backend.experiment(wanted).await?))
 }

@@ -38,14 +38,13 @@ use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::key_path::bounded;
 use crate::http::request::params::{self, Operation, ParamError, Params};
 use crate::http::request::{accept, cursor, headers, trace};
+use crate::http::response::answers::{JSON, NDJSON};
 use crate::http::response::memory::{Reserved, ResponseMemory};
 use crate::http::response::siblings::{self, Document};
 use crate::http::response::typed;
 use crate::shared::access::Restricted;
 
 const METHODS: &str = "GET, HEAD";
-const NDJSON: HeaderValue = HeaderValue::from_static("application/x-ndjson");
-const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// How many times the gateway requests a page before it aborts the stream, and the first pause
 /// between two attempts. The pause doubles each time. All attempts together take long enough for a

@@ -10,7 +10,6 @@ use std::convert::Infallible;
 
 use axum::body::Body;
 use axum::http::Method;
-use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::http::request::Parts;
 use axum::response::Response;
 use bytes::Bytes;
@@ -21,11 +20,10 @@ use serde::Serialize;
 use super::cluster;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::trace;
+use crate::http::response::answers::{NDJSON, ok, ok_json};
 use crate::shared::access::Restricted;
 
 const METHODS: &str = "POST";
-const NDJSON: HeaderValue = HeaderValue::from_static("application/x-ndjson");
-const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 /// The result of a partition's exchanges.
 #[derive(Serialize)]
@@ -50,7 +48,7 @@ pub(crate) async fn on_repair(backend: &Restricted, parts: &Parts) -> Result<Res
     if let Some(partition) = partition(parts.uri.query())? {
         let result = repair(backend, header, partition).await?;
         let line = RepairedPartition { partition, result };
-        return Ok(ok(JSON, text(&line)));
+        return Ok(ok_json(&line));
     }
     let layout = cluster::layout_of(backend, parts).await?;
     // The first partition is repaired before the response begins, so that a refusal gets an HTTP
@@ -109,10 +107,4 @@ async fn repair(backend: &Restricted, header: Header, partition: u16) -> Result<
 fn text(line: &RepairedPartition) -> String {
     // Strings, numbers and lists always serialise.
     serde_json::to_string(line).unwrap_or_default()
-}
-
-fn ok(content_type: HeaderValue, body: impl Into<Body>) -> Response {
-    let mut response = Response::new(body.into());
-    response.headers_mut().insert(CONTENT_TYPE, content_type);
-    response
 }

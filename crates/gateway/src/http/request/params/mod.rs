@@ -3,8 +3,6 @@
 //! An unknown parameter is refused, never ignored. For example, if `?W=3` were ignored, a write
 //! would be acknowledged with fewer replicas than its writer asked for.
 
-use std::time::Duration;
-
 use quorate_protocol::{
     KEY_BYTES_MAX, LIST_VALUE_BYTES_MAX, Lifetime, Options, QUORUM_COUNT_MAX, Quorum, TIMEOUT_MAX,
     TtlError, parse_duration,
@@ -14,6 +12,7 @@ use thiserror::Error;
 use super::cursor;
 use super::percent::{self, PercentError};
 use crate::http::problem::{Problem, ProblemKind};
+use Operation::{Batch, Change, Delete, Expire, Get, List, Put};
 
 /// What a request does.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,13 +36,13 @@ pub(crate) enum Operation {
 impl Operation {
     fn method(self) -> &'static str {
         match self {
-            Operation::Get => "GET",
-            Operation::Put => "PUT",
-            Operation::Delete => "DELETE",
-            Operation::List => "GET of keys",
-            Operation::Change => "POST",
-            Operation::Expire => "PUT of a ttl",
-            Operation::Batch => "POST of a batch",
+            Get => "GET",
+            Put => "PUT",
+            Delete => "DELETE",
+            List => "GET of keys",
+            Change => "POST",
+            Expire => "PUT of a ttl",
+            Batch => "POST of a batch",
         }
     }
 }
@@ -79,101 +78,68 @@ pub(crate) struct Params {
     pub(crate) max_bytes: u32,
 }
 
-/// A query parameter.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Name {
-    R,
-    W,
-    Pr,
-    Pw,
-    Dw,
-    Timeout,
-    Sloppy,
-    ReturnBody,
-    Explain,
-    Degraded,
-    Ttl,
-    TtlIfNew,
-    Touch,
-    OnlyLater,
-    Prefix,
-    Start,
-    End,
-    Reverse,
-    Values,
-    After,
-    Limit,
-    MaxBytes,
-}
-
 struct Parameter {
     name: Name,
     text: &'static str,
     of: &'static [Operation],
 }
 
-const fn parameter(name: Name, text: &'static str, of: &'static [Operation]) -> Parameter {
-    Parameter { name, text, of }
+/// Defines [`Name`], [`PARAMETERS`] and [`apply`] from one row for each parameter: its name in the
+/// code and in a query, the operations that accept it, and what it sets.
+macro_rules! parameters {
+    (|$params:ident, $given:ident| $($name:ident, $text:literal, $of:expr => $set:expr;)*) => {
+        /// A query parameter.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        pub(crate) enum Name {
+            $($name),*
+        }
+
+        const PARAMETERS: &[Parameter] =
+            &[$(Parameter { name: Name::$name, text: $text, of: $of }),*];
+
+        fn apply($params: &mut Params, name: Name, $given: Given<'_>) -> Result<(), ParamError> {
+            match name {
+                $(Name::$name => $set),*
+            }
+            Ok(())
+        }
+    };
 }
 
-const ANY: &[Operation] = &[
-    Operation::Get,
-    Operation::Put,
-    Operation::Delete,
-    Operation::List,
-    Operation::Change,
-    Operation::Expire,
-    Operation::Batch,
-];
-const ON_KEYS: &[Operation] = &[
-    Operation::Get,
-    Operation::Put,
-    Operation::Delete,
-    Operation::Change,
-    Operation::Expire,
-    Operation::Batch,
-];
-const WRITING: &[Operation] = &[
-    Operation::Put,
-    Operation::Delete,
-    Operation::Change,
-    Operation::Expire,
-    Operation::Batch,
-];
-const CREATING: &[Operation] = &[Operation::Put, Operation::Change];
-const WITH_TTL: &[Operation] = &[Operation::Put, Operation::Change, Operation::Expire];
-const GETTING: &[Operation] = &[Operation::Get];
-const EXPIRING: &[Operation] = &[Operation::Expire];
-const SHOWING: &[Operation] = &[Operation::Put, Operation::Change, Operation::Batch];
-const LISTING: &[Operation] = &[Operation::List];
+const ANY: &[Operation] = &[Get, Put, Delete, List, Change, Expire, Batch];
+const ON_KEYS: &[Operation] = &[Get, Put, Delete, Change, Expire, Batch];
+const WRITING: &[Operation] = &[Put, Delete, Change, Expire, Batch];
 
 // `r` and `pr` also apply to writes, because some writes begin with a read: a delete without a
 // context, a write with a condition, an operation that removes something without a context, and a
 // new time to live.
-const PARAMETERS: [Parameter; 22] = [
-    parameter(Name::R, "r", ANY),
-    parameter(Name::W, "w", WRITING),
-    parameter(Name::Pr, "pr", ANY),
-    parameter(Name::Pw, "pw", WRITING),
-    parameter(Name::Dw, "dw", WRITING),
-    parameter(Name::Timeout, "timeout", ANY),
-    parameter(Name::Sloppy, "sloppy", ANY),
-    parameter(Name::ReturnBody, "return_body", SHOWING),
-    parameter(Name::Explain, "explain", ON_KEYS),
-    parameter(Name::Degraded, "degraded", ON_KEYS),
-    parameter(Name::Ttl, "ttl", WITH_TTL),
-    parameter(Name::TtlIfNew, "ttl_if_new", CREATING),
-    parameter(Name::Touch, "touch", GETTING),
-    parameter(Name::OnlyLater, "only_later", EXPIRING),
-    parameter(Name::Prefix, "prefix", LISTING),
-    parameter(Name::Start, "start", LISTING),
-    parameter(Name::End, "end", LISTING),
-    parameter(Name::Reverse, "reverse", LISTING),
-    parameter(Name::Values, "values", LISTING),
-    parameter(Name::After, "after", LISTING),
-    parameter(Name::Limit, "limit", LISTING),
-    parameter(Name::MaxBytes, "max_bytes", LISTING),
-];
+parameters! {
+    |params, given|
+    // The minimum of `r` and `w` is 1, because a request without any replica has no meaningful
+    // result.
+    R, "r", ANY => params.options.r = Some(given.quorum(1)?);
+    W, "w", WRITING => params.options.w = Some(given.quorum(1)?);
+    Pr, "pr", ANY => params.options.pr = Some(given.quorum(0)?);
+    Pw, "pw", WRITING => params.options.pw = Some(given.quorum(0)?);
+    Dw, "dw", WRITING => params.options.dw = Some(given.quorum(0)?);
+    Timeout, "timeout", ANY => params.timeout_ms = given.timeout_ms()?;
+    Sloppy, "sloppy", ANY => params.options.sloppy = Some(given.boolean()?);
+    ReturnBody, "return_body", &[Put, Change, Batch] => params.options.return_body = given.boolean()?;
+    Explain, "explain", ON_KEYS => params.options.explain = given.boolean()?;
+    Degraded, "degraded", ON_KEYS => params.degraded = given.degraded()?;
+    Ttl, "ttl", &[Put, Change, Expire] => params.set_ttl(Some(given.value), None)?;
+    TtlIfNew, "ttl_if_new", &[Put, Change] => params.set_ttl(None, Some(given.value))?;
+    Touch, "touch", &[Get] => params.touch(given.ttl_ms()?);
+    OnlyLater, "only_later", &[Expire] => params.only_later = given.boolean()?;
+    Prefix, "prefix", &[List] => params.prefix = given.part_of_key()?;
+    Start, "start", &[List] => params.start = Some(given.part_of_key()?);
+    End, "end", &[List] => params.end = Some(given.part_of_key()?);
+    Reverse, "reverse", &[List] => params.reverse = given.boolean()?;
+    Values, "values", &[List] => params.values = given.boolean()?;
+    After, "after", &[List] => params.after = Some(given.cursor()?);
+    Limit, "limit", &[List] => params.limit = Some(given.limit()?);
+    MaxBytes, "max_bytes", &[List] => params.max_bytes = given.bytes()?;
+}
 
 /// Why a query is refused.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -280,13 +246,8 @@ impl From<ParamError> for Problem {
 pub(crate) fn parse(operation: Operation, query: Option<&str>) -> Result<Params, ParamError> {
     let mut params = Params::default();
     let mut seen = [false; PARAMETERS.len()];
-    for pair in query.unwrap_or_default().split('&') {
-        // A trailing or doubled '&' leaves an empty pair. It has no meaning and can be skipped.
-        if pair.is_empty() {
-            continue;
-        }
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let (name, value) = (form_decode(name)?, form_decode(value)?);
+    for pair in pairs(query) {
+        let (name, value) = pair?;
         let Some(at) = PARAMETERS.iter().position(|p| p.text == name) else {
             return Err(ParamError::Unknown {
                 nearest: nearest(&name, operation),
@@ -308,7 +269,8 @@ pub(crate) fn parse(operation: Operation, query: Option<&str>) -> Result<Params,
                 name: parameter.text,
             });
         }
-        apply(&mut params, parameter, &value)?;
+        let given = Given::new(parameter.text, &value);
+        apply(&mut params, parameter.name, given)?;
     }
     if let (true, Some(Lifetime::Ms(ms))) = (params.only_later, params.lifetime) {
         params.lifetime = Some(Lifetime::MsAtLeast(ms));
@@ -323,13 +285,8 @@ pub(crate) fn at_most_one(
     known: &[&'static str],
 ) -> Result<Option<String>, Problem> {
     let mut found = None;
-    for pair in query
-        .unwrap_or_default()
-        .split('&')
-        .filter(|p| !p.is_empty())
-    {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let (name, value) = (form_decode(name)?, form_decode(value)?);
+    for pair in pairs(query) {
+        let (name, value) = pair?;
         if !known.contains(&name.as_str()) {
             let valid = match known {
                 [] => "This route has none".to_owned(),
@@ -351,6 +308,20 @@ pub(crate) fn at_most_one(
 }
 
 impl Params {
+    fn set_ttl(&mut self, ttl: Option<&str>, ttl_if_new: Option<&str>) -> Result<(), ParamError> {
+        if self.lifetime.is_some() {
+            return Err(ParamError::TwoTtls);
+        }
+        self.lifetime = lifetime(ttl, ttl_if_new)?;
+        Ok(())
+    }
+
+    /// A touch returns the value, and never makes it expire earlier.
+    fn touch(&mut self, ttl_ms: u64) {
+        self.lifetime = Some(Lifetime::MsAtLeast(ttl_ms));
+        self.options.return_body = true;
+    }
+
     /// Refuses read quorums for a put without a condition. Such a put does not read, so they would
     /// have no effect.
     pub(crate) fn refuse_reading(&self) -> Result<(), ParamError> {
@@ -362,158 +333,18 @@ impl Params {
     }
 }
 
+/// The decoded names and values of a query. A trailing or doubled '&' leaves an empty pair. It has
+/// no meaning and is skipped.
+fn pairs(query: Option<&str>) -> impl Iterator<Item = Result<(String, String), ParamError>> {
+    let pairs = query.unwrap_or_default().split('&');
+    pairs.filter(|pair| !pair.is_empty()).map(|pair| {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        Ok((form_decode(name)?, form_decode(value)?))
+    })
+}
+
 fn form_decode(text: &str) -> Result<String, ParamError> {
     percent::decode(&text.replace('+', " ")).map_err(ParamError::Undecodable)
-}
-
-fn apply(params: &mut Params, parameter: &Parameter, value: &str) -> Result<(), ParamError> {
-    let name = parameter.text;
-    let options = &mut params.options;
-    match parameter.name {
-        // The minimum of `r` and `w` is 1, because a request without any replica has no meaningful
-        // result.
-        Name::R => options.r = Some(quorum(name, value, 1)?),
-        Name::W => options.w = Some(quorum(name, value, 1)?),
-        Name::Pr => options.pr = Some(quorum(name, value, 0)?),
-        Name::Pw => options.pw = Some(quorum(name, value, 0)?),
-        Name::Dw => options.dw = Some(quorum(name, value, 0)?),
-        Name::Prefix => params.prefix = part_of_key(name, value)?,
-        Name::Start => params.start = Some(part_of_key(name, value)?),
-        Name::End => params.end = Some(part_of_key(name, value)?),
-        Name::Reverse => params.reverse = boolean(name, value)?,
-        Name::Values => params.values = boolean(name, value)?,
-        Name::MaxBytes => params.max_bytes = bytes(name, value)?,
-        Name::After => params.after = Some(part_of_key(name, &after(name, value)?)?),
-        Name::Limit => params.limit = Some(limit(name, value)?),
-        Name::Timeout => params.timeout_ms = timeout_ms(name, value)?,
-        Name::ReturnBody => options.return_body = boolean(name, value)?,
-        Name::Sloppy => options.sloppy = Some(boolean(name, value)?),
-        Name::Explain => options.explain = boolean(name, value)?,
-        Name::Degraded => params.degraded = degraded(name, value)?,
-        Name::Ttl | Name::TtlIfNew if params.lifetime.is_some() => return Err(ParamError::TwoTtls),
-        Name::Ttl => params.lifetime = lifetime(Some(value), None)?,
-        Name::TtlIfNew => params.lifetime = lifetime(None, Some(value))?,
-        // A touch returns the value, and never makes it expire earlier.
-        Name::Touch => {
-            params.lifetime = Some(Lifetime::MsAtLeast(ttl_ms(name, value)?));
-            options.return_body = true;
-        }
-        Name::OnlyLater => params.only_later = boolean(name, value)?,
-    }
-    Ok(())
-}
-
-fn after(name: &'static str, value: &str) -> Result<String, ParamError> {
-    cursor::decode(value).ok_or_else(|| ParamError::Malformed {
-        name,
-        value: shorten(value),
-        expected: "a key, or what an answer had as 'next'".to_owned(),
-    })
-}
-
-fn part_of_key(name: &'static str, value: &str) -> Result<String, ParamError> {
-    if value.len() > KEY_BYTES_MAX {
-        return Err(ParamError::Impossible {
-            name,
-            value: shorten(value),
-            why: format!("no key has more than {KEY_BYTES_MAX} bytes"),
-        });
-    }
-    Ok(value.to_owned())
-}
-
-/// Reads the number of keys. The caller checks the maximum, because that depends on the response's
-/// format.
-fn limit(name: &'static str, value: &str) -> Result<u64, ParamError> {
-    let is_number = !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit());
-    match value.parse() {
-        Ok(0) => Err(ParamError::Impossible {
-            name,
-            value: shorten(value),
-            why: "a listing has at least 1 key".to_owned(),
-        }),
-        Ok(limit) if is_number => Ok(limit),
-        _ => Err(ParamError::Malformed {
-            name,
-            value: shorten(value),
-            expected: "a number of keys".to_owned(),
-        }),
-    }
-}
-
-/// Reads a number of bytes.
-fn bytes(name: &'static str, value: &str) -> Result<u32, ParamError> {
-    match value.parse() {
-        Ok(bytes) if (1..=LIST_VALUE_BYTES_MAX as u32).contains(&bytes) => Ok(bytes),
-        _ => Err(ParamError::Malformed {
-            name,
-            value: shorten(value),
-            expected: format!("a number of bytes up to {LIST_VALUE_BYTES_MAX}"),
-        }),
-    }
-}
-
-fn quorum(name: &'static str, value: &str, least: u8) -> Result<Quorum, ParamError> {
-    let is_number = !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit());
-    if !is_number && value.starts_with('+') {
-        return Err(not_a_quorum(name, value));
-    }
-    match value.parse::<Quorum>() {
-        Ok(Quorum::Count(count)) if count < least => Err(ParamError::Impossible {
-            name,
-            value: shorten(value),
-            why: format!("at least {least} replica has to take part"),
-        }),
-        Ok(quorum) => Ok(quorum),
-        Err(_) if is_number => Err(ParamError::Impossible {
-            name,
-            value: shorten(value),
-            why: format!("no key has more than {QUORUM_COUNT_MAX} replicas"),
-        }),
-        Err(_) => Err(not_a_quorum(name, value)),
-    }
-}
-
-fn not_a_quorum(name: &'static str, value: &str) -> ParamError {
-    ParamError::Malformed {
-        name,
-        value: shorten(value),
-        expected: format!(
-            "a quorum: a number up to {QUORUM_COUNT_MAX}, one, quorum, all, local_quorum or \
-             each_quorum"
-        ),
-    }
-}
-
-fn boolean(name: &'static str, value: &str) -> Result<bool, ParamError> {
-    match value {
-        "true" => Ok(true),
-        "false" => Ok(false),
-        _ => Err(ParamError::Malformed {
-            name,
-            value: shorten(value),
-            expected: "true or false".to_owned(),
-        }),
-    }
-}
-
-fn degraded(name: &'static str, value: &str) -> Result<bool, ParamError> {
-    match value {
-        "one" => Ok(true),
-        _ => Err(ParamError::Malformed {
-            name,
-            value: shorten(value),
-            expected: "one".to_owned(),
-        }),
-    }
-}
-
-fn duration(name: &'static str, value: &str) -> Result<Duration, ParamError> {
-    parse_duration(value).map_err(|_| ParamError::Malformed {
-        name,
-        value: shorten(value),
-        expected: "a duration such as 250ms, 2s or 1h30m".to_owned(),
-    })
 }
 
 /// Reads `ttl` or `ttl_if_new`. A request may have only one of them.
@@ -521,61 +352,138 @@ pub(crate) fn lifetime(
     ttl: Option<&str>,
     ttl_if_new: Option<&str>,
 ) -> Result<Option<Lifetime>, ParamError> {
-    match (ttl, ttl_if_new) {
-        (None, None) => Ok(None),
-        (Some(ttl), None) => match Lifetime::parse(ttl) {
-            Ok(lifetime) => Ok(Some(lifetime)),
-            Err(error) => Err(not_a_ttl("ttl", ttl, error)),
-        },
-        (None, Some(ttl)) => Ok(Some(Lifetime::MsIfNew(ttl_ms("ttl_if_new", ttl)?))),
-        (Some(_), Some(_)) => Err(ParamError::TwoTtls),
-    }
-}
-
-/// Reads a time to live that cannot be `none`, in milliseconds.
-fn ttl_ms(name: &'static str, value: &str) -> Result<u64, ParamError> {
-    Lifetime::parse_ms(value).map_err(|error| not_a_ttl(name, value, error))
-}
-
-fn not_a_ttl(name: &'static str, value: &str, error: TtlError) -> ParamError {
-    let value = shorten(value);
-    match error {
-        TtlError::Malformed => ParamError::Malformed {
-            name,
-            value,
-            expected: match name {
-                "ttl" => error.to_string(),
-                _ => "a duration such as 90s, 12h or 30d".to_owned(),
-            },
-        },
-        TtlError::OutOfBounds => ParamError::Impossible {
-            name,
-            value,
-            why: error.to_string(),
-        },
-    }
-}
-
-/// Whole milliseconds, rounded up, because 0 would mean the default.
-fn timeout_ms(name: &'static str, value: &str) -> Result<u32, ParamError> {
-    let timeout = duration(name, value)?;
-    let impossible = |why: String| ParamError::Impossible {
-        name,
-        value: shorten(value),
-        why,
+    let lifetime = match (ttl, ttl_if_new) {
+        (None, None) => return Ok(None),
+        (Some(ttl), None) => {
+            Lifetime::parse(ttl).map_err(|e| Given::new("ttl", ttl).not_a_ttl(e))?
+        }
+        (None, Some(ttl)) => Lifetime::MsIfNew(Given::new("ttl_if_new", ttl).ttl_ms()?),
+        (Some(_), Some(_)) => return Err(ParamError::TwoTtls),
     };
-    if timeout.is_zero() {
-        return Err(impossible("it must be greater than 0".to_owned()));
+    Ok(Some(lifetime))
+}
+
+/// A parameter with the value that a client has given.
+#[derive(Clone, Copy)]
+struct Given<'a> {
+    name: &'static str,
+    value: &'a str,
+}
+
+impl<'a> Given<'a> {
+    fn new(name: &'static str, value: &'a str) -> Self {
+        Given { name, value }
     }
-    if timeout > TIMEOUT_MAX {
-        return Err(impossible(format!(
-            "the longest is {}",
-            humantime::format_duration(TIMEOUT_MAX)
-        )));
+
+    fn malformed(self, expected: impl Into<String>) -> ParamError {
+        ParamError::Malformed {
+            name: self.name,
+            value: shorten(self.value),
+            expected: expected.into(),
+        }
     }
-    let ms = timeout.as_nanos().div_ceil(1_000_000);
-    // The value is at most TIMEOUT_MAX, which is a few hundred thousand milliseconds.
-    Ok(u32::try_from(ms).unwrap_or(u32::MAX))
+
+    fn impossible(self, why: impl Into<String>) -> ParamError {
+        ParamError::Impossible {
+            name: self.name,
+            value: shorten(self.value),
+            why: why.into(),
+        }
+    }
+
+    fn is_number(self) -> bool {
+        !self.value.is_empty() && self.value.bytes().all(|byte| byte.is_ascii_digit())
+    }
+
+    fn cursor(self) -> Result<String, ParamError> {
+        match cursor::decode(self.value) {
+            Some(key) => Given::new(self.name, &key).part_of_key(),
+            None => Err(self.malformed("a key, or what an answer had as 'next'")),
+        }
+    }
+
+    fn part_of_key(self) -> Result<String, ParamError> {
+        if self.value.len() > KEY_BYTES_MAX {
+            return Err(self.impossible(format!("no key has more than {KEY_BYTES_MAX} bytes")));
+        }
+        Ok(self.value.to_owned())
+    }
+
+    /// Reads the number of keys. The caller checks the maximum, because that depends on the
+    /// response's format.
+    fn limit(self) -> Result<u64, ParamError> {
+        match self.value.parse() {
+            Ok(0) => Err(self.impossible("a listing has at least 1 key")),
+            Ok(limit) if self.is_number() => Ok(limit),
+            _ => Err(self.malformed("a number of keys")),
+        }
+    }
+
+    fn bytes(self) -> Result<u32, ParamError> {
+        match self.value.parse() {
+            Ok(bytes) if (1..=LIST_VALUE_BYTES_MAX as u32).contains(&bytes) => Ok(bytes),
+            _ => Err(self.malformed(format!("a number of bytes up to {LIST_VALUE_BYTES_MAX}"))),
+        }
+    }
+
+    fn quorum(self, least: u8) -> Result<Quorum, ParamError> {
+        let has_sign = self.value.starts_with('+');
+        match self.value.parse::<Quorum>().ok().filter(|_| !has_sign) {
+            Some(Quorum::Count(count)) if count < least => {
+                Err(self.impossible(format!("at least {least} replica has to take part")))
+            }
+            Some(quorum) => Ok(quorum),
+            None if self.is_number() => {
+                Err(self.impossible(format!("no key has more than {QUORUM_COUNT_MAX} replicas")))
+            }
+            None => Err(self.malformed(format!(
+                "a quorum: a number up to {QUORUM_COUNT_MAX}, one, quorum, all, local_quorum or \
+                 each_quorum"
+            ))),
+        }
+    }
+
+    fn boolean(self) -> Result<bool, ParamError> {
+        let parsed = self.value.parse();
+        parsed.map_err(|_| self.malformed("true or false"))
+    }
+
+    fn degraded(self) -> Result<bool, ParamError> {
+        match self.value {
+            "one" => Ok(true),
+            _ => Err(self.malformed("one")),
+        }
+    }
+
+    /// Reads a time to live that cannot be `none`, in milliseconds.
+    fn ttl_ms(self) -> Result<u64, ParamError> {
+        Lifetime::parse_ms(self.value).map_err(|error| self.not_a_ttl(error))
+    }
+
+    fn not_a_ttl(self, error: TtlError) -> ParamError {
+        match error {
+            TtlError::Malformed if self.name == "ttl" => self.malformed(error.to_string()),
+            TtlError::Malformed => self.malformed("a duration such as 90s, 12h or 30d"),
+            TtlError::OutOfBounds => self.impossible(error.to_string()),
+        }
+    }
+
+    /// Whole milliseconds, rounded up, because 0 would mean the default.
+    fn timeout_ms(self) -> Result<u32, ParamError> {
+        let Ok(timeout) = parse_duration(self.value) else {
+            return Err(self.malformed("a duration such as 250ms, 2s or 1h30m"));
+        };
+        if timeout.is_zero() {
+            return Err(self.impossible("it must be greater than 0"));
+        }
+        if timeout > TIMEOUT_MAX {
+            let longest = humantime::format_duration(TIMEOUT_MAX);
+            return Err(self.impossible(format!("the longest is {longest}")));
+        }
+        let ms = timeout.as_nanos().div_ceil(1_000_000);
+        // The value is at most TIMEOUT_MAX, which is a few hundred thousand milliseconds.
+        Ok(u32::try_from(ms).unwrap_or(u32::MAX))
+    }
 }
 
 /// The parameters that an operation accepts, with their names in the query.

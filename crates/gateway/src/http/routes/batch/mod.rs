@@ -32,7 +32,6 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::Method;
-use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::http::request::Parts;
 use axum::response::Response;
 use bytes::Bytes;
@@ -196,9 +195,8 @@ fn result(
 
 /// A response with these parts. They have reserved their memory.
 fn json_response(parts: impl Stream<Item = Bytes> + Send + 'static) -> Response {
-    let mut response = Response::new(Body::from_stream(parts.map(Ok::<_, Infallible>)));
-    let json = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(CONTENT_TYPE, json);
+    let body = Body::from_stream(parts.map(Ok::<_, Infallible>));
+    let mut response = answers::ok(answers::JSON, body);
     response.extensions_mut().insert(ValuesCharged);
     response
 }
@@ -231,7 +229,7 @@ fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>
     }
     let sent: Sent = serde_json::from_slice(document).map_err(|error| {
         let detail = format!("The body is not a batch: {error}. Send {{\"ops\": [...]}}.");
-        Problem::new(ProblemKind::Malformed, detail)
+        Problem::malformed(detail)
     })?;
     if sent.ops.len() > OPERATIONS_MAX {
         let detail = format!("The batch has more than {OPERATIONS_MAX} operations. Divide it.");

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value as Json};
 
-use crate::http::problem::{Problem, ProblemKind};
+use crate::http::problem::Problem;
 use crate::http::request::params::{self, Operation, ParamError};
 use crate::http::request::{conditions, headers, key_path};
 use crate::http::response::typed;
@@ -65,7 +65,7 @@ struct SentChange {
 /// Reads an operation, and checks everything that can be checked without the backend.
 pub(crate) fn read(sent: Json, options: Options) -> Result<(Operation, Request), Problem> {
     let Json::Object(mut members) = sent else {
-        return Err(malformed("An operation is a JSON object.".to_owned()));
+        return Err(Problem::malformed("An operation is a JSON object."));
     };
     let op = members.remove("op").unwrap_or_default();
     let (operation, write) = match op.as_str().unwrap_or_default() {
@@ -79,7 +79,7 @@ pub(crate) fn read(sent: Json, options: Options) -> Result<(Operation, Request),
         "delete" => (Operation::Delete, delete(parse(members)?)?),
         "change" => (Operation::Change, change(parse(members)?)?),
         _ => {
-            return Err(malformed(format!(
+            return Err(Problem::malformed(format!(
                 "'op' is get, put, delete or change, and not {}.",
                 params::shorten(&op.to_string())
             )));
@@ -154,7 +154,7 @@ fn parse<T: DeserializeOwned>(members: Map<String, Json>) -> Result<T, Problem> 
             path if path == "." => String::new(),
             path => format!("{path}: "),
         };
-        malformed(format!("{at}{}.", error.inner()))
+        Problem::malformed(format!("{at}{}.", error.inner()))
     })
 }
 
@@ -173,14 +173,12 @@ fn data(value: Option<String>, value_base64: Option<String>) -> Result<Bytes, Pr
         (Some(text), None) => Ok(text.into()),
         (None, Some(text)) => match STANDARD.decode(text) {
             Ok(data) => Ok(data.into()),
-            Err(error) => Err(malformed(format!("'value_base64' is not base64: {error}."))),
+            Err(error) => Err(Problem::malformed(format!(
+                "'value_base64' is not base64: {error}."
+            ))),
         },
-        _ => Err(malformed(
-            "A put needs either 'value', which is text, or 'value_base64'.".to_owned(),
+        _ => Err(Problem::malformed(
+            "A put needs either 'value', which is text, or 'value_base64'.",
         )),
     }
-}
-
-fn malformed(detail: String) -> Problem {
-    Problem::new(ProblemKind::Malformed, detail)
 }

@@ -7,12 +7,11 @@
 #[cfg(test)]
 mod description;
 
-use axum::body::Body;
 use axum::http::Method;
-use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::response::Response;
 
 use crate::http::problem::Problem;
+use crate::http::response::answers::{JSON, ok};
 use crate::http::response::memory::SharedBody;
 
 /// The path of the document.
@@ -27,9 +26,7 @@ pub(crate) fn respond(method: &Method) -> Result<Response, Problem> {
     if method != Method::GET && method != Method::HEAD {
         return Err(Problem::method_not_allowed(method.as_str(), METHODS));
     }
-    let mut response = Response::new(Body::from(DOCUMENT));
-    let json = HeaderValue::from_static("application/json");
-    response.headers_mut().insert(CONTENT_TYPE, json);
+    let mut response = ok(JSON, DOCUMENT);
     response.extensions_mut().insert(SharedBody);
     Ok(response)
 }

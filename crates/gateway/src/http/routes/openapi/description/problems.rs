@@ -117,7 +117,7 @@ fn kinds() -> Object {
     ObjectBuilder::new()
         .schema_type(Type::String)
         .description(Some("The kind of problem."))
-        .enum_values(Some(ProblemKind::ALL.map(urn)))
+        .enum_values(Some(ProblemKind::ALL.iter().copied().map(urn)))
         .build()
 }
 
@@ -141,7 +141,7 @@ fn name(status: StatusCode) -> String {
 /// One answer for each status. Its description lists the kinds of problems with this status.
 pub(super) fn responses() -> BTreeMap<String, RefOr<Response>> {
     let mut kinds: BTreeMap<StatusCode, Vec<String>> = BTreeMap::new();
-    for kind in ProblemKind::ALL {
+    for &kind in ProblemKind::ALL {
         // No operation lists these.
         if matches!(kind, ProblemKind::Internal | ProblemKind::MethodNotAllowed) {
             continue;
