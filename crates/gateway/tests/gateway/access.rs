@@ -9,12 +9,12 @@ use crate::common::Http;
 
 const KEY: &str = "/v1/buckets/carts/keys/ada";
 
-fn with_tokens() -> Http {
+fn with_tokens(limits: Limits) -> Http {
     let rules = AccessRules {
         requires_token: true,
         ..AccessRules::default()
     };
-    Http::with_rules(Limits::default(), rules)
+    Http::with_rules(limits, rules)
 }
 
 pub(crate) fn grant(roles: &[Role], bucket: Option<&str>) -> Grant {
@@ -27,13 +27,15 @@ pub(crate) fn grant(roles: &[Role], bucket: Option<&str>) -> Grant {
     }
 }
 
-fn bearer(token: &str) -> (&'static str, String) {
+/// The header with a new token.
+fn bearer(http: &Http, name: &str, role: Role, bucket: Option<&str>) -> (&'static str, String) {
+    let token = http.store.token(name, grant(&[role], bucket));
     ("authorization", format!("Bearer {token}"))
 }
 
 #[tokio::test]
 async fn without_a_valid_token_only_health_checks_are_answered() {
-    let http = with_tokens();
+    let http = with_tokens(Limits::default());
     let token = http.store.token("shop", grant(&[Role::Write], None));
     http.store.revoke("shop");
     let expired = http.store.expired_token(grant(&[Role::Write], None));
@@ -73,12 +75,8 @@ async fn without_a_valid_token_only_health_checks_are_answered() {
 
 #[tokio::test]
 async fn a_token_allows_what_its_roles_and_buckets_say() {
-    let http = with_tokens();
-    let (name, token) = bearer(
-        &http
-            .store
-            .token("shop", grant(&[Role::Write], Some("cart*"))),
-    );
+    let http = with_tokens(Limits::default());
+    let (name, token) = bearer(&http, "shop", Role::Write, Some("cart*"));
     let headers = [(name, &*token)];
     assert_eq!(http.ask("PUT", KEY, &headers, "milk").await.status, 204);
     assert_eq!(http.ask("GET", KEY, &headers, "").await.body, "milk");
@@ -104,20 +102,16 @@ async fn a_token_allows_what_its_roles_and_buckets_say() {
         ("GET", "/metrics", "'metrics'"),
         ("POST", "/v1/cluster/repair?partition=1", "'operator'"),
     ] {
-        let problem = http
-            .ask(method, path, &headers, "")
-            .await
-            .problem(403, "not-allowed");
-        let detail = problem["detail"].as_str().unwrap_or_default().to_owned();
-        assert!(detail.contains(role), "{method} {path}: {detail}");
+        let reply = http.ask(method, path, &headers, "").await;
+        reply.says(role).problem(403, "not-allowed");
     }
     assert_eq!(http.store.calls().len(), calls, "nothing reached the store");
 }
 
 #[tokio::test]
 async fn a_touch_needs_the_role_write() {
-    let http = with_tokens();
-    let (name, token) = bearer(&http.store.token("report", grant(&[Role::Read], None)));
+    let http = with_tokens(Limits::default());
+    let (name, token) = bearer(&http, "report", Role::Read, None);
     let headers = [(name, &*token)];
     http.ask("GET", KEY, &headers, "").await.is(404);
     let path = format!("{KEY}?touch=30m");
@@ -160,26 +154,19 @@ async fn a_local_gateway_without_tokens_is_safe_from_web_pages() {
     reply.problem(415, "wrong-media-type");
     assert_eq!(http.store.calls().len(), calls, "nothing reached the store");
 
-    assert_eq!(get(&[local]).await.status, 200);
-    assert_eq!(get(&[("host", "db.example")]).await.status, 200);
-    assert_eq!(
-        get(&[local, ("origin", "http://127.0.0.1:7401")])
-            .await
-            .status,
-        200
-    );
-    assert_eq!(
-        get(&[local, ("origin", "https://shop.example")])
-            .await
-            .status,
-        200
-    );
+    get(&[local]).await.is(200);
+    get(&[("host", "db.example")]).await.is(200);
+    get(&[local, ("origin", "http://127.0.0.1:7401")])
+        .await
+        .is(200);
+    get(&[local, ("origin", "https://shop.example")])
+        .await
+        .is(200);
     // A browser has no token, so a request with one may use any name.
-    let (name, token) = bearer(&http.store.token("shop", grant(&[Role::Read], None)));
-    assert_eq!(
-        get(&[("host", "any.example"), (name, &token)]).await.status,
-        200
-    );
+    let (name, token) = bearer(&http, "shop", Role::Read, None);
+    get(&[("host", "any.example"), (name, &token)])
+        .await
+        .is(200);
 }
 
 #[tokio::test]
@@ -190,7 +177,7 @@ async fn pages_of_allowed_origins_may_read_responses_and_send_json() {
         ..AccessRules::default()
     };
     let http = Http::with_rules(Limits::default(), rules);
-    let (name, token) = bearer(&http.store.token("shop", grant(&[Role::Write], None)));
+    let (name, token) = bearer(&http, "shop", Role::Write, None);
     let preflight = async |origin| {
         let headers = [
             ("origin", origin),
@@ -218,28 +205,17 @@ async fn pages_of_allowed_origins_may_read_responses_and_send_json() {
     );
     let headers = [("origin", "https://shop.example"), (name, &*token)];
     let put = http.ask("PUT", KEY, &headers, "milk").await;
-    assert_eq!(
-        (
-            put.status.as_u16(),
-            &put.headers[allow] == "https://shop.example"
-        ),
-        (204, true)
-    );
+    assert_eq!(put.is(204).header(allow), "https://shop.example");
 }
 
 #[tokio::test]
 async fn a_token_that_exceeds_its_rate_must_wait() {
-    let rules = AccessRules {
-        requires_token: true,
-        ..AccessRules::default()
-    };
-    let limits = Limits {
+    let http = with_tokens(Limits {
         requests_per_second_max: 2,
         ..Limits::default()
-    };
-    let http = Http::with_rules(limits, rules);
-    let greedy = bearer(&http.store.token("greedy", grant(&[Role::Write], None)));
-    let other = bearer(&http.store.token("other", grant(&[Role::Write], None)));
+    });
+    let greedy = bearer(&http, "greedy", Role::Write, None);
+    let other = bearer(&http, "other", Role::Write, None);
     let put = async |(name, token): &(&'static str, String)| {
         http.ask("PUT", KEY, &[(*name, &**token)], "v").await
     };
@@ -251,12 +227,10 @@ async fn a_token_that_exceeds_its_rate_must_wait() {
         refused = put(&greedy).await;
     }
     assert_eq!(refused.headers["retry-after"], "1");
-    let problem = refused.problem(429, "too-many-requests");
-    let detail = problem["detail"].as_str().unwrap_or_default().to_owned();
-    assert!(
-        detail.contains("'greedy'") && detail.contains("http_requests_per_second_max"),
-        "{detail}"
-    );
+    refused.problem(429, "too-many-requests");
+    refused
+        .says("'greedy'")
+        .says("http_requests_per_second_max");
     assert_eq!(put(&other).await.status, 204);
     let recovered = async {
         while put(&greedy).await.status != 204 {
@@ -269,16 +243,11 @@ async fn a_token_that_exceeds_its_rate_must_wait() {
 
 #[tokio::test]
 async fn a_token_pays_for_values_that_were_read_and_not_returned() {
-    let rules = AccessRules {
-        requires_token: true,
-        ..AccessRules::default()
-    };
-    let limits = Limits {
+    let http = with_tokens(Limits {
         bytes_per_second_max: 10_000,
         ..Limits::default()
-    };
-    let http = Http::with_rules(limits, rules);
-    let token = |name: &str| bearer(&http.store.token(name, grant(&[Role::Write], None)));
+    });
+    let token = |name: &str| bearer(&http, name, Role::Write, None);
     let (name, writer) = token("writer");
     let value = "x".repeat(500_000);
     let put = http.ask("PUT", KEY, &[(name, &writer)], &value).await;
@@ -295,9 +264,9 @@ async fn a_token_pays_for_values_that_were_read_and_not_returned() {
         let first = http.ask(method, KEY, &headers, "").await;
         assert_eq!(first.status, status, "{method} {header:?}");
         let second = http.ask("GET", KEY, &headers, "").await;
-        let problem = second.problem(429, "too-many-requests");
-        let detail = problem["detail"].as_str().unwrap_or_default();
-        assert!(detail.contains("http_bytes_per_second_max"), "{detail}");
+        second
+            .says("http_bytes_per_second_max")
+            .problem(429, "too-many-requests");
         // The value is charged once: half a million bytes take 50 seconds.
         let wait: u32 = second.header("retry-after").parse().unwrap();
         assert!((40..=50).contains(&wait), "{method} {header:?}: {wait}");
@@ -320,9 +289,11 @@ async fn administrators_and_clients_can_have_separate_addresses() {
         "/v1/cluster/layout",
         "/v1/cluster/progress",
     ] {
-        let problem = clients.get(path).await.problem(403, "not-allowed");
-        let detail = problem["detail"].as_str().unwrap_or_default().to_owned();
-        assert!(detail.contains("admin_listen"), "{path}: {detail}");
+        clients
+            .get(path)
+            .await
+            .says("admin_listen")
+            .problem(403, "not-allowed");
         assert_ne!(administrators.get(path).await.status, 403, "{path}");
     }
     for path in [KEY, "/v1/buckets", "/v1/clusters"] {

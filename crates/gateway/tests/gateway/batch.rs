@@ -4,32 +4,20 @@ use axum::body::Body;
 use axum::http::Request as HttpRequest;
 use futures_util::StreamExt as _;
 use quorate_access::{Grant, Role};
-use quorate_crdt::{Operation, Value};
+use quorate_crdt::Operation;
 use quorate_gateway::Limits;
-use quorate_protocol::{
-    Action, BucketKind, Condition, KeyAnswer, KeyContent, Lifetime, Quorum, Request, TypedValue,
-};
+use quorate_protocol::{Action, Condition, KeyAnswer, Lifetime, Quorum, Request};
 use serde_json::{Value as Json, json};
 use tower::ServiceExt as _;
 
-use crate::common::{Http, Reply};
+use crate::access::grant;
+use crate::common::{Http, Reply, counter, found};
 
 const BATCH: &str = "/v1/batch";
 
-/// The answer with a counter. Its context is `AQL_` in base64url.
-fn counter(total: i128) -> KeyAnswer {
-    KeyAnswer::Found(KeyContent::Typed(TypedValue {
-        kind: BucketKind::Counter,
-        value: Value::Counter(total).encode(),
-        context: vec![1, 2, 255].into(),
-        expires_ms: None,
-        read_ms: None,
-    }))
-}
-
 async fn send(http: &Http, path: &str, ops: Json) -> Reply {
     let body = json!({ "ops": ops }).to_string();
-    http.ask("POST", path, &[], &body).await
+    http.post(path, &body).await
 }
 
 /// The results of a batch that was not refused.
@@ -39,6 +27,11 @@ async fn results(http: &Http, ops: Json) -> Vec<Json> {
     let mut document = reply.json();
     assert_eq!(document.as_object().unwrap().len(), 1, "{document}");
     serde_json::from_value(document["results"].take()).unwrap()
+}
+
+fn statuses(results: &Json) -> Vec<Json> {
+    let results = results.as_array().unwrap().iter();
+    results.map(|result| result["status"].clone()).collect()
 }
 
 #[tokio::test]
@@ -63,14 +56,8 @@ async fn each_operation_has_the_result_of_a_single_request() {
         ]),
     )
     .await;
-    let statuses: Vec<_> = results
-        .iter()
-        .map(|result| result["status"].clone())
-        .collect();
-    assert_eq!(
-        json!(statuses),
-        json!([200, 300, 404, 204, 204, 412, 204, 204])
-    );
+    let expected = [200, 300, 404, 204, 204, 412, 204, 204];
+    assert_eq!(statuses(&json!(results)), expected);
 
     let get = http.get("/v1/buckets/b/keys/one").await;
     assert_eq!(
@@ -117,11 +104,7 @@ async fn an_atomic_batch_succeeds_or_fails_as_a_whole() {
     };
     let atomic = async |ops: [Json; 2]| {
         let body = json!({"ops": ops, "atomic": true}).to_string();
-        http.ask("POST", BATCH, &[], &body).await
-    };
-    let statuses = |results: &Json| -> Vec<Json> {
-        let results = results.as_array().unwrap().iter();
-        results.map(|result| result["status"].clone()).collect()
+        http.post(BATCH, &body).await
     };
     let first = atomic([new("ada/1"), new("ada/2")]).await.is(200).json();
     assert_eq!(statuses(&first["results"]), [204, 204]);
@@ -195,7 +178,7 @@ async fn operations_have_contexts_conditions_and_options() {
 #[tokio::test]
 async fn a_change_returns_the_new_value() {
     let http = Http::new();
-    http.store.script(counter(5).into());
+    http.store.script(found(counter(5)));
     let change = json!([{"op": "change", "bucket": "hits", "key": "home", "increment": 5,
                          "ttl_if_new": "1m"}]);
     let reply = send(&http, "/v1/batch?return_body=true", change).await;
@@ -212,86 +195,52 @@ async fn a_change_returns_the_new_value() {
 async fn a_malformed_batch_is_refused_before_anything_is_done() {
     let http = Http::new();
     let put = |key: &str| json!({"op": "put", "bucket": "b", "key": key, "value": ""});
+    // An operation on the key `k`, with more members.
+    let op = |name: &str, mut members: Json| {
+        (members["op"], members["bucket"], members["key"]) = (name.into(), "b".into(), "k".into());
+        members
+    };
     for (bad, status, says) in [
-        (
-            json!({"op": "gett", "bucket": "b", "key": "k"}),
-            400,
-            "gett",
-        ),
+        (op("gett", json!({})), 400, "gett"),
         (json!({"bucket": "b", "key": "k"}), 400, "op"),
         (json!({"op": "get", "bucket": "b"}), 400, "key"),
-        (
-            json!({"op": "get", "bucket": "b", "key": "k", "vlaue": ""}),
-            400,
-            "vlaue",
-        ),
+        (op("get", json!({"vlaue": ""})), 400, "vlaue"),
         (json!({"op": "get", "bucket": "b", "key": ""}), 422, "empty"),
         (
             json!({"op": "get", "bucket": "b".repeat(129), "key": "k"}),
             422,
             "129",
         ),
+        (op("put", json!({})), 400, "value_base64"),
         (
-            json!({"op": "put", "bucket": "b", "key": "k"}),
-            400,
-            "value_base64",
-        ),
-        (
-            json!({"op": "put", "bucket": "b", "key": "k", "value": "", "value_base64": ""}),
+            op("put", json!({"value": "", "value_base64": ""})),
             400,
             "either",
         ),
+        (op("put", json!({"value_base64": "?"})), 400, "base64"),
+        (op("put", json!({"value": "", "ttl": "soon"})), 400, "ttl"),
+        (op("put", json!({"value": "", "ttl": true})), 400, "ttl"),
         (
-            json!({"op": "put", "bucket": "b", "key": "k", "value_base64": "?"}),
-            400,
-            "base64",
-        ),
-        (
-            json!({"op": "put", "bucket": "b", "key": "k", "value": "", "ttl": "soon"}),
-            400,
-            "ttl",
-        ),
-        (
-            json!({"op": "put", "bucket": "b", "key": "k", "value": "", "ttl": true}),
-            400,
-            "ttl",
-        ),
-        (
-            json!({"op": "put", "bucket": "b", "key": "k", "value": "", "meta": {"by": 5}}),
+            op("put", json!({"value": "", "meta": {"by": 5}})),
             400,
             "meta.by: invalid type: integer `5`",
         ),
         (
-            json!({"op": "change", "bucket": "b", "key": "k", "increment": 1, "ttl": "1m",
-                   "ttl_if_new": "1m"}),
+            op(
+                "change",
+                json!({"increment": 1, "ttl": "1m", "ttl_if_new": "1m"}),
+            ),
             400,
             "ttl_if_new",
         ),
-        (
-            json!({"op": "delete", "bucket": "b", "key": "k", "context": "?"}),
-            400,
-            "context",
-        ),
-        (
-            json!({"op": "change", "bucket": "b", "key": "k"}),
-            400,
-            "increment",
-        ),
-        (
-            json!({"op": "change", "bucket": "b", "key": "k", "incremnt": 1}),
-            400,
-            "incremnt",
-        ),
+        (op("delete", json!({"context": "?"})), 400, "context"),
+        (op("change", json!({})), 400, "increment"),
+        (op("change", json!({"incremnt": 1})), 400, "incremnt"),
         (json!(5), 400, ""),
         (put("first"), 422, "ops[0] and ops[1]"),
     ] {
         let reply = send(&http, BATCH, json!([put("first"), bad, put("last")])).await;
-        let problem = reply.is(status).json();
-        let detail = problem["detail"].as_str().unwrap();
-        assert!(
-            detail.contains("ops[1]") && detail.contains(says),
-            "{bad}: {detail}"
-        );
+        let problem = reply.is(status).says("ops[1]").says(says).json();
         assert_eq!(problem["index"], 1, "{bad}");
     }
     for body in [
@@ -302,7 +251,7 @@ async fn a_malformed_batch_is_refused_before_anything_is_done() {
         r#"{"ops": [], "opps": []}"#,
         r#"{"ops": [1"#,
     ] {
-        let reply = http.ask("POST", BATCH, &[], body).await;
+        let reply = http.post(BATCH, body).await;
         reply.problem(400, "malformed");
     }
     let many: Vec<Json> = (0..1001)
@@ -320,21 +269,17 @@ async fn a_malformed_batch_is_refused_before_anything_is_done() {
         http.ask(method, path, &[header], r#"{"ops": []}"#).await
     };
     let none = ("x-none", "");
-    ask("GET", BATCH, none)
-        .await
-        .problem(405, "method-not-allowed");
-    ask("POST", "/v1/batch?ttl=1h", none)
-        .await
-        .problem(400, "bad-parameter");
-    ask("POST", BATCH, ("if-match", "*"))
-        .await
-        .problem(422, "not-yet");
-    ask("POST", BATCH, ("quorate-session", "new"))
-        .await
-        .problem(422, "not-yet");
-    ask("POST", BATCH, ("content-type", "text/plain"))
-        .await
-        .problem(415, "wrong-media-type");
+    let (condition, session) = (("if-match", "*"), ("quorate-session", "new"));
+    let plain = ("content-type", "text/plain");
+    for (method, path, header, status, slug) in [
+        ("GET", BATCH, none, 405, "method-not-allowed"),
+        ("POST", "/v1/batch?ttl=1h", none, 400, "bad-parameter"),
+        ("POST", BATCH, condition, 422, "not-yet"),
+        ("POST", BATCH, session, 422, "not-yet"),
+        ("POST", BATCH, plain, 415, "wrong-media-type"),
+    ] {
+        ask(method, path, header).await.problem(status, slug);
+    }
     assert!(http.store.calls().is_empty());
     assert_eq!(
         ask("POST", BATCH, none).await.is(200).json(),
@@ -360,33 +305,18 @@ async fn a_large_batch_has_its_results_in_order() {
 #[tokio::test]
 async fn every_operation_needs_its_own_permission() {
     let http = Http::new();
-    let grant = Grant {
-        roles: [Role::Read].into_iter().collect(),
-        buckets: ["open".parse().unwrap()].into_iter().collect(),
-    };
-    let token = http.store.token("reader", grant);
+    let token = http
+        .store
+        .token("reader", grant(&[Role::Read], Some("open")));
+    let bearer = format!("Bearer {token}");
     let body = json!({"ops": [
         {"op": "get", "bucket": "open", "key": "k"},
         {"op": "get", "bucket": "secret", "key": "k"},
         {"op": "put", "bucket": "open", "key": "l", "value": ""},
     ]});
-    let bearer = format!("Bearer {token}");
-    let reply = http
-        .ask(
-            "POST",
-            BATCH,
-            &[("authorization", &bearer)],
-            &body.to_string(),
-        )
-        .await;
-    let reply = reply.is(200).json();
-    let statuses: Vec<_> = reply["results"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|r| &r["status"])
-        .collect();
-    assert_eq!(json!(statuses), json!([404, 403, 403]));
+    let headers = [("authorization", &*bearer)];
+    let reply = http.ask("POST", BATCH, &headers, &body.to_string()).await;
+    assert_eq!(statuses(&reply.is(200).json()["results"]), [404, 403, 403]);
     assert_eq!(http.store.calls().len(), 1);
 }
 
@@ -412,7 +342,7 @@ async fn operations_wait_until_the_client_reads_earlier_results() {
 #[tokio::test]
 async fn a_counter_is_read_and_deleted() {
     let http = Http::new();
-    http.store.script(counter(42).into());
+    http.store.script(found(counter(42)));
     let right = json!({"status": 200, "type": "counter", "value": 42, "context": "AQL_"});
     for get in [
         json!({"op": "get", "bucket": "hits", "key": ".."}),
@@ -476,10 +406,7 @@ async fn an_atomic_batch_can_write_to_several_buckets() {
         http.ask("POST", BATCH, &headers, &body.to_string()).await
     };
     let results = buy_from("stock").await.is(200).json();
-    assert_eq!(
-        [0, 1].map(|at| results["results"][at]["status"].clone()),
-        [204, 204]
-    );
+    assert_eq!(statuses(&results["results"]), [204, 204]);
     let (_, Request::Write(write)) = http.store.last_call() else {
         panic!("not a write");
     };

@@ -2,11 +2,11 @@
 
 use quorate_protocol::{
     Answer, ClusterStatus, Description, KeyAnswer, KnownLayouts, LayoutChange, LiveLayouts,
-    MaintenanceStatus, NodeStatus, ProposedLayout, QuorumTimeout, Refusal, Repair, Request,
+    MaintenanceStatus, NodeStatus, ProposedLayout, Refusal, Repair, Request,
 };
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 
-use crate::common::{BUSY, Http};
+use crate::common::{BUSY, Http, quorum_timeout};
 
 const LAYOUT: &str = r#"{"any": "JSON"}"#;
 
@@ -36,19 +36,13 @@ async fn errors_are_problem_documents() {
     for route in ["/v1/cluster", "/v1/cluster/layout", "/v1/cluster/progress"] {
         http.store.script(Answer::Refused(Refusal::Overloaded));
         http.get(route).await.problem(503, "overloaded");
-        http.store.script(Answer::QuorumTimeout(QuorumTimeout {
-            needed: 1,
-            answered: 0,
-            timed_out: true,
-            may_have_written: false,
-            regions: Vec::new(),
-            refused_for: None,
-        }));
+        http.store
+            .script(Answer::QuorumTimeout(quorum_timeout(false)));
         http.get(route).await.problem(504, "quorum-timeout");
         http.store.script(KeyAnswer::Absent.into());
         http.get(route).await.problem(500, "internal");
         let asked = http.store.calls().len();
-        http.ask("POST", route, &[], "")
+        http.post(route, "")
             .await
             .problem(405, "method-not-allowed");
         let problem = http.get(&format!("{route}?verbose=true")).await;
@@ -69,7 +63,7 @@ async fn errors_are_problem_documents() {
 async fn a_backend_without_metrics_returns_404() {
     let http = Http::new();
     http.get("/metrics").await.problem(404, "not-found");
-    http.ask("POST", "/metrics", &[], "")
+    http.post("/metrics", "")
         .await
         .problem(405, "method-not-allowed");
 }
@@ -78,9 +72,7 @@ async fn a_backend_without_metrics_returns_404() {
 async fn a_repair_covers_one_partition_or_all() {
     let http = Http::new();
     let path = "/v1/cluster/repair";
-    let reply = http
-        .ask("POST", &format!("{path}?partition=7"), &[], "")
-        .await;
+    let reply = http.post(&format!("{path}?partition=7"), "").await;
     assert_eq!(reply.status, 200);
     assert_eq!(reply.header("content-type"), "application/json");
     assert_eq!(reply.json()["partition"], 7);
@@ -89,22 +81,12 @@ async fn a_repair_covers_one_partition_or_all() {
     assert_eq!(request, Request::Repair(Repair { partition: 7 }));
     assert_eq!(header.timeout_ms, 300_000);
 
-    let node = |id: u64| NodeSpec {
-        id: NodeId(id),
-        name: format!("node-{id}"),
-        region: "eu".into(),
-        zone: format!("z{id}"),
-        weight: 1,
-        quic: format!("10.0.0.{id}:7400"),
-        http: format!("10.0.0.{id}:8080"),
-        machine: None,
-    };
     let mut spec = LayoutSpec::new((1..=3).map(node).collect());
     spec.partitions = 8;
     let layout = Layout::first(ClusterId(7), spec).expect("a layout");
     http.store
         .lay_out(serde_json::to_vec(&layout).expect("JSON"));
-    let reply = http.ask("POST", path, &[], "").await;
+    let reply = http.post(path, "").await;
     assert_eq!(reply.status, 200);
     assert_eq!(reply.header("content-type"), "application/x-ndjson");
     let text = String::from_utf8(reply.body.to_vec()).expect("text");
@@ -129,13 +111,13 @@ async fn malformed_and_refused_repairs_return_problems() {
     let path = "/v1/cluster/repair";
     http.get(path).await.problem(405, "method-not-allowed");
     for query in ["partition=", "partition=x", "partition=65536", "all=1"] {
-        http.ask("POST", &format!("{path}?{query}"), &[], "")
+        http.post(&format!("{path}?{query}"), "")
             .await
             .problem(400, "bad-parameter");
     }
     http.store
         .script(Answer::Refused(Refusal::Impossible("none".into())));
-    http.ask("POST", &format!("{path}?partition=9"), &[], "")
+    http.post(&format!("{path}?partition=9"), "")
         .await
         .problem(422, "impossible");
 }

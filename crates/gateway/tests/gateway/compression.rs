@@ -70,7 +70,7 @@ async fn text_is_compressed_if_the_client_accepts_it() {
         (GZIP, "gzip"),
         (("accept-encoding", "gzip, deflate, br, zstd"), "zstd"),
     ] {
-        let get = http.ask("GET", KEY, &[accepted], "").await;
+        let get = http.get_with(KEY, accepted).await;
         assert_eq!(get.is(200).header("content-encoding"), coding);
         assert_eq!(get.header("vary"), "accept-encoding");
         assert!(!get.headers.contains_key("content-length"));
@@ -81,9 +81,7 @@ async fn text_is_compressed_if_the_client_accepts_it() {
         assert!(!head.headers.contains_key("content-length"));
     }
     for other in ["identity", "br", "gzip;q=0"] {
-        let get = http
-            .ask("GET", KEY, &[("accept-encoding", other)], "")
-            .await;
+        let get = http.get_with(KEY, ("accept-encoding", other)).await;
         assert!(!get.headers.contains_key("content-encoding"), "{other}");
         assert_eq!(get.header("vary"), "accept-encoding");
         assert!(get.body == text, "{other}");
@@ -106,12 +104,7 @@ async fn only_what_is_worth_it_is_compressed() {
         let key = format!("/v1/buckets/b/keys/{}", content_type.len() * value.len());
         let described = [("content-type", content_type)];
         http.ask("PUT", &key, &described, value).await.is(204);
-        let get = http
-            .ask("GET", &key, &[GZIP], "")
-            .await
-            .is(200)
-            .headers
-            .clone();
+        let get = http.get_with(&key, GZIP).await.is(200).headers.clone();
         assert_eq!(
             get.contains_key("content-encoding"),
             is_compressed,
@@ -132,19 +125,13 @@ async fn the_etag_of_a_compressed_response_can_be_used() {
     let text = "text ".repeat(5_000);
     http.ask("PUT", KEY, &[TEXT], &text).await.is(204);
     let plain = http.get(KEY).await.header("etag").to_owned();
-    let tag = http
-        .ask("GET", KEY, &[GZIP], "")
-        .await
-        .header("etag")
-        .to_owned();
+    let tag = http.get_with(KEY, GZIP).await.header("etag").to_owned();
     assert_ne!(plain, tag);
     let known = http
         .ask("GET", KEY, &[GZIP, ("if-none-match", &tag)], "")
         .await;
     assert_eq!(known.is(304).header("etag"), tag);
-    http.ask("GET", KEY, &[("if-match", &tag)], "")
-        .await
-        .is(200);
+    http.get_with(KEY, ("if-match", &tag)).await.is(200);
     // The client has the beginning of the compressed bytes, so the original ones do not fit.
     let rest = [GZIP, ("range", "bytes=10-"), ("if-range", &tag)];
     http.ask("GET", KEY, &rest, "").await.is(200);

@@ -20,6 +20,8 @@ use crate::common::{Http, VALUE_BYTES_MAX};
 /// The limit for every wait. Nothing takes this long unless it hangs.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+const KEY: &str = "/v1/buckets/b/keys/k";
+
 struct Server {
     http: Http,
     address: SocketAddr,
@@ -66,18 +68,32 @@ impl Server {
         TcpStream::connect(self.address).await.unwrap()
     }
 
-    /// Sends these bytes and reads until the server closes the connection.
-    async fn exchange(&self, bytes: &[u8]) -> String {
+    /// Sends these bytes on a new connection.
+    async fn send(&self, bytes: &[u8]) -> TcpStream {
         let mut stream = self.connect().await;
         stream.write_all(bytes).await.unwrap();
+        stream
+    }
+
+    /// The same from another address, and so as another client.
+    async fn send_as_other(&self, bytes: &[u8]) -> TcpStream {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
+        let mut stream = socket.connect(self.address).await.unwrap();
+        stream.write_all(bytes).await.unwrap();
+        stream
+    }
+
+    /// Sends these bytes and reads until the server closes the connection.
+    async fn exchange(&self, bytes: &[u8]) -> String {
+        let mut stream = self.send(bytes).await;
         read_to_end(&mut stream).await
     }
 
     /// Sends these bytes, closes the sending side, and reads until the server closes the
     /// connection.
     async fn send_and_end(&self, bytes: &[u8]) -> String {
-        let mut stream = self.connect().await;
-        stream.write_all(bytes).await.unwrap();
+        let mut stream = self.send(bytes).await;
         stream.shutdown().await.unwrap();
         read_to_end(&mut stream).await
     }
@@ -201,19 +217,13 @@ async fn a_chunked_body_over_the_limit_stores_nothing() {
 #[tokio::test]
 async fn a_too_large_length_is_refused_before_the_body() {
     let server = Server::start().await;
-    let mut stream = server.connect().await;
-    stream
-        .write_all(&put("content-length: 1001", ""))
-        .await
-        .unwrap();
+    let mut stream = server.send(&put("content-length: 1001", "")).await;
     let answer = read_until(&mut stream, "too-large").await;
     assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
 
-    let mut stream = server.connect().await;
-    stream
-        .write_all(&put("content-length: 1001\r\nexpect: 100-continue", ""))
-        .await
-        .unwrap();
+    let mut stream = server
+        .send(&put("content-length: 1001\r\nexpect: 100-continue", ""))
+        .await;
     let answer = read_until(&mut stream, "too-large").await;
     assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
 }
@@ -221,12 +231,10 @@ async fn a_too_large_length_is_refused_before_the_body() {
 #[tokio::test]
 async fn a_client_that_sends_a_refused_body_gets_the_refusal() {
     let server = Server::start().await;
-    let mut stream = server.connect().await;
     let length = 4 * 1024 * 1024;
-    stream
-        .write_all(&put(&format!("content-length: {length}"), ""))
-        .await
-        .unwrap();
+    let mut stream = server
+        .send(&put(&format!("content-length: {length}"), ""))
+        .await;
     // This is more than the sockets' buffers hold, so the server has to read it.
     stream.write_all(&vec![b'x'; length]).await.unwrap();
     let answer = read_until(&mut stream, "too-large").await;
@@ -243,11 +251,9 @@ async fn a_client_that_sends_a_refused_body_gets_the_refusal() {
 #[tokio::test]
 async fn continue_is_sent_only_if_the_body_is_needed() {
     let server = Server::start().await;
-    let mut stream = server.connect().await;
-    stream
-        .write_all(&put("content-length: 2\r\nexpect: 100-continue", ""))
-        .await
-        .unwrap();
+    let mut stream = server
+        .send(&put("content-length: 2\r\nexpect: 100-continue", ""))
+        .await;
     read_until(&mut stream, "HTTP/1.1 100 Continue\r\n\r\n").await;
     stream.write_all(b"ok").await.unwrap();
     let answer = read_until(&mut stream, "\r\n\r\n").await;
@@ -255,8 +261,7 @@ async fn continue_is_sent_only_if_the_body_is_needed() {
 
     let request = "PUT /v1/buckets/b/keys/k?w=0 HTTP/1.1\r\nhost: localhost\r\n\
                    content-length: 2\r\nexpect: 100-continue\r\n\r\n";
-    let mut stream = server.connect().await;
-    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut stream = server.send(request.as_bytes()).await;
     let answer = read_until(&mut stream, "impossible").await;
     assert!(answer.starts_with("HTTP/1.1 422 "), "{answer}");
     assert_eq!(server.http.store.calls().len(), 1);
@@ -340,14 +345,12 @@ async fn invalid_requests_do_not_affect_other_connections() {
 async fn shutdown_finishes_a_request_and_accepts_no_new_one() {
     let server = Server::start().await;
     let mut idle = server.connect().await;
-    let mut busy = server.connect().await;
     // `100 Continue` shows that the request has started.
-    busy.write_all(&put("content-length: 2\r\nexpect: 100-continue", ""))
-        .await
-        .unwrap();
+    let mut busy = server
+        .send(&put("content-length: 2\r\nexpect: 100-continue", ""))
+        .await;
     read_until(&mut busy, "100 Continue\r\n\r\n").await;
-    let mut next = server.connect().await;
-    next.write_all(HEALTH).await.unwrap();
+    let mut next = server.send(HEALTH).await;
     let answer = read_until(&mut next, "alive\n").await;
     assert!(!answer.contains("connection:"), "{answer}");
     server.stop.send(()).unwrap();
@@ -396,8 +399,7 @@ async fn a_refused_connection_gets_the_reason() {
     read_until(&mut first, "alive").await;
     drop(first);
     until(&server, |traffic| traffic.open() == 1).await;
-    let mut next = server.connect().await;
-    next.write_all(HEALTH).await.unwrap();
+    let mut next = server.send(HEALTH).await;
     read_until(&mut next, "alive").await;
 }
 
@@ -415,21 +417,14 @@ async fn idle_connections_of_one_client_leave_places_for_others() {
     }
     until(&server, |traffic| traffic.refused() == 200).await;
     assert_eq!(server.traffic.open(), 100);
-    let socket = TcpSocket::new_v4().unwrap();
-    socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
-    let mut other = socket.connect(server.address).await.unwrap();
-    other.write_all(HEALTH).await.unwrap();
+    let mut other = server.send_as_other(HEALTH).await;
     read_until(&mut other, "alive").await;
 }
 
 #[tokio::test]
 async fn endless_headers_are_refused() {
     let server = Server::start().await;
-    let mut client = server.connect().await;
-    client
-        .write_all(b"GET /healthz HTTP/1.1\r\n")
-        .await
-        .unwrap();
+    let mut client = server.send(b"GET /healthz HTTP/1.1\r\n").await;
     let line = format!("x: {}\r\n", "y".repeat(8_000));
     let mut sent = 0;
     // The node answers and closes the connection. So it never holds more than a megabyte.
@@ -454,10 +449,8 @@ async fn a_client_that_does_not_finish_its_request_is_disconnected() {
     // The first connection sends nothing, the second stops within a head, and the third is idle
     // after a request.
     let mut silent = server.connect().await;
-    let mut half = server.connect().await;
-    half.write_all(b"GET /healthz HT").await.unwrap();
-    let mut idle = server.connect().await;
-    idle.write_all(HEALTH).await.unwrap();
+    let mut half = server.send(b"GET /healthz HT").await;
+    let mut idle = server.send(HEALTH).await;
     for connection in [&mut silent, &mut half] {
         assert!(!read_to_end(connection).await.contains("HTTP/1.1 2"));
     }
@@ -478,16 +471,10 @@ async fn a_client_that_does_not_read_its_answer_is_disconnected() {
     .await;
     // This is more than the sockets' buffers hold.
     let value = "x".repeat(Limits::default().value_bytes_max);
-    server
-        .http
-        .put("/v1/buckets/b/keys/k", &value)
-        .await
-        .is(204);
-    let mut client = server.connect().await;
-    client
-        .write_all(b"GET /v1/buckets/b/keys/k HTTP/1.1\r\nhost: localhost\r\n\r\n")
-        .await
-        .unwrap();
+    server.http.put(KEY, &value).await.is(204);
+    let _client = server
+        .send(b"GET /v1/buckets/b/keys/k HTTP/1.1\r\nhost: localhost\r\n\r\n")
+        .await;
     until(&server, |traffic| traffic.timed_out() == 1).await;
     assert_eq!(server.traffic.open(), 0);
 }
@@ -507,7 +494,7 @@ async fn an_http2_client_that_holds_back_answers_is_disconnected() {
     };
     let tls = Tls::load(&certificate, &key).unwrap();
     let server = Server::with_tls(limits, Some(Arc::new(tls))).await;
-    server.http.put("/v1/buckets/b/keys/k", "v").await.is(204);
+    server.http.put(KEY, "v").await.is(204);
 
     let mut roots = RootCertStore::empty();
     roots.add(made.cert.der().clone()).unwrap();
@@ -551,10 +538,8 @@ const HELD_BYTES: usize = 5_000;
 
 /// Starts an upload and does not finish it.
 async fn begin_upload(server: &Server) -> TcpStream {
-    let mut upload = server.connect().await;
     let begun = put("content-length: 10000", &"x".repeat(HELD_BYTES));
-    upload.write_all(&begun).await.unwrap();
-    upload
+    server.send(&begun).await
 }
 
 /// A put that exceeds the client's share, because three uploads of this client are in memory.
@@ -617,10 +602,7 @@ async fn unfinished_uploads_of_one_client_leave_memory_for_others() {
     let refused = tokio::time::timeout(TIMEOUT, refused).await;
     refused.expect("this client got more than its share");
 
-    let other = TcpSocket::new_v4().unwrap();
-    other.bind("127.0.0.2:0".parse().unwrap()).unwrap();
-    let mut other = other.connect(server.address).await.unwrap();
-    other.write_all(&large_put()).await.unwrap();
+    let mut other = server.send_as_other(&large_put()).await;
     let answer = read_to_end(&mut other).await;
     assert!(answer.starts_with("HTTP/1.1 204 "), "{answer}");
 }
@@ -637,17 +619,11 @@ async fn unread_answers_of_one_client_leave_memory_for_others() {
     let server = Server::with(limits).await;
     // This is more than the sockets' buffers hold.
     let value = "x".repeat(size);
-    server
-        .http
-        .put("/v1/buckets/b/keys/k", &value)
-        .await
-        .is(204);
+    server.http.put(KEY, &value).await.is(204);
     let get = b"GET /v1/buckets/b/keys/k HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
     let mut unread = Vec::new();
     for _ in 0..UNREAD_MAX {
-        let mut client = server.connect().await;
-        client.write_all(get).await.unwrap();
-        unread.push(client);
+        unread.push(server.send(get).await);
     }
     until(&server, |traffic| {
         traffic.response_bytes() == UNREAD_MAX * size
@@ -657,10 +633,7 @@ async fn unread_answers_of_one_client_leave_memory_for_others() {
     assert!(refused.starts_with("HTTP/1.1 503 "), "{refused}");
     assert!(refused.contains("retry-after: 1"), "{refused}");
 
-    let other = TcpSocket::new_v4().unwrap();
-    other.bind("127.0.0.2:0".parse().unwrap()).unwrap();
-    let mut other = other.connect(server.address).await.unwrap();
-    other.write_all(get).await.unwrap();
+    let mut other = server.send_as_other(get).await;
     assert!(read_to_end(&mut other).await.ends_with(&value));
 
     // The memory is free when the clients have read their answers, or are gone.

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use quorate_gateway::Limits;
-use quorate_protocol::{Answer, KeyAnswer, Quorum, QuorumTimeout, Refusal, Request};
+use quorate_protocol::{Answer, KeyAnswer, Quorum, Refusal, Request};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::common::{Http, Reply};
+use crate::common::{Http, Reply, quorum_timeout};
 
 const LINES: (&str, &str) = ("accept", "application/x-ndjson");
 
@@ -119,7 +119,7 @@ async fn a_listing_with_values_has_what_gets_return() {
     assert_eq!(page["items"][1], two);
     assert_eq!(page["items"][0]["siblings"][0]["value"], "1");
     let path = "/v1/buckets/b/keys?values=true";
-    let lines = http.ask("GET", path, &[LINES], "").await;
+    let lines = http.get_with(path, LINES).await;
     let text = std::str::from_utf8(&lines.is(200).body).unwrap();
     let lines = text.lines().map(|l| serde_json::from_str(l).unwrap());
     let lines: Vec<serde_json::Value> = lines.collect();
@@ -137,7 +137,7 @@ async fn a_listing_with_values_has_what_gets_return() {
 async fn a_stream_returns_all_pages() {
     let http = with_keys(2_500).await;
     let before = http.store.calls().len();
-    let reply = http.ask("GET", "/v1/buckets/b/keys", &[LINES], "").await;
+    let reply = http.get_with("/v1/buckets/b/keys", LINES).await;
     assert_eq!(reply.is(200).header("content-type"), "application/x-ndjson");
     assert!(!reply.headers.contains_key("content-length"));
     let found = keys(&reply);
@@ -146,10 +146,10 @@ async fn a_stream_returns_all_pages() {
     assert_eq!(http.store.calls().len() - before, 3);
 
     let path = "/v1/buckets/b/keys?limit=1200&after=key-00009&prefix=key-";
-    let found = keys(&http.ask("GET", path, &[LINES], "").await);
+    let found = keys(&http.get_with(path, LINES).await);
     assert_eq!((found.len(), found[0].as_str()), (1_200, "key-00010"));
     let path = "/v1/buckets/none/keys";
-    assert_eq!(keys(&http.ask("GET", path, &[LINES], "").await).len(), 0);
+    assert_eq!(keys(&http.get_with(path, LINES).await).len(), 0);
     let reply = http.ask("HEAD", "/v1/buckets/b/keys", &[LINES], "").await;
     assert!(reply.is(200).body.is_empty());
 }
@@ -215,14 +215,8 @@ async fn an_error_before_the_stream_has_a_status() {
         let reply = http.ask("GET", "/v1/buckets/b/keys", headers, "").await;
         reply.problem(503, "unavailable");
     }
-    http.store.script(Answer::QuorumTimeout(QuorumTimeout {
-        needed: 2,
-        answered: 1,
-        timed_out: true,
-        may_have_written: false,
-        regions: Vec::new(),
-        refused_for: None,
-    }));
+    http.store
+        .script(Answer::QuorumTimeout(quorum_timeout(false)));
     let reply = http.get("/v1/buckets/b/keys").await;
     reply.problem(504, "quorum-timeout");
     http.store.script(KeyAnswer::Absent.into());

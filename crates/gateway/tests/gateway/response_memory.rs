@@ -44,12 +44,7 @@ async fn without_memory_reads_are_refused_and_writes_return_no_values() {
         {"op": "put", "bucket": "b", "key": "m", "value": "x".repeat(1_500)},
     ]});
     let batch = http
-        .ask(
-            "POST",
-            "/v1/batch?return_body=true",
-            &[],
-            &batch.to_string(),
-        )
+        .post("/v1/batch?return_body=true", &batch.to_string())
         .await;
     let results = &batch.is(200).json()["results"];
     assert_eq!(

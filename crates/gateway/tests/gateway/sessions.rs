@@ -28,9 +28,7 @@ async fn session_tokens_are_passed_in_both_directions() {
     let explained = Answer::Explained(Explained::new(&absent, Explanation::default()));
     for answer in [absent, explained] {
         http.store.script(answer);
-        let begun = http
-            .ask("GET", KEY, &[("quorate-session", "new")], "")
-            .await;
+        let begun = http.get_with(KEY, ("quorate-session", "new")).await;
         begun.is(404);
         assert_eq!(received_tokens(&http), Some(Vec::new()));
         assert_eq!(begun.header("quorate-session"), "AAL_");
@@ -53,9 +51,7 @@ async fn invalid_sessions_are_refused_before_the_backend() {
         ("AA,", "empty"),
         ("ä", "base64url"),
     ] {
-        let reply = http
-            .ask("GET", KEY, &[("quorate-session", value)], "")
-            .await;
+        let reply = http.get_with(KEY, ("quorate-session", value)).await;
         reply.is(400);
         assert!(text(&reply).contains(says), "{value}: {reply:?}");
     }

@@ -1,28 +1,23 @@
 //! Tests counters, sets and maps over HTTP.
 
 use bytes::Bytes;
-use quorate_crdt::{NAMED_MAX, Operation, Value};
+use quorate_crdt::{NAMED_MAX, Operation};
 use quorate_gateway::Limits;
 use quorate_protocol::{
-    Action, Answer, BucketKind, Change, Condition, Get, KeyAnswer, KeyContent, KeyWrite, Lifetime,
-    Options, QuorumTimeout, Refusal, Request, TypedValue,
+    Action, Answer, Change, Condition, Get, KeyAnswer, KeyWrite, Lifetime, Options, Refusal,
+    Request, TypedValue,
 };
 use serde_json::json;
 
-use crate::common::Http;
+use crate::common::{Http, counter, found, quorum_timeout};
 
 const KEY: &str = "/v1/buckets/hits/crdt/home";
 
-/// The answer with a counter. Its context is `AQL_` in base64url.
 fn five(expires_ms: Option<u64>) -> Answer {
-    let five = KeyContent::Typed(TypedValue {
-        kind: BucketKind::Counter,
-        value: Value::Counter(5).encode(),
-        context: Bytes::from_static(&[1, 2, 255]),
+    found(TypedValue {
         expires_ms,
-        read_ms: None,
-    });
-    KeyAnswer::Found(five).into()
+        ..counter(5)
+    })
 }
 
 /// The last request to the backend, which must be a change.
@@ -54,7 +49,7 @@ async fn a_value_is_shown_as_json() {
 async fn the_body_contains_the_operation() {
     let http = Http::new();
     let body = r#"{"increment": 5, "op_id": "order 17", "again": true, "context": "AQL_"}"#;
-    http.ask("POST", KEY, &[], body).await.is(204);
+    http.post(KEY, body).await.is(204);
     let (change, write) = asked(&http);
     assert_eq!(change.operations, [Operation::Increment(5).encode()]);
     assert_eq!(change.op_id.as_deref(), Some("order 17"));
@@ -64,7 +59,7 @@ async fn the_body_contains_the_operation() {
 
     http.store.script(five(None));
     let path = format!("{KEY}?return_body=true&w=3");
-    let shown = http.ask("POST", &path, &[], r#"{"increment": 5}"#).await;
+    let shown = http.post(&path, r#"{"increment": 5}"#).await;
     shown.is(200);
     assert_eq!(shown.json()["value"], 5);
 }
@@ -79,7 +74,7 @@ async fn a_change_can_set_the_time_to_live() {
         ("?ttl_if_new=1m", Some(Lifetime::MsIfNew(60_000))),
     ] {
         let path = format!("{KEY}{query}");
-        let changed = http.ask("POST", &path, &[], r#"{"increment": 5}"#);
+        let changed = http.post(&path, r#"{"increment": 5}"#);
         changed.await.is(204);
         assert_eq!(asked(&http).0.lifetime, lifetime, "{query}");
     }
@@ -94,7 +89,7 @@ async fn an_answer_says_when_the_value_expires() {
     assert_eq!(shown.header("quorate-expires"), expires);
     assert_eq!(shown.json()["expires"], expires);
     let path = format!("{KEY}?return_body=true");
-    let changed = http.ask("POST", &path, &[], r#"{"increment": 5}"#).await;
+    let changed = http.post(&path, r#"{"increment": 5}"#).await;
     assert_eq!(changed.header("quorate-expires"), expires);
 }
 
@@ -115,7 +110,7 @@ async fn the_entity_tag_is_the_context() {
     http.store.script(five(None));
     let tag = "\"AQL_\"";
     assert_eq!(http.get(KEY).await.is(200).header("etag"), tag);
-    let known = http.ask("GET", KEY, &[("if-none-match", tag)], "").await;
+    let known = http.get_with(KEY, ("if-none-match", tag)).await;
     assert_eq!(known.is(304).header("etag"), tag);
     assert!(known.body.is_empty());
     for (name, tag, status) in [
@@ -123,7 +118,7 @@ async fn the_entity_tag_is_the_context() {
         ("if-match", tag, 200),
         ("if-match", "\"other\"", 412),
     ] {
-        let reply = http.ask("GET", KEY, &[(name, tag)], "").await;
+        let reply = http.get_with(KEY, (name, tag)).await;
         reply.is(status);
     }
 
@@ -178,15 +173,9 @@ async fn the_entity_tag_is_the_context() {
 #[tokio::test]
 async fn a_long_context_is_only_in_the_body() {
     let http = Http::new();
-    let typed = TypedValue {
-        kind: BucketKind::Counter,
-        value: Value::Counter(5).encode(),
-        context: vec![7; 3_000].into(),
-        expires_ms: None,
-        read_ms: None,
-    };
-    let found = KeyAnswer::Found(KeyContent::Typed(typed));
-    http.store.script(found.into());
+    let mut long = counter(5);
+    long.context = vec![7; 3_000].into();
+    http.store.script(found(long));
     let shown = http.get(KEY).await;
     assert!(!shown.is(200).headers.contains_key("etag"));
     assert_eq!(shown.json()["context"].as_str().unwrap().len(), 4_000);
@@ -196,9 +185,10 @@ async fn a_long_context_is_only_in_the_body() {
 async fn a_get_on_the_route_of_another_kind_is_refused() {
     let http = Http::new();
     http.put("/v1/buckets/hits/keys/home", "x").await.is(204);
-    let whole = http.get(KEY).await.problem(422, "impossible");
-    let detail = whole["detail"].as_str().unwrap();
-    assert!(detail.contains("/v1/buckets/hits/keys/KEY"), "{detail}");
+    http.get(KEY)
+        .await
+        .says("/v1/buckets/hits/keys/KEY")
+        .problem(422, "impossible");
     http.store.script(five(None));
     let typed = http.get("/v1/buckets/hits/keys/home").await;
     let typed = typed.problem(422, "impossible");
@@ -213,14 +203,14 @@ async fn an_operation_with_too_many_names_is_refused() {
     // The second is refused before it is parsed.
     for elements in [NAMED_MAX + 1, 3 * NAMED_MAX] {
         let body = json!({ "add": vec![""; elements] }).to_string();
-        let refused = http.ask("POST", KEY, &[], &body).await;
+        let refused = http.post(KEY, &body).await;
         let problem = refused.problem(400, "malformed");
         let detail = problem["detail"].to_string();
         assert!(detail.contains(&NAMED_MAX.to_string()), "{detail}");
     }
     assert!(http.store.calls().is_empty());
     let most = json!({ "add": vec!["a"; NAMED_MAX] }).to_string();
-    http.ask("POST", KEY, &[], &most).await.is(204);
+    http.post(KEY, &most).await.is(204);
 }
 
 #[tokio::test]
@@ -235,7 +225,7 @@ async fn deep_and_long_json_is_refused() {
         "[".repeat(1 << 20),
         long,
     ] {
-        let refused = http.ask("POST", KEY, &[], &body).await;
+        let refused = http.post(KEY, &body).await;
         refused.problem(400, "malformed");
     }
     let properties = "/v1/buckets/b";
@@ -262,13 +252,11 @@ async fn invalid_operations_are_refused_before_the_backend() {
             "again: expected true or false",
         ),
     ] {
-        let refused = http.ask("POST", KEY, &[], body).await;
-        let problem = refused.problem(400, "malformed");
-        let detail = problem["detail"].as_str().unwrap();
-        assert!(detail.contains(says), "{detail}");
+        let refused = http.post(KEY, body).await;
+        refused.says(says).problem(400, "malformed");
     }
     let bad_context = r#"{"remove": ["a"], "context": "*"}"#;
-    let refused = http.ask("POST", KEY, &[], bad_context).await;
+    let refused = http.post(KEY, bad_context).await;
     refused.problem(400, "bad-context");
     let condition = [("if-unmodified-since", "now")];
     let refused = http
@@ -282,15 +270,8 @@ async fn invalid_operations_are_refused_before_the_backend() {
 #[tokio::test]
 async fn a_timeout_of_an_operation_says_how_to_retry() {
     let http = Http::new();
-    http.store.script(Answer::QuorumTimeout(QuorumTimeout {
-        needed: 2,
-        answered: 1,
-        timed_out: true,
-        may_have_written: true,
-        regions: Vec::new(),
-        refused_for: None,
-    }));
-    let unknown = http.ask("POST", KEY, &[], r#"{"increment": 5}"#).await;
-    let problem = unknown.problem(504, "quorum-timeout");
-    assert!(problem["detail"].as_str().unwrap().contains("same op_id"));
+    http.store
+        .script(Answer::QuorumTimeout(quorum_timeout(true)));
+    let unknown = http.post(KEY, r#"{"increment": 5}"#).await;
+    unknown.says("same op_id").problem(504, "quorum-timeout");
 }

@@ -3,14 +3,24 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use quorate_server::{Durability, InitOptions, Network, NodeConfig};
+use quorate_server::{ConfigError, Durability, InitOptions, Network, NodeConfig};
 
 use crate::common::{edit, load, made};
 
-fn complaint(file: &Path, env: &[(&str, &str)], flags: &[(&str, &str)]) -> String {
+/// Variables or flags, with their values.
+type Given<'a> = &'a [(&'a str, &'a str)];
+
+fn owned(given: Given<'_>) -> BTreeMap<String, String> {
     let own = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
-    let flags: BTreeMap<String, String> = flags.iter().map(own).collect();
-    NodeConfig::load(file, env.iter().map(own), flags)
+    given.iter().map(own).collect()
+}
+
+fn load_with(file: &Path, flags: Given<'_>) -> Result<NodeConfig, ConfigError> {
+    NodeConfig::load(file, [], owned(flags))
+}
+
+fn complaint(file: &Path, env: Given<'_>, flags: Given<'_>) -> String {
+    NodeConfig::load(file, owned(env), owned(flags))
         .and_then(|config| config.check().map(|_| ()))
         .expect_err("the mistake must be found")
         .to_string()
@@ -42,8 +52,7 @@ fn a_good_configuration_is_explained() {
 fn sizes_follow_the_memory_unless_they_are_set() {
     let (_dir, report) = made(3);
     let explained = |flags: &[(&str, &str)]| {
-        let flags = flags.iter().map(|(k, v)| (k.to_string(), v.to_string()));
-        let config = NodeConfig::load(&report.nodes[0].config, [], flags.collect());
+        let config = load_with(&report.nodes[0].config, flags);
         config.unwrap().check().unwrap().to_string()
     };
     // Each node has a process of its own, but all have the same host.
@@ -85,10 +94,7 @@ fn a_file_may_have_all_nodes_of_a_machine() {
     let report = quorate_server::init(&dir.path().join("c"), &options).unwrap();
     let file = &report.nodes[3].config;
     assert!(file.ends_with("machine-2.toml"));
-    let load = |flags: &[(&str, &str)]| {
-        let flags = flags.iter().map(|(k, v)| (k.to_string(), v.to_string()));
-        NodeConfig::load_all(file, [], flags.collect())
-    };
+    let load = |flags: Given<'_>| NodeConfig::load_all(file, [], owned(flags));
     let nodes = load(&[("durability", "os")]).unwrap();
     let names: Vec<&str> = nodes.iter().map(|node| &*node.name).collect();
     assert_eq!(names, ["node-3", "node-4"]);
@@ -176,38 +182,27 @@ fn a_bad_value_says_what_to_write() {
         &complaint(file, &os, &[("quic_listen", "localhost")]),
         &["the command line", "quic_listen", "127.0.0.1:7401"],
     );
-    says(
-        &complaint(file, &os, &[("value_bytes_max", "8 mb")]),
-        &["value_bytes_max", "MiB"],
-    );
-    says(
-        &complaint(file, &os, &[("value_bytes_max", "1 GiB")]),
-        &["value_bytes_max", "from 1 to"],
-    );
-    says(
-        &complaint(file, &os, &[("memory_bytes", "1.5GiB")]),
-        &["a whole number"],
-    );
-    says(
-        &complaint(file, &os, &[("memory_bytes", "1 MiB")]),
-        &["must be at least"],
-    );
-    says(
-        &complaint(file, &os, &[("name", "")]),
-        &["must not be empty"],
-    );
+    for (key, value, parts) in [
+        ("value_bytes_max", "8 mb", &["value_bytes_max", "MiB"][..]),
+        (
+            "value_bytes_max",
+            "1 GiB",
+            &["value_bytes_max", "from 1 to"],
+        ),
+        ("memory_bytes", "1.5GiB", &["a whole number"]),
+        ("memory_bytes", "1 MiB", &["must be at least"]),
+        ("name", "", &["must not be empty"]),
+    ] {
+        says(&complaint(file, &os, &[(key, value)]), parts);
+    }
 }
 
 #[test]
 fn http_for_other_machines_needs_protection() {
     let (_dir, report) = made(1);
     let file = &report.nodes[0].config;
-    let with = |more: &[(&str, &str)]| {
-        let given = [("http_listen", "0.0.0.0:17999")];
-        let given = given.iter().chain(more);
-        let given = given.map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
-        NodeConfig::load(file, [], given.collect())
-    };
+    let with =
+        |more: Given<'_>| load_with(file, &[&[("http_listen", "0.0.0.0:17999")], more].concat());
     let advice = [
         "http_listen",
         "http_authentication = \"token\"",
@@ -237,10 +232,8 @@ fn http_for_other_machines_needs_protection() {
 fn the_routes_of_administrators_stay_on_this_machine_by_default() {
     let (_dir, report) = made(1);
     let admin = |given: &[(&str, &str)]| {
-        let given = given.iter().copied().chain([("http_insecure", "true")]);
-        let given = given.map(|(key, value)| (key.to_owned(), value.to_owned()));
-        let config = NodeConfig::load(&report.nodes[0].config, [], given.collect());
-        let http = config.unwrap().http;
+        let given = [given, &[("http_insecure", "true")]].concat();
+        let http = load_with(&report.nodes[0].config, &given).unwrap().http;
         http.admin_listen.map(|address| address.to_string())
     };
     assert_eq!(admin(&[]), None, "http_listen is a loopback address");
@@ -257,10 +250,8 @@ fn the_routes_of_administrators_stay_on_this_machine_by_default() {
 fn traces_go_to_the_url_of_a_collector() {
     let (_dir, report) = made(1);
     let file = &report.nodes[0].config;
-    let endpoint = |url: &str| {
-        let given = BTreeMap::from([("otlp_endpoint".to_owned(), url.to_owned())]);
-        NodeConfig::load(file, [], given).map(|config| config.otlp_endpoint)
-    };
+    let load = |url: &str| load_with(file, &[("otlp_endpoint", url)]);
+    let endpoint = |url: &str| load(url).map(|config| config.otlp_endpoint);
     let url = "http://127.0.0.1:4318";
     assert_eq!(endpoint("none").unwrap(), None);
     assert_eq!(endpoint(url).unwrap().as_deref(), Some(url));
@@ -269,8 +260,7 @@ fn traces_go_to_the_url_of_a_collector() {
         let complaint = endpoint(wrong).expect_err(wrong).to_string();
         says(&complaint, &["otlp_endpoint", wrong, "such as http://"]);
     }
-    let given = BTreeMap::from([("otlp_endpoint".to_owned(), url.to_owned())]);
-    let config = NodeConfig::load(file, [], given).unwrap();
+    let config = load(url).unwrap();
     says(&config.check().unwrap().to_string(), &[url, "1% of"]);
 }
 
@@ -284,8 +274,7 @@ fn addresses_may_be_host_names_ipv4_or_ipv6() {
             ("seeds", seeds),
             ("network", "wan"),
         ];
-        let given = given.map(|(key, value)| (key.to_owned(), value.to_owned()));
-        NodeConfig::load(file, [], BTreeMap::from(given))
+        load_with(file, &given)
     };
     let config = load("db1.example.org:7401", "[::1]:7402, localhost:7403").unwrap();
     assert_eq!(config.advertise.as_deref(), Some("db1.example.org:7401"));
@@ -329,9 +318,8 @@ fn later_sources_win() {
         ("QUORATE_NODE_1_PORT_7401_TCP", "not ours"),
         ("DURABLITY", "not ours"),
     ];
-    let env = env.map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let flags = BTreeMap::from([("max_siblings".to_owned(), "9".to_owned())]);
-    let config = NodeConfig::load(&report.nodes[0].config, env, flags).unwrap();
+    let flags = owned(&[("max_siblings", "9")]);
+    let config = NodeConfig::load(&report.nodes[0].config, owned(&env), flags).unwrap();
     assert_eq!(
         (config.durability, config.max_siblings),
         (Durability::Os, 9)

@@ -16,7 +16,8 @@ use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
 use quorate_protocol::{
     Action, Answer, BucketAction, BucketDescription, BucketKind, BucketRequest, Condition,
     Description, Explained, ExplainedReplica, Explanation, FoundValue, Header, KeyAnswer,
-    KeyContent, KeyWrite, Listing, Options, Quorum, Refusal, Repair, Repaired, Request, Value,
+    KeyContent, KeyWrite, Listing, Options, Quorum, QuorumTimeout, Refusal, Repair, Repaired,
+    Request, TypedValue, Value,
 };
 use serde_json::Value as Json;
 use tower::ServiceExt as _;
@@ -186,6 +187,34 @@ fn check(
         true => Ok(()),
         false => Err(Refusal::ConditionFailed(format!("the key holds {live:?}"))),
     }
+}
+
+/// One of the two needed replicas has answered in time.
+pub(crate) fn quorum_timeout(may_have_written: bool) -> QuorumTimeout {
+    QuorumTimeout {
+        needed: 2,
+        answered: 1,
+        timed_out: true,
+        may_have_written,
+        regions: Vec::new(),
+        refused_for: None,
+    }
+}
+
+/// A counter. Its context is `AQL_` in base64url.
+pub(crate) fn counter(total: i128) -> TypedValue {
+    TypedValue {
+        kind: BucketKind::Counter,
+        value: quorate_crdt::Value::Counter(total).encode(),
+        context: vec![1, 2, 255].into(),
+        expires_ms: None,
+        read_ms: None,
+    }
+}
+
+/// The answer to a get of this value.
+pub(crate) fn found(value: TypedValue) -> Answer {
+    KeyAnswer::Found(KeyContent::Typed(value)).into()
 }
 
 /// The partition that cannot be repaired.
@@ -434,6 +463,14 @@ impl Http {
         self.ask("GET", path, &[], "").await
     }
 
+    pub(crate) async fn get_with(&self, path: &str, header: (&str, &str)) -> Reply {
+        self.ask("GET", path, &[header], "").await
+    }
+
+    pub(crate) async fn post(&self, path: &str, body: &str) -> Reply {
+        self.ask("POST", path, &[], body).await
+    }
+
     pub(crate) async fn put(&self, path: &str, body: &str) -> Reply {
         self.ask("PUT", path, &[], body).await
     }
@@ -482,6 +519,14 @@ impl Reply {
         assert!(json["title"].as_str().is_some_and(|t| !t.is_empty()));
         assert!(json["detail"].as_str().is_some_and(|t| !t.is_empty()));
         json
+    }
+
+    /// Checks that the detail of a problem contains this text.
+    #[track_caller]
+    pub(crate) fn says(&self, text: &str) -> &Self {
+        let json = self.json();
+        assert!(json["detail"].as_str().unwrap().contains(text), "{json}");
+        self
     }
 
     #[track_caller]

@@ -11,7 +11,7 @@ async fn not_modified() {
     http.put(KEY, "one").await;
     let get = http.get(KEY).await;
     let tag = get.header("etag").to_owned();
-    let again = http.ask("GET", KEY, &[("if-none-match", &tag)], "").await;
+    let again = http.get_with(KEY, ("if-none-match", &tag)).await;
     again.is(304);
     assert!(again.body.is_empty());
     assert_eq!(again.header("etag"), tag);
@@ -22,20 +22,18 @@ async fn not_modified() {
     http.ask("HEAD", KEY, &[("if-none-match", &tag)], "")
         .await
         .is(304);
-    http.ask("GET", KEY, &[("if-none-match", "\"other\"")], "")
+    http.get_with(KEY, ("if-none-match", "\"other\""))
         .await
         .is(200);
     // Siblings have no single representation, so `If-None-Match` cannot match them.
     http.put(KEY, "two").await;
-    http.ask("GET", KEY, &[("if-none-match", "*")], "")
-        .await
-        .is(300);
+    http.get_with(KEY, ("if-none-match", "*")).await.is(300);
 }
 
 #[tokio::test]
 async fn a_get_can_require_a_value() {
     let http = Http::new();
-    http.ask("GET", KEY, &[("if-match", "*")], "").await.is(404);
+    http.get_with(KEY, ("if-match", "*")).await.is(404);
     http.put(KEY, "one").await;
     let tag = http.get(KEY).await.header("etag").to_owned();
     for method in ["GET", "HEAD"] {
@@ -48,12 +46,8 @@ async fn a_get_can_require_a_value() {
             .await
             .is(412);
     }
-    let refused = http.ask("GET", KEY, &[("if-match", "\"other\"")], "").await;
-    let problem = refused.problem(412, "condition-failed");
-    assert!(
-        problem["detail"].as_str().unwrap().contains(&tag),
-        "{problem}"
-    );
+    let refused = http.get_with(KEY, ("if-match", "\"other\"")).await;
+    refused.says(&tag).problem(412, "condition-failed");
 }
 
 #[tokio::test]
@@ -89,14 +83,10 @@ async fn conditional_writes() {
 
     ask("PUT", "if-none-match", "*", "one").await.is(204);
     let again = ask("PUT", "if-none-match", "*", "two").await;
-    let problem = again.problem(412, "condition-failed");
-    assert!(
-        problem["detail"].as_str().unwrap().contains("00000001:1"),
-        "{problem}"
-    );
+    again.says("00000001:1").problem(412, "condition-failed");
     assert!(!again.headers.contains_key("retry-after"));
     let get = http.get(KEY).await;
-    assert_eq!(&get.body[..], b"one");
+    assert_eq!(get.body, "one");
 
     // The tag of an answer replaces exactly that value, and only once. A weak tag never does.
     let tag = get.header("etag").to_owned();
@@ -111,7 +101,7 @@ async fn conditional_writes() {
     ask("DELETE", "if-match", &tag, "")
         .await
         .problem(412, "condition-failed");
-    assert_eq!(&http.get(KEY).await.body[..], b"two");
+    assert_eq!(http.get(KEY).await.body, "two");
 
     // Siblings have no tag, so no tag matches. `*` does, because there are values.
     http.put(KEY, "three").await.is(204);
@@ -119,7 +109,7 @@ async fn conditional_writes() {
         .await
         .problem(412, "condition-failed");
     ask("PUT", "if-match", "*", "four").await.is(204);
-    assert_eq!(&http.get(KEY).await.is(200).body[..], b"four");
+    assert_eq!(http.get(KEY).await.is(200).body, "four");
     ask("DELETE", "if-none-match", "*", "")
         .await
         .problem(412, "condition-failed");

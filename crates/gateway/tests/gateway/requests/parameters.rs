@@ -4,13 +4,11 @@ use axum::body::Body;
 use axum::http::{HeaderValue, Request as HttpRequest};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quorate_protocol::{
-    Action, Answer, Lifetime, Options, Quorum, QuorumTimeout, Refusal, Request, Trace,
-};
+use quorate_protocol::{Action, Answer, Lifetime, Options, Quorum, Refusal, Request, Trace};
 use serde_json::json;
 
 use super::KEY;
-use crate::common::{Http, Reply};
+use crate::common::{Http, Reply, quorum_timeout};
 
 #[tokio::test]
 async fn the_ttl_of_a_put_reaches_the_backend() {
@@ -54,11 +52,11 @@ async fn explain_adds_an_explanation_to_the_response() {
     told(put.is(204));
     let get = http.get(&path).await;
     told(get.is(200));
-    assert_eq!(&get.body[..], b"one");
+    assert_eq!(get.body, "one");
     let head = http.ask("HEAD", &path, &[], "").await;
     told(head.is(200));
     let tag = get.header("etag");
-    let known = http.ask("GET", &path, &[("if-none-match", tag)], "").await;
+    let known = http.get_with(&path, ("if-none-match", tag)).await;
     told(known.is(304));
 
     http.put(KEY, "two").await.is(204);
@@ -115,14 +113,9 @@ async fn options_timeout_and_trace_reach_the_backend() {
     );
     assert_eq!((put.bucket.as_str(), put.key.as_str()), ("b", "k"));
 
-    http.ask(
-        "GET",
-        &format!("{KEY}?r=1&pr=quorum"),
-        &[("traceparent", "rubbish")],
-        "",
-    )
-    .await
-    .is(200);
+    http.get_with(&format!("{KEY}?r=1&pr=quorum"), ("traceparent", "rubbish"))
+        .await
+        .is(200);
     let (header, request) = http.store.last_call();
     // An invalid trace is ignored. The gateway begins a new one for each request.
     assert_eq!(header.timeout_ms, 0);
@@ -249,19 +242,13 @@ async fn invalid_headers_are_refused() {
     let foreign = http
         .ask("PUT", KEY, &[("quorate-context", &context)], "x")
         .await;
-    let problem = foreign.problem(400, "bad-context");
-    assert!(
-        problem["detail"].as_str().unwrap().contains("another key"),
-        "{problem}"
-    );
+    foreign.says("another key").problem(400, "bad-context");
 }
 
 #[tokio::test]
 async fn request_ids() {
     let http = Http::new();
-    let given = http
-        .ask("GET", KEY, &[("quorate-request-id", "mine-1")], "")
-        .await;
+    let given = http.get_with(KEY, ("quorate-request-id", "mine-1")).await;
     assert_eq!(given.header("quorate-request-id"), "mine-1");
     let (first, second) = (http.get(KEY).await, http.get("/nowhere").await);
     assert_ne!(
@@ -308,16 +295,7 @@ async fn fallback_one_accepts_a_single_replica_and_marks_the_answer() {
     assert_eq!(http.store.calls().len(), 3);
 
     // The outcome of a write is unknown after a timeout. So it is not sent again.
-    let timeout = |may_have_written| {
-        Answer::QuorumTimeout(QuorumTimeout {
-            needed: 2,
-            answered: 1,
-            timed_out: true,
-            may_have_written,
-            regions: Vec::new(),
-            refused_for: None,
-        })
-    };
+    let timeout = |may_have_written| Answer::QuorumTimeout(quorum_timeout(may_have_written));
     http.store.script(timeout(true));
     let unknown = http.put("/v1/buckets/b/keys/k?degraded=one", "v").await;
     unknown.problem(504, "quorum-timeout");

@@ -107,7 +107,7 @@ async fn unknown_routes_and_methods() {
         reply.problem(405, "method-not-allowed");
         assert_eq!(reply.header("allow"), "GET, HEAD, PUT, DELETE");
     }
-    let reply = http.ask("POST", "/readyz", &[], "").await;
+    let reply = http.post("/readyz", "").await;
     reply.problem(405, "method-not-allowed");
     assert_eq!(reply.header("allow"), "GET, HEAD");
 }
@@ -134,7 +134,7 @@ async fn the_console_runs_only_its_own_scripts() {
     let script = format!("<script type=\"module\" nonce=\"{}\"", nonce(&page));
     assert!(String::from_utf8_lossy(&page.body).contains(&script));
     assert_ne!(nonce(&page), nonce(&http.get("/").await));
-    let reply = http.ask("POST", "/", &[], "").await;
+    let reply = http.post("/", "").await;
     reply.problem(405, "method-not-allowed");
 }
 

@@ -11,25 +11,23 @@ async fn a_range_returns_a_part_of_a_value() {
     let whole = http.get(KEY).await;
     assert_eq!(whole.header("accept-ranges"), "bytes");
 
-    let part = http.ask("GET", KEY, &[("range", "bytes=2-4")], "").await;
-    assert_eq!(&part.is(206).body[..], b"234");
+    let part = http.get_with(KEY, ("range", "bytes=2-4")).await;
+    assert_eq!(part.is(206).body, "234");
     assert_eq!(part.header("content-range"), "bytes 2-4/10");
     assert_eq!(part.header("content-length"), "3");
     for same in ["etag", "content-type", "quorate-meta-by", "quorate-context"] {
         assert_eq!(part.header(same), whole.header(same));
     }
 
-    let beyond = http.ask("GET", KEY, &[("range", "bytes=10-")], "").await;
+    let beyond = http.get_with(KEY, ("range", "bytes=10-")).await;
     let problem = beyond.problem(416, "range-not-satisfiable");
     assert_eq!(problem["size"], 10);
     assert_eq!(beyond.header("content-range"), "bytes */10");
 
     let head = http.ask("HEAD", KEY, &[("range", "bytes=2-4")], "").await;
     assert_eq!(head.is(200).header("content-length"), "10");
-    let several = http
-        .ask("GET", KEY, &[("range", "bytes=0-1,4-5")], "")
-        .await;
-    assert_eq!(&several.is(200).body[..], b"0123456789");
+    let several = http.get_with(KEY, ("range", "bytes=0-1,4-5")).await;
+    assert_eq!(several.is(200).body, "0123456789");
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use quorate_protocol::{
 use serde_json::json;
 
 use super::KEY;
-use crate::common::Http;
+use crate::common::{Http, quorum_timeout};
 
 #[tokio::test]
 async fn every_refusal_has_its_status() {
@@ -100,12 +100,9 @@ fn missing() -> RegionReplicas {
 async fn a_missed_quorum_names_full_disks() {
     let http = Http::new();
     http.store.script(Answer::QuorumTimeout(QuorumTimeout {
-        needed: 2,
-        answered: 1,
         timed_out: false,
-        may_have_written: true,
-        regions: Vec::new(),
         refused_for: Some(quorate_protocol::QuorumCause::DisksFull),
+        ..quorum_timeout(true)
     }));
     let problem = http.put(KEY, "x").await.problem(504, "quorum-timeout");
     assert_eq!(problem["cause"], "disks-full");
@@ -121,12 +118,8 @@ async fn a_quorum_timeout_says_that_the_outcome_is_unknown() {
     let http = Http::new();
     for may_have_written in [true, false] {
         http.store.script(Answer::QuorumTimeout(QuorumTimeout {
-            needed: 2,
-            answered: 1,
-            timed_out: true,
-            may_have_written,
             regions: vec![missing()],
-            refused_for: None,
+            ..quorum_timeout(may_have_written)
         }));
         let reply = http.put(KEY, "x").await;
         let problem = reply.problem(504, "quorum-timeout");

@@ -1,12 +1,9 @@
 //! Changes of the time to live, without the value.
 
-use quorate_crdt::Value;
-use quorate_protocol::{
-    Action, BucketKind, KeyAnswer, KeyContent, KeyWrite, Lifetime, Options, Quorum, TypedValue,
-};
+use quorate_protocol::{Action, KeyWrite, Lifetime, Options, Quorum};
 
 use super::KEY;
-use crate::common::Http;
+use crate::common::{Http, counter, found};
 
 #[tokio::test]
 async fn a_put_without_the_value_changes_when_it_expires() {
@@ -67,18 +64,12 @@ async fn a_touch_returns_the_value() {
     assert_eq!(options.r, Some(Quorum::Count(1)));
 
     // A counter is at another path.
-    let counter = "/v1/buckets/b/crdt/k?touch=30m";
-    let refused = http.get(counter).await.problem(422, "impossible");
-    let detail = refused["detail"].as_str().unwrap();
-    assert!(detail.contains("the time to live was changed"), "{detail}");
-    let five = KeyAnswer::Found(KeyContent::Typed(TypedValue {
-        kind: BucketKind::Counter,
-        value: Value::Counter(5).encode(),
-        context: vec![1].into(),
-        expires_ms: None,
-        read_ms: None,
-    }));
-    http.store.script(five.into());
+    let typed = "/v1/buckets/b/crdt/k?touch=30m";
+    http.get(typed)
+        .await
+        .says("the time to live was changed")
+        .problem(422, "impossible");
+    http.store.script(found(counter(5)));
     http.get(&path).await.problem(422, "impossible");
-    assert_eq!(http.get(counter).await.is(200).json()["value"], 5);
+    assert_eq!(http.get(typed).await.is(200).json()["value"], 5);
 }

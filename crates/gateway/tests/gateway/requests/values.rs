@@ -9,6 +9,8 @@ use serde_json::json;
 use super::KEY;
 use crate::common::{Http, Reply, VALUE_BYTES_MAX};
 
+const DESCRIBED: [(&str, &str); 2] = [("content-type", "text/plain"), ("quorate-meta-by", "a")];
+
 #[tokio::test]
 async fn a_value_is_returned_as_it_was_stored() {
     let http = Http::new();
@@ -23,7 +25,7 @@ async fn a_value_is_returned_as_it_was_stored() {
 
     let get = http.get(KEY).await;
     get.is(200);
-    assert_eq!(&get.body[..], b"hello");
+    assert_eq!(get.body, "hello");
     assert_eq!(get.header("content-type"), "text/plain; charset=utf-8");
     assert_eq!(get.header("content-length"), "5");
     assert_eq!(get.headers["quorate-meta-author"], "Zoë");
@@ -52,14 +54,7 @@ async fn empty_and_binary_values() {
 #[tokio::test]
 async fn a_put_with_the_context_resolves_siblings() {
     let http = Http::new();
-    http.ask(
-        "PUT",
-        KEY,
-        &[("content-type", "text/plain"), ("quorate-meta-by", "a")],
-        "one",
-    )
-    .await
-    .is(204);
+    http.ask("PUT", KEY, &DESCRIBED, "one").await.is(204);
     http.put(KEY, "two").await.is(204);
 
     let get = http.get(KEY).await;
@@ -90,24 +85,15 @@ async fn a_put_with_the_context_resolves_siblings() {
     http.ask("PUT", KEY, &[("quorate-context", context)], "both")
         .await
         .is(204);
-    assert_eq!(&http.get(KEY).await.is(200).body[..], b"both");
+    assert_eq!(http.get(KEY).await.is(200).body, "both");
 }
 
 #[tokio::test]
 async fn siblings_as_multipart() {
     let http = Http::new();
-    http.ask(
-        "PUT",
-        KEY,
-        &[("content-type", "text/plain"), ("quorate-meta-by", "a")],
-        "one",
-    )
-    .await
-    .is(204);
+    http.ask("PUT", KEY, &DESCRIBED, "one").await.is(204);
     http.put(KEY, "--\r\ntwo").await.is(204);
-    let get = http
-        .ask("GET", KEY, &[("accept", "multipart/mixed")], "")
-        .await;
+    let get = http.get_with(KEY, ("accept", "multipart/mixed")).await;
     get.is(300);
     assert_eq!(get.header("quorate-siblings"), "2");
     assert_eq!(get.header("vary"), "accept");
@@ -157,7 +143,7 @@ async fn return_body_returns_the_values_after_the_put() {
         .ask("PUT", &path, &[("content-type", "text/plain")], "one")
         .await;
     put.is(200);
-    assert_eq!(&put.body[..], b"one");
+    assert_eq!(put.body, "one");
     assert_eq!(put.header("content-type"), "text/plain");
     assert_eq!(put.header("etag"), "\"00000001:1\"");
     assert!(put.headers.contains_key("quorate-context"));
@@ -183,7 +169,7 @@ async fn deletes() {
     let delete = http.ask("DELETE", KEY, &seen, "").await;
     delete.is(204);
     assert!(delete.body.is_empty());
-    assert_eq!(&http.get(KEY).await.is(200).body[..], b"two");
+    assert_eq!(http.get(KEY).await.is(200).body, "two");
     http.ask("DELETE", KEY, &[], "").await.is(204);
     http.get(KEY).await.problem(404, "absent");
     http.store.script(KeyAnswer::Absent.into());
@@ -241,7 +227,5 @@ async fn metadata_that_no_header_can_hold_is_left_out() {
     assert_eq!(get.header("quorate-meta-fine"), "yes");
     assert_eq!(get.header("quorate-expires"), "9999-12-31T23:59:59.999Z");
     let tag = get.header("etag").to_owned();
-    http.ask("GET", KEY, &[("if-none-match", &tag)], "")
-        .await
-        .is(304);
+    http.get_with(KEY, ("if-none-match", &tag)).await.is(304);
 }
