@@ -16,7 +16,7 @@ use crate::manifest::{BackedUpBucket, COMPLETE, DATA, FileInfo, Manifest, Positi
 use crate::merge::{BackedUpKey, Merged};
 use crate::progress::Progress;
 use crate::rate_limit::RateLimit;
-use crate::read::{Item, KeyVersion, Source, deleted, order};
+use crate::read::{ClusterReader, KeyUpdate, KeyVersion, deleted, order};
 use crate::repository::{Repository, damaged};
 use crate::retries::ATTEMPTS_MAX;
 
@@ -110,7 +110,7 @@ pub async fn create(
         begin(last.map_or_else(Vec::new, |last| last.kept_runs().to_vec()))
     });
     let write = async |manifest| {
-        let source = Source {
+        let source = ClusterReader {
             client: client.clone(),
             layout: client.layout(),
             rate_limit: Arc::new(RateLimit::new(options.bytes_per_second)),
@@ -155,7 +155,7 @@ fn has_same_buckets(unfinished: &Manifest, buckets: &[BucketDescription]) -> boo
 
 /// Reads the cluster, and completes this backup.
 async fn write_backup(
-    source: Source,
+    source: ClusterReader,
     repository: &Repository,
     progress: &Progress,
     buckets: &[BucketDescription],
@@ -166,7 +166,7 @@ async fn write_backup(
     let folder = manifest.path(repository, DATA);
     let folder = format!("{folder}-{:08x}", rand::random::<u32>());
     let (previous, _) = manifest.runs.split_at(manifest.runs.len() - 1);
-    let known = Known {
+    let known = PreviousKeys {
         keys: Merged::new(repository, previous, false),
         next: None,
     };
@@ -234,12 +234,12 @@ async fn is_stored(
 }
 
 /// The keys of the previous backup, in order.
-struct Known {
+struct PreviousKeys {
     keys: Merged,
     next: Option<BackedUpKey>,
 }
 
-impl Known {
+impl PreviousKeys {
     /// Takes the keys up to the end of a partition, or of the whole bucket. Keys up to `after` are
     /// left out.
     async fn take(
@@ -277,8 +277,8 @@ impl Known {
 
 /// The run that a backup adds.
 struct NewRun<'a> {
-    source: Source,
-    known: Known,
+    source: ClusterReader,
+    known: PreviousKeys,
     writer: RunWriter,
     repository: Repository,
     /// The counts of keys at the end of each file that is not uploaded yet.
@@ -414,8 +414,8 @@ impl NewRun<'_> {
                 old = known.next();
             }
             items.extend(match content {
-                _ if same.is_some_and(|same| same.version == version) => Some(Item::Unchanged),
-                Some(content) => Some(Item::Changed(Change {
+                _ if same.is_some_and(|same| same.version == version) => Some(KeyUpdate::Unchanged),
+                Some(content) => Some(KeyUpdate::Changed(Change {
                     partition: at.partition,
                     key: at.key,
                     version,
@@ -433,7 +433,7 @@ impl NewRun<'_> {
     async fn write_pages(
         &mut self,
         bucket: &str,
-        mut pages: mpsc::Receiver<Result<Vec<Item>, Error>>,
+        mut pages: mpsc::Receiver<Result<Vec<KeyUpdate>, Error>>,
     ) -> Result<(), Error> {
         loop {
             let (saved, saved_at) = &self.saved;
@@ -445,11 +445,11 @@ impl NewRun<'_> {
         }
     }
 
-    async fn write(&mut self, bucket: &str, items: Vec<Item>) -> Result<(), Error> {
+    async fn write(&mut self, bucket: &str, items: Vec<KeyUpdate>) -> Result<(), Error> {
         for item in items {
             let change = match item {
-                Item::Unchanged => None,
-                Item::Changed(change) => Some(change),
+                KeyUpdate::Unchanged => None,
+                KeyUpdate::Changed(change) => Some(change),
             };
             let is_live = change
                 .as_ref()

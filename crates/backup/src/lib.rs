@@ -94,5 +94,6 @@ pub use retries::Retries;
 pub use schedule::{Next, Schedule};
 pub use verify::{Damage, Verified, verify};
 pub use write::{
-    Content, StoredTyped, StoredValue, change_typed, create_bucket, has_exactly, replace_values,
+    StoredContent, StoredTyped, StoredValue, change_typed, create_bucket, has_exactly,
+    replace_values,
 };

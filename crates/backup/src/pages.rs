@@ -7,7 +7,7 @@ use quorate_protocol::{Answer, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, List, Listin
 
 use crate::error::Error;
 use crate::retries::Retries;
-use crate::write::Content;
+use crate::write::StoredContent;
 
 /// The number of keys in the first page. It is small, because the values may be large.
 const FIRST_PAGE_KEYS: u32 = 64;
@@ -20,7 +20,7 @@ pub struct Listed {
     /// A hash of the writes whose values the content shows.
     pub version: u64,
     /// What the key holds.
-    pub content: Content,
+    pub content: StoredContent,
 }
 
 /// The pages of a listing with values.
@@ -79,16 +79,18 @@ impl Pages {
         let size = bytes / page.contents.len().max(1) + 1;
         let limit = u32::try_from(LIST_VALUE_BYTES_MAX / size).unwrap_or(u32::MAX);
         let keys = page.keys.into_iter().zip(page.versions).zip(page.contents);
-        let keys = keys.map(|((key, version), content)| match Content::listed(content) {
-            Some(content) => Ok(Listed {
-                key,
-                version,
-                content,
-            }),
-            None => Err(Error::Refused(format!(
-                "a node answered with a damaged value of '{key}'"
-            ))),
-        });
+        let keys = keys.map(
+            |((key, version), content)| match StoredContent::listed(content) {
+                Some(content) => Ok(Listed {
+                    key,
+                    version,
+                    content,
+                }),
+                None => Err(Error::Refused(format!(
+                    "a node answered with a damaged value of '{key}'"
+                ))),
+            },
+        );
         let keys = keys.collect::<Result<Vec<_>, _>>()?;
         self.list.limit = limit.clamp(1, LIST_KEYS_MAX);
         self.is_ended = page.next.is_none();

@@ -18,7 +18,7 @@ use crate::file::Change;
 use crate::pages::{Listed, Pages, request};
 use crate::rate_limit::RateLimit;
 use crate::retries::Retries;
-use crate::write::Content;
+use crate::write::StoredContent;
 
 /// A bucket with fewer keys is read as a whole, because a request for each partition would cost
 /// more.
@@ -38,24 +38,24 @@ pub(crate) struct KeyVersion {
 
 /// What a backup does with a key.
 #[derive(Clone, Debug)]
-pub(crate) enum Item {
+pub(crate) enum KeyUpdate {
     /// The previous backup has it.
     Unchanged,
     Changed(Change),
 }
 
-impl Item {
+impl KeyUpdate {
     fn bytes(&self) -> usize {
         match self {
-            Item::Changed(change) => change.content.as_ref().map_or(0, Content::bytes),
-            Item::Unchanged => 0,
+            KeyUpdate::Changed(change) => change.content.as_ref().map_or(0, StoredContent::bytes),
+            KeyUpdate::Unchanged => 0,
         }
     }
 }
 
 /// Reads the buckets of a cluster.
 #[derive(Clone)]
-pub(crate) struct Source {
+pub(crate) struct ClusterReader {
     pub(crate) client: Client,
     pub(crate) layout: Arc<Layout>,
     pub(crate) rate_limit: Arc<RateLimit>,
@@ -65,7 +65,7 @@ pub(crate) struct Source {
     pub(crate) attempts: u32,
 }
 
-impl Source {
+impl ClusterReader {
     /// A majority of the replicas in each region must answer. So the backup has every write that
     /// was acknowledged before it began, even one with a local quorum in another region.
     fn options(&self) -> Options {
@@ -114,13 +114,13 @@ impl Source {
     }
 
     /// The current content of a key. `None` if it was deleted meanwhile.
-    async fn get(&self, bucket: &str, key: &str) -> Result<Option<Content>, Error> {
+    async fn get(&self, bucket: &str, key: &str) -> Result<Option<StoredContent>, Error> {
         let mut retries = Retries::new(self.attempts);
         loop {
             let options = self.options();
             let read = self.client.bucket(bucket).entry(key).options(options);
             match read.await {
-                Ok(entry) => return Ok(entry.map(Content::from)),
+                Ok(entry) => return Ok(entry.map(StoredContent::from)),
                 Err(error) if retries.wait(&error).await => {}
                 Err(error) if self.continue_without_region(&error, options.r) => {
                     retries = Retries::new(self.attempts);
@@ -167,7 +167,7 @@ impl Source {
         bucket: String,
         known: Vec<KeyVersion>,
         found: Vec<KeyVersion>,
-        pages: Sender<Result<Vec<Item>, Error>>,
+        pages: Sender<Result<Vec<KeyUpdate>, Error>>,
     ) {
         let sent = self.compare(&bucket, known, found, &pages);
         if let Err(error) = sent.await {
@@ -183,7 +183,7 @@ impl Source {
         partition: u16,
         known: Vec<KeyVersion>,
         after: Option<String>,
-        pages: Sender<Result<Vec<Item>, Error>>,
+        pages: Sender<Result<Vec<KeyUpdate>, Error>>,
     ) {
         let list = List {
             bucket,
@@ -206,7 +206,7 @@ impl Source {
         &self,
         list: List,
         partition: u16,
-        sender: &Sender<Result<Vec<Item>, Error>>,
+        sender: &Sender<Result<Vec<KeyUpdate>, Error>>,
     ) -> Result<(), Error> {
         let mut pages = Pages::new(list);
         while let Some(list) = pages.list() {
@@ -217,7 +217,7 @@ impl Source {
                 .sum::<usize>();
             self.rate_limit.spend(bytes as u64).await;
             let changed = |listed: Listed| {
-                Item::Changed(Change {
+                KeyUpdate::Changed(Change {
                     partition,
                     key: listed.key,
                     version: listed.version,
@@ -238,7 +238,7 @@ impl Source {
         mut list: List,
         partition: u16,
         known: Vec<KeyVersion>,
-        pages: &Sender<Result<Vec<Item>, Error>>,
+        pages: &Sender<Result<Vec<KeyUpdate>, Error>>,
     ) -> Result<(), Error> {
         list.limit = LIST_KEYS_MAX;
         let mut known = known.into_iter().peekable();
@@ -272,7 +272,7 @@ impl Source {
         bucket: &str,
         before: Vec<KeyVersion>,
         found: Vec<KeyVersion>,
-        pages: &Sender<Result<Vec<Item>, Error>>,
+        pages: &Sender<Result<Vec<KeyUpdate>, Error>>,
     ) -> Result<(), Error> {
         let (mut items, mut bytes) = (Vec::new(), 0);
         let mut pairs = pairs(before, found).into_iter();
@@ -286,8 +286,8 @@ impl Source {
             let Some(item) = reading.next().await else {
                 break;
             };
-            let item: Option<Item> = item?;
-            bytes += item.as_ref().map_or(0, Item::bytes);
+            let item: Option<KeyUpdate> = item?;
+            bytes += item.as_ref().map_or(0, KeyUpdate::bytes);
             items.extend(item);
             if bytes >= PASSED_ON_BYTES {
                 // If the receiver is gone, the backup has failed already.
@@ -305,12 +305,12 @@ impl Source {
         bucket: &str,
         old: Option<KeyVersion>,
         new: Option<KeyVersion>,
-    ) -> Result<Option<Item>, Error> {
+    ) -> Result<Option<KeyUpdate>, Error> {
         let Some(new) = new else {
             return Ok(old.map(deleted));
         };
         if old.as_ref().is_some_and(|old| old.version == new.version) {
-            return Ok(Some(Item::Unchanged));
+            return Ok(Some(KeyUpdate::Unchanged));
         }
         let had_all_regions = !self.lacks_region.load(Ordering::Relaxed);
         let Some(content) = self.get(bucket, &new.key).await? else {
@@ -320,7 +320,7 @@ impl Source {
         // another version, the next backup reads the key again.
         let lost_region = had_all_regions && self.lacks_region.load(Ordering::Relaxed);
         self.rate_limit.spend(content.bytes() as u64).await;
-        Ok(Some(Item::Changed(Change {
+        Ok(Some(KeyUpdate::Changed(Change {
             partition: new.partition,
             key: new.key,
             version: if lost_region { 0 } else { new.version },
@@ -363,8 +363,8 @@ fn pairs(
 }
 
 /// The item of a key that the cluster no longer has.
-pub(crate) fn deleted(known: KeyVersion) -> Item {
-    Item::Changed(Change {
+pub(crate) fn deleted(known: KeyVersion) -> KeyUpdate {
+    KeyUpdate::Changed(Change {
         partition: known.partition,
         key: known.key,
         version: known.version,

@@ -15,7 +15,7 @@ use crate::rate_limit::RateLimit;
 use crate::repository::Repository;
 use crate::retries::Retries;
 use crate::verify::Damage;
-use crate::write::{Content, change_typed, create_bucket, restored};
+use crate::write::{StoredContent, change_typed, create_bucket, restored};
 
 /// The maximum number of keys that are written at the same time.
 const IN_FLIGHT_MAX: usize = 1024;
@@ -212,11 +212,11 @@ async fn write(
     client: &Client,
     clock: &dyn Clock,
     (bucket, key): (String, String),
-    content: Content,
+    content: StoredContent,
     continues: bool,
 ) -> Result<Outcome, Error> {
     let (mut content, mut retries) = (content, Retries::default());
-    let mut reads_first = continues || matches!(content, Content::Typed(_));
+    let mut reads_first = continues || matches!(content, StoredContent::Typed(_));
     loop {
         if !drop_expired(&mut content, clock.now_ms()) {
             return Ok(Outcome::Expired);
@@ -251,7 +251,7 @@ async fn write(
 async fn write_once(
     client: &Client,
     (bucket, key): (&str, &str),
-    content: &Content,
+    content: &StoredContent,
     reads_first: bool,
 ) -> Result<Outcome, ClientError> {
     let target = client.bucket(bucket);
@@ -259,11 +259,11 @@ async fn write_once(
         return Ok(Outcome::Present);
     }
     match content {
-        Content::Values(values) => {
+        StoredContent::Values(values) => {
             let restore = target.restore(key, restored(values));
             restore.context(None).await.map(|_| Outcome::Written)
         }
-        Content::Typed(stored) => {
+        StoredContent::Typed(stored) => {
             let at = (bucket, key);
             match change_typed(client, at, stored, Options::default(), None).await {
                 Ok(changed) => changed.map(|_| Outcome::Written),
@@ -274,14 +274,14 @@ async fn write_once(
 }
 
 /// Drops the siblings that expire until this time. Returns whether the key still has a value then.
-fn drop_expired(content: &mut Content, until_ms: u64) -> bool {
+fn drop_expired(content: &mut StoredContent, until_ms: u64) -> bool {
     let remains = |expires_ms: Option<u64>| expires_ms.is_none_or(|end| end > until_ms);
     match content {
-        Content::Values(values) => {
+        StoredContent::Values(values) => {
             values.retain(|stored| remains(stored.expires_ms));
             !values.is_empty()
         }
-        Content::Typed(stored) => remains(stored.expires_ms),
+        StoredContent::Typed(stored) => remains(stored.expires_ms),
     }
 }
 
@@ -307,7 +307,7 @@ async fn restore_credentials(
     if let Some(damaged) = keys.damaged.first() {
         return Err(crate::repository::damaged(&damaged.path));
     }
-    let Some(Content::Values(saved)) = saved else {
+    let Some(StoredContent::Values(saved)) = saved else {
         return Ok(None);
     };
     let invalid = |why: String| Error::Refused(format!("cannot restore the credentials: {why}"));

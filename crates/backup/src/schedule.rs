@@ -36,7 +36,7 @@ pub struct Schedule {
     /// Which backups to keep. `None` for all.
     keep: Option<KeepRule>,
     /// What the node saw when it last looked. `None` before the first look.
-    seen: Option<Seen>,
+    seen: Option<LatestBackup>,
     /// The unfinished backup, by the time of its last progress, and since when it has been so.
     under_way: Option<(u64, Duration)>,
     /// The backup that is gone although it was the latest, and when this was noticed.
@@ -47,7 +47,7 @@ pub struct Schedule {
 
 /// The latest backup at the time of a look.
 #[derive(Debug)]
-struct Seen {
+struct LatestBackup {
     /// Its number and time. `None` if there was none.
     backup: Option<(u64, u64)>,
     /// When it began, by the clock that never jumps. It may have begun before that clock.
@@ -161,7 +161,7 @@ impl Schedule {
                 }
             }
         };
-        self.seen = Some(Seen {
+        self.seen = Some(LatestBackup {
             backup,
             age,
             aged_at: now,
@@ -237,7 +237,7 @@ impl Schedule {
     }
 }
 
-impl Seen {
+impl LatestBackup {
     fn age_at(&self, now: Duration) -> Duration {
         self.age + now.saturating_sub(self.aged_at)
     }

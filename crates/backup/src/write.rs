@@ -15,7 +15,7 @@ const ROUNDS_MAX: u8 = 100;
 
 /// What a key holds.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Content {
+pub enum StoredContent {
     /// Plain values, at least one.
     Values(Vec<StoredValue>),
     /// A counter, set or map.
@@ -75,27 +75,27 @@ fn decode_typed<'de, D: Deserializer<'de>>(deserializer: D) -> Result<TypedValue
     TypedValue::decode(&encoded).map_err(serde::de::Error::custom)
 }
 
-impl From<Entry> for Content {
+impl From<Entry> for StoredContent {
     fn from(entry: Entry) -> Self {
         match internal::Content::from(entry) {
             internal::Content::Values(siblings) => {
-                Content::Values(siblings.into_iter().map(StoredValue::from).collect())
+                StoredContent::Values(siblings.into_iter().map(StoredValue::from).collect())
             }
             internal::Content::Typed { value, expires_ms } => {
-                Content::Typed(StoredTyped { value, expires_ms })
+                StoredContent::Typed(StoredTyped { value, expires_ms })
             }
         }
     }
 }
 
-impl Content {
+impl StoredContent {
     /// The content of a key in a listing. `None` if it cannot be decoded.
-    pub(crate) fn listed(content: KeyContent) -> Option<Content> {
+    pub(crate) fn listed(content: KeyContent) -> Option<StoredContent> {
         Some(match content {
             KeyContent::Values { siblings, .. } => {
-                Content::Values(siblings.into_iter().map(StoredValue::from).collect())
+                StoredContent::Values(siblings.into_iter().map(StoredValue::from).collect())
             }
-            KeyContent::Typed(typed) => Content::Typed(StoredTyped {
+            KeyContent::Typed(typed) => StoredContent::Typed(StoredTyped {
                 value: TypedValue::decode(&typed.value).ok()?,
                 expires_ms: typed.expires_ms,
             }),
@@ -106,8 +106,8 @@ impl Content {
     #[must_use]
     pub fn siblings(&self) -> usize {
         match self {
-            Content::Values(values) => values.len(),
-            Content::Typed(_) => 1,
+            StoredContent::Values(values) => values.len(),
+            StoredContent::Typed(_) => 1,
         }
     }
 
@@ -115,8 +115,8 @@ impl Content {
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
-            Content::Values(values) => values.iter().map(|v| v.value.data.len()).sum(),
-            Content::Typed(stored) => stored.value.encode().len(),
+            StoredContent::Values(values) => values.iter().map(|v| v.value.data.len()).sum(),
+            StoredContent::Typed(stored) => stored.value.encode().len(),
         }
     }
 }

@@ -26,7 +26,7 @@ const IN_FLIGHT_MAX: usize = 64;
 const KIB_IN_FLIGHT_MAX: u32 = 64 * 1024;
 
 /// A file that was read.
-pub(crate) struct Item {
+pub(crate) struct LoadedFile {
     pub(crate) key: String,
     pub(crate) path: PathBuf,
     pub(crate) data: Bytes,
@@ -36,7 +36,7 @@ pub(crate) struct Item {
 
 /// What the reading thread sends.
 enum ReadResult {
-    Item(Item),
+    LoadedFile(LoadedFile),
     Skipped(PathBuf, Skip),
     Unreadable(PathBuf, io::Error),
 }
@@ -52,7 +52,7 @@ pub(crate) async fn process_files<T, W, F>(
 ) -> Result<(), Failure>
 where
     T: Send + 'static,
-    W: Fn(Item) -> F,
+    W: Fn(LoadedFile) -> F,
     F: Future<Output = T> + Send + 'static,
 {
     for root in &roots {
@@ -79,7 +79,7 @@ where
     while more || !working.is_empty() {
         tokio::select! {
             next = results.recv(), if more && working.len() < IN_FLIGHT_MAX => match next {
-                Some(ReadResult::Item(item)) => {
+                Some(ReadResult::LoadedFile(item)) => {
                     let size = item.data.len() as u64;
                     let work = work(item);
                     working.spawn(async move { (size, work.await) });
@@ -134,7 +134,7 @@ fn read_all(
                     return;
                 };
                 match read(&path, value_bytes_max) {
-                    Ok(Some(data)) => ReadResult::Item(Item {
+                    Ok(Some(data)) => ReadResult::LoadedFile(LoadedFile {
                         key,
                         path,
                         data,

@@ -46,12 +46,12 @@ pub(crate) struct Entry {
     pub(crate) bucket: String,
     /// Empty if the line describes the bucket.
     pub(crate) key: String,
-    pub(crate) content: Content,
+    pub(crate) content: LineContent,
 }
 
 /// The content of a key, or the properties of a bucket.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Content {
+pub(crate) enum LineContent {
     /// Plain values, at least one.
     Values(Vec<StoredValue>),
     /// A counter, set or map.
@@ -60,11 +60,11 @@ pub(crate) enum Content {
     Properties(Properties),
 }
 
-impl From<quorate_backup::Content> for Content {
-    fn from(content: quorate_backup::Content) -> Self {
+impl From<quorate_backup::StoredContent> for LineContent {
+    fn from(content: quorate_backup::StoredContent) -> Self {
         match content {
-            quorate_backup::Content::Values(values) => Content::Values(values),
-            quorate_backup::Content::Typed(stored) => Content::Typed(stored),
+            quorate_backup::StoredContent::Values(values) => LineContent::Values(values),
+            quorate_backup::StoredContent::Typed(stored) => LineContent::Typed(stored),
         }
     }
 }
@@ -73,7 +73,7 @@ impl From<quorate_backup::Content> for Content {
 pub(crate) type Properties = BTreeMap<String, String>;
 
 #[derive(Serialize)]
-struct Written<'a> {
+struct WrittenLine<'a> {
     bucket: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<&'a String>,
@@ -172,8 +172,8 @@ impl Entry {
         format!("{}\n", escape(&line)).into_bytes()
     }
 
-    fn written(&self) -> Written<'_> {
-        let mut written = Written {
+    fn written(&self) -> WrittenLine<'_> {
+        let mut written = WrittenLine {
             bucket: &self.bucket,
             key: (!self.key.is_empty()).then_some(&self.key),
             only: None,
@@ -182,18 +182,18 @@ impl Entry {
             properties: None,
         };
         match &self.content {
-            Content::Typed(StoredTyped { value, expires_ms }) => {
+            LineContent::Typed(StoredTyped { value, expires_ms }) => {
                 written.typed = Some(WrittenTyped {
                     r#type: value.kind_name(),
                     value: value.to_json(),
                     expires: expires_ms.map(deadline_text),
                 });
             }
-            Content::Values(values) => match &values[..] {
+            LineContent::Values(values) => match &values[..] {
                 [only] => written.only = Some(WrittenValue::of(only)),
                 several => written.siblings = Some(several.iter().map(WrittenValue::of).collect()),
             },
-            Content::Properties(properties) => {
+            LineContent::Properties(properties) => {
                 let json = |text: &String| match serde_json::from_str(text) {
                     Ok(json @ (Json::Number(_) | Json::Bool(_))) => json,
                     _ => text.as_str().into(),
@@ -210,7 +210,7 @@ impl Entry {
     /// # Errors
     /// A description of what is wrong with the line.
     pub(crate) fn parse(line: &[u8], bucket: Option<&str>) -> Result<Entry, String> {
-        let read: Read = serde_json::from_slice(line).map_err(|error| {
+        let read: ReadLine = serde_json::from_slice(line).map_err(|error| {
             // The input is always a single line, so only the column is useful.
             let place = format!(" at line {} column {}", error.line(), error.column());
             let what = error.to_string();
@@ -221,7 +221,7 @@ impl Entry {
                 false => what,
             }
         })?;
-        let Read {
+        let ReadLine {
             bucket: named,
             key,
             r#type,
@@ -248,7 +248,7 @@ impl Entry {
             return Ok(Entry {
                 bucket,
                 key: String::new(),
-                content: Content::Properties(properties),
+                content: LineContent::Properties(properties),
             });
         }
         let key = key.ok_or("missing field `key`")?;
@@ -286,7 +286,7 @@ impl Entry {
                     value.kind_name()
                 ));
             }
-            let content = Content::Typed(StoredTyped { value, expires_ms });
+            let content = LineContent::Typed(StoredTyped { value, expires_ms });
             return Ok(Entry {
                 bucket,
                 key,
@@ -311,7 +311,7 @@ impl Entry {
         Ok(Entry {
             bucket,
             key,
-            content: Content::Values(values),
+            content: LineContent::Values(values),
         })
     }
 }
@@ -342,7 +342,7 @@ fn read_typed(kind: &str, value: Option<&Json>) -> Result<TypedValue, String> {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Read {
+struct ReadLine {
     bucket: Option<String>,
     key: Option<String>,
     r#type: Option<String>,
@@ -464,7 +464,7 @@ mod tests {
         Entry {
             bucket: "b".to_owned(),
             key: "k/ü\n\"".to_owned(),
-            content: Content::Values(values.into_iter().map(without_expiry).collect()),
+            content: LineContent::Values(values.into_iter().map(without_expiry).collect()),
         }
     }
 
@@ -506,7 +506,7 @@ mod tests {
         let mut values = vec![without_expiry(value(b"v")), without_expiry(value(b"w"))];
         values[1].expires_ms = Some(1_900_000_000_000);
         let ending = Entry {
-            content: Content::Values(values),
+            content: LineContent::Values(values),
             ..entry(Vec::new())
         };
         let written = line(&ending);
@@ -637,7 +637,7 @@ mod tests {
                     \"regions\":\"eu,us\",\"sloppy\":false,\"ttl\":\"30m\"}}\n";
         let entry = Entry::parse(text.as_bytes(), None).unwrap();
         assert_eq!(line(&entry), text);
-        let Content::Properties(properties) = &entry.content else {
+        let LineContent::Properties(properties) = &entry.content else {
             panic!("{entry:?}");
         };
         assert_eq!(changes(properties).unwrap().n, Some(2));

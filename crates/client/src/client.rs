@@ -19,7 +19,7 @@ use crate::client_metrics::{ClientMetrics, RequestTimer};
 use crate::config::{ClientConfig, ConfigError};
 use crate::error::Error;
 use crate::explain::{Explained, Explanation};
-use crate::internal::Described;
+use crate::internal::NodeDescription;
 use crate::latency::RpcKind;
 use crate::link::{Link, NodeConnection, Transport};
 use crate::op_id::OpIds;
@@ -87,7 +87,7 @@ pub(crate) struct Shared {
     /// The configured addresses, where the client looked for nodes at first.
     pub(crate) endpoints: Vec<String>,
     /// The cluster by the newest layout that the client knows.
-    view: Mutex<Arc<View>>,
+    view: Mutex<Arc<ClusterView>>,
     /// Which regions are near, and which answer.
     regions: Mutex<Regions>,
     /// Locked while a task looks for a newer layout, so that many requests cause one search. Holds
@@ -106,7 +106,7 @@ pub(crate) struct Shared {
 
 /// The cluster according to one layout.
 #[derive(Debug)]
-pub(crate) struct View {
+pub(crate) struct ClusterView {
     pub(crate) layout: Arc<Layout>,
     routes: Routes,
     pub(crate) links: BTreeMap<NodeId, Arc<Link>>,
@@ -134,10 +134,10 @@ impl Shared {
     }
 }
 
-impl View {
+impl ClusterView {
     /// Creates the view of this layout. Connections to nodes whose address has not changed are
     /// kept.
-    pub(crate) fn new(layout: Arc<Layout>, before: Option<&View>) -> Self {
+    pub(crate) fn new(layout: Arc<Layout>, before: Option<&ClusterView>) -> Self {
         let link = |spec: &NodeSpec| {
             let known = before.and_then(|view| {
                 let same = view
@@ -151,7 +151,7 @@ impl View {
                 Arc::new(Link::new(spec.id.0, name, address))
             })
         };
-        View {
+        ClusterView {
             links: layout.nodes().iter().map(|n| (n.id, link(n))).collect(),
             routes: Routes::new(Layout::clone(&layout)),
             layout,
@@ -228,7 +228,7 @@ impl Client {
         if let Some(region) = &region {
             check_region(region, &described.layout)?;
         }
-        let view = View::new(described.layout, None);
+        let view = ClusterView::new(described.layout, None);
         let first = (node, open.round_trip());
         if let Some(link) = view.links.get(&node) {
             link.opened(open);
@@ -241,7 +241,7 @@ impl Client {
     pub(crate) fn new(
         transport: Transport,
         endpoints: Vec<String>,
-        view: View,
+        view: ClusterView,
         region: Option<String>,
         first: (NodeId, Duration),
     ) -> Client {
@@ -300,7 +300,7 @@ impl Client {
         }
     }
 
-    pub(crate) fn view(&self) -> Arc<View> {
+    pub(crate) fn view(&self) -> Arc<ClusterView> {
         let view = self.shared.view.lock();
         view.unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -311,7 +311,7 @@ impl Client {
         let mut view = view.unwrap_or_else(PoisonError::into_inner);
         if layout.version() > view.layout.version() {
             self.shared.regions().use_layout(&layout);
-            *view = Arc::new(View::new(layout, Some(&view)));
+            *view = Arc::new(ClusterView::new(layout, Some(&view)));
         }
     }
 
@@ -448,7 +448,7 @@ impl Client {
             if let Ok(mut sent) = asked
                 && let Ok(Ok(Answer::Described(described))) =
                     tokio::time::timeout(CONNECTION_ATTEMPT_DELAY, sent.answer()).await
-                && let Ok(described) = Described::parse(described)
+                && let Ok(described) = NodeDescription::parse(described)
             {
                 self.use_layout(described.layout);
                 if is_known() {
@@ -474,7 +474,7 @@ impl Client {
     /// Connects to the preferred node of a request in the background, if there is no connection
     /// yet. This request may use another node, because that one is connected already. The next
     /// request can then use the preferred node.
-    fn preconnect(&self, view: &View, request: &Request, first: Option<NodeId>) {
+    fn preconnect(&self, view: &ClusterView, request: &Request, first: Option<NodeId>) {
         let preferred = {
             let regions = self.shared.regions();
             let group_by = self.shared.group_by(request);
@@ -523,7 +523,7 @@ async fn find_node(
     transport: &Transport,
     addresses: &[String],
     deadline: Instant,
-) -> Result<(NodeId, Arc<NodeConnection>, Described), Error> {
+) -> Result<(NodeId, Arc<NodeConnection>, NodeDescription), Error> {
     let mut waiting = addresses.iter();
     let mut dials = JoinSet::new();
     let mut tried = Vec::new();
@@ -554,7 +554,7 @@ async fn find_node(
 pub(crate) async fn dial_endpoint(
     transport: Transport,
     name: String,
-) -> Result<(NodeId, Arc<NodeConnection>, Described), Unsent> {
+) -> Result<(NodeId, Arc<NodeConnection>, NodeDescription), Unsent> {
     let endpoint = match &transport {
         Transport::Quic(endpoint) => endpoint,
         Transport::InProcess(cluster) => {
@@ -587,7 +587,7 @@ pub(crate) async fn dial_endpoint(
     Err(last)
 }
 
-async fn describe(address: &str, open: &NodeConnection) -> Result<Described, Unsent> {
+async fn describe(address: &str, open: &NodeConnection) -> Result<NodeDescription, Unsent> {
     let mut sent = open.send(Header::default(), Request::Describe)?;
     let described = match sent.answer().await.map_err(Unsent::retryable)? {
         Answer::Described(description) => description,
@@ -599,5 +599,5 @@ async fn describe(address: &str, open: &NodeConnection) -> Result<Described, Uns
             return Err(Unsent::permanent(what));
         }
     };
-    Described::parse(described).map_err(|error| Unsent::permanent(error.to_string()))
+    NodeDescription::parse(described).map_err(|error| Unsent::permanent(error.to_string()))
 }

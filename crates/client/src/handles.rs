@@ -28,8 +28,8 @@ impl Bucket {
         Map(self.place(key))
     }
 
-    fn place(&self, key: impl Into<String>) -> Place {
-        Place {
+    fn place(&self, key: impl Into<String>) -> ValuePath {
+        ValuePath {
             bucket: self.clone(),
             key: key.into(),
             path: Vec::new(),
@@ -39,15 +39,15 @@ impl Bucket {
 
 /// Where a value is: in a key, or in a field of a map.
 #[derive(Clone, Debug)]
-struct Place {
+struct ValuePath {
     bucket: Bucket,
     key: String,
     /// The names and kinds of the fields that lead to the value, from the outermost map.
     path: Vec<(String, FieldKind)>,
 }
 
-impl Place {
-    fn field(&self, name: impl Into<String>, kind: FieldKind) -> Place {
+impl ValuePath {
+    fn field(&self, name: impl Into<String>, kind: FieldKind) -> ValuePath {
         let mut place = self.clone();
         place.path.push((name.into(), kind));
         place
@@ -133,7 +133,7 @@ fn within(fields: Vec<Field>, operation: Operation) -> Operation {
 
 /// A counter. If several clients add to it at the same time, every addition counts.
 #[derive(Clone, Debug)]
-pub struct Counter(Place);
+pub struct Counter(ValuePath);
 
 impl Counter {
     /// Adds to the counter. A negative number subtracts. If the outcome is unknown, the client
@@ -198,7 +198,7 @@ impl Counter {
 
 /// A set of strings. If several clients change it at the same time, all changes take effect.
 #[derive(Clone, Debug)]
-pub struct Set(Place);
+pub struct Set(ValuePath);
 
 impl Set {
     /// Adds an element.
@@ -272,7 +272,7 @@ impl Set {
 ///
 /// Each of these operations is a request. [`Map::update`] changes several fields in one request.
 #[derive(Clone, Debug)]
-pub struct Map(Place);
+pub struct Map(ValuePath);
 
 impl Map {
     /// A field with a counter.
@@ -366,7 +366,7 @@ impl Map {
 
 /// A text in a map. If several clients set it at the same time, the last one wins.
 #[derive(Clone, Debug)]
-pub struct Register(Place);
+pub struct Register(ValuePath);
 
 impl Register {
     /// Sets the text.
@@ -394,7 +394,7 @@ impl Register {
 
 /// A flag in a map. If one client sets it while another one clears it, it stays set.
 #[derive(Clone, Debug)]
-pub struct Flag(Place);
+pub struct Flag(ValuePath);
 
 impl Flag {
     /// Sets the flag, or clears it.

@@ -77,7 +77,7 @@ impl Region {
 
 /// One region in a survey.
 #[derive(PartialEq, Eq, Debug)]
-pub(crate) struct Surveyed {
+pub(crate) struct SurveyedRegion {
     pub(crate) nodes: Vec<NodeId>,
     pub(crate) is_away: bool,
     /// How many of the nodes should have an open connection.
@@ -252,7 +252,7 @@ impl Regions {
     }
 
     /// The regions to survey now. None if no survey is due, or if there is only one region.
-    pub(crate) fn survey(&mut self, now: Instant) -> Vec<Surveyed> {
+    pub(crate) fn survey(&mut self, now: Instant) -> Vec<SurveyedRegion> {
         if self.order.len() < 2 || now < self.next_survey {
             return Vec::new();
         }
@@ -261,7 +261,7 @@ impl Regions {
             .map(|at| self.next_probe(at))
             .collect();
         let regions = self.order.iter().zip(probes).enumerate();
-        let surveyed = regions.map(|(at, (region, probe))| Surveyed {
+        let surveyed = regions.map(|(at, (region, probe))| SurveyedRegion {
             nodes: region.nodes.clone(),
             is_away: region.is_away,
             connections: match at {

@@ -16,7 +16,7 @@ use quorate_protocol::{Answer, Header, Refusal, Request};
 use quorate_ring::NodeId;
 use tokio::time::{Instant, timeout_at};
 
-use crate::client::{CONNECTION_ATTEMPT_DELAY, Client, View};
+use crate::client::{CONNECTION_ATTEMPT_DELAY, Client, ClusterView};
 use crate::error::Error;
 use crate::latency::RpcKind;
 use crate::link::{Link, NodeConnection, PendingRequest};
@@ -56,7 +56,7 @@ impl Client {
     /// Sends the request to the candidates in `progress`, one after the other.
     pub(crate) async fn send_with_retries(
         &self,
-        view: &Arc<View>,
+        view: &Arc<ClusterView>,
         request: Request,
         (timeout, deadline, header): (Duration, Instant, &Header),
         progress: &mut RequestProgress,
@@ -189,7 +189,7 @@ impl Client {
     /// that refusal is the answer.
     async fn connected(
         &self,
-        view: &Arc<View>,
+        view: &Arc<ClusterView>,
         node: NodeId,
         progress: &RequestProgress,
         deadline: Instant,
@@ -230,7 +230,7 @@ impl Client {
     /// node of another region.
     fn hedge(
         &self,
-        view: &Arc<View>,
+        view: &Arc<ClusterView>,
         progress: &mut RequestProgress,
         late: NodeId,
         attempt_count: usize,
@@ -313,7 +313,7 @@ async fn first(pending: &mut [Attempt<'_>]) -> (usize, Outcome) {
     .await
 }
 
-fn knows_newer_layout(view: &View, refusal: &Refusal) -> bool {
+fn knows_newer_layout(view: &ClusterView, refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::WrongLayout { version } if *version > view.layout.version())
 }
 

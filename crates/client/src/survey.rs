@@ -9,12 +9,12 @@ use quorate_ring::NodeId;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout};
 
-use crate::client::{Client, View};
+use crate::client::{Client, ClusterView};
 use crate::unsent::Unsent;
 
 impl Client {
     /// Surveys the regions, if a survey is due.
-    pub(crate) fn survey(&self, view: &Arc<View>) {
+    pub(crate) fn survey(&self, view: &Arc<ClusterView>) {
         let due = self.shared.regions().survey(Instant::now().into_std());
         for region in due {
             let measure =
@@ -37,7 +37,7 @@ impl Client {
     }
 
     /// Records that a node could not be reached or did not answer in time.
-    pub(crate) fn node_silent(&self, view: &Arc<View>, node: NodeId) {
+    pub(crate) fn node_silent(&self, view: &Arc<ClusterView>, node: NodeId) {
         let now = Instant::now().into_std();
         let probe = self.shared.regions().silent(node, now);
         if let Some(probe) = probe {
@@ -46,7 +46,7 @@ impl Client {
     }
 
     /// Probes a node in the background, and measures the round trip.
-    pub(crate) fn probe_region(&self, view: &Arc<View>, node: NodeId) {
+    pub(crate) fn probe_region(&self, view: &Arc<ClusterView>, node: NodeId) {
         let Some(link) = view.links.get(&node).cloned() else {
             return;
         };

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use crate::failure::Failure;
 use crate::lines::{Closed, Writer};
-use crate::ndjson::{self, Content, Entry};
+use crate::ndjson::{self, Entry, LineContent};
 use crate::options::{ClusterArgs, ReadArgs, TimeoutArgs};
 use crate::output::{self, Format, human_bytes};
 use crate::progress::RunProgress;
@@ -177,7 +177,7 @@ impl Export {
             let properties = Entry {
                 bucket: name.clone(),
                 key: String::new(),
-                content: Content::Properties(ndjson::properties_of(bucket)),
+                content: LineContent::Properties(ndjson::properties_of(bucket)),
             };
             writer.write(properties.to_line(), None).await?;
         }

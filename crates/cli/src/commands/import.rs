@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::commands::import_lines::{self, Lines};
 use crate::content_type;
 use crate::failure::Failure;
-use crate::feed::{self, Item};
+use crate::feed::{self, LoadedFile};
 use crate::options::{ClusterArgs, TimeoutArgs, WriteArgs};
 use crate::output::{self, Format, human_bytes};
 use crate::problems::Problems;
@@ -161,7 +161,7 @@ impl Import {
 async fn store(
     client: Client,
     bucket: String,
-    item: Item,
+    item: LoadedFile,
     options: Options,
     timeout: TimeoutArgs,
 ) -> FileOutcome {
@@ -188,7 +188,7 @@ async fn store(
 async fn store_once(
     client: &Client,
     bucket: &str,
-    item: &Item,
+    item: &LoadedFile,
     options: Options,
     TimeoutArgs { timeout }: TimeoutArgs,
 ) -> Result<bool, Error> {

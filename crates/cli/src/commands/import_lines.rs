@@ -16,7 +16,7 @@ use serde_json::json;
 
 use crate::failure::Failure;
 use crate::lines::{self, Line, ReadError};
-use crate::ndjson::{Content, Entry, LINE_BYTES_MAX};
+use crate::ndjson::{Entry, LINE_BYTES_MAX, LineContent};
 use crate::options::{ClusterArgs, TimeoutArgs};
 use crate::output::{self, Format, human_bytes};
 use crate::progress::RunProgress;
@@ -202,14 +202,14 @@ async fn store_all(
             let free = next.take_if(|(line, entry)| {
                 let place = (entry.bucket.clone(), entry.key.clone());
                 let fits = storing.is_empty() || bytes + line.text.len() <= BYTES_IN_FLIGHT_MAX;
-                let is_bucket = matches!(entry.content, Content::Properties(_));
+                let is_bucket = matches!(entry.content, LineContent::Properties(_));
                 let is_turn = storing.is_empty() || !(is_bucket || is_creating);
                 storing.len() < IN_FLIGHT_MAX && fits && is_turn && busy.insert(place)
             });
             let Some((line, entry)) = free else {
                 break;
             };
-            is_creating = matches!(entry.content, Content::Properties(_));
+            is_creating = matches!(entry.content, LineContent::Properties(_));
             bytes += line.text.len();
             storing.push_back(store(client.clone(), line, entry, options, timeout));
         }
@@ -287,12 +287,12 @@ async fn store(
     timeout: TimeoutArgs,
 ) -> ProcessedLine {
     let mut retries = Retries::default();
-    let is_typed = matches!(entry.content, Content::Typed(_));
+    let is_typed = matches!(entry.content, LineContent::Typed(_));
     let outcome = loop {
         let now = now_ms();
         let has_expired = |expires_ms: Option<u64>| expires_ms.is_some_and(|end| end <= now);
         let stored = match &mut entry.content {
-            Content::Values(values) => {
+            LineContent::Values(values) => {
                 values.retain(|stored| !has_expired(stored.expires_ms));
                 if values.is_empty() {
                     break LineOutcome::Expired;
@@ -300,7 +300,7 @@ async fn store(
                 let at = (&*entry.bucket, &*entry.key);
                 replace_values(&client, at, values, options, timeout.timeout).await
             }
-            Content::Properties(properties) => {
+            LineContent::Properties(properties) => {
                 let properties: Vec<(String, String)> = properties.clone().into_iter().collect();
                 match create_bucket(&client, &entry.bucket, &properties).await {
                     Ok(remark) => {
@@ -310,7 +310,7 @@ async fn store(
                     Err(error) => Err(error),
                 }
             }
-            Content::Typed(_)
+            LineContent::Typed(_)
                 if !matches!(
                     options.w,
                     None | Some(Quorum::Majority | Quorum::Each | Quorum::All)
@@ -322,10 +322,10 @@ async fn store(
                         .to_owned(),
                 );
             }
-            Content::Typed(stored) if has_expired(stored.expires_ms) => {
+            LineContent::Typed(stored) if has_expired(stored.expires_ms) => {
                 break LineOutcome::Expired;
             }
-            Content::Typed(stored) => {
+            LineContent::Typed(stored) => {
                 let at = (&*entry.bucket, &*entry.key);
                 match change_typed(&client, at, stored, options, timeout.timeout).await {
                     Ok(changed) => changed,
@@ -361,7 +361,7 @@ async fn store(
                 Some(refusal @ Refusal::Impossible(_))
                     if matches!(
                         &entry.content,
-                        Content::Values(values)
+                        LineContent::Values(values)
                             if values.iter().any(|stored| stored.expires_ms.is_some())
                     ) =>
                 {

@@ -121,7 +121,7 @@ impl List {
     /// The lines for a key with its values.
     fn lines(&self, entry: quorate_client::Entry, format: Format) -> String {
         let key = entry.key.clone();
-        let content = ndjson::Content::from(quorate_backup::Content::from(entry));
+        let content = ndjson::LineContent::from(quorate_backup::StoredContent::from(entry));
         if format == Format::Json {
             let entry = ndjson::Entry {
                 bucket: self.bucket.clone(),
@@ -135,15 +135,15 @@ impl List {
             format!("{key}\t{value}\n")
         };
         match content {
-            ndjson::Content::Values(values) => {
+            ndjson::LineContent::Values(values) => {
                 let text = |stored: &StoredValue| match std::str::from_utf8(&stored.value.data) {
                     Ok(text) => line(text),
                     Err(_) => line(&format!("({} bytes, not text)", stored.value.data.len())),
                 };
                 values.iter().map(text).collect()
             }
-            ndjson::Content::Typed(stored) => line(&stored.value.to_json().to_string()),
-            ndjson::Content::Properties(_) => String::new(),
+            ndjson::LineContent::Typed(stored) => line(&stored.value.to_json().to_string()),
+            ndjson::LineContent::Properties(_) => String::new(),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::internal::Described;
+use quorate_client::internal::NodeDescription;
 use quorate_client::{Client, ClientConfig, Error};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -59,7 +59,7 @@ impl Ready {
 
     /// Tries until the timeout. It reads the configuration again each time, because the files of
     /// the cluster may not exist yet.
-    async fn wait(&self) -> Result<Described, Failure> {
+    async fn wait(&self) -> Result<NodeDescription, Failure> {
         let until = Instant::now() + self.timeout;
         // The last attempt may have no time to find out more than an earlier one.
         let mut last = Failure::new("no node answered");
@@ -87,7 +87,7 @@ impl Ready {
     }
 }
 
-async fn attempt(config: ClientConfig) -> Result<Described, Error> {
+async fn attempt(config: ClientConfig) -> Result<NodeDescription, Error> {
     let client = Client::connect_within(config, ATTEMPT_MAX).await?;
     client.ready().await
 }

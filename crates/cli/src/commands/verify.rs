@@ -8,7 +8,7 @@ use quorate_protocol::{Options, VALUE_BYTES_MAX};
 use serde_json::json;
 
 use crate::failure::Failure;
-use crate::feed::{self, Item};
+use crate::feed::{self, LoadedFile};
 use crate::options::{ClusterArgs, ReadArgs, TimeoutArgs};
 use crate::output::{self, Format, human_bytes};
 use crate::problems::Problems;
@@ -123,7 +123,7 @@ impl Verify {
 async fn compare(
     client: Client,
     bucket: String,
-    item: Item,
+    item: LoadedFile,
     options: Options,
     TimeoutArgs { timeout }: TimeoutArgs,
 ) -> Comparison {

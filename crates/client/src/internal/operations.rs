@@ -11,7 +11,7 @@ use quorate_protocol::{
 use quorate_ring::{Layout, NodeSpec};
 use tokio::task::JoinSet;
 
-use crate::client::{Client, View, dial_endpoint};
+use crate::client::{Client, ClusterView, dial_endpoint};
 use crate::error::Error;
 use crate::link::{InProcess, Transport};
 use crate::requests::unexpected;
@@ -21,7 +21,7 @@ const READY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What a node says about itself.
 #[derive(Clone, Debug)]
-pub struct Described {
+pub struct NodeDescription {
     /// The answering node's name.
     pub node: String,
     /// The cluster's layout.
@@ -30,15 +30,15 @@ pub struct Described {
     pub not_ready: Option<String>,
 }
 
-impl Described {
-    pub(crate) fn parse(description: Description) -> Result<Described, Error> {
+impl NodeDescription {
+    pub(crate) fn parse(description: Description) -> Result<NodeDescription, Error> {
         let Description {
             node,
             not_ready,
             layout,
         } = description;
         match serde_json::from_slice(&layout) {
-            Ok(layout) => Ok(Described {
+            Ok(layout) => Ok(NodeDescription {
                 node,
                 layout: Arc::new(layout),
                 not_ready,
@@ -59,7 +59,7 @@ impl Client {
     /// A client of a cluster in this process. It sends nothing over the network.
     #[must_use]
     pub fn in_process(cluster: Arc<dyn InProcess>) -> Client {
-        let view = View::new(Arc::new(cluster.layout()), None);
+        let view = ClusterView::new(Arc::new(cluster.layout()), None);
         let first = (view.layout.nodes()[0].id, Duration::ZERO);
         Client::new(Transport::InProcess(cluster), Vec::new(), view, None, first)
     }
@@ -94,9 +94,9 @@ impl Client {
     /// # Errors
     ///
     /// The errors of any request.
-    pub async fn describe(&self) -> Result<Described, Error> {
+    pub async fn describe(&self) -> Result<NodeDescription, Error> {
         match self.call(Request::Describe, None).await? {
-            Answer::Described(description) => Described::parse(description),
+            Answer::Described(description) => NodeDescription::parse(description),
             other => Err(unexpected(&other, false)),
         }
     }
@@ -108,7 +108,7 @@ impl Client {
     /// # Errors
     ///
     /// The errors of any request.
-    pub async fn ready(&self) -> Result<Described, Error> {
+    pub async fn ready(&self) -> Result<NodeDescription, Error> {
         let first = self.describe().await?;
         let endpoints = &self.shared.endpoints;
         if first.not_ready.is_none() || endpoints.len() < 2 {
@@ -123,7 +123,7 @@ impl Client {
     /// # Errors
     ///
     /// The errors of any request.
-    pub async fn any_ready(&self) -> Result<Described, Error> {
+    pub async fn any_ready(&self) -> Result<NodeDescription, Error> {
         let first = self.describe().await?;
         if first.not_ready.is_none() {
             return Ok(first);
@@ -134,7 +134,7 @@ impl Client {
     }
 
     /// The first node at these addresses that says that it is ready.
-    async fn find_ready(&self, endpoints: &[String]) -> Option<Described> {
+    async fn find_ready(&self, endpoints: &[String]) -> Option<NodeDescription> {
         let transport = &self.shared.transport;
         let dial = |endpoint: &String| dial_endpoint(transport.clone(), endpoint.clone());
         let mut asked: JoinSet<_> = endpoints.iter().map(dial).collect();

@@ -15,7 +15,7 @@ use super::request::params::Params;
 use super::request::{body, session, trace};
 use super::response::memory::ResponseMemory;
 use super::response::{degraded, explain};
-use crate::shared::access::{Restricted, Sender};
+use crate::shared::access::{RestrictedBackend, Sender};
 use crate::shared::backend::Backend;
 use crate::shared::limits::Limits;
 use crate::shared::quotas::Quotas;
@@ -24,7 +24,7 @@ use crate::shared::shares::{Client, Share, Shares};
 /// The gateway as one client sees it.
 #[derive(Clone)]
 pub(crate) struct Gateway {
-    pub(crate) backend: Restricted,
+    pub(crate) backend: RestrictedBackend,
     pub(crate) limits: Limits,
     /// The memory for unfinished bodies, over all connections.
     in_flight: Arc<Shares>,
@@ -71,7 +71,7 @@ impl AnswerExtras {
 impl Gateway {
     pub(crate) fn new(backend: Arc<dyn Backend>, limits: Limits) -> Gateway {
         Gateway {
-            backend: Restricted::new(backend, limits.requests()),
+            backend: RestrictedBackend::new(backend, limits.requests()),
             in_flight: limits.bodies(),
             quotas: Quotas::new(&limits),
             credential: None,

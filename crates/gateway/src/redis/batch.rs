@@ -36,7 +36,7 @@ pub(super) struct Batch {
     port: Arc<Port>,
     slots: Vec<Slot>,
     /// What has not run yet.
-    waiting: Option<Waiting>,
+    waiting: Option<WaitingTasks>,
     /// The size of the commands, in bytes.
     pub(super) bytes: usize,
     /// Whether the replies are sent before the next command.
@@ -58,7 +58,7 @@ enum Slot {
 }
 
 /// Tasks of one caller. So after `AUTH` or `SELECT`, no task runs together with an earlier one.
-struct Waiting {
+struct WaitingTasks {
     caller: Arc<Caller>,
     /// The keys in the order of their first tasks. A script may have no key.
     keys: Vec<(Option<Bytes>, Tasks)>,
@@ -173,12 +173,13 @@ impl Batch {
     }
 
     async fn add_task(&mut self, caller: &Arc<Caller>, key: Option<Bytes>, task: (Position, Task)) {
-        let must_run = |all: &Waiting| all.tasks >= TASKS_MAX || !Arc::ptr_eq(&all.caller, caller);
+        let must_run =
+            |all: &WaitingTasks| all.tasks >= TASKS_MAX || !Arc::ptr_eq(&all.caller, caller);
         if self.waiting.as_ref().is_some_and(must_run) {
             self.run().await;
         }
         let bytes = COMMAND_BYTES + key.as_ref().map_or(0, Bytes::len);
-        let waiting = self.waiting.get_or_insert_with(|| Waiting {
+        let waiting = self.waiting.get_or_insert_with(|| WaitingTasks {
             caller: Arc::clone(caller),
             keys: Vec::new(),
             index: HashMap::new(),
@@ -195,7 +196,7 @@ impl Batch {
 
     /// Runs all commands. Afterwards, all replies are known.
     pub(super) async fn run(&mut self) {
-        let Some(Waiting { caller, keys, .. }) = self.waiting.take() else {
+        let Some(WaitingTasks { caller, keys, .. }) = self.waiting.take() else {
             return;
         };
         let (mut running, mut deadline) = (FuturesUnordered::new(), Instant::now() + TIMEOUT);

@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use quorate_protocol::{Answer, Header, List, Listing, Request};
 
 use super::stats::{Outcome, RedisStats};
-use crate::shared::access::Restricted;
+use crate::shared::access::RestrictedBackend;
 
 /// Clients use what this version of Redis has.
 pub(super) const REDIS_VERSION: &str = "7.2.0";
@@ -41,7 +41,7 @@ const COUNT_AGE_MAX: Duration = Duration::from_secs(3_600);
 /// `Keyspace` needs the role `read` for its bucket.
 pub(super) async fn info(
     stats: &RedisStats,
-    backend: &Restricted,
+    backend: &RestrictedBackend,
     tcp_port: u16,
     sections: &[Bytes],
 ) -> String {
@@ -172,7 +172,11 @@ fn commands(stats: &RedisStats) -> String {
 
 /// Counts one more page of a database, if that is due. Returns its line, unless the database is
 /// empty or the client may not list it.
-async fn keyspace(counts: &KeyCounts, backend: &Restricted, database: u16) -> Option<String> {
+async fn keyspace(
+    counts: &KeyCounts,
+    backend: &RestrictedBackend,
+    database: u16,
+) -> Option<String> {
     let page_after = |after| {
         Request::List(List {
             bucket: format!("redis-{database}"),
@@ -227,22 +231,22 @@ impl KeyCounts {
 #[derive(Debug, Default)]
 struct KeyCount {
     /// The last pass that has reached the end.
-    complete: Option<Pass>,
-    unfinished: Option<Pass>,
+    complete: Option<CountingPass>,
+    unfinished: Option<CountingPass>,
     /// No page is listed before this time.
     paused_until: Option<Instant>,
 }
 
 /// A pass over all keys of a database.
 #[derive(Clone, Debug)]
-struct Pass {
+struct CountingPass {
     began: Instant,
     keys: u64,
     /// Where the next page begins.
     after: Option<String>,
 }
 
-impl Pass {
+impl CountingPass {
     fn is_recent(&self, now: Instant) -> bool {
         now.duration_since(self.began) < COUNT_AGE_MAX
     }
@@ -250,14 +254,14 @@ impl Pass {
 
 impl KeyCount {
     /// Returns the pass that the caller continues, or `None` during a pause.
-    fn begin_page(&mut self, now: Instant) -> Option<Pass> {
+    fn begin_page(&mut self, now: Instant) -> Option<CountingPass> {
         if self.paused_until.is_some_and(|until| now < until) {
             return None;
         }
         // This keeps other clients out. It also ends if this client leaves before its page.
         self.paused_until = Some(now + PAGE_TIME_MAX * PAUSE_FACTOR);
         let unfinished = self.unfinished.clone().filter(|pass| pass.is_recent(now));
-        Some(unfinished.unwrap_or(Pass {
+        Some(unfinished.unwrap_or(CountingPass {
             began: now,
             keys: 0,
             after: None,
@@ -265,7 +269,13 @@ impl KeyCount {
     }
 
     /// Takes the page that was requested at `began`, or `None` if the request has failed.
-    fn end_page(&mut self, mut pass: Pass, page: Option<Listing>, began: Instant, now: Instant) {
+    fn end_page(
+        &mut self,
+        mut pass: CountingPass,
+        page: Option<Listing>,
+        began: Instant,
+        now: Instant,
+    ) {
         self.paused_until = Some(now + now.duration_since(began) * PAUSE_FACTOR);
         let Some(page) = page else { return };
         pass.keys += page.keys.len() as u64;

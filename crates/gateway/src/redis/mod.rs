@@ -42,7 +42,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
 
-use crate::shared::access::{AccessRules, Restricted};
+use crate::shared::access::{AccessRules, RestrictedBackend};
 use crate::shared::backend::Backend;
 use crate::shared::connections::{DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, accept};
 use crate::shared::limits::Limits;
@@ -70,7 +70,7 @@ const REQUESTS_MAX: usize = 1_024;
 /// What all connections of a port share.
 struct Port {
     backend: Arc<dyn Backend>,
-    restricted: Restricted,
+    restricted: RestrictedBackend,
     rules: AccessRules,
     limits: Limits,
     quotas: Arc<Quotas>,
@@ -117,7 +117,7 @@ pub async fn serve_redis<F>(
 {
     let listener = listener.into();
     let port = Arc::new(Port {
-        restricted: Restricted::new(Arc::clone(&backend), limits.requests()),
+        restricted: RestrictedBackend::new(Arc::clone(&backend), limits.requests()),
         backend,
         rules,
         quotas: Quotas::new(&limits),

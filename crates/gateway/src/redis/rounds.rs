@@ -42,7 +42,7 @@ pub(super) struct Call {
 }
 
 /// A script that waits for its reply.
-struct Waiting {
+struct WaitingScript {
     call: Call,
     /// The memory of the batch that gets the reply.
     memory: Memory,
@@ -53,17 +53,17 @@ struct Waiting {
 
 /// The scripts that wait for the next round of each key. A key is here as long as its task runs.
 #[derive(Default)]
-pub(super) struct Queues(Mutex<HashMap<(Owner, Bytes), VecDeque<Waiting>>>);
+pub(super) struct Queues(Mutex<HashMap<(Owner, Bytes), VecDeque<WaitingScript>>>);
 
 impl Queues {
-    fn lock(&self) -> MutexGuard<'_, HashMap<(Owner, Bytes), VecDeque<Waiting>>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<(Owner, Bytes), VecDeque<WaitingScript>>> {
         // Nothing panics under this lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Moves the scripts that have arrived for a key behind the scripts that are left from the last
     /// round. Returns false and forgets the key if there are none at all.
-    fn refill(&self, id: &(Owner, Bytes), scripts: &mut VecDeque<Waiting>) -> bool {
+    fn refill(&self, id: &(Owner, Bytes), scripts: &mut VecDeque<WaitingScript>) -> bool {
         let mut queues = self.lock();
         if let Some(queue) = queues.get_mut(id) {
             scripts.extend(queue.drain(..queue.len().min(SCRIPTS_MAX - scripts.len())));
@@ -92,7 +92,7 @@ pub(super) async fn run(calls: Vec<Call>, memory: &Memory) -> Vec<Reply> {
         let (reply_to, reply) = oneshot::channel();
         let memory = memory.clone();
         (
-            Waiting {
+            WaitingScript {
                 call,
                 memory,
                 deadline,
@@ -157,7 +157,7 @@ async fn serve_key(caller: Arc<Caller>, id: (Owner, Bytes)) {
 }
 
 /// Refuses the scripts that have waited too long. Returns whether any are left.
-fn drop_late(scripts: &mut VecDeque<Waiting>) -> bool {
+fn drop_late(scripts: &mut VecDeque<WaitingScript>) -> bool {
     let now = Instant::now();
     let late = scripts
         .iter()
@@ -168,7 +168,7 @@ fn drop_late(scripts: &mut VecDeque<Waiting>) -> bool {
 }
 
 /// Gives the first scripts their replies, or all of them an error.
-fn answer(scripts: &mut VecDeque<Waiting>, replies: Result<Vec<Reply>, Error>) {
+fn answer(scripts: &mut VecDeque<WaitingScript>, replies: Result<Vec<Reply>, Error>) {
     let replies = replies.unwrap_or_else(|error| vec![Reply::Error(error); scripts.len()]);
     for (script, reply) in scripts.drain(..replies.len()).zip(replies) {
         // The batch waits for it, unless the process ends.
@@ -189,7 +189,11 @@ enum Round {
 ///
 /// # Errors
 /// If no script has changed anything.
-async fn round(scripts: &VecDeque<Waiting>, key: &[u8], takes_turn: bool) -> Result<Round, Error> {
+async fn round(
+    scripts: &VecDeque<WaitingScript>,
+    key: &[u8],
+    takes_turn: bool,
+) -> Result<Round, Error> {
     let (caller, memory) = (&scripts[0].call.caller, &scripts[0].memory);
     let store = caller.enter().await?;
     let ttl_ms = store.ttl_ms().await?;
@@ -240,7 +244,7 @@ fn bytes_of(reply: &Reply) -> usize {
 
 /// Runs the first scripts on a value, at least one. Returns their replies and their writes.
 async fn run_scripts(
-    scripts: &VecDeque<Waiting>,
+    scripts: &VecDeque<WaitingScript>,
     draft: impl FnOnce() -> Result<Draft, Error>,
 ) -> Result<(Vec<Reply>, Vec<KeyCommand>), Error> {
     let (caller, deadline) = (&scripts[0].call.caller, scripts[0].deadline);
@@ -252,7 +256,7 @@ async fn run_scripts(
     };
     let (mut runner, mut effects) = (runner?, Effects::new(draft()?, port.limits.value_bytes_max));
     let (mut replies, until) = (Vec::new(), Instant::now() + ROUND_TIME_MAX);
-    for Waiting { call, memory, .. } in scripts {
+    for WaitingScript { call, memory, .. } in scripts {
         let writes_before = effects.writes.len();
         let mut on_command = |words: Vec<Bytes>| effects.run(call, &words);
         let ran = runner.run(

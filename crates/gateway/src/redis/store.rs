@@ -19,7 +19,7 @@ use super::Port;
 use super::budget::{Memory, SMALL_REPLY_BYTES};
 use super::databases::{BUCKET_MAX, BUCKET_PAUSE, bucket_of};
 use super::errors::{error_of, error_of_refusal, is_lost};
-use crate::shared::access::Restricted;
+use crate::shared::access::RestrictedBackend;
 use crate::shared::shares::Client;
 
 /// The time for one request of the store. Some clients send a command again if they have no reply
@@ -38,7 +38,7 @@ static EXISTS: LazyLock<KeyCommand> =
 #[derive(Clone)]
 pub(super) struct Caller {
     pub(super) port: Arc<Port>,
-    pub(super) backend: Restricted,
+    pub(super) backend: RestrictedBackend,
     /// The name of the client's credential.
     pub(super) credential: Option<Arc<str>>,
     /// The number of `SELECT`.
@@ -54,7 +54,7 @@ pub(super) struct Store {
 }
 
 /// A value that was read before a write.
-pub(super) struct Read {
+pub(super) struct Snapshot {
     found: Option<TypedValue>,
     /// The number of the turn that the read has taken.
     turn: Option<u32>,
@@ -199,7 +199,7 @@ impl Caller {
     }
 }
 
-impl Read {
+impl Snapshot {
     /// The memory that the value takes, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.found
@@ -395,13 +395,13 @@ impl Store {
     }
 
     /// Reads the value of a key where it will be written. With `takes_turn`, other clients of the
-    /// key wait until [`Store::write_if_unchanged`]. The caller must release [`Read::bytes`].
+    /// key wait until [`Store::write_if_unchanged`]. The caller must release [`Snapshot::bytes`].
     pub(super) async fn read(
         &self,
         key: &[u8],
         takes_turn: bool,
         memory: &Memory,
-    ) -> Result<Read, Error> {
+    ) -> Result<Snapshot, Error> {
         let turn = takes_turn.then(|| RandomState::new().hash_one(()) as u32);
         let options = Options {
             before_write: Some(true),
@@ -418,7 +418,7 @@ impl Store {
             Ok(_) => return Err(self.other_kind()),
             Err(answer) => return Err(error_of(answer, false)),
         };
-        let read = Read { found, turn };
+        let read = Snapshot { found, turn };
         if let Err(error) = memory.take(read.bytes()) {
             self.write_if_unchanged(key, &[], &read, memory).await?;
             return Err(error);
@@ -432,7 +432,7 @@ impl Store {
         &self,
         key: &[u8],
         commands: &[KeyCommand],
-        read: &Read,
+        read: &Snapshot,
         memory: &Memory,
     ) -> Result<bool, Error> {
         if commands.is_empty() {
@@ -553,7 +553,7 @@ impl Store {
 
     /// Stores a value that was read under another key. Without one, only checks that there is a
     /// value.
-    async fn copy(&self, read: &Read, to: Option<&[u8]>, memory: &Memory) -> Result<(), Error> {
+    async fn copy(&self, read: &Snapshot, to: Option<&[u8]>, memory: &Memory) -> Result<(), Error> {
         let draft = read.draft(usize::MAX, None)?;
         let value = draft.value().ok_or(Error::invalid("no such key"))?;
         let Some(to) = to else {

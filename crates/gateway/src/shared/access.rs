@@ -65,7 +65,7 @@ impl Sender {
 /// the backend, so none of them can forget the check. Each call looks up the token again, so that a
 /// revocation also ends a long listing.
 #[derive(Clone)]
-pub(crate) struct Restricted {
+pub(crate) struct RestrictedBackend {
     backend: Arc<dyn Backend>,
     /// `None` allows every request.
     sender: Option<Sender>,
@@ -74,10 +74,10 @@ pub(crate) struct Restricted {
     client: Option<Client>,
 }
 
-impl Restricted {
+impl RestrictedBackend {
     /// Access without a token, to all of the backend.
     pub(crate) fn new(backend: Arc<dyn Backend>, requests: Arc<Shares>) -> Self {
-        Restricted {
+        RestrictedBackend {
             backend,
             sender: None,
             requests,
@@ -87,7 +87,7 @@ impl Restricted {
 
     /// Access to the same backend for this sender, at this address.
     pub(crate) fn of(&self, sender: Option<Sender>, client: Option<Client>) -> Self {
-        Restricted {
+        RestrictedBackend {
             sender,
             client,
             ..self.clone()
@@ -96,7 +96,7 @@ impl Restricted {
 
     /// The same access for another sender.
     pub(crate) fn with_sender(&self, sender: Option<Sender>) -> Self {
-        Restricted {
+        RestrictedBackend {
             sender,
             ..self.clone()
         }

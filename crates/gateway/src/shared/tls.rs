@@ -22,15 +22,15 @@ const HTTP_2: &[u8] = b"h2";
 pub struct Tls {
     certificate: PathBuf,
     key: PathBuf,
-    current: Arc<Current>,
+    current: Arc<CurrentCertificate>,
     acceptor: TlsAcceptor,
 }
 
 /// The certificate in use.
 #[derive(Debug)]
-struct Current(RwLock<Arc<CertifiedKey>>);
+struct CurrentCertificate(RwLock<Arc<CertifiedKey>>);
 
-impl ResolvesServerCert for Current {
+impl ResolvesServerCert for CurrentCertificate {
     fn resolve(&self, _client: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(
             &self.0.read().unwrap_or_else(PoisonError::into_inner),
@@ -44,7 +44,7 @@ impl Tls {
     /// # Errors
     /// A sentence that names the file.
     pub fn load(certificate: &Path, key: &Path) -> Result<Tls, String> {
-        let current = Arc::new(Current(RwLock::new(read(certificate, key)?)));
+        let current = Arc::new(CurrentCertificate(RwLock::new(read(certificate, key)?)));
         let mut config = ServerConfig::builder_with_provider(ring::default_provider().into())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|error| error.to_string())?

@@ -13,14 +13,14 @@ pub(crate) const ROWS: &[Command] = &[
     row("exists",      -2, ReadsNamed, EachKey(exists, Join::Sum)),
     row("touch",       -2, ReadsNamed, EachKey(exists, Join::Sum)),
     row("type",         2, ReadsNamed, OneKey(type_name)),
-    row("ttl",          2, ReadsNamed, OneKey(|d, _, _| ttl(d, Time::IN_S))),
-    row("pttl",         2, ReadsNamed, OneKey(|d, _, _| ttl(d, Time::IN_MS))),
-    row("expiretime",   2, ReadsNamed, OneKey(|d, _, _| ttl(d, Time::AT_S))),
-    row("pexpiretime",  2, ReadsNamed, OneKey(|d, _, _| ttl(d, Time::AT_MS))),
-    row("expire",      -3, Removes,    OneKey(|d, a, _| expire(d, a, Time::IN_S))),
-    row("pexpire",     -3, Removes,    OneKey(|d, a, _| expire(d, a, Time::IN_MS))),
-    row("expireat",    -3, Removes,    OneKey(|d, a, _| expire(d, a, Time::AT_S))),
-    row("pexpireat",   -3, Removes,    OneKey(|d, a, _| expire(d, a, Time::AT_MS))),
+    row("ttl",          2, ReadsNamed, OneKey(|d, _, _| ttl(d, DeadlineFormat::IN_S))),
+    row("pttl",         2, ReadsNamed, OneKey(|d, _, _| ttl(d, DeadlineFormat::IN_MS))),
+    row("expiretime",   2, ReadsNamed, OneKey(|d, _, _| ttl(d, DeadlineFormat::AT_S))),
+    row("pexpiretime",  2, ReadsNamed, OneKey(|d, _, _| ttl(d, DeadlineFormat::AT_MS))),
+    row("expire",      -3, Removes,    OneKey(|d, a, _| expire(d, a, DeadlineFormat::IN_S))),
+    row("pexpire",     -3, Removes,    OneKey(|d, a, _| expire(d, a, DeadlineFormat::IN_MS))),
+    row("expireat",    -3, Removes,    OneKey(|d, a, _| expire(d, a, DeadlineFormat::AT_S))),
+    row("pexpireat",   -3, Removes,    OneKey(|d, a, _| expire(d, a, DeadlineFormat::AT_MS))),
     row("persist",      2, Removes,    OneKey(persist)),
     row("rename",       3, Adds,       Port(PortCommand::Rename)),
     row("scan",        -2, Reads,      Port(PortCommand::Scan)),
@@ -39,20 +39,20 @@ const RESTORE_ITEMS_FACTOR: usize = 4;
 
 /// How a command writes a deadline.
 #[derive(Clone, Copy)]
-pub(crate) struct Time {
+pub(crate) struct DeadlineFormat {
     unit_ms: i64,
     /// Whether it counts from now, and not from the Unix epoch.
     is_relative: bool,
 }
 
-impl Time {
-    pub(crate) const IN_S: Time = Time::of(1_000, true);
-    pub(crate) const IN_MS: Time = Time::of(1, true);
-    pub(crate) const AT_S: Time = Time::of(1_000, false);
-    pub(crate) const AT_MS: Time = Time::of(1, false);
+impl DeadlineFormat {
+    pub(crate) const IN_S: DeadlineFormat = DeadlineFormat::of(1_000, true);
+    pub(crate) const IN_MS: DeadlineFormat = DeadlineFormat::of(1, true);
+    pub(crate) const AT_S: DeadlineFormat = DeadlineFormat::of(1_000, false);
+    pub(crate) const AT_MS: DeadlineFormat = DeadlineFormat::of(1, false);
 
-    const fn of(unit_ms: i64, is_relative: bool) -> Time {
-        Time {
+    const fn of(unit_ms: i64, is_relative: bool) -> DeadlineFormat {
+        DeadlineFormat {
             unit_ms,
             is_relative,
         }
@@ -96,7 +96,7 @@ fn type_name(draft: &mut Draft, _: Arguments<'_>, _: &mut Budget) -> Result<Repl
     Ok(Reply::Simple(name.to_owned()))
 }
 
-fn ttl(draft: &Draft, time: Time) -> Result<Reply, Error> {
+fn ttl(draft: &Draft, time: DeadlineFormat) -> Result<Reply, Error> {
     Ok(Reply::Int(match (&draft.value, draft.expires_ms) {
         (None, _) => -2,
         (_, None) => -1,
@@ -109,7 +109,11 @@ fn ttl(draft: &Draft, time: Time) -> Result<Reply, Error> {
     }))
 }
 
-fn expire(draft: &mut Draft, mut arguments: Arguments<'_>, time: Time) -> Result<Reply, Error> {
+fn expire(
+    draft: &mut Draft,
+    mut arguments: Arguments<'_>,
+    time: DeadlineFormat,
+) -> Result<Reply, Error> {
     let new = time.take(draft, &mut arguments, i64::MIN)?;
     let [mut nx, mut xx, mut gt, mut lt] = [false; 4];
     while let Ok(word) = arguments.clone().word() {

@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::keys::Time;
+use super::keys::DeadlineFormat;
 use crate::Effect::{Adds, Counts, ReadsNamed, Removes, Replaces};
 use crate::Run::{EachKey, OneKey};
 use crate::table::row;
@@ -19,8 +19,8 @@ pub(crate) const ROWS: &[Command] = &[
     row("getex",    -2, Removes,            OneKey(getex)),
     row("set",      -3, Replaces(is_plain), OneKey(set)),
     row("mset",     -3, Replaces(|_| true), EachKey(set, Join::Pairs)),
-    row("setex",     4, Replaces(|_| true), OneKey(|d, a, _| setex(d, a, Time::IN_S))),
-    row("psetex",    4, Replaces(|_| true), OneKey(|d, a, _| setex(d, a, Time::IN_MS))),
+    row("setex",     4, Replaces(|_| true), OneKey(|d, a, _| setex(d, a, DeadlineFormat::IN_S))),
+    row("psetex",    4, Replaces(|_| true), OneKey(|d, a, _| setex(d, a, DeadlineFormat::IN_MS))),
     row("setnx",     3, Adds,               OneKey(setnx)),
     row("getset",    3, Adds,               OneKey(getset)),
     row("append",    3, Adds,               OneKey(append)),
@@ -49,10 +49,10 @@ fn store(draft: &mut Draft, text: &Bytes, expires_ms: Option<u64>) -> Result<(),
 /// Takes the deadline that follows the option `EX`, `PX`, `EXAT` or `PXAT`.
 fn end_after(option: &str, draft: &Draft, arguments: &mut Arguments<'_>) -> Result<u64, Error> {
     let time = match option {
-        "ex" => Time::IN_S,
-        "px" => Time::IN_MS,
-        "exat" => Time::AT_S,
-        "pxat" => Time::AT_MS,
+        "ex" => DeadlineFormat::IN_S,
+        "px" => DeadlineFormat::IN_MS,
+        "exat" => DeadlineFormat::AT_S,
+        "pxat" => DeadlineFormat::AT_MS,
         _ => return Err(Error::SYNTAX),
     };
     time.take(draft, arguments, 1)
@@ -154,7 +154,11 @@ fn set(
     Ok(reply)
 }
 
-fn setex(draft: &mut Draft, mut arguments: Arguments<'_>, time: Time) -> Result<Reply, Error> {
+fn setex(
+    draft: &mut Draft,
+    mut arguments: Arguments<'_>,
+    time: DeadlineFormat,
+) -> Result<Reply, Error> {
     let end = time.take(draft, &mut arguments, 1)?;
     store(draft, arguments.word()?, Some(end))?;
     Ok(Reply::ok())

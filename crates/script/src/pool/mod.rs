@@ -72,19 +72,19 @@ pub struct Pool {
 #[derive(Default)]
 struct Children {
     /// The child that has been idle for the longest time is the first.
-    idle: Mutex<Vec<Idle>>,
+    idle: Mutex<Vec<IdleChild>>,
     /// Each child holds a clone, from before its start until it is told to end.
     census: Arc<()>,
 }
 
-struct Idle {
+struct IdleChild {
     owner: Owner,
     process: Box<Process>,
     since: Instant,
 }
 
 impl Children {
-    fn idle(&self) -> MutexGuard<'_, Vec<Idle>> {
+    fn idle(&self) -> MutexGuard<'_, Vec<IdleChild>> {
         // Nothing panics under this lock.
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -155,11 +155,11 @@ impl Pool {
 pub struct Runner<'a> {
     pool: &'a Pool,
     owner: Owner,
-    held: Option<Held<'a>>,
+    held: Option<BorrowedChild<'a>>,
 }
 
 /// The child is dropped before the turn, so that there are never more children than turns.
-struct Held<'a> {
+struct BorrowedChild<'a> {
     process: Box<Process>,
     turn: SemaphorePermit<'a>,
 }
@@ -217,20 +217,20 @@ impl<'a> Runner<'a> {
         result
     }
 
-    async fn take(&mut self) -> Result<Held<'a>, Failure> {
+    async fn take(&mut self) -> Result<BorrowedChild<'a>, Failure> {
         if let Some(held) = self.held.take() {
             return Ok(held);
         }
         let turn = self.pool.turns.next(&self.owner.credential).await;
         let process = self.pool.process(&self.owner).await?;
-        Ok(Held { process, turn })
+        Ok(BorrowedChild { process, turn })
     }
 }
 
 impl Drop for Runner<'_> {
     fn drop(&mut self) {
-        if let Some(Held { process, turn }) = self.held.take() {
-            self.pool.children.idle().push(Idle {
+        if let Some(BorrowedChild { process, turn }) = self.held.take() {
+            self.pool.children.idle().push(IdleChild {
                 owner: self.owner.clone(),
                 process,
                 since: Instant::now(),

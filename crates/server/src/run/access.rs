@@ -51,7 +51,7 @@ const SAVE_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
 /// The credentials that a node knows.
 #[derive(Clone, Debug)]
-struct Known {
+struct KnownCredentials {
     table: Arc<AccessTable>,
     /// When the last read began. `None` if no quorum answered it: newer credentials may be missing.
     current_since: Option<Instant>,
@@ -61,14 +61,14 @@ struct Known {
 #[derive(Clone, Debug)]
 pub(crate) struct Access {
     /// `None` if no credentials were saved or read yet.
-    known: watch::Receiver<Option<Known>>,
+    known: watch::Receiver<Option<KnownCredentials>>,
     read_now: Arc<Notify>,
 }
 
 /// Reads the credentials regularly.
 #[derive(Clone, Debug)]
 pub(crate) struct AccessReader {
-    known: watch::Sender<Option<Known>>,
+    known: watch::Sender<Option<KnownCredentials>>,
     read_now: Arc<Notify>,
     /// The credentials that were saved before the start.
     saved: Option<AccessTable>,
@@ -106,7 +106,7 @@ impl Access {
     pub(crate) async fn refresh(&self) {
         let asked_at = Instant::now();
         self.read_now.notify_one();
-        let is_done = |known: &Option<Known>| {
+        let is_done = |known: &Option<KnownCredentials>| {
             let current_since = known.as_ref().and_then(|known| known.current_since);
             current_since.is_none_or(|at| at >= asked_at)
         };
@@ -214,7 +214,7 @@ impl AccessReader {
                         last = Some(versions);
                     }
                     match &table {
-                        Some(table) => drop(self.known.send_replace(Some(Known {
+                        Some(table) => drop(self.known.send_replace(Some(KnownCredentials {
                             table: Arc::clone(table),
                             current_since: Some(began),
                         }))),
@@ -274,7 +274,7 @@ impl AccessReader {
             if let Some(known) = known.take() {
                 table.merge(Arc::unwrap_or_clone(known.table));
             }
-            *known = Some(Known {
+            *known = Some(KnownCredentials {
                 table: Arc::new(table),
                 current_since: None,
             });
@@ -306,7 +306,8 @@ pub(crate) fn load(dir: &Path, is_restored: bool) -> Option<AccessTable> {
 /// reading them.
 pub(crate) fn save_changes(access: Access, dir: PathBuf) -> impl Future<Output = ()> {
     let mut known = access.known;
-    let table = |known: &Option<Known>| known.as_ref().map(|known| Arc::clone(&known.table));
+    let table =
+        |known: &Option<KnownCredentials>| known.as_ref().map(|known| Arc::clone(&known.table));
     let mut saved = None;
     async move {
         while known.changed().await.is_ok() {
@@ -437,7 +438,7 @@ mod tests {
         let (reader, access) = Access::new(None);
         assert_eq!(access.of_token(&token), Err(Denied::NotLoaded));
         let saving = tokio::spawn(save_changes(access, dir.path().to_owned()));
-        reader.known.send_replace(Some(Known {
+        reader.known.send_replace(Some(KnownCredentials {
             table: Arc::new(table),
             current_since: Some(Instant::now()),
         }));
@@ -478,7 +479,7 @@ mod tests {
             Request::Get(get) if get.options.r == Some(Quorum::Count(1)) => found(&other),
             _ => Answer::Refused(Refusal::Overloaded),
         };
-        let is_revoked = |known: &Option<Known>| {
+        let is_revoked = |known: &Option<KnownCredentials>| {
             let found = known
                 .as_ref()
                 .map(|known| known.table.holder_of_token(&revoked, 2));

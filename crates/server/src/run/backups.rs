@@ -47,10 +47,10 @@ impl BackupConfig {
 
 /// What a node reports about its backups. `None` if it makes none.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct BackupReport(Arc<Mutex<Option<Reported>>>);
+pub(crate) struct BackupReport(Arc<Mutex<Option<AgingStatus>>>);
 
 #[derive(Clone, Debug, Default)]
-struct Reported {
+struct AgingStatus {
     status: BackupStatus,
     /// How long ago the latest backup began, at this moment.
     age: Option<(Duration, Instant)>,
@@ -60,7 +60,7 @@ impl BackupReport {
     /// The time of the latest backup follows from its age. So it is right even if the clock of the
     /// node that made the backup was not, or if the clock of this node is changed later.
     pub(crate) fn get(&self) -> Option<BackupStatus> {
-        let Reported { status, age } = self.lock().clone()?;
+        let AgingStatus { status, age } = self.lock().clone()?;
         let age = age.map(|(age, at)| age + at.elapsed());
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let began = now
@@ -72,7 +72,7 @@ impl BackupReport {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Reported>> {
+    fn lock(&self) -> MutexGuard<'_, Option<AgingStatus>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -216,14 +216,14 @@ impl Drop for RunningNode {
     }
 }
 
-type Report = SyncSender<Result<Addresses, StartError>>;
+type StartReporter = SyncSender<Result<Addresses, StartError>>;
 
 /// The body of the node's thread. Each iteration starts the node, runs it, and closes its database.
 fn run(
     mut config: NodeConfig,
     events: Events,
     mut queue: UnboundedReceiver<Event>,
-    report: &Report,
+    report: &StartReporter,
 ) -> Result<(), StartError> {
     let neighbours = config.neighbours.clone();
     let mut backoff = Backoff::new();
@@ -312,7 +312,7 @@ fn run_once(
     checked: &Checked,
     events: &Events,
     queue: &mut UnboundedReceiver<Event>,
-    (report, started): (&Report, &mut Option<Addresses>),
+    (report, started): (&StartReporter, &mut Option<Addresses>),
     backoff: Backoff,
 ) -> Result<bool, StartError> {
     let internal = |error: &dyn std::fmt::Display| StartError::Internal(error.to_string());

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_access::{Credential, Denied};
 use quorate_client::Client;
-use quorate_client::internal::Described;
+use quorate_client::internal::NodeDescription;
 use quorate_gateway::{Backend, BoxFuture};
 use quorate_protocol::{Answer, Header, Refusal, Request};
 use tokio::sync::{Notify, watch};
@@ -151,7 +151,7 @@ async fn check_cluster(client: Client, readiness: Readiness) {
             }
         };
         let ready = match checked {
-            Ok(Described {
+            Ok(NodeDescription {
                 node,
                 not_ready: Some(reason),
                 ..

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::cpu::Cpu;
 use super::load::Load;
-use super::workload::Kind;
+use super::workload::RequestKind;
 use crate::output;
 
 /// The longest latency that is recorded, in nanoseconds: the longest timeout, and the wait before a
@@ -121,7 +121,7 @@ impl Recorder {
     }
 
     /// Records a request that ends now.
-    pub(super) fn record(&mut self, kind: Kind, due: Instant, result: Result<(), String>) {
+    pub(super) fn record(&mut self, kind: RequestKind, due: Instant, result: Result<(), String>) {
         let now = Instant::now();
         let of_kind = self.kinds.entry(kind.name()).or_insert_with(Stats::new);
         for stats in [&mut self.total, of_kind] {
@@ -251,11 +251,11 @@ mod tests {
         let now = Instant::now();
         let ago = |ms| now - Duration::from_millis(ms);
         let mut recorder = Recorder::new(ago(2000)..now + Duration::from_secs(60));
-        recorder.record(Kind::Get, ago(2100), Ok(()));
-        recorder.record(Kind::Get, ago(100), Ok(()));
-        recorder.record(Kind::Put, ago(2100), Err("before".to_owned()));
+        recorder.record(RequestKind::Get, ago(2100), Ok(()));
+        recorder.record(RequestKind::Get, ago(100), Ok(()));
+        recorder.record(RequestKind::Put, ago(2100), Err("before".to_owned()));
         for failure in 0..30 {
-            recorder.record(Kind::Put, ago(5), Err(format!("failure {failure}")));
+            recorder.record(RequestKind::Put, ago(5), Err(format!("failure {failure}")));
         }
         let cpu = Cpu {
             client: Duration::from_micros(25),

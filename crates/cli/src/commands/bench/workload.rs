@@ -18,17 +18,17 @@ const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The kinds of requests.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Kind {
+pub(super) enum RequestKind {
     Put,
     Get,
 }
 
-impl Kind {
+impl RequestKind {
     /// Its name in results.
     pub(super) fn name(self) -> &'static str {
         match self {
-            Kind::Put => "put",
-            Kind::Get => "get",
+            RequestKind::Put => "put",
+            RequestKind::Get => "get",
         }
     }
 }
@@ -78,18 +78,18 @@ impl<'a> Workload<'a> {
     }
 
     /// Chooses the kind of the next request by the ratio of the mix.
-    pub(super) fn choose(&self) -> Kind {
+    pub(super) fn choose(&self) -> RequestKind {
         let mix = self.args.mix;
         match rand::rng().random_ratio(mix.put, mix.put + mix.get) {
-            true => Kind::Put,
-            false => Kind::Get,
+            true => RequestKind::Put,
+            false => RequestKind::Get,
         }
     }
 
     /// Sends a request. Fails with a message for people.
-    pub(super) async fn send(&self, kind: Kind) -> Result<(), String> {
+    pub(super) async fn send(&self, kind: RequestKind) -> Result<(), String> {
         match kind {
-            Kind::Get => {
+            RequestKind::Get => {
                 let number = rand::rng().random_range(0..self.args.keys);
                 let get = self.bucket.get(name(number)).options(self.args.options());
                 match get.timeout(self.args.timeout.timeout).await {
@@ -98,8 +98,8 @@ impl<'a> Workload<'a> {
                     Err(error) => Err(error.to_string()),
                 }
             }
-            Kind::Put if self.args.overwrite => self.overwrite().await,
-            Kind::Put => {
+            RequestKind::Put if self.args.overwrite => self.overwrite().await,
+            RequestKind::Put => {
                 let key = format!("put-{:016x}", rand::rng().next_u64());
                 let put = self.put(key, None).await;
                 put.map_or_else(|error| Err(error.to_string()), |_| Ok(()))

@@ -45,7 +45,7 @@ impl Plan {
 
 /// The staged changes, and what would happen if they were applied now.
 #[derive(Debug, Serialize)]
-pub(super) struct Planned {
+pub(super) struct StagedPlan {
     #[serde(flatten)]
     pub(super) effect: LayoutPlan,
     /// A hash of the staged changes. `apply` uses it to refuse changes that the user has not seen.
@@ -71,7 +71,7 @@ pub(super) struct Planned {
 pub(super) async fn planned(
     client: &Client,
     direct: &DirectChanges,
-) -> Result<(Planned, Staged, ApplyLayout), Failure> {
+) -> Result<(StagedPlan, Staged, ApplyLayout), Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
     let staged = match direct.changes()? {
         Some(staged) => staged,
@@ -146,7 +146,7 @@ pub(super) async fn planned(
     }
     let told = as_bytes(&apply)?;
     let plan = blake3::hash(&told).to_hex()[..8].to_owned();
-    let planned = Planned {
+    let planned = StagedPlan {
         apply_args: format!(
             "--version {} --plan {plan}{}{}",
             next.version(),
@@ -258,7 +258,7 @@ fn find_concerns(current: &Layout, next: &Layout, apply: &ApplyLayout) -> Vec<St
     words
 }
 
-impl Planned {
+impl StagedPlan {
     /// Whether nothing is staged.
     pub(super) fn is_empty(&self) -> bool {
         self.effect.changes.is_empty()

@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use quorate_protocol::Refusal;
 use tokio::time::{Instant, timeout_at};
 
-use super::decompression::Content;
+use super::decompression::BodyReader;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::shared::limits::Limits;
 use crate::shared::min_rate;
@@ -36,7 +36,7 @@ pub(crate) async fn read(
     mut share: Share,
 ) -> Result<(Bytes, Share), Problem> {
     let limit = limits.value_bytes_max;
-    let mut content = Content::of(headers, body)?;
+    let mut content = BodyReader::of(headers, body)?;
     let announced = content.announced();
     if let Some(size) = announced.filter(|size| *size > limit as u64) {
         return Err(Refusal::TooLarge {

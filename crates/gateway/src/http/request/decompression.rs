@@ -33,15 +33,15 @@ const DECODER_BYTES: usize = 512 << 10;
 /// decoder keeps this many of the bytes that it has decompressed.
 const ZSTD_WINDOW_LOG_MAX: u32 = 23;
 
-/// The content of a body.
-pub(crate) enum Content<'a> {
+/// Reads the content of a body.
+pub(crate) enum BodyReader<'a> {
     /// As the client sent it.
     Plain(&'a mut Body),
     /// Decompressed, through a buffer for one piece.
     Decoded(Pin<Box<dyn AsyncRead + Send + 'a>>, Vec<u8>),
 }
 
-impl<'a> Content<'a> {
+impl<'a> BodyReader<'a> {
     /// The content of a body that was sent with these headers.
     pub(crate) fn of(headers: &HeaderMap, body: &'a mut Body) -> Result<Self, Problem> {
         let codings: Vec<String> = headers
@@ -53,7 +53,7 @@ impl<'a> Content<'a> {
             .collect();
         let codings = codings.join(", ");
         if codings.is_empty() {
-            return Ok(Content::Plain(body));
+            return Ok(BodyReader::Plain(body));
         }
         // The decoder gets small slices, because even bytes that decompress to nothing take time,
         // for example empty gzip members.
@@ -82,33 +82,33 @@ impl<'a> Content<'a> {
                 ));
             }
         };
-        Ok(Content::Decoded(decoder, vec![0; PIECE_BYTES]))
+        Ok(BodyReader::Decoded(decoder, vec![0; PIECE_BYTES]))
     }
 
     /// The length, if the client has announced it.
     pub(crate) fn announced(&self) -> Option<u64> {
         match self {
-            Content::Plain(body) => body.size_hint().exact(),
-            Content::Decoded(..) => None,
+            BodyReader::Plain(body) => body.size_hint().exact(),
+            BodyReader::Decoded(..) => None,
         }
     }
 
     /// The memory of the decoder, if there is one.
     pub(crate) fn decoder_bytes(&self) -> usize {
         match self {
-            Content::Plain(_) => 0,
-            Content::Decoded(..) => DECODER_BYTES,
+            BodyReader::Plain(_) => 0,
+            BodyReader::Decoded(..) => DECODER_BYTES,
         }
     }
 
     /// The next piece, or why there is none.
     pub(crate) async fn next(&mut self) -> Option<Result<Bytes, String>> {
         match self {
-            Content::Plain(body) => {
+            BodyReader::Plain(body) => {
                 let data = next_data(body).await?;
                 Some(data.map_err(|error| error.to_string()))
             }
-            Content::Decoded(decoder, piece) => {
+            BodyReader::Decoded(decoder, piece) => {
                 // A decoder can return many pieces without waiting for the network. Other requests
                 // are handled in between, because the node runs on this thread.
                 tokio::task::yield_now().await;
@@ -151,7 +151,7 @@ mod tests {
         let mut body = Body::from_stream(stream::iter(pieces.into_iter().map(Ok::<_, io::Error>)));
         let mut headers = HeaderMap::new();
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static(coding));
-        let mut content = Content::of(&headers, &mut body).map_err(|e| e.detail().to_owned())?;
+        let mut content = BodyReader::of(&headers, &mut body).map_err(|e| e.detail().to_owned())?;
         let mut all = Vec::new();
         while let Some(piece) = content.next().await {
             all.extend_from_slice(&piece?);

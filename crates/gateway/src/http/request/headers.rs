@@ -20,21 +20,21 @@ pub(crate) const META_PREFIX: &str = "quorate-meta-";
 
 /// The content type and metadata of a value.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Described {
+pub(crate) struct ValueMetadata {
     pub(crate) content_type: Option<String>,
     pub(crate) meta: Vec<(String, String)>,
 }
 
 /// Reads the content type and metadata of a put.
-pub(crate) fn described(headers: &HeaderMap) -> Result<Described, Problem> {
-    let mut described = Described::default();
+pub(crate) fn metadata(headers: &HeaderMap) -> Result<ValueMetadata, Problem> {
+    let mut metadata = ValueMetadata::default();
     if let Some(value) = only(headers, &CONTENT_TYPE)? {
         let text = printable(&CONTENT_TYPE, value)?;
         if !text.is_empty() {
-            described.content_type = Some(text.to_owned());
+            metadata.content_type = Some(text.to_owned());
         }
     }
-    let mut size = described.content_type.as_ref().map_or(0, String::len);
+    let mut size = metadata.content_type.as_ref().map_or(0, String::len);
     for (name, value) in headers {
         // Header names are already in lower case here.
         let Some(meta) = name.as_str().strip_prefix(META_PREFIX) else {
@@ -53,7 +53,7 @@ pub(crate) fn described(headers: &HeaderMap) -> Result<Described, Problem> {
             ))
         })?;
         size += meta.len() + text.len();
-        described.meta.push((meta.to_owned(), text.to_owned()));
+        metadata.meta.push((meta.to_owned(), text.to_owned()));
     }
     if size > META_BYTES_MAX {
         let refusal = Refusal::TooLarge {
@@ -67,7 +67,7 @@ pub(crate) fn described(headers: &HeaderMap) -> Result<Described, Problem> {
         .with("size", size)
         .with("limit", META_BYTES_MAX));
     }
-    Ok(described)
+    Ok(metadata)
 }
 
 /// Reads the context that a client sends back.
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn content_type_and_metadata_are_kept_in_order() {
-        let described = described(&headers(&[
+        let metadata = metadata(&headers(&[
             ("content-type", b"text/plain; charset=utf-8"),
             ("Quorate-Meta-Zeta", b"1"),
             ("x-other", b"no"),
@@ -220,8 +220,8 @@ mod tests {
         ]))
         .unwrap();
         assert_eq!(
-            described,
-            Described {
+            metadata,
+            ValueMetadata {
                 content_type: Some("text/plain; charset=utf-8".to_owned()),
                 meta: vec![
                     ("zeta".to_owned(), "1".to_owned()),
@@ -250,10 +250,10 @@ mod tests {
                 ProblemKind::TooLarge,
             ),
         ] {
-            let problem = described(&headers(pairs)).unwrap_err();
+            let problem = metadata(&headers(pairs)).unwrap_err();
             assert_eq!(problem.kind(), kind, "{problem:?}");
         }
-        assert!(described(&headers(&[("quorate-meta-a", &[b'x'; META_BYTES_MAX - 1])])).is_ok());
+        assert!(metadata(&headers(&[("quorate-meta-a", &[b'x'; META_BYTES_MAX - 1])])).is_ok());
     }
 
     #[test]

@@ -14,20 +14,20 @@ use crate::http::tags::uncompressed;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Selection<'a> {
     /// Nothing: the client has the value already, under this entity tag.
-    Known(&'a str),
+    NotModified(&'a str),
     /// All bytes.
     Whole,
     /// These bytes, at least one.
-    Part(Range<usize>),
+    Partial(Range<usize>),
     /// Nothing: the range begins after the last byte.
-    Beyond,
+    Unsatisfiable,
 }
 
 impl<'a> Selection<'a> {
     /// The selection of a request, for a value with this entity tag and this size in bytes.
     pub(crate) fn new(parts: &'a Parts, tag: &'a str, size: usize) -> Result<Self, Problem> {
         Ok(match known(&parts.headers, tag)? {
-            Some(known) => Selection::Known(known),
+            Some(known) => Selection::NotModified(known),
             None => range(parts, tag, size).unwrap_or(Selection::Whole),
         })
     }
@@ -93,14 +93,14 @@ fn range<'a>(parts: &Parts, tag: &str, size: usize) -> Option<Selection<'a>> {
     match (position(first)?, position(last)?) {
         (None, None) => None,
         (Some(first), Some(last)) if last < first => None,
-        (Some(first), _) if first >= size => Some(Selection::Beyond),
+        (Some(first), _) if first >= size => Some(Selection::Unsatisfiable),
         (Some(first), last) => {
             let end = last.map_or(size, |last| last.saturating_add(1).min(size));
-            Some(Selection::Part(first..end))
+            Some(Selection::Partial(first..end))
         }
-        (None, Some(0)) => Some(Selection::Beyond),
+        (None, Some(0)) => Some(Selection::Unsatisfiable),
         (None, Some(_)) if size == 0 => None,
-        (None, Some(length)) => Some(Selection::Part(size.saturating_sub(length)..size)),
+        (None, Some(length)) => Some(Selection::Partial(size.saturating_sub(length)..size)),
     }
 }
 
@@ -128,18 +128,18 @@ mod tests {
 
     #[test]
     fn ranges() {
-        use Selection::{Beyond, Part, Whole};
+        use Selection::{Partial, Unsatisfiable, Whole};
         for (range, size, expected) in [
-            ("bytes=0-4", 10, Part(0..5)),
-            ("bytes=0-0", 10, Part(0..1)),
-            ("Bytes= 5-", 10, Part(5..10)),
-            ("bytes=-3", 10, Part(7..10)),
-            ("bytes=-30", 10, Part(0..10)),
-            ("bytes=9-99999999999999999999999999", 10, Part(9..10)),
-            ("bytes=10-", 10, Beyond),
-            ("bytes=99999999999999999999999999-", 10, Beyond),
-            ("bytes=-0", 10, Beyond),
-            ("bytes=0-", 0, Beyond),
+            ("bytes=0-4", 10, Partial(0..5)),
+            ("bytes=0-0", 10, Partial(0..1)),
+            ("Bytes= 5-", 10, Partial(5..10)),
+            ("bytes=-3", 10, Partial(7..10)),
+            ("bytes=-30", 10, Partial(0..10)),
+            ("bytes=9-99999999999999999999999999", 10, Partial(9..10)),
+            ("bytes=10-", 10, Unsatisfiable),
+            ("bytes=99999999999999999999999999-", 10, Unsatisfiable),
+            ("bytes=-0", 10, Unsatisfiable),
+            ("bytes=0-", 0, Unsatisfiable),
             ("bytes=-1", 0, Whole),
             ("bytes=5-4", 10, Whole),
             ("bytes=0-1,3-4", 10, Whole),
@@ -160,28 +160,28 @@ mod tests {
 
     #[test]
     fn conditions() {
-        use Selection::{Known, Part, Whole};
+        use Selection::{NotModified, Partial, Whole};
         let tag = "\"a:1\"";
         let date = "Thu, 01 Jan 1970 00:00:00 GMT";
         for (name, value, expected) in [
-            (IF_NONE_MATCH, "\"a:1\"", Some(Known(tag))),
-            (IF_NONE_MATCH, "*", Some(Known(tag))),
-            (IF_NONE_MATCH, "W/\"a:1\"", Some(Known(tag))),
+            (IF_NONE_MATCH, "\"a:1\"", Some(NotModified(tag))),
+            (IF_NONE_MATCH, "*", Some(NotModified(tag))),
+            (IF_NONE_MATCH, "W/\"a:1\"", Some(NotModified(tag))),
             (
                 IF_NONE_MATCH,
                 "\"b:1\", \"a:1;z\"",
-                Some(Known("\"a:1;z\"")),
+                Some(NotModified("\"a:1;z\"")),
             ),
-            (IF_NONE_MATCH, "\"b:1\"", Some(Part(2..3))),
-            (IF_NONE_MATCH, "a:1", Some(Part(2..3))),
-            (IF_NONE_MATCH, "", Some(Part(2..3))),
-            (IF_MATCH, "*", Some(Part(2..3))),
-            (IF_MATCH, "\"b:1\", \"a:1\"", Some(Part(2..3))),
+            (IF_NONE_MATCH, "\"b:1\"", Some(Partial(2..3))),
+            (IF_NONE_MATCH, "a:1", Some(Partial(2..3))),
+            (IF_NONE_MATCH, "", Some(Partial(2..3))),
+            (IF_MATCH, "*", Some(Partial(2..3))),
+            (IF_MATCH, "\"b:1\", \"a:1\"", Some(Partial(2..3))),
             (IF_MATCH, "\"a:1;z\"", Some(Whole)),
             (IF_MATCH, "W/\"a:1\"", None),
             (IF_MATCH, "\"b:1\"", None),
             (IF_MATCH, "a:1", None),
-            (IF_RANGE, "\"a:1\"", Some(Part(2..3))),
+            (IF_RANGE, "\"a:1\"", Some(Partial(2..3))),
             (IF_RANGE, "\"a:1;z\"", Some(Whole)),
             (IF_RANGE, "W/\"a:1\"", Some(Whole)),
             (IF_RANGE, date, Some(Whole)),

@@ -168,9 +168,9 @@ fn one(operation: Operation, parts: &Parts, found: FoundValue) -> Result<Respons
         _ => Selection::Whole,
     };
     let mut response = match &selection {
-        Selection::Known(_) => empty(StatusCode::NOT_MODIFIED),
+        Selection::NotModified(_) => empty(StatusCode::NOT_MODIFIED),
         Selection::Whole => bytes_of(value, value.data.clone()),
-        Selection::Part(range) => {
+        Selection::Partial(range) => {
             // A slice would keep the whole value in memory until the client has read its part.
             let part = Bytes::copy_from_slice(&value.data[range.clone()]);
             let mut response = bytes_of(value, part);
@@ -179,7 +179,7 @@ fn one(operation: Operation, parts: &Parts, found: FoundValue) -> Result<Respons
             put_content_range(&mut response, &range, size);
             response
         }
-        Selection::Beyond => {
+        Selection::Unsatisfiable => {
             let problem = Problem::new(
                 ProblemKind::RangeNotSatisfiable,
                 format!("The value has {size} bytes, and the range begins after them."),
@@ -193,12 +193,12 @@ fn one(operation: Operation, parts: &Parts, found: FoundValue) -> Result<Respons
     if operation == Operation::Get {
         out.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
     }
-    if matches!(selection, Selection::Known(_) | Selection::Part(_)) {
+    if matches!(selection, Selection::NotModified(_) | Selection::Partial(_)) {
         // The whole value may be sent compressed.
         out.insert(VARY, HeaderValue::from_static("accept-encoding"));
     }
     let tag = match selection {
-        Selection::Known(tag) => tag,
+        Selection::NotModified(tag) => tag,
         _ => &tag,
     };
     // An entity tag contains only characters that a header may have.

@@ -15,7 +15,7 @@ use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::key_path::bounded;
 use crate::http::request::{headers, params, trace};
 use crate::http::response::answers::{JSON, empty, ok};
-use crate::shared::access::Restricted;
+use crate::shared::access::RestrictedBackend;
 
 const PREFIX: &str = "/v1/buckets";
 /// The maximum size of a document with properties, in bytes.
@@ -45,7 +45,7 @@ impl<'a> BucketPath<'a> {
 
 /// Answers a request on buckets. `document` reads the body, if the request needs one.
 pub(crate) async fn serve<R>(
-    backend: &Restricted,
+    backend: &RestrictedBackend,
     parts: &Parts,
     path: BucketPath<'_>,
     document: impl FnOnce() -> R,

@@ -19,7 +19,7 @@ use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::{accept, trace};
 use crate::http::response::answers::{JSON, ok, ok_json};
 use crate::http::response::exposition;
-use crate::shared::access::Restricted;
+use crate::shared::access::RestrictedBackend;
 use crate::shared::backend::parse_layout;
 
 const METHODS: &str = "GET, HEAD";
@@ -32,7 +32,7 @@ const OPEN_METRICS: HeaderValue =
 
 /// Answers a request about the cluster or the node. Returns `None` for any other path.
 pub(crate) async fn respond(
-    backend: &Restricted,
+    backend: &RestrictedBackend,
     parts: &Parts,
 ) -> Option<Result<Response, Problem>> {
     let checked = || get(parts, METHODS);
@@ -73,7 +73,7 @@ pub(crate) fn get(parts: &Parts, methods: &'static str) -> Result<(), Problem> {
     }
 }
 
-fn metrics(backend: &Restricted, parts: &Parts) -> Result<Response, Problem> {
+fn metrics(backend: &RestrictedBackend, parts: &Parts) -> Result<Response, Problem> {
     let text = backend.metrics()?;
     let mut response = match accept::wants_open_metrics(&parts.headers) {
         true => ok(OPEN_METRICS, text),
@@ -84,13 +84,13 @@ fn metrics(backend: &Restricted, parts: &Parts) -> Result<Response, Problem> {
     Ok(response)
 }
 
-async fn overview(backend: &Restricted, parts: &Parts) -> Result<Response, Problem> {
+async fn overview(backend: &RestrictedBackend, parts: &Parts) -> Result<Response, Problem> {
     let json = layout(backend, parts).await?;
     let status = status(backend, parts).await?;
     Ok(ok_json(&Overview::new(&status, &parse(&json)?, 0)))
 }
 
-async fn status(backend: &Restricted, parts: &Parts) -> Result<ClusterStatus, Problem> {
+async fn status(backend: &RestrictedBackend, parts: &Parts) -> Result<ClusterStatus, Problem> {
     match backend.call(header(parts), Request::Status).await {
         Answer::Status(status) => Ok(status),
         other => Err(unexpected_answer(other)),
@@ -98,7 +98,7 @@ async fn status(backend: &Restricted, parts: &Parts) -> Result<ClusterStatus, Pr
 }
 
 /// The progress of a layout change.
-async fn progress(backend: &Restricted, parts: &Parts) -> Result<Response, Problem> {
+async fn progress(backend: &RestrictedBackend, parts: &Parts) -> Result<Response, Problem> {
     let known = match backend.call(header(parts), Request::Layouts).await {
         Answer::Layouts(known) => known,
         other => return Err(unexpected_answer(other)),
@@ -108,7 +108,7 @@ async fn progress(backend: &Restricted, parts: &Parts) -> Result<Response, Probl
 }
 
 /// The staged changes, and what they would do.
-async fn plan(backend: &Restricted, parts: &Parts) -> Result<Response, Problem> {
+async fn plan(backend: &RestrictedBackend, parts: &Parts) -> Result<Response, Problem> {
     let staged = staged_changes(backend, parts).await?;
     let layout = layout_of(backend, parts).await?;
     let plan = match staged.is_empty() {
@@ -137,7 +137,7 @@ async fn plan(backend: &Restricted, parts: &Parts) -> Result<Response, Problem> 
 }
 
 async fn staged_changes(
-    backend: &Restricted,
+    backend: &RestrictedBackend,
     parts: &Parts,
 ) -> Result<BTreeMap<String, StagedChange>, Problem> {
     let header = Header {
@@ -196,12 +196,15 @@ fn parse(json: &[u8]) -> Result<Layout, Problem> {
 }
 
 /// The layout that the node knows.
-pub(crate) async fn layout_of(backend: &Restricted, parts: &Parts) -> Result<Layout, Problem> {
+pub(crate) async fn layout_of(
+    backend: &RestrictedBackend,
+    parts: &Parts,
+) -> Result<Layout, Problem> {
     parse(&layout(backend, parts).await?)
 }
 
 /// The layout that the node knows, as JSON.
-async fn layout(backend: &Restricted, parts: &Parts) -> Result<bytes::Bytes, Problem> {
+async fn layout(backend: &RestrictedBackend, parts: &Parts) -> Result<bytes::Bytes, Problem> {
     match backend.call(header(parts), Request::Describe).await {
         Answer::Described(description) => Ok(description.layout),
         other => Err(unexpected_answer(other)),

@@ -28,7 +28,7 @@ pub(crate) async fn on_key(
         operation,
         target: Target { bucket, key },
         params,
-        described,
+        metadata,
         condition,
         mut context,
     } = match KeyRequest::of(parts, path) {
@@ -48,8 +48,8 @@ pub(crate) async fn on_key(
             _share = Some(share);
             let value = Value {
                 data,
-                content_type: described.content_type,
-                meta: described.meta,
+                content_type: metadata.content_type,
+                meta: metadata.meta,
             };
             Some(Action::Put(vec![NewValue { value, lifetime }]))
         }
@@ -125,7 +125,7 @@ struct KeyRequest {
     operation: Operation,
     target: Target,
     params: Params,
-    described: headers::Described,
+    metadata: headers::ValueMetadata,
     condition: Option<Condition>,
     context: Option<Bytes>,
 }
@@ -136,9 +136,9 @@ impl KeyRequest {
         let target = path.decode()?;
         let params = params::parse(operation, parts.uri.query())?;
         headers::refuse_unsupported(operation, &parts.headers)?;
-        let described = match operation {
-            Operation::Put => headers::described(&parts.headers)?,
-            _ => headers::Described::default(),
+        let metadata = match operation {
+            Operation::Put => headers::metadata(&parts.headers)?,
+            _ => headers::ValueMetadata::default(),
         };
         let context = match operation {
             Operation::Put | Operation::Delete => headers::context(&parts.headers)?,
@@ -160,7 +160,7 @@ impl KeyRequest {
             operation,
             target,
             params,
-            described,
+            metadata,
             condition,
             context,
         })

@@ -42,7 +42,7 @@ use crate::http::response::answers::{JSON, NDJSON};
 use crate::http::response::memory::{Reserved, ResponseMemory};
 use crate::http::response::siblings::{self, Document};
 use crate::http::response::typed;
-use crate::shared::access::Restricted;
+use crate::shared::access::RestrictedBackend;
 
 const METHODS: &str = "GET, HEAD";
 
@@ -139,7 +139,7 @@ impl ListingRequest {
     }
 
     /// Requests the next page, with at most `most` keys.
-    async fn next(&mut self, backend: &Restricted, most: u32) -> Result<Listing, Problem> {
+    async fn next(&mut self, backend: &RestrictedBackend, most: u32) -> Result<Listing, Problem> {
         self.list.limit = u32::try_from(self.left).unwrap_or(u32::MAX).min(most);
         let request = Request::List(self.list.clone());
         match backend.call(self.header.clone(), request).await {
@@ -167,7 +167,7 @@ impl ListingRequest {
     }
 
     /// Like [`ListingRequest::next`], but retries after temporary errors.
-    async fn next_with_retries(&mut self, backend: &Restricted) -> Result<Listing, Problem> {
+    async fn next_with_retries(&mut self, backend: &RestrictedBackend) -> Result<Listing, Problem> {
         let mut pause = PAUSE_FIRST;
         for _ in 1..ATTEMPTS_MAX {
             match self.next(backend, LIST_KEYS_DEFAULT).await {
@@ -181,7 +181,7 @@ impl ListingRequest {
 }
 
 /// One page.
-async fn page(backend: &Restricted, mut asked: ListingRequest) -> Result<Response, Problem> {
+async fn page(backend: &RestrictedBackend, mut asked: ListingRequest) -> Result<Response, Problem> {
     let listing = asked.next(backend, LIST_KEYS_MAX).await?;
     let next = to_json(&listing.next.as_deref().map(cursor::encode));
     let mut body = match asked.list.values {
@@ -233,15 +233,15 @@ fn to_json(value: &impl Serialize) -> String {
 /// The state of a stream.
 enum Stream {
     /// A page has arrived, and its lines can be sent.
-    Lines(Restricted, ListingRequest, Listing),
+    Lines(RestrictedBackend, ListingRequest, Listing),
     /// The lines were sent, and there may be more pages.
-    More(Restricted, ListingRequest),
+    More(RestrictedBackend, ListingRequest),
 }
 
 /// Returns all pages, one after the other. The first page is requested before the response begins,
 /// so that a refusal gets an HTTP status.
 async fn lines(
-    backend: Restricted,
+    backend: RestrictedBackend,
     mut asked: ListingRequest,
     (memory, page): (ResponseMemory, Reserved),
 ) -> Result<Response, Problem> {

@@ -21,7 +21,7 @@ use super::cluster;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::trace;
 use crate::http::response::answers::{NDJSON, ok, ok_json};
-use crate::shared::access::Restricted;
+use crate::shared::access::RestrictedBackend;
 
 const METHODS: &str = "POST";
 
@@ -36,7 +36,10 @@ pub(crate) struct RepairedPartition {
 }
 
 /// The response to a request for repairs.
-pub(crate) async fn on_repair(backend: &Restricted, parts: &Parts) -> Result<Response, Problem> {
+pub(crate) async fn on_repair(
+    backend: &RestrictedBackend,
+    parts: &Parts,
+) -> Result<Response, Problem> {
     if parts.method != Method::POST {
         return Err(Problem::method_not_allowed(parts.method.as_str(), METHODS));
     }
@@ -96,7 +99,11 @@ fn partition(query: Option<&str>) -> Result<Option<u16>, Problem> {
     }
 }
 
-async fn repair(backend: &Restricted, header: Header, partition: u16) -> Result<Repaired, Problem> {
+async fn repair(
+    backend: &RestrictedBackend,
+    header: Header,
+    partition: u16,
+) -> Result<Repaired, Problem> {
     let request = Request::Repair(Repair { partition });
     match backend.call(header, request).await {
         Answer::Repaired(result) => Ok(result),
