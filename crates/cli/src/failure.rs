@@ -41,6 +41,11 @@ impl Failure {
         Failure::Failed(what.to_string())
     }
 
+    /// The end of a command whose output says whether it has succeeded.
+    pub(crate) fn reported_unless(has_succeeded: bool) -> Result<(), Failure> {
+        has_succeeded.then_some(()).ok_or(Failure::Reported)
+    }
+
     /// The failure of a request to the cluster.
     pub(crate) fn of_request(error: &Error) -> Failure {
         match error.refusal() {

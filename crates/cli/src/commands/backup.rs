@@ -537,10 +537,7 @@ impl Restore {
                 restored.lost,
             ))?,
         }
-        match restored.damage.is_empty() && restored.refused_count == 0 {
-            true => Ok(()),
-            false => Err(Failure::Reported),
-        }
+        Failure::reported_unless(restored.damage.is_empty() && restored.refused_count == 0)
     }
 }
 
@@ -654,10 +651,7 @@ impl Verify {
         }
         let latest = backups.iter().map(|backup| (&backup.cluster, backup));
         let latest: BTreeMap<&String, &Manifest> = latest.collect();
-        match unreadable.is_empty() && latest.into_values().all(is_complete) {
-            true => Ok(()),
-            false => Err(Failure::Reported),
-        }
+        Failure::reported_unless(unreadable.is_empty() && latest.into_values().all(is_complete))
     }
 }
 

@@ -230,10 +230,7 @@ impl Renew {
             Ok(found)
         })?;
         print(&found, format)?;
-        match found.iter().all(|found| found.trouble.is_none()) {
-            true => Ok(()),
-            false => Err(Failure::Reported),
-        }
+        Failure::reported_unless(found.iter().all(|found| found.trouble.is_none()))
     }
 }
 

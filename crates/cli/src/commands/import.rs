@@ -148,11 +148,7 @@ impl Import {
                 ))?;
             }
         }
-        if problems.failed() > 0 {
-            Err(Failure::Reported)
-        } else {
-            Ok(())
-        }
+        Failure::reported_unless(problems.failed() == 0)
     }
 }
 

@@ -78,10 +78,7 @@ impl Repair {
                 ))?;
             }
         }
-        match repaired.unfinished.is_empty() {
-            true => Ok(()),
-            false => Err(Failure::Reported),
-        }
+        Failure::reported_unless(repaired.unfinished.is_empty())
     }
 }
 

@@ -159,11 +159,7 @@ impl Sim {
                 virtual_seconds / elapsed.as_secs_f64().max(f64::MIN_POSITIVE),
             ))?,
         }
-        if totals.failed.is_empty() {
-            Ok(())
-        } else {
-            Err(Failure::Reported)
-        }
+        Failure::reported_unless(totals.failed.is_empty())
     }
 
     /// Runs the seeds on as many threads as there are jobs, and prints each failure as it occurs.

@@ -111,11 +111,7 @@ impl Verify {
                 ))?;
             }
         }
-        if problems.failed() > 0 {
-            Err(Failure::Reported)
-        } else {
-            Ok(())
-        }
+        Failure::reported_unless(problems.failed() == 0)
     }
 }
 
