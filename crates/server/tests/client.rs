@@ -27,9 +27,13 @@ fn config(cluster: &DevCluster) -> ClientConfig {
     ClientConfig::load(cluster.client_config()).unwrap()
 }
 
+async fn connect(cluster: &DevCluster) -> Client {
+    Client::connect(config(cluster)).await.unwrap()
+}
+
 /// Creates a client, after all nodes of the cluster have connected with each other.
 async fn settled(cluster: &DevCluster) -> Client {
-    let client = Client::connect(config(cluster)).await.unwrap();
+    let client = connect(cluster).await;
     let deadline = Instant::now() + TIMEOUT;
     for key in 0..16 {
         let key = format!("settle-{key}");
@@ -66,24 +70,19 @@ fn many_tasks_share_one_client() {
         let client = settled(&cluster).await;
         let mut tasks = tokio::task::JoinSet::new();
         for task in 0..16 {
-            let client = client.clone();
+            let bucket = client.bucket("b");
             tasks.spawn(async move {
                 for key in 0..25 {
                     let key = format!("{task}-{key}");
-                    let context = client
-                        .bucket("b")
-                        .put(key.clone(), key.clone())
-                        .await
-                        .unwrap();
-                    let read = client.bucket("b").get(key.clone()).await.unwrap().unwrap();
+                    let context = bucket.put(key.clone(), key.clone()).await.unwrap();
+                    let read = bucket.get(key.clone()).await.unwrap().unwrap();
                     assert_eq!(read.siblings[0].value.data, key.as_bytes());
-                    client
-                        .bucket("b")
+                    bucket
                         .put(key.clone(), "next")
                         .context(context)
                         .await
                         .unwrap();
-                    let read = client.bucket("b").get(key).await.unwrap().unwrap();
+                    let read = bucket.get(key).await.unwrap().unwrap();
                     assert_eq!(read.siblings.len(), 1);
                 }
             });
@@ -97,15 +96,15 @@ fn content_type_and_metadata_are_stored() {
     let cluster = cluster(1);
     run(async {
         let client = settled(&cluster).await;
-        client
-            .bucket("b")
+        let bucket = client.bucket("b");
+        bucket
             .put("k", "{}")
             .content_type("application/json")
             .meta("origin", "a test")
             .dw(1)
             .await
             .unwrap();
-        let read = client.bucket("b").get("k").await.unwrap().unwrap();
+        let read = bucket.get("k").await.unwrap().unwrap();
         let value = &read.siblings[0].value;
         assert_eq!(value.content_type.as_deref(), Some("application/json"));
         assert_eq!(value.meta, [("origin".to_owned(), "a test".to_owned())]);
@@ -115,9 +114,9 @@ fn content_type_and_metadata_are_stored() {
         assert_eq!(described.node, "node-1");
         assert_eq!(described.layout, client.layout());
 
-        client.bucket("b").delete("k").await.unwrap();
-        client.bucket("b").delete("k").await.unwrap(); // deleting a deleted key is allowed
-        assert_eq!(client.bucket("b").get("k").await.unwrap(), None);
+        bucket.delete("k").await.unwrap();
+        bucket.delete("k").await.unwrap(); // deleting a deleted key is allowed
+        assert_eq!(bucket.get("k").await.unwrap(), None);
     });
 }
 
@@ -160,32 +159,22 @@ fn one_endpoint_that_answers_is_enough() {
 fn reads_go_on_when_nodes_are_lost_and_waits_are_bounded() {
     let mut cluster = cluster(3);
     run(async {
-        let client = settled(&cluster).await;
-        client
-            .bucket("b")
-            .put("k", "x")
-            .w(Quorum::All)
-            .await
-            .unwrap();
+        let bucket = settled(&cluster).await.bucket("b");
+        bucket.put("k", "x").w(Quorum::All).await.unwrap();
 
         // Both nodes have connections of this client.
         cluster.stop_node("node-1").unwrap();
-        let read = client.bucket("b").get("k").await.unwrap().unwrap();
+        let read = bucket.get("k").await.unwrap().unwrap();
         assert_eq!(read.siblings[0].value.data, "x");
 
         cluster.stop_node("node-2").unwrap();
-        let read = client.bucket("b").get("k").r(1).await.unwrap();
+        let read = bucket.get("k").r(1).await.unwrap();
         assert!(read.is_some());
-        let update = client.bucket("b").update_json("new", |_: Vec<u32>| 1);
+        let update = bucket.update_json("new", |_: Vec<u32>| 1);
         assert_eq!(update.r(1).w(1).await.unwrap(), 1);
         let began = Instant::now();
         let short = Duration::from_millis(700);
-        let error = client
-            .bucket("b")
-            .put("k", "y")
-            .timeout(short)
-            .await
-            .unwrap_err();
+        let error = bucket.put("k", "y").timeout(short).await.unwrap_err();
         assert!(!error.may_have_happened(), "{error}");
         assert!(
             began.elapsed() < Duration::from_secs(2),
@@ -194,7 +183,7 @@ fn reads_go_on_when_nodes_are_lost_and_waits_are_bounded() {
         );
 
         cluster.stop_node("node-3").unwrap();
-        let error = client.bucket("b").get("k").await.unwrap_err();
+        let error = bucket.get("k").await.unwrap_err();
         assert!(
             matches!(error, Error::Unreachable { .. } | Error::Lost { .. }),
             "{error}"
@@ -207,12 +196,11 @@ fn reads_go_on_when_nodes_are_lost_and_waits_are_bounded() {
 fn a_context_that_was_altered_is_refused() {
     let cluster = cluster(1);
     run(async {
-        let client = settled(&cluster).await;
-        let context = client.bucket("b").put("k", "x").await.unwrap();
+        let bucket = settled(&cluster).await.bucket("b");
+        let context = bucket.put("k", "x").await.unwrap();
         let mut altered = context.to_vec();
         *altered.last_mut().unwrap() ^= 1;
-        let error = client
-            .bucket("b")
+        let error = bucket
             .put("k", "y")
             .context(Bytes::from(altered))
             .await
@@ -221,12 +209,7 @@ fn a_context_that_was_altered_is_refused() {
             error.refusal().is_some() && !error.may_have_happened(),
             "{error}"
         );
-        let error = client
-            .bucket("b")
-            .put("other", "y")
-            .context(context)
-            .await
-            .unwrap_err();
+        let error = bucket.put("other", "y").context(context).await.unwrap_err();
         assert!(error.to_string().contains("another key"), "{error}");
     });
 }
@@ -274,14 +257,14 @@ fn an_update_that_cannot_be_finished_stores_nothing() {
     drop(run(settled(&cluster)));
     let write_beside = || {
         let put = async {
-            let other = Client::connect(config(&cluster)).await.unwrap();
+            let other = connect(&cluster).await;
             let put = other.bucket("cart").put("ada", "no list").w(Quorum::All);
             put.await.unwrap();
         };
         std::thread::scope(|scope| scope.spawn(|| run(put)).join().unwrap());
     };
     let error = run(async {
-        let client = Client::connect(config(&cluster)).await.unwrap();
+        let client = connect(&cluster).await;
         let carts = client.bucket("cart");
         let update = carts.update_json("ada", |_: Vec<Vec<u32>>| {
             write_beside();
@@ -292,7 +275,7 @@ fn an_update_that_cannot_be_finished_stores_nothing() {
     assert!(matches!(error, Error::Unreadable { .. }), "{error}");
     assert!(!error.may_have_happened());
     let read = run(async {
-        let client = Client::connect(config(&cluster)).await.unwrap();
+        let client = connect(&cluster).await;
         client
             .bucket("cart")
             .get("ada")
@@ -311,7 +294,7 @@ fn an_update_starts_again_after_a_delete() {
     let cluster = cluster(3);
     let delete = || {
         let delete = async {
-            let other = Client::connect(config(&cluster)).await.unwrap();
+            let other = connect(&cluster).await;
             other
                 .bucket("n")
                 .delete("ada")
@@ -351,7 +334,7 @@ fn no_update_of_many_clients_is_lost() {
         settled(&cluster).await;
         let mut tasks = tokio::task::JoinSet::new();
         for writer in 0..WRITERS {
-            let client = Client::connect(config(&cluster)).await.unwrap();
+            let client = connect(&cluster).await;
             tasks.spawn(async move {
                 let bucket = client.bucket("plain");
                 for step in 0..EACH {
@@ -365,7 +348,7 @@ fn no_update_of_many_clients_is_lost() {
             });
         }
         tasks.join_all().await;
-        let client = Client::connect(config(&cluster)).await.unwrap();
+        let client = connect(&cluster).await;
         let bucket = client.bucket("plain");
         let all = bucket.get_json("n").r(Quorum::All).resolve(union);
         let all = all.await.unwrap().expect("the key exists");

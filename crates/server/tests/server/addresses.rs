@@ -78,8 +78,7 @@ fn a_copy_of_a_node_is_refused_while_the_node_runs() {
                 );
             }
         });
-        let puts =
-            (0..100).map(|at| cluster.http(2, "PUT", &format!("b/keys/k{at}?w=all"), &[], "v"));
+        let puts = (0..100).map(|at| cluster.put(2, &format!("b/keys/k{at}?w=all"), "v"));
         let failed: Vec<_> = puts.filter(|put| put.status != 204).collect();
         is_over.store(true, Ordering::Relaxed);
         assert!(failed.is_empty(), "{failed:?}");

@@ -153,7 +153,7 @@ impl Cluster {
         for at in (0..self.nodes.len()).filter(|at| self.nodes[*at].is_some()) {
             for key in 0..16 {
                 until("a node to reach all replicas", || {
-                    let reply = self.http(at, "GET", &format!("settle/keys/{key}?r=all"), &[], "");
+                    let reply = self.get(at, &format!("settle/keys/{key}?r=all"));
                     reply.status == 404
                 });
             }
@@ -173,13 +173,22 @@ impl Cluster {
         ask(method, &url, headers, body)
     }
 
+    pub(crate) fn get(&self, at: usize, path: &str) -> Reply {
+        self.http(at, "GET", path, &[], "")
+    }
+
+    pub(crate) fn put(&self, at: usize, path: &str, body: &str) -> Reply {
+        self.http(at, "PUT", path, &[], body)
+    }
+
+    /// Gets a path that is not about a bucket.
+    pub(crate) fn page(&self, at: usize, path: &str) -> Reply {
+        let url = format!("http://{}{path}", self.report.nodes[at].http);
+        ask("GET", &url, &[], "")
+    }
+
     pub(crate) fn ready(&self, at: usize) -> Reply {
-        ask(
-            "GET",
-            &format!("http://{}/readyz", self.report.nodes[at].http),
-            &[],
-            "",
-        )
+        self.page(at, "/readyz")
     }
 
     pub(crate) fn client_config(&self) -> ClientConfig {

@@ -29,6 +29,10 @@ fn get(key: &str) -> Request {
     Request::Get(Get::new("b", key, Options::default()))
 }
 
+fn encoded(id: u64, request: Request) -> bytes::Bytes {
+    Message::Request(RequestId(id), Header::default(), request).encode()
+}
+
 async fn answer(connection: &mut Connection) -> Message {
     let frames = connection.recv().await.expect("an answer");
     Message::decode(&frames[0]).unwrap()
@@ -68,11 +72,11 @@ fn a_violation_of_the_protocol_closes_only_that_connection() {
             let mut connection = raw(&config).await;
             connection.send(frame.clone()).unwrap();
             // The node ignores the rest of the same batch.
-            let good = Message::Request(RequestId(2), Header::default(), get("k")).encode();
+            let good = encoded(2, get("k"));
             connection.send(good).unwrap();
             assert_eq!(connection.recv().await, None, "{frame:?} was answered");
 
-            let good = Message::Request(RequestId(7), Header::default(), get("k")).encode();
+            let good = encoded(7, get("k"));
             bystander.send(good).unwrap();
             let answered = answer(&mut bystander).await;
             let absent = KeyAnswer::Absent.into();
@@ -93,9 +97,7 @@ fn answers_go_only_to_the_connection_that_asked() {
         for (connection, key) in [(&one, "one"), (&other, "other"), (&gone, "gone")] {
             let put = KeyWrite::new("b", key, Action::put(Value::new(key)));
             let put = Request::Write(Write::one(put));
-            connection
-                .send(Message::Request(RequestId(1), Header::default(), put).encode())
-                .unwrap();
+            connection.send(encoded(1, put)).unwrap();
         }
         drop(gone);
         for (connection, key) in [(&mut one, "one"), (&mut other, "other")] {
@@ -103,9 +105,7 @@ fn answers_go_only_to_the_connection_that_asked() {
                 panic!("{key} was not written");
             };
             assert_eq!(written.name(), "Written");
-            connection
-                .send(Message::Request(RequestId(2), Header::default(), get(key)).encode())
-                .unwrap();
+            connection.send(encoded(2, get(key))).unwrap();
             let Message::Answer(RequestId(2), found) = answer(connection).await else {
                 panic!("the read of {key} was not answered");
             };
@@ -160,7 +160,7 @@ fn an_unknown_message_fails_alone() {
     run(async {
         let mut connection = raw(&config).await;
         let delete = Request::Write(Write::one(KeyWrite::new("b", "k", Action::Delete)));
-        let delete = Message::Request(RequestId(2), Header::default(), delete).encode();
+        let delete = encoded(2, delete);
         let at = delete.windows(6).position(|name| name == b"Delete");
         let mut unknown_action = delete.to_vec();
         unknown_action[at.expect("the name of the action")] = b'X';
@@ -222,7 +222,7 @@ fn nodes_of_a_refused_layout_are_not_dialled() {
             accept_loss: false,
             level: None,
         }));
-        let frame = Message::Request(RequestId(1), Header::default(), apply).encode();
+        let frame = encoded(1, apply);
         connection.send(frame).unwrap();
         let answered = answer(&mut connection).await;
         let Message::Answer(_, Answer::Refused(Refusal::Conflict(why))) = answered else {

@@ -6,15 +6,6 @@ use quorate_server::{DiskReserve, RunningNode};
 
 use crate::common::{Cluster, Reply, ask, load, made, plans, run, until};
 
-fn get(cluster: &Cluster, at: usize, path: &str) -> Reply {
-    ask(
-        "GET",
-        &format!("http://{}{path}", cluster.report.nodes[at].http),
-        &[],
-        "",
-    )
-}
-
 fn json(reply: &Reply) -> serde_json::Value {
     assert_eq!(reply.status, 200, "{reply:?}");
     serde_json::from_str(&reply.body).unwrap()
@@ -25,7 +16,7 @@ fn json(reply: &Reply) -> serde_json::Value {
 #[test]
 fn every_node_reports_the_status_of_all_nodes() {
     let mut cluster = Cluster::start(3);
-    cluster.http(0, "PUT", "b/keys/k", &[], "x");
+    cluster.put(0, "b/keys/k", "x");
     let told = |overview: &serde_json::Value| {
         let nodes = overview["nodes"].as_array().unwrap().clone();
         nodes
@@ -36,9 +27,9 @@ fn every_node_reports_the_status_of_all_nodes() {
     for at in 0..3 {
         // Each node measures its disk and its clock within a second after its start.
         until("all nodes to report their status", || {
-            told(&json(&get(&cluster, at, "/v1/cluster"))) == 3
+            told(&json(&cluster.page(at, "/v1/cluster"))) == 3
         });
-        let overview = json(&get(&cluster, at, "/v1/cluster"));
+        let overview = json(&cluster.page(at, "/v1/cluster"));
         assert_eq!(overview["answered_by"], cluster.report.nodes[at].name);
         assert_eq!(overview["cluster"], cluster.report.cluster);
         let nodes = overview["nodes"].as_array().unwrap();
@@ -66,7 +57,7 @@ fn every_node_reports_the_status_of_all_nodes() {
             assert_eq!(node["unreachable"], serde_json::json!([]));
         }
     }
-    let layout = json(&get(&cluster, 0, "/v1/cluster/layout"));
+    let layout = json(&cluster.page(0, "/v1/cluster/layout"));
     let file: serde_json::Value =
         serde_json::from_str(&std::fs::read_to_string(load(cluster.config(0)).layout).unwrap())
             .unwrap();
@@ -76,10 +67,10 @@ fn every_node_reports_the_status_of_all_nodes() {
     cluster.stop_node(1);
     cluster.stop_node(2);
     until("the others to be seen as down", || {
-        let overview = json(&get(&cluster, 0, "/v1/cluster"));
+        let overview = json(&cluster.page(0, "/v1/cluster"));
         overview["nodes"][1]["state"] == "down" && overview["nodes"][2]["state"] == "down"
     });
-    let overview = json(&get(&cluster, 0, "/v1/cluster"));
+    let overview = json(&cluster.page(0, "/v1/cluster"));
     assert_eq!(overview["nodes"][0]["state"], "not_ready");
     let concerns = overview["concerns"].as_array().unwrap();
     assert_eq!(concerns.len(), 3, "{concerns:?}");
@@ -209,7 +200,7 @@ fn scrape_at(http: &str) -> Exported {
 #[test]
 fn the_default_format_of_metrics_is_that_of_prometheus() {
     let cluster = Cluster::start(1);
-    let text = get(&cluster, 0, "/metrics").body;
+    let text = cluster.page(0, "/metrics").body;
     let mut types = BTreeMap::new();
     for line in text.lines() {
         if let Some(told) = line.strip_prefix("# TYPE ") {
@@ -234,13 +225,13 @@ fn the_default_format_of_metrics_is_that_of_prometheus() {
 fn requests_are_counted() {
     let cluster = Cluster::start(3);
     let before = scrape(&cluster, 0);
-    assert_eq!(cluster.http(0, "PUT", "b/keys/k", &[], "12345").status, 204);
+    assert_eq!(cluster.put(0, "b/keys/k", "12345").status, 204);
     let beside = [("Quorate-Context", "none")];
     let put = cluster.http(0, "PUT", "b/keys/k", &beside, "67");
     assert_eq!(put.status, 204);
-    assert_eq!(cluster.http(0, "GET", "b/keys/k", &[], "").status, 300);
-    assert_eq!(cluster.http(0, "GET", "b/keys/none", &[], "").status, 404);
-    assert_eq!(cluster.http(0, "PUT", "b/keys/k?w=4", &[], "x").status, 422);
+    assert_eq!(cluster.get(0, "b/keys/k").status, 300);
+    assert_eq!(cluster.get(0, "b/keys/none").status, 404);
+    assert_eq!(cluster.put(0, "b/keys/k?w=4", "x").status, 422);
     run(async {
         let client = cluster.client().await;
         client.bucket("b").get("k").await.unwrap();
@@ -324,7 +315,7 @@ fn nodes_of_one_process_have_separate_metrics() {
     }
     let settled =
         scrape(&cluster, 1).value("quorate_requests_total{operation=\"put\",outcome=\"ok\"}");
-    assert_eq!(cluster.http(0, "PUT", "b/keys/k", &[], "x").status, 204);
+    assert_eq!(cluster.put(0, "b/keys/k", "x").status, 204);
     assert_eq!(
         scrape(&cluster, 1).value("quorate_requests_total{operation=\"put\",outcome=\"ok\"}"),
         settled,

@@ -24,15 +24,12 @@ fn requests_succeed_without_one_node_and_are_refused_without_two() {
     cluster.stop_node(2);
     for at in [0, 1] {
         until("a node to serve while another is down", || {
-            cluster
-                .http(at, "PUT", &format!("b/keys/via-{at}"), &[], "x")
-                .status
-                == 204
+            cluster.put(at, &format!("b/keys/via-{at}"), "x").status == 204
         });
-        assert_eq!(cluster.http(at, "GET", "b/keys/k", &[], "").body, "before");
+        assert_eq!(cluster.get(at, "b/keys/k").body, "before");
         assert_eq!(cluster.ready(at).status, 200);
     }
-    let all = cluster.http(0, "PUT", "b/keys/k?w=all", &[], "x");
+    let all = cluster.put(0, "b/keys/k?w=all", "x");
     assert_eq!(all.status, 503, "{all:?}");
 
     cluster.stop_node(1);
@@ -44,10 +41,7 @@ fn requests_succeed_without_one_node_and_are_refused_without_two() {
         assert_eq!(alone.status, 503, "{method}: {alone:?}");
     }
     // One replica is enough if the request says so.
-    assert_eq!(
-        cluster.http(0, "GET", "b/keys/k?r=1", &[], "").body,
-        "before"
-    );
+    assert_eq!(cluster.get(0, "b/keys/k?r=1").body, "before");
     run(async {
         let began = Instant::now();
         let client = cluster.client().await;
@@ -63,7 +57,7 @@ fn requests_succeed_without_one_node_and_are_refused_without_two() {
 
     cluster.start_node(1);
     until("the cluster to serve again", || {
-        cluster.http(0, "PUT", "b/keys/again", &[], "x").status == 204
+        cluster.put(0, "b/keys/again", "x").status == 204
     });
 }
 
@@ -182,7 +176,7 @@ fn hints_are_handed_off_when_their_target_returns() {
     for key in 0..20 {
         until("a write with three copies while a replica is down", || {
             let path = format!("b/keys/{key}?w=3");
-            cluster.http(0, "PUT", &path, &[], "x").status == 204
+            cluster.put(0, &path, "x").status == 204
         });
     }
     until("three nodes to report their hints", || {
@@ -191,7 +185,7 @@ fn hints_are_handed_off_when_their_target_returns() {
     // Fallbacks must not accept writes with `sloppy=false`.
     let strict = (0..20)
         .map(|key| format!("b/keys/{key}?w=3&sloppy=false"))
-        .filter(|path| cluster.http(0, "PUT", path, &[], "x").status == 503);
+        .filter(|path| cluster.put(0, path, "x").status == 503);
     assert!(strict.count() > 0);
 
     // A node that stores hints is itself down for a while.
@@ -204,7 +198,7 @@ fn hints_are_handed_off_when_their_target_returns() {
     for key in 0..20 {
         until("the returned node to answer", || {
             let path = format!("b/keys/{key}?r=1");
-            cluster.http(3, "GET", &path, &[], "").status < 400
+            cluster.get(3, &path).status < 400
         });
     }
     let url = format!("http://{}/metrics", cluster.report.nodes[3].http);

@@ -16,7 +16,7 @@ fn every_node_returns_a_stored_value() {
     );
     assert_eq!((put.status, put.context.is_some()), (204, true), "{put:?}");
     for at in 0..3 {
-        let got = cluster.http(at, "GET", "b/keys/k", &[], "");
+        let got = cluster.get(at, "b/keys/k");
         assert_eq!((got.status, got.body.as_str()), (200, "milk"));
     }
     run(async {
@@ -42,19 +42,19 @@ fn every_node_returns_a_stored_value() {
             .unwrap();
         assert_eq!(client.bucket("b").get("k").await.unwrap(), None);
     });
-    assert_eq!(cluster.http(2, "GET", "b/keys/k", &[], "").status, 404);
+    assert_eq!(cluster.get(2, "b/keys/k").status, 404);
 }
 
 #[test]
 fn a_put_replaces_the_value_of_an_earlier_one() {
     let cluster = Cluster::start(3);
     for (at, body) in [(0, "one"), (0, "two"), (1, "three"), (2, "four")] {
-        let put = cluster.http(at, "PUT", "b/keys/k?w=all", &[], body);
+        let put = cluster.put(at, "b/keys/k?w=all", body);
         assert_eq!(put.status, 204);
-        let got = cluster.http(at, "GET", "b/keys/k", &[], "");
+        let got = cluster.get(at, "b/keys/k");
         assert_eq!((got.status, got.body.as_str()), (200, body));
     }
-    let got = cluster.http(0, "GET", "b/keys/k?r=all", &[], "");
+    let got = cluster.get(0, "b/keys/k?r=all");
     assert_eq!((got.status, got.body.as_str()), (200, "four"));
 }
 
@@ -62,7 +62,7 @@ fn a_put_replaces_the_value_of_an_earlier_one() {
 #[test]
 fn values_that_were_not_read_stay_as_siblings_until_a_put_replaces_both() {
     let cluster = Cluster::start(3);
-    let absent = cluster.http(0, "GET", "b/keys/k", &[], "");
+    let absent = cluster.get(0, "b/keys/k");
     assert_eq!(absent.status, 404);
     let context = [("Quorate-Context", absent.context.as_deref().unwrap())];
     for (at, headers, body) in [(0, &[][..], "one"), (1, &context, "two")] {
@@ -71,7 +71,7 @@ fn values_that_were_not_read_stay_as_siblings_until_a_put_replaces_both() {
             204
         );
     }
-    let both = cluster.http(2, "GET", "b/keys/k", &[], "");
+    let both = cluster.get(2, "b/keys/k");
     assert_eq!(both.status, 300, "{both:?}");
     run(async {
         let client = cluster.client().await;
@@ -94,14 +94,14 @@ fn values_that_were_not_read_stay_as_siblings_until_a_put_replaces_both() {
             .await
             .unwrap();
     });
-    let one = cluster.http(0, "GET", "b/keys/k", &[], "");
+    let one = cluster.get(0, "b/keys/k");
     assert_eq!((one.status, one.body.as_str()), (200, "later"));
     let headers = [("Quorate-Context", one.context.as_deref().unwrap())];
     assert_eq!(
         cluster.http(1, "DELETE", "b/keys/k", &headers, "").status,
         204
     );
-    assert_eq!(cluster.http(2, "GET", "b/keys/k", &[], "").status, 404);
+    assert_eq!(cluster.get(2, "b/keys/k").status, 404);
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn a_node_that_is_no_replica_forwards_requests() {
     for at in 0..5 {
         for key in 0..40 {
             let path = format!("b/keys/k{key}");
-            let got = cluster.http(at, "GET", &path, &[], "");
+            let got = cluster.get(at, &path);
             assert_eq!(
                 (got.status, got.body),
                 (200, format!("v{key}")),
@@ -129,7 +129,7 @@ fn a_node_that_is_no_replica_forwards_requests() {
             );
         }
         let path = format!("b/keys/through-{at}");
-        assert_eq!(cluster.http(at, "PUT", &path, &[], "x").status, 204);
+        assert_eq!(cluster.put(at, &path, "x").status, 204);
     }
 }
 
@@ -175,11 +175,8 @@ fn large_and_empty_values_come_back_whole() {
 #[test]
 fn impossible_requests_are_refused_with_the_reason() {
     let cluster = Cluster::start(3);
-    assert_eq!(cluster.http(0, "PUT", "b/keys/k?w=4", &[], "x").status, 422);
-    assert_eq!(
-        cluster.http(0, "PUT", "b/keys/k?w=many", &[], "x").status,
-        400
-    );
+    assert_eq!(cluster.put(0, "b/keys/k?w=4", "x").status, 422);
+    assert_eq!(cluster.put(0, "b/keys/k?w=many", "x").status, 400);
     run(async {
         let client: Client = cluster.client().await;
         let error = client.bucket("b").put("k", "x").w(4).await.unwrap_err();
@@ -200,7 +197,7 @@ fn altered_and_foreign_contexts_are_refused() {
     let ours = Cluster::start(1);
     let theirs = Cluster::start(1);
     let context = |cluster: &Cluster, path: &str| {
-        let stored = cluster.http(0, "PUT", path, &[], "x");
+        let stored = cluster.put(0, path, "x");
         stored.context.expect("the response to a put has a context")
     };
     let good = context(&ours, "b/keys/k");
@@ -228,7 +225,7 @@ fn altered_and_foreign_contexts_are_refused() {
             );
             assert!(refused.body.contains("answer"), "{refused:?}");
         }
-        let read = ours.http(0, "GET", "b/keys/k", &[], "");
+        let read = ours.get(0, "b/keys/k");
         assert_eq!(
             (read.status, read.body.as_str()),
             (200, "x"),

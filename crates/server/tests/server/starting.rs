@@ -123,8 +123,8 @@ fn a_client_of_another_cluster_is_refused() {
 fn a_single_node_is_a_cluster() {
     let cluster = Cluster::start(1);
     assert_eq!(cluster.ready(0).status, 200);
-    assert_eq!(cluster.http(0, "PUT", "b/keys/k", &[], "x").status, 204);
-    assert_eq!(cluster.http(0, "GET", "b/keys/k", &[], "").body, "x");
+    assert_eq!(cluster.put(0, "b/keys/k", "x").status, 204);
+    assert_eq!(cluster.get(0, "b/keys/k").body, "x");
 }
 
 #[test]

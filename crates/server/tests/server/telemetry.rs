@@ -172,7 +172,7 @@ fn without_its_collector_a_node_drops_and_counts_spans() {
     drop(unused);
     let settings = format!("otlp_endpoint = \"http://{address}\"\notlp_sample_percent = 100");
     let cluster = Cluster::start_with(&plans(1), &settings);
-    assert_eq!(cluster.http(0, "PUT", "b/keys/k", &[], "x").status, 204);
+    assert_eq!(cluster.put(0, "b/keys/k", "x").status, 204);
     let url = format!("http://{}/metrics", cluster.report.nodes[0].http);
     until("dropped spans", || {
         let metrics = ask("GET", &url, &[], "").body;
