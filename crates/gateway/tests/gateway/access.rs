@@ -227,10 +227,8 @@ async fn a_token_that_exceeds_its_rate_must_wait() {
         refused = put(&greedy).await;
     }
     assert_eq!(refused.headers["retry-after"], "1");
-    refused.problem(429, "too-many-requests");
-    refused
-        .says("'greedy'")
-        .says("http_requests_per_second_max");
+    refused.says("'greedy'").problem(429, "too-many-requests");
+    refused.says("http_requests_per_second_max");
     assert_eq!(put(&other).await.status, 204);
     let recovered = async {
         while put(&greedy).await.status != 204 {
@@ -289,11 +287,8 @@ async fn administrators_and_clients_can_have_separate_addresses() {
         "/v1/cluster/layout",
         "/v1/cluster/progress",
     ] {
-        clients
-            .get(path)
-            .await
-            .says("admin_listen")
-            .problem(403, "not-allowed");
+        let reply = clients.get(path).await;
+        reply.says("admin_listen").problem(403, "not-allowed");
         assert_ne!(administrators.get(path).await.status, 403, "{path}");
     }
     for path in [KEY, "/v1/buckets", "/v1/clusters"] {

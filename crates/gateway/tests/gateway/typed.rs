@@ -185,8 +185,8 @@ async fn a_long_context_is_only_in_the_body() {
 async fn a_get_on_the_route_of_another_kind_is_refused() {
     let http = Http::new();
     http.put("/v1/buckets/hits/keys/home", "x").await.is(204);
-    http.get(KEY)
-        .await
+    let reply = http.get(KEY).await;
+    reply
         .says("/v1/buckets/hits/keys/KEY")
         .problem(422, "impossible");
     http.store.script(five(None));

@@ -65,8 +65,8 @@ async fn a_touch_returns_the_value() {
 
     // A counter is at another path.
     let typed = "/v1/buckets/b/crdt/k?touch=30m";
-    http.get(typed)
-        .await
+    let reply = http.get(typed).await;
+    reply
         .says("the time to live was changed")
         .problem(422, "impossible");
     http.store.script(found(counter(5)));

@@ -36,7 +36,7 @@ const GRACE: Duration = Duration::from_secs(1);
 
 /// The answer that ends a span.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-enum AwaitedAnswer {
+enum Awaited {
     ToClient(Caller),
     ToNode(NodeId, RequestId),
     FromNode(NodeId, RequestId),
@@ -60,7 +60,7 @@ pub(crate) struct Tracer {
     exported: Option<SpanQueue>,
     /// The percentage of requests that are sampled if their clients do not decide it.
     sample_percent: u32,
-    open: HashMap<AwaitedAnswer, OpenSpan>,
+    open: HashMap<Awaited, OpenSpan>,
 }
 
 impl Tracer {
@@ -84,16 +84,16 @@ impl Tracer {
         match input {
             Input::Request(caller, header, request) => {
                 self.sample(header);
-                self.begin_request(AwaitedAnswer::ToClient(*caller), header, request);
+                self.begin_request(Awaited::ToClient(*caller), header, request);
             }
             Input::Message(from, Message::Request(id, header, request)) => {
-                self.begin_request(AwaitedAnswer::ToNode(*from, *id), header, request);
+                self.begin_request(Awaited::ToNode(*from, *id), header, request);
             }
             Input::Message(from, Message::Replica(id, header, request)) => {
                 let route = route_of(request);
                 // If another replica passed the request on, the coordinator gets the reply.
                 let asker = route.and_then(|route| route.coordinator).unwrap_or(*from);
-                let awaited = AwaitedAnswer::ToNode(asker, *id);
+                let awaited = Awaited::ToNode(asker, *id);
                 self.begin(
                     awaited,
                     SpanKind::Server,
@@ -106,18 +106,15 @@ impl Tracer {
                 }
             }
             Input::Message(from, Message::Answer(id, answer)) => {
-                self.end(
-                    AwaitedAnswer::FromNode(*from, *id),
-                    Outcome::of_answer(answer),
-                );
+                self.end(Awaited::FromNode(*from, *id), Outcome::of_answer(answer));
             }
             Input::Message(from, Message::Reply(id, reply)) => {
-                self.on_reply(AwaitedAnswer::FromNode(*from, *id), reply);
+                self.on_reply(Awaited::FromNode(*from, *id), reply);
             }
             Input::Down(node) => {
                 self.end_all(
                     Outcome::LOST,
-                    |awaited, _| matches!(awaited, AwaitedAnswer::FromNode(from, _) if from == node),
+                    |awaited, _| matches!(awaited, Awaited::FromNode(from, _) if from == node),
                 );
             }
             // This input arrives once a second.
@@ -132,12 +129,12 @@ impl Tracer {
         match output {
             Output::Send(to, Message::Request(id, header, request)) => {
                 let peer = peers.get(to).map(|name| ("quorate.peer", name.as_str()));
-                let awaited = AwaitedAnswer::FromNode(*to, *id);
+                let awaited = Awaited::FromNode(*to, *id);
                 self.begin(awaited, SpanKind::Client, header, request.name(), peer);
             }
             Output::Send(to, Message::Replica(id, header, request)) => {
                 let peer = peers.get(to).map(|name| ("quorate.peer", name.as_str()));
-                let awaited = AwaitedAnswer::FromNode(*to, *id);
+                let awaited = Awaited::FromNode(*to, *id);
                 self.begin(
                     awaited,
                     SpanKind::Client,
@@ -150,13 +147,13 @@ impl Tracer {
                 }
             }
             Output::Send(to, Message::Answer(id, answer)) => {
-                self.end(AwaitedAnswer::ToNode(*to, *id), Outcome::of_answer(answer));
+                self.end(Awaited::ToNode(*to, *id), Outcome::of_answer(answer));
             }
             Output::Send(to, Message::Reply(id, reply)) => {
-                self.on_reply(AwaitedAnswer::ToNode(*to, *id), reply);
+                self.on_reply(Awaited::ToNode(*to, *id), reply);
             }
             Output::Answer(caller, answer) => {
-                self.end(AwaitedAnswer::ToClient(*caller), Outcome::of_answer(answer));
+                self.end(Awaited::ToClient(*caller), Outcome::of_answer(answer));
             }
             Output::OwnReplica(step) => self.record_own_replica(step),
             Output::Send(_, Message::Abandon(_))
@@ -181,7 +178,7 @@ impl Tracer {
         }
     }
 
-    fn begin_request(&mut self, awaited: AwaitedAnswer, header: &mut Header, request: &Request) {
+    fn begin_request(&mut self, awaited: Awaited, header: &mut Header, request: &Request) {
         let bucket = request.buckets().next();
         let bucket = bucket.map(|bucket| ("quorate.bucket", bucket));
         self.begin(awaited, SpanKind::Server, header, request.name(), bucket);
@@ -191,7 +188,7 @@ impl Tracer {
     /// the cause of what follows.
     fn begin(
         &mut self,
-        awaited: AwaitedAnswer,
+        awaited: Awaited,
         kind: SpanKind,
         header: &mut Header,
         name: &'static str,
@@ -232,7 +229,7 @@ impl Tracer {
         self.is_logged || trace.is_sampled()
     }
 
-    fn on_reply(&mut self, awaited: AwaitedAnswer, reply: &ReplicaReply) {
+    fn on_reply(&mut self, awaited: Awaited, reply: &ReplicaReply) {
         // The replica sends this in addition to its reply.
         if !matches!(reply, ReplicaReply::NotPassedOn(_)) {
             self.end(awaited, Outcome::of_reply(reply));
@@ -240,7 +237,7 @@ impl Tracer {
     }
 
     /// Ends a span, if there is one.
-    fn end(&mut self, awaited: AwaitedAnswer, outcome: Outcome) {
+    fn end(&mut self, awaited: Awaited, outcome: Outcome) {
         let Some(OpenSpan {
             mut span, since, ..
         }) = self.open.remove(&awaited)
@@ -272,7 +269,7 @@ impl Tracer {
         self.end_all(Outcome::UNANSWERED, |_, open| open.until <= now);
     }
 
-    fn end_all(&mut self, outcome: Outcome, is_over: impl Fn(&AwaitedAnswer, &OpenSpan) -> bool) {
+    fn end_all(&mut self, outcome: Outcome, is_over: impl Fn(&Awaited, &OpenSpan) -> bool) {
         let open = self.open.iter();
         let over = open.filter(|(awaited, open)| is_over(awaited, open));
         for awaited in over.map(|(awaited, _)| *awaited).collect::<Vec<_>>() {

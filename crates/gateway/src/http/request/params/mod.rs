@@ -124,7 +124,8 @@ parameters! {
     Dw, "dw", WRITING => params.options.dw = Some(given.quorum(0)?);
     Timeout, "timeout", ANY => params.timeout_ms = given.timeout_ms()?;
     Sloppy, "sloppy", ANY => params.options.sloppy = Some(given.boolean()?);
-    ReturnBody, "return_body", &[Put, Change, Batch] => params.options.return_body = given.boolean()?;
+    ReturnBody, "return_body", &[Put, Change, Batch] =>
+        params.options.return_body = given.boolean()?;
     Explain, "explain", ON_KEYS => params.options.explain = given.boolean()?;
     Degraded, "degraded", ON_KEYS => params.degraded = given.degraded()?;
     Ttl, "ttl", &[Put, Change, Expire] => params.set_ttl(Some(given.value), None)?;
