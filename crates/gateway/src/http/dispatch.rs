@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Response};
 use tracing::Instrument as _;
 
 use super::gateway::{Gateway, ValuesCharged, discard};
-use super::problem::{Problem, ProblemKind};
+use super::problem::{Problem, ProblemKind, only_get};
 use super::request::body;
 use super::request::charged_body::charge_body;
 use super::request::key_path::{self, KeyPath};
@@ -27,8 +27,6 @@ use crate::shared::access::{AccessRules, Sender};
 use crate::shared::backend::Backend;
 use crate::shared::limits::Limits;
 use crate::shared::shares::Client;
-
-const PROBE_METHODS: &str = "GET, HEAD";
 
 /// Values are untrusted bytes, but they have the same origin as the console. With this policy, a
 /// browser that opens one runs no script in it, loads nothing for it, and gives it an origin of its
@@ -203,9 +201,7 @@ fn probe(
     method: &Method,
     check: impl FnOnce() -> Result<&'static str, Problem>,
 ) -> Result<Response, Problem> {
-    if method != Method::GET && method != Method::HEAD {
-        return Err(Problem::method_not_allowed(method.as_str(), PROBE_METHODS));
-    }
+    only_get(method)?;
     let text = HeaderValue::from_static("text/plain; charset=utf-8");
     Ok(answers::ok(text, check()?))
 }

@@ -8,7 +8,7 @@ use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, REF
 use axum::http::{HeaderMap, Method};
 use axum::response::Response;
 
-use crate::http::problem::Problem;
+use crate::http::problem::{Problem, only_get};
 use crate::http::request::request_id::random;
 
 const PAGE: &str = "/";
@@ -53,11 +53,8 @@ pub(crate) fn has(path: &str) -> bool {
 /// Answers a request for a file of the console. Returns `None` for any other path.
 pub(crate) fn respond(method: &Method, path: &str) -> Option<Result<Response, Problem>> {
     let (media_type, text) = file(path)?;
-    if method != Method::GET && method != Method::HEAD {
-        return Some(Err(Problem::method_not_allowed(
-            method.as_str(),
-            "GET, HEAD",
-        )));
+    if let Err(problem) = only_get(method) {
+        return Some(Err(problem));
     }
     let no_referrer = HeaderValue::from_static("no-referrer");
     let mut headers = HeaderMap::from_iter([

@@ -21,7 +21,6 @@ use std::io;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::Method;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, VARY};
 use axum::http::request::Parts;
 use axum::response::Response;
@@ -34,7 +33,7 @@ use quorate_protocol::{
 use serde::Serialize;
 
 use crate::http::gateway::Gateway;
-use crate::http::problem::{Problem, ProblemKind};
+use crate::http::problem::{Problem, ProblemKind, only_get};
 use crate::http::request::key_path::bounded;
 use crate::http::request::params::{self, Operation, ParamError, Params};
 use crate::http::request::{accept, cursor, headers, trace};
@@ -43,8 +42,6 @@ use crate::http::response::memory::{Reserved, ResponseMemory};
 use crate::http::response::siblings::{self, Document};
 use crate::http::response::typed;
 use crate::shared::access::RestrictedBackend;
-
-const METHODS: &str = "GET, HEAD";
 
 /// How many times the gateway requests a page before it aborts the stream, and the first pause
 /// between two attempts. The pause doubles each time. All attempts together take long enough for a
@@ -72,9 +69,7 @@ pub(crate) async fn on_keys(
     parts: &Parts,
     bucket: &str,
 ) -> Result<Response, Problem> {
-    if parts.method != Method::GET && parts.method != Method::HEAD {
-        return Err(Problem::method_not_allowed(parts.method.as_str(), METHODS));
-    }
+    only_get(&parts.method)?;
     let bucket = bounded("bucket name", bucket, BUCKET_BYTES_MAX)?;
     let params = params::parse(Operation::List, parts.uri.query())?;
     headers::refuse_unsupported(Operation::List, &parts.headers)?;

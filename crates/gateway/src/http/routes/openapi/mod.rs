@@ -10,7 +10,7 @@ mod description;
 use axum::http::Method;
 use axum::response::Response;
 
-use crate::http::problem::Problem;
+use crate::http::problem::{Problem, only_get};
 use crate::http::response::answers::{JSON, ok};
 use crate::http::response::memory::SharedBody;
 
@@ -19,13 +19,9 @@ pub(crate) const PATH: &str = "/openapi.json";
 
 const DOCUMENT: &str = include_str!("../../../../../../docs/reference/openapi.json");
 
-const METHODS: &str = "GET, HEAD";
-
 /// Answers a request for the document.
 pub(crate) fn respond(method: &Method) -> Result<Response, Problem> {
-    if method != Method::GET && method != Method::HEAD {
-        return Err(Problem::method_not_allowed(method.as_str(), METHODS));
-    }
+    only_get(method)?;
     let mut response = ok(JSON, DOCUMENT);
     response.extensions_mut().insert(SharedBody);
     Ok(response)
