@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::encode;
+use crate::codec;
 use crate::regions::Named;
 use crate::{
     BootstrapThrottle, BucketDescription, BucketEntry, ClusterStatus, Explanation, KeyContent,
@@ -102,13 +102,13 @@ struct Enclosed(Bytes);
 
 impl Enclosed {
     fn new(answer: &Answer) -> Self {
-        Enclosed(encode::to_bytes(answer))
+        Enclosed(codec::to_bytes(answer))
     }
 
     /// Decodes the answer. Fails unless it is `allowed` here. `what` describes the enclosing
     /// answer, for the error.
     fn open(&self, what: &str, allowed: impl Fn(&Answer) -> bool) -> Result<Answer, String> {
-        match crate::decode::whole(&self.0) {
+        match codec::from_bytes(&self.0) {
             Ok(answer) if allowed(&answer) => Ok(answer),
             Ok(answer) => Err(format!(
                 "{what} must not contain the answer {}",

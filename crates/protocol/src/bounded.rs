@@ -51,27 +51,9 @@ pub(crate) fn check(mut bytes: &[u8], max: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// The number of elements of the list or map that begins with this marker. Each entry of a map
-/// counts twice, for its key and its value. 0 for any other value.
-pub(crate) fn elements(marker: u8, rest: &[u8]) -> u64 {
-    let length = |width: usize| {
-        let length = rest.get(..width).unwrap_or_default();
-        length.iter().fold(0, |sum, b| (sum << 8) | u64::from(*b))
-    };
-    match marker {
-        0x80..=0x8f => 2 * u64::from(marker & 0x0f),
-        0x90..=0x9f => u64::from(marker & 0x0f),
-        0xdc => length(2),
-        0xdd => length(4),
-        0xde => 2 * length(2),
-        0xdf => 2 * length(4),
-        _ => 0,
-    }
-}
-
 /// The number of bytes between this marker and the next one. The elements of a list are values of
 /// their own, with their own markers.
-pub(crate) fn content(marker: u8, rest: &[u8]) -> usize {
+fn content(marker: u8, rest: &[u8]) -> usize {
     // A length field of `width` bytes, followed by as many bytes as it says.
     let sized = |width: usize| {
         let length = rest.get(..width).unwrap_or_default();

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_ring::MAX_COPIES;
 use serde::{Deserialize, Serialize};
 
-use crate::encode;
+use crate::codec;
 use crate::{BucketId, Lifetime, Quorum, TtlError, ttl_text};
 
 /// The maximum number of entries in the bucket table. Every node holds the table in memory and
@@ -220,7 +220,7 @@ impl BucketEntry {
     /// Encodes the entry, as nodes store it.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        encode::to_bytes(self)
+        codec::to_bytes(self)
     }
 
     /// Decodes an entry.
@@ -228,7 +228,7 @@ impl BucketEntry {
     /// # Errors
     /// A sentence, if the bytes are not an entry.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        crate::decode::whole(bytes).map_err(|e| format!("not an entry of the bucket table: {e}"))
+        codec::from_bytes(bytes).map_err(|e| format!("not an entry of the bucket table: {e}"))
     }
 }
 

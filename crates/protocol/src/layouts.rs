@@ -7,8 +7,7 @@ use bytes::Bytes;
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use serde::{Deserialize, Serialize};
 
-use crate::decode::whole;
-use crate::encode;
+use crate::codec;
 
 /// The live layouts that a node knows. A fact in here never becomes false later, so nodes merge two
 /// of these by taking the union.
@@ -80,7 +79,7 @@ impl LiveLayouts {
     /// Encodes the layouts, as nodes store them. Equal knowledge gives equal bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        encode::to_bytes(self)
+        codec::to_bytes(self)
     }
 
     /// Decodes the bytes of `encode`.
@@ -88,7 +87,7 @@ impl LiveLayouts {
     /// # Errors
     /// A sentence, if the bytes are invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        whole(bytes).map_err(|why| format!("not a set of live layouts: {why}"))
+        codec::from_bytes(bytes).map_err(|why| format!("not a set of live layouts: {why}"))
     }
 }
 
@@ -142,7 +141,7 @@ impl NamedLayouts {
     /// Encodes the names. Equal knowledge gives equal bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        encode::to_bytes(self)
+        codec::to_bytes(self)
     }
 }
 
@@ -208,7 +207,7 @@ impl Promise {
     /// Encodes it, as nodes store it.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        encode::to_bytes(self)
+        codec::to_bytes(self)
     }
 
     /// Decodes the bytes of `encode`.
@@ -216,7 +215,7 @@ impl Promise {
     /// # Errors
     /// A sentence, if the bytes are invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        whole(bytes).map_err(|why| format!("not a Paxos promise: {why}"))
+        codec::from_bytes(bytes).map_err(|why| format!("not a Paxos promise: {why}"))
     }
 }
 
@@ -323,7 +322,7 @@ impl PastLayout {
     /// Encodes it, as nodes store it.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        encode::to_bytes(self)
+        codec::to_bytes(self)
     }
 
     /// Decodes the bytes of `encode`.
@@ -331,6 +330,6 @@ impl PastLayout {
     /// # Errors
     /// A sentence, if the bytes are invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
-        whole(bytes).map_err(|why| format!("not a past layout: {why}"))
+        codec::from_bytes(bytes).map_err(|why| format!("not a past layout: {why}"))
     }
 }

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::encode::size;
+use crate::codec;
 use crate::{BucketId, Repaired, VnodeId};
 
 /// The maximum number of ranges in one message. The reply for each may contain 256 hashes or a few
@@ -70,7 +70,7 @@ impl MaintenanceRequest {
     /// Its size on the wire in bytes, without the parts that every message has.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        size(self)
+        codec::to_bytes(self).len() as u64
     }
 }
 
@@ -78,7 +78,7 @@ impl MaintenanceReply {
     /// Its size on the wire in bytes, without the parts that every message has.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        size(self)
+        codec::to_bytes(self).len() as u64
     }
 }
 

@@ -9,8 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::decode::whole;
-use crate::encode;
+use crate::codec;
 use crate::{
     Answer, BucketEntry, BucketId, KeyAnswer, KeyContent, LayoutReply, LayoutRequest,
     MaintenanceReply, MaintenanceRequest, NodeStatus, QuorumTimeout, REQUEST_VALUES_MAX, Refusal,
@@ -462,7 +461,7 @@ impl Message {
             return None;
         }
         let (&kind, rest) = frame.split_first()?;
-        let id = crate::decode::first_number(rest).map(RequestId)?;
+        let id = codec::first_number(rest).map(RequestId)?;
         let refusal = || {
             Refusal::Impossible(format!(
                 "the receiver, version {}, cannot read the message ({error}): update it",
@@ -493,11 +492,11 @@ impl Message {
 pub(crate) fn body<T: Serialize>(kind: u8, hint: usize, value: &T) -> Bytes {
     let mut out = Vec::with_capacity(hint + 192);
     out.push(kind);
-    encode::append(out, value)
+    codec::append(out, value)
 }
 
 pub(crate) fn parse<T: DeserializeOwned>(kind: u8, rest: &[u8]) -> Result<T, DecodeError> {
-    whole(rest).map_err(|why| {
+    codec::from_bytes(rest).map_err(|why| {
         // It may quote a text from the message, of any length.
         let why = why.chars().take(200).collect();
         DecodeError::Body { kind, why }
@@ -507,7 +506,7 @@ pub(crate) fn parse<T: DeserializeOwned>(kind: u8, rest: &[u8]) -> Result<T, Dec
 /// Encodes a register's value as the payload of a sibling.
 #[must_use]
 pub fn encode_value(value: &Value) -> Bytes {
-    encode::append(Vec::with_capacity(value.data.len() + 64), value)
+    codec::append(Vec::with_capacity(value.data.len() + 64), value)
 }
 
 /// Decodes the payload of a register's sibling. The value's `data` is a slice of `payload`. So a
@@ -524,7 +523,8 @@ pub fn decode_value(payload: &Bytes) -> Result<Value, String> {
         content_type: Option<String>,
         meta: Vec<(String, String)>,
     }
-    let value: Borrowed<'_> = whole(payload).map_err(|e| format!("not a stored value: {e}"))?;
+    let value: Borrowed<'_> =
+        codec::from_bytes(payload).map_err(|e| format!("not a stored value: {e}"))?;
     Ok(Value {
         data: payload.slice_ref(value.data),
         content_type: value.content_type,

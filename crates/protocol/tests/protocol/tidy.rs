@@ -39,8 +39,8 @@ fn byte_fields_of_messages_are_not_encoded_as_numbers() {
             continue;
         }
         files += 1;
-        // It contains no messages.
-        if path.ends_with("encode.rs") {
+        // These contain no messages.
+        if path.ends_with("codec.rs") || path.ends_with("codec/encode.rs") {
             continue;
         }
         // An attribute is on the line before its field.

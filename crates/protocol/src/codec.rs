@@ -1,0 +1,57 @@
+//! Encodes and decodes values as MessagePack, with `rmp-serde`.
+//!
+//! A structure is an array of its fields, in order. A later version may add optional fields at the
+//! end. `rmp-serde` expects the same fields on both sides, so two adapters wrap it:
+//!
+//! - [`Encoder`] omits the last fields of a structure if they are nil. So a new field changes no
+//!   byte until it is used.
+//! - [`Adapter`] skips unknown fields at the end, and reads missing fields as nil.
+
+mod decode;
+mod encode;
+#[cfg(test)]
+mod tests;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use decode::Adapter;
+use encode::Encoder;
+
+/// The limit for lists in lists. No message is recursive, but an unknown field could be nested
+/// deeply enough to overflow the stack.
+const DEPTH_MAX: usize = 32;
+
+/// Encodes a value.
+pub(crate) fn to_bytes<T: Serialize>(value: &T) -> Bytes {
+    append(Vec::with_capacity(192), value)
+}
+
+/// Appends a value to `out`.
+pub(crate) fn append<T: Serialize>(out: Vec<u8>, value: &T) -> Bytes {
+    let mut encoder = Encoder(rmp_serde::Serializer::new(out));
+    let encoded = value.serialize(&mut encoder);
+    encoded.expect("the protocol's types serialise");
+    encoder.0.into_inner().into()
+}
+
+/// Decodes a value that takes up all of `bytes`.
+///
+/// # Errors
+/// A sentence, if the bytes are not such a value, or if bytes are left over.
+pub(crate) fn from_bytes<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, String> {
+    let mut decoder = rmp_serde::Deserializer::from_read_ref(bytes);
+    decoder.set_max_depth(DEPTH_MAX);
+    let value = T::deserialize(Adapter(&mut decoder)).map_err(|error| error.to_string())?;
+    // The decoder does not tell its position. But it finds no further marker only at the end.
+    match bool::deserialize(&mut decoder) {
+        Err(rmp_serde::decode::Error::InvalidMarkerRead(_)) => Ok(value),
+        _ => Err("bytes are left over".to_owned()),
+    }
+}
+
+/// The first element of a list, if it is a number.
+pub(crate) fn first_number(mut list: &[u8]) -> Option<u64> {
+    let length = rmp::decode::read_array_len(&mut list).ok()?;
+    (length > 0).then(|| rmp::decode::read_int(&mut list).ok())?
+}

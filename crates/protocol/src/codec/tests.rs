@@ -1,0 +1,146 @@
+use std::collections::BTreeMap;
+
+use super::*;
+
+#[derive(Serialize)]
+enum Form {
+    Unit,
+    Newtype(Option<i64>),
+    Tuple(u8, &'static str),
+    Struct { float: f32, list: Vec<i32> },
+}
+
+#[derive(Serialize)]
+struct Everything {
+    forms: Vec<Form>,
+    numbers: (i8, i16, u16, u32, u64, u128, f64),
+    map: BTreeMap<String, Bytes>,
+    character: char,
+    nothing: (),
+    flag: bool,
+}
+
+/// The tests of the messages compare their encoding, too. These are the forms that no message
+/// has yet.
+#[test]
+fn the_encoding_is_that_of_rmp_serde() {
+    let numbers = |exponent: u32| i64::pow(-2, exponent);
+    let value = Everything {
+        forms: (0..63)
+            .map(|exponent| Form::Newtype(Some(numbers(exponent))))
+            .chain([
+                Form::Unit,
+                Form::Newtype(None),
+                Form::Tuple(200, "text"),
+                Form::Struct {
+                    float: 1.5,
+                    list: vec![-1, 128, 40_000],
+                },
+            ])
+            .collect(),
+        numbers: (-33, -129, 256, 65_536, 1 << 32, u128::MAX, 0.1),
+        map: BTreeMap::from([("k".repeat(40), Bytes::from(vec![7; 300]))]),
+        character: '\u{1F980}',
+        nothing: (),
+        flag: true,
+    };
+    let expected = rmp_serde::to_vec(&value).unwrap();
+    assert_eq!(to_bytes(&value), expected);
+}
+
+#[derive(Serialize, Deserialize, PartialEq, Debug)]
+struct Old {
+    a: Option<u8>,
+    b: OldVariant,
+}
+
+#[derive(Serialize, Deserialize, PartialEq, Debug)]
+enum OldVariant {
+    One { a: u8 },
+}
+
+type Added = BTreeMap<String, (i64, f64, Option<bool>)>;
+
+#[derive(Serialize, Deserialize, PartialEq, Debug)]
+struct New {
+    a: Option<u8>,
+    b: NewVariant,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    c: Option<Vec<String>>,
+    d: Option<Added>,
+}
+
+#[derive(Serialize, Deserialize, PartialEq, Debug)]
+enum NewVariant {
+    One { a: u8, b: Option<String> },
+}
+
+fn old() -> Old {
+    Old {
+        a: None,
+        b: OldVariant::One { a: 1 },
+    }
+}
+
+fn new(b: Option<String>, c: Option<Vec<String>>, d: Option<Added>) -> New {
+    New {
+        a: None,
+        b: NewVariant::One { a: 1, b },
+        c,
+        d,
+    }
+}
+
+#[test]
+fn fields_of_later_versions_are_skipped() {
+    for entries in [0, 1, 15, 16, 300] {
+        let text = "k".repeat(entries);
+        let entry = |i: usize| (text[i..].to_owned(), (i as i64 * -1_000, 0.5, Some(true)));
+        let map: Added = (0..entries).map(entry).collect();
+        for c in [None, Some(vec![text.clone(); entries])] {
+            let new = new(Some(text.clone()), c, Some(map.clone()));
+            let bytes = to_bytes(&new);
+            assert_eq!(from_bytes::<New>(&bytes).unwrap(), new);
+            assert_eq!(from_bytes::<Old>(&bytes).unwrap(), old());
+            for end in 0..bytes.len() {
+                assert!(from_bytes::<Old>(&bytes[..end]).is_err(), "{end} bytes");
+            }
+        }
+    }
+}
+
+#[test]
+fn an_unused_new_field_changes_no_byte() {
+    let bytes = to_bytes(&old());
+    assert_eq!(to_bytes(&new(None, None, None)), bytes);
+    assert_eq!(from_bytes::<New>(&bytes).unwrap(), new(None, None, None));
+}
+
+#[test]
+fn a_field_that_is_not_optional_must_be_there() {
+    #[derive(Deserialize, Debug)]
+    #[expect(dead_code, reason = "it cannot be read")]
+    struct Longer {
+        a: Option<u8>,
+        b: OldVariant,
+        c: u8,
+    }
+    let error = from_bytes::<Longer>(&to_bytes(&old())).unwrap_err();
+    assert!(error.contains("invalid length 2"), "{error}");
+}
+
+#[test]
+fn a_deeply_nested_unknown_field_is_refused() {
+    let mut bytes = to_bytes(&old()).to_vec();
+    bytes[0] += 1;
+    let nested = |depth| [&bytes[..], &[0x91].repeat(depth), &[0]].concat();
+    assert_eq!(from_bytes(&nested(DEPTH_MAX / 2)), Ok(old()));
+    assert!(from_bytes::<Old>(&nested(100_000)).is_err());
+}
+
+/// Such a list would count as one value, however long it is.
+#[test]
+fn a_byte_string_is_not_a_list() {
+    let bytes = to_bytes(&Bytes::from_static(&[1, 2, 3]));
+    assert!(from_bytes::<Vec<u64>>(&bytes).is_err());
+}
