@@ -5,6 +5,8 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+#[cfg(test)]
+use crate::arbitrary::*;
 use crate::codec;
 use crate::regions::Named;
 use crate::{
@@ -14,6 +16,7 @@ use crate::{
 
 /// One live value in an answer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct FoundValue {
     /// The dot of the write that stored it, as text.
     pub dot: String,
@@ -25,11 +28,13 @@ pub struct FoundValue {
 
 /// The answer about one key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum KeyAnswer {
     /// The write succeeded, now or in an earlier attempt.
     Written {
         /// The context that names exactly the values that a put has stored (rule R8). Empty for all
         /// other writes.
+        #[cfg_attr(test, proptest(strategy = "bytes()"))]
         context: Bytes,
     },
     /// What the key has: the result of a get, or of a write with `return_body`.
@@ -37,7 +42,7 @@ pub enum KeyAnswer {
     /// The key has no value.
     Absent,
     /// The replies to the Redis commands of a request: an encoded list of `quorate_redis::Reply`.
-    Replies(Bytes),
+    Replies(#[cfg_attr(test, proptest(strategy = "bytes()"))] Bytes),
 }
 
 impl KeyAnswer {
@@ -61,9 +66,10 @@ impl From<KeyAnswer> for Answer {
 
 /// The answer to a client's request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum Answer {
     /// What a get has found, or what a write has done: one answer for each key, in their order.
-    Keys(Vec<KeyAnswer>),
+    Keys(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<KeyAnswer>),
     /// The layout as JSON, and the name of the answering node.
     Described(Description),
     /// A page of keys.
@@ -71,7 +77,7 @@ pub enum Answer {
     /// The current state of a bucket. After a drop, this is its next generation.
     Bucket(Box<BucketDescription>),
     /// All buckets that clients have created or written to, sorted by name.
-    Buckets(Vec<BucketDescription>),
+    Buckets(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<BucketDescription>),
     /// The status of the nodes.
     Status(ClusterStatus),
     /// The result of the requested exchanges.
@@ -83,7 +89,7 @@ pub enum Answer {
     /// The bootstrap throttle that the nodes now receive.
     Throttle(BootstrapThrottle),
     /// Any other answer, with the requested explanation.
-    Explained(Box<Explained>),
+    Explained(#[cfg_attr(test, proptest(strategy = "explained()"))] Box<Explained>),
     /// The request was refused. It has changed nothing, and will change nothing.
     Refused(Refusal),
     /// The quorum was not reached. A read has no result. A write may have happened: see
@@ -91,7 +97,7 @@ pub enum Answer {
     QuorumTimeout(QuorumTimeout),
     /// The answer to a request within a session. It contains any other answer except a refusal, a
     /// [`QuorumTimeout`] or an explained answer.
-    InSession(Box<InSession>),
+    InSession(#[cfg_attr(test, proptest(strategy = "in_session()"))] Box<InSession>),
 }
 
 /// An answer inside another answer. It is encoded separately, so that messages do not nest. A peer
@@ -242,17 +248,20 @@ impl Answer {
 
 /// What a node says about itself to a client that connects.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Description {
     /// The answering node's name.
     pub node: String,
     /// Why the node cannot serve requests. `None` if it can.
     pub not_ready: Option<String>,
     /// The layout as JSON.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub layout: Bytes,
 }
 
 /// Why a node refused a request. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum Refusal {
     /// The request is invalid.
     Malformed(String),
@@ -288,6 +297,7 @@ pub enum Refusal {
         /// The number of replicas that are reachable.
         answered: u32,
         /// The regions in which replicas are missing, if the cluster has several regions.
+        #[cfg_attr(test, proptest(strategy = "few()"))]
         regions: Vec<RegionReplicas>,
     },
     /// This node's request queue is full.

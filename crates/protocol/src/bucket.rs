@@ -9,6 +9,8 @@ use bytes::Bytes;
 use quorate_ring::MAX_COPIES;
 use serde::{Deserialize, Serialize};
 
+#[cfg(test)]
+use crate::arbitrary::*;
 use crate::codec;
 use crate::{BucketId, Lifetime, Quorum, TtlError, ttl_text};
 
@@ -66,6 +68,7 @@ pub fn matches_bucket_pattern(pattern: &str, bucket: &str) -> bool {
 
 /// The data type of a bucket's values. It never changes within one generation of the bucket.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum BucketKind {
@@ -139,6 +142,7 @@ impl std::fmt::Display for BucketKind {
 
 /// The properties of a bucket. `None` means the cluster's default.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Properties {
     /// The data type of its values. Fixed at creation.
     pub kind: BucketKind,
@@ -146,6 +150,7 @@ pub struct Properties {
     pub n: Option<u8>,
     /// The regions that have replicas, in ascending order. `None` means all regions of the layout.
     /// Fixed at creation.
+    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub regions: Option<Vec<String>>,
     /// The number of replicas that must answer a read.
     pub r: Option<Quorum>,
@@ -178,6 +183,7 @@ pub struct Properties {
 
 /// One entry of the bucket table.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct BucketEntry {
     /// The generation: starts at 0, and each drop of the bucket begins the next. The greater
     /// generation wins in a merge. It is part of every record's key (rule R11).
@@ -234,12 +240,14 @@ impl BucketEntry {
 
 /// A change of a bucket's properties. `None` leaves a property as it is.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct PropertyChanges {
     /// The data type of its values. For an existing bucket, it must be the current one.
     pub kind: Option<BucketKind>,
     /// The number of replicas in each region. For an existing bucket, it must be the current one.
     pub n: Option<u8>,
     /// The regions that have replicas. For an existing bucket, they must be the current ones.
+    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub regions: Option<Vec<String>>,
     /// A new default.
     pub r: Option<Quorum>,
@@ -471,6 +479,7 @@ impl<'a> From<&'a BucketDescription> for BucketDocument<'a> {
 
 /// An operation on a bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum BucketAction {
     /// Return its properties.
     Show,
@@ -497,6 +506,7 @@ impl BucketAction {
 
 /// A request about one bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct BucketRequest {
     /// The bucket's name.
     pub bucket: String,
@@ -506,6 +516,7 @@ pub struct BucketRequest {
 
 /// A bucket as clients see it: its properties with the defaults filled in.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct BucketDescription {
     /// Its name.
     pub name: String,
@@ -521,6 +532,7 @@ pub struct BucketDescription {
     /// The number of replicas in each region.
     pub n: u8,
     /// The regions that have replicas. `None` means all.
+    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub regions: Option<Vec<String>>,
     /// The number of replicas that must answer a read, in the words of [`Quorum`]. This and the
     /// next ones are texts for the same reason as the kind.

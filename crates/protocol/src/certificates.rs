@@ -19,6 +19,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+#[cfg(test)]
+use crate::arbitrary::*;
 use crate::message::{body, kind, parse};
 use crate::{DecodeError, RequestId};
 
@@ -32,6 +34,7 @@ const YEAR_9999_S: u64 = 253_402_300_799;
 /// The validity of a certificate, in seconds since the Unix epoch. All fields are 0 if it is
 /// unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct CertificateTimes {
     /// When it was issued.

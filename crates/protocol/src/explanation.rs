@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+#[cfg(test)]
+use crate::arbitrary::*;
 use crate::{CertificateTimes, MaintenanceStatus, RegionLink};
 use quorate_ring::NodeId;
 use serde::{Deserialize, Serialize};
@@ -16,6 +18,7 @@ pub const DISK_BACKLOG_BYTES_MIN: usize = 64 << 20;
 
 /// What the coordinator did for one request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Explanation {
     /// The coordinator's name.
@@ -27,11 +30,14 @@ pub struct Explanation {
     /// The bucket's generation: how often it was dropped before.
     pub generation: u32,
     /// The quorums that the request needed, in words.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub needed: Vec<String>,
     /// What each replica did for the request: the key's primaries in the order of the preference
     /// list, then the fallbacks that took part.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub replicas: Vec<ExplainedReplica>,
     /// Why the key has several values, one sentence for each. Empty if it has at most one.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub siblings: Vec<String>,
     /// Microseconds from acceptance to the answer.
     pub elapsed_us: u64,
@@ -39,6 +45,7 @@ pub struct Explanation {
 
 /// What one replica did for a request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ExplainedReplica {
     /// The node's name.
@@ -50,11 +57,13 @@ pub struct ExplainedReplica {
     /// Whether the coordinator could reach it when this explanation was written.
     pub up: bool,
     /// Every request to the replica and every reply from it, in order.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub steps: Vec<ExplainedStep>,
 }
 
 /// One request to a replica, or one reply from it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ExplainedStep {
     /// Microseconds since the request was accepted.
@@ -73,6 +82,7 @@ pub struct ExplainedStep {
     /// - `sent what it lacked`, as a read repair
     pub what: String,
     /// The live dots in the message.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub dots: Vec<String>,
     /// The number of tombstone intervals in the message.
     pub tombstone_intervals: u32,
@@ -80,6 +90,7 @@ pub struct ExplainedStep {
 
 /// The status of a node, as the node reports it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct NodeStatus {
     /// Its id in the layout.
     pub id: u64,
@@ -115,6 +126,7 @@ pub struct NodeStatus {
     /// The number of requests in progress.
     pub in_flight: u64,
     /// The names of the nodes that it cannot reach.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub unreachable: Vec<String>,
     /// Its clock, in seconds since the Unix epoch, to show how far the clocks of the nodes differ.
     /// 0 if unknown.
@@ -125,12 +137,14 @@ pub struct NodeStatus {
     /// The id of the secret with which it authenticates contexts. Equal secrets have equal ids.
     pub secret: u32,
     /// The hints that it holds, for each node that they are for. Empty if it holds none.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub hints: Vec<PendingHints>,
     /// Its background maintenance: anti-entropy, repair, bootstrap and garbage collection.
     pub maintenance: MaintenanceStatus,
     /// The validity of its TLS certificate.
     pub certificate: CertificateTimes,
     /// Its links to the other regions.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub regions: Vec<RegionLink>,
     /// What it has done for its own clients.
     pub traffic: Traffic,
@@ -139,6 +153,7 @@ pub struct NodeStatus {
     /// Its largest partition. `None` until its first scrub after a start.
     pub largest_partition: Option<LargestPartition>,
     /// The nodes of the same process that cannot run, by name, each with the reason.
+    #[cfg_attr(test, proptest(strategy = "texts_by_name()"))]
     pub failed_neighbours: BTreeMap<String, String>,
     /// The bucket of Redis clients that has grown most by keys without a deadline. `None` if there
     /// is none.
@@ -149,17 +164,20 @@ pub struct NodeStatus {
 
 /// The disk space that expired Redis values take on a node. Sizes are before compression.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct ExpiredSpace {
     /// An estimate of the values that wait until all clocks have passed their deadlines, in bytes.
     pub lately_bytes: u64,
     /// The size of the values that wait for unreachable replicas, in bytes.
     pub blocked_bytes: u64,
     /// The names of these replicas.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub waits_for: Vec<String>,
 }
 
 /// How much a bucket has grown by keys that never expire.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct UndatedKeys {
     /// The bucket's name.
@@ -171,6 +189,7 @@ pub struct UndatedKeys {
 
 /// The largest partition of a node. Sizes are those of keys and values, before compression.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LargestPartition {
     /// Its size in bytes.
@@ -184,6 +203,7 @@ pub struct LargestPartition {
 
 /// The largest group of a partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LargestGroup {
     /// The bucket's name.
@@ -196,6 +216,7 @@ pub struct LargestGroup {
 
 /// What a node knows about the backups that the nodes make on schedule.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct BackupStatus {
     /// When the latest complete backup began, in seconds since the Unix epoch, by this node's
@@ -215,6 +236,7 @@ pub struct BackupStatus {
 
 /// The reads and writes of keys that a node has answered for its own clients in the last seconds.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Traffic {
     /// How many seconds the other numbers cover: 10, or fewer after the start of the node.
@@ -230,11 +252,14 @@ pub struct Traffic {
     /// The duration that 99 of 100 requests did not exceed, in microseconds. It is estimated, too.
     pub p99_us: u64,
     /// The number of reads and writes in each full minute of the last hour, the oldest first.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub requests_by_minute: Vec<u64>,
     /// Like `p99_us`, for each of these minutes.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub p99_us_by_minute: Vec<u64>,
     /// The latest slow requests since its start, the newest first. The setting `slow_request`
     /// decides what is slow.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub slow: Vec<SlowReport>,
     /// What Redis clients do. Absent if the node has no port for them. Their requests to the store
     /// also count in the other numbers.
@@ -244,6 +269,7 @@ pub struct Traffic {
 
 /// A slow request of a client.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SlowReport {
     /// When it ended, in seconds since the Unix epoch.
@@ -260,6 +286,7 @@ pub struct SlowReport {
 
 /// The hints that a node holds for another node, until it can hand them off.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PendingHints {
     /// The name of the node that the hints are for.
@@ -272,24 +299,30 @@ pub struct PendingHints {
 
 /// The status of a cluster, as one of its nodes sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct ClusterStatus {
     /// The answering node's name.
     pub node: String,
     /// The status of each node of the layout, if the node answered.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub nodes: Vec<NodeStatus>,
     /// The names of the nodes that could not be reached or did not answer.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub silent: Vec<String>,
     /// Running nodes that are in no live layout.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub non_members: Vec<NonMember>,
 }
 
 /// A running node that belongs to the cluster but is in no live layout. It may be about to join, or
 /// it has left, or it runs with a copy of another node's files.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct NonMember {
     /// Its id, in 16 hexadecimal digits.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
+    #[cfg_attr(test, proptest(strategy = "node()"))]
     pub id: NodeId,
     /// Its name.
     pub name: String,

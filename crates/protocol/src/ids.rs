@@ -5,10 +5,14 @@ use std::fmt;
 use quorate_ring::{Partition, ReplicaSetId};
 use serde::{Deserialize, Serialize};
 
+#[cfg(test)]
+use crate::arbitrary::*;
+
 /// Identifies one generation of a bucket. It is part of every record's key. A drop of the bucket
 /// increases its generation, and so changes the id. If the name is used again, the new bucket
 /// therefore never shows data from before the drop (rule R11).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct BucketId(#[serde(with = "sixteen_bytes")] pub [u8; 16]);
 
 impl BucketId {
@@ -54,16 +58,20 @@ impl fmt::Debug for BucketId {
 /// actors (rule R6). Buckets with different `n` have the same partitions, but different replicas.
 /// With one clock for all of them, a replica would see gaps for the writes that it does not store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct VnodeId {
     /// The partition of the ring.
+    #[cfg_attr(test, proptest(strategy = "partition()"))]
     pub partition: Partition,
     /// The replica set: the number of replicas and their regions.
+    #[cfg_attr(test, proptest(strategy = "replica_set()"))]
     pub set: ReplicaSetId,
 }
 
 /// Identifies a request on one connection, and the answer to it. The sender of the request chooses
 /// it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct RequestId(pub u64);
 
 /// Encodes sixteen bytes as one byte string. MessagePack would write a plain array as sixteen

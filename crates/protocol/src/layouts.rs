@@ -7,16 +7,21 @@ use bytes::Bytes;
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use serde::{Deserialize, Serialize};
 
+#[cfg(test)]
+use crate::arbitrary::*;
 use crate::codec;
 
 /// The live layouts that a node knows. A fact in here never becomes false later, so nodes merge two
 /// of these by taking the union.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct LiveLayouts {
     /// The latest layout whose predecessors have all retired.
+    #[cfg_attr(test, proptest(strategy = "layout()"))]
     pub current: Layout,
     /// The changes to the layouts after `current`, in order. Usually there is at most one. There
     /// are several if a layout was chosen before the previous change was over.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub changes: Vec<LayoutChange>,
     /// The throttle of bootstrap during a layout change.
     pub throttle: BootstrapThrottle,
@@ -25,6 +30,7 @@ pub struct LiveLayouts {
 /// The throttle of bootstrap during a layout change. In a merge the greater one wins, because it
 /// was set later.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct BootstrapThrottle {
     /// How often the throttle was set.
     pub number: u64,
@@ -93,15 +99,18 @@ impl LiveLayouts {
 
 /// A layout change in progress.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct LayoutChange {
     /// The layout that was chosen.
     pub chosen: ProposedLayout,
     /// The nodes that have finished bootstrap: each has, for every vnode that it will hold, all
     /// data that the previous layouts had.
+    #[cfg_attr(test, proptest(strategy = "nodes()"))]
     pub bootstrapped: BTreeSet<NodeId>,
     /// The nodes that know that all nodes have finished bootstrap, and have handed over the vnodes
     /// that they lose. The previous layouts retire once this set contains all nodes of the live
     /// layouts, except dead ones.
+    #[cfg_attr(test, proptest(strategy = "nodes()"))]
     pub handed_over: BTreeSet<NodeId>,
 }
 
@@ -128,10 +137,12 @@ impl LayoutChange {
 /// replaced by its [`LayoutName`]. A layout of a hundred nodes takes about ten kilobytes, and every
 /// node reports each step of a change to every other node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct NamedLayouts {
     /// As in [`LiveLayouts`].
     pub current: LayoutName,
     /// As in [`LiveLayouts`].
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub changes: Vec<NamedChange>,
     /// As in [`LiveLayouts`].
     pub throttle: BootstrapThrottle,
@@ -147,6 +158,7 @@ impl NamedLayouts {
 
 /// Identifies a layout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct LayoutName {
     /// Its version.
     pub version: u64,
@@ -170,24 +182,31 @@ impl LayoutName {
 
 /// A layout change that contains only the name of the layout.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct NamedChange {
     /// The new layout.
     pub to: LayoutName,
     /// As in [`ProposedLayout`].
+    #[cfg_attr(test, proptest(strategy = "nodes()"))]
     pub dead: BTreeSet<NodeId>,
     /// As in [`LayoutChange`].
+    #[cfg_attr(test, proptest(strategy = "nodes()"))]
     pub bootstrapped: BTreeSet<NodeId>,
     /// As in [`LayoutChange`].
+    #[cfg_attr(test, proptest(strategy = "nodes()"))]
     pub handed_over: BTreeSet<NodeId>,
 }
 
 /// A proposal for the next layout.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct ProposedLayout {
     /// The layout.
+    #[cfg_attr(test, proptest(strategy = "layout()"))]
     pub layout: Layout,
     /// The nodes of the previous live layouts that were declared dead. Layout changes do not wait
     /// for them.
+    #[cfg_attr(test, proptest(strategy = "nodes()"))]
     pub dead: BTreeSet<NodeId>,
 }
 
@@ -221,6 +240,7 @@ impl Promise {
 
 /// The ballot of a proposal. Ballots are ordered, and no two proposals have the same ballot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Ballot {
     /// The round, from 1.
     pub round: u64,
@@ -231,6 +251,7 @@ pub struct Ballot {
 
 /// A request from one node to another about layouts.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum LayoutRequest {
     /// Merge these layouts into yours, and return yours.
     Tell(Box<LiveLayouts>),
@@ -257,6 +278,7 @@ impl LayoutRequest {
 
 /// The reply to a [`LayoutRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum LayoutReply {
     /// The layouts that the node knows. The node also replies with this if it cannot accept a
     /// layout of the proposed version.
@@ -275,12 +297,15 @@ pub enum LayoutReply {
 /// Asks a node to make these nodes the next layout. This is possible even while the last change is
 /// in progress. The nodes then stop bootstrapping for that layout, and bootstrap for the new one.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct ApplyLayout {
     /// The version of the new layout: one more than the latest version that the client saw.
     pub version: u64,
     /// All nodes of the new layout.
+    #[cfg_attr(test, proptest(strategy = "few_of(spec())"))]
     pub nodes: Vec<NodeSpec>,
     /// The nodes of the live layouts that are declared dead.
+    #[cfg_attr(test, proptest(strategy = "nodes()"))]
     pub dead: BTreeSet<NodeId>,
     /// Whether to proceed even if acknowledged writes may be lost with the dead nodes, and even if
     /// no majority of the nodes is left to choose the layout. In that case, all nodes that are not
@@ -293,6 +318,7 @@ pub struct ApplyLayout {
 
 /// What a node knows about layouts, for operators.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct KnownLayouts {
     /// The answering node's name.
     pub node: String,
@@ -300,19 +326,23 @@ pub struct KnownLayouts {
     pub live: LiveLayouts,
     /// The layouts that the node has used and still remembers, in ascending order of version. The
     /// last one is the latest layout.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub history: Vec<PastLayout>,
 }
 
 /// A layout that a node has used.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct PastLayout {
     /// Its version.
     pub version: u64,
     /// When the node learned of it by its own clock, in seconds since the Unix epoch. 0 if unknown.
     pub since_s: u64,
     /// Its nodes.
+    #[cfg_attr(test, proptest(strategy = "few_of(spec())"))]
     pub nodes: Vec<NodeSpec>,
     /// The nodes of the previous layout that were declared dead with this change.
+    #[cfg_attr(test, proptest(strategy = "nodes()"))]
     pub dead: BTreeSet<NodeId>,
     /// Its level.
     pub level: u32,

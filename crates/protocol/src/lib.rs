@@ -5,6 +5,8 @@
 //! [`Message`] is any of these with its request id. It encodes and decodes them.
 
 mod answer;
+#[cfg(test)]
+mod arbitrary;
 mod bounded;
 mod bucket;
 mod certificates;

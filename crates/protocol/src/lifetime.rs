@@ -5,6 +5,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
+#[cfg(test)]
+use crate::arbitrary::*;
+
 /// The shortest time to live. Replicas compare deadlines with clocks that differ by milliseconds at
 /// best, so a much shorter time could not be kept.
 pub const TTL_MIN: Duration = Duration::from_secs(1);
@@ -27,6 +30,7 @@ const TIMES_END_MS: u64 = 253_402_300_799_999;
 
 /// How long a value lives, if a request overrides the setting of its bucket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum Lifetime {
     /// Until it is deleted or replaced, regardless of the bucket's setting.
     Unlimited,

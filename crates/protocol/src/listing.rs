@@ -5,6 +5,8 @@ use bytes::Bytes;
 use quorate_ring::{Partition, ReplicaSetId};
 use serde::{Deserialize, Serialize};
 
+#[cfg(test)]
+use crate::arbitrary::*;
 use crate::{BucketId, BucketKind, FoundValue, Options};
 
 /// The maximum number of keys in one answer. A client that wants more sends another request with
@@ -18,6 +20,7 @@ pub const LIST_VALUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Lists the keys of a bucket that have a live value, in byte order or in reverse.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct List {
     /// The bucket's name.
     pub bucket: String,
@@ -39,6 +42,7 @@ pub struct List {
     /// Only `r` and `pr` are used: how many replicas of each partition must answer.
     pub options: Options,
     /// Only keys of this partition. `None` for all keys.
+    #[cfg_attr(test, proptest(strategy = "maybe(partition())"))]
     pub partition: Option<Partition>,
     /// Whether to return the content of each key, too. It is what a strict get with the same `r`
     /// and `pr` returns.
@@ -47,27 +51,34 @@ pub struct List {
 
 /// A page of a listing.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Listing {
     /// The keys, in the order of the listing.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub keys: Vec<String>,
     /// The `after` of the next request. `None` if there are no more keys. A page that is not the
     /// last may still have fewer keys than requested, or none.
     pub next: Option<String>,
     /// For each key, a hash of the writes whose values it shows. If two answers have the same hash
     /// for a key, its content is the same.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub versions: Vec<u64>,
     /// The content of each key, if the client asked for it.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub contents: Vec<KeyContent>,
 }
 
 /// What a key holds.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum KeyContent {
     /// One or several concurrent values.
     Values {
         /// At least one value, in ascending order of the dots.
+        #[cfg_attr(test, proptest(strategy = "few()"))]
         siblings: Vec<FoundValue>,
         /// The context that removes exactly these values.
+        #[cfg_attr(test, proptest(strategy = "bytes()"))]
         context: Bytes,
     },
     /// A counter, set or map.
@@ -76,12 +87,15 @@ pub enum KeyContent {
 
 /// A counter, set or map.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct TypedValue {
     /// The bucket's kind.
     pub kind: BucketKind,
     /// An encoded `quorate_crdt::Value`.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub value: Bytes,
     /// The context of exactly this value, for an operation that removes something.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub context: Bytes,
     /// When the value expires, in milliseconds since the Unix epoch. `None` if it does not expire.
     pub expires_ms: Option<u64>,
@@ -115,18 +129,23 @@ impl KeyContent {
 
 /// A coordinator's request to a node for the keys of some partitions.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Scan {
     /// The replica set of the vnodes.
+    #[cfg_attr(test, proptest(strategy = "replica_set()"))]
     pub set: ReplicaSetId,
     /// The bucket, in one of its generations.
     pub bucket: BucketId,
     /// The bucket's kind, because it determines which records count as having a value.
     pub kind: BucketKind,
     /// The partitions, as a bitmap: bit `p % 8` of byte `p / 8` stands for partition `p`.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub partitions: Bytes,
     /// Only this key and greater ones.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub from: Bytes,
     /// Only keys less than this one. `None` if there is no upper bound.
+    #[cfg_attr(test, proptest(strategy = "maybe(bytes())"))]
     pub to: Option<Bytes>,
     /// Whether to begin with the greatest key.
     pub reverse: bool,
@@ -139,27 +158,34 @@ pub struct Scan {
     /// Keys that some replica has listed, in the order of the listing. The reply also has their
     /// records if they show no value here, with the digest 0. The coordinator merges the replies,
     /// and needs the tombstones of values that another replica still has.
+    #[cfg_attr(test, proptest(strategy = "few_of(bytes())"))]
     pub listed: Vec<Bytes>,
 }
 
 /// The reply to a [`Scan`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Scanned {
     /// All keys with a live value in the requested range, up to and including `upto`, in the
     /// requested order.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub entries: Vec<ScanEntry>,
     /// The last key that the scan covers. `None` if it reached the end.
+    #[cfg_attr(test, proptest(strategy = "maybe(bytes())"))]
     pub upto: Option<Bytes>,
 }
 
 /// One key in a scan.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct ScanEntry {
     /// The key.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub key: Bytes,
     /// The first eight bytes of the digest of its live dots, big-endian. Replicas with equal
     /// digests show the same values, except with a probability of one in 2⁶⁴.
     pub digest: u64,
     /// The encoded record, if it was requested. Otherwise empty.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub record: Bytes,
 }

@@ -4,6 +4,8 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+#[cfg(test)]
+use crate::arbitrary::*;
 use crate::codec;
 use crate::{BucketId, Repaired, VnodeId};
 
@@ -20,6 +22,7 @@ pub const ROOTS_MAX: usize = 1024;
 
 /// A maintenance request from one replica to another.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum MaintenanceRequest {
     /// The number of the sender's last commit. Store it, and return the greatest number that the
     /// sender reported before its latest start (rule R2).
@@ -43,7 +46,7 @@ pub enum MaintenanceRequest {
     /// Exchange with every other replica of this vnode now, because a client requested it.
     Repair(VnodeId),
     /// Return the root hashes of the Merkle trees of these vnodes. At most [`ROOTS_MAX`].
-    Roots(Vec<VnodeId>),
+    Roots(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<VnodeId>),
     /// Return the next records of a vnode, in the order of your disk. Needs level 2.
     Stream(StreamRequest),
 }
@@ -84,6 +87,7 @@ impl MaintenanceReply {
 
 /// The state of the sender's store, for rollback detection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct CommitReport {
     /// A random number that identifies this open of the store.
     pub open: u128,
@@ -106,6 +110,7 @@ pub struct CommitReport {
 
 /// Asks for the root hash of a vnode's Merkle tree.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct RootRequest {
     /// The vnode.
     pub vnode: VnodeId,
@@ -116,29 +121,35 @@ pub struct RootRequest {
 
 /// Asks for the contents of ranges of a vnode's Merkle tree.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct PartsRequest {
     /// The vnode.
     pub vnode: VnodeId,
     /// For each range, its first position, and the number of leading bytes that all its positions
     /// share. At most [`RANGES_MAX`].
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub ranges: Vec<(u64, u8)>,
 }
 
 /// Asks for tombstones that are not garbage-collected yet.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct TombstonesRequest {
     /// The vnode.
     pub vnode: VnodeId,
     /// The position from which to continue, from the last reply. `None` to start at the beginning.
+    #[cfg_attr(test, proptest(strategy = "maybe(bytes())"))]
     pub from: Option<Bytes>,
 }
 
 /// Asks for the next records of a stream.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct StreamRequest {
     /// The vnode.
     pub vnode: VnodeId,
     /// The position from which to continue: partition, bucket and key. Empty for the beginning.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub from: Bytes,
     /// Decline if your vnode has fewer keys than this. 0 once the stream has begun.
     pub keys_min: u64,
@@ -146,10 +157,13 @@ pub struct StreamRequest {
 
 /// The next records of a stream.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct StreamPage {
     /// Whole records, in ascending order of their buckets and keys.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub records: Vec<KeyRecord>,
     /// The position from which to continue. `None` at the end.
+    #[cfg_attr(test, proptest(strategy = "maybe(bytes())"))]
     pub next: Option<Bytes>,
     /// The number of keys of the sender's vnode, to show the progress. 0 if unknown.
     pub keys: u64,
@@ -157,54 +171,67 @@ pub struct StreamPage {
 
 /// Sends records, and asks for the merged ones.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Reconcile {
     /// The vnode.
     pub vnode: VnodeId,
     /// At most [`MAINTENANCE_KEYS_MAX`].
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub records: Vec<KeyRecord>,
 }
 
 /// A key and its record.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct KeyRecord {
     /// The bucket, in one of its generations.
     pub bucket: BucketId,
     /// The key.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub key: Bytes,
     /// The encoded record. Empty if there is none.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub record: Bytes,
 }
 
 /// Asks what a replica knows about some dots of one key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct DotStatusRequest {
     /// The vnode.
     pub vnode: VnodeId,
     /// The bucket, in one of its generations.
     pub bucket: BucketId,
     /// The key.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub key: Bytes,
     /// The dots, each as actor and counter.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub dots: Vec<(u128, u64)>,
 }
 
 /// Tombstones of some keys of one vnode.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct VnodeTombstones {
     /// The vnode.
     pub vnode: VnodeId,
     /// At most [`MAINTENANCE_KEYS_MAX`].
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub keys: Vec<KeyTombstones>,
 }
 
 /// The tombstones of one key, or its expired values.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct KeyTombstones {
     /// The bucket, in one of its generations.
     pub bucket: BucketId,
     /// The key.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub key: Bytes,
     /// The dots of the tombstones or of the expired values, as an encoded set.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub dots: Bytes,
     /// Whether these are the dots of expired values, which have no tombstones.
     pub expired: bool,
@@ -212,51 +239,61 @@ pub struct KeyTombstones {
 
 /// The reply to a [`MaintenanceRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum MaintenanceReply {
     /// The greatest commit number that the sender's store reported in any earlier open. 0 if there
     /// is none.
     Known(u64),
     /// The root hash of the vnode's Merkle tree, and the dots that the vnode has seen if they were
     /// requested.
-    Root(u128, Option<Bytes>),
+    Root(
+        u128,
+        #[cfg_attr(test, proptest(strategy = "maybe(bytes())"))] Option<Bytes>,
+    ),
     /// The contents of each range, in the order of the request.
-    Parts(Vec<Part>),
+    Parts(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<Part>),
     /// Tombstones, and the position from which to continue if there are more.
-    Tombstones(Vec<KeyTombstones>, Option<Bytes>),
+    Tombstones(
+        #[cfg_attr(test, proptest(strategy = "few()"))] Vec<KeyTombstones>,
+        #[cfg_attr(test, proptest(strategy = "maybe(bytes())"))] Option<Bytes>,
+    ),
     /// The encoded records after the merge, in the order of the request. `None` for a record that
     /// equals the one that was sent.
-    Records(Vec<Option<Bytes>>),
+    Records(#[cfg_attr(test, proptest(strategy = "few_of(maybe(bytes()))"))] Vec<Option<Bytes>>),
     /// What the replica knows about the dots.
     DotStatuses(DotStatuses),
     /// For each key, the encoded set of tombstones that are durable here and may be purged.
-    TombstonesConfirmed(Vec<Bytes>),
+    TombstonesConfirmed(#[cfg_attr(test, proptest(strategy = "few_of(bytes())"))] Vec<Bytes>),
     /// The tombstones are purged.
     TombstonesPurged,
     /// The result of the exchanges.
     Repaired(Repaired),
     /// The root hashes, in the order of the request. `None` for a vnode whose tree cannot be read
     /// now, or that the replica does not hold.
-    Roots(Vec<Option<u128>>),
+    Roots(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<Option<u128>>),
     /// The next records of a stream. `None` if the replica declines.
     Stream(Option<StreamPage>),
 }
 
 /// The contents of a range.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum Part {
     /// For a range with more than [`RANGE_KEYS_MAX`] keys: the hashes of its 256 parts, without the
     /// empty ones.
-    Sums(Vec<(u8, u128)>),
+    Sums(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<(u8, u128)>),
     /// All keys of the range.
-    Keys(Vec<KeyDigest>),
+    Keys(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<KeyDigest>),
 }
 
 /// A key and the digest of its live dots.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct KeyDigest {
     /// The bucket, in one of its generations.
     pub bucket: BucketId,
     /// The key.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub key: Bytes,
     /// The digest.
     #[serde(with = "crate::ids::sixteen_bytes")]
@@ -265,15 +302,19 @@ pub struct KeyDigest {
 
 /// What a replica knows about some dots of one key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct DotStatuses {
     /// One status for each dot, in the order of the request.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub statuses: Vec<DotStatus>,
     /// The encoded record. It also contains the values that replaced removed ones.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub record: Bytes,
 }
 
 /// What a replica knows about one dot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum DotStatus {
     /// The value is live here, and the vnode is intact: it certainly has all its data.
     Live,

@@ -9,6 +9,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+#[cfg(test)]
+use crate::arbitrary::*;
 use crate::codec;
 use crate::{
     Answer, BucketEntry, BucketId, KeyAnswer, KeyContent, LayoutReply, LayoutRequest,
@@ -21,6 +23,7 @@ pub const PROTOCOL_VERSION: u16 = 1;
 
 /// The header of every request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Header {
     /// The version of the layout by which the sender chose the replicas. 0 from a client that knows
     /// no layout.
@@ -36,6 +39,7 @@ pub struct Header {
     /// For a request within a session: what the session has seen of the key. Each element comes
     /// from an earlier [`InSession`](crate::InSession) answer. Empty if the session has seen
     /// nothing of the key. `None` outside a session.
+    #[cfg_attr(test, proptest(strategy = "maybe(few_of(bytes()))"))]
     pub session: Option<Vec<Bytes>>,
     /// Whether this is one of the cluster's own requests. It belongs to an administrative command,
     /// such as `quorate cluster join`, or it reads the credentials for a node. Only such requests
@@ -44,11 +48,13 @@ pub struct Header {
     /// The buckets to which the client's credential is limited, if the request may add a bucket.
     /// Each element is a pattern, see [`matches_bucket_pattern`](crate::matches_bucket_pattern).
     /// Empty if there is no limit. The node or gateway that checks the credential sets this.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub limited_to: Vec<String>,
 }
 
 /// A request from a coordinator to a replica, or from one node to another.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum ReplicaRequest {
     /// Merge this record into yours, and reply once it is as durable as requested.
     Merge(Merge),
@@ -76,6 +82,7 @@ pub enum ReplicaRequest {
 
 /// Names the exclusive writes that only one replica at a time coordinates.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct LeadId {
     /// The vnode of their keys.
     pub vnode: VnodeId,
@@ -85,6 +92,7 @@ pub struct LeadId {
 
 /// Asks for the bucket table.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct BucketsRequest {
     /// The digest of the sender's own table.
     pub digest: u128,
@@ -92,16 +100,19 @@ pub struct BucketsRequest {
 
 /// Merges records into the records of a replica. Writes, read repair and hinted handoff use it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Merge {
     /// The vnode.
     pub vnode: VnodeId,
     /// The changes, one for each key. The replica stores all of them in one step.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub changes: Vec<KeyChange>,
     /// Whether the replica must sync the changes to disk before it replies, regardless of its own
     /// setting.
     pub durable: bool,
     /// For a hint: the unreachable primary for which the receiver stores the record. The receiver
     /// is then a fallback and not a replica of this vnode.
+    #[cfg_attr(test, proptest(strategy = "maybe(node())"))]
     pub hint_for: Option<NodeId>,
     /// How the message reaches the replicas.
     pub route: Route,
@@ -109,12 +120,15 @@ pub struct Merge {
 
 /// The change of one key in a [`Merge`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct KeyChange {
     /// The bucket, in one of its generations.
     pub bucket: BucketId,
     /// The key.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub key: Bytes,
     /// The encoded record to merge.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub record: Bytes,
 }
 
@@ -145,6 +159,7 @@ impl Merge {
 
 /// How a [`Merge`] reaches the replicas of a region, and which replies its coordinator gets.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Route {
     /// Whether no request waits for this copy. If so, it may be sent after other messages, or
     /// dropped on a slow link.
@@ -154,20 +169,24 @@ pub struct Route {
     pub quiet: bool,
     /// Other replicas in the receiver's region, to which the receiver forwards the merge.
     #[serde(with = "crate::ids::node_numbers")]
+    #[cfg_attr(test, proptest(strategy = "few_of(node())"))]
     pub pass_on: Vec<NodeId>,
     /// The coordinator, if another replica forwarded the merge. The receiver replies to it and not
     /// to the sender.
+    #[cfg_attr(test, proptest(strategy = "maybe(node())"))]
     pub coordinator: Option<NodeId>,
 }
 
 /// Reads the record of a key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Read {
     /// The vnode.
     pub vnode: VnodeId,
     /// The bucket, in one of its generations.
     pub bucket: BucketId,
     /// The key.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub key: Bytes,
     /// Whether the digest is enough for the coordinator.
     pub digest_only: bool,
@@ -180,11 +199,13 @@ pub struct Read {
     /// The dots of values that the coordinator knows from the client's session or from hints, as an
     /// encoded set. Usually empty. If the replica has neither one of these values nor a tombstone
     /// for it, it replies with [`ReplicaReply::Incomplete`].
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub known_dots: Bytes,
 }
 
 /// The reply to a [`ReplicaRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum ReplicaReply {
     /// The record is merged, and as durable as requested.
     Merged {
@@ -192,7 +213,7 @@ pub enum ReplicaReply {
         synced: bool,
     },
     /// The encoded record. Empty if there is none.
-    Record(Bytes),
+    Record(#[cfg_attr(test, proptest(strategy = "bytes()"))] Bytes),
     /// The digest of the record's live dots.
     Digest(#[serde(with = "crate::ids::sixteen_bytes")] [u8; 16]),
     /// The replica did nothing, for this reason.
@@ -202,7 +223,7 @@ pub enum ReplicaReply {
     /// The merged entry, which is on disk.
     Bucket(Box<BucketEntry>),
     /// The whole bucket table. `None` if the sender of the request has the same table.
-    Buckets(Option<Vec<BucketEntry>>),
+    Buckets(#[cfg_attr(test, proptest(strategy = "maybe(few())"))] Option<Vec<BucketEntry>>),
     /// The status of the node.
     Status(Box<NodeStatus>),
     /// The reply to a maintenance request.
@@ -212,13 +233,19 @@ pub enum ReplicaReply {
     /// The record lacks some of the `known_dots` of the read.
     Incomplete {
         /// As in [`ReplicaReply::Record`].
+        #[cfg_attr(test, proptest(strategy = "bytes()"))]
         record: Bytes,
         /// The dots of the missing values that this replica once had and does not have now, as an
         /// encoded set.
+        #[cfg_attr(test, proptest(strategy = "bytes()"))]
         removed: Bytes,
     },
     /// The receiver of a merge was asked to forward it, and cannot reach these replicas.
-    NotPassedOn(#[serde(with = "crate::ids::node_numbers")] Vec<NodeId>),
+    NotPassedOn(
+        #[cfg_attr(test, proptest(strategy = "few_of(node())"))]
+        #[serde(with = "crate::ids::node_numbers")]
+        Vec<NodeId>,
+    ),
     /// The reply to [`ReplicaRequest::Lead`] and to [`ReplicaRequest::Stopping`].
     Done,
 }
@@ -226,6 +253,7 @@ pub enum ReplicaReply {
 /// Every message of the protocol, except those about certificates: those are
 /// [`CertificateMessage`](crate::CertificateMessage).
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum Message {
     /// A client's request, from a client or forwarded by a node.
     Request(RequestId, Header, Request),
@@ -237,7 +265,7 @@ pub enum Message {
     Reply(RequestId, ReplicaReply),
     /// The sender does not wait any more for the answers to these [`Message::Request`]s. The
     /// receiver ends them without an answer.
-    Abandon(Vec<RequestId>),
+    Abandon(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<RequestId>),
 }
 
 /// Why bytes are not a message of this protocol version.

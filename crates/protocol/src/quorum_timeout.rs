@@ -4,12 +4,15 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+#[cfg(test)]
+use crate::arbitrary::*;
 use crate::regions::Named;
 use crate::{Refusal, RegionReplicas};
 
 /// The quorum was not reached: too few replicas answered before the deadline, or too many of them
 /// refused or became unreachable. [`QuorumTimeout::cause`] says which.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct QuorumTimeout {
     /// The number of replicas that the request needs.
     pub needed: u32,
@@ -20,6 +23,7 @@ pub struct QuorumTimeout {
     /// Whether the write may have happened.
     pub may_have_written: bool,
     /// The regions in which replicas are missing, if the cluster has several regions.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub regions: Vec<RegionReplicas>,
     /// Why replicas have refused. `None` if none has, and in the answers of version 0.1.
     pub refused_for: Option<QuorumCause>,
@@ -28,6 +32,7 @@ pub struct QuorumTimeout {
 /// Why a request has missed its quorum. If replicas fail for different reasons, the later variant
 /// counts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum QuorumCause {
     /// The deadline has passed.
     TimedOut,

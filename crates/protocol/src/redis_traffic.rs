@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+#[cfg(test)]
+use crate::arbitrary::*;
 use crate::{NodeOverview, span_text};
 
 /// A note names at most so many kinds of refusals, the most frequent ones.
@@ -12,6 +14,7 @@ const NAMED_MAX: usize = 8;
 
 /// What Redis clients do at a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RedisTraffic {
     /// The number of open connections.
@@ -22,11 +25,13 @@ pub struct RedisTraffic {
     pub refused: u64,
     /// The kinds of refusals that have occurred in the last hour: at most 20, the most frequent
     /// first.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub refusals: Vec<RedisRefusal>,
 }
 
 /// The commands of one name that a node has refused for one reason.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RedisRefusal {
     /// Their name in lower case, or `unknown`.

@@ -6,11 +6,14 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+#[cfg(test)]
+use crate::arbitrary::*;
 use crate::{ClusterStatus, NodeOverview, NodeState, span_text};
 
 /// How many replicas of a key a request has reached in one region. An error names the regions where
 /// some are missing.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RegionReplicas {
     /// The region.
@@ -44,6 +47,7 @@ impl fmt::Display for Named<'_> {
 /// Each node reports its own links. The overview of a cluster combines those of all nodes in a
 /// region.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RegionLink {
     /// The region of the node that reports the link.

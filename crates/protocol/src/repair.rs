@@ -2,9 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
+#[cfg(test)]
+use crate::arbitrary::*;
+
 /// Asks all replicas of a partition, in every replica set, to compare their data now and merge the
 /// differences.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Repair {
     /// The partition's number.
     pub partition: u16,
@@ -12,6 +16,7 @@ pub struct Repair {
 
 /// The combined result of some exchanges.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Repaired {
     /// The number of exchanges that completed. Each is between two replicas.
@@ -25,6 +30,7 @@ pub struct Repaired {
     /// The size of the requests and replies between nodes, in bytes.
     pub bytes: u64,
     /// What could not be done, one sentence each. Empty if everything was done.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub unfinished: Vec<String>,
 }
 
@@ -42,6 +48,7 @@ impl Repaired {
 
 /// The state of a node's background maintenance. Totals count from its start.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MaintenanceStatus {
     /// The number of exchanges that this node started and that completed.
@@ -79,11 +86,13 @@ pub struct MaintenanceStatus {
     /// shares no partition with other nodes.
     pub oldest: Option<OldestExchange>,
     /// The long background work that is under way. Absent if there is none.
+    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub work: Option<Vec<WorkProgress>>,
 }
 
 /// Background work whose duration grows with the data of a node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Work {
@@ -99,6 +108,7 @@ pub enum Work {
 
 /// How far some background work has come.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct WorkProgress {
     /// The kind of work.
@@ -114,6 +124,7 @@ pub const KEYS_WITH_TOMBSTONES_MAX: u64 = 10_000;
 
 /// The pair of replicas whose last successful exchange is the oldest.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct OldestExchange {
     /// The partition.

@@ -6,6 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+#[cfg(test)]
+use crate::arbitrary::*;
 use crate::{ApplyLayout, BucketAction, BucketRequest, List, Repair, Write};
 
 /// The longest bucket name, in bytes.
@@ -33,13 +35,16 @@ pub const TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// A value with its content type and metadata. It is also the payload of a sibling in a register's
 /// record.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Value {
     /// The bytes, exactly as the client sent them.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
     pub data: Bytes,
     /// The media type that the client sent, if any.
     pub content_type: Option<String>,
     /// The client's own metadata (`Quorate-Meta-*` over HTTP): names and values, in the order that
     /// the client sent.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub meta: Vec<(String, String)>,
 }
 
@@ -68,9 +73,10 @@ impl Value {
 
 /// How many replicas must take part in a request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum Quorum {
     /// This number of replicas, in any region.
-    Count(u8),
+    Count(#[cfg_attr(test, proptest(strategy = "0..=QUORUM_COUNT_MAX"))] u8),
     /// More than half of all replicas.
     Majority,
     /// Every replica.
@@ -171,6 +177,7 @@ impl<'de> Deserialize<'de> for Quorum {
 /// A get uses `r` and `pr`. A put or delete uses `w`, `pw` and `dw`. A write that reads first, such
 /// as a delete without a context, uses all of these.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Options {
     /// The number of replicas that must answer a read.
     pub r: Option<Quorum>,
@@ -211,12 +218,13 @@ pub struct Options {
 /// those with [`Present`](Condition::Present), which can all succeed. If nodes disagree about which
 /// one that is, two writes may succeed and leave siblings.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum Condition {
     /// The key has no value.
     Absent,
     /// The key has exactly one value, and its dot is in this list. Dots are written as answers show
     /// them. The write replaces the value.
-    Dots(Vec<String>),
+    Dots(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<String>),
     /// The key has at least one value. The write replaces the values that the read found.
     Present,
     /// The key has no value besides those in the request's context. A counter, set or map must also
@@ -227,6 +235,7 @@ pub enum Condition {
 
 /// A request of a client.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum Request {
     /// Change one or several keys.
     Write(Write),
@@ -255,6 +264,7 @@ pub enum Request {
 
 /// Reads a key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Get {
     /// The bucket's name.
     pub bucket: String,
@@ -264,6 +274,7 @@ pub struct Get {
     pub options: Options,
     /// In a bucket of kind `redis`: commands that only read, each an encoded
     /// `quorate_crdt::Operation`. The answer then has their replies in place of the value.
+    #[cfg_attr(test, proptest(strategy = "maybe(few_of(bytes()))"))]
     pub commands: Option<Vec<Bytes>>,
 }
 

@@ -6,6 +6,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+#[cfg(test)]
+use crate::arbitrary::*;
+
 /// A position in a trace. A client's operation and everything that nodes do for it share one
 /// `trace_id`. The text form is that of the `traceparent` header:
 ///
@@ -18,6 +21,7 @@ use serde::{Deserialize, Serialize};
 /// # Ok::<(), String>(())
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Trace {
     /// The id of the whole trace.
     pub trace_id: u128,

@@ -7,6 +7,8 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+#[cfg(test)]
+use crate::arbitrary::*;
 use crate::{Condition, Lifetime, Options, Value};
 
 /// The maximum number of keys in one write.
@@ -18,8 +20,10 @@ pub const PUT_VALUES_MAX: usize = 1024;
 /// Changes one key, or several keys of one group. Either the whole write succeeds, or nothing of
 /// it. Each replica stores all of it in one step.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Write {
     /// From one to [`WRITE_KEYS_MAX`] keys, all different.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
     pub keys: Vec<KeyWrite>,
     /// The quorums and other options for all keys.
     pub options: Options,
@@ -27,6 +31,7 @@ pub struct Write {
 
 /// What a [`Write`] does to one key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct KeyWrite {
     /// The bucket's name.
     pub bucket: String,
@@ -40,6 +45,7 @@ pub struct KeyWrite {
     /// Without a context, a put replaces the values that its coordinator has, or in a session,
     /// those that the session has seen. All other removals then remove what a read quorum returns
     /// (rule R17).
+    #[cfg_attr(test, proptest(strategy = "maybe(bytes())"))]
     pub context: Option<Bytes>,
     /// The condition for the whole write. A context is needed only with [`Condition::Unchanged`],
     /// which compares the key with it.
@@ -48,11 +54,12 @@ pub struct KeyWrite {
 
 /// The action of a [`KeyWrite`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub enum Action {
     /// Replaces the whole value. Several new values become siblings, as when a key is restored from
     /// a backup. The bucket's limit on siblings does not apply to them, because a merge of
     /// concurrent writes may have left more siblings than a put may create.
-    Put(Vec<NewValue>),
+    Put(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<NewValue>),
     /// Removes the value.
     Delete,
     /// Changes a counter, set or map.
@@ -64,6 +71,7 @@ pub enum Action {
 
 /// A value to be stored.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct NewValue {
     /// What to store.
     pub value: Value,
@@ -73,9 +81,11 @@ pub struct NewValue {
 
 /// Operations on a counter, set or map.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
 pub struct Change {
     /// Each is an encoded `quorate_crdt::Operation`. They are carried out together, so they must
     /// not contradict each other.
+    #[cfg_attr(test, proptest(strategy = "few_of(bytes())"))]
     pub operations: Vec<Bytes>,
     /// The id by which a counter recognises a retry.
     pub op_id: Option<String>,

@@ -1,4 +1,4 @@
-//! Tests of the messages and their encoding. `common` has specimens and arbitrary messages.
+//! Tests of the messages and their encoding. `common` has a specimen of each message.
 //!
 //! `allocation` is a program of its own, because it measures the memory of its process.
 

@@ -6,42 +6,11 @@ use quorate_protocol::*;
 
 use crate::common;
 
-fn cases(cases: u32) -> ProptestConfig {
-    ProptestConfig {
-        cases,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    }
-}
-
 proptest! {
-    #![proptest_config(cases(1_000))]
-
-    #[test]
-    fn messages_round_trip(message in common::message()) {
-        prop_assert_eq!(Message::decode(&message.encode()).unwrap(), message);
-    }
-
-    #[test]
-    fn values_round_trip(value in common::value()) {
-        prop_assert_eq!(decode_value(&encode_value(&value)).unwrap(), value);
-    }
-
-    #[test]
-    fn trailing_bytes_are_refused(
-        message in common::message(),
-        more in prop::collection::vec(any::<u8>(), 1..8),
-    ) {
-        let mut frame = message.encode().to_vec();
-        frame.extend(more);
-        prop_assert!(Message::decode(&frame).is_err());
-    }
-
-    #[test]
-    fn a_cut_message_is_refused(message in common::message(), at in any::<prop::sample::Index>()) {
-        let frame = message.encode();
-        prop_assert!(Message::decode(&frame[..at.index(frame.len())]).is_err());
-    }
+    #![proptest_config(ProptestConfig {
+        failure_persistence: None,
+        ..ProptestConfig::with_cases(1_000)
+    })]
 
     #[test]
     fn any_bytes_are_harmless(frame in prop::collection::vec(any::<u8>(), 0..120)) {
@@ -56,27 +25,6 @@ proptest! {
     ) {
         let mut frame = vec![kind];
         frame.extend(rest);
-        is_harmless(&frame);
-    }
-
-    #[test]
-    fn a_corrupt_message_is_harmless(
-        message in common::message(),
-        corruptions in prop::collection::vec(
-            (any::<prop::sample::Index>(), any::<u8>(), 0..3u8),
-            1..4,
-        ),
-    ) {
-        let mut frame = message.encode().to_vec();
-        for (at, byte, what) in corruptions {
-            let at = at.index(frame.len());
-            match what {
-                0 => frame[at] = byte,
-                1 => frame.insert(at, byte),
-                _ if frame.len() > 1 => drop(frame.remove(at)),
-                _ => {}
-            }
-        }
         is_harmless(&frame);
     }
 }

@@ -10,12 +10,6 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn quorums_round_trip(quorum in common::quorum()) {
-        prop_assert_eq!(quorum.to_string().parse::<Quorum>().unwrap(), quorum);
-        prop_assert_eq!(Quorum::try_from(u8::from(quorum)).unwrap(), quorum);
-    }
-
-    #[test]
     fn other_words_are_refused(text in ".{0,12}") {
         if let Ok(quorum) = text.parse::<Quorum>() {
             prop_assert!(quorum.to_string() == text || text == "one" || text.parse::<u8>().is_ok());

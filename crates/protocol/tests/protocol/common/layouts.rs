@@ -2,9 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use proptest::collection::{btree_set, vec};
-use proptest::option;
-use proptest::prelude::*;
 use quorate_protocol::{
     ApplyLayout, Ballot, BootstrapThrottle, KnownLayouts, LayoutChange, LayoutName, LayoutReply,
     LayoutRequest, LiveLayouts, NamedChange, NamedLayouts, PastLayout, ProposedLayout,
@@ -38,52 +35,6 @@ fn following(nodes: u64) -> Layout {
     layout(1).next(specs).expect("a valid layout")
 }
 
-fn ids() -> BoxedStrategy<BTreeSet<NodeId>> {
-    btree_set(any::<u64>().prop_map(NodeId), 0..4).boxed()
-}
-
-fn proposed() -> BoxedStrategy<ProposedLayout> {
-    (1u64..4, ids())
-        .prop_map(|(nodes, dead)| ProposedLayout {
-            layout: following(nodes),
-            dead,
-        })
-        .boxed()
-}
-
-fn ballot() -> BoxedStrategy<Ballot> {
-    any::<(u64, u64)>()
-        .prop_map(|(round, attempt)| Ballot { round, attempt })
-        .boxed()
-}
-
-fn known() -> BoxedStrategy<LiveLayouts> {
-    let change = (proposed(), ids(), ids());
-    let change = change.prop_map(|(chosen, bootstrapped, handed_over)| LayoutChange {
-        chosen,
-        bootstrapped,
-        handed_over,
-    });
-    (1u64..4, vec(change, 0..3), throttle())
-        .prop_map(|(nodes, changes, throttle)| LiveLayouts {
-            current: layout(nodes),
-            changes,
-            throttle,
-        })
-        .boxed()
-}
-
-/// An arbitrary bootstrap throttle.
-pub(crate) fn throttle() -> BoxedStrategy<BootstrapThrottle> {
-    (any::<u64>(), option::of(any::<u64>()))
-        .prop_map(|(number, bytes_per_second)| BootstrapThrottle {
-            number,
-            bytes_per_second,
-        })
-        .boxed()
-}
-
-/// An example of one.
 pub(crate) fn some_throttle() -> BootstrapThrottle {
     BootstrapThrottle {
         number: 2,
@@ -91,26 +42,6 @@ pub(crate) fn some_throttle() -> BootstrapThrottle {
     }
 }
 
-/// Arbitrary layouts, as operators see them.
-pub(crate) fn known_layouts() -> BoxedStrategy<KnownLayouts> {
-    let past = (any::<u64>(), any::<u64>(), vec(0u64..9, 0..4), ids());
-    let past = past.prop_map(|(version, since_s, nodes, dead)| PastLayout {
-        version,
-        since_s,
-        nodes: nodes.into_iter().map(spec).collect(),
-        dead,
-        level: 1,
-    });
-    (".{0,9}", known(), vec(past, 0..3))
-        .prop_map(|(node, live, history)| KnownLayouts {
-            node,
-            live,
-            history,
-        })
-        .boxed()
-}
-
-/// An example of one.
 pub(crate) fn some_known_layouts() -> KnownLayouts {
     KnownLayouts {
         node: "n1".to_owned(),
@@ -133,73 +64,6 @@ pub(crate) fn some_known_layouts() -> KnownLayouts {
     }
 }
 
-fn named() -> BoxedStrategy<NamedLayouts> {
-    let name = || {
-        (any::<u64>(), any::<u64>()).prop_map(|(version, digest)| LayoutName { version, digest })
-    };
-    let change = (name(), ids(), ids(), ids());
-    let change = change.prop_map(|(to, dead, bootstrapped, handed_over)| NamedChange {
-        to,
-        dead,
-        bootstrapped,
-        handed_over,
-    });
-    let throttle = (any::<u64>(), option::of(any::<u64>()));
-    let all = (name(), vec(change, 0..3), throttle);
-    let named = all.prop_map(
-        |(current, changes, (number, bytes_per_second))| NamedLayouts {
-            current,
-            changes,
-            throttle: BootstrapThrottle {
-                number,
-                bytes_per_second,
-            },
-        },
-    );
-    named.boxed()
-}
-
-/// An arbitrary request to apply a layout.
-pub(crate) fn apply() -> BoxedStrategy<ApplyLayout> {
-    (any::<u64>(), vec(0u64..9, 0..4), ids(), any::<bool>())
-        .prop_map(|(version, nodes, dead, accept_loss)| ApplyLayout {
-            version,
-            nodes: nodes.into_iter().map(spec).collect(),
-            dead,
-            accept_loss,
-            level: None,
-        })
-        .boxed()
-}
-
-/// An arbitrary request between nodes.
-pub(crate) fn request() -> BoxedStrategy<LayoutRequest> {
-    prop_oneof![
-        known().prop_map(|known| LayoutRequest::Tell(Box::new(known))),
-        (any::<u64>(), ballot())
-            .prop_map(|(version, ballot)| LayoutRequest::Prepare(version, ballot)),
-        (ballot(), proposed())
-            .prop_map(|(ballot, proposed)| LayoutRequest::Accept(ballot, Box::new(proposed))),
-        named().prop_map(|named| LayoutRequest::Name(Box::new(named))),
-    ]
-    .boxed()
-}
-
-/// An arbitrary reply between nodes.
-pub(crate) fn reply() -> BoxedStrategy<LayoutReply> {
-    let accepted = (ballot(), proposed().prop_map(Box::new));
-    prop_oneof![
-        known().prop_map(|known| LayoutReply::State(Box::new(known))),
-        (ballot(), option::of(accepted))
-            .prop_map(|(ballot, accepted)| LayoutReply::Promised(ballot, 1, accepted)),
-        ballot().prop_map(LayoutReply::Accepted),
-        ballot().prop_map(LayoutReply::Rejected),
-        named().prop_map(|named| LayoutReply::Named(Box::new(named))),
-    ]
-    .boxed()
-}
-
-/// One message of each kind.
 pub(crate) fn some_apply() -> ApplyLayout {
     ApplyLayout {
         version: 2,

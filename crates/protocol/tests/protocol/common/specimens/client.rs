@@ -4,8 +4,26 @@ use bytes::Bytes;
 use quorate_protocol::*;
 
 use super::{entry, node_status, text};
-use crate::common::client::{missing, non_member};
 use crate::common::{layouts, maintenance};
+
+fn missing(replicas: u32, answered: u32) -> Vec<RegionReplicas> {
+    vec![RegionReplicas {
+        region: "ap".to_owned(),
+        replicas,
+        answered,
+    }]
+}
+
+fn non_member(id: u64) -> NonMember {
+    NonMember {
+        id: quorate_ring::NodeId(id),
+        name: format!("n{id}"),
+        quic: format!("10.0.0.4:{}", id % 9_000),
+        http: String::new(),
+        has_left: true,
+        is_copy: false,
+    }
+}
 
 fn context() -> Bytes {
     Bytes::from_static(&[1, 2, 3])
