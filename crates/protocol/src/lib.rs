@@ -64,9 +64,9 @@ pub use listing::{
 };
 pub use maintenance::{
     CommitReport, DotStatus, DotStatusRequest, DotStatuses, KeyDigest, KeyRecord, KeyTombstones,
-    MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, Part, PartsRequest, RANGE_KEYS_MAX,
-    RANGES_MAX, ROOTS_MAX, Reconcile, RootRequest, StreamPage, StreamRequest, TombstonesRequest,
-    VnodeTombstones,
+    MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, PartsRequest, RANGE_KEYS_MAX,
+    RANGES_MAX, ROOTS_MAX, RangeSummary, Reconcile, RootRequest, StreamPage, StreamRequest,
+    TombstonesRequest, VnodeTombstones,
 };
 pub use message::{
     BucketsRequest, DecodeError, Header, KeyChange, LeadId, Merge, Message, PROTOCOL_VERSION, Read,
@@ -75,7 +75,7 @@ pub use message::{
 #[cfg(feature = "openapi")]
 pub use openapi::OptionalQuorum;
 pub use overview::{NodeOverview, NodeState, Overview, ReportedStatus};
-pub use progress::{LayoutProgress, NodeProgress, Part as LayoutPart, Stage as LayoutStage};
+pub use progress::{LayoutPart, LayoutProgress, LayoutStage, NodeProgress};
 pub use quorum_timeout::{QuorumCause, QuorumTimeout};
 pub use redis_traffic::{RedisRefusal, RedisTraffic};
 pub use regions::{RegionLink, RegionOverview, RegionReplicas, RegionState};

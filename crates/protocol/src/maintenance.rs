@@ -251,7 +251,7 @@ pub enum MaintenanceReply {
         #[cfg_attr(test, proptest(strategy = "maybe(bytes())"))] Option<Bytes>,
     ),
     /// The contents of each range, in the order of the request.
-    Parts(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<Part>),
+    Parts(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<RangeSummary>),
     /// Tombstones, and the position from which to continue if there are more.
     Tombstones(
         #[cfg_attr(test, proptest(strategy = "few()"))] Vec<KeyTombstones>,
@@ -278,7 +278,7 @@ pub enum MaintenanceReply {
 /// The contents of a range.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub enum Part {
+pub enum RangeSummary {
     /// For a range with more than [`RANGE_KEYS_MAX`] keys: the hashes of its 256 parts, without the
     /// empty ones.
     Sums(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<(u8, u128)>),

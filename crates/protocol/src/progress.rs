@@ -10,9 +10,9 @@ use crate::{ClusterStatus, KnownLayouts, LayoutChange};
 
 /// The stage of a layout change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = LayoutStage))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
-pub enum Stage {
+pub enum LayoutStage {
     /// Bootstrap: nodes copy the data that they will hold from the nodes that held it before.
     Bootstrapping,
     /// All nodes have finished bootstrap. The previous layout retires once all nodes know that.
@@ -25,9 +25,9 @@ pub enum Stage {
 
 /// The role of a node in a layout change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(as = LayoutPart))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
-pub enum Part {
+pub enum LayoutPart {
     /// It is in the latest layout and in a previous one.
     Stays,
     /// It is only in the latest layout.
@@ -38,15 +38,15 @@ pub enum Part {
     Dead,
 }
 
-impl Part {
+impl LayoutPart {
     /// The role as a word.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
-            Part::Stays => "stays",
-            Part::Joins => "joins",
-            Part::Leaves => "leaves",
-            Part::Dead => "dead",
+            LayoutPart::Stays => "stays",
+            LayoutPart::Joins => "joins",
+            LayoutPart::Leaves => "leaves",
+            LayoutPart::Dead => "dead",
         }
     }
 }
@@ -58,7 +58,7 @@ pub struct LayoutProgress {
     /// The version of the latest layout.
     pub version: u64,
     /// The stage of the change.
-    pub stage: Stage,
+    pub stage: LayoutStage,
     /// Whether bootstrap is paused.
     pub paused: bool,
     /// The limit on bootstrap for each node, in bytes per second, if an operator has set one.
@@ -87,7 +87,7 @@ pub struct NodeProgress {
     /// Its name.
     pub name: String,
     /// Its role in this change.
-    pub part: Part,
+    pub part: LayoutPart,
     /// The number of partitions that it has to bootstrap. Absent if it does not answer.
     pub bootstrap_partitions: Option<u64>,
     /// How many of these are complete. Absent if it does not answer.
@@ -125,10 +125,10 @@ impl LayoutProgress {
                     id,
                     name: spec.map_or_else(String::new, |spec| spec.name.clone()),
                     part: match newest.node(id).is_some() {
-                        _ if live.is_dead(id) => Part::Dead,
-                        false => Part::Leaves,
-                        true if is_old => Part::Stays,
-                        true => Part::Joins,
+                        _ if live.is_dead(id) => LayoutPart::Dead,
+                        false => LayoutPart::Leaves,
+                        true if is_old => LayoutPart::Stays,
+                        true => LayoutPart::Joins,
                     },
                     bootstrap_partitions: told.map(|told| told.maintenance.bootstrap_partitions),
                     bootstrap_partitions_done: told
@@ -154,10 +154,10 @@ impl LayoutProgress {
         LayoutProgress {
             version: newest.version(),
             stage: match (next, is_complete, to_drop) {
-                (None, _, 0) => Stage::Done,
-                (None, ..) => Stage::Dropping,
-                (Some(_), true, _) => Stage::Retiring,
-                (Some(_), false, _) => Stage::Bootstrapping,
+                (None, _, 0) => LayoutStage::Done,
+                (None, ..) => LayoutStage::Dropping,
+                (Some(_), true, _) => LayoutStage::Retiring,
+                (Some(_), false, _) => LayoutStage::Bootstrapping,
             },
             paused: live.throttle.is_paused(),
             bytes_per_second: live.throttle.bytes_per_second.filter(|bytes| *bytes > 0),
@@ -172,10 +172,14 @@ impl LayoutProgress {
     /// The names of the nodes that the change waits for and that do not answer.
     #[must_use]
     pub fn waits_for(&self) -> Vec<&str> {
-        let is_under_way = matches!(self.stage, Stage::Bootstrapping | Stage::Retiring);
+        let is_under_way = matches!(
+            self.stage,
+            LayoutStage::Bootstrapping | LayoutStage::Retiring
+        );
         let silent = self.nodes.iter();
-        let silent = silent
-            .filter(|n| is_under_way && n.bootstrap_partitions.is_none() && n.part != Part::Dead);
+        let silent = silent.filter(|n| {
+            is_under_way && n.bootstrap_partitions.is_none() && n.part != LayoutPart::Dead
+        });
         silent.map(|n| n.name.as_str()).collect()
     }
 
@@ -188,7 +192,7 @@ impl LayoutProgress {
             false => format!("; waiting for {}, which does not answer", waits.join(", ")),
         };
         match self.stage {
-            Stage::Bootstrapping => {
+            LayoutStage::Bootstrapping => {
                 let what = match self.paused {
                     true => "paused",
                     false => "bootstrapping",
@@ -205,8 +209,8 @@ impl LayoutProgress {
                     self.bootstrap_partitions_done, self.bootstrap_partitions
                 )
             }
-            Stage::Retiring => {
-                let all = self.nodes.iter().filter(|n| n.part != Part::Dead);
+            LayoutStage::Retiring => {
+                let all = self.nodes.iter().filter(|n| n.part != LayoutPart::Dead);
                 let done = all.clone().filter(|n| n.handed_over).count();
                 format!(
                     "all partitions are bootstrapped: {done} of {} nodes are ready, and the \
@@ -214,11 +218,11 @@ impl LayoutProgress {
                     all.count()
                 )
             }
-            Stage::Dropping => format!(
+            LayoutStage::Dropping => format!(
                 "done; nodes still have to delete {} partitions that moved to other nodes",
                 self.to_drop
             ),
-            Stage::Done => "no change is under way".to_owned(),
+            LayoutStage::Done => "no change is under way".to_owned(),
         }
     }
 }

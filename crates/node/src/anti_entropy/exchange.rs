@@ -24,7 +24,7 @@ use quorate_causal::DotSet;
 use quorate_merkle::Range;
 use quorate_protocol::{
     BucketId, KeyRecord, KeyTombstones, MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest,
-    Part, PartsRequest, Reconcile, Refusal, Repaired, TombstonesRequest, VnodeId,
+    PartsRequest, RangeSummary, Reconcile, Refusal, Repaired, TombstonesRequest, VnodeId,
 };
 use quorate_ring::NodeId;
 
@@ -565,7 +565,12 @@ impl AntiEntropy {
     }
 }
 
-fn compare(exchange: &mut Exchange, ranges: &[Range], mine: &[Part], theirs: &[Part]) -> bool {
+fn compare(
+    exchange: &mut Exchange,
+    ranges: &[Range],
+    mine: &[RangeSummary],
+    theirs: &[RangeSummary],
+) -> bool {
     if mine.len() != ranges.len() || theirs.len() != ranges.len() {
         return false;
     }

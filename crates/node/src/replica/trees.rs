@@ -12,8 +12,8 @@ use bytes::Bytes;
 use quorate_causal::{Digest, Record, Sibling};
 use quorate_merkle::{Adder, Range, Sum, leaf, position};
 use quorate_protocol::{
-    BucketId, KeyDigest, MaintenanceReply, Part, PartsRequest, RANGE_KEYS_MAX, RANGES_MAX, Refusal,
-    ReplicaReply, RootRequest, VnodeId,
+    BucketId, KeyDigest, MaintenanceReply, PartsRequest, RANGE_KEYS_MAX, RANGES_MAX, RangeSummary,
+    Refusal, ReplicaReply, RootRequest, VnodeId,
 };
 use quorate_storage::{Batch, Family, StorageError, Wanted};
 
@@ -286,7 +286,7 @@ pub(crate) struct PartsJob {
     /// Where to continue in that range. `found` has what was read of it so far.
     from: Option<Vec<u8>>,
     found: Found,
-    done: Vec<Part>,
+    done: Vec<RangeSummary>,
 }
 
 #[derive(Debug)]
@@ -350,7 +350,7 @@ impl PartsJob {
             units -= SEEK_UNITS;
             if let Some(sums) = replica.sums_in_memory(self.vnode, range) {
                 (self.from, self.found) = (None, Found::Keys(Vec::new()));
-                self.finish(Part::Sums(sums));
+                self.finish(RangeSummary::Sums(sums));
                 continue;
             }
             let (first, to) = keys::leaves_in(self.vnode, range);
@@ -381,15 +381,15 @@ impl PartsJob {
                 return None;
             }
             let part = match std::mem::replace(&mut self.found, Found::Keys(Vec::new())) {
-                Found::Keys(keys) => Part::Keys(keys),
-                Found::Sums(adder) => Part::Sums(to_wire(adder.finish())),
+                Found::Keys(keys) => RangeSummary::Keys(keys),
+                Found::Sums(adder) => RangeSummary::Sums(to_wire(adder.finish())),
             };
             self.finish(part);
         }
         None
     }
 
-    fn finish(&mut self, part: Part) {
+    fn finish(&mut self, part: RangeSummary) {
         self.done.push(part);
         self.rest.pop();
     }
@@ -438,8 +438,8 @@ pub(crate) struct Differing {
 
 impl Differing {
     /// Adds the differences in one range.
-    pub(crate) fn note(&mut self, range: Range, mine: &Part, theirs: &Part) {
-        if let (Part::Keys(mine), Part::Keys(theirs)) = (mine, theirs) {
+    pub(crate) fn note(&mut self, range: Range, mine: &RangeSummary, theirs: &RangeSummary) {
+        if let (RangeSummary::Keys(mine), RangeSummary::Keys(theirs)) = (mine, theirs) {
             let (mine, theirs) = (sorted(mine), sorted(theirs));
             let lacking = |of: &[&KeyDigest], among: &[&KeyDigest]| {
                 let lacks = |k: &&&KeyDigest| among.binary_search(k).is_err();
@@ -469,10 +469,10 @@ fn sorted(keys: &[KeyDigest]) -> Vec<&KeyDigest> {
     keys
 }
 
-fn sums_of(range: Range, part: &Part) -> Vec<(u8, Sum)> {
+fn sums_of(range: Range, part: &RangeSummary) -> Vec<(u8, Sum)> {
     match part {
-        Part::Sums(sums) => sums.iter().map(|(part, sum)| (*part, Sum(*sum))).collect(),
-        Part::Keys(keys) => {
+        RangeSummary::Sums(sums) => sums.iter().map(|(part, sum)| (*part, Sum(*sum))).collect(),
+        RangeSummary::Keys(keys) => {
             let mut keys = keys.clone();
             keys.retain(|k| range.contains(position(&k.bucket.0, &k.key)));
             keys.sort_by_key(|k| position(&k.bucket.0, &k.key));

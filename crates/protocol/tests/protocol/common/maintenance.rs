@@ -145,8 +145,8 @@ pub(crate) fn replies() -> [(&'static str, MaintenanceReply); 13] {
         (
             "maintenance-parts",
             MaintenanceReply::Parts(vec![
-                Part::Sums(vec![(0xcd, u128::MAX)]),
-                Part::Keys(vec![KeyDigest {
+                RangeSummary::Sums(vec![(0xcd, u128::MAX)]),
+                RangeSummary::Keys(vec![KeyDigest {
                     bucket: BUCKET,
                     key: KEY,
                     digest: [0xd1; 16],
