@@ -31,9 +31,9 @@ pub(crate) const TTL_MS_MAX: u64 = 30_000;
 /// this holds even if a clock is wrong by a year.
 pub(crate) const YEARS_MS: u64 = 3 * 365 * 24 * 3_600_000;
 
-/// The workload of a seed's clients.
+/// The mix of operations of a seed's clients.
 #[derive(Clone, Debug)]
-pub(crate) struct Workload {
+pub(crate) struct Mix {
     pub(crate) clients: usize,
     pub(crate) keys: Vec<String>,
     pub(crate) operations: u32,
@@ -94,7 +94,7 @@ const GROUP_BY: &str = "-";
 /// Chance that an operation changes `group_by`. Nodes accept this only while the bucket is empty.
 const REGROUPS: f64 = 0.03;
 
-impl Workload {
+impl Mix {
     pub(crate) fn draw(
         operations: (u32, u32),
         seed: u64,
@@ -110,7 +110,7 @@ impl Workload {
         let keeps = [0.0, 0.2, 0.8][separate.random_range(0..3)];
         let expires = [0.0, 0.1, 0.5][separate.random_range(0..3)];
         let keys = rng.random_range(1..=4);
-        let mut workload = Workload {
+        let mut mix = Mix {
             clients: rng.random_range(2..=6),
             keys: (0..keys).map(|i| format!("key-{i}")).collect(),
             operations: rng.random_range(operations.0..=operations.1),
@@ -138,10 +138,10 @@ impl Workload {
             has_groups: seed % 3 == 1,
             batches: 0.2,
         };
-        if workload.has_groups {
-            workload.rename_keys(layout);
+        if mix.has_groups {
+            mix.rename_keys(layout);
         }
-        workload
+        mix
     }
 
     /// Lets clients write and list groups so often that a listing meets several batches.
@@ -171,7 +171,7 @@ impl Workload {
 
 /// The context and the values of an answer.
 #[derive(Clone, Debug)]
-struct Seen {
+struct ReadContext {
     context: Bytes,
     /// The values that the answer showed, or that the client wrote. The context covers them.
     values: Vec<u64>,
@@ -179,11 +179,11 @@ struct Seen {
     dots: Vec<String>,
 }
 
-impl Seen {
+impl ReadContext {
     /// What an answer with these siblings shows.
     fn of(siblings: &[FoundValue], context: Bytes) -> Self {
         let number = |s: &FoundValue| std::str::from_utf8(&s.value.data).ok()?.parse().ok();
-        Seen {
+        ReadContext {
             context,
             values: siblings.iter().filter_map(number).collect(),
             dots: siblings.iter().map(|s| s.dot.clone()).collect(),
@@ -194,13 +194,13 @@ impl Seen {
     /// values that the client wrote.
     fn after(answer: &KeyAnswer, own: Vec<u64>) -> Option<Self> {
         match answer {
-            KeyAnswer::Written { context } if !context.is_empty() => Some(Seen {
+            KeyAnswer::Written { context } if !context.is_empty() => Some(ReadContext {
                 context: context.clone(),
                 values: own,
                 dots: Vec::new(),
             }),
             KeyAnswer::Found(KeyContent::Values { siblings, context }) => {
-                Some(Seen::of(siblings, context.clone()))
+                Some(ReadContext::of(siblings, context.clone()))
             }
             _ => None,
         }
@@ -208,7 +208,7 @@ impl Seen {
 
     /// The context of a client that has seen no value.
     fn nothing() -> Self {
-        Seen {
+        ReadContext {
             context: Bytes::new(),
             values: Vec::new(),
             dots: Vec::new(),
@@ -222,7 +222,7 @@ pub(crate) struct Client {
     /// The client's number.
     process: usize,
     /// The latest answers that the client got for each key, oldest first.
-    contexts: BTreeMap<String, Vec<Seen>>,
+    contexts: BTreeMap<String, Vec<ReadContext>>,
     /// The operation under way. Its outcome is not known yet.
     pub(crate) busy: Option<Operation>,
     /// Whether that operation asks for an explanation.
@@ -230,7 +230,7 @@ pub(crate) struct Client {
     /// If that operation is a listing, the page that the client waits for.
     page: Option<List>,
     /// The keys of that listing with their values, if the client asked for the values.
-    listed: Vec<(String, Seen)>,
+    listed: Vec<(String, ReadContext)>,
     /// Whether that listing had more than one page.
     has_turned: bool,
     /// The number of values that the operation writes in addition to the first. Each of them counts
@@ -245,8 +245,8 @@ pub(crate) struct Client {
 const CONTEXTS_KEPT: usize = 4;
 
 impl Client {
-    pub(crate) fn new(process: usize, workload: &Workload) -> Self {
-        let many = workload.clients as f64 * workload.sessions;
+    pub(crate) fn new(process: usize, mix: &Mix) -> Self {
+        let many = mix.clients as f64 * mix.sessions;
         Client {
             session: ((process as f64) < many).then(|| Session::new(0)),
             process,
@@ -269,24 +269,24 @@ impl Client {
         now: u64,
         node: usize,
         (n, fallbacks): (usize, usize),
-        workload: &Workload,
+        mix: &Mix,
         rng: &mut ChaCha12Rng,
     ) -> (Header, Request) {
-        let mut key = workload.keys.choose(rng).expect("a seed has keys").clone();
+        let mut key = mix.keys.choose(rng).expect("a seed has keys").clone();
         let majority = n / 2 + 1;
-        let quorum = if rng.random_bool(workload.odd_quorums) {
+        let quorum = if rng.random_bool(mix.odd_quorums) {
             (rng.random_range(1..=n), rng.random_range(1..=n))
-        } else if workload.lopsided {
+        } else if mix.lopsided {
             (1, n)
         } else {
             (majority, majority)
         };
         let count = |count: usize| Some(Quorum::Count(count as u8));
-        let primaries = match rng.random_bool(workload.primaries) {
+        let primaries = match rng.random_bool(mix.primaries) {
             true => (rng.random_range(0..=n), rng.random_range(0..=n)),
             false => (0, 0),
         };
-        let (specifies, allows) = workload.sloppiness;
+        let (specifies, allows) = mix.sloppiness;
         let sloppy = rng.random_bool(specifies).then(|| rng.random_bool(allows));
         let options = Options {
             r: count(quorum.1),
@@ -294,7 +294,7 @@ impl Client {
             pw: count(primaries.0).filter(|_| primaries.0 > 0),
             pr: count(primaries.1).filter(|_| primaries.1 > 0),
             sloppy,
-            explain: rng.random_bool(workload.explanations),
+            explain: rng.random_bool(mix.explanations),
             ..Options::default()
         };
         self.explains = options.explain;
@@ -302,9 +302,8 @@ impl Client {
         let get = Request::Get(Get::new(BUCKET, key.clone(), options));
         self.page = None;
         self.extra_values = 0;
-        let regroups = workload.has_groups && (id == 0 || rng.random_bool(REGROUPS));
-        let is_batch =
-            workload.has_groups && workload.keys.len() > 1 && rng.random_bool(workload.batches);
+        let regroups = mix.has_groups && (id == 0 || rng.random_bool(REGROUPS));
+        let is_batch = mix.has_groups && mix.keys.len() > 1 && rng.random_bool(mix.batches);
         let (mut ttl_ms, mut expire) = (None, None);
         let (kind, seen, condition, request) = if regroups {
             // Like a drop, this begins a new generation of the bucket.
@@ -320,15 +319,15 @@ impl Client {
                 }),
             });
             (Kind::Drop, None, None, request)
-        } else if rng.random_bool(workload.drops) {
+        } else if rng.random_bool(mix.drops) {
             let request = Request::Bucket(BucketRequest {
                 bucket: BUCKET.to_owned(),
                 action: BucketAction::Drop,
             });
             (Kind::Drop, None, None, request)
-        } else if rng.random_bool(workload.lists) {
-            let limit = rng.random_range(1..=workload.keys.len() as u32 + 1);
-            let prefix = match workload.has_groups && rng.random_bool(0.7) {
+        } else if rng.random_bool(mix.lists) {
+            let limit = rng.random_range(1..=mix.keys.len() as u32 + 1);
+            let prefix = match mix.has_groups && rng.random_bool(0.7) {
                 true => format!("key{GROUP_BY}"),
                 false => String::new(),
             };
@@ -355,9 +354,9 @@ impl Client {
             self.page = Some(page.clone());
             self.has_turned = false;
             (Kind::List(Vec::new()), None, None, Request::List(page))
-        } else if rng.random_bool(workload.gets) {
-            let expires = workload.expires > 0.0 && self.session.is_none();
-            let request = if expires && rng.random_bool(workload.expires) {
+        } else if rng.random_bool(mix.gets) {
+            let expires = mix.expires > 0.0 && self.session.is_none();
+            let request = if expires && rng.random_bool(mix.expires) {
                 let ttl_ms = match rng.random_range(0..3) {
                     0 => YEARS_MS,
                     _ => rng.random_range(1_000..=TTL_MS_MAX),
@@ -383,15 +382,15 @@ impl Client {
                 get
             };
             (Kind::Get(Vec::new()), None, None, request)
-        } else if rng.random_bool(workload.deletes) {
-            let seen = match rng.random_bool(workload.blind_deletes) {
+        } else if rng.random_bool(mix.deletes) {
+            let seen = match rng.random_bool(mix.blind_deletes) {
                 true => None,
-                false => self.recall(&key, workload, rng),
+                false => self.recall(&key, mix, rng),
             };
-            let condition = self.condition(&key, workload, rng);
+            let condition = self.condition(&key, mix, rng);
             // Send a delete without a context only in seeds with blind deletes. Such a delete may
             // remove any value, so the oracle could find no lost values. Read the key instead.
-            if seen.is_none() && condition.is_none() && workload.blind_deletes == 0.0 {
+            if seen.is_none() && condition.is_none() && mix.blind_deletes == 0.0 {
                 (Kind::Get(Vec::new()), None, None, get)
             } else {
                 let (context, values) = seen.map(|seen| (seen.context, seen.values)).unzip();
@@ -406,16 +405,16 @@ impl Client {
                 (Kind::Delete, values, condition, request)
             }
         } else {
-            let seen = match rng.random_bool(workload.blind_puts) {
+            let seen = match rng.random_bool(mix.blind_puts) {
                 true => None,
-                false => self.recall(&key, workload, rng),
+                false => self.recall(&key, mix, rng),
             };
             let seen = seen.or_else(|| self.context_instead_of_session(&key));
-            let keeps_all = seen.is_none() && rng.random_bool(workload.keeps);
-            let seen = seen.or_else(|| keeps_all.then(Seen::nothing));
+            let keeps_all = seen.is_none() && rng.random_bool(mix.keeps);
+            let seen = seen.or_else(|| keeps_all.then(ReadContext::nothing));
             let (context, values) = seen.map(|seen| (seen.context, seen.values)).unzip();
-            let (condition, asked) = self.condition(&key, workload, rng).unzip();
-            if rng.random_bool(workload.ttls) {
+            let (condition, asked) = self.condition(&key, mix, rng).unzip();
+            if rng.random_bool(mix.ttls) {
                 ttl_ms = Some(match rng.random_range(0..5) {
                     0 => YEARS_MS,
                     1 | 2 => rng.random_range(1_000..5_000),
@@ -423,7 +422,7 @@ impl Client {
                 });
             }
             let options = Options {
-                return_body: rng.random_bool(workload.bodies),
+                return_body: rng.random_bool(mix.bodies),
                 ..options
             };
             let value = |id: u64| NewValue {
@@ -437,11 +436,11 @@ impl Client {
                 },
                 lifetime: ttl_ms.map(Lifetime::Ms),
             };
-            let restores = workload.restores > 0.0 && rng.random_bool(workload.restores);
+            let restores = mix.restores > 0.0 && rng.random_bool(mix.restores);
             let mut unchanged = None;
             if restores && condition.is_none() {
                 self.extra_values = rng.random_range(1..=3);
-            } else if workload.exclusive > 0.0 && rng.random_bool(workload.exclusive) {
+            } else if mix.exclusive > 0.0 && rng.random_bool(mix.exclusive) {
                 // The oracle does not treat this as a condition. The write reads nothing first, and
                 // its success proves nothing about other values.
                 unchanged = Some(protocol::Condition::Unchanged);
@@ -511,7 +510,7 @@ impl Client {
             node,
         });
         let request = match is_batch {
-            true => self.make_batch(options, workload, rng),
+            true => self.make_batch(options, mix, rng),
             false => request,
         };
         let header = Header {
@@ -523,26 +522,21 @@ impl Client {
     }
 
     /// Replaces the put that was begun by a batch. Returns its request.
-    fn make_batch(
-        &mut self,
-        options: Options,
-        workload: &Workload,
-        rng: &mut ChaCha12Rng,
-    ) -> Request {
+    fn make_batch(&mut self, options: Options, mix: &Mix, rng: &mut ChaCha12Rng) -> Request {
         let first = self.busy.take().expect("a put was begun");
-        let count = rng.random_range(2..=workload.keys.len());
-        let mut keys = workload.keys.clone();
+        let count = rng.random_range(2..=mix.keys.len());
+        let mut keys = mix.keys.clone();
         keys.shuffle(rng);
         keys.truncate(count);
         let (mut operations, mut writes) = (Vec::new(), Vec::new());
         for (id, key) in (first.id..).zip(keys) {
-            let seen = match rng.random_bool(workload.blind_puts) {
+            let seen = match rng.random_bool(mix.blind_puts) {
                 true => None,
-                false => self.recall(&key, workload, rng),
+                false => self.recall(&key, mix, rng),
             };
-            let is_delete = seen.is_some() && rng.random_bool(workload.deletes);
+            let is_delete = seen.is_some() && rng.random_bool(mix.deletes);
             let (context, values) = seen.map(|seen| (seen.context, seen.values)).unzip();
-            let (condition, asked) = self.condition(&key, workload, rng).unzip();
+            let (condition, asked) = self.condition(&key, mix, rng).unzip();
             operations.push(Operation {
                 id,
                 key: key.clone(),
@@ -578,10 +572,10 @@ impl Client {
     fn condition(
         &self,
         key: &str,
-        workload: &Workload,
+        mix: &Mix,
         rng: &mut ChaCha12Rng,
     ) -> Option<(Condition, protocol::Condition)> {
-        if !rng.random_bool(workload.conditions) {
+        if !rng.random_bool(mix.conditions) {
             return None;
         }
         let known = self.contexts.get(key).map_or(&[][..], Vec::as_slice);
@@ -621,7 +615,7 @@ impl Client {
             let KeyContent::Values { siblings, context } = content else {
                 continue;
             };
-            let seen = Seen::of(siblings, context.clone());
+            let seen = ReadContext::of(siblings, context.clone());
             self.listed.push((key.clone(), seen));
         }
         let ranges = (page.reverse, &page.start, &page.end);
@@ -666,16 +660,16 @@ impl Client {
     /// The latest context of a key, if the client has a session but cannot tell which values that
     /// session has seen. A put then needs this context, because the oracle must know which values
     /// it replaces.
-    fn context_instead_of_session(&self, key: &str) -> Option<Seen> {
+    fn context_instead_of_session(&self, key: &str) -> Option<ReadContext> {
         let session = self.session.as_ref()?;
         let last = self.contexts.get(key).and_then(|known| known.last());
         last.filter(|_| session.replaces(key).is_none()).cloned()
     }
 
     /// One of the latest answers for a key. It is mostly the last one.
-    fn recall(&self, key: &str, workload: &Workload, rng: &mut ChaCha12Rng) -> Option<Seen> {
+    fn recall(&self, key: &str, mix: &Mix, rng: &mut ChaCha12Rng) -> Option<ReadContext> {
         let known = self.contexts.get(key)?;
-        if rng.random_bool(workload.stale_contexts) {
+        if rng.random_bool(mix.stale_contexts) {
             known.choose(rng).cloned()
         } else {
             known.last().cloned()
@@ -708,7 +702,7 @@ impl Client {
                         true => own.clone().collect(),
                         false => vec![write.id],
                     };
-                    if let Some(seen) = Seen::after(answer, values) {
+                    if let Some(seen) = ReadContext::after(answer, values) {
                         let is_shown = matches!(answer, KeyAnswer::Found(_));
                         found = is_shown.then(|| seen.values.clone());
                         self.remember(&write.key, seen);
@@ -775,7 +769,7 @@ impl Client {
         ops
     }
 
-    fn remember(&mut self, key: &str, seen: Seen) {
+    fn remember(&mut self, key: &str, seen: ReadContext) {
         let known = self.contexts.entry(key.to_owned()).or_default();
         known.push(seen);
         if known.len() > CONTEXTS_KEPT {

@@ -33,7 +33,7 @@ pub type Names = BTreeMap<String, u32>;
 
 /// The result of a read of a key, with its times.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Seen {
+pub struct Snapshot {
     /// When the read began.
     pub start: u64,
     /// When it was answered.
@@ -49,15 +49,15 @@ pub struct Seen {
 
 /// The effect of an operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum What {
+pub enum Effect {
     /// Adds a name.
     Add(String),
     /// Removes a name, or all names in this object and in the objects below it. If there is a read,
     /// only what that read showed is removed. Otherwise, everything that a read quorum has is
     /// removed.
-    Remove(Option<String>, Option<Rc<Seen>>),
+    Remove(Option<String>, Option<Rc<Snapshot>>),
     /// Reads the contents.
-    Read(Rc<Seen>),
+    Read(Rc<Snapshot>),
 }
 
 /// One operation, even if its request was sent several times.
@@ -69,7 +69,7 @@ pub struct Event {
     /// slashes.
     pub object: String,
     /// What the client asked for.
-    pub what: What,
+    pub effect: Effect,
     /// When it began.
     pub start: u64,
     /// When its outcome was known.
@@ -196,23 +196,23 @@ pub fn judge(events: &[Event], at_rest: &BTreeMap<String, Names>, timing: Timing
     let jumped = timing.clocks_jumped > 0;
     let mut objects: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for event in events {
-        if let What::Add(name) = &event.what {
+        if let Effect::Add(name) = &event.effect {
             objects.entry(&event.object).or_default().insert(name);
         }
     }
     let reads = events.iter().filter(|event| event.outcome == Outcome::Ok);
-    let reads = reads.filter_map(|event| match &event.what {
-        What::Read(seen) => Some((format!("read {}", event.id), &**seen)),
+    let reads = reads.filter_map(|event| match &event.effect {
+        Effect::Read(seen) => Some((format!("read {}", event.id), &**seen)),
         _ => None,
     });
-    let rest = Seen {
+    let rest = Snapshot {
         start: u64::MAX,
         end: u64::MAX,
         strict: true,
         session: None,
         shown: at_rest.clone(),
     };
-    let all: Vec<(String, &Seen)> = reads.chain([("at rest".to_owned(), &rest)]).collect();
+    let all: Vec<(String, &Snapshot)> = reads.chain([("at rest".to_owned(), &rest)]).collect();
     let mut found = Vec::new();
     let nothing = Names::new();
     for (whose, seen) in &all {
@@ -271,7 +271,7 @@ pub fn root(object: &str) -> &str {
 
 /// Whether an operation adds this name to this object.
 fn adds(event: &Event, object: &str, name: &str) -> bool {
-    event.object == object && matches!(&event.what, What::Add(of) if of == name)
+    event.object == object && matches!(&event.effect, Effect::Add(of) if of == name)
 }
 
 /// One read, which is checked for one object.
@@ -280,7 +280,7 @@ struct Judged<'a> {
     object: &'a str,
     /// How violations describe the read.
     whose: &'a str,
-    seen: &'a Seen,
+    seen: &'a Snapshot,
     /// Whether the clock of any node had jumped.
     jumped: bool,
 }
@@ -291,10 +291,10 @@ impl Judged<'_> {
     fn removals<'e>(
         &'e self,
         name: Option<&'e str>,
-    ) -> impl Iterator<Item = (&'e Event, Option<&'e Seen>)> {
+    ) -> impl Iterator<Item = (&'e Event, Option<&'e Snapshot>)> {
         let events = self.events.iter().filter(|e| e.outcome != Outcome::Fail);
         events.filter_map(move |event| {
-            let What::Remove(only, seen) = &event.what else {
+            let Effect::Remove(only, seen) = &event.effect else {
                 return None;
             };
             let rest = self.object.strip_prefix(event.object.as_str())?;
@@ -310,13 +310,19 @@ impl Judged<'_> {
     }
 
     /// Whether a read showed this name in the object.
-    fn shows(&self, seen: &Seen, name: &str) -> bool {
+    fn shows(&self, seen: &Snapshot, name: &str) -> bool {
         let shown = seen.shown.get(self.object);
         shown.is_some_and(|names| names.contains_key(name))
     }
 
     /// Whether a removal may have removed what another operation added.
-    fn may_remove(&self, removal: &Event, seen: Option<&Seen>, added: &Event, name: &str) -> bool {
+    fn may_remove(
+        &self,
+        removal: &Event,
+        seen: Option<&Snapshot>,
+        added: &Event,
+        name: &str,
+    ) -> bool {
         match seen {
             Some(seen) => self.shows(seen, name) && added.start <= seen.end,
             None => added.start <= latest(removal),
@@ -328,7 +334,7 @@ impl Judged<'_> {
     fn surely_removes(
         &self,
         removal: &Event,
-        seen: Option<&Seen>,
+        seen: Option<&Snapshot>,
         added: &Event,
         (name, is_only): (&str, bool),
     ) -> bool {
@@ -402,13 +408,13 @@ impl Judged<'_> {
         let own: Vec<&Event> = own.filter(sure).collect();
         // Only removals from `lww` values count as writes. Other removals may have removed only
         // what a read had shown.
-        let is_write = |e: &&&Event| match e.what {
-            What::Add(_) => true,
-            What::Remove(..) => self.object.starts_with("lww"),
-            What::Read(_) => false,
+        let is_write = |e: &&&Event| match e.effect {
+            Effect::Add(_) => true,
+            Effect::Remove(..) => self.object.starts_with("lww"),
+            Effect::Read(_) => false,
         };
         for (at, write) in own.iter().enumerate() {
-            let stands = matches!(&write.what, What::Add(text) if shown.contains_key(text));
+            let stands = matches!(&write.effect, Effect::Add(text) if shown.contains_key(text));
             if let Some(later) = own[at + 1..].iter().find(is_write).filter(|_| stands) {
                 found.push(format!(
                     "{}, {}: shows the value of operation {}, but its session wrote again in \
@@ -432,7 +438,7 @@ impl Judged<'_> {
         }
         let texts: Vec<&String> = shown.keys().collect();
         let written = |e: &&Event| {
-            matches!(e.what, What::Add(_)) && e.object == object && e.outcome != Outcome::Fail
+            matches!(e.effect, Effect::Add(_)) && e.object == object && e.outcome != Outcome::Fail
         };
         let writes = || self.events.iter().filter(written);
         let sure = |e: &&Event| e.outcome == Outcome::Ok && !e.fragile && e.end < self.seen.start;
@@ -499,11 +505,11 @@ mod tests {
         assert_eq!(increments(1 << 100), None);
     }
 
-    fn event(id: u64, what: What, times: (u64, u64)) -> Event {
+    fn event(id: u64, effect: Effect, times: (u64, u64)) -> Event {
         Event {
             id,
             object: "set-0".to_owned(),
-            what,
+            effect,
             start: times.0,
             end: times.1,
             outcome: Outcome::Ok,
@@ -515,11 +521,11 @@ mod tests {
     }
 
     fn add(id: u64, name: &str, times: (u64, u64)) -> Event {
-        event(id, What::Add(name.to_owned()), times)
+        event(id, Effect::Add(name.to_owned()), times)
     }
 
-    fn seen(names: &[(&str, u32)], times: (u64, u64)) -> Rc<Seen> {
-        Rc::new(Seen {
+    fn seen(names: &[(&str, u32)], times: (u64, u64)) -> Rc<Snapshot> {
+        Rc::new(Snapshot {
             start: times.0,
             end: times.1,
             strict: true,
@@ -544,7 +550,7 @@ mod tests {
         assert!(found(&one, &[])[0].contains("nobody removed"));
         assert!(found(&one, &[("a", 2)])[0].contains("counts 2 times"));
         assert!(found(&one, &[("a", 1), ("b", 1)])[0].contains("nobody added"));
-        let remove = |seen| event(1, What::Remove(Some("a".to_owned()), seen), (4, 5));
+        let remove = |seen| event(1, Effect::Remove(Some("a".to_owned()), seen), (4, 5));
         let read = seen(&[("a", 1)], (2, 3));
         let both = [add(0, "a", (0, 1)), remove(Some(read.clone()))];
         assert_eq!(found(&both, &[]), Vec::<String>::new());
@@ -564,7 +570,7 @@ mod tests {
 
     #[test]
     fn a_read_shows_all_earlier_elements() {
-        let read = |names: &[(&str, u32)]| event(1, What::Read(seen(names, (2, 3))), (2, 3));
+        let read = |names: &[(&str, u32)]| event(1, Effect::Read(seen(names, (2, 3))), (2, 3));
         let with = |names: &[(&str, u32)]| [add(0, "a", (0, 1)), add(2, "b", (4, 5)), read(names)];
         let rest = [("a", 1), ("b", 1)];
         assert_eq!(found(&with(&[("a", 1)]), &rest), Vec::<String>::new());

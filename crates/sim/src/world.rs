@@ -1,7 +1,6 @@
 //! A cluster of production nodes, its network, its disks and its clients, all driven from one seed.
 
 mod accidents;
-mod asking;
 mod changes;
 mod clocks;
 mod cold_reads;
@@ -15,6 +14,7 @@ mod mutants;
 mod nodes;
 mod redis;
 mod regions;
+mod registers;
 mod requests;
 mod restarts;
 mod sales;
@@ -23,6 +23,7 @@ mod typed;
 mod updates;
 mod watch;
 mod wire;
+mod workloads;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -45,7 +46,8 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, RngCore, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
-use crate::clients::{BUCKET, Client, SKEW_US, TIMEOUT_MS_MAX, TTL_MS_MAX, Workload};
+use self::workloads::{Need, NodeAnswer, Workload, of_kind, reading, set_bucket};
+use crate::clients::{BUCKET, Client, Mix, SKEW_US, TIMEOUT_MS_MAX, TTL_MS_MAX};
 use crate::faults::{Accident, Faults};
 use crate::history::{Kind, Operation};
 use crate::losses::Loss;
@@ -104,14 +106,10 @@ enum Happening {
     },
     /// A node, in this epoch, learns that the client of a request is gone.
     Leave(usize, u64, Caller),
-    /// A client begins its next operation.
-    Begin(usize),
-    /// A client gets the answer to its operation, or gives up waiting if `answer` is `None`.
-    Answered {
-        client: usize,
-        id: u64,
-        answer: Option<Answer>,
-    },
+    /// A client begins its next operation. The first number identifies its workload.
+    Begin(u64, usize),
+    /// The client with this caller id gets its answer, or gives up waiting if there is none.
+    Return(u64, Option<Answer>),
     /// A node's disk has finished writing or syncing all commits up to `seq`.
     DiskDone {
         node: usize,
@@ -157,14 +155,6 @@ enum Happening {
     Change,
     /// An operator updates a node, or uses what is new.
     Update,
-    /// The clients of typed values take a step.
-    Typed(Box<typed::Step>),
-    /// The client of values that expire sends its next request.
-    Expiring,
-    /// The clients of kind `redis` send their next request.
-    Redis,
-    /// The client that combines options sends its next request.
-    Combination,
     /// A node was asked to stop. It does so if it has answered all requests.
     Drained(restarts::Stop),
     /// An operator restarts the next node.
@@ -258,10 +248,8 @@ pub(crate) struct World {
     hedge_percent: u32,
     repairs_max: usize,
     disk_backlog_bytes_max: usize,
-    pub(crate) workload: Workload,
+    pub(crate) mix: Mix,
     clients: Vec<Client>,
-    /// The number of operations that clients have begun. The next operation gets this number.
-    operations_begun: u32,
     /// Whether the phase of faults is over.
     healing: bool,
     pub(crate) history: Vec<Operation>,
@@ -296,26 +284,21 @@ pub(crate) struct World {
     /// The answers to requests that the simulator itself makes.
     own_answers: BTreeMap<u64, Answer>,
     /// The requests that nodes have not answered yet, by node and caller.
-    asked: BTreeMap<(usize, u64), requests::Asked>,
+    asked: BTreeMap<(usize, u64), requests::OpenRequest>,
     /// When writes were forwarded, by the nodes that did so and the numbers of their requests.
     forwarded_writes: BTreeMap<(usize, RequestId), u64>,
     /// The most bytes that a node has read from its disk for one input, with the node and the time.
     most_read: (u64, usize, u64),
     /// The slow disks, if the seed has them.
     cold_reads: Option<cold_reads::ColdReads>,
-    /// The clients of typed values, if the seed has any.
-    typed_clients: Option<typed::TypedClients>,
-    /// The client of values that expire, if the seed has it.
-    expiring: Option<expiring::Expiring>,
-    /// The clients of kind `redis`, if the seed has them.
-    redis_clients: Option<redis::RedisClients>,
-    /// The client that combines options, if the seed has it.
-    combinations: Option<combinations::Combinations>,
+    workloads: Vec<Box<dyn Workload>>,
     /// The difference between two clocks for which nodes allow when they delete expired values, in
     /// microseconds. The clocks differ by [`SKEW_US`] at most, in all seeds.
     ttl_skew_us: u64,
 }
 
+/// The lower bits of a caller id count requests. The higher bits identify the workload.
+const CALLER_BITS: u32 = 44;
 /// The lowest caller id of the simulator's own requests.
 const OWN_CALLERS: u64 = 1 << 48;
 
@@ -340,9 +323,9 @@ impl World {
         let cold_reads = cold_reads::ColdReads::draw(seed, profile, faults.is_none());
         faults.parked_us_max = cold_reads.as_ref().map_or(0, |cold| cold.wait_us_max());
         let late_us = faults.late_ms() * 1_000;
-        let mut workload = Workload::draw(profile.operations, seed, &layout, &mut rng);
-        if is_calm && workload.has_groups {
-            workload.meet_batches();
+        let mut mix = Mix::draw(profile.operations, seed, &layout, &mut rng);
+        if is_calm && mix.has_groups {
+            mix.meet_batches();
         }
         // In some seeds, nodes have room for only a few hints, and in some the background work is
         // very slow.
@@ -406,11 +389,11 @@ impl World {
             hedge_percent,
             repairs_max,
             disk_backlog_bytes_max,
-            clients: (0..workload.clients)
-                .map(|process| Client::new(process, &workload))
+            clients: (0..mix.clients)
+                .map(|process| Client::new(process, &mix))
                 .collect(),
-            workload,
-            operations_begun: 0,
+            workloads: workloads::draw(seed, profile, &mix, is_calm),
+            mix,
             healing: false,
             history: Vec::new(),
             dots: BTreeMap::new(),
@@ -434,12 +417,6 @@ impl World {
             forwarded_writes: BTreeMap::new(),
             most_read: (0, 0, 0),
             cold_reads,
-            typed_clients: typed::TypedClients::draw(seed),
-            expiring: expiring::Expiring::draw(seed),
-            // Their kind is new in an update.
-            redis_clients: redis::RedisClients::draw(seed, is_calm, profile.restarts)
-                .filter(|_| !profile.updates),
-            combinations: combinations::Combinations::draw(seed, profile.copies),
             ttl_skew_us: match expiring::is_long(seed) {
                 true => expiring::LONG_US,
                 false => SKEW_US,
@@ -475,30 +452,19 @@ impl World {
         world.plan(CONNECTION_CHECK_US, Happening::CheckConnections);
         world.plan(STATUS_US, Happening::AskStatus);
         world.plan(HOST_STATS_US, Happening::HostStats);
-        for client in 0..world.clients.len() {
-            let pause = 400_000 + world.workload.pause_us(&mut world.rng);
-            world.plan(pause, Happening::Begin(client));
-        }
+        world.with_each_workload(|workload, world| workload.start(world));
         world.plan_accident();
         world.plan_change();
         world.plan_update();
-        world.plan_typed();
         if profile.restarts {
             world.plan(1_000_000, Happening::Restart);
         }
-        if world.expiring.is_some() {
-            world.plan(300_000, Happening::Expiring);
-        }
-        if world.redis_clients.is_some() {
-            world.plan(300_000, Happening::Redis);
-        }
-        world.plan(300_000, Happening::Combination);
         world
     }
 
     /// The first phase: clients work, and accidents happen.
     pub(crate) fn run_faults(&mut self) {
-        while self.history.len() < self.workload.operations as usize && self.step() {}
+        while self.history.len() < self.mix.operations as usize && self.step() {}
     }
 
     /// The second phase: everything works again, except that links between regions may be slow. The
@@ -537,10 +503,10 @@ impl World {
             self.finish_update();
         }
         self.run_for(SETTLE_US);
-        if self.workload.ttls > 0.0 || self.workload.expires > 0.0 || self.expiring.is_some() {
+        if self.needs(Need::TimeToExpire) {
             self.run_for(TTL_MS_MAX * 1_000 + 2 * self.ttl_skew_us + SWEEP_US);
         }
-        if self.drops() > 0 || self.typed_clients.is_some() {
+        if self.drops() > 0 || self.needs(Need::TimeToCompareTables) {
             // A message about a drop may have been lost on a working link. Then a node hears of the
             // drop when it compares bucket tables. Each node compares with one other node at a
             // time.
@@ -583,6 +549,14 @@ impl World {
             }
         }
         self.now = until;
+    }
+
+    /// Runs in steps of `step_us` until `is_done`, but for at most `limit_us`.
+    fn run_until(&mut self, limit_us: u64, step_us: u64, is_done: impl Fn(&mut World) -> bool) {
+        let until = self.now + limit_us;
+        while self.now < until && !is_done(self) {
+            self.run_for(step_us);
+        }
     }
 
     fn step(&mut self) -> bool {
@@ -647,8 +621,12 @@ impl World {
                 }
             }
             Happening::Leave(node, epoch, caller) => self.leave(node, epoch, caller),
-            Happening::Begin(client) => self.begin(client),
-            Happening::Answered { client, id, answer } => self.on_answer(client, id, answer),
+            Happening::Begin(callers, client) => {
+                self.with_workload(callers, |workload, world| workload.begin(world, client));
+            }
+            Happening::Return(caller, answer) => {
+                self.with_workload(caller, |of, world| of.on_return(world, caller, answer));
+            }
             Happening::DiskDone { node, epoch, seq } => self.disk_done(node, epoch, seq),
             Happening::Warmed {
                 node,
@@ -704,10 +682,6 @@ impl World {
                 }
             }
             Happening::Readable(node) => self.slots[node].reads_fail = 0.0,
-            Happening::Typed(step) => self.typed_step(*step),
-            Happening::Expiring => self.expiring_step(),
-            Happening::Redis => self.redis_step(),
-            Happening::Combination => self.combinations_step(),
             Happening::Drained(stop) => self.stop_if_drained(stop),
             Happening::Restart => self.restart_next(),
             Happening::AskStatus => self.ask_status(),

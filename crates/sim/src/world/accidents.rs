@@ -118,8 +118,10 @@ impl World {
                 "failing reads"
             }
             Accident::ClockJump => {
-                let typed = self.typed_clients.as_ref();
-                let victim = typed.map_or(victim, |t| t.node_to_jump(victim, &self.clocks_jumped));
+                let jumped = self.clocks_jumped.first().copied();
+                let victim = jumped
+                    .filter(|_| self.needs(Need::OneWrongClock))
+                    .unwrap_or(victim);
                 let hour = 3_600_000;
                 let jumps = [hour, -hour, 365 * 24 * hour, -365 * 24 * hour];
                 let jump_ms = jumps[self.rng.random_range(0..jumps.len())];

@@ -84,6 +84,13 @@ impl World {
         written_at.map_or(0, |at| (self.now - at) / 1_000 + 1)
     }
 
+    /// Checks the deadlines in an answer to a client. If the request was forwarded, another node
+    /// made the answer, and the answer may have taken long to arrive.
+    pub(super) fn check_client_deadlines(&mut self, answered: &NodeAnswer) {
+        let late_ms = self.faults.late_ms() + self.age_ms(answered.written_at);
+        self.check_deadlines(answered.node, &answered.answer, late_ms);
+    }
+
     /// Checks that no answer shows a value that has expired according to every clock. `late_ms` is
     /// the maximum age of the answer.
     pub(super) fn check_deadlines(&mut self, i: usize, answer: &Answer, late_ms: u64) {

@@ -1,16 +1,16 @@
 //! A client that combines the options of requests and of buckets at random.
 //!
-//! A quarter of the seeds have this client. It uses a separate random stream, and sends requests
-//! without waiting for the answers. It does not know which values the answers must show. So only
-//! general rules are checked: those in [`requests`](super::requests), and that replicas are equal
-//! at rest.
+//! A quarter of the seeds have this client. It sends requests without waiting for the answers. It
+//! does not know which values the answers must show. So only general rules are checked: the rules
+//! in [`requests`](crate::world::requests), and that replicas are equal at rest.
 
 use quorate_crdt::{Bound, Operation};
 use quorate_protocol::{
-    Action, BucketAction, BucketKind, BucketRequest, Change, Condition, KeyWrite, Lifetime,
-    NewValue, PropertyChanges, Value, Write,
+    Action, BucketKind, Change, Condition, KeyWrite, Lifetime, NewValue, PropertyChanges, Value,
+    Write,
 };
 
+use super::workloads::*;
 use super::*;
 use crate::types::KINDS;
 
@@ -81,8 +81,7 @@ fn options(rng: &mut ChaCha12Rng) -> Options {
 impl Combinations {
     /// Creates the client, if the seed has it.
     pub(super) fn draw(seed: u64, copies: u8) -> Option<Self> {
-        let mut rng = ChaCha12Rng::seed_from_u64(seed);
-        rng.set_stream(3);
+        let mut rng = stream(seed, 3);
         if !rng.random_bool(0.25) {
             return None;
         }
@@ -107,12 +106,6 @@ impl Combinations {
             sent: 0,
             rng,
         })
-    }
-
-    /// All keys, with their buckets.
-    pub(super) fn keys() -> impl Iterator<Item = (String, String)> {
-        let kinds = KINDS.into_iter();
-        kinds.flat_map(|kind| (0..KEYS).map(move |i| (bucket_of(kind), key(i))))
     }
 
     /// An operation on a counter, a set or a map.
@@ -196,10 +189,7 @@ impl Combinations {
             action if action == 0 || self.sent < 10 => {
                 let at = self.sent as usize % self.buckets.len();
                 let properties = self.buckets[at].clone();
-                Request::Bucket(BucketRequest {
-                    bucket: bucket_of(properties.kind.expect("a kind")),
-                    action: BucketAction::Set(properties),
-                })
+                set_bucket(bucket_of(properties.kind.expect("a kind")), properties)
             }
             1 => Request::List(List {
                 bucket,
@@ -234,29 +224,26 @@ impl Combinations {
     }
 }
 
-impl World {
-    /// Sends the next request of the client that combines options.
-    pub(super) fn combinations_step(&mut self) {
-        let Some(client) = self.combinations.as_mut().filter(|_| !self.healing) else {
-            return;
-        };
-        let request = client.next();
-        client.sent += 1;
-        let caller = Caller(CALLERS + client.sent);
-        let node = client.rng.random_range(0..self.slots.len());
-        let timeout_ms = client.rng.random_range(200..TIMEOUT_MS_MAX);
-        let gap = client.rng.random_range(0..2 * client.gap_us);
-        self.plan(gap, Happening::Combination);
-        let header = Header {
-            timeout_ms,
-            ..Header::default()
-        };
-        let delay = self.delay();
-        self.send_request(delay, node, caller, header, request);
+impl Workload for Combinations {
+    fn callers(&self) -> u64 {
+        CALLERS
     }
 
-    /// Whether this is a request of the client that combines options.
-    pub(super) fn is_combination(caller: u64) -> bool {
-        (CALLERS..2 * CALLERS).contains(&caller)
+    fn begin(&mut self, world: &mut World, client: usize) {
+        if world.healing {
+            return;
+        }
+        let request = self.next();
+        self.sent += 1;
+        let node = self.rng.random_range(0..world.slots.len());
+        let header = within(draw_timeout_ms(&mut self.rng));
+        let gap = self.rng.random_range(0..2 * self.gap_us);
+        world.plan(gap, Happening::Begin(CALLERS, client));
+        world.ask(node, CALLERS + self.sent, header, request);
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        let keys = |kind| (0..KEYS).map(move |i| (bucket_of(kind), key(i)));
+        KINDS.into_iter().flat_map(keys).collect()
     }
 }

@@ -1,7 +1,7 @@
 //! The end of a run: the replicas must converge. Then they are compared, and each key is read from
 //! all replicas.
 
-use quorate_protocol::BucketEntry;
+use quorate_protocol::{BucketEntry, placed_by};
 use quorate_ring::{Partition, ReplicaSet};
 
 use super::*;
@@ -32,9 +32,7 @@ impl World {
         // garbage-collected.
         self.converge();
         // Compare the replicas before any read has repaired them.
-        for key in self.workload.keys.clone() {
-            self.compare_replicas(&key);
-        }
+        self.compare_registers();
         self.check_no_maintenance_is_left();
         self.check_counts();
         self.check_corruption_was_injected();
@@ -48,11 +46,15 @@ impl World {
                     "key {key}: the healed cluster does not answer a read of all replicas"
                 )),
             }
-            self.compare_replicas(&key);
         }
-        self.judge_typed();
-        self.check_expiring();
-        self.check_redis();
+        self.compare_registers();
+        // The replicas of other keys may differ for a moment, because they remove expired receipts
+        // at different times.
+        self.run_until(CONVERGE_US, HOST_STATS_US, |world| {
+            world.all_differences().is_empty()
+        });
+        self.violations.extend(self.all_differences());
+        self.with_each_workload(|workload, world| workload.check(world));
         let live = shown.iter().filter(|(_, values)| !values.is_empty());
         let live: Vec<String> = live.map(|(key, _)| key.clone()).collect();
         let again = self.list_all(Quorum::Majority);
@@ -96,22 +98,14 @@ impl World {
     /// Runs until all replicas are equal and no hints or maintenance are left, but not for longer
     /// than [`CONVERGE_US`].
     fn converge(&mut self) {
-        let until = self.now + CONVERGE_US;
-        while self.now < until && !self.has_converged() {
-            self.run_for(HOST_STATS_US);
-        }
+        self.run_until(CONVERGE_US, HOST_STATS_US, World::has_converged);
     }
 
     /// Whether all replicas are equal and no hints or maintenance are left.
     pub(super) fn has_converged(&mut self) -> bool {
         let mut nodes = self.slots.iter_mut().filter_map(|slot| slot.node.as_mut());
         nodes.all(|node| node.maintenance_left().is_empty() && node.pending_hints().is_empty())
-            && self
-                .workload
-                .keys
-                .iter()
-                .all(|key| self.differences(key).is_empty())
-            && self.typed_differences().is_empty()
+            && self.all_differences().is_empty()
     }
 
     /// Checks that each node becomes idle. The nodes need not be idle at the same time, because
@@ -122,10 +116,7 @@ impl World {
                 let node = world.slots[i].node.as_ref();
                 node.is_none_or(Node::is_idle)
             };
-            let until = self.now + SETTLE_US;
-            while self.now < until && !is_idle(self) {
-                self.run_for(CONNECTION_CHECK_US);
-            }
+            self.run_until(SETTLE_US, CONNECTION_CHECK_US, |world| is_idle(world));
             if let Some(node) = self.slots[i].node.as_ref().filter(|_| !is_idle(self)) {
                 self.violations.push(format!(
                     "node {i} does not become idle: {} requests are under way, or \
@@ -139,20 +130,13 @@ impl World {
     /// Checks that no node has maintenance left, such as tombstones to garbage-collect or corrupt
     /// keys to repair.
     fn check_no_maintenance_is_left(&mut self) {
-        let mut seen = BTreeMap::new();
         for (i, slot) in self.slots.iter_mut().enumerate() {
-            let Some(node) = &mut slot.node else {
-                continue;
-            };
+            let Some(node) = &mut slot.node else { continue };
             let left = node.maintenance_left();
             if !left.is_empty() {
-                seen.insert(i, left);
+                let why = format!("node {i} still has maintenance to do at rest: {left}");
+                self.violations.push(why);
             }
-        }
-        for (i, left) in seen {
-            self.violations.push(format!(
-                "node {i} still has maintenance to do at rest: {left}"
-            ));
         }
     }
 
@@ -228,13 +212,9 @@ impl World {
         loop {
             let request = Request::List(List {
                 bucket: BUCKET.to_owned(),
-                prefix: String::new(),
                 after,
                 limit: 2,
-                options: Options {
-                    r: Some(r),
-                    ..Options::default()
-                },
+                options: reading(r),
                 ..List::default()
             });
             let Answer::Listed(listing) = self.ask_and_wait(request)? else {
@@ -252,10 +232,8 @@ impl World {
     pub(super) fn ask_and_wait(&mut self, request: Request) -> Option<Answer> {
         let node = self.some_node();
         let caller = self.send_own_request(0, node, request);
-        let until = self.now + SETTLE_US;
-        while self.now < until && !self.own_answers.contains_key(&caller) {
-            self.run_for(CONNECTION_CHECK_US);
-        }
+        let is_answered = |world: &mut World| world.own_answers.contains_key(&caller);
+        self.run_until(SETTLE_US, CONNECTION_CHECK_US, is_answered);
         self.own_answers.remove(&caller)
     }
 
@@ -263,15 +241,8 @@ impl World {
     /// the values of each key, or `None` if there was no valid answer.
     fn read_all(&mut self) -> Vec<(String, Option<Vec<u64>>)> {
         let mut asked = Vec::new();
-        for key in self.workload.keys.clone() {
-            let request = Request::Get(Get::new(
-                BUCKET,
-                key.clone(),
-                Options {
-                    r: Some(Quorum::All),
-                    ..Options::default()
-                },
-            ));
+        for key in self.mix.keys.clone() {
+            let request = Request::Get(Get::new(BUCKET, key.clone(), reading(Quorum::All)));
             let node = self.some_node();
             let caller = self.send_own_request(0, node, request);
             asked.push((key, caller));
@@ -300,22 +271,37 @@ impl World {
         asked.into_iter().map(take_answer).collect()
     }
 
-    /// Reports everything that [`differences`](World::differences) finds.
-    fn compare_replicas(&mut self, key: &str) {
-        let found = self.differences(key);
-        self.violations.extend(found);
+    /// Reports the differences between the replicas of each key in [`BUCKET`].
+    fn compare_registers(&mut self) {
+        for key in &self.mix.keys {
+            let found = self.differences(BUCKET, key, self.replicas_of(key));
+            self.violations.extend(found);
+        }
+    }
+
+    /// The differences between the replicas of all keys. There are none after convergence.
+    fn all_differences(&self) -> Vec<String> {
+        let nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
+        let mut buckets: Vec<BucketEntry> = nodes.flat_map(Node::buckets).collect();
+        buckets.sort();
+        let keys = self.workloads.iter().flat_map(|workload| workload.keys());
+        let differences = keys.flat_map(|(bucket, key)| {
+            let replicas = self.replicas_in_bucket(&buckets, &bucket, &key);
+            self.differences(&bucket, &key, replicas)
+        });
+        differences.collect()
     }
 
     /// Describes everything that is wrong with a key's records on its replicas. The replicas must
     /// have converged.
-    fn differences(&self, key: &str) -> Vec<String> {
+    fn differences(&self, bucket: &str, key: &str, replicas: Vec<usize>) -> Vec<String> {
         let mut found = Vec::new();
         let mut first: Option<(usize, Vec<Dot>)> = None;
-        for replica in self.replicas_of(key) {
+        for replica in replicas {
             let Some(node) = &self.slots[replica].node else {
                 continue;
             };
-            let record = match node.stored(BUCKET, key).map(|b| Record::decode(&b)) {
+            let record = match node.stored(bucket, key).map(|b| Record::decode(&b)) {
                 None => Record::new(),
                 Some(Ok(record)) => record,
                 Some(Err(error)) => {
@@ -327,14 +313,19 @@ impl World {
             };
             let dots: Vec<Dot> = record.live().iter().map(|s| s.range.dot).collect();
             let expired_up_to_ms = self.clock_ms(replica) - (self.ttl_skew_us + SWEEP_US) / 1_000;
-            for range in record.expired(expired_up_to_ms) {
+            // An expired `lww` value hides earlier ones for a day.
+            let expired = record.expired(expired_up_to_ms);
+            for range in expired.filter(|_| !bucket.ends_with("lww")) {
                 found.push(format!(
                     "key {key}: at rest node {replica} still has {}, which has expired",
                     range.dot
                 ));
             }
-            let clock = node.clock_of(BUCKET, key).unwrap_or_default();
-            for dot in dots.iter().filter(|d| !clock.contains(**d)) {
+            let clock = node.clock_of(bucket, key).unwrap_or_default();
+            for dot in dots
+                .iter()
+                .filter(|d| bucket == BUCKET && !clock.contains(**d))
+            {
                 found.push(format!(
                     "key {key}: node {replica} holds {dot}, but its clock does not contain it"
                 ));
@@ -348,6 +339,18 @@ impl World {
             }
         }
         found
+    }
+
+    /// The replicas of a key. Of each bucket, the last of these entries counts.
+    fn replicas_in_bucket(&self, buckets: &[BucketEntry], bucket: &str, key: &str) -> Vec<usize> {
+        let entry = buckets.iter().rfind(|entry| entry.name == bucket);
+        let properties = entry.and_then(|entry| entry.properties.clone());
+        let properties = properties.unwrap_or_default();
+        let n = properties.n.unwrap_or(self.profile.copies);
+        let set = ReplicaSet::new(n, properties.regions).expect("nodes have checked it");
+        let (bucket, key) = placed_by(bucket, key, properties.group_by.as_deref());
+        let partition = self.settled_layout.partition_of(bucket, key.as_bytes());
+        self.replicas_of_set(partition, &set)
     }
 
     /// The primaries of a key in all layouts that any node uses.

@@ -73,7 +73,7 @@ impl World {
         }
         // The data of nodes that were declared dead is lost as well.
         let lost = |replica: &&usize| gone.contains(replica) || is_dead(NodeId(**replica as u64));
-        let keys = self.workload.keys.iter().filter(|key| {
+        let keys = self.mix.keys.iter().filter(|key| {
             let partition = self.settled_layout.partition_of(BUCKET, key.as_bytes());
             layouts.iter().any(|layout| {
                 let replicas = self.replicas_in(layout, partition);

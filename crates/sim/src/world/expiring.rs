@@ -1,7 +1,6 @@
 //! Values that expire in buckets of the kinds `counter`, `set` and `lww`.
 //!
-//! A third of the seeds have this workload. It uses a separate random stream, so the other seeds
-//! run as if this module did not exist. A single client sends requests without waiting for the
+//! A third of the seeds have this workload. A single client sends requests without waiting for the
 //! answers:
 //!
 //! - It increments counters that live for a second, like rate limiters. A counter must never show
@@ -11,11 +10,9 @@
 //!   else must be gone.
 
 use quorate_crdt::{Operation, Value};
-use quorate_protocol::{
-    Action, BucketAction, BucketKind, BucketRequest, Change, KeyWrite, Lifetime, NewValue,
-    PropertyChanges, Write,
-};
+use quorate_protocol::{Action, BucketKind, Change, KeyWrite, Lifetime, NewValue};
 
+use super::workloads::*;
 use super::*;
 use crate::clients::YEARS_MS;
 use crate::history::Outcome;
@@ -40,12 +37,10 @@ pub(super) fn is_long(seed: u64) -> bool {
     seed % 200 == 17
 }
 
-/// A request, and what its answer showed.
-#[derive(Debug)]
-struct Sent {
+/// What a request does, and what its answer showed.
+#[derive(Debug, Default)]
+struct Op {
     kind: BucketKind,
-    /// Empty if the request creates the bucket.
-    key: String,
     /// The element or the text that it writes, or the id of an increment. `None` if it changes the
     /// deadline or deletes the value.
     adds: Option<String>,
@@ -53,10 +48,6 @@ struct Sent {
     deletes: bool,
     /// Whether the value may live for years because of this request.
     lasts: bool,
-    start: u64,
-    /// The latest time at which a node may have accepted it.
-    end: u64,
-    outcome: Outcome,
     shown: Option<Value>,
 }
 
@@ -70,7 +61,7 @@ pub(super) struct Expiring {
     key_us: u64,
     /// How long the client goes on after the faults, in microseconds.
     after_faults_us: u64,
-    sent: Vec<Sent>,
+    log: Log<Op>,
 }
 
 fn bucket_of(kind: BucketKind) -> String {
@@ -95,8 +86,7 @@ fn shown(answer: &Answer) -> Option<(Value, Option<u64>)> {
 impl Expiring {
     /// Creates the client, if the seed has this workload.
     pub(super) fn draw(seed: u64) -> Option<Self> {
-        let mut rng = ChaCha12Rng::seed_from_u64(seed);
-        rng.set_stream(2);
+        let mut rng = stream(seed, 2);
         let is_long = is_long(seed);
         (rng.random_bool(1.0 / 3.0) || is_long).then(|| Expiring {
             sloppy: rng.random_bool(0.3),
@@ -106,38 +96,33 @@ impl Expiring {
             },
             key_us: if is_long { 2 * LONG_US } else { KEY_US },
             after_faults_us: if is_long { LONG_US } else { AFTER_FAULTS_US },
-            sent: Vec::new(),
+            log: Log::new(CALLERS),
             rng,
         })
     }
 
-    /// All keys, with their buckets.
-    pub(super) fn keys(&self) -> BTreeSet<(BucketKind, String)> {
-        let sent = self.sent.iter().filter(|sent| !sent.key.is_empty());
-        sent.map(|sent| (sent.kind, sent.key.clone())).collect()
+    /// The keys that were written, with the kinds of their buckets.
+    fn written(&self) -> BTreeSet<(BucketKind, String)> {
+        let sent = self.log.sent.iter().filter(|sent| !sent.key.is_empty());
+        sent.map(|sent| (sent.op.kind, sent.key.clone())).collect()
     }
 
     /// A request that creates a bucket, if one is missing.
-    fn create(&mut self) -> Option<(Request, Sent)> {
-        let is_created = |kind: &BucketKind| {
-            let mut sent = self.sent.iter();
-            sent.any(|sent| sent.kind == *kind && sent.outcome == Outcome::Ok)
+    fn create(&self) -> Option<(String, Op, Request)> {
+        let is_created = |kind| {
+            self.log
+                .on("")
+                .any(|sent| sent.op.kind == kind && sent.is_done())
         };
-        let kind = KINDS.into_iter().find(|kind| !is_created(kind))?;
-        let request = Request::Bucket(BucketRequest {
-            bucket: bucket_of(kind),
-            action: BucketAction::Set(PropertyChanges {
-                kind: Some(kind),
-                ..PropertyChanges::default()
-            }),
-        });
-        Some((request, Sent::new(kind, String::new())))
+        let kind = KINDS.into_iter().find(|kind| !is_created(*kind))?;
+        let request = set_bucket(bucket_of(kind), of_kind(kind));
+        Some((String::new(), Op::new(kind), request))
     }
 
     /// Draws the next request.
-    fn next(&mut self, now: u64) -> (Request, Sent) {
+    fn next(&mut self, now: u64) -> (String, Op, Request) {
         let rng = &mut self.rng;
-        let (number, id) = (now / self.key_us, self.sent.len());
+        let (number, id) = (now / self.key_us, self.log.sent.len());
         let may_last = number % 2 == 1;
         let kind = KINDS[rng.random_range(0..3)];
         let mut options = Options {
@@ -145,21 +130,20 @@ impl Expiring {
             return_body: true,
             ..Options::default()
         };
-        let mut sent = Sent::new(kind, format!("{kind}-{number}"));
+        let (key, mut op) = (format!("{kind}-{number}"), Op::new(kind));
         let text = format!("v{id}");
         if kind == BucketKind::Counter && !may_last {
-            sent.key = format!("{LIMITER}{number}");
-            sent.adds = Some(text);
-            let action = add(&sent, Lifetime::MsIfNew(TTL_MS));
-            return (write(&sent, action, options), sent);
+            op.adds = Some(text);
+            let action = add(&op, Lifetime::MsIfNew(TTL_MS));
+            return write(format!("{LIMITER}{number}"), op, action, options);
         }
         // Most deletes come early, so that much happens to the next value of the key.
         let is_early = now % self.key_us < KEY_US / 4;
-        sent.deletes = rng.random_bool(if is_early { 0.1 } else { 0.005 });
-        if sent.deletes {
-            return (write(&sent, Action::Delete, options), sent);
+        op.deletes = rng.random_bool(if is_early { 0.1 } else { 0.005 });
+        if op.deletes {
+            return write(key, op, Action::Delete, options);
         }
-        sent.lasts = may_last && rng.random_bool(0.1);
+        op.lasts = may_last && rng.random_bool(0.1);
         // An extension may be lost after two newer values. So if a value may last, there is time
         // for one newer value, and not for two.
         let ttl_ms = match may_last {
@@ -170,36 +154,34 @@ impl Expiring {
             // A node that is cut off can do this alone.
             let alone = rng.random_bool(0.5).then_some(Quorum::Count(1));
             (options.r, options.w) = (alone, alone);
-            let ms = if sent.lasts { YEARS_MS } else { ttl_ms };
+            let ms = if op.lasts { YEARS_MS } else { ttl_ms };
             let lifetime = match may_last || rng.random_bool(0.5) {
                 true => Lifetime::MsAtLeast(ms),
                 false => Lifetime::Ms(ms),
             };
-            return (write(&sent, Action::Expire(lifetime), options), sent);
+            return write(key, op, Action::Expire(lifetime), options);
         }
-        sent.adds = Some(text);
-        let lifetime = match (sent.lasts, rng.random_bool(0.5)) {
+        op.adds = Some(text);
+        let lifetime = match (op.lasts, rng.random_bool(0.5)) {
             (true, _) => Lifetime::Unlimited,
             (false, true) => Lifetime::MsIfNew(ttl_ms),
             (false, false) => Lifetime::MsAtLeast(ttl_ms),
         };
-        let action = add(&sent, lifetime);
-        (write(&sent, action, options), sent)
+        let action = add(&op, lifetime);
+        write(key, op, action, options)
     }
 
     /// Checks the answers to the increments of a limiter. When the first increment sets the
     /// deadline, and when a node compares it with its own clock, the clock may be wrong.
     fn check_limiter(&self, key: &str, found: &mut Vec<String>) {
-        let all = self.sent.iter().filter(|sent| sent.key == key);
-        let all: Vec<&Sent> = all.filter(|sent| sent.outcome != Outcome::Fail).collect();
-        for sent in &all {
-            let Some(Value::Counter(count)) = sent.shown else {
+        for sent in self.log.on(key) {
+            let Some(Value::Counter(count)) = sent.op.shown else {
                 continue;
             };
-            let counts = |other: &&&Sent| {
+            let counts = |other: &&Sent<Op>| {
                 other.start <= sent.end && other.end + TTL_MS * 1_000 + 2 * SKEW_US >= sent.start
             };
-            let possible = all.iter().filter(counts).count();
+            let possible = self.log.on(key).filter(counts).count();
             if count > possible as i128 {
                 found.push(format!(
                     "{key} shows {count} at {}, but there were only {possible} increments since it \
@@ -212,11 +194,8 @@ impl Expiring {
 
     /// Checks the value that a key has at rest. `is_kept` says whether no disk lost data.
     fn check_value(&self, key: &str, value: Option<&Value>, is_kept: bool) -> Option<String> {
-        let sent = || {
-            let all = self.sent.iter().filter(|sent| sent.key == key);
-            all.filter(|sent| sent.outcome != Outcome::Fail)
-        };
-        if value.is_some() && !sent().any(|sent| sent.lasts) {
+        let sent = || self.log.on(key);
+        if value.is_some() && !sent().any(|sent| sent.op.lasts) {
             return Some(format!(
                 "key {key}: at rest it shows {value:?}, which has expired"
             ));
@@ -224,26 +203,26 @@ impl Expiring {
         if !is_kept {
             return None;
         }
-        let is_done = |sent: &&Sent| sent.outcome == Outcome::Ok;
-        let touches: Vec<&Sent> = sent()
-            .filter(is_done)
-            .filter(|s| s.lasts && s.adds.is_none())
+        let done = || sent().filter(|sent| sent.is_done());
+        let touches: Vec<_> = done()
+            .filter(|s| s.op.lasts && s.op.adds.is_none())
             .collect();
         let mut increments = 0;
-        for write in sent().filter(is_done) {
-            let Some(text) = &write.adds else { continue };
-            let is_later = |other: &Sent| other.end >= write.start && other.start != write.start;
-            let may_be_replaced = sent().any(|other| match write.kind {
-                BucketKind::Lww => is_later(other) && (other.deletes || other.adds.is_some()),
-                _ => is_later(other) && other.deletes,
+        for write in done() {
+            let Some(text) = &write.op.adds else { continue };
+            let is_later =
+                |other: &Sent<Op>| other.end >= write.start && other.start != write.start;
+            let may_be_replaced = sent().any(|other| match write.op.kind {
+                BucketKind::Lww => is_later(other) && (other.op.deletes || other.op.adds.is_some()),
+                _ => is_later(other) && other.op.deletes,
             });
             let was_extended =
-                |touch: &&Sent| write.end < touch.start && has(touch.shown.as_ref(), text);
-            let must_be_there = write.lasts || touches.iter().any(was_extended);
+                |touch: &&Sent<Op>| write.end < touch.start && has(touch.op.shown.as_ref(), text);
+            let must_be_there = write.op.lasts || touches.iter().any(was_extended);
             if !must_be_there || may_be_replaced {
                 continue;
             }
-            increments += i128::from(write.kind == BucketKind::Counter);
+            increments += i128::from(write.op.kind == BucketKind::Counter);
             let is_there = match value {
                 Some(Value::Counter(count)) => *count >= increments,
                 value => has(value, text),
@@ -269,26 +248,19 @@ fn has(value: Option<&Value>, text: &str) -> bool {
     }
 }
 
-impl Sent {
-    fn new(kind: BucketKind, key: String) -> Self {
-        Sent {
+impl Op {
+    fn new(kind: BucketKind) -> Self {
+        Op {
             kind,
-            key,
-            adds: None,
-            deletes: false,
-            lasts: false,
-            start: 0,
-            end: 0,
-            outcome: Outcome::Unknown,
-            shown: None,
+            ..Op::default()
         }
     }
 }
 
 /// Adds an element or one to a set or counter, or puts a text.
-fn add(sent: &Sent, lifetime: Lifetime) -> Action {
-    let (text, lifetime) = (sent.adds.clone().unwrap_or_default(), Some(lifetime));
-    let operation = match sent.kind {
+fn add(op: &Op, lifetime: Lifetime) -> Action {
+    let (text, lifetime) = (op.adds.clone().unwrap_or_default(), Some(lifetime));
+    let operation = match op.kind {
         BucketKind::Lww => {
             let value = quorate_protocol::Value::new(text);
             return Action::Put(vec![NewValue { value, lifetime }]);
@@ -301,140 +273,79 @@ fn add(sent: &Sent, lifetime: Lifetime) -> Action {
     };
     Action::Change(Change {
         operations: vec![operation.encode()],
-        op_id: sent.adds.clone(),
+        op_id: op.adds.clone(),
         again: false,
         lifetime,
     })
 }
 
-fn write(sent: &Sent, action: Action, options: Options) -> Request {
-    let key = KeyWrite::new(bucket_of(sent.kind), &sent.key, action);
-    let keys = vec![key];
-    Request::Write(Write { keys, options })
+fn write(key: String, op: Op, action: Action, options: Options) -> (String, Op, Request) {
+    let request = write_one(KeyWrite::new(bucket_of(op.kind), &key, action), options);
+    (key, op, request)
 }
 
-impl World {
-    /// Sends the next request about a value that expires.
-    pub(super) fn expiring_step(&mut self) {
-        let (now, nodes) = (self.now, self.slots.len());
-        let has_failed = self.has_read_too_much();
-        let Some(expiring) = self.expiring.as_mut().filter(|_| !has_failed) else {
-            return;
-        };
-        if now
-            > self
-                .clocks_right_from
-                .saturating_add(expiring.after_faults_us)
-        {
-            return;
-        }
-        let (request, mut sent) = expiring.create().unwrap_or_else(|| expiring.next(now));
-        let node = expiring.rng.random_range(0..nodes);
-        let timeout_ms = expiring.rng.random_range(200..TIMEOUT_MS_MAX);
-        let gap = expiring.rng.random_range(0..2 * expiring.gap_us);
-        let caller = Caller(CALLERS + expiring.sent.len() as u64);
-        sent.start = now;
-        sent.end = now + u64::from(timeout_ms) * 1_000 + CLIENT_SLACK_US + 2 * self.late_us;
-        let is_creation = sent.key.is_empty();
-        if self.slots[node].node.is_none() {
-            sent.outcome = Outcome::Fail;
-        }
-        expiring.sent.push(sent);
-        self.plan(if is_creation { 500_000 } else { gap }, Happening::Expiring);
-        let header = Header {
-            timeout_ms,
-            ..Header::default()
-        };
-        let delay = self.delay();
-        self.send_request(delay, node, caller, header, request);
+impl Workload for Expiring {
+    fn callers(&self) -> u64 {
+        CALLERS
     }
 
-    /// Takes an answer if it is for the client of values that expire. Returns whether it is.
-    /// `written_at` is when the node got the request, if that was a write.
-    pub(super) fn expiring_answered(
-        &mut self,
-        i: usize,
-        caller: u64,
-        answer: &Answer,
-        written_at: Option<u64>,
-    ) -> bool {
-        if !(CALLERS..2 * CALLERS).contains(&caller) {
-            return false;
+    fn begin(&mut self, world: &mut World, client: usize) {
+        let end = world.clocks_right_from.saturating_add(self.after_faults_us);
+        if world.now > end || world.has_read_too_much() {
+            return;
         }
-        let found = shown(answer);
+        let next = self.create().unwrap_or_else(|| self.next(world.now));
+        let node = self.rng.random_range(0..world.slots.len());
+        let timeout_ms = draw_timeout_ms(&mut self.rng);
+        let gap = self.rng.random_range(0..2 * self.gap_us);
+        let gap = if next.0.is_empty() { CREATE_US } else { gap };
+        world.plan(gap, Happening::Begin(CALLERS, client));
+        self.log.send(world, (node, timeout_ms), next);
+    }
+
+    fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {
+        let found = shown(&answered.answer);
         let expires_ms = found.as_ref().and_then(|(_, expires_ms)| *expires_ms);
-        if self.is_long_over(expires_ms, self.late_us / 1_000 + self.age_ms(written_at)) {
-            self.violations.push(format!(
-                "node {i} showed {found:?} at {}, when it had expired",
-                self.now
+        let late_ms = world.late_us / 1_000 + world.age_ms(answered.written_at);
+        if world.is_long_over(expires_ms, late_ms) {
+            world.violations.push(format!(
+                "node {} showed {found:?} at {}, when it had expired",
+                answered.node, world.now
             ));
         }
-        let now = self.now;
-        let expiring = self.expiring.as_mut();
-        let sent = expiring.and_then(|e| e.sent.get_mut((caller - CALLERS) as usize));
-        if let Some(sent) = sent {
-            sent.outcome = answer.into();
-            if sent.outcome != Outcome::Unknown {
-                sent.end = now;
-            }
-            sent.shown = found.map(|(value, _)| value);
-        }
-        true
+        let sent = self
+            .log
+            .answered(world.now, answered.caller, &answered.answer);
+        sent.op.shown = found.map(|(value, _)| value);
     }
 
-    /// Checks the values that expire after the replicas have converged.
-    pub(super) fn check_expiring(&mut self) {
-        let Some(keys) = self.expiring.as_ref().map(Expiring::keys) else {
+    fn needs(&self, need: Need) -> bool {
+        need == Need::TimeToExpire
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        let keys = self.written().into_iter();
+        keys.map(|(kind, key)| (bucket_of(kind), key)).collect()
+    }
+
+    fn check(&mut self, world: &mut World) {
+        if world.has_lost_track() {
             return;
-        };
-        if self.typed_clients.is_none() {
-            let found = self.typed_differences();
-            self.violations.extend(found);
         }
-        if self.disaster.is_some() || !self.clocks_jumped.is_empty() {
-            return;
-        }
-        let options = Options {
-            r: Some(Quorum::All),
-            ..Options::default()
-        };
-        let mut found = Vec::new();
-        for (kind, key) in keys {
-            let answer = self.ask_and_wait(Request::Get(Get::new(
-                bucket_of(kind),
-                key.clone(),
-                options,
-            )));
+        for (bucket, key) in self.keys() {
+            let answer = world.read_at_rest(&bucket, &key);
             let value = answer.as_ref().and_then(shown).map(|(value, _)| value);
+            let (is_kept, found) = (world.keeps_all_data(), &mut world.violations);
             if value.is_none() && answer != Some(KeyAnswer::Absent.into()) {
                 found.push(format!("key {key}: at rest, a read gave {answer:?}"));
             }
-            let is_kept = self.keeps_all_data();
-            let expiring = self.expiring.as_ref();
-            found.extend(expiring.and_then(|e| e.check_value(&key, value.as_ref(), is_kept)));
-            if let Some(expiring) = expiring.filter(|_| key.starts_with(LIMITER)) {
-                expiring.check_limiter(&key, &mut found);
+            found.extend(self.check_value(&key, value.as_ref(), is_kept));
+            if key.starts_with(LIMITER) {
+                self.check_limiter(&key, found);
             }
         }
-        if let Some(expiring) = &self.expiring {
-            let count = |outcome| {
-                expiring
-                    .sent
-                    .iter()
-                    .filter(|s| s.outcome == outcome)
-                    .count()
-            };
-            let (done, unknown) = (count(Outcome::Ok) as u64, count(Outcome::Unknown) as u64);
-            *self.accidents.entry("expiring: done").or_default() += done;
-            *self.accidents.entry("expiring: unknown").or_default() += unknown;
-        }
-        self.violations.extend(found);
-    }
-
-    /// The buckets and keys of the values that expire.
-    pub(super) fn expiring_keys(&self) -> Vec<(String, String)> {
-        let keys = self.expiring.as_ref().map(Expiring::keys);
-        let keys = keys.into_iter().flatten();
-        keys.map(|(kind, key)| (bucket_of(kind), key)).collect()
+        let counts = &mut world.accidents;
+        counts.insert("expiring: done", self.log.count(Outcome::Ok));
+        counts.insert("expiring: unknown", self.log.count(Outcome::Unknown));
     }
 }

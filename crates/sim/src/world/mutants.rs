@@ -303,7 +303,7 @@ impl World {
     fn overwrite_corrupt_records(&mut self, i: usize) {
         let slot = &self.slots[i];
         let Some(node) = &slot.node else { return };
-        let mut keys = self.workload.keys.iter();
+        let mut keys = self.mix.keys.iter();
         let rows = slot.disk.keys(Family::Records);
         while let Some(key) = keys.find(|key| node.has_corrupt_record(BUCKET, key)) {
             for row in rows.iter().filter(|row| row.ends_with(key.as_bytes())) {

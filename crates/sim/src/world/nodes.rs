@@ -152,43 +152,18 @@ impl World {
             Output::Send(to, message) => self.send(i, to.0 as usize, message),
             Output::Answer(Caller(caller), answer) => {
                 let written_at = self.check_answer(i, caller, &answer);
-                if self.typed_answered(caller, &answer)
-                    || self.expiring_answered(i, caller, &answer, written_at)
-                    || self.redis_answered(caller, &answer)
-                    || Self::is_combination(caller)
-                {
-                    return;
-                }
-                // If the request was forwarded, another node made this answer, and the answer may
-                // have taken long to arrive here.
-                let late_ms = self.faults.late_ms() + self.age_ms(written_at);
-                self.check_deadlines(i, &answer, late_ms);
+                let answered = NodeAnswer {
+                    node: i,
+                    caller,
+                    answer,
+                    written_at,
+                };
                 if caller >= OWN_CALLERS {
-                    self.own_answers.insert(caller, answer);
-                    return;
+                    self.check_client_deadlines(&answered);
+                    self.own_answers.insert(caller, answered.answer);
+                } else {
+                    self.with_workload(caller, |of, world| of.on_answer(world, answered));
                 }
-                let client = (caller % self.clients.len() as u64) as usize;
-                let id = caller / self.clients.len() as u64;
-                let Some(answer) = self.open_explanation(client, id, answer) else {
-                    return;
-                };
-                let Some((answer, told)) = self.open_session(client, id, answer) else {
-                    return;
-                };
-                self.check_copies(client, id, &answer);
-                let mut answer = self.mutate_answer(client, answer);
-                if let Some(told) = told {
-                    answer = Answer::InSession(InSession::new(&answer, told));
-                }
-                let delay = self.delay();
-                self.plan(
-                    delay,
-                    Happening::Answered {
-                        client,
-                        id,
-                        answer: Some(answer),
-                    },
-                );
             }
             Output::Event(event) => *self.events.entry(event).or_default() += 1,
             Output::Overwrite(overwrite) => self.on_overwrite(&overwrite),

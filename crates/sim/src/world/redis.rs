@@ -1,7 +1,6 @@
 //! Clients of kind `redis`.
 //!
-//! A third of the seeds have this workload. It has a random stream of its own, so the other seeds
-//! run as if this module did not exist. Each key has one purpose, which its name begins with:
+//! A third of the seeds have this workload. Each key has one purpose, which its name begins with:
 //!
 //! - `sum`: everything that is added to a number counts once. Some clients add by a script. Most
 //!   scripts take a turn, and some never end it.
@@ -23,11 +22,9 @@
 
 use quorate_crdt::redis::{KeyCommand, RedisValue, Reply};
 use quorate_crdt::{Operation, Value};
-use quorate_protocol::{
-    Action, BucketAction, BucketKind, BucketRequest, Change, Condition, KeyWrite, PropertyChanges,
-    Write,
-};
+use quorate_protocol::{Action, BucketKind, Change, Condition, KeyWrite};
 
+use super::workloads::*;
 use super::*;
 use crate::clients::YEARS_MS;
 use crate::history::Outcome;
@@ -48,7 +45,7 @@ const AFTER_FAULTS_US: u64 = 5_000_000;
 
 /// What a request does to its key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum What {
+enum Effect {
     CreateBucket,
     /// Reads the value. The script then writes.
     Read,
@@ -61,14 +58,12 @@ enum What {
     Delete,
 }
 
+/// What a request does, where it went, and what its answer showed.
 #[derive(Debug)]
-struct Sent {
-    key: String,
-    what: What,
-    start: u64,
-    /// The latest time at which a node may have made the write.
-    end: u64,
-    outcome: Outcome,
+struct Op {
+    /// The number of the request.
+    id: usize,
+    effect: Effect,
     /// The node that was asked, and its region.
     node: usize,
     region: &'static str,
@@ -101,7 +96,7 @@ pub(super) struct RedisClients {
     /// Whether most commands add to a `sum`, so that several are under way at any time.
     counts_fast: bool,
     gap_us: u64,
-    sent: Vec<Sent>,
+    log: Log<Op>,
     script: Script,
 }
 
@@ -123,14 +118,14 @@ fn count() -> Vec<Operation> {
     vec![command("INCR"), command(&expire)]
 }
 
-impl Sent {
+impl Sent<Op> {
     /// Whether it happened after the other one, by every clock.
-    fn is_after(&self, other: &Sent) -> bool {
+    fn is_after(&self, other: &Sent<Op>) -> bool {
         self.start > other.end + SKEW_US
     }
 
     /// Whether it may have happened before the other one.
-    fn may_precede(&self, other: &Sent) -> bool {
+    fn may_precede(&self, other: &Sent<Op>) -> bool {
         !self.is_after(other)
     }
 }
@@ -138,15 +133,14 @@ impl Sent {
 impl RedisClients {
     /// Creates the clients, if the seed has this workload. Every seed has it if `counts_fast`.
     pub(super) fn draw(seed: u64, is_calm: bool, counts_fast: bool) -> Option<Self> {
-        let mut rng = ChaCha12Rng::seed_from_u64(seed);
-        rng.set_stream(7);
+        let mut rng = stream(seed, 7);
         (rng.random_bool(1.0 / 3.0) || counts_fast).then(|| RedisClients {
             gap_us: match counts_fast {
                 true => 10_000,
                 false => [20_000, 150_000][rng.random_range(0..2)],
             },
             counts_fast,
-            sent: Vec::new(),
+            log: Log::new(CALLERS),
             is_calm,
             all_deletes_hide: false,
             script: Script::default(),
@@ -154,18 +148,9 @@ impl RedisClients {
         })
     }
 
-    /// The keys that were written.
-    fn keys(&self) -> BTreeSet<String> {
-        let sent = self
-            .sent
-            .iter()
-            .filter(|sent| !matches!(sent.what, What::CreateBucket | What::Read));
-        sent.map(|sent| sent.key.clone()).collect()
-    }
-
     /// Draws the next request of a client in this region. `None` if there is only one.
-    fn next(&mut self, now: u64, region: Option<&str>) -> (String, What, Vec<Operation>) {
-        let (number, id) = (now / KEY_US, self.sent.len());
+    fn next(&mut self, now: u64, region: Option<&str>) -> (String, Effect, Vec<Operation>) {
+        let (number, id) = (now / KEY_US, self.log.sent.len());
         if let Some(request) = self.next_for_cache(now) {
             return request;
         }
@@ -178,9 +163,9 @@ impl RedisClients {
             purpose = "limit";
         }
         let session = format!("session-{number}");
-        let mut sent = self.sent.iter();
-        let deleted = sent.find(|sent| sent.key == session && sent.what == What::Delete);
-        if purpose == "session" && deleted.is_some_and(|sent| Some(sent.region) == region) {
+        let mut sent = self.log.sent.iter();
+        let deleted = sent.find(|sent| sent.key == session && sent.op.effect == Effect::Delete);
+        if purpose == "session" && deleted.is_some_and(|sent| Some(sent.op.region) == region) {
             purpose = "sum";
         }
         let key = format!("{purpose}-{number}");
@@ -188,57 +173,62 @@ impl RedisClients {
         let may_delete = purpose != "session" || region.is_none() || deleted.is_none();
         let deletes = rng.random_bool(0.1) && may_delete;
         let by = rng.random_range(1..=9);
-        let (what, lines) = match purpose {
-            "sum" if by == 1 => (What::Read, Vec::new()),
-            "sum" => (What::Add(by), vec![format!("INCRBY {by}")]),
-            "limit" => return (key, What::Add(1), count()),
-            "script" => (What::Read, Vec::new()),
-            _ if deletes => (What::Delete, vec!["DEL".to_owned()]),
-            "session" => (What::Set, vec![format!("HSET f{id} {id}")]),
-            _ => (What::Set, vec![format!("SET v{id}")]),
+        let (effect, lines) = match purpose {
+            "sum" if by == 1 => (Effect::Read, Vec::new()),
+            "sum" => (Effect::Add(by), vec![format!("INCRBY {by}")]),
+            "limit" => return (key, Effect::Add(1), count()),
+            "script" => (Effect::Read, Vec::new()),
+            _ if deletes => (Effect::Delete, vec!["DEL".to_owned()]),
+            "session" => (Effect::Set, vec![format!("HSET f{id} {id}")]),
+            _ => (Effect::Set, vec![format!("SET v{id}")]),
         };
-        (key, what, lines.iter().map(|line| command(line)).collect())
+        (
+            key,
+            effect,
+            lines.iter().map(|line| command(line)).collect(),
+        )
     }
 
     /// Draws whether the next request is for a cached hash, and returns it.
-    fn next_for_cache(&mut self, now: u64) -> Option<(String, What, Vec<Operation>)> {
+    fn next_for_cache(&mut self, now: u64) -> Option<(String, Effect, Vec<Operation>)> {
         let key = format!("cache-{}", now / (CACHE_MS * 1_000));
-        let (what, lines) = match self.sent.iter().filter(|sent| sent.key == key).count() {
+        let (effect, lines) = match self.log.sent.iter().filter(|sent| sent.key == key).count() {
             0 => {
                 let text = "x".repeat(CACHE_FIELD_BYTES);
                 let set = format!("HSET a {text} b {text}");
-                (What::Set, vec![set, format!("PEXPIRE {CACHE_MS}")])
+                (Effect::Set, vec![set, format!("PEXPIRE {CACHE_MS}")])
             }
-            1 if self.rng.random_bool(0.1) => (What::Extend, vec![format!("PEXPIRE {YEARS_MS}")]),
+            1 if self.rng.random_bool(0.1) => (Effect::Extend, vec![format!("PEXPIRE {YEARS_MS}")]),
             _ => return None,
         };
-        Some((key, what, lines.iter().map(|line| command(line)).collect()))
-    }
-
-    /// The requests on a key that may have changed it.
-    fn on<'a>(&'a self, key: &'a str) -> impl Iterator<Item = (usize, &'a Sent)> {
-        let sent = self.sent.iter().enumerate();
-        sent.filter(move |(_, sent)| sent.key == key && sent.outcome != Outcome::Fail)
+        Some((
+            key,
+            effect,
+            lines.iter().map(|line| command(line)).collect(),
+        ))
     }
 
     /// Checks the value that a key has at rest. `is_kept` says whether no disk lost data.
-    fn check(&self, key: &str, value: Option<&RedisValue>, is_kept: bool) -> Vec<String> {
+    fn check_value(&self, key: &str, value: Option<&RedisValue>, is_kept: bool) -> Vec<String> {
         let mut found = Vec::new();
         let mut wrong = |why: String| found.push(format!("key {key}: at rest {value:?}: {why}"));
         let purpose = key.split('-').next().unwrap_or_default();
-        let is_done = |sent: &Sent| sent.outcome == Outcome::Ok;
         // A delete that has found a value hides everything before it.
-        let is_stored =
-            |delete: &Sent| is_done(delete) && (delete.number == Some(1) || self.all_deletes_hide);
+        let is_stored = |delete: &Sent<Op>| {
+            delete.is_done() && (delete.op.number == Some(1) || self.all_deletes_hide)
+        };
         match purpose {
             "limit" | "script" if value.is_some() => wrong("it must have expired".to_owned()),
             "cache" => {
-                let mut extensions = self.on(key).filter(|(_, sent)| sent.what == What::Extend);
+                let mut extensions = self
+                    .log
+                    .on(key)
+                    .filter(|sent| sent.op.effect == Effect::Extend);
                 match (value, extensions.next()) {
                     (Some(_), None) => wrong("it must have expired".to_owned()),
                     (Some(RedisValue::Hash(fields)), _) if fields.len() == 2 => {}
                     (Some(_), _) => wrong("a part of it is missing".to_owned()),
-                    (None, Some((_, sent))) if is_kept && sent.number == Some(1) => {
+                    (None, Some(sent)) if is_kept && sent.op.number == Some(1) => {
                         wrong("it was extended".to_owned());
                     }
                     (None, _) => {}
@@ -251,10 +241,11 @@ impl RedisClients {
                 };
                 let added = |is_certain: bool| -> i64 {
                     let sent = self
+                        .log
                         .on(key)
-                        .filter(|(_, sent)| !is_certain || is_done(sent));
-                    let added = sent.map(|(_, sent)| match sent.what {
-                        What::Add(by) => by,
+                        .filter(|sent| !is_certain || sent.is_done());
+                    let added = sent.map(|sent| match sent.op.effect {
+                        Effect::Add(by) => by,
                         _ => 0,
                     });
                     added.sum()
@@ -269,47 +260,55 @@ impl RedisClients {
                     Some(RedisValue::Hash(fields)) => fields.clone(),
                     _ => BTreeMap::new(),
                 };
-                let sets = || self.on(key).filter(|(_, sent)| sent.what == What::Set);
-                let deletes = || self.on(key).filter(|(_, sent)| sent.what == What::Delete);
-                for (id, set) in sets() {
+                let sets = || {
+                    self.log
+                        .on(key)
+                        .filter(|sent| sent.op.effect == Effect::Set)
+                };
+                let deletes = || {
+                    self.log
+                        .on(key)
+                        .filter(|sent| sent.op.effect == Effect::Delete)
+                };
+                for set in sets() {
+                    let id = set.op.id;
                     let is_there = fields.contains_key(format!("f{id}").as_bytes());
-                    let hides = |delete: &Sent| is_stored(delete) && delete.is_after(set);
-                    if is_there && deletes().any(|(_, delete)| hides(delete)) {
+                    let hides = |delete: &Sent<Op>| is_stored(delete) && delete.is_after(set);
+                    if is_there && deletes().any(|delete| hides(delete)) {
                         wrong(format!("f{id} was deleted"));
                     }
                     // Without faults, each region hears of a delete at once.
-                    let may_be_gone = deletes().any(|(_, delete)| {
+                    let may_be_gone = deletes().any(|delete| {
                         set.may_precede(delete)
-                            || (set.region != delete.region && !self.is_calm)
+                            || (set.op.region != delete.op.region && !self.is_calm)
                             // Sloppy quorums need not overlap.
-                            || set.read_fallback
-                            || delete.wrote_fallback
+                            || set.op.read_fallback
+                            || delete.op.wrote_fallback
                     });
-                    if !is_there && is_kept && is_done(set) && !may_be_gone {
+                    if !is_there && is_kept && set.is_done() && !may_be_gone {
                         wrong(format!("f{id} is missing"));
                     }
                 }
             }
             "text" => {
                 // An unconfirmed write may have happened, and may not.
-                let replaced = |sent: &Sent| {
-                    self.on(key).any(|(_, later)| {
-                        let replaces = later.what == What::Set || is_stored(later);
-                        is_done(later) && replaces && later.is_after(sent)
+                let replaced = |sent: &Sent<Op>| {
+                    self.log.on(key).any(|later| {
+                        let replaces = later.op.effect == Effect::Set || is_stored(later);
+                        later.is_done() && replaces && later.is_after(sent)
                     })
                 };
-                let possible: Vec<(usize, &Sent)> =
-                    self.on(key).filter(|(_, sent)| !replaced(sent)).collect();
+                let possible: Vec<_> = self.log.on(key).filter(|sent| !replaced(sent)).collect();
                 let text = |id: usize| Some(RedisValue::String(format!("v{id}").into()));
                 let is_possible = match value {
                     None => {
                         !is_kept
-                            || possible.iter().any(|(_, sent)| sent.what == What::Delete)
-                            || !possible.iter().any(|(_, sent)| is_done(sent))
+                            || possible.iter().any(|sent| sent.op.effect == Effect::Delete)
+                            || !possible.iter().any(|sent| sent.is_done())
                     }
-                    some => possible
-                        .iter()
-                        .any(|(id, sent)| sent.what == What::Set && text(*id).as_ref() == some),
+                    some => possible.iter().any(|sent| {
+                        sent.op.effect == Effect::Set && text(sent.op.id).as_ref() == some
+                    }),
                 };
                 if !is_possible && (is_kept || value.is_some()) {
                     wrong(format!("possible are {possible:?}"));
@@ -323,145 +322,71 @@ impl RedisClients {
     /// Checks that each number was returned once in each region.
     fn check_numbers(&self) -> Vec<String> {
         let mut seen = BTreeSet::new();
-        let sums = self.sent.iter().filter(|sent| sent.key.starts_with("sum"));
-        let numbers = sums.filter_map(|sent| Some((&sent.key, sent.region, sent.number?)));
+        let sums = self
+            .log
+            .sent
+            .iter()
+            .filter(|sent| sent.key.starts_with("sum"));
+        let numbers = sums.filter_map(|sent| Some((&sent.key, sent.op.region, sent.op.number?)));
         let again = numbers.filter(|number| !seen.insert(*number));
         again
             .map(|(key, _, number)| format!("key {key}: {number} was returned twice"))
             .collect()
     }
-}
 
-impl World {
-    /// Sends the next request of kind `redis`.
-    pub(super) fn redis_step(&mut self) {
-        let (now, nodes) = (self.now, self.slots.len());
-        let end = self.clocks_right_from.saturating_add(AFTER_FAULTS_US);
-        let Some(clients) = self.redis_clients.as_mut().filter(|_| now <= end) else {
-            return;
-        };
-        let node = clients.rng.random_range(0..nodes);
-        let region = regions::region_of(node, self.profile.regions);
-        let region = Some(region).filter(|_| self.profile.regions > 1);
-        let is_created = clients.sent.iter().any(|sent| sent.outcome == Outcome::Ok);
-        let (key, what, request) = match is_created {
-            false => {
-                let action = BucketAction::Set(PropertyChanges {
-                    kind: Some(BucketKind::Redis),
-                    ..PropertyChanges::default()
-                });
-                let bucket = BUCKET_NAME.to_owned();
-                let create = Request::Bucket(BucketRequest { bucket, action });
-                (String::new(), What::CreateBucket, create)
-            }
-            true => match clients.next(now, region) {
-                (key, What::Read, _) => {
-                    let get = Get::new(
-                        BUCKET_NAME,
-                        key.clone(),
-                        Options {
-                            before_write: Some(true),
-                            turn: clients
-                                .rng
-                                .random_bool(0.7)
-                                .then_some(clients.sent.len() as u32),
-                            ..Options::default()
-                        },
-                    );
-                    (key, What::Read, Request::Get(get))
-                }
-                (key, what, mut operations) => {
-                    match self.profile.mutant {
-                        Some(Mutant::RunTwice) => operations.extend(operations.clone()),
-                        Some(Mutant::LoseEnds) => operations.truncate(1),
-                        _ => {}
-                    }
-                    let mut write = Write::one(write(&key, &operations));
-                    if what == What::Extend {
-                        // The primaries may delete a value before a hint with its deadline arrives.
-                        write.options.sloppy = Some(false);
-                        let alone = Some(Quorum::Count(1));
-                        (write.options.r, write.options.w) = (alone, alone);
-                    }
-                    (key, what, Request::Write(write))
-                }
-            },
-        };
-        let gap = clients.rng.random_range(0..2 * clients.gap_us);
-        self.plan(if is_created { gap } else { 500_000 }, Happening::Redis);
-        self.send_redis(node, key, what, request);
+    /// Draws the next request of a client in this region, and applies mutants to it.
+    fn next_request(&mut self, world: &World, region: Option<&str>) -> (String, Effect, Request) {
+        let (key, effect, mut operations) = self.next(world.now, region);
+        let mut options = Options::default();
+        if effect == Effect::Read {
+            let turn = self.log.sent.len() as u32;
+            options.turn = self.rng.random_bool(0.7).then_some(turn);
+            options.before_write = Some(true);
+            let get = Get::new(BUCKET_NAME, key.clone(), options);
+            return (key, effect, Request::Get(get));
+        }
+        match world.profile.mutant {
+            Some(Mutant::RunTwice) => operations.extend(operations.clone()),
+            Some(Mutant::LoseEnds) => operations.truncate(1),
+            _ => {}
+        }
+        if effect == Effect::Extend {
+            // The primaries may delete a value before a hint with its deadline arrives.
+            options.sloppy = Some(false);
+            let alone = Some(Quorum::Count(1));
+            (options.r, options.w) = (alone, alone);
+        }
+        let request = write_one(write(&key, &operations), options);
+        (key, effect, request)
     }
 
-    fn send_redis(&mut self, node: usize, key: String, what: What, request: Request) {
-        let (now, is_asked) = (self.now, self.slots[node].node.is_some());
-        let must_succeed = self.must_serve(node) && what != What::CreateBucket;
-        let Some(clients) = &mut self.redis_clients else {
-            return;
-        };
-        let timeout_ms = match must_succeed {
-            true => TIMEOUT_MS_MAX,
-            false => clients.rng.random_range(200..TIMEOUT_MS_MAX),
-        };
-        let caller = Caller(CALLERS + clients.sent.len() as u64);
-        let end = now + u64::from(timeout_ms) * 1_000 + CLIENT_SLACK_US + 2 * self.late_us;
-        if key.starts_with("script") {
-            clients.script.end = end;
-        }
-        clients.sent.push(Sent {
-            key,
-            what,
-            start: now,
-            end,
-            outcome: if is_asked {
-                Outcome::Unknown
-            } else {
-                Outcome::Fail
-            },
+    fn send(&mut self, world: &mut World, node: usize, next: (String, Effect, Request)) {
+        let (key, effect, request) = next;
+        let op = Op {
+            id: self.log.sent.len(),
+            effect,
             node,
-            region: regions::region_of(node, self.profile.regions),
-            must_succeed,
+            region: regions::region_of(node, world.profile.regions),
+            must_succeed: world.must_serve(node) && effect != Effect::CreateBucket,
             number: None,
             read_fallback: false,
             wrote_fallback: false,
-        });
-        let header = Header {
-            timeout_ms,
-            ..Header::default()
         };
-        let delay = self.delay();
-        self.send_request(delay, node, caller, header, request);
-    }
-
-    /// Notes if a node asks a fallback about a session, in place of a primary.
-    pub(super) fn note_redis_fallback(&mut self, message: &Message) {
-        let (key, is_read) = match message {
-            Message::Replica(_, _, ReplicaRequest::Read(read)) if read.hinted => (&read.key, true),
-            Message::Replica(_, _, ReplicaRequest::Merge(merge)) if merge.hint_for.is_some() => {
-                (&merge.changes[0].key, false)
-            }
-            _ => return,
+        let timeout_ms = match op.must_succeed {
+            true => TIMEOUT_MS_MAX,
+            false => draw_timeout_ms(&mut self.rng),
         };
-        let clients = self.redis_clients.as_mut();
-        let Some(clients) = clients.filter(|_| key.starts_with(b"session-")) else {
-            return;
-        };
-        for sent in &mut clients.sent {
-            if self.now <= sent.end && sent.key.as_bytes() == key {
-                sent.read_fallback |= is_read;
-                sent.wrote_fallback |= !is_read;
-            }
+        let is_script = key.starts_with("script");
+        let end = self.log.send(world, (node, timeout_ms), (key, op, request));
+        if is_script {
+            self.script.end = end;
         }
     }
 
-    /// A script has read its value, and now writes on condition that it is unchanged.
-    /// `start` and `turn` are the time and the number of its read.
-    fn go_on_with_script(
-        &mut self,
-        node: usize,
-        key: String,
-        (start, turn): (u64, u32),
-        found: KeyAnswer,
-    ) {
+    /// A script has read its value, and now writes on condition that it is unchanged. `read` is the
+    /// number of its read.
+    fn go_on_with_script(&mut self, world: &mut World, read: usize, found: KeyAnswer) {
+        let Sent { key, op, start, .. } = &self.log.sent[read];
         let (value_end, context) = match found {
             KeyAnswer::Found(KeyContent::Typed(typed)) => {
                 let left = typed.expires_ms.zip(typed.read_ms);
@@ -470,146 +395,168 @@ impl World {
             }
             _ => (None, Bytes::new()),
         };
-        let Some(clients) = &mut self.redis_clients else {
-            return;
-        };
         let operations = match key.starts_with("script") {
             true => {
-                clients.script.value_end = value_end;
+                self.script.value_end = value_end;
                 count()
             }
-            false if clients.rng.random_bool(0.1) => return,
+            false if self.rng.random_bool(0.1) => return,
             false => vec![command("INCR")],
         };
         let write = KeyWrite {
             condition: Some(Condition::Unchanged),
             context: Some(context),
-            ..write(&key, &operations)
+            ..write(key, &operations)
         };
-        let mut write = Write::one(write);
-        write.options.turn = Some(turn);
-        self.send_redis(node, key, What::Add(1), Request::Write(write));
-    }
-
-    /// Takes an answer if it is for the clients of kind `redis`. Returns whether it is.
-    pub(super) fn redis_answered(&mut self, caller: u64, answer: &Answer) -> bool {
-        if !(CALLERS..2 * CALLERS).contains(&caller) {
-            return false;
-        }
-        let (now, clients) = (self.now, self.redis_clients.as_mut());
-        let sent = clients.and_then(|c| c.sent.get_mut((caller - CALLERS) as usize));
-        let Some(sent) = sent else {
-            return true;
-        };
-        sent.outcome = answer.into();
-        let is_elsewhere = sent.must_succeed && self.restarted != Some(sent.node);
-        if is_elsewhere && restarts::is_failure_of_restart(answer) {
-            let failure = format!("{sent:?} failed during a restart, at {now}: {answer:?}");
-            self.violations.push(failure);
-        }
-        if sent.outcome != Outcome::Unknown {
-            sent.end = now;
-        }
-        let (key, node, start) = (sent.key.clone(), sent.node, sent.start);
-        if sent.what == What::Read {
-            if let Ok(found) = answer.clone().of_key() {
-                self.go_on_with_script(node, key, (start, (caller - CALLERS) as u32), found);
-            }
-            return true;
-        }
-        if let Ok(KeyAnswer::Replies(replies)) = answer.clone().of_key() {
-            match Reply::decode(&replies).unwrap_or_default().first() {
-                Some(Reply::Int(number)) => sent.number = Some(*number),
-                Some(Reply::Simple(_)) => {}
-                other => self
-                    .violations
-                    .push(format!("{sent:?} has the reply {other:?}")),
-            }
-        }
-        let script = self.redis_clients.as_ref().map(|clients| &clients.script);
-        let may_have_ended = script.is_some_and(|s| s.value_end.is_some_and(|end| end <= now));
-        let has_changed = matches!(answer, Answer::Refused(Refusal::ConditionFailed(_)));
-        if self.is_calm && has_changed && !may_have_ended && key.starts_with("script") {
-            self.violations.push(format!(
-                "the value of script {key} has changed, but only it writes"
-            ));
-        }
-        true
-    }
-
-    /// Checks the values after the replicas have converged.
-    pub(super) fn check_redis(&mut self) {
-        let Some(clients) = &mut self.redis_clients else {
-            return;
-        };
-        let was_full = self.accidents.contains_key("full disk");
-        clients.all_deletes_hide = self.profile.regions > 1 && !was_full;
-        let mut found = Vec::new();
-        // Nodes that are declared dead count as a fault.
-        let are_healthy = !self.profile.faults && self.losses.is_empty() && self.gone.is_empty();
-        if self.is_calm || are_healthy {
-            found.extend(clients.check_numbers());
-        }
-        if self.disaster.is_some() || !self.clocks_jumped.is_empty() {
-            self.violations.extend(found);
-            return;
-        }
         let options = Options {
-            r: Some(Quorum::All),
+            turn: Some(read as u32),
             ..Options::default()
         };
-        for key in clients.keys() {
-            let answer =
-                self.ask_and_wait(Request::Get(Get::new(BUCKET_NAME, key.clone(), options)));
-            let value = match answer.map(Answer::of_key) {
-                Some(Ok(KeyAnswer::Absent)) => None,
-                Some(Ok(KeyAnswer::Found(KeyContent::Typed(typed)))) => {
-                    match Value::decode(&typed.value) {
-                        Ok(Value::Redis(value)) => Some(value),
-                        other => {
-                            found.push(format!("key {key}: at rest it has {other:?}"));
-                            continue;
-                        }
-                    }
-                }
-                other => {
-                    found.push(format!("key {key}: at rest, a read gave {other:?}"));
-                    continue;
-                }
-            };
-            let name = value.as_ref().map_or("none", RedisValue::type_name);
-            let expected = KeyAnswer::Replies(Reply::encode(&[Reply::Simple(name.to_owned())]));
-            let answer = self.ask_and_wait(Request::Get(Get {
-                commands: Some(vec![command("TYPE").encode()]),
-                ..Get::new(BUCKET_NAME, key.clone(), options)
-            }));
-            if answer != Some(expected.into()) {
-                found.push(format!(
-                    "key {key}: at rest {value:?}, but TYPE gave {answer:?}"
-                ));
-            }
-            let is_kept = self.keeps_all_data();
-            let clients = self.redis_clients.as_ref();
-            found.extend(
-                clients
-                    .into_iter()
-                    .flat_map(|c| c.check(&key, value.as_ref(), is_kept)),
-            );
-        }
-        if let Some(clients) = &self.redis_clients {
-            let done = clients
-                .sent
-                .iter()
-                .filter(|sent| sent.outcome == Outcome::Ok);
-            *self.accidents.entry("redis: done").or_default() += done.count() as u64;
-        }
-        self.violations.extend(found);
+        let next = (key.clone(), Effect::Add(1), write_one(write, options));
+        self.send(world, op.node, next);
+    }
+}
+
+/// Reads a value at rest. Fails with a sentence if the answer is not a value of kind `redis`.
+fn value_at_rest(world: &mut World, key: &str) -> Result<Option<RedisValue>, String> {
+    match world.read_at_rest(BUCKET_NAME, key).map(Answer::of_key) {
+        Some(Ok(KeyAnswer::Absent)) => Ok(None),
+        Some(Ok(KeyAnswer::Found(KeyContent::Typed(typed)))) => match Value::decode(&typed.value) {
+            Ok(Value::Redis(value)) => Ok(Some(value)),
+            other => Err(format!("key {key}: at rest it has {other:?}")),
+        },
+        other => Err(format!("key {key}: at rest, a read gave {other:?}")),
+    }
+}
+
+/// Checks that a command sees the same type as a read of the whole value.
+fn check_type(world: &mut World, key: &str, value: Option<&RedisValue>) {
+    let name = value.map_or("none", RedisValue::type_name);
+    let expected = KeyAnswer::Replies(Reply::encode(&[Reply::Simple(name.to_owned())]));
+    let answer = world.ask_and_wait(Request::Get(Get {
+        commands: Some(vec![command("TYPE").encode()]),
+        ..Get::new(BUCKET_NAME, key, reading(Quorum::All))
+    }));
+    if answer != Some(expected.into()) {
+        let why = format!("key {key}: at rest {value:?}, but TYPE gave {answer:?}");
+        world.violations.push(why);
+    }
+}
+
+impl Workload for RedisClients {
+    fn callers(&self) -> u64 {
+        CALLERS
     }
 
-    /// The keys of kind `redis`, with their bucket.
-    pub(super) fn redis_keys(&self) -> Vec<(String, String)> {
-        let keys = self.redis_clients.as_ref().map(RedisClients::keys);
-        let keys = keys.into_iter().flatten();
-        keys.map(|key| (BUCKET_NAME.to_owned(), key)).collect()
+    fn begin(&mut self, world: &mut World, client: usize) {
+        if world.now > world.clocks_right_from.saturating_add(AFTER_FAULTS_US) {
+            return;
+        }
+        let node = self.rng.random_range(0..world.slots.len());
+        let regions = world.profile.regions;
+        let region = (regions > 1).then(|| regions::region_of(node, regions));
+        let is_created = self.log.sent.iter().any(Sent::is_done);
+        let next = if is_created {
+            self.next_request(world, region)
+        } else {
+            let create = set_bucket(BUCKET_NAME, of_kind(BucketKind::Redis));
+            (String::new(), Effect::CreateBucket, create)
+        };
+        let gap = self.rng.random_range(0..2 * self.gap_us);
+        let gap = if is_created { gap } else { CREATE_US };
+        world.plan(gap, Happening::Begin(CALLERS, client));
+        self.send(world, node, next);
+    }
+
+    fn on_answer(&mut self, world: &mut World, NodeAnswer { caller, answer, .. }: NodeAnswer) {
+        let (now, found) = (world.now, &mut world.violations);
+        let sent = self.log.answered(now, caller, &answer);
+        let is_elsewhere = sent.op.must_succeed && world.restarted != Some(sent.op.node);
+        if is_elsewhere && restarts::is_failure_of_restart(&answer) {
+            found.push(format!(
+                "{sent:?} failed during a restart, at {now}: {answer:?}"
+            ));
+        }
+        let has_changed = matches!(answer, Answer::Refused(Refusal::ConditionFailed(_)));
+        match (sent.op.effect, sent.op.id, answer.of_key()) {
+            (Effect::Read, id, Ok(value)) => self.go_on_with_script(world, id, value),
+            (Effect::Read, ..) => {}
+            (_, _, Ok(KeyAnswer::Replies(replies))) => {
+                match Reply::decode(&replies).unwrap_or_default().first() {
+                    Some(Reply::Int(number)) => sent.op.number = Some(*number),
+                    Some(Reply::Simple(_)) => {}
+                    other => found.push(format!("{sent:?} has the reply {other:?}")),
+                }
+            }
+            _ => {
+                let key = &sent.key;
+                let may_have_ended = self.script.value_end.is_some_and(|end| end <= now);
+                if self.is_calm && has_changed && !may_have_ended && key.starts_with("script") {
+                    found.push(format!(
+                        "the value of script {key} has changed, but only it writes"
+                    ));
+                }
+            }
+        }
+    }
+
+    /// Notes if a node asks a fallback about a session, in place of a primary.
+    fn on_message(&mut self, now: u64, message: &Message) {
+        let (key, is_read) = match message {
+            Message::Replica(_, _, ReplicaRequest::Read(read)) if read.hinted => (&read.key, true),
+            Message::Replica(_, _, ReplicaRequest::Merge(merge)) if merge.hint_for.is_some() => {
+                (&merge.changes[0].key, false)
+            }
+            _ => return,
+        };
+        if !key.starts_with(b"session-") {
+            return;
+        }
+        for sent in &mut self.log.sent {
+            if now <= sent.end && sent.key.as_bytes() == key {
+                sent.op.read_fallback |= is_read;
+                sent.op.wrote_fallback |= !is_read;
+            }
+        }
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        let is_write =
+            |sent: &&Sent<Op>| !matches!(sent.op.effect, Effect::CreateBucket | Effect::Read);
+        let keys: BTreeSet<_> = self
+            .log
+            .sent
+            .iter()
+            .filter(is_write)
+            .map(|s| &s.key)
+            .collect();
+        keys.into_iter()
+            .map(|key| (BUCKET_NAME.to_owned(), key.clone()))
+            .collect()
+    }
+
+    fn check(&mut self, world: &mut World) {
+        let was_full = world.accidents.contains_key("full disk");
+        self.all_deletes_hide = world.profile.regions > 1 && !was_full;
+        // Nodes that are declared dead count as a fault.
+        let are_healthy = !world.profile.faults && world.losses.is_empty() && world.gone.is_empty();
+        if self.is_calm || are_healthy {
+            world.violations.extend(self.check_numbers());
+        }
+        if world.has_lost_track() {
+            return;
+        }
+        for (_, key) in self.keys() {
+            let found = match value_at_rest(world, &key) {
+                Ok(value) => {
+                    check_type(world, &key, value.as_ref());
+                    self.check_value(&key, value.as_ref(), world.keeps_all_data())
+                }
+                Err(why) => vec![why],
+            };
+            world.violations.extend(found);
+        }
+        let done = self.log.count(Outcome::Ok);
+        world.accidents.insert("redis: done", done);
     }
 }

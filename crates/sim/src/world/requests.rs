@@ -16,7 +16,7 @@ use super::*;
 const LIFETIME_US_MIN: u64 = 1_000_000;
 
 /// A request that a node has not answered yet.
-pub(super) struct Asked {
+pub(super) struct OpenRequest {
     /// The node's epoch when it got the request.
     epoch: u64,
     at: u64,
@@ -140,7 +140,7 @@ impl World {
 
     /// Gives a request to a node.
     pub(super) fn ask_node(&mut self, i: usize, caller: Caller, header: Header, request: Request) {
-        let asked = Asked {
+        let asked = OpenRequest {
             epoch: self.slots[i].epoch,
             at: self.now,
             request: request.clone(),

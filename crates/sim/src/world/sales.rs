@@ -89,15 +89,7 @@ impl World {
 
     /// Reads a key from all replicas. `None` if that fails, or if there is no value.
     fn content(&mut self, bucket: &str) -> Option<KeyContent> {
-        let read = Request::Get(Get::new(
-            bucket,
-            KEY,
-            Options {
-                r: Some(Quorum::All),
-                ..Options::default()
-            },
-        ));
-        match self.ask_and_wait(read)?.of_key() {
+        match self.read_at_rest(bucket, KEY)?.of_key() {
             Ok(KeyAnswer::Found(content)) => Some(content),
             _ => None,
         }

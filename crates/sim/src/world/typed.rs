@@ -1,41 +1,25 @@
 //! The typed clients: clients of counters, sets, maps and last-writer-wins buckets.
 //!
-//! Half of the seeds have typed clients. They use a separate random stream. So a seed without typed
-//! clients makes the same random choices as if this module did not exist.
+//! Half of the seeds have typed clients. Each of them does one operation at a time.
 
 mod clients;
 
 use std::rc::Rc;
 
 use quorate_crdt::{Operation, Value};
-use quorate_protocol::{
-    Action, BucketAction, BucketEntry, BucketKind, BucketRequest, Change, Condition, KeyWrite,
-    PropertyChanges, Write, placed_by,
-};
-use quorate_ring::ReplicaSet;
+use quorate_protocol::{Action, BucketKind, Change, Condition, KeyWrite};
 
-use super::combinations::Combinations;
 use super::regions::HOME;
+use super::workloads::*;
 use super::*;
 use crate::history::Outcome;
 use crate::sessions::Session;
 use crate::types::{
-    Event as TypedEvent, KINDS, Names, SLOTS, Seen, Timing, What, amount, flatten, judge,
+    Effect, Event as TypedEvent, KINDS, Names, SLOTS, Snapshot, Timing, amount, flatten, judge,
 };
 
 /// The lowest caller id of the typed clients' requests.
-const TYPED_CALLERS: u64 = 1 << 47;
-
-/// The next step of the typed clients.
-pub(super) enum Step {
-    /// An operator creates a bucket.
-    Create(BucketKind),
-    /// A client begins its next operation.
-    Begin(usize),
-    /// A client or an operator gets the answer to the request with this caller id. `None` means a
-    /// timeout.
-    Answered(u64, Option<Answer>),
-}
+const CALLERS: u64 = 1 << 47;
 
 /// A request that waits for its answer. A client that retries an operation sends a new request.
 struct PendingRequest {
@@ -49,12 +33,12 @@ struct Client {
     /// The operation under way.
     busy: Option<TypedEvent>,
     /// The latest reads: the key, the context and the result of each.
-    reads: Vec<(String, Bytes, Rc<Seen>)>,
+    reads: Vec<(String, Bytes, Rc<Snapshot>)>,
     session: Option<Session<Bytes>>,
 }
 
 /// The typed clients, and their operations.
-pub(crate) struct TypedClients {
+pub(super) struct TypedClients {
     rng: ChaCha12Rng,
     clients: Vec<Client>,
     /// The mean pause between two operations of a client, in microseconds.
@@ -77,8 +61,6 @@ pub(crate) struct TypedClients {
     key_number: BTreeMap<BucketKind, u32>,
     /// The finished operations.
     done: Vec<TypedEvent>,
-    /// The results of the reads after the replicas have converged.
-    at_rest: BTreeMap<String, Names>,
 }
 
 pub(super) fn bucket_of(kind: BucketKind) -> String {
@@ -98,8 +80,7 @@ impl Client {
 impl TypedClients {
     /// Creates the typed clients, if the seed has any.
     pub(super) fn draw(seed: u64) -> Option<Self> {
-        let mut rng = ChaCha12Rng::seed_from_u64(seed);
-        rng.set_stream(1);
+        let mut rng = stream(seed, 1);
         let clients = rng.random_range(1..=3);
         rng.random_bool(0.5).then(|| TypedClients {
             clients: (0..clients).map(Client::new).collect(),
@@ -108,21 +89,13 @@ impl TypedClients {
             one_clock_jumps: rng.random_bool(0.8),
             created: Vec::new(),
             asked: BTreeMap::new(),
-            next_caller: TYPED_CALLERS,
+            next_caller: CALLERS,
             next_id: 0,
             slots: BTreeMap::new(),
             key_number: BTreeMap::new(),
             done: Vec::new(),
-            at_rest: BTreeMap::new(),
             rng,
         })
-    }
-
-    /// Chooses the node whose clock jumps next. This is `victim`, unless only one clock may jump in
-    /// this seed and another clock has already jumped.
-    pub(super) fn node_to_jump(&self, victim: usize, jumped: &BTreeSet<usize>) -> usize {
-        let before = jumped.first().filter(|_| self.one_clock_jumps);
-        before.copied().unwrap_or(victim)
     }
 
     fn options(&self) -> Options {
@@ -132,15 +105,134 @@ impl TypedClients {
         }
     }
 
-    /// All keys that were ever used, with their buckets.
-    fn keys(&self) -> Vec<(String, String)> {
-        let keys = KINDS.into_iter().flat_map(|kind| {
-            let last = self.key_number.get(&kind).copied().unwrap_or(0);
-            let is_created = self.created.contains(&kind);
-            let keys = (0..=last).filter(move |_| is_created);
-            keys.map(move |i| (bucket_of(kind), format!("{kind}-{i}")))
-        });
-        keys.collect()
+    /// An operator creates a bucket, and tries again until that succeeds. The operators are numbered
+    /// after the clients, in the order of [`KINDS`].
+    fn create(&mut self, world: &mut World, operator: usize) {
+        let kind = KINDS[operator - self.clients.len()];
+        if !self.created.contains(&kind) {
+            let mut changes = of_kind(kind);
+            changes.regions = (world.profile.regions > 1).then(|| vec![HOME.to_owned()]);
+            self.ask(world, None, set_bucket(bucket_of(kind), changes));
+            world.plan(3_000_000, Happening::Begin(CALLERS, operator));
+        }
+    }
+
+    fn pause(&mut self, world: &mut World, client: usize) {
+        let pause = self.rng.random_range(0..self.think_us * 2);
+        world.plan(pause, Happening::Begin(CALLERS, client));
+    }
+
+    /// Sends a request to a random node.
+    fn ask(&mut self, world: &mut World, client: Option<usize>, request: Request) {
+        self.next_caller += 1;
+        let node = self.rng.random_range(0..world.slots.len());
+        let mut header = within(draw_timeout_ms(&mut self.rng));
+        let session = client.and_then(|client| self.clients[client].session.as_ref());
+        let key = request.target().map_or("", |(_, key)| key);
+        header.session = session.map(|session| session.told(key).cloned().into_iter().collect());
+        let patience_us = patience_us(header.timeout_ms);
+        world.call(
+            (node, patience_us),
+            self.next_caller,
+            header,
+            request.clone(),
+        );
+        let asked = PendingRequest { client, request };
+        self.asked.insert(self.next_caller, asked);
+    }
+
+    /// Reads each key from all replicas, and lists the keys of each bucket. Returns the names in
+    /// each object.
+    fn read_all(&self, world: &mut World) -> BTreeMap<String, Names> {
+        let mut at_rest = BTreeMap::new();
+        let mut listed: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for (bucket, key) in self.keys() {
+            let answer = world.read_at_rest(&bucket, &key);
+            let is_there = answer
+                .as_ref()
+                .is_some_and(|answer| answer.name() == "Found");
+            // If nodes were lost for good, the remaining nodes may not know the bucket or its kind.
+            // Then they cannot answer the read.
+            let is_refused = matches!(
+                answer,
+                Some(Answer::Refused(Refusal::Impossible(_)) | Answer::QuorumTimeout(_))
+            );
+            let is_gone = world.disaster.is_some() && is_refused;
+            let keys = listed.entry(bucket.clone()).or_default();
+            if is_there {
+                keys.push(key.clone());
+            } else if answer != Some(KeyAnswer::Absent.into()) && !is_gone {
+                world.violations.push(format!(
+                    "key {key}: at rest, a read of all replicas gave {answer:?}"
+                ));
+            }
+            // The remaining nodes may not know that this is an `lww` bucket. Then they keep
+            // siblings.
+            let mut found = BTreeMap::new();
+            show(&key, answer, &mut found);
+            let has_siblings =
+                bucket == bucket_of(BucketKind::Lww) && found.values().any(|names| names.len() > 1);
+            if world.disaster.is_some() && has_siblings {
+                continue;
+            }
+            at_rest.extend(found);
+        }
+        for (bucket, mut keys) in listed {
+            keys.sort_unstable();
+            let list = Request::List(List {
+                bucket: bucket.clone(),
+                limit: 1_000,
+                options: reading(Quorum::All),
+                ..List::default()
+            });
+            let answer = world.ask_and_wait(list);
+            // The remaining nodes may know the bucket only from writes, and not know its kind.
+            let is_unknown = matches!(answer, Some(Answer::QuorumTimeout(_))) && keys.is_empty();
+            if world.disaster.is_some() && is_unknown {
+                continue;
+            }
+            if !matches!(&answer, Some(Answer::Listed(listing)) if listing.keys == keys) {
+                world.violations.push(format!(
+                    "at rest a listing of {bucket} gives {answer:?}, but the keys with values are \
+                     {keys:?}"
+                ));
+            }
+        }
+        at_rest
+    }
+
+    /// Ends all operations under way, and marks the operations for which guarantees are waived
+    /// because disks lost data or nodes were lost for good.
+    fn close(&mut self, world: &World) {
+        for client in &mut self.clients {
+            if let Some(mut done) = client.busy.take() {
+                done.end = u64::MAX;
+                self.done.push(done);
+            }
+        }
+        let has_lost_data = !world.losses.is_empty() || !world.lost_disks.is_empty();
+        // With several regions, only two replicas hold these buckets. If one of them has lost a
+        // record and the other one its latest state, no vote can tell whether the data was deleted.
+        let may_lose_both =
+            world.profile.regions > 1 && world.events.contains_key(&Event::LossFound);
+        for done in &mut self.done {
+            let key = crate::types::root(&done.object);
+            let was_under_way = world.losses.iter().any(|loss| {
+                let affects_key = loss.key.as_deref().is_none_or(|lost| lost == key);
+                affects_key && done.start <= loss.at && (loss.at <= done.end || may_lose_both)
+            });
+            done.fragile = was_under_way || world.disaster.is_some();
+            done.strict &= !has_lost_data;
+            if let Effect::Read(seen) | Effect::Remove(_, Some(seen)) = &mut done.effect
+                && has_lost_data
+            {
+                *seen = Rc::new(Snapshot {
+                    strict: false,
+                    session: None,
+                    ..Snapshot::clone(seen)
+                });
+            }
+        }
     }
 }
 
@@ -166,336 +258,100 @@ fn show(key: &str, answer: Option<Answer>, into: &mut BTreeMap<String, Names>) -
     Some(content.context().clone())
 }
 
-impl World {
-    /// Plans the first steps of the typed clients, if there are any.
-    pub(super) fn plan_typed(&mut self) {
-        let Some(typed) = &mut self.typed_clients else {
-            return;
-        };
-        let first: Vec<(u64, usize)> = (0..typed.clients.len())
-            .map(|client| {
-                (
-                    1_000_000 + typed.rng.random_range(0..typed.think_us),
-                    client,
-                )
-            })
-            .collect();
-        for kind in KINDS {
+impl Workload for TypedClients {
+    fn callers(&self) -> u64 {
+        CALLERS
+    }
+
+    fn start(&mut self, world: &mut World) {
+        for (operator, kind) in (self.clients.len()..).zip(KINDS) {
             if kind != BucketKind::Register {
-                self.plan(300_000, Happening::Typed(Box::new(Step::Create(kind))));
+                world.plan(START_US, Happening::Begin(CALLERS, operator));
             }
         }
-        for (delay, client) in first {
-            self.plan(delay, Happening::Typed(Box::new(Step::Begin(client))));
+        for client in 0..self.clients.len() {
+            let delay = 1_000_000 + self.rng.random_range(0..self.think_us);
+            world.plan(delay, Happening::Begin(CALLERS, client));
         }
     }
 
-    pub(super) fn typed_step(&mut self, step: Step) {
-        let (now, healing) = (self.now, self.healing);
-        let Some(typed) = &mut self.typed_clients else {
+    fn begin(&mut self, world: &mut World, client: usize) {
+        if world.healing {
             return;
-        };
-        match step {
-            Step::Create(kind) => {
-                let changes = PropertyChanges {
-                    kind: Some(kind),
-                    regions: (self.profile.regions > 1).then(|| vec![HOME.to_owned()]),
-                    ..PropertyChanges::default()
-                };
-                let request = Request::Bucket(BucketRequest {
-                    bucket: bucket_of(kind),
-                    action: BucketAction::Set(changes),
-                });
-                if !typed.created.contains(&kind) && !healing {
-                    self.typed_ask(None, request);
-                    self.plan(3_000_000, Happening::Typed(Box::new(Step::Create(kind))));
-                }
-            }
-            Step::Begin(client) => {
-                if healing {
-                    return;
-                }
-                if typed.created.is_empty() {
-                    return self.typed_pause(client);
-                }
-                let (done, request) = typed.begin(client, now);
-                typed.clients[client].busy = Some(done);
-                self.typed_ask(Some(client), request);
-            }
-            Step::Answered(caller, answer) => {
-                let Some(PendingRequest { client, request }) = typed.asked.remove(&caller) else {
-                    return; // The request has its answer already.
-                };
-                let Some(client) = client else {
-                    if let Some(Answer::Bucket(bucket)) = answer
-                        && let Ok(kind) = bucket.kind.parse()
-                        && !typed.created.contains(&kind)
-                    {
-                        typed.created.push(kind);
-                    }
-                    return;
-                };
-                match typed.on_answer(client, request, now, answer) {
-                    Some(again) if !healing => {
-                        *self.accidents.entry("sent again").or_default() += 1;
-                        self.typed_ask(Some(client), again);
-                    }
-                    Some(_) => {}
-                    None => self.typed_pause(client),
-                }
-            }
         }
+        if client >= self.clients.len() {
+            return self.create(world, client);
+        }
+        if self.created.is_empty() {
+            return self.pause(world, client);
+        }
+        let (done, request) = self.next(client, world.now);
+        self.clients[client].busy = Some(done);
+        self.ask(world, Some(client), request);
     }
 
-    fn typed_pause(&mut self, client: usize) {
-        if let Some(typed) = &mut self.typed_clients {
-            let pause = typed.rng.random_range(0..typed.think_us * 2);
-            self.plan(pause, Happening::Typed(Box::new(Step::Begin(client))));
-        }
+    fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {
+        world.return_answer(answered.caller, answered.answer);
     }
 
-    /// Sends a request to a random node.
-    fn typed_ask(&mut self, client: Option<usize>, request: Request) {
-        let nodes = self.slots.len();
-        let Some(typed) = &mut self.typed_clients else {
-            return;
+    fn on_return(&mut self, world: &mut World, caller: u64, answer: Option<Answer>) {
+        let Some(PendingRequest { client, request }) = self.asked.remove(&caller) else {
+            return; // The request has its answer already.
         };
-        typed.next_caller += 1;
-        let caller = typed.next_caller;
-        let node = typed.rng.random_range(0..nodes);
-        let timeout_ms = typed.rng.random_range(200..TIMEOUT_MS_MAX);
-        let session = client.and_then(|client| typed.clients[client].session.as_ref());
-        let key = request.target().map_or("", |(_, key)| key);
-        let header = Header {
-            timeout_ms,
-            session: session.map(|session| session.told(key).cloned().into_iter().collect()),
-            ..Header::default()
-        };
-        let asked = PendingRequest {
-            client,
-            request: request.clone(),
-        };
-        typed.asked.insert(caller, asked);
-        if self.slots[node].node.is_none() {
-            // The node is down. The client learns at once that its request failed.
-            let refused = Some(Answer::Refused(Refusal::Draining));
-            let told = Happening::Typed(Box::new(Step::Answered(caller, refused)));
-            return self.plan(100, told);
-        }
-        let timeout = u64::from(timeout_ms) * 1_000 + CLIENT_SLACK_US;
-        self.plan(
-            timeout,
-            Happening::Typed(Box::new(Step::Answered(caller, None))),
-        );
-        let delay = self.delay();
-        self.send_request(delay, node, Caller(caller), header, request);
-    }
-
-    /// Takes an answer if it is for a typed client. Returns whether it is.
-    pub(super) fn typed_answered(&mut self, caller: u64, answer: &Answer) -> bool {
-        if !(TYPED_CALLERS..OWN_CALLERS).contains(&caller) {
-            return false;
-        }
-        let delay = self.delay();
-        let told = Step::Answered(caller, Some(answer.clone()));
-        self.plan(delay, Happening::Typed(Box::new(told)));
-        true
-    }
-
-    /// Lists the keys outside of [`BUCKET`] whose replicas differ, have an invalid record, or keep
-    /// a part that has expired. The list is empty once the replicas have converged.
-    pub(super) fn typed_differences(&self) -> Vec<String> {
-        let typed = self.typed_clients.as_ref();
-        let typed = typed.map_or_else(Vec::new, TypedClients::keys).into_iter();
-        let combined = self.combinations.iter().flat_map(|_| Combinations::keys());
-        let nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
-        let mut buckets: Vec<BucketEntry> = nodes.flat_map(Node::buckets).collect();
-        buckets.sort();
-        let mut found = Vec::new();
-        for (bucket, key) in typed
-            .chain(self.expiring_keys())
-            .chain(self.redis_keys())
-            .chain(combined)
-        {
-            let mut first: Option<(usize, Vec<Dot>)> = None;
-            for replica in self.replicas_in_bucket(&buckets, &bucket, &key) {
-                let Some(node) = &self.slots[replica].node else {
-                    continue;
-                };
-                let record = node.stored(&bucket, &key).map(|b| Record::decode(&b));
-                let Ok(record) = record.unwrap_or(Ok(Record::new())) else {
-                    found.push(format!("key {key}: node {replica} has an invalid record"));
-                    continue;
-                };
-                // An expired `lww` value hides earlier ones for a day.
-                let expired =
-                    record.expired(self.clock_ms(replica) - (self.ttl_skew_us + SWEEP_US) / 1_000);
-                for range in expired.filter(|_| !bucket.ends_with("lww")) {
-                    found.push(format!(
-                        "key {key}: at rest node {replica} still has {}, which has expired",
-                        range.dot
-                    ));
-                }
-                let dots: Vec<Dot> = record.live().iter().map(|s| s.range.dot).collect();
-                match &first {
-                    None => first = Some((replica, dots)),
-                    Some((other, theirs)) if *theirs != dots => found.push(format!(
-                        "key {key}: at rest node {other} holds {theirs:?} and node {replica} \
-                         {dots:?}"
-                    )),
-                    Some(_) => {}
-                }
-            }
-        }
-        found
-    }
-
-    /// The replicas of a key. Of each bucket, the last of these entries counts.
-    fn replicas_in_bucket(&self, buckets: &[BucketEntry], bucket: &str, key: &str) -> Vec<usize> {
-        let entry = buckets.iter().rfind(|entry| entry.name == bucket);
-        let properties = entry.and_then(|entry| entry.properties.clone());
-        let properties = properties.unwrap_or_default();
-        let n = properties.n.unwrap_or(self.profile.copies);
-        let set = ReplicaSet::new(n, properties.regions).expect("nodes have checked it");
-        let (bucket, key) = placed_by(bucket, key, properties.group_by.as_deref());
-        let partition = self.settled_layout.partition_of(bucket, key.as_bytes());
-        self.replicas_of_set(partition, &set)
-    }
-
-    /// Checks the typed clients' keys after the faults. Waits until the replicas have converged.
-    /// Then reads each key from all replicas, and lists the keys of each bucket.
-    pub(super) fn judge_typed(&mut self) {
-        let Some(keys) = self.typed_clients.as_ref().map(TypedClients::keys) else {
-            return;
-        };
-        // The replicas may differ for a moment, because they remove expired receipts at different
-        // times.
-        let until = self.now + CONVERGE_US;
-        while self.now < until && !self.typed_differences().is_empty() {
-            self.run_for(HOST_STATS_US);
-        }
-        let found = self.typed_differences();
-        self.violations.extend(found);
-        let all = Options {
-            r: Some(Quorum::All),
-            ..Options::default()
-        };
-        let mut listed: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for (bucket, key) in keys {
-            let answer =
-                self.ask_and_wait(Request::Get(Get::new(bucket.clone(), key.clone(), all)));
-            let is_there = answer
-                .as_ref()
-                .is_some_and(|answer| answer.name() == "Found");
-            // If nodes were lost for good, the remaining nodes may not know the bucket or its kind.
-            // Then they cannot answer the read.
-            let is_refused = matches!(
-                answer,
-                Some(Answer::Refused(Refusal::Impossible(_)) | Answer::QuorumTimeout(_))
-            );
-            let is_gone = self.disaster.is_some() && is_refused;
-            let keys = listed.entry(bucket.clone()).or_default();
-            if is_there {
-                keys.push(key.clone());
-            } else if answer != Some(KeyAnswer::Absent.into()) && !is_gone {
-                self.violations.push(format!(
-                    "key {key}: at rest, a read of all replicas gave {answer:?}"
-                ));
-            }
-            // The remaining nodes may not know that this is an `lww` bucket. Then they keep
-            // siblings.
-            let mut found = BTreeMap::new();
-            show(&key, answer, &mut found);
-            let has_siblings =
-                bucket == bucket_of(BucketKind::Lww) && found.values().any(|names| names.len() > 1);
-            if self.disaster.is_some() && has_siblings {
-                continue;
-            }
-            if let Some(typed) = &mut self.typed_clients {
-                typed.at_rest.extend(found);
-            }
-        }
-        for (bucket, mut keys) in listed {
-            keys.sort_unstable();
-            let list = Request::List(List {
-                bucket: bucket.clone(),
-                prefix: String::new(),
-                after: None,
-                limit: 1_000,
-                options: all,
-                ..List::default()
-            });
-            let answer = self.ask_and_wait(list);
-            // The remaining nodes may know the bucket only from writes, and not know its kind.
-            let is_unknown = matches!(answer, Some(Answer::QuorumTimeout(_))) && keys.is_empty();
-            if self.disaster.is_some() && is_unknown {
-                continue;
-            }
-            if !matches!(&answer, Some(Answer::Listed(listing)) if listing.keys == keys) {
-                self.violations.push(format!(
-                    "at rest a listing of {bucket} gives {answer:?}, but the keys with values are \
-                     {keys:?}"
-                ));
-            }
-        }
-        self.close_typed();
-        if let Some(typed) = &self.typed_clients {
-            for done in &typed.done {
-                let what = match (&done.what, done.outcome) {
-                    (_, Outcome::Fail) => "typed: refused",
-                    (_, Outcome::Unknown) => "typed: unknown",
-                    (What::Read(_), _) => "typed: read",
-                    (What::Add(_), _) => "typed: added",
-                    (What::Remove(_, None), _) => "typed: removed without context",
-                    (What::Remove(_, Some(_)), _) => "typed: removed",
-                };
-                *self.accidents.entry(what).or_default() += 1;
-            }
-            let timing = Timing {
-                clocks_jumped: self.clocks_jumped.len(),
-                // A write reaches its coordinator in two messages: from the client to a node, and
-                // from that node to the coordinator. Each message can take `late_us`.
-                late_us: 2 * self.late_us,
-                has_lost_data: !self.losses.is_empty() || !self.lost_disks.is_empty(),
-            };
-            let found = judge(&typed.done, &typed.at_rest, timing);
-            self.violations.extend(found);
-        }
-    }
-
-    /// Ends all operations under way, and marks the operations for which guarantees are waived
-    /// because disks lost data or nodes were lost for good.
-    fn close_typed(&mut self) {
-        let Some(typed) = &mut self.typed_clients else {
-            return;
-        };
-        for client in &mut typed.clients {
-            if let Some(mut done) = client.busy.take() {
-                done.end = u64::MAX;
-                typed.done.push(done);
-            }
-        }
-        let has_lost_data = !self.losses.is_empty() || !self.lost_disks.is_empty();
-        // With several regions, only two replicas hold these buckets. If one of them has lost a
-        // record and the other one its latest state, no vote can tell whether the data was deleted.
-        let may_lose_both = self.profile.regions > 1 && self.events.contains_key(&Event::LossFound);
-        for done in &mut typed.done {
-            let key = crate::types::root(&done.object);
-            let was_under_way = self.losses.iter().any(|loss| {
-                let affects_key = loss.key.as_deref().is_none_or(|lost| lost == key);
-                affects_key && done.start <= loss.at && (loss.at <= done.end || may_lose_both)
-            });
-            done.fragile = was_under_way || self.disaster.is_some();
-            done.strict &= !has_lost_data;
-            if let What::Read(seen) | What::Remove(_, Some(seen)) = &mut done.what
-                && has_lost_data
+        let Some(client) = client else {
+            if let Some(Answer::Bucket(bucket)) = answer
+                && let Ok(kind) = bucket.kind.parse()
+                && !self.created.contains(&kind)
             {
-                *seen = Rc::new(Seen {
-                    strict: false,
-                    session: None,
-                    ..Seen::clone(seen)
-                });
+                self.created.push(kind);
             }
+            return;
+        };
+        match self.end(client, request, world.now, answer) {
+            Some(again) if !world.healing => {
+                *world.accidents.entry("sent again").or_default() += 1;
+                self.ask(world, Some(client), again);
+            }
+            Some(_) => {}
+            None => self.pause(world, client),
         }
+    }
+
+    fn needs(&self, need: Need) -> bool {
+        need == Need::TimeToCompareTables || (need == Need::OneWrongClock && self.one_clock_jumps)
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        let keys = KINDS.into_iter().flat_map(|kind| {
+            let last = self.key_number.get(&kind).copied().unwrap_or(0);
+            let is_created = self.created.contains(&kind);
+            let keys = (0..=last).filter(move |_| is_created);
+            keys.map(move |i| (bucket_of(kind), format!("{kind}-{i}")))
+        });
+        keys.collect()
+    }
+
+    fn check(&mut self, world: &mut World) {
+        let at_rest = self.read_all(world);
+        self.close(world);
+        for done in &self.done {
+            let name = match (&done.effect, done.outcome) {
+                (_, Outcome::Fail) => "typed: refused",
+                (_, Outcome::Unknown) => "typed: unknown",
+                (Effect::Read(_), _) => "typed: read",
+                (Effect::Add(_), _) => "typed: added",
+                (Effect::Remove(_, None), _) => "typed: removed without context",
+                (Effect::Remove(_, Some(_)), _) => "typed: removed",
+            };
+            *world.accidents.entry(name).or_default() += 1;
+        }
+        let timing = Timing {
+            clocks_jumped: world.clocks_jumped.len(),
+            // A write reaches its coordinator in two messages: from the client to a node, and
+            // from that node to the coordinator. Each message can take `late_us`.
+            late_us: 2 * world.late_us,
+            has_lost_data: !world.losses.is_empty() || !world.lost_disks.is_empty(),
+        };
+        world.violations.extend(judge(&self.done, &at_rest, timing));
     }
 }

@@ -6,7 +6,7 @@
 //! could not read it.
 
 use quorate_node::LevelContent;
-use quorate_protocol::{BucketAction, BucketEntry, BucketKind, BucketRequest, PropertyChanges};
+use quorate_protocol::{BucketEntry, BucketKind};
 
 use super::*;
 
@@ -162,14 +162,8 @@ impl World {
     }
 
     fn create_new_bucket(&mut self, asked: usize) -> u64 {
-        let create = BucketRequest {
-            bucket: NEW_BUCKET.to_owned(),
-            action: BucketAction::Set(PropertyChanges {
-                kind: Some(BucketKind::Redis),
-                ..PropertyChanges::default()
-            }),
-        };
-        self.send_own_request(0, asked, Request::Bucket(create))
+        let create = set_bucket(NEW_BUCKET, of_kind(BucketKind::Redis));
+        self.send_own_request(0, asked, create)
     }
 
     /// Checks that no node of the old version was sent what it cannot read.

@@ -60,7 +60,7 @@ impl World {
             return Vec::new();
         };
         let mut values = Vec::new();
-        for key in self.workload.keys.iter() {
+        for key in self.mix.keys.iter() {
             if !node.has_corrupt_record(BUCKET, key) {
                 continue;
             }

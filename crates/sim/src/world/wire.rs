@@ -40,7 +40,9 @@ impl World {
     pub(super) fn send(&mut self, from: usize, to: usize, message: Message) {
         self.messages += 1;
         self.check_dots(&message);
-        self.note_redis_fallback(&message);
+        for workload in &mut self.workloads {
+            workload.on_message(self.now, &message);
+        }
         match &message {
             Message::Request(id, _, Request::Write(_)) => {
                 self.forwarded_writes.insert((from, *id), self.now);

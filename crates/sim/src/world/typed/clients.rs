@@ -8,7 +8,7 @@ const ATTEMPTS_MAX: u32 = 5;
 const READS_KEPT: usize = 4;
 
 /// Wraps an operation so that it applies to a nested field of a map.
-fn within(fields: &[&str], operation: Operation) -> Operation {
+fn nested(fields: &[&str], operation: Operation) -> Operation {
     fields
         .iter()
         .rev()
@@ -37,7 +37,7 @@ fn change(id: u64, operations: &[Operation]) -> Action {
 
 impl TypedClients {
     /// Draws a client's next operation. Returns the operation and its request.
-    pub(super) fn begin(&mut self, client: usize, now: u64) -> (TypedEvent, Request) {
+    pub(super) fn next(&mut self, client: usize, now: u64) -> (TypedEvent, Request) {
         let kind = *self
             .created
             .choose(&mut self.rng)
@@ -52,26 +52,26 @@ impl TypedClients {
         let read = read.filter(|_| self.rng.random_bool(0.7));
         let (context, seen) = read.map(|(_, context, seen)| (context, seen)).unzip();
         let action = self.rng.random_range(0..100);
-        let (object, what, action) = match action {
+        let (object, effect, action) = match action {
             0..30 => {
-                let nothing = Seen {
+                let nothing = Snapshot {
                     start: now,
                     end: now,
                     strict: false,
                     session: None,
                     shown: [(key.clone(), Names::new())].into(),
                 };
-                (key.clone(), What::Read(Rc::new(nothing)), None)
+                (key.clone(), Effect::Read(Rc::new(nothing)), None)
             }
             _ => {
-                let (object, what, action) = self.change(kind, &key, id, action >= 80, seen);
-                (object, what, Some(action))
+                let (object, effect, action) = self.change(kind, &key, id, action >= 80, seen);
+                (object, effect, Some(action))
             }
         };
         let mut done = TypedEvent {
             id,
             object,
-            what,
+            effect,
             start: now,
             end: now,
             outcome: Outcome::Unknown,
@@ -81,7 +81,7 @@ impl TypedClients {
             session: self.clients[client].session.as_ref().map(Session::number),
         };
         let (bucket, mut options) = (bucket_of(kind), self.options());
-        if let (What::Read(_), Some(_)) = (&done.what, done.session) {
+        if let (Effect::Read(_), Some(_)) = (&done.effect, done.session) {
             done.strict = false;
             options.r = Some(Quorum::Count(1));
         }
@@ -89,15 +89,14 @@ impl TypedClients {
             let get = Get::new(bucket, key, options);
             return (done, Request::Get(get));
         };
-        let context = context.filter(|_| matches!(done.what, What::Remove(..)));
+        let context = context.filter(|_| matches!(done.effect, Effect::Remove(..)));
         let is_exclusive = context.is_some() && self.rng.random_bool(0.2);
         let write = KeyWrite {
             context,
             condition: is_exclusive.then_some(Condition::Unchanged),
             ..KeyWrite::new(bucket, key, action)
         };
-        let keys = vec![write];
-        (done, Request::Write(Write { keys, options }))
+        (done, write_one(write, options))
     }
 
     /// Draws a change of a key. Returns the object that it affects, its effect, and the action to
@@ -108,8 +107,8 @@ impl TypedClients {
         key: &str,
         id: u64,
         removes: bool,
-        seen: Option<Rc<Seen>>,
-    ) -> (String, What, Action) {
+        seen: Option<Rc<Snapshot>>,
+    ) -> (String, Effect, Action) {
         let fields: &[&str] = match kind {
             BucketKind::Map => match self.rng.random_range(0..6) {
                 0 => &["hits_counter"],
@@ -131,22 +130,22 @@ impl TypedClients {
                     add: Vec::new(),
                     remove: vec![element.clone()],
                 };
-                let what = What::Remove(Some(element), seen);
-                return (object, what, change(id, &[within(fields, removal)]));
+                let effect = Effect::Remove(Some(element), seen);
+                return (object, effect, change(id, &[nested(fields, removal)]));
             }
             // Remove the whole key, or one of the fields that lead to the object.
             let depth = self.rng.random_range(0..=fields.len());
             let object = [&[key], &fields[..depth]].concat().join("/");
             let action = match fields[..depth].split_last() {
                 None => Action::Delete,
-                Some((field, above)) => change(id, &[within(above, without(field))]),
+                Some((field, above)) => change(id, &[nested(above, without(field))]),
             };
-            return (object, What::Remove(None, seen), action);
+            return (object, Effect::Remove(None, seen), action);
         }
         let text = format!("w{id}");
         if kind == BucketKind::Lww {
             let action = Action::put(quorate_protocol::Value::new(text.clone()));
-            return (object, What::Add(text), action);
+            return (object, Effect::Add(text), action);
         }
         let (name, operation) = match last.rsplit('_').next().unwrap_or_default() {
             "flag" => ("on".to_owned(), Operation::Flag(true)),
@@ -159,13 +158,13 @@ impl TypedClients {
                 (element, Operation::Change { add, remove })
             }
         };
-        let mut operations = vec![within(fields, operation)];
+        let mut operations = vec![nested(fields, operation)];
         // Sometimes also remove a field that does not exist. The coordinator then bases all changes
         // of the request on what a read quorum shows.
         if kind == BucketKind::Map && self.rng.random_bool(0.3) {
             operations.push(without("never_flag"));
         }
-        (object, What::Add(name), change(id, &operations))
+        (object, Effect::Add(name), change(id, &operations))
     }
 
     /// An element of a set: one of a few that are often added and removed, or a new one.
@@ -213,7 +212,7 @@ impl TypedClients {
     }
 
     /// Handles the answer to a request. Returns the request if the client is to send it again.
-    pub(super) fn on_answer(
+    pub(super) fn end(
         &mut self,
         client: usize,
         mut request: Request,
@@ -224,8 +223,8 @@ impl TypedClients {
         done.end = now;
         let answer = self.open_session(client, &request, answer);
         let outcome = answer.as_ref().map_or(Outcome::Unknown, Outcome::from);
-        if let (What::Read(nothing), Outcome::Ok) = (&done.what, outcome) {
-            let mut seen = Seen::clone(nothing);
+        if let (Effect::Read(nothing), Outcome::Ok) = (&done.effect, outcome) {
+            let mut seen = Snapshot::clone(nothing);
             seen.end = now;
             seen.strict = done.strict;
             seen.session = done.session;
@@ -238,7 +237,7 @@ impl TypedClients {
                     reads.remove(0);
                 }
             }
-            done.what = What::Read(seen);
+            done.effect = Effect::Read(seen);
         }
         // If the operation was sent several times, a refusal proves nothing, because an earlier
         // request may have taken effect.
@@ -248,7 +247,7 @@ impl TypedClients {
         if done.outcome == Outcome::Unknown
             && done.attempts < ATTEMPTS_MAX
             && self.rng.random_bool(0.8)
-            && matches!(&done.what, What::Add(name) if name.parse::<u32>().is_ok())
+            && matches!(&done.effect, Effect::Add(name) if name.parse::<u32>().is_ok())
             && let Request::Write(write) = &mut request
             && let Action::Change(change) = &mut write.keys[0].action
         {

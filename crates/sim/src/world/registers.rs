@@ -1,0 +1,166 @@
+//! The clients of registers, which every seed has: which node each client asks, and how it handles
+//! the answers. The [`oracle`](crate::oracle) checks their history.
+
+use super::watch::value_ids;
+use super::workloads::*;
+use super::*;
+use crate::losses::excuse;
+
+/// The workload on [`BUCKET`]. The world holds its clients and their history, because mutants and
+/// the checks of disks read them, too.
+pub(super) struct Registers {
+    mix: Mix,
+    /// The number of operations that clients have begun. The next operation gets this number.
+    begun: u32,
+}
+
+impl Registers {
+    pub(super) fn new(mix: &Mix) -> Self {
+        let mix = mix.clone();
+        Registers { mix, begun: 0 }
+    }
+
+    /// The client and the operation that have this caller id.
+    fn operation_of(&self, caller: u64) -> (usize, u64) {
+        let clients = self.mix.clients as u64;
+        ((caller % clients) as usize, caller / clients)
+    }
+
+    fn pause(&self, world: &mut World, client: usize, at_least_us: u64) {
+        let pause = at_least_us + self.mix.pause_us(&mut world.rng);
+        world.plan(pause, Happening::Begin(self.callers(), client));
+    }
+}
+
+impl Workload for Registers {
+    fn callers(&self) -> u64 {
+        0
+    }
+
+    fn start(&mut self, world: &mut World) {
+        (0..self.mix.clients).for_each(|client| self.pause(world, client, 400_000));
+    }
+
+    fn begin(&mut self, world: &mut World, client: usize) {
+        if world.healing || self.begun >= self.mix.operations {
+            return;
+        }
+        let id = u64::from(self.begun);
+        let caller = id * self.mix.clients as u64 + client as u64;
+        let node = world.rng.random_range(0..world.slots.len());
+        let replicas = (world.n, world.slots.len() - world.n);
+        let client = &mut world.clients[client];
+        let (header, request) =
+            client.begin(id, world.now, node, replicas, &self.mix, &mut world.rng);
+        // A restore can write several values. Each of them takes an operation number.
+        self.begun += 1 + client.extra_values as u32;
+        // Every eighth operation has a client that leaves early. Its node then ends the request.
+        let patience_us = match id % 8 {
+            0 => u64::from(header.timeout_ms) * 1_000 / IMPATIENCE,
+            _ => patience_us(header.timeout_ms),
+        };
+        world.call((node, patience_us), caller, header, request);
+    }
+
+    fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {
+        world.check_client_deadlines(&answered);
+        let (client, id) = self.operation_of(answered.caller);
+        let answer = world.open_explanation(client, id, answered.answer);
+        let Some((answer, told)) = answer.and_then(|a| world.open_session(client, id, a)) else {
+            return;
+        };
+        world.check_copies(client, id, &answer);
+        let mut answer = world.mutate_answer(client, answer);
+        if let Some(told) = told {
+            answer = Answer::InSession(InSession::new(&answer, told));
+        }
+        world.return_answer(answered.caller, answer);
+    }
+
+    /// If the answer is a page of a listing, the client asks for the next page.
+    fn on_return(&mut self, world: &mut World, caller: u64, answer: Option<Answer>) {
+        let (client, id) = self.operation_of(caller);
+        let busy = world.clients[client].busy.as_ref();
+        let Some(asked) = busy.filter(|op| op.id == id).map(|op| op.node) else {
+            return; // The client has its answer already.
+        };
+        world.note(b"told", client, id);
+        if let Some(epoch) = world.running_epoch(asked).filter(|_| answer.is_none()) {
+            world.plan(0, Happening::Leave(asked, epoch, Caller(caller)));
+        }
+        if let Some(request) = world.clients[client].turn_page(answer.as_ref()) {
+            let node = world.rng.random_range(0..world.slots.len());
+            if world.running_epoch(node).is_none() {
+                // This client does not try another node.
+                return self.on_return(world, caller, None);
+            }
+            *world.accidents.entry("page turned").or_default() += 1;
+            return world.ask(node, caller, Header::default(), request);
+        }
+        let ops = world.clients[client].end(world.now, answer);
+        world.history.extend(ops);
+        self.pause(world, client, 0);
+    }
+
+    fn needs(&self, need: Need) -> bool {
+        need == Need::TimeToExpire && (self.mix.ttls > 0.0 || self.mix.expires > 0.0)
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        let keys = self.mix.keys.iter();
+        keys.map(|key| (BUCKET.to_owned(), key.clone())).collect()
+    }
+}
+
+impl World {
+    /// A put has replaced values that its client did not name. If the put has no context, these
+    /// values count like those in a context. Otherwise the report is ignored, so the oracle finds
+    /// them lost.
+    pub(super) fn on_overwrite(&mut self, overwrite: &Overwrite) {
+        let (by, replaced) = (value_ids(&overwrite.by), value_ids(&overwrite.replaced));
+        self.overwriting.extend(&by);
+        let clients = self.clients.iter_mut();
+        let under_way = clients.flat_map(|client| client.busy.iter_mut().chain(&mut client.batch));
+        for op in under_way.chain(&mut self.history) {
+            // A session may have seen only an earlier generation of the bucket.
+            if by.contains(&op.id) && (op.seen.is_none() || op.session.is_some()) {
+                op.seen.get_or_insert_default().extend(&replaced);
+            }
+        }
+    }
+
+    /// Ends the history. Operations that are still under way have an unknown outcome.
+    pub(crate) fn close_history(&mut self) {
+        for client in &mut self.clients {
+            self.history.extend(client.end(u64::MAX, None));
+        }
+        self.history.sort_by_key(|op| op.id);
+        if !self.is_calm {
+            // A replica that missed a batch gets its keys one by one.
+            let gets = self.history.iter_mut().filter(|op| !op.kind.is_write());
+            gets.for_each(|get| get.together = None);
+        }
+        self.check_lifetimes();
+        if self.may_declare_dead && !self.losses.is_empty() {
+            // A node that was declared dead or lost its data may be the only primary that stored a
+            // write. The other copies are then hints on fallbacks. Reads may miss the write until
+            // the hints are handed off.
+            for op in &mut self.history {
+                if op.strict.0 < 2 {
+                    op.strict.0 = 0;
+                }
+            }
+        }
+        let silent = self.possible_accidents.contains(&Accident::RecordLoss);
+        excuse(&mut self.history, &self.losses, silent);
+        // Until a node hears that it was declared dead, it accepts writes. Later it deletes them.
+        // If no other node has such a write, the write is lost.
+        for op in self.history.iter_mut().filter(|op| op.kind.is_write()) {
+            let has_one_copy = !op.acknowledged() || op.quorum.0 < 2;
+            op.fragile |= has_one_copy && op.start <= self.heard_dead_at;
+        }
+        if let Some(disaster) = &self.disaster {
+            disaster.excuse(&mut self.history);
+        }
+    }
+}
