@@ -266,52 +266,6 @@ pub enum Mutant {
 }
 
 impl Mutant {
-    /// Every mutant.
-    pub const ALL: [Mutant; 42] = [
-        Mutant::DropContexts,
-        Mutant::ReuseCounter,
-        Mutant::AckBeforeSync,
-        Mutant::LoseTombstones,
-        Mutant::AckWithoutMerge,
-        Mutant::SplitBatches,
-        Mutant::ReadOne,
-        Mutant::GreedyContext,
-        Mutant::IgnoreBucketDrops,
-        Mutant::ServeTheDropped,
-        Mutant::IgnoreConditions,
-        Mutant::ListOne,
-        Mutant::ExtendTtl,
-        Mutant::LoseTtl,
-        Mutant::ConfirmExpiry,
-        Mutant::SkipHintFlush,
-        Mutant::CountFallbackForPw,
-        Mutant::PurgeEarly,
-        Mutant::LetAllVote,
-        Mutant::RestoreAll,
-        Mutant::ForgetCommits,
-        Mutant::AdoptWithoutTombstones,
-        Mutant::HideRemovals,
-        Mutant::ExchangeNothing,
-        Mutant::TakeOldWrites,
-        Mutant::ServeOldReads,
-        Mutant::BootstrapNothing,
-        Mutant::WriteNewAlone,
-        Mutant::AcceptAnyLayout,
-        Mutant::ForgetSessions,
-        Mutant::OverwriteCorrupt,
-        Mutant::TrustOwnClock,
-        Mutant::CoordinateAnywhere,
-        Mutant::IgnoreLeads,
-        Mutant::StopSilently,
-        Mutant::OverwriteEverywhere,
-        Mutant::ForgetLevel,
-        Mutant::LoseEnds,
-        Mutant::LoseMarks,
-        Mutant::RunTwice,
-        Mutant::LosePages,
-        Mutant::TrustOldSums,
-    ];
-
     /// The profile whose seeds find this mutant most often.
     #[must_use]
     pub fn profile(self) -> Profile {
@@ -320,20 +274,12 @@ impl Mutant {
             Mutant::ForgetLevel => Profile::UPDATES,
             Mutant::IgnoreLeads | Mutant::StopSilently | Mutant::TrustOldSums => Profile::HANDOVERS,
             Mutant::LoseMarks => Profile::REGIONS,
-            _ if self.needs_layout_changes() => Profile::CHANGES,
+            Mutant::TakeOldWrites
+            | Mutant::ServeOldReads
+            | Mutant::BootstrapNothing
+            | Mutant::WriteNewAlone
+            | Mutant::AcceptAnyLayout => Profile::CHANGES,
             _ => Profile::SHORT,
         }
-    }
-
-    /// Whether only layout changes can reveal the mutant.
-    #[must_use]
-    pub fn needs_layout_changes(self) -> bool {
-        use Mutant::{
-            AcceptAnyLayout, BootstrapNothing, ServeOldReads, TakeOldWrites, WriteNewAlone,
-        };
-        matches!(
-            self,
-            TakeOldWrites | ServeOldReads | BootstrapNothing | WriteNewAlone | AcceptAnyLayout
-        )
     }
 }

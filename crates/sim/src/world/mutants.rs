@@ -1,7 +1,8 @@
 //! Deliberate defects. They change requests, answers, messages and disks, but not the code of the
 //! nodes.
 
-use quorate_protocol::{Action, KeyWrite, LayoutReply, LayoutRequest, LiveLayouts};
+use quorate_causal::Sibling;
+use quorate_protocol::{Action, KeyWrite, LayoutReply, LayoutRequest, LiveLayouts, Merge};
 use quorate_storage::{Batch, DurabilityLevel, Storage as _};
 
 use super::watch::value_ids;
@@ -11,8 +12,47 @@ use super::*;
 /// vnode, the actor, the kind of the page, and its first counter.
 const LATER_PAGE_KEY_BYTES: usize = 10 + 16 + 1 + 8;
 
+const MERGED: ReplicaReply = ReplicaReply::Merged { synced: true };
+
 fn is_put(key: &KeyWrite) -> bool {
     matches!(key.action, Action::Put(_))
+}
+
+/// Changes the live values and the tombstones of each record in a merge.
+fn edit_records(merge: &mut Merge, edit: impl Fn(&mut Vec<Sibling>, &mut DotSet)) {
+    for change in &mut merge.changes {
+        if let Ok(record) = Record::decode(&change.record) {
+            let (mut live, mut tombstones) = (record.live().to_vec(), record.tombstones().clone());
+            edit(&mut live, &mut tombstones);
+            change.record = Record::from_parts(live, tombstones).encode();
+        }
+    }
+}
+
+/// Reports that all nodes are bootstrapped and have handed over their data. If only the bootstrap
+/// was left out, the handover would bring the data. `known` are the layouts of the receiver.
+fn skip_bootstrap(asked: &mut LayoutRequest, known: &LiveLayouts) {
+    let nodes_of = |known: &LiveLayouts| -> Vec<NodeId> {
+        let nodes = known.all().flat_map(|layout| layout.nodes());
+        nodes.map(|node| node.id).collect()
+    };
+    match asked {
+        LayoutRequest::Tell(told) => {
+            let all = nodes_of(told);
+            if let Some(change) = told.changes.last_mut() {
+                change.bootstrapped.extend(&all);
+                change.handed_over.extend(&all);
+            }
+        }
+        LayoutRequest::Name(told) => {
+            let last = told.changes.last_mut();
+            if let Some(change) = last.filter(|c| c.to.version == known.newest().version()) {
+                change.bootstrapped.extend(nodes_of(known));
+                change.handed_over.extend(nodes_of(known));
+            }
+        }
+        _ => {}
+    }
 }
 
 impl World {
@@ -97,115 +137,132 @@ impl World {
         &mut self,
         from: usize,
         to: usize,
-        message: Message,
+        mut message: Message,
     ) -> Option<Message> {
-        let message = self.mutate_layouts(from, to, message)?;
-        let message = self.mutate_maintenance(from, to, message)?;
-        let message = match (self.profile.mutant, message) {
-            (
-                Some(Mutant::IgnoreBucketDrops),
-                Message::Replica(id, _, ReplicaRequest::Bucket(_)),
-            ) => {
-                let merged = ReplicaReply::Merged { synced: true };
-                self.send(to, from, Message::Reply(id, merged));
-                return None;
+        match (self.profile.mutant, &mut message) {
+            (Some(mutant), Message::Replica(id, header, request)) => {
+                if let Some(reply) = self.false_reply(mutant, (from, to), header, request) {
+                    self.send(to, from, Message::Reply(*id, reply));
+                    return None;
+                }
+                self.mutate_replica_request(mutant, to, header, request);
             }
-            (
-                Some(Mutant::CoordinateAnywhere | Mutant::IgnoreLeads),
-                Message::Replica(id, _, ReplicaRequest::Lead(_)),
-            )
-            | (Some(Mutant::StopSilently), Message::Replica(id, _, ReplicaRequest::Stopping)) => {
-                self.send(to, from, Message::Reply(id, ReplicaReply::Done));
-                return None;
+            (Some(mutant), Message::Reply(_, reply)) => self.mutate_reply(mutant, to, reply),
+            _ => {}
+        }
+        Some(message)
+    }
+
+    /// The reply of a replica that only pretends to handle this request, if that is the defect.
+    fn false_reply(
+        &self,
+        mutant: Mutant,
+        (from, to): (usize, usize),
+        header: &Header,
+        request: &ReplicaRequest,
+    ) -> Option<ReplicaReply> {
+        match (mutant, request) {
+            (Mutant::IgnoreBucketDrops, ReplicaRequest::Bucket(_))
+            | (Mutant::AckWithoutMerge, ReplicaRequest::Merge(_)) => Some(MERGED),
+            (Mutant::CoordinateAnywhere | Mutant::IgnoreLeads, ReplicaRequest::Lead(_))
+            | (Mutant::StopSilently, ReplicaRequest::Stopping) => Some(ReplicaReply::Done),
+            (Mutant::SkipHintFlush, ReplicaRequest::Merge(merge)) => {
+                // A hint that is handed off comes from a node that is not a replica, and its
+                // message has no deadline.
+                let replicas = self.replicas_of_partition(merge.vnode.partition);
+                let is_hint = merge.durable && header.timeout_ms == 0 && !replicas.contains(&from);
+                is_hint.then_some(MERGED)
             }
-            (Some(Mutant::IgnoreBucketDrops), Message::Reply(id, ReplicaReply::Buckets(_)))
-                if !self.healing =>
-            {
-                Message::Reply(id, ReplicaReply::Buckets(None))
+            (Mutant::WriteNewAlone, ReplicaRequest::Merge(merge)) => {
+                let known = self.slots[to].node.as_ref()?.layouts();
+                let replicas = self.replicas_in(known.newest(), merge.vnode.partition);
+                let is_leaving = !known.changes.is_empty() && !replicas.contains(&to);
+                (is_leaving && merge.hint_for.is_none()).then_some(MERGED)
             }
-            (
-                Some(Mutant::ServeTheDropped),
-                Message::Reply(id, ReplicaReply::Refused(Refusal::BucketChanged(_))),
-            ) => Message::Reply(id, ReplicaReply::Merged { synced: true }),
-            (_, message) => message,
+            (Mutant::AcceptAnyLayout, ReplicaRequest::Layout(asked)) => {
+                let LayoutRequest::Accept(ballot, _) = **asked else {
+                    return None;
+                };
+                let accepted = LayoutReply::Accepted(ballot);
+                Some(ReplicaReply::Layout(Box::new(accepted)))
+            }
+            (_, ReplicaRequest::Maintenance(asked)) => {
+                let reply = match (mutant, &**asked) {
+                    (Mutant::ExchangeNothing, MaintenanceRequest::Reconcile(reconcile)) => {
+                        MaintenanceReply::Records(vec![None; reconcile.records.len()])
+                    }
+                    (Mutant::ConfirmExpiry, MaintenanceRequest::ConfirmTombstones(values))
+                        if values.keys.iter().all(|entry| entry.expired) =>
+                    {
+                        let confirmed = values.keys.iter().map(|entry| entry.dots.clone());
+                        MaintenanceReply::TombstonesConfirmed(confirmed.collect())
+                    }
+                    _ => return None,
+                };
+                Some(ReplicaReply::Maintenance(Box::new(reply)))
+            }
+            _ => None,
+        }
+    }
+
+    /// Applies the defects that change a request to a replica.
+    fn mutate_replica_request(
+        &self,
+        mutant: Mutant,
+        to: usize,
+        header: &mut Header,
+        request: &mut ReplicaRequest,
+    ) {
+        let Some(known) = self.slots[to].node.as_ref().map(Node::layouts) else {
+            return;
         };
-        let Message::Replica(id, header, ReplicaRequest::Merge(mut merge)) = message else {
-            return Some(message);
-        };
-        match self.profile.mutant {
-            Some(Mutant::LoseTombstones) => {
-                for change in &mut merge.changes {
-                    if let Ok(record) = Record::decode(&change.record) {
-                        let bare = Record::from_parts(record.live().to_vec(), DotSet::new());
-                        change.record = bare.encode();
+        match (mutant, request) {
+            (Mutant::TakeOldWrites, ReplicaRequest::Merge(_))
+            | (Mutant::ServeOldReads, ReplicaRequest::Read(_) | ReplicaRequest::Scan(_)) => {
+                header.layout_version = header.layout_version.max(known.newest().version());
+            }
+            (Mutant::BootstrapNothing, ReplicaRequest::Layout(asked)) => {
+                skip_bootstrap(asked, known)
+            }
+            (Mutant::TrustOwnClock, ReplicaRequest::Maintenance(asked)) => {
+                if let MaintenanceRequest::CommitReport(report) = &mut **asked {
+                    report.clock_ms = self.clock_ms(to);
+                }
+            }
+            (_, ReplicaRequest::Merge(merge)) => self.mutate_merge(mutant, to, merge),
+            _ => {}
+        }
+    }
+
+    fn mutate_merge(&self, mutant: Mutant, to: usize, merge: &mut Merge) {
+        match mutant {
+            Mutant::SplitBatches => merge.changes.truncate(1),
+            Mutant::LoseTombstones => edit_records(merge, |_, removed| *removed = DotSet::new()),
+            Mutant::ExtendTtl | Mutant::LoseTtl => edit_records(merge, |live, _| {
+                for sibling in live {
+                    let later = sibling.expiry.at_ms().map(|deadline| deadline + 60_000);
+                    sibling.expiry = Expiry::first(later.filter(|_| mutant == Mutant::ExtendTtl));
+                }
+            }),
+            Mutant::LoseMarks => edit_records(merge, |live, _| {
+                live.retain(|item| {
+                    let is_redis = quorate_crdt::redis::is_item(&item.payload);
+                    !is_redis || !quorate_crdt::is_removal(&item.payload)
+                });
+            }),
+            Mutant::OverwriteEverywhere if merge.changes.len() == 1 => {
+                let stored = self.stored_by(to, &merge.changes[0].key);
+                edit_records(merge, |live, removed| {
+                    let ids = value_ids(live.iter().map(|sibling| &sibling.payload));
+                    let overwrites = ids.iter().any(|id| self.overwriting.contains(id));
+                    if let Some(stored) = stored.as_ref().filter(|_| overwrites) {
+                        removed.join(&stored.context().removed());
+                        removed.subtract(&live.iter().map(|sibling| sibling.range.dot).collect());
                     }
-                }
-            }
-            Some(mutant @ (Mutant::ExtendTtl | Mutant::LoseTtl)) => {
-                for change in &mut merge.changes {
-                    let Ok(record) = Record::decode(&change.record) else {
-                        continue;
-                    };
-                    let mut live = record.live().to_vec();
-                    for sibling in &mut live {
-                        let later = sibling.expiry.at_ms().map(|deadline| deadline + 60_000);
-                        sibling.expiry =
-                            Expiry::first(later.filter(|_| mutant == Mutant::ExtendTtl));
-                    }
-                    change.record = Record::from_parts(live, record.tombstones().clone()).encode();
-                }
-            }
-            Some(Mutant::LoseMarks) => {
-                for change in &mut merge.changes {
-                    let Ok(record) = Record::decode(&change.record) else {
-                        continue;
-                    };
-                    let mut live = record.live().to_vec();
-                    live.retain(|item| {
-                        let is_redis = quorate_crdt::redis::is_item(&item.payload);
-                        !is_redis || !quorate_crdt::is_removal(&item.payload)
-                    });
-                    change.record = Record::from_parts(live, record.tombstones().clone()).encode();
-                }
-            }
-            Some(Mutant::OverwriteEverywhere) => {
-                if let [change] = &mut merge.changes[..]
-                    && let Ok(record) = Record::decode(&change.record)
-                    && value_ids(record.live().iter().map(|s| &s.payload))
-                        .iter()
-                        .any(|id| self.overwriting.contains(id))
-                    && let Some(stored) = self.stored_by(to, &change.key)
-                {
-                    let mut removed = record.tombstones().clone();
-                    removed.join(&stored.context().removed());
-                    for sibling in record.live() {
-                        removed.subtract(&DotSet::from_iter([sibling.range.dot]));
-                    }
-                    change.record = Record::from_parts(record.live().to_vec(), removed).encode();
-                }
-            }
-            // A hint that is handed off comes from a node that is not a replica, and its message
-            // has no deadline.
-            Some(Mutant::SkipHintFlush)
-                if merge.durable
-                    && header.timeout_ms == 0
-                    && !self
-                        .replicas_of_partition(merge.vnode.partition)
-                        .contains(&from) =>
-            {
-                let merged = ReplicaReply::Merged { synced: true };
-                self.send(to, from, Message::Reply(id, merged));
-                return None;
-            }
-            Some(Mutant::SplitBatches) => merge.changes.truncate(1),
-            Some(Mutant::AckWithoutMerge) => {
-                let merged = ReplicaReply::Merged { synced: true };
-                self.send(to, from, Message::Reply(id, merged));
-                return None;
+                });
             }
             _ => {}
         }
-        Some(Message::Replica(id, header, ReplicaRequest::Merge(merge)))
     }
 
     /// The record of a key that a node has just before it gets this write.
@@ -215,86 +272,46 @@ impl World {
         Record::decode(&stored).ok()
     }
 
-    /// Applies the defects that concern layouts.
-    fn mutate_layouts(&mut self, from: usize, to: usize, message: Message) -> Option<Message> {
-        let (Some(mutant), Some(node)) = (self.profile.mutant, &self.slots[to].node) else {
-            return Some(message);
-        };
-        let known = node.layouts();
-        let newest = known.newest();
-        match (mutant, message) {
-            (
-                Mutant::TakeOldWrites,
-                Message::Replica(id, mut header, request @ ReplicaRequest::Merge(_)),
-            ) => {
-                header.layout_version = header.layout_version.max(newest.version());
-                Some(Message::Replica(id, header, request))
+    /// Applies the defects that change the reply of a replica.
+    fn mutate_reply(&mut self, mutant: Mutant, to: usize, reply: &mut ReplicaReply) {
+        match (mutant, &mut *reply) {
+            (Mutant::IgnoreBucketDrops, ReplicaReply::Buckets(table)) if !self.healing => {
+                *table = None
             }
-            (
-                Mutant::ServeOldReads,
-                Message::Replica(
-                    id,
-                    mut header,
-                    request @ (ReplicaRequest::Read(_) | ReplicaRequest::Scan(_)),
-                ),
-            ) => {
-                header.layout_version = header.layout_version.max(newest.version());
-                Some(Message::Replica(id, header, request))
+            (Mutant::ServeTheDropped, ReplicaReply::Refused(Refusal::BucketChanged(_))) => {
+                *reply = MERGED
             }
-            (
-                Mutant::BootstrapNothing,
-                Message::Replica(id, header, ReplicaRequest::Layout(mut asked)),
-            ) => {
-                // If only the bootstrap was left out, the handover would bring the data.
-                let nodes_of = |known: &LiveLayouts| -> Vec<NodeId> {
-                    let nodes = known.all().flat_map(|layout| layout.nodes());
-                    nodes.map(|node| node.id).collect()
-                };
-                match &mut *asked {
-                    LayoutRequest::Tell(told) => {
-                        let all = nodes_of(told);
-                        if let Some(change) = told.changes.last_mut() {
-                            change.bootstrapped.extend(&all);
-                            change.handed_over.extend(&all);
+            (Mutant::HideRemovals, ReplicaReply::Incomplete { record, .. }) => {
+                *reply = ReplicaReply::Record(record.clone());
+            }
+            (_, ReplicaReply::Maintenance(reply)) => self.mutate_maintenance(mutant, to, reply),
+            _ => {}
+        }
+    }
+
+    fn mutate_maintenance(&mut self, mutant: Mutant, to: usize, reply: &mut MaintenanceReply) {
+        use DotStatus::{BootstrappedWithout, Corrupt, Missing, Removed, Unknown, Unseen};
+        match (mutant, reply) {
+            (Mutant::OverwriteCorrupt, MaintenanceReply::DotStatuses(_)) => {
+                self.overwrite_corrupt_records(to)
+            }
+            (_, MaintenanceReply::DotStatuses(told)) => {
+                for status in &mut told.statuses {
+                    *status = match (mutant, *status) {
+                        (Mutant::LetAllVote, Unknown | Corrupt | BootstrappedWithout | Unseen) => {
+                            Missing
                         }
-                    }
-                    LayoutRequest::Name(told) => {
-                        let last = told.changes.last_mut();
-                        if let Some(change) = last.filter(|c| c.to.version == newest.version()) {
-                            change.bootstrapped.extend(nodes_of(known));
-                            change.handed_over.extend(nodes_of(known));
-                        }
-                    }
-                    _ => {}
+                        (Mutant::RestoreAll, Missing | BootstrappedWithout | Removed) => Unknown,
+                        (_, status) => status,
+                    };
                 }
-                let request = ReplicaRequest::Layout(asked);
-                Some(Message::Replica(id, header, request))
             }
-            (Mutant::WriteNewAlone, Message::Replica(id, header, ReplicaRequest::Merge(merge))) => {
-                let replicas = self.replicas_in(newest, merge.vnode.partition);
-                if !known.changes.is_empty() && !replicas.contains(&to) && merge.hint_for.is_none()
-                {
-                    let merged = ReplicaReply::Merged { synced: true };
-                    self.send(to, from, Message::Reply(id, merged));
-                    return None;
-                }
-                let request = ReplicaRequest::Merge(merge);
-                Some(Message::Replica(id, header, request))
+            (Mutant::ForgetCommits, MaintenanceReply::Known(before)) => *before = 0,
+            (Mutant::AdoptWithoutTombstones, MaintenanceReply::Tombstones(tombstones, next)) => {
+                tombstones.clear();
+                *next = None;
             }
-            (
-                Mutant::AcceptAnyLayout,
-                Message::Replica(id, header, ReplicaRequest::Layout(asked)),
-            ) => {
-                if let LayoutRequest::Accept(ballot, _) = &*asked {
-                    let accepted = LayoutReply::Accepted(*ballot);
-                    let reply = ReplicaReply::Layout(Box::new(accepted));
-                    self.send(to, from, Message::Reply(id, reply));
-                    return None;
-                }
-                let request = ReplicaRequest::Layout(asked);
-                Some(Message::Replica(id, header, request))
-            }
-            (_, message) => Some(message),
+            _ => {}
         }
     }
 
@@ -309,88 +326,6 @@ impl World {
             for row in rows.iter().filter(|row| row.ends_with(key.as_bytes())) {
                 slot.disk.corrupt(Family::Records, row);
             }
-        }
-    }
-
-    /// Applies the defects that concern maintenance requests between replicas.
-    fn mutate_maintenance(&mut self, from: usize, to: usize, message: Message) -> Option<Message> {
-        let Some(mutant) = self.profile.mutant else {
-            return Some(message);
-        };
-        match message {
-            Message::Replica(id, header, ReplicaRequest::Maintenance(mut asked)) => {
-                if let (Mutant::TrustOwnClock, MaintenanceRequest::CommitReport(report)) =
-                    (mutant, &mut *asked)
-                {
-                    report.clock_ms = self.clock_ms(to);
-                }
-                let reply = match (mutant, &*asked) {
-                    (Mutant::ExchangeNothing, MaintenanceRequest::Reconcile(reconcile)) => {
-                        MaintenanceReply::Records(vec![None; reconcile.records.len()])
-                    }
-                    (Mutant::ConfirmExpiry, MaintenanceRequest::ConfirmTombstones(values))
-                        if values.keys.iter().all(|entry| entry.expired) =>
-                    {
-                        let confirmed = values.keys.iter().map(|entry| entry.dots.clone());
-                        MaintenanceReply::TombstonesConfirmed(confirmed.collect())
-                    }
-                    _ => {
-                        let request = ReplicaRequest::Maintenance(asked);
-                        return Some(Message::Replica(id, header, request));
-                    }
-                };
-                let reply = ReplicaReply::Maintenance(Box::new(reply));
-                self.send(to, from, Message::Reply(id, reply));
-                None
-            }
-            Message::Reply(id, ReplicaReply::Maintenance(mut reply)) => {
-                match (mutant, &mut *reply) {
-                    (Mutant::LetAllVote, MaintenanceReply::DotStatuses(told)) => {
-                        for status in &mut told.statuses {
-                            if matches!(
-                                status,
-                                DotStatus::Unknown
-                                    | DotStatus::Corrupt
-                                    | DotStatus::BootstrappedWithout
-                                    | DotStatus::Unseen
-                            ) {
-                                *status = DotStatus::Missing;
-                            }
-                        }
-                    }
-                    (Mutant::RestoreAll, MaintenanceReply::DotStatuses(told)) => {
-                        for status in &mut told.statuses {
-                            if matches!(
-                                status,
-                                DotStatus::Missing
-                                    | DotStatus::BootstrappedWithout
-                                    | DotStatus::Removed
-                            ) {
-                                *status = DotStatus::Unknown;
-                            }
-                        }
-                    }
-                    (Mutant::ForgetCommits, MaintenanceReply::Known(before)) => *before = 0,
-                    (Mutant::OverwriteCorrupt, MaintenanceReply::DotStatuses(_)) => {
-                        self.overwrite_corrupt_records(to);
-                    }
-                    (
-                        Mutant::AdoptWithoutTombstones,
-                        MaintenanceReply::Tombstones(tombstones, next),
-                    ) => {
-                        tombstones.clear();
-                        *next = None;
-                    }
-                    _ => {}
-                }
-                Some(Message::Reply(id, ReplicaReply::Maintenance(reply)))
-            }
-            Message::Reply(id, ReplicaReply::Incomplete { record, .. })
-                if mutant == Mutant::HideRemovals =>
-            {
-                Some(Message::Reply(id, ReplicaReply::Record(record)))
-            }
-            message => Some(message),
         }
     }
 }
