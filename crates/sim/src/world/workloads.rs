@@ -4,13 +4,19 @@
 //! Every seed has [`Registers`]. Each other workload is in some of the seeds. It has a random
 //! stream of its own, so a seed without it runs as if it did not exist.
 
+mod combinations;
+pub(super) mod expiring;
+mod redis;
+mod registers;
+pub(super) mod typed;
+
 use quorate_protocol::{BucketAction, BucketKind, BucketRequest, KeyWrite, PropertyChanges, Write};
 
-use super::combinations::Combinations;
-use super::expiring::Expiring;
-use super::redis::RedisClients;
-use super::registers::Registers;
-use super::typed::TypedClients;
+use self::combinations::Combinations;
+use self::expiring::Expiring;
+use self::redis::RedisClients;
+use self::registers::Registers;
+use self::typed::TypedClients;
 use super::*;
 use crate::history::Outcome;
 

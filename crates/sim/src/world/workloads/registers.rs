@@ -2,7 +2,6 @@
 //! the answers. The [`oracle`](crate::oracle) checks their history.
 
 use super::watch::value_ids;
-use super::workloads::*;
 use super::*;
 use crate::losses::excuse;
 
@@ -116,7 +115,7 @@ impl World {
     /// A put has replaced values that its client did not name. If the put has no context, these
     /// values count like those in a context. Otherwise the report is ignored, so the oracle finds
     /// them lost.
-    pub(super) fn on_overwrite(&mut self, overwrite: &Overwrite) {
+    pub(crate) fn on_overwrite(&mut self, overwrite: &Overwrite) {
         let (by, replaced) = (value_ids(&overwrite.by), value_ids(&overwrite.replaced));
         self.overwriting.extend(&by);
         let clients = self.clients.iter_mut();

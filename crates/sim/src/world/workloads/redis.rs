@@ -24,7 +24,6 @@ use quorate_crdt::redis::{KeyCommand, RedisValue, Reply};
 use quorate_crdt::{Operation, Value};
 use quorate_protocol::{Action, BucketKind, Change, Condition, KeyWrite};
 
-use super::workloads::*;
 use super::*;
 use crate::clients::YEARS_MS;
 use crate::history::Outcome;

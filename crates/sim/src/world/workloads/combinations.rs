@@ -10,7 +10,6 @@ use quorate_protocol::{
     Write,
 };
 
-use super::workloads::*;
 use super::*;
 use crate::types::KINDS;
 

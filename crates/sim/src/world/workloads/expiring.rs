@@ -12,7 +12,6 @@
 use quorate_crdt::{Operation, Value};
 use quorate_protocol::{Action, BucketKind, Change, KeyWrite, Lifetime, NewValue};
 
-use super::workloads::*;
 use super::*;
 use crate::clients::YEARS_MS;
 use crate::history::Outcome;
@@ -29,11 +28,11 @@ const KEY_US: u64 = 8_000_000;
 /// How long the client goes on after the faults, in microseconds.
 const AFTER_FAULTS_US: u64 = 10_000_000;
 /// The same two times in a long seed. Nodes also keep expired values for so long in such a seed.
-pub(super) const LONG_US: u64 = 3_600_000_000;
+pub(crate) const LONG_US: u64 = 3_600_000_000;
 
 /// Whether the client uses the same keys for an hour in this seed. So records that grow with each
 /// value that has expired become large.
-pub(super) fn is_long(seed: u64) -> bool {
+pub(crate) fn is_long(seed: u64) -> bool {
     seed % 200 == 17
 }
 

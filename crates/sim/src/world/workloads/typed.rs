@@ -10,7 +10,6 @@ use quorate_crdt::{Operation, Value};
 use quorate_protocol::{Action, BucketKind, Change, Condition, KeyWrite};
 
 use super::regions::HOME;
-use super::workloads::*;
 use super::*;
 use crate::history::Outcome;
 use crate::sessions::Session;
@@ -63,7 +62,7 @@ pub(super) struct TypedClients {
     done: Vec<TypedEvent>,
 }
 
-pub(super) fn bucket_of(kind: BucketKind) -> String {
+pub(crate) fn bucket_of(kind: BucketKind) -> String {
     format!("sim-{kind}")
 }
 
