@@ -104,8 +104,8 @@ impl TypedClients {
         }
     }
 
-    /// An operator creates a bucket, and tries again until that succeeds. The operators are numbered
-    /// after the clients, in the order of [`KINDS`].
+    /// An operator creates a bucket, and tries again until that succeeds. The operators are
+    /// numbered after the clients, in the order of [`KINDS`].
     fn create(&mut self, world: &mut World, operator: usize) {
         let kind = KINDS[operator - self.clients.len()];
         if !self.created.contains(&kind) {
