@@ -273,7 +273,7 @@ impl RedisClients {
                     let id = set.op.id;
                     let is_there = fields.contains_key(format!("f{id}").as_bytes());
                     let hides = |delete: &Sent<Op>| is_stored(delete) && delete.is_after(set);
-                    if is_there && deletes().any(|delete| hides(delete)) {
+                    if is_there && deletes().any(hides) {
                         wrong(format!("f{id} was deleted"));
                     }
                     // Without faults, each region hears of a delete at once.
