@@ -1,28 +1,23 @@
-//! Measures the client crate and typed values, with three server processes on this machine.
+//! Measures typed values through the client crate, with three server processes on this machine.
 //!
 //! ```text
 //! cargo build --release && cargo bench -p quorate-benches --bench client
 //! ```
 //!
-//! The first part counts the allocations of sequential gets. It includes all allocations of this
-//! process, also those of the QUIC library. The second part measures each kind of value with 64
-//! requests in flight on `KEYS` keys for `BENCH_SECONDS` (4). It prints the requests per second,
-//! and the CPU time per request of the three servers together and of this process.
+//! It measures each kind of value with 64 requests in flight on `KEYS` keys for `BENCH_SECONDS`
+//! (4). It prints the requests per second, and the CPU time per request of the three servers
+//! together and of this process.
 
 use std::time::Duration;
 
 use quorate_benches::measure;
-use quorate_client::{Client, ClientConfig, Error, Kind, Session};
+use quorate_client::{Client, ClientConfig, Error, Kind};
 use quorate_crdt::Operation;
 use quorate_tests::Cluster;
-
-#[global_allocator]
-static ALLOCATOR: dhat::Alloc = dhat::Alloc;
 
 const NODES: u16 = 3;
 const KEYS: u64 = 1_000;
 const SECONDS: u64 = 4;
-const GETS: u64 = 2_000;
 
 fn main() {
     // Cargo also starts this program to list or test all targets. Only run the benchmark for `cargo
@@ -43,11 +38,7 @@ fn main() {
     runtime.block_on(async {
         let config = ClientConfig::load(cluster.client_config()).expect("it was just made");
         let client = Client::connect(config).await.expect("the nodes are ready");
-        let plain = allocations(&client).await;
-        let within = allocations(&client.in_session(&Session::default())).await;
-        println!("allocations a get: {plain:.1}, within a session {within:.1}");
-        // No registers here, because a put to a register needs a read first. `--bench cluster`
-        // measures registers.
+        // No registers here, because `quorate bench` measures them.
         let kinds = [Kind::Lww, Kind::Counter, Kind::Set, Kind::Map];
         for kind in kinds {
             let created = client.bucket(kind.to_string()).kind(kind).ensure().await;
@@ -63,23 +54,6 @@ fn main() {
             }
         }
     });
-}
-
-/// The average number of allocations per get.
-async fn allocations(client: &Client) -> f64 {
-    client
-        .bucket("gets")
-        .put("key", vec![b'v'; 1024])
-        .await
-        .expect("it is stored");
-    for _ in 0..GETS / 10 {
-        client.bucket("gets").get("key").await.expect("it is read");
-    }
-    let _profiler = dhat::Profiler::builder().testing().build();
-    for _ in 0..GETS {
-        client.bucket("gets").get("key").await.expect("it is read");
-    }
-    dhat::HeapStats::get().total_blocks as f64 / GETS as f64
 }
 
 /// Runs one operation. On a counter it is an increment, on a set it adds one of ten elements. On a

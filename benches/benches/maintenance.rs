@@ -3,8 +3,7 @@
 //!
 //! ```text
 //! cargo build --release
-//! cargo bench -p quorate-benches --bench maintenance -- \
-//!     [differences] [return] [join] [deletes] [hot]
+//! cargo bench -p quorate-benches --bench maintenance -- [differences] [return] [join] [deletes]
 //! ```
 //!
 //! - `differences`: one replica of a partition with `BENCH_KEYS` (1,000,000) keys misses 0, 1, 100
@@ -15,8 +14,6 @@
 //!   long that takes, and the latency of other requests meanwhile.
 //! - `deletes`: `BENCH_KEYS` keys are written and deleted, and their tombstones are
 //!   garbage-collected. Prints the disk space that remains in use.
-//! - `hot`: one key is overwritten a tenth of `BENCH_KEYS` times while a replica is down. Prints
-//!   the size of its context, and the cost of the repair.
 //!
 //! Without a name it runs all of them, which takes about a quarter of an hour. The nodes listen
 //! only on the loopback interface, and are ended by process id.
@@ -60,12 +57,11 @@ fn main() {
         Err(_) => KEYS,
         Ok(text) => text.parse().expect("BENCH_KEYS is a whole number"),
     };
-    let runs: [(&str, Run); 5] = [
+    let runs: [(&str, Run); 4] = [
         ("differences", differences),
         ("return", returns),
         ("join", joins),
         ("deletes", deletes),
-        ("hot", hot),
     ];
     for (name, run) in runs {
         if wanted.is_empty() || wanted.iter().any(|wanted| wanted == name) {
@@ -434,31 +430,4 @@ fn deletes(keys: u64) {
         cluster.await_all();
     }
     disk(&cluster, "after a restart of each");
-}
-
-fn hot(keys: u64) {
-    let mut cluster = cluster(Compare::OnRequest);
-    stop(&mut cluster, 3);
-    runtime().block_on(async {
-        let client = connect(&cluster).await;
-        let mut context = None;
-        for number in 0..keys / 10 {
-            let value = format!("{number:020}");
-            let put = client
-                .bucket(BUCKET)
-                .put("hot", value)
-                .context(context.take());
-            context = Some(put.await.expect("stored"));
-        }
-        println!(
-            "a context of {} bytes",
-            context.map_or(0, |context| context.len())
-        );
-    });
-    start(&mut cluster, 3, Compare::OnRequest);
-    cluster.await_all();
-    println!("overwritten {} times, value of 20 bytes", keys / 10);
-    for _ in 0..2 {
-        println!("{}", json(&cluster, &["repair", "-o", "json"]));
-    }
 }

@@ -1,10 +1,10 @@
 //! The benchmarks are in `benches/benches/`. Run one with `cargo bench -p quorate-benches --bench
-//! causal`.
+//! codec`.
 //!
-//! - `causal`, `clock`, `codec` and `ring` measure single functions, with criterion.
+//! - `codec` measures the encoding of messages, with criterion.
 //! - `expiry` compares keys whose values have expired thousands of times with new keys.
 //! - `gateway` measures HTTP requests without a network, with criterion.
-//! - `client`, `cluster`, `groups` and `maintenance` start server processes, and take minutes.
+//! - `client`, `cores`, `groups` and `maintenance` start server processes, and take minutes.
 //! - `scale` does the same with millions of keys, and takes hours.
 //!
 //! This crate measures the CPU time of requests to such processes. Other processes on the machine

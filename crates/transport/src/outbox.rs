@@ -3,9 +3,9 @@
 //!
 //! Small frames are collected in one buffer. The writer passes the whole buffer to QUIC as one
 //! chunk. With 64 requests in flight, a round trip then costs 2 us of CPU, compared with 60 us one
-//! at a time (`examples/echo.rs`). Large frames have a queue of their own. Each is sent on its own
-//! stream with a lower priority, and only some are in flight at once. Frames that are not urgent
-//! also have queues of their own: see `background`.
+//! at a time. Large frames have a queue of their own. Each is sent on its own stream with a lower
+//! priority, and only some are in flight at once. Frames that are not urgent also have queues of
+//! their own: see `background`.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};

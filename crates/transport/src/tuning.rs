@@ -136,8 +136,7 @@ impl Tuning {
             // sending.
             .enable_segmentation_offload(true);
         // quinn's other defaults stay. Fewer acknowledgements (`ack_frequency_config`, one for ten
-        // packets) and jumbo datagrams (8,900 bytes) made no measurable difference to
-        // `examples/echo.rs` on loopback.
+        // packets) and jumbo datagrams (8,900 bytes) made no measurable difference on loopback.
         config
             .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER))
             .datagram_send_buffer_size(DATAGRAM_BUFFER);
