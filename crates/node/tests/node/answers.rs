@@ -6,7 +6,7 @@ use quorate_causal::Record;
 use quorate_node::{BucketDefaults, Caller, Input, Limits};
 use quorate_protocol::{Answer, Options, Quorum, QuorumTimeout, Refusal, ReplicaRequest};
 
-use crate::cluster::{Cluster, With, absent, changed, delete, get, put, r, refusal, w};
+use crate::harness::{Cluster, With, absent, changed, delete, get, put, r, refusal, w};
 
 const KEY: &str = "milk";
 

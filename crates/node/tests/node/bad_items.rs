@@ -3,7 +3,7 @@
 
 use quorate_storage::Family;
 
-use crate::cluster::{Cluster, With, delete, foreign, get, put, r, record_with, w};
+use crate::harness::{Cluster, With, delete, foreign, get, put, r, record_with, w};
 use crate::hints::{a_while, all_hints, disconnect, reconnect, stored};
 use crate::maintenance::{SECOND, calm, with_gc};
 use crate::ttl::{SKEW, TTL, collecting, lasting_ttl, pass, rows};

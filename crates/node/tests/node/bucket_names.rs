@@ -5,7 +5,7 @@ use quorate_protocol::{
     List, Message, Options, Properties, PropertyChanges, Refusal, ReplicaReply, Request, RequestId,
 };
 
-use crate::cluster::{Cluster, Envelope, With, changed, delete, is_written, put, refusal};
+use crate::harness::{Cluster, Envelope, With, changed, delete, is_written, put, refusal};
 use crate::typed::ask;
 
 const OWN: &str = "quorate.cluster";
@@ -80,7 +80,7 @@ fn dropping_a_bucket_that_does_not_exist_leaves_nothing_behind() {
     let dropped = ask(
         &mut c,
         1,
-        bucket(crate::cluster::BUCKET, BucketAction::Drop),
+        bucket(crate::harness::BUCKET, BucketAction::Drop),
     );
     assert!(matches!(dropped, Answer::Bucket(_)), "{dropped:?}");
     assert_eq!(c.nodes[2].buckets().len(), 1);

@@ -10,7 +10,7 @@ use quorate_protocol::{
 use quorate_ring::NodeId;
 use quorate_storage::Family;
 
-use crate::cluster::{
+use crate::harness::{
     BUCKET, Cluster, Envelope, With, absent, delete, get, is_written, put, r, refusal, w,
 };
 

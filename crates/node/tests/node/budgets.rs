@@ -4,8 +4,8 @@ use quorate_causal::{Actor, DotSet, Record};
 use quorate_crdt::Value;
 use quorate_protocol::{Answer, BucketKind, KeyContent, List, Listing, Request};
 
-use crate::cluster::{BUCKET, Cluster, With as _, batch, delete, r, refusal, w};
 use crate::groups::{all_written, done, group_by};
+use crate::harness::{BUCKET, Cluster, With as _, batch, delete, r, refusal, w};
 use crate::typed::{self, elements};
 
 /// The number of elements in each set.

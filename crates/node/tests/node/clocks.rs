@@ -3,7 +3,7 @@
 use quorate_crdt::{Operation, Value};
 use quorate_protocol::{BucketKind, Refusal, Request};
 
-use crate::cluster::{Cluster, With, changed, delete, get, is_written, put, r, refusal, w};
+use crate::harness::{Cluster, With, changed, delete, get, is_written, put, r, refusal, w};
 use crate::maintenance::{SECOND, calm};
 use crate::ttl::lasting_ttl;
 use crate::typed::{KEY, ask, change, create, increment, set_clock, value};

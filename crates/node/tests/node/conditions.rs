@@ -12,7 +12,7 @@ use quorate_protocol::{
 use quorate_ring::NodeId;
 
 use crate::buckets::created;
-use crate::cluster::{
+use crate::harness::{
     BUCKET, Cluster, With, absent, changed, delete, foreign, found, found_typed, get,
     nothing_happened, put, r, record_with, refusal, w,
 };

@@ -5,7 +5,7 @@ use quorate_node::Limits;
 use quorate_protocol::{Answer, DotStatus, Refusal};
 use quorate_storage::Family;
 
-use crate::cluster::{
+use crate::harness::{
     BUCKET, Cluster, Envelope, With, delete, get, put, r, record_with, refusal, w,
 };
 use crate::maintenance::{SECOND, calm, is_exchange, with_gc};

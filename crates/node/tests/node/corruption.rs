@@ -9,7 +9,7 @@ use quorate_protocol::{
 };
 use quorate_storage::Family;
 
-use crate::cluster::{BUCKET, Cluster, Envelope, With, changed, delete, get, put, r, refusal, w};
+use crate::harness::{BUCKET, Cluster, Envelope, With, changed, delete, get, put, r, refusal, w};
 use crate::maintenance::{SECOND, calm, is_exchange, with_gc};
 
 const KEY: &str = "k";

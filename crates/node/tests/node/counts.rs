@@ -2,7 +2,7 @@
 
 use quorate_protocol::{Answer, BucketAction, BucketRequest, CLUSTER_BUCKET, Header, Request};
 
-use crate::cluster::{BUCKET, Cluster, With, delete, is_written, put};
+use crate::harness::{BUCKET, Cluster, With, delete, is_written, put};
 use crate::maintenance::SECOND;
 use crate::ttl::{SKEW, TTL, collecting, lasting_ttl, pass};
 use crate::typed::ask;

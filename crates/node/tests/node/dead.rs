@@ -4,7 +4,7 @@ use quorate_node::Caller;
 use quorate_protocol::{Answer, ApplyLayout, Refusal, Request};
 use quorate_ring::NodeId;
 
-use crate::cluster::{Cluster, Envelope, With, get, is_written, node_spec, put, r, w};
+use crate::harness::{Cluster, Envelope, With, get, is_written, node_spec, put, r, w};
 use crate::maintenance::{SECOND, calm, is_exchange};
 
 const KEY: &str = "k";

@@ -10,7 +10,7 @@ use quorate_protocol::{
 };
 use quorate_storage::Family;
 
-use crate::cluster::{
+use crate::harness::{
     Cluster, Envelope, With, absent, changed, delete, found_typed, get, is_written, put, r, w,
     write_key,
 };

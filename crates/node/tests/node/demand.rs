@@ -6,7 +6,7 @@ use quorate_node::{Caller, Input, Limits};
 use quorate_protocol::{Answer, Refusal, Repair, Repaired, Request};
 use quorate_ring::NodeId;
 
-use crate::cluster::{BUCKET, Cluster, foreign, record_with, refusal};
+use crate::harness::{BUCKET, Cluster, foreign, record_with, refusal};
 
 /// A cluster whose nodes start exchanges once an hour, and have finished the exchanges after the
 /// start.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_node::{Input, Time};
 
-use crate::cluster::{BUCKET, Cluster, Envelope, foreign, record_with};
+use crate::harness::{BUCKET, Cluster, Envelope, foreign, record_with};
 use crate::maintenance::{SECOND, calm, is_exchange};
 
 const STEP: Duration = Duration::from_millis(1);

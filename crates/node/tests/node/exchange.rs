@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use quorate_node::Limits;
 
-use crate::cluster::{Cluster, With, foreign, get, put, r, record_with, w};
+use crate::harness::{Cluster, With, foreign, get, put, r, record_with, w};
 use crate::maintenance::{SECOND, asks_for_parts, asks_for_tombstones, calm, is_exchange};
 use crate::ttl::{SKEW, TTL, collecting, is_purge, lasting_ttl, now_ms, pass, rows};
 

@@ -8,7 +8,7 @@ use quorate_protocol::{
     PropertyChanges, Quorum, Refusal, Request,
 };
 
-use crate::cluster::{
+use crate::harness::{
     BUCKET, Cluster, With, delete, get, is_written, put, r, refusal, w, write_key,
 };
 use crate::layouts::{layout_of, stage, version};

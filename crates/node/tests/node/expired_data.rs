@@ -10,7 +10,7 @@ use quorate_crdt::redis::Reply;
 use quorate_node::Limits;
 use quorate_protocol::{Action, BucketKind, Change, Options, Quorum, Request};
 
-use crate::cluster::{Cluster, With as _, absent, get, put, r, w, write_key};
+use crate::harness::{Cluster, With as _, absent, get, put, r, w, write_key};
 use crate::maintenance::{SECOND, is_exchange, with_gc};
 use crate::redis::{command, reply, run};
 use crate::ttl::{SKEW, TTL, clock, collecting, lasting_ttl, now_ms, pass};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_protocol::{Answer, Condition, Explanation, Options, Refusal, Request};
 
-use crate::cluster::{
+use crate::harness::{
     Cluster, With, absent, changed, delete, foreign, get, is_written, put, r, record_with, w,
 };
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_node::{HostStats, Input, Limits};
 
-use crate::cluster::{BUCKET, Cluster, foreign, record_with};
+use crate::harness::{BUCKET, Cluster, foreign, record_with};
 
 /// Lets time pass, and delivers all messages at once.
 fn drive(c: &mut Cluster, time: Duration) {

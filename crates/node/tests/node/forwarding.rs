@@ -3,7 +3,7 @@
 use quorate_node::Input;
 use quorate_protocol::{Answer, Condition, Message, Refusal};
 
-use crate::cluster::{Cluster, Envelope, With as _, absent, get, put, r, w};
+use crate::harness::{Cluster, Envelope, With as _, absent, get, put, r, w};
 use crate::layouts::{KEY, layout_of, stage, version};
 use crate::maintenance::{SECOND, calm};
 

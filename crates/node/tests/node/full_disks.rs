@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_node::Input;
 use quorate_protocol::{Answer, QuorumCause, Refusal};
 
-use crate::cluster::{Cluster, With, delete, get, put, r, refusal, w};
+use crate::harness::{Cluster, With, delete, get, put, r, refusal, w};
 use crate::maintenance::{SECOND, calm};
 
 #[test]

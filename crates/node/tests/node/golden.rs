@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use quorate_protocol::Options;
 
-use crate::cluster::{Cluster, With, delete, get, put, w};
+use crate::harness::{Cluster, With, delete, get, put, w};
 
 const UPDATE: &str = "QUORATE_UPDATE_GOLDEN";
 

@@ -13,7 +13,7 @@ use quorate_protocol::{
 };
 use quorate_ring::NodeId;
 
-use crate::cluster::{
+use crate::harness::{
     BUCKET, Cluster, With, absent, batch, delete, foreign, found_typed, get, is_written, put, r,
     record_with, refusal, w,
 };

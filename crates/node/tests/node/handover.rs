@@ -2,7 +2,7 @@
 
 use quorate_protocol::{Answer, Message, ReplicaReply, ReplicaRequest};
 
-use crate::cluster::{Cluster, Envelope, With, foreign, get, put, r, record_with, w};
+use crate::harness::{Cluster, Envelope, With, foreign, get, put, r, record_with, w};
 use crate::layouts::{KEY, layout_of, stage, stored, version};
 use crate::maintenance::SECOND;
 

@@ -8,7 +8,7 @@ use quorate_protocol::{
     ReplicaRequest, Request,
 };
 
-use crate::cluster::{
+use crate::harness::{
     Cluster, Envelope, With, changed, delete, foreign, found, get, put, r, record_with, refusal, w,
 };
 use crate::maintenance::SECOND;
@@ -83,7 +83,7 @@ pub(crate) fn all_hints(c: &Cluster) -> u64 {
 
 /// The number of merge messages in flight from one node to another.
 fn merges(c: &Cluster, from: usize, to: usize) -> usize {
-    let is = |e: &&crate::cluster::Envelope| {
+    let is = |e: &&crate::harness::Envelope| {
         let merge = matches!(e.message, Message::Replica(_, _, ReplicaRequest::Merge(_)));
         e.from == from && e.to == to && merge
     };
@@ -103,7 +103,7 @@ fn a_restarted_holder_hands_off_its_hints() {
     assert!(stored(&mut c, p[0], put(KEY, "v").with(w(3))));
     assert_eq!(c.hints(f[0]), 1);
     assert_eq!(c.hinted(f[0], KEY).live().len(), 1);
-    assert_eq!(c.nodes[f[0]].stored(crate::cluster::BUCKET, KEY), None);
+    assert_eq!(c.nodes[f[0]].stored(crate::harness::BUCKET, KEY), None);
 
     // The holder of the hint loses power. The target is back before the holder is.
     c.restart(f[0], 0);
@@ -248,7 +248,7 @@ fn a_strict_write_asks_no_fallback() {
     };
     reconnect(&mut s.c, s.primaries[2]);
     let create = Request::Bucket(BucketRequest {
-        bucket: crate::cluster::BUCKET.to_owned(),
+        bucket: crate::harness::BUCKET.to_owned(),
         action: BucketAction::Create(changes),
     });
     s.c.ask(s.primaries[0], create);
@@ -536,7 +536,7 @@ fn a_read_asks_fallbacks_only_if_too_few_primaries_are_up() {
     ));
     // Read repair did not write to the fallbacks.
     for node in f {
-        assert_eq!(c.nodes[node].stored(crate::cluster::BUCKET, KEY), None);
+        assert_eq!(c.nodes[node].stored(crate::harness::BUCKET, KEY), None);
     }
 }
 
@@ -709,7 +709,7 @@ fn a_hint_that_changes_during_its_handoff_is_kept() {
 fn hints_of_a_dropped_bucket_are_deleted() {
     let drop = || {
         Request::Bucket(BucketRequest {
-            bucket: crate::cluster::BUCKET.to_owned(),
+            bucket: crate::harness::BUCKET.to_owned(),
             action: BucketAction::Drop,
         })
     };

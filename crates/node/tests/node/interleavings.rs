@@ -18,7 +18,7 @@ use quorate_protocol::{
 };
 use quorate_ring::NodeId;
 
-use crate::cluster::{
+use crate::harness::{
     Cluster, Envelope, With, changed, delete, foreign, get, nothing_happened, payload, put,
     record_with,
 };

@@ -6,8 +6,8 @@ use quorate_node::{HostStats, Input, PeerLink};
 use quorate_protocol::RegionLink;
 use quorate_ring::NodeId;
 
-use crate::cluster::{BUCKET, Cluster, is_written, put};
 use crate::distance::{Distant, FAR};
+use crate::harness::{BUCKET, Cluster, is_written, put};
 use crate::maintenance::SECOND;
 
 /// The status of the link to `us`, as reported by a node in `eu`.

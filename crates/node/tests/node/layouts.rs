@@ -14,7 +14,7 @@ use quorate_ring::NodeId;
 use quorate_storage::Family;
 use quorate_storage::memory::MemoryDisk;
 
-use crate::cluster::{
+use crate::harness::{
     Cluster, Envelope, With, changed, delete, foreign, get, is_written, node_spec, put, r,
     record_with, w,
 };
@@ -303,7 +303,7 @@ fn a_leaving_node_finishes_forwarded_requests() {
     let caller = c.ask_within(at, 30_000, put(KEY, "v").with(w(2)));
     let passed = c.wire.iter().find(|e| e.from == at);
     let coordinator = passed.expect("it was passed on").to;
-    let is_answer = move |e: &crate::cluster::Envelope| {
+    let is_answer = move |e: &crate::harness::Envelope| {
         e.from == coordinator && e.to == at && matches!(e.message, Message::Answer(..))
     };
     c.settle_without(&mut is_answer.clone());

@@ -8,7 +8,7 @@ use quorate_protocol::{
     Answer, Condition, Header, KeyAnswer, Message, Refusal, ReplicaReply, ReplicaRequest, Request,
 };
 
-use crate::cluster::{Cluster, Envelope, With as _, get, put, r, refusal};
+use crate::harness::{Cluster, Envelope, With as _, get, put, r, refusal};
 use crate::maintenance::{SECOND, calm};
 use crate::redis::{cluster, in_turn, reply, run};
 

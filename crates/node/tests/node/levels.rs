@@ -9,7 +9,7 @@ use quorate_protocol::{
 };
 use quorate_storage::memory::MemoryDisk;
 
-use crate::cluster::{Cluster, put};
+use crate::harness::{Cluster, put};
 use crate::layouts::version;
 use crate::maintenance::{SECOND, calm};
 

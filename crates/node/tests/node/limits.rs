@@ -8,7 +8,7 @@ use quorate_protocol::{
 };
 use quorate_ring::NodeId;
 
-use crate::cluster::{Cluster, node_spec, refusal, write_key};
+use crate::harness::{Cluster, node_spec, refusal, write_key};
 
 fn put_with_meta(names: impl IntoIterator<Item = String>) -> Request {
     let mut value = Value::new("v");

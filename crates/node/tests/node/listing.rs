@@ -13,7 +13,7 @@ use quorate_protocol::{
 };
 use quorate_ring::{NodeId, Partition};
 
-use crate::cluster::{
+use crate::harness::{
     BUCKET, Cluster, Envelope, With, delete, foreign, get, is_written, put, r, record_with, refusal,
 };
 
@@ -259,7 +259,7 @@ fn requests_are_served_between_the_slices_of_a_long_scan() {
     let listing = c.ask(0, all());
     c.settle();
     assert_eq!(c.answer_to(listing), None, "not in one go");
-    let read = c.ask(0, crate::cluster::get("007"));
+    let read = c.ask(0, crate::harness::get("007"));
     c.settle();
     assert_eq!(c.shown(read), ["v"]);
     assert_eq!(c.answer_to(listing), None);

@@ -10,7 +10,7 @@ use quorate_protocol::{
     MaintenanceReply, MaintenanceRequest, Message, ReplicaReply, ReplicaRequest, VnodeId,
 };
 
-use crate::cluster::{BUCKET, Cluster, Envelope};
+use crate::harness::{BUCKET, Cluster, Envelope};
 use crate::ttl::{NOON, clock};
 
 /// The time between two wake-ups.

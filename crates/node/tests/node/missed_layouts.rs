@@ -8,7 +8,7 @@ use quorate_protocol::{
 };
 use quorate_ring::NodeId;
 
-use crate::cluster::{Cluster, Envelope};
+use crate::harness::{Cluster, Envelope};
 use crate::layouts::{layout_of, version};
 use crate::maintenance::{SECOND, calm, is_exchange};
 

@@ -11,7 +11,7 @@ use quorate_protocol::{
 };
 use quorate_ring::NodeId;
 
-use crate::cluster::{BUCKET, Cluster, Envelope, With, absent, foreign, get, r, record_with};
+use crate::harness::{BUCKET, Cluster, Envelope, With, absent, foreign, get, r, record_with};
 use crate::hints::KEY;
 use crate::maintenance::{SECOND, calm, with_gc};
 use crate::tombstone_gc::{Stage, stage};

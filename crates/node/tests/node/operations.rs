@@ -10,7 +10,7 @@ use quorate_protocol::{
 };
 use quorate_ring::NodeId;
 
-use crate::cluster::{
+use crate::harness::{
     Cluster, Envelope, With, absent, changed, delete, foreign, get, nothing_happened, put, r,
     record_with, refusal, w,
 };

@@ -7,11 +7,11 @@ use quorate_protocol::{
     Request, TypedValue,
 };
 
-use crate::cluster::{
-    Cluster, With, absent, batch, found, found_typed, get, put, refusal, w, write_key,
-};
 use crate::exclusive::winners;
 use crate::groups::{all_written, done};
+use crate::harness::{
+    Cluster, With, absent, batch, found, found_typed, get, put, refusal, w, write_key,
+};
 use crate::typed;
 
 const CARTS: &str = "carts";

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_protocol::{Answer, Header, Lifetime, Message, ReplicaRequest};
 
-use crate::cluster::{Cluster, Envelope, With, changed, delete, get, put, r, w};
+use crate::harness::{Cluster, Envelope, With, changed, delete, get, put, r, w};
 use crate::hints::{KEY, disconnect, stage_with};
 use crate::maintenance::{SECOND, calm, is_exchange};
 use crate::ttl::lasting;

@@ -9,8 +9,8 @@ use quorate_protocol::{
     Answer, KeyContent, List, Message, Options, ReplicaReply, ReplicaRequest, Request,
 };
 
-use crate::cluster::{BUCKET, Cluster, Envelope, With, batch, delete, get, put, r, w};
 use crate::groups::{done, group_by};
+use crate::harness::{BUCKET, Cluster, Envelope, With, batch, delete, get, put, r, w};
 use crate::listing::finish;
 
 /// Three nodes whose bucket has groups.

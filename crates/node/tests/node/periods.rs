@@ -6,8 +6,8 @@ use std::time::Duration;
 use quorate_crdt::{Bound, Operation, Value};
 use quorate_protocol::{BucketKind, Lifetime, Options};
 
-use crate::cluster::{Cluster, With, found_typed, w};
 use crate::deadlines::{HOUR, alone, cluster, expire, ms, of_kind, set, touch};
+use crate::harness::{Cluster, With, found_typed, w};
 use crate::maintenance::SECOND;
 use crate::ttl::{TTL, clock, collecting, lasting, lasting_ttl, now_ms, pass};
 use crate::typed::{KEY, change, done, elements, increment, value};

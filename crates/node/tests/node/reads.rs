@@ -8,7 +8,7 @@ use quorate_protocol::{
 };
 use quorate_ring::NodeId;
 
-use crate::cluster::{
+use crate::harness::{
     BUCKET, Cluster, With, absent, foreign, get, is_written, put, r, record_with, w,
 };
 

@@ -10,7 +10,7 @@ use quorate_protocol::{
     Action, Answer, BucketKind, Change, Condition, Get, KeyAnswer, Options, Refusal, Request,
 };
 
-use crate::cluster::{
+use crate::harness::{
     Cluster, With as _, delete, found_typed, get, nothing_happened, refusal, write_key,
 };
 use crate::maintenance::{SECOND, calm};

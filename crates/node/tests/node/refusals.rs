@@ -8,7 +8,7 @@ use quorate_protocol::{
 };
 use quorate_ring::NodeId;
 
-use crate::cluster::{
+use crate::harness::{
     Cluster, With, delete, foreign, get, nothing_happened, put, r, record_with, refusal, w,
 };
 use crate::scenarios::{asked, replies, reply};

@@ -6,7 +6,7 @@ use quorate_protocol::{
 };
 use quorate_storage::Family;
 
-use crate::cluster::{Cluster, With, delete, get, put, refusal, w};
+use crate::harness::{Cluster, With, delete, get, put, refusal, w};
 use crate::hints::{KEY, a_while, disconnect, stored};
 use crate::maintenance::{SECOND, calm};
 
@@ -29,7 +29,7 @@ fn no_hint_of_a_restricted_bucket_leaves_its_regions() {
         ..PropertyChanges::default()
     };
     let create = Request::Bucket(BucketRequest {
-        bucket: crate::cluster::BUCKET.to_owned(),
+        bucket: crate::harness::BUCKET.to_owned(),
         action: BucketAction::Create(restricted),
     });
     let create = c.ask(0, create);

@@ -7,7 +7,7 @@ use quorate_protocol::{
 };
 use quorate_ring::NodeId;
 
-use crate::cluster::{Cluster, Envelope, With, foreign, is_written, put, record_with, w};
+use crate::harness::{Cluster, Envelope, With, foreign, is_written, put, record_with, w};
 use crate::hints::KEY;
 
 const REGIONS: [&str; 9] = ["eu", "eu", "eu", "us", "us", "us", "ap", "ap", "ap"];

@@ -8,7 +8,7 @@ use quorate_protocol::{
     Action, BucketKind, Lifetime, NewValue, PUT_VALUES_MAX, Refusal, Request, Value,
 };
 
-use crate::cluster::{Cluster, With, get, put, r, refusal, w, write_key};
+use crate::harness::{Cluster, With, get, put, r, refusal, w, write_key};
 use crate::hints::{KEY, Stage, a_while, all_hints, disconnect, reconnect, stage_with};
 use crate::ttl::lasting;
 use crate::typed;

@@ -12,11 +12,11 @@ use quorate_ring::NodeId;
 use quorate_storage::Family;
 use quorate_storage::memory::MemoryDisk;
 
-use crate::cluster::{
+use crate::deadlines::{HOUR, expire, ms};
+use crate::harness::{
     BUCKET, Cluster, Envelope, With, absent, changed, delete, foreign, get, is_written,
     nothing_happened, put, r, record_with, w,
 };
-use crate::deadlines::{HOUR, expire, ms};
 use crate::maintenance::{SECOND, calm, has_dot_statuses, is_exchange, with_gc};
 use crate::ttl::{collecting, pass};
 

@@ -6,7 +6,7 @@ use quorate_protocol::{Answer, BucketAction, Request};
 use quorate_storage::Family;
 
 use crate::bucket_names::bucket;
-use crate::cluster::{BUCKET, Cluster, foreign, put, record_with};
+use crate::harness::{BUCKET, Cluster, foreign, put, record_with};
 use crate::layouts::layout_of;
 use crate::maintenance::{SECOND, calm, with_gc};
 

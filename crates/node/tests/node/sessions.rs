@@ -9,7 +9,7 @@ use quorate_protocol::{
 };
 
 use crate::buckets::created;
-use crate::cluster::{Cluster, With, absent, changed, delete, found, get, put, r, w, written};
+use crate::harness::{Cluster, With, absent, changed, delete, found, get, put, r, w, written};
 use crate::maintenance::with_gc;
 use crate::rollback::lose_record;
 use crate::typed;
@@ -302,7 +302,7 @@ fn a_node_learns_of_a_missed_drop_from_a_session() {
     c.settle();
     c.down(0, 2);
     c.down(1, 2);
-    let bucket = crate::cluster::BUCKET.to_owned();
+    let bucket = crate::harness::BUCKET.to_owned();
     let action = BucketAction::Drop;
     c.ask(0, Request::Bucket(BucketRequest { bucket, action }));
     c.settle();

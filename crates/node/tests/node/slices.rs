@@ -9,7 +9,7 @@ use quorate_protocol::{
 };
 use quorate_storage::Family;
 
-use crate::cluster::{BUCKET, Cluster, Envelope, foreign, payload, record_with};
+use crate::harness::{BUCKET, Cluster, Envelope, foreign, payload, record_with};
 use crate::maintenance::{SECOND, calm, with_gc};
 use crate::ttl::{SKEW, collecting, now_ms, pass};
 
@@ -52,7 +52,7 @@ fn a_listing_reads_large_records_in_slices() {
         prefix: String::new(),
         after: None,
         limit: 1_000,
-        options: crate::cluster::r(1),
+        options: crate::harness::r(1),
         ..List::default()
     });
     let caller = c.ask(0, all);

@@ -4,7 +4,7 @@ use quorate_node::{Input, Limits};
 use quorate_protocol::{Condition, Message, Refusal, ReplicaReply};
 use quorate_ring::NodeId;
 
-use crate::cluster::{
+use crate::harness::{
     BUCKET, Cluster, Envelope, With, delete, foreign, get, put, r, record_with, refusal, w,
 };
 use crate::maintenance::{SECOND, calm};

@@ -10,7 +10,7 @@ use quorate_protocol::{
 use quorate_storage::Family;
 
 use crate::bucket_names::bucket;
-use crate::cluster::{BUCKET, Cluster, Envelope, foreign, put};
+use crate::harness::{BUCKET, Cluster, Envelope, foreign, put};
 use crate::maintenance::{SECOND, calm};
 use crate::scale::Filled;
 

@@ -13,7 +13,7 @@ use quorate_protocol::{
 use quorate_ring::NodeId;
 use quorate_storage::Family;
 
-use crate::cluster::{
+use crate::harness::{
     BUCKET, Cluster, Envelope, With, absent, changed, delete, foreign, get, is_written, payload,
     put, r, record_with, w,
 };
@@ -252,7 +252,7 @@ fn a_tombstone_is_kept_until_earlier_reads_are_over() {
     done(&mut c, p[0], put(KEY, "v").with(w(3)));
     let read = c.ask(p[0], get(KEY).with(r(2)));
     let is_read = |m: &Message| matches!(m, Message::Replica(_, _, ReplicaRequest::Read(_)));
-    let slow = |e: &crate::cluster::Envelope| e.from == p[0] && is_read(&e.message);
+    let slow = |e: &crate::harness::Envelope| e.from == p[0] && is_read(&e.message);
     let deleted = c.ask(p[1], delete(KEY).with(w(3)));
     c.run_without(SECOND * 29 / 10, slow);
     assert_eq!(c.answer_to(deleted), Some(&changed()));

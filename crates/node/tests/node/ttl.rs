@@ -11,7 +11,7 @@ use quorate_protocol::{
 };
 use quorate_storage::Family;
 
-use crate::cluster::{
+use crate::harness::{
     BUCKET, Cluster, Envelope, With, absent, delete, foreign, found, get, is_written, payload, put,
     r, refusal, w,
 };

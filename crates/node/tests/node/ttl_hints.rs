@@ -2,7 +2,7 @@
 
 use quorate_node::Limits;
 
-use crate::cluster::{With, get, put, r, w};
+use crate::harness::{With, get, put, r, w};
 use crate::hints::{KEY, Stage, all_hints, stage_of, stored};
 use crate::maintenance::{SECOND, with_gc};
 use crate::ttl::{SKEW, TTL, collecting_with, lasting_ttl, now_ms, pass, rows};

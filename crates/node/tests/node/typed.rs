@@ -10,7 +10,7 @@ use quorate_protocol::{
     PropertyChanges, Refusal, Request,
 };
 
-use crate::cluster::{
+use crate::harness::{
     BUCKET, Cluster, With, absent, changed, delete, found_typed, get, is_written, put, refusal, w,
     write_key,
 };

@@ -7,8 +7,8 @@ use quorate_crdt::Value;
 use quorate_node::Limits;
 use quorate_protocol::{BucketKind, Lifetime, Options};
 
-use crate::cluster::{With, delete, found_typed, get, w};
 use crate::deadlines::{HOUR, alone, cluster, expire, is_gone, ms, of_kind, read, set, touch};
+use crate::harness::{With, delete, found_typed, get, w};
 use crate::maintenance::{SECOND, is_exchange};
 use crate::ttl::{SKEW, TTL, clock, collecting_with, lasting, lasting_ttl, now_ms, pass};
 use crate::typed::{KEY, ask, done, elements, increment, named, value};

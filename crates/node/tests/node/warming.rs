@@ -7,10 +7,10 @@ use quorate_protocol::{Answer, BucketAction, List, PropertyChanges, Refusal, Req
 use quorate_storage::Family;
 
 use crate::bucket_names::bucket;
-use crate::cluster::{
+use crate::groups::{done, group_by};
+use crate::harness::{
     BUCKET, Cluster, With as _, batch, delete, get, nothing_happened, put, r, refusal, w,
 };
-use crate::groups::{done, group_by};
 use crate::layouts::layout_of;
 use crate::maintenance::{SECOND, calm, with_gc};
 use crate::redis::{self, reply, run};
