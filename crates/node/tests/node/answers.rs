@@ -1,56 +1,27 @@
 //! What clients are told while nodes are slow, lost or full, and what is stored then.
 
-use std::time::Duration;
-
 use quorate_causal::Record;
-use quorate_node::{BucketDefaults, Caller, Input, Limits};
-use quorate_protocol::{Answer, Options, Quorum, QuorumTimeout, Refusal, ReplicaRequest};
+use quorate_node::Input;
+use quorate_protocol::{Message, Refusal, ReplicaRequest};
 
-use crate::harness::{Cluster, With, absent, changed, delete, get, put, r, refusal, w};
+use crate::harness::*;
 
 const KEY: &str = "milk";
 
 /// Three nodes that have a value.
 fn stocked() -> Cluster {
     let mut c = Cluster::of(3);
-    c.ask(0, put(KEY, "one litre").with(w(3)));
-    c.settle();
+    c.store(0, put(KEY, "one litre").with(w(3)));
     c
-}
-
-fn is_stored(c: &Cluster, caller: Caller) -> bool {
-    c.is_written(caller)
-}
-
-/// The answer to a request that too few replicas have answered.
-fn timeout(c: &Cluster, caller: Caller) -> &QuorumTimeout {
-    match c.answer_to(caller) {
-        Some(Answer::QuorumTimeout(timeout)) => timeout,
-        other => panic!("{other:?}"),
-    }
-}
-
-/// The nodes to which a request was forwarded, or that were asked for a copy.
-fn asked(c: &Cluster) -> Vec<usize> {
-    c.wire.iter().map(|e| e.to).collect()
 }
 
 #[test]
 fn a_put_needs_as_many_replicas_as_it_asks_for() {
     let mut c = Cluster::of(3);
     c.down(0, 2);
-    let two = c.ask(0, put(KEY, "one litre").with(w(2)));
-    c.settle();
-    assert!(is_stored(&c, two));
-    let three = c.ask(0, put(KEY, "two litres").with(w(3)));
-    assert!(matches!(
-        refusal(c.answer_to(three)),
-        Refusal::Unavailable {
-            needed: 3,
-            answered: 2,
-            ..
-        }
-    ));
+    c.store(0, put(KEY, "one litre").with(w(2)));
+    let refused = c.refused_at_once(0, put(KEY, "two litres").with(w(3)));
+    assert_unavailable(&refused, 3, 2);
     assert!(c.wire.is_empty());
     assert_eq!(c.live(0, KEY), ["one litre"]);
 }
@@ -64,7 +35,7 @@ fn a_put_that_has_lost_a_replica_ends_at_once() {
     c.sync(1);
     c.deliver(1, 0);
     c.down(0, 2);
-    let told = timeout(&c, caller);
+    let told = c.timeout(caller);
     assert_eq!((told.needed, told.answered), (3, 2));
     assert!(!told.timed_out && told.may_have_written);
 }
@@ -75,15 +46,8 @@ fn a_client_without_a_reachable_quorum_may_ask_for_less() {
     c.down(0, 1);
     c.down(0, 2);
     for request in [put(KEY, "two litres"), get(KEY), delete(KEY)] {
-        let caller = c.ask(0, request);
-        assert!(matches!(
-            refusal(c.answer_to(caller)),
-            Refusal::Unavailable {
-                needed: 2,
-                answered: 1,
-                ..
-            }
-        ));
+        let refused = c.refused_at_once(0, request);
+        assert_unavailable(&refused, 2, 1);
     }
     let one = c.ask(0, get(KEY).with(r(1)));
     assert_eq!(c.shown(one), ["one litre"]);
@@ -93,14 +57,14 @@ fn a_client_without_a_reachable_quorum_may_ask_for_less() {
 fn a_read_asks_another_replica_if_one_is_slow() {
     let mut c = stocked();
     let read = c.ask(0, get(KEY));
-    let slow = asked(&c);
+    let slow = c.recipients(|_| true);
     c.wire.clear();
-    c.pass(Duration::from_millis(100));
+    c.pass(100 * MS);
     c.settle();
     assert_eq!(c.shown(read), ["one litre"]);
     // The next read asks the slow one last.
     c.ask(0, get(KEY));
-    let next = asked(&c);
+    let next = c.recipients(|_| true);
     assert!(next.len() == 1 && next != slow, "{next:?} after {slow:?}");
 }
 
@@ -110,11 +74,11 @@ fn a_deadline_ends_reads_and_writes() {
     let write = c.ask_within(0, 300, put(KEY, "two litres"));
     let read = c.ask_within(0, 300, get(KEY));
     c.sync(0);
-    c.pass(Duration::from_millis(299));
+    c.pass(299 * MS);
     assert_eq!((c.answer_to(write), c.answer_to(read)), (None, None));
-    c.pass(Duration::from_millis(1));
-    assert!(timeout(&c, write).may_have_written);
-    assert!(!timeout(&c, read).may_have_written);
+    c.pass(MS);
+    assert!(c.timeout(write).may_have_written);
+    assert!(!c.timeout(read).may_have_written);
     // Late replies do no harm.
     c.settle();
     assert_eq!(c.live(2, KEY), ["two litres"]);
@@ -124,11 +88,7 @@ fn a_deadline_ends_reads_and_writes() {
 #[test]
 fn a_durable_put_waits_for_syncs() {
     let mut c = Cluster::of(3);
-    let durable = Options {
-        w: Some(Quorum::Count(2)),
-        dw: Some(Quorum::Count(1)),
-        ..Options::default()
-    };
+    let durable = w(2).dw(1);
     for (options, waits) in [(w(2), false), (durable, true)] {
         let caller = c.ask(0, put(KEY, "one litre").with(options));
         c.lose(0, 2);
@@ -136,56 +96,38 @@ fn a_durable_put_waits_for_syncs() {
         c.deliver(0, 1);
         c.write(1);
         if waits {
-            assert!(c.wire.is_empty() && !is_stored(&c, caller));
+            assert!(c.wire.is_empty() && !c.is_written(caller));
             c.sync(1);
         }
         c.deliver(1, 0);
         if waits {
-            assert!(!is_stored(&c, caller), "the own copy is not synced");
+            assert!(!c.is_written(caller), "the own copy is not synced");
             c.sync(0);
         }
-        assert!(is_stored(&c, caller));
+        assert!(c.is_written(caller));
     }
 }
 
 #[test]
 fn a_put_that_would_leave_too_many_siblings_is_refused() {
-    let limits = Limits {
-        max_siblings: 2,
-        ..Limits::default()
-    };
-    let mut c = Cluster::with(&["here"; 3], BucketDefaults::default(), limits);
+    let mut c = Cluster::limited(3, |l| l.max_siblings = 2);
     for value in ["one", "two"] {
-        let caller = c.ask(0, put(KEY, value).keeping_all());
-        c.settle();
-        assert!(is_stored(&c, caller));
+        c.store(0, put(KEY, value).keeping_all());
     }
-    let third = c.ask(0, put(KEY, "three").keeping_all());
-    assert!(matches!(
-        refusal(c.answer_to(third)),
-        Refusal::TooManySiblings { count: 3, limit: 2 }
-    ));
-    let read = c.ask(0, get(KEY));
-    c.settle();
-    let both = c.context_of(read);
-    let resolved = c.ask(0, put(KEY, "all of it").having_seen(&both));
-    c.settle();
-    assert!(is_stored(&c, resolved));
+    let refused = c.refused_at_once(0, put(KEY, "three").keeping_all());
+    assert_matches!(refused, Refusal::TooManySiblings { count: 3, limit: 2 });
+    let both = c.call(0, get(KEY)).context();
+    c.store(0, put(KEY, "all of it").having_seen(&both));
     assert_eq!(c.live(1, KEY), ["all of it"]);
 }
 
 #[test]
 fn a_delete_with_a_context_keeps_what_its_client_has_not_seen() {
     let mut c = stocked();
-    let read = c.ask(0, get(KEY));
-    c.settle();
-    let seen = c.context_of(read);
-    c.ask(2, put(KEY, "unseen").keeping_all().with(w(3)));
-    c.settle();
-    let deleted = c.ask(1, delete(KEY).having_seen(&seen));
-    c.settle();
-    assert_eq!(c.answer_to(deleted), Some(&changed()));
-    assert!((0..3).all(|at| c.live(at, KEY) == ["unseen"]));
+    let seen = c.call(0, get(KEY)).context();
+    c.store(2, put(KEY, "unseen").keeping_all().with(w(3)));
+    c.change(1, delete(KEY).having_seen(&seen));
+    c.assert_live(0..3, KEY, &["unseen"]);
 }
 
 /// n3 forwards requests for this key, because it is no replica. Also returns the replica that it
@@ -194,7 +136,7 @@ fn forwarding() -> (Cluster, String, usize) {
     let mut c = Cluster::of(4);
     let key = c.key_not_on(3);
     let probe = c.ask(3, get(&key));
-    let first = asked(&c)[0];
+    let first = c.recipients(|_| true)[0];
     c.settle();
     assert_eq!(c.answer_to(probe), Some(&absent()));
     (c, key, first)
@@ -204,14 +146,14 @@ fn forwarding() -> (Cluster, String, usize) {
 fn a_read_is_forwarded_again_if_its_coordinator_is_lost_and_a_put_is_not() {
     let (mut c, key, first) = forwarding();
     let write = c.ask(3, put(&key, "one litre"));
-    assert_eq!(asked(&c), [first]);
+    assert_eq!(c.recipients(|_| true), [first]);
     c.down(3, first);
     c.lose(3, first);
-    assert!(timeout(&c, write).may_have_written);
+    assert!(c.timeout(write).may_have_written);
     c.up(3, first);
 
     let read = c.ask(3, get(&key));
-    let first = asked(&c)[0];
+    let first = c.recipients(|_| true)[0];
     c.down(3, first);
     c.lose(3, first);
     c.settle();
@@ -222,14 +164,8 @@ fn a_read_is_forwarded_again_if_its_coordinator_is_lost_and_a_put_is_not() {
 fn a_put_is_forwarded_again_if_its_coordinator_is_closing() {
     let (mut c, key, first) = forwarding();
     c.input(first, Input::Drain);
-    let write = c.ask(3, put(&key, "one litre"));
-    c.settle();
-    assert!(is_stored(&c, write));
-    assert!(
-        c.replicas(&key)
-            .iter()
-            .all(|at| c.live(*at, &key) == ["one litre"])
-    );
+    c.store(3, put(&key, "one litre"));
+    c.assert_live(c.replicas(&key), &key, &["one litre"]);
 }
 
 #[test]
@@ -258,23 +194,19 @@ fn a_read_waits_a_moment_for_lost_replicas() {
     let read = c.ask(0, get(KEY));
     lose(&mut c, 1);
     lose(&mut c, 2);
-    c.pass(Duration::from_millis(50));
+    c.pass(50 * MS);
     c.up(0, 2);
     c.settle();
     assert_eq!(c.shown(read), ["one litre"]);
 
     let alone = c.ask(0, get(KEY));
     lose(&mut c, 2);
-    c.pass(Duration::from_millis(699));
+    c.pass(699 * MS);
     assert_eq!(c.answer_to(alone), None);
-    c.pass(Duration::from_millis(1));
-    assert!(!timeout(&c, alone).timed_out);
+    c.pass(MS);
+    assert!(!c.timeout(alone).timed_out);
     // A read does not wait for nodes that are known to be unreachable.
-    let refused = c.ask(0, get(KEY));
-    assert!(matches!(
-        refusal(c.answer_to(refused)),
-        Refusal::Unavailable { .. }
-    ));
+    assert_matches!(c.refused_at_once(0, get(KEY)), Refusal::Unavailable { .. });
 }
 
 /// Reads of a healthy key transfer the value once.
@@ -283,8 +215,7 @@ fn a_read_asks_only_one_replica_for_the_value() {
     let mut c = stocked();
     c.ask(1, get(KEY).with(r(3)));
     let digests = c.wire.iter().filter(|e| {
-        let quorate_protocol::Message::Replica(_, _, ReplicaRequest::Read(read)) = &e.message
-        else {
+        let Message::Replica(_, _, ReplicaRequest::Read(read)) = &e.message else {
             panic!("not a read: {e:?}");
         };
         read.digest_only

@@ -1,21 +1,13 @@
 //! Names of buckets: which ones are reserved for the cluster, and how many it can store.
 
 use quorate_protocol::{
-    Answer, BUCKETS_MAX, BucketAction, BucketEntry, BucketRequest, Header, LIMITED_BUCKETS_MAX,
-    List, Message, Options, Properties, PropertyChanges, Refusal, ReplicaReply, Request, RequestId,
+    Answer, BUCKETS_MAX, BucketAction, BucketEntry, Header, LIMITED_BUCKETS_MAX, List, Properties,
+    PropertyChanges, Refusal, ReplicaReply, Request, RequestId,
 };
 
-use crate::harness::{Cluster, Envelope, With, changed, delete, is_written, put, refusal};
-use crate::typed::ask;
+use crate::harness::*;
 
 const OWN: &str = "quorate.cluster";
-
-pub(crate) fn bucket(name: &str, action: BucketAction) -> Request {
-    Request::Bucket(BucketRequest {
-        bucket: name.to_owned(),
-        action,
-    })
-}
 
 fn staged(bucket: &str) -> Request {
     put("staged/n1", r#"{"change":"leave","dead":false}"#).in_bucket(bucket)
@@ -26,11 +18,7 @@ fn internal_buckets_are_reserved_for_cluster_commands() {
     let mut c = Cluster::of(4);
     let list = Request::List(List {
         bucket: OWN.to_owned(),
-        prefix: String::new(),
-        after: None,
-        limit: 10,
-        options: Options::default(),
-        ..List::default()
+        ..list("", 10)
     });
     let changes = PropertyChanges::default();
     for request in [
@@ -43,52 +31,37 @@ fn internal_buckets_are_reserved_for_cluster_commands() {
         // Every node rejects the request, including the one that is no replica of the key and would
         // forward it.
         for at in 0..4 {
-            let answer = ask(&mut c, at, request.clone());
-            let refusal = refusal(Some(&answer));
-            assert!(matches!(refusal, Refusal::NotAllowed(_)), "{refusal:?}");
-            assert!(refusal.to_string().contains("the cluster's own"));
+            let refusal = c.refused(at, request.clone());
+            assert_matches!(refusal, Refusal::NotAllowed(_));
+            assert_says(&refusal, "the cluster's own");
         }
     }
     for at in 0..4 {
-        let header = Header {
-            is_command: true,
-            ..Header::default()
-        };
-        let caller = c.ask_as(at, header, staged(OWN));
-        c.settle();
-        let stored = c.answer_to(caller);
-        assert!(stored.is_some_and(is_written), "{stored:?}");
+        assert!(c.call_as(at, as_command(), staged(OWN)).is_written());
     }
-    let stored = ask(&mut c, 0, staged("quorate"));
-    assert!(is_written(&stored), "{stored:?}");
+    c.store(0, staged("quorate"));
 }
 
 #[test]
 fn dropping_a_bucket_that_does_not_exist_leaves_nothing_behind() {
     let mut c = Cluster::of(3);
     for at in 0..3 {
-        let dropped = ask(&mut c, at, bucket("junk", BucketAction::Drop));
-        let refusal = refusal(Some(&dropped));
-        assert!(matches!(refusal, Refusal::NotFound(_)), "{refusal:?}");
+        let refused = c.refused(at, bucket("junk", BucketAction::Drop));
+        assert_matches!(refused, Refusal::NotFound(_));
     }
     for node in &c.nodes {
         assert!(node.buckets().iter().all(|known| known.name != "junk"));
     }
     // A bucket that was never created exists from the first write on.
-    ask(&mut c, 0, put("k", "v"));
-    assert_eq!(ask(&mut c, 0, delete("k")), changed());
-    let dropped = ask(
-        &mut c,
-        1,
-        bucket(crate::harness::BUCKET, BucketAction::Drop),
-    );
-    assert!(matches!(dropped, Answer::Bucket(_)), "{dropped:?}");
+    c.store(0, put("k", "v"));
+    c.change(0, delete("k"));
+    assert_matches!(c.call(1, drop_bucket()), Answer::Bucket(_));
     assert_eq!(c.nodes[2].buckets().len(), 1);
     // A bucket that was created also exists without keys.
     let changes = PropertyChanges::default();
-    ask(&mut c, 0, bucket("created", BucketAction::Create(changes)));
-    let dropped = ask(&mut c, 1, bucket("created", BucketAction::Drop));
-    assert!(matches!(dropped, Answer::Bucket(_)), "{dropped:?}");
+    c.call(0, bucket("created", BucketAction::Create(changes)));
+    let dropped = c.call(1, bucket("created", BucketAction::Drop));
+    assert_matches!(dropped, Answer::Bucket(_));
 }
 
 /// The entry of a dropped bucket.
@@ -102,11 +75,7 @@ fn dropped(i: usize) -> BucketEntry {
 /// A node hears of these entries from another one.
 fn learn(c: &mut Cluster, entries: impl Iterator<Item = BucketEntry>) {
     let table = ReplicaReply::Buckets(Some(entries.collect()));
-    c.arrive(Envelope {
-        from: 0,
-        to: 0,
-        message: Message::Reply(RequestId(7), table),
-    });
+    c.inject_reply(0, 0, RequestId(7), table);
 }
 
 /// A client with a credential for `junk*` has created and dropped many buckets.
@@ -119,26 +88,22 @@ fn a_limited_client_leaves_room_in_the_bucket_table() {
             ..Header::default()
         };
         let action = BucketAction::Create(PropertyChanges::default());
-        let caller = c.ask_as(0, header, bucket(name, action));
-        c.settle();
-        c.answer_to(caller).cloned().expect("an answer")
+        c.call_as(0, header, bucket(name, action))
     };
     learn(&mut c, (1..LIMITED_BUCKETS_MAX).map(dropped));
     let last = create(&mut c, "junk-a", &["junk*"]);
-    assert!(matches!(last, Answer::Bucket(_)), "{last:?}");
+    assert_matches!(last, Answer::Bucket(_));
     let refused = create(&mut c, "junk-b", &["junk*"]);
-    let words = refusal(Some(&refused)).to_string();
-    assert!(
-        words.contains("limited to the buckets junk*") && words.contains("such as 'junk-1'"),
-        "{words}"
-    );
+    let words = refused.refusal().to_string();
+    assert_says(&words, "limited to the buckets junk*");
+    assert_says(&words, "such as 'junk-1'");
     for (name, limited_to) in [
         ("junk-1", &["junk*"][..]),
         ("shop", &["shop*", "cart"]),
         ("junk-c", &[]),
     ] {
         let created = create(&mut c, name, limited_to);
-        assert!(matches!(created, Answer::Bucket(_)), "{created:?}");
+        assert_matches!(created, Answer::Bucket(_));
     }
 }
 
@@ -151,8 +116,7 @@ fn put_into(name: &str) -> Request {
 /// buckets and no backup could find them.
 #[test]
 fn a_replica_knows_the_name_of_a_bucket_before_it_stores_a_record() {
-    let mut c = Cluster::of(3);
-    c.compares_tables = true;
+    let mut c = Cluster::of(3).comparing_tables();
     let stored = c.ask(0, put_into("fresh"));
     c.lose_bucket_tables();
     c.settle();
@@ -162,7 +126,7 @@ fn a_replica_knows_the_name_of_a_bucket_before_it_stores_a_record() {
         let fresh = known.iter().find(|known| known.name == "fresh");
         assert!(fresh.is_some_and(BucketEntry::is_in_use), "{known:?}");
     }
-    let Answer::Buckets(listed) = ask(&mut c, 2, Request::Buckets) else {
+    let Answer::Buckets(listed) = c.call(2, Request::Buckets) else {
         panic!("the buckets are listed");
     };
     let fresh = listed.iter().find(|bucket| bucket.name == "fresh");
@@ -172,14 +136,12 @@ fn a_replica_knows_the_name_of_a_bucket_before_it_stores_a_record() {
 #[test]
 fn a_full_bucket_table_refuses_writes_to_new_buckets() {
     let mut c = Cluster::of(1);
-    ask(&mut c, 0, put_into("old"));
+    c.call(0, put_into("old"));
     learn(&mut c, (0..BUCKETS_MAX).map(dropped));
-    let refused = ask(&mut c, 0, put_into("new"));
-    assert!(matches!(refusal(Some(&refused)), Refusal::Impossible(_)));
-    let stored = ask(&mut c, 0, put_into("old"));
-    assert!(is_written(&stored), "{stored:?}");
-    let dropped = ask(&mut c, 0, bucket("old", BucketAction::Drop));
-    assert!(matches!(dropped, Answer::Bucket(_)), "{dropped:?}");
+    assert_matches!(c.refused(0, put_into("new")), Refusal::Impossible(_));
+    c.store(0, put_into("old"));
+    let dropped = c.call(0, bucket("old", BucketAction::Drop));
+    assert_matches!(dropped, Answer::Bucket(_));
 }
 
 #[test]
@@ -187,14 +149,9 @@ fn a_full_bucket_table_reuses_the_names_of_dropped_buckets() {
     let mut c = Cluster::of(1);
     learn(&mut c, (0..BUCKETS_MAX).map(dropped));
     let create = |name| bucket(name, BucketAction::Create(PropertyChanges::default()));
-    let refused = ask(&mut c, 0, create("new"));
-    let words = refusal(Some(&refused)).to_string();
-    assert!(
-        words.contains("names can be used again, such as 'junk-0'"),
-        "{words}"
-    );
-    let created = ask(&mut c, 0, create("junk-0"));
-    assert!(matches!(created, Answer::Bucket(_)), "{created:?}");
+    let words = c.refused(0, create("new"));
+    assert_says(&words, "names can be used again, such as 'junk-0'");
+    assert_matches!(c.call(0, create("junk-0")), Answer::Bucket(_));
     // If all buckets are in use, the error suggests key prefixes instead.
     let used = |i: usize| BucketEntry {
         version: 1,
@@ -202,7 +159,5 @@ fn a_full_bucket_table_reuses_the_names_of_dropped_buckets() {
         ..dropped(i)
     };
     learn(&mut c, (0..BUCKETS_MAX).map(used));
-    let refused = ask(&mut c, 0, create("new"));
-    let words = refusal(Some(&refused)).to_string();
-    assert!(words.contains("tell keys apart by a prefix"), "{words}");
+    assert_says(&c.refused(0, create("new")), "tell keys apart by a prefix");
 }

@@ -1,206 +1,104 @@
 //! Buckets are created, changed and dropped while some nodes miss the change.
 
-use std::time::Duration;
-
-use quorate_node::{BucketDefaults, Input, Limits};
+use quorate_node::Input;
 use quorate_protocol::{
-    Answer, BucketAction, BucketDescription, BucketKind, BucketRequest, List, PropertyChanges,
-    Quorum, Refusal, Request,
+    Answer, BucketAction, BucketKind, List, PropertyChanges, Quorum, Refusal, Request,
 };
-use quorate_ring::NodeId;
 use quorate_storage::Family;
 
-use crate::harness::{
-    BUCKET, Cluster, Envelope, With, absent, delete, get, is_written, put, r, refusal, w,
-};
+use crate::harness::*;
 
 fn of(action: BucketAction) -> Request {
-    Request::Bucket(BucketRequest {
-        bucket: BUCKET.to_owned(),
-        action,
-    })
+    bucket(BUCKET, action)
 }
 
 fn create(changes: PropertyChanges) -> Request {
     of(BucketAction::Create(changes))
 }
 
-/// Creates the bucket with default properties, so that a later drop takes effect at once.
-pub(crate) fn created(c: &mut Cluster) {
-    done(c, 0, create(PropertyChanges::default()));
-}
-
 fn with_r(count: u8) -> PropertyChanges {
-    PropertyChanges {
-        r: Some(Quorum::Count(count)),
-        ..PropertyChanges::default()
-    }
-}
-
-/// A cluster whose nodes synchronise their bucket tables.
-fn cluster(nodes: usize) -> Cluster {
-    let mut c = Cluster::of(nodes);
-    c.compares_tables = true;
-    c
-}
-
-fn done(c: &mut Cluster, at: usize, request: Request) -> Answer {
-    let caller = c.ask(at, request);
-    c.settle();
-    // Background scans run in slices, so let some time pass.
-    for _ in 0..50 {
-        if c.answer_to(caller).is_none() {
-            c.pass(Duration::from_millis(1));
-            c.settle();
-        }
-    }
-    c.answer_to(caller).expect("an answer").clone()
-}
-
-fn described(answer: &Answer) -> &BucketDescription {
-    match answer {
-        Answer::Bucket(bucket) => bucket,
-        other => panic!("not a bucket: {other:?}"),
-    }
-}
-
-/// Disconnects a node from all others. Messages from and to it are lost.
-fn disconnect(c: &mut Cluster, who: usize) {
-    c.wire.retain(|e| e.from != who && e.to != who);
-    for other in (0..c.nodes.len()).filter(|o| *o != who) {
-        c.down(other, who);
-        c.down(who, other);
-    }
-}
-
-fn reconnect(c: &mut Cluster, who: usize) {
-    for other in (0..c.nodes.len()).filter(|o| *o != who) {
-        c.up(other, who);
-        c.up(who, other);
-    }
+    properties(|p| p.r = Some(Quorum::Count(count)))
 }
 
 #[test]
 fn a_bucket_that_was_never_created_has_the_defaults() {
-    let mut c = cluster(3);
-    let shown = done(&mut c, 1, of(BucketAction::Show));
-    let bucket = described(&shown);
+    let mut c = Cluster::of(3).comparing_tables();
+    let bucket = c.manage(1, BucketAction::Show);
     assert!(!bucket.created);
     assert_eq!(
         (bucket.n, &*bucket.r, bucket.generation),
         (3, "local_quorum", 0)
     );
     // Clients have written to it, so it is listed.
-    let listed = done(&mut c, 0, Request::Buckets);
+    let listed = c.call(0, Request::Buckets);
     assert_eq!(listed, Answer::Buckets(vec![bucket.clone()]));
 }
 
 #[test]
 fn a_created_bucket_has_its_properties_on_every_node() {
-    let mut c = cluster(3);
-    let created = done(&mut c, 0, create(with_r(1)));
-    assert!(described(&created).created);
+    let mut c = Cluster::of(3).comparing_tables();
+    let created = c.call_and_wait(0, create(with_r(1)));
+    assert!(created.bucket().created);
     for at in 0..3 {
-        let shown = done(&mut c, at, of(BucketAction::Show));
-        assert_eq!(described(&shown), described(&created), "n{at}");
+        assert_eq!(c.manage(at, BucketAction::Show), created.bucket(), "n{at}");
     }
     // A get now asks one replica, as the bucket's properties say. An option of the request still
     // has priority.
-    done(&mut c, 0, put("k", "v"));
-    disconnect(&mut c, 1);
-    disconnect(&mut c, 2);
+    c.store(0, put("k", "v"));
+    c.close_links(1);
+    c.close_links(2);
     let one = c.ask(0, get("k"));
     assert_eq!(c.shown(one), ["v"]);
-    let two = c.ask(0, get("k").with(r(2)));
-    assert!(matches!(
-        refusal(c.answer_to(two)),
-        Refusal::Unavailable { .. }
-    ));
+    let refused = c.refused_at_once(0, get("k").with(r(2)));
+    assert_matches!(refused, Refusal::Unavailable { .. });
 }
 
 #[test]
 fn invalid_bucket_changes_are_refused_and_change_nothing() {
-    let mut c = cluster(3);
+    let mut c = Cluster::of(3).comparing_tables();
     let update = |changes| of(BucketAction::Update(changes));
-    let not_there = done(&mut c, 0, update(with_r(1)));
-    assert!(matches!(refusal(Some(&not_there)), Refusal::NotFound(_)));
-    let created = done(&mut c, 0, create(with_r(1)));
-    let again = done(&mut c, 1, create(with_r(1)));
-    assert!(matches!(refusal(Some(&again)), Refusal::ConditionFailed(_)));
+    assert_matches!(c.refused(0, update(with_r(1))), Refusal::NotFound(_));
+    let created = c.call_and_wait(0, create(with_r(1)));
+    let again = c.call_and_wait(1, create(with_r(1)));
+    assert_matches!(again.refusal(), Refusal::ConditionFailed(_));
     for (changes, says) in [
-        (
-            PropertyChanges {
-                w: Some(Quorum::Count(4)),
-                ..PropertyChanges::default()
-            },
-            "w=4",
-        ),
+        (properties(|p| p.w = Some(Quorum::Count(4))), "w=4"),
         (with_r(0), "r=0"),
+        (properties(|p| p.max_siblings = Some(0)), "max_siblings=0"),
         (
-            PropertyChanges {
-                max_siblings: Some(0),
-                ..PropertyChanges::default()
-            },
-            "max_siblings=0",
-        ),
-        (
-            PropertyChanges {
-                regions: Some(vec!["mars".to_owned()]),
-                ..PropertyChanges::default()
-            },
+            properties(|p| p.regions = Some(vec!["mars".to_owned()])),
             "no region 'mars'",
         ),
     ] {
-        let refused = done(&mut c, 2, update(changes));
-        let Refusal::Impossible(why) = refusal(Some(&refused)) else {
-            panic!("{refused:?}");
-        };
-        assert!(why.contains(says), "{why}");
+        assert_says(&c.call(2, update(changes)).why(Refusal::Impossible), says);
     }
-    let elsewhere = PropertyChanges {
-        regions: Some(vec!["mars".to_owned()]),
-        ..PropertyChanges::default()
-    };
-    let wide = PropertyChanges {
-        n: Some(4),
-        ..PropertyChanges::default()
-    };
+    let elsewhere = properties(|p| p.regions = Some(vec!["mars".to_owned()]));
+    let wide = properties(|p| p.n = Some(4));
     for (changes, says) in [(elsewhere, "no region 'mars'"), (wide, "n=4")] {
-        let request = Request::Bucket(BucketRequest {
-            bucket: "other".to_owned(),
-            action: BucketAction::Create(changes),
-        });
-        let refused = done(&mut c, 0, request);
-        let Refusal::Impossible(why) = refusal(Some(&refused)) else {
-            panic!("{refused:?}");
-        };
-        assert!(why.contains(says), "{why}");
+        let request = bucket("other", BucketAction::Create(changes));
+        assert_says(&c.call(0, request).why(Refusal::Impossible), says);
     }
     for at in 0..3 {
-        let shown = done(&mut c, at, of(BucketAction::Show));
-        assert_eq!(described(&shown), described(&created));
+        assert_eq!(c.manage(at, BucketAction::Show), created.bucket());
     }
 }
 
 #[test]
 fn a_reused_bucket_name_shows_no_old_data() {
     for asked_first in 0..3 {
-        let mut c = cluster(3);
-        done(&mut c, 0, put("k", "old").with(w(3)));
-        disconnect(&mut c, 2);
-        let dropped = done(&mut c, 0, of(BucketAction::Drop));
-        assert_eq!(described(&dropped).generation, 1);
-        done(&mut c, 1, put("other", "new"));
+        let mut c = Cluster::of(3).comparing_tables();
+        c.store(0, put("k", "old").with(w(3)));
+        c.close_links(2);
+        assert_eq!(c.manage(0, BucketAction::Drop).generation, 1);
+        c.store(1, put("other", "new"));
         // The node is back and receives a request before it has learnt of the drop.
-        reconnect(&mut c, 2);
+        c.open_links(2);
         c.wire.clear();
         for at in [asked_first, 2] {
-            let got = c.ask(at, get("k"));
-            c.settle();
-            assert_eq!(c.answer_to(got), Some(&absent()), "n{at}");
+            assert_eq!(c.call(at, get("k")), absent(), "n{at}");
         }
         // After it has learnt of the drop, it gives the same answer alone.
-        disconnect(&mut c, 2);
+        c.close_links(2);
         let alone = c.ask(2, get("k").with(r(1)));
         assert_eq!(c.answer_to(alone), Some(&absent()));
     }
@@ -208,11 +106,11 @@ fn a_reused_bucket_name_shows_no_old_data() {
 
 /// All three nodes hold a value of `k`, and n2 has missed the drop of the bucket.
 fn with_a_node_that_missed_a_drop() -> Cluster {
-    let mut c = cluster(3);
-    done(&mut c, 0, put("k", "old").with(w(3)));
-    disconnect(&mut c, 2);
-    done(&mut c, 0, of(BucketAction::Drop));
-    reconnect(&mut c, 2);
+    let mut c = Cluster::of(3).comparing_tables();
+    c.store(0, put("k", "old").with(w(3)));
+    c.close_links(2);
+    c.call(0, drop_bucket());
+    c.open_links(2);
     c.wire.clear();
     c
 }
@@ -220,16 +118,10 @@ fn with_a_node_that_missed_a_drop() -> Cluster {
 #[test]
 fn a_put_by_a_node_that_missed_a_drop_has_an_unknown_outcome() {
     let mut c = with_a_node_that_missed_a_drop();
-    let Answer::QuorumTimeout(timeout) = done(&mut c, 2, put("k", "lost")) else {
-        panic!("it was acknowledged to a quorum that knows of the drop");
-    };
-    assert!(timeout.may_have_written);
-    let stored = done(&mut c, 2, put("k", "new"));
-    assert!(is_written(&stored), "{stored:?}");
+    assert!(c.call(2, put("k", "lost")).timeout().may_have_written);
+    c.store(2, put("k", "new"));
     for at in 0..3 {
-        let got = c.ask(at, get("k").with(r(3)));
-        c.settle();
-        assert_eq!(c.shown(got), ["new"], "n{at}");
+        assert_eq!(c.read(at, get("k").with(r(3))), ["new"], "n{at}");
     }
 }
 
@@ -237,42 +129,31 @@ fn a_put_by_a_node_that_missed_a_drop_has_an_unknown_outcome() {
 /// told that the quorum was missed, and did not ask again (seed 11015038 of `handovers`).
 #[test]
 fn a_get_by_a_node_that_missed_a_new_kind_is_refused() {
-    let mut c = cluster(3);
-    disconnect(&mut c, 2);
-    let lww = PropertyChanges {
-        kind: Some(BucketKind::Lww),
-        ..PropertyChanges::default()
-    };
-    assert_eq!(described(&done(&mut c, 0, create(lww))).generation, 1);
-    reconnect(&mut c, 2);
+    let mut c = Cluster::of(3).comparing_tables();
+    c.close_links(2);
+    let lww = with_kind(BucketKind::Lww);
+    assert_eq!(c.call_and_wait(0, create(lww)).bucket().generation, 1);
+    c.open_links(2);
     c.wire.clear();
-    let first = done(&mut c, 2, get("k"));
-    let is_refused = matches!(first, Answer::Refused(Refusal::BucketChanged(_)));
-    assert!(is_refused, "{first:?}");
-    assert_eq!(done(&mut c, 2, get("k")), absent());
+    assert_matches!(c.refused(2, get("k")), Refusal::BucketChanged(_));
+    assert_eq!(c.call(2, get("k")), absent());
 }
 
 /// The coordinator learns of the drop before enough replicas have acknowledged the put. Regression
 /// test for seed 9896254.
 #[test]
 fn a_put_during_a_drop_has_an_unknown_outcome() {
-    let mut c = cluster(3);
+    let mut c = Cluster::of(3).comparing_tables();
     let write = c.ask(0, put("k", "lost").with(w(2)));
     c.deliver(0, 1);
     c.sync(1);
-    let is_reply = |e: &Envelope| e.from == 1 && e.to == 0;
-    let at = c.wire.iter().position(is_reply).expect("it has taken it");
-    let taken = c.wire.remove(at);
+    let taken = c.take_oldest(1, 0);
     c.lose(0, 2);
-    done(&mut c, 2, of(BucketAction::Drop));
+    c.call(2, drop_bucket());
     assert_eq!(c.answer_to(write), None);
     c.arrive(taken);
     c.settle();
-    let answer = c.answer_to(write);
-    assert!(
-        matches!(answer, Some(Answer::QuorumTimeout(timeout)) if timeout.may_have_written),
-        "{answer:?}"
-    );
+    assert!(c.timeout(write).may_have_written);
 }
 
 /// A listing must not return values of the old generation with contexts for the new one. A delete
@@ -280,51 +161,37 @@ fn a_put_during_a_drop_has_an_unknown_outcome() {
 /// Regression test for seed 17700568 of the profile `short`.
 #[test]
 fn a_listing_during_a_drop_is_refused() {
-    let mut c = cluster(3);
-    done(&mut c, 0, put("k", "old").with(w(3)));
-    let listing = c.ask(
-        0,
-        Request::List(List {
-            bucket: BUCKET.to_owned(),
-            limit: 10,
-            values: true,
-            ..List::default()
-        }),
-    );
+    let mut c = Cluster::of(3).comparing_tables();
+    c.store(0, put("k", "old").with(w(3)));
+    let with_values = List {
+        values: true,
+        ..list("", 10)
+    };
+    let listing = c.ask(0, Request::List(with_values));
     c.deliver(0, 1);
-    c.pass(Duration::from_millis(10)); // both nodes scan
-    let is_reply = |e: &Envelope| e.from == 1 && e.to == 0;
-    let at = c.wire.iter().position(is_reply).expect("it has scanned");
-    let scanned = c.wire.remove(at);
-    done(&mut c, 2, of(BucketAction::Drop));
+    c.pass(10 * MS); // both nodes scan
+    let scanned = c.take_oldest(1, 0);
+    c.call(2, drop_bucket());
     assert_eq!(c.answer_to(listing), None);
     c.arrive(scanned);
     c.settle();
-    let answer = c.answer_to(listing);
-    assert!(
-        matches!(answer, Some(Answer::Refused(Refusal::BucketChanged(_)))),
-        "{answer:?}"
-    );
+    assert_matches!(c.refusal(listing), Refusal::BucketChanged(_));
 }
 
 #[test]
 fn a_second_drop_starts_another_generation() {
-    let mut c = cluster(3);
-    created(&mut c);
+    let mut c = Cluster::of(3).comparing_tables();
+    c.create_bucket();
     // The first drop reaches only its coordinator. That node then writes into the new generation.
-    let first = c.ask(0, of(BucketAction::Drop));
+    let first = c.ask(0, drop_bucket());
     c.wire.clear();
-    c.compares_tables = true;
-    let between = done(&mut c, 0, put("k", "between").with(w(3)));
-    assert!(is_written(&between), "{between:?}");
+
+    c.store(0, put("k", "between").with(w(3)));
     c.wire.clear();
     // The second operator's node only knows of the first drop because of that write.
-    let second = done(&mut c, 1, of(BucketAction::Drop));
-    assert_eq!(described(&second).generation, 2);
+    assert_eq!(c.manage(1, BucketAction::Drop).generation, 2);
     for at in 0..3 {
-        let got = c.ask(at, get("k"));
-        c.settle();
-        assert_eq!(c.answer_to(got), Some(&absent()), "n{at}");
+        assert_eq!(c.call(at, get("k")), absent(), "n{at}");
     }
     assert!(!matches!(c.answer_to(first), Some(Answer::Bucket(_))));
 }
@@ -334,12 +201,12 @@ fn a_second_drop_starts_another_generation() {
 /// used any more.
 #[test]
 fn a_generation_is_not_used_before_its_entry_is_known() {
-    let mut c = cluster(3);
-    created(&mut c);
-    done(&mut c, 0, put("k", "old").with(w(3)));
-    c.ask(0, of(BucketAction::Drop));
+    let mut c = Cluster::of(3).comparing_tables();
+    c.create_bucket();
+    c.store(0, put("k", "old").with(w(3)));
+    c.ask(0, drop_bucket());
     c.wire.clear();
-    c.compares_tables = true;
+
     // n0 sends a value of the new generation to the others. It is lost before it can send them the
     // entry of the bucket table.
     c.ask(0, put("k", "new").with(w(3)));
@@ -347,13 +214,10 @@ fn a_generation_is_not_used_before_its_entry_is_known() {
     for at in [1, 2] {
         c.deliver(0, at);
     }
-    disconnect(&mut c, 0);
+    c.close_links(0);
     for at in [1, 2] {
-        let got = c.ask(at, get("k"));
-        c.settle();
-        assert_eq!(c.shown(got), ["old"], "n{at}");
-        let stored = done(&mut c, at, put("k2", "later"));
-        assert!(is_written(&stored), "{stored:?}");
+        assert_eq!(c.read(at, get("k")), ["old"], "n{at}");
+        c.store(at, put("k2", "later"));
     }
 }
 
@@ -362,13 +226,10 @@ fn a_generation_is_not_used_before_its_entry_is_known() {
 #[test]
 fn a_read_in_a_new_generation_waits_for_the_disk() {
     let mut c = with_a_node_that_missed_a_drop();
-    c.compares_tables = true;
     let got = c.ask(0, get("k").with(r(3)));
-    c.deliver(0, 1);
-    c.deliver(1, 0);
+    c.round_trip(0, 1);
     // n2 receives the read, asks for the bucket table and receives it.
-    c.deliver(0, 2);
-    c.deliver(2, 0);
+    c.round_trip(0, 2);
     c.deliver(0, 2);
     assert!(c.wire.iter().all(|e| e.from != 2), "n2 answers too early");
     c.write(2);
@@ -378,30 +239,18 @@ fn a_read_in_a_new_generation_waits_for_the_disk() {
 
 #[test]
 fn a_dropped_bucket_is_purged_also_after_a_restart() {
-    let limits = Limits {
-        slice_units: 30,
-        ..Limits::default()
-    };
-    let mut c = Cluster::with(&["here"; 3], BucketDefaults::default(), limits);
+    let mut c = Cluster::limited(3, |l| l.slice_units = 30);
     for i in 0..300 {
-        done(&mut c, 0, put(&format!("k{i}"), "v").with(w(3)));
+        c.store(0, put(&format!("k{i}"), "v").with(w(3)));
     }
-    done(&mut c, 0, of(BucketAction::Drop));
-    done(&mut c, 0, put("k1", "new").with(w(3)));
+    c.call(0, drop_bucket());
+    c.store(0, put("k1", "new").with(w(3)));
     c.restart(2, 0);
-    let records = |c: &Cluster, at: usize| {
-        let all = c.nodes[at].storage();
-        all.scan(Family::Records, b"", None, usize::MAX)
-            .unwrap()
-            .len()
-    };
-    assert!(records(&c, 1) > 200);
-    for _ in 0..200 {
-        c.pass(Duration::from_millis(1));
-        c.settle();
-    }
+
+    assert!(c.rows(1, Family::Records) > 200);
+    c.run_in_steps(200 * MS, MS);
     for at in 0..3 {
-        assert_eq!(records(&c, at), 1, "n{at}");
+        assert_eq!(c.rows(at, Family::Records), 1, "n{at}");
         let rows = c.nodes[at]
             .storage()
             .scan(Family::Meta, b"purge/", Some(b"purge0"), 9);
@@ -411,85 +260,71 @@ fn a_dropped_bucket_is_purged_also_after_a_restart() {
 
 #[test]
 fn a_delete_whose_bucket_is_dropped_while_it_reads_is_refused() {
-    let mut c = cluster(3);
-    created(&mut c);
-    done(&mut c, 0, put("k", "old").with(w(3)));
+    let mut c = Cluster::of(3).comparing_tables();
+    c.create_bucket();
+    c.store(0, put("k", "old").with(w(3)));
     let deleting = c.ask(0, delete("k"));
     // The record of n1 is in flight when the drop arrives through n2.
     c.deliver(0, 1);
-    let dropping = c.ask(2, of(BucketAction::Drop));
+    let dropping = c.ask(2, drop_bucket());
     c.deliver(2, 0);
     c.settle();
-    assert!(matches!(
-        refusal(c.answer_to(deleting)),
-        Refusal::BucketChanged(_)
-    ));
-    assert_eq!(described(c.answer_to(dropping).unwrap()).generation, 1);
+    assert_matches!(c.refusal(deleting), Refusal::BucketChanged(_));
+    assert_eq!(c.answer(dropping).bucket().generation, 1);
 }
 
 #[test]
 fn contexts_of_an_old_generation_are_refused() {
-    let mut c = cluster(3);
-    done(&mut c, 0, put("k", "old"));
-    let read = c.ask(0, get("k"));
-    c.settle();
-    let context = c.context_of(read);
-    done(&mut c, 0, of(BucketAction::Drop));
-    let refused = done(&mut c, 0, put("k", "new").having_seen(&context));
-    assert!(matches!(refusal(Some(&refused)), Refusal::BadContext(_)));
+    let mut c = Cluster::of(3).comparing_tables();
+    c.store(0, put("k", "old"));
+    let context = c.call(0, get("k")).context();
+    c.call(0, drop_bucket());
+    let refused = c.refused(0, put("k", "new").having_seen(&context));
+    assert_matches!(refused, Refusal::BadContext(_));
 }
 
 #[test]
 fn a_drop_needs_a_majority_of_each_partition() {
-    let mut c = cluster(3);
-    done(&mut c, 0, put("k", "v"));
-    disconnect(&mut c, 0);
-    let alone = c.ask(0, of(BucketAction::Drop));
-    assert!(matches!(
-        refusal(c.answer_to(alone)),
-        Refusal::Unavailable { .. }
-    ));
+    let mut c = Cluster::of(3).comparing_tables();
+    c.store(0, put("k", "v"));
+    c.close_links(0);
+    let refused = c.refused_at_once(0, drop_bucket());
+    assert_matches!(refused, Refusal::Unavailable { .. });
     // The rejected drop has changed nothing.
-    reconnect(&mut c, 0);
+    c.open_links(0);
     c.settle();
-    let got = c.ask(0, get("k"));
-    c.settle();
-    assert_eq!(c.shown(got), ["v"]);
+    assert_eq!(c.read(0, get("k")), ["v"]);
 }
 
 #[test]
 fn a_drop_without_a_majority_has_an_unknown_outcome() {
-    let mut c = cluster(3);
-    created(&mut c);
-    done(&mut c, 0, put("k", "v").with(w(3)));
-    let dropping = c.ask(0, of(BucketAction::Drop));
-    disconnect(&mut c, 0);
-    let Some(Answer::QuorumTimeout(timeout)) = c.answer_to(dropping) else {
-        panic!("{:?}", c.answer_to(dropping));
-    };
+    let mut c = Cluster::of(3).comparing_tables();
+    c.create_bucket();
+    c.store(0, put("k", "v").with(w(3)));
+    let dropping = c.ask(0, drop_bucket());
+    c.close_links(0);
+    let timeout = c.timeout(dropping);
     assert!(timeout.may_have_written);
-    reconnect(&mut c, 0);
+    c.open_links(0);
     c.settle();
     for at in 0..3 {
-        let shown = done(&mut c, at, of(BucketAction::Show));
-        assert_eq!(described(&shown).generation, 1, "n{at}");
+        assert_eq!(c.manage(at, BucketAction::Show).generation, 1, "n{at}");
     }
 }
 
 #[test]
 fn concurrent_changes_end_with_the_same_bucket_table() {
-    let mut c = cluster(3);
-    created(&mut c);
+    let mut c = Cluster::of(3).comparing_tables();
+    c.create_bucket();
     let update = |changes| of(BucketAction::Update(changes));
     let one = c.ask(0, update(with_r(1)));
     let two = c.ask(1, update(with_r(3)));
-    let three = c.ask(2, of(BucketAction::Drop));
+    let three = c.ask(2, drop_bucket());
     c.settle();
-    let first = described(&done(&mut c, 0, of(BucketAction::Show))).clone();
+    let first = c.manage(0, BucketAction::Show);
     assert_eq!(first.generation, 1);
     for at in 1..3 {
-        let shown = done(&mut c, at, of(BucketAction::Show));
-        assert_eq!(described(&shown), &first, "n{at}");
+        assert_eq!(c.manage(at, BucketAction::Show), first, "n{at}");
     }
     for caller in [one, two] {
         // The update succeeded before the drop, or was rejected because the bucket did not exist
@@ -499,38 +334,33 @@ fn concurrent_changes_end_with_the_same_bucket_table() {
             other => panic!("{other:?}"),
         }
     }
-    assert!(matches!(c.answer_to(three), Some(Answer::Bucket(_))));
+    assert_matches!(c.answer(three), Answer::Bucket(_));
 }
 
 #[test]
 fn concurrent_updates_are_both_applied() {
-    let mut c = cluster(3);
-    created(&mut c);
+    let mut c = Cluster::of(3).comparing_tables();
+    c.create_bucket();
     let one = c.ask(0, of(BucketAction::Update(with_r(1))));
-    let other = PropertyChanges {
-        max_siblings: Some(5),
-        ..PropertyChanges::default()
-    };
+    let other = properties(|p| p.max_siblings = Some(5));
     let two = c.ask(1, of(BucketAction::Update(other)));
     c.settle();
-    assert!(matches!(c.answer_to(one), Some(Answer::Bucket(_))));
-    assert!(matches!(c.answer_to(two), Some(Answer::Bucket(_))));
-    let shown = done(&mut c, 2, of(BucketAction::Show));
-    let bucket = described(&shown);
+    assert_matches!(c.answer(one), Answer::Bucket(_));
+    assert_matches!(c.answer(two), Answer::Bucket(_));
+    let bucket = c.manage(2, BucketAction::Show);
     // One of the changes was proposed again on top of the other.
     assert_eq!((bucket.max_siblings, &*bucket.r), (5, "1"));
 }
 
 #[test]
 fn the_bucket_table_survives_a_restart() {
-    let mut c = cluster(3);
-    done(&mut c, 0, put("k", "old").with(w(3)));
-    done(&mut c, 0, of(BucketAction::Drop));
-    done(&mut c, 0, create(with_r(1)));
+    let mut c = Cluster::of(3).comparing_tables();
+    c.store(0, put("k", "old").with(w(3)));
+    c.call(0, drop_bucket());
+    c.call_and_wait(0, create(with_r(1)));
     for at in 0..3 {
         c.restart(at, 0);
-        let shown = done(&mut c, at, of(BucketAction::Show));
-        let bucket = described(&shown);
+        let bucket = c.manage(at, BucketAction::Show);
         assert_eq!(
             (bucket.generation, bucket.created, &*bucket.r),
             (1, true, "1")
@@ -542,91 +372,68 @@ fn the_bucket_table_survives_a_restart() {
 
 #[test]
 fn bucket_tables_are_compared_periodically() {
-    let mut c = cluster(3);
-    created(&mut c);
-    let dropping = c.ask(0, of(BucketAction::Drop));
+    let mut c = Cluster::of(3).comparing_tables();
+    c.create_bucket();
+    let dropping = c.ask(0, drop_bucket());
     // The message to n2 is lost, and no node notices.
     c.lose(0, 2);
     c.settle();
-    assert!(matches!(c.answer_to(dropping), Some(Answer::Bucket(_))));
-    let shown = done(&mut c, 2, of(BucketAction::Show));
-    assert_eq!(described(&shown).generation, 0);
-    for _ in 0..3 {
-        c.pass(Duration::from_secs(10));
-        c.settle();
-    }
-    let shown = done(&mut c, 2, of(BucketAction::Show));
-    assert_eq!(described(&shown).generation, 1);
+    assert_matches!(c.answer(dropping), Answer::Bucket(_));
+    assert_eq!(c.manage(2, BucketAction::Show).generation, 0);
+    c.run_in_steps(30 * SECOND, 10 * SECOND);
+    assert_eq!(c.manage(2, BucketAction::Show).generation, 1);
 }
 
 #[test]
 fn a_new_replica_set_needs_an_empty_bucket() {
-    let mut c = cluster(5);
-    let two = PropertyChanges {
-        n: Some(2),
-        ..PropertyChanges::default()
-    };
-    let created = done(&mut c, 0, create(two.clone()));
-    let bucket = described(&created);
-    assert_eq!((bucket.n, bucket.generation), (2, 1));
-    done(&mut c, 0, put("k", "v"));
-    let holders = (0..5)
-        .filter(|at| c.nodes[*at].stored(BUCKET, "k").is_some())
-        .count();
-    assert_eq!(holders, 2);
+    let mut c = Cluster::of(5).comparing_tables();
+    let two = properties(|p| p.n = Some(2));
+    let created = c.call_and_wait(0, create(two.clone())).bucket();
+    assert_eq!((created.n, created.generation), (2, 1));
+    c.store(0, put("k", "v"));
+    let holders = (0..5).filter(|at| !c.has_nothing(*at, "k"));
+    assert_eq!(holders.count(), 2);
     for at in 0..5 {
-        let got = c.ask(at, get("k"));
-        c.settle();
-        assert_eq!(c.shown(got), ["v"], "n{at}");
+        assert_eq!(c.read(at, get("k")), ["v"], "n{at}");
     }
-    let full = Request::Bucket(BucketRequest {
-        bucket: "full".to_owned(),
-        action: BucketAction::Create(two),
-    });
+    let full = bucket("full", BucketAction::Create(two));
     // A single key on any node is enough. This one is not on the node that receives the request.
     let key = c.key_not_on(3);
-    done(&mut c, 0, put(&key, "v").in_bucket("full"));
-    let refused = done(&mut c, 3, full);
-    assert!(
-        matches!(refusal(Some(&refused)), Refusal::Conflict(_)),
-        "{refused:?}"
-    );
+    c.store(0, put(&key, "v").in_bucket("full"));
+    assert_matches!(c.call_and_wait(3, full).refusal(), Refusal::Conflict(_));
 }
 
 #[test]
 fn a_node_with_a_failed_disk_accepts_no_bucket_change() {
-    let mut c = cluster(3);
+    let mut c = Cluster::of(3).comparing_tables();
     c.input(1, Input::DiskFailed("why".to_owned()));
-    let created = done(&mut c, 0, create(with_r(1)));
-    assert!(matches!(created, Answer::Bucket(_)));
-    let refused = done(&mut c, 1, create(with_r(1)));
-    assert!(matches!(
-        refusal(Some(&refused)),
+    assert_matches!(c.call_and_wait(0, create(with_r(1))), Answer::Bucket(_));
+    let refused = c.call_and_wait(1, create(with_r(1)));
+    assert_matches!(
+        refused.refusal(),
         Refusal::DiskFailed(_) | Refusal::ConditionFailed(_) | Refusal::Unavailable { .. }
-    ));
-    c.input(0, Input::Down(NodeId(1)));
+    );
+    c.down(0, 1);
 }
 
 /// A node whose disk has failed does not answer reads in a generation that it cannot store. It
 /// still answers reads in all other buckets.
 #[test]
 fn a_node_with_a_failed_disk_reads_only_known_generations() {
-    let mut c = cluster(3);
-    done(&mut c, 0, put("k", "v").with(w(3)));
+    let mut c = Cluster::of(3).comparing_tables();
+    c.store(0, put("k", "v").with(w(3)));
     c.disks[1].fail_next_sync();
     let failing = c.ask(1, put("other", "w").with(w(3)));
     c.settle();
     assert!(c.nodes[1].ready().is_err(), "{:?}", c.answer_to(failing));
-    done(&mut c, 0, create(with_r(2)));
-    let bucket = "another".to_owned();
-    let action = BucketAction::Drop;
-    done(&mut c, 0, Request::Bucket(BucketRequest { bucket, action }));
-    disconnect(&mut c, 1);
+    c.call_and_wait(0, create(with_r(2)));
+    c.call(0, bucket("another", BucketAction::Drop));
+    c.close_links(1);
     let read = c.ask(1, get("k").with(r(1)));
     assert_eq!(c.shown(read), ["v"]);
-    reconnect(&mut c, 1);
-    done(&mut c, 0, of(BucketAction::Drop));
-    disconnect(&mut c, 1);
+    c.open_links(1);
+    c.call(0, drop_bucket());
+    c.close_links(1);
     let read = c.ask(1, get("k").with(r(1)));
     c.settle();
     assert!(!matches!(c.answer_to(read), Some(Answer::Keys(_))));
@@ -634,80 +441,62 @@ fn a_node_with_a_failed_disk_reads_only_known_generations() {
 
 #[test]
 fn an_acknowledged_change_is_not_lost_to_a_concurrent_one() {
-    let mut c = cluster(3);
-    created(&mut c);
+    let mut c = Cluster::of(3).comparing_tables();
+    c.create_bucket();
     // The messages of n0's change are delayed. Meanwhile n1 and n2 acknowledge another change.
     let slow = c.ask(0, of(BucketAction::Update(with_r(1))));
     let held = std::mem::take(&mut c.wire);
-    let other = PropertyChanges {
-        max_siblings: Some(5),
-        ..PropertyChanges::default()
-    };
+    let other = properties(|p| p.max_siblings = Some(5));
     let quick = c.ask(1, of(BucketAction::Update(other)));
     c.lose(1, 0);
     c.settle();
-    assert!(matches!(c.answer_to(quick), Some(Answer::Bucket(_))));
+    assert_matches!(c.answer(quick), Answer::Bucket(_));
     c.wire = held;
     c.settle();
-    assert!(matches!(c.answer_to(slow), Some(Answer::Bucket(_))));
+    assert_matches!(c.answer(slow), Answer::Bucket(_));
     for at in 0..3 {
-        let shown = done(&mut c, at, of(BucketAction::Show));
-        let bucket = described(&shown);
+        let bucket = c.manage(at, BucketAction::Show);
         assert_eq!((bucket.max_siblings, &*bucket.r), (5, "1"), "n{at}");
     }
 }
 
 #[test]
 fn a_change_from_an_old_generation_does_not_drop_the_new_one() {
-    let mut c = cluster(5);
-    let five = PropertyChanges {
-        n: Some(5),
-        ..PropertyChanges::default()
-    };
-    done(&mut c, 0, create(five.clone()));
-    disconnect(&mut c, 4);
-    let dropped = done(&mut c, 0, of(BucketAction::Drop));
-    assert_eq!(described(&dropped).generation, 2);
-    done(&mut c, 0, put("k", "v"));
-    reconnect(&mut c, 4);
+    let mut c = Cluster::of(5).comparing_tables();
+    let five = properties(|p| p.n = Some(5));
+    c.call_and_wait(0, create(five.clone()));
+    c.close_links(4);
+    assert_eq!(c.manage(0, BucketAction::Drop).generation, 2);
+    c.store(0, put("k", "v"));
+    c.open_links(4);
     c.wire.clear();
     // For n4 the bucket still has five replicas, so this request only changes `r`.
     let changes = PropertyChanges {
         r: Some(Quorum::Count(1)),
         ..five
     };
-    let changed = done(&mut c, 4, of(BucketAction::Set(changes)));
-    assert!(matches!(changed, Answer::QuorumTimeout(_)), "{changed:?}");
+    let changed = c.call(4, of(BucketAction::Set(changes)));
+    assert_matches!(changed, Answer::QuorumTimeout(_));
     for at in 0..5 {
-        let got = c.ask(at, get("k"));
-        c.settle();
-        assert_eq!(c.shown(got), ["v"], "n{at}");
+        assert_eq!(c.read(at, get("k")), ["v"], "n{at}");
     }
 }
 
 #[test]
 fn one_of_two_concurrent_creates_has_an_unknown_outcome() {
-    let mut c = cluster(3);
+    let mut c = Cluster::of(3).comparing_tables();
     let one = c.ask(0, create(with_r(1)));
     let held = std::mem::take(&mut c.wire);
     let two = c.ask(1, create(with_r(3)));
     c.lose(1, 0);
     c.settle();
-    assert!(matches!(c.answer_to(two), Some(Answer::Bucket(_))));
+    assert_matches!(c.answer(two), Answer::Bucket(_));
     c.wire = held;
     c.settle();
-    assert!(
-        matches!(c.answer_to(one), Some(Answer::QuorumTimeout(u)) if u.may_have_written),
-        "{:?}",
-        c.answer_to(one)
-    );
-    for _ in 0..6 {
-        c.pass(Duration::from_secs(10));
-        c.settle();
-    }
-    let first = described(&done(&mut c, 0, of(BucketAction::Show))).clone();
+    assert!(c.timeout(one).may_have_written);
+    c.run_in_steps(60 * SECOND, 10 * SECOND);
+    let first = c.manage(0, BucketAction::Show);
     for at in 1..3 {
-        let shown = done(&mut c, at, of(BucketAction::Show));
-        assert_eq!(described(&shown), &first, "n{at}");
+        assert_eq!(c.manage(at, BucketAction::Show), first, "n{at}");
     }
 }

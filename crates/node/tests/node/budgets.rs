@@ -4,9 +4,7 @@ use quorate_causal::{Actor, DotSet, Record};
 use quorate_crdt::Value;
 use quorate_protocol::{Answer, BucketKind, KeyContent, List, Listing, Request};
 
-use crate::groups::{all_written, done, group_by};
-use crate::harness::{BUCKET, Cluster, With as _, batch, delete, r, refusal, w};
-use crate::typed::{self, elements};
+use crate::harness::*;
 
 /// The number of elements in each set.
 const ELEMENTS: usize = 9_900;
@@ -21,9 +19,7 @@ fn at(number: usize, request: Request) -> Request {
 
 /// Three nodes with this number of large sets in one group.
 fn large_sets(sets: usize) -> Cluster {
-    let mut c = typed::cluster(3, BucketKind::Set);
-    c.compares_tables = true;
-    done(&mut c, 0, group_by("/"));
+    let mut c = Cluster::typed(3, BucketKind::Set).grouped();
     (0..sets).for_each(|number| fill(&mut c, number));
     c
 }
@@ -31,13 +27,14 @@ fn large_sets(sets: usize) -> Cluster {
 fn fill(c: &mut Cluster, number: usize) {
     let all: Vec<String> = (0..ELEMENTS).map(|n| n.to_string()).collect();
     let all: Vec<&str> = all.iter().map(String::as_str).collect();
-    c.quietly(|c| all_written(done(c, 0, at(number, elements(&all, &[])).with(w(3)))));
+    let write = at(number, elements(&all, &[])).with(w(3));
+    c.quietly(|c| c.change(0, write));
 }
 
 /// The answer to a request, and how many bytes its coordinator has read from the disk for it.
 fn counted(c: &mut Cluster, request: Request) -> (Answer, u64) {
     let before = c.disks[0].read_bytes();
-    let answer = c.quietly(|c| done(c, 0, request));
+    let answer = c.quietly(|c| c.call_and_wait(0, request));
     (answer, c.disks[0].read_bytes() - before)
 }
 
@@ -53,20 +50,20 @@ fn a_batch_of_many_large_sets_is_refused_before_it_reads_all_of_them() {
     for write in [elements(&["new"], &[]), elements(&[], &["0"])] {
         let [few, many] = [24, 48].map(|sets| {
             let (answer, bytes) = counted(&mut c, all_of(sets, &write));
-            let why = refusal(Some(&answer)).to_string();
-            assert!(why.contains("30000 elements and fields"), "{why}");
+            assert_says(&answer.refusal(), "30000 elements and fields");
             bytes
         });
         assert_eq!(few, many);
         assert_eq!(c.record(0, &key(0)).live().len(), ELEMENTS);
     }
-    all_written(counted(&mut c, all_of(3, &elements(&["new"], &[]))).0);
+    let three = all_of(3, &elements(&["new"], &[]));
+    c.call(0, three).all_written();
 }
 
 /// Merges can make a set larger than a batch may be.
 #[test]
 fn a_single_key_is_deleted_whatever_its_size() {
-    let mut c = typed::cluster(3, BucketKind::Set);
+    let mut c = Cluster::typed(3, BucketKind::Set);
     fill(&mut c, 0);
     let first = c.record(0, &key(0));
     for actor in 1..4 {
@@ -78,23 +75,17 @@ fn a_single_key_is_deleted_whatever_its_size() {
         (0..3).for_each(|node| c.store_record(node, &key(0), &other));
     }
     assert_eq!(c.record(0, &key(0)).live().len(), 4 * ELEMENTS);
-    all_written(counted(&mut c, delete(&key(0))).0);
+    c.change(0, delete(&key(0)));
     assert_eq!(c.record(0, &key(0)).live().len(), 0);
 }
 
 fn page(c: &mut Cluster, prefix: &str, values: bool, after: Option<String>) -> Listing {
-    let list = Request::List(List {
-        bucket: BUCKET.to_owned(),
-        prefix: prefix.to_owned(),
-        limit: 1_000,
+    let list = List {
         values,
         after,
-        ..List::default()
-    });
-    match counted(c, list.with(r(3))).0 {
-        Answer::Listed(listing) => listing,
-        other => panic!("{other:?}"),
-    }
+        ..list(prefix, 1_000)
+    };
+    counted(c, Request::List(list).with(r(3))).0.listing()
 }
 
 #[test]
@@ -111,7 +102,7 @@ fn a_page_of_large_sets_ends_early() {
                         panic!("{content:?}");
                     };
                     let value = Value::decode(&typed.value);
-                    assert!(matches!(value, Ok(Value::Set(set)) if set.len() == ELEMENTS));
+                    assert_matches!(value, Ok(Value::Set(set)) if set.len() == ELEMENTS);
                 }
                 keys.extend(page.keys);
                 after = page.next;
@@ -130,7 +121,7 @@ fn a_page_ends_early_if_replicas_disagree_about_large_sets() {
     let mut c = large_sets(6);
     c.disconnect(2);
     for number in 0..6 {
-        all_written(counted(&mut c, at(number, elements(&["new"], &[]))).0);
+        c.change(0, at(number, elements(&["new"], &[])));
     }
     c.reconnect(2);
     let page = page(&mut c, "ada/", false, None);
@@ -142,13 +133,7 @@ fn a_scan_reads_one_large_set_in_each_slice() {
     let mut c = large_sets(6);
     let one = c.record(0, &key(0)).encode().len() as u64;
     let before = c.disks[0].read_bytes();
-    let list = Request::List(List {
-        bucket: BUCKET.to_owned(),
-        prefix: "ada/".to_owned(),
-        limit: 1_000,
-        ..List::default()
-    });
-    c.ask(0, list);
+    c.ask(0, Request::List(list("ada/", 1_000)));
     let read = c.disks[0].read_bytes() - before;
     assert!((one..2 * one).contains(&read), "{read} bytes of {one}");
 }

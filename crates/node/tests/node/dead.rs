@@ -1,109 +1,48 @@
 //! Nodes that are lost for good: during a layout change, or so many that no majority is left.
 
-use quorate_node::Caller;
-use quorate_protocol::{Answer, ApplyLayout, Refusal, Request};
+use quorate_protocol::{Answer, Message, Refusal};
 use quorate_ring::NodeId;
 
-use crate::harness::{Cluster, Envelope, With, get, is_written, node_spec, put, r, w};
-use crate::maintenance::{SECOND, calm, is_exchange};
-
-const KEY: &str = "k";
-
-/// A cluster with this number of nodes in the layout, and some spare nodes.
-fn stage(members: usize, spares: usize) -> Cluster {
-    let regions = vec!["here"; members + spares];
-    let mut c = Cluster::with_spares(&regions, members, calm());
-    c.compares_tables = true;
-    c.quietly(|c| c.run_for(2 * SECOND));
-    c
-}
-
-/// A request for layout 2 with these nodes. It declares the nodes in `dead` dead.
-fn apply(nodes: &[usize], dead: &[usize], accept_loss: bool) -> Request {
-    apply_as(2, nodes, dead, accept_loss)
-}
-
-fn apply_as(version: u64, nodes: &[usize], dead: &[usize], accept_loss: bool) -> Request {
-    Request::Apply(Box::new(ApplyLayout {
-        version,
-        nodes: nodes.iter().map(|i| node_spec(*i, "here")).collect(),
-        dead: dead.iter().map(|i| NodeId(*i as u64)).collect(),
-        accept_loss,
-        level: None,
-    }))
-}
-
-/// The version of the current layout, and that of the newest one if a change is in progress.
-fn version(c: &Cluster, at: usize) -> (u64, Option<u64>) {
-    let known = c.nodes[at].layouts();
-    let next = known.change().map(|change| change.chosen.layout.version());
-    (known.current.version(), next)
-}
+use crate::harness::*;
 
 fn all_know(c: &Cluster, nodes: &[usize], what: (u64, Option<u64>)) -> bool {
-    nodes.iter().all(|at| version(c, *at) == what)
+    nodes.iter().all(|at| c.versions(*at) == what)
 }
 
-fn applied(c: &mut Cluster, at: usize, request: Request) {
-    let Request::Apply(apply) = &request else {
-        unreachable!("a layout");
-    };
-    let version = apply.version;
-    let caller = c.ask(at, request);
-    c.settle();
-    let answer = c.answer_to(caller);
-    assert_eq!(answer, Some(&Answer::Applied(version)), "{}", c.log);
-}
-
-fn stored(c: &mut Cluster, at: usize, key: &str, value: &str) {
-    let caller = c.ask(at, put(key, value).keeping_all().with(w(2)));
-    c.settle();
-    let answer = c.answer_to(caller);
-    assert!(answer.is_some_and(is_written), "{answer:?}");
+fn add(c: &mut Cluster, at: usize, key: &str, value: &str) {
+    c.store(at, put(key, value).keeping_all().with(w(2)));
 }
 
 /// The result of a strict read, which must be the same from each of these coordinators.
 fn shown(c: &mut Cluster, nodes: &[usize], key: &str) -> Vec<String> {
-    let mut all: Vec<Vec<String>> = Vec::new();
-    for at in nodes {
-        let caller = c.ask(*at, get(key).with(r(2)));
-        c.settle();
-        all.push(c.shown(caller));
-    }
-    all.iter_mut().for_each(|values| values.sort());
+    let read = |at: &usize| sorted(c.read(*at, get(key).with(r(2))));
+    let mut all: Vec<_> = nodes.iter().map(read).collect();
     all.dedup();
     assert_eq!(all.len(), 1, "{all:?}");
     all.remove(0)
 }
 
-fn refused(c: &Cluster, caller: Caller) -> String {
-    match c.answer_to(caller) {
-        Some(Answer::Refused(Refusal::Impossible(why) | Refusal::Conflict(why))) => why.clone(),
-        other => panic!("client {} was told {other:?}", caller.0),
-    }
-}
-
 /// The lost node was to leave. The new replicas were to bootstrap from it as well.
 #[test]
 fn a_leaving_node_dies_during_the_layout_change() {
-    let mut c = stage(5, 1);
+    let mut c = Cluster::with_room(5, 1, calm());
     let leaver = c.replicas(KEY)[0];
     let rest: Vec<usize> = (0..6).filter(|n| *n != leaver).collect();
-    stored(&mut c, rest[0], KEY, "v");
-    applied(&mut c, rest[0], apply(&rest, &[], false));
+    add(&mut c, rest[0], KEY, "v");
+    c.apply(rest[0], layout_of(2, rest.clone(), &[]));
     c.disconnect(leaver);
     c.run_for(20 * SECOND);
-    assert!(all_know(&c, &rest, (1, Some(2))), "it waits: {}", c.log);
-    applied(&mut c, rest[1], apply_as(3, &rest, &[leaver], false));
+    assert!(all_know(&c, &rest, (1, Some(2))), "it waits");
+    c.apply(rest[1], layout_of(3, rest.clone(), &[leaver]));
     c.run_for(20 * SECOND);
-    assert!(all_know(&c, &rest, (3, None)), "{}", c.log);
+    assert!(all_know(&c, &rest, (3, None)));
     assert_eq!(shown(&mut c, &rest, KEY), ["v"]);
 
     // The dead node returns. It learns of the new layout and deletes its data.
     c.reconnect(leaver);
     c.run_for(20 * SECOND);
-    assert_eq!(version(&c, leaver), (3, None));
-    assert!(c.has_nothing(leaver, KEY), "{}", c.log);
+    assert_eq!(c.versions(leaver), (3, None));
+    assert!(c.has_nothing(leaver, KEY));
     assert_eq!(shown(&mut c, &[leaver], KEY), ["v"]);
 }
 
@@ -111,32 +50,32 @@ fn a_leaving_node_dies_during_the_layout_change() {
 /// member, and may join again.
 #[test]
 fn a_joining_node_dies_during_the_layout_change_and_returns() {
-    let mut c = stage(3, 1);
+    let mut c = Cluster::with_room(3, 1, calm());
     let (all, others) = ([0, 1, 2, 3], [0, 1, 2]);
     let keys: Vec<String> = (0..20).map(|i| format!("key-{i}")).collect();
     for key in &keys {
-        stored(&mut c, 0, key, "v");
+        add(&mut c, 0, key, "v");
     }
-    applied(&mut c, 0, apply(&all, &[], false));
+    c.apply(0, layout_of(2, all, &[]));
     c.run_without(SECOND, is_exchange);
     c.disconnect(3);
     c.run_for(20 * SECOND);
-    assert!(all_know(&c, &others, (1, Some(2))), "it waits: {}", c.log);
-    applied(&mut c, 1, apply_as(3, &others, &[3], false));
+    assert!(all_know(&c, &others, (1, Some(2))), "it waits");
+    c.apply(1, layout_of(3, others, &[3]));
     c.run_for(20 * SECOND);
-    assert!(all_know(&c, &others, (3, None)), "{}", c.log);
+    assert!(all_know(&c, &others, (3, None)));
     for key in &keys {
-        stored(&mut c, 2, key, "w");
+        add(&mut c, 2, key, "w");
         assert_eq!(shown(&mut c, &others, key), ["v", "w"]);
     }
 
     c.reconnect(3);
     c.run_for(20 * SECOND);
-    assert_eq!(version(&c, 3), (3, None), "n3 learns of it: {}", c.log);
-    assert!(keys.iter().all(|key| c.has_nothing(3, key)), "{}", c.log);
-    applied(&mut c, 2, apply_as(4, &all, &[], false));
+    assert_eq!(c.versions(3), (3, None), "n3 learns of it");
+    assert!(keys.iter().all(|key| c.has_nothing(3, key)));
+    c.apply(2, layout_of(4, all, &[]));
     c.run_for(30 * SECOND);
-    assert!(all_know(&c, &all, (4, None)), "{}", c.log);
+    assert!(all_know(&c, &all, (4, None)));
     for key in &keys {
         assert_eq!(shown(&mut c, &all, key), ["v", "w"]);
         let is_replica = !c.has_nothing(3, key);
@@ -148,26 +87,26 @@ fn a_joining_node_dies_during_the_layout_change_and_returns() {
 /// and others do.
 #[test]
 fn a_layout_change_replaces_the_one_in_progress() {
-    let mut c = stage(3, 4);
+    let mut c = Cluster::with_room(3, 4, calm());
     let keys: Vec<String> = (0..20).map(|i| format!("key-{i}")).collect();
     for key in &keys {
-        stored(&mut c, 0, key, "v");
+        add(&mut c, 0, key, "v");
     }
-    applied(&mut c, 0, apply(&[0, 3, 4], &[], false));
-    c.run_without(SECOND, |e| is_exchange(e) && e.to != 3 && e.from != 3);
+    c.apply(0, layout_of(2, [0, 3, 4], &[]));
+    c.run_without(SECOND, |e| is_exchange(e) && !e.involves(3));
     for key in &keys {
-        stored(&mut c, 1, key, "w");
+        add(&mut c, 1, key, "w");
     }
-    applied(&mut c, 3, apply_as(3, &[0, 1, 5, 6], &[], false));
+    c.apply(3, layout_of(3, [0, 1, 5, 6], &[]));
     let all: Vec<usize> = (0..7).collect();
-    assert!(all_know(&c, &all, (1, Some(3))), "{}", c.log);
+    assert!(all_know(&c, &all, (1, Some(3))));
     for key in &keys {
         assert_eq!(shown(&mut c, &all, key), ["v", "w"]);
-        stored(&mut c, 4, key, "x");
+        add(&mut c, 4, key, "x");
         assert_eq!(shown(&mut c, &all, key), ["v", "w", "x"]);
     }
     c.run_for(30 * SECOND);
-    assert!(all_know(&c, &all, (3, None)), "{}", c.log);
+    assert!(all_know(&c, &all, (3, None)));
     for key in &keys {
         assert!([2, 3, 4].iter().all(|at| c.has_nothing(*at, key)));
         assert_eq!(shown(&mut c, &all, key), ["v", "w", "x"]);
@@ -178,34 +117,32 @@ fn a_layout_change_replaces_the_one_in_progress() {
 /// they must fetch this data before the successors delete it.
 #[test]
 fn a_reverted_layout_change_waits_for_data_of_the_new_nodes() {
-    let mut c = stage(3, 3);
+    let mut c = Cluster::with_room(3, 3, calm());
     let (old, new) = ([0, 1, 2], [3, 4, 5]);
-    applied(&mut c, 0, apply(&new, &[], false));
+    c.apply(0, layout_of(2, new, &[]));
     c.run_without(SECOND, is_exchange);
-    stored(&mut c, 0, KEY, "v");
-    applied(&mut c, 0, apply_as(3, &old, &[], false));
+    add(&mut c, 0, KEY, "v");
+    c.apply(0, layout_of(3, old, &[]));
     let is_across = |e: &Envelope| is_exchange(e) && old.contains(&e.from) != old.contains(&e.to);
     c.run_without(10 * SECOND, is_across);
-    assert!(all_know(&c, &old, (1, Some(3))), "{}", c.log);
+    assert!(all_know(&c, &old, (1, Some(3))));
     c.run_for(20 * SECOND);
-    assert!(all_know(&c, &old, (3, None)), "{}", c.log);
+    assert!(all_know(&c, &old, (3, None)));
     assert_eq!(shown(&mut c, &old, KEY), ["v"]);
 }
 
 /// The lost node is in both layouts, and is the last one that the change waits for.
 #[test]
 fn a_staying_node_dies_after_all_others_have_bootstrapped() {
-    let mut c = stage(5, 1);
+    let mut c = Cluster::with_room(5, 1, calm());
     let all = [0, 1, 2, 3, 4, 5];
-    stored(&mut c, 0, KEY, "v");
-    applied(&mut c, 0, apply(&all, &[], false));
+    add(&mut c, 0, KEY, "v");
+    c.apply(0, layout_of(2, all, &[]));
     let one = c.replicas(KEY)[1];
     let others: Vec<usize> = (0..6).filter(|n| *n != one).collect();
     // All others have the data of this node, but it is not bootstrapped itself.
     c.run_without(10 * SECOND, |e| {
-        e.from == one && is_exchange(e) && {
-            matches!(e.message, quorate_protocol::Message::Replica(..))
-        }
+        e.from == one && is_exchange(e) && matches!(e.message, Message::Replica(..))
     });
     let change = c.nodes[others[0]].layouts().change().cloned();
     let bootstrapped = change.expect("it is under way").bootstrapped;
@@ -216,13 +153,13 @@ fn a_staying_node_dies_after_all_others_have_bootstrapped() {
     );
     assert!(!bootstrapped.contains(&NodeId(one as u64)));
     c.disconnect(one);
-    applied(&mut c, others[2], apply_as(3, &others, &[one], false));
+    c.apply(others[2], layout_of(3, others.clone(), &[one]));
     c.run_for(20 * SECOND);
-    assert!(all_know(&c, &others, (3, None)), "{}", c.log);
+    assert!(all_know(&c, &others, (3, None)));
     assert_eq!(shown(&mut c, &others, KEY), ["v"]);
     c.reconnect(one);
     c.run_for(30 * SECOND);
-    assert_eq!(version(&c, one), (3, None));
+    assert_eq!(c.versions(one), (3, None));
     assert_eq!(shown(&mut c, &all, KEY), ["v"]);
 }
 
@@ -230,13 +167,11 @@ fn a_staying_node_dies_after_all_others_have_bootstrapped() {
 /// declared dead since the last complete layout count together.
 #[test]
 fn the_only_holders_of_a_write_cannot_be_declared_dead_in_turn() {
-    let mut c = stage(5, 2);
-    let [a, b, _] = c.replicas(KEY)[..] else {
-        panic!("three replicas");
-    };
+    let mut c = Cluster::with_room(5, 2, calm());
+    let [a, b, _] = c.primaries(KEY);
     let asked = (0..5).find(|n| ![a, b].contains(n)).expect("one is left");
     let without = |gone: &[usize]| -> Vec<usize> { (0..7).filter(|n| !gone.contains(n)).collect() };
-    applied(&mut c, asked, apply(&without(&[a]), &[a], false));
+    c.apply(asked, layout_of(2, without(&[a]), &[a]));
     for (version, nodes, dead, why) in [
         (
             3,
@@ -250,10 +185,9 @@ fn the_only_holders_of_a_write_cannot_be_declared_dead_in_turn() {
         (3, without(&[]), vec![], "cannot be dead and in"),
         (2, without(&[a]), vec![], "look at it again"),
     ] {
-        let caller = c.ask(asked, apply_as(version, &nodes, &dead, false));
-        c.settle();
-        let told = refused(&c, caller);
-        assert!(told.contains(why), "{told}");
+        let told = c.refused(asked, layout_of(version, nodes, &dead));
+        assert_matches!(told, Refusal::Impossible(_) | Refusal::Conflict(_));
+        assert_says(&told, why);
     }
     assert!(all_know(&c, &[asked], (1, Some(2))));
 }
@@ -262,22 +196,21 @@ fn the_only_holders_of_a_write_cannot_be_declared_dead_in_turn() {
 /// So they can continue after an operator has declared the new ones dead.
 #[test]
 fn all_new_nodes_die_during_the_layout_change() {
-    let mut c = stage(3, 3);
+    let mut c = Cluster::with_room(3, 3, calm());
     let old = [0, 1, 2];
-    stored(&mut c, 0, KEY, "v");
-    applied(&mut c, 0, apply(&[3, 4, 5], &[], false));
+    add(&mut c, 0, KEY, "v");
+    c.apply(0, layout_of(2, [3, 4, 5], &[]));
     c.run_without(SECOND, is_exchange);
     (3..6).for_each(|node| c.disconnect(node));
-    let caller = c.ask(0, apply_as(3, &old, &[3, 4, 5], false));
-    c.settle();
-    let told = refused(&c, caller);
-    assert!(told.contains("--accept-loss"), "{told}");
+    let told = c.refused(0, layout_of(3, old, &[3, 4, 5]));
+    assert_matches!(told, Refusal::Impossible(_) | Refusal::Conflict(_));
+    assert_says(&told, "--accept-loss");
     assert_eq!(shown(&mut c, &old, KEY), ["v"]);
-    applied(&mut c, 0, apply_as(3, &old, &[3, 4, 5], true));
-    stored(&mut c, 1, KEY, "w");
+    c.apply(0, layout_of(3, old, &[3, 4, 5]).accepting_loss());
+    add(&mut c, 1, KEY, "w");
     assert_eq!(shown(&mut c, &old, KEY), ["v", "w"]);
     c.run_for(20 * SECOND);
-    assert!(all_know(&c, &old, (3, None)), "{}", c.log);
+    assert!(all_know(&c, &old, (3, None)));
     assert_eq!(shown(&mut c, &old, KEY), ["v", "w"]);
 }
 
@@ -285,8 +218,8 @@ fn all_new_nodes_die_during_the_layout_change() {
 /// loss of data. It passes its data on to the new nodes.
 #[test]
 fn the_last_of_three_nodes_continues_with_two_new_ones() {
-    let mut c = stage(3, 2);
-    stored(&mut c, 0, KEY, "v");
+    let mut c = Cluster::with_room(3, 2, calm());
+    add(&mut c, 0, KEY, "v");
     c.quietly(|c| c.run_for(SECOND));
     (1..3).for_each(|node| c.disconnect(node));
     // This also works if the node has restarted since, and no other node has confirmed that its
@@ -294,30 +227,26 @@ fn the_last_of_three_nodes_continues_with_two_new_ones() {
     c.disks[0].crash(usize::MAX);
     c.start(0);
     for node in [3, 4] {
-        c.up(0, node);
-        c.up(node, 0);
+        c.link(0, node);
     }
-    let caller = c.ask(0, apply(&[0, 3, 4], &[1, 2], false));
-    c.settle();
-    let told = refused(&c, caller);
-    assert!(
-        told.contains("--accept-loss") && told.contains("no majority of the replicas is left"),
-        "{told}"
-    );
-    applied(&mut c, 0, apply(&[0, 3, 4], &[1, 2], true));
+    let told = c.refused(0, layout_of(2, [0, 3, 4], &[1, 2]));
+    assert_matches!(told, Refusal::Impossible(_) | Refusal::Conflict(_));
+    assert_says(&told, "--accept-loss");
+    assert_says(&told, "no majority of the replicas is left");
+    c.apply(0, layout_of(2, [0, 3, 4], &[1, 2]).accepting_loss());
     // Writes succeed at once, because the old layout has no other living node.
-    stored(&mut c, 0, "new", "w");
+    add(&mut c, 0, "new", "w");
     assert_eq!(shown(&mut c, &[0], "new"), ["w"]);
     c.run_for(20 * SECOND);
     let all = [0, 3, 4];
-    assert!(all_know(&c, &all, (2, None)), "{}", c.log);
+    assert!(all_know(&c, &all, (2, None)));
     assert_eq!(shown(&mut c, &all, KEY), ["v"]);
     assert_eq!(shown(&mut c, &all, "new"), ["w"]);
 
     // A dead node is started again by mistake. It learns that it has left.
     c.reconnect(1);
     c.run_for(20 * SECOND);
-    assert_eq!(version(&c, 1), (2, None), "{}", c.log);
+    assert_eq!(c.versions(1), (2, None));
     assert!(c.has_nothing(1, KEY));
     assert_eq!(shown(&mut c, &[0, 1, 3, 4], KEY), ["v"]);
 }
@@ -326,20 +255,20 @@ fn the_last_of_three_nodes_continues_with_two_new_ones() {
 /// read at once.
 #[test]
 fn a_partition_without_living_replicas_starts_empty() {
-    let mut c = stage(5, 1);
+    let mut c = Cluster::with_room(5, 1, calm());
     let dead = c.replicas(KEY);
     let rest: Vec<usize> = (0..6).filter(|n| !dead.contains(n)).collect();
-    stored(&mut c, rest[0], KEY, "v");
+    add(&mut c, rest[0], KEY, "v");
     dead.iter().for_each(|node| c.disconnect(*node));
-    applied(&mut c, rest[0], apply(&rest, &dead, true));
+    c.apply(rest[0], layout_of(2, rest.clone(), &dead).accepting_loss());
     // This also works before the other nodes are bootstrapped.
     c.run_without(SECOND, is_exchange);
     assert!(all_know(&c, &rest, (1, Some(2))));
     assert_eq!(shown(&mut c, &rest, KEY), [""; 0]);
-    stored(&mut c, rest[1], KEY, "w");
+    add(&mut c, rest[1], KEY, "w");
     assert_eq!(shown(&mut c, &rest, KEY), ["w"]);
     c.run_for(20 * SECOND);
-    assert!(all_know(&c, &rest, (2, None)), "{}", c.log);
+    assert!(all_know(&c, &rest, (2, None)));
     assert_eq!(shown(&mut c, &rest, KEY), ["w"]);
 }
 
@@ -347,8 +276,8 @@ fn a_partition_without_living_replicas_starts_empty() {
 /// data from the other, and both report the conflict.
 #[test]
 fn nodes_wrongly_declared_dead_have_chosen_another_layout() {
-    let mut c = stage(3, 4);
-    stored(&mut c, 0, KEY, "v");
+    let mut c = Cluster::with_room(3, 4, calm());
+    add(&mut c, 0, KEY, "v");
     let sides = [[0, 3, 4], [1, 2, 5]];
     let is_across = move |a: usize, b: usize| sides[0].contains(&a) != sides[0].contains(&b);
     for a in 0..6 {
@@ -356,12 +285,12 @@ fn nodes_wrongly_declared_dead_have_chosen_another_layout() {
             c.down(a, b);
         }
     }
-    let caller = c.ask(1, apply(&sides[1], &[0], false));
-    c.settle_without(&mut |e| is_across(e.from, e.to));
-    assert_eq!(c.answer_to(caller), Some(&Answer::Applied(2)), "{}", c.log);
-    let caller = c.ask(0, apply(&sides[0], &[1, 2], true));
-    c.settle_without(&mut |e| is_across(e.from, e.to));
-    assert_eq!(c.answer_to(caller), Some(&Answer::Applied(2)), "{}", c.log);
+    let caller = c.ask(1, layout_of(2, sides[1], &[0]));
+    c.settle_without(|e| is_across(e.from, e.to));
+    assert_eq!(c.answer_to(caller), Some(&Answer::Applied(2)));
+    let caller = c.ask(0, layout_of(2, sides[0], &[1, 2]).accepting_loss());
+    c.settle_without(|e| is_across(e.from, e.to));
+    assert_eq!(c.answer_to(caller), Some(&Answer::Applied(2)));
     c.run_without(20 * SECOND, |e| is_across(e.from, e.to));
     for a in 0..6 {
         for b in (0..6).filter(|b| is_across(a, *b)) {

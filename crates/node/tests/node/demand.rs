@@ -1,31 +1,20 @@
 //! Repairs on request (`quorate repair`), and the status of anti-entropy.
 
-use std::time::Duration;
-
-use quorate_node::{Caller, Input, Limits};
+use quorate_node::{Caller, Limits};
 use quorate_protocol::{Answer, Refusal, Repair, Repaired, Request};
-use quorate_ring::NodeId;
 
-use crate::harness::{BUCKET, Cluster, foreign, record_with, refusal};
+use crate::harness::*;
 
 /// A cluster whose nodes start exchanges once an hour, and have finished the exchanges after the
 /// start.
-fn calm(nodes: usize) -> Cluster {
+fn hourly(nodes: usize) -> Cluster {
     let limits = Limits {
-        anti_entropy_interval: Duration::from_secs(3_600),
+        anti_entropy_interval: HOUR,
         ..Limits::default()
     };
     let mut c = Cluster::with_maintenance(nodes, limits);
-    c.quietly(|c| drive(c, 600));
+    c.quietly(|c| c.run_in_steps(600 * MS, MS));
     c
-}
-
-/// Lets this many milliseconds pass, and delivers all messages at once.
-fn drive(c: &mut Cluster, ms: u32) {
-    for _ in 0..ms {
-        c.pass(Duration::from_millis(1));
-        c.settle();
-    }
 }
 
 fn partition_of(c: &Cluster, key: &str) -> u16 {
@@ -55,12 +44,10 @@ fn two_keys(c: &Cluster) -> (String, String) {
 /// receive it too, because their exchanges are repeated.
 #[test]
 fn a_repair_gives_every_replica_the_data_of_all() {
-    let mut c = calm(4);
+    let mut c = hourly(4);
     let (first, second) = two_keys(&c);
-    let replicas = c.replicas(&first);
-    let [_, b, d] = replicas[..] else {
-        panic!("three copies");
-    };
+    let replicas = c.primaries(&first);
+    let [_, b, d] = replicas;
     c.store_record(b, &first, &record_with(&[(foreign(1), "of b")], &[]));
     c.store_record(d, &second, &record_with(&[(foreign(2), "of d")], &[]));
     c.settle();
@@ -74,10 +61,10 @@ fn a_repair_gives_every_replica_the_data_of_all() {
     let non_replica = (0..4).find(|i| !replicas.contains(i)).expect("one of four");
     let partition = partition_of(&c, &first);
     let asked = repair(&mut c, non_replica, partition);
-    drive(&mut c, 100);
+    c.run_in_steps(100 * MS, MS);
     let done = repair_result(&c, asked);
     assert_eq!(stored(&c), [(true, true); 3]);
-    assert_eq!(done.unfinished, Vec::<String>::new());
+    assert_eq!(done.unfinished, [""; 0]);
     assert_eq!((done.exchanges, done.broken), (3, 0), "{done:?}");
     // The coordinator receives one key from b and one from d. Then b and d receive the key that
     // each of them lacks.
@@ -86,7 +73,7 @@ fn a_repair_gives_every_replica_the_data_of_all() {
 
     // All replicas are equal now. So each exchange takes one round trip and few bytes.
     let asked = repair(&mut c, non_replica, partition);
-    drive(&mut c, 100);
+    c.run_in_steps(100 * MS, MS);
     let again = repair_result(&c, asked);
     assert_eq!((again.exchanges, again.keys), (2, 0), "{again:?}");
     assert!(again.bytes < done.bytes, "{again:?} after {done:?}");
@@ -95,13 +82,13 @@ fn a_repair_gives_every_replica_the_data_of_all() {
 
 #[test]
 fn a_repair_names_unreachable_replicas_and_repairs_the_rest() {
-    let mut c = calm(3);
+    let mut c = hourly(3);
     let partition = partition_of(&c, "k");
     for at in [0, 1] {
         c.down(at, 2);
     }
     let asked = repair(&mut c, 0, partition);
-    drive(&mut c, 100);
+    c.run_in_steps(100 * MS, MS);
     let done = repair_result(&c, asked);
     assert_eq!(done.exchanges, 1);
     let [why] = &done.unfinished[..] else {
@@ -111,21 +98,21 @@ fn a_repair_names_unreachable_replicas_and_repairs_the_rest() {
 
     // A node that goes down during the repair is reported too.
     let asked = repair(&mut c, 0, partition);
-    c.pass(Duration::from_millis(1));
+    c.pass(MS);
     c.down(0, 1);
-    drive(&mut c, 10);
+    c.run_in_steps(10 * MS, MS);
     let done = repair_result(&c, asked);
     assert_eq!((done.exchanges, done.unfinished.len()), (0, 2), "{done:?}");
 }
 
 #[test]
 fn a_repair_that_times_out_reports_what_was_done() {
-    let mut c = calm(3);
+    let mut c = hourly(3);
     let partition = partition_of(&c, "k");
     let asked = c.ask_within(0, 500, Request::Repair(Repair { partition }));
     for _ in 0..600 {
         // All messages to n1 are lost.
-        c.pass(Duration::from_millis(1));
+        c.pass(MS);
         c.wire.retain(|envelope| envelope.to != 1);
         c.settle();
     }
@@ -133,35 +120,24 @@ fn a_repair_that_times_out_reports_what_was_done() {
     let [why] = &done.unfinished[..] else {
         panic!("one is silent: {done:?}");
     };
-    assert!(why.contains("within the time"), "{why}");
+    assert_says(&why, "within the time");
     assert_eq!(c.nodes[0].in_flight(), 0);
 }
 
 #[test]
 fn impossible_repairs_are_refused() {
-    let mut c = calm(3);
+    let mut c = hourly(3);
     let asked = repair(&mut c, 0, 8);
-    assert!(
-        matches!(refusal(c.answer_to(asked)), Refusal::Impossible(why) if why.contains("0 to 7")),
-        "{:?}",
-        c.answer_to(asked)
-    );
+    assert_matches!(c.refusal(asked), Refusal::Impossible(why) if why.contains("0 to 7"));
     let mut c = Cluster::of(3);
     let asked = repair(&mut c, 0, 0);
-    assert!(matches!(
-        refusal(c.answer_to(asked)),
-        Refusal::Impossible(_)
-    ));
+    assert_matches!(c.refusal(asked), Refusal::Impossible(_));
 }
 
 #[test]
 fn status_shows_the_last_exchange_and_pending_maintenance() {
-    let mut c = calm(3);
-    let asked = c.ask(1, Request::Status);
-    c.settle();
-    let Some(Answer::Status(status)) = c.answer_to(asked) else {
-        panic!("no status");
-    };
+    let mut c = hourly(3);
+    let status = c.call(1, Request::Status).status();
     for node in &status.nodes {
         let oldest = node.maintenance.oldest.as_ref().expect("it has peers");
         assert!(!oldest.never && oldest.seconds < 2, "{oldest:?}");
@@ -172,21 +148,15 @@ fn status_shows_the_last_exchange_and_pending_maintenance() {
     }
     // While n2 is down, its last exchange grows old, and the tombstone cannot be purged.
     for at in [0, 1] {
-        c.down(at, 2);
-        c.input(2, Input::Down(NodeId(at as u64)));
+        c.unlink(at, 2);
     }
     let removed = record_with(&[], &[foreign(1)]);
     c.store_record(0, "k", &removed);
-    drive(&mut c, 10);
-    c.pass(Duration::from_secs(40));
+    c.run_in_steps(10 * MS, MS);
+    c.pass(40 * SECOND);
     c.start_exchanges(0, 1);
-    drive(&mut c, 50);
-    let asked = c.ask(0, Request::Status);
-    c.settle();
-    let Some(Answer::Status(status)) = c.answer_to(asked) else {
-        panic!("no status");
-    };
-    let maintenance = &status.nodes[0].maintenance;
+    c.run_in_steps(50 * MS, MS);
+    let maintenance = &c.call(0, Request::Status).status().nodes[0].maintenance;
     let oldest = maintenance.oldest.as_ref().expect("it has peers");
     assert_eq!(oldest.node, "n2");
     assert!(oldest.seconds >= 40 && !oldest.never, "{oldest:?}");
@@ -203,7 +173,7 @@ fn status_shows_the_last_exchange_and_pending_maintenance() {
 /// until the node has the loss on disk.
 #[test]
 fn a_loss_reported_at_the_start_is_recorded_after_a_sync() {
-    let mut c = calm(3);
+    let mut c = hourly(3);
     c.restart_unclean(1);
     assert!(!c.nodes[1].is_loss_recorded());
     assert_eq!(c.nodes[1].maintenance_status().recovering, 8);
@@ -214,9 +184,8 @@ fn a_loss_reported_at_the_start_is_recorded_after_a_sync() {
     assert!(c.nodes[1].is_loss_recorded());
     assert_eq!(c.nodes[1].maintenance_status().recovering, 8);
     for other in [0, 2] {
-        c.up(1, other);
-        c.up(other, 1);
+        c.link(1, other);
     }
-    drive(&mut c, 600);
+    c.run_in_steps(600 * MS, MS);
     assert_eq!(c.nodes[1].maintenance_status().recovering, 0);
 }

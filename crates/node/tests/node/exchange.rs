@@ -4,10 +4,20 @@
 use std::collections::BTreeMap;
 
 use quorate_node::Limits;
+use quorate_protocol::{MaintenanceRequest, VnodeId};
+use quorate_storage::Family;
 
-use crate::harness::{Cluster, With, foreign, get, put, r, record_with, w};
-use crate::maintenance::{SECOND, asks_for_parts, asks_for_tombstones, calm, is_exchange};
-use crate::ttl::{SKEW, TTL, collecting, is_purge, lasting_ttl, now_ms, pass, rows};
+use crate::harness::*;
+
+/// Whether a message asks another replica for its tombstones.
+fn asks_for_tombstones(e: &Envelope) -> bool {
+    matches!(e.as_maintenance(), Some(MaintenanceRequest::Tombstones(_)))
+}
+
+/// Whether a message asks for the hashes of ranges of this vnode's Merkle tree.
+fn asks_for_parts(e: &Envelope, vnode: VnodeId) -> bool {
+    matches!(e.as_maintenance(), Some(MaintenanceRequest::Parts(asked)) if asked.vnode == vnode)
+}
 
 #[test]
 fn replicas_converge_without_a_read() {
@@ -78,8 +88,7 @@ fn every_pair_of_replicas_is_compared_in_turn() {
 fn equal_replicas_are_compared_in_two_small_messages() {
     let mut c = Cluster::at_rest(3, calm());
     for i in 0..200 {
-        c.ask(0, put(&format!("key-{i}"), &"v".repeat(1_000)).with(w(3)));
-        c.settle();
+        c.store(0, put(&format!("key-{i}"), &"v".repeat(1_000)).with(w(3)));
     }
     c.start_exchanges(0, 1);
     c.run_for(SECOND);
@@ -94,7 +103,7 @@ fn equal_replicas_are_compared_in_two_small_messages() {
         false
     });
     let compared = c.counted(0, "Exchanged") - before;
-    assert_eq!((compared, messages), (8, 2), "{}", c.log);
+    assert_eq!((compared, messages), (8, 2));
     assert!(bytes <= 50 * compared, "{} bytes each", bytes / compared);
 }
 
@@ -111,19 +120,15 @@ fn recovery_applies_a_removal_only_with_its_replacement() {
     c.reconnect(third);
     // When `d` and `p` arrive, the root hashes have already been compared.
     c.run_without(SECOND, asks_for_tombstones);
-    let waiting = c.wire.iter().filter(|e| asks_for_tombstones(e)).count();
-    assert_eq!(waiting, 8, "one for each partition: {}", c.log);
+    let waiting = c.in_flight(asks_for_tombstones);
+    assert_eq!(waiting, 8, "one for each partition");
     c.reconnect(a);
-    for at in [a, b] {
-        c.store_record(at, "k", &record_with(&[(d, "d")], &[]));
-    }
+    c.store_record_on([a, b], "k", &record_with(&[(d, "d")], &[]));
     c.store_record(b, "k", &record_with(&[(p, "p")], &[d]));
     c.run_for(2 * SECOND);
     assert_eq!(c.live(third, "k"), ["p"]);
     c.disconnect(b);
-    let read = c.ask(a, get("k").with(r(2)));
-    c.settle();
-    assert_eq!(c.shown(read), ["p"]);
+    assert_eq!(c.read(a, get("k").with(r(2))), ["p"]);
 }
 
 /// Tombstones are not in the Merkle trees, so only a recovering replica asks for them. It adopts
@@ -203,7 +208,7 @@ fn a_failed_exchange_does_not_affect_others() {
     c.wire.clear();
     c.run_for(6 * SECOND);
     assert_eq!(c.counted(0, "ExchangeBroken"), 1);
-    assert_eq!(lacks(&c), Vec::<String>::new());
+    assert_eq!(lacks(&c), [""; 0]);
 }
 
 /// Concurrent exchanges share one limit on the bytes per second, and use it fully.
@@ -234,16 +239,11 @@ fn all_exchanges_share_one_budget() {
 #[test]
 fn large_records_are_sent_in_several_answers() {
     let mut c = Cluster::at_rest(3, calm());
-    let vnode = c.vnode("key-0");
-    let keys = (0..).map(|i| format!("key-{i}"));
-    let keys: Vec<String> = keys.filter(|key| c.vnode(key) == vnode).take(12).collect();
+    let keys = c.keys_of_one_partition(12);
     let value = "v".repeat(400_000);
     for (i, key) in keys.iter().enumerate() {
-        c.store_record(
-            1,
-            key,
-            &record_with(&[(foreign(i as u64 + 1), &value)], &[]),
-        );
+        let record = record_with(&[(foreign(i as u64 + 1), &value)], &[]);
+        c.store_record(1, key, &record);
     }
     c.start_exchanges(0, 1);
     let mut largest = 0;
@@ -259,15 +259,13 @@ fn large_records_are_sent_in_several_answers() {
 
 #[test]
 fn a_value_keeps_its_deadline_through_an_exchange() {
-    let mut c = collecting(3);
-    let began = now_ms(&c);
+    let mut c = Cluster::collecting(3);
+    let began = c.now_ms();
     c.disconnect(2);
-    let stored = c.ask(0, lasting_ttl(put("k", "v")));
-    c.settle();
-    assert!(c.is_written(stored));
+    c.store(0, lasting_ttl(put("k", "v")));
     let ends = c.record(0, "k").live()[0].expiry.at_ms();
     assert_eq!(ends, Some(began + TTL.as_millis() as u64));
-    pass(&mut c, TTL / 2);
+    c.pass_on_clocks(TTL / 2);
     c.reconnect(2);
     c.run_for(2 * SECOND);
     assert_eq!(c.live(2, "k"), ["v"]);
@@ -276,12 +274,12 @@ fn a_value_keeps_its_deadline_through_an_exchange() {
         ends,
         "not from now on"
     );
-    assert_eq!(rows(&c, 2), 1);
-    pass(&mut c, TTL / 2 + SKEW);
+    assert_eq!(c.rows(2, Family::Deadlines), 1);
+    c.pass_on_clocks(TTL / 2 + SKEW);
     c.run_for(2 * SECOND);
     for at in 0..3 {
         assert!(c.live(at, "k").is_empty(), "n{at}");
-        assert_eq!(rows(&c, at), 0, "n{at}");
+        assert_eq!(c.rows(at, Family::Deadlines), 0, "n{at}");
     }
 }
 
@@ -289,17 +287,15 @@ fn a_value_keeps_its_deadline_through_an_exchange() {
 /// do not bring the value back, and the third replica deletes it later.
 #[test]
 fn an_exchange_does_not_restore_an_expired_value() {
-    let mut c = collecting(3);
-    let stored = c.ask(0, lasting_ttl(put("k", "v")).with(w(3)));
-    c.settle();
-    assert!(c.is_written(stored));
-    pass(&mut c, TTL + SKEW);
+    let mut c = Cluster::collecting(3);
+    c.store(0, lasting_ttl(put("k", "v")).with(w(3)));
+    c.pass_on_clocks(TTL + SKEW);
     let last = c.replicas("k")[2];
     c.run_without(SECOND * 6 / 5, |e| is_purge(e) && e.to == last);
     c.wire.clear();
     let others: Vec<usize> = (0..3).filter(|at| *at != last).collect();
     let is_deleted = |c: &Cluster| others.iter().all(|at| c.has_nothing(*at, "k"));
-    assert!(is_deleted(&c), "{}", c.log);
+    assert!(is_deleted(&c));
     assert_eq!(c.live(last, "k"), ["v"]);
     for (from, to) in [(others[0], last), (last, others[1])] {
         let exchanged = c.counted(from, "Exchanged");
@@ -309,6 +305,6 @@ fn an_exchange_does_not_restore_an_expired_value() {
         assert!(others.iter().all(|at| c.live(*at, "k").is_empty()));
     }
     c.run_for(10 * SECOND);
-    assert!(c.has_nothing(last, "k"), "{}", c.log);
-    assert!(is_deleted(&c), "{}", c.log);
+    assert!(c.has_nothing(last, "k"));
+    assert!(is_deleted(&c));
 }

@@ -8,25 +8,20 @@ use quorate_causal::Record;
 use quorate_crdt::lacks_data;
 use quorate_crdt::redis::Reply;
 use quorate_node::Limits;
-use quorate_protocol::{Action, BucketKind, Change, Options, Quorum, Request};
+use quorate_protocol::BucketKind;
 
-use crate::harness::{Cluster, With as _, absent, get, put, r, w, write_key};
-use crate::maintenance::{SECOND, is_exchange, with_gc};
-use crate::redis::{command, reply, run};
-use crate::ttl::{SKEW, TTL, clock, collecting, lasting_ttl, now_ms, pass};
-use crate::typed::{ask, create};
+use crate::harness::*;
 
 const FIELD_BYTES: usize = 50_000;
 
-fn cluster(regions: &[&str]) -> Cluster {
+/// Nodes with a bucket of Redis values, which delete expired values.
+fn collecting_redis(regions: &[&str]) -> Cluster {
     let limits = Limits {
         ttl_skew_max: SKEW,
         ..with_gc()
     };
-    let mut c = Cluster::with_spares(regions, regions.len(), limits);
-    c.compares_tables = true;
-    c.run_for(2 * SECOND);
-    create(&mut c, BucketKind::Redis);
+    let mut c = Cluster::at_rest_in(regions, limits);
+    c.create_with_kind(BucketKind::Redis);
     wait(&mut c, Duration::ZERO);
     c
 }
@@ -34,9 +29,9 @@ fn cluster(regions: &[&str]) -> Cluster {
 /// Lets this time pass, and a few seconds more for the background work.
 fn wait(c: &mut Cluster, time: Duration) {
     c.quietly(|c| {
-        pass(c, time);
+        c.pass_on_clocks(time);
         c.run_for(2 * SECOND);
-        pass(c, Duration::ZERO);
+        c.pass_on_clocks(Duration::ZERO);
         c.run_for(3 * SECOND);
     });
 }
@@ -44,25 +39,13 @@ fn wait(c: &mut Cluster, time: Duration) {
 /// Stores a large hash for a minute. Returns its replicas, the first one first.
 fn store(c: &mut Cluster) -> Vec<usize> {
     let text = "x".repeat(FIELD_BYTES);
-    let lines = [format!("HSET a {text} b {text}"), "EXPIRE 60".to_owned()];
-    let change = Change {
-        operations: lines.iter().map(|line| command(line).encode()).collect(),
-        ..Change::default()
-    };
-    c.quietly(|c| ask(c, 0, write_key("k", Action::Change(change))));
+    let hash = format!("HSET a {text} b {text}");
+    c.quietly(|c| c.call(0, run_all("k", &[&hash, "EXPIRE 60"])));
     c.replicas("k")
 }
 
 fn has_data(c: &Cluster, at: usize) -> bool {
     c.record(at, "k").encode().len() > 2 * FIELD_BYTES
-}
-
-fn alone(request: Request) -> Request {
-    request.with(Options {
-        r: Some(Quorum::Count(1)),
-        w: Some(Quorum::Count(1)),
-        ..Options::default()
-    })
 }
 
 /// The third replica extends the value while it is cut off, and the others delete its data. Returns
@@ -71,7 +54,7 @@ fn extended_by_an_absent_replica(c: &mut Cluster) -> (Vec<usize>, Record) {
     let replicas = store(c);
     let before = c.record(replicas[2], "k");
     c.disconnect(replicas[2]);
-    ask(c, replicas[2], alone(run("k", "EXPIRE 9000")));
+    c.call(replicas[2], run("k", "EXPIRE 9000").with(w(1).r(1)));
     let extension = c.record(replicas[2], "k").missing_in(&before);
     assert_eq!(extension.live().len(), 1);
     wait(c, TTL + SKEW);
@@ -81,7 +64,7 @@ fn extended_by_an_absent_replica(c: &mut Cluster) -> (Vec<usize>, Record) {
 
 #[test]
 fn a_majority_deletes_the_data_while_a_replica_is_down() {
-    let mut c = cluster(&["here"; 3]);
+    let mut c = collecting_redis(&["here"; 3]);
     store(&mut c);
     c.disconnect(2);
     wait(&mut c, TTL);
@@ -94,15 +77,14 @@ fn a_majority_deletes_the_data_while_a_replica_is_down() {
     }
     c.reconnect(2);
     wait(&mut c, 2 * TTL);
-    assert!((0..3).all(|at| c.has_nothing(at, "k")));
+    assert!(c.is_gone("k"));
     assert_eq!(c.nodes[0].expired_space(), None);
 }
 
 #[test]
 fn without_a_majority_in_each_region_the_data_waits_and_the_status_says_so() {
-    let two_regions = ["eu", "eu", "eu", "us", "us", "us"];
-    for (regions, down) in [(&["here"; 3][..], [1, 2]), (&two_regions, [4, 5])] {
-        let mut c = cluster(regions);
+    for (regions, down) in [(&["here"; 3][..], [1, 2]), (&EU_AND_US, [4, 5])] {
+        let mut c = collecting_redis(regions);
         store(&mut c);
         down.into_iter().for_each(|node| c.disconnect(node));
         wait(&mut c, TTL + SKEW);
@@ -111,7 +93,7 @@ fn without_a_majority_in_each_region_the_data_waits_and_the_status_says_so() {
         wait(&mut c, Duration::ZERO);
         assert!(!has_data(&c, 0));
     }
-    let mut c = cluster(&two_regions);
+    let mut c = collecting_redis(&EU_AND_US);
     store(&mut c);
     c.disconnect(4);
     c.disconnect(5);
@@ -123,7 +105,7 @@ fn without_a_majority_in_each_region_the_data_waits_and_the_status_says_so() {
 
 #[test]
 fn a_replica_that_has_missed_an_expire_keeps_the_data() {
-    let mut c = cluster(&["here"; 3]);
+    let mut c = collecting_redis(&["here"; 3]);
     let replicas = store(&mut c);
     // After this, the first replica writes without a read.
     c.run_for(SECOND);
@@ -133,7 +115,7 @@ fn a_replica_that_has_missed_an_expire_keeps_the_data() {
     c.disconnect(replicas[0]);
     wait(&mut c, TTL + SKEW);
     assert!(has_data(&c, replicas[1]));
-    assert_eq!(reply(&mut c, replicas[1], "k", "HLEN"), Reply::Int(2));
+    assert_eq!(c.redis(replicas[1], "k", "HLEN"), Reply::Int(2));
 }
 
 /// The new deadline arrives alone, as in a hint. After that, all replicas have the same dots and
@@ -150,26 +132,26 @@ fn extended_without_data(c: &mut Cluster) -> Vec<usize> {
 
 #[test]
 fn an_exchange_brings_the_data_of_an_extended_value_back() {
-    let mut c = cluster(&["here"; 3]);
+    let mut c = collecting_redis(&["here"; 3]);
     let replicas = extended_without_data(&mut c);
-    assert_eq!(ask(&mut c, replicas[0], get("k")), absent());
-    assert_eq!(reply(&mut c, replicas[0], "k", "PERSIST"), Reply::Int(0));
-    assert_eq!(reply(&mut c, replicas[0], "k", "HSET c 1"), Reply::Int(1));
-    assert_eq!(reply(&mut c, replicas[0], "k", "HLEN"), Reply::Int(1));
-    assert_eq!(reply(&mut c, replicas[0], "k", "HDEL c"), Reply::Int(1));
+    assert_eq!(c.call(replicas[0], get("k")), absent());
+    assert_eq!(c.redis(replicas[0], "k", "PERSIST"), Reply::Int(0));
+    assert_eq!(c.redis(replicas[0], "k", "HSET c 1"), Reply::Int(1));
+    assert_eq!(c.redis(replicas[0], "k", "HLEN"), Reply::Int(1));
+    assert_eq!(c.redis(replicas[0], "k", "HDEL c"), Reply::Int(1));
     c.reconnect(replicas[2]);
     wait(&mut c, Duration::ZERO);
     assert!((0..3).all(|at| has_data(&c, at)));
-    assert_eq!(reply(&mut c, replicas[0], "k", "HLEN"), Reply::Int(2));
+    assert_eq!(c.redis(replicas[0], "k", "HLEN"), Reply::Int(2));
 }
 
 #[test]
 fn a_read_brings_the_data_of_an_extended_value_back() {
-    let mut c = cluster(&["here"; 3]);
+    let mut c = collecting_redis(&["here"; 3]);
     let replicas = extended_without_data(&mut c);
     c.reconnect(replicas[2]);
     let read = c.ask(replicas[0], get("k").with(r(3)));
-    c.settle_without(&mut is_exchange);
+    c.settle_without(is_exchange);
     assert!(c.answer_to(read).is_some_and(|answer| *answer != absent()));
     assert!((0..3).all(|at| has_data(&c, at)));
 }
@@ -177,41 +159,41 @@ fn a_read_brings_the_data_of_an_extended_value_back() {
 /// The replica that was cut off has also added a field. It must not be shown without the others.
 #[test]
 fn a_part_of_a_value_without_data_is_not_shown() {
-    let mut c = cluster(&["here"; 3]);
+    let mut c = collecting_redis(&["here"; 3]);
     let (replicas, mut changes) = extended_by_an_absent_replica(&mut c);
     let before = c.record(replicas[2], "k");
-    ask(&mut c, replicas[2], alone(run("k", "HSET c 1")));
+    c.call(replicas[2], run("k", "HSET c 1").with(w(1).r(1)));
     changes.merge(&c.record(replicas[2], "k").missing_in(&before));
     c.store_record(replicas[0], "k", &changes);
     assert_eq!(c.record(replicas[0], "k").live().len(), 4);
-    assert_eq!(ask(&mut c, replicas[0], get("k")), absent());
+    assert_eq!(c.call(replicas[0], get("k")), absent());
     c.reconnect(replicas[2]);
     wait(&mut c, Duration::ZERO);
-    assert_eq!(reply(&mut c, replicas[0], "k", "HLEN"), Reply::Int(3));
+    assert_eq!(c.redis(replicas[0], "k", "HLEN"), Reply::Int(3));
 }
 
 #[test]
 fn a_delete_hides_a_value_whose_data_comes_back() {
-    let mut c = cluster(&["here"; 3]);
+    let mut c = collecting_redis(&["here"; 3]);
     let (replicas, _) = extended_by_an_absent_replica(&mut c);
-    assert_eq!(reply(&mut c, replicas[0], "k", "DEL"), Reply::Int(0));
+    assert_eq!(c.redis(replicas[0], "k", "DEL"), Reply::Int(0));
     c.reconnect(replicas[2]);
     wait(&mut c, Duration::ZERO);
-    assert_eq!(reply(&mut c, replicas[0], "k", "GETDEL"), Reply::Nil);
+    assert_eq!(c.redis(replicas[0], "k", "GETDEL"), Reply::Nil);
 }
 
 /// The clocks of two replicas are ahead while the third one is down, and are corrected later. All
 /// three have the same digest.
 #[test]
 fn an_ordinary_value_gets_back_the_data_that_wrong_clocks_have_deleted() {
-    let mut c = collecting(3);
+    let mut c = Cluster::collecting(3);
     let large = "v".repeat(1_000);
-    ask(&mut c, 0, lasting_ttl(put("k", &large)).with(w(3)));
+    c.store(0, lasting_ttl(put("k", &large)).with(w(3)));
     c.disconnect(2);
     for ahead_ms in [100_000, 100_000, 0] {
         for at in 0..2 {
-            let clock_ms = now_ms(&c) + ahead_ms;
-            clock(&mut c, at, clock_ms);
+            let clock_ms = c.now_ms() + ahead_ms;
+            c.set_clock_to(at, clock_ms);
         }
         c.run_for(2 * SECOND);
     }

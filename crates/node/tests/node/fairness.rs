@@ -1,18 +1,8 @@
 //! Exchanges that cannot finish do not delay the others.
 
-use std::time::Duration;
+use quorate_node::Limits;
 
-use quorate_node::{HostStats, Input, Limits};
-
-use crate::harness::{BUCKET, Cluster, foreign, record_with};
-
-/// Lets time pass, and delivers all messages at once.
-fn drive(c: &mut Cluster, time: Duration) {
-    for _ in 0..time.as_millis() {
-        c.pass(Duration::from_millis(1));
-        c.settle();
-    }
-}
+use crate::harness::*;
 
 /// One key of each vnode, in the order of the vnodes.
 fn keys(c: &Cluster) -> Vec<String> {
@@ -34,54 +24,50 @@ fn keys(c: &Cluster) -> Vec<String> {
 #[test]
 fn a_full_disk_does_not_delay_exchanges_of_other_nodes() {
     let limits = Limits {
-        anti_entropy_interval: Duration::from_secs(4),
+        anti_entropy_interval: 4 * SECOND,
         ..Limits::default()
     };
     let mut c = Cluster::with_maintenance(3, limits);
-    c.quietly(|c| drive(c, Duration::from_secs(1)));
-    let full = |free| HostStats {
-        disk_free_bytes: Some(free),
-        disk_reserve_bytes: 1_000,
-        ..HostStats::default()
-    };
-    c.input(1, Input::HostStats(Box::new(full(1))));
+    c.quietly(|c| c.run_in_steps(SECOND, MS));
+
+    c.free_bytes(1, 1);
     let keys = keys(&c);
     c.quietly(|c| {
         c.store_record(0, &keys[0], &record_with(&[(foreign(1), "early")], &[]));
-        drive(c, Duration::from_secs(10));
+        c.run_in_steps(10 * SECOND, MS);
         for (key, counter) in keys.iter().zip(2..).skip(1) {
             c.store_record(0, key, &record_with(&[(foreign(counter), "late")], &[]));
         }
-        drive(c, Duration::from_secs(20));
+        c.run_in_steps(20 * SECOND, MS);
     });
     let lack = |c: &Cluster, at: usize| -> Vec<String> {
         let lacks = |key: &&String| c.nodes[at].stored(BUCKET, key).is_none();
         keys.iter().filter(lacks).cloned().collect()
     };
-    assert_eq!(lack(&c, 2), Vec::<String>::new(), "n2 lacks these");
+    assert_eq!(lack(&c, 2), [""; 0], "n2 lacks these");
     assert_eq!(lack(&c, 1), keys, "n1 has no room");
-    c.input(1, Input::HostStats(Box::new(full(1_000_000))));
-    c.quietly(|c| drive(c, Duration::from_secs(20)));
-    assert_eq!(lack(&c, 1), Vec::<String>::new(), "n1 lacks these");
+    c.free_bytes(1, 1_000_000);
+    c.quietly(|c| c.run_in_steps(20 * SECOND, MS));
+    assert_eq!(lack(&c, 1), [""; 0], "n1 lacks these");
 }
 
 /// Within one anti-entropy interval, each node compares each of its vnodes with every other
 /// replica. The order of the preference list does not matter.
 #[test]
 fn every_pair_of_replicas_is_compared_in_each_interval() {
-    let interval = Duration::from_secs(2);
+    let interval = 2 * SECOND;
     let limits = Limits {
         anti_entropy_interval: interval,
         ..Limits::default()
     };
     let mut c = Cluster::with_maintenance(4, limits);
-    c.quietly(|c| drive(c, Duration::from_secs(1)));
+    c.quietly(|c| c.run_in_steps(SECOND, MS));
     for at in 0..4 {
         let oldest = c.nodes[at].maintenance_status().oldest;
         assert!(oldest.is_some_and(|o| !o.never), "they have met");
     }
     // The waits are random, so a round may take half as long again.
-    c.quietly(|c| drive(c, 5 * interval));
+    c.quietly(|c| c.run_in_steps(5 * interval, MS));
     for at in 0..4 {
         let oldest = c.nodes[at]
             .maintenance_status()

@@ -10,9 +10,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use quorate_protocol::Options;
-
-use crate::harness::{Cluster, With, delete, get, put, w};
+use crate::harness::*;
 
 const UPDATE: &str = "QUORATE_UPDATE_GOLDEN";
 
@@ -40,8 +38,7 @@ fn golden(name: &str, cluster: &Cluster) {
 fn stocked() -> Cluster {
     let mut cluster = Cluster::of(3);
     cluster.quietly(|c| {
-        c.ask(0, put("milk", "one litre").with(w(3)));
-        c.settle();
+        c.store(0, put("milk", "one litre").with(w(3)));
     });
     cluster
 }
@@ -66,20 +63,15 @@ fn put_at_two_of_three() {
 fn get_with_a_stale_replica() {
     let mut c = stocked();
     c.quietly(|c| {
-        let read = c.ask(0, get("milk"));
-        c.settle();
+        let seen = c.call(0, get("milk")).context();
         c.down(0, 1);
-        let seen = c.context_of(read);
-        c.ask(0, put("milk", "two litres").having_seen(&seen));
-        c.settle();
+        c.store(0, put("milk", "two litres").having_seen(&seen));
         c.up(0, 1);
     });
     c.note("-- n1 missed the last put");
-    c.ask(0, get("milk"));
-    c.settle();
+    c.call(0, get("milk"));
     c.note("-- once more: n1 was repaired, so that digests agree");
-    c.ask(0, get("milk"));
-    c.settle();
+    c.call(0, get("milk"));
     golden("get_with_a_stale_replica", &c);
 }
 
@@ -87,47 +79,32 @@ fn get_with_a_stale_replica() {
 fn forwarded_put_and_get() {
     let mut c = Cluster::of(4);
     let key = c.key_not_on(3);
-    c.ask(3, put(&key, "one litre"));
-    c.settle();
-    c.ask(3, get(&key));
-    c.settle();
+    c.store(3, put(&key, "one litre"));
+    c.call(3, get(&key));
     golden("forwarded_put_and_get", &c);
 }
 
 #[test]
 fn delete_without_a_context() {
     let mut c = stocked();
-    c.ask(1, delete("milk"));
-    c.settle();
-    c.ask(2, get("milk"));
-    c.settle();
+    c.store(1, delete("milk"));
+    c.call(2, get("milk"));
     c.note("-- a key that nobody ever wrote");
-    c.ask(1, delete("beer"));
-    c.settle();
+    c.store(1, delete("beer"));
     golden("delete_without_a_context", &c);
 }
 
 #[test]
 fn puts_without_a_context() {
     let mut c = Cluster::of(3);
-    c.ask(0, put("milk", "one litre"));
-    c.settle();
-    c.ask(1, put("milk", "two litres"));
-    c.settle();
+    c.store(0, put("milk", "one litre"));
+    c.store(1, put("milk", "two litres"));
     c.note("-- two puts at the same time leave siblings");
     c.ask(0, put("milk", "three litres"));
-    c.ask(1, put("milk", "four litres"));
-    c.settle();
-    let read = c.ask(2, get("milk"));
-    c.settle();
-    let both = c.context_of(read);
-    let options = Options {
-        return_body: true,
-        ..Options::default()
-    };
-    c.ask(0, put("milk", "all of it").having_seen(&both).with(options));
-    c.settle();
-    c.ask(1, get("milk"));
-    c.settle();
+    c.store(1, put("milk", "four litres"));
+    let both = c.call(2, get("milk")).context();
+    let options = with_body();
+    c.call(0, put("milk", "all of it").having_seen(&both).with(options));
+    c.call(1, get("milk"));
     golden("puts_without_a_context", &c);
 }

@@ -1,21 +1,17 @@
 //! Handovers: replicas that leave in a layout change give the others what only they have.
 
-use quorate_protocol::{Answer, Message, ReplicaReply, ReplicaRequest};
+use quorate_protocol::{Message, ReplicaReply, ReplicaRequest};
 
-use crate::harness::{Cluster, Envelope, With, foreign, get, put, r, record_with, w};
-use crate::layouts::{KEY, layout_of, stage, stored, version};
-use crate::maintenance::SECOND;
+use crate::harness::*;
 
 /// Applies a layout without one replica of the key, which does not hear yet that all others have
 /// copied their data. Returns this replica and the rest of the nodes.
 fn leave_without_news(c: &mut Cluster) -> (usize, Vec<usize>) {
     let leaving = c.replicas(KEY)[0];
     let rest: Vec<usize> = (0..6).filter(|n| *n != leaving).collect();
-    let applied = c.ask(rest[0], layout_of(rest.iter().copied(), &[]));
-    c.settle();
-    assert_eq!(c.answer_to(applied), Some(&Answer::Applied(2)));
+    c.apply(rest[0], layout_of(2, rest.iter().copied(), &[]));
     c.run_without(20 * SECOND, |e| is_news_for(leaving, e));
-    assert_eq!(version(c, leaving), (1, Some(2)));
+    assert_eq!(c.versions(leaving), (1, Some(2)));
     (leaving, rest)
 }
 
@@ -33,35 +29,26 @@ fn is_news_for(node: usize, e: &Envelope) -> bool {
 /// it to the others before it deletes its data. Regression test for seed 990045530.
 #[test]
 fn a_write_that_only_a_leaving_replica_has_is_not_lost() {
-    let mut c = stage(1);
-    stored(&mut c, 0, put(KEY, "old").with(w(3)));
-    let read = c.ask(0, get(KEY));
-    c.settle();
-    let seen = c.context_of(read);
+    let mut c = Cluster::with_room(5, 1, calm());
+    c.store(0, put(KEY, "old").with(w(3)));
+    let seen = c.call(0, get(KEY)).context();
     let (leaving, rest) = leave_without_news(&mut c);
-    let is_of_write = |e: &Envelope| {
-        let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = &e.message else {
-            return false;
-        };
-        merge.changes[0].key == KEY
-    };
+    let is_of_write = |e: &Envelope| e.as_merge().is_some_and(|m| m.changes[0].key == KEY);
     c.ask(leaving, put(KEY, "new").having_seen(&seen).with(w(3)));
     c.run_without(20 * SECOND, |e| is_news_for(leaving, e) || is_of_write(e));
     assert_eq!(c.live(leaving, KEY), ["new"]);
     c.wire.retain(|e| !is_of_write(e));
     c.run_for(20 * SECOND);
-    assert_eq!(version(&c, leaving), (2, None), "{}", c.log);
+    assert_eq!(c.versions(leaving), (2, None));
     assert!(c.has_nothing(leaving, KEY));
-    let strict = c.ask(rest[0], get(KEY).with(r(3)));
-    c.settle();
-    assert_eq!(c.shown(strict), ["new"], "{}", c.log);
+    assert_eq!(c.read(rest[0], get(KEY).with(r(3))), ["new"]);
 }
 
 /// All replicas have the same value, but only a leaving one knows that it has replaced another
 /// value. The new replicas must learn that, because a copy of the old value may still arrive.
 #[test]
 fn a_tombstone_that_only_a_leaving_replica_has_is_not_lost() {
-    let mut c = stage(1);
+    let mut c = Cluster::with_room(5, 1, calm());
     let (leaving, _) = leave_without_news(&mut c);
     let (old, new) = (foreign(1), foreign(3));
     let newest = c.nodes[leaving].layouts().newest().clone();
@@ -72,9 +59,7 @@ fn a_tombstone_that_only_a_leaving_replica_has_is_not_lost() {
     }
     c.store_record(leaving, KEY, &record_with(&[(new, "new")], &[old]));
     c.run_for(20 * SECOND);
-    assert_eq!(version(&c, leaving), (2, None), "{}", c.log);
+    assert_eq!(c.versions(leaving), (2, None));
     c.store_record(stays[0], KEY, &record_with(&[(old, "old")], &[]));
-    for at in stays {
-        assert_eq!(c.live(at, KEY), ["new"], "n{at}: {}", c.log);
-    }
+    c.assert_live(stays, KEY, &["new"]);
 }

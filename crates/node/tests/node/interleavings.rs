@@ -11,17 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_causal::Record;
-use quorate_node::{Caller, Input, Time};
+use quorate_node::{Caller, Time};
 use quorate_protocol::{
     Action, Answer, Condition, KeyAnswer, Message, Options, Quorum, Refusal, ReplicaReply, Request,
     RequestId, Value,
 };
-use quorate_ring::NodeId;
 
-use crate::harness::{
-    Cluster, Envelope, With, changed, delete, foreign, get, nothing_happened, payload, put,
-    record_with,
-};
+use crate::harness::*;
 
 const NODES: usize = 4;
 const KEYS: [&str; 3] = ["milk", "eggs", "flour"];
@@ -277,7 +273,7 @@ impl World {
             Forgery::Merge(bytes) => merge(bytes.clone().into()),
             Forgery::SoundMerge => merge(record.encode()),
         };
-        c.input(to, Input::Message(NodeId(from as u64), message));
+        c.inject(from, to, message);
     }
 
     /// Checks the answers since the last call.
@@ -297,7 +293,7 @@ impl World {
                 other => other.clone(),
             };
             let answer = &opened;
-            if let (true, Some(value)) = (nothing_happened(answer), value_put(request)) {
+            if let (true, Some(value)) = (answer.nothing_happened(), value_put(request)) {
                 let value = payload(std::str::from_utf8(&value.data).expect("text"));
                 self.refused.insert((key.to_owned(), value));
             }
@@ -325,13 +321,13 @@ impl World {
 
     fn end(mut self) {
         // Wait for the longest timeout of a request, and then for the work that its answer causes.
-        self.c.pass(Duration::from_secs(6));
+        self.c.pass(6 * SECOND);
         self.check_answers();
         assert_eq!(self.open, BTreeMap::new());
         // The handoff of hints takes several rounds.
         for _ in 0..4 {
             self.c.settle();
-            self.c.pass(Duration::from_secs(6));
+            self.c.pass(6 * SECOND);
             self.check_answers();
         }
         for (i, node) in self.c.nodes.iter().enumerate() {
@@ -384,10 +380,10 @@ fn copies(c: &Cluster, os: bool, request: &Request, answer: &Answer) {
         let nodes = 0..c.nodes.len();
         nodes.filter(|at| holds(on(c, *at, key))).count()
     };
-    assert!(found(Cluster::on_disk) >= synced, "{}", c.log);
+    assert!(found(Cluster::on_disk) >= synced);
     // After a restart, data that was written but not synced may be missing.
     if !os {
-        assert!(found(Cluster::record) >= w, "{}", c.log);
+        assert!(found(Cluster::record) >= w);
     }
 }
 

@@ -6,9 +6,7 @@ use quorate_node::{HostStats, Input, PeerLink};
 use quorate_protocol::RegionLink;
 use quorate_ring::NodeId;
 
-use crate::distance::{Distant, FAR};
-use crate::harness::{BUCKET, Cluster, is_written, put};
-use crate::maintenance::SECOND;
+use crate::harness::*;
 
 /// The status of the link to `us`, as reported by a node in `eu`.
 fn link(c: &mut Cluster, at: usize) -> RegionLink {
@@ -26,8 +24,7 @@ fn write(d: &mut Distant, keys: &[String]) {
     for (at, key) in keys.iter().enumerate() {
         let caller = d.c.ask(at % 3, put(key, "v"));
         d.drive(SECOND, FAR, |c| c.answer_to(caller).is_some());
-        let answer = d.c.answer_to(caller);
-        assert!(answer.is_some_and(is_written), "{answer:?}");
+        assert!(d.c.is_written(caller));
     }
 }
 

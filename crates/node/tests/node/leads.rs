@@ -5,29 +5,17 @@ use quorate_causal::Record;
 use quorate_crdt::redis::Reply;
 use quorate_node::{Caller, Input};
 use quorate_protocol::{
-    Answer, Condition, Header, KeyAnswer, Message, Refusal, ReplicaReply, ReplicaRequest, Request,
+    Condition, Header, Message, Refusal, ReplicaReply, ReplicaRequest, Request,
 };
 
-use crate::harness::{Cluster, Envelope, With as _, get, put, r, refusal};
-use crate::maintenance::{SECOND, calm};
-use crate::redis::{cluster, in_turn, reply, run};
-
-impl Cluster {
-    /// Delivers only the messages about leads. So a waiting exclusive write begins.
-    pub(crate) fn grant_leads(&mut self) {
-        let is_grant = |e: &Envelope| matches!(e.message, Message::Reply(_, ReplicaReply::Done));
-        while let Some(at) = self.wire.iter().position(|e| is_lead(e) || is_grant(e)) {
-            self.deliver_nth(at);
-        }
-    }
-}
+use crate::harness::*;
 
 /// Three nodes whose key `n` has the value 1, in the order of its preference list.
 fn counting() -> (Cluster, [usize; 3]) {
-    let mut c = cluster(&["here"; 3]);
-    assert_eq!(reply(&mut c, 0, "n", "INCR"), Reply::Int(1));
+    let mut c = Cluster::for_redis(&["here"; 3]);
+    assert_eq!(c.redis(0, "n", "INCR"), Reply::Int(1));
     c.run_for(SECOND);
-    let replicas = c.replicas("n").try_into().unwrap();
+    let replicas = c.primaries("n");
     (c, replicas)
 }
 
@@ -42,32 +30,18 @@ fn ask_as_first(c: &mut Cluster, at: usize, request: Request) -> Caller {
 
 #[track_caller]
 fn number(c: &Cluster, caller: Caller) -> i64 {
-    if let Some(Ok(KeyAnswer::Replies(replies))) = c.answer_to(caller).cloned().map(Answer::of_key)
-        && let [Reply::Int(number)] = Reply::decode(&replies).unwrap()[..]
-    {
-        return number;
+    match reply_in(c.answer(caller)) {
+        Reply::Int(number) => number,
+        other => panic!("{other:?}"),
     }
-    panic!("{:?}\n{}", c.answer_to(caller), c.log);
-}
-
-fn is_lead(envelope: &Envelope) -> bool {
-    matches!(
-        envelope.message,
-        Message::Replica(_, _, ReplicaRequest::Lead(_))
-    )
 }
 
 #[test]
 fn the_first_replica_neither_asks_nor_reads_once_it_has_the_lead() {
     let (mut c, [first, ..]) = counting();
     c.ask(first, run("n", "INCR"));
-    let is_merge =
-        |e: &Envelope| matches!(e.message, Message::Replica(_, _, ReplicaRequest::Merge(_)));
-    assert!(
-        c.wire.len() == 2 && c.wire.iter().all(is_merge),
-        "{}",
-        c.log
-    );
+
+    assert!(c.wire.len() == 2 && c.wire.iter().all(is_merge));
 }
 
 #[test]
@@ -96,21 +70,15 @@ fn replicas_that_all_coordinate_return_each_number_once() {
 #[test]
 fn a_replica_that_gets_the_lead_back_reads_what_it_has_missed() {
     let mut c = Cluster::at_rest(3, calm());
-    let replicas = c.replicas("k");
-    let (first, second) = (replicas[0], replicas[1]);
+    let [first, second, _] = c.primaries("k");
     let create = |value| put("k", value).on_condition(Condition::Unchanged);
     c.run_for(SECOND);
     let won = ask_as_first(&mut c, second, create("a"));
-    let is_missed = |e: &Envelope| {
-        e.to == first && matches!(e.message, Message::Replica(_, _, ReplicaRequest::Merge(_)))
-    };
-    c.settle_without(&mut { is_missed });
+    let is_missed = |e: &Envelope| e.to == first && is_merge(e);
+    c.settle_without(is_missed);
     c.wire.clear();
     assert!(c.is_written(won) && c.record(first, "k").is_empty());
-    let lost = c.ask(first, create("b"));
-    c.settle();
-    let refused = refusal(c.answer_to(lost));
-    assert!(matches!(refused, Refusal::ConditionFailed(_)), "{refused}");
+    assert_matches!(c.refused(first, create("b")), Refusal::ConditionFailed(_));
 }
 
 /// The write has to get the lead back after the turn. The next turn must not overtake it meanwhile.
@@ -132,14 +100,14 @@ fn a_write_waits_for_only_one_turn_although_the_lead_changes() {
 fn a_replica_waits_for_its_connection_to_the_one_that_has_the_lead() {
     let (mut c, [first, second, _]) = counting();
     c.down(second, first);
-    assert_eq!(reply(&mut c, second, "n", "INCR"), Reply::Int(2));
+    assert_eq!(c.redis(second, "n", "INCR"), Reply::Int(2));
     c.down(first, second);
     c.up(first, second);
-    assert_eq!(reply(&mut c, first, "n", "INCR"), Reply::Int(3));
+    assert_eq!(c.redis(first, "n", "INCR"), Reply::Int(3));
     let waiting = c.ask(second, run("n", "INCR"));
     c.settle();
     assert_eq!(c.answer_to(waiting), None);
-    assert_eq!(reply(&mut c, first, "n", "INCR"), Reply::Int(4));
+    assert_eq!(c.redis(first, "n", "INCR"), Reply::Int(4));
     c.up(second, first);
     c.settle();
     assert_eq!(number(&c, waiting), 5);
@@ -168,12 +136,10 @@ fn a_write_that_waits_for_the_lead_in_vain_stores_nothing() {
     };
     let caller = c.ask_as(second, header, run("n", "INCR"));
     c.run_without(2 * SECOND, is_lead);
-    let Some(Answer::QuorumTimeout(missed)) = c.answer_to(caller) else {
-        panic!("{:?}", c.answer_to(caller));
-    };
+    let missed = c.timeout(caller);
     assert!(missed.timed_out && !missed.may_have_written);
     c.settle();
-    assert_eq!(reply(&mut c, second, "n", "INCR"), Reply::Int(2));
+    assert_eq!(c.redis(second, "n", "INCR"), Reply::Int(2));
 }
 
 #[test]
@@ -182,8 +148,8 @@ fn a_node_stops_only_after_it_has_answered_all_forwarded_requests() {
     let accepted = c.ask(first, run("n", "INCR"));
     let under_way = c.ask(third, run("n", "INCR"));
     c.input(first, Input::Drain);
-    let is_forwarded = |e: &Envelope| e.to == first && matches!(e.message, Message::Request(..));
-    c.settle_without(&mut { is_forwarded });
+    let is_to_first = |e: &Envelope| e.to == first && is_forwarded(e);
+    c.settle_without(is_to_first);
     assert_eq!(number(&c, accepted), 2);
     assert!(!c.nodes[first].is_drained());
     c.settle();
@@ -191,7 +157,7 @@ fn a_node_stops_only_after_it_has_answered_all_forwarded_requests() {
     assert_eq!(number(&c, under_way), 3);
 
     let later = [second, third].map(|at| c.ask(at, run("n", "INCR")));
-    assert!(!c.wire.iter().any(is_forwarded));
+    assert!(!c.wire.iter().any(is_to_first));
     c.disconnect(first);
     c.settle();
     assert_eq!(later.map(|caller| number(&c, caller)), [4, 5]);
@@ -207,11 +173,7 @@ fn nodes_of_the_first_release_delay_neither_leads_nor_stops() {
     for Envelope { from, to, message } in std::mem::take(&mut c.wire) {
         let frame = message.encode();
         let unknown = quorate_protocol::DecodeError::Kind(frame[0]);
-        c.arrive(Envelope {
-            from: to,
-            to: from,
-            message: Message::failure(&frame, &unknown).unwrap(),
-        });
+        c.inject(to, from, Message::failure(&frame, &unknown).unwrap());
     }
     c.settle();
     assert_eq!(number(&c, caller), 2);
@@ -225,10 +187,7 @@ fn a_get_just_after_the_start_is_refused_and_may_succeed_elsewhere() {
     c.restart(0, usize::MAX);
     c.up(0, 1);
     c.wire.clear();
-    let caller = c.ask(0, get("k").with(r(2)));
-    c.settle();
-    let refused = refusal(c.answer_to(caller));
-    assert!(matches!(refused, Refusal::Recovering(_)), "{refused}");
+    assert_matches!(c.refused(0, get("k").with(r(2))), Refusal::Recovering(_));
 }
 
 /// The node has just started, and reaches only the other node that is no replica of the key.
@@ -239,10 +198,8 @@ fn a_node_that_has_just_started_is_no_fallback_for_exclusive_writes() {
     let others: Vec<usize> = (0..5).filter(|at| !replicas.contains(at)).collect();
     c.restart(others[0], usize::MAX);
     c.up(others[0], others[1]);
-    let caller = c.ask(others[0], put("k", "v").on_condition(Condition::Absent));
-    c.settle();
-    let refused = refusal(c.answer_to(caller));
-    assert!(matches!(refused, Refusal::Unavailable { .. }), "{refused}");
+    let refused = c.refused(others[0], put("k", "v").on_condition(Condition::Absent));
+    assert_matches!(refused, Refusal::Unavailable { .. });
 }
 
 /// A replica that is being bootstrapped would refuse the other fields while it copies them.
@@ -250,12 +207,12 @@ fn a_node_that_has_just_started_is_no_fallback_for_exclusive_writes() {
 fn a_command_whose_read_finds_nothing_new_sends_only_its_change() {
     let (mut c, [_, second, _]) = counting();
     for line in ["DEL", "HSET other 1", "HSET more 1", "HDEL more"] {
-        reply(&mut c, 0, "n", line);
+        c.redis(0, "n", line);
     }
     ask_as_first(&mut c, second, run("n", "HSET field 1"));
     let mut sent = None;
-    c.settle_without(&mut |e: &Envelope| {
-        if let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = &e.message {
+    c.settle_without(|e: &Envelope| {
+        if let Some(merge) = e.as_merge() {
             sent = Some(Record::decode(&merge.changes[0].record).unwrap());
         }
         false
@@ -279,59 +236,43 @@ fn a_replica_with_a_full_disk_does_not_take_the_lead_only_to_refuse() {
     let (mut c, [_, second, _]) = counting();
     c.free_bytes(second, 0);
     let caller = ask_as_first(&mut c, second, run("n", "INCR"));
-    assert!(matches!(
-        refusal(c.answer_to(caller)),
-        Refusal::DiskFull { .. }
-    ));
+    assert_matches!(c.refusal(caller), Refusal::DiskFull { .. });
     assert!(!c.wire.iter().any(is_lead));
 }
 
 #[test]
 fn a_connection_to_a_node_that_is_no_replica_does_not_concern_the_lead() {
-    let mut c = cluster(&["here"; 4]);
+    let mut c = Cluster::for_redis(&["here"; 4]);
     let replicas = c.replicas("n");
     let other = (0..4).find(|at| !replicas.contains(at)).unwrap();
-    reply(&mut c, 0, "n", "INCR");
+    c.redis(0, "n", "INCR");
     c.run_for(SECOND);
     c.down(replicas[0], other);
     c.up(replicas[0], other);
     c.run_for(SECOND);
     c.ask(replicas[0], run("n", "INCR"));
-    let is_merge =
-        |e: &Envelope| matches!(e.message, Message::Replica(_, _, ReplicaRequest::Merge(_)));
-    assert!(
-        c.wire.len() == 2 && c.wire.iter().all(is_merge),
-        "{}",
-        c.log
-    );
+
+    assert!(c.wire.len() == 2 && c.wire.iter().all(is_merge));
 }
 
 /// One primary is down. The other one is connected, but its disk hangs or has failed.
 #[test]
 fn a_fallback_replaces_a_sick_primary_for_an_exclusive_write() {
     for has_failed in [false, true] {
-        let mut c = cluster(&["here"; 4]);
-        let [first, sick, down] = c.replicas("n").try_into().unwrap();
-        reply(&mut c, 0, "n", "INCR");
+        let mut c = Cluster::for_redis(&["here"; 4]);
+        let [first, sick, down] = c.primaries("n");
+        c.redis(0, "n", "INCR");
         c.disconnect(down);
         let caller = c.ask(first, run("n", "INCR"));
-        let is_withheld = |e: &Envelope| match &e.message {
-            Message::Replica(_, _, ReplicaRequest::Merge(_)) => e.to == sick,
-            Message::Replica(_, _, ReplicaRequest::Read(_)) => e.to == sick && has_failed,
-            _ => false,
-        };
-        c.settle_without(&mut { is_withheld });
+        let is_withheld = |e: &Envelope| e.to == sick && (is_merge(e) || has_failed && is_read(e));
+        c.settle_without(is_withheld);
         if has_failed {
             let at = c.wire.iter().position(is_withheld).unwrap();
             let Message::Replica(id, _, ReplicaRequest::Read(_)) = c.wire.remove(at).message else {
-                panic!("{}", c.log);
+                panic!("a read is withheld");
             };
             let refused = ReplicaReply::Refused(Refusal::DiskFailed("it is broken".to_owned()));
-            c.arrive(Envelope {
-                from: sick,
-                to: first,
-                message: Message::Reply(id, refused),
-            });
+            c.inject_reply(sick, first, id, refused);
         }
         c.run_without(2 * SECOND, is_withheld);
         assert_eq!(number(&c, caller), 2);

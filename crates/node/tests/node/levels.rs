@@ -3,25 +3,15 @@
 
 use quorate_causal::Record;
 use quorate_node::LEVELS;
-use quorate_protocol::{
-    Answer, ApplyLayout, BucketAction, BucketKind, BucketRequest, Message, PropertyChanges,
-    Refusal, ReplicaRequest, Request,
-};
+use quorate_protocol::{Answer, ApplyLayout, BucketAction, BucketKind, Refusal, Request};
 use quorate_storage::memory::MemoryDisk;
 
-use crate::harness::{Cluster, put};
-use crate::layouts::version;
-use crate::maintenance::{SECOND, calm};
+use crate::harness::*;
 
 /// A bucket that needs level 2.
 fn new_bucket() -> Request {
-    Request::Bucket(BucketRequest {
-        bucket: "redis-0".to_owned(),
-        action: BucketAction::Create(PropertyChanges {
-            kind: Some(BucketKind::Redis),
-            ..PropertyChanges::default()
-        }),
-    })
+    let redis = with_kind(BucketKind::Redis);
+    bucket("redis-0", BucketAction::Create(redis))
 }
 
 fn upgrade(c: &Cluster) -> Request {
@@ -38,10 +28,8 @@ fn upgrade(c: &Cluster) -> Request {
 /// Nodes of version 0.1, which knew one level.
 fn old(spares: usize) -> Cluster {
     let regions = vec!["here"; 5 + spares];
-    let mut c = Cluster::with_levels(&LEVELS[..1], &regions, 5, calm());
-    c.compares_tables = true;
-    c.quietly(|c| c.run_for(2 * SECOND));
-    c
+    let c = Cluster::with_levels(&LEVELS[..1], &regions, 5, calm());
+    c.comparing_tables().rested()
 }
 
 fn update(c: &mut Cluster, nodes: std::ops::Range<usize>) {
@@ -55,45 +43,28 @@ fn update(c: &mut Cluster, nodes: std::ops::Range<usize>) {
     c.run_for(2 * SECOND);
 }
 
-fn refusal(c: &mut Cluster, at: usize, request: Request) -> String {
-    let caller = c.ask(at, request);
-    c.settle();
-    match c.answer_to(caller) {
-        Some(Answer::Refused(Refusal::Conflict(why))) => why.clone(),
-        other => panic!("{other:?}"),
-    }
-}
-
 #[test]
 fn the_level_rises_once_all_nodes_know_it() {
     let mut c = old(0);
     update(&mut c, 0..4);
-    let why = refusal(&mut c, 0, new_bucket());
-    assert!(why.contains("run `quorate cluster upgrade`"), "{why}");
-    let request = upgrade(&c);
-    let why = refusal(&mut c, 0, request);
-    assert!(
-        why.contains("n4 runs a version that does not know level 2"),
-        "{why}"
-    );
+    let why = c.call(0, new_bucket()).why(Refusal::Conflict);
+    assert_says(&why, "run `quorate cluster upgrade`");
+    let why = c.call(0, upgrade(&c)).why(Refusal::Conflict);
+    assert_says(&why, "n4 runs a version that does not know level 2");
     // The refused request has marked no disk. So all nodes can still go back.
     assert!(c.disks.iter().all(|disk| disk.level() == 1));
 
     update(&mut c, 4..5);
-    let request = upgrade(&c);
-    let caller = c.ask(0, request);
-    c.settle();
-    assert_eq!(c.answer_to(caller), Some(&Answer::Applied(2)));
+    c.apply(0, upgrade(&c));
     assert!(c.disks.iter().all(|disk| disk.level() == 2));
     // Until the change is complete, a node may still have the old layout on its disk.
-    let why = refusal(&mut c, 0, new_bucket());
-    assert!(why.contains("it has level 1"), "{why}");
+    let why = c.call(0, new_bucket()).why(Refusal::Conflict);
+    assert_says(&why, "it has level 1");
     c.run_for(20 * SECOND);
-    assert!((0..5).all(|at| version(&c, at) == (2, None)));
+    assert!((0..5).all(|at| c.versions(at) == (2, None)));
     let caller = c.ask(0, new_bucket());
     c.run_for(SECOND);
-    let answer = c.answer_to(caller);
-    assert!(matches!(answer, Some(Answer::Bucket(_))), "{answer:?}");
+    assert_matches!(c.answer(caller), Answer::Bucket(_));
 }
 
 /// It is in no layout, so no node asks it whether it knows the level.
@@ -101,10 +72,7 @@ fn the_level_rises_once_all_nodes_know_it() {
 fn a_new_node_of_the_old_version_notices_that_it_is_too_old() {
     let mut c = old(1);
     update(&mut c, 0..5);
-    let request = upgrade(&c);
-    let caller = c.ask(0, request);
-    c.settle();
-    assert_eq!(c.answer_to(caller), Some(&Answer::Applied(2)));
+    c.apply(0, upgrade(&c));
     c.run_for(SECOND);
     assert_eq!(c.nodes[5].unknown_level(), Some(2));
     assert_eq!(c.disks[5].level(), 1);
@@ -116,16 +84,13 @@ fn a_new_node_of_the_old_version_notices_that_it_is_too_old() {
 fn the_old_version_on_an_empty_disk_gets_nothing_but_the_layouts() {
     let mut c = old(0);
     update(&mut c, 0..5);
-    let request = upgrade(&c);
-    c.ask(0, request);
+    c.ask(0, upgrade(&c));
     c.run_for(20 * SECOND);
     c.ask(0, new_bucket());
     c.run_for(SECOND);
     assert!(c.nodes[0].buckets().iter().any(|b| b.name == "redis-0"));
 
-    let [coordinator, old, ..] = c.replicas("k")[..] else {
-        panic!("a key has three replicas");
-    };
+    let [coordinator, old, ..] = c.primaries("k");
     c.disconnect(old);
     c.disks[old] = MemoryDisk::new();
     c.levels[old] = &LEVELS[..1];
@@ -133,10 +98,7 @@ fn the_old_version_on_an_empty_disk_gets_nothing_but_the_layouts() {
     c.reconnect(old);
     // All other messages overtake the layouts, as they can on real connections.
     let caller = c.ask(coordinator, put("k", "value"));
-    c.run_without(2 * SECOND, |envelope| {
-        let message = &envelope.message;
-        matches!(message, Message::Replica(_, _, ReplicaRequest::Layout(_)))
-    });
+    c.run_without(2 * SECOND, |e| e.as_layout_request().is_some());
     assert!(c.is_written(caller));
     assert_eq!(c.nodes[old].unknown_level(), None);
     assert_ne!(c.record(coordinator, "k"), Record::default());

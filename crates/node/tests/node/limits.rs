@@ -8,7 +8,7 @@ use quorate_protocol::{
 };
 use quorate_ring::NodeId;
 
-use crate::harness::{Cluster, node_spec, refusal, write_key};
+use crate::harness::*;
 
 fn put_with_meta(names: impl IntoIterator<Item = String>) -> Request {
     let mut value = Value::new("v");
@@ -28,17 +28,13 @@ fn the_number_of_metadata_pairs_is_limited() {
     let nameless = c.ask(0, put_with_meta([String::new()]));
     c.settle();
     assert!(c.is_written(most));
-    let Refusal::Impossible(why) = refusal(c.answer_to(more)) else {
-        panic!("{:?}", c.answer_to(more));
-    };
+    let why = c.answer(more).why(Refusal::Impossible);
     assert_eq!(
         why,
         "the value has 65 pairs of metadata, and the limit is 64"
     );
-    let Refusal::Malformed(why) = refusal(c.answer_to(nameless)) else {
-        panic!("{:?}", c.answer_to(nameless));
-    };
-    assert!(why.contains("a name in the metadata is empty"), "{why}");
+    let why = c.answer(nameless).why(Refusal::Malformed);
+    assert_says(&why, "a name in the metadata is empty");
 }
 
 /// The driver connects to the nodes of a new layout. Before that, it asks whether the node would
@@ -46,37 +42,31 @@ fn the_number_of_metadata_pairs_is_limited() {
 #[test]
 fn a_node_knows_in_advance_whether_it_accepts_a_layout() {
     let c = Cluster::of(3);
-    let apply = |version: u64, nodes: std::ops::Range<usize>, dead: &[u64]| ApplyLayout {
-        version,
-        nodes: nodes.map(|i| node_spec(i, "here")).collect(),
-        dead: dead.iter().map(|id| NodeId(*id)).collect(),
-        accept_loss: false,
-        level: None,
-    };
+
     let accepts = |header: &Header, apply: ApplyLayout| {
         let request = Request::Apply(Box::new(apply));
         let input = Input::Request(Caller(1), header.clone(), request);
         c.nodes[0].accepts_layouts_of(&input)
     };
     let header = Header::default();
-    assert!(accepts(&header, apply(2, 0..5, &[])));
+    assert!(accepts(&header, layout(2, 0..5, &[])));
     // These layouts have the wrong version, no nodes, a dead node as a member, or too few remaining
     // replicas.
-    assert!(!accepts(&header, apply(3, 0..400, &[])));
-    assert!(!accepts(&header, apply(2, 0..0, &[])));
-    assert!(!accepts(&header, apply(2, 0..400, &[1])));
-    assert!(!accepts(&header, apply(2, 3..400, &[1, 2])));
+    assert!(!accepts(&header, layout(3, 0..400, &[])));
+    assert!(!accepts(&header, layout(2, 0..0, &[])));
+    assert!(!accepts(&header, layout(2, 0..400, &[1])));
+    assert!(!accepts(&header, layout(2, 3..400, &[1, 2])));
     // The layout is valid, but the request is not.
     let too_long = Header {
         timeout_ms: u32::MAX,
         ..Header::default()
     };
-    assert!(!accepts(&too_long, apply(2, 0..400, &[])));
+    assert!(!accepts(&too_long, layout(2, 0..400, &[])));
     let elsewhere = Header {
         layout_version: 7,
         ..Header::default()
     };
-    assert!(!accepts(&elsewhere, apply(2, 0..400, &[])));
+    assert!(!accepts(&elsewhere, layout(2, 0..400, &[])));
 
     // Another node sends the layout of another cluster.
     let told = |cluster: &Cluster| {

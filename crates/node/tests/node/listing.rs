@@ -2,83 +2,51 @@
 //! every key once.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use quorate_node::{BucketDefaults, Caller, Input, Limits};
+use quorate_node::Caller;
 use quorate_protocol::{
-    Answer, BucketId, KeyAnswer, KeyContent, LIST_KEYS_MAX, List, Listing, Message, Options,
-    Quorum, Refusal, ReplicaReply, ReplicaRequest, Request, RequestId, Scan, Scanned,
+    Answer, BucketId, BucketKind, KeyAnswer, KeyContent, LIST_KEYS_MAX, List, Message, Quorum,
+    Refusal, ReplicaReply, ReplicaRequest, Request, RequestId, Scan, ScanEntry, Scanned,
 };
-use quorate_ring::{NodeId, Partition};
+use quorate_ring::Partition;
+use quorate_storage::Family;
 
-use crate::harness::{
-    BUCKET, Cluster, Envelope, With, delete, foreign, get, is_written, put, r, record_with, refusal,
-};
+use crate::harness::*;
 
-fn list(prefix: &str, after: Option<&str>, limit: u32) -> Request {
+/// A listing that begins after a key.
+fn from(prefix: &str, after: Option<&str>, limit: u32) -> Request {
     Request::List(List {
-        bucket: BUCKET.to_owned(),
-        prefix: prefix.to_owned(),
         after: after.map(str::to_owned),
-        limit,
-        options: Options::default(),
-        ..List::default()
+        ..list(prefix, limit)
     })
 }
 
 fn all() -> Request {
-    list("", None, 1_000)
-}
-
-/// Delivers messages, syncs disks and lets time pass until the listing is answered.
-pub(crate) fn finish(c: &mut Cluster, caller: Caller) -> Answer {
-    for _ in 0..2_000 {
-        c.settle();
-        if let Some(answer) = c.answer_to(caller) {
-            return answer.clone();
-        }
-        c.pass(Duration::from_millis(1));
-    }
-    panic!("client {} is told nothing", caller.0);
-}
-
-fn page(c: &mut Cluster, at: usize, request: Request) -> Listing {
-    let caller = c.ask(at, request);
-    match finish(c, caller) {
-        Answer::Listed(listing) => listing,
-        other => panic!("not a page: {other:?}"),
-    }
+    from("", None, 1_000)
 }
 
 fn keys(c: &mut Cluster, at: usize, request: Request) -> Vec<String> {
-    let listing = page(c, at, request);
+    let listing = c.call_and_wait(at, request).listing();
     assert_eq!(listing.next, None);
     listing.keys
-}
-
-fn write(c: &mut Cluster, at: usize, request: Request) {
-    let caller = c.ask(at, request);
-    c.settle();
-    let answer = c.answer_to(caller);
-    assert!(answer.is_some_and(is_written), "{answer:?}");
 }
 
 #[test]
 fn every_node_lists_the_keys_with_a_value_in_order() {
     let mut c = Cluster::of(5);
     for key in ["b/2", "a", "b/10", "ü", "c"] {
-        write(&mut c, 0, put(key, "v"));
+        c.store(0, put(key, "v"));
     }
-    write(&mut c, 0, delete("c"));
+    c.store(0, delete("c"));
     for at in 0..5 {
         assert_eq!(keys(&mut c, at, all()), ["a", "b/10", "b/2", "ü"]);
-        assert_eq!(keys(&mut c, at, list("b/", None, 10)), ["b/10", "b/2"]);
-        assert_eq!(keys(&mut c, at, list("b/", Some("b/10"), 10)), ["b/2"]);
-        assert_eq!(keys(&mut c, at, list("b/", Some("a"), 10)), ["b/10", "b/2"]);
-        assert_eq!(keys(&mut c, at, list("b/", Some("c"), 10)), [""; 0]);
-        assert_eq!(keys(&mut c, at, list("d", None, 10)), [""; 0]);
+        assert_eq!(keys(&mut c, at, from("b/", None, 10)), ["b/10", "b/2"]);
+        assert_eq!(keys(&mut c, at, from("b/", Some("b/10"), 10)), ["b/2"]);
+        assert_eq!(keys(&mut c, at, from("b/", Some("a"), 10)), ["b/10", "b/2"]);
+        assert_eq!(keys(&mut c, at, from("b/", Some("c"), 10)), [""; 0]);
+        assert_eq!(keys(&mut c, at, from("d", None, 10)), [""; 0]);
     }
     assert!(c.nodes.iter().all(|n| n.is_idle()));
 }
@@ -87,11 +55,12 @@ fn every_node_lists_the_keys_with_a_value_in_order() {
 fn a_full_page_says_where_the_next_one_starts() {
     let mut c = Cluster::of(3);
     for key in ["a", "b", "c"] {
-        write(&mut c, 0, put(key, "v"));
+        c.store(0, put(key, "v"));
     }
-    let first = page(&mut c, 1, list("", None, 2));
+    let first = c.call_and_wait(1, from("", None, 2)).listing();
     assert_eq!(first.keys, ["a", "b"]);
-    let rest = page(&mut c, 1, list("", first.next.as_deref(), 2));
+    let rest = from("", first.next.as_deref(), 2);
+    let rest = c.call_and_wait(1, rest).listing();
     assert_eq!((rest.keys, rest.next), (vec!["c".to_owned()], None));
 }
 
@@ -99,30 +68,23 @@ fn a_full_page_says_where_the_next_one_starts() {
 fn a_listing_is_complete_while_a_node_is_down() {
     let mut c = Cluster::of(3);
     for i in 0..20 {
-        write(&mut c, i % 3, put(&format!("key-{i:02}"), "v"));
+        c.store(i % 3, put(&format!("key-{i:02}"), "v"));
     }
     c.down(0, 2);
     c.down(1, 2);
     assert_eq!(keys(&mut c, 0, all()).len(), 20);
-    let caller = c.ask(0, all().with(r(3)));
-    assert!(matches!(
-        refusal(c.answer_to(caller)),
-        Refusal::Unavailable {
-            needed: 3,
-            answered: 2,
-            ..
-        }
-    ));
+    let refused = c.refused_at_once(0, all().with(r(3)));
+    assert_unavailable(&refused, 3, 2);
 }
 
 #[test]
 fn a_listing_continues_with_other_replicas_if_one_is_lost() {
     let mut c = Cluster::of(3);
     for i in 0..20 {
-        write(&mut c, i % 3, put(&format!("key-{i:02}"), "v"));
+        c.store(i % 3, put(&format!("key-{i:02}"), "v"));
     }
     let caller = c.ask(0, all());
-    let asked: Vec<usize> = c.wire.iter().map(|e| e.to).collect();
+    let asked: Vec<usize> = c.recipients(|_| true);
     assert_eq!(
         asked.len(),
         1,
@@ -130,26 +92,20 @@ fn a_listing_continues_with_other_replicas_if_one_is_lost() {
     );
     c.lose(0, asked[0]);
     c.down(0, asked[0]);
-    assert!(c.log.contains("counts ListReplicaLost"), "{}", c.log);
-    match finish(&mut c, caller) {
-        Answer::Listed(listing) => assert_eq!(listing.keys.len(), 20),
-        other => panic!("{other:?}"),
-    }
+    assert_says(&c.log, "counts ListReplicaLost");
+    assert_eq!(c.wait_for(caller).listing().keys.len(), 20);
 
     // If no other replica is left, the listing fails at once.
-    c.pass(Duration::from_millis(1));
+    c.pass(MS);
     let caller = c.ask(0, all());
-    c.pass(Duration::from_millis(1));
+    c.pass(MS);
     let left = c.wire[0].to;
     c.lose(0, left);
     c.down(0, left);
-    let answer = c.answer_to(caller).expect("told at once");
-    assert!(
-        matches!(
-            answer,
-            Answer::QuorumTimeout(t) if (t.needed, t.answered, t.timed_out) == (2, 1, false)
-        ),
-        "{answer:?}"
+    let answer = c.answer(caller);
+    assert_matches!(
+        answer,
+        Answer::QuorumTimeout(t) if (t.needed, t.answered, t.timed_out) == (2, 1, false)
     );
     assert!(c.nodes[0].is_idle());
 }
@@ -157,14 +113,13 @@ fn a_listing_continues_with_other_replicas_if_one_is_lost() {
 #[test]
 fn a_listing_escalates_to_other_replicas_if_one_is_slow() {
     let mut c = Cluster::of(3);
-    write(&mut c, 0, put("a", "v"));
+    c.store(0, put("a", "v"));
     let caller = c.ask(0, all());
     let slow = c.wire[0].to;
     c.lose(0, slow);
-    c.pass(Duration::from_secs(1));
-    assert!(c.log.contains("counts ListEscalated"), "{}", c.log);
-    let answer = finish(&mut c, caller);
-    assert!(matches!(answer, Answer::Listed(l) if l.keys == ["a"]));
+    c.pass(SECOND);
+    assert_says(&c.log, "counts ListEscalated");
+    assert_eq!(c.wait_for(caller).listing().keys, ["a"]);
 }
 
 #[test]
@@ -172,11 +127,9 @@ fn a_key_that_one_replica_lacks_is_listed_and_repaired() {
     for stale in 0..3 {
         let mut c = Cluster::of(3);
         let v = record_with(&[(foreign(1), "v")], &[]);
-        for at in (0..3).filter(|at| *at != stale) {
-            c.store_record(at, "k", &v);
-        }
+        c.store_record_on((0..3).filter(|at| *at != stale), "k", &v);
         assert_eq!(keys(&mut c, 0, all().with(r(3))), ["k"]);
-        assert!(c.log.contains("counts ListMismatch"), "{}", c.log);
+        assert_says(&c.log, "counts ListMismatch");
         c.settle();
         assert_eq!(c.record(stale, "k").live().len(), 1, "repaired");
     }
@@ -220,68 +173,53 @@ fn a_listing_shows_only_durable_values() {
     c.lose(0, 1);
     c.lose(0, 2);
     let caller = c.ask(0, all().with(r(1)));
-    c.pass(Duration::from_millis(10));
+    c.pass(10 * MS);
     assert_eq!(c.answer_to(caller), None);
     c.sync(0);
-    let answer = c.answer_to(caller).expect("an answer");
-    assert!(matches!(answer, Answer::Listed(l) if l.keys == ["k"]));
+    let answer = c.answer(caller);
+    assert_eq!(answer.listing().keys, ["k"]);
 }
 
 #[test]
 fn a_listing_does_not_skip_a_corrupt_record() {
     let mut c = Cluster::of(3);
     for key in ["a", "b"] {
-        write(&mut c, 0, put(key, "v"));
+        c.store(0, put(key, "v"));
     }
-    let at = c.disks[0].keys(quorate_storage::Family::Records);
+    let at = c.disks[0].keys(Family::Records);
     for key in at {
-        c.disks[0].corrupt(quorate_storage::Family::Records, &key);
+        c.disks[0].corrupt(Family::Records, &key);
     }
     assert_eq!(keys(&mut c, 0, all()), ["a", "b"], "the others have it");
-    let caller = c.ask(0, all().with(r(3)));
-    let answer = finish(&mut c, caller);
-    assert!(
-        matches!(&answer, Answer::QuorumTimeout(u) if !u.may_have_written),
-        "{answer:?}"
-    );
+    let answer = c.call_and_wait(0, all().with(r(3)));
+    assert_matches!(&answer, Answer::QuorumTimeout(u) if !u.may_have_written);
 }
 
 #[test]
 fn requests_are_served_between_the_slices_of_a_long_scan() {
-    let limits = Limits {
-        slice_units: 20,
-        ..Limits::default()
-    };
-    let mut c = Cluster::with(&["here"; 3], BucketDefaults::default(), limits);
+    let mut c = Cluster::limited(3, |l| l.slice_units = 20);
     for i in 0..100 {
-        write(&mut c, 0, put(&format!("{i:03}"), "v"));
+        c.store(0, put(&format!("{i:03}"), "v"));
     }
     let listing = c.ask(0, all());
     c.settle();
     assert_eq!(c.answer_to(listing), None, "not in one go");
-    let read = c.ask(0, crate::harness::get("007"));
-    c.settle();
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.read(0, get("007")), ["v"]);
     assert_eq!(c.answer_to(listing), None);
-    let answer = finish(&mut c, listing);
-    assert!(matches!(answer, Answer::Listed(l) if l.keys.len() == 100));
+    assert_eq!(c.wait_for(listing).listing().keys.len(), 100);
 }
 
 #[test]
 fn a_scan_stops_if_its_coordinator_has_given_up() {
-    let limits = Limits {
-        slice_units: 9,
-        ..Limits::default()
-    };
-    let mut c = Cluster::with(&["here"; 3], BucketDefaults::default(), limits);
+    let mut c = Cluster::limited(3, |l| l.slice_units = 9);
     for i in 0..30 {
-        write(&mut c, 0, put(&format!("{i:03}"), "v"));
+        c.store(0, put(&format!("{i:03}"), "v"));
     }
     c.ask_within(0, 5, all());
     let other = c.wire[0].to;
     c.deliver(0, other);
     assert!(!c.nodes[other].is_idle());
-    c.pass(Duration::from_millis(6));
+    c.pass(6 * MS);
     assert!(c.nodes[0].is_idle());
     assert!(c.nodes[other].is_idle());
 
@@ -294,24 +232,19 @@ fn a_scan_stops_if_its_coordinator_has_given_up() {
 
 #[test]
 fn too_many_scans_are_refused_as_an_overload() {
-    let limits = Limits {
-        slice_units: 9,
-        ..Limits::default()
-    };
-    let mut c = Cluster::with(&["here"; 3], BucketDefaults::default(), limits);
-    write(&mut c, 0, put("k", "v"));
+    let mut c = Cluster::limited(3, |l| l.slice_units = 9);
+    c.store(0, put("k", "v"));
     let callers: Vec<Caller> = (0..40).map(|_| c.ask(0, all().with(r(1)))).collect();
     // If this node is overloaded, it asks other replicas, which answer all listings.
     c.settle();
     for caller in callers {
-        let answer = finish(&mut c, caller);
-        assert!(matches!(answer, Answer::Listed(_)), "{answer:?}");
+        let answer = c.wait_for(caller);
+        assert_matches!(answer, Answer::Listed(_));
     }
     c.down(0, 1);
     c.down(0, 2);
     let callers: Vec<Caller> = (0..40).map(|_| c.ask(0, all().with(r(1)))).collect();
-    let last = c.answer_to(*callers.last().expect("there are some"));
-    assert_eq!(refusal(last), &Refusal::Overloaded);
+    assert_eq!(c.refusal(callers[39]), Refusal::Overloaded);
 }
 
 #[test]
@@ -319,18 +252,16 @@ fn impossible_listings_are_refused() {
     let mut c = Cluster::of(3);
     let long = "x".repeat(1025);
     for (request, word) in [
-        (list("", None, 0), "limit=0"),
-        (list("", None, LIST_KEYS_MAX + 1), "limit=10001"),
-        (list(&long, None, 1), "prefix"),
-        (list("", Some(&long), 1), "after"),
+        (from("", None, 0), "limit=0"),
+        (from("", None, LIST_KEYS_MAX + 1), "limit=10001"),
+        (from(&long, None, 1), "prefix"),
+        (from("", Some(&long), 1), "after"),
         (all().with(r(4)), "r=4"),
         (all().with(r(0)), "r=0"),
     ] {
         let caller = c.ask(0, request);
-        let Refusal::Impossible(why) = refusal(c.answer_to(caller)) else {
-            panic!("{:?}", c.answer_to(caller));
-        };
-        assert!(why.contains(word), "{why}");
+        let why = c.answer(caller).why(Refusal::Impossible);
+        assert_says(&why, word);
     }
 }
 
@@ -338,14 +269,10 @@ fn impossible_listings_are_refused() {
 fn a_local_quorum_lists_from_one_region_alone() {
     let regions = ["eu", "eu", "eu", "us", "us", "us"];
     let mut c = Cluster::in_regions(&regions);
-    write(&mut c, 0, put("k", "v"));
-    let local = Options {
-        r: Some(Quorum::Local),
-        ..Options::default()
-    };
-    let caller = c.ask(4, all().with(local));
+    c.store(0, put("k", "v"));
+    let caller = c.ask(4, all().with(r(Quorum::Local)));
     assert!(c.wire.iter().all(|e| e.to >= 3), "{:?}", c.wire);
-    assert!(matches!(finish(&mut c, caller), Answer::Listed(l) if l.keys == ["k"]));
+    assert_eq!(c.wait_for(caller).listing().keys, ["k"]);
 }
 
 /// Lists the bucket page by page, with values. With `partition`, only the keys there.
@@ -357,15 +284,13 @@ fn contents(
     let mut found = Vec::new();
     let mut after = None;
     loop {
-        let asked = Request::List(List {
-            bucket: BUCKET.to_owned(),
+        let asked = List {
             after,
-            limit: 3,
             partition,
             values: true,
-            ..List::default()
-        });
-        let page = page(c, at, asked);
+            ..list("", 3)
+        };
+        let page = c.page(at, asked);
         assert_eq!(page.keys.len(), page.contents.len());
         let keys = page.keys.into_iter().zip(page.versions);
         found.extend(keys.zip(page.contents).map(|((k, v), c)| (k, v, c)));
@@ -380,24 +305,21 @@ fn contents(
 fn a_listing_with_values_returns_what_gets_return() {
     let mut c = Cluster::of(5);
     for i in 0..20 {
-        write(&mut c, i % 5, put(&format!("key-{i:02}"), "old"));
+        c.store(i % 5, put(&format!("key-{i:02}"), "old"));
     }
     // Some keys have siblings, or were deleted. A replica has missed all of that.
-    c.down(0, 1);
-    c.down(1, 0);
+    c.unlink(0, 1);
     for i in 0..5 {
         let key = format!("key-{i:02}");
-        write(&mut c, 2, put(&key, "new").keeping_all());
-        write(&mut c, 2, delete(&format!("key-{:02}", i + 5)));
+        c.store(2, put(&key, "new").keeping_all());
+        c.store(2, delete(&format!("key-{:02}", i + 5)));
     }
-    c.up(0, 1);
-    c.up(1, 0);
+    c.link(0, 1);
     for at in 0..5 {
         let all = contents(&mut c, at, None);
         assert_eq!(all.len(), 15);
         for (key, _, content) in &all {
-            let caller = c.ask(at, get(key));
-            let found = finish(&mut c, caller);
+            let found = c.call_and_wait(at, get(key));
             let expected = KeyAnswer::Found(content.clone());
             assert_eq!(found, expected.into(), "{key}");
         }
@@ -411,7 +333,7 @@ fn a_listing_with_values_returns_what_gets_return() {
         assert_eq!(parts, all);
     }
     let before = contents(&mut c, 0, None);
-    write(&mut c, 0, put("key-19", "old"));
+    c.store(0, put("key-19", "old"));
     let changed = contents(&mut c, 0, None);
     let changed = changed
         .iter()
@@ -420,16 +342,10 @@ fn a_listing_with_values_returns_what_gets_return() {
     let changed: Vec<&String> = changed.map(|(new, _)| &new.0).collect();
     assert_eq!(changed, ["key-19"], "only its version is another one");
     let beyond = Request::List(List {
-        bucket: BUCKET.to_owned(),
-        limit: 1,
         partition: Some(Partition(9_999)),
-        ..List::default()
+        ..list("", 1)
     });
-    let caller = c.ask(0, beyond);
-    assert!(matches!(
-        refusal(c.answer_to(caller)),
-        Refusal::Impossible(_)
-    ));
+    assert_matches!(c.refused_at_once(0, beyond), Refusal::Impossible(_));
 }
 
 #[test]
@@ -438,7 +354,7 @@ fn a_scan_at_a_node_that_is_no_replica_is_refused() {
     let scan = Scan {
         set: c.vnode("k").set,
         bucket: BucketId::new(BUCKET, 0),
-        kind: quorate_protocol::BucketKind::Register,
+        kind: BucketKind::Register,
         partitions: Bytes::from_static(&[0xff]),
         from: Bytes::new(),
         to: None,
@@ -449,22 +365,17 @@ fn a_scan_at_a_node_that_is_no_replica_is_refused() {
         listed: Vec::new(),
     };
     let message = Message::Replica(RequestId(1), c.header(), ReplicaRequest::Scan(scan));
-    c.input(0, Input::Message(NodeId(1), message));
-    let Some(Envelope {
-        message: Message::Reply(_, ReplicaReply::Refused(Refusal::Malformed(why))),
-        ..
-    }) = c.wire.pop()
-    else {
+    let [ReplicaReply::Refused(Refusal::Malformed(why))] = &c.replies_to(1, 0, message)[..] else {
         panic!("not refused");
     };
-    assert!(why.contains("no replica of partition"), "{why}");
+    assert_says(&why, "no replica of partition");
 }
 
 #[test]
 fn a_malformed_scan_reply_is_ignored() {
     let mut c = Cluster::of(3);
-    write(&mut c, 0, put("k", "v"));
-    let entry = |key: &'static [u8]| quorate_protocol::ScanEntry {
+    c.store(0, put("k", "v"));
+    let entry = |key: &'static [u8]| ScanEntry {
         record: Bytes::new(),
         key: Bytes::from_static(key),
         digest: 1,
@@ -487,9 +398,8 @@ fn a_malformed_scan_reply_is_ignored() {
             upto: upto.map(Bytes::from_static),
         };
         let reply = Message::Reply(id, ReplicaReply::Scanned(scanned));
-        c.input(0, Input::Message(NodeId(other as u64), reply));
-        let answer = finish(&mut c, caller);
-        assert!(matches!(answer, Answer::Listed(l) if l.keys == ["k"]));
+        c.inject(other, 0, reply);
+        assert_eq!(c.wait_for(caller).listing().keys, ["k"]);
     }
 }
 
@@ -528,8 +438,7 @@ proptest! {
         slice_units in 9..200_usize,
         at in 0..3_usize,
     ) {
-        let limits = Limits { slice_units, ..Limits::default() };
-        let mut c = Cluster::with(&["here"; 3], BucketDefaults::default(), limits);
+        let mut c = Cluster::limited(3, |l| l.slice_units = slice_units);
         let mut expected: BTreeMap<&str, bool> = BTreeMap::new();
         for (counter, (key, copies)) in bucket.iter().enumerate() {
             let dot = foreign(counter as u64 + 1);
@@ -550,7 +459,8 @@ proptest! {
         let mut listed: Vec<String> = Vec::new();
         let mut after: Option<String> = None;
         for _ in 0..300 {
-            let listing = page(&mut c, at, list(&prefix, after.as_deref(), limit).with(r(3)));
+            let request = from(&prefix, after.as_deref(), limit).with(r(3));
+            let listing = c.call_and_wait(at, request).listing();
             prop_assert!(listing.keys.len() <= limit as usize);
             prop_assert!(listing.next.is_none() || listing.next > after, "no progress");
             listed.extend(listing.keys);

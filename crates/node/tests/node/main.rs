@@ -2,7 +2,8 @@
 //!
 //! `golden` compares the messages of typical requests with text files. `scenarios` contains named
 //! situations. `interleavings` checks properties that hold in any order of events. Every other
-//! module tests the mechanism that it is named after.
+//! module tests the mechanism that it is named after. `harness` has the vocabulary of all of them,
+//! and no other module imports from its neighbours.
 
 mod answers;
 mod bad_items;
@@ -37,7 +38,6 @@ mod leads;
 mod levels;
 mod limits;
 mod listing;
-mod maintenance;
 mod missed_layouts;
 mod missing_values;
 mod operations;

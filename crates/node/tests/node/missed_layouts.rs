@@ -3,31 +3,20 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{
-    BucketAction, BucketRequest, LayoutReply, LayoutRequest, LiveLayouts, Message, NamedLayouts,
-    PropertyChanges, ReplicaReply, ReplicaRequest, Request,
+    BucketAction, LayoutReply, LayoutRequest, LiveLayouts, Message, NamedLayouts, ReplicaReply,
+    ReplicaRequest,
 };
 use quorate_ring::NodeId;
 
-use crate::harness::{Cluster, Envelope};
-use crate::layouts::{layout_of, version};
-use crate::maintenance::{SECOND, calm, is_exchange};
+use crate::harness::*;
 
 /// A bucket had its own replica set, and was dropped. Node 1 has restarted since, so it does not
 /// know this set any more.
 fn with_a_dropped_replica_set(nodes: usize) -> Cluster {
-    let mut c = Cluster::with_spares(&["here"; 4], nodes, calm());
-    c.compares_tables = true;
-    c.quietly(|c| c.run_for(2 * SECOND));
-    let two = PropertyChanges {
-        n: Some(2),
-        ..PropertyChanges::default()
-    };
+    let mut c = Cluster::with_room(nodes, 4 - nodes, calm());
+    let two = properties(|p| p.n = Some(2));
     for action in [BucketAction::Create(two), BucketAction::Drop] {
-        let request = BucketRequest {
-            bucket: "two".to_owned(),
-            action,
-        };
-        c.ask(0, Request::Bucket(request));
+        c.ask(0, bucket("two", action));
         c.quietly(|c| c.run_for(5 * SECOND));
     }
     c.reboot(1);
@@ -39,9 +28,9 @@ fn with_a_dropped_replica_set(nodes: usize) -> Cluster {
 #[test]
 fn the_replica_set_of_a_dropped_bucket_delays_no_layout_change() {
     let mut c = with_a_dropped_replica_set(3);
-    c.ask(0, layout_of(0..4, &[]));
+    c.ask(0, layout_of(2, 0..4, &[]));
     c.quietly(|c| c.run_for(60 * SECOND));
-    assert_eq!(version(&c, 0), (2, None));
+    assert_eq!(c.versions(0), (2, None));
 }
 
 /// A node that leaves had replicas of this set. The nodes that take them over cannot get their
@@ -49,9 +38,9 @@ fn the_replica_set_of_a_dropped_bucket_delays_no_layout_change() {
 #[test]
 fn the_replica_set_of_a_dropped_bucket_leaves_no_vnode_incomplete() {
     let mut c = with_a_dropped_replica_set(4);
-    c.ask(0, layout_of(0..3, &[]));
+    c.ask(0, layout_of(2, 0..3, &[]));
     c.quietly(|c| c.run_for(60 * SECOND));
-    assert_eq!(version(&c, 0), (2, None));
+    assert_eq!(c.versions(0), (2, None));
     let incomplete = [0, 1, 2].map(|at| c.nodes[at].incomplete_vnodes());
     assert_eq!(incomplete, [0; 3]);
 }
@@ -65,9 +54,7 @@ fn is_over<'a>(current: u64, mut handed_over: impl Iterator<Item = &'a BTreeSet<
 /// it learns of both at once. Its old data must not count as complete.
 #[test]
 fn a_vnode_that_left_and_returns_is_incomplete() {
-    let mut c = Cluster::with_spares(&["here"; 4], 3, calm());
-    c.compares_tables = true;
-    c.quietly(|c| c.run_for(2 * SECOND));
+    let mut c = Cluster::with_room(3, 1, calm());
     // Node 2 does not hear that node 0 has handed over its data. So it does not know that layout 1
     // is retired.
     let is_news = |e: &Envelope| {
@@ -95,20 +82,16 @@ fn a_vnode_that_left_and_returns_is_incomplete() {
         e.to == 2 && is_over
     };
     for (version, members) in [(2, [0, 1, 3]), (3, [0, 1, 2])] {
-        let Request::Apply(mut apply) = layout_of(members, &[]) else {
-            unreachable!("it is one");
-        };
-        apply.version = version;
-        c.ask(0, Request::Apply(apply));
+        c.ask(0, layout_of(version, members, &[]));
         c.quietly(|c| c.run_without(30 * SECOND, is_news));
     }
-    assert_eq!(version(&c, 0), (2, Some(3)));
-    assert_eq!(version(&c, 2), (1, Some(2)));
+    assert_eq!(c.versions(0), (2, Some(3)));
+    assert_eq!(c.versions(2), (1, Some(2)));
     assert_eq!(c.nodes[2].incomplete_vnodes(), 0);
     c.quietly(|c| c.run_without(SECOND, is_exchange));
-    assert_eq!(version(&c, 2), (2, Some(3)));
+    assert_eq!(c.versions(2), (2, Some(3)));
     assert!(c.nodes[2].incomplete_vnodes() > 0);
     c.quietly(|c| c.run_for(30 * SECOND));
-    assert_eq!(version(&c, 2), (3, None));
+    assert_eq!(c.versions(2), (3, None));
     assert_eq!(c.nodes[2].incomplete_vnodes(), 0);
 }

@@ -1,20 +1,10 @@
 //! Reads in which some replicas have a value and others lack it: which values are shown, and which
 //! removals count.
 
-use std::time::Duration;
+use quorate_causal::Dot;
+use quorate_protocol::{MaintenanceRequest, Message};
 
-use quorate_causal::{Dot, DotSet, Record};
-use quorate_node::Input;
-use quorate_protocol::{
-    BucketId, KeyTombstones, MaintenanceRequest, Message, ReplicaRequest, RequestId,
-    VnodeTombstones,
-};
-use quorate_ring::NodeId;
-
-use crate::harness::{BUCKET, Cluster, Envelope, With, absent, foreign, get, r, record_with};
-use crate::hints::KEY;
-use crate::maintenance::{SECOND, calm, with_gc};
-use crate::tombstone_gc::{Stage, stage};
+use crate::harness::*;
 
 /// The first primary had the hidden value, and still shows "old". So the hidden value cannot have
 /// replaced "old", because this primary would know that. Another write must have removed "old",
@@ -26,17 +16,14 @@ fn a_removal_counts_if_no_hidden_value_explains_it() {
         vec![(hidden, "hidden")],
         vec![(hidden, "hidden"), (new, "new")],
     ] {
-        let Stage {
-            mut c,
-            primaries: p,
-            fallback,
-        } = stage(calm());
+        let (mut c, p, f) = stage(Cluster::at_rest(4, calm()));
         c.store_record(p[0], KEY, &record_with(&[(hidden, "hidden")], &[]));
         c.store_record(p[0], KEY, &record_with(&[(old, "old")], &[hidden]));
         purge(&mut c, p[0], &[hidden]);
         c.disconnect(p[1]);
         c.disconnect(p[2]);
-        store_hint(&mut c, fallback, p[0], p[1], &record_with(&kept, &[old]));
+        let hinted = record_with(&kept, &[old]);
+        c.inject(p[0], f[0], c.hint(u64::MAX, &hinted, p[1]));
         c.settle();
         let read = c.ask(p[0], get(KEY).with(r(2)));
         c.settle();
@@ -52,14 +39,10 @@ fn a_removal_counts_if_no_hidden_value_explains_it() {
 /// is purged. Only a fallback still has the tombstone, together with a hidden value.
 #[test]
 fn a_primary_is_asked_again_about_a_value_removed_meanwhile() {
-    let Stage {
-        mut c,
-        primaries: p,
-        fallback,
-    } = stage(calm());
+    let (mut c, p, f) = stage(Cluster::at_rest(4, calm()));
     let (old, hidden, new) = (foreign(1), foreign(2), foreign(3));
     let kept = record_with(&[(hidden, "hidden"), (new, "new")], &[old]);
-    store_hint(&mut c, fallback, p[0], p[2], &kept);
+    c.inject(p[0], f[0], c.hint(u64::MAX, &kept, p[2]));
     c.disconnect(p[2]);
     c.settle();
     c.store_record(p[0], KEY, &record_with(&[(old, "old")], &[]));
@@ -78,24 +61,20 @@ fn a_primary_is_asked_again_about_a_value_removed_meanwhile() {
 /// another value that replaces this one.
 #[test]
 fn a_primary_is_asked_again_if_it_received_a_hint_meanwhile() {
-    let Stage {
-        mut c,
-        primaries: p,
-        fallback,
-    } = stage(calm());
+    let (mut c, p, f) = stage(Cluster::at_rest(4, calm()));
     let (old, new, newer, beside) = (foreign(1), foreign(2), foreign(3), foreign(4));
     let before = record_with(&[(old, "old"), (beside, "beside")], &[]);
     c.store_record(p[0], KEY, &before);
     let kept = record_with(&[(new, "new"), (beside, "beside")], &[old]);
-    store_hint(&mut c, fallback, p[0], p[1], &kept);
-    c.sync(fallback);
+    c.inject(p[0], f[0], c.hint(u64::MAX, &kept, p[1]));
+    c.sync(f[0]);
     let read = c.ask(p[0], get(KEY).with(r(2)));
     c.store_record(p[0], KEY, &record_with(&[(new, "new")], &[old]));
     c.store_record(p[0], KEY, &record_with(&[(newer, "newer")], &[new]));
     c.disconnect(p[1]);
     c.disconnect(p[2]);
     c.settle();
-    c.pass(Duration::from_secs(1));
+    c.pass(SECOND);
     c.settle();
     assert_eq!(c.counted(p[0], "FallbackRead"), 1);
     assert_eq!(c.shown(read), ["newer", "beside"]);
@@ -105,80 +84,34 @@ fn a_primary_is_asked_again_if_it_received_a_hint_meanwhile() {
 /// count as the second reply.
 #[test]
 fn a_duplicate_reply_does_not_count_for_a_second_question() {
-    let Stage {
-        mut c,
-        primaries: p,
-        fallback,
-    } = stage(calm());
+    let (mut c, p, f) = stage(Cluster::at_rest(4, calm()));
     let (old, new, newer) = (foreign(1), foreign(2), foreign(3));
     c.store_record(p[1], KEY, &record_with(&[(old, "old")], &[]));
     let kept = record_with(&[(new, "new")], &[old]);
-    store_hint(&mut c, fallback, p[1], p[2], &kept);
-    c.sync(fallback);
+    c.inject(p[1], f[0], c.hint(u64::MAX, &kept, p[2]));
+    c.sync(f[0]);
     c.disconnect(p[2]);
     let is_reply = |e: &Envelope| e.from == p[1] && matches!(e.message, Message::Reply(..));
-    let is_read = |e: &Envelope| {
-        matches!(e.message, Message::Replica(_, _, ReplicaRequest::Read(_))) && e.to != p[1]
-    };
+    let is_other_read = |e: &Envelope| is_read(e) && e.to != p[1];
     let read = c.ask(p[0], get(KEY).with(r(3)));
-    c.settle_without(&mut |e| is_read(e) || is_reply(e));
-    let first = c
-        .wire
-        .iter()
-        .find(|e| is_reply(e))
-        .expect("a reply")
-        .clone();
-    c.settle_without(&mut |e| is_read(e));
+    c.settle_without(|e| is_other_read(e) || is_reply(e));
+    let first = c.wire.iter().find(|e| is_reply(e)).cloned();
+    c.settle_without(is_other_read);
     c.store_record(p[1], KEY, &kept);
     c.store_record(p[1], KEY, &record_with(&[(newer, "newer")], &[new]));
-    let again = |e: &Envelope| {
-        e.to == p[1] && matches!(e.message, Message::Replica(_, _, ReplicaRequest::Read(_)))
-    };
-    c.settle_without(&mut |e| again(e));
-    assert_eq!(c.wire.iter().filter(|e| again(e)).count(), 1, "{}", c.log);
-    c.arrive(first);
-    assert_eq!(c.answer_to(read), None, "{}", c.log);
+    let again = |e: &Envelope| e.to == p[1] && is_read(e);
+    c.settle_without(again);
+    assert_eq!(c.in_flight(again), 1);
+    c.arrive(first.expect("a reply"));
+    assert_eq!(c.answer_to(read), None);
     c.settle();
-    assert_eq!(c.shown(read), ["newer"], "{}", c.log);
-}
-
-/// Stores a record on a fallback as a hint for `target`. `from` sends it.
-fn store_hint(c: &mut Cluster, fallback: usize, from: usize, target: usize, record: &Record) {
-    let Message::Replica(id, header, ReplicaRequest::Merge(mut merge)) =
-        c.merge(u64::MAX, KEY, record)
-    else {
-        unreachable!("a merge");
-    };
-    merge.hint_for = Some(NodeId(target as u64));
-    let message = Message::Replica(id, header, ReplicaRequest::Merge(merge));
-    c.arrive(Envelope {
-        from,
-        to: fallback,
-        message,
-    });
+    assert_eq!(c.shown(read), ["newer"]);
 }
 
 /// Makes a replica purge these tombstones, as after a confirmation by all replicas.
 fn purge(c: &mut Cluster, at: usize, dots: &[Dot]) {
-    let dots: DotSet = dots.iter().copied().collect();
-    let tombstones = KeyTombstones {
-        bucket: BucketId::new(BUCKET, 0),
-        key: KEY.into(),
-        dots: dots.encode(),
-        expired: false,
-    };
-    let asked = MaintenanceRequest::PurgeTombstones(VnodeTombstones {
-        vnode: c.vnode(KEY),
-        keys: vec![tombstones],
-    });
-    let request = ReplicaRequest::Maintenance(Box::new(asked));
-    let message = Message::Replica(RequestId(u64::MAX), c.header(), request);
-    let (from, sent) = (NodeId(((at + 1) % 4) as u64), c.wire.len());
-    c.quietly(|c| {
-        c.input(at, Input::Message(from, message));
-        c.sync(at);
-    });
-    c.wire.truncate(sent);
+    let asked = MaintenanceRequest::PurgeTombstones(c.tombstones(dots));
+    c.receive_earlier(at, c.maintenance(u64::MAX, asked));
     assert!(c.record(at, KEY).tombstones().is_empty());
 }
 
@@ -199,10 +132,10 @@ fn a_hint_with_a_deleted_value_is_put_off_only_once() {
     let late = record_with(&[(deleted, "deleted"), (new, "new")], &[shown]);
     for id in 1..=2 {
         let message = c.merge(id, KEY, &late);
-        c.input(0, Input::Message(NodeId(1), message));
+        c.inject(1, 0, message);
         c.run_for(10 * SECOND);
         let expected = if id == 1 { "shown" } else { "new" };
-        assert!((0..3).all(|at| c.live(at, KEY) == [expected]), "{}", c.log);
+        c.assert_live(0..3, KEY, &[expected]);
     }
-    assert_eq!(c.counted(0, "MissingValueChecked"), 1, "{}", c.log);
+    assert_eq!(c.counted(0, "MissingValueChecked"), 1);
 }

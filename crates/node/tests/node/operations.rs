@@ -1,26 +1,14 @@
 //! Features for operators: status, traces, slow requests and full disks.
 
-use std::time::Duration;
-
 use quorate_causal::Record;
 use quorate_node::{HostStats, Input, RequestLogConfig};
 use quorate_protocol::{
-    Answer, CertificateTimes, ClusterStatus, Header, Message, Refusal, ReplicaReply,
-    ReplicaRequest, Request, RequestId, Trace,
+    CLUSTER_BUCKET, CertificateTimes, ClusterStatus, Header, Message, NodeStatus, Refusal,
+    ReplicaReply, ReplicaRequest, Request, RequestId, Trace,
 };
 use quorate_ring::NodeId;
 
-use crate::harness::{
-    Cluster, Envelope, With, absent, changed, delete, foreign, get, nothing_happened, put, r,
-    record_with, refusal, w,
-};
-
-fn status(c: &Cluster, caller: quorate_node::Caller) -> ClusterStatus {
-    match c.answer_to(caller) {
-        Some(Answer::Status(status)) => status.clone(),
-        other => panic!("asked for the status it said {other:?}"),
-    }
-}
+use crate::harness::*;
 
 fn reporting_nodes(status: &ClusterStatus) -> Vec<&str> {
     status.nodes.iter().map(|n| n.name.as_str()).collect()
@@ -42,11 +30,9 @@ fn status_contains_the_report_of_every_node() {
         certificate: CertificateTimes::default(),
         ..HostStats::default()
     };
-    c.input(1, Input::HostStats(Box::new(host_stats)));
+    c.report(1, host_stats);
     c.down(2, 0);
-    let asked = c.ask(0, Request::Status);
-    c.settle();
-    let status = status(&c, asked);
+    let status = c.call(0, Request::Status).status();
     assert_eq!((status.node.as_str(), status.silent.len()), ("n0", 0));
     assert_eq!(reporting_nodes(&status), ["n0", "n1", "n2"]);
     let n1 = &status.nodes[1];
@@ -74,31 +60,28 @@ fn status_names_nodes_that_do_not_answer_within_a_second() {
     }
     let asked = c.ask(0, Request::Status);
     c.lose(0, 1);
-    c.pass(Duration::from_millis(900));
+    c.pass(900 * MS);
     assert_eq!(c.answer_to(asked), None, "there is time left");
-    c.pass(Duration::from_millis(200));
-    let alone = status(&c, asked);
+    c.pass(200 * MS);
+    let alone = c.answer(asked).status();
     assert_eq!(reporting_nodes(&alone), ["n0"]);
     assert_eq!(alone.silent, ["n1", "n2", "n3", "n4"]);
     let why = alone.nodes[0].not_ready.as_deref().expect("a minority");
-    assert!(why.contains("2 of 5"), "{why}");
+    assert_says(&why, "2 of 5");
     assert_eq!(c.nodes[0].in_flight(), 0);
 
     // If a node goes down, the status request stops waiting for it.
     let asked = c.ask(0, Request::Status);
     c.down(0, 1);
-    assert_eq!(status(&c, asked).silent.len(), 4);
+    assert_eq!(c.answer(asked).status().silent.len(), 4);
 }
 
 #[test]
 fn status_works_on_draining_nodes_and_across_layouts() {
     let mut c = Cluster::of(3);
     c.input(0, Input::Drain);
-    let refused = c.ask(0, get("k"));
-    assert_eq!(refusal(c.answer_to(refused)), &Refusal::Draining);
-    let asked = c.ask(0, Request::Status);
-    c.settle();
-    let status = status(&c, asked);
+    assert_eq!(c.refused_at_once(0, get("k")), Refusal::Draining);
+    let status = c.call(0, Request::Status).status();
     assert_eq!(reporting_nodes(&status).len(), 3);
     assert_eq!(status.nodes[0].not_ready.as_deref(), Some("closing"));
 
@@ -108,11 +91,11 @@ fn status_works_on_draining_nodes_and_across_layouts() {
     };
     let question = Message::Replica(RequestId(99), header, ReplicaRequest::Status);
     let before = c.wire.len();
-    c.input(1, Input::Message(NodeId(2), question));
+    c.inject(2, 1, question);
     let reply = &c.wire[before].message;
-    assert!(
-        matches!(reply, Message::Reply(RequestId(99), ReplicaReply::Status(s)) if s.name == "n1"),
-        "{reply:?}"
+    assert_matches!(
+        reply,
+        Message::Reply(RequestId(99), ReplicaReply::Status(s)) if s.name == "n1"
     );
 }
 
@@ -120,16 +103,14 @@ fn status_works_on_draining_nodes_and_across_layouts() {
 fn forged_and_repeated_status_reports_are_ignored() {
     let mut c = Cluster::of(3);
     let asked = c.ask(0, Request::Status);
-    let Message::Replica(id, ..) = c.wire[0].message else {
-        panic!("n1 is asked first: {:?}", c.wire[0]);
-    };
+    let id = c.request_id(0, 1);
     c.wire.clear();
-    let mut lie = quorate_protocol::NodeStatus {
+    let mut lie = NodeStatus {
         id: 0,
         name: "n1".into(),
         ..Default::default()
     };
-    let says = |c: &mut Cluster, from: u64, lie: &quorate_protocol::NodeStatus| {
+    let says = |c: &mut Cluster, from: u64, lie: &NodeStatus| {
         let reply = ReplicaReply::Status(Box::new(lie.clone()));
         c.input(0, Input::Message(NodeId(from), Message::Reply(id, reply)));
     };
@@ -139,8 +120,8 @@ fn forged_and_repeated_status_reports_are_ignored() {
     says(&mut c, 7, &lie);
     assert_eq!(c.answer_to(asked), None, "n2 is awaited still");
     let refused = ReplicaReply::Refused(Refusal::Overloaded);
-    c.input(0, Input::Message(NodeId(2), Message::Reply(id, refused)));
-    let status = status(&c, asked);
+    c.inject_reply(2, 0, id, refused);
+    let status = c.answer(asked).status();
     let seen: Vec<(u64, u64)> = status.nodes.iter().map(|n| (n.id, n.keys)).collect();
     assert_eq!(
         seen,
@@ -152,14 +133,9 @@ fn forged_and_repeated_status_reports_are_ignored() {
 
 #[test]
 fn status_is_answered_under_overload_up_to_a_limit() {
-    let limits = quorate_node::Limits {
-        requests_max: 1,
-        ..Default::default()
-    };
-    let mut c = Cluster::with(&["here"; 3], Default::default(), limits);
+    let mut c = Cluster::limited(3, |l| l.requests_max = 1);
     c.ask(0, put("k", "v").with(w(3)));
-    let refused = c.ask(0, get("k"));
-    assert_eq!(refusal(c.answer_to(refused)), &Refusal::Overloaded);
+    assert_eq!(c.refused_at_once(0, get("k")), Refusal::Overloaded);
     let mut overloaded = 0;
     for _ in 0..100 {
         let asked = c.ask(0, Request::Status);
@@ -173,21 +149,10 @@ fn status_is_answered_under_overload_up_to_a_limit() {
 /// The credentials of clients are in one of the cluster's own buckets.
 #[test]
 fn the_clusters_own_data_can_be_read_under_overload() {
-    let limits = quorate_node::Limits {
-        requests_max: 1,
-        ..Default::default()
-    };
-    let mut c = Cluster::with(&["here"; 3], Default::default(), limits);
+    let mut c = Cluster::limited(3, |l| l.requests_max = 1);
     c.ask(0, put("k", "v").with(w(3)));
-    let Request::Get(mut own) = get("access") else {
-        unreachable!("it is a get");
-    };
-    own.bucket = quorate_protocol::CLUSTER_BUCKET.to_owned();
-    let header = Header {
-        is_command: true,
-        ..Header::default()
-    };
-    let asked = c.ask_as(0, header, Request::Get(own));
+    let own = get("access").in_bucket(CLUSTER_BUCKET);
+    let asked = c.ask_as(0, as_command(), own);
     assert_eq!(c.answer_to(asked), None);
     c.settle();
     assert_eq!(c.answer_to(asked), Some(&absent()));
@@ -206,9 +171,8 @@ fn requests_end_when_their_clients_are_gone_and_their_writes_stay() {
     c.settle();
     assert!(c.is_written(other));
     for at in 0..3 {
-        let read = c.ask(at, get("k").with(r(1)));
-        c.settle();
-        assert_eq!(c.shown(read), ["v"], "n{at} has the write");
+        let read = c.call(at, get("k").with(r(1)));
+        assert_eq!(read.values(), ["v"], "n{at} has the write");
     }
 }
 
@@ -229,9 +193,8 @@ fn a_forwarded_request_also_ends_at_its_coordinator() {
     );
     c.settle();
     for at in replicas {
-        let read = c.ask(at, get(&key).with(r(1)));
-        c.settle();
-        assert_eq!(c.shown(read), ["v"], "n{at} has the write");
+        let read = c.call(at, get(&key).with(r(1)));
+        assert_eq!(read.values(), ["v"], "n{at} has the write");
     }
 }
 
@@ -240,18 +203,15 @@ fn a_forwarded_request_also_ends_at_its_coordinator() {
 fn a_coordinator_of_an_abandoned_request_is_still_the_first_choice() {
     let mut c = Cluster::of(4);
     let key = c.key_not_on(0);
-    let coordinator = |c: &Cluster| {
-        let is_forwarded = |e: &&Envelope| matches!(e.message, Message::Request(..));
-        c.wire.iter().find(is_forwarded).map(|e| e.to)
-    };
+    let coordinator = |c: &Cluster| c.recipients(is_forwarded).first().copied();
     let write = c.ask(0, put(&key, "v"));
     let first = coordinator(&c).expect("the write is forwarded");
     c.deliver(0, first);
     c.input(0, Input::ClientsGone([write].into()));
     c.settle();
-    c.pass(Duration::from_secs(1));
+    c.pass(SECOND);
     c.ask(0, put(&key, "w"));
-    assert_eq!(coordinator(&c), Some(first), "{}", c.log);
+    assert_eq!(coordinator(&c), Some(first));
 }
 
 // ---- Full disks ----
@@ -261,45 +221,34 @@ fn a_coordinator_of_an_abandoned_request_is_still_the_first_choice() {
 fn a_node_with_a_full_disk_lets_others_coordinate_puts() {
     let mut c = Cluster::of(3);
     c.free_bytes(0, 99);
-    let first = c.ask(0, put("k", "old"));
-    c.settle();
-    let context = c.context_of(first);
+    let context = c.call(0, put("k", "old")).context();
     assert!(c.record(0, "k").is_empty());
     assert_eq!(c.nodes[0].ready(), Ok(()));
 
     // Only one node has room. The first one that is asked may refuse.
     for full in [1, 2] {
         c.free_bytes(full, 99);
-        let put = c.ask(0, put("l", "v").with(w(1)));
-        c.settle();
-        assert!(c.is_written(put));
+        c.store(0, put("l", "v").with(w(1)));
         c.free_bytes(full, 100);
     }
 
     // No node has room.
     c.free_bytes(1, 99);
     c.free_bytes(2, 99);
-    let refused = c.ask(0, put("k", "new").having_seen(&context));
-    c.settle();
+    let refused = c.call(0, put("k", "new").having_seen(&context));
     let full = Refusal::DiskFull {
         free: 99,
         needed: 100,
     };
-    assert_eq!(refusal(c.answer_to(refused)), &full);
-    assert!(nothing_happened(c.answer_to(refused).expect("an answer")));
+    assert_eq!(refused.refusal(), full);
+    assert!(refused.nothing_happened());
 
-    let read = c.ask(0, get("k").with(r(3)));
-    c.settle();
-    assert_eq!(c.shown(read), ["old"]);
-    let removed = c.ask(0, delete("k").having_seen(&context).with(w(3)));
-    c.settle();
-    assert_eq!(c.answer_to(removed), Some(&changed()));
+    assert_eq!(c.read(0, get("k").with(r(3))), ["old"]);
+    c.change(0, delete("k").having_seen(&context).with(w(3)));
 
     // The disk has exactly the required free space again.
     c.free_bytes(0, 100);
-    let taken = c.ask(0, put("k", "newest").with(w(1)));
-    c.settle();
-    assert!(c.is_written(taken));
+    c.store(0, put("k", "newest").with(w(1)));
 }
 
 #[test]
@@ -310,36 +259,26 @@ fn a_replica_with_a_full_disk_does_not_count_for_puts() {
     let three = c.ask(0, put("l", "v").with(w(3)));
     c.settle();
     assert!(c.is_written(two));
-    let Some(Answer::QuorumTimeout(timeout)) = c.answer_to(three) else {
-        panic!("{:?}", c.answer_to(three));
-    };
+    let timeout = c.timeout(three);
     assert!(timeout.needed == 3 && timeout.answered < 3, "{timeout:?}");
     assert!(timeout.may_have_written && !timeout.timed_out);
     assert!(c.record(2, "k").live().is_empty() && c.record(2, "l").live().is_empty());
 
     // The replica accepts a removal even if it never had the value. Otherwise the value could
     // arrive later, when there is space.
-    let removed = c.ask(0, delete("k").with(w(3)));
-    c.settle();
-    assert_eq!(c.answer_to(removed), Some(&changed()));
+    c.change(0, delete("k").with(w(3)));
     // The replica also rejects read repair, which does no harm.
-    let read = c.ask(0, get("l").with(r(3)));
-    c.settle();
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.read(0, get("l").with(r(3))), ["v"]);
     assert!(c.record(2, "l").live().is_empty());
 
     c.free_bytes(2, 1000);
-    let read = c.ask(0, get("l").with(r(3)));
-    c.settle();
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.read(0, get("l").with(r(3))), ["v"]);
     assert_eq!(
         c.record(2, "l").live().len(),
         1,
         "repaired once there is room"
     );
-    let read = c.ask(2, get("k").with(r(3)));
-    c.settle();
-    assert_eq!(c.shown(read), Vec::<String>::new());
+    assert_eq!(c.read(2, get("k").with(r(3))), [""; 0]);
 }
 
 #[test]
@@ -349,18 +288,13 @@ fn a_full_disk_refuses_a_new_value_together_with_its_removals() {
     c.store_record(1, "k", &record_with(&[(old, "old")], &[]));
     c.free_bytes(1, 0);
     let refused = |c: &mut Cluster, record: &Record| {
-        let before = c.wire.len();
         let message = c.merge(5, "k", record);
-        c.input(1, Input::Message(NodeId(0), message));
-        c.sync(1);
-        let sent = c.wire.split_off(before);
-        let [envelope] = &sent[..] else {
-            panic!("{sent:?}");
-        };
-        matches!(
-            envelope.message,
-            Message::Reply(_, ReplicaReply::Refused(Refusal::DiskFull { .. }))
-        )
+        let replies = c.replies_after(|c| {
+            c.inject(0, 1, message);
+            c.sync(1);
+        });
+        assert_eq!(replies.len(), 1);
+        matches!(replies[0], ReplicaReply::Refused(Refusal::DiskFull { .. }))
     };
     // If the replica applied only the removal, it would have no value at all.
     assert!(refused(&mut c, &record_with(&[(new, "new")], &[old])));
@@ -381,19 +315,15 @@ fn a_node_that_does_not_know_its_free_space_accepts_puts() {
         disk_reserve_bytes: 100,
         ..HostStats::default()
     };
-    c.input(0, Input::HostStats(Box::new(host_stats)));
-    let taken = c.ask(0, put("k", "v"));
-    c.settle();
-    assert!(c.is_written(taken));
+    c.report(0, host_stats);
+    c.store(0, put("k", "v"));
 }
 
 #[test]
 fn a_node_with_a_full_disk_reports_it_and_stays_ready() {
     let mut c = Cluster::of(3);
     c.free_bytes(0, 1);
-    let asked = c.ask(1, Request::Status);
-    c.settle();
-    let told = status(&c, asked).nodes[0].clone();
+    let told = c.call(1, Request::Status).status().nodes[0].clone();
     assert_eq!((told.disk_free_bytes, told.disk_reserve_bytes), (1, 100));
     // This equals the result of the node's own `/readyz`.
     assert_eq!(told.not_ready, None);
@@ -413,8 +343,7 @@ fn traced(c: &mut Cluster, at: usize, request: Request) {
         trace: Some(TRACE),
         ..Header::default()
     };
-    let caller = quorate_node::Caller(1000 + c.answers.len() as u64);
-    c.input(at, Input::Request(caller, header, request));
+    c.ask_as(at, header, request);
 }
 
 #[test]
@@ -462,7 +391,7 @@ fn a_trace_follows_its_request_to_every_node() {
     c.ask(near, get(&far).with(r(3)));
     let headers = c.wire.iter().map(|e| &e.message);
     for message in headers {
-        assert!(matches!(message, Message::Replica(_, header, _) if header.trace.is_none()));
+        assert_matches!(message, Message::Replica(_, header, _) if header.trace.is_none());
     }
 }
 
@@ -493,17 +422,14 @@ fn the_coordinators_own_replica_is_reported_for_traces_if_enabled() {
         ..RequestLogConfig::default()
     };
     c.nodes[0].set_request_log(request_log);
-    c.ask(0, get("k"));
-    c.settle();
+    c.call(0, get("k"));
     assert!(c.own_replica.is_empty(), "it belongs to no trace");
     traced(&mut c, 0, put("k", "v").with(w(3)));
     c.settle();
     // This write does not wait for its own copy.
     traced(&mut c, 0, put("k", "v").with(w(2)));
     for replica in [1, 2] {
-        c.deliver(0, replica);
-        c.sync(replica);
-        c.deliver(replica, 0);
+        c.replicate(0, replica);
     }
     c.settle();
     let steps = c.own_replica.iter();
@@ -520,22 +446,21 @@ fn a_slow_request_is_reported_with_the_times_of_its_replicas() {
     let far = c.key_not_on(0);
     let near = c.replicas(&far)[0];
     let request_log = RequestLogConfig {
-        slower_than: Some(Duration::from_millis(50)),
+        slower_than: Some(50 * MS),
         ..RequestLogConfig::default()
     };
     for node in &mut c.nodes {
         node.set_request_log(request_log);
     }
-    c.ask(near, put(&far, "v"));
-    c.settle();
+    c.store(near, put(&far, "v"));
     assert!(c.slow.is_empty(), "{:?}", c.slow);
 
     traced(&mut c, 0, put(&far, "v").with(w(3)));
     let near = c.wire[0].to;
     c.deliver(0, near);
-    c.pass(Duration::from_millis(40));
+    c.pass(40 * MS);
     c.sync(near);
-    c.pass(Duration::from_millis(40));
+    c.pass(40 * MS);
     c.settle();
     let (at, slow) = &c.slow[0];
     assert_eq!((*at, slow.forwarded, slow.operation), (near, false, "put"));
@@ -545,24 +470,21 @@ fn a_slow_request_is_reported_with_the_times_of_its_replicas() {
         (slow.outcome, slow.trace_id),
         ("Written", Some(TRACE.trace_id))
     );
-    assert_eq!(slow.took, Duration::from_millis(80));
-    let own = (NodeId(near as u64), Duration::from_millis(40));
+    assert_eq!(slow.took, 80 * MS);
+    let own = (NodeId(near as u64), 40 * MS);
     assert_eq!(slow.replicas[0], own);
     assert_eq!(slow.replicas.len(), 3);
-    assert_eq!(slow.replicas[2].1, Duration::from_millis(80));
+    assert_eq!(slow.replicas[2].1, 80 * MS);
     // The node that forwarded the request waited just as long.
     let (at, slow) = &c.slow[1];
     assert_eq!((*at, slow.forwarded, slow.operation), (0, true, "put"));
-    assert_eq!(
-        slow.replicas,
-        [(NodeId(near as u64), Duration::from_millis(80))]
-    );
+    assert_eq!(slow.replicas, [(NodeId(near as u64), 80 * MS)]);
 
     // A request that failed is reported as well, with the replicas that never answered.
     c.slow.clear();
     c.ask(near, get(&far).with(r(3)));
     c.wire.clear();
-    c.pass(Duration::from_secs(6));
+    c.pass(6 * SECOND);
     assert_eq!(c.slow[0].1.outcome, "QuorumTimeout");
     let others = c.replicas(&far).into_iter().filter(|node| *node != near);
     let mut others: Vec<NodeId> = others.map(|node| NodeId(node as u64)).collect();

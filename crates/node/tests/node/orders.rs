@@ -1,31 +1,20 @@
 //! One write of keys in two buckets whose keys have the same groups: an order that empties a cart.
 
 use quorate_crdt::{Operation, Value};
-use quorate_node::{BucketDefaults, Limits};
 use quorate_protocol::{
-    Action, Answer, BucketAction, BucketKind, BucketRequest, Condition, PropertyChanges, Refusal,
-    Request, TypedValue,
+    Action, BucketAction, BucketKind, Condition, PropertyChanges, Refusal, Request, TypedValue,
 };
 
-use crate::exclusive::winners;
-use crate::groups::{all_written, done};
-use crate::harness::{
-    Cluster, With, absent, batch, found, found_typed, get, put, refusal, w, write_key,
-};
-use crate::typed;
+use crate::harness::*;
 
 const CARTS: &str = "carts";
 const ORDERS: &str = "orders";
 const CART: &str = "ada/cart";
 const ORDER: &str = "ada/1";
 
-fn create(c: &mut Cluster, bucket: &str, changes: PropertyChanges) {
-    let request = Request::Bucket(BucketRequest {
-        bucket: bucket.to_owned(),
-        action: BucketAction::Create(changes),
-    });
-    let created = done(c, 0, request);
-    assert!(matches!(created, Answer::Bucket(_)), "{created:?}");
+fn create(c: &mut Cluster, name: &str, changes: PropertyChanges) {
+    let request = bucket(name, BucketAction::Create(changes));
+    c.call_and_wait(0, request).bucket();
 }
 
 fn of_kind(kind: BucketKind) -> PropertyChanges {
@@ -37,28 +26,21 @@ fn of_kind(kind: BucketKind) -> PropertyChanges {
 }
 
 /// Five nodes with a bucket of carts, which are maps, and a bucket of orders.
-fn cluster() -> Cluster {
-    let mut c = Cluster::with(&["here"; 5], BucketDefaults::default(), Limits::default());
-    c.compares_tables = true;
-    for at in 0..5 {
-        typed::set_clock(&mut c, at, 0);
-    }
+fn shop() -> Cluster {
+    let mut c = Cluster::of(5).comparing_tables();
+    c.set_clocks(0);
     create(&mut c, CARTS, of_kind(BucketKind::Map));
     create(&mut c, ORDERS, of_kind(BucketKind::Register));
     c
 }
 
 fn add(cart: &str, item: &str) -> Request {
-    let field = format!("{item}_counter").parse().expect("a field");
-    let operation = Operation::Update {
-        update: [(field, Operation::Increment(1))].into(),
-        remove: Vec::new(),
-    };
+    let operation = fields([(&format!("{item}_counter"), Operation::Increment(1))]);
     write_key(cart, Action::change(operation.encode())).in_bucket(CARTS)
 }
 
 fn cart(c: &mut Cluster, at: usize) -> TypedValue {
-    found_typed(done(c, at, get(CART).in_bucket(CARTS)))
+    c.call(at, get(CART).in_bucket(CARTS)).typed()
 }
 
 /// Deletes the cart if it still is what the client has read, and creates the order.
@@ -78,11 +60,11 @@ fn holders(c: &Cluster, bucket: &str, key: &str) -> Vec<usize> {
 
 #[test]
 fn keys_of_one_group_are_on_the_same_replicas_in_all_buckets() {
-    let mut c = cluster();
+    let mut c = shop();
     for group in ["ada", "bob", "eve"] {
         let (cart, order) = (format!("{group}/cart"), format!("{group}/1"));
         let order_and_cart = [put(&order, "tea").in_bucket(ORDERS), add(&cart, "milk")];
-        all_written(done(&mut c, 0, batch(&order_and_cart).with(w(3))));
+        c.call(0, batch(&order_and_cart).with(w(3))).all_written();
         let replicas = holders(&c, ORDERS, &order);
         assert_eq!(replicas.len(), 3);
         assert_eq!(holders(&c, CARTS, &cart), replicas);
@@ -92,8 +74,8 @@ fn keys_of_one_group_are_on_the_same_replicas_in_all_buckets() {
 #[test]
 fn a_replica_stores_keys_of_two_buckets_in_one_commit() {
     let survivors = (0..4).map(|keep| {
-        let mut c = cluster();
-        done(&mut c, 0, put("ada/0", "tea").in_bucket(ORDERS).with(w(3)));
+        let mut c = shop();
+        c.store(0, put("ada/0", "tea").in_bucket(ORDERS).with(w(3)));
         let at = holders(&c, ORDERS, "ada/0")[0];
         c.ask(
             at,
@@ -115,43 +97,37 @@ fn a_replica_stores_keys_of_two_buckets_in_one_commit() {
 /// Each client asks another node, and has read the same cart.
 #[test]
 fn of_several_orders_of_one_cart_one_succeeds() {
-    let mut c = cluster();
+    let mut c = shop();
     for item in ["tea", "milk"] {
-        done(&mut c, 0, add(CART, item));
+        c.call(0, add(CART, item));
     }
     let read = cart(&mut c, 1);
-    assert_eq!(
-        winners(&mut c, |at| order(&read, &format!("order {at}"))),
-        1
-    );
-    assert_eq!(done(&mut c, 2, get(CART).in_bucket(CARTS)), absent());
-    let (orders, _) = found(done(&mut c, 3, get(ORDER).in_bucket(ORDERS)));
+    assert_eq!(c.winners(|at| order(&read, &format!("order {at}"))), 1);
+    assert_eq!(c.call(2, get(CART).in_bucket(CARTS)), absent());
+    let orders = c.call(3, get(ORDER).in_bucket(ORDERS)).siblings();
     assert_eq!(orders.len(), 1, "{orders:?}");
 }
 
 #[test]
 fn a_cart_that_has_changed_is_not_ordered() {
-    let mut c = cluster();
-    done(&mut c, 0, add(CART, "tea"));
+    let mut c = shop();
+    c.call(0, add(CART, "tea"));
     let read = cart(&mut c, 1);
-    done(&mut c, 2, add(CART, "milk"));
-    let refused = done(&mut c, 1, order(&read, "tea"));
-    let Refusal::ConditionFailed(why) = refusal(Some(&refused)) else {
-        panic!("{refused:?}");
-    };
+    c.call(2, add(CART, "milk"));
+    let why = c.call(1, order(&read, "tea")).why(Refusal::ConditionFailed);
     assert!(why.starts_with("'carts/ada/cart': "), "{why}");
-    assert_eq!(done(&mut c, 1, get(ORDER).in_bucket(ORDERS)), absent());
+    assert_eq!(c.call(1, get(ORDER).in_bucket(ORDERS)), absent());
     let read = cart(&mut c, 3);
     let Ok(Value::Map(items)) = Value::decode(&read.value) else {
         panic!("{read:?}");
     };
     assert_eq!(items.len(), 2);
-    all_written(done(&mut c, 4, order(&read, "tea and milk")));
+    c.call(4, order(&read, "tea and milk")).all_written();
 }
 
 #[test]
 fn keys_on_other_replicas_are_refused() {
-    let mut c = cluster();
+    let mut c = shop();
     let two_copies = PropertyChanges {
         n: Some(2),
         ..of_kind(BucketKind::Register)
@@ -177,10 +153,9 @@ fn keys_on_other_replicas_are_refused() {
     ] {
         let delete = write_key(key, Action::Delete).in_bucket(bucket);
         let order = put(ORDER, "tea").in_bucket(ORDERS);
-        let refused = done(&mut c, 0, batch(&[order, delete]));
-        let refusal = refusal(Some(&refused));
-        assert!(matches!(refusal, Refusal::Impossible(_)), "{refusal:?}");
-        assert!(refusal.to_string().contains(why), "{refusal}");
+        let refusal = c.refused(0, batch(&[order, delete]));
+        assert_matches!(refusal, Refusal::Impossible(_));
+        assert_says(&refusal, why);
     }
-    assert_eq!(done(&mut c, 1, get(ORDER).in_bucket(ORDERS)), absent());
+    assert_eq!(c.call(1, get(ORDER).in_bucket(ORDERS)), absent());
 }

@@ -1,46 +1,28 @@
 //! A page of a group shows an atomic batch as a whole or not at all.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use proptest::prelude::*;
-use quorate_node::{BucketDefaults, Limits};
-use quorate_protocol::{
-    Answer, KeyContent, List, Message, Options, ReplicaReply, ReplicaRequest, Request,
-};
+use quorate_protocol::{Answer, KeyContent, List, Message, Options, ReplicaReply, Request};
 
-use crate::groups::{done, group_by};
-use crate::harness::{BUCKET, Cluster, Envelope, With, batch, delete, get, put, r, w};
-use crate::listing::finish;
+use crate::harness::*;
 
 /// Three nodes whose bucket has groups.
-fn cluster(slice_units: usize) -> Cluster {
-    let limits = Limits {
-        slice_units,
-        ..Limits::default()
-    };
-    let mut c = Cluster::with(&["here"; 3], BucketDefaults::default(), limits);
-    c.compares_tables = true;
-    done(&mut c, 0, group_by("/"));
-    c
+fn with_slices_of(slice_units: usize) -> Cluster {
+    Cluster::limited(3, |l| l.slice_units = slice_units).grouped()
 }
 
 fn page_of_ada(options: Options) -> Request {
     Request::List(List {
-        bucket: BUCKET.to_owned(),
-        prefix: "ada/".to_owned(),
-        limit: 1_000,
         values: true,
         options,
-        ..List::default()
+        ..list("ada/", 1_000)
     })
 }
 
 /// All keys of a page, each with one of its values.
 fn shown(answer: &Answer) -> BTreeSet<(String, String)> {
-    let Answer::Listed(listing) = answer else {
-        panic!("not a page: {answer:?}");
-    };
+    let listing = answer.listing();
     let items = listing.keys.iter().zip(&listing.contents);
     let values = items.flat_map(|(key, content)| {
         let KeyContent::Values { siblings, .. } = content else {
@@ -54,10 +36,6 @@ fn shown(answer: &Answer) -> BTreeSet<(String, String)> {
     values.collect()
 }
 
-fn is_merge(e: &Envelope) -> bool {
-    matches!(e.message, Message::Replica(_, _, ReplicaRequest::Merge(_)))
-}
-
 /// Two nodes write batches that have a key in common, while a client reads their group. The second
 /// batch may begin at any time. `choose` gets the number of possible next events, and returns which
 /// one happens. An event is the arrival of a message, or the second batch. Returns what is wrong
@@ -67,18 +45,17 @@ fn read_during_batches(
     options: Options,
     mut choose: impl FnMut(usize) -> usize,
 ) -> Result<(), String> {
-    let mut c = cluster(512);
+    let mut c = with_slices_of(512);
     for key in ["ada/1", "ada/2", "ada/3", "ada/4"] {
-        done(&mut c, 0, put(key, "old").with(w(3)));
+        c.store(0, put(key, "old").with(w(3)));
     }
-    let old = c.ask(0, get("ada/4"));
-    finish(&mut c, old);
-    let deletes = delete("ada/4").having_seen(&c.context_of(old));
+    let seen = c.call(0, get("ada/4")).context();
+    let deletes = delete("ada/4").having_seen(&seen);
     let adds = |key: &str, value: &str| put(key, value).keeping_all();
     let mut second = Some(batch(&[adds("ada/1", "b"), adds("ada/3", "b"), deletes]));
     let read = c.ask(reader, page_of_ada(options));
     // Nodes that are not asked do not matter.
-    let mut asked: Vec<usize> = c.wire.iter().map(|e| e.to).collect();
+    let mut asked: Vec<usize> = c.recipients(|_| true);
     asked.push(reader);
     c.ask(0, batch(&[adds("ada/1", "a"), adds("ada/2", "a")]));
     while c.answer_to(read).is_none() {
@@ -95,7 +72,7 @@ fn read_during_batches(
             c.ask(1, second);
         }
     }
-    let page = shown(c.answer_to(read).expect("an answer"));
+    let page = shown(c.answer(read));
     let has = |key: &str, value: &str| page.contains(&(key.to_owned(), value.to_owned()));
     let first = [has("ada/1", "a"), has("ada/2", "a")];
     let second = [has("ada/1", "b"), has("ada/3", "b"), !has("ada/4", "old")];
@@ -153,25 +130,18 @@ proptest! {
 /// The scan of a long group takes several slices. A batch arrives after the first one.
 #[test]
 fn a_page_ends_early_if_its_group_changes_during_the_scan() {
-    let mut c = cluster(20);
+    let mut c = with_slices_of(20);
     let key = |number: usize| format!("ada/{number:02}");
     for number in 0..60 {
-        done(&mut c, 0, put(&key(number), "old").with(w(3)));
+        c.store(0, put(&key(number), "old").with(w(3)));
     }
     let read = c.ask(0, page_of_ada(r(1)));
     assert_eq!(c.answer_to(read), None, "one slice is not enough");
-    done(
-        &mut c,
-        0,
-        batch(&[put(&key(0), "new"), put(&key(59), "new")]),
-    );
-    let Answer::Listed(listing) = finish(&mut c, read) else {
-        panic!("no page");
-    };
+    c.call(0, batch(&[put(&key(0), "new"), put(&key(59), "new")]));
+    let listing = c.wait_for(read).listing();
     assert!(listing.keys.len() < 60 && listing.next == listing.keys.last().cloned());
     // If nothing changes meanwhile, the page is complete.
-    let read = c.ask(0, page_of_ada(r(1)));
-    let all = shown(&finish(&mut c, read));
+    let all = shown(&c.call_and_wait(0, page_of_ada(r(1))));
     assert_eq!(all.len(), 60);
     assert!(
         all.contains(&(key(0), "new".to_owned())) && all.contains(&(key(59), "new".to_owned()))
@@ -183,9 +153,9 @@ fn a_page_ends_early_if_its_group_changes_during_the_scan() {
 fn a_page_of_the_whole_bucket_shows_a_batch_as_a_whole() {
     let mut were_cut = 0;
     for slices in 0..40 {
-        let mut c = cluster(10);
+        let mut c = with_slices_of(10);
         for key in ["ada/1", "ada/2", "ada/3", "ada/4"] {
-            done(&mut c, 0, put(key, "old").with(w(3)));
+            c.store(0, put(key, "old").with(w(3)));
         }
         let Request::List(list) = page_of_ada(r(1)) else {
             unreachable!()
@@ -193,10 +163,10 @@ fn a_page_of_the_whole_bucket_shows_a_batch_as_a_whole() {
         let prefix = String::new();
         let read = c.ask(0, Request::List(List { prefix, ..list }));
         for _ in 0..slices {
-            c.pass(Duration::from_millis(1));
+            c.pass(MS);
         }
         c.ask(0, batch(&[put("ada/1", "new"), put("ada/4", "new")]));
-        let page = shown(&finish(&mut c, read));
+        let page = shown(&c.wait_for(read));
         let has = |key: &str, value: &str| page.contains(&(key.to_owned(), value.to_owned()));
         assert!(!(has("ada/1", "old") && has("ada/4", "new")), "{page:?}");
         were_cut += usize::from(page.len() < 4);
@@ -207,19 +177,17 @@ fn a_page_of_the_whole_bucket_shows_a_batch_as_a_whole() {
 /// The first slice has passed only deleted keys when a batch writes one of them, and a later one.
 #[test]
 fn a_page_ends_early_even_if_its_scan_has_found_nothing() {
-    let mut c = cluster(20);
+    let mut c = with_slices_of(20);
     let key = |number: usize| format!("ada/{number:02}");
     for number in 0..60 {
-        done(&mut c, 0, put(&key(number), "old").with(w(3)));
-        done(&mut c, 0, delete(&key(number)).with(w(3)));
+        c.store(0, put(&key(number), "old").with(w(3)));
+        c.store(0, delete(&key(number)).with(w(3)));
     }
     let read = c.ask(0, page_of_ada(r(1)));
     assert_eq!(c.answer_to(read), None, "one slice is not enough");
     let puts = [put(&key(0), "new"), put(&key(59), "new")];
-    done(&mut c, 0, batch(&puts));
-    let Answer::Listed(listing) = finish(&mut c, read) else {
-        panic!("no page");
-    };
+    c.call(0, batch(&puts));
+    let listing = c.wait_for(read).listing();
     assert!(
         listing.keys.is_empty() && listing.next.is_some(),
         "{listing:?}"
@@ -230,12 +198,9 @@ fn a_page_ends_early_even_if_its_scan_has_found_nothing() {
 /// scan has shown that the replicas disagree about another key.
 #[test]
 fn a_page_shows_no_deleted_value_that_arrives_between_its_scans() {
-    let mut c = cluster(512);
+    let mut c = with_slices_of(512);
     c.ask(0, put("ada/2", "deleted"));
-    let late: Vec<Envelope> = c
-        .wire
-        .extract_if(.., |e| is_merge(e) && e.to == 2)
-        .collect();
+    let late = c.hold(|e| is_merge(e) && e.to == 2);
     c.settle();
     for write in [delete("ada/2"), put("ada/1", "v")] {
         c.ask(0, write);
@@ -249,26 +214,24 @@ fn a_page_shows_no_deleted_value_that_arrives_between_its_scans() {
     let read = c.ask(2, page_of_ada(r(2)));
     late.into_iter().for_each(|e| c.arrive(e));
     let expected = ("ada/1".to_owned(), "v".to_owned());
-    assert_eq!(shown(&finish(&mut c, read)), [expected].into());
+    assert_eq!(shown(&c.wait_for(read)), [expected].into());
 }
 
 /// A read finds that n1 lacks a value, because the batch with this value is still on its way to n1.
 #[test]
 fn read_repair_does_not_divide_a_batch() {
-    let mut c = cluster(512);
+    let mut c = with_slices_of(512);
     c.ask(0, batch(&[put("ada/1", "v"), put("ada/2", "v")]));
-    let late: Vec<Envelope> = c.wire.extract_if(.., |e| is_merge(e)).collect();
+    let late = c.hold(is_merge);
     for _ in 0..2 {
-        let read = c.ask(1, get("ada/1").with(r(3)));
-        finish(&mut c, read);
-        assert_eq!(c.shown(read), ["v"]);
+        assert_eq!(c.read(1, get("ada/1").with(r(3))), ["v"]);
     }
     assert_eq!(c.counted(1, "ReadRepair"), 2, "one for n1, and one for n2");
     let page = c.ask(1, page_of_ada(r(1)));
-    assert_eq!(shown(&finish(&mut c, page)).len(), 0);
+    assert_eq!(shown(&c.wait_for(page)).len(), 0);
     // If the batch never arrives, the repair does, a second later.
     drop(late);
-    c.pass(Duration::from_secs(1));
+    c.pass(SECOND);
     c.settle();
     assert_eq!(c.record(1, "ada/1").live().len(), 1);
 }

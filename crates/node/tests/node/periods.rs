@@ -3,14 +3,10 @@
 
 use std::time::Duration;
 
-use quorate_crdt::{Bound, Operation, Value};
-use quorate_protocol::{BucketKind, Lifetime, Options};
+use quorate_crdt::{Operation, Value};
+use quorate_protocol::{BucketKind, Lifetime};
 
-use crate::deadlines::{HOUR, alone, cluster, expire, ms, of_kind, set, touch};
-use crate::harness::{Cluster, With, found_typed, w};
-use crate::maintenance::SECOND;
-use crate::ttl::{TTL, clock, collecting, lasting, lasting_ttl, now_ms, pass};
-use crate::typed::{KEY, change, done, elements, increment, value};
+use crate::harness::*;
 
 /// The number of siblings and intervals of tombstones that a node has of the key.
 fn size(c: &Cluster, at: usize) -> usize {
@@ -24,10 +20,10 @@ fn size(c: &Cluster, at: usize) -> usize {
 
 /// Lets time pass, with the usual differences between clocks.
 fn pass_with_skew(c: &mut Cluster, time: Duration) {
-    pass(c, time);
-    let now = now_ms(c);
+    c.pass_on_clocks(time);
+    let now = c.now_ms();
     for (at, ahead_ms) in [(1, 40), (2, -30)] {
-        clock(c, at, now.saturating_add_signed(ahead_ms));
+        c.set_clock_to(at, now.saturating_add_signed(ahead_ms));
     }
 }
 
@@ -38,7 +34,7 @@ fn a_record_does_not_grow_with_each_value_that_expires() {
     let count = lasting(increment(1), Lifetime::MsIfNew(1_000));
     for (kind, write) in [(BucketKind::Counter, count), (BucketKind::Set, add)] {
         for nodes in [3, 2] {
-            let mut c = cluster(kind);
+            let mut c = Cluster::expiring(3, kind);
             if nodes == 2 {
                 c.disconnect(2);
             }
@@ -61,7 +57,7 @@ fn a_record_does_not_grow_with_each_value_that_expires() {
 /// The elements of former values count for the limits. A write that needs their room removes them.
 #[test]
 fn expired_elements_make_room_for_others() {
-    let mut c = cluster(BucketKind::Set);
+    let mut c = Cluster::expiring(3, BucketKind::Set);
     let mut next = 0;
     let mut add = |c: &mut Cluster, at: usize, count: usize| {
         next += count;
@@ -70,15 +66,15 @@ fn expired_elements_make_room_for_others() {
             add,
             remove: vec![],
         });
-        c.quietly(|c| done(c, at, lasting(add, Lifetime::MsIfNew(1_000)).with(w(3))));
+        c.quietly(|c| c.change(at, lasting(add, Lifetime::MsIfNew(1_000)).with(w(3))));
         (0..3).for_each(|at| assert!(c.record(at, KEY).live().len() <= 10_003));
     };
     for at in [0, 1, 2, 0, 1] {
         add(&mut c, at, 9_500);
-        pass(&mut c, 3 * SECOND);
+        c.pass_on_clocks(3 * SECOND);
     }
     add(&mut c, 0, 4_000);
-    pass(&mut c, 3 * SECOND);
+    c.pass_on_clocks(3 * SECOND);
     add(&mut c, 1, 4_000);
     assert_eq!(c.record(0, KEY).live().len(), 8_002);
     add(&mut c, 2, 4_000);
@@ -89,18 +85,18 @@ fn expired_elements_make_room_for_others() {
 #[test]
 fn an_extension_survives_one_newer_value_and_not_two() {
     for (newer, expected) in [(1, set(&["0", "first"])), (2, set(&["1"]))] {
-        let mut c = cluster(BucketKind::Set);
-        done(&mut c, 0, lasting_ttl(elements(&["first"], &[])).with(w(3)));
+        let mut c = Cluster::expiring(3, BucketKind::Set);
+        c.change(0, lasting_ttl(elements(&["first"], &[])).with(w(3)));
         c.disconnect(2);
-        done(&mut c, 2, touch(5 * HOUR).with(alone()));
+        c.change(2, touch(5 * HOUR).with(alone()));
         for i in 0..newer {
-            pass(&mut c, TTL);
-            done(&mut c, i % 2, lasting_ttl(elements(&[&i.to_string()], &[])));
+            c.pass_on_clocks(TTL);
+            c.change(i % 2, lasting_ttl(elements(&[&i.to_string()], &[])));
         }
         c.reconnect(2);
         c.run_for(5 * SECOND);
         for at in 0..3 {
-            assert_eq!(value(&mut c, at), expected, "{}", c.log);
+            assert_eq!(c.value(at), expected);
             assert_eq!(c.record(at, KEY), c.record(0, KEY));
         }
     }
@@ -110,82 +106,78 @@ fn an_extension_survives_one_newer_value_and_not_two() {
 /// Both parts belong to the last value.
 #[test]
 fn all_parts_of_the_last_value_stay() {
-    let mut c = cluster(BucketKind::Set);
+    let mut c = Cluster::expiring(3, BucketKind::Set);
     c.disconnect(2);
-    done(&mut c, 2, lasting_ttl(elements(&["a"], &[])).with(alone()));
-    pass(&mut c, TTL / 2);
-    done(&mut c, 0, lasting_ttl(elements(&["b"], &[])));
+    c.change(2, lasting_ttl(elements(&["a"], &[])).with(alone()));
+    c.pass_on_clocks(TTL / 2);
+    c.change(0, lasting_ttl(elements(&["b"], &[])));
     c.reconnect(2);
     c.run_for(5 * SECOND);
     c.disconnect(2);
-    done(&mut c, 2, touch(5 * HOUR).with(alone()));
-    pass(&mut c, 2 * TTL);
-    done(&mut c, 0, lasting_ttl(elements(&["c"], &[])));
+    c.change(2, touch(5 * HOUR).with(alone()));
+    c.pass_on_clocks(2 * TTL);
+    c.change(0, lasting_ttl(elements(&["c"], &[])));
     c.reconnect(2);
     c.run_for(5 * SECOND);
-    assert_eq!(value(&mut c, 0), set(&["a", "b", "c"]), "{}", c.log);
+    assert_eq!(c.value(0), set(&["a", "b", "c"]));
 }
 
 /// The clock of n1 is behind by more than the life of a value. It still counts for the first value
 /// when n0 begins the third one.
 #[test]
 fn a_node_whose_clock_is_behind_continues_the_present_value() {
-    let mut c = cluster(BucketKind::Counter);
+    let mut c = Cluster::expiring(3, BucketKind::Counter);
     let count = |by| lasting(increment(by), Lifetime::MsIfNew(ms(TTL))).with(w(3));
-    done(&mut c, 0, count(1));
+    c.change(0, count(1));
     for by in [10, 100] {
-        pass(&mut c, TTL);
-        let behind = now_ms(&c) - ms(TTL + SECOND);
-        clock(&mut c, 1, behind);
-        done(&mut c, 1, count(1));
-        done(&mut c, 0, count(by));
+        c.pass_on_clocks(TTL);
+        let behind = c.now_ms() - ms(TTL + SECOND);
+        c.set_clock_to(1, behind);
+        c.change(1, count(1));
+        c.change(0, count(by));
     }
-    done(&mut c, 1, count(1));
-    assert_eq!(value(&mut c, 0), Some(Value::Counter(101)), "{}", c.log);
+    c.change(1, count(1));
+    assert_eq!(c.value(0), Some(Value::Counter(101)));
 }
 
 /// A fallback has an element of a set whose life was shortened. The set is removed, and its
 /// deadline stays, so that the element is not shown when it arrives.
 #[test]
 fn a_late_element_of_a_shortened_value_does_not_return() {
-    let mut c = of_kind(collecting(4), BucketKind::Set);
-    let p = c.replicas(KEY);
-    let fallback = (0..4).find(|at| !p.contains(at)).expect("one more");
+    let mut c = Cluster::expiring(4, BucketKind::Set);
+    let (p, fallback) = (c.replicas(KEY), c.fallbacks(KEY)[0]);
     c.disconnect(p[2]);
     let long = lasting(elements(&["a"], &[]), Lifetime::Ms(ms(5 * HOUR)));
-    done(&mut c, p[0], long.with(w(3)));
+    c.change(p[0], long.with(w(3)));
     c.disconnect(fallback);
-    let options = Options {
-        sloppy: Some(true),
-        ..alone()
-    };
-    done(&mut c, fallback, elements(&["late"], &[]).with(options));
+    let options = alone().sloppy(true);
+    c.change(fallback, elements(&["late"], &[]).with(options));
     c.reconnect(p[2]);
-    done(&mut c, p[0], expire(Lifetime::Ms(1_000)));
+    c.change(p[0], expire(Lifetime::Ms(1_000)));
     for life in [SECOND, SECOND, SECOND, TTL] {
-        pass(&mut c, 3 * SECOND / 2);
+        c.pass_on_clocks(3 * SECOND / 2);
         let lifetime = Lifetime::Ms(ms(life));
-        done(&mut c, p[0], lasting(elements(&["b"], &[]), lifetime));
+        c.change(p[0], lasting(elements(&["b"], &[]), lifetime));
     }
     assert!(c.record(p[0], KEY).live().len() <= 5);
     c.reconnect(fallback);
     c.run_for(SECOND);
     assert_eq!(c.hints(fallback), 0);
-    assert_eq!(value(&mut c, p[0]), set(&["b"]), "{}", c.log);
+    assert_eq!(c.value(p[0]), set(&["b"]));
 }
 
 /// A client logs in and out again and again. Each session leaves a deadline.
 #[test]
 fn a_record_keeps_a_hundred_deadlines_of_deleted_values() {
-    let mut c = cluster(BucketKind::Set);
+    let mut c = Cluster::expiring(3, BucketKind::Set);
     c.disconnect(2);
     for _ in 0..200 {
         c.quietly(|c| {
             let long = Lifetime::Ms(ms(5 * HOUR));
-            done(c, 0, lasting(elements(&["a"], &[]), long));
-            done(c, 1, elements(&[], &["a"]));
+            c.change(0, lasting(elements(&["a"], &[]), long));
+            c.change(1, elements(&[], &["a"]));
         });
-        pass(&mut c, SECOND);
+        c.pass_on_clocks(SECOND);
     }
     let deadlines = c.record(0, KEY).deadlines().count();
     assert_eq!(deadlines, 101, "{:?}", c.record(0, KEY));
@@ -195,25 +187,21 @@ fn a_record_keeps_a_hundred_deadlines_of_deleted_values() {
 #[test]
 fn the_hint_for_a_value_that_is_often_extended_does_not_grow() {
     for kind in [BucketKind::Counter, BucketKind::Set] {
-        let mut c = of_kind(collecting(4), kind);
-        let p = c.replicas(KEY);
-        let fallback = (0..4).find(|at| !p.contains(at)).expect("one more");
+        let mut c = Cluster::expiring(4, kind);
+        let fallback = c.fallbacks(KEY)[0];
         c.disconnect(fallback);
         let write = match kind {
             BucketKind::Set => elements(&["a"], &[]),
             _ => increment(1),
         };
-        let options = Options {
-            sloppy: Some(true),
-            ..alone()
-        };
+        let options = alone().sloppy(true);
         for i in 0..100 {
             let write = match i % 3 {
                 0 => write.clone(),
                 _ => lasting_ttl(write.clone()),
             };
-            c.quietly(|c| done(c, fallback, write.with(options)));
-            pass(&mut c, SECOND);
+            c.quietly(|c| c.change(fallback, write.with(options)));
+            c.pass_on_clocks(SECOND);
         }
         let hint = c.hinted(fallback, KEY);
         assert!(hint.live().len() < 80, "{kind}: {hint:?}");
@@ -225,24 +213,15 @@ fn the_hint_for_a_value_that_is_often_extended_does_not_grow() {
 #[test]
 fn an_increment_that_is_under_way_at_the_deadline_returns_the_count() {
     let by = 1;
-    for operation in [
-        Operation::Increment(by),
-        Operation::BoundedIncrement {
-            by,
-            bound: Bound::Min(0),
-        },
-    ] {
-        let mut c = cluster(BucketKind::Counter);
+    for operation in [Operation::Increment(by), bounded(by)] {
+        let mut c = Cluster::expiring(3, BucketKind::Counter);
         let count = lasting(change(&operation), Lifetime::MsIfNew(1_000));
-        let with_body = Options {
-            return_body: true,
-            ..w(3)
-        };
+        let with_body = w(3).return_body();
         let at = c.replicas(KEY)[0];
         let caller = c.ask(at, count.with(with_body));
-        pass(&mut c, 2 * SECOND);
+        c.pass_on_clocks(2 * SECOND);
         c.settle();
-        let typed = found_typed(c.answer_to(caller).expect("an answer").clone());
+        let typed = c.answer(caller).typed();
         assert_eq!(Value::decode(&typed.value).unwrap(), Value::Counter(1));
     }
 }

@@ -2,45 +2,29 @@
 
 use std::time::Duration;
 
-use quorate_node::{BucketDefaults, Input, Limits, Time};
+use quorate_node::{BucketDefaults, Input, Limits, Node, Time};
 use quorate_protocol::{
-    Condition, List, Message, Options, Quorum, Refusal, ReplicaReply, ReplicaRequest, Request,
-};
-use quorate_ring::NodeId;
-
-use crate::harness::{
-    BUCKET, Cluster, With, absent, foreign, get, is_written, put, r, record_with, w,
+    Condition, Message, Quorum, Refusal, ReplicaReply, ReplicaRequest, Request,
 };
 
-const MS: Duration = Duration::from_millis(1);
+use crate::harness::*;
 
 /// Three nodes that hold a key. The coordinator is n0. n1 has answered its reads at once, so it
 /// prefers n1 to n2.
 fn stocked(limits: Limits) -> Cluster {
     let mut c = Cluster::with(&["here"; 3], BucketDefaults::default(), limits);
     c.quietly(|c| {
-        c.ask(0, put("k", "v").with(w(3)));
-        c.settle();
+        c.store(0, put("k", "v").with(w(3)));
         for _ in 0..3 {
-            c.ask(0, get("k"));
-            c.settle();
+            c.call(0, get("k"));
         }
     });
     c
 }
 
-/// How often an event was counted.
-fn counted(c: &Cluster, event: &str) -> usize {
-    let line = format!("counts {event}");
-    c.log.lines().filter(|l| l.trim().ends_with(&line)).count()
-}
-
 /// The nodes that n0 is asking, in the order of the messages in flight.
 fn asked_by_n0(c: &Cluster) -> Vec<usize> {
-    let reads = c.wire.iter().filter(|e| {
-        e.from == 0 && matches!(e.message, Message::Replica(_, _, ReplicaRequest::Read(_)))
-    });
-    reads.map(|e| e.to).collect()
+    c.recipients(|e| e.from == 0 && is_read(e))
 }
 
 /// Runs one read to which n1 does not respond. Returns whether the read had to wait.
@@ -66,17 +50,16 @@ fn a_slow_replica_is_hedged() {
     assert_eq!(asked_by_n0(&c), [1], "it is not overdue yet");
     c.pass(MS);
     assert_eq!(asked_by_n0(&c), [1, 2]);
-    assert_eq!(counted(&c, "HedgeSent"), 1);
-    c.deliver(0, 2);
-    c.deliver(2, 0);
+    assert_eq!(c.total("HedgeSent"), 1);
+    c.round_trip(0, 2);
     assert_eq!(c.shown(read), ["v"]);
-    assert_eq!(counted(&c, "HedgeWon"), 1);
+    assert_eq!(c.total("HedgeWon"), 1);
     // The answer of the slow replica arrives late and is ignored.
     c.settle();
     assert_eq!(c.shown(read), ["v"]);
-    c.pass(Duration::from_secs(1));
-    assert_eq!(counted(&c, "ReadEscalated"), 0);
-    assert!(c.nodes.iter().all(quorate_node::Node::is_idle));
+    c.pass(SECOND);
+    assert_eq!(c.total("ReadEscalated"), 0);
+    assert!(c.nodes.iter().all(Node::is_idle));
 }
 
 #[test]
@@ -85,28 +68,23 @@ fn the_slow_replica_may_still_answer_before_the_hedge() {
     let read = c.ask(0, get("k"));
     c.pass(5 * MS);
     assert_eq!(asked_by_n0(&c), [1, 2]);
-    c.deliver(0, 1);
-    c.deliver(1, 0);
+    c.round_trip(0, 1);
     assert_eq!(c.shown(read), ["v"]);
-    assert_eq!(counted(&c, "HedgeSent"), 1);
-    assert_eq!(counted(&c, "HedgeWon"), 0);
+    assert_eq!(c.total("HedgeSent"), 1);
+    assert_eq!(c.total("HedgeWon"), 0);
     c.settle();
 }
 
 #[test]
 fn a_read_is_hedged_once_and_then_escalated_to_all_replicas() {
-    let mut c = Cluster::with(
-        &["here"; 5],
-        BucketDefaults {
-            n: 5,
-            ..BucketDefaults::default()
-        },
-        Limits::default(),
-    );
+    let five = BucketDefaults {
+        n: 5,
+        ..BucketDefaults::default()
+    };
+    let mut c = Cluster::with(&["here"; 5], five, Limits::default());
     c.quietly(|c| {
         for _ in 0..3 {
-            c.ask(0, get("k").with(r(5)));
-            c.settle();
+            c.call(0, get("k").with(r(5)));
         }
     });
     let read = c.ask(0, get("k"));
@@ -117,8 +95,8 @@ fn a_read_is_hedged_once_and_then_escalated_to_all_replicas() {
     assert_eq!(asked_by_n0(&c), [1, 2, 3]);
     c.pass(10 * MS);
     assert_eq!(asked_by_n0(&c), [1, 2, 3, 4]);
-    assert_eq!(counted(&c, "ReadEscalated"), 1);
-    assert_eq!(counted(&c, "HedgeSent"), 1);
+    assert_eq!(c.total("ReadEscalated"), 1);
+    assert_eq!(c.total("HedgeSent"), 1);
     c.settle();
     assert_eq!(c.answer_to(read), Some(&absent()));
 }
@@ -133,29 +111,24 @@ fn the_budget_limits_the_number_of_hedges() {
     let reads: Vec<_> = (0..8).map(|_| c.ask(0, get("k"))).collect();
     c.lose(0, 1);
     c.pass(5 * MS);
-    assert_eq!(counted(&c, "HedgeSent"), 3);
-    assert_eq!(counted(&c, "HedgeRefused"), 5);
+    assert_eq!(c.total("HedgeSent"), 3);
+    assert_eq!(c.total("HedgeRefused"), 5);
     c.settle();
     let answered = |c: &Cluster| reads.iter().filter(|r| c.answer_to(**r).is_some()).count();
     assert_eq!(answered(&c), 3);
     // The other reads wait as long as they would without hedging.
     c.pass(95 * MS);
     c.settle();
-    assert_eq!(counted(&c, "ReadEscalated"), 5);
+    assert_eq!(c.total("ReadEscalated"), 5);
     assert_eq!(answered(&c), 8);
     // Ten reads allow one more hedge.
     for _ in 0..10 {
-        c.ask(0, get("k"));
-        c.settle();
+        c.call(0, get("k"));
     }
     c.ask(0, get("k"));
     assert_eq!(asked_by_n0(&c), [2], "n1 is silent");
     c.pass(5 * MS);
-    assert_eq!(
-        counted(&c, "HedgeSent"),
-        3,
-        "an unresponsive one is no help"
-    );
+    assert_eq!(c.total("HedgeSent"), 3, "an unresponsive one is no help");
     c.settle();
     c.down(0, 1);
     c.up(0, 1);
@@ -163,7 +136,7 @@ fn the_budget_limits_the_number_of_hedges() {
     c.lose(0, 1);
     c.pass(5 * MS);
     c.settle();
-    assert_eq!(counted(&c, "HedgeSent"), 4);
+    assert_eq!(c.total("HedgeSent"), 4);
 }
 
 #[test]
@@ -177,7 +150,7 @@ fn a_hedge_percentage_of_zero_disables_hedging() {
     assert_eq!(asked_by_n0(&c), [1]);
     c.pass(50 * MS);
     assert_eq!(asked_by_n0(&c), [1, 2]);
-    assert_eq!(counted(&c, "HedgeSent"), 0);
+    assert_eq!(c.total("HedgeSent"), 0);
     c.settle();
     assert_eq!(c.shown(read), ["v"]);
 }
@@ -189,19 +162,18 @@ fn an_unresponsive_node_is_avoided_at_once_and_probed_later() {
     for _ in 0..20 {
         assert!(!read_without_n1(&mut c));
     }
-    assert_eq!(counted(&c, "Probed"), 0, "not before a second has passed");
-    c.pass(Duration::from_secs(1));
+    assert_eq!(c.total("Probed"), 0, "not before a second has passed");
+    c.pass(SECOND);
     for _ in 0..100 {
         assert!(!read_without_n1(&mut c));
     }
-    assert_eq!(counted(&c, "Probed"), 1, "once a second");
-    c.pass(2 * Duration::from_secs(1));
+    assert_eq!(c.total("Probed"), 1, "once a second");
+    c.pass(2 * SECOND);
     let mut reads = 0;
     while asked_by_n0(&c).is_empty() {
         let read = c.ask(0, get("k"));
         assert!(asked_by_n0(&c).contains(&2));
-        c.deliver(0, 2);
-        c.deliver(2, 0);
+        c.round_trip(0, 2);
         assert_eq!(c.shown(read), ["v"], "it does not wait for the probe");
         reads += 1;
     }
@@ -213,15 +185,14 @@ fn an_unresponsive_node_is_avoided_at_once_and_probed_later() {
     assert_eq!(asked_by_n0(&c), [1]);
     c.settle();
     assert_eq!(c.shown(read), ["v"]);
-    assert_eq!(counted(&c, "HedgeSent"), 1);
+    assert_eq!(c.total("HedgeSent"), 1);
 }
 
 #[test]
 fn a_node_that_reports_a_failed_disk_is_avoided_at_once() {
     let mut c = stocked(Limits::default());
     c.input(1, Input::DiskFailed("the disk failed".to_owned()));
-    c.ask(0, put("k2", "v"));
-    c.settle();
+    c.store(0, put("k2", "v"));
     let read = c.ask(0, get("k"));
     assert_eq!(asked_by_n0(&c), [2]);
     c.settle();
@@ -246,8 +217,7 @@ fn a_late_answer_still_updates_the_latency_estimate() {
     let mut c = stocked(Limits::default());
     c.ask(0, get("k"));
     c.pass(5 * MS);
-    c.deliver(0, 2);
-    c.deliver(2, 0);
+    c.round_trip(0, 2);
     c.pass(60 * MS);
     c.settle();
     // n1 counts as responsive again, but as slow.
@@ -260,14 +230,7 @@ fn a_late_answer_still_updates_the_latency_estimate() {
 #[test]
 fn a_node_that_refuses_a_scan_is_still_read_first() {
     let mut c = stocked(Limits::default());
-    let list = List {
-        bucket: BUCKET.to_owned(),
-        prefix: String::new(),
-        after: None,
-        limit: 10,
-        options: Options::default(),
-        ..List::default()
-    };
+    let list = list("", 10);
     c.ask(0, Request::List(list));
     let scan = c.wire.remove(0);
     let Message::Replica(id, _, ReplicaRequest::Scan(_)) = scan.message else {
@@ -275,7 +238,7 @@ fn a_node_that_refuses_a_scan_is_still_read_first() {
     };
     assert_eq!(scan.to, 1);
     let refused = ReplicaReply::Refused(Refusal::Overloaded);
-    c.input(0, Input::Message(NodeId(1), Message::Reply(id, refused)));
+    c.inject_reply(1, 0, id, refused);
     c.settle();
     c.ask(0, get("k"));
     assert_eq!(asked_by_n0(&c), [1]);
@@ -284,26 +247,18 @@ fn a_node_that_refuses_a_scan_is_still_read_first() {
 #[test]
 fn strict_reads_are_hedged_only_to_primaries() {
     let mut c = Cluster::of(5);
-    c.quietly(|c| {
-        c.ask(0, get("k").with(r(3)));
-        c.settle();
-    });
+    c.quietly(|c| c.call(0, get("k").with(r(3))));
     let replicas = c.replicas("k");
     assert!(replicas.contains(&0), "{replicas:?}");
-    let pr = |count| Options {
-        r: Some(Quorum::Count(count)),
-        pr: Some(Quorum::Count(count)),
-        ..Options::default()
-    };
+    let pr = |count: u8| r(count).pr(count);
     let read = c.ask(0, get("k").with(pr(2)));
     c.pass(5 * MS);
-    assert_eq!(counted(&c, "HedgeSent"), 1);
+    assert_eq!(c.total("HedgeSent"), 1);
     let asked = asked_by_n0(&c);
     assert_eq!(asked.len(), 2);
     assert!(asked.iter().all(|node| replicas.contains(node)));
     let hedge = asked[1];
-    c.deliver(0, hedge);
-    c.deliver(hedge, 0);
+    c.round_trip(0, hedge);
     assert_eq!(c.answer_to(read), Some(&absent()));
     c.settle();
     // If all primaries are needed, there is no other node to ask, and fallbacks do not count.
@@ -311,9 +266,9 @@ fn strict_reads_are_hedged_only_to_primaries() {
     let asked = asked_by_n0(&c);
     c.pass(100 * MS);
     assert_eq!(asked_by_n0(&c), asked);
-    assert_eq!(counted(&c, "HedgeSent"), 1);
-    assert_eq!(counted(&c, "HedgeRefused"), 0, "nothing is spent on it");
-    assert_eq!(counted(&c, "FallbackRead"), 0);
+    assert_eq!(c.total("HedgeSent"), 1);
+    assert_eq!(c.total("HedgeRefused"), 0, "nothing is spent on it");
+    assert_eq!(c.total("FallbackRead"), 0);
     assert_eq!(c.answer_to(read), None);
     c.settle();
     assert_eq!(c.answer_to(read), Some(&absent()));
@@ -322,35 +277,27 @@ fn strict_reads_are_hedged_only_to_primaries() {
 #[test]
 fn a_hedge_goes_only_to_a_replica_that_can_complete_the_quorum() {
     let mut c = Cluster::in_regions(&["east", "east", "east", "west", "west", "west"]);
-    let options = Options {
-        r: Some(Quorum::Count(3)),
-        pr: Some(Quorum::Local),
-        ..Options::default()
-    };
+    let options = r(3).pr(Quorum::Local);
     c.quietly(|c| {
-        c.ask(0, get("k").with(r(6)));
-        c.settle();
+        c.call(0, get("k").with(r(6)));
         c.down(0, 2);
     });
     // The only other replica of the coordinator's region is late. No replica in the west can
     // replace it.
     let read = c.ask(0, get("k").with(options));
     assert_eq!(asked_by_n0(&c), [1, 3]);
-    c.deliver(0, 3);
-    c.deliver(3, 0);
+    c.round_trip(0, 3);
     c.pass(5 * MS);
     assert_eq!(asked_by_n0(&c), [1]);
     c.settle();
     assert_eq!(c.answer_to(read), Some(&absent()));
-    assert_eq!(counted(&c, "HedgeSent") + counted(&c, "HedgeRefused"), 0);
+    assert_eq!(c.total("HedgeSent") + c.total("HedgeRefused"), 0);
     // The replica in the west is late. Another one there can replace it.
     let read = c.ask(0, get("k").with(options));
-    c.deliver(0, 1);
-    c.deliver(1, 0);
+    c.round_trip(0, 1);
     c.pass(5 * MS);
     assert_eq!(asked_by_n0(&c), [3, 4]);
-    c.deliver(0, 4);
-    c.deliver(4, 0);
+    c.round_trip(0, 4);
     assert_eq!(c.answer_to(read), Some(&absent()));
     c.settle();
 }
@@ -366,8 +313,7 @@ fn the_own_region_is_preferred_unless_it_is_slow() {
                 c.ask(0, get("k").with(r(5)));
                 for to in 2..6 {
                     if c.wire.iter().any(|e| e.to == to) {
-                        c.deliver(0, to);
-                        c.deliver(to, 0);
+                        c.round_trip(0, to);
                     }
                 }
                 c.pass(took);
@@ -416,9 +362,8 @@ fn the_read_of_a_conditional_write_is_hedged_for_the_record() {
     let asked = c.log.lines().rfind(|line| line.contains("n0 -> n2: #"));
     let asked = asked.expect("n2 is asked");
     assert!(asked.ends_with("your record?"), "{asked}");
-    c.deliver(0, 2);
-    c.deliver(2, 0);
-    assert_eq!(counted(&c, "HedgeWon"), 1);
+    c.round_trip(0, 2);
+    assert_eq!(c.total("HedgeWon"), 1);
     c.settle();
     assert!(c.is_written(write));
 }
@@ -432,10 +377,8 @@ fn a_hedge_with_a_different_digest_is_read_and_merged() {
     c.pass(5 * MS);
     c.lose(0, 1);
     c.settle();
-    let mut shown = c.shown(read);
-    shown.sort();
-    assert_eq!(shown, ["newer", "v"]);
-    assert_eq!(counted(&c, "HedgeWon"), 1);
+    assert_eq!(sorted(c.shown(read)), ["newer", "v"]);
+    assert_eq!(c.total("HedgeWon"), 1);
 }
 
 #[test]
@@ -444,36 +387,30 @@ fn forwarded_reads_are_hedged_and_forwarded_writes_are_not() {
     let key = c.key_not_on(3);
     let replicas = c.replicas(&key);
     c.quietly(|c| {
-        c.ask(0, put(&key, "v").with(w(3)));
-        c.settle();
-        c.ask(3, get(&key));
-        c.settle();
+        c.store(0, put(&key, "v").with(w(3)));
+        c.call(3, get(&key));
     });
-    let passed = |c: &Cluster| -> Vec<usize> {
-        let requests = c.wire.iter().filter(|e| e.from == 3);
-        let requests = requests.filter(|e| matches!(e.message, Message::Request(..)));
-        requests.map(|e| e.to).collect()
-    };
+
     let read = c.ask(3, get(&key));
-    let first = passed(&c);
+    let first = forwarded_by_n3(&c);
     assert_eq!(first.len(), 1);
     c.pass(5 * MS);
-    let both = passed(&c);
+    let both = forwarded_by_n3(&c);
     assert_eq!(both.len(), 2);
     assert!(both.iter().all(|node| replicas.contains(node)));
-    let held: Vec<_> = c.wire.extract_if(.., |e| e.to == first[0]).collect();
+    let held = c.hold(|e| e.to == first[0]);
     c.settle();
     assert_eq!(c.shown(read), ["v"]);
-    assert_eq!(counted(&c, "HedgeWon"), 1);
+    assert_eq!(c.total("HedgeWon"), 1);
     c.wire.extend(held);
     c.settle();
 
     // If one of the two coordinators rejects the read or goes down, the other one may still answer.
-    c.pass(Duration::from_secs(1));
+    c.pass(SECOND);
     let read = c.ask(3, get(&key));
-    let first = passed(&c)[0];
+    let first = forwarded_by_n3(&c)[0];
     c.pass(100 * MS);
-    let second = passed(&c)[1];
+    let second = forwarded_by_n3(&c)[1];
     c.wire.clear();
     c.down(3, second);
     assert_eq!(c.answer_to(read), None);
@@ -484,9 +421,9 @@ fn forwarded_reads_are_hedged_and_forwarded_writes_are_not() {
     c.up(3, second);
 
     let write = c.ask(3, put(&key, "w"));
-    assert_eq!(passed(&c).len(), 1);
+    assert_eq!(forwarded_by_n3(&c).len(), 1);
     c.pass(500 * MS);
-    assert_eq!(passed(&c).len(), 1, "it would be made twice");
+    assert_eq!(forwarded_by_n3(&c).len(), 1, "it would be made twice");
     c.settle();
     assert!(c.is_written(write));
 }
@@ -495,10 +432,7 @@ fn forwarded_reads_are_hedged_and_forwarded_writes_are_not() {
 fn an_unresponsive_coordinator_gets_no_more_requests() {
     let mut c = Cluster::of(4);
     let key = c.key_not_on(3);
-    c.quietly(|c| {
-        c.ask(3, put(&key, "v"));
-        c.settle();
-    });
+    c.quietly(|c| c.store(3, put(&key, "v")));
     let to = |c: &Cluster| c.wire.iter().find(|e| e.from == 3).map(|e| e.to);
     c.ask(3, put(&key, "w"));
     let silent = to(&c).expect("it is passed on");
@@ -512,9 +446,7 @@ fn an_unresponsive_coordinator_gets_no_more_requests() {
 
 /// The nodes to which n3 has forwarded requests that are still in flight.
 fn forwarded_by_n3(c: &Cluster) -> Vec<usize> {
-    let requests = c.wire.iter().filter(|e| e.from == 3);
-    let requests = requests.filter(|e| matches!(e.message, Message::Request(..)));
-    requests.map(|e| e.to).collect()
+    c.recipients(|e| e.from == 3 && is_forwarded(e))
 }
 
 /// Reads a key at n3 once per second, and delivers all messages at once. Returns how many requests
@@ -522,7 +454,7 @@ fn forwarded_by_n3(c: &Cluster) -> Vec<usize> {
 fn read_at_n3(c: &mut Cluster, key: &str, times: usize) -> Vec<usize> {
     let mut passed = vec![0; c.nodes.len()];
     for _ in 0..times {
-        c.pass(Duration::from_secs(1));
+        c.pass(SECOND);
         let read = c.ask(3, get(key));
         for node in forwarded_by_n3(c) {
             passed[node] += 1;
@@ -538,10 +470,8 @@ fn forwarding_cluster() -> (Cluster, String) {
     let mut c = Cluster::of(4);
     let key = c.key_not_on(3);
     c.quietly(|c| {
-        c.ask(3, put(&key, "v").with(w(3)));
-        c.settle();
-        c.ask(3, get(&key));
-        c.settle();
+        c.store(3, put(&key, "v").with(w(3)));
+        c.call(3, get(&key));
     });
     (c, key)
 }
@@ -551,7 +481,7 @@ fn a_coordinator_that_was_slow_once_is_tried_again() {
     let (mut c, key) = forwarding_cluster();
     let read = c.ask(3, get(&key));
     let slow = forwarded_by_n3(&c)[0];
-    let held: Vec<_> = c.wire.extract_if(.., |e| e.to == slow).collect();
+    let held = c.hold(|e| e.to == slow);
     c.pass(5 * MS);
     c.settle();
     assert_eq!(c.shown(read), ["v"]);
@@ -580,11 +510,10 @@ fn a_refusal_with_an_explanation_counts_as_a_refusal() {
     let write = c.ask(3, put(&key, "w").explained());
     let broken = forwarded_by_n3(&c)[0];
     c.input(broken, Input::DiskFailed("the disk failed".to_owned()));
-    c.deliver(3, broken);
-    c.deliver(broken, 3);
+    c.round_trip(3, broken);
     c.settle();
-    let (stored, _) = c.explained(write);
-    assert!(is_written(&stored), "elsewhere");
+    let (stored, _) = c.answer(write).explained();
+    assert!(stored.is_written(), "elsewhere");
     c.ask(3, get(&key));
     let asked = forwarded_by_n3(&c);
     assert!(asked.len() == 1 && asked != [broken], "{asked:?}");
@@ -594,16 +523,11 @@ fn a_refusal_with_an_explanation_counts_as_a_refusal() {
 #[test]
 fn a_failed_hedge_does_not_fail_the_read() {
     let (mut c, key) = forwarding_cluster();
-    let options = Options {
-        r: Some(Quorum::Count(2)),
-        pr: Some(Quorum::Count(2)),
-        ..Options::default()
-    };
-    let read = c.ask(3, get(&key).with(options));
+    let read = c.ask(3, get(&key).with(r(2).pr(2)));
     let first = forwarded_by_n3(&c)[0];
     c.pass(5 * MS);
     let second = forwarded_by_n3(&c)[1];
-    let held: Vec<_> = c.wire.extract_if(.., |e| e.to == first).collect();
+    let held = c.hold(|e| e.to == first);
     c.deliver(3, second);
     for other in c.replicas(&key) {
         if other != second {
@@ -614,7 +538,7 @@ fn a_failed_hedge_does_not_fail_the_read() {
     while c.wire.iter().any(|e| e.from == second && e.to == 3) {
         c.deliver(second, 3);
     }
-    assert_eq!(counted(&c, "QuorumTimeout"), 1);
+    assert_eq!(c.total("QuorumTimeout"), 1);
     assert_eq!(c.answer_to(read), None, "the first has it still");
     c.wire.extend(held);
     c.settle();
@@ -627,13 +551,12 @@ fn the_hedge_timer_restarts_for_a_record_after_its_digest() {
     c.store_record(1, "k", &record_with(&[(foreign(1), "newer")], &[]));
     let read = c.ask(0, get("k"));
     c.pass(4 * MS);
-    c.deliver(0, 1);
-    c.deliver(1, 0);
+    c.round_trip(0, 1);
     assert_eq!(asked_by_n0(&c), [1], "for its record");
     c.pass(4 * MS);
-    assert_eq!(counted(&c, "HedgeSent"), 0, "it was asked 4 ms ago");
+    assert_eq!(c.total("HedgeSent"), 0, "it was asked 4 ms ago");
     c.pass(MS);
-    assert_eq!(counted(&c, "HedgeSent"), 1);
+    assert_eq!(c.total("HedgeSent"), 1);
     c.settle();
     assert_eq!(c.shown(read).len(), 2);
 }
@@ -658,10 +581,7 @@ fn read_and_find_stale(c: &mut Cluster, key: &str) -> Vec<String> {
     let read = c.ask(0, get(key));
     // n0 asks n1 for the digest, and then for the record.
     for _ in 0..2 {
-        let at = c.wire.iter().position(|e| {
-            let is_asked = matches!(e.message, Message::Replica(_, _, ReplicaRequest::Read(_)));
-            is_asked && e.to == 1
-        });
+        let at = c.wire.iter().position(|e| e.to == 1 && is_read(e));
         let Some(at) = at else {
             break;
         };
@@ -672,10 +592,7 @@ fn read_and_find_stale(c: &mut Cluster, key: &str) -> Vec<String> {
 }
 
 fn repairs(c: &Cluster) -> usize {
-    let merges = c.wire.iter().filter(|e| {
-        e.to == 1 && matches!(e.message, Message::Replica(_, _, ReplicaRequest::Merge(_)))
-    });
-    merges.count()
+    c.in_flight(|e| e.to == 1 && is_merge(e))
 }
 
 #[test]
@@ -690,15 +607,15 @@ fn repairs_beyond_the_limit_are_dropped_and_counted() {
         assert_eq!(read_and_find_stale(&mut c, key), ["v"], "none waits for it");
     }
     assert_eq!(repairs(&c), 2);
-    assert_eq!(counted(&c, "ReadRepair"), 2);
-    assert_eq!(counted(&c, "RepairDropped"), 2);
+    assert_eq!(c.total("ReadRepair"), 2);
+    assert_eq!(c.total("RepairDropped"), 2);
     // After these repairs are done, there is room for others. The next read finds the keys that
     // were left out.
     c.settle();
     assert_eq!(read_and_find_stale(&mut c, "c"), ["v"]);
     assert_eq!(read_and_find_stale(&mut c, "a"), ["v"]);
     c.settle();
-    assert_eq!(counted(&c, "ReadRepair"), 3);
+    assert_eq!(c.total("ReadRepair"), 3);
     assert_eq!(c.record(1, "c"), c.record(0, "c"));
     assert_eq!(c.record(1, "a"), c.record(0, "a"));
 }
@@ -715,7 +632,7 @@ fn repairs_to_a_lost_node_do_not_count_for_the_limit() {
     c.down(0, 1);
     c.up(0, 1);
     read_and_find_stale(&mut c, "b");
-    assert_eq!(counted(&c, "RepairDropped"), 0);
+    assert_eq!(c.total("RepairDropped"), 0);
     c.settle();
     assert_eq!(c.record(1, "b"), c.record(0, "b"));
 }
@@ -740,7 +657,7 @@ fn repairs_keep_to_their_byte_rate() {
         c.pass(100 * MS);
     }
     let seconds = c.now.since(began).as_secs() as usize;
-    assert!(counted(&c, "RepairDropped") > 0, "{}", c.log);
+    assert!(c.total("RepairDropped") > 0);
     let record = c.record(0, keys[0]).encode().len();
     // The initial budget of one second, and the last record that was started.
     let most = 100 * (seconds + 1) + record;

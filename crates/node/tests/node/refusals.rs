@@ -2,16 +2,14 @@
 
 use bytes::Bytes;
 use quorate_causal::{Dot, Record};
-use quorate_node::{BucketDefaults, Input, Limits};
-use quorate_protocol::{
-    Answer, Header, Message, Options, Quorum, Refusal, ReplicaReply, ReplicaRequest, RequestId,
-};
-use quorate_ring::NodeId;
+use quorate_protocol::{Answer, Header, Message, Options, Refusal, ReplicaReply, RequestId};
 
-use crate::harness::{
-    Cluster, With, delete, foreign, get, nothing_happened, put, r, record_with, refusal, w,
-};
-use crate::scenarios::{asked, replies, reply};
+use crate::harness::*;
+
+#[track_caller]
+fn assert_malformed(replies: &[ReplicaReply]) {
+    assert_matches!(replies, [ReplicaReply::Refused(Refusal::Malformed(_))]);
+}
 
 #[test]
 fn requests_with_another_layout_version_are_refused() {
@@ -28,18 +26,15 @@ fn requests_with_another_layout_version_are_refused() {
     };
     let wrong_layout = ReplicaReply::Refused(Refusal::WrongLayout { version });
     let old = of_version(c.merge(1, "k", &record), version - 1);
-    assert_eq!(
-        replies(&mut c, 0, 1, old),
-        std::slice::from_ref(&wrong_layout)
-    );
+    assert_eq!(c.replies_to(1, 0, old), std::slice::from_ref(&wrong_layout));
     assert_eq!(c.record(0, "k"), Record::new());
     for wrong in [version - 1, version + 1] {
-        let read = of_version(c.read(2, "k", false), wrong);
-        let refused = replies(&mut c, 0, 1, read);
+        let read = of_version(c.read_message(2, "k", false), wrong);
+        let refused = c.replies_to(1, 0, read);
         assert_eq!(refused, std::slice::from_ref(&wrong_layout), "{wrong}");
     }
     let new = of_version(c.merge(3, "k", &record), version + 1);
-    c.input(0, Input::Message(NodeId(1), new));
+    c.inject(1, 0, new);
     c.settle();
     assert_eq!(c.record(0, "k"), record);
     // A node accepts a forwarded request with any layout version. A client that names an unknown
@@ -49,7 +44,7 @@ fn requests_with_another_layout_version_are_refused() {
         ..Header::default()
     };
     let of_client = Message::Request(RequestId(5), header, put("k", "v"));
-    c.input(0, Input::Message(NodeId(1), of_client));
+    c.inject(1, 0, of_client);
     let sent = c.wire.pop().expect("an answer").message;
     let refused = Answer::Refused(Refusal::WrongLayout { version });
     assert_eq!(sent, Message::Answer(RequestId(5), refused));
@@ -63,17 +58,11 @@ fn a_forwarded_request_is_not_forwarded_again() {
         forwarded: true,
         ..c.header()
     };
-    c.input(
-        3,
-        Input::Message(NodeId(0), Message::Request(RequestId(5), header, get(&key))),
-    );
+    c.inject(0, 3, Message::Request(RequestId(5), header, get(&key)));
     let sent = c.wire.pop().expect("an answer").message;
-    assert!(
-        matches!(
-            sent,
-            Message::Answer(_, Answer::Refused(Refusal::WrongLayout { .. }))
-        ),
-        "{sent:?}"
+    assert_matches!(
+        sent,
+        Message::Answer(_, Answer::Refused(Refusal::WrongLayout { .. }))
     );
 }
 
@@ -82,22 +71,15 @@ fn a_node_stores_nothing_for_partitions_that_it_does_not_own() {
     let mut c = Cluster::of(4);
     let key = c.key_not_on(3);
     let record = record_with(&[(foreign(1), "v")], &[]);
-    let mut beyond = c.merge(2, &key, &record);
-    if let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = &mut beyond {
-        merge.vnode.partition.0 = u16::MAX;
-    }
+    let beyond = c.merge_as(2, &key, &record, |merge| merge.vnode.partition.0 = u16::MAX);
     let messages = [
         c.merge(1, &key, &record),
         beyond,
-        c.read(3, &key, false),
-        c.read(4, &key, true),
+        c.read_message(3, &key, false),
+        c.read_message(4, &key, true),
     ];
     for message in messages {
-        let refused = replies(&mut c, 3, 0, message);
-        assert!(
-            matches!(refused[..], [ReplicaReply::Refused(Refusal::Malformed(_))]),
-            "{refused:?}"
-        );
+        assert_malformed(&c.replies_to(0, 3, message));
     }
     assert_eq!(c.disks[3].pending().last.0, 0);
 }
@@ -105,36 +87,28 @@ fn a_node_stores_nothing_for_partitions_that_it_does_not_own() {
 #[test]
 fn a_record_with_an_unknown_dot_of_this_node_is_refused() {
     let mut c = Cluster::of(3);
-    let write = c.ask(0, put("k", "v"));
-    c.settle();
-    assert!(c.is_written(write));
-    let own = c.record(0, "k").live()[0].range.dot;
+    c.store(0, put("k", "v"));
+    let own = c.first_dot(0, "k");
     let next = Dot {
         counter: own.counter + 1,
+        ..own
+    };
+    let last = Dot {
+        counter: u64::MAX,
         ..own
     };
     for record in [
         record_with(&[(next, "never")], &[]),
         record_with(&[], &[next]),
-        record_with(
-            &[],
-            &[Dot {
-                counter: u64::MAX,
-                ..own
-            }],
-        ),
+        record_with(&[], &[last]),
     ] {
         let message = c.merge(1, "k", &record);
-        let refused = replies(&mut c, 0, 1, message);
-        assert!(
-            matches!(refused[..], [ReplicaReply::Refused(Refusal::Malformed(_))]),
-            "{refused:?}"
-        );
+        assert_malformed(&c.replies_to(1, 0, message));
     }
     assert_eq!(c.record(0, "k").live().len(), 1);
     // A dot that this node did generate is accepted.
     let message = c.merge(2, "k", &record_with(&[], &[own]));
-    replies(&mut c, 0, 1, message);
+    c.replies_to(1, 0, message);
     assert!(c.record(0, "k").live().is_empty());
 }
 
@@ -143,30 +117,20 @@ fn malformed_records_are_refused() {
     let mut c = Cluster::of(3);
     for bytes in [&b""[..], b"\xff", b"\x01\x01", &[1; 100]] {
         let message = c.merge_bytes(1, "k", Bytes::copy_from_slice(bytes));
-        let refused = replies(&mut c, 0, 1, message);
-        assert!(
-            matches!(refused[..], [ReplicaReply::Refused(Refusal::Malformed(_))]),
-            "{refused:?}"
-        );
+        assert_malformed(&c.replies_to(1, 0, message));
     }
     // A reply with such bytes counts as a failure of its sender, and has no other effect.
     let read = c.ask(0, get("k").with(r(3)));
-    let id = asked(&c, 0, 1);
-    c.arrive(reply(
-        1,
-        0,
-        id,
-        ReplicaReply::Record(Bytes::from_static(b"\xff")),
-    ));
-    assert!(nothing_happened(c.answer_to(read).expect("an answer")));
+    let id = c.request_id(0, 1);
+    let malformed = ReplicaReply::Record(Bytes::from_static(b"\xff"));
+    c.inject_reply(1, 0, id, malformed);
+    assert!(c.answer(read).nothing_happened());
 }
 
 #[test]
 fn a_context_of_another_key_or_bucket_or_cluster_is_refused() {
     let mut c = Cluster::of(3);
-    let write = c.ask(0, put("k", "v"));
-    c.settle();
-    let context = c.context_of(write);
+    let context = c.call(0, put("k", "v")).context();
     let mut altered = context.to_vec();
     altered[8] ^= 1;
     for request in [
@@ -177,33 +141,17 @@ fn a_context_of_another_key_or_bucket_or_cluster_is_refused() {
         put("k", "w").having_seen(&context.slice(..context.len() - 1)),
     ] {
         let sent = c.wire.len();
-        let refused = c.ask(0, request);
-        assert!(matches!(
-            refusal(c.answer_to(refused)),
-            Refusal::BadContext(_)
-        ));
+        assert_matches!(c.refused_at_once(0, request), Refusal::BadContext(_));
         assert_eq!(c.wire.len(), sent);
     }
-    let right = c.ask(2, put("k", "w").having_seen(&context));
-    c.settle();
-    assert!(c.is_written(right));
+    c.store(2, put("k", "w").having_seen(&context));
 }
 
 #[test]
 fn impossible_requests_are_refused_before_anything_is_sent() {
-    let limits = Limits {
-        value_bytes_max: 10,
-        ..Limits::default()
-    };
-    let mut c = Cluster::with(&["here"; 3], BucketDefaults::default(), limits);
-    let pr = Options {
-        pr: Some(Quorum::Count(4)),
-        ..Options::default()
-    };
-    let dw = Options {
-        dw: Some(Quorum::Count(4)),
-        ..Options::default()
-    };
+    let mut c = Cluster::limited(3, |l| l.value_bytes_max = 10);
+    let pr = Options::default().pr(4);
+    let dw = Options::default().dw(4);
     for (request, why) in [
         (put("k", "v").with(w(4)), "w=4"),
         (put("k", "v").with(w(0)), "w=0"),
@@ -216,30 +164,21 @@ fn impossible_requests_are_refused_before_anything_is_sent() {
         (get(&"k".repeat(1025)), "1025 bytes"),
         (put("k", "eleven byte"), "11 bytes"),
     ] {
-        let asked = c.ask(0, request);
-        let told = refusal(c.answer_to(asked)).to_string();
-        assert!(told.contains(why), "{told}");
+        assert_says(&c.refused_at_once(0, request), why);
     }
     let long = c.ask_within(0, 301_000, get("k"));
-    assert!(matches!(refusal(c.answer_to(long)), Refusal::Malformed(_)));
+    assert_matches!(c.refusal(long), Refusal::Malformed(_));
     assert!(c.wire.is_empty());
     assert_eq!(c.nodes[0].in_flight(), 0);
 }
 
 #[test]
 fn requests_above_the_limit_are_refused_at_once() {
-    let limits = Limits {
-        requests_max: 2,
-        ..Limits::default()
-    };
-    let mut c = Cluster::with(&["here"; 3], BucketDefaults::default(), limits);
+    let mut c = Cluster::limited(3, |l| l.requests_max = 2);
     let first = c.ask(0, put("k", "v"));
     c.ask(0, get("k").with(r(3)));
-    let third = c.ask(0, get("k"));
-    assert_eq!(refusal(c.answer_to(third)), &Refusal::Overloaded);
+    assert_eq!(c.refused_at_once(0, get("k")), Refusal::Overloaded);
     c.settle();
     assert!(c.is_written(first));
-    let fourth = c.ask(0, get("k"));
-    c.settle();
-    assert_eq!(c.shown(fourth), ["v"]);
+    assert_eq!(c.read(0, get("k")), ["v"]);
 }

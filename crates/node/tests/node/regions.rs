@@ -1,21 +1,17 @@
 //! Several regions: each continues without the others, and data stays in its allowed regions.
 
 use quorate_protocol::{
-    Answer, BucketAction, BucketKind, BucketRequest, Condition, Options, PropertyChanges, Quorum,
-    Refusal, RegionReplicas, Request,
+    Answer, BucketAction, BucketKind, Condition, Quorum, Refusal, RegionReplicas, Request,
 };
 use quorate_storage::Family;
 
-use crate::harness::{Cluster, With, delete, get, put, refusal, w};
-use crate::hints::{KEY, a_while, disconnect, stored};
-use crate::maintenance::{SECOND, calm};
+use crate::harness::*;
 
 /// Disconnects three nodes in `eu` from three nodes in `us`.
 fn cut_apart(c: &mut Cluster) {
     for eu in 0..3 {
         for us in 3..6 {
-            c.down(eu, us);
-            c.down(us, eu);
+            c.unlink(eu, us);
         }
     }
 }
@@ -23,61 +19,41 @@ fn cut_apart(c: &mut Cluster) {
 /// Data residency: no node outside the bucket's regions stores its data, even if replicas are down.
 #[test]
 fn no_hint_of_a_restricted_bucket_leaves_its_regions() {
-    let mut c = Cluster::in_regions(&["eu", "eu", "eu", "us", "us", "us"]);
-    let restricted = PropertyChanges {
-        regions: Some(vec!["eu".to_owned()]),
-        ..PropertyChanges::default()
-    };
-    let create = Request::Bucket(BucketRequest {
-        bucket: crate::harness::BUCKET.to_owned(),
-        action: BucketAction::Create(restricted),
-    });
+    let mut c = Cluster::in_regions(&EU_AND_US);
+    let restricted = properties(|p| p.regions = Some(vec!["eu".to_owned()]));
+    let create = bucket(BUCKET, BucketAction::Create(restricted));
     let create = c.ask(0, create);
-    a_while(&mut c);
-    let created = c.answer_to(create);
-    assert!(matches!(created, Some(Answer::Bucket(_))), "{created:?}");
-    let rows = |c: &Cluster, at: usize| {
-        let storage = c.nodes[at].storage();
-        let rows = |family| storage.scan(family, &[], None, 10).expect("readable");
-        rows(Family::Records).len() + rows(Family::Hints).len()
-    };
+    c.run_a_while();
+    let created = c.answer(create);
+    assert_matches!(created, Answer::Bucket(_));
+    let rows = |c: &Cluster, at| c.rows(at, Family::Records) + c.rows(at, Family::Hints);
     let is_empty_in_us = |c: &Cluster| (3..6).all(|at| rows(c, at) == 0);
 
-    disconnect(&mut c, 1);
-    assert!(stored(&mut c, 0, put(KEY, "v").with(w(2))));
+    c.close_links(1);
+    c.store(0, put(KEY, "v").with(w(2)));
     // There is no node in `eu` for the third copy.
-    let all = c.ask(0, put(KEY, "v").with(w(3)));
-    c.settle();
-    assert!(matches!(
-        refusal(c.answer_to(all)),
-        Refusal::Unavailable { .. }
-    ));
+    let refused = c.refused(0, put(KEY, "v").with(w(3)));
+    assert_matches!(refused, Refusal::Unavailable { .. });
     assert!(is_empty_in_us(&c));
 
-    disconnect(&mut c, 0);
-    disconnect(&mut c, 2);
-    let outside = c.ask(3, put(KEY, "v").with(w(1)));
-    c.settle();
-    assert!(matches!(
-        refusal(c.answer_to(outside)),
-        Refusal::Unavailable { .. }
-    ));
+    c.close_links(0);
+    c.close_links(2);
+    let refused = c.refused(3, put(KEY, "v").with(w(1)));
+    assert_matches!(refused, Refusal::Unavailable { .. });
     assert!(is_empty_in_us(&c));
 }
 
 #[test]
 fn a_disconnected_region_serves_reads_and_writes() {
-    let mut c = Cluster::in_regions(&["eu", "eu", "eu", "us", "us", "us"]);
+    let mut c = Cluster::in_regions(&EU_AND_US);
     cut_apart(&mut c);
     for at in [0, 3] {
         assert_eq!(c.nodes[at].ready(), Ok(()));
-        assert!(stored(&mut c, at, put(KEY, "v")));
-        let read = c.ask(at, get(KEY));
-        c.settle();
-        assert_eq!(c.shown(read), ["v"]);
+        c.store(at, put(KEY, "v"));
+        assert_eq!(c.read(at, get(KEY)), ["v"]);
     }
     // A node that is alone in its region has no quorum there.
-    disconnect(&mut c, 0);
+    c.close_links(0);
     assert!(c.nodes[0].ready().is_err());
 }
 
@@ -85,11 +61,9 @@ fn a_disconnected_region_serves_reads_and_writes() {
 /// own region are enough, and deletes and conditions need no other region either.
 #[test]
 fn a_restarted_node_in_a_disconnected_region_serves_requests() {
-    let mut c = Cluster::with_spares(&["eu", "eu", "eu", "us", "us", "us"], 6, calm());
-    c.compares_tables = true;
-    c.quietly(|c| c.run_for(2 * SECOND));
+    let mut c = Cluster::at_rest_in(&EU_AND_US, calm());
     cut_apart(&mut c);
-    assert!(stored(&mut c, 0, put(KEY, "v")));
+    c.store(0, put(KEY, "v"));
 
     c.disconnect(0);
     c.restart(0, usize::MAX);
@@ -98,64 +72,35 @@ fn a_restarted_node_in_a_disconnected_region_serves_requests() {
     c.settle();
     assert!(!matches!(c.answer_to(early), Some(Answer::Keys(_))));
     for other in [1, 2] {
-        c.up(0, other);
-        c.up(other, 0);
+        c.link(0, other);
     }
     let why = c.nodes[0].ready().expect_err("it has heard no node yet");
-    assert!(why.contains("answers no reads"), "{why}");
+    assert_says(&why, "answers no reads");
     c.run_for(2 * SECOND);
     assert_eq!(c.nodes[0].ready(), Ok(()));
-    let read = c.ask(0, get(KEY));
-    c.settle();
-    assert_eq!(c.shown(read), ["v"]);
-    assert!(stored(
-        &mut c,
-        0,
-        put(KEY, "w").on_condition(Condition::Present)
-    ));
+    assert_eq!(c.read(0, get(KEY)), ["v"]);
+    c.store(0, put(KEY, "w").on_condition(Condition::Present));
     let deleted = c.ask(0, delete(KEY));
     c.settle();
-    let read = c.ask(1, get(KEY));
-    c.settle();
-    assert!(c.shown(read).is_empty(), "{:?}", c.answer_to(deleted));
+    assert!(c.read(1, get(KEY)).is_empty(), "{:?}", c.answer_to(deleted));
 }
 
 #[test]
 fn a_bucket_can_be_created_while_another_region_is_unreachable() {
-    let mut c = Cluster::with_spares(&["eu", "eu", "eu", "us", "us", "us"], 6, calm());
-    c.compares_tables = true;
-    c.quietly(|c| c.run_for(2 * SECOND));
+    let mut c = Cluster::at_rest_in(&EU_AND_US, calm());
     cut_apart(&mut c);
-    let create = |c: &mut Cluster, bucket: &str, changes: PropertyChanges| {
-        let create = BucketRequest {
-            bucket: bucket.to_owned(),
-            action: BucketAction::Create(changes),
-        };
-        let create = c.ask(0, Request::Bucket(create));
-        c.settle();
-        c.answer_to(create).cloned()
-    };
-    let limited = PropertyChanges {
-        max_siblings: Some(3),
-        ..PropertyChanges::default()
-    };
-    let created = create(&mut c, "plain", limited);
-    assert!(matches!(created, Some(Answer::Bucket(_))), "{created:?}");
+
+    let limited = properties(|p| p.max_siblings = Some(3));
+    let created = c.call(0, bucket("plain", BucketAction::Create(limited)));
+    assert_matches!(created, Answer::Bucket(_));
     // Clients in the other region may use this name for plain values meanwhile.
-    let typed = PropertyChanges {
-        kind: Some(BucketKind::Set),
-        ..PropertyChanges::default()
-    };
-    let refused = create(&mut c, "typed", typed);
-    assert!(matches!(
-        refusal(refused.as_ref()),
-        Refusal::Unavailable { .. }
-    ));
+    let typed = with_kind(BucketKind::Set);
+    let refused = c.refused(0, bucket("typed", BucketAction::Create(typed)));
+    assert_matches!(refused, Refusal::Unavailable { .. });
     assert_eq!(c.nodes[3].buckets().len(), 1, "only that of all tests");
     for eu in 0..3 {
         for us in 3..6 {
-            c.up(eu, us);
-            c.up(us, eu);
+            c.link(eu, us);
         }
     }
     c.run_for(SECOND);
@@ -166,11 +111,8 @@ fn a_bucket_can_be_created_while_another_region_is_unreachable() {
 
 /// Two regions, and a write that waits for both.
 fn with_each_quorum() -> (Cluster, Request) {
-    let each = Options {
-        w: Some(Quorum::Each),
-        ..Options::default()
-    };
-    let c = Cluster::in_regions(&["eu", "eu", "eu", "us", "us", "us"]);
+    let each = w(Quorum::Each);
+    let c = Cluster::in_regions(&EU_AND_US);
     (c, put(KEY, "v").with(each))
 }
 
@@ -186,31 +128,27 @@ fn us_has(answered: u32) -> Vec<RegionReplicas> {
 fn a_refusal_names_the_region_whose_replicas_are_missing() {
     let (mut c, write) = with_each_quorum();
     for us in 3..6 {
-        disconnect(&mut c, us);
+        c.close_links(us);
     }
     let refused = c.ask(0, write);
-    let refused = refusal(c.answer_to(refused));
+    let refused = c.refusal(refused);
     let expected = Refusal::Unavailable {
         needed: 2,
         answered: 0,
         regions: us_has(0),
     };
-    assert_eq!(refused, &expected);
+    assert_eq!(refused, expected);
     let words = "2 replicas are needed and 0 are in reach: region us has 0 of 3;";
     assert!(refused.to_string().starts_with(words), "{refused}");
 
     // There is no majority of all replicas, because the region `us` is missing.
-    let majority = Options {
-        r: Some(Quorum::Majority),
-        ..Options::default()
-    };
-    let refused = c.ask(0, get(KEY).with(majority));
+    let refused = c.ask(0, get(KEY).with(r(Quorum::Majority)));
     let expected = Refusal::Unavailable {
         needed: 4,
         answered: 3,
         regions: us_has(0),
     };
-    assert_eq!(refusal(c.answer_to(refused)), &expected);
+    assert_eq!(c.refusal(refused), expected);
 }
 
 #[test]
@@ -223,10 +161,8 @@ fn an_unknown_outcome_names_the_region_that_did_not_answer() {
         c.lose(3, us);
     }
     c.settle();
-    a_while(&mut c);
-    let Some(Answer::QuorumTimeout(timeout)) = c.answer_to(write) else {
-        panic!("{:?}", c.answer_to(write));
-    };
+    c.run_a_while();
+    let timeout = c.timeout(write);
     assert!(timeout.timed_out && timeout.may_have_written, "{timeout:?}");
     assert_eq!((timeout.needed, timeout.answered), (2, 1));
     assert_eq!(timeout.regions, us_has(1));

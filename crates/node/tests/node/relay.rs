@@ -2,29 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::{
-    Header, Message, Options, Quorum, Refusal, ReplicaReply, ReplicaRequest, RequestId,
-};
+use quorate_node::{Caller, Limits};
+use quorate_protocol::{Message, Quorum, Refusal, ReplicaReply, RequestId};
 use quorate_ring::NodeId;
 
-use crate::harness::{Cluster, Envelope, With, foreign, is_written, put, record_with, w};
-use crate::hints::KEY;
+use crate::harness::*;
 
 const REGIONS: [&str; 9] = ["eu", "eu", "eu", "us", "us", "us", "ap", "ap", "ap"];
-
-fn each() -> Options {
-    Options {
-        w: Some(Quorum::Each),
-        ..Options::default()
-    }
-}
-
-fn merge_of(envelope: &Envelope) -> Option<&quorate_protocol::Merge> {
-    match &envelope.message {
-        Message::Replica(_, _, ReplicaRequest::Merge(merge)) => Some(merge),
-        _ => None,
-    }
-}
 
 /// Delivers everything and syncs all disks, and returns all messages that went from one region to
 /// another.
@@ -40,6 +24,11 @@ fn settle(c: &mut Cluster) -> Vec<Envelope> {
         c.deliver_nth(0);
     }
     far
+}
+
+/// The number of copies on their way from the coordinator to a replica.
+fn sent_directly(c: &Cluster, to: usize) -> usize {
+    c.in_flight(|e| e.goes(0, to) && is_merge(e))
 }
 
 fn all_have(c: &Cluster) -> bool {
@@ -59,7 +48,7 @@ fn a_local_write_sends_one_message_to_each_other_region() {
         for caller in [timed, stored] {
             assert!(c.is_written(caller));
         }
-        let copies: Vec<&Envelope> = far.iter().filter(|e| merge_of(e).is_some()).collect();
+        let copies: Vec<&Envelope> = far.iter().filter(|e| is_merge(e)).collect();
         let to: Vec<&str> = copies.iter().map(|e| REGIONS[e.to]).collect();
         assert_eq!(to.iter().filter(|region| **region == "us").count(), 2);
         assert_eq!((copies.len(), far.len()), (4, 4 + 6));
@@ -74,11 +63,11 @@ fn a_local_write_sends_one_message_to_each_other_region() {
 #[test]
 fn every_replica_acknowledges_a_write_to_all_regions() {
     let mut c = Cluster::in_regions(&REGIONS);
-    for options in [each(), w(9)] {
+    for options in [w(Quorum::Each), w(9)] {
         let stored = c.ask(0, put(KEY, "v").with(options));
         let far = settle(&mut c);
         assert!(c.is_written(stored));
-        let merges = far.iter().filter(|e| merge_of(e).is_some());
+        let merges = far.iter().filter(|e| is_merge(e));
         assert_eq!(merges.count(), 2);
         let replies: BTreeSet<usize> = far.iter().filter(|e| e.to == 0).map(|e| e.from).collect();
         assert_eq!(replies.len(), 6);
@@ -87,9 +76,9 @@ fn every_replica_acknowledges_a_write_to_all_regions() {
 
 /// A write that waits for all regions and was just sent. Returns the relay of the region `us`, and
 /// the other replicas there.
-fn sent() -> (Cluster, quorate_node::Caller, usize, Vec<usize>) {
+fn sent() -> (Cluster, Caller, usize, Vec<usize>) {
     let mut c = Cluster::in_regions(&REGIONS);
-    let caller = c.ask(0, put(KEY, "v").with(each()));
+    let caller = c.ask(0, put(KEY, "v").with(w(Quorum::Each)));
     let relayed = c.wire.iter().find(|e| REGIONS[e.to] == "us");
     let relay = relayed.expect("the write was sent there").to;
     let others = (3..6).filter(|at| *at != relay).collect();
@@ -106,10 +95,9 @@ fn lose(c: &mut Cluster, relay: usize, arrives: bool) {
     }
 }
 
-fn is_stored_without(c: &mut Cluster, caller: quorate_node::Caller, relay: usize) {
+fn is_stored_without(c: &mut Cluster, caller: Caller, relay: usize) {
     settle(c);
-    let answer = c.answer_to(caller);
-    assert!(answer.is_some_and(is_written), "{answer:?}");
+    assert!(c.is_written(caller));
     for at in (0..REGIONS.len()).filter(|at| *at != relay) {
         assert_eq!(c.record(at, KEY).live().len(), 1, "n{at}");
     }
@@ -120,8 +108,7 @@ fn the_coordinator_sends_the_write_itself_if_the_relay_is_lost() {
     let (mut c, caller, relay, others) = sent();
     lose(&mut c, relay, false);
     for other in others {
-        let direct = c.wire.iter().filter(|e| (e.from, e.to) == (0, other));
-        assert_eq!(direct.filter_map(merge_of).count(), 1, "to n{other}");
+        assert_eq!(sent_directly(&c, other), 1, "to n{other}");
     }
     is_stored_without(&mut c, caller, relay);
 }
@@ -140,17 +127,16 @@ fn a_relay_may_be_lost_after_it_has_forwarded_the_write() {
 #[test]
 fn the_coordinator_sends_the_write_itself_if_the_relay_hangs() {
     let (mut c, caller, relay, others) = sent();
-    let mut is_stuck = |e: &Envelope| e.to == relay;
-    c.settle_without(&mut is_stuck);
-    assert!(c.answer_to(caller).is_none(), "{}", c.log);
-    c.pass(std::time::Duration::from_millis(150));
-    let direct = |other: usize| c.wire.iter().filter(move |e| (e.from, e.to) == (0, other));
+    let is_stuck = |e: &Envelope| e.to == relay;
+    c.settle_without(is_stuck);
+    assert!(c.answer_to(caller).is_none());
+    c.pass(150 * MS);
+
     for other in others {
-        assert_eq!(direct(other).filter_map(merge_of).count(), 1, "to n{other}");
+        assert_eq!(sent_directly(&c, other), 1, "to n{other}");
     }
-    c.settle_without(&mut is_stuck);
-    let answer = c.answer_to(caller);
-    assert!(answer.is_some_and(is_written), "{answer:?}");
+    c.settle_without(is_stuck);
+    assert!(c.is_written(caller));
 }
 
 #[test]
@@ -161,21 +147,16 @@ fn replicas_that_have_answered_are_not_sent_the_write_again() {
     c.sync(others[0]);
     c.deliver(others[0], 0);
     lose(&mut c, relay, false);
-    let direct = |other: usize| {
-        let to = c.wire.iter().filter(|e| (e.from, e.to) == (0, other));
-        to.filter_map(merge_of).count()
-    };
-    assert_eq!((direct(others[0]), direct(others[1])), (0, 1));
+
+    assert_eq!([0, 1].map(|i| sent_directly(&c, others[i])), [0, 1]);
 }
 
 #[test]
 fn the_relay_reports_replicas_that_it_cannot_reach() {
     let (mut c, caller, relay, others) = sent();
     c.down(relay, others[0]);
-    c.deliver(0, relay);
-    c.deliver(relay, 0);
-    let direct = c.wire.iter().filter(|e| (e.from, e.to) == (0, others[0]));
-    assert_eq!(direct.filter_map(merge_of).count(), 1);
+    c.round_trip(0, relay);
+    assert_eq!(sent_directly(&c, others[0]), 1);
     settle(&mut c);
     assert!(c.is_written(caller));
     assert!(all_have(&c));
@@ -187,42 +168,37 @@ fn the_relay_reports_replicas_that_it_cannot_reach() {
 fn a_relayed_merge_is_answered_to_its_coordinator() {
     let mut c = Cluster::in_regions(&REGIONS);
     let record = record_with(&[(foreign(1), "v")], &[]);
-    let Message::Replica(_, header, ReplicaRequest::Merge(mut merge)) = c.merge(7, KEY, &record)
-    else {
-        panic!("a merge is expected");
-    };
-    merge.route.coordinator = Some(NodeId(0));
-    merge.route.quiet = true;
-    let outdated = Header {
-        layout_version: 0,
-        ..header
-    };
-    let message = Message::Replica(RequestId(7), outdated, ReplicaRequest::Merge(merge));
-    c.input(4, quorate_node::Input::Message(NodeId(3), message));
+    let mut message = c.merge_as(7, KEY, &record, |merge| {
+        merge.route.coordinator = Some(NodeId(0));
+        merge.route.quiet = true;
+    });
+    if let Message::Replica(_, header, _) = &mut message {
+        header.layout_version = 0;
+    }
+    c.inject(3, 4, message);
     let [refused] = &c.wire[..] else {
         panic!("one answer is expected: {:?}", c.wire);
     };
     assert_eq!((refused.from, refused.to), (4, 0));
-    let is_refused = matches!(
+    assert_matches!(
         &refused.message,
         Message::Reply(
             RequestId(7),
             ReplicaReply::Refused(Refusal::WrongLayout { .. })
         )
     );
-    assert!(is_refused, "{:?}", refused.message);
 }
 
 /// The coordinator answered the client before the relay failed, so no node sends the write again.
 /// An anti-entropy exchange transfers it.
 #[test]
 fn an_exchange_delivers_a_write_that_a_lost_relay_dropped() {
-    let mut c = Cluster::with_spares(&REGIONS, REGIONS.len(), quorate_node::Limits::default());
+    let mut c = Cluster::with_spares(&REGIONS, REGIONS.len(), Limits::default());
     c.settle();
-    c.pass(std::time::Duration::from_secs(1));
+    c.pass(SECOND);
     c.settle();
     let caller = c.ask(0, put(KEY, "v").keeping_all());
-    let is_copy = |e: &Envelope| merge_of(e).is_some() && REGIONS[e.to] == "us";
+    let is_copy = |e: &Envelope| is_merge(e) && REGIONS[e.to] == "us";
     let relay = c.wire.iter().find(|e| is_copy(e)).expect("it was sent").to;
     c.wire.retain(|e| !is_copy(e));
     c.settle();
@@ -239,8 +215,8 @@ fn an_exchange_delivers_a_write_that_a_lost_relay_dropped() {
     let began = c.now;
     while have(&c) < others.len() {
         c.settle();
-        c.pass(std::time::Duration::from_millis(20));
+        c.pass(20 * MS);
         let took = c.now.since(began);
-        assert!(took < std::time::Duration::from_secs(5), "{took:?}");
+        assert!(took < 5 * SECOND, "{took:?}");
     }
 }

@@ -1,57 +1,15 @@
 //! Named situations and their expected results.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use quorate_causal::{DotSet, Record};
 use quorate_node::Input;
-use quorate_protocol::{
-    Answer, Condition, Message, Options, Quorum, Refusal, ReplicaReply, ReplicaRequest, Request,
-    RequestId,
-};
-use quorate_ring::NodeId;
+use quorate_protocol::{Answer, Condition, Message, Quorum, Refusal, ReplicaReply, Request};
+use quorate_storage::Family;
 
-use crate::harness::{
-    Cluster, Envelope, With, absent, changed, delete, foreign, get, nothing_happened, put, r,
-    record_with, refusal, w,
-};
+use crate::harness::*;
 
-/// Sends a peer's message to a node, and returns the replies.
-pub(crate) fn replies(
-    c: &mut Cluster,
-    at: usize,
-    from: usize,
-    message: Message,
-) -> Vec<ReplicaReply> {
-    let before = c.wire.len();
-    c.input(at, Input::Message(NodeId(from as u64), message));
-    replies_since(c, before)
-}
-
-/// Removes the replies that were sent since `before` from the wire.
-fn replies_since(c: &mut Cluster, before: usize) -> Vec<ReplicaReply> {
-    let sent = c.wire.split_off(before);
-    sent.into_iter()
-        .map(|e| match e.message {
-            Message::Reply(_, reply) => reply,
-            other => panic!("not a reply: {other:?}"),
-        })
-        .collect()
-}
-
-pub(crate) fn reply(from: usize, to: usize, id: RequestId, reply: ReplicaReply) -> Envelope {
-    let message = Message::Reply(id, reply);
-    Envelope { from, to, message }
-}
-
-/// The id of the request that a node sent to another.
-pub(crate) fn asked(c: &Cluster, from: usize, to: usize) -> RequestId {
-    let of = |e: &&Envelope| e.from == from && e.to == to;
-    match c.wire.iter().find(of).map(|e| &e.message) {
-        Some(Message::Replica(id, ..) | Message::Request(id, ..)) => *id,
-        other => panic!("n{from} asked n{to} nothing: {other:?}"),
-    }
-}
+/// The acknowledgement of a write that is on disk.
+const SYNCED: ReplicaReply = ReplicaReply::Merged { synced: true };
 
 // ---- Reads ----
 
@@ -65,9 +23,7 @@ fn tombstones_count_even_if_digests_are_equal() {
         let holds = |i: usize| (coordinator + i) % 3;
         c.store_record(holds(1), "k", &record_with(&[], &[d]));
         c.store_record(holds(2), "k", &record_with(&[(d, "removed")], &[]));
-        let read = c.ask(coordinator, get("k").with(r(3)));
-        c.settle();
-        assert_eq!(c.answer_to(read), Some(&absent()));
+        assert_eq!(c.call(coordinator, get("k").with(r(3))), absent());
         assert!(c.record(holds(2), "k").live().is_empty(), "repaired");
     }
 }
@@ -75,12 +31,9 @@ fn tombstones_count_even_if_digests_are_equal() {
 #[test]
 fn a_healthy_read_writes_nothing() {
     let mut c = Cluster::of(3);
-    c.ask(0, put("k", "v"));
-    c.settle();
+    c.store(0, put("k", "v"));
     let before: Vec<_> = c.disks.iter().map(|d| d.pending().last).collect();
-    let read = c.ask(1, get("k").with(r(3)));
-    c.settle();
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.read(1, get("k").with(r(3))), ["v"]);
     let after: Vec<_> = c.disks.iter().map(|d| d.pending().last).collect();
     assert_eq!(before, after);
 }
@@ -90,8 +43,7 @@ fn a_late_record_counts_even_if_its_node_is_down() {
     let mut c = Cluster::of(3);
     c.store_record(1, "k", &record_with(&[(foreign(1), "v")], &[]));
     let read = c.ask(0, get("k"));
-    c.deliver(0, 1);
-    c.deliver(1, 0);
+    c.round_trip(0, 1);
     // The digest of n1 differs, so the coordinator asks for its record. The record is in flight
     // when n1 goes down.
     c.deliver(0, 1);
@@ -108,27 +60,18 @@ fn a_lost_replica_counts_only_while_digests_agree() {
     c.store_record(2, "k", &record_with(&[(foreign(1), "v")], &[]));
     let read = c.ask(0, get("k").with(r(2)));
     // Like n0, n1 has no value. That is enough for the quorum.
-    c.deliver(0, 1);
-    c.deliver(1, 0);
+    c.round_trip(0, 1);
     assert_eq!(c.answer_to(read), Some(&absent()));
 
     let read = c.ask(0, get("k").with(r(3)));
-    c.deliver(0, 1);
-    c.deliver(1, 0);
+    c.round_trip(0, 1);
     c.down(0, 1);
     assert_eq!(c.answer_to(read), None);
-    c.deliver(0, 2);
-    c.deliver(2, 0);
+    c.round_trip(0, 2);
     assert_eq!(c.answer_to(read), None, "n1 may come back");
-    c.pass(Duration::from_millis(700));
-    let answer = c.answer_to(read).expect("an answer");
-    let Answer::QuorumTimeout(timeout) = answer else {
-        panic!("{answer:?}");
-    };
-    assert!(
-        !timeout.may_have_written && !timeout.timed_out,
-        "{answer:?}"
-    );
+    c.pass(700 * MS);
+    let timeout = c.timeout(read);
+    assert!(!timeout.may_have_written && !timeout.timed_out);
     c.settle();
 }
 
@@ -136,22 +79,14 @@ fn a_lost_replica_counts_only_while_digests_agree() {
 fn a_corrupt_record_affects_only_its_own_replica() {
     for digest_first in [false, true] {
         let mut c = Cluster::of(3);
-        c.ask(0, put("k", "v").with(w(3)));
-        c.settle();
+        c.store(0, put("k", "v").with(w(3)));
         let victim = usize::from(digest_first);
-        let key = c.disks[victim].keys(quorate_storage::Family::Records)[0].clone();
-        assert!(c.disks[victim].corrupt(quorate_storage::Family::Records, &key));
-        let read = c.ask(0, get("k"));
-        c.settle();
-        assert_eq!(c.shown(read), ["v"]);
+        c.corrupt(victim, Family::Records, "k");
+        assert_eq!(c.read(0, get("k")), ["v"]);
         // A write at the node with the corrupt record fails as well.
-        let write = c.ask(victim, put("k", "w"));
-        c.settle();
-        assert!(matches!(refusal(c.answer_to(write)), Refusal::Corrupt(_)));
-        let all = c.ask(0, get("k").with(r(3)));
-        c.settle();
-        let answer = c.answer_to(all).expect("an answer");
-        assert!(nothing_happened(answer), "{answer:?}");
+        assert_matches!(c.refused(victim, put("k", "w")), Refusal::Corrupt(_));
+        let answer = c.call(0, get("k").with(r(3)));
+        assert!(answer.nothing_happened(), "{answer:?}");
     }
 }
 
@@ -166,7 +101,7 @@ fn an_unresponsive_replica_delays_only_the_first_read() {
         c.settle();
         if c.answer_to(read).is_none() {
             waited += 1;
-            c.pass(Duration::from_millis(100));
+            c.pass(100 * MS);
             c.lose(0, 1);
             c.settle();
         }
@@ -187,11 +122,7 @@ fn west(c: &Cluster) -> (usize, Vec<usize>) {
 fn a_local_quorum_needs_no_other_region() {
     let regions = ["east", "east", "east", "west", "west", "west"];
     let mut c = Cluster::in_regions(&regions);
-    let local = Options {
-        r: Some(Quorum::Local),
-        w: Some(Quorum::Local),
-        ..Options::default()
-    };
+    let local = w(Quorum::Local).r(Quorum::Local);
     let read = c.ask(3, get("k").with(local));
     assert!(c.wire.iter().all(|e| e.to >= 3), "{:?}", c.wire);
     c.settle();
@@ -209,9 +140,7 @@ fn a_local_quorum_needs_no_other_region() {
     c.sync(relay);
     c.sync(0);
     assert_eq!(c.answer_to(write), None);
-    c.deliver(0, 2);
-    c.sync(2);
-    c.deliver(2, 0);
+    c.replicate(0, 2);
     assert!(c.is_written(write));
     c.settle();
 }
@@ -220,17 +149,11 @@ fn a_local_quorum_needs_no_other_region() {
 fn an_each_quorum_needs_every_region() {
     let regions = ["east", "east", "east", "west", "west", "west"];
     let mut c = Cluster::in_regions(&regions);
-    let each = Options {
-        r: Some(Quorum::Each),
-        w: Some(Quorum::Each),
-        ..Options::default()
-    };
+    let each = w(Quorum::Each).r(Quorum::Each);
     let write = c.ask(0, put("k", "v").with(each));
     let (relay, others) = west(&c);
     for to in [1, 2, relay] {
-        c.deliver(0, to);
-        c.sync(to);
-        c.deliver(to, 0);
+        c.replicate(0, to);
     }
     c.sync(0);
     assert_eq!(c.answer_to(write), None, "one of three in the west");
@@ -241,11 +164,8 @@ fn an_each_quorum_needs_every_region() {
     c.settle();
     c.down(0, 3);
     c.down(0, 4);
-    let refused = c.ask(0, get("k").with(each));
-    assert!(matches!(
-        refusal(c.answer_to(refused)),
-        Refusal::Unavailable { .. }
-    ));
+    let refused = c.refused_at_once(0, get("k").with(each));
+    assert_matches!(refused, Refusal::Unavailable { .. });
 }
 
 // ---- Writes ----
@@ -255,21 +175,15 @@ fn a_repeated_merge_is_not_acknowledged_before_the_sync() {
     let mut c = Cluster::of(3);
     let record = record_with(&[(foreign(1), "v")], &[]);
     let (first, again) = (c.merge(1, "k", &record), c.merge(2, "k", &record));
-    assert_eq!(replies(&mut c, 0, 1, first), []);
+    assert_eq!(c.replies_to(1, 0, first), []);
     assert_eq!(
-        replies(&mut c, 0, 1, again),
+        c.replies_to(1, 0, again),
         [],
         "it changes nothing, yet the disk has nothing"
     );
-    let before = c.wire.len();
-    c.sync(0);
-    let merged = ReplicaReply::Merged { synced: true };
-    assert_eq!(
-        replies_since(&mut c, before),
-        [merged.clone(), merged.clone()]
-    );
+    assert_eq!(c.replies_after(|c| c.sync(0)), [SYNCED, SYNCED]);
     let third = c.merge(3, "k", &record);
-    assert_eq!(replies(&mut c, 0, 1, third), [merged]);
+    assert_eq!(c.replies_to(1, 0, third), [SYNCED]);
 }
 
 #[test]
@@ -277,26 +191,14 @@ fn a_durable_merge_of_a_written_record_requests_a_sync() {
     let mut c = Cluster::of(3);
     let record = record_with(&[(foreign(1), "v")], &[]);
     let first = c.merge(1, "k", &record);
-    assert_eq!(replies(&mut c, 0, 1, first), []);
-    let before = c.wire.len();
-    c.write(0);
+    assert_eq!(c.replies_to(1, 0, first), []);
     let written = ReplicaReply::Merged { synced: false };
-    assert_eq!(replies_since(&mut c, before), [written]);
-    let Message::Replica(id, header, ReplicaRequest::Merge(mut merge)) = c.merge(2, "k", &record)
-    else {
-        unreachable!("the message is a merge");
-    };
-    merge.durable = true;
-    let message = Message::Replica(id, header, ReplicaRequest::Merge(merge));
-    assert_eq!(replies(&mut c, 0, 1, message), []);
+    assert_eq!(c.replies_after(|c| c.write(0)), [written]);
+    let message = c.merge_as(2, "k", &record, |merge| merge.durable = true);
+    assert_eq!(c.replies_to(1, 0, message), []);
     let pending = c.disks[0].pending();
     assert_eq!(pending.sync_requested, pending.last);
-    let before = c.wire.len();
-    c.sync(0);
-    assert_eq!(
-        replies_since(&mut c, before),
-        [ReplicaReply::Merged { synced: true }]
-    );
+    assert_eq!(c.replies_after(|c| c.sync(0)), [SYNCED]);
 }
 
 #[test]
@@ -317,10 +219,10 @@ fn a_late_acknowledgement_counts_even_if_its_node_is_down() {
 fn a_replica_counts_once_however_often_it_answers() {
     let mut c = Cluster::of(3);
     let write = c.ask(0, put("k", "v").with(w(3)));
-    let id = asked(&c, 0, 1);
+    let id = c.request_id(0, 1);
     c.sync(0);
     for _ in 0..5 {
-        c.arrive(reply(1, 0, id, ReplicaReply::Merged { synced: true }));
+        c.inject_reply(1, 0, id, SYNCED);
     }
     assert_eq!(c.answer_to(write), None);
     // Nodes that are no replicas of the key do not count either.
@@ -328,15 +230,10 @@ fn a_replica_counts_once_however_often_it_answers() {
     let key = c.key_not_on(4);
     let replicas = c.replicas(&key);
     let write = c.ask(replicas[0], put(&key, "v").with(w(3)));
-    let id = asked(&c, replicas[0], replicas[1]);
+    let id = c.request_id(replicas[0], replicas[1]);
     c.sync(replicas[0]);
     for stranger in (0..5).filter(|i| !replicas.contains(i)) {
-        c.arrive(reply(
-            stranger,
-            replicas[0],
-            id,
-            ReplicaReply::Merged { synced: true },
-        ));
+        c.inject_reply(stranger, replicas[0], id, SYNCED);
     }
     assert_eq!(c.answer_to(write), None);
 
@@ -351,7 +248,7 @@ fn a_replica_counts_once_however_often_it_answers() {
     };
     for _ in 0..3 {
         let nothing = ReplicaReply::Record(Bytes::new());
-        c.arrive(reply(replicas[1], replicas[0], id, nothing));
+        c.inject_reply(replicas[1], replicas[0], id, nothing);
     }
     assert_eq!(c.answer_to(read), None);
     c.settle();
@@ -361,21 +258,16 @@ fn a_replica_counts_once_however_often_it_answers() {
 fn answers_from_before_a_restart_are_ignored() {
     let mut c = Cluster::of(3);
     let lost = c.ask(0, put("k", "v").with(w(3)));
-    let former = asked(&c, 0, 1);
+    let former = c.request_id(0, 1);
     c.restart(0, 0);
     c.up(0, 1);
     c.up(0, 2);
     c.wire.clear();
     let write = c.ask(0, put("k", "w").with(w(3)));
-    assert_ne!(asked(&c, 0, 1), former);
+    assert_ne!(c.request_id(0, 1), former);
     c.sync(0);
     for from in [1, 2] {
-        c.arrive(reply(
-            from,
-            0,
-            former,
-            ReplicaReply::Merged { synced: true },
-        ));
+        c.inject_reply(from, 0, former, SYNCED);
     }
     assert_eq!(c.answer_to(write), None);
     assert_eq!(c.answer_to(lost), None);
@@ -389,7 +281,7 @@ fn a_restarted_node_generates_no_dot_twice() {
     for start in 0..5 {
         let write = c.ask(0, put("k", "v").with(w(1)));
         c.sync(0);
-        let context = c.context_of(write);
+        let context = c.answer(write).context();
         let dots = c.opened("k", &context);
         assert!(seen.intersection(&dots).is_empty(), "{dots:?} twice");
         seen.join(&dots);
@@ -403,15 +295,8 @@ fn a_write_without_a_reachable_quorum_is_not_stored() {
     let mut c = Cluster::of(3);
     c.down(0, 1);
     c.down(0, 2);
-    let write = c.ask(0, put("k", "v"));
-    assert!(matches!(
-        refusal(c.answer_to(write)),
-        Refusal::Unavailable {
-            needed: 2,
-            answered: 1,
-            ..
-        }
-    ));
+    let refused = c.refused_at_once(0, put("k", "v"));
+    assert_unavailable(&refused, 2, 1);
     assert_eq!(c.record(0, "k"), Record::new());
     assert!(c.wire.is_empty());
 }
@@ -427,14 +312,10 @@ fn a_put_is_stored_even_if_its_value_cannot_be_returned() {
     sibling.payload = Bytes::from_static(b"\xc1");
     broken = Record::from_parts(vec![sibling], broken.tombstones().clone());
     c.store_record(0, "k", &broken);
-    let options = Options {
-        return_body: true,
-        ..Options::default()
-    };
-    let write = c.ask(0, put("k", "v").keeping_all().with(options));
-    c.settle();
-    let context = c.context_of(write);
-    assert!(c.is_written(write));
+    let options = with_body();
+    let write = c.call(0, put("k", "v").keeping_all().with(options));
+    let context = write.context();
+    assert!(write.is_written());
     let stored = c.record(1, "k");
     assert_eq!(stored.live().len(), 1);
     let own = stored.live()[0].range.dot;
@@ -452,16 +333,14 @@ fn a_blind_delete_stores_a_removal_that_only_one_replica_has() {
         let mut c = Cluster::of(3);
         let d = foreign(1);
         let value = record_with(&[(d, "v")], &[]);
-        for at in 0..3 {
-            c.store_record(at, "k", &value);
-        }
+        c.store_record_on(0..3, "k", &value);
         let removal = c.merge(1, "k", &record_with(&[], &[d]));
-        c.input(1, Input::Message(NodeId(2), removal));
+        c.inject(2, 1, removal);
         let blind = c.ask(coordinator, delete("k"));
         // Only these two nodes exchange messages, and no repair arrives.
         let other = 1 - coordinator;
         while c.answer_to(blind).is_none() {
-            c.wire.retain(|e| e.from != 2 && e.to != 2);
+            c.wire.retain(|e| !e.involves(2));
             if c.wire.is_empty() {
                 c.sync(coordinator);
                 c.sync(other);
@@ -478,9 +357,7 @@ fn a_blind_delete_stores_a_removal_that_only_one_replica_has() {
             c.up(at, peer);
         }
         c.wire.clear();
-        let read = c.ask(2, get("k"));
-        c.settle();
-        assert_eq!(c.answer_to(read), Some(&absent()), "it stays deleted");
+        assert_eq!(c.call(2, get("k")), absent(), "it stays deleted");
     }
 }
 
@@ -494,11 +371,9 @@ fn a_blind_delete_finds_removals_behind_equal_digests() {
     c.store_record(1, "k", &record_with(&[(e, "kept"), (d, "v")], &[]));
     c.store_record(2, "k", &record_with(&[(e, "kept"), (d, "v")], &[]));
     let removal = c.merge(1, "k", &record_with(&[], &[d]));
-    c.input(1, Input::Message(NodeId(2), removal));
+    c.inject(2, 1, removal);
     c.down(0, 2);
-    let blind = c.ask(0, delete("k"));
-    c.settle();
-    assert_eq!(c.answer_to(blind), Some(&changed()));
+    c.change(0, delete("k"));
     for dot in [d, e] {
         assert!(c.on_disk(0, "k").tombstones().contains(dot), "{dot}");
         assert!(c.on_disk(1, "k").tombstones().contains(dot), "{dot}");
@@ -510,8 +385,7 @@ fn a_blind_delete_finds_removals_behind_equal_digests() {
 #[test]
 fn a_failed_disk_acknowledges_no_writes_and_can_be_read() {
     let mut c = Cluster::of(3);
-    c.ask(0, put("k", "v").with(w(3)));
-    c.settle();
+    c.store(0, put("k", "v").with(w(3)));
     let write = c.ask(0, put("other", "w").with(w(3)));
     c.deliver(0, 1);
     c.disks[1].fail_next_sync();
@@ -519,29 +393,17 @@ fn a_failed_disk_acknowledges_no_writes_and_can_be_read() {
     // The coordinator learns that n1 cannot store the write.
     c.sync(0);
     c.deliver(1, 0);
-    let answer = c.answer_to(write).expect("an answer");
-    assert!(!nothing_happened(answer), "{answer:?}");
+    let answer = c.answer(write);
+    assert!(!answer.nothing_happened(), "{answer:?}");
 
     let later = c.merge(9, "k", &record_with(&[(foreign(1), "x")], &[]));
-    let refused = replies(&mut c, 1, 0, later);
-    assert!(
-        matches!(refused[..], [ReplicaReply::Refused(Refusal::DiskFailed(_))]),
-        "{refused:?}"
-    );
-    let before = c.wire.len();
-    c.sync(1);
-    assert_eq!(replies_since(&mut c, before), []);
+    let refused = c.replies_to(0, 1, later);
+    assert_matches!(refused[..], [ReplicaReply::Refused(Refusal::DiskFailed(_))]);
+    assert_eq!(c.replies_after(|c| c.sync(1)), []);
 
-    let own = c.ask(1, put("k", "y"));
-    assert!(matches!(refusal(c.answer_to(own)), Refusal::DiskFailed(_)));
-    let blind = c.ask(1, delete("k"));
-    assert!(matches!(
-        refusal(c.answer_to(blind)),
-        Refusal::DiskFailed(_)
-    ));
-    let read = c.ask(1, get("k"));
-    c.settle();
-    assert_eq!(c.shown(read), ["v"]);
+    assert_matches!(c.refused_at_once(1, put("k", "y")), Refusal::DiskFailed(_));
+    assert_matches!(c.refused_at_once(1, delete("k")), Refusal::DiskFailed(_));
+    assert_eq!(c.read(1, get("k")), ["v"]);
     assert!(c.nodes[1].ready().is_err());
     assert!(
         c.record(1, "k").live().len() == 1,
@@ -553,15 +415,11 @@ fn a_failed_disk_acknowledges_no_writes_and_can_be_read() {
 fn a_coordinator_whose_disk_fails_does_not_count_itself() {
     let mut c = Cluster::of(3);
     let write = c.ask(0, put("k", "v"));
-    c.deliver(0, 1);
-    c.sync(1);
-    c.deliver(1, 0);
+    c.replicate(0, 1);
     c.disks[0].fail_next_sync();
     c.sync(0);
     assert_eq!(c.answer_to(write), None);
-    c.deliver(0, 2);
-    c.sync(2);
-    c.deliver(2, 0);
+    c.replicate(0, 2);
     assert!(c.is_written(write));
     assert_eq!(c.on_disk(0, "k"), Record::new());
     for at in [1, 2] {
@@ -576,16 +434,13 @@ fn a_draining_node_finishes_requests_and_remains_a_replica() {
     let mut c = Cluster::of(3);
     let begun = c.ask(0, put("k", "v"));
     c.input(0, Input::Drain);
-    let refused = c.ask(0, get("k"));
-    assert_eq!(refusal(c.answer_to(refused)), &Refusal::Draining);
+    assert_eq!(c.refused_at_once(0, get("k")), Refusal::Draining);
     assert!(c.nodes[0].ready().is_err());
     let described = c.ask(0, Request::Describe);
-    assert!(matches!(c.answer_to(described), Some(Answer::Described(_))));
+    assert_matches!(c.answer(described), Answer::Described(_));
     c.settle();
     assert!(c.is_written(begun));
-    let other = c.ask(1, put("k", "w").with(w(3)));
-    c.settle();
-    assert!(c.is_written(other));
+    c.store(1, put("k", "w").with(w(3)));
 }
 
 #[test]
@@ -594,10 +449,10 @@ fn a_read_waits_for_lost_replicas_until_its_timeout() {
     let read = c.ask_within(0, 200, get("k"));
     c.down(0, 1);
     c.down(0, 2);
-    c.pass(Duration::from_millis(199));
+    c.pass(199 * MS);
     assert_eq!(c.answer_to(read), None);
-    c.pass(Duration::from_millis(1));
-    assert!(matches!(c.answer_to(read), Some(Answer::QuorumTimeout(timeout)) if timeout.timed_out));
+    c.pass(MS);
+    assert!(c.timeout(read).timed_out);
     assert!(c.nodes[0].is_idle());
 }
 
@@ -618,9 +473,7 @@ fn a_conditional_write_survives_lost_replicas_while_it_reads() {
     }
     c.settle();
     assert!(c.is_written(write));
-    let read = c.ask(1, get("k"));
-    c.settle();
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.read(1, get("k")), ["v"]);
 }
 
 #[test]
@@ -629,24 +482,17 @@ fn a_read_fails_at_once_if_too_many_replicas_refuse() {
     let read = c.ask(0, get("k").with(r(3)));
     c.down(0, 1);
     assert_eq!(c.answer_to(read), None);
-    let Message::Replica(id, ..) = c.wire[0].message else {
-        panic!("a read is under way");
-    };
+    let id = c.request_id(0, 1);
     let refused = ReplicaReply::Refused(Refusal::Overloaded);
-    c.input(0, Input::Message(NodeId(2), Message::Reply(id, refused)));
-    assert!(
-        matches!(c.answer_to(read), Some(Answer::QuorumTimeout(timeout)) if !timeout.timed_out)
-    );
+    c.inject_reply(2, 0, id, refused);
+    assert!(!c.timeout(read).timed_out);
 }
 
 #[test]
 fn clusters_of_one_or_two_nodes_work_with_the_defaults() {
     let mut c = Cluster::of(2);
-    let write = c.ask(0, put("k", "v"));
-    c.settle();
-    assert!(c.is_written(write));
-    let one = Cluster::of(1);
-    let mut c = one;
+    c.store(0, put("k", "v"));
+    let mut c = Cluster::of(1);
     let write = c.ask(0, put("k", "v"));
     assert_eq!(c.answer_to(write), None);
     c.settle();

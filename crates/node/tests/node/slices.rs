@@ -1,30 +1,19 @@
 //! Background work on large records. For each input, a node reads a bounded number of bytes, so
 //! that client requests are not delayed.
 
-use quorate_causal::{DotRange, DotSet, Record, Sibling};
-use quorate_node::Limits;
+use quorate_causal::Record;
 use quorate_protocol::{
-    Answer, List, MaintenanceRequest, Message, Refusal, ReplicaReply, ReplicaRequest, Request,
-    RequestId, RootRequest,
+    MaintenanceRequest, Message, Refusal, ReplicaReply, Request, RequestId, RootRequest,
 };
 use quorate_storage::Family;
 
-use crate::harness::{BUCKET, Cluster, Envelope, foreign, payload, record_with};
-use crate::maintenance::{SECOND, calm, with_gc};
-use crate::ttl::{SKEW, collecting, now_ms, pass};
+use crate::harness::*;
 
 const KEYS: usize = 40;
 const LARGE: usize = 256 << 10;
 /// The maximum that one slice reads, including the record that exceeds the limit. All records
 /// together have 10 MiB.
 const SLICE_BYTES_MAX: u64 = 5 << 19;
-
-/// Keys in the same partition.
-fn keys(c: &Cluster) -> Vec<String> {
-    let first = c.vnode("key-0");
-    let all = (0..).map(|i| format!("key-{i}"));
-    all.filter(|key| c.vnode(key) == first).take(KEYS).collect()
-}
 
 fn large(i: usize) -> String {
     let letter = char::from(b'a' + (i % 26) as u8);
@@ -44,34 +33,18 @@ fn assert_bounded(c: &Cluster) {
 #[test]
 fn a_listing_reads_large_records_in_slices() {
     let mut c = Cluster::of(3);
-    for (i, key) in keys(&c).iter().enumerate() {
+    for (i, key) in c.keys_of_one_partition(KEYS).iter().enumerate() {
         c.store_record(0, key, &old(i));
     }
-    let all = Request::List(List {
-        bucket: BUCKET.to_owned(),
-        prefix: String::new(),
-        after: None,
-        limit: 1_000,
-        options: crate::harness::r(1),
-        ..List::default()
-    });
-    let caller = c.ask(0, all);
-    while c.answer_to(caller).is_none() {
-        c.settle();
-        c.pass(SECOND / 1_000);
-    }
-    assert!(matches!(c.answer_to(caller), Some(Answer::Listed(l)) if l.keys.len() == KEYS));
+    let all = Request::List(list("", 1_000)).with(r(1));
+    assert_eq!(c.call_and_wait(0, all).listing().keys.len(), KEYS);
     assert_bounded(&c);
 }
 
 #[test]
 fn the_scrub_reads_large_records_in_slices() {
-    let limits = Limits {
-        scrub_interval: 4 * SECOND,
-        ..calm()
-    };
-    let mut c = Cluster::at_rest(1, limits);
-    for (i, key) in keys(&c).iter().enumerate() {
+    let mut c = Cluster::at_rest(1, scrubbing(calm()));
+    for (i, key) in c.keys_of_one_partition(KEYS).iter().enumerate() {
         c.store_record(0, key, &old(i));
     }
     c.run_for(8 * SECOND);
@@ -83,17 +56,14 @@ fn the_scrub_reads_large_records_in_slices() {
 #[test]
 fn an_exchange_merges_large_records_in_slices() {
     let mut c = Cluster::at_rest(3, calm());
-    for (i, key) in keys(&c).iter().enumerate() {
-        c.store_record(
-            0,
-            key,
-            &record_with(&[(foreign(2 * i as u64 + 2), "small")], &[]),
-        );
+    for (i, key) in c.keys_of_one_partition(KEYS).iter().enumerate() {
+        let small = record_with(&[(foreign(2 * i as u64 + 2), "small")], &[]);
+        c.store_record(0, key, &small);
         c.store_record(1, key, &old(i));
     }
     c.start_exchanges(0, 1);
     c.run_for(2 * SECOND);
-    for key in keys(&c) {
+    for key in c.keys_of_one_partition(KEYS) {
         assert_eq!(c.record(0, &key).live().len(), 2);
         assert_eq!(c.record(0, &key), c.record(1, &key));
     }
@@ -103,11 +73,9 @@ fn an_exchange_merges_large_records_in_slices() {
 #[test]
 fn tombstones_of_large_records_are_purged_in_small_rounds() {
     let mut c = Cluster::at_rest(3, with_gc());
-    for (i, key) in keys(&c).iter().enumerate() {
+    for (i, key) in c.keys_of_one_partition(KEYS).iter().enumerate() {
         let (before, now) = (foreign(2 * i as u64 + 1), foreign(2 * i as u64 + 2));
-        for at in 0..3 {
-            c.store_record(at, key, &record_with(&[(now, &large(i))], &[before]));
-        }
+        c.store_record_on(0..3, key, &record_with(&[(now, &large(i))], &[before]));
     }
     c.run_for(20 * SECOND);
     assert!(c.disks[0].keys(Family::Tombstones).is_empty());
@@ -116,19 +84,15 @@ fn tombstones_of_large_records_are_purged_in_small_rounds() {
 
 #[test]
 fn large_values_that_have_expired_are_deleted_in_slices() {
-    let mut c = collecting(1);
-    let ends = now_ms(&c) + 1_000;
-    for (i, key) in keys(&c).iter().enumerate() {
-        let sibling = Sibling {
-            range: DotRange::single(foreign(i as u64 + 1)),
-            payload: payload(&large(i)),
-            expiry: quorate_causal::Expiry::first(Some(ends)),
-        };
-        c.store_record(0, key, &Record::from_parts(vec![sibling], DotSet::new()));
+    let mut c = Cluster::collecting(1);
+    let ends = c.now_ms() + 1_000;
+    for (i, key) in c.keys_of_one_partition(KEYS).iter().enumerate() {
+        c.store_record(0, key, &ending(i as u64 + 1, &large(i), ends));
     }
-    pass(&mut c, SECOND + SKEW);
+    c.pass_on_clocks(SECOND + SKEW);
     c.run_for(20 * SECOND);
-    assert!(keys(&c).iter().all(|key| c.has_nothing(0, key)));
+    let keys = c.keys_of_one_partition(KEYS);
+    assert!(keys.iter().all(|key| c.has_nothing(0, key)));
     assert_bounded(&c);
 }
 
@@ -141,14 +105,8 @@ fn an_expired_job_is_refused() {
         vnode: c.vnode("key"),
         seen: false,
     });
-    let request = ReplicaRequest::Maintenance(Box::new(asked));
-    let message = Message::Replica(RequestId(7), c.header(), request);
-    c.arrive(Envelope {
-        from: 1,
-        to: 0,
-        message,
-    });
+    c.inject(1, 0, c.maintenance(7, asked));
     c.pass(6 * SECOND);
     let refused = Message::Reply(RequestId(7), ReplicaReply::Refused(Refusal::Overloaded));
-    assert!(c.wire.iter().any(|e| e.message == refused), "{}", c.log);
+    assert!(c.wire.iter().any(|e| e.message == refused));
 }

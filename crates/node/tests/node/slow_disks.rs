@@ -1,13 +1,9 @@
 //! Nodes with slow disks: they refuse writes while too much data waits for the disk.
 
-use quorate_node::{Input, Limits};
+use quorate_node::Limits;
 use quorate_protocol::{Condition, Message, Refusal, ReplicaReply};
-use quorate_ring::NodeId;
 
-use crate::harness::{
-    BUCKET, Cluster, Envelope, With, delete, foreign, get, put, r, record_with, refusal, w,
-};
-use crate::maintenance::{SECOND, calm};
+use crate::harness::*;
 
 const BACKLOG_MAX: usize = 10_000;
 /// More than the largest commit in these tests.
@@ -15,7 +11,7 @@ const COMMIT_MAX: u64 = 3_000;
 /// The node whose disk is slow.
 const SLOW: usize = 2;
 
-fn cluster(nodes: usize) -> Cluster {
+fn with_small_backlog(nodes: usize) -> Cluster {
     let limits = Limits {
         disk_backlog_bytes_max: BACKLOG_MAX,
         ..calm()
@@ -23,31 +19,10 @@ fn cluster(nodes: usize) -> Cluster {
     Cluster::at_rest(nodes, limits)
 }
 
-/// Delivers all messages. All disks sync their writes, except the slow one.
-fn settle(c: &mut Cluster) {
-    loop {
-        while !c.wire.is_empty() {
-            c.deliver_nth(0);
-        }
-        let behind = |at: &usize| {
-            let pending = c.disks[*at].pending();
-            *at != SLOW && pending.durable_up_to.synced < pending.last
-        };
-        match (0..c.nodes.len()).find(behind) {
-            Some(at) => c.sync(at),
-            None => return,
-        }
-    }
-}
-
 /// Keys that have a copy on the slow node and on node 0.
 fn keys(c: &Cluster, count: usize) -> Vec<String> {
-    let keys = (0..).map(|i| format!("key-{i}"));
-    let is_on_both = |key: &String| {
-        let replicas = c.replicas(key);
-        replicas.contains(&SLOW) && replicas.contains(&0)
-    };
-    keys.filter(is_on_both).take(count).collect()
+    let is_on = |key: &str, at| c.replicas(key).contains(&at);
+    keys_where(count, |key| is_on(key, SLOW) && is_on(key, 0))
 }
 
 /// The disk of the slow node is busy, and other nodes fill its backlog.
@@ -55,18 +30,18 @@ fn fill_backlog(c: &mut Cluster) {
     for (i, key) in keys(c, 20).iter().enumerate() {
         let record = record_with(&[(foreign(1 + i as u64), &"v".repeat(1_000))], &[]);
         let merge = c.merge(i as u64, key, &record);
-        c.input(SLOW, Input::Message(NodeId(0), merge));
+        c.inject(0, SLOW, merge);
     }
     c.wire.clear();
 }
 
 #[test]
 fn a_replica_with_a_slow_disk_refuses_writes_and_gets_them_later() {
-    let mut c = cluster(4);
+    let mut c = with_small_backlog(4);
     let keys = keys(&c, 50);
     for key in &keys {
         let stored = c.ask(0, put(key, &"v".repeat(1_000)).with(w(2)));
-        settle(&mut c);
+        c.settle_without_disk(SLOW);
         assert!(c.is_written(stored));
         assert!(c.nodes[SLOW].disk_backlog_bytes() <= BACKLOG_MAX as u64 + COMMIT_MAX);
     }
@@ -87,9 +62,8 @@ fn a_replica_with_a_slow_disk_refuses_writes_and_gets_them_later() {
 
 #[test]
 fn a_refused_write_leaves_no_trace() {
-    let mut c = cluster(3);
-    c.ask(0, put("k", "old").with(w(3)));
-    c.settle();
+    let mut c = with_small_backlog(3);
+    c.store(0, put("k", "old").with(w(3)));
     fill_backlog(&mut c);
     let state = |c: &Cluster| {
         let pending = c.disks[SLOW].pending();
@@ -98,41 +72,39 @@ fn a_refused_write_leaves_no_trace() {
     };
     let before = state(&c);
     let removal = c.merge(99, "k", &record_with(&[], &[foreign(99)]));
-    c.input(SLOW, Input::Message(NodeId(0), removal));
+    c.inject(0, SLOW, removal);
     let reply = c.wire.pop().expect("a reply").message;
     let overloaded = ReplicaReply::Refused(Refusal::Overloaded);
-    assert!(matches!(reply, Message::Reply(_, reply) if reply == overloaded));
+    assert_matches!(reply, Message::Reply(_, reply) if reply == overloaded);
 
     // The node forwards the writes of its clients to other replicas. If it reaches none, it refuses
     // them. Reads go on.
     c.disconnect(SLOW);
     let refused = c.ask(SLOW, put("k", "new").with(w(1)));
     let read = c.ask(SLOW, get("k").with(r(1)));
-    settle(&mut c);
-    assert_eq!(*refusal(c.answer_to(refused)), Refusal::Overloaded);
+    c.settle_without_disk(SLOW);
+    assert_eq!(c.refusal(refused), Refusal::Overloaded);
     assert_eq!(c.shown(read), ["old"]);
     assert_eq!(state(&c), before);
 
     c.reconnect(SLOW);
     c.sync(SLOW);
-    let stored = c.ask(SLOW, put("k", "v").with(w(3)));
-    c.settle();
-    assert!(c.is_written(stored));
+    c.store(SLOW, put("k", "v").with(w(3)));
 }
 
 /// Other nodes still send their exclusive writes to the first replica. If it passed on those of its
 /// own clients, two of them could succeed.
 #[test]
 fn a_slow_first_replica_does_not_pass_on_exclusive_writes() {
-    let mut c = cluster(3);
+    let mut c = with_small_backlog(3);
     let mut keys = (0..).map(|i| format!("sale-{i}"));
     let key = keys.find(|key| c.replicas(key)[0] == SLOW).expect("a key");
     fill_backlog(&mut c);
     let create = || put(&key, "v").on_condition(Condition::Absent);
     for at in [SLOW, 0] {
         let refused = c.ask(at, create());
-        settle(&mut c);
-        assert_eq!(*refusal(c.answer_to(refused)), Refusal::Overloaded, "n{at}");
+        c.settle_without_disk(SLOW);
+        assert_eq!(c.refusal(refused), Refusal::Overloaded, "n{at}");
     }
 
     // A nearly full disk refuses puts from all nodes, so another replica coordinates them. But it
@@ -140,33 +112,28 @@ fn a_slow_first_replica_does_not_pass_on_exclusive_writes() {
     c.sync(SLOW);
     c.free_bytes(SLOW, 99);
     let created = c.ask(SLOW, create());
-    settle(&mut c);
+    c.settle_without_disk(SLOW);
     assert!(c.is_written(created));
     let read = c.ask(0, get(&key).with(r(2)));
-    settle(&mut c);
-    let created = Condition::Dots(c.dots(read));
+    c.settle_without_disk(SLOW);
+    let created = Condition::Dots(c.answer(read).dots());
     c.ask(SLOW, delete(&key).on_condition(created));
-    let is_forwarded = |e: &Envelope| matches!(e.message, Message::Request(..));
-    assert!(!c.wire.iter().any(is_forwarded), "{}", c.log);
+
+    assert!(!c.wire.iter().any(is_forwarded));
 }
 
 /// The replica lacks the writes that it has refused, until it is compared with the others.
 #[test]
 fn a_put_after_a_refused_merge_leaves_no_sibling() {
-    let mut c = cluster(3);
-    let stored = c.ask(0, put("k", "old").with(w(3)));
-    c.settle();
-    assert!(c.is_written(stored));
+    let mut c = with_small_backlog(3);
+    c.store(0, put("k", "old").with(w(3)));
     c.pass(SECOND / 100);
     fill_backlog(&mut c);
     c.ask(0, put("k", "missed").with(w(2)));
-    settle(&mut c);
+    c.settle_without_disk(SLOW);
     assert_eq!(c.live(SLOW, "k"), ["old"]);
 
     c.sync(SLOW);
-    c.ask(SLOW, put("k", "new").with(w(3)));
-    c.settle();
-    let read = c.ask(0, get("k").with(r(3)));
-    c.settle();
-    assert_eq!(c.shown(read), ["new"]);
+    c.store(SLOW, put("k", "new").with(w(3)));
+    assert_eq!(c.read(0, get("k").with(r(3))), ["new"]);
 }

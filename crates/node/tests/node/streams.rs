@@ -4,15 +4,12 @@ use bytes::Bytes;
 use quorate_causal::DotSet;
 use quorate_node::{LEVELS, Levels};
 use quorate_protocol::{
-    BucketAction, BucketId, MaintenanceReply, MaintenanceRequest, Message, ReplicaReply,
-    ReplicaRequest, Request, RequestId, RootRequest, StreamPage, StreamRequest, Work,
+    BucketAction, BucketId, MaintenanceReply, MaintenanceRequest, Message, ReplicaReply, RequestId,
+    RootRequest, StreamPage, StreamRequest, Work,
 };
 use quorate_storage::Family;
 
-use crate::bucket_names::bucket;
-use crate::harness::{BUCKET, Cluster, Envelope, foreign, put};
-use crate::maintenance::{SECOND, calm};
-use crate::scale::Filled;
+use crate::harness::*;
 
 /// About six pages.
 const KEYS: usize = 3_000;
@@ -20,17 +17,10 @@ const KEYS: usize = 3_000;
 const ID: RequestId = RequestId(7);
 
 fn page_in(envelope: &Envelope) -> Option<&StreamPage> {
-    match &envelope.message {
-        Message::Reply(_, ReplicaReply::Maintenance(reply)) => match &**reply {
-            MaintenanceReply::Stream(page) => page.as_ref(),
-            _ => None,
-        },
+    match envelope.as_maintenance_reply()? {
+        MaintenanceReply::Stream(page) => page.as_ref(),
         _ => None,
     }
-}
-
-fn reconciled(c: &Cluster) -> usize {
-    (0..3).map(|at| c.counted(at, "KeyReconciled")).sum()
 }
 
 /// Node 2 has lost its disk, and has merged this many pages.
@@ -48,7 +38,7 @@ fn an_empty_vnode_gets_each_key_once_and_from_one_replica() {
     let mut filled = after_pages(0);
     filled.recover();
     assert_eq!(filled.c.counted(2, "PageStreamed"), 6);
-    assert_eq!(reconciled(&filled.c), 0);
+    assert_eq!(filled.c.total("KeyReconciled"), 0);
 }
 
 /// The first page arrives before the node measures its progress for the first time.
@@ -69,7 +59,7 @@ fn a_stream_continues_after_a_crash() {
     filled.run_until(|c| c.nodes[2].incomplete_vnodes() == 0);
     filled.assert_equal();
     assert_eq!(filled.c.counted(2, "PageStreamed"), 6);
-    assert_eq!(reconciled(&filled.c), 0);
+    assert_eq!(filled.c.total("KeyReconciled"), 0);
 }
 
 /// Rule R2: the stream has passed the key, and node 2 misses the write itself.
@@ -81,7 +71,7 @@ fn the_exchanges_find_what_a_stream_has_missed() {
         .expect("there are keys");
     filled.put(first, &[0, 1]);
     filled.recover();
-    assert!(reconciled(&filled.c) > 0);
+    assert!(filled.c.total("KeyReconciled") > 0);
 }
 
 /// Rule R3: node 2 never had the replaced values, so only an exchange may tell it of their dots.
@@ -189,31 +179,18 @@ fn a_purge_keeps_the_sums_of_other_replica_sets() {
 
 /// Sends a request to a node in the name of another one.
 fn ask(c: &mut Cluster, to: usize, asked: MaintenanceRequest) {
-    let asked = ReplicaRequest::Maintenance(Box::new(asked));
-    c.arrive(Envelope {
-        from: (to + 1) % 3,
-        to,
-        message: Message::Replica(ID, c.header(), asked),
-    });
+    c.inject((to + 1) % 3, to, c.maintenance(ID.0, asked));
 }
 
 /// The usual bucket has `keys` keys with three copies. The bucket `other` has forty with two.
 fn with_other_replica_set(keys: usize) -> Filled {
     let mut filled = Filled::new(keys, calm());
     let c = &mut filled.c;
-    let changes = quorate_protocol::PropertyChanges {
-        n: Some(2),
-        ..Default::default()
-    };
+    let changes = properties(|p| p.n = Some(2));
     c.ask(0, bucket("other", BucketAction::Create(changes)));
     c.run_for(SECOND);
     for i in 0..40 {
-        let mut request = put(&format!("key-{i}"), "v");
-        if let Request::Write(write) = &mut request {
-            "other".clone_into(&mut write.keys[0].bucket);
-        }
-        c.ask(0, request);
-        c.settle();
+        c.store(0, put(&format!("key-{i}"), "v").in_bucket("other"));
     }
     filled
 }
@@ -222,10 +199,8 @@ fn with_other_replica_set(keys: usize) -> Filled {
 #[test]
 fn a_stream_has_only_the_present_buckets_of_its_replica_set() {
     let c = &mut with_other_replica_set(10).c;
-    c.ask(0, bucket(BUCKET, BucketAction::Drop));
-    c.settle();
-    c.ask(0, put("key", "new"));
-    c.settle();
+    c.call(0, drop_bucket());
+    c.store(0, put("key", "new"));
     let vnode = c.vnode("key");
     let (partition, other) = (vnode.partition.0.to_be_bytes(), BucketId::new("other", 0));
     let is_other = |row: &Bytes| row[..2] == partition && row[2..10] == other.0[..8];

@@ -4,69 +4,29 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use quorate_causal::{Dot, DotSet, Record};
+use quorate_causal::{Dot, DotSet};
 use quorate_node::{Input, Limits, Time};
-use quorate_protocol::{
-    BucketId, KeyTombstones, MaintenanceReply, MaintenanceRequest, Message, ReplicaReply,
-    ReplicaRequest, Request, RequestId, VnodeTombstones,
-};
-use quorate_ring::NodeId;
+use quorate_protocol::{MaintenanceReply, MaintenanceRequest};
 use quorate_storage::Family;
 
-use crate::harness::{
-    BUCKET, Cluster, Envelope, With, absent, changed, delete, foreign, get, is_written, payload,
-    put, r, record_with, w,
-};
-use crate::hints::KEY;
-use crate::maintenance::{SECOND, calm, with_gc};
+use crate::harness::*;
 
 /// Nodes wait for different times so that one collects first. After this time, the others have
 /// collected as well.
 const LATER: Duration = Duration::from_secs(15);
 
-/// Four idle nodes: the primaries of [`KEY`], and the fallback node.
-pub(crate) struct Stage {
-    pub(crate) c: Cluster,
-    pub(crate) primaries: [usize; 3],
-    pub(crate) fallback: usize,
-}
-
-pub(crate) fn stage(limits: Limits) -> Stage {
-    let c = Cluster::at_rest(4, limits);
-    let primaries: [usize; 3] = c.replicas(KEY).try_into().expect("three of four");
-    let fallback = (0..4).find(|n| !primaries.contains(n)).expect("one more");
-    Stage {
-        c,
-        primaries,
-        fallback,
-    }
-}
-
-fn done(c: &mut Cluster, at: usize, request: Request) {
-    let caller = c.ask(at, request);
-    c.settle();
-    let answer = c.answer_to(caller);
-    assert!(answer.is_some_and(is_written), "{answer:?}");
-}
-
 /// Puts a value with the context of all current values.
 fn replace(c: &mut Cluster, at: usize, value: &str) {
-    let read = c.ask(at, get(KEY));
-    c.settle();
-    let seen = c.context_of(read);
-    done(c, at, put(KEY, value).having_seen(&seen));
+    let seen = c.call(at, get(KEY)).context();
+    c.store(at, put(KEY, value).having_seen(&seen));
 }
 
 fn is_purged(c: &Cluster, nodes: &[usize]) -> bool {
     nodes.iter().all(|at| c.has_nothing(*at, KEY))
 }
 
-fn seen(c: &Cluster, at: usize) -> quorate_causal::DotSet {
+fn seen(c: &Cluster, at: usize) -> DotSet {
     c.nodes[at].seen_of(BUCKET, 0, KEY).expect("a sound disk")
-}
-
-fn clock(c: &Cluster, at: usize) -> quorate_causal::DotSet {
-    c.nodes[at].clock_of(BUCKET, KEY).expect("a sound disk")
 }
 
 /// The dots of the values that a node holds as hints.
@@ -77,51 +37,41 @@ fn hinted(c: &Cluster, at: usize) -> Vec<Dot> {
 
 #[test]
 fn a_late_hint_does_not_restore_a_value_after_tombstone_gc() {
-    let Stage {
-        mut c,
-        primaries: p,
-        fallback,
-    } = stage(with_gc());
+    let (mut c, p, f) = stage(Cluster::at_rest(4, with_gc()));
     c.disconnect(p[2]);
-    done(&mut c, p[0], put(KEY, "v").with(w(3)));
-    assert_eq!(c.hints(fallback), 1);
+    c.store(p[0], put(KEY, "v").with(w(3)));
+    assert_eq!(c.hints(f[0]), 1);
     // The value reaches its target through an exchange. It is deleted on all replicas while the
     // hint is still pending.
-    c.disconnect(fallback);
+    c.disconnect(f[0]);
     c.reconnect(p[2]);
     c.run_for(SECOND);
     assert_eq!(c.live(p[2], KEY), ["v"]);
-    done(&mut c, p[0], delete(KEY).with(w(3)));
+    c.store(p[0], delete(KEY).with(w(3)));
     assert!(
         p.iter()
             .all(|at| !c.record(*at, KEY).tombstones().is_empty())
     );
     c.run_for(2 * SECOND);
-    assert!(is_purged(&c, &p), "{}", c.log);
+    assert!(is_purged(&c, &p));
     assert!(p.iter().all(|at| c.counted(*at, "TombstonesPurged") == 1));
 
-    c.reconnect(fallback);
+    c.reconnect(f[0]);
     c.run_for(2 * SECOND);
-    assert_eq!(c.counted(fallback, "HandedOff"), 1);
-    assert_eq!(c.hints(fallback), 0);
+    assert_eq!(c.counted(f[0], "HandedOff"), 1);
+    assert_eq!(c.hints(f[0]), 0);
     assert!(p.iter().all(|at| c.live(*at, KEY).is_empty()));
-    let read = c.ask(p[2], get(KEY).with(r(3)));
-    c.settle();
-    assert_eq!(c.answer_to(read), Some(&absent()));
+    assert_eq!(c.call(p[2], get(KEY).with(r(3))), absent());
     c.run_for(LATER);
-    assert!(is_purged(&c, &p), "{}", c.log);
+    assert!(is_purged(&c, &p));
 }
 
 #[test]
 fn a_tombstone_is_kept_while_one_primary_is_down() {
-    let Stage {
-        mut c,
-        primaries: p,
-        ..
-    } = stage(with_gc());
-    done(&mut c, p[0], put(KEY, "v").with(w(3)));
+    let (mut c, p, _) = stage(Cluster::at_rest(4, with_gc()));
+    c.store(p[0], put(KEY, "v").with(w(3)));
     c.disconnect(p[2]);
-    done(&mut c, p[0], delete(KEY));
+    c.store(p[0], delete(KEY));
     c.run_for(30 * SECOND);
     assert_eq!(c.live(p[2], KEY), ["v"]);
     for at in [p[0], p[1]] {
@@ -138,14 +88,10 @@ fn a_tombstone_is_kept_while_one_primary_is_down() {
 /// before it confirmed, so a late copy of the value is still rejected.
 #[test]
 fn a_confirmed_tombstone_survives_a_power_loss() {
-    let Stage {
-        mut c,
-        primaries: p,
-        ..
-    } = stage(with_gc());
-    done(&mut c, p[0], put(KEY, "v").with(w(3)));
-    let dot = c.record(p[0], KEY).live()[0].range.dot;
-    done(&mut c, p[0], delete(KEY).with(w(3)));
+    let (mut c, p, _) = stage(Cluster::at_rest(4, with_gc()));
+    c.store(p[0], put(KEY, "v").with(w(3)));
+    let dot = c.first_dot(p[0], KEY);
+    c.store(p[0], delete(KEY).with(w(3)));
     c.run_for(2 * SECOND);
     assert!(is_purged(&c, &p));
     c.reboot(p[2]);
@@ -160,16 +106,13 @@ fn a_confirmed_tombstone_survives_a_power_loss() {
 #[test]
 fn a_restart_voids_earlier_confirmations() {
     for restarted in [0, 2] {
-        let Stage {
-            mut c,
-            primaries: p,
-            ..
-        } = stage(Limits {
+        let limits = Limits {
             tombstone_gc_interval: 3 * SECOND,
             ..calm()
-        });
-        done(&mut c, p[0], put(KEY, "v").with(w(3)));
-        done(&mut c, p[0], delete(KEY).with(w(3)));
+        };
+        let (mut c, p, _) = stage(Cluster::at_rest(4, limits));
+        c.store(p[0], put(KEY, "v").with(w(3)));
+        c.store(p[0], delete(KEY).with(w(3)));
         c.run_for(4 * SECOND);
         assert_eq!(c.counted(p[0], "TombstonesConfirmed"), 1);
         c.reboot(p[restarted]);
@@ -178,7 +121,7 @@ fn a_restart_voids_earlier_confirmations() {
         assert_eq!(c.counted(p[0], "TombstonesPurged"), 0);
         c.run_for(4 * SECOND);
         assert_eq!(c.counted(p[0], "TombstonesPurged"), 1);
-        assert!(is_purged(&c, &p), "{}", c.log);
+        assert!(is_purged(&c, &p));
     }
 }
 
@@ -187,72 +130,64 @@ fn a_restart_voids_earlier_confirmations() {
 /// both were removed.
 #[test]
 fn a_hint_is_not_refused_again_after_a_missing_value_check() {
-    let Stage {
-        mut c,
-        primaries: p,
-        fallback,
-    } = stage(with_gc());
+    let (mut c, p, f) = stage(Cluster::at_rest(4, with_gc()));
     c.disconnect(p[2]);
-    done(&mut c, p[0], put(KEY, "a").with(w(3)));
-    done(&mut c, p[0], put(KEY, "b").keeping_all().with(w(3)));
-    let late = hinted(&c, fallback);
-    assert_eq!(late.len(), 2, "{}", c.log);
-    c.disconnect(fallback);
+    c.store(p[0], put(KEY, "a").with(w(3)));
+    c.store(p[0], put(KEY, "b").keeping_all().with(w(3)));
+    let late = hinted(&c, f[0]);
+    assert_eq!(late.len(), 2);
+    c.disconnect(f[0]);
     replace(&mut c, p[0], "c");
-    done(&mut c, p[0], delete(KEY));
+    c.store(p[0], delete(KEY));
     c.restart_unclean(p[2]);
     c.reconnect(p[2]);
     c.run_for(8 * SECOND);
-    assert!(is_purged(&c, &p), "{}", c.log);
-    let own = clock(&c, p[2]);
+    assert!(is_purged(&c, &p));
+    let own = c.dot_clock(p[2]);
     assert!(late.iter().all(|dot| !own.contains(*dot)), "not its own");
     assert!(late.iter().all(|dot| seen(&c, p[2]).contains(*dot)));
 
     // The hint arrives and is rejected. Its holder goes down before it can send the hint again.
-    c.reconnect(fallback);
+    c.reconnect(f[0]);
     for _ in 0..100 {
-        if c.counted(fallback, "HandoffRefused") > 0 {
+        if c.counted(f[0], "HandoffRefused") > 0 {
             break;
         }
         c.run_for(SECOND / 100);
     }
-    assert_eq!(c.counted(fallback, "HandoffRefused"), 1);
+    assert_eq!(c.counted(f[0], "HandoffRefused"), 1);
     let why = "REFUSED: this replica cannot answer yet, try again shortly: the value may have been \
                deleted before";
-    assert!(c.log.contains(why), "{}", c.log);
-    c.disconnect(fallback);
+    assert_says(&c.log, why);
+    c.disconnect(f[0]);
     c.run_for(LATER);
     assert_eq!(c.counted(p[2], "MissingValueDeleted"), 1);
-    assert!(is_purged(&c, &p), "{}", c.log);
-    let own = clock(&c, p[2]);
+    assert!(is_purged(&c, &p));
+    let own = c.dot_clock(p[2]);
     assert!(late.iter().all(|dot| own.contains(*dot)), "{own:?}");
-    c.reconnect(fallback);
+    c.reconnect(f[0]);
     c.run_for(SECOND);
-    assert_eq!(c.counted(fallback, "HandoffRefused"), 1);
-    assert_eq!(c.hints(fallback), 0);
+    assert_eq!(c.counted(f[0], "HandoffRefused"), 1);
+    assert_eq!(c.hints(f[0]), 0);
     c.run_for(LATER);
-    assert!(is_purged(&c, &p), "{}", c.log);
+    assert!(is_purged(&c, &p));
 }
 
 /// A value is deleted between the answers of two replicas to one read. Its tombstone is kept until
 /// no such read can be under way. So the second answer contains the tombstone.
 #[test]
 fn a_tombstone_is_kept_until_earlier_reads_are_over() {
-    let limits = quorate_node::Limits {
+    let limits = Limits {
         timeout: 3 * SECOND,
         tombstone_gc_interval: 3 * SECOND,
         ..calm()
     };
-    let Stage {
-        mut c,
-        primaries: p,
-        ..
-    } = stage(limits);
+    let (mut c, p, _) = stage(Cluster::at_rest(4, limits));
     c.run_for(3 * SECOND);
-    done(&mut c, p[0], put(KEY, "v").with(w(3)));
+    c.store(p[0], put(KEY, "v").with(w(3)));
     let read = c.ask(p[0], get(KEY).with(r(2)));
-    let is_read = |m: &Message| matches!(m, Message::Replica(_, _, ReplicaRequest::Read(_)));
-    let slow = |e: &crate::harness::Envelope| e.from == p[0] && is_read(&e.message);
+
+    let slow = |e: &Envelope| e.from == p[0] && is_read(e);
     let deleted = c.ask(p[1], delete(KEY).with(w(3)));
     c.run_without(SECOND * 29 / 10, slow);
     assert_eq!(c.answer_to(deleted), Some(&changed()));
@@ -266,38 +201,28 @@ fn a_tombstone_is_kept_until_earlier_reads_are_over() {
 /// A replica that has missed a put does not hide its value.
 #[test]
 fn a_read_shows_a_value_that_one_replica_never_had() {
-    let Stage {
-        mut c,
-        primaries: p,
-        ..
-    } = stage(calm());
+    let (mut c, p, _) = stage(Cluster::at_rest(4, calm()));
     c.store_record(p[0], KEY, &record_with(&[(foreign(1), "v")], &[]));
-    let read = c.ask(p[0], get(KEY).with(r(3)));
-    c.settle();
-    assert_eq!(c.shown(read), ["v"]);
+    assert_eq!(c.read(p[0], get(KEY).with(r(3))), ["v"]);
     assert_eq!(c.live(p[2], KEY), ["v"]);
 }
 
 #[test]
 fn a_hinted_value_that_the_primaries_deleted_is_not_shown() {
-    let Stage {
-        mut c,
-        primaries: p,
-        fallback,
-    } = stage(with_gc());
+    let (mut c, p, f) = stage(Cluster::at_rest(4, with_gc()));
     c.disconnect(p[2]);
-    done(&mut c, p[0], put(KEY, "v").with(w(3)));
-    c.disconnect(fallback);
+    c.store(p[0], put(KEY, "v").with(w(3)));
+    c.disconnect(f[0]);
     c.reconnect(p[2]);
     c.run_for(SECOND);
-    done(&mut c, p[0], delete(KEY).with(w(3)));
+    c.store(p[0], delete(KEY).with(w(3)));
     c.run_for(2 * SECOND);
     assert!(is_purged(&c, &p));
     // Now the fallback node replaces one of the primaries that know of the delete.
     c.disconnect(p[1]);
     c.disconnect(p[2]);
-    c.reconnect(fallback);
-    assert_eq!(hinted(&c, fallback).len(), 1);
+    c.reconnect(f[0]);
+    assert_eq!(hinted(&c, f[0]).len(), 1);
     let read = c.ask(p[0], get(KEY).with(r(2)));
     c.run_for(SECOND);
     assert_eq!(c.counted(p[0], "FallbackRead"), 1);
@@ -307,14 +232,10 @@ fn a_hinted_value_that_the_primaries_deleted_is_not_shown() {
 /// The same, but no reachable primary has ever had the value. So the fallback's copy is shown.
 #[test]
 fn a_hinted_value_that_no_primary_has_seen_is_shown() {
-    let Stage {
-        mut c,
-        primaries: p,
-        fallback,
-    } = stage(with_gc());
+    let (mut c, p, f) = stage(Cluster::at_rest(4, with_gc()));
     c.disconnect(p[2]);
     c.disconnect(p[1]);
-    done(&mut c, fallback, put(KEY, "v").with(w(2)));
+    c.store(f[0], put(KEY, "v").with(w(2)));
     c.disconnect(p[0]);
     c.reconnect(p[1]);
     let read = c.ask(p[1], get(KEY).with(r(2)));
@@ -327,11 +248,7 @@ fn a_hinted_value_that_no_primary_has_seen_is_shown() {
 /// accept the values of other keys, and still reject those of this key.
 #[test]
 fn a_purged_tombstone_range_affects_only_its_own_key() {
-    let Stage {
-        mut c,
-        primaries: p,
-        ..
-    } = stage(with_gc());
+    let (mut c, p, _) = stage(Cluster::at_rest(4, with_gc()));
     let other = (0..)
         .map(|i| format!("other-{i}"))
         .find(|key| c.vnode(key) == c.vnode(KEY))
@@ -339,7 +256,7 @@ fn a_purged_tombstone_range_affects_only_its_own_key() {
     let removed = record_with(&[], &[foreign(1), foreign(2), foreign(3)]);
     for at in p {
         c.store_record(at, KEY, &removed);
-        let own = clock(&c, at);
+        let own = c.dot_clock(at);
         assert!(own.contains(foreign(3)) && !own.contains(foreign(2)));
     }
     c.run_for(2 * SECOND);
@@ -357,26 +274,21 @@ fn a_purged_tombstone_range_affects_only_its_own_key() {
     }
     c.run_for(2 * SECOND);
     assert!(is_purged(&c, &p));
-    let read = c.ask(p[0], get(KEY).with(r(3)));
-    c.settle();
-    assert_eq!(c.answer_to(read), Some(&absent()));
+    assert_eq!(c.call(p[0], get(KEY).with(r(3))), absent());
     // Every replica has seen the late dot now, so its own clock rejects further copies.
-    assert!(p.iter().all(|at| clock(&c, *at).contains(foreign(1))));
+    assert!(p.iter().all(|at| c.dot_clock(*at).contains(foreign(1))));
 }
 
 /// A replica was down during several overwrites of a key, so it never sees their dots. It compares
 /// itself with the other replicas, and then keeps nothing about these dots besides its dot clock.
 #[test]
 fn a_replica_that_missed_overwrites_keeps_no_residual_tombstones() {
-    let Stage {
-        mut c,
-        primaries: p,
-        fallback,
-    } = stage(Limits {
+    let limits = Limits {
         anti_entropy_interval: SECOND,
         ..with_gc()
-    });
-    done(&mut c, p[0], put(KEY, "0").with(w(3)));
+    };
+    let (mut c, p, f) = stage(Cluster::at_rest(4, limits));
+    c.store(p[0], put(KEY, "0").with(w(3)));
     c.disconnect(p[2]);
     let mut overwritten = Vec::new();
     for i in 1..10 {
@@ -384,7 +296,7 @@ fn a_replica_that_missed_overwrites_keeps_no_residual_tombstones() {
         overwritten.push(c.record(p[0], KEY));
     }
     // The holder of the hint does not return, so only an exchange brings the last value.
-    c.disconnect(fallback);
+    c.disconnect(f[0]);
     c.reconnect(p[2]);
     let residual = |c: &Cluster| {
         let storage = c.nodes[p[2]].storage();
@@ -398,8 +310,8 @@ fn a_replica_that_missed_overwrites_keeps_no_residual_tombstones() {
         c.run_for(SECOND / 10);
         most = most.max(residual(&c));
     }
-    assert_eq!(most, 1, "{}", c.log);
-    assert_eq!(residual(&c), 0, "{}", c.log);
+    assert_eq!(most, 1);
+    assert_eq!(residual(&c), 0);
     assert!(
         p.iter()
             .all(|at| c.record(*at, KEY).tombstones().is_empty())
@@ -407,48 +319,31 @@ fn a_replica_that_missed_overwrites_keeps_no_residual_tombstones() {
     // A late copy of an overwritten value is rejected.
     c.store_record(p[2], KEY, &overwritten[3]);
     c.run_for(2 * SECOND);
-    assert!(p.iter().all(|at| c.live(*at, KEY) == ["9"]), "{}", c.log);
+    assert!(p.iter().all(|at| c.live(*at, KEY) == ["9"]));
 }
 
 /// Garbage collection does not send a removal to a replica without the values that replace the
 /// removed one.
 #[test]
 fn tombstone_gc_sends_removals_with_their_replacements() {
-    let Stage {
-        mut c,
-        primaries: p,
-        ..
-    } = stage(with_gc());
+    let (mut c, p, _) = stage(Cluster::at_rest(4, with_gc()));
     let old = record_with(&[(foreign(1), "old")], &[]);
-    for at in p {
-        c.store_record(at, KEY, &old);
-    }
+    c.store_record_on(p, KEY, &old);
     let new = record_with(&[(foreign(2), "new")], &[foreign(1)]);
     c.store_record(p[0], KEY, &new);
     c.run_for(5 * SECOND);
-    let kept = Record::from_parts(
-        vec![quorate_causal::Sibling {
-            range: quorate_causal::DotRange::single(foreign(2)),
-            payload: payload("new"),
-            expiry: quorate_causal::Expiry::default(),
-        }],
-        quorate_causal::DotSet::new(),
-    );
-    assert!(c.all_have(&p, KEY, &kept), "{}", c.log);
+    let kept = record_with(&[(foreign(2), "new")], &[]);
+    assert!(c.all_have(&p, KEY, &kept));
 }
 
 /// A replica whose disk has failed still knows that it has never had a value.
 #[test]
 fn a_replica_with_a_failed_disk_does_not_hide_a_hinted_value() {
-    let Stage {
-        mut c,
-        primaries: p,
-        fallback,
-    } = stage(calm());
+    let (mut c, p, f) = stage(Cluster::at_rest(4, calm()));
     for at in p {
         c.disconnect(at);
     }
-    done(&mut c, fallback, put(KEY, "v").with(w(1)));
+    c.store(f[0], put(KEY, "v").with(w(1)));
     c.reconnect(p[0]);
     c.reconnect(p[1]);
     c.input(p[1], Input::DiskFailed("the disk failed".to_owned()));
@@ -456,13 +351,6 @@ fn a_replica_with_a_failed_disk_does_not_hide_a_hinted_value() {
     c.settle();
     assert_eq!(c.counted(p[0], "FallbackRead"), 1);
     assert_eq!(c.shown(read), ["v"]);
-}
-
-/// The number of keys with tombstones on a node.
-fn keys_with_tombstones(c: &Cluster, at: usize) -> usize {
-    let storage = c.nodes[at].storage();
-    let rows = storage.scan(Family::Tombstones, &[], None, usize::MAX);
-    rows.expect("a sound disk").len()
 }
 
 /// Runs a cluster in which every message takes 110 ms, so that a round trip takes 220 ms. `wire`
@@ -475,7 +363,7 @@ fn run_between_regions(c: &mut Cluster, wire: &mut VecDeque<(Time, Envelope)>, t
             c.arrive(envelope);
         }
         c.run_without(SECOND / 50, |_| true);
-        let arrives_at = c.now.after(Duration::from_millis(110));
+        let arrives_at = c.now.after(110 * MS);
         wire.extend(c.wire.drain(..).map(|envelope| (arrives_at, envelope)));
     }
 }
@@ -499,16 +387,14 @@ fn tombstones_are_collected_as_fast_as_they_arrive() {
             for _ in 0..DELETES_PER_SECOND / 50 {
                 deleted += 1;
                 let removed = record_with(&[], &[foreign(deleted)]);
-                for at in 0..3 {
-                    c.store_record(at, &format!("key-{deleted}"), &removed);
-                }
+                c.store_record_on(0..3, &format!("key-{deleted}"), &removed);
             }
             run_between_regions(c, &mut wire, SECOND / 50);
         }
         for at in 0..3 {
             // The deletes of two intervals wait for their purge, and those of one or two seconds
             // for the next pass.
-            let left = keys_with_tombstones(c, at) as u64;
+            let left = c.rows(at, Family::Tombstones) as u64;
             assert!(
                 left < 6 * DELETES_PER_SECOND,
                 "n{at} has {left} of {deleted}"
@@ -521,36 +407,16 @@ fn tombstones_are_collected_as_fast_as_they_arrive() {
 /// tombstones of a key that is written all the time are purged, too.
 #[test]
 fn a_replica_that_is_behind_confirms_earlier_tombstones() {
-    let Stage {
-        mut c,
-        primaries: p,
-        ..
-    } = stage(calm());
+    let (mut c, p, _) = stage(Cluster::at_rest(4, calm()));
     let behind = record_with(&[(foreign(2), "b")], &[foreign(1)]);
     c.store_record(p[2], KEY, &behind);
-    let asked = VnodeTombstones {
-        vnode: c.vnode(KEY),
-        keys: vec![KeyTombstones {
-            bucket: BucketId::new(BUCKET, 0),
-            key: KEY.into(),
-            dots: [foreign(1), foreign(2)]
-                .into_iter()
-                .collect::<DotSet>()
-                .encode(),
-            expired: false,
-        }],
-    };
-    let asked = ReplicaRequest::Maintenance(Box::new(MaintenanceRequest::ConfirmTombstones(asked)));
-    let message = Message::Replica(RequestId(u64::MAX), c.header(), asked);
-    c.input(p[2], Input::Message(NodeId(p[0] as u64), message));
+    let asked = MaintenanceRequest::ConfirmTombstones(c.tombstones(&[foreign(1), foreign(2)]));
+    c.inject(p[0], p[2], c.maintenance(u64::MAX, asked));
     c.sync_one();
-    let replies = c.wire.iter().filter_map(|e| match &e.message {
-        Message::Reply(_, ReplicaReply::Maintenance(reply)) => Some(&**reply),
-        _ => None,
-    });
+    let replies = c.wire.iter().filter_map(Envelope::as_maintenance_reply);
     let confirmed = [foreign(1)].into_iter().collect::<DotSet>().encode();
     let expected = MaintenanceReply::TombstonesConfirmed(vec![confirmed]);
-    assert_eq!(replies.collect::<Vec<_>>(), [&expected], "{}", c.log);
+    assert_eq!(replies.collect::<Vec<_>>(), [&expected]);
     assert_eq!(c.record(p[2], KEY), behind);
 }
 
@@ -569,8 +435,7 @@ fn the_passes_of_the_partitions_are_spread_over_the_interval() {
     let passes_in_each_second = (0..17).map(|_| {
         c.log.clear();
         c.run_for(SECOND);
-        let passes = (0..3).map(|at| c.counted(at, "TombstonesConfirmed"));
-        passes.sum()
+        c.total("TombstonesConfirmed")
     });
     let passes: Vec<usize> = passes_in_each_second.collect();
     assert_eq!(passes.iter().sum::<usize>(), 8, "{passes:?}");

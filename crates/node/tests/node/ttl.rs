@@ -1,179 +1,44 @@
 //! Values with a deadline: they are hidden at the deadline, deleted later, and never return (rule
 //! R16). `deadlines` tests changes of a deadline, and the other kinds of values.
 
-use std::time::Duration;
-
-use quorate_causal::{DotRange, DotSet, Record, Sibling};
-use quorate_node::{BucketDefaults, HostStats, Input, Limits};
-use quorate_protocol::{
-    Action, Answer, BucketAction, BucketRequest, Condition, Lifetime, List, MaintenanceRequest,
-    Message, Options, PropertyChanges, Refusal, ReplicaRequest, Request,
-};
+use quorate_node::{BucketDefaults, Limits};
+use quorate_protocol::{BucketAction, Condition, Lifetime, Refusal};
 use quorate_storage::Family;
 
-use crate::harness::{
-    BUCKET, Cluster, Envelope, With, absent, delete, foreign, found, get, is_written, payload, put,
-    r, refusal, w,
-};
-use crate::maintenance::{SECOND, is_exchange, with_gc};
-
-/// The time at the start of a test, in milliseconds since the Unix epoch.
-pub(crate) const NOON: u64 = 1_900_000_000_000;
-/// The maximum clock skew in these tests.
-pub(crate) const SKEW: Duration = Duration::from_secs(10);
-pub(crate) const TTL: Duration = Duration::from_secs(60);
-
-/// The right time of day, in milliseconds since the Unix epoch.
-pub(crate) fn now_ms(c: &Cluster) -> u64 {
-    NOON + (c.now.0 - 1_000_000) / 1_000
-}
-
-/// Nodes that know the time, and delete expired values after [`SKEW`] and a second.
-pub(crate) fn collecting(nodes: usize) -> Cluster {
-    collecting_with(nodes, with_gc())
-}
-
-pub(crate) fn collecting_with(nodes: usize, limits: Limits) -> Cluster {
-    let limits = Limits {
-        ttl_skew_max: SKEW,
-        ..limits
-    };
-    let all: Vec<usize> = (0..nodes).collect();
-    Cluster::at_rest_with_clocks(nodes, limits, &all)
-}
-
-/// Whether a message tells a node to delete confirmed tombstones and expired values.
-pub(crate) fn is_purge(e: &Envelope) -> bool {
-    match &e.message {
-        Message::Replica(_, _, ReplicaRequest::Maintenance(asked)) => {
-            matches!(**asked, MaintenanceRequest::PurgeTombstones(_))
-        }
-        _ => false,
-    }
-}
+use crate::harness::*;
 
 /// Three nodes that know the time. They delete nothing.
-fn cluster() -> Cluster {
-    let limits = Limits {
-        ttl_skew_max: SKEW,
-        ..Limits::default()
-    };
-    let mut c = Cluster::with(&["here"; 3], BucketDefaults::default(), limits);
-    for at in 0..3 {
-        clock(&mut c, at, NOON);
-    }
+fn keeping() -> Cluster {
+    let mut c = Cluster::limited(3, |l| l.ttl_skew_max = SKEW);
+    c.set_clocks(0);
     c
-}
-
-pub(crate) fn clock(c: &mut Cluster, at: usize, clock_ms: u64) {
-    let host_stats = HostStats {
-        clock_ms,
-        ..HostStats::default()
-    };
-    c.input(at, Input::HostStats(Box::new(host_stats)));
-}
-
-/// Lets time pass, and sets all clocks to the right time.
-pub(crate) fn pass(c: &mut Cluster, time: Duration) {
-    c.pass(time);
-    let now = now_ms(c);
-    for at in 0..c.nodes.len() {
-        clock(c, at, now);
-    }
-}
-
-pub(crate) fn lasting(request: Request, lifetime: Lifetime) -> Request {
-    request.with_keys(|key| match &mut key.action {
-        Action::Put(values) => {
-            for new in values {
-                new.lifetime = Some(lifetime);
-            }
-        }
-        Action::Change(change) => change.lifetime = Some(lifetime),
-        other => panic!("{other:?} stores nothing"),
-    })
-}
-
-pub(crate) fn lasting_ttl(request: Request) -> Request {
-    lasting(request, Lifetime::Ms(TTL.as_millis() as u64))
-}
-
-/// A record of one value with a deadline.
-fn ending(counter: u64, value: &str, expires: u64) -> Record {
-    let sibling = Sibling {
-        range: DotRange::single(foreign(counter)),
-        payload: payload(value),
-        expiry: quorate_causal::Expiry::first(Some(expires)),
-    };
-    Record::from_parts(vec![sibling], DotSet::new())
-}
-
-fn ask(c: &mut Cluster, at: usize, request: Request) -> Option<Answer> {
-    let caller = c.ask(at, request);
-    c.settle();
-    c.answer_to(caller).cloned()
-}
-
-fn shown(c: &mut Cluster, at: usize, key: &str) -> Vec<String> {
-    let caller = c.ask(at, get(key).with(r(3)));
-    c.settle();
-    c.shown(caller)
-}
-
-fn listed(c: &mut Cluster) -> Vec<String> {
-    let list = Request::List(List {
-        bucket: BUCKET.to_owned(),
-        prefix: String::new(),
-        after: None,
-        limit: 100,
-        options: Options::default(),
-        ..List::default()
-    });
-    let caller = c.ask(0, list);
-    for _ in 0..100 {
-        c.settle();
-        if let Some(Answer::Listed(listing)) = c.answer_to(caller) {
-            return listing.keys.clone();
-        }
-        c.pass(Duration::from_millis(1));
-    }
-    panic!("no answer to a listing");
-}
-
-/// The number of rows in the index of deadlines.
-pub(crate) fn rows(c: &Cluster, at: usize) -> usize {
-    let rows = c.nodes[at].storage().scan(Family::Deadlines, &[], None, 10);
-    rows.expect("a sound disk").len()
 }
 
 #[test]
 fn an_expired_value_is_hidden_first_and_deleted_later() {
-    let mut c = collecting(3);
-    let ends = now_ms(&c) + 60_000;
-    ask(&mut c, 0, lasting_ttl(put("k", "v")));
-    pass(&mut c, TTL - SECOND);
-    let read = c.ask(1, get("k"));
-    c.settle();
-    let (siblings, _) = found(c.answer_to(read).expect("an answer").clone());
-    assert_eq!(siblings[0].expires_ms, Some(ends));
-    assert_eq!(listed(&mut c), ["k"]);
+    let mut c = Cluster::collecting(3);
+    let ends = c.now_ms() + 60_000;
+    c.store(0, lasting_ttl(put("k", "v")));
+    c.pass_on_clocks(TTL - SECOND);
+    assert_eq!(c.call(1, get("k")).siblings()[0].expires_ms, Some(ends));
+    assert_eq!(c.page(0, list("", 100)).keys, ["k"]);
 
     c.pass(SECOND);
-    assert_eq!(ask(&mut c, 1, get("k")), Some(absent()));
-    assert_eq!(listed(&mut c), Vec::<String>::new());
+    assert_eq!(c.call(1, get("k")), absent());
+    assert_eq!(c.page(0, list("", 100)).keys, [""; 0]);
     c.run_for(SKEW / 2);
     for at in 0..3 {
         assert_eq!(c.record(at, "k").live().len(), 1, "hidden, and there yet");
-        assert_eq!(rows(&c, at), 1);
+        assert_eq!(c.rows(at, Family::Deadlines), 1);
     }
 
-    pass(&mut c, SKEW);
+    c.pass_on_clocks(SKEW);
     c.run_for(2 * SECOND);
-    assert!(c.log.contains("counts ExpiredHidden"), "{}", c.log);
+    assert_says(&c.log, "counts ExpiredHidden");
     for at in 0..3 {
-        assert_eq!(c.counted(at, "ExpiredDropped"), 1, "{}", c.log);
+        assert_eq!(c.counted(at, "ExpiredDropped"), 1);
         assert!(c.has_nothing(at, "k"), "without a trace");
-        assert_eq!(rows(&c, at), 0);
+        assert_eq!(c.rows(at, Family::Deadlines), 0);
     }
 }
 
@@ -181,12 +46,12 @@ fn an_expired_value_is_hidden_first_and_deleted_later() {
 /// values early, because a node can be away for days.
 #[test]
 fn an_expired_value_is_kept_while_one_primary_is_down() {
-    let mut c = collecting(3);
+    let mut c = Cluster::collecting(3);
     let large = "v".repeat(1_000);
-    ask(&mut c, 0, lasting_ttl(put("k", &large)).with(w(3)));
-    ask(&mut c, 0, lasting_ttl(put("k2", "v")).with(w(3)));
+    c.store(0, lasting_ttl(put("k", &large)).with(w(3)));
+    c.store(0, lasting_ttl(put("k2", "v")).with(w(3)));
     c.disconnect(2);
-    pass(&mut c, TTL + SKEW);
+    c.pass_on_clocks(TTL + SKEW);
     c.run_for(5 * SECOND);
     for at in 0..3 {
         for (key, has_no_data) in [("k", true), ("k2", false)] {
@@ -199,125 +64,122 @@ fn an_expired_value_is_kept_while_one_primary_is_down() {
     }
     c.reconnect(2);
     c.run_for(5 * SECOND);
-    assert!((0..3).all(|at| c.has_nothing(at, "k")), "{}", c.log);
-    assert!((0..3).all(|at| c.has_nothing(at, "k2")), "{}", c.log);
+    assert!(c.is_gone("k"));
+    assert!(c.is_gone("k2"));
 }
 
 /// n2 has missed the second sibling. The garbage collection comes before the exchanges.
 #[test]
 fn expired_siblings_are_deleted_even_if_one_replica_lacks_one() {
-    let mut c = collecting(3);
-    ask(&mut c, 0, lasting_ttl(put("k", "a")).with(w(3)));
+    let mut c = Cluster::collecting(3);
+    c.store(0, lasting_ttl(put("k", "a")).with(w(3)));
     c.disconnect(2);
-    ask(&mut c, 0, lasting_ttl(put("k", "b").keeping_all()));
+    c.store(0, lasting_ttl(put("k", "b").keeping_all()));
     assert_eq!(c.record(0, "k").live().len(), 2);
     assert_eq!(c.record(2, "k").live().len(), 1);
-    pass(&mut c, TTL + SKEW);
+    c.pass_on_clocks(TTL + SKEW);
     c.run_for(2 * SECOND);
     c.reconnect(2);
     c.run_without(3 * SECOND, is_exchange);
-    assert!((0..3).all(|at| c.has_nothing(at, "k")), "{}", c.log);
+    assert!(c.is_gone("k"));
 }
 
 /// The sweep has already passed the value on to the garbage collection. Then the two nodes disagree
 /// about the time, so neither may delete anything.
 #[test]
 fn an_expired_value_is_kept_while_clocks_differ_and_deleted_later() {
-    let mut c = collecting(2);
-    ask(&mut c, 0, lasting_ttl(put("k", "v")).with(w(2)));
+    let mut c = Cluster::collecting(2);
+    c.store(0, lasting_ttl(put("k", "v")).with(w(2)));
     c.disconnect(1);
-    pass(&mut c, TTL + SKEW);
+    c.pass_on_clocks(TTL + SKEW);
     c.run_for(2 * SECOND);
-    assert_eq!(rows(&c, 0), 0);
-    let a_year_ago = now_ms(&c) - 365 * 86_400_000;
-    clock(&mut c, 1, a_year_ago);
+    assert_eq!(c.rows(0, Family::Deadlines), 0);
+    let a_year_ago = c.now_ms() - 365 * 86_400_000;
+    c.set_clock_to(1, a_year_ago);
     c.reconnect(1);
     c.run_for(10 * SECOND);
     for at in 0..2 {
-        assert_eq!(c.record(at, "k").live().len(), 1, "n{at}: {}", c.log);
-        assert_eq!(rows(&c, at), 1, "the sweep will find it again");
+        assert_eq!(c.record(at, "k").live().len(), 1, "n{at}");
+        assert_eq!(
+            c.rows(at, Family::Deadlines),
+            1,
+            "the sweep will find it again"
+        );
     }
-    pass(&mut c, SECOND);
+    c.pass_on_clocks(SECOND);
     // The corrected clock counts once the other node has reported its time again.
     c.run_for(2 * SECOND);
-    pass(&mut c, SECOND);
+    c.pass_on_clocks(SECOND);
     c.run_for(60 * SECOND);
-    assert!((0..2).all(|at| c.has_nothing(at, "k")), "{}", c.log);
+    assert!((0..2).all(|at| c.has_nothing(at, "k")));
 }
 
 /// The removal of an earlier value and an expired value wait for the same replica.
 #[test]
 fn an_expired_value_is_deleted_after_the_tombstones_of_its_key() {
-    let mut c = collecting(3);
-    ask(&mut c, 0, put("k", "first").with(w(3)));
+    let mut c = Cluster::collecting(3);
+    c.store(0, put("k", "first").with(w(3)));
     c.disconnect(2);
-    ask(&mut c, 0, lasting_ttl(put("k", "second")));
-    pass(&mut c, TTL + SKEW);
+    c.store(0, lasting_ttl(put("k", "second")));
+    c.pass_on_clocks(TTL + SKEW);
     c.run_for(2 * SECOND);
     assert!(!c.record(0, "k").tombstones().is_empty());
     c.reconnect(2);
     c.run_for(10 * SECOND);
-    assert!((0..3).all(|at| c.has_nothing(at, "k")), "{}", c.log);
+    assert!(c.is_gone("k"));
 }
 
 #[test]
 fn a_late_write_of_an_expired_value_is_hidden_and_deleted() {
-    let mut c = collecting(3);
+    let mut c = Cluster::collecting(3);
     // n2 receives the write after its value has expired everywhere.
-    let seen = c.ask(0, put("k", "old").with(w(3)));
-    c.settle();
-    let context = c.context_of(seen);
+    let context = c.call(0, put("k", "old").with(w(3))).context();
     c.ask(
         0,
         lasting_ttl(put("k", "v")).having_seen(&context).with(w(2)),
     );
     c.sync(0);
-    c.deliver(0, 1);
-    c.sync(1);
-    c.deliver(1, 0);
-    let is_late = |e: &Envelope| {
-        (e.from, e.to) == (0, 2)
-            && matches!(e.message, Message::Replica(_, _, ReplicaRequest::Merge(_)))
-    };
-    pass(&mut c, TTL + SKEW);
+    c.replicate(0, 1);
+    let is_late = |e: &Envelope| e.goes(0, 2) && is_merge(e);
+    c.pass_on_clocks(TTL + SKEW);
     c.run_without(2 * SECOND, is_late);
     assert_eq!(c.record(0, "k").live().len(), 1, "n2 has not confirmed");
     c.run_for(SECOND / 100);
-    assert_eq!(shown(&mut c, 2, "k"), Vec::<String>::new());
+    assert_eq!(c.read(2, get("k").with(r(3))), [""; 0]);
     c.run_for(5 * SECOND);
     for at in 0..3 {
-        assert!(c.has_nothing(at, "k"), "n{at}: {}", c.log);
-        assert_eq!(rows(&c, at), 0);
+        assert!(c.has_nothing(at, "k"), "n{at}");
+        assert_eq!(c.rows(at, Family::Deadlines), 0);
     }
 }
 
 #[test]
 fn read_repair_neither_extends_nor_restores_expired_values() {
-    let mut c = collecting(3);
-    let ends = now_ms(&c) + 60_000;
+    let mut c = Cluster::collecting(3);
+    let ends = c.now_ms() + 60_000;
     c.store_record(0, "k", &ending(1, "v", ends));
-    pass(&mut c, TTL / 2);
-    assert_eq!(shown(&mut c, 1, "k"), ["v"]);
+    c.pass_on_clocks(TTL / 2);
+    assert_eq!(c.read(1, get("k").with(r(3))), ["v"]);
     for at in 0..3 {
         let repaired = c.record(at, "k");
         assert_eq!(repaired.live()[0].expiry.at_ms(), Some(ends), "n{at}");
     }
     // n1 deletes the value before the other replicas do. It rejects their copies.
-    pass(&mut c, TTL / 2 + SKEW);
+    c.pass_on_clocks(TTL / 2 + SKEW);
     let stays = |e: &Envelope| is_purge(e) && e.to != 1;
     c.run_without(2 * SECOND, stays);
     for coordinator in 0..3 {
-        assert!(c.has_nothing(1, "k"), "{}", c.log);
+        assert!(c.has_nothing(1, "k"));
         let read = c.ask(coordinator, get("k").with(r(3)));
-        c.settle_without(&mut { stays });
-        assert_eq!(c.shown(read), Vec::<String>::new());
+        c.settle_without(stays);
+        assert_eq!(c.shown(read), [""; 0]);
     }
     let has_value = |c: &Cluster| (0..3).filter(|at| !c.has_nothing(*at, "k")).count();
     assert!(has_value(&c) > 0, "the purge has not reached the others");
     c.run_for(5 * SECOND);
     assert_eq!(has_value(&c), 0);
     let before: Vec<_> = c.disks.iter().map(|d| d.pending().last).collect();
-    assert_eq!(shown(&mut c, 0, "k"), Vec::<String>::new());
+    assert_eq!(c.read(0, get("k").with(r(3))), [""; 0]);
     let after: Vec<_> = c.disks.iter().map(|d| d.pending().last).collect();
     assert_eq!(
         before, after,
@@ -328,77 +190,65 @@ fn read_repair_neither_extends_nor_restores_expired_values() {
 #[test]
 fn a_put_over_an_expired_value_removes_it() {
     for condition in [None, Some(Condition::Absent)] {
-        let mut c = cluster();
-        ask(&mut c, 0, lasting_ttl(put("k", "first")).with(w(3)));
+        let mut c = keeping();
+        c.store(0, lasting_ttl(put("k", "first")).with(w(3)));
         let create = || put("k", "second").on_condition(Condition::Absent);
-        let refused = ask(&mut c, 1, create());
-        assert!(matches!(
-            refusal(refused.as_ref()),
-            Refusal::ConditionFailed(_)
-        ));
-        pass(&mut c, TTL);
+        assert_matches!(c.refused(1, create()), Refusal::ConditionFailed(_));
+        c.pass_on_clocks(TTL);
         let second = match condition {
             None => put("k", "second"),
             Some(_) => create(),
         };
-        let stored = ask(&mut c, 1, second.with(w(3)));
-        assert!(stored.as_ref().is_some_and(is_written), "{stored:?}");
+        c.store(1, second.with(w(3)));
         for at in 0..3 {
             let record = c.record(at, "k");
             assert_eq!(record.live().len(), 1, "n{at}: {record:?}");
             assert!(!record.tombstones().is_empty());
-            assert_eq!(rows(&c, at), 0, "its row went with it");
+            assert_eq!(c.rows(at, Family::Deadlines), 0, "its row went with it");
         }
         // Even a node whose clock is behind does not show the old value again.
-        clock(&mut c, 2, NOON);
-        assert_eq!(shown(&mut c, 2, "k"), ["second"]);
+        c.set_clock_to(2, NOON);
+        assert_eq!(c.read(2, get("k").with(r(3))), ["second"]);
     }
 }
 
 #[test]
 fn a_value_expires_despite_a_restart() {
-    let mut c = collecting(3);
-    ask(&mut c, 0, lasting_ttl(put("k", "v")).with(w(3)));
-    ask(&mut c, 0, put("stays", "v").with(w(3)));
+    let mut c = Cluster::collecting(3);
+    c.store(0, lasting_ttl(put("k", "v")).with(w(3)));
+    c.store(0, put("stays", "v").with(w(3)));
     c.reboot(0);
     // The node does not know the time after its restart. So no value expires, and puts with a TTL
     // are rejected.
-    let unsure = ask(&mut c, 0, lasting_ttl(put("k", "w")));
-    assert_eq!(refusal(unsure.as_ref()), &Refusal::Overloaded);
-    pass(&mut c, TTL);
+    let refused = c.refused(0, lasting_ttl(put("k", "w")));
+    assert_eq!(refused, Refusal::Overloaded);
+    c.pass_on_clocks(TTL);
     c.run_for(SECOND);
-    assert_eq!(shown(&mut c, 0, "k"), Vec::<String>::new());
+    assert_eq!(c.read(0, get("k").with(r(3))), [""; 0]);
     c.reboot(0);
-    pass(&mut c, SKEW);
+    c.pass_on_clocks(SKEW);
     c.run_for(5 * SECOND);
     for at in 0..3 {
-        assert!(c.has_nothing(at, "k"), "n{at}: {}", c.log);
-        assert_eq!(rows(&c, at), 0);
+        assert!(c.has_nothing(at, "k"), "n{at}");
+        assert_eq!(c.rows(at, Family::Deadlines), 0);
     }
-    assert_eq!(shown(&mut c, 0, "stays"), ["v"]);
+    assert_eq!(c.read(0, get("stays").with(r(3))), ["v"]);
 }
 
 #[test]
 fn the_context_of_an_expired_value_removes_no_other_value() {
-    let mut c = collecting(3);
-    let first = c.ask(0, lasting_ttl(put("k", "first")).with(w(3)));
-    c.settle();
-    let context = c.context_of(first);
+    let mut c = Cluster::collecting(3);
+    let first = c.call(0, lasting_ttl(put("k", "first")).with(w(3)));
+    let context = first.context();
     let late = c.record(2, "k");
-    pass(&mut c, TTL + SKEW);
+    c.pass_on_clocks(TTL + SKEW);
     c.run_for(2 * SECOND);
-    assert!(c.has_nothing(2, "k"), "{}", c.log);
-    ask(&mut c, 1, put("k", "second").with(w(3)));
+    assert!(c.has_nothing(2, "k"));
+    c.store(1, put("k", "second").with(w(3)));
     // The client of this put had read the value that has been deleted since. So the put replaces
     // only that value, and becomes a sibling of the new one.
-    ask(
-        &mut c,
-        2,
-        put("k", "third").having_seen(&context).with(w(3)),
-    );
-    let mut values = shown(&mut c, 0, "k");
-    values.sort();
-    assert_eq!(values, ["second", "third"]);
+    c.store(2, put("k", "third").having_seen(&context).with(w(3)));
+    assert_eq!(sorted(c.read(0, get("k").with(r(3)))), ["second", "third"]);
     // A late copy of the expired value is rejected.
     c.store_record(2, "k", &late);
     assert_eq!(c.record(2, "k").live().len(), 2);
@@ -406,60 +256,42 @@ fn the_context_of_an_expired_value_removes_no_other_value() {
 
 #[test]
 fn the_context_of_an_answer_covers_only_visible_values() {
-    let mut c = cluster();
-    ask(&mut c, 0, put("k", "stays").with(w(3)));
-    ask(
-        &mut c,
-        0,
-        lasting_ttl(put("k", "ends").keeping_all()).with(w(3)),
-    );
-    assert_eq!(shown(&mut c, 0, "k").len(), 2);
-    pass(&mut c, TTL);
-    let read = c.ask(1, get("k").explained());
-    c.settle();
-    let (answer, explanation) = c.explained(read);
-    let (siblings, context) = found(answer);
+    let mut c = keeping();
+    c.store(0, put("k", "stays").with(w(3)));
+    c.store(0, lasting_ttl(put("k", "ends").keeping_all()).with(w(3)));
+    assert_eq!(c.read(0, get("k").with(r(3))).len(), 2);
+    c.pass_on_clocks(TTL);
+    let (answer, explanation) = c.call(1, get("k").explained()).explained();
+    let (siblings, context) = (answer.siblings(), answer.context());
     assert_eq!(siblings.len(), 1);
     assert_eq!(explanation.siblings.len(), 1, "{explanation:?}");
     assert!(explanation.siblings[0].contains("is not shown: it expired at 2030-03-17T"));
     // The context covers only the value that was shown (rule R8). A delete with this context does
     // not remove the hidden one.
-    ask(&mut c, 0, delete("k").having_seen(&context).with(w(3)));
+    c.store(0, delete("k").having_seen(&context).with(w(3)));
     assert_eq!(c.record(0, "k").live().len(), 1);
-    assert_eq!(ask(&mut c, 0, get("k")), Some(absent()));
+    assert_eq!(c.call(0, get("k")), absent());
     // A delete without a context removes all values.
-    ask(&mut c, 0, delete("k").with(w(3)));
+    c.store(0, delete("k").with(w(3)));
     assert!(c.record(0, "k").live().is_empty());
-    assert_eq!(rows(&c, 0), 0);
+    assert_eq!(c.rows(0, Family::Deadlines), 0);
 }
 
 #[test]
 fn puts_without_a_ttl_get_that_of_the_bucket() {
-    let mut c = cluster();
+    let mut c = keeping();
     let set = |ttl| {
-        let changes = PropertyChanges {
-            ttl: Some(ttl),
-            ..PropertyChanges::default()
-        };
-        Request::Bucket(BucketRequest {
-            bucket: BUCKET.to_owned(),
-            action: BucketAction::Set(changes),
-        })
+        let changes = properties(|p| p.ttl = Some(ttl));
+        bucket(BUCKET, BucketAction::Set(changes))
     };
-    let expires = |c: &mut Cluster, key: &str| {
-        let (siblings, _) = found(ask(c, 1, get(key)).expect("an answer"));
-        siblings[0].expires_ms
-    };
-    let made = ask(&mut c, 0, set(Lifetime::Ms(30_000)));
-    match made {
-        Some(Answer::Bucket(bucket)) => assert_eq!(bucket.ttl_ms, Some(30_000)),
-        other => panic!("{other:?}"),
-    }
-    ask(&mut c, 0, put("bucket-s", "v"));
-    ask(&mut c, 0, lasting_ttl(put("own", "v")));
-    ask(&mut c, 0, lasting(put("none", "v"), Lifetime::Unlimited));
+    let expires = |c: &mut Cluster, key: &str| c.call(1, get(key)).siblings()[0].expires_ms;
+    let made = c.call(0, set(Lifetime::Ms(30_000)));
+    assert_eq!(made.bucket().ttl_ms, Some(30_000));
+    c.store(0, put("bucket-s", "v"));
+    c.store(0, lasting_ttl(put("own", "v")));
+    c.store(0, lasting(put("none", "v"), Lifetime::Unlimited));
     let until = Lifetime::Until(NOON + 5_000);
-    ask(&mut c, 0, lasting(put("until", "v"), until));
+    c.store(0, lasting(put("until", "v"), until));
     assert_eq!(expires(&mut c, "bucket-s"), Some(NOON + 30_000));
     assert_eq!(expires(&mut c, "own"), Some(NOON + 60_000));
     assert_eq!(expires(&mut c, "none"), None);
@@ -470,22 +302,15 @@ fn puts_without_a_ttl_get_that_of_the_bucket() {
         Lifetime::Until(NOON),
         Lifetime::Until(u64::MAX),
     ] {
-        let refused = ask(&mut c, 0, lasting(put("k", "v"), impossible));
-        assert!(
-            matches!(refusal(refused.as_ref()), Refusal::Impossible(_)),
-            "{impossible:?}"
-        );
+        let refused = c.refused(0, lasting(put("k", "v"), impossible));
+        assert_matches!(refused, Refusal::Impossible(_));
     }
     for impossible in [Lifetime::Ms(999), Lifetime::Until(NOON + 30_000)] {
-        let refused = ask(&mut c, 0, set(impossible));
-        assert!(
-            matches!(refusal(refused.as_ref()), Refusal::Impossible(_)),
-            "{impossible:?}"
-        );
+        assert_matches!(c.refused(0, set(impossible)), Refusal::Impossible(_));
     }
     // Existing values keep their deadlines.
-    ask(&mut c, 0, set(Lifetime::Unlimited));
-    ask(&mut c, 0, put("later", "v"));
+    c.call(0, set(Lifetime::Unlimited));
+    c.store(0, put("later", "v"));
     assert_eq!(expires(&mut c, "later"), None);
     assert_eq!(expires(&mut c, "bucket-s"), Some(NOON + 30_000));
 }
@@ -498,71 +323,57 @@ fn expired_values_are_found_in_slices_despite_clock_jumps() {
         ..Limits::default()
     };
     let mut c = Cluster::with(&["here"; 3], BucketDefaults::default(), limits);
-    clock(&mut c, 0, NOON);
+    c.set_clock_to(0, NOON);
     for i in 0..9u64 {
         // Some keys have two values with different deadlines.
         let key = format!("key-{}", i % 6);
         c.store_record(0, &key, &ending(i + 1, "v", NOON + 1_000 + i));
     }
-    clock(&mut c, 0, NOON + 30_000);
+    c.set_clock_to(0, NOON + 30_000);
     c.settle();
-    assert_eq!(rows(&c, 0), 7, "two rows a slice");
+    assert_eq!(c.rows(0, Family::Deadlines), 7, "two rows a slice");
     assert!(!c.nodes[0].is_idle());
-    for _ in 0..10 {
-        c.pass(Duration::from_millis(5));
-        c.settle();
-    }
+    c.run_in_steps(50 * MS, 5 * MS);
     assert!(c.nodes[0].is_idle());
-    assert_eq!(rows(&c, 0), 0);
+    assert_eq!(c.rows(0, Family::Deadlines), 0);
     let to_delete = |c: &Cluster| c.disks[0].keys(Family::Tombstones).len();
     assert_eq!(to_delete(&c), 6);
 
     // The clock is an hour behind when a value is stored. So its deadline is earlier than the
     // position that the sweep has already reached.
-    clock(&mut c, 0, NOON - 3_600_000);
+    c.set_clock_to(0, NOON - 3_600_000);
     c.store_record(0, "early", &ending(20, "v", NOON - 3_500_000));
-    assert_eq!(rows(&c, 0), 1);
-    clock(&mut c, 0, NOON + 31_000);
+    assert_eq!(c.rows(0, Family::Deadlines), 1);
+    c.set_clock_to(0, NOON + 31_000);
     c.settle();
-    assert_eq!(rows(&c, 0), 0);
+    assert_eq!(c.rows(0, Family::Deadlines), 0);
     assert_eq!(to_delete(&c), 7);
 }
 
 #[test]
 fn a_dropped_bucket_leaves_no_rows_in_the_deadline_index() {
-    let mut c = cluster();
-    c.compares_tables = true;
-    ask(&mut c, 0, lasting_ttl(put("k", "v")).with(w(3)));
-    let drop = Request::Bucket(BucketRequest {
-        bucket: BUCKET.to_owned(),
-        action: BucketAction::Drop,
-    });
-    ask(&mut c, 0, drop);
-    for _ in 0..100 {
-        c.pass(Duration::from_millis(1));
-        c.settle();
-    }
+    let mut c = keeping().comparing_tables();
+    c.store(0, lasting_ttl(put("k", "v")).with(w(3)));
+    c.call(0, drop_bucket());
+    c.run_in_steps(100 * MS, MS);
     for at in 0..3 {
-        assert_eq!(rows(&c, at), 0, "n{at}");
+        assert_eq!(c.rows(at, Family::Deadlines), 0, "n{at}");
     }
 }
 
 #[test]
 fn expired_values_do_not_count_for_the_sibling_limit() {
     let limits = Limits {
-        ttl_skew_max: Duration::from_secs(3_600),
+        ttl_skew_max: HOUR,
         max_siblings: 3,
         ..Limits::default()
     };
     let mut c = Cluster::with(&["here"; 3], BucketDefaults::default(), limits);
-    for at in 0..3 {
-        clock(&mut c, at, NOON);
-    }
+    c.set_clocks(0);
     // There are no reads, and each value expires before the next put.
     for i in 0..20 {
-        let stored = ask(&mut c, i % 3, lasting_ttl(put("k", "v")).with(w(3)));
-        assert!(stored.as_ref().is_some_and(is_written), "{stored:?}");
-        pass(&mut c, TTL);
+        c.store(i % 3, lasting_ttl(put("k", "v")).with(w(3)));
+        c.pass_on_clocks(TTL);
     }
     assert_eq!(c.record(0, "k").live().len(), 1);
 }

@@ -1,76 +1,62 @@
 //! Values that expire while a fallback holds them as hints. A hint contains the deadline.
 
 use quorate_node::Limits;
+use quorate_storage::Family;
 
-use crate::harness::{With, get, put, r, w};
-use crate::hints::{KEY, Stage, all_hints, stage_of, stored};
-use crate::maintenance::{SECOND, with_gc};
-use crate::ttl::{SKEW, TTL, collecting_with, lasting_ttl, now_ms, pass, rows};
+use crate::harness::*;
 
 /// A cluster of nodes that know the time, and delete expired values.
-fn stage(nodes: usize) -> Stage {
+fn with_few_siblings(nodes: usize) -> Cluster {
     let limits = Limits {
         max_siblings: 3,
         ..with_gc()
     };
-    stage_of(collecting_with(nodes, limits))
+    Cluster::collecting_with(nodes, limits)
 }
 
 /// The target needs the hint, because no replica deletes the value before all have seen it.
 #[test]
 fn an_expired_hint_is_handed_off_and_its_value_is_deleted() {
-    let Stage {
-        mut c,
-        primaries: p,
-        fallbacks: f,
-    } = stage(4);
-    let old = c.ask(p[0], put(KEY, "old").with(w(3)));
-    c.settle();
-    let seen = c.context_of(old);
+    let (mut c, p, f) = stage(with_few_siblings(4));
+    let seen = c.call(p[0], put(KEY, "old").with(w(3))).context();
     c.disconnect(p[2]);
     let ends = lasting_ttl(put(KEY, "v")).having_seen(&seen).with(w(3));
-    assert!(stored(&mut c, p[0], ends));
+    c.store(p[0], ends);
     assert_eq!(c.hints(f[0]), 1);
 
-    pass(&mut c, TTL + SKEW + SECOND);
+    c.pass_on_clocks(TTL + SKEW + SECOND);
     c.reconnect(p[2]);
     c.run_for(SECOND / 10);
-    let read = c.ask(p[2], get(KEY).with(r(3)));
-    c.settle();
-    assert_eq!(c.shown(read), Vec::<String>::new(), "{}", c.log);
+    assert_eq!(c.read(p[2], get(KEY).with(r(3))), [""; 0]);
     c.run_for(10 * SECOND);
-    assert_eq!(all_hints(&c), 0);
+    assert_eq!(c.all_hints(), 0);
     for at in p {
         assert!(c.has_nothing(at, KEY), "neither it nor what it replaced");
-        assert_eq!(rows(&c, at), 0, "n{at}");
+        assert_eq!(c.rows(at, Family::Deadlines), 0, "n{at}");
     }
 }
 
 #[test]
 fn a_hint_keeps_the_deadline_of_its_value() {
-    let Stage {
-        mut c,
-        primaries: p,
-        fallbacks: f,
-    } = stage(4);
+    let (mut c, p, f) = stage(with_few_siblings(4));
     c.disconnect(p[2]);
-    let given = now_ms(&c) + TTL.as_millis() as u64;
-    assert!(stored(&mut c, p[0], lasting_ttl(put(KEY, "v")).with(w(3))));
+    let given = c.now_ms() + TTL.as_millis() as u64;
+    c.store(p[0], lasting_ttl(put(KEY, "v")).with(w(3)));
     assert_eq!(c.hints(f[0]), 1);
-    pass(&mut c, TTL / 2);
+    c.pass_on_clocks(TTL / 2);
     c.reconnect(p[2]);
     c.run_for(SECOND);
-    assert_eq!(all_hints(&c), 0);
+    assert_eq!(c.all_hints(), 0);
     for at in &p {
         let ends = c.record(*at, KEY).live()[0].expiry.at_ms();
         assert_eq!(ends, Some(given), "n{at}");
-        assert_eq!(rows(&c, *at), 1, "n{at}");
+        assert_eq!(c.rows(*at, Family::Deadlines), 1, "n{at}");
     }
-    pass(&mut c, TTL / 2 + SKEW);
+    c.pass_on_clocks(TTL / 2 + SKEW);
     c.run_for(2 * SECOND);
     for at in p {
         assert!(c.has_nothing(at, KEY), "n{at}");
-        assert_eq!(rows(&c, at), 0, "n{at}");
+        assert_eq!(c.rows(at, Family::Deadlines), 0, "n{at}");
     }
 }
 
@@ -78,19 +64,13 @@ fn a_hint_keeps_the_deadline_of_its_value() {
 /// them, as any put does.
 #[test]
 fn a_coordinating_fallback_removes_expired_values() {
-    let Stage {
-        mut c,
-        primaries: p,
-        fallbacks: f,
-    } = stage(5);
+    let (mut c, p, f) = stage(with_few_siblings(5));
     p.iter().for_each(|node| c.disconnect(*node));
     for i in 0..20 {
         let put = lasting_ttl(put(KEY, "v"));
-        assert!(stored(&mut c, f[i % 2], put), "put {i}");
-        pass(&mut c, TTL);
-        let read = c.ask(f[i % 2], get(KEY));
-        c.settle();
-        assert_eq!(c.shown(read), Vec::<String>::new(), "after put {i}");
+        assert!(c.call(f[i % 2], put).is_written(), "put {i}");
+        c.pass_on_clocks(TTL);
+        assert_eq!(c.read(f[i % 2], get(KEY)), [""; 0], "after put {i}");
     }
     // Both fallbacks have the same record: the coordinator, and the one that was asked later to
     // store a hint.
@@ -100,10 +80,10 @@ fn a_coordinating_fallback_removes_expired_values() {
     }
 
     p.iter().for_each(|node| c.reconnect(*node));
-    pass(&mut c, SKEW);
+    c.pass_on_clocks(SKEW);
     c.run_for(10 * SECOND);
-    assert_eq!(all_hints(&c), 0);
+    assert_eq!(c.all_hints(), 0);
     for at in p {
-        assert!(c.has_nothing(at, KEY), "n{at}: {}", c.log);
+        assert!(c.has_nothing(at, KEY), "n{at}");
     }
 }

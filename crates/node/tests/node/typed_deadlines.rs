@@ -1,30 +1,24 @@
 //! The items of a counter, set or map share a deadline (rule R16). These scenarios create, change
 //! and delete such values on several nodes at the same time.
 
-use std::time::Duration;
-
 use quorate_crdt::Value;
 use quorate_node::Limits;
-use quorate_protocol::{BucketKind, Lifetime, Options};
+use quorate_protocol::{BucketKind, Lifetime};
 
-use crate::deadlines::{HOUR, alone, cluster, expire, is_gone, ms, of_kind, read, set, touch};
-use crate::harness::{With, delete, found_typed, get, w};
-use crate::maintenance::{SECOND, is_exchange};
-use crate::ttl::{SKEW, TTL, clock, collecting_with, lasting, lasting_ttl, now_ms, pass};
-use crate::typed::{KEY, ask, done, elements, increment, named, value};
+use crate::harness::*;
 
 /// n2 has missed the elements, and learns only their deadline.
 #[test]
 fn a_write_through_a_replica_that_has_only_the_deadline_keeps_the_elements() {
-    let mut c = cluster(BucketKind::Set);
+    let mut c = Cluster::expiring(3, BucketKind::Set);
     c.disconnect(2);
-    done(&mut c, 0, lasting_ttl(elements(&["a"], &[])));
+    c.change(0, lasting_ttl(elements(&["a"], &[])));
     c.reconnect(2);
-    done(&mut c, 0, touch(5 * HOUR).with(w(3)));
-    done(&mut c, 2, elements(&["b"], &[]));
+    c.change(0, touch(5 * HOUR).with(w(3)));
+    c.change(2, elements(&["b"], &[]));
     c.run_for(5 * SECOND);
-    pass(&mut c, TTL);
-    assert_eq!(value(&mut c, 0), set(&["a", "b"]), "{}", c.log);
+    c.pass_on_clocks(TTL);
+    assert_eq!(c.value(0), set(&["a", "b"]));
 }
 
 /// n2 has missed the elements, and cannot repair itself now. It finds them on n0.
@@ -35,62 +29,62 @@ fn a_change_of_a_deadline_is_confirmed_by_a_node_without_the_value() {
         ..Limits::default()
     };
     for change in [touch(5 * HOUR), expire(Lifetime::Ms(ms(HOUR)))] {
-        let mut c = of_kind(collecting_with(3, limits.clone()), BucketKind::Set);
+        let mut c = Cluster::expiring_with(3, BucketKind::Set, limits.clone());
         c.disconnect(2);
-        done(&mut c, 0, elements(&["a"], &[]));
+        c.change(0, elements(&["a"], &[]));
         c.reconnect(2);
-        done(&mut c, 2, change);
+        c.change(2, change);
     }
 }
 
 /// Two nodes begin a set at the same time. Only one of them sets a deadline.
 #[test]
 fn a_deadline_does_not_apply_to_concurrent_elements_without_one() {
-    let mut c = cluster(BucketKind::Set);
+    let mut c = Cluster::expiring(3, BucketKind::Set);
     c.disconnect(2);
-    done(&mut c, 0, elements(&["a"], &[]));
-    done(&mut c, 0, touch(5 * HOUR));
+    c.change(0, elements(&["a"], &[]));
+    c.change(0, touch(5 * HOUR));
     let limited = lasting(elements(&["b"], &[]), Lifetime::MsIfNew(ms(TTL)));
-    done(&mut c, 2, limited.with(alone()));
+    c.change(2, limited.with(alone()));
     c.reconnect(2);
     c.run_for(5 * SECOND);
-    assert_eq!(value(&mut c, 0), set(&["a", "b"]), "{}", c.log);
-    pass(&mut c, TTL);
-    assert_eq!(value(&mut c, 0), set(&["a"]), "{}", c.log);
+    assert_eq!(c.value(0), set(&["a", "b"]));
+    c.pass_on_clocks(TTL);
+    assert_eq!(c.value(0), set(&["a"]));
 }
 
 /// Two regions set the first deadline at the same time, and one of them extends it.
 #[test]
 fn of_two_first_deadlines_the_extended_one_stays() {
-    let mut c = cluster(BucketKind::Set);
-    done(&mut c, 0, elements(&["a"], &[]).with(w(3)));
+    let mut c = Cluster::expiring(3, BucketKind::Set);
+    c.change(0, elements(&["a"], &[]).with(w(3)));
     c.disconnect(2);
-    done(&mut c, 0, expire(Lifetime::Ms(ms(HOUR))));
-    done(&mut c, 0, touch(5 * HOUR));
-    done(&mut c, 2, expire(Lifetime::Ms(ms(2 * HOUR))).with(alone()));
+    c.change(0, expire(Lifetime::Ms(ms(HOUR))));
+    c.change(0, touch(5 * HOUR));
+    c.change(2, expire(Lifetime::Ms(ms(2 * HOUR))).with(alone()));
     c.reconnect(2);
     c.run_for(5 * SECOND);
-    let end = read(&mut c, 0, 3).flatten();
-    assert!(end > Some(now_ms(&c) + ms(4 * HOUR)), "{}", c.log);
+    let end = c.deadline(0, 3).flatten();
+    assert!(end > Some(c.now_ms() + ms(4 * HOUR)));
 }
 
 /// Two regions set the first deadline at the same time. Both deadlines belong to the same set, so
 /// it lives on after the earlier one, and is deleted with both.
 #[test]
 fn of_two_first_deadlines_the_later_one_counts() {
-    let mut c = cluster(BucketKind::Set);
-    done(&mut c, 0, elements(&["a"], &[]).with(w(3)));
+    let mut c = Cluster::expiring(3, BucketKind::Set);
+    c.change(0, elements(&["a"], &[]).with(w(3)));
     c.disconnect(2);
-    done(&mut c, 0, expire(Lifetime::Ms(ms(TTL))));
-    done(&mut c, 2, expire(Lifetime::Ms(ms(HOUR))).with(alone()));
+    c.change(0, expire(Lifetime::Ms(ms(TTL))));
+    c.change(2, expire(Lifetime::Ms(ms(HOUR))).with(alone()));
     c.reconnect(2);
     c.run_for(5 * SECOND);
-    pass(&mut c, TTL + SKEW);
+    c.pass_on_clocks(TTL + SKEW);
     c.run_for(10 * SECOND);
-    assert_eq!(value(&mut c, 0), set(&["a"]), "{}", c.log);
-    pass(&mut c, HOUR);
+    assert_eq!(c.value(0), set(&["a"]));
+    c.pass_on_clocks(HOUR);
     c.run_for(10 * SECOND);
-    assert!(is_gone(&c), "{}", c.log);
+    assert!(c.is_gone(KEY));
 }
 
 /// n2 has missed an element of the value. If it made the others delete the deadline, the element
@@ -98,20 +92,20 @@ fn of_two_first_deadlines_the_later_one_counts() {
 #[test]
 fn a_deadline_is_deleted_together_with_all_elements() {
     for missed_by_one in [true, false] {
-        let mut c = cluster(BucketKind::Set);
-        done(&mut c, 0, elements(&["a"], &[]).with(w(3)));
-        done(&mut c, 0, expire(Lifetime::Ms(ms(TTL))).with(w(3)));
+        let mut c = Cluster::expiring(3, BucketKind::Set);
+        c.change(0, elements(&["a"], &[]).with(w(3)));
+        c.change(0, expire(Lifetime::Ms(ms(TTL))).with(w(3)));
         c.disconnect(2);
         let at = if missed_by_one { 0 } else { 2 };
         let alone = if missed_by_one { w(2) } else { alone() };
-        done(&mut c, at, elements(&["b"], &[]).with(alone));
-        pass(&mut c, TTL + SKEW);
+        c.change(at, elements(&["b"], &[]).with(alone));
+        c.pass_on_clocks(TTL + SKEW);
         c.reconnect(2);
         c.run_without(5 * SECOND, is_exchange);
-        assert_eq!(value(&mut c, 0), None, "{}", c.log);
-        assert_eq!(value(&mut c, 2), None, "{}", c.log);
+        assert_eq!(c.value(0), None);
+        assert_eq!(c.value(2), None);
         c.run_for(10 * SECOND);
-        assert!(is_gone(&c), "{}", c.log);
+        assert!(c.is_gone(KEY));
     }
 }
 
@@ -119,30 +113,30 @@ fn a_deadline_is_deleted_together_with_all_elements() {
 /// counter that has expired for n0.
 #[test]
 fn a_counter_that_is_always_in_use_expires() {
-    let mut c = cluster(BucketKind::Counter);
+    let mut c = Cluster::expiring(3, BucketKind::Counter);
     let count = lasting(increment(1), Lifetime::MsIfNew(ms(TTL)));
     for _ in 0..10 {
-        done(&mut c, 1, count.clone().with(w(3)));
+        c.change(1, count.clone().with(w(3)));
     }
-    pass(&mut c, TTL);
-    let behind = now_ms(&c) - ms(SECOND);
-    clock(&mut c, 1, behind);
-    done(&mut c, 0, count.clone().with(w(3)));
-    done(&mut c, 1, count.with(w(3)));
-    pass(&mut c, SECOND);
-    assert_eq!(value(&mut c, 1), Some(Value::Counter(2)), "{}", c.log);
+    c.pass_on_clocks(TTL);
+    let behind = c.now_ms() - ms(SECOND);
+    c.set_clock_to(1, behind);
+    c.change(0, count.clone().with(w(3)));
+    c.change(1, count.with(w(3)));
+    c.pass_on_clocks(SECOND);
+    assert_eq!(c.value(1), Some(Value::Counter(2)));
 }
 
 /// The total of each period expires, but the tombstones of increments never end.
 #[test]
 fn the_parts_of_a_counter_that_is_always_in_use_are_deleted() {
-    let mut c = cluster(BucketKind::Counter);
+    let mut c = Cluster::expiring(3, BucketKind::Counter);
     let count = lasting(increment(1), Lifetime::MsIfNew(ms(TTL)));
     let mut sizes = Vec::new();
     for period in 0..40 {
-        pass(&mut c, TTL);
+        c.pass_on_clocks(TTL);
         for step in 0..16 {
-            done(&mut c, step % 2, count.clone());
+            c.change(step % 2, count.clone());
             c.run_for(SECOND / 4);
         }
         if period >= 20 {
@@ -155,102 +149,96 @@ fn the_parts_of_a_counter_that_is_always_in_use_are_deleted() {
 /// Both sets end at the same time.
 #[test]
 fn an_expired_set_does_not_return_with_the_deadline_of_the_next_one() {
-    let mut c = cluster(BucketKind::Set);
-    let until = Lifetime::Until(now_ms(&c) + ms(5 * HOUR));
-    done(&mut c, 0, lasting(elements(&["a"], &[]), until));
-    done(&mut c, 0, expire(Lifetime::Ms(ms(TTL))));
-    pass(&mut c, TTL);
-    done(&mut c, 0, lasting(elements(&["b"], &[]), until));
-    assert_eq!(value(&mut c, 0), set(&["b"]), "{}", c.log);
+    let mut c = Cluster::expiring(3, BucketKind::Set);
+    let until = Lifetime::Until(c.now_ms() + ms(5 * HOUR));
+    c.change(0, lasting(elements(&["a"], &[]), until));
+    c.change(0, expire(Lifetime::Ms(ms(TTL))));
+    c.pass_on_clocks(TTL);
+    c.change(0, lasting(elements(&["b"], &[]), until));
+    assert_eq!(c.value(0), set(&["b"]));
 }
 
 /// Only n0 has counted the operation when it changes the deadline.
 #[test]
 fn a_retry_after_a_change_of_the_deadline_is_not_counted() {
-    let mut c = cluster(BucketKind::Counter);
+    let mut c = Cluster::expiring(3, BucketKind::Counter);
     c.disconnect(2);
-    done(&mut c, 0, named(1, "x", false));
+    c.change(0, named(1, "x", false));
     c.reconnect(2);
     c.run_without(SECOND, is_exchange);
-    done(&mut c, 0, expire(Lifetime::Ms(ms(HOUR))).with(w(3)));
-    done(&mut c, 2, named(1, "x", true).with(alone()));
-    assert_eq!(value(&mut c, 2), Some(Value::Counter(1)), "{}", c.log);
-    done(&mut c, 0, increment(1));
-    done(&mut c, 0, named(1, "x", true));
-    assert_eq!(value(&mut c, 0), Some(Value::Counter(2)), "{}", c.log);
+    c.change(0, expire(Lifetime::Ms(ms(HOUR))).with(w(3)));
+    c.change(2, named(1, "x", true).with(alone()));
+    assert_eq!(c.value(2), Some(Value::Counter(1)));
+    c.change(0, increment(1));
+    c.change(0, named(1, "x", true));
+    assert_eq!(c.value(0), Some(Value::Counter(2)));
 }
 
 /// n2 has missed the first counter, so it cannot remove it from the other replicas at once.
 #[test]
 fn a_new_counter_expires_although_parts_of_a_deleted_one_are_left() {
-    let mut c = cluster(BucketKind::Counter);
+    let mut c = Cluster::expiring(3, BucketKind::Counter);
     c.disconnect(2);
-    done(&mut c, 0, increment(5));
-    let shown = found_typed(ask(&mut c, 0, get(KEY)));
+    c.change(0, increment(5));
+    let shown = c.call(0, get(KEY)).typed();
     c.reconnect(2);
     let delete = delete(KEY).having_seen(&shown.context);
-    done(&mut c, 2, delete.with(w(3)));
+    c.change(2, delete.with(w(3)));
     let count = lasting(increment(1), Lifetime::MsIfNew(ms(TTL)));
-    done(&mut c, 0, count.clone());
-    done(&mut c, 0, count);
-    let end = read(&mut c, 0, 3).flatten();
-    assert!(end.is_some(), "{}", c.log);
-    pass(&mut c, TTL);
-    assert_eq!(value(&mut c, 0), None, "{}", c.log);
+    c.change(0, count.clone());
+    c.change(0, count);
+    let end = c.deadline(0, 3).flatten();
+    assert!(end.is_some());
+    c.pass_on_clocks(TTL);
+    assert_eq!(c.value(0), None);
 }
 
 /// n2 extends a set that the others delete meanwhile.
 #[test]
 fn a_new_set_does_not_get_the_deadline_of_a_deleted_one() {
-    let mut c = cluster(BucketKind::Set);
-    done(&mut c, 0, elements(&["a"], &[]).with(w(3)));
-    done(&mut c, 0, expire(Lifetime::Ms(ms(HOUR))).with(w(3)));
+    let mut c = Cluster::expiring(3, BucketKind::Set);
+    c.change(0, elements(&["a"], &[]).with(w(3)));
+    c.change(0, expire(Lifetime::Ms(ms(HOUR))).with(w(3)));
     c.disconnect(2);
-    done(&mut c, 2, touch(9 * HOUR).with(alone()));
-    done(&mut c, 0, delete(KEY));
-    done(&mut c, 0, elements(&["b"], &[]));
-    done(&mut c, 0, expire(Lifetime::Ms(ms(TTL))));
+    c.change(2, touch(9 * HOUR).with(alone()));
+    c.change(0, delete(KEY));
+    c.change(0, elements(&["b"], &[]));
+    c.change(0, expire(Lifetime::Ms(ms(TTL))));
     c.reconnect(2);
     c.run_for(5 * SECOND);
-    assert_eq!(value(&mut c, 2), set(&["b"]), "{}", c.log);
-    pass(&mut c, TTL);
-    assert_eq!(value(&mut c, 2), None, "{}", c.log);
+    assert_eq!(c.value(2), set(&["b"]));
+    c.pass_on_clocks(TTL);
+    assert_eq!(c.value(2), None);
 }
 
 /// n2 has added to a counter that the others have deleted. Only what it has added then survives,
 /// also after the deadline of the next counter.
 #[test]
 fn a_removal_does_not_expire() {
-    let mut c = cluster(BucketKind::Counter);
-    done(&mut c, 2, increment(5).with(w(3)));
+    let mut c = Cluster::expiring(3, BucketKind::Counter);
+    c.change(2, increment(5).with(w(3)));
     c.disconnect(2);
-    done(&mut c, 2, increment(1).with(alone()));
-    done(&mut c, 0, delete(KEY));
-    done(&mut c, 0, increment(1));
-    done(&mut c, 0, expire(Lifetime::Ms(ms(TTL))));
-    pass(&mut c, TTL + SKEW);
+    c.change(2, increment(1).with(alone()));
+    c.change(0, delete(KEY));
+    c.change(0, increment(1));
+    c.change(0, expire(Lifetime::Ms(ms(TTL))));
+    c.pass_on_clocks(TTL + SKEW);
     c.run_for(5 * SECOND);
     c.reconnect(2);
     c.run_for(5 * SECOND);
-    assert_eq!(value(&mut c, 0), Some(Value::Counter(1)), "{}", c.log);
+    assert_eq!(c.value(0), Some(Value::Counter(1)));
 }
 
 /// A rate limiter needs the count of its own increment, however long the other replicas take.
 #[test]
 fn a_write_that_is_confirmed_after_the_deadline_shows_the_value_that_it_has_made() {
-    let mut c = cluster(BucketKind::Counter);
-    let with_body = Options {
-        return_body: true,
-        ..Options::default()
-    };
-    let write = c.ask(
-        0,
-        lasting(increment(1), Lifetime::Ms(1_000)).with(with_body),
-    );
-    pass(&mut c, Duration::from_millis(1_100));
+    let mut c = Cluster::expiring(3, BucketKind::Counter);
+    let count = lasting(increment(1), Lifetime::Ms(1_000));
+    let write = c.ask(0, count.with(with_body()));
+    c.pass_on_clocks(1_100 * MS);
     assert_eq!(c.answer_to(write), None);
     c.settle();
-    let shown = found_typed(c.answer_to(write).unwrap().clone());
-    assert!(shown.read_ms < shown.expires_ms && shown.expires_ms < Some(now_ms(&c)));
-    assert_eq!(value(&mut c, 0), None);
+    let shown = c.answer(write).typed();
+    assert!(shown.read_ms < shown.expires_ms && shown.expires_ms < Some(c.now_ms()));
+    assert_eq!(c.value(0), None);
 }

@@ -2,85 +2,44 @@
 //! the node has warmed it.
 
 use quorate_crdt::redis::Reply;
-use quorate_node::{HostStats, Input, Limits};
-use quorate_protocol::{Answer, BucketAction, List, PropertyChanges, Refusal, Request};
+use quorate_node::{HostStats, Limits};
+use quorate_protocol::{Answer, BucketAction, List, Refusal, Request};
 use quorate_storage::Family;
 
-use crate::bucket_names::bucket;
-use crate::groups::{done, group_by};
-use crate::harness::{
-    BUCKET, Cluster, With as _, batch, delete, get, nothing_happened, put, r, refusal, w,
-};
-use crate::layouts::layout_of;
-use crate::maintenance::{SECOND, calm, with_gc};
-use crate::redis::{self, reply, run};
-use crate::scale::Filled;
-use crate::ttl::{self, TTL, lasting_ttl, now_ms};
+use crate::harness::*;
 
 /// Enough keys to fill the slices of all jobs.
 const KEYS: usize = 600;
 
-impl Cluster {
-    /// Finishes the tickets of all disks that do not hang. Returns whether there were any.
-    pub(crate) fn warm_all(&mut self) -> bool {
-        let mut has_warmed = false;
-        for at in 0..self.disks.len() {
-            let tickets = self.disks[at].pending_tickets();
-            if !self.hanging.contains(&at) && !tickets.is_empty() {
-                tickets.into_iter().for_each(|ticket| self.warm(at, ticket));
-                has_warmed = true;
-            }
-        }
-        has_warmed
-    }
+/// No input has made a node wait for more than a few reads.
+#[track_caller]
+fn assert_warmed(c: &Cluster) {
+    assert!(c.cold_reads_max <= 3, "{} cold reads", c.cold_reads_max);
+}
 
-    fn warm(&mut self, at: usize, ticket: u64) {
-        self.disks[at].finish_ticket(ticket);
-        self.input(at, Input::Warmed);
-    }
-
-    /// Makes all disks slow, and all their rows cold.
-    fn make_cold(&self) {
-        for disk in &self.disks {
-            disk.make_slow();
-            disk.evict();
-        }
-    }
-
-    /// No input has made a node wait for more than a few reads.
-    #[track_caller]
-    fn assert_warmed(&self) {
-        assert!(
-            self.cold_reads_max <= 3,
-            "{} cold reads",
-            self.cold_reads_max
-        );
-    }
-
-    /// The driver of a node reports whether its reads hang.
-    fn report_reads(&mut self, at: usize, reads_hang: bool) {
-        let host_stats = HostStats {
-            reads_hang,
-            clock_ms: now_ms(self),
-            ..HostStats::default()
-        };
-        self.input(at, Input::HostStats(Box::new(host_stats)));
-    }
+/// The driver of a node reports whether its reads hang.
+fn report_reads(c: &mut Cluster, at: usize, reads_hang: bool) {
+    let host_stats = HostStats {
+        reads_hang,
+        clock_ms: c.now_ms(),
+        ..HostStats::default()
+    };
+    c.report(at, host_stats);
 }
 
 /// Three nodes with slow disks. The keys `cold` and `hot` have the value `old`, and only the second
 /// one is in memory.
-fn cluster(limits: Limits) -> Cluster {
+fn with_a_cold_key(limits: Limits) -> Cluster {
     let mut c = Cluster::at_rest(3, limits);
-    done(&mut c, 0, put("cold", "old").with(w(3)));
+    c.store(0, put("cold", "old").with(w(3)));
     c.make_cold();
-    done(&mut c, 0, put("hot", "old").with(w(3)));
+    c.store(0, put("hot", "old").with(w(3)));
     c
 }
 
 #[test]
 fn a_get_of_a_hot_key_does_not_wait_for_a_cold_one() {
-    let mut c = cluster(calm());
+    let mut c = with_a_cold_key(calm());
     c.hanging.extend([0, 1, 2]);
     let (cold, hot) = (c.ask(0, get("cold")), c.ask(0, get("hot")));
     assert_eq!(c.wire.len(), 2, "both gets ask another replica at once");
@@ -99,7 +58,7 @@ fn a_get_of_a_hot_key_does_not_wait_for_a_cold_one() {
 
 #[test]
 fn requests_for_one_key_keep_their_order() {
-    let mut c = cluster(calm());
+    let mut c = with_a_cold_key(calm());
     c.ask(0, put("cold", "first"));
     c.ask(0, put("cold", "second"));
     let tickets = c.disks[0].pending_tickets();
@@ -109,16 +68,15 @@ fn requests_for_one_key_keep_their_order() {
     assert!(c.wire.is_empty() && c.answer_to(read).is_none());
     c.settle();
     assert_eq!(c.shown(read), ["second"]);
-    assert!((0..3).all(|at| c.live(at, "cold") == ["second"]));
+    c.assert_live(0..3, "cold", &["second"]);
 }
 
 /// The delete reads its key first. That read was parked behind the put, and so deleted its value.
 #[test]
 fn a_parked_delete_does_not_see_a_later_put() {
-    let mut c = cluster(calm());
+    let mut c = with_a_cold_key(calm());
     c.ask(0, delete("cold").with(r(1)));
-    c.ask(0, put("cold", "later"));
-    c.settle();
+    c.store(0, put("cold", "later"));
     assert_eq!(c.live(0, "cold"), ["later"]);
 }
 
@@ -126,20 +84,18 @@ fn a_parked_delete_does_not_see_a_later_put() {
 fn a_withdrawn_node_still_serves_hot_keys_if_no_other_replica_can() {
     let mut c = Cluster::at_rest(4, calm());
     let key = c.key_not_on(3);
-    (0..3).for_each(|at| c.report_reads(at, true));
+    (0..3).for_each(|at| report_reads(&mut c, at, true));
     c.run_for(SECOND / 2);
-    let write = c.ask(3, put(&key, "v"));
-    c.settle();
-    assert!(c.is_written(write), "{:?}", c.answer_to(write));
+    c.store(3, put(&key, "v"));
 }
 
 #[test]
 fn a_write_that_is_parked_until_its_deadline_changes_nothing() {
-    let mut c = cluster(calm());
+    let mut c = with_a_cold_key(calm());
     c.hanging.insert(0);
     let write = c.ask_within(0, 100, put("cold", "new"));
     c.run_for(SECOND / 5);
-    assert!(c.answer_to(write).is_some_and(nothing_happened));
+    assert!(c.answer(write).nothing_happened());
     c.hanging.clear();
     c.run_for(SECOND);
     assert!((0..3).all(|at| c.live(at, "cold") == ["old"] && c.nodes[at].is_idle()));
@@ -147,14 +103,14 @@ fn a_write_that_is_parked_until_its_deadline_changes_nothing() {
 
 #[test]
 fn beyond_the_limit_only_requests_that_would_wait_are_refused() {
-    let mut c = cluster(Limits {
+    let mut c = with_a_cold_key(Limits {
         parked_max: 2,
         ..calm()
     });
     c.hanging.insert(0);
     let callers = ["a", "b", "c", "hot"].map(|key| c.ask(0, put(key, "new")));
     c.settle();
-    assert_eq!(*refusal(c.answer_to(callers[2])), Refusal::Overloaded);
+    assert_eq!(c.refusal(callers[2]), Refusal::Overloaded);
     assert!(c.is_written(callers[3]));
     c.hanging.clear();
     c.settle();
@@ -164,9 +120,9 @@ fn beyond_the_limit_only_requests_that_would_wait_are_refused() {
 /// Rule R17. Otherwise its put would leave a sibling.
 #[test]
 fn a_replica_that_has_dropped_a_parked_merge_reads_before_it_overwrites() {
-    let mut c = cluster(calm());
+    let mut c = with_a_cold_key(calm());
     c.hanging.insert(2);
-    done(&mut c, 0, put("cold", "missed"));
+    c.store(0, put("cold", "missed"));
     c.run_for(6 * SECOND);
     c.hanging.clear();
     c.settle();
@@ -174,34 +130,32 @@ fn a_replica_that_has_dropped_a_parked_merge_reads_before_it_overwrites() {
         (c.counted(2, "ParkedRefused"), c.live(2, "cold")),
         (1, vec!["old".to_owned()])
     );
-    done(&mut c, 2, put("cold", "new").with(w(3)));
+    c.store(2, put("cold", "new").with(w(3)));
     assert_eq!(c.live(0, "cold"), ["new"]);
 }
 
 /// Rule R4: the node is fenced by then, and its data may have been copied.
 #[test]
 fn a_parked_merge_is_checked_against_the_layout_when_it_continues() {
-    let mut c = Cluster::with_spares(&["here"; 4], 3, calm());
-    c.compares_tables = true;
-    c.run_for(2 * SECOND);
+    let mut c = Cluster::with_room(3, 1, calm());
     c.make_cold();
     c.hanging.insert(2);
-    done(&mut c, 0, put("k", "v"));
-    c.ask(0, layout_of([0, 1, 3], &[]));
+    c.store(0, put("k", "v"));
+    c.ask(0, layout_of(2, [0, 1, 3], &[]));
     c.settle();
     c.hanging.clear();
     c.settle();
-    assert!(c.has_nothing(2, "k"), "{}", c.log);
+    assert!(c.has_nothing(2, "k"));
 }
 
 #[test]
 fn an_explanation_shows_the_wait_for_the_disk() {
     for request in [get("cold"), put("cold", "new")] {
-        let mut c = cluster(calm());
+        let mut c = with_a_cold_key(calm());
         let caller = c.ask(0, request.explained());
         c.pass(SECOND / 500);
         c.settle();
-        let (_, explanation) = c.explained(caller);
+        let (_, explanation) = c.answer(caller).explained();
         let own = explanation
             .replicas
             .iter()
@@ -216,9 +170,9 @@ fn an_explanation_shows_the_wait_for_the_disk() {
 
 #[test]
 fn a_node_whose_reads_hang_withdraws_and_comes_back() {
-    let mut c = redis::cluster(&["here"; 3]);
-    assert_eq!(reply(&mut c, 0, "n", "INCR"), Reply::Int(1));
-    let [first, second, third] = c.replicas("n").try_into().unwrap();
+    let mut c = Cluster::for_redis(&["here"; 3]);
+    assert_eq!(c.redis(0, "n", "INCR"), Reply::Int(1));
+    let [first, second, third] = c.primaries("n");
     c.make_cold();
     c.hanging.insert(first);
     let callers = [first, third].map(|at| c.ask(at, run("n", "INCR")));
@@ -228,7 +182,7 @@ fn a_node_whose_reads_hang_withdraws_and_comes_back() {
         "it still counts as up"
     );
 
-    c.report_reads(first, true);
+    report_reads(&mut c, first, true);
     c.run_for(SECOND / 2);
     assert!(
         c.nodes[first]
@@ -241,14 +195,14 @@ fn a_node_whose_reads_hang_withdraws_and_comes_back() {
             .all(|caller| matches!(c.answer_to(*caller), Some(Answer::Keys(_))))
     );
     for (at, number) in [(first, 4), (second, 5), (third, 6)] {
-        assert_eq!(reply(&mut c, at, "n", "INCR"), Reply::Int(number));
+        assert_eq!(c.redis(at, "n", "INCR"), Reply::Int(number));
     }
 
     c.hanging.clear();
-    c.report_reads(first, false);
+    report_reads(&mut c, first, false);
     c.run_for(3 * SECOND);
     c.log.clear();
-    assert_eq!(reply(&mut c, third, "n", "INCR"), Reply::Int(7));
+    assert_eq!(c.redis(third, "n", "INCR"), Reply::Int(7));
     assert_eq!(
         (c.counted(first, "LeadTaken"), c.nodes[first].ready()),
         (1, Ok(()))
@@ -257,14 +211,12 @@ fn a_node_whose_reads_hang_withdraws_and_comes_back() {
 
 #[test]
 fn the_status_does_not_wait_for_the_disk() {
-    let mut c = cluster(calm());
-    done(&mut c, 0, delete("cold"));
+    let mut c = with_a_cold_key(calm());
+    c.store(0, delete("cold"));
     c.run_for(11 * SECOND);
     c.make_cold();
     c.hanging.extend([0, 1, 2]);
-    let Answer::Status(status) = done(&mut c, 0, Request::Status) else {
-        panic!("no status");
-    };
+    let status = c.call(0, Request::Status).status();
     assert!(
         status
             .nodes
@@ -278,30 +230,27 @@ fn the_status_does_not_wait_for_the_disk() {
 fn batches_and_listings_warm_their_rows() {
     let mut c = Cluster::with_partitions(&["here"; 3], 64, calm());
     c.run_for(2 * SECOND);
-    done(&mut c, 0, group_by("/"));
+    c.call_and_wait(0, group_by("/"));
     let value = "v".repeat(1_000);
     let key = |i: usize| format!("{}/{i}", i.max(KEYS / 2));
     for i in 0..KEYS {
-        done(&mut c, 0, put(&key(i), &value));
+        c.store(0, put(&key(i), &value));
     }
     c.make_cold();
     let deletes: Vec<Request> = (0..KEYS / 4).map(|i| delete(&key(i))).collect();
-    assert!(matches!(done(&mut c, 0, batch(&deletes)), Answer::Keys(_)));
+    assert_matches!(c.call(0, batch(&deletes)), Answer::Keys(_));
     for (prefix, reverse) in [("", false), ("", true), ("300/", false), ("300/", true)] {
         c.make_cold();
         let list = List {
-            bucket: BUCKET.to_owned(),
-            prefix: prefix.to_owned(),
-            limit: 1_000,
             values: true,
             reverse,
-            ..List::default()
+            ..list(prefix, 1_000)
         };
         let caller = c.ask(0, Request::List(list));
         c.run_for(SECOND / 2);
-        assert!(matches!(c.answer_to(caller), Some(Answer::Listed(page)) if !page.keys.is_empty()));
+        assert_matches!(c.answer_to(caller), Some(Answer::Listed(page)) if !page.keys.is_empty());
     }
-    c.assert_warmed();
+    assert_warmed(&c);
 }
 
 #[test]
@@ -319,7 +268,7 @@ fn copies_and_exchanges_warm_their_rows() {
         c.counted(2, "Recovered") == 8
     });
     filled.assert_equal();
-    filled.c.assert_warmed();
+    assert_warmed(&filled.c);
 }
 
 #[test]
@@ -338,18 +287,13 @@ fn the_scrub_and_garbage_collection_warm_their_rows() {
         c.make_cold();
         c.counted(1, "VnodeScrubbed") > 16 && c.disks[0].keys(Family::Tombstones).is_empty()
     });
-    filled.c.assert_warmed();
+    assert_warmed(&filled.c);
 }
 
 #[test]
 fn drops_and_layout_changes_warm_their_rows() {
-    for request in [
-        bucket(BUCKET, BucketAction::Drop),
-        layout_of([0, 1, 3], &[]),
-    ] {
-        let mut c = Cluster::with_spares(&["here"; 4], 3, calm());
-        c.compares_tables = true;
-        c.run_for(2 * SECOND);
+    for request in [drop_bucket(), layout_of(2, [0, 1, 3], &[])] {
+        let c = Cluster::with_room(3, 1, calm());
         let mut filled = Filled::of(c, KEYS);
         (0..KEYS).for_each(|i| filled.put(i, &[0, 1, 2]));
         filled.c.make_cold();
@@ -358,7 +302,7 @@ fn drops_and_layout_changes_warm_their_rows() {
             c.make_cold();
             c.disks[2].keys(Family::Trees).is_empty()
         });
-        filled.c.assert_warmed();
+        assert_warmed(&filled.c);
     }
 }
 
@@ -368,23 +312,20 @@ fn a_new_replica_set_warms_its_clocks() {
     let mut c = Cluster::with_partitions(&["here"; 3], 64, calm());
     c.run_for(2 * SECOND);
     c.make_cold();
-    let properties = PropertyChanges {
-        n: Some(2),
-        ..PropertyChanges::default()
-    };
-    done(&mut c, 0, bucket("pairs", BucketAction::Set(properties)));
+    let properties = properties(|p| p.n = Some(2));
+    c.call_and_wait(0, bucket("pairs", BucketAction::Set(properties)));
     c.run_for(10 * SECOND);
-    c.assert_warmed();
+    assert_warmed(&c);
 }
 
 #[test]
 fn handoff_and_expiry_warm_their_rows() {
-    let mut c = ttl::collecting(4);
+    let mut c = Cluster::collecting(4);
     let value = "v".repeat(1_000);
     c.disconnect(3);
     c.make_cold();
     for i in 0..KEYS / 4 {
-        done(&mut c, 0, lasting_ttl(put(&format!("key-{i}"), &value)));
+        c.store(0, lasting_ttl(put(&format!("key-{i}"), &value)));
     }
     assert!((0..3).map(|at| c.hints(at)).sum::<u64>() > 50);
     c.make_cold();
@@ -392,12 +333,12 @@ fn handoff_and_expiry_warm_their_rows() {
     c.run_for(5 * SECOND);
     assert!((0..3).all(|at| c.hints(at) == 0));
     c.make_cold();
-    ttl::pass(&mut c, TTL + ttl::SKEW + SECOND);
+    c.pass_on_clocks(TTL + SKEW + SECOND);
     c.run_for(10 * SECOND);
     assert!(
         c.disks
             .iter()
             .all(|disk| disk.keys(Family::Records).is_empty())
     );
-    c.assert_warmed();
+    assert_warmed(&c);
 }

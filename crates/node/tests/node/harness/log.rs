@@ -11,7 +11,8 @@ use quorate_protocol::{
     ReplicaRequest, Request, RequestId, Route, decode_value,
 };
 
-use super::{Cluster, dots_in, foreign};
+use super::records::dots_in;
+use super::{Cluster, foreign};
 
 /// Short names for random numbers, in the order in which they appear.
 #[derive(Default)]
@@ -111,7 +112,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn answer(&mut self, key: &str, answer: &Answer) -> String {
+    pub(super) fn answer_text(&mut self, key: &str, answer: &Answer) -> String {
         match answer {
             Answer::Keys(keys) => match &keys[..] {
                 [only] => self.told(key, only),
@@ -136,11 +137,13 @@ impl Cluster {
             Answer::Repaired(repaired) => format!("{repaired:?}"),
             Answer::Applied(version) => format!("layout {version} is applied"),
             Answer::Explained(explained) => match explained.clone().open() {
-                Ok((answer, _)) => format!("{}, explained", self.answer(key, &answer)),
+                Ok((answer, _)) => format!("{}, explained", self.answer_text(key, &answer)),
                 Err(why) => why,
             },
             Answer::InSession(told) => match told.clone().open() {
-                Ok((answer, _)) => format!("{}, within its session", self.answer(key, &answer)),
+                Ok((answer, _)) => {
+                    format!("{}, within its session", self.answer_text(key, &answer))
+                }
                 Err(why) => why,
             },
             Answer::Refused(refusal) => format!("REFUSED: {refusal}"),
@@ -160,7 +163,7 @@ impl Cluster {
                 // All requests in these logs are about the same key.
                 let key = self.asked.values().last().and_then(|(_, r)| r.target());
                 let key = key.map(|(_, key)| key.to_owned()).unwrap_or_default();
-                format!("{} {}", self.id(*id), self.answer(&key, answer))
+                format!("{} {}", self.id(*id), self.answer_text(&key, answer))
             }
             Message::Abandon(ids) => {
                 let ids: Vec<String> = ids.iter().map(|id| self.id(*id)).collect();

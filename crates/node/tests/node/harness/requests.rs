@@ -1,18 +1,13 @@
-//! Builds requests and records, and takes answers about keys apart.
+//! Builds the requests of clients, and their options.
 
 use bytes::Bytes;
-use quorate_causal::{Actor, Dot, DotSet, Record};
 use quorate_protocol::{
-    Action, Answer, Condition, FoundValue, Get, KeyAnswer, KeyContent, KeyWrite, List, Options,
-    Quorum, Request, TypedValue, Value, Write,
+    Action, ApplyLayout, BucketAction, BucketKind, BucketRequest, Condition, Get, Header, KeyWrite,
+    List, Options, PropertyChanges, Quorum, Request, Value, Write,
 };
+use quorate_ring::NodeId;
 
-use super::BUCKET;
-
-/// A value in the encoding that records contain.
-pub(crate) fn payload(value: &str) -> Bytes {
-    quorate_protocol::encode_value(&Value::new(value.to_owned()))
-}
+use super::*;
 
 pub(crate) fn write_key(key: &str, action: Action) -> Request {
     Request::Write(Write::one(KeyWrite::new(BUCKET, key, action)))
@@ -42,6 +37,81 @@ pub(crate) fn batch(writes: &[Request]) -> Request {
     })
 }
 
+/// A listing of the bucket.
+pub(crate) fn list(prefix: &str, limit: u32) -> List {
+    List {
+        bucket: BUCKET.to_owned(),
+        prefix: prefix.to_owned(),
+        limit,
+        ..List::default()
+    }
+}
+
+// ---- Buckets ----
+
+pub(crate) fn bucket(name: &str, action: BucketAction) -> Request {
+    Request::Bucket(BucketRequest {
+        bucket: name.to_owned(),
+        action,
+    })
+}
+
+pub(crate) fn drop_bucket() -> Request {
+    bucket(BUCKET, BucketAction::Drop)
+}
+
+/// Changes to some properties of a bucket.
+pub(crate) fn properties(change: impl FnOnce(&mut PropertyChanges)) -> PropertyChanges {
+    let mut changes = PropertyChanges::default();
+    change(&mut changes);
+    changes
+}
+
+pub(crate) fn with_kind(kind: BucketKind) -> PropertyChanges {
+    properties(|p| p.kind = Some(kind))
+}
+
+pub(crate) fn group_by(separator: &str) -> Request {
+    let changes = properties(|p| p.group_by = Some(separator.to_owned()));
+    bucket(BUCKET, BucketAction::Set(changes))
+}
+
+// ---- Layouts ----
+
+/// A layout with these nodes, all in one region. It declares the nodes in `dead` dead.
+pub(crate) fn layout(
+    version: u64,
+    nodes: impl IntoIterator<Item = usize>,
+    dead: &[usize],
+) -> ApplyLayout {
+    ApplyLayout {
+        version,
+        nodes: nodes.into_iter().map(|i| node_spec(i, "here")).collect(),
+        dead: dead.iter().map(|i| NodeId(*i as u64)).collect(),
+        accept_loss: false,
+        level: None,
+    }
+}
+
+/// A request for such a [`layout`].
+pub(crate) fn layout_of(
+    version: u64,
+    nodes: impl IntoIterator<Item = usize>,
+    dead: &[usize],
+) -> Request {
+    Request::Apply(Box::new(layout(version, nodes, dead)))
+}
+
+/// The header of a command of an operator, which may use the cluster's own buckets.
+pub(crate) fn as_command() -> Header {
+    Header {
+        is_command: true,
+        ..Header::default()
+    }
+}
+
+// ---- Parts of requests ----
+
 /// Adds options and other parts to a request.
 pub(crate) trait With: Sized {
     /// Changes all keys of a write.
@@ -49,6 +119,8 @@ pub(crate) trait With: Sized {
     fn in_bucket(self, bucket: &str) -> Self;
     fn with(self, options: Options) -> Self;
     fn explained(self) -> Self;
+    /// Lets a new layout lose data.
+    fn accepting_loss(self) -> Self;
 
     fn having_seen(self, context: &Bytes) -> Self {
         self.with_keys(|key| key.context = Some(context.clone()))
@@ -101,80 +173,84 @@ impl With for Request {
         options(&mut self).explain = true;
         self
     }
-}
 
-pub(crate) fn r(count: u8) -> Options {
-    Options {
-        r: Some(Quorum::Count(count)),
-        ..Options::default()
+    fn accepting_loss(mut self) -> Self {
+        match &mut self {
+            Request::Apply(apply) => apply.accept_loss = true,
+            other => panic!("{other:?} is no layout"),
+        }
+        self
     }
 }
 
-pub(crate) fn w(count: u8) -> Options {
-    Options {
-        w: Some(Quorum::Count(count)),
-        ..Options::default()
+// ---- Options ----
+
+/// The size of a quorum: a number of replicas, or a [`Quorum`].
+pub(crate) trait Size {
+    fn quorum(self) -> Option<Quorum>;
+}
+
+impl Size for u8 {
+    fn quorum(self) -> Option<Quorum> {
+        Some(Quorum::Count(self))
     }
 }
 
-/// The answer to a get of a key without a value.
-pub(crate) fn absent() -> Answer {
-    KeyAnswer::Absent.into()
-}
-
-/// The answer to a successful write that is no put, such as a delete.
-pub(crate) fn changed() -> Answer {
-    let context = Bytes::new();
-    KeyAnswer::Written { context }.into()
-}
-
-/// Whether a write of one key has succeeded.
-pub(crate) fn is_written(answer: &Answer) -> bool {
-    matches!(answer, Answer::Keys(keys) if matches!(keys[..], [KeyAnswer::Written { .. }]))
-}
-
-/// The context of the value that a put has stored.
-#[track_caller]
-pub(crate) fn written(answer: Answer) -> Bytes {
-    match answer.of_key() {
-        Ok(KeyAnswer::Written { context }) if !context.is_empty() => context,
-        other => panic!("{other:?}"),
+impl Size for Quorum {
+    fn quorum(self) -> Option<Quorum> {
+        Some(self)
     }
 }
 
-/// The values of a register in an answer, and their context.
-#[track_caller]
-pub(crate) fn found(answer: Answer) -> (Vec<FoundValue>, Bytes) {
-    match answer.of_key() {
-        Ok(KeyAnswer::Found(KeyContent::Values { siblings, context })) => (siblings, context),
-        other => panic!("{other:?}"),
+pub(crate) fn r(size: impl Size) -> Options {
+    Options::default().r(size)
+}
+
+pub(crate) fn w(size: impl Size) -> Options {
+    Options::default().and(|options| options.w = size.quorum())
+}
+
+pub(crate) fn with_body() -> Options {
+    Options::default().return_body()
+}
+
+/// Options for a node that is cut off.
+pub(crate) fn alone() -> Options {
+    w(1).r(1).sloppy(false)
+}
+
+/// Adds one option to others, as in `w(3).pw(2)`.
+pub(crate) trait And: Sized {
+    fn and(self, change: impl FnOnce(&mut Options)) -> Options;
+
+    fn r(self, size: impl Size) -> Options {
+        self.and(|options| options.r = size.quorum())
+    }
+
+    fn pr(self, size: impl Size) -> Options {
+        self.and(|options| options.pr = size.quorum())
+    }
+
+    fn pw(self, size: impl Size) -> Options {
+        self.and(|options| options.pw = size.quorum())
+    }
+
+    fn dw(self, size: impl Size) -> Options {
+        self.and(|options| options.dw = size.quorum())
+    }
+
+    fn sloppy(self, is_sloppy: bool) -> Options {
+        self.and(|options| options.sloppy = Some(is_sloppy))
+    }
+
+    fn return_body(self) -> Options {
+        self.and(|options| options.return_body = true)
     }
 }
 
-/// The counter, set or map in an answer.
-#[track_caller]
-pub(crate) fn found_typed(answer: Answer) -> TypedValue {
-    match answer.of_key() {
-        Ok(KeyAnswer::Found(KeyContent::Typed(typed))) => typed,
-        other => panic!("{other:?}"),
+impl And for Options {
+    fn and(mut self, change: impl FnOnce(&mut Options)) -> Options {
+        change(&mut self);
+        self
     }
-}
-
-/// A dot whose actor belongs to no node.
-pub(crate) fn foreign(counter: u64) -> Dot {
-    Dot {
-        actor: Actor(99),
-        counter,
-    }
-}
-
-/// A record with these live values and these removed dots.
-pub(crate) fn record_with(live: &[(Dot, &str)], removed: &[Dot]) -> Record {
-    let live = live.iter().map(|(dot, value)| quorate_causal::Sibling {
-        range: quorate_causal::DotRange::single(*dot),
-        payload: payload(value),
-        expiry: quorate_causal::Expiry::default(),
-    });
-    let removed: DotSet = removed.iter().copied().collect();
-    Record::from_parts(live.collect(), removed)
 }

@@ -1,0 +1,240 @@
+//! Sends the requests of clients, and finds their answers.
+//!
+//! The `ask` methods only give a request to its node, and return a [`Caller`]. The test then
+//! decides what happens. All other methods also let the cluster settle, and need an answer.
+
+use bytes::Bytes;
+use quorate_node::{Caller, Input};
+use quorate_protocol::{
+    Answer, BucketAction, BucketDescription, BucketKind, Header, List, Listing, PropertyChanges,
+    QuorumTimeout, Refusal, Request,
+};
+
+use super::*;
+
+impl Cluster {
+    // ---- Requests whose messages stay on the wire ----
+
+    /// A client sends a request with the default timeout.
+    pub(crate) fn ask(&mut self, at: usize, request: Request) -> Caller {
+        self.ask_within(at, 0, request)
+    }
+
+    pub(crate) fn ask_within(&mut self, at: usize, timeout_ms: u32, request: Request) -> Caller {
+        let header = Header {
+            timeout_ms,
+            ..Header::default()
+        };
+        self.ask_as(at, header, request)
+    }
+
+    /// A client sends a request with this header.
+    pub(crate) fn ask_as(&mut self, at: usize, header: Header, request: Request) -> Caller {
+        let caller = Caller(self.asked.len() as u64 + 1);
+        let line = self.request(&request);
+        self.note(format!("client {} -> n{at}: {line}", caller.0));
+        self.asked.insert(caller, (at, request.clone()));
+        self.input(at, Input::Request(caller, header, request));
+        caller
+    }
+
+    /// A client sends a request that the node must refuse before any message has arrived.
+    #[track_caller]
+    pub(crate) fn refused_at_once(&mut self, at: usize, request: Request) -> Refusal {
+        let caller = self.ask(at, request);
+        self.refusal(caller)
+    }
+
+    // ---- Requests with their answers ----
+
+    /// A client sends a request, which must be answered while no time passes.
+    #[track_caller]
+    pub(crate) fn call(&mut self, at: usize, request: Request) -> Answer {
+        self.call_as(at, Header::default(), request)
+    }
+
+    #[track_caller]
+    pub(crate) fn call_as(&mut self, at: usize, header: Header, request: Request) -> Answer {
+        let caller = self.ask_as(at, header, request);
+        self.settle();
+        self.answer(caller).clone()
+    }
+
+    /// Like [`Cluster::call`], for requests that need time, for example because they scan keys.
+    #[track_caller]
+    pub(crate) fn call_and_wait(&mut self, at: usize, request: Request) -> Answer {
+        let caller = self.ask(at, request);
+        self.wait_for(caller)
+    }
+
+    /// Lets the cluster settle and time pass until a client has its answer.
+    #[track_caller]
+    pub(crate) fn wait_for(&mut self, caller: Caller) -> Answer {
+        for _ in 0..2_000 {
+            self.settle();
+            if let Some(answer) = self.answer_to(caller) {
+                return answer.clone();
+            }
+            self.pass(MS);
+        }
+        panic!("client {} is told nothing", caller.0);
+    }
+
+    /// A write of one key, which must succeed.
+    #[track_caller]
+    pub(crate) fn store(&mut self, at: usize, request: Request) -> Answer {
+        let answer = self.call(at, request);
+        assert!(answer.is_written(), "{answer:?}");
+        answer
+    }
+
+    /// A write that is no put. It must succeed.
+    #[track_caller]
+    pub(crate) fn change(&mut self, at: usize, request: Request) {
+        assert_eq!(self.call(at, request), changed());
+    }
+
+    /// A request that must be refused.
+    #[track_caller]
+    pub(crate) fn refused(&mut self, at: usize, request: Request) -> Refusal {
+        self.call(at, request).refusal()
+    }
+
+    /// The values that a request returns, as text.
+    #[track_caller]
+    pub(crate) fn read(&mut self, at: usize, request: Request) -> Vec<String> {
+        self.call(at, request).values()
+    }
+
+    /// The values that n0 reads from all three replicas, in ascending order.
+    #[track_caller]
+    pub(crate) fn read_all(&mut self, key: &str) -> Vec<String> {
+        sorted(self.read(0, get(key).with(r(3))))
+    }
+
+    /// One page of a listing.
+    #[track_caller]
+    pub(crate) fn page(&mut self, at: usize, list: List) -> Listing {
+        self.call_and_wait(at, Request::List(list)).listing()
+    }
+
+    /// An action on the bucket, which must succeed.
+    #[track_caller]
+    pub(crate) fn manage(&mut self, at: usize, action: BucketAction) -> BucketDescription {
+        self.call_and_wait(at, bucket(BUCKET, action)).bucket()
+    }
+
+    /// Creates the bucket with default properties, so that a later drop takes effect at once.
+    pub(crate) fn create_bucket(&mut self) {
+        self.manage(0, BucketAction::Create(PropertyChanges::default()));
+    }
+
+    /// Sets all clocks to [`NOON`], and creates the bucket with this kind.
+    pub(crate) fn create_with_kind(&mut self, kind: BucketKind) {
+        self.set_clocks(0);
+        let created = self.manage(0, BucketAction::Create(with_kind(kind)));
+        assert_eq!(created.kind, kind.name());
+    }
+
+    /// A request for a new layout, which must be chosen.
+    #[track_caller]
+    pub(crate) fn apply(&mut self, at: usize, request: Request) {
+        let Request::Apply(apply) = &request else {
+            panic!("{request:?} is no layout");
+        };
+        let applied = Answer::Applied(apply.version);
+        assert_eq!(self.call(at, request), applied);
+    }
+
+    /// Sends one request to each node, before any message arrives. Returns how many succeed. All
+    /// others must be refused because of their condition.
+    pub(crate) fn winners(&mut self, request: impl Fn(usize) -> Request) -> usize {
+        let nodes = 0..self.nodes.len();
+        let asked: Vec<Caller> = nodes.map(|at| self.ask(at, request(at))).collect();
+        self.settle();
+        let won = asked.iter().filter(|caller| match self.answer(**caller) {
+            Answer::Refused(Refusal::ConditionFailed(_)) => false,
+            Answer::Keys(_) => true,
+            other => panic!("{other:?}"),
+        });
+        won.count()
+    }
+
+    // ---- The answers to earlier requests ----
+
+    /// The answer that a client has received, if any.
+    pub(crate) fn answer_to(&self, caller: Caller) -> Option<&Answer> {
+        let found = self.answers.iter().rfind(|(_, c, _)| *c == caller);
+        found.map(|(_, _, answer)| answer)
+    }
+
+    /// The answer that a client must have received.
+    #[track_caller]
+    pub(crate) fn answer(&self, caller: Caller) -> &Answer {
+        self.answer_to(caller).expect("the client has an answer")
+    }
+
+    /// Whether the client was told that its write of one key has succeeded.
+    pub(crate) fn is_written(&self, caller: Caller) -> bool {
+        self.answer_to(caller).is_some_and(Answer::is_written)
+    }
+
+    /// The values that a client was shown, as text.
+    #[track_caller]
+    pub(crate) fn shown(&self, caller: Caller) -> Vec<String> {
+        self.answer(caller).values()
+    }
+
+    #[track_caller]
+    pub(crate) fn refusal(&self, caller: Caller) -> Refusal {
+        self.answer(caller).refusal()
+    }
+
+    #[track_caller]
+    pub(crate) fn timeout(&self, caller: Caller) -> QuorumTimeout {
+        self.answer(caller).timeout()
+    }
+}
+
+/// The session tokens of one client for one key.
+#[derive(Clone, Default)]
+pub(crate) struct Session(Vec<Bytes>);
+
+impl Session {
+    pub(crate) fn ask(&self, c: &mut Cluster, at: usize, request: Request) -> Caller {
+        let header = Header {
+            session: Some(self.0.clone()),
+            ..Header::default()
+        };
+        c.ask_as(at, header, request)
+    }
+
+    /// Takes the client's answer, and stores its session token.
+    #[track_caller]
+    pub(crate) fn receive(&mut self, c: &Cluster, caller: Caller) -> Answer {
+        let Answer::InSession(told) = c.answer(caller) else {
+            panic!("client {} was told {:?}", caller.0, c.answer(caller));
+        };
+        let (answer, token) = told.clone().open().expect("it can be opened");
+        self.0 = vec![token];
+        answer
+    }
+
+    /// Like [`Cluster::call`], within this session.
+    #[track_caller]
+    pub(crate) fn call(&mut self, c: &mut Cluster, at: usize, request: Request) -> Answer {
+        let caller = self.ask(c, at, request);
+        c.settle();
+        self.receive(c, caller)
+    }
+
+    /// Sends a request to a node that is disconnected from all others.
+    pub(crate) fn ask_alone(&mut self, c: &mut Cluster, at: usize, request: Request) -> Answer {
+        let caller = self.ask(c, at, request);
+        for other in 0..c.nodes.len() {
+            c.lose(at, other);
+        }
+        c.settle();
+        self.receive(c, caller)
+    }
+}

@@ -1,0 +1,179 @@
+//! What happens to disks: syncs, corruption, lack of space, cold rows, and restarts of their nodes.
+
+use bytes::Bytes;
+use quorate_node::{HostStats, Input};
+use quorate_storage::memory::MemoryDisk;
+use quorate_storage::{CommitEvent, Family};
+
+use super::setup::new_disk;
+use super::*;
+
+impl Cluster {
+    // ---- Syncs ----
+
+    /// The disk writes all commits and reports that.
+    pub(crate) fn write(&mut self, at: usize) {
+        let disk = self.disks[at].clone();
+        let event = disk.write_up_to(disk.pending().last);
+        self.on_disk_event(at, "written", event);
+    }
+
+    /// The disk syncs all commits and reports that.
+    pub(crate) fn sync(&mut self, at: usize) {
+        let disk = self.disks[at].clone();
+        let event = disk.sync_up_to(disk.pending().last);
+        self.on_disk_event(at, "synced", event);
+    }
+
+    fn on_disk_event(&mut self, at: usize, how: &str, event: CommitEvent) {
+        match event {
+            CommitEvent::Durable(durable_up_to) => {
+                self.note(format!("n{at}'s disk: {how}"));
+                self.input(at, Input::Durable(durable_up_to));
+            }
+            CommitEvent::DiskFailed(reason) => {
+                self.note(format!("n{at}'s disk: {reason}"));
+                self.failed[at] = true;
+                self.input(at, Input::DiskFailed(reason));
+            }
+        }
+    }
+
+    /// Syncs the first disk that has unsynced commits. Returns whether there was one.
+    pub(crate) fn sync_one(&mut self) -> bool {
+        let behind = |at: &usize| !self.failed[*at] && self.is_unsynced(*at);
+        let next = (0..self.nodes.len()).find(behind);
+        next.inspect(|at| self.sync(*at)).is_some()
+    }
+
+    /// Whether a disk has commits that it has not synced.
+    pub(crate) fn is_unsynced(&self, at: usize) -> bool {
+        let pending = self.disks[at].pending();
+        pending.durable_up_to.synced < pending.last
+    }
+
+    // ---- Faults ----
+
+    /// Sets the free space on a node's disk. The reserve is 100 bytes.
+    pub(crate) fn free_bytes(&mut self, at: usize, free: u64) {
+        self.note(format!(
+            "n{at}'s disk has {free} bytes free, of which 100 are reserved"
+        ));
+        let host_stats = HostStats {
+            disk_free_bytes: Some(free),
+            disk_reserve_bytes: 100,
+            ..HostStats::default()
+        };
+        self.input(at, Input::HostStats(Box::new(host_stats)));
+    }
+
+    /// The row of a key on a node's disk.
+    #[track_caller]
+    pub(crate) fn row(&self, at: usize, family: Family, key: &str) -> Bytes {
+        row_on(&self.disks[at], family, key)
+    }
+
+    #[track_caller]
+    pub(crate) fn corrupt(&self, at: usize, family: Family, key: &str) {
+        assert!(self.disks[at].corrupt(family, &self.row(at, family, key)));
+    }
+
+    // ---- Restarts ----
+
+    /// Starts a node with the data on its disk.
+    pub(crate) fn start(&mut self, at: usize) {
+        self.failed[at] = false;
+        self.nodes[at] = self.open(at);
+    }
+
+    /// A node loses power and restarts without connections. `keep` of its unsynced commits survive.
+    pub(crate) fn restart(&mut self, at: usize, keep: usize) {
+        self.note(format!("n{at} loses power, and starts again"));
+        self.disks[at].crash(keep);
+        self.start(at);
+    }
+
+    /// Like [`Cluster::restart`]. The node is also told that it may have lost acknowledged commits.
+    pub(crate) fn restart_unclean(&mut self, at: usize) {
+        self.note(format!("n{at} loses power, and starts again after a loss"));
+        self.disks[at].crash(0);
+        self.failed[at] = false;
+        self.nodes[at] = self.open_as(at, true);
+    }
+
+    /// A node stops as planned, and starts again without connections.
+    pub(crate) fn stop_and_start(&mut self, at: usize) {
+        self.note(format!("n{at} stops, and starts again"));
+        let storage = self.nodes.remove(at).into_storage();
+        storage.close_with(&mut || ()).expect("the disk works");
+        let node = self.open(at);
+        self.nodes.insert(at, node);
+    }
+
+    /// A node starts on an empty disk, without connections.
+    pub(crate) fn replace_disk(&mut self, at: usize) {
+        self.note(format!("n{at} starts on an empty disk"));
+        self.disks[at] = new_disk();
+        self.start(at);
+    }
+
+    /// A node loses power, restarts and connects again. All its written commits survive.
+    pub(crate) fn reboot(&mut self, at: usize) {
+        self.disconnect(at);
+        self.restart(at, usize::MAX);
+        self.reconnect(at);
+    }
+
+    /// Rolls a node's disk back to an old copy, and restarts the node without connections.
+    pub(crate) fn roll_back(&mut self, at: usize, copy: MemoryDisk) {
+        self.disconnect(at);
+        self.disks[at].crash(0);
+        self.disks[at] = copy;
+        self.start(at);
+    }
+
+    // ---- Cold rows ----
+
+    /// Makes all disks slow, and all their rows cold.
+    pub(crate) fn make_cold(&self) {
+        for disk in &self.disks {
+            disk.make_slow();
+            disk.evict();
+        }
+    }
+
+    /// Finishes the tickets of all disks that do not hang. Returns whether there were any.
+    pub(crate) fn warm_all(&mut self) -> bool {
+        let mut has_warmed = false;
+        for at in 0..self.disks.len() {
+            let tickets = self.disks[at].pending_tickets();
+            if !self.hanging.contains(&at) && !tickets.is_empty() {
+                tickets.into_iter().for_each(|ticket| self.warm(at, ticket));
+                has_warmed = true;
+            }
+        }
+        has_warmed
+    }
+
+    pub(crate) fn warm(&mut self, at: usize, ticket: u64) {
+        self.disks[at].finish_ticket(ticket);
+        self.input(at, Input::Warmed);
+    }
+}
+
+#[track_caller]
+fn row_on(disk: &MemoryDisk, family: Family, key: &str) -> Bytes {
+    let mut rows = disk.keys(family).into_iter();
+    let row = rows.find(|row| row.ends_with(key.as_bytes()));
+    row.unwrap_or_else(|| panic!("there is no {family:?} of {key}"))
+}
+
+/// Removes a key's record from a disk. With `entry_too`, also removes its entry in the Merkle tree,
+/// so that nothing tells of the loss.
+#[track_caller]
+pub(crate) fn lose_record(disk: &MemoryDisk, key: &str, entry_too: bool) {
+    for (family, lose) in [(Family::Records, true), (Family::Trees, entry_too)] {
+        let row = row_on(disk, family, key);
+        assert!(!lose || disk.lose(family, &row));
+    }
+}

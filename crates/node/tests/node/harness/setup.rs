@@ -1,0 +1,333 @@
+//! Starts clusters. Nodes run maintenance only if the constructor says so. The limits of each test
+//! then determine how often each kind of maintenance runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_causal::ContextKey;
+use quorate_node::{BucketDefaults, Config, LEVELS, Levels, Limits, Node, Time, newest_level};
+use quorate_protocol::{BucketEntry, BucketKind};
+use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
+use quorate_storage::Storage as _;
+use quorate_storage::memory::MemoryDisk;
+use quorate_storage::{Batch, DurabilityLevel, Family};
+
+use super::log::Names;
+use super::*;
+
+pub(super) const SECRET: [u8; 32] = [7; 32];
+/// Two regions of three nodes.
+pub(crate) const EU_AND_US: [&str; 6] = ["eu", "eu", "eu", "us", "us", "us"];
+const NEVER: Duration = Duration::from_secs(24 * 3600);
+
+/// Turns off periodic maintenance: no garbage collection, no scrub, and exchanges only when nodes
+/// connect.
+pub(crate) fn calm() -> Limits {
+    Limits {
+        anti_entropy_interval: NEVER,
+        scrub_interval: NEVER,
+        tombstone_gc_interval: NEVER,
+        ..Limits::default()
+    }
+}
+
+/// Like [`calm`], but tombstones are garbage-collected soon.
+pub(crate) fn with_gc() -> Limits {
+    Limits {
+        tombstone_gc_interval: SECOND / 2,
+        ..calm()
+    }
+}
+
+/// These limits, with a scrub every four seconds.
+pub(crate) fn scrubbing(limits: Limits) -> Limits {
+    Limits {
+        scrub_interval: 4 * SECOND,
+        ..limits
+    }
+}
+
+/// A node's entry in a layout.
+pub(crate) fn node_spec(i: usize, region: &str) -> NodeSpec {
+    NodeSpec {
+        id: NodeId(i as u64),
+        name: format!("n{i}"),
+        region: region.to_owned(),
+        zone: format!("zone-{i}"),
+        weight: 1,
+        quic: format!("n{i}:1"),
+        http: format!("n{i}:2"),
+        machine: None,
+    }
+}
+
+/// The cluster, with the primaries and the fallbacks of [`KEY`] in the order of its preference
+/// list.
+pub(crate) fn stage(c: Cluster) -> (Cluster, [usize; 3], Vec<usize>) {
+    let (primaries, fallbacks) = (c.primaries(KEY), c.fallbacks(KEY));
+    (c, primaries, fallbacks)
+}
+
+impl Cluster {
+    // ---- Without maintenance ----
+
+    /// Connected nodes in one region.
+    pub(crate) fn of(nodes: usize) -> Self {
+        Cluster::in_regions(&vec!["here"; nodes])
+    }
+
+    /// One node for each region in the list.
+    pub(crate) fn in_regions(regions: &[&str]) -> Self {
+        Cluster::with(regions, BucketDefaults::default(), Limits::default())
+    }
+
+    /// Like [`Cluster::of`], with a change to the default limits.
+    pub(crate) fn limited(nodes: usize, change: impl FnOnce(&mut Limits)) -> Self {
+        let mut limits = Limits::default();
+        change(&mut limits);
+        Cluster::with(&vec!["here"; nodes], BucketDefaults::default(), limits)
+    }
+
+    /// Like [`Cluster::of`], with a bucket of this kind.
+    pub(crate) fn typed(nodes: usize, kind: BucketKind) -> Self {
+        let mut c = Cluster::of(nodes);
+        c.create_with_kind(kind);
+        c
+    }
+
+    pub(crate) fn with(regions: &[&str], defaults: BucketDefaults, limits: Limits) -> Self {
+        Cluster::build(
+            (regions, regions.len()),
+            (8, LEVELS),
+            defaults,
+            limits,
+            false,
+        )
+    }
+
+    // ---- With maintenance ----
+
+    /// Nodes in one region that have finished their first exchanges.
+    pub(crate) fn at_rest(nodes: usize, limits: Limits) -> Self {
+        Cluster::with_maintenance(nodes, limits).rested()
+    }
+
+    /// Like [`Cluster::at_rest`], with spare nodes that may join the layout.
+    pub(crate) fn with_room(members: usize, spares: usize, limits: Limits) -> Self {
+        let c = Cluster::with_spares(&vec!["here"; members + spares], members, limits);
+        c.comparing_tables().rested()
+    }
+
+    /// Like [`Cluster::at_rest`], with one node for each region in the list.
+    pub(crate) fn at_rest_in(regions: &[&str], limits: Limits) -> Self {
+        let c = Cluster::with_spares(regions, regions.len(), limits);
+        c.comparing_tables().rested()
+    }
+
+    /// Like [`Cluster::at_rest`]. The nodes know the time and have told each other.
+    pub(crate) fn at_rest_with_clocks(nodes: usize, limits: Limits) -> Self {
+        let mut c = Cluster::with_maintenance(nodes, limits);
+        c.set_clocks(0);
+        c.rested()
+    }
+
+    /// Nodes that know the time, and delete expired values after [`SKEW`] and a second.
+    pub(crate) fn collecting(nodes: usize) -> Self {
+        Cluster::collecting_with(nodes, with_gc())
+    }
+
+    pub(crate) fn collecting_with(nodes: usize, mut limits: Limits) -> Self {
+        limits.ttl_skew_max = SKEW;
+        Cluster::at_rest_with_clocks(nodes, limits)
+    }
+
+    /// Like [`Cluster::collecting`], with a bucket of this kind.
+    pub(crate) fn expiring(nodes: usize, kind: BucketKind) -> Self {
+        Cluster::expiring_with(nodes, kind, with_gc())
+    }
+
+    pub(crate) fn expiring_with(nodes: usize, kind: BucketKind, limits: Limits) -> Self {
+        let mut c = Cluster::collecting_with(nodes, limits).comparing_tables();
+        if kind != BucketKind::Register {
+            c.create_with_kind(kind);
+        }
+        c.pass_on_clocks(Duration::ZERO);
+        c
+    }
+
+    /// Like [`Cluster::at_rest_in`], with a bucket of Redis values. The nodes have compared their
+    /// clocks.
+    pub(crate) fn for_redis(regions: &[&str]) -> Self {
+        Cluster::for_redis_with(regions, calm())
+    }
+
+    pub(crate) fn for_redis_with(regions: &[&str], limits: Limits) -> Self {
+        let mut c = Cluster::at_rest_in(regions, limits);
+        c.create_with_kind(BucketKind::Redis);
+        c.rested()
+    }
+
+    // ---- With maintenance, before the first exchanges ----
+
+    /// Nodes in one region that also run maintenance.
+    pub(crate) fn with_maintenance(nodes: usize, limits: Limits) -> Self {
+        Cluster::with_spares(&vec!["here"; nodes], nodes, limits)
+    }
+
+    /// One node for each region in the list, with maintenance. Only the first `members` nodes are
+    /// in the layout.
+    pub(crate) fn with_spares(regions: &[&str], members: usize, limits: Limits) -> Self {
+        Cluster::with_levels(LEVELS, regions, members, limits)
+    }
+
+    /// Like [`Cluster::in_regions`], with maintenance and this number of partitions.
+    pub(crate) fn with_partitions(regions: &[&str], partitions: u16, limits: Limits) -> Self {
+        let members = (regions, regions.len());
+        Cluster::build(
+            members,
+            (partitions, LEVELS),
+            BucketDefaults::default(),
+            limits,
+            true,
+        )
+    }
+
+    /// Like [`Cluster::with_spares`], for a version that knows these levels.
+    pub(crate) fn with_levels(
+        levels: Levels,
+        regions: &[&str],
+        members: usize,
+        limits: Limits,
+    ) -> Self {
+        let defaults = BucketDefaults::default();
+        Cluster::build((regions, members), (8, levels), defaults, limits, true)
+    }
+
+    // ---- Changes to a new cluster ----
+
+    /// The nodes synchronise their bucket tables from now on.
+    pub(crate) fn comparing_tables(mut self) -> Self {
+        self.compares_tables = true;
+        self
+    }
+
+    /// The nodes have had time for their first exchanges, and have compared their clocks.
+    pub(crate) fn rested(mut self) -> Self {
+        self.quietly(|c| c.run_for(2 * SECOND));
+        self
+    }
+
+    /// The bucket has groups, which end at a slash.
+    pub(crate) fn grouped(mut self) -> Self {
+        self.compares_tables = true;
+        self.call_and_wait(0, group_by("/")).bucket();
+        self
+    }
+
+    /// Creates one node for each region in the list. Only the first `members` nodes are in the
+    /// layout.
+    fn build(
+        (regions, members): (&[&str], usize),
+        (partitions, levels): (u16, Levels),
+        defaults: BucketDefaults,
+        limits: Limits,
+        maintenance: bool,
+    ) -> Self {
+        let spec = LayoutSpec {
+            partitions,
+            level: newest_level(levels),
+            replicas: 3,
+            ..LayoutSpec::new((0..members).map(|i| node_spec(i, regions[i])).collect())
+        };
+        let mut cluster = Cluster {
+            layout: Layout::first(ClusterId(1), spec).expect("a sound layout"),
+            nodes: Vec::new(),
+            disks: regions.iter().map(|_| new_disk()).collect(),
+            now: Time(1_000_000),
+            wire: Vec::new(),
+            answers: Vec::new(),
+            answered: BTreeSet::new(),
+            asked: BTreeMap::new(),
+            log: String::new(),
+            compares_tables: false,
+            own_replica: Vec::new(),
+            slow: Vec::new(),
+            defaults,
+            limits,
+            maintenance,
+            starts: vec![0; regions.len()],
+            failed: vec![false; regions.len()],
+            read_bytes_max: 0,
+            committed_bytes_max: 0,
+            cold_reads_max: 0,
+            hanging: BTreeSet::new(),
+            levels: vec![levels; regions.len()],
+            disconnected: BTreeSet::new(),
+            names: Names::new(),
+        };
+        for i in 0..regions.len() {
+            let node = cluster.open(i);
+            cluster.nodes.push(node);
+        }
+        for a in 0..regions.len() {
+            for b in (0..regions.len()).filter(|b| *b != a) {
+                cluster.quietly(|c| c.up(a, b));
+            }
+        }
+        cluster
+    }
+
+    pub(super) fn open(&mut self, i: usize) -> Node {
+        self.open_as(i, false)
+    }
+
+    pub(super) fn open_as(&mut self, i: usize, unclean: bool) -> Node {
+        self.starts[i] += 1;
+        let mut seed = [i as u8; 32];
+        seed[1] = self.starts[i];
+        self.node_on(&self.disks[i], i, seed, unclean)
+    }
+
+    /// A node's configuration.
+    pub(crate) fn config(&self, i: usize, unclean: bool) -> Config {
+        Config {
+            me: NodeId(i as u64),
+            levels: self.levels[i],
+            secret: ContextKey::new(&SECRET),
+            defaults: self.defaults.clone(),
+            limits: self.limits.clone(),
+            maintenance: self.maintenance,
+            unclean,
+        }
+    }
+
+    pub(super) fn node_on(
+        &self,
+        disk: &MemoryDisk,
+        i: usize,
+        seed: [u8; 32],
+        unclean: bool,
+    ) -> Node {
+        let config = self.config(i, unclean);
+        Node::new(config, self.layout.clone(), Box::new(disk.open()), seed).expect("a sound node")
+    }
+}
+
+/// A disk on which the bucket is in use already. So the first write of a test is like all others.
+pub(super) fn new_disk() -> MemoryDisk {
+    let entry = BucketEntry {
+        version: 1,
+        ..BucketEntry::implicit(BUCKET)
+    };
+    let mut batch = Batch::new();
+    batch.put(
+        Family::Meta,
+        format!("bucket/{BUCKET}").into_bytes(),
+        entry.encode(),
+    );
+    let disk = MemoryDisk::new();
+    let mut storage = disk.open();
+    storage.commit(batch, DurabilityLevel::Synced);
+    storage.close().expect("the disk works");
+    disk
+}

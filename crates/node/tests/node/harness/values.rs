@@ -1,0 +1,167 @@
+//! Requests about counters, sets, maps, deadlines and Redis values. All but the last use [`KEY`].
+
+use std::time::Duration;
+
+use quorate_crdt::Value;
+use quorate_crdt::redis::{KeyCommand, Reply};
+use quorate_crdt::{Bound, Operation};
+use quorate_protocol::{Action, Answer, Change, KeyAnswer, KeyContent, Lifetime, Options, Request};
+
+use super::*;
+
+// ---- Counters, sets and maps ----
+
+pub(crate) fn change(operation: &Operation) -> Request {
+    write_key(KEY, Action::change(operation.encode()))
+}
+
+pub(crate) fn increment(by: i64) -> Request {
+    change(&Operation::Increment(by))
+}
+
+/// An increment with an operation id. `again` marks a retry.
+pub(crate) fn named(by: i64, id: &str, again: bool) -> Request {
+    named_change(&[Operation::Increment(by)], id, again)
+}
+
+/// Several operations with one operation id.
+pub(crate) fn named_change(operations: &[Operation], id: &str, again: bool) -> Request {
+    let change = Change {
+        operations: operations.iter().map(Operation::encode).collect(),
+        op_id: Some(id.to_owned()),
+        again,
+        lifetime: None,
+    };
+    write_key(KEY, Action::Change(change))
+}
+
+pub(crate) fn elements(add: &[&str], remove: &[&str]) -> Request {
+    let texts = |texts: &[&str]| texts.iter().map(|t| (*t).to_owned()).collect();
+    change(&Operation::Change {
+        add: texts(add),
+        remove: texts(remove),
+    })
+}
+
+/// The change of some fields of a map.
+pub(crate) fn fields<const N: usize>(changes: [(&str, Operation); N]) -> Operation {
+    let update = changes.map(|(name, operation)| (name.parse().expect("a field"), operation));
+    Operation::Update {
+        update: update.into(),
+        remove: Vec::new(),
+    }
+}
+
+/// An increment that fails if the counter would become negative.
+pub(crate) fn bounded(by: i64) -> Operation {
+    let bound = Bound::Min(0);
+    Operation::BoundedIncrement { by, bound }
+}
+
+/// What [`Cluster::value`] returns for a set.
+pub(crate) fn set(elements: &[&str]) -> Option<Value> {
+    let elements = elements.iter().map(|e| (*e).to_owned());
+    Some(Value::Set(elements.collect()))
+}
+
+// ---- Deadlines ----
+
+pub(crate) fn lasting(request: Request, lifetime: Lifetime) -> Request {
+    request.with_keys(|key| match &mut key.action {
+        Action::Put(values) => {
+            for new in values {
+                new.lifetime = Some(lifetime);
+            }
+        }
+        Action::Change(change) => change.lifetime = Some(lifetime),
+        other => panic!("{other:?} stores nothing"),
+    })
+}
+
+pub(crate) fn lasting_ttl(request: Request) -> Request {
+    lasting(request, Lifetime::Ms(TTL.as_millis() as u64))
+}
+
+pub(crate) fn expire(lifetime: Lifetime) -> Request {
+    write_key(KEY, Action::Expire(lifetime))
+}
+
+/// Extends a value to at least this time from now on.
+pub(crate) fn touch(time: Duration) -> Request {
+    expire(Lifetime::MsAtLeast(ms(time)))
+}
+
+/// The deadline of the value in an answer. The outer `None` says that there is no value.
+pub(crate) fn ends(answer: &Answer) -> Option<Option<u64>> {
+    match answer.clone().of_key() {
+        Ok(KeyAnswer::Found(KeyContent::Values { siblings, .. })) => Some(siblings[0].expires_ms),
+        Ok(KeyAnswer::Found(KeyContent::Typed(typed))) => Some(typed.expires_ms),
+        Ok(KeyAnswer::Absent) => None,
+        other => panic!("{other:?}"),
+    }
+}
+
+// ---- Redis ----
+
+/// A command without its key.
+pub(crate) fn command(line: &str) -> Operation {
+    Operation::Redis(KeyCommand::parse(line).unwrap())
+}
+
+pub(crate) fn run(key: &str, line: &str) -> Request {
+    run_all(key, &[line])
+}
+
+/// Several commands in one write.
+pub(crate) fn run_all(key: &str, lines: &[&str]) -> Request {
+    let change = Change {
+        operations: lines.iter().map(|line| command(line).encode()).collect(),
+        ..Change::default()
+    };
+    write_key(key, Action::Change(change))
+}
+
+/// The options of a script's requests during its turn at a key.
+pub(crate) fn in_turn(number: u32) -> Options {
+    Options {
+        before_write: Some(true),
+        turn: Some(number),
+        ..Options::default()
+    }
+}
+
+/// The reply to the only command of a request.
+#[track_caller]
+pub(crate) fn reply_in(answer: &Answer) -> Reply {
+    match answer.clone().of_key() {
+        Ok(KeyAnswer::Replies(replies)) => {
+            let [reply] = Reply::decode(&replies)
+                .unwrap()
+                .try_into()
+                .expect("one reply");
+            reply
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+impl Cluster {
+    /// The counter, set or map that a read at this node returns.
+    #[track_caller]
+    pub(crate) fn value(&mut self, at: usize) -> Option<Value> {
+        let answer = self.call(at, get(KEY));
+        (answer != absent()).then(|| Value::decode(&answer.typed().value).expect("a value"))
+    }
+
+    /// What [`ends`] says about a read from this many replicas.
+    #[track_caller]
+    pub(crate) fn deadline(&mut self, at: usize, replicas: u8) -> Option<Option<u64>> {
+        ends(&self.call(at, get(KEY).with(r(replicas))))
+    }
+
+    /// Runs a Redis command, and returns its reply.
+    #[track_caller]
+    pub(crate) fn redis(&mut self, at: usize, key: &str, line: &str) -> Reply {
+        reply_in(&self.call(at, run(key, line)))
+    }
+}
