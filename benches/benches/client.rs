@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use quorate_benches::measure;
+use quorate_benches::{arguments, measure};
 use quorate_client::{Client, ClientConfig, Error, Kind};
 use quorate_crdt::Operation;
 use quorate_tests::Cluster;
@@ -20,10 +20,7 @@ const KEYS: u64 = 1_000;
 const SECONDS: u64 = 4;
 
 fn main() {
-    // Cargo also starts this program to list or test all targets. Only run the benchmark for `cargo
-    // bench`.
-    if !std::env::args().any(|argument| argument == "--bench") {
-        println!("run it with: cargo bench -p quorate-benches --bench client");
+    if arguments("client").is_none() {
         return;
     }
     let seconds = std::env::var("BENCH_SECONDS").map_or(SECONDS, |text| {

@@ -12,6 +12,7 @@
 use std::process::Command;
 use std::time::Duration;
 
+use quorate_benches::arguments;
 use quorate_tests::{Cluster, Process, quorate};
 use serde_json::Value as Json;
 
@@ -22,9 +23,7 @@ const KINDS: [&str; 2] = ["put", "get"];
 const BOUND: Duration = Duration::from_secs(120);
 
 fn main() {
-    // Cargo also starts this program to list or test all targets.
-    if !std::env::args().any(|argument| argument == "--bench") {
-        println!("run it with: cargo bench -p quorate-benches --bench cores");
+    if arguments("cores").is_none() {
         return;
     }
     let seconds = std::env::var("BENCH_SECONDS").unwrap_or_else(|_| "3".to_owned());
@@ -64,7 +63,7 @@ fn requests_per_second(nodes: u16, durability: &str, seconds: &str) -> [f64; 2] 
     server.args(["server", "--config"]).arg(config);
     server.args(["--durability", durability]);
     cluster.start_node_as(1, &mut on_cores(cores, &server));
-    let _ = cluster.cli(&["ready", "--timeout", "30s"]).expect(0);
+    cluster.ok(&["ready", "--timeout", "30s"]);
     KINDS.map(|kind| {
         let arguments = ["bench", "--mix", kind, "--in-flight", IN_FLIGHT];
         let mut clients: Vec<Process> = (0..nodes)

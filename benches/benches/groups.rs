@@ -14,7 +14,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use quorate_benches::measure;
+use quorate_benches::{arguments, measure};
 use quorate_client::{Bucket, Client, ClientConfig};
 use quorate_tests::Cluster;
 
@@ -27,10 +27,7 @@ const SECONDS: usize = 4;
 const RECONNECTS: Duration = Duration::from_secs(3);
 
 fn main() {
-    // Cargo also starts this program to list or test all targets. Only run the benchmark for `cargo
-    // bench`.
-    if !std::env::args().any(|argument| argument == "--bench") {
-        println!("run it with: cargo bench -p quorate-benches --bench groups");
+    if arguments("groups").is_none() {
         return;
     }
     let number = |name: &str, default| {

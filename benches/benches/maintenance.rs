@@ -21,15 +21,16 @@
 use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
+use quorate_benches::arguments;
 use quorate_client::{Client, ClientConfig};
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec, Partition};
 use quorate_tests::{Cluster, Process, wait_until};
 use rand::SeedableRng;
 use rand::distr::{Alphanumeric, Distribution};
 use rand_chacha::ChaCha8Rng;
-use rustix::process::Signal;
 use serde_json::Value as Json;
 use tokio::task::JoinSet;
 
@@ -45,14 +46,9 @@ const BOUND: Duration = Duration::from_secs(900);
 type Run = fn(u64);
 
 fn main() {
-    let mut wanted: Vec<String> = std::env::args().skip(1).collect();
-    // Cargo also starts this program to list or test all targets. Only run the benchmark for `cargo
-    // bench`, because it takes minutes.
-    if !wanted.iter().any(|argument| argument == "--bench") {
-        println!("run it with: cargo bench -p quorate-benches --bench maintenance");
+    let Some(wanted) = arguments("maintenance") else {
         return;
-    }
-    wanted.retain(|argument| !argument.starts_with('-'));
+    };
     let keys = match std::env::var("BENCH_KEYS") {
         Err(_) => KEYS,
         Ok(text) => text.parse().expect("BENCH_KEYS is a whole number"),
@@ -71,37 +67,15 @@ fn main() {
     }
 }
 
-/// When a node compares its data with the other replicas.
-#[derive(Clone, Copy, PartialEq)]
-enum Compare {
-    /// Every 30 seconds, as usual.
-    Always,
-    /// Only on request.
-    OnRequest,
-}
-
-fn cluster(compare: Compare) -> Cluster {
-    let mut cluster = Cluster::init(NODES);
-    for number in 1..=NODES {
-        start(&mut cluster, number, compare);
-    }
-    cluster.await_all();
-    cluster
-}
-
-fn start(cluster: &mut Cluster, number: u16, compare: Compare) {
-    let mut server = cluster.server(number);
+/// The settings of a node that compares its data with the other replicas every 30 seconds.
+fn usual(_number: u16, server: &mut Command) {
     server.env("QUORATE_DURABILITY", "os");
-    if compare == Compare::OnRequest {
-        server.env("QUORATE_TEST_INTERVAL", "1d");
-    }
-    cluster.start_node_as(number, &mut server);
 }
 
-fn stop(cluster: &mut Cluster, number: u16) {
-    cluster.node(number).signal(Signal::TERM);
-    assert!(cluster.node(number).ended(BOUND).success());
-    cluster.forget_node(number);
+/// The settings of a node that compares its data only on request.
+fn on_request(number: u16, server: &mut Command) {
+    usual(number, server);
+    server.env("QUORATE_TEST_INTERVAL", "1d");
 }
 
 /// Stores keys with `quorate import`.
@@ -156,7 +130,7 @@ fn differences(keys: u64) {
     // would transfer the keys as well.
     let more: usize = DIFFERENCES.iter().sum();
     let all: Vec<String> = of_one_partition(256).take(keys as usize + more).collect();
-    let mut cluster = cluster(Compare::OnRequest);
+    let mut cluster = Cluster::start_with(NODES, on_request);
     let mut first = keys as usize;
     import(
         &cluster,
@@ -166,12 +140,12 @@ fn differences(keys: u64) {
     for differing in DIFFERENCES {
         let before;
         if differing > 0 {
-            stop(&mut cluster, 3);
+            cluster.stop_node(3, BOUND);
             let new = all[first..].iter().take(differing).cloned();
             import(&cluster, new, "written meanwhile...");
             first += differing;
             before = exchanged(&cluster, 2);
-            start(&mut cluster, 3, Compare::OnRequest);
+            cluster.start_node_with(3, on_request);
             cluster.await_all();
         } else {
             before = exchanged(&cluster, NODES);
@@ -261,15 +235,15 @@ fn foreground(cluster: &Cluster, what: &str, seconds: u64) {
 
 fn returns(keys: u64) {
     let missed = keys / 10;
-    let mut cluster = cluster(Compare::Always);
+    let mut cluster = Cluster::start_with(NODES, usual);
     let all = || (0..missed).map(|number| format!("user/{number:07}"));
     import(&cluster, all(), "a value of some bytes");
     foreground(&cluster, "warm-up", 5);
     foreground(&cluster, "all three there", 20);
-    stop(&mut cluster, 3);
+    cluster.stop_node(3, BOUND);
     import(&cluster, all(), "another, written while node 3 was away");
     foreground(&cluster, "one away", 10);
-    start(&mut cluster, 3, Compare::Always);
+    cluster.start_node_with(3, usual);
     cluster.await_all();
     let began = Instant::now();
     std::thread::scope(|scope| {
@@ -305,10 +279,7 @@ fn text(length: usize, seed: u64) -> String {
 fn joins(keys: u64) {
     let held = keys / 10;
     let mut cluster = Cluster::init_with_room(NODES, 1);
-    for number in 1..=NODES {
-        start(&mut cluster, number, Compare::Always);
-    }
-    cluster.await_all();
+    cluster.start_all_with(usual);
     let keys = (0..held).map(|number| format!("user/{number:07}"));
     import(&cluster, keys, &text(1024, 1));
     foreground(&cluster, "warm-up", 5);
@@ -352,7 +323,7 @@ fn bytes_below(dir: &Path) -> u64 {
 }
 
 fn disk(cluster: &Cluster, when: &str) {
-    let of = |node| bytes_below(&cluster.dir().join(format!("cluster/node-{node}/data")));
+    let of = |node| bytes_below(&cluster.data_dir(node));
     let bytes: Vec<u64> = (1..=NODES).map(of).collect();
     println!("{when}: bytes on the disks {bytes:?}");
 }
@@ -381,12 +352,12 @@ fn keys_with_tombstones(cluster: &Cluster) -> u64 {
 }
 
 fn deletes(keys: u64) {
-    let mut cluster = cluster(Compare::Always);
+    let mut cluster = Cluster::start_with(NODES, usual);
     let key = |number: u64| format!("user/{number:07}");
     import(&cluster, (0..keys).map(key), &"x".repeat(100));
     for node in 1..=NODES {
-        stop(&mut cluster, node);
-        start(&mut cluster, node, Compare::Always);
+        cluster.stop_node(node, BOUND);
+        cluster.start_node_with(node, usual);
         cluster.await_all();
     }
     disk(&cluster, "loaded");
@@ -425,8 +396,8 @@ fn deletes(keys: u64) {
         std::thread::sleep(Duration::from_secs(60));
     }
     for node in 1..=NODES {
-        stop(&mut cluster, node);
-        start(&mut cluster, node, Compare::Always);
+        cluster.stop_node(node, BOUND);
+        cluster.start_node_with(node, usual);
         cluster.await_all();
     }
     disk(&cluster, "after a restart of each");

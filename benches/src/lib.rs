@@ -2,7 +2,6 @@
 //! codec`.
 //!
 //! - `codec` measures the encoding of messages, with criterion.
-//! - `expiry` compares keys whose values have expired thousands of times with new keys.
 //! - `gateway` measures HTTP requests without a network, with criterion.
 //! - `client`, `cores`, `groups` and `maintenance` start server processes, and take minutes.
 //! - `scale` does the same with millions of keys, and takes hours.
@@ -21,6 +20,18 @@ use tokio::task::JoinSet;
 const IN_FLIGHT: u64 = 64;
 /// The unit of the CPU times in `/proc/PID/stat`. The kernel's interface fixes it.
 const TICK: Duration = Duration::from_millis(10);
+
+/// The arguments of the benchmark `name`, without options. `None` unless `cargo bench` has started
+/// it. Cargo also starts benchmarks to list or test all targets, and then they must not take long.
+pub fn arguments(name: &str) -> Option<Vec<String>> {
+    let mut arguments: Vec<String> = std::env::args().skip(1).collect();
+    if !arguments.iter().any(|argument| argument == "--bench") {
+        println!("run it with: cargo bench -p quorate-benches --bench {name}");
+        return None;
+    }
+    arguments.retain(|argument| !argument.starts_with('-'));
+    Some(arguments)
+}
 
 /// What requests cost on average.
 #[derive(Clone, Copy, Debug)]

@@ -33,8 +33,7 @@ fn main() -> ExitCode {
     init.args(["--nodes", &NODES.to_string(), "--host", HOST]);
     let _ = run(init.args(["--base-port", &BASE_PORT.to_string()])).expect(0);
     let mut cluster = Cluster::existing(dir, HOST, BASE_PORT, NODES);
-    (1..=NODES).for_each(|number| cluster.start_node(number));
-    cluster.await_all();
+    cluster.start_all();
 
     let kept = fill(&cluster);
     let kept = serde_json::to_string_pretty(&kept).expect("JSON");
@@ -43,14 +42,14 @@ fn main() -> ExitCode {
     let export = export.chain([samples.join("export.ndjson").display().to_string()]);
     let export: Vec<String> = export.chain(BUCKETS.map(str::to_owned)).collect();
     let export: Vec<&str> = export.iter().map(String::as_str).collect();
-    let _ = cluster.cli(&export).expect(0);
+    cluster.ok(&export);
     // The messages of this version, which a test of `protocol` compares with its code.
     let messages = root.join("../crates/protocol/tests/golden/v1.txt");
     fs::copy(messages, samples.join("messages.txt")).expect("a copy");
     let backup = cluster.dir().join("backup");
     let to = backup.join("files").display().to_string();
     fs::create_dir_all(&to).expect("a writable folder");
-    let _ = cluster.cli(&["backup", "create", "--to", &to]).expect(0);
+    cluster.ok(&["backup", "create", "--to", &to]);
     fs::copy(
         cluster.dir().join("cluster/backup.key"),
         backup.join("backup.key"),

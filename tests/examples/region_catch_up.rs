@@ -80,8 +80,7 @@ fn cut(seconds: u64) {
     let mut cluster = Cluster::init_as(9, 0, &["--regions", &REGIONS.join(",")]);
     let network = network::between(&cluster, 9, 1);
     connect(&network);
-    (1..=9).for_each(|node| cluster.start_node(node));
-    cluster.await_all();
+    cluster.start_all();
     thread::sleep(Duration::from_secs(5));
 
     let cut = Link {
@@ -148,7 +147,7 @@ fn join(megabytes: u64, nodes: u64) {
 
     for file in &files {
         let file = file.to_str().expect("a path in text");
-        let _ = cluster.cli(&["cluster", "join", file]).expect(0);
+        cluster.ok(&["cluster", "join", file]);
     }
     let before = bytes_between(&network);
     let version = apply(&cluster);

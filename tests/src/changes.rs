@@ -7,10 +7,10 @@ use crate::cluster::Cluster;
 /// # Panics
 /// If the cluster rejects the change.
 pub fn apply(cluster: &Cluster) -> u64 {
-    let plan = cluster.cli(&["cluster", "plan", "-o", "json"]).expect(0);
+    let plan = cluster.ok(&["cluster", "plan", "-o", "json"]);
     let version = plan.json()["version"].as_u64().expect("a version");
     let arguments = ["cluster", "apply", "--version", &version.to_string()];
-    let _ = cluster.cli(&arguments).expect(0);
+    cluster.ok(&arguments);
     version
 }
 

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use crate::binary::{Done, quorate, run};
 use crate::http;
-use crate::ports::free_base_port;
+use crate::ports::{free_address, free_base_port};
 use crate::process::Process;
 
 /// A cluster whose nodes are processes. Dropping it ends them.
@@ -18,6 +18,8 @@ use crate::process::Process;
 pub struct Cluster {
     // Declared first, because the processes must end before the directory is deleted.
     nodes: Vec<Option<Process>>,
+    /// The number of nodes in the first layout.
+    members: u16,
     host: String,
     base_port: u16,
     dir: TempDir,
@@ -30,12 +32,32 @@ impl Cluster {
     /// If a node does not become ready.
     #[must_use]
     pub fn start(nodes: u16) -> Cluster {
+        Cluster::start_with(nodes, |_, _| {})
+    }
+
+    /// Like [`Cluster::start`]. `settings` gets each node's number, and changes its command.
+    ///
+    /// # Panics
+    /// If a node does not become ready.
+    #[must_use]
+    pub fn start_with(nodes: u16, settings: impl Fn(u16, &mut Command)) -> Cluster {
         let mut cluster = Cluster::init(nodes);
-        for number in 1..=nodes {
-            cluster.start_node(number);
-        }
-        cluster.await_all();
+        cluster.start_all_with(settings);
         cluster
+    }
+
+    /// Like [`Cluster::start_with`], with a port for Redis clients on each node. Also returns their
+    /// addresses.
+    ///
+    /// # Panics
+    /// If a node does not become ready.
+    #[must_use]
+    pub fn start_for_redis(nodes: u16, settings: impl Fn(&mut Command)) -> (Cluster, Vec<String>) {
+        let addresses: Vec<String> = (0..nodes).map(|_| free_address()).collect();
+        let cluster = Cluster::start_with(nodes, |number, server| {
+            settings(server.args(["--redis-listen", &addresses[usize::from(number) - 1]]));
+        });
+        (cluster, addresses)
     }
 
     /// Creates a cluster without starting its nodes.
@@ -75,6 +97,7 @@ impl Cluster {
         let base_port = free_base_port(nodes + room);
         let cluster = Cluster {
             nodes: (0..nodes + room).map(|_| None).collect(),
+            members: nodes,
             host: "127.0.0.1".to_owned(),
             base_port,
             dir,
@@ -94,6 +117,7 @@ impl Cluster {
     pub fn existing(dir: TempDir, host: &str, base_port: u16, nodes: u16) -> Cluster {
         Cluster {
             nodes: (0..nodes).map(|_| None).collect(),
+            members: nodes,
             host: host.to_owned(),
             base_port,
             dir,
@@ -121,6 +145,12 @@ impl Cluster {
     #[must_use]
     pub fn node_config(&self, number: u16) -> PathBuf {
         self.path(&format!("cluster/node-{number}.toml"))
+    }
+
+    /// The data directory of a node.
+    #[must_use]
+    pub fn data_dir(&self, number: u16) -> PathBuf {
+        self.path(&format!("cluster/node-{number}/data"))
     }
 
     /// Admits the next node, which is in no layout yet, and starts it. Returns the path of its
@@ -194,9 +224,35 @@ impl Cluster {
         command
     }
 
+    /// Starts the nodes of the first layout, and waits until all are ready.
+    ///
+    /// # Panics
+    /// If a node does not become ready.
+    pub fn start_all(&mut self) {
+        self.start_all_with(|_, _| {});
+    }
+
+    /// Like [`Cluster::start_all`]. `settings` gets each node's number, and changes its command.
+    ///
+    /// # Panics
+    /// If a node does not become ready.
+    pub fn start_all_with(&mut self, settings: impl Fn(u16, &mut Command)) {
+        for number in 1..=self.members {
+            self.start_node_with(number, &settings);
+        }
+        self.await_all();
+    }
+
     /// Starts a node and does not wait until it is ready.
     pub fn start_node(&mut self, number: u16) {
         self.start_node_as(number, &mut self.server(number));
+    }
+
+    /// Like [`Cluster::start_node`]. `settings` gets the node's number, and changes its command.
+    pub fn start_node_with(&mut self, number: u16, settings: impl Fn(u16, &mut Command)) {
+        let mut server = self.server(number);
+        settings(number, &mut server);
+        self.start_node_as(number, &mut server);
     }
 
     /// Starts a node with the given command and does not wait until it is ready.
@@ -218,6 +274,15 @@ impl Cluster {
     /// Forgets a node whose process has ended by itself.
     pub fn forget_node(&mut self, number: u16) {
         self.nodes[usize::from(number) - 1] = None;
+    }
+
+    /// Ends a node with SIGTERM, and waits until it has ended.
+    ///
+    /// # Panics
+    /// If it does not end within `bound`, or reports a failure.
+    pub fn stop_node(&mut self, number: u16, bound: Duration) {
+        self.node(number).stop(bound);
+        self.forget_node(number);
     }
 
     /// Ends a node with SIGKILL.
@@ -243,13 +308,26 @@ impl Cluster {
     pub fn await_all(&self) {
         for number in 1..=self.nodes.len() as u16 {
             if self.nodes[usize::from(number) - 1].is_some() {
-                let address = self.address(number);
-                let timeout = format!("{}s", crate::START_MAX.as_secs());
-                let _ = self
-                    .cli(&["ready", "--endpoint", &address, "--timeout", &timeout])
-                    .expect(0);
+                self.await_node(number);
             }
         }
+    }
+
+    /// Waits until a node is ready.
+    ///
+    /// # Panics
+    /// If it does not become ready in time.
+    pub fn await_node(&self, number: u16) {
+        let address = self.address(number);
+        let timeout = format!("{}s", crate::START_MAX.as_secs());
+        self.ok(&["ready", "--endpoint", &address, "--timeout", &timeout]);
+    }
+
+    /// Whether each node of the first layout is connected to all others.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        let others = Some(i64::from(self.members) - 1);
+        (1..=self.members).all(|number| self.metric(number, "quorate_peers_up") == others)
     }
 
     /// The value of a node's metric that has no labels; `None` if the node does not answer.
@@ -277,5 +355,14 @@ impl Cluster {
     /// Runs a CLI command against this cluster.
     pub fn cli(&self, arguments: &[&str]) -> Done {
         run(&mut self.command(arguments))
+    }
+
+    /// Runs a CLI command that must succeed.
+    ///
+    /// # Panics
+    /// If it fails.
+    #[track_caller]
+    pub fn ok(&self, arguments: &[&str]) -> Done {
+        self.cli(arguments).expect(0)
     }
 }

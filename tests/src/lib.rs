@@ -21,10 +21,11 @@ pub mod release;
 
 pub use binary::{Done, quorate, run};
 pub use cluster::Cluster;
-pub use ports::free_base_port;
+pub use ports::{free_address, free_base_port};
 pub use process::{Process, wait_until};
 pub use redis::RedisClient;
 
+use std::process::Command;
 use std::time::Duration;
 
 /// How long a node may take to start and become ready. It takes one or two seconds, and longer
@@ -42,4 +43,16 @@ pub fn http() -> ureq::Agent {
         .timeout_global(Some(Duration::from_secs(20)))
         .build();
     config.into()
+}
+
+/// Whether a get of this URL is answered with 200.
+#[must_use]
+pub fn is_ok(url: &str) -> bool {
+    let answer = http().get(url).call();
+    answer.is_ok_and(|answer| answer.status() == 200)
+}
+
+/// The settings of a node that scrubs, compares and collects tombstones every two seconds.
+pub fn short_intervals(_number: u16, server: &mut Command) {
+    server.env("QUORATE_TEST_INTERVAL", "2s");
 }

@@ -270,10 +270,7 @@ impl<'a> Nemesis<'a> {
         let whole =
             self.now.is_empty() && (1..=self.nodes).all(|number| is_whole(self.cluster, number));
         let older = self.cluster.dir().join(format!("older-{number}"));
-        let dir = self
-            .cluster
-            .dir()
-            .join(format!("cluster/node-{number}/data"));
+        let dir = self.cluster.data_dir(number);
         let copied = self.copies.get(&number);
         if !whole || copied.is_some_and(|(_, at)| at.elapsed() < COPY_AGE_MIN) {
             return false;

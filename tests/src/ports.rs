@@ -33,3 +33,9 @@ pub fn free_base_port(count: u16) -> u16 {
     }
     panic!("no {count} free ports in a row");
 }
+
+/// An address on the loopback interface whose port is free.
+#[must_use]
+pub fn free_address() -> String {
+    format!("127.0.0.1:{}", free_base_port(1) + 1)
+}

@@ -136,6 +136,16 @@ impl Process {
         })
     }
 
+    /// Ends the process with SIGTERM, and waits until it has ended.
+    ///
+    /// # Panics
+    /// If it does not end within `bound`, or reports a failure.
+    pub fn stop(&mut self, bound: Duration) {
+        self.signal(Signal::TERM);
+        let status = self.ended(bound);
+        assert!(status.success(), "{status}; its log:\n{}", self.log());
+    }
+
     /// Ends the process with SIGKILL, and waits until it has ended.
     ///
     /// # Panics

@@ -57,7 +57,7 @@ fn lines() -> String {
 pub fn fill(cluster: &Cluster) -> Json {
     let file = cluster.dir().join("lines");
     fs::write(&file, lines()).expect("a file");
-    let _ = cluster.cli(&["import", &file.to_string_lossy()]).expect(0);
+    cluster.ok(&["import", &file.to_string_lossy()]);
     let post = |node: u16, path: &str, body: &Json| {
         let request = http().post(format!("{}{path}", cluster.origin(node)));
         let request = request.header("Content-Type", "application/json");
@@ -110,7 +110,7 @@ pub fn fill(cluster: &Cluster) -> Json {
     put("siblings", "milk", "none");
     put("siblings", "bread", "none");
     put("deleted", "old", "none");
-    let _ = cluster.cli(&["delete", "carts", "deleted"]).expect(0);
+    cluster.ok(&["delete", "carts", "deleted"]);
 
     let url = cluster.url(1, "carts", "siblings");
     let read = http().get(url).header("Quorate-Session", "new").call();
@@ -127,7 +127,7 @@ pub fn fill(cluster: &Cluster) -> Json {
     json!({
         "context": header(&read, "Quorate-Context"),
         "session": header(&read, "Quorate-Session"),
-        "token": cluster.cli(&token).expect(0).text().trim(),
+        "token": cluster.ok(&token).text().trim(),
     })
 }
 
@@ -149,7 +149,7 @@ fn header(answer: &Response<Body>, name: &str) -> String {
 #[must_use]
 pub fn exported(cluster: &Cluster) -> Vec<Json> {
     let arguments: Vec<&str> = ["export"].into_iter().chain(BUCKETS).collect();
-    let export = cluster.cli(&arguments).expect(0);
+    let export = cluster.ok(&arguments);
     canonical(&export.stdout)
 }
 

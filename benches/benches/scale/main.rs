@@ -43,7 +43,7 @@ mod sizes;
 use std::thread;
 use std::time::Duration;
 
-use quorate_benches::cpu_of;
+use quorate_benches::{arguments, cpu_of};
 use serde_json::Value as Json;
 
 use crate::data::{Data, Groups};
@@ -55,14 +55,9 @@ const COMMIT_BYTES: &str = "quorate_storage_commit_bytes_total";
 const P99: &str = "/total/latency_ms/p99";
 
 fn main() {
-    let mut wanted: Vec<String> = std::env::args().skip(1).collect();
-    // Cargo also starts this program to list or test all targets. Only run the benchmark for `cargo
-    // bench`, because it takes hours.
-    if !wanted.iter().any(|argument| argument == "--bench") {
-        println!("run it with: cargo bench -p quorate-benches --bench scale");
+    let Some(wanted) = arguments("scale") else {
         return;
-    }
-    wanted.retain(|argument| !argument.starts_with('-'));
+    };
     type Part = (&'static str, fn(u64), &'static str);
     let parts: [Part; 6] = [
         ("copy", copy, "4000000"),

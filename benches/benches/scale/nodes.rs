@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use quorate_benches::cpu_of;
 use quorate_tests::{Cluster, Process};
 use rustix::fs::{Advice, fadvise};
-use rustix::process::Signal;
 use serde_json::Value as Json;
 
 use crate::setting;
@@ -83,8 +82,7 @@ impl Nodes {
 
     /// Restarts a node, and waits until it is ready. Returns when the new process began.
     pub(crate) fn restart(&mut self, node: u16, interval: Interval) -> Instant {
-        self.cluster.node(node).signal(Signal::TERM);
-        assert!(self.cluster.node(node).ended(wait_max()).success());
+        self.cluster.stop_node(node, wait_max());
         let began = self.start_node(node, interval);
         let (address, seconds) = (self.cluster.address(node), wait_max().as_secs());
         self.run(&format!("ready --endpoint {address} --timeout {seconds}s"));
@@ -105,7 +103,7 @@ impl Nodes {
     /// Removes the files of all nodes from the operating system's cache.
     pub(crate) fn empty_page_cache(&self) {
         for node in ALL {
-            let entries = fs::read_dir(self.data_dir(node).join("db")).expect("a database");
+            let entries = fs::read_dir(self.cluster.data_dir(node).join("db")).expect("a database");
             // A compaction may delete a file meanwhile.
             for file in entries.flatten().flat_map(|entry| File::open(entry.path())) {
                 file.sync_data().expect("the disk works");
@@ -114,14 +112,10 @@ impl Nodes {
         }
     }
 
-    fn data_dir(&self, node: u16) -> PathBuf {
-        self.cluster.dir().join(format!("cluster/node-{node}/data"))
-    }
-
     /// Starts [`SUBJECT`] without its data. Returns when the new process began.
     pub(crate) fn lose_disk(&mut self) -> Instant {
         self.cluster.kill_node(SUBJECT);
-        fs::remove_dir_all(self.data_dir(SUBJECT)).expect("the node had data");
+        fs::remove_dir_all(self.cluster.data_dir(SUBJECT)).expect("the node had data");
         self.start_node(SUBJECT, Interval::Usual)
     }
 

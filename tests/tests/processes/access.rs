@@ -33,7 +33,7 @@ fn tokens_and_certificates_follow_their_roles_until_they_are_revoked() {
         "--bucket",
         "orders,cart*",
     ];
-    let created = cluster.cli(&create).expect(0);
+    let created = cluster.ok(&create);
     let token = created.text().trim().to_owned();
     for node in 1..=3 {
         assert!(wait_until(SOON, || status(&cluster, node, "carts", &token) == 204));
@@ -46,9 +46,7 @@ fn tokens_and_certificates_follow_their_roles_until_they_are_revoked() {
 
     let dir = cluster.dir().join("reader");
     let dir = dir.to_str().expect("a text");
-    let _ = cluster
-        .cli(&["certificates", "issue", "reader", dir, "--role", "read"])
-        .expect(0);
+    cluster.ok(&["certificates", "issue", "reader", dir, "--role", "read"]);
     let config = format!("{dir}/client.toml");
     let reader = |arguments: &[&str]| -> Done {
         let mut command = Command::new(quorate_tests::quorate());
@@ -74,15 +72,12 @@ fn tokens_and_certificates_follow_their_roles_until_they_are_revoked() {
     let other = format!("{dir}-2");
     let issue = ["certificates", "issue", "reader", &other];
     let more = ["--role", "read", "--role", "metrics"];
-    let _ = cluster.cli(&[&issue[..], &more].concat()).expect(0);
+    cluster.ok(&[&issue[..], &more].concat());
     assert!(wait_until(SOON, || reader(&["status"]).code == Some(0)));
     let refused = reader(&["certificates"]).expect(1);
     assert!(refused.stderr.contains("'operator'"), "{refused:?}");
 
-    let listed = cluster
-        .cli(&["access", "list", "-o", "json"])
-        .expect(0)
-        .json();
+    let listed = cluster.ok(&["access", "list", "-o", "json"]).json();
     assert_eq!(
         listed["credentials"].as_array().map(Vec::len),
         Some(2),
@@ -91,7 +86,7 @@ fn tokens_and_certificates_follow_their_roles_until_they_are_revoked() {
     // Node 3 misses the revocation, and knows the token from its last run.
     cluster.kill_node(3);
     for name in ["shop", "reader"] {
-        let _ = cluster.cli(&["access", "revoke", name]).expect(0);
+        cluster.ok(&["access", "revoke", name]);
         let _ = cluster.cli(&["access", "revoke", name]).expect(3);
     }
     for node in 1..=2 {
@@ -126,10 +121,8 @@ fn https_needs_a_token_and_replaces_its_certificate_while_it_runs() {
     server.arg(dir.join("https.pem"));
     server.arg("--http-key").arg(dir.join("https.key"));
     cluster.start_node_as(1, &mut server);
-    let _ = cluster.cli(&["ready"]).expect(0);
-    let created = cluster
-        .cli(&["access", "create", "shop", "--role", "write"])
-        .expect(0);
+    cluster.ok(&["ready"]);
+    let created = cluster.ok(&["access", "create", "shop", "--role", "write"]);
     let header = format!("Authorization: Bearer {}", created.text().trim());
     let url = cluster.url(1, "carts", "ada").replace("http:", "https:");
     let curl = |more: &[&str]| -> Done {

@@ -78,10 +78,7 @@ fn create(cluster: &Cluster, storage: &ObjectStorage) -> Command {
 #[test]
 fn a_backup_survives_the_loss_of_the_whole_cluster() {
     let mut cluster = Cluster::init_with_room(3, 1);
-    for number in 1..=3 {
-        cluster.start_node(number);
-    }
-    cluster.await_all();
+    cluster.start_all();
     let tools = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let storage = ObjectStorage::start(tools);
     let (keys, ended) = (Keys::default(), AtomicBool::new(false));
@@ -104,9 +101,7 @@ fn a_backup_survives_the_loss_of_the_whole_cluster() {
         // A node joins during the next backup.
         let file = cluster.admit(4);
         cluster.await_all();
-        let _ = cluster
-            .cli(&["cluster", "join", file.to_str().expect("text")])
-            .expect(0);
+        cluster.ok(&["cluster", "join", file.to_str().expect("text")]);
         let version = apply(&cluster);
         let _ = run(&mut create(&cluster, &storage)).expect(0);
         assert!(wait_until(BOUND, || is_done(&cluster, version)));
@@ -177,21 +172,18 @@ fn nodes_make_backups_on_schedule_and_report_if_they_cannot() {
     let place = cluster.dir().join("backups");
     fs::create_dir(&place).expect("a new directory");
     let place = place.to_str().expect("text").to_owned();
-    for number in 1..=2 {
-        let mut server = cluster.server(number);
+    cluster.start_all_with(|_, server| {
         server
             .env("QUORATE_BACKUP_TO", &place)
             .env("QUORATE_BACKUP_INTERVAL", "1s");
-        cluster.start_node_as(number, &mut server);
-    }
-    cluster.await_all();
-    let _ = cluster.cli(&["put", "carts", "alice", "apples"]).expect(0);
+    });
+    cluster.ok(&["put", "carts", "alice", "apples"]);
     // Nobody has created the key yet.
     let status = || run(&mut cluster.command(&["status"]));
     assert!(wait_until(BOUND, || {
         status().text().contains("cannot read the key")
     }));
-    let _ = cluster.cli(&["backup", "create", "--to", &place]).expect(0);
+    cluster.ok(&["backup", "create", "--to", &place]);
     let began = Instant::now();
     let backups = || {
         let listed = cluster.cli(&["backup", "list", "--from", &place, "-o", "json"]);
@@ -211,10 +203,8 @@ fn nodes_make_backups_on_schedule_and_report_if_they_cannot() {
     let verified = cluster.cli(&["backup", "verify", "--from", &place]);
     assert!(verified.expect(0).text().contains("complete"));
     let restore = ["backup", "restore", "--from", &place, "--bucket", "carts"];
-    let _ = cluster
-        .cli(&[&restore[..], &["--as", "old"]].concat())
-        .expect(0);
-    let found = cluster.cli(&["get", "old", "alice"]).expect(0);
+    cluster.ok(&[&restore[..], &["--as", "old"]].concat());
+    let found = cluster.ok(&["get", "old", "alice"]);
     assert_eq!(found.text().trim(), "apples");
 }
 
@@ -227,7 +217,7 @@ fn root_works_with_the_rights_of_the_owner_of_the_directory() {
         return; // Only root has more rights.
     }
     let cluster = Cluster::start(1);
-    let _ = cluster.cli(&["put", "carts", "ada", "milk"]).expect(0);
+    cluster.ok(&["put", "carts", "ada", "milk"]);
     let path = place.path().to_str().expect("text");
     let created = cluster.cli(&["backup", "create", "--to", path, "-o", "json"]);
     let created = created.expect(0).json();
@@ -250,7 +240,7 @@ fn a_restore_takes_the_latest_backup_up_to_a_time() {
     fs::create_dir(&place).expect("a new directory");
     let place = place.to_str().expect("text").to_owned();
     let back_up = |value: &str| {
-        let _ = cluster.cli(&["put", "carts", "ada", value]).expect(0);
+        cluster.ok(&["put", "carts", "ada", value]);
         let created = cluster.cli(&["backup", "create", "--to", &place, "-o", "json"]);
         let created = created.expect(0).json();
         created["time"].as_str().expect("a time").to_owned()
@@ -258,8 +248,8 @@ fn a_restore_takes_the_latest_backup_up_to_a_time() {
     let times = ["first", "second", "third"].map(back_up);
     let restore = ["backup", "restore", "--from", &place, "--bucket", "carts"];
     let restore = [&restore[..], &["--as", "old", "--at", &times[1]]].concat();
-    let restored = cluster.cli(&restore).expect(0);
+    let restored = cluster.ok(&restore);
     assert!(restored.stderr.contains(&times[1]), "{restored:?}");
-    let found = cluster.cli(&["get", "old", "ada"]).expect(0);
+    let found = cluster.ok(&["get", "old", "ada"]);
     assert_eq!(found.text().trim(), "second");
 }

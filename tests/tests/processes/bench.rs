@@ -58,7 +58,7 @@ fn loads_and_failures_are_measured() {
 
 /// The keys that have siblings now, and the nodes' explanation of each.
 fn explain_siblings(cluster: &Cluster, bucket: &str) -> String {
-    let exported = cluster.cli(&["export", bucket]).expect(0);
+    let exported = cluster.ok(&["export", bucket]);
     let lines = exported.text().lines();
     let keys = lines.filter_map(|line| {
         let line: serde_json::Value = serde_json::from_str(line).expect("JSON");
@@ -75,7 +75,7 @@ fn overwrites_leave_no_siblings() {
     let overwrite = ["--overwrite", "--bucket", "b", "--max-errors", "0"];
     let _ = bench(&cluster, &overwrite).expect(0);
     assert_eq!(explain_siblings(&cluster, "b"), "");
-    let listed = cluster.cli(&["list", "b"]).expect(0);
+    let listed = cluster.ok(&["list", "b"]);
     assert_eq!(listed.text().lines().count(), 300);
 }
 

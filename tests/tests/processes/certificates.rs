@@ -46,7 +46,7 @@ fn start_non_member(cluster: &mut Cluster, number: u16) -> i64 {
         VALID,
         "--short-lived",
     ];
-    let _ = cluster.cli(&issue).expect(0);
+    cluster.ok(&issue);
     cluster.start_node(number);
     let mut until = None;
     let tells = || {
@@ -65,12 +65,11 @@ fn certificates_are_renewed_under_load_and_no_request_fails() {
     let mut cluster = Cluster::init_as(3, 1, &["--valid", VALID, "--short-lived"]);
     let ca = cluster.client_config().with_file_name("ca");
     let ca = ca.to_str().expect("a path in text");
-    let mut authority = cluster.server(1);
-    authority.args(["--authority", ca, "--certificates-valid", VALID]);
-    cluster.start_node_as(1, &mut authority);
-    cluster.start_node(2);
-    cluster.start_node(3);
-    cluster.await_all();
+    cluster.start_all_with(|number, server| {
+        if number == 1 {
+            server.args(["--authority", ca, "--certificates-valid", VALID]);
+        }
+    });
     let first: Vec<i64> = (1..=3)
         .map(|number| ends(&cluster, number).expect("the node reports it"))
         .collect();
@@ -115,7 +114,7 @@ fn certificates_are_renewed_under_load_and_no_request_fails() {
         for number in 1..=3 {
             let endpoint = cluster.address(number);
             let arguments = ["certificates", "--endpoint", &endpoint, "-o", "json"];
-            let shown = cluster.cli(&arguments).expect(0).json();
+            let shown = cluster.ok(&arguments).json();
             let shown = shown["certificates"].as_array().expect("a list").clone();
             assert_eq!(shown.len(), 3);
             assert!(
@@ -149,10 +148,10 @@ fn certificates_are_renewed_under_load_and_no_request_fails() {
 fn an_operator_renews_certificates() {
     let mut cluster = Cluster::init_as(1, 0, &["--host", "::1"]);
     cluster.start_node(1);
-    let _ = cluster.cli(&["ready", "--timeout", "60s"]).expect(0);
+    cluster.ok(&["ready", "--timeout", "60s"]);
     let renew = |more: &[&str]| {
         let arguments = [&["certificates", "renew", "-o", "json"], more].concat();
-        let shown = cluster.cli(&arguments).expect(0).json();
+        let shown = cluster.ok(&arguments).json();
         let node = &shown["certificates"][0];
         let until = node["until_s"].as_i64().expect("a time");
         (node["renewed"] == true, (until - now_s()) / 86_400)

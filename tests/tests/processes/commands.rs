@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use quorate_tests::{
-    Cluster, Done, Process, START_MAX, free_base_port, http, quorate, run, wait_until,
+    Cluster, Done, Process, START_MAX, free_base_port, is_ok, quorate, run, wait_until,
 };
 use rustix::process::Signal;
 
@@ -195,16 +195,10 @@ fn directories_are_imported_once_and_verified() {
         "{again}"
     );
     assert_eq!(
-        cluster
-            .cli(&["get", "files", "copy/b/lib.rs"])
-            .expect(0)
-            .stdout,
+        cluster.ok(&["get", "files", "copy/b/lib.rs"]).stdout,
         b"fn main() {}"
     );
-    assert_eq!(
-        cluster.cli(&["get", "files", "a/empty"]).expect(0).stdout,
-        b""
-    );
+    assert_eq!(cluster.ok(&["get", "files", "a/empty"]).stdout, b"");
     let shown = json(&["get", "files", "a/b/lib.rs"], 0);
     assert_eq!(
         shown["siblings"].as_array().map(Vec::len),
@@ -355,20 +349,15 @@ fn a_node_that_cannot_start_reports_the_reason() {
     .expect(1);
     assert!(second.stderr.contains("data"), "{second:?}");
     assert_eq!(
-        cluster
-            .cli(&["put", "b", "k", "v", "--w", "1"])
-            .expect(0)
-            .code,
+        cluster.ok(&["put", "b", "k", "v", "--w", "1"]).code,
         Some(0),
         "the first process must continue"
     );
 
-    cluster.node(1).signal(Signal::TERM);
-    let status = cluster.node(1).ended(Duration::from_secs(20));
-    assert!(status.success(), "{status}");
+    cluster.node(1).stop(Duration::from_secs(20));
     cluster.start_node(1);
     cluster.await_all();
-    assert_eq!(cluster.cli(&["get", "b", "k"]).expect(0).stdout, b"v");
+    assert_eq!(cluster.ok(&["get", "b", "k"]).stdout, b"v");
 }
 
 #[test]
@@ -377,12 +366,7 @@ fn a_node_stops_on_either_signal_even_while_it_waits_for_others() {
         let cluster = Cluster::init(3);
         let mut alone = Process::start(&mut cluster.server(2), cluster.dir(), "alone");
         let url = format!("http://{}/healthz", cluster.address(2));
-        let is_alive = || {
-            http()
-                .get(&url)
-                .call()
-                .is_ok_and(|reply| reply.status() == 200)
-        };
+        let is_alive = || is_ok(&url);
         assert!(wait_until(START_MAX, is_alive));
         alone.signal(signal);
         let status = alone.ended(Duration::from_secs(20));

@@ -38,7 +38,7 @@ fn start(cluster: &mut Cluster, node: u16) {
 
 /// The names of the nodes in the current layout.
 fn members(cluster: &Cluster) -> Vec<String> {
-    let plan = cluster.cli(&["cluster", "plan", "-o", "json"]).expect(0);
+    let plan = cluster.ok(&["cluster", "plan", "-o", "json"]);
     let plan = plan.json();
     let nodes = plan["nodes"].as_array().expect("a list of nodes");
     let names = nodes.iter().map(|node| node["name"].as_str());
@@ -92,7 +92,7 @@ fn nodes_join_by_themselves_and_can_return_after_they_have_left() {
     assert_eq!(members(&cluster), all);
 
     // A container that starts again changes nothing, even if its node has left.
-    let _ = cluster.cli(&["cluster", "leave", "node-5"]).expect(0);
+    cluster.ok(&["cluster", "leave", "node-5"]);
     let version = apply(&cluster);
     assert!(wait_until(BOUND, || is_done(&cluster, version)));
     cluster.kill_node(5);

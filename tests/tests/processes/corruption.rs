@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_tests::{Cluster, http, wait_until};
+use quorate_tests::{Cluster, http, short_intervals, wait_until};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use rustix::process::Signal;
@@ -55,16 +55,7 @@ fn corrupt(path: &Path) -> usize {
 
 #[test]
 fn corrupt_blocks_are_repaired_from_other_replicas() {
-    let mut cluster = Cluster::init(3);
-    let start = |cluster: &mut Cluster, node| {
-        let mut server = cluster.server(node);
-        server.env("QUORATE_TEST_INTERVAL", "2s");
-        cluster.start_node_as(node, &mut server);
-    };
-    for node in 1..=3 {
-        start(&mut cluster, node);
-    }
-    cluster.await_all();
+    let mut cluster = Cluster::start_with(3, short_intervals);
     let agent = http();
     for number in 0..KEYS {
         let url = cluster.url(1, "b", &format!("key-{number}?w=3"));
@@ -75,15 +66,13 @@ fn corrupt_blocks_are_repaired_from_other_replicas() {
     // After the first restart, the data is in table files instead of the log. After the second one,
     // the node finds the corrupted blocks.
     for _ in 0..2 {
-        cluster.node(2).signal(Signal::TERM);
-        assert!(cluster.node(2).ended(CLOSE_MAX).success());
-        cluster.forget_node(2);
-        let data = cluster.dir().join("cluster/node-2/data");
+        cluster.stop_node(2, CLOSE_MAX);
+        let data = cluster.data_dir(2);
         let tables = files(&data).into_iter();
         let tables = tables.filter(|path| path.extension().is_some_and(|e| e == "sst"));
         corrupted = tables.map(|path| corrupt(&path)).sum();
         eprintln!("{corrupted} blocks corrupted");
-        start(&mut cluster, 2);
+        cluster.start_node_with(2, short_intervals);
         cluster.await_all();
     }
 
@@ -149,7 +138,7 @@ fn a_node_without_its_data_directory_acknowledges_nothing() {
         agent.put(&url).send(key).expect("an answer").status()
     };
     assert_eq!(put(&cluster, "before"), 204);
-    let data = cluster.dir().join("cluster/node-2/data");
+    let data = cluster.data_dir(2);
     fs::remove_dir_all(&data).expect("a directory");
 
     let ready = format!("http://{}/readyz", cluster.address(2));

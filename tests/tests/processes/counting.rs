@@ -30,7 +30,7 @@ fn url(cluster: &Cluster, node: u16, key: u32) -> String {
 fn increments_count_once_each_despite_faults() {
     let mut cluster = Cluster::start(3);
     let create = ["bucket", "create", "hits", "--kind", "counter"];
-    let _ = cluster.cli(&create).expect(0);
+    cluster.ok(&create);
     let urls: Vec<Vec<String>> = (1..=3)
         .map(|node| (0..COUNTERS).map(|key| url(&cluster, node, key)).collect())
         .collect();

@@ -149,9 +149,7 @@ fn a_dev_cluster_serves_http_and_is_found_by_the_cli() {
     assert_eq!(stale.status(), 204);
     assert_eq!(run(&mut ours(&["get", "b", "k"])).expect(0).text(), "again");
 
-    dev.signal(Signal::TERM);
-    let status = dev.ended(Duration::from_secs(20));
-    assert!(status.success(), "{status}; dev said:\n{}", dev.log());
+    dev.stop(Duration::from_secs(20));
     assert!(dev.stdout().contains("curl"), "{}", dev.stdout());
     let gone = run(&mut ours(&["get", "b", "k"])).expect(2);
     assert!(gone.stderr.contains("quorate dev"), "{gone:?}");
@@ -285,7 +283,6 @@ fn latency_between_regions_is_simulated() {
         assert!(is_local, "no write to its own region was fast");
         let client = format!("{data}/client-us.toml");
         let _ = run(ours(&["get", "b", round]).env("QUORATE_CONFIG", client)).expect(0);
-        dev.signal(Signal::TERM);
-        assert!(dev.ended(Duration::from_secs(20)).success());
+        dev.stop(Duration::from_secs(20));
     }
 }

@@ -27,10 +27,7 @@ fn a_layout_change_completes_after_a_joining_node_is_lost() {
         to: Path::new(env!("CARGO_TARGET_TMPDIR")).join("disaster"),
         recorder: &recorder,
     };
-    for number in 1..=3 {
-        cluster.start_node(number);
-    }
-    cluster.await_all();
+    cluster.start_all();
     let usual = Quorums::of_primaries(2, 2);
     let mut last = Client::new(&cluster, 5, 9, &recorder);
     for key in 0..200 {
@@ -56,15 +53,15 @@ fn a_layout_change_completes_after_a_joining_node_is_lost() {
         let file = cluster.admit(4);
         cluster.await_all();
         let join = ["cluster", "join", file.to_str().expect("a path in text")];
-        let _ = cluster.cli(&join).expect(0);
-        let _ = cluster.cli(&["cluster", "pause"]).expect(0);
+        cluster.ok(&join);
+        cluster.ok(&["cluster", "pause"]);
         let version = apply(&cluster);
         assert_eq!(stage(&cluster), Some((version, "bootstrapping".to_owned())));
         let early = cluster.cli(&["cluster", "dead", "node-4"]);
         assert_eq!(early.code, Some(1), "it answers: {}", early.text());
         cluster.kill_node(4);
         fs::remove_dir_all(file.parent().expect("a directory").join("data")).expect("it is lost");
-        let _ = cluster.cli(&["cluster", "resume"]).expect(0);
+        cluster.ok(&["cluster", "resume"]);
         let waits = "waiting for node-4, which does not answer";
         let is_reported = || {
             let progress = cluster.cli(&["cluster", "progress"]);
@@ -77,7 +74,7 @@ fn a_layout_change_completes_after_a_joining_node_is_lost() {
         let unknown = cluster.cli(&["cluster", "dead", "node-7"]);
         assert_eq!(unknown.code, Some(3));
         // The layout without node-4 replaces the change that is in progress.
-        let _ = cluster.cli(&["cluster", "dead", "node-4"]).expect(0);
+        cluster.ok(&["cluster", "dead", "node-4"]);
         let version = version + 1;
         assert!(
             wait_until(BOUND, || is_done(&cluster, version)),
@@ -87,7 +84,7 @@ fn a_layout_change_completes_after_a_joining_node_is_lost() {
         let file = cluster.admit(5);
         cluster.await_all();
         let file = file.to_str().expect("a path in text");
-        let _ = cluster.cli(&["cluster", "join", file]).expect(0);
+        cluster.ok(&["cluster", "join", file]);
         let version = apply(&cluster);
         assert!(
             wait_until(BOUND, || is_done(&cluster, version)),
@@ -101,7 +98,7 @@ fn a_layout_change_completes_after_a_joining_node_is_lost() {
     let shown = at_rest(&mut last, &[1, 2, 3, 5], &keys);
     let found = judge(&recorder.history(), &shown);
     assert!(found.is_empty(), "{found:#?}");
-    let history = cluster.cli(&["cluster", "history"]).expect(0);
+    let history = cluster.ok(&["cluster", "history"]);
     let entry = "node-4 was declared dead";
     assert!(history.text().contains(entry), "{}", history.text());
 }
@@ -112,10 +109,7 @@ fn a_layout_change_completes_after_a_joining_node_is_lost() {
 #[test]
 fn the_last_of_three_nodes_continues_only_if_the_loss_is_accepted() {
     let mut cluster = Cluster::init_with_room(3, 2);
-    for number in 1..=3 {
-        cluster.start_node(number);
-    }
-    cluster.await_all();
+    cluster.start_all();
     cluster.kill_nodes(&[2, 3]);
     let files = [4, 5].map(|number| cluster.admit(number));
     let files = files.each_ref().map(|f| f.to_str().expect("text"));

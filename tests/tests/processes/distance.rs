@@ -11,11 +11,6 @@ const NODES: u16 = 3;
 /// The one-way latency between Europe and Australia.
 const DELAY: Duration = Duration::from_millis(110);
 
-fn are_connected(cluster: &Cluster) -> bool {
-    let others = i64::from(NODES) - 1;
-    (1..=NODES).all(|number| cluster.metric(number, "quorate_peers_up") == Some(others))
-}
-
 #[test]
 fn distant_nodes_connect_and_reconnect() {
     let mut cluster = Cluster::init(NODES);
@@ -33,7 +28,7 @@ fn distant_nodes_connect_and_reconnect() {
         cluster.start_node(number);
     }
     assert!(
-        wait_until(BOUND, || are_connected(&cluster)),
+        wait_until(BOUND, || cluster.is_connected()),
         "{BOUND:?} after the start, some nodes are not connected"
     );
 
@@ -43,7 +38,7 @@ fn distant_nodes_connect_and_reconnect() {
     }));
     cluster.node(2).signal(Signal::CONT);
     assert!(
-        wait_until(BOUND, || are_connected(&cluster)),
+        wait_until(BOUND, || cluster.is_connected()),
         "{BOUND:?} after node 2 resumed, some nodes are not connected"
     );
 }

@@ -76,7 +76,7 @@ fn each_item_is_sold_once() {
     let cluster = Cluster::start(3);
     let (_gateway, gateway) = gateway::start(&cluster, &["write"], &[]);
     let create = ["bucket", "create", "stock", "--kind", "counter"];
-    let _ = cluster.cli(&create).expect(0);
+    cluster.ok(&create);
     let mut addresses: Vec<String> = (1..=3).map(|number| cluster.address(number)).collect();
     addresses.push(gateway);
     let key = |address: &str, bucket: &str, item: usize| {

@@ -31,8 +31,7 @@ use quorate_sim::losses::{Loss, excuse};
 use quorate_tests::clients::{Client, Quorums, REPLICAS, Recorder};
 use quorate_tests::judgement::{BOUND, SaveOnPanic, StopOnDrop, at_rest, count, judge};
 use quorate_tests::nemesis::{Fault, Nemesis};
-use quorate_tests::network;
-use quorate_tests::{Cluster, http, wait_until};
+use quorate_tests::{Cluster, http, network, wait_until};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -221,7 +220,7 @@ fn the_oracle_detects_lost_writes() {
     // Delete the data of all nodes, because a single node would recover its data from the others.
     for number in 1..=NODES {
         cluster.kill_node(number);
-        let data = cluster.dir().join(format!("cluster/node-{number}/data"));
+        let data = cluster.data_dir(number);
         fs::remove_dir_all(data).expect("a node has data");
         cluster.start_node(number);
     }

@@ -107,13 +107,11 @@ fn forget_unsynced(database: &Path, synced_lengths: &str) -> u64 {
 async fn acknowledged_writes_survive_a_power_failure_of_all_machines() {
     let mut cluster = Cluster::init(3);
     let synced_lengths = cluster.dir().join("synced");
-    for number in 1..=3 {
-        let mut server = cluster.server(number);
-        disk::control(&mut server, cluster.dir());
+    let dir = cluster.dir().to_owned();
+    cluster.start_all_with(|_, server| {
+        disk::control(server, &dir);
         server.env("SYNCED_LENGTHS", &synced_lengths);
-        cluster.start_node_as(number, &mut server);
-    }
-    cluster.await_all();
+    });
     let client = connect(&cluster).await;
     let (acknowledged, mut rounds) = mpsc::unbounded_channel();
     let writers: Vec<_> = (0..WRITERS)
@@ -154,7 +152,7 @@ async fn acknowledged_writes_survive_a_power_failure_of_all_machines() {
     let synced_lengths = fs::read_to_string(synced_lengths).expect("the nodes have synced");
     let mut forgotten = 0;
     for number in 1..=3 {
-        let database = cluster.dir().join(format!("cluster/node-{number}/data/db"));
+        let database = cluster.data_dir(number).join("db");
         forgotten += forget_unsynced(&database, &synced_lengths);
         cluster.start_node(number);
     }

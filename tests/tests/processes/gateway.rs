@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_tests::{Cluster, Process, free_base_port, http, wait_until};
+use quorate_tests::{Cluster, Process, free_address, http, is_ok, wait_until};
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -13,14 +13,14 @@ pub(crate) fn start(cluster: &Cluster, roles: &[&str], more: &[&str]) -> (Proces
     let files = dir.to_str().expect("a text");
     let mut issue = vec!["certificates", "issue", "gateway", files];
     issue.extend(roles.iter().flat_map(|role| ["--role", role]));
-    let _ = cluster.cli(&issue).expect(0);
-    let address = format!("127.0.0.1:{}", free_base_port(1) + 1);
+    cluster.ok(&issue);
+    let address = free_address();
     let mut gateway = Command::new(quorate_tests::quorate());
     gateway.args(["gateway", "--http-listen", &address, "--config"]);
     gateway.arg(dir.join("client.toml")).args(more);
     let process = Process::start(&mut gateway, cluster.dir(), "gateway");
     let ready = format!("http://{address}/readyz");
-    let is_ready = || http().get(&ready).call().is_ok_and(|r| r.status() == 200);
+    let is_ready = || is_ok(&ready);
     assert!(wait_until(SOON, is_ready), "{}", process.log());
     (process, address)
 }
@@ -64,23 +64,20 @@ fn a_gateway_survives_the_failure_of_nodes() {
     // The certificate of the gateway limits what its clients can do.
     let buckets = http().get(format!("http://{address}/v1/buckets")).call();
     assert_eq!(buckets.expect("an answer").status(), 403);
-    gateway.signal(rustix::process::Signal::TERM);
-    assert!(gateway.ended(SOON).success());
+    gateway.stop(SOON);
 }
 
 #[test]
 fn a_gateway_checks_the_tokens_of_its_clients() {
     let cluster = Cluster::start(1);
-    let created = cluster
-        .cli(&["access", "create", "shop", "--role", "write"])
-        .expect(0);
+    let created = cluster.ok(&["access", "create", "shop", "--role", "write"]);
     let token = created.text().trim().to_owned();
     let with_tokens = ["--http-authentication", "token"];
     let (_gateway, address) = start(&cluster, &["write", "metrics"], &with_tokens);
     assert!(wait_until(SOON, || put(&address, "ada", Some(&token)) == 204));
     assert_eq!(put(&address, "ada", None), 401);
     assert_eq!(put(&address, "ada", Some("wrong")), 401);
-    let _ = cluster.cli(&["access", "revoke", "shop"]).expect(0);
+    cluster.ok(&["access", "revoke", "shop"]);
     assert!(wait_until(SOON, || put(&address, "ada", Some(&token)) == 401));
     // Without the role, the gateway could not see which tokens are revoked.
     let dir = cluster.dir().join("other");
@@ -90,9 +87,7 @@ fn a_gateway_checks_the_tokens_of_its_clients() {
         "gateway",
         dir.to_str().expect("a text"),
     ];
-    let _ = cluster
-        .cli(&[&issue[..], &["--role", "write"]].concat())
-        .expect(0);
+    cluster.ok(&[&issue[..], &["--role", "write"]].concat());
     let ready = format!("http://{address}/readyz");
     let is_unready = || http().get(&ready).call().is_ok_and(|r| r.status() == 503);
     assert!(wait_until(SOON, is_unready));

@@ -4,7 +4,6 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate_tests::{Cluster, wait_until};
-use rustix::process::Signal;
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -21,11 +20,6 @@ fn moved(cluster: &Cluster, number: u16, to: u16, host: &str) -> Command {
     server
 }
 
-/// Whether each of the three nodes is connected to the two others.
-fn are_connected(cluster: &Cluster) -> bool {
-    (1..=3).all(|number| cluster.metric(number, "quorate_peers_up") == Some(2))
-}
-
 /// Writes a value to all replicas, and reads it from all replicas.
 fn works(cluster: &Cluster, endpoint: &str, key: &str) {
     let put = [
@@ -38,9 +32,9 @@ fn works(cluster: &Cluster, endpoint: &str, key: &str) {
         "--endpoint",
         endpoint,
     ];
-    let _ = cluster.cli(&put).expect(0);
+    cluster.ok(&put);
     let get = ["get", "cart", key, "--r", "all", "--endpoint", endpoint];
-    assert_eq!(cluster.cli(&get).expect(0).text(), "milk");
+    assert_eq!(cluster.ok(&get).text(), "milk");
 }
 
 /// After the move, one node is reached by a host name, and the other over IPv6. The layout contains
@@ -64,7 +58,7 @@ fn nodes_with_new_addresses_are_found() {
         let mut server = moved(&cluster, number, to, host);
         cluster.start_node_as(number, &mut server);
         assert!(
-            wait_until(SOON, || are_connected(&cluster)),
+            wait_until(SOON, || cluster.is_connected()),
             "node {number} is found at {host}"
         );
         works(&cluster, &one, host);
@@ -75,10 +69,7 @@ fn nodes_with_new_addresses_are_found() {
     let states: Vec<_> = states.map(|node| node["state"].clone()).collect();
     assert_eq!(states, ["up", "up", "up"], "{status}");
     // A node that shuts down normally tells the others.
-    cluster.node(2).signal(Signal::TERM);
-    let ended = cluster.node(2).ended(SOON);
-    assert!(ended.success(), "{ended}");
-    cluster.forget_node(2);
+    cluster.stop_node(2, SOON);
     assert!(wait_until(SOON, || {
         let status = cluster.cli(&["status", "-o", "json", "--endpoint", &one]);
         status.expect(0).json()["nodes"][1]["state"] == "down"
@@ -90,10 +81,7 @@ fn nodes_with_new_addresses_are_found() {
 #[test]
 fn nodes_find_each_other_by_seeds_after_all_have_moved() {
     let mut cluster = Cluster::init_with_room(3, 3);
-    for number in 1..=3 {
-        cluster.start_node(number);
-    }
-    cluster.await_all();
+    cluster.start_all();
     works(&cluster, &cluster.address(1), "before");
     cluster.kill_nodes(&[1, 2, 3]);
     // Two valid seeds are enough. No node listens at the third.
@@ -102,21 +90,18 @@ fn nodes_find_each_other_by_seeds_after_all_have_moved() {
         let mut server = moved(&cluster, number, number + 3, "127.0.0.1");
         cluster.start_node_as(number, server.args(["--seeds", &seeds]));
     }
-    assert!(wait_until(SOON, || are_connected(&cluster)));
+    assert!(wait_until(SOON, || cluster.is_connected()));
     works(&cluster, &cluster.address(4), "after");
 }
 
 #[test]
 fn status_shows_a_node_that_is_in_no_layout() {
     let mut cluster = Cluster::init_with_room(3, 1);
-    for number in 1..=3 {
-        cluster.start_node(number);
-    }
-    cluster.await_all();
+    cluster.start_all();
     let _ = cluster.admit(4);
     let sees = |cluster: &Cluster, words: &[&str]| {
         let one = cluster.address(1);
-        let status = cluster.cli(&["status", "--endpoint", &one]).expect(0);
+        let status = cluster.ok(&["status", "--endpoint", &one]);
         words.iter().all(|word| status.text().contains(word))
     };
     let words = [

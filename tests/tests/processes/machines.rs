@@ -5,8 +5,7 @@ use std::net::TcpListener;
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_tests::{Cluster, START_MAX, http, quorate, wait_until};
-use rustix::process::Signal;
+use quorate_tests::{Cluster, http, quorate, wait_until};
 use serde_json::Value;
 
 const SOON: Duration = Duration::from_secs(60);
@@ -20,15 +19,6 @@ fn start_machine(cluster: &mut Cluster, machine: u16) {
     cluster.start_node_as(2 * machine - 1, &mut server);
 }
 
-fn await_nodes(cluster: &Cluster, nodes: impl IntoIterator<Item = u16>) {
-    for node in nodes {
-        let (address, timeout) = (cluster.address(node), format!("{}s", START_MAX.as_secs()));
-        let _ = cluster
-            .cli(&["ready", "--endpoint", &address, "--timeout", &timeout])
-            .expect(0);
-    }
-}
-
 /// A broken disk or a mistake with files concerns one node. The others of its process go on, and
 /// start it when its files are in order again.
 #[test]
@@ -36,16 +26,16 @@ fn a_node_with_a_corrupt_file_does_not_end_its_neighbours() {
     let mut cluster = Cluster::init_as(4, 0, &["--nodes-per-machine", "2"]);
     start_machine(&mut cluster, 1);
     start_machine(&mut cluster, 2);
-    await_nodes(&cluster, 1..=4);
+    (1..=4).for_each(|node| cluster.await_node(node));
     let url = cluster.url(2, "b", "k");
     let put = http().put(format!("{url}?w=all")).send("value");
     assert_eq!(put.expect("an answer").status(), 204);
     cluster.kill_node(1);
 
-    let data = cluster.dir().join("cluster/node-2/data");
+    let data = cluster.data_dir(2);
     std::fs::write(data.join("db/CURRENT"), "garbage").expect("a writable file");
     start_machine(&mut cluster, 1);
-    await_nodes(&cluster, [1]);
+    cluster.await_node(1);
     let failed = |cluster: &Cluster| cluster.metric(1, "quorate_failed_neighbours");
     let is_named = || {
         let parts = [
@@ -67,7 +57,7 @@ fn a_node_with_a_corrupt_file_does_not_end_its_neighbours() {
         .iter()
         .any(is_in_use)));
     drop(port);
-    await_nodes(&cluster, [2]);
+    cluster.await_node(2);
     let get = || http().get(format!("{url}?r=1&sloppy=false")).call();
     assert!(wait_until(SOON, || get().is_ok_and(|reply| reply.status() == 200)));
     assert!(wait_until(SOON, || concerns(&cluster).is_empty()));
@@ -81,7 +71,7 @@ fn a_node_with_a_corrupt_file_does_not_end_its_neighbours() {
 
 /// The problems that `quorate status` shows.
 fn concerns(cluster: &Cluster) -> Vec<String> {
-    let status = cluster.cli(&["status", "-o", "json"]).expect(0).json();
+    let status = cluster.ok(&["status", "-o", "json"]).json();
     serde_json::from_value(status["concerns"].clone()).expect("a list of texts")
 }
 
@@ -105,7 +95,7 @@ fn the_loss_of_a_machine_with_two_nodes_is_one_event() {
     for machine in 1..=3 {
         start_machine(&mut cluster, machine);
     }
-    await_nodes(&cluster, 1..=6);
+    (1..=6).for_each(|node| cluster.await_node(node));
     assert_eq!(concerns(&cluster), Vec::<String>::new());
     let agent = http();
     let put = |node: u16, key: &str| {
@@ -123,7 +113,7 @@ fn the_loss_of_a_machine_with_two_nodes_is_one_event() {
         let words = format!("{node} gets zone rack");
         assert!(staged.text().contains(&words), "{staged:?}");
     }
-    let _ = cluster.cli(&["cluster", "revert"]).expect(0);
+    cluster.ok(&["cluster", "revert"]);
 
     cluster.kill_node(3);
     let put = |node: u16, key: &str| {
@@ -147,10 +137,8 @@ fn the_loss_of_a_machine_with_two_nodes_is_one_event() {
     );
 
     start_machine(&mut cluster, 2);
-    await_nodes(&cluster, [3, 4]);
+    (3..=4).for_each(|node| cluster.await_node(node));
     let is_well = || concerns(&cluster).is_empty();
     assert!(wait_until(Duration::from_secs(20), is_well));
-    cluster.node(1).signal(Signal::TERM);
-    let ended = cluster.node(1).ended(Duration::from_secs(20));
-    assert!(ended.success(), "{ended}");
+    cluster.node(1).stop(Duration::from_secs(20));
 }

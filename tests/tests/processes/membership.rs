@@ -32,7 +32,7 @@ struct Outage {
 /// minutes at this rate. Returns the version of the layout.
 fn begin_slowly(cluster: &Cluster) -> u64 {
     let slowly = ["cluster", "resume", "--bytes-per-second", "2000"];
-    let _ = cluster.cli(&slowly).expect(0);
+    cluster.ok(&slowly);
     let version = apply(cluster);
     let bootstrapped = || {
         let progress = cluster.cli(&["cluster", "progress", "-o", "json"]);
@@ -57,10 +57,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
         to: Path::new(env!("CARGO_TARGET_TMPDIR")).join("membership"),
         recorder: &recorder,
     };
-    for number in 1..=3 {
-        cluster.start_node(number);
-    }
-    cluster.await_all();
+    cluster.start_all();
     let mut rng = ChaCha8Rng::seed_from_u64(7);
     let mut last = Client::new(&cluster, 6, CLIENTS, &recorder);
     let usual = Quorums::of_primaries(2, 2);
@@ -106,13 +103,13 @@ fn a_cluster_grows_and_shrinks_under_load() {
         for number in 4..=6 {
             let file = cluster.admit(number);
             let file = file.to_str().expect("a path in text");
-            let _ = cluster.cli(&["cluster", "join", file]).expect(0);
+            cluster.ok(&["cluster", "join", file]);
         }
         cluster.await_all();
         let up = recorder.at(Instant::now());
         let version = begin_slowly(&cluster);
         kill(&mut cluster, 2);
-        let _ = cluster.cli(&["cluster", "resume"]).expect(0);
+        cluster.ok(&["cluster", "resume"]);
         assert!(
             wait_until(BOUND, || is_done(&cluster, version)),
             "the change ends"
@@ -120,11 +117,11 @@ fn a_cluster_grows_and_shrinks_under_load() {
         thread::sleep(Duration::from_secs(1));
 
         for name in ["node-1", "node-2", "node-3"] {
-            let _ = cluster.cli(&["cluster", "leave", name]).expect(0);
+            cluster.ok(&["cluster", "leave", name]);
         }
         let version = begin_slowly(&cluster);
         kill(&mut cluster, 5);
-        let _ = cluster.cli(&["cluster", "resume"]).expect(0);
+        cluster.ok(&["cluster", "resume"]);
         assert!(
             wait_until(BOUND, || is_done(&cluster, version)),
             "the change ends"
@@ -187,10 +184,7 @@ fn a_cluster_grows_and_shrinks_under_load() {
 #[test]
 fn a_dead_node_is_replaced_by_a_new_one() {
     let mut cluster = Cluster::init_with_room(3, 1);
-    for number in 1..=3 {
-        cluster.start_node(number);
-    }
-    cluster.await_all();
+    cluster.start_all();
     let recorder = Recorder::default();
     let mut client = Client::new(&cluster, 4, 0, &recorder);
     let usual = Quorums::of_primaries(2, 2);
@@ -207,23 +201,19 @@ fn a_dead_node_is_replaced_by_a_new_one() {
     }
     let file = cluster.admit(4);
     let file = file.to_str().expect("a path in text");
-    let _ = cluster
-        .cli(&["cluster", "replace", "node-2", file])
-        .expect(0);
-    let plan = cluster.cli(&["cluster", "plan"]).expect(0);
+    cluster.ok(&["cluster", "replace", "node-2", file]);
+    let plan = cluster.ok(&["cluster", "plan"]);
     assert!(
         plan.text().contains("! node-2 does not answer"),
         "{}",
         plan.text()
     );
-    let _ = cluster.cli(&["cluster", "revert"]).expect(0);
-    let _ = cluster
-        .cli(&["cluster", "replace", "node-2", file, "--dead"])
-        .expect(0);
-    let plan = cluster.cli(&["cluster", "plan"]).expect(0);
+    cluster.ok(&["cluster", "revert"]);
+    cluster.ok(&["cluster", "replace", "node-2", file, "--dead"]);
+    let plan = cluster.ok(&["cluster", "plan"]);
     assert!(!plan.text().contains('!'), "{}", plan.text());
-    let _ = cluster.cli(&["cluster", "pause"]).expect(0);
-    let plan = cluster.cli(&["cluster", "plan"]).expect(0);
+    cluster.ok(&["cluster", "pause"]);
+    let plan = cluster.ok(&["cluster", "plan"]);
     assert!(
         plan.text().contains("! Bootstrapping is paused"),
         "{}",
@@ -231,9 +221,7 @@ fn a_dead_node_is_replaced_by_a_new_one() {
     );
     let version = apply(&cluster);
     thread::sleep(Duration::from_secs(5));
-    let progress = cluster
-        .cli(&["cluster", "progress", "-o", "json"])
-        .expect(0);
+    let progress = cluster.ok(&["cluster", "progress", "-o", "json"]);
     let output = progress.json();
     assert_eq!(
         (&output["stage"], &output["paused"]),
@@ -246,14 +234,12 @@ fn a_dead_node_is_replaced_by_a_new_one() {
         0,
         "{output}"
     );
-    let _ = cluster
-        .cli(&["cluster", "resume", "--bytes-per-second", "5000000"])
-        .expect(0);
+    cluster.ok(&["cluster", "resume", "--bytes-per-second", "5000000"]);
     assert!(
         wait_until(BOUND, || is_done(&cluster, version)),
         "the change ends"
     );
-    let history = cluster.cli(&["cluster", "history"]).expect(0);
+    let history = cluster.ok(&["cluster", "history"]);
     let entry = "node-4 joined; node-2 was declared dead";
     assert!(history.text().contains(entry), "{}", history.text());
     let all = Quorums::of_primaries(REPLICAS, REPLICAS);
@@ -309,7 +295,7 @@ fn changes_of_weights_and_zones_interrupt_no_request() {
             });
         }
         let staged = |arguments: &[&str]| {
-            let done = cluster.cli(&[&["cluster"], arguments].concat()).expect(0);
+            let done = cluster.ok(&[&["cluster"], arguments].concat());
             done.text().to_owned()
         };
         staged(&["weight", "node-1", "3"]);
@@ -325,7 +311,7 @@ fn changes_of_weights_and_zones_interrupt_no_request() {
         assert_eq!(refused.code, Some(1), "the version is not the next one");
         let refused = cluster.cli(&["cluster", "apply", "--version", "2", "--plan", "12345678"]);
         assert_eq!(refused.code, Some(1), "there is no such plan");
-        let plan = cluster.cli(&["cluster", "plan"]).expect(0);
+        let plan = cluster.ok(&["cluster", "plan"]);
         assert!(plan.text().contains("two of them are in one zone"));
         let version = apply(&cluster);
         assert!(

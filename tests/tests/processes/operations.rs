@@ -6,7 +6,6 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate_tests::{Cluster, Process, http, quorate, run, wait_until};
-use rustix::process::Signal;
 use serde_json::Value;
 
 /// The timeout for steps that take a moment on an idle machine.
@@ -19,7 +18,7 @@ fn status_shows_nodes_and_problems() {
         .cli(&["status", "--check"])
         .code
         == Some(0)));
-    let well = cluster.cli(&["status"]).expect(0);
+    let well = cluster.ok(&["status"]);
     for word in [
         "node-1",
         "node-2",
@@ -31,19 +30,19 @@ fn status_shows_nodes_and_problems() {
         assert!(well.text().contains(word), "{word}: {well:?}");
     }
     assert!(well.text().contains(&cluster.address(2)), "{well:?}");
-    let json = cluster.cli(&["status", "-o", "json"]).expect(0).json();
+    let json = cluster.ok(&["status", "-o", "json"]).json();
     assert_eq!(json["nodes"].as_array().map(Vec::len), Some(3), "{json}");
     assert_eq!(json["concerns"], serde_json::json!([]));
     let asked = cluster.cli(&["status", "-o", "json", "--endpoint", &cluster.address(3)]);
     assert_eq!(asked.expect(0).json()["answered_by"], "node-3");
 
     for key in ["a", "b", "c"] {
-        let _ = cluster.cli(&["put", "letters", key, "v"]).expect(0);
+        cluster.ok(&["put", "letters", key, "v"]);
     }
     let is_exact = |node: &Value| node["keys"] == 3 && node["keys_counted"] == true;
     assert!(
         wait_until(SOON, || {
-            let json = cluster.cli(&["status", "-o", "json"]).expect(0).json();
+            let json = cluster.ok(&["status", "-o", "json"]).json();
             json["nodes"].as_array().unwrap().iter().all(is_exact)
         }),
         "not every node has counted three keys"
@@ -54,7 +53,7 @@ fn status_shows_nodes_and_problems() {
     assert!(wait_until(SOON, || {
         cluster.cli(&["status", "--endpoint", &one, "--check"]).code == Some(1)
     }));
-    let down = cluster.cli(&["status", "--endpoint", &one]).expect(0);
+    let down = cluster.ok(&["status", "--endpoint", &one]);
     assert!(
         down.text().contains("! node-3 does not answer node-1"),
         "{down:?}"
@@ -63,7 +62,7 @@ fn status_shows_nodes_and_problems() {
     // A node without a quorum still answers status requests.
     cluster.kill_node(2);
     assert!(wait_until(SOON, || {
-        let alone = cluster.cli(&["status", "--endpoint", &one]).expect(0);
+        let alone = cluster.ok(&["status", "--endpoint", &one]);
         alone.text().contains("! node-1 is not ready")
             && alone.text().contains("! node-2 does not answer")
     }));
@@ -156,9 +155,7 @@ fn slow_requests_are_logged_without_keys_and_with_a_limit() {
         "slow",
     );
     let address = cluster.address(1);
-    let _ = cluster
-        .cli(&["ready", "--endpoint", &address, "--timeout", "60s"])
-        .expect(0);
+    cluster.ok(&["ready", "--endpoint", &address, "--timeout", "60s"]);
     for number in 0..40 {
         let url = cluster.url(1, "b", &format!("secret-{number}"));
         assert_eq!(http().put(&url).send("x").expect("an answer").status(), 204);
@@ -175,9 +172,8 @@ fn slow_requests_are_logged_without_keys_and_with_a_limit() {
     // By default, a healthy node logs no slow requests.
     cluster.start_node(1);
     cluster.await_all();
-    let _ = cluster.cli(&["put", "b", "k", "v", "--w", "1"]).expect(0);
-    cluster.node(1).signal(Signal::TERM);
-    assert!(cluster.node(1).ended(Duration::from_secs(20)).success());
+    cluster.ok(&["put", "b", "k", "v", "--w", "1"]);
+    cluster.node(1).stop(Duration::from_secs(20));
 }
 
 #[test]
@@ -235,8 +231,7 @@ fn a_dev_cluster_can_log_json() {
             "{line}"
         );
     }
-    dev.signal(Signal::TERM);
-    assert!(dev.ended(Duration::from_secs(20)).success());
+    dev.stop(Duration::from_secs(20));
 }
 
 #[test]
@@ -254,18 +249,12 @@ fn a_too_low_limit_on_open_files_is_refused() {
         refused.stderr.contains("500") && refused.stderr.contains("1024"),
         "{refused:?}"
     );
-    assert!(
-        !cluster.dir().join("cluster/node-1/data").exists(),
-        "nothing was made"
-    );
+    assert!(!cluster.data_dir(1).exists(), "nothing was made");
     // If only the soft limit is too low, the node raises it.
     let mut node = Process::start(&mut limited("ulimit -S -n 500"), cluster.dir(), "soft");
     let address = cluster.address(1);
-    let _ = cluster
-        .cli(&["ready", "--endpoint", &address, "--timeout", "60s"])
-        .expect(0);
-    node.signal(Signal::TERM);
-    assert!(node.ended(Duration::from_secs(20)).success());
+    cluster.ok(&["ready", "--endpoint", &address, "--timeout", "60s"]);
+    node.stop(Duration::from_secs(20));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 
-use quorate_tests::{Cluster, free_base_port};
+use quorate_tests::Cluster;
 use rustix::process::Signal;
 
 /// Most keys have their first replica on one of the nodes, which then hangs. The port notices after
@@ -11,14 +11,8 @@ use rustix::process::Signal;
 /// the first attempt is made as well.
 #[test]
 fn a_plain_set_does_not_fail_when_its_first_replica_hangs() {
-    let mut cluster = Cluster::init(3);
-    let address = format!("127.0.0.1:{}", free_base_port(1) + 1);
-    let mut first = cluster.server(1);
-    cluster.start_node_as(1, first.args(["--redis-listen", &address]));
-    cluster.start_node(2);
-    cluster.start_node(3);
-    cluster.await_all();
-    let mut client = TcpStream::connect(address).unwrap();
+    let (mut cluster, addresses) = Cluster::start_for_redis(3, |_| {});
+    let mut client = TcpStream::connect(&addresses[0]).unwrap();
     let mut replies = BufReader::new(client.try_clone().unwrap()).lines();
 
     client.write_all(b"SET greeting hello\r\n").unwrap();

@@ -8,7 +8,7 @@ use quorate_client::{Client, ClientConfig};
 use quorate_crdt::Operation;
 use quorate_crdt::redis::KeyCommand;
 use quorate_protocol::{Action, Change, Get, KeyAnswer, KeyWrite, Options, Request, Write};
-use quorate_tests::{Cluster, RedisClient, free_base_port};
+use quorate_tests::{Cluster, RedisClient};
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
@@ -19,19 +19,11 @@ const GROWTH_MIB_MAX: u64 = 500;
 
 /// Starts nodes. Returns their addresses for Redis clients.
 pub(crate) fn start(nodes: u16, options: &[&str]) -> (Cluster, Vec<String>) {
-    let (mut cluster, base) = (Cluster::init(nodes), free_base_port(nodes));
-    let addresses: Vec<String> = (1..=nodes)
-        .map(|n| format!("127.0.0.1:{}", base + n))
-        .collect();
-    for (number, address) in (1..).zip(&addresses) {
-        let mut node = cluster.server(number);
+    Cluster::start_for_redis(nodes, |server| {
         // The allocator keeps freed memory for a second. The peak of a request would then include
         // the memory of earlier ones, depending on the speed of the machine.
-        node.env("MIMALLOC_PURGE_DELAY", "0");
-        cluster.start_node_as(number, node.args(["--redis-listen", address]).args(options));
-    }
-    cluster.await_all();
-    (cluster, addresses)
+        server.env("MIMALLOC_PURGE_DELAY", "0").args(options);
+    })
 }
 
 /// The most memory that the first node has had, in MiB.

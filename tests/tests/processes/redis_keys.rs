@@ -195,7 +195,7 @@ fn a_script_sees_the_deadlines_that_are_stored() {
     let create = [
         "bucket", "create", "redis-0", "--kind", "redis", "--ttl", "1h",
     ];
-    let _ = cluster.cli(&create).expect(0);
+    cluster.ok(&create);
     let mut client = RedisClient::connect(&addresses[0]);
     let script = "redis.call('INCR', KEYS[1]) \
                   return {redis.call('EXPIRE', KEYS[1], 60, 'NX'), redis.call('TTL', KEYS[1])}";
@@ -209,9 +209,7 @@ fn a_script_sees_the_deadlines_that_are_stored() {
 #[test]
 fn reads_work_beside_writes_that_a_full_disk_refuses() {
     let (cluster, addresses) = start(1, &["--disk-reserve", "9999GiB"]);
-    let _ = cluster
-        .cli(&["bucket", "create", "redis-0", "--kind", "redis"])
-        .expect(0);
+    cluster.ok(&["bucket", "create", "redis-0", "--kind", "redis"]);
     let replies = RedisClient::connect(&addresses[0]).exchange(b"GET k\r\nSET k 1\r\nTTL k\r\n", 3);
     assert!(
         replies[1].starts_with("-OOM the disk is nearly full"),

@@ -3,16 +3,12 @@
 use std::io::Write as _;
 use std::net::TcpStream;
 
-use quorate_tests::{Cluster, START_MAX, free_base_port, http, wait_until};
+use quorate_tests::{Cluster, START_MAX, free_address, http, wait_until};
 
 /// Starts one node with these options. Returns the address for Redis clients.
 pub(crate) fn start(options: &[&str]) -> (Cluster, String) {
-    let mut cluster = Cluster::init(1);
-    let address = format!("127.0.0.1:{}", free_base_port(1) + 1);
-    let mut node = cluster.server(1);
-    cluster.start_node_as(1, node.args(["--redis-listen", &address]).args(options));
-    cluster.await_all();
-    (cluster, address)
+    let (cluster, mut addresses) = Cluster::start_for_redis(1, |server| _ = server.args(options));
+    (cluster, addresses.remove(0))
 }
 
 /// Sends these commands, and returns all replies.
@@ -43,7 +39,7 @@ fn refused_commands_are_in_the_metrics_the_log_and_the_status() {
     assert!(cluster.metric(1, "quorate_redis_received_bytes_total") > Some(15_000));
     assert!(cluster.metric(1, "quorate_redis_sent_bytes_total") > Some(15_000));
 
-    let status = || cluster.cli(&["status"]).expect(0).text().to_owned();
+    let status = || cluster.ok(&["status"]).text().to_owned();
     let named = "1000 LPUSH (unsupported), 2 UNKNOWN (unsupported).";
     let is_named = wait_until(START_MAX, || status().contains(named));
     assert!(is_named, "{}", status());
@@ -60,7 +56,7 @@ fn refused_commands_are_in_the_metrics_the_log_and_the_status() {
 #[test]
 fn a_gateway_counts_its_own_redis_clients() {
     let cluster = Cluster::start(1);
-    let redis = format!("127.0.0.1:{}", free_base_port(1) + 1);
+    let redis = free_address();
     let options = ["--redis-listen", &redis];
     let (_gateway, address) = crate::gateway::start(&cluster, &["read"], &options);
     let _ = ask(&redis, "ZADD a 1 b\r\n");

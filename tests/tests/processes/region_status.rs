@@ -39,8 +39,7 @@ fn an_unreachable_region_is_one_problem_and_lags_until_it_has_caught_up() {
     let mut cluster = Cluster::init_as(NODES, 0, &["--regions", "eu,us,ap"]);
     let network = network::between(&cluster, NODES, 1);
     spread(&network);
-    (1..=NODES).for_each(|node| cluster.start_node(node));
-    cluster.await_all();
+    cluster.start_all();
     network.place_clients(EU);
     let node_1 = cluster.address(EU);
     let overview = || {
@@ -50,7 +49,7 @@ fn an_unreachable_region_is_one_problem_and_lags_until_it_has_caught_up() {
     let from_eu_to_ap = || link(&overview(), "eu", "ap");
     let lag_ms = || from_eu_to_ap()["lag_ms"].as_u64().expect("a number");
     let table = |when: &str| {
-        let table = cluster.cli(&["status", "--endpoint", &node_1]).expect(0);
+        let table = cluster.ok(&["status", "--endpoint", &node_1]);
         println!("{when}:\n{}", table.text());
         table.text().to_owned()
     };
@@ -59,7 +58,7 @@ fn an_unreachable_region_is_one_problem_and_lags_until_it_has_caught_up() {
     // `eu` to `ap`. The links are measured once per second.
     assert!(
         wait_until(TIMEOUT, || {
-            let _ = cluster.cli(&["put", "b", "before", "v"]).expect(0);
+            cluster.ok(&["put", "b", "before", "v"]);
             let link = from_eu_to_ap();
             let is_small = |name: &str| link[name].as_u64().is_some_and(|ms| ms < 1_000);
             let is_measured = link["round_trip_us"].as_u64() > Some(0);
@@ -84,7 +83,7 @@ fn an_unreachable_region_is_one_problem_and_lags_until_it_has_caught_up() {
     assert!(wait_until(TIMEOUT, || {
         overview()["regions"][0]["state"] == "unreachable"
     }));
-    let _ = cluster.cli(&["put", "b", "during", "v"]).expect(0);
+    cluster.ok(&["put", "b", "during", "v"]);
     assert!(wait_until(TIMEOUT, || lag_ms() > 5_000), "it grows");
     let cut_off = table("ap is cut off");
     assert!(cut_off.contains("2 nodes in ap"), "{cut_off}");

@@ -59,8 +59,7 @@ async fn clients_use_the_nearest_region_or_their_own_and_return_to_it() {
         network.set(one, other, link);
         network.set(other, one, link);
     }
-    (1..=3).for_each(|node| cluster.start_node(node));
-    cluster.await_all();
+    cluster.start_all();
     let config = ClientConfig::load(cluster.client_config()).expect("init wrote it");
 
     // Without a configured region, the client uses the nearest one, although it learns of that

@@ -35,12 +35,9 @@ fn read_release(folder: &Path) {
 
     // The data directories of all nodes.
     let mut cluster = Cluster::existing(dir, HOST, BASE_PORT, NODES);
-    for number in 1..=NODES {
-        let mut server = cluster.server(number);
+    cluster.start_all_with(|_, server| {
         server.env("QUORATE_HTTP_AUTHENTICATION", "token");
-        cluster.start_node_as(number, &mut server);
-    }
-    cluster.await_all();
+    });
     has_samples(&cluster, &samples, "data directory");
 
     // A client that was away during the update goes on with its token, session and context.

@@ -1,11 +1,10 @@
 //! Disks lose data, and anti-entropy makes the replicas equal again without any client reads.
 
 use std::fs;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_tests::nemesis::copy;
-use quorate_tests::{Cluster, http, wait_until};
+use quorate_tests::{Cluster, http, short_intervals, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -85,21 +84,9 @@ fn await_recovered(cluster: &Cluster, node: u16) {
     assert!(recovered, "{:#}", status(cluster, node));
 }
 
-fn stop(cluster: &mut Cluster, node: u16) {
-    cluster.node(node).signal(Signal::TERM);
-    let ended = cluster.node(node).ended(CLOSE_MAX);
-    assert!(ended.success(), "{ended:?}");
-    // The process has ended. This only removes it from the cluster's list.
-    cluster.forget_node(node);
-}
-
-fn data_dir(cluster: &Cluster, node: u16) -> PathBuf {
-    cluster.dir().join(format!("cluster/node-{node}/data"))
-}
-
 /// Asserts that every node itself holds the last values and no deleted ones.
 fn assert_all_hold(cluster: &mut Cluster, expected: &[Option<String>]) {
-    let repaired = cluster.cli(&["repair", "-o", "json"]).expect(0).json();
+    let repaired = cluster.ok(&["repair", "-o", "json"]).json();
     assert_eq!(repaired["unfinished"], serde_json::json!([]), "{repaired}");
     // To read from each node alone, pause the other two.
     for node in 1..=3u16 {
@@ -123,24 +110,15 @@ fn assert_all_hold(cluster: &mut Cluster, expected: &[Option<String>]) {
 
 #[test]
 fn rolled_back_and_empty_disks_recover_without_deleted_keys() {
-    let mut cluster = Cluster::init(3);
-    let start = |cluster: &mut Cluster, node| {
-        let mut server = cluster.server(node);
-        server.env("QUORATE_TEST_INTERVAL", "2s");
-        cluster.start_node_as(node, &mut server);
-    };
-    for node in 1..=3 {
-        start(&mut cluster, node);
-    }
-    cluster.await_all();
+    let mut cluster = Cluster::start_with(3, short_intervals);
     for number in 0..KEYS {
         put(&cluster, 1, number, "first");
     }
     // Copy the directory of node 3 while the node is down.
-    stop(&mut cluster, 3);
-    let (dir, older) = (data_dir(&cluster, 3), cluster.dir().join("older"));
+    cluster.stop_node(3, CLOSE_MAX);
+    let (dir, older) = (cluster.data_dir(3), cluster.dir().join("older"));
     copy(&dir, &older);
-    start(&mut cluster, 3);
+    cluster.start_node_with(3, short_intervals);
     cluster.await_all();
 
     // Change and delete keys while node 3 is up. So it acknowledges writes that it will lose.
@@ -171,10 +149,10 @@ fn rolled_back_and_empty_disks_recover_without_deleted_keys() {
     assert!((1..=3).all(|node| purged(node) >= Some(KEYS as i64 / 3)));
 
     // Roll node 3 back to the copy.
-    stop(&mut cluster, 3);
+    cluster.stop_node(3, CLOSE_MAX);
     fs::remove_dir_all(&dir).expect("removed");
     copy(&older, &dir);
-    start(&mut cluster, 3);
+    cluster.start_node_with(3, short_intervals);
     cluster.await_all();
     await_recovered(&cluster, 3);
     assert_eq!(cluster.metric(3, "quorate_losses_found_total"), Some(1));
@@ -188,9 +166,9 @@ fn rolled_back_and_empty_disks_recover_without_deleted_keys() {
             .unwrap_or(0)
     };
     let before = differing(&cluster, 1) + differing(&cluster, 3);
-    stop(&mut cluster, 2);
-    fs::remove_dir_all(data_dir(&cluster, 2)).expect("removed");
-    start(&mut cluster, 2);
+    cluster.stop_node(2, CLOSE_MAX);
+    fs::remove_dir_all(cluster.data_dir(2)).expect("removed");
+    cluster.start_node_with(2, short_intervals);
     cluster.await_all();
     await_recovered(&cluster, 2);
     let found: i64 = (1..=3).map(|node| differing(&cluster, node)).sum();
@@ -199,10 +177,10 @@ fn rolled_back_and_empty_disks_recover_without_deleted_keys() {
 
     // An operator declares that node 1 was restored from a backup, which the nodes could not detect
     // themselves.
-    stop(&mut cluster, 1);
-    let mark = data_dir(&cluster, 1).join("RESTORED");
+    cluster.stop_node(1, CLOSE_MAX);
+    let mark = cluster.data_dir(1).join("RESTORED");
     fs::write(&mark, "").expect("written");
-    start(&mut cluster, 1);
+    cluster.start_node_with(1, short_intervals);
     cluster.await_all();
     assert!(
         wait_until(SOON, || !mark.exists()),
@@ -213,13 +191,13 @@ fn rolled_back_and_empty_disks_recover_without_deleted_keys() {
 
     // All replicas are equal, so a repair transfers little. A repair can also cover a single
     // partition.
-    let output = cluster.cli(&["repair", "-o", "json"]).expect(0).json();
+    let output = cluster.ok(&["repair", "-o", "json"]).json();
     assert_eq!(output["keys"], 0, "{output}");
     assert!(
         output["exchanges"].as_u64() >= output["partitions"].as_u64(),
         "{output}"
     );
-    let one = cluster.cli(&["repair", "--partition", "0"]).expect(0);
+    let one = cluster.ok(&["repair", "--partition", "0"]);
     assert!(
         one.text()
             .contains("no key differed: 1 partitions, 2 exchanges"),
@@ -244,7 +222,7 @@ fn rolled_back_and_empty_disks_recover_without_deleted_keys() {
     }
 
     // While a node is down, its replicas cannot be repaired, and the command reports that.
-    stop(&mut cluster, 3);
+    cluster.stop_node(3, CLOSE_MAX);
     let away = cluster.cli(&["repair", "--partition", "0"]).expect(1);
     assert!(away.text().contains("! node-3 has a replica"), "{away:?}");
 }

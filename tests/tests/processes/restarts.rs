@@ -7,17 +7,12 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use quorate_tests::judgement::StopOnDrop;
-use quorate_tests::{Cluster, START_MAX, changes, free_base_port, wait_until};
-use rustix::process::Signal;
+use quorate_tests::{Cluster, START_MAX, changes, free_address, wait_until};
 
 use crate::gateway;
 
 /// With so many keys, each node is the first replica of some.
 const KEYS: usize = 16;
-
-fn free_address() -> String {
-    format!("127.0.0.1:{}", free_base_port(1) + 1)
-}
 
 /// Increments all keys in one pipeline, again and again. Returns the keys with their replies.
 fn count(address: &str, rounds: &AtomicUsize, stop: &AtomicBool) -> Vec<(usize, String)> {
@@ -37,13 +32,13 @@ fn count(address: &str, rounds: &AtomicUsize, stop: &AtomicBool) -> Vec<(usize, 
 fn restarts_and_a_join_fail_no_increment_and_repeat_no_number() {
     let mut cluster = Cluster::init_with_room(3, 1);
     let [at_node, at_gateway] = [free_address(), free_address()];
-    let mut first = cluster.server(1);
-    cluster.start_node_as(1, first.args(["--redis-listen", &at_node]));
-    cluster.start_node(2);
-    cluster.start_node(3);
-    cluster.await_all();
+    cluster.start_all_with(|number, server| {
+        if number == 1 {
+            server.args(["--redis-listen", &at_node]);
+        }
+    });
     let create = ["bucket", "create", "redis-0", "--kind", "redis"];
-    let _ = cluster.cli(&create).expect(0);
+    cluster.ok(&create);
     let _gateway = gateway::start(&cluster, &["write"], &["--redis-listen", &at_gateway]);
 
     let (rounds, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
@@ -57,17 +52,14 @@ fn restarts_and_a_join_fail_no_increment_and_repeat_no_number() {
             .map(|address| scope.spawn(|| count(address, &rounds, &stop)));
         for number in [2, 3, 2, 3] {
             let_clients_work();
-            cluster.node(number).signal(Signal::TERM);
-            assert!(cluster.node(number).ended(START_MAX).success());
+            cluster.node(number).stop(START_MAX);
             let_clients_work();
             cluster.start_node(number);
             cluster.await_all();
         }
         let joining = cluster.admit(4);
         cluster.await_all();
-        let _ = cluster
-            .cli(&["cluster", "join", joining.to_str().unwrap()])
-            .expect(0);
+        cluster.ok(&["cluster", "join", joining.to_str().unwrap()]);
         let version = changes::apply(&cluster);
         assert!(wait_until(START_MAX, || changes::is_done(
             &cluster, version

@@ -1,8 +1,9 @@
 //! One node's disk reads slowly, then hangs, and then works again.
 
+use std::process::Command;
 use std::time::Duration;
 
-use quorate_tests::{Cluster, RedisClient, disk, free_base_port, wait_until};
+use quorate_tests::{Cluster, RedisClient, disk, free_address, wait_until};
 
 const KEYS: usize = 300;
 /// The timeout for each step, also on a busy machine.
@@ -11,20 +12,17 @@ const BOUND: Duration = Duration::from_secs(60);
 #[test]
 fn a_node_withdraws_while_its_reads_hang() {
     let mut cluster = Cluster::init(3);
-    let address = format!("127.0.0.1:{}", free_base_port(1) + 1);
+    let address = free_address();
     let delay = cluster.dir().join("delay");
-    let start_first = |cluster: &mut Cluster| {
-        let mut first = cluster.server(1);
-        disk::control(&mut first, cluster.dir());
-        first
-            .env("SLOW_READS", &delay)
-            .args(["--redis-listen", &address]);
-        cluster.start_node_as(1, &mut first);
+    let dir = cluster.dir().to_owned();
+    let settings = |number, server: &mut Command| {
+        if number == 1 {
+            disk::control(server, &dir);
+            server.env("SLOW_READS", &delay);
+            server.args(["--redis-listen", &address]);
+        }
     };
-    start_first(&mut cluster);
-    cluster.start_node(2);
-    cluster.start_node(3);
-    cluster.await_all();
+    cluster.start_all_with(settings);
     // Each value has a block of its own.
     let (key, value) = (|i: usize| format!("key-{i}"), "v".repeat(5_000));
     let mut client = RedisClient::connect(&address);
@@ -33,7 +31,7 @@ fn a_node_withdraws_while_its_reads_hang() {
     }
     // Afterwards, the keys are only in files.
     cluster.kill_node(1);
-    start_first(&mut cluster);
+    cluster.start_node_with(1, settings);
     cluster.await_all();
 
     let mut client = RedisClient::connect(&address);

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use quorate_tests::judgement::BOUND;
 use quorate_tests::network::{self, Link, Network};
-use quorate_tests::{Cluster, http, wait_until};
+use quorate_tests::{Cluster, http, is_ok, wait_until};
 use rand::RngCore;
 
 /// Starts a cluster of several regions, whose nodes have these environment variables.
@@ -26,15 +26,9 @@ fn start(regions: &str, nodes: u16, link: Link, variables: &[(&str, &str)]) -> (
             network.set_regions(one, other, link);
         }
     }
-    for number in 1..=nodes {
-        let mut server = cluster.server(number);
-        cluster.start_node_as(number, server.envs(variables.iter().copied()));
-    }
-    cluster.await_all();
+    cluster.start_all_with(|_, server| _ = server.envs(variables.iter().copied()));
     // A node answers clients before it is connected to all others.
-    let is_connected =
-        |node| cluster.metric(node, "quorate_peers_up") == Some(i64::from(nodes) - 1);
-    assert!(wait_until(BOUND, || (1..=nodes).all(is_connected)));
+    assert!(wait_until(BOUND, || cluster.is_connected()));
     (cluster, network)
 }
 
@@ -78,7 +72,7 @@ fn a_write_is_sent_to_each_region_once() {
         let mut nodes = 1..=9;
         nodes.all(|node| {
             let url = format!("{}?r=one", cluster.url(node, "b", key));
-            http().get(&url).call().is_ok_and(|a| a.status() == 200)
+            is_ok(&url)
         })
     };
     put(&http(), &cluster.url(1, "b", "first"), b"v");
@@ -200,7 +194,7 @@ fn a_link_that_is_too_slow_delays_no_request() {
     network.heal();
     let lacks = |key: &str| {
         let url = format!("{}?r=one", cluster.url(2, "b", key));
-        !http().get(&url).call().is_ok_and(|a| a.status() == 200)
+        !is_ok(&url)
     };
     let keys = puts.len() / 8;
     let mut missing: Vec<String> = (0..4)

@@ -70,8 +70,7 @@ fn an_export_can_be_imported_unchanged() {
 
     let out = cluster.dir().join("out");
     let done = cluster
-        .cli(&["export", "b", "--file", text(&out), "-o", "json"])
-        .expect(0)
+        .ok(&["export", "b", "--file", text(&out), "-o", "json"])
         .json();
     assert_eq!(
         (&done["keys"], &done["with_siblings"]),
@@ -98,7 +97,7 @@ fn an_export_can_be_imported_unchanged() {
     stdin.write_all(&exported).expect("it reads");
     drop(stdin);
     assert!(piped.wait().expect("it ends").success());
-    let copied = cluster.cli(&["export", "copy"]).expect(0);
+    let copied = cluster.ok(&["export", "copy"]);
     let mut expected = canonical(&exported);
     for line in &mut expected {
         line["bucket"] = "copy".into();
@@ -106,13 +105,13 @@ fn an_export_can_be_imported_unchanged() {
     assert_eq!(canonical(&copied.stdout), expected);
 
     // An import replaces all other values of a key.
-    let _ = cluster.cli(&["put", "b", "empty", "more"]).expect(0);
+    cluster.ok(&["put", "b", "empty", "more"]);
     let repeated = import(&cluster, &[text(&lines)]).expect(0).json();
     assert_eq!(
         (&repeated["stored"], &repeated["unchanged"]),
         (&1.into(), &4.into())
     );
-    assert_eq!(cluster.cli(&["get", "b", "empty"]).expect(0).stdout, b"");
+    assert_eq!(cluster.ok(&["get", "b", "empty"]).stdout, b"");
 }
 
 /// The nodes accept the first sibling of the line and reject the second. So the old value must
@@ -120,16 +119,16 @@ fn an_export_can_be_imported_unchanged() {
 #[test]
 fn a_skipped_line_removes_nothing() {
     let cluster = Cluster::start(3);
-    let _ = cluster.cli(&["put", "b", "k", "old"]).expect(0);
+    cluster.ok(&["put", "b", "k", "old"]);
     let large = "v".repeat(9 << 20);
     let line = format!(
         r#"{{"bucket":"b","key":"k","siblings":[{{"value":"new"}},{{"value":"{large}"}}]}}"#
     );
     let lines = file(&cluster, "lines", &line);
     let arguments = ["import", "--skip-bad", text(&lines), "-o", "json"];
-    let done = cluster.cli(&arguments).expect(0).json();
+    let done = cluster.ok(&arguments).json();
     assert_eq!((&done["stored"], &done["bad"]), (&0.into(), &1.into()));
-    let exported = cluster.cli(&["export", "b"]).expect(0);
+    let exported = cluster.ok(&["export", "b"]);
     assert!(exported.text().contains("\"old\""), "{exported:?}");
 }
 
@@ -137,20 +136,18 @@ fn a_skipped_line_removes_nothing() {
 #[test]
 fn an_import_restores_siblings_beyond_the_limit() {
     let cluster = Cluster::start(3);
-    let _ = cluster
-        .cli(&["bucket", "create", "b", "--max-siblings", "4"])
-        .expect(0);
+    cluster.ok(&["bucket", "create", "b", "--max-siblings", "4"]);
     let put = |value: &str, context: Option<&str>| {
         let context = context.unwrap_or("none");
         let arguments = ["put", "b", "k", value, "--context", context];
-        let _ = cluster.cli(&arguments).expect(0);
+        cluster.ok(&arguments);
     };
-    let export = || cluster.cli(&["export", "b"]).expect(0).stdout;
+    let export = || cluster.ok(&["export", "b"]).stdout;
     for value in ["old-a", "old-b", "old-c"] {
         put(value, None);
     }
     let old = export();
-    let held = cluster.cli(&["get", "b", "k", "-o", "json"]).expect(0);
+    let held = cluster.ok(&["get", "b", "k", "-o", "json"]);
     let held = held.json();
     put("new-a", held["context"].as_str());
     for value in ["new-b", "new-c"] {
@@ -159,7 +156,7 @@ fn an_import_restores_siblings_beyond_the_limit() {
     let file = file(&cluster, "old", std::str::from_utf8(&old).expect("text"));
     let stored = |arguments: &[&str]| {
         let all = [&["import", "-o", "json", text(&file)], arguments].concat();
-        cluster.cli(&all).expect(0).json()["stored"].clone()
+        cluster.ok(&all).json()["stored"].clone()
     };
     assert_eq!(stored(&[]), 1);
     assert_eq!(canonical(&export()), canonical(&old));
@@ -171,40 +168,36 @@ fn an_import_restores_siblings_beyond_the_limit() {
     let merged = serde_json::json!({"bucket": "b", "key": "merged", "siblings": siblings});
     fs::write(&file, merged.to_string()).expect("a file");
     assert_eq!(stored(&[]), 1);
-    let all = cluster.cli(&["get", "b", "merged", "-o", "json"]).expect(0);
+    let all = cluster.ok(&["get", "b", "merged", "-o", "json"]);
     let all = all.json();
     assert_eq!(all["siblings"].as_array().map(Vec::len), Some(192));
 
     // In a last-writer-wins bucket, a key has only one value. So the import rejects the line and
     // changes nothing.
-    let _ = cluster
-        .cli(&["bucket", "create", "l", "--kind", "lww"])
-        .expect(0);
-    let _ = cluster.cli(&["put", "l", "k", "before"]).expect(0);
+    cluster.ok(&["bucket", "create", "l", "--kind", "lww"]);
+    cluster.ok(&["put", "l", "k", "before"]);
     fs::write(&file, &old).expect("a file");
     assert_eq!(stored(&["--bucket", "l", "--skip-bad"]), 0);
-    assert_eq!(cluster.cli(&["get", "l", "k"]).expect(0).text(), "before");
+    assert_eq!(cluster.ok(&["get", "l", "k"]).text(), "before");
 }
 
 #[test]
 fn a_bucket_is_listed_while_a_node_is_down() {
     let mut cluster = Cluster::start(3);
     let lines = file(&cluster, "lines", &many("b", 3_000));
-    let _ = cluster.cli(&["import", text(&lines)]).expect(0);
+    cluster.ok(&["import", text(&lines)]);
     cluster.kill_node(3);
     let all: Vec<String> = (0..3_000).map(|i| format!("{i:06}")).collect();
 
-    let listed = cluster.cli(&["list", "b"]).expect(0);
+    let listed = cluster.ok(&["list", "b"]);
     assert!(listed.text().lines().eq(&all));
-    let some = cluster
-        .cli(&[
-            "list", "b", "--prefix", "001", "--after", "001497", "--limit", "4", "-o", "json",
-        ])
-        .expect(0);
+    let some = cluster.ok(&[
+        "list", "b", "--prefix", "001", "--after", "001497", "--limit", "4", "-o", "json",
+    ]);
     let expected =
         "{\"key\":\"001498\"}\n{\"key\":\"001499\"}\n{\"key\":\"001500\"}\n{\"key\":\"001501\"}\n";
     assert_eq!(some.text(), expected);
-    assert_eq!(cluster.cli(&["list", "none"]).expect(0).text(), "");
+    assert_eq!(cluster.ok(&["list", "none"]).text(), "");
     let refused = cluster
         .cli(&["list", "b", "--r", "3", "--timeout", "300ms"])
         .expect(1);
@@ -263,7 +256,7 @@ fn an_interrupted_import_is_run_again() {
     let lines = cluster.dir().join("lines");
     let import = |more: &[&str]| {
         let arguments = [&["import", "-o", "json"], more].concat();
-        cluster.cli(&arguments).expect(0)
+        cluster.ok(&arguments)
     };
     let counts = |done: &Done| {
         let counts = done.json();
@@ -302,32 +295,27 @@ fn an_interrupted_import_is_run_again() {
 fn an_import_creates_the_bucket_as_it_was() {
     let cluster = Cluster::start(3);
     let create = ["bucket", "create", "tags", "--kind", "set", "--n", "2"];
-    let _ = cluster.cli(&create).expect(0);
-    let _ = cluster.cli(&["set", "add", "tags", "k", "a"]).expect(0);
+    cluster.ok(&create);
+    cluster.ok(&["set", "add", "tags", "k", "a"]);
     let show = || {
-        let shown = cluster.cli(&["bucket", "show", "tags"]).expect(0);
+        let shown = cluster.ok(&["bucket", "show", "tags"]);
         shown.text().to_owned()
     };
     let (before, out) = (show(), cluster.dir().join("out"));
     let export = ["export", "tags", "--file", text(&out)];
-    let _ = cluster.cli(&export).expect(0);
+    cluster.ok(&export);
     let drop = ["bucket", "delete", "tags", "--confirm", "tags"];
-    let _ = cluster.cli(&drop).expect(0);
-    let imported = cluster.cli(&["import", text(&out)]).expect(0);
+    cluster.ok(&drop);
+    let imported = cluster.ok(&["import", text(&out)]);
     assert!(
         imported.stderr.contains("created bucket 'tags'"),
         "{imported:?}"
     );
     assert_eq!(show(), before);
-    assert_eq!(
-        cluster.cli(&["set", "get", "tags", "k"]).expect(0).text(),
-        "a\n"
-    );
+    assert_eq!(cluster.ok(&["set", "get", "tags", "k"]).text(), "a\n");
     // The bucket exists now, and keeps its properties.
-    let _ = cluster
-        .cli(&["bucket", "update", "tags", "--r", "1"])
-        .expect(0);
-    let again = cluster.cli(&["import", text(&out)]).expect(0);
+    cluster.ok(&["bucket", "update", "tags", "--r", "1"]);
+    let again = cluster.ok(&["import", text(&out)]);
     assert!(again.stderr.contains("other properties"), "{again:?}");
 
     let typo = cluster.dir().join("typo");
@@ -343,29 +331,29 @@ fn an_import_creates_the_bucket_as_it_was() {
 fn a_bucket_with_groups_is_listed_exported_and_imported() {
     let cluster = Cluster::start(3);
     let create = ["bucket", "create", "orders", "--group-by", "/"];
-    let _ = cluster.cli(&create).expect(0);
+    cluster.ok(&create);
     for key in ["ada/1", "ada/2", "ada/3", "eve/1"] {
-        let _ = cluster.cli(&["put", "orders", key, "tea"]).expect(0);
+        cluster.ok(&["put", "orders", key, "tea"]);
     }
     let last = || {
         let range = ["list", "orders", "--prefix", "ada/", "--values"];
         let last = [&range[..], &["--reverse", "--limit", "2"]].concat();
-        cluster.cli(&last).expect(0).text().to_owned()
+        cluster.ok(&last).text().to_owned()
     };
     assert_eq!(last(), "ada/3\ttea\nada/2\ttea\n");
 
     let out = cluster.dir().join("out");
     let export = ["export", "orders", "--file", text(&out)];
-    let _ = cluster.cli(&export).expect(0);
+    cluster.ok(&export);
     let drop = ["bucket", "delete", "orders", "--confirm", "orders"];
-    let _ = cluster.cli(&drop).expect(0);
-    let _ = cluster.cli(&["import", text(&out)]).expect(0);
+    cluster.ok(&drop);
+    cluster.ok(&["import", text(&out)]);
     assert_eq!(last(), "ada/3\ttea\nada/2\ttea\n");
     let tree = cluster.dir().join("tree");
     fs::create_dir_all(tree.join("ada")).expect("a directory");
     fs::write(tree.join("ada/3"), "tea").expect("a file");
     let verify = ["verify", "--dir", text(&tree), "orders"];
-    let _ = cluster.cli(&verify).expect(0);
+    cluster.ok(&verify);
     let shown = cluster.cli(&["bucket", "show", "orders", "-o", "json"]);
     assert_eq!(shown.expect(0).json()["group_by"], "/");
     let refused = ["bucket", "update", "orders", "--group-by", "-"];
@@ -380,11 +368,11 @@ fn an_import_continues_without_impossible_properties() {
     let lines = "{\"bucket\":\"b\",\"properties\":{\"kind\":\"lww\",\"n\":2}}\n\
                  {\"bucket\":\"b\",\"key\":\"k\",\"value\":\"v\"}\n";
     let lines = file(&cluster, "lines", lines);
-    let imported = cluster.cli(&["import", text(&lines)]).expect(0);
+    let imported = cluster.ok(&["import", text(&lines)]);
     assert!(imported.stderr.contains("refused: "), "{imported:?}");
     let shown = cluster.cli(&["bucket", "show", "b", "-o", "json"]);
     assert_eq!(shown.expect(0).json()["kind"], "lww");
-    assert_eq!(cluster.cli(&["get", "b", "k"]).expect(0).text(), "v");
+    assert_eq!(cluster.ok(&["get", "b", "k"]).text(), "v");
 }
 
 /// A value that does not expire has no `expires` in an export. The `ttl` of its bucket, which the
@@ -393,22 +381,18 @@ fn an_import_continues_without_impossible_properties() {
 fn an_import_keeps_permanent_values_in_a_bucket_with_a_ttl() {
     let cluster = Cluster::start(3);
     let create = ["bucket", "create", "b", "--ttl", "1h"];
-    let _ = cluster.cli(&create).expect(0);
+    cluster.ok(&create);
     let siblings = r#"{"bucket":"b","key":"siblings","siblings":[{"value":"1"},{"value":"2"}]}"#;
     let lines = file(&cluster, "lines", siblings);
-    let _ = cluster.cli(&["import", text(&lines)]).expect(0);
-    let _ = cluster
-        .cli(&["put", "b", "one", "v", "--ttl", "none"])
-        .expect(0);
+    cluster.ok(&["import", text(&lines)]);
+    cluster.ok(&["put", "b", "one", "v", "--ttl", "none"]);
     let out = cluster.dir().join("out");
-    let _ = cluster
-        .cli(&["export", "b", "--file", text(&out)])
-        .expect(0);
+    cluster.ok(&["export", "b", "--file", text(&out)]);
     let drop = ["bucket", "delete", "b", "--confirm", "b"];
-    let _ = cluster.cli(&drop).expect(0);
+    cluster.ok(&drop);
     let import = || {
         let arguments = ["import", text(&out), "-o", "json"];
-        cluster.cli(&arguments).expect(0).json()["stored"].clone()
+        cluster.ok(&arguments).json()["stored"].clone()
     };
     assert_eq!(import(), 2);
     for key in ["one", "siblings"] {
@@ -417,7 +401,7 @@ fn an_import_keeps_permanent_values_in_a_bucket_with_a_ttl() {
         assert!(got.status().as_u16() <= 300, "{got:?}");
         assert!(got.headers().get("quorate-expires").is_none(), "{got:?}");
     }
-    let exported = cluster.cli(&["export", "b"]).expect(0);
+    let exported = cluster.ok(&["export", "b"]);
     let before = fs::read(&out).expect("it is there");
     assert_eq!(canonical(&exported.stdout), canonical(&before));
     assert_eq!(import(), 0, "the keys already have these values");
@@ -427,9 +411,7 @@ fn an_import_keeps_permanent_values_in_a_bucket_with_a_ttl() {
 fn two_imports_at_the_same_time_store_everything_once() {
     const KEYS: i64 = 200;
     let cluster = Cluster::start(3);
-    let _ = cluster
-        .cli(&["bucket", "create", "hits", "--kind", "counter"])
-        .expect(0);
+    cluster.ok(&["bucket", "create", "hits", "--kind", "counter"]);
     let line = |i| {
         format!("{{\"bucket\":\"hits\",\"key\":\"{i:03}\",\"type\":\"counter\",\"value\":{i}}}\n")
     };
@@ -444,16 +426,16 @@ fn two_imports_at_the_same_time_store_everything_once() {
         for mut import in [import(), import()] {
             assert!(import.wait().expect("it ends").success());
         }
-        let exported = cluster.cli(&["export", "hits"]).expect(0);
+        let exported = cluster.ok(&["export", "hits"]);
         let exported = exported.text().split_once('\n').expect("properties").1;
         assert_eq!(exported, lines);
-        assert_eq!(cluster.cli(&["export", "plain"]).expect(0).text(), plain);
+        assert_eq!(cluster.ok(&["export", "plain"]).text(), plain);
     };
     import_twice();
     // The counters remember the first imports, but the keys were deleted since.
     for i in 1..=3 {
         let key = format!("{i:03}");
-        let _ = cluster.cli(&["counter", "delete", "hits", &key]).expect(0);
+        cluster.ok(&["counter", "delete", "hits", &key]);
     }
     import_twice();
 }
@@ -464,7 +446,7 @@ fn two_imports_at_the_same_time_store_everything_once() {
 fn no_key_is_skipped_after_a_full_disk() {
     let cluster = Cluster::start(3);
     let lines = file(&cluster, "lines", &many("b", 20_000));
-    let _ = cluster.cli(&["import", text(&lines)]).expect(0);
+    cluster.ok(&["import", text(&lines)]);
     let out = cluster.dir().join("out");
     let fails = |command: &str| {
         // The limit is in units of 512 bytes.
@@ -477,7 +459,7 @@ fn no_key_is_skipped_after_a_full_disk() {
     let why = fails("export");
     assert!(why.contains("incomplete"), "{why}");
 
-    let whole = cluster.cli(&["list", "b"]).expect(0).text().to_owned();
+    let whole = cluster.ok(&["list", "b"]).text().to_owned();
     let why = fails("list");
     let (_, after) = why.split_once("--after '").expect("an advice");
     let (last, _) = after.split_once('\'').expect("a key");
@@ -485,7 +467,7 @@ fn no_key_is_skipped_after_a_full_disk() {
     // The output may have more after this key, which has to be removed.
     let end = written.find(last).expect("the key was written");
     let end = end + written[end..].find('\n').expect("its line is complete") + 1;
-    let rest = cluster.cli(&["list", "b", "--after", last]).expect(0);
+    let rest = cluster.ok(&["list", "b", "--after", last]);
     assert_eq!(written[..end].to_owned() + rest.text(), whole);
 }
 
@@ -494,9 +476,9 @@ fn no_key_is_skipped_after_a_full_disk() {
 fn each_key_is_one_line_without_control_characters() {
     let cluster = Cluster::start(3);
     for key in ["a\x1b[2J", "b\nfake", "c d"] {
-        let _ = cluster.cli(&["put", "b", key, "v"]).expect(0);
+        cluster.ok(&["put", "b", key, "v"]);
     }
-    let listed = cluster.cli(&["list", "b"]).expect(0);
+    let listed = cluster.ok(&["list", "b"]);
     assert_eq!(listed.text(), "\"a\\u001b[2J\"\n\"b\\nfake\"\nc d\n");
     let missing = cluster.cli(&["get", "b", "\x1b[2J"]).expect(3);
     assert!(missing.stderr.contains("\\u001b[2J"), "{missing:?}");

@@ -26,14 +26,10 @@ fn a_value_expires_on_every_node_and_in_every_interface() {
     let expires = expires.expect("it ends").to_str().expect("text").to_owned();
     assert!(expires.ends_with('Z'), "{expires}");
 
-    let _ = cluster
-        .cli(&["bucket", "create", "short", "--ttl", "1s"])
-        .expect(0);
+    cluster.ok(&["bucket", "create", "short", "--ttl", "1s"]);
     put(&cluster.url(1, "short", "by-bucket"));
     put(&cluster.url(1, "short", "kept?ttl=none"));
-    let _ = cluster
-        .cli(&["put", "b", "by-put", "--ttl", "1s", "soon gone"])
-        .expect(0);
+    cluster.ok(&["put", "b", "by-put", "--ttl", "1s", "soon gone"]);
     for (bucket, key) in [("short", "by-bucket"), ("b", "by-put")] {
         for node in 1..=3 {
             let url = cluster.url(node, bucket, key);
@@ -51,7 +47,7 @@ fn a_value_expires_on_every_node_and_in_every_interface() {
     // An export contains the deadline, and an import does not extend it.
     let out = cluster.dir().join("out");
     let out = out.to_str().expect("a path of text");
-    let _ = cluster.cli(&["export", "b", "--file", out]).expect(0);
+    cluster.ok(&["export", "b", "--file", out]);
     let exported = std::fs::read_to_string(out).expect("it is there");
     assert!(exported.contains(&expires), "{exported}");
     assert!(!exported.contains("by-put"), "{exported}");
@@ -59,12 +55,12 @@ fn a_value_expires_on_every_node_and_in_every_interface() {
     assert_eq!(deleted.expect("an answer").status(), 204);
     let ended = r#"{"bucket":"b","key":"ended","value":"v","expires":"2001-01-01T00:00:00Z"}"#;
     std::fs::write(out, format!("{exported}{ended}\n")).expect("a file");
-    let output = cluster.cli(&["import", out, "-o", "json"]).expect(0).json();
+    let output = cluster.ok(&["import", out, "-o", "json"]).json();
     assert_eq!(
         (&output["stored"], &output["expired"]),
         (&1.into(), &1.into())
     );
-    let got = cluster.cli(&["get", "b", "stays", "-o", "json"]).expect(0);
+    let got = cluster.ok(&["get", "b", "stays", "-o", "json"]);
     assert!(got.text().contains(&expires), "{got:?}");
 
     let refused = agent

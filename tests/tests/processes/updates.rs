@@ -15,7 +15,6 @@ use std::time::Duration;
 use quorate_tests::clients::{Client, Quorums, Recorder};
 use quorate_tests::judgement::{BOUND, SaveOnPanic, StopOnDrop, at_rest, judge};
 use quorate_tests::{Cluster, quorate, run, wait_until};
-use rustix::process::Signal;
 
 const NODES: u16 = 3;
 const CLIENTS: usize = 4;
@@ -60,20 +59,13 @@ fn install(cluster: &mut Cluster, number: u16, version: Version, restarting: &At
     restarting.store(usize::from(number), Ordering::SeqCst);
     // Requests that began before this are answered by then.
     thread::sleep(Duration::from_millis(300));
-    stop(cluster, number);
+    cluster.stop_node(number, END_MAX);
     let mut command = server(cluster, number, version);
     cluster.start_node_as(number, &mut command);
     cluster.await_all();
     let is_well = || cluster.cli(&["status", "--check"]).code == Some(0);
     assert!(wait_until(BOUND, is_well), "{:?}", cluster.cli(&["status"]));
     restarting.store(0, Ordering::SeqCst);
-}
-
-fn stop(cluster: &mut Cluster, number: u16) {
-    cluster.node(number).signal(Signal::TERM);
-    let ended = cluster.node(number).ended(END_MAX);
-    assert!(ended.success(), "node {number}: {ended}");
-    cluster.forget_node(number);
 }
 
 /// All files below a directory, with their contents.
@@ -174,15 +166,15 @@ fn a_cluster_is_updated_node_by_node_and_back() {
                 "{early:?}"
             );
         }
-        let status = cluster.cli(&["status"]).expect(0);
+        let status = cluster.ok(&["status"]);
         assert!(
             status.text().contains("`quorate cluster upgrade`"),
             "{status:?}"
         );
-        let _ = cluster.cli(&["cluster", "upgrade"]).expect(0);
-        let status = cluster.cli(&["status"]).expect(0);
+        cluster.ok(&["cluster", "upgrade"]);
+        let status = cluster.ok(&["status"]);
         assert!(!status.text().contains("upgrade"), "{status:?}");
-        let _ = cluster.cli(&create).expect(0);
+        cluster.ok(&create);
         drop(stop_clients);
         for client in running {
             keys.extend(client.join().expect("no request fails"));
@@ -190,8 +182,8 @@ fn a_cluster_is_updated_node_by_node_and_back() {
     });
 
     // The old version cannot read this data, and changes nothing.
-    stop(&mut cluster, 1);
-    let data = cluster.dir().join("cluster/node-1/data");
+    cluster.stop_node(1, END_MAX);
+    let data = cluster.data_dir(1);
     let before = contents(&data);
     let refused = run(&mut server(&cluster, 1, Version::Old)).expect(1);
     assert!(refused.stderr.contains("install version"), "{refused:?}");

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientConfig};
-use quorate_tests::{Cluster, http, wait_until};
+use quorate_tests::{Cluster, http, is_ok, wait_until};
 use rustix::process::Signal;
 
 /// The maximum latency of a request while one node does not respond. The coordinator stops waiting
@@ -39,13 +39,7 @@ fn reads_and_writes_continue_while_one_node_is_down() {
         );
         // The client knows the address of node 2 and has to find out that it is down.
         let key = format!("before-{number}");
-        assert_eq!(
-            cluster
-                .cli(&["get", "b", &key, "--r", "2"])
-                .expect(0)
-                .text(),
-            "before"
-        );
+        assert_eq!(cluster.ok(&["get", "b", &key, "--r", "2"]).text(), "before");
     }
     // The read needs three replicas and only two are up. So it must fail, either at once or by
     // timeout.
@@ -214,12 +208,7 @@ fn ready_means_that_reads_work() {
     let mut cluster = Cluster::init(3);
     cluster.start_node(1);
     let alive = format!("http://{}/healthz", cluster.address(1));
-    let is_alive = || {
-        http()
-            .get(&alive)
-            .call()
-            .is_ok_and(|reply| reply.status() == 200)
-    };
+    let is_alive = || is_ok(&alive);
     assert!(wait_until(quorate_tests::START_MAX, is_alive));
     let ready = cluster.cli(&["ready", "--timeout", "3s"]).expect(1);
     let why = "node-1 is not ready: it reaches only 1 of 3 nodes of its region";
@@ -227,7 +216,7 @@ fn ready_means_that_reads_work() {
     let _ = cluster.cli(&["get", "b", "k"]).expect(1);
 
     cluster.start_node(3);
-    let _ = cluster.cli(&["ready", "--timeout", "60s"]).expect(0);
+    cluster.ok(&["ready", "--timeout", "60s"]);
     let get = cluster.cli(&["get", "b", "k"]).expect(3);
     assert!(get.stderr.contains("k"), "{get:?}");
 }

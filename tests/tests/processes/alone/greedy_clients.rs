@@ -64,14 +64,10 @@ fn peak_memory(process: u32) -> usize {
 fn large_values_that_are_read_at_once_do_not_fill_the_memory() {
     const VALUE_BYTES: usize = 8 << 20;
     const READS: usize = 160;
-    let mut cluster = Cluster::init(3);
-    for node in 1..=3 {
-        let mut server = cluster.server(node);
+    let mut cluster = Cluster::start_with(3, |_, server| {
         // The limit is raised to 64 MiB, the size of the largest response.
         server.env("QUORATE_HTTP_RESPONSE_BYTES_MAX", "1 MiB");
-        cluster.start_node_as(node, &mut server);
-    }
-    cluster.await_all();
+    });
     let value = "x".repeat(VALUE_BYTES);
     for key in 0..8 {
         let url = format!("{}?w=all", cluster.url(1, "b", &key.to_string()));
@@ -132,13 +128,9 @@ fn large_values_that_are_read_at_once_do_not_fill_the_memory() {
 #[test]
 fn requests_that_wait_for_a_replica_leave_places_for_other_clients() {
     const PLACES: &str = "64";
-    let mut cluster = Cluster::init(3);
-    for node in 1..=3 {
-        let mut server = cluster.server(node);
+    let mut cluster = Cluster::start_with(3, |_, server| {
         server.env("QUORATE_REQUESTS_MAX", PLACES);
-        cluster.start_node_as(node, &mut server);
-    }
-    cluster.await_all();
+    });
     // A node is ready with one of the two others. It refuses these puts at once if it has never
     // reached node 3.
     let reaches_both = || cluster.metric(1, "quorate_peers_up") == Some(2);

@@ -98,15 +98,11 @@ fn memory(cluster: &Cluster, node: u16) -> i64 {
 
 #[test]
 fn excess_requests_are_refused_at_once_and_no_write_is_lost() {
-    let mut cluster = Cluster::init(3);
-    for node in 1..=3 {
-        let mut server = cluster.server(node);
+    let mut cluster = Cluster::start_with(3, |node, server| {
         if node == 1 {
             server.env("QUORATE_REQUESTS_MAX", REQUESTS_MAX);
         }
-        cluster.start_node_as(node, &mut server);
-    }
-    cluster.await_all();
+    });
     let before = memory(&cluster, 1);
 
     let healthy = load(&cluster, "healthy");

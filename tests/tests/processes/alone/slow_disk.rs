@@ -14,7 +14,7 @@ const VALUE_BYTES: usize = 1 << 20;
 const MEMORY_GROWN_MAX: i64 = (128 + 64 + 128) << 20;
 
 fn concerns(cluster: &Cluster) -> String {
-    cluster.cli(&["status", "-o", "json"]).expect(0).json()["concerns"].to_string()
+    cluster.ok(&["status", "-o", "json"]).json()["concerns"].to_string()
 }
 
 /// Puts values with `w=2` at node 1, until `stop` is set. Returns how many were stored.
@@ -44,15 +44,13 @@ fn load(cluster: &Cluster, stop: &AtomicBool) -> u64 {
 fn a_node_with_a_slow_disk_refuses_writes_and_is_named() {
     let mut cluster = Cluster::init(3);
     let slow = cluster.dir().join("slow");
-    for number in 1..=3 {
-        let mut server = cluster.server(number);
+    let dir = cluster.dir().to_owned();
+    cluster.start_all_with(|number, server| {
         if number == 3 {
-            disk::control(&mut server, cluster.dir());
+            disk::control(server, &dir);
             server.env("SLOW_DISK", &slow);
         }
-        cluster.start_node_as(number, &mut server);
-    }
-    cluster.await_all();
+    });
     let memory = |cluster: &Cluster| cluster.metric(3, "quorate_process_resident_memory_bytes");
     let before = memory(&cluster).expect("it runs");
 
