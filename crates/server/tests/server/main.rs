@@ -1,6 +1,7 @@
 //! Whole nodes over real sockets and a real disk, in one process.
 
 mod addresses;
+mod client;
 mod common;
 mod configuration;
 mod dev;
