@@ -8,47 +8,9 @@ use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_client::{Client, ClientConfig, Error, Quorum};
-use quorate_server::{DevCluster, DevOptions};
+use quorate_client::{Client, Error, Quorum};
 
-/// The time limit for any condition of a healthy cluster, on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
-
-fn cluster(nodes: u16) -> DevCluster {
-    let options = DevOptions {
-        nodes,
-        http_port: 0,
-        ..DevOptions::default()
-    };
-    DevCluster::start(options).unwrap()
-}
-
-fn config(cluster: &DevCluster) -> ClientConfig {
-    ClientConfig::load(cluster.client_config()).unwrap()
-}
-
-async fn connect(cluster: &DevCluster) -> Client {
-    Client::connect(config(cluster)).await.unwrap()
-}
-
-/// Creates a client, after all nodes of the cluster have connected with each other.
-async fn settled(cluster: &DevCluster) -> Client {
-    let client = connect(cluster).await;
-    let deadline = Instant::now() + TIMEOUT;
-    for key in 0..16 {
-        let key = format!("settle-{key}");
-        while let Err(error) = client
-            .bucket("settle")
-            .put(key.clone(), "x")
-            .w(Quorum::All)
-            .await
-        {
-            assert!(Instant::now() < deadline, "{error}");
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    }
-    client
-}
+use crate::common::{Cluster, TIMEOUT};
 
 fn run<F: Future>(test: F) -> F::Output {
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -65,9 +27,9 @@ fn run<F: Future>(test: F) -> F::Output {
 
 #[test]
 fn many_tasks_share_one_client() {
-    let cluster = cluster(3);
+    let cluster = Cluster::start(3);
     run(async {
-        let client = settled(&cluster).await;
+        let client = cluster.client().await;
         let mut tasks = tokio::task::JoinSet::new();
         for task in 0..16 {
             let bucket = client.bucket("b");
@@ -93,9 +55,9 @@ fn many_tasks_share_one_client() {
 
 #[test]
 fn content_type_and_metadata_are_stored() {
-    let cluster = cluster(1);
+    let cluster = Cluster::start(1);
     run(async {
-        let client = settled(&cluster).await;
+        let client = cluster.client().await;
         let bucket = client.bucket("b");
         bucket
             .put("k", "{}")
@@ -122,13 +84,13 @@ fn content_type_and_metadata_are_stored() {
 
 #[test]
 fn one_endpoint_that_answers_is_enough() {
-    let cluster = cluster(3);
+    let cluster = Cluster::start(3);
     run(async {
         // A socket that never answers simulates hosts that are down. If the client waited for each
         // of them, connecting would time out.
         let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
         let silent = silent.local_addr().unwrap().to_string();
-        let mut config = config(&cluster);
+        let mut config = cluster.client_config();
         config.endpoints.truncate(1);
         config.endpoints.splice(..0, vec![silent; 8]);
         config.endpoints.insert(0, "not an address".into());
@@ -157,17 +119,21 @@ fn one_endpoint_that_answers_is_enough() {
 
 #[test]
 fn reads_go_on_when_nodes_are_lost_and_waits_are_bounded() {
-    let mut cluster = cluster(3);
+    let mut cluster = Cluster::start(3);
     run(async {
-        let bucket = settled(&cluster).await.bucket("b");
+        let bucket = cluster.client().await.bucket("b");
         bucket.put("k", "x").w(Quorum::All).await.unwrap();
+        // With so many keys, the client connects to all nodes.
+        for key in 0..16 {
+            bucket.put(key.to_string(), "x").await.unwrap();
+        }
 
         // Both nodes have connections of this client.
-        cluster.stop_node("node-1").unwrap();
+        cluster.stop_node(0);
         let read = bucket.get("k").await.unwrap().unwrap();
         assert_eq!(read.siblings[0].value.data, "x");
 
-        cluster.stop_node("node-2").unwrap();
+        cluster.stop_node(1);
         let read = bucket.get("k").r(1).await.unwrap();
         assert!(read.is_some());
         let update = bucket.update_json("new", |_: Vec<u32>| 1);
@@ -182,7 +148,7 @@ fn reads_go_on_when_nodes_are_lost_and_waits_are_bounded() {
             began.elapsed()
         );
 
-        cluster.stop_node("node-3").unwrap();
+        cluster.stop_node(2);
         let error = bucket.get("k").await.unwrap_err();
         assert!(
             matches!(error, Error::Unreachable { .. } | Error::Lost { .. }),
@@ -194,9 +160,9 @@ fn reads_go_on_when_nodes_are_lost_and_waits_are_bounded() {
 
 #[test]
 fn a_context_that_was_altered_is_refused() {
-    let cluster = cluster(1);
+    let cluster = Cluster::start(1);
     run(async {
-        let bucket = settled(&cluster).await.bucket("b");
+        let bucket = cluster.client().await.bucket("b");
         let context = bucket.put("k", "x").await.unwrap();
         let mut altered = context.to_vec();
         *altered.last_mut().unwrap() ^= 1;
@@ -217,9 +183,9 @@ fn a_context_that_was_altered_is_refused() {
 /// Several tasks add one item each at the same time. No item may be lost.
 #[test]
 fn the_value_contains_all_concurrent_updates() {
-    let cluster = cluster(3);
+    let cluster = Cluster::start(3);
     run(async {
-        let client = settled(&cluster).await;
+        let client = cluster.client().await;
         let carts = client.bucket("cart");
         let mut tasks = tokio::task::JoinSet::new();
         for task in 0..4u32 {
@@ -253,18 +219,18 @@ fn the_value_contains_all_concurrent_updates() {
 /// Another client writes between the read and the write of an update. Its value cannot be parsed.
 #[test]
 fn an_update_that_cannot_be_finished_stores_nothing() {
-    let cluster = cluster(3);
-    drop(run(settled(&cluster)));
+    let cluster = Cluster::start(3);
+
     let write_beside = || {
         let put = async {
-            let other = connect(&cluster).await;
+            let other = cluster.client().await;
             let put = other.bucket("cart").put("ada", "no list").w(Quorum::All);
             put.await.unwrap();
         };
         std::thread::scope(|scope| scope.spawn(|| run(put)).join().unwrap());
     };
     let error = run(async {
-        let client = connect(&cluster).await;
+        let client = cluster.client().await;
         let carts = client.bucket("cart");
         let update = carts.update_json("ada", |_: Vec<Vec<u32>>| {
             write_beside();
@@ -275,7 +241,7 @@ fn an_update_that_cannot_be_finished_stores_nothing() {
     assert!(matches!(error, Error::Unreadable { .. }), "{error}");
     assert!(!error.may_have_happened());
     let read = run(async {
-        let client = connect(&cluster).await;
+        let client = cluster.client().await;
         client
             .bucket("cart")
             .get("ada")
@@ -291,10 +257,10 @@ fn an_update_that_cannot_be_finished_stores_nothing() {
 /// Another client deletes the key between the read and the write of an update.
 #[test]
 fn an_update_starts_again_after_a_delete() {
-    let cluster = cluster(3);
+    let cluster = Cluster::start(3);
     let delete = || {
         let delete = async {
-            let other = connect(&cluster).await;
+            let other = cluster.client().await;
             other
                 .bucket("n")
                 .delete("ada")
@@ -305,7 +271,7 @@ fn an_update_starts_again_after_a_delete() {
         std::thread::scope(|scope| scope.spawn(|| run(delete)).join().unwrap());
     };
     run(async {
-        let client = settled(&cluster).await;
+        let client = cluster.client().await;
         let numbers = client.bucket("n");
         numbers.put_json("ada", &7).await.unwrap();
         let mut seen = Vec::new();
@@ -329,12 +295,11 @@ fn no_update_of_many_clients_is_lost() {
     const WRITERS: u64 = 8;
     const EACH: u64 = 20;
     let union = |all: Vec<BTreeSet<u64>>| all.into_iter().flatten().collect::<BTreeSet<u64>>();
-    let cluster = cluster(3);
+    let cluster = Cluster::start(3);
     run(async {
-        settled(&cluster).await;
         let mut tasks = tokio::task::JoinSet::new();
         for writer in 0..WRITERS {
-            let client = connect(&cluster).await;
+            let client = cluster.client().await;
             tasks.spawn(async move {
                 let bucket = client.bucket("plain");
                 for step in 0..EACH {
@@ -348,7 +313,7 @@ fn no_update_of_many_clients_is_lost() {
             });
         }
         tasks.join_all().await;
-        let client = connect(&cluster).await;
+        let client = cluster.client().await;
         let bucket = client.bucket("plain");
         let all = bucket.get_json("n").r(Quorum::All).resolve(union);
         let all = all.await.unwrap().expect("the key exists");
@@ -358,10 +323,10 @@ fn no_update_of_many_clients_is_lost() {
 
 #[test]
 fn a_wrong_ca_and_a_malformed_address_are_permanent_errors() {
-    let (cluster, other) = (cluster(1), cluster(1));
+    let (cluster, other) = (Cluster::start(1), Cluster::start(1));
     run(async {
-        let theirs = config(&other);
-        let wrong_ca = theirs.clone().with(config(&cluster).endpoints, None);
+        let theirs = other.client_config();
+        let wrong_ca = theirs.clone().with(cluster.client_config().endpoints, None);
         let malformed = theirs.clone().with(vec!["not an address".into()], None);
         for config in [wrong_ca, malformed] {
             let error = Client::connect(config).await.unwrap_err();

@@ -12,7 +12,7 @@ use quorate_server::{InitReport, NodeConfig, RunningNode, init_at};
 use tempfile::TempDir;
 
 /// The time limit for any condition of a healthy cluster, on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Waits until a condition holds.
 pub(crate) fn until(what: &str, mut holds: impl FnMut() -> bool) {
@@ -138,6 +138,11 @@ impl Cluster {
 
     pub(crate) fn stop_node(&mut self, at: usize) {
         self.nodes[at].take().expect("it runs").stop().unwrap();
+    }
+
+    /// Stops all nodes. None of them may have failed.
+    pub(crate) fn stop(mut self) {
+        (0..self.nodes.len()).for_each(|at| self.stop_node(at));
     }
 
     pub(crate) fn node(&self, at: usize) -> &RunningNode {

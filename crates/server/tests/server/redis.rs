@@ -4,17 +4,12 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use quorate_server::{DevCluster, DevOptions};
+use crate::common::{Cluster, plans, until};
 
-use crate::common::until;
-
-fn start() -> DevCluster {
-    let options = DevOptions {
-        http_port: 0,
-        ..DevOptions::default()
-    };
-    let cluster = DevCluster::start(options).unwrap();
-    for node in 0..cluster.nodes().len() {
+/// Three nodes with ports for Redis clients.
+fn start() -> Cluster {
+    let cluster = Cluster::start_with(&plans(3), "redis_listen = \"127.0.0.1:0\"");
+    for node in 0..3 {
         until("a node to reach the replicas", || {
             ask(&cluster, node, "GET a") == "$-1"
         });
@@ -24,8 +19,9 @@ fn start() -> DevCluster {
 
 /// Sends all commands, a line each, before it reads a reply. Returns the replies as a client gets
 /// them.
-fn ask(cluster: &DevCluster, node: usize, commands: &str) -> String {
-    let mut stream = TcpStream::connect(&cluster.nodes()[node].redis).unwrap();
+fn ask(cluster: &Cluster, node: usize, commands: &str) -> String {
+    let address = cluster.node(node).redis_addr().unwrap();
+    let mut stream = TcpStream::connect(address).unwrap();
     let timeout = Some(Duration::from_secs(60));
     stream.set_read_timeout(timeout).unwrap();
     let commands = format!("{commands}\nQUIT\n").replace('\n', "\r\n");
@@ -54,7 +50,7 @@ fn the_commands_of_a_client_take_effect_in_order_on_every_node() {
         ask(&cluster, 2, transaction),
         "+OK +QUEUED +QUEUED +QUEUED *3 :3 :1 :1"
     );
-    cluster.stop().unwrap();
+    cluster.stop();
 }
 
 #[test]
@@ -63,7 +59,7 @@ fn a_thousand_commands_may_be_sent_before_a_reply_is_read() {
     let commands: Vec<String> = (0..1000).map(|at| format!("INCR {}", at % 10)).collect();
     let replies: Vec<String> = (0..1000).map(|at| format!(":{}", at / 10 + 1)).collect();
     assert_eq!(ask(&cluster, 0, &commands.join("\n")), replies.join(" "));
-    cluster.stop().unwrap();
+    cluster.stop();
 }
 
 #[test]
@@ -90,5 +86,5 @@ fn clients_of_all_nodes_may_use_a_new_database_at_the_same_time() {
         numbers.sort_unstable();
         assert_eq!(numbers, (1..=18).collect::<Vec<u64>>(), "{replies:?}");
     }
-    cluster.stop().unwrap();
+    cluster.stop();
 }
