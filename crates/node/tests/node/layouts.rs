@@ -190,7 +190,7 @@ fn a_leaving_node_finishes_forwarded_requests() {
     let is_answer = move |e: &Envelope| {
         e.from == coordinator && e.to == at && matches!(e.message, Message::Answer(..))
     };
-    c.settle_without(is_answer.clone());
+    c.settle_without(is_answer);
     let rest = (0..6).filter(|n| *n != coordinator);
     c.ask(at, layout_of(2, rest, &[]));
     c.run_without(20 * SECOND, is_answer);

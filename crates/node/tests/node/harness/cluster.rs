@@ -32,6 +32,7 @@ pub(crate) struct Cluster {
     pub(crate) wire: Vec<Envelope>,
     /// The answers to the clients, with the nodes that sent them.
     pub(crate) answers: Vec<(usize, Caller, Answer)>,
+    /// The clients that have an answer. None of them may get a second one.
     pub(super) answered: BTreeSet<Caller>,
     /// The request of each client, and the node that received it.
     pub(crate) asked: BTreeMap<Caller, (usize, Request)>,

@@ -8,9 +8,8 @@ use quorate_causal::ContextKey;
 use quorate_node::{BucketDefaults, Config, LEVELS, Levels, Limits, Node, Time, newest_level};
 use quorate_protocol::{BucketEntry, BucketKind};
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
-use quorate_storage::Storage as _;
 use quorate_storage::memory::MemoryDisk;
-use quorate_storage::{Batch, DurabilityLevel, Family};
+use quorate_storage::{Batch, DurabilityLevel, Family, Storage as _};
 
 use super::log::Names;
 use super::*;

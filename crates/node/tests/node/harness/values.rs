@@ -1,10 +1,10 @@
-//! Requests about counters, sets, maps, deadlines and Redis values. All but the last use [`KEY`].
+//! Requests about counters, sets, maps, deadlines and Redis values. Requests without an argument
+//! for the key use [`KEY`].
 
 use std::time::Duration;
 
-use quorate_crdt::Value;
 use quorate_crdt::redis::{KeyCommand, Reply};
-use quorate_crdt::{Bound, Operation};
+use quorate_crdt::{Bound, Operation, Value};
 use quorate_protocol::{Action, Answer, Change, KeyAnswer, KeyContent, Lifetime, Options, Request};
 
 use super::*;
@@ -79,7 +79,7 @@ pub(crate) fn lasting(request: Request, lifetime: Lifetime) -> Request {
 }
 
 pub(crate) fn lasting_ttl(request: Request) -> Request {
-    lasting(request, Lifetime::Ms(TTL.as_millis() as u64))
+    lasting(request, Lifetime::Ms(ms(TTL)))
 }
 
 pub(crate) fn expire(lifetime: Lifetime) -> Request {
@@ -135,11 +135,9 @@ pub(crate) fn in_turn(number: u32) -> Options {
 pub(crate) fn reply_in(answer: &Answer) -> Reply {
     match answer.clone().of_key() {
         Ok(KeyAnswer::Replies(replies)) => {
-            let [reply] = Reply::decode(&replies)
-                .unwrap()
-                .try_into()
-                .expect("one reply");
-            reply
+            let mut replies = Reply::decode(&replies).unwrap();
+            assert_eq!(replies.len(), 1, "{replies:?}");
+            replies.remove(0)
         }
         other => panic!("{other:?}"),
     }
