@@ -10,7 +10,7 @@ use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
 use ureq::Agent;
 
-use crate::gateway;
+use crate::common::start_gateway;
 
 const CLIENTS: usize = 6;
 
@@ -74,7 +74,7 @@ fn sell(
 #[test]
 fn each_item_is_sold_once() {
     let cluster = Cluster::start(3);
-    let (_gateway, gateway) = gateway::start(&cluster, &["write"], &[]);
+    let (_gateway, gateway) = start_gateway(&cluster, &["write"], &[]);
     let create = ["bucket", "create", "stock", "--kind", "counter"];
     cluster.ok(&create);
     let mut addresses: Vec<String> = (1..=3).map(|number| cluster.address(number)).collect();

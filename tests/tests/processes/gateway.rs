@@ -1,29 +1,12 @@
 //! Tests `quorate gateway`: the HTTP API as a process without data, in front of a cluster.
 
-use std::process::Command;
 use std::time::Duration;
 
-use quorate_tests::{Cluster, Process, free_address, http, is_ok, wait_until};
+use quorate_tests::{Cluster, http, wait_until};
+
+use crate::common::start_gateway;
 
 const SOON: Duration = Duration::from_secs(20);
-
-/// Starts a gateway with a client certificate of its own, and returns its address.
-pub(crate) fn start(cluster: &Cluster, roles: &[&str], more: &[&str]) -> (Process, String) {
-    let dir = cluster.dir().join("gateway");
-    let files = dir.to_str().expect("a text");
-    let mut issue = vec!["certificates", "issue", "gateway", files];
-    issue.extend(roles.iter().flat_map(|role| ["--role", role]));
-    cluster.ok(&issue);
-    let address = free_address();
-    let mut gateway = Command::new(quorate_tests::quorate());
-    gateway.args(["gateway", "--http-listen", &address, "--config"]);
-    gateway.arg(dir.join("client.toml")).args(more);
-    let process = Process::start(&mut gateway, cluster.dir(), "gateway");
-    let ready = format!("http://{address}/readyz");
-    let is_ready = || is_ok(&ready);
-    assert!(wait_until(SOON, is_ready), "{}", process.log());
-    (process, address)
-}
 
 fn put(address: &str, key: &str, token: Option<&str>) -> u16 {
     let url = format!("http://{address}/v1/buckets/carts/keys/{key}");
@@ -38,7 +21,7 @@ fn put(address: &str, key: &str, token: Option<&str>) -> u16 {
 #[test]
 fn a_gateway_survives_the_failure_of_nodes() {
     let mut cluster = Cluster::start(3);
-    let (mut gateway, address) = start(&cluster, &["write"], &[]);
+    let (mut gateway, address) = start_gateway(&cluster, &["write"], &[]);
     let keys: Vec<String> = (0..20).map(|i| format!("key-{i}")).collect();
     for key in &keys {
         assert_eq!(put(&address, key, None), 204, "{}", gateway.log());
@@ -73,7 +56,7 @@ fn a_gateway_checks_the_tokens_of_its_clients() {
     let created = cluster.ok(&["access", "create", "shop", "--role", "write"]);
     let token = created.text().trim().to_owned();
     let with_tokens = ["--http-authentication", "token"];
-    let (_gateway, address) = start(&cluster, &["write", "metrics"], &with_tokens);
+    let (_gateway, address) = start_gateway(&cluster, &["write", "metrics"], &with_tokens);
     assert!(wait_until(SOON, || put(&address, "ada", Some(&token)) == 204));
     assert_eq!(put(&address, "ada", None), 401);
     assert_eq!(put(&address, "ada", Some("wrong")), 401);
@@ -97,7 +80,7 @@ fn a_gateway_checks_the_tokens_of_its_clients() {
 #[test]
 fn a_gateway_and_a_node_are_ready_only_while_they_can_serve() {
     let mut cluster = Cluster::start(3);
-    let (gateway, address) = start(&cluster, &["write"], &[]);
+    let (gateway, address) = start_gateway(&cluster, &["write"], &[]);
     let addresses = [address.clone(), cluster.address(1)];
     let both_answer = |status: u16| {
         let mut urls = addresses.iter().map(|at| format!("http://{at}/readyz"));

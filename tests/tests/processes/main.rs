@@ -9,6 +9,7 @@ mod backups;
 mod bench;
 mod certificates;
 mod commands;
+mod common;
 mod containers;
 mod corruption;
 mod counting;

@@ -13,18 +13,11 @@ use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
+use crate::common::start_redis;
+
 /// The memory of a port for the replies of one address, and what a node needs besides. Each request
 /// here once took more than 1,000 MiB.
 const GROWTH_MIB_MAX: u64 = 500;
-
-/// Starts nodes. Returns their addresses for Redis clients.
-pub(crate) fn start(nodes: u16, options: &[&str]) -> (Cluster, Vec<String>) {
-    Cluster::start_for_redis(nodes, |server| {
-        // The allocator keeps freed memory for a second. The peak of a request would then include
-        // the memory of earlier ones, depending on the speed of the machine.
-        server.env("MIMALLOC_PURGE_DELAY", "0").args(options);
-    })
-}
 
 /// The most memory that the first node has had, in MiB.
 fn peak_mib(cluster: &mut Cluster) -> u64 {
@@ -48,7 +41,7 @@ fn repeated<'a>(first: &[&'a str], last: &'a str, times: usize) -> Vec<&'a str> 
 
 #[test]
 fn replies_are_counted_before_they_are_built() {
-    let (mut cluster, addresses) = start(1, &[]);
+    let (mut cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
     assert_eq!(client.ask(&["SET", "k", &"x".repeat(8_000_000)]), "+OK");
     assert_eq!(client.ask(&["SET", "s", &"x".repeat(2_000_000)]), "+OK");
@@ -79,7 +72,7 @@ fn replies_are_counted_before_they_are_built() {
 
 #[test]
 fn a_transaction_keeps_only_its_words_and_has_a_limit() {
-    let (mut cluster, addresses) = start(1, &[]);
+    let (mut cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
     let before = peak_mib(&mut cluster);
     let padded = format!("PING\r\n{}\r\n", " ".repeat(4_000)).repeat(20_000);
@@ -109,7 +102,7 @@ fn a_transaction_keeps_only_its_words_and_has_a_limit() {
 
 #[test]
 fn a_pattern_has_a_budget() {
-    let (_cluster, addresses) = start(1, &[]);
+    let (_cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
     let sets = (0..200).map(|number| format!("SET {}{number:04} v\r\n", "a".repeat(1_000)));
     client.exchange(sets.collect::<String>().as_bytes(), 200);
@@ -123,7 +116,7 @@ fn a_pattern_has_a_budget() {
 
 #[test]
 fn no_script_ends_the_node_or_reaches_an_internal_command() {
-    let (mut cluster, addresses) = start(1, &[]);
+    let (mut cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
     let before = peak_mib(&mut cluster);
     let large = "local s=('x'):rep(8e6) local t={} for i=1,1000 do";
@@ -161,7 +154,7 @@ fn no_script_ends_the_node_or_reaches_an_internal_command() {
 /// Each generated request names one large value many times, or many small parts.
 #[test]
 fn generated_requests_of_all_three_interfaces_take_bounded_memory() {
-    let (mut cluster, addresses) = start(1, &[]);
+    let (mut cluster, addresses) = start_redis(1, &[]);
     let mut redis = RedisClient::connect(&addresses[0]);
     let large = "x".repeat(2_000_000);
     let elements: Vec<String> = (0..9_000).map(|number| number.to_string()).collect();

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use quorate_tests::judgement::StopOnDrop;
 use quorate_tests::{Cluster, RedisClient, http};
 
-use crate::redis_hostile::start;
+use crate::common::start_redis;
 
 const INCREMENT: &str = "return redis.call('INCR', KEYS[1])";
 
@@ -28,7 +28,7 @@ fn eval(script: &str, key: &str) -> Vec<u8> {
 
 #[test]
 fn scripts_that_wait_for_one_key_share_a_read_and_a_write() {
-    let (cluster, addresses) = start(1, &[]);
+    let (cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
     client.ask(&["SET", "n", "0"]);
     let before = requests(&cluster);
@@ -57,7 +57,7 @@ fn scripts_that_wait_for_one_key_share_a_read_and_a_write() {
 
 #[test]
 fn scripts_of_different_keys_on_one_connection_do_not_wait_for_each_other() {
-    let (_cluster, addresses) = start(1, &[]);
+    let (_cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
     let slow = eval("redis.call('GET', KEYS[1]) while true do end", "slow");
     let mut watcher = RedisClient::connect(&addresses[0]);
@@ -75,7 +75,7 @@ fn scripts_of_different_keys_on_one_connection_do_not_wait_for_each_other() {
 
 #[test]
 fn no_script_fails_on_a_key_that_all_nodes_use_all_the_time() {
-    let (_cluster, addresses) = start(3, &[]);
+    let (_cluster, addresses) = start_redis(3, &[]);
     assert_eq!(
         RedisClient::connect(&addresses[0]).ask(&["SET", "n", "0"]),
         "+OK"
@@ -120,14 +120,14 @@ fn no_script_fails_on_a_key_that_all_nodes_use_all_the_time() {
 
 #[test]
 fn a_setting_turns_scripts_off() {
-    let (_cluster, addresses) = start(1, &["--redis-scripts", "false"]);
+    let (_cluster, addresses) = start_redis(1, &["--redis-scripts", "false"]);
     let reply = RedisClient::connect(&addresses[0]).ask(&["EVAL", "return 1", "0"]);
     assert!(reply.contains("redis_scripts"), "{reply}");
 }
 
 #[test]
 fn of_two_renames_of_one_key_the_loser_says_what_it_has_done() {
-    let (_cluster, addresses) = start(3, &[]);
+    let (_cluster, addresses) = start_redis(3, &[]);
     let [mut first, mut second] = [0, 1].map(|node| RedisClient::connect(&addresses[node]));
     for round in 0..30 {
         let [a, b, c] = ["a", "b", "c"].map(|name| format!("{name}{round}"));
@@ -153,7 +153,7 @@ fn of_two_renames_of_one_key_the_loser_says_what_it_has_done() {
 
 #[test]
 fn a_scan_lists_each_key_once_and_any_node_continues_it() {
-    let (cluster, addresses) = start(2, &[]);
+    let (cluster, addresses) = start_redis(2, &[]);
     let mut clients = [0, 1].map(|node| RedisClient::connect(&addresses[node]));
     // All keys are in two of the 256 partitions, so that each of these takes several pages.
     let keys = (0..).map(|number| format!("k{number}"));
@@ -191,7 +191,7 @@ fn a_scan_lists_each_key_once_and_any_node_continues_it() {
 
 #[test]
 fn a_script_sees_the_deadlines_that_are_stored() {
-    let (cluster, addresses) = start(1, &[]);
+    let (cluster, addresses) = start_redis(1, &[]);
     let create = [
         "bucket", "create", "redis-0", "--kind", "redis", "--ttl", "1h",
     ];
@@ -208,7 +208,7 @@ fn a_script_sees_the_deadlines_that_are_stored() {
 
 #[test]
 fn reads_work_beside_writes_that_a_full_disk_refuses() {
-    let (cluster, addresses) = start(1, &["--disk-reserve", "9999GiB"]);
+    let (cluster, addresses) = start_redis(1, &["--disk-reserve", "9999GiB"]);
     cluster.ok(&["bucket", "create", "redis-0", "--kind", "redis"]);
     let replies = RedisClient::connect(&addresses[0]).exchange(b"GET k\r\nSET k 1\r\nTTL k\r\n", 3);
     assert!(

@@ -1,24 +1,10 @@
 //! What operators see of Redis clients: metrics, the log, and `quorate status`.
 
-use std::io::Write as _;
 use std::net::TcpStream;
 
 use quorate_tests::{Cluster, START_MAX, free_address, http, wait_until};
 
-/// Starts one node with these options. Returns the address for Redis clients.
-pub(crate) fn start(options: &[&str]) -> (Cluster, String) {
-    let (cluster, mut addresses) = Cluster::start_for_redis(1, |server| _ = server.args(options));
-    (cluster, addresses.remove(0))
-}
-
-/// Sends these commands, and returns all replies.
-pub(crate) fn ask(address: &str, commands: &str) -> String {
-    let mut client = TcpStream::connect(address).unwrap();
-    client.set_read_timeout(Some(START_MAX)).unwrap();
-    let commands = format!("{commands}QUIT\r\n");
-    client.write_all(commands.as_bytes()).unwrap();
-    std::io::read_to_string(client).unwrap()
-}
+use crate::common::{ask_redis, start_gateway, start_redis};
 
 fn commands_total(command: &str, outcome: &str) -> String {
     format!(r#"quorate_redis_commands_total{{command="{command}",outcome="{outcome}"}}"#)
@@ -26,10 +12,11 @@ fn commands_total(command: &str, outcome: &str) -> String {
 
 #[test]
 fn refused_commands_are_in_the_metrics_the_log_and_the_status() {
-    let (mut cluster, address) = start(&[]);
+    let (mut cluster, addresses) = start_redis(1, &[]);
+    let address = addresses[0].clone();
     let _idle: Vec<_> = (0..20).map(|_| TcpStream::connect(&address)).collect();
-    let _ = ask(&address, &"LPUSH jobs secret\r\n".repeat(1_000));
-    let _ = ask(&address, "SET a 1\r\nNONSENSE secret\r\nMORE-NONSENSE\r\n");
+    let _ = ask_redis(&address, &"LPUSH jobs secret\r\n".repeat(1_000));
+    let _ = ask_redis(&address, "SET a 1\r\nNONSENSE secret\r\nMORE-NONSENSE\r\n");
     let counted = |command, outcome| cluster.metric(1, &commands_total(command, outcome));
     assert_eq!(counted("lpush", "unsupported"), Some(1_000));
     assert_eq!(counted("unknown", "unsupported"), Some(2));
@@ -58,8 +45,8 @@ fn a_gateway_counts_its_own_redis_clients() {
     let cluster = Cluster::start(1);
     let redis = free_address();
     let options = ["--redis-listen", &redis];
-    let (_gateway, address) = crate::gateway::start(&cluster, &["read"], &options);
-    let _ = ask(&redis, "ZADD a 1 b\r\n");
+    let (_gateway, address) = start_gateway(&cluster, &["read"], &options);
+    let _ = ask_redis(&redis, "ZADD a 1 b\r\n");
     let metrics = http().get(format!("http://{address}/metrics")).call();
     let metrics = metrics.unwrap().body_mut().read_to_string().unwrap();
     let line = format!("{} 1\n", commands_total("zadd", "unsupported"));
@@ -68,7 +55,8 @@ fn a_gateway_counts_its_own_redis_clients() {
 
 #[test]
 fn each_port_logs_its_refused_connections_once_with_the_setting() {
-    let (mut cluster, redis) = start(&["--http-connections-max", "20"]);
+    let (mut cluster, addresses) = start_redis(1, &["--http-connections-max", "20"]);
+    let redis = addresses[0].clone();
     for address in [redis, cluster.address(1)] {
         let connect = |_| TcpStream::connect(&address).unwrap();
         let mut clients: Vec<TcpStream> = (0..50).map(connect).collect();

@@ -9,7 +9,7 @@ use std::thread;
 use quorate_tests::judgement::StopOnDrop;
 use quorate_tests::{Cluster, START_MAX, changes, free_address, wait_until};
 
-use crate::gateway;
+use crate::common::start_gateway;
 
 /// With so many keys, each node is the first replica of some.
 const KEYS: usize = 16;
@@ -39,7 +39,7 @@ fn restarts_and_a_join_fail_no_increment_and_repeat_no_number() {
     });
     let create = ["bucket", "create", "redis-0", "--kind", "redis"];
     cluster.ok(&create);
-    let _gateway = gateway::start(&cluster, &["write"], &["--redis-listen", &at_gateway]);
+    let _gateway = start_gateway(&cluster, &["write"], &["--redis-listen", &at_gateway]);
 
     let (rounds, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
     let let_clients_work = || {
