@@ -26,8 +26,8 @@ fn node_names_kinds_only_where_it_maps_them_and_in_its_levels() {
     let names_kind = |file: &Path| {
         let code = code_in(&fs::read_to_string(file).expect("the file is readable"));
         let code = code.replace("BucketKind::default", "");
-        let words = ["ValueKind", "BucketKind::", "Redis", "redis", "Lww", "lww"];
-        words.iter().any(|word| code.contains(word))
+        let words = "ValueKind BucketKind:: crdt::Kind crdt::typed Redis redis Lww lww";
+        words.split(' ').any(|word| code.contains(word))
     };
     let mut all = modules(&sources_of("node"), &[]);
     all.retain(|(file, _)| names_kind(file));
@@ -59,6 +59,8 @@ fn crdt() {
         "deadline",
     ];
     assert_layers("crdt", &["typed"], typed);
+    let redis = &["epoch key_name", "item", "state", "no_data writer"];
+    assert_layers("crdt", &["redis"], redis);
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! What all kinds share. Nothing here knows how a kind stores its values.
+//! What the kinds share: the trait that they implement, writes and values as clients know them,
+//! contexts, deadlines and totals.
 
 pub(crate) mod deadline;
 pub(crate) mod difference;

@@ -1,7 +1,7 @@
 //! What clients' writes do to the record of a key, and what clients see of a record, for every kind
 //! of value.
 //!
-//! All values are stored as a [`Record`](quorate_causal::Record): live values under dots, and
+//! All values are stored as a [`Record`]: live values under dots, and
 //! tombstones. The code that merges records therefore handles all kinds alike. The [`Rules`] of a
 //! [`ValueKind`] know the rest. Each kind has its own module, and imports only from `base`:
 //!
@@ -153,6 +153,7 @@ impl ValueKind {
 /// because it also stores and compares the records of buckets that it does not know yet.
 fn format_of(payload: &[u8]) -> &'static dyn Format {
     match payload {
+        // This prefix begins with the format of typed items, so it must come first.
         _ if payload.starts_with(&lww::PREFIX) => &lww::Lww,
         [typed::FORMAT, ..] => &typed::Items,
         [redis::FORMAT, ..] => &redis::Redis,
@@ -180,7 +181,7 @@ pub fn adds_value(record: &Record, change: &Record) -> bool {
 }
 
 /// The payload of an expired value without its data. It still hides what the value has replaced.
-/// `None` if one replica alone may delete nothing of it.
+/// `None` if it has no data, or if other replicas must confirm the expiry first.
 #[must_use]
 pub fn without_data(payload: &[u8]) -> Option<Bytes> {
     format_of(payload).without_data(payload)

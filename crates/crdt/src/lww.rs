@@ -75,6 +75,10 @@ impl Rules for Lww {
         })
     }
 
+    fn has_value(&self, record: &Record, now_ms: u64) -> Result<bool, DecodeError> {
+        Ok(shown(record, now_ms)?.is_some())
+    }
+
     fn dispensable(&self, record: &Record, now_ms: u64) -> Record {
         cleanup(record, true, now_ms).unwrap_or_default()
     }

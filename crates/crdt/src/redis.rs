@@ -136,7 +136,7 @@ impl Rules for Redis {
         Ok(State::of(record, now_ms)?.seen() == *seen)
     }
 
-    /// The command decides that.
+    /// The write always runs, because only its command knows whether it changes the deadline.
     fn keeps_deadline(&self, _: &Record, _: NewDeadline, _: u64) -> Result<bool, DecodeError> {
         Ok(false)
     }

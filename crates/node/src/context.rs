@@ -172,7 +172,7 @@ pub(crate) enum Local {
     WriteRefused(RequestId, Refusal),
     /// To the coordinator: a request that is a part of another one has ended. The coordinator has
     /// its result.
-    PartFinished,
+    SubrequestEnded,
 }
 
 /// The timeout to send with a request that must be answered by `deadline`.

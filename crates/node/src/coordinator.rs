@@ -83,9 +83,9 @@ pub(crate) struct Coordinator {
     pub(crate) leads: Leads,
     pub(crate) stops: Stops,
     request_log: RequestLogConfig,
-    /// The finished parts of other requests. For each of them, the queue of local messages has a
-    /// [`Local::PartFinished`].
-    finished_parts: VecDeque<Subrequest>,
+    /// The subrequests that have ended. For each of them, the queue of local messages has a
+    /// [`Local::SubrequestEnded`].
+    ended_subrequests: VecDeque<Subrequest>,
 }
 
 impl Coordinator {
@@ -103,7 +103,7 @@ impl Coordinator {
             leads: Leads::default(),
             stops: Stops::default(),
             request_log: RequestLogConfig::default(),
-            finished_parts: VecDeque::new(),
+            ended_subrequests: VecDeque::new(),
             layout_json: OnceCell::new(),
         }
     }
@@ -274,15 +274,15 @@ pub(crate) enum Subrequest {
 }
 
 impl Coordinator {
-    /// A part of another request has ended.
-    pub(crate) fn part_ended(&mut self, cx: &mut NodeContext, part: Subrequest) {
-        self.finished_parts.push_back(part);
-        cx.enqueue(Local::PartFinished);
+    /// Notes that a subrequest has ended.
+    pub(crate) fn end_subrequest(&mut self, cx: &mut NodeContext, ended: Subrequest) {
+        self.ended_subrequests.push_back(ended);
+        cx.enqueue(Local::SubrequestEnded);
     }
 
-    /// Goes on with the request to which the oldest finished part belongs.
-    pub(crate) fn on_part_finished(&mut self, cx: &mut NodeContext) {
-        match self.finished_parts.pop_front() {
+    /// Goes on with the request to which the oldest ended subrequest belongs.
+    pub(crate) fn on_subrequest_ended(&mut self, cx: &mut NodeContext) {
+        match self.ended_subrequests.pop_front() {
             Some(Subrequest::BucketCheck(check)) => self.on_bucket_checked(cx, *check),
             Some(Subrequest::KeyRead(read)) => self.on_key_read(cx, read),
             None => {}

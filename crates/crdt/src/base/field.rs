@@ -51,6 +51,7 @@ impl Kind {
         Kind::ALL.into_iter().find(|kind| kind.name() == name)
     }
 
+    /// The byte that stands for the kind. 6 is taken: it marks the value of a Redis client.
     pub(crate) fn code(self) -> u8 {
         match self {
             Kind::Counter => 1,

@@ -3,21 +3,30 @@
 use bytes::Bytes;
 use quorate_causal::{DotSet, Record, Sibling};
 
-/// The format of the payloads of one kind. The functions of the same names at the root of the crate
-/// describe these methods.
+/// The format of the payloads of one kind. The defaults are for payloads that need no special care.
 pub(crate) trait Format {
+    /// Whether a payload only removes other values.
     fn is_removal(&self, _payload: &[u8]) -> bool {
         false
     }
 
+    /// The payload of an expired value without its data, if a replica may delete that by itself.
     fn without_data(&self, _payload: &[u8]) -> Option<Bytes> {
         None
     }
 
-    fn without_confirmed_data(&self, _: &Record, _: &DotSet, _saved_min: usize) -> Option<Record> {
+    /// The record without the data of the items whose expiry other replicas have confirmed, if
+    /// that saves enough bytes.
+    fn without_confirmed_data(
+        &self,
+        _record: &Record,
+        _expired: &DotSet,
+        _saved_min: usize,
+    ) -> Option<Record> {
         None
     }
 
+    /// Whether the data of this value was deleted.
     fn lacks_data(&self, _value: &Sibling) -> bool {
         false
     }
@@ -27,6 +36,7 @@ pub(crate) trait Format {
         false
     }
 
+    /// Whether an expired value must stay, because it hides others in the record.
     fn hides_others(&self, _record: &Record) -> bool {
         false
     }

@@ -15,7 +15,8 @@ pub struct KindProperties {
     /// The clocks decide between writes. So every write stores the time. A delete and an expired
     /// value also hide earlier writes that arrive later.
     pub is_ordered_by_time: bool,
-    /// Changes are commands with replies, and a get may have commands that only read.
+    /// Changes are commands with replies, and a get may have commands that only read. A write gets
+    /// a [random number](crate::WriteInputs::random).
     pub has_commands: bool,
     /// All writes go to the first replica of their region, and so do the reads before them. They
     /// never wait for another region.
@@ -58,7 +59,7 @@ impl KindProperties {
     /// Whether a record may have parts that clients do not see, and that a node prunes.
     #[must_use]
     pub fn is_pruned(self) -> bool {
-        self.has_items || self.is_ordered_by_time
+        !self.has_siblings
     }
 
     /// Whether a node with a wrong clock refuses every write that comes to it as the first replica.
@@ -83,6 +84,6 @@ impl KindProperties {
     /// Whether a write stores a time of day: a deadline, or a stamp that decides which write wins.
     #[must_use]
     pub fn stores_time(self, write: &Write) -> bool {
-        self.is_ordered_by_time || write.stores_time()
+        self.is_ordered_by_time || write.names_time()
     }
 }

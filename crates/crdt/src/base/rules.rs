@@ -17,8 +17,8 @@ use crate::base::write::{Action, Change, NextDot, Refusal, Write, WriteInputs};
 
 /// How writes change the records of one kind, and what clients see of them.
 ///
-/// `now_ms` is always the time of day, in milliseconds since the Unix epoch. A [`DecodeError`]
-/// always means that the record does not belong to a bucket of this kind.
+/// `now_ms` is the time of day, in milliseconds since the Unix epoch. With 0, nothing has expired.
+/// A [`DecodeError`] means that the record does not belong to a bucket of this kind.
 pub trait Rules: Debug + Sync {
     /// What a node must know to route, check and maintain values of this kind.
     fn properties(&self) -> KindProperties;
@@ -54,14 +54,15 @@ pub trait Rules: Debug + Sync {
         Ok(!self.shown_dots(record, now_ms)?.is_empty())
     }
 
-    /// Whether clients see nothing that is not in this context. A value of many items must also
-    /// still have everything that is in it.
+    /// Whether the value is still the one that a client has `seen`. The default is for whole
+    /// values: it ignores that a sibling was removed. A value of many items must compare them all.
     fn is_unchanged(&self, record: &Record, seen: &Seen, now_ms: u64) -> Result<bool, DecodeError> {
         let shown = self.shown_dots(record, now_ms)?;
         Ok(shown.iter().all(|dot| seen.has(*dot)))
     }
 
-    /// Whether a new deadline changes nothing, because the value keeps its present one.
+    /// Whether a new deadline changes nothing, because the value keeps its present one. The
+    /// default is for whole values, each of which has its own deadline.
     fn keeps_deadline(
         &self,
         record: &Record,

@@ -33,7 +33,7 @@ impl From<DotSet> for Seen {
 }
 
 impl Seen {
-    /// What a client sees in an answer with these values, unless they are totals.
+    /// The context that names the dots of these values.
     #[must_use]
     pub fn of<'a>(values: impl IntoIterator<Item = &'a Sibling>) -> Self {
         let mut dots = DotSet::new();

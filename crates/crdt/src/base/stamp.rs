@@ -66,10 +66,10 @@ mod tests {
 
     #[test]
     fn a_stamp_follows_the_known_one_unless_that_is_far_ahead() {
-        let inputs = Stamp { ms: 100, tick: 2 };
-        assert_eq!(Stamp::after(inputs, 101), Stamp { ms: 101, tick: 0 });
-        assert_eq!(Stamp::after(inputs, 100), Stamp { ms: 100, tick: 3 });
-        assert_eq!(Stamp::after(inputs, 7), Stamp { ms: 100, tick: 3 });
+        let known = Stamp { ms: 100, tick: 2 };
+        assert_eq!(Stamp::after(known, 101), Stamp { ms: 101, tick: 0 });
+        assert_eq!(Stamp::after(known, 100), Stamp { ms: 100, tick: 3 });
+        assert_eq!(Stamp::after(known, 7), Stamp { ms: 100, tick: 3 });
         let jumped = Stamp {
             ms: 8 + DRIFT_MAX_MS,
             tick: 0,

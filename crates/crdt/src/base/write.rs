@@ -87,7 +87,7 @@ pub struct WriteInputs<'a> {
     pub marks_absent: bool,
     /// The time of day, in milliseconds since the Unix epoch.
     pub now_ms: u64,
-    /// A random number, for values of kind `redis`. It distinguishes what several nodes begin in
+    /// A random number, for kinds that have commands. It distinguishes what several nodes begin in
     /// the same millisecond.
     pub random: u16,
     /// The lower bound of a new stamp, in milliseconds since the Unix epoch, so that the stamp is
@@ -132,8 +132,8 @@ pub struct Limits {
     pub items_max: usize,
     /// Maximum size of all these items in bytes.
     pub bytes_max: usize,
-    /// Maximum size of a whole value in bytes. It replaces `bytes_max` for Redis clients, because
-    /// they also store what others would put as a whole.
+    /// Maximum size of a whole value in bytes. It limits the values of Redis clients in place of
+    /// `bytes_max`, because their strings may be as large as a whole value.
     pub value_bytes_max: usize,
 }
 
@@ -304,8 +304,8 @@ impl Write {
         }
     }
 
-    /// Whether the write stores a time of day, whatever the kind of its value is.
-    pub(crate) fn stores_time(&self) -> bool {
+    /// Whether the write sets a deadline, or assigns a text that gets a stamp.
+    pub(crate) fn names_time(&self) -> bool {
         match &self.action {
             Action::Put(values) => values.iter().any(|new| new.deadline.at_ms.is_some()),
             Action::Delete => false,

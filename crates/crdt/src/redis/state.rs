@@ -138,7 +138,7 @@ impl<'a> State<'a> {
                         .and_then(|cell| cell.assigned)
                         .is_some_and(|assigned| assigned.sibling.range.dot == dot),
                     RedisContent::Total(_) => cell()
-                        .is_some_and(|cell| cell.sums().any(|sum| sum.sibling.range.dot == dot)),
+                        .is_some_and(|cell| cell.totals().any(|one| one.sibling.range.dot == dot)),
                 };
         }
         Ok(state)
@@ -327,7 +327,7 @@ impl<'a> State<'a> {
         }
     }
 
-    /// Whether all parts end at the same time. If not, an item that another one replaces now may be
+    /// Whether all items end at the same time. If not, an item that another one replaces now may be
     /// visible again. So may an item whose epoch gets its data back.
     pub(super) fn ends_together(&self) -> bool {
         let items = self
@@ -414,14 +414,14 @@ pub(super) fn start_of(epoch: u64) -> Stamp {
 
 impl<'a> Cell<'a> {
     /// What was added to the latest text.
-    pub(super) fn sums(&self) -> impl DoubleEndedIterator<Item = StoredTotal<'a>> {
+    pub(super) fn totals(&self) -> impl DoubleEndedIterator<Item = StoredTotal<'a>> {
         let stamp = self.assigned.map_or(Stamp::default(), |one| one.stamp);
         let sums = self.totals.iter().map(|(_, latest)| latest.sum);
-        sums.filter(move |sum| sum.added.base >= stamp)
+        sums.filter(move |one| one.added.base >= stamp)
     }
 
     fn has_text(&self) -> bool {
-        self.assigned.is_some_and(|one| one.text.is_some()) || self.sums().next().is_some()
+        self.assigned.is_some_and(|one| one.text.is_some()) || self.totals().next().is_some()
     }
 
     fn text(&self) -> Option<Bytes> {
@@ -429,7 +429,7 @@ impl<'a> Cell<'a> {
             let bytes = assigned.text?;
             Some(assigned.sibling.payload.slice_ref(bytes))
         });
-        let mut sums = self.sums().map(|sum| sum.added.total.sum).peekable();
+        let mut sums = self.totals().map(|one| one.added.total.sum).peekable();
         if sums.peek().is_none() {
             return text;
         }

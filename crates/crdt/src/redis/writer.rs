@@ -234,10 +234,10 @@ impl<'a, 'n> Writer<'a, 'n> {
             base: base.max(start_of(self.epoch)),
             total: Total::new(range.dot),
         };
-        let mut sums = cell.into_iter().flat_map(|cell| cell.sums().rev());
-        let own = sums.find(|sum| {
-            let dot = sum.sibling.range.dot;
-            (sum.epoch, dot.actor) == (self.epoch, range.dot.actor)
+        let mut totals = cell.into_iter().flat_map(|cell| cell.totals().rev());
+        let own = totals.find(|one| {
+            let dot = one.sibling.range.dot;
+            (one.epoch, dot.actor) == (self.epoch, range.dot.actor)
                 && self.inputs.own.find(dot).is_some()
         });
         if let Some(own) = own {

@@ -60,13 +60,9 @@ impl<'a> WriteInputs<'a> {
 
 /// Computes the change that the operations make to a value.
 ///
-/// `next_dot` creates the next dot of the vnode for this key. It is called once for each new
-/// live value, and only after all checks that could refuse the operations.
-///
-/// If the operations were already executed, the change is the whole record of the key. It
-/// contains nothing new for this vnode, but other replicas may still lack the operations. So
-/// the coordinator sends the record to them, and a retry is acknowledged by the same quorum as
-/// any other write.
+/// If the operations were already executed, the change is the whole record of the key. It contains
+/// nothing new for this vnode, but other replicas may still lack the operations. So the coordinator
+/// sends the record to them, and a retry is acknowledged by the same quorum as any other write.
 pub(crate) fn change_items(
     kind: Kind,
     operations: &Operations,

@@ -272,3 +272,11 @@ fn an_operation_with_too_many_names_is_refused() {
         assert!(words.contains(&NAMED_MAX.to_string()), "{words}");
     }
 }
+
+/// The codes of typed values must not take the one that marks a Redis value.
+#[test]
+fn a_redis_value_keeps_its_code() {
+    let value = Value::Redis(quorate_redis::RedisValue::String("text".into()));
+    assert_eq!(value.encode()[..2], [1, 6]);
+    assert_eq!(Value::decode(&value.encode()), Ok(value));
+}

@@ -399,17 +399,17 @@ impl World {
             both.merge(&other);
             there = both.live().iter().map(|s| s.range.dot).collect();
         }
-        let mut inputs = self.heard[by].clone();
-        inputs.extend(read.iter().flat_map(|r| self.heard[*r].iter().copied()));
+        let mut known = self.heard[by].clone();
+        known.extend(read.iter().flat_map(|r| self.heard[*r].iter().copied()));
         let was_known = named.is_some_and(|id| {
-            let mut counted = inputs.iter().map(|e| &self.model.events[*e].adds);
+            let mut counted = known.iter().map(|e| &self.model.events[*e].adds);
             counted.any(|adds| matches!(adds, Adds::Count(_, _, Some(other)) if *other == id))
         });
         let change = self.replicas[by]
             .write(self.kind, &write, &other, self.now_ms)
             .unwrap();
         let events = if was_known {
-            inputs
+            known
         } else {
             let event = self.happen(
                 by,
@@ -425,8 +425,8 @@ impl World {
             // A deferred removal is sent with the counted operations that it concerns.
             let told = &self.model.events[event];
             if matches!(told.adds, Adds::Nothing) && !told.dots.is_empty() {
-                let live = self.model.live(&inputs);
-                let counted = inputs.iter().copied().filter(|e| {
+                let live = self.model.live(&known);
+                let counted = known.iter().copied().filter(|e| {
                     let other = &self.model.events[*e];
                     let is_there = live.contains(e) || told.removes.contains(e);
                     matches!(other.adds, Adds::Count(..))
@@ -458,9 +458,9 @@ impl World {
         change: &Record,
     ) -> Event {
         let event = self.model.events.len();
-        let mut inputs = self.heard[by].clone();
-        inputs.extend(other.iter().flat_map(|r| self.heard[*r].iter().copied()));
-        let live = self.model.live(&inputs);
+        let mut known = self.heard[by].clone();
+        known.extend(other.iter().flat_map(|r| self.heard[*r].iter().copied()));
+        let live = self.model.live(&known);
         let actor = self.replicas[by].actor.0;
         if let Adds::Count(_, since, _) = &mut adds {
             // An actor continues its total, unless all of it is removed.
@@ -486,7 +486,7 @@ impl World {
         };
         let is_removal = matches!(adds, Adds::Nothing);
         let dots = |e: &Event| &self.model.events[*e].dots;
-        let shown = inputs.iter().copied();
+        let shown = known.iter().copied();
         let shown: Events = shown
             .filter(|e| !dots(e).intersection(there).is_empty())
             .collect();
@@ -535,10 +535,10 @@ impl World {
         let heard: Events = self.heard.iter().flatten().copied().collect();
         let mut seen = self.replicas[0].seen.clone();
         self.replicas.iter().for_each(|r| _ = seen.join(&r.seen));
-        for (replica, inputs) in self.replicas.iter_mut().zip(&mut self.heard) {
+        for (replica, known) in self.replicas.iter_mut().zip(&mut self.heard) {
             replica.merge(&all);
             replica.seen.join(&seen);
-            inputs.clone_from(&heard);
+            known.clone_from(&heard);
         }
         self.check();
         let records = self.replicas.iter().map(|r| r.record.encode());

@@ -200,8 +200,8 @@ fn op_ids_expire_and_operations_with_expired_ids_are_refused() {
         a.record.encode().len()
     );
     let in_time = START_MS + RETRY_MS + 2_000;
-    let inputs = a.write(Kind::Counter, &with(id(3)), &nothing, in_time);
-    assert_eq!(inputs.as_ref(), Ok(&a.record));
+    let known = a.write(Kind::Counter, &with(id(3)), &nothing, in_time);
+    assert_eq!(known.as_ref(), Ok(&a.record));
 
     let too_late = START_MS + 2 * REMEMBERED_MS;
     let next = named(Operation::Increment(1), "next");

@@ -55,6 +55,8 @@ const PAGE: usize = 1024;
 pub(crate) struct Policy {
     /// The kind of its values.
     pub(crate) kind: BucketKind,
+    /// What this kind needs of a node.
+    pub(crate) values: KindProperties,
     /// The replicas of its keys.
     pub(crate) placement: Arc<Placement>,
     /// The quorums of requests that do not give any.
@@ -75,11 +77,6 @@ impl Policy {
     /// How its values behave.
     pub(crate) fn rules(&self) -> &'static dyn Rules {
         rules_of(self.kind)
-    }
-
-    /// The properties of its kind.
-    pub(crate) fn properties(&self) -> KindProperties {
-        self.rules().properties()
     }
 }
 
@@ -141,6 +138,7 @@ impl Buckets {
             max_siblings: config.limits.max_siblings,
             implicit: Arc::new(Policy {
                 kind: BucketKind::default(),
+                values: rules_of(BucketKind::default()).properties(),
                 placement: placement.clone(),
                 defaults: config.defaults.clone(),
                 max_siblings: config.limits.max_siblings,
@@ -298,7 +296,7 @@ impl Buckets {
     /// The buckets whose replicas [confirm expiry](KindProperties::confirms_expiry).
     pub(crate) fn confirming_expiry(&self) -> impl Iterator<Item = BucketId> {
         let known = self.known.values();
-        let confirming = known.filter(|known| known.policy.properties().confirms_expiry);
+        let confirming = known.filter(|known| known.policy.values.confirms_expiry);
         confirming.map(|known| known.id)
     }
 
@@ -406,6 +404,7 @@ impl Buckets {
         self.latest.insert(id.with_generation(0), latest);
         let policy = Policy {
             kind: given.kind,
+            values: rules_of(given.kind).properties(),
             placement,
             defaults,
             max_siblings: given

@@ -167,7 +167,7 @@ impl NodeContext {
         let default = target
             .policy
             .ttl_ms
-            .map(match target.policy.properties().has_items {
+            .map(match target.policy.values.has_items {
                 true => Lifetime::MsIfNew,
                 false => Lifetime::Ms,
             });
@@ -179,7 +179,7 @@ impl NodeContext {
         };
         let new = |at_ms| NewDeadline { at_ms, rule };
         if let Some(Lifetime::Until(at)) = lifetime
-            && target.policy.properties().allows_any_deadline
+            && target.policy.values.allows_any_deadline
         {
             self.check_clock()?;
             return Ok(Some(new(Some(at))));

@@ -195,7 +195,7 @@ impl Coordinator {
             (Err(refusal), Some(of)) => {
                 let refused = quorate_protocol::Answer::Refused(refusal);
                 let (found, log) = (Err(refused), accepted.explain_log);
-                self.part_ended(
+                self.end_subrequest(
                     cx,
                     Subrequest::KeyRead(KeyRead {
                         of,
@@ -233,7 +233,7 @@ impl Coordinator {
                         request: change,
                         found: refused,
                     };
-                    self.part_ended(cx, Subrequest::BucketCheck(Box::new(check)));
+                    self.end_subrequest(cx, Subrequest::BucketCheck(Box::new(check)));
                 }
                 None => self.send_answer(cx, accepted, refused),
             }

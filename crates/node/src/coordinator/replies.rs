@@ -68,12 +68,12 @@ impl Coordinator {
         let mut log = log.as_mut().zip(delta.as_ref());
         if let Some((log, delta)) = &mut log {
             log.sent(now, cx.config.me, delta);
-            if write.target.policy.properties().has_siblings {
+            if write.target.policy.values.has_siblings {
                 log.left(&written[0].record, delta);
             }
         }
         for (key, written) in write.keys.iter().zip(&written) {
-            let is_put = !written.stored.is_empty() && key.target.policy.properties().has_siblings;
+            let is_put = !written.stored.is_empty() && key.target.policy.values.has_siblings;
             if is_put && written.record.live().len() > 1 {
                 cx.emit(Event::Siblings);
             }

@@ -84,7 +84,7 @@ impl Coordinator {
             _ => Decoded::new(),
         };
         let exclusive = match &request {
-            Request::Write(write) => Exclusive::of(target.policy.properties(), write, &operations),
+            Request::Write(write) => Exclusive::of(target.policy.values, write, &operations),
             // It goes to the node that will make the write, which may add data.
             Request::Get(get) if get.options.before_write == Some(true) => {
                 Some(Exclusive { adds: true })
@@ -135,7 +135,7 @@ impl Coordinator {
                         if cx.replica.is_full() && exclusive.is_some_and(|write| write.adds) {
                             cx.replica.check_room()?;
                         }
-                        if policy.properties().needs_clock_to_lead() {
+                        if policy.values.needs_clock_to_lead() {
                             cx.check_clock()?;
                         }
                         let request = decoded.0;

@@ -201,7 +201,7 @@ impl Coordinator {
                 found: Ok(Found { record, are_equal }),
                 log: accepted.explain_log,
             };
-            return self.part_ended(cx, Subrequest::KeyRead(read));
+            return self.end_subrequest(cx, Subrequest::KeyRead(read));
         }
         if let Some(session) = session {
             outcome.record = Cow::Owned(session.without_removed(&outcome.record));
@@ -340,7 +340,7 @@ impl Coordinator {
                     found: Err(answer),
                     log: state.accepted.explain_log,
                 };
-                return self.part_ended(cx, Subrequest::KeyRead(read));
+                return self.end_subrequest(cx, Subrequest::KeyRead(read));
             }
             if let RequestKind::List(list) = &state.kind
                 && let Some(request) = &list.change
@@ -350,7 +350,7 @@ impl Coordinator {
                     request: request.clone(),
                     found: answer,
                 };
-                return self.part_ended(cx, Subrequest::BucketCheck(Box::new(check)));
+                return self.end_subrequest(cx, Subrequest::BucketCheck(Box::new(check)));
             }
             self.closing_log(cx, &state).report(&answer, cx);
             if matches!(answer, Answer::QuorumTimeout(QuorumTimeout { .. })) {

@@ -6,7 +6,7 @@
 //! - `waiting` has the writes that wait for the disk or for the lead.
 //! - `leads` lets one replica at a time coordinate exclusive writes.
 //! - `turns` lets one client at a time read and write a busy key.
-//! - `sloppy` finds fallbacks for unreachable primaries.
+//! - `sloppy` finds fallbacks for unreachable primaries. Reads use it, too.
 //! - `relay` sends a write only once to each other region.
 
 pub(crate) mod leads;

@@ -294,7 +294,7 @@ impl Node {
                     self.coordinator
                         .finish(&mut self.cx, id, Answer::Refused(refusal))
                 }
-                Local::PartFinished => self.coordinator.on_part_finished(&mut self.cx),
+                Local::SubrequestEnded => self.coordinator.on_subrequest_ended(&mut self.cx),
             }
         }
         for set in self.cx.take_new_sets() {

@@ -3,7 +3,7 @@
 //!
 //! For each vnode of the partition, the coordinator chooses one replica, which makes the exchanges
 //! (`anti_entropy::demand`). It chooses itself if it is a replica. Read repair is something else,
-//! see `steps` and `repairs`.
+//! see `steps` and `read::read_repair`.
 
 use quorate_protocol::{
     Answer, MaintenanceReply, MaintenanceRequest, Refusal, Repair, Repaired, RequestId, VnodeId,

@@ -35,9 +35,9 @@ pub(crate) fn candidates(
     let is_replica = replicas.iter().any(|replica| replica.node == me);
     if let Some(exclusive) = exclusive {
         // With a slow disk, a node refuses only some writes. With a nearly full one, it refuses all
-        // that add data. With a wrong clock, it refuses all writes of some kinds.
-        let has_no_time = target.policy.properties().needs_clock_to_lead()
-            && cx.clock_state() != ClockState::Right;
+        // that add data. With a wrong clock, it refuses all writes that store the time.
+        let has_no_time =
+            target.policy.values.needs_clock_to_lead() && cx.clock_state() != ClockState::Right;
         let always_refuses = (cx.replica.is_full() && exclusive.adds) || has_no_time;
         let is_up = |replica: &&ReplicaNode| replica.node == me || cx.is_up(replica.node);
         let mut up: Vec<&ReplicaNode> = replicas.iter().filter(is_up).collect();

@@ -40,7 +40,7 @@ const RESCANS_MAX: u32 = 4;
 
 /// One partition of a listing.
 #[derive(Debug)]
-struct PartitionScan {
+struct ListPart {
     partition: Partition,
     needed: QuorumSpec,
     /// The replicas that count, the best one first.
@@ -67,7 +67,7 @@ enum ScanProgress {
     Lost,
 }
 
-impl PartitionScan {
+impl ListPart {
     fn has_progress(&self, node: NodeId, what: ScanProgress) -> bool {
         self.progress.get(&node) == Some(&what)
     }
@@ -167,7 +167,7 @@ pub(crate) struct ListState {
     /// The bucket change that needs to know whether the bucket has keys, and the generation that is
     /// checked. `None` for a client's listing.
     pub(crate) change: Option<(BucketRequest, u32)>,
-    parts: Vec<PartitionScan>,
+    parts: Vec<ListPart>,
     answers: Vec<ScanAnswer>,
     /// The answers to the scans of disputed parts, each with the index of its part.
     pages: Vec<(usize, ReplicaPage)>,
@@ -206,7 +206,7 @@ impl ListState {
     ) -> Self {
         let parts = parts.map(|(partition, needed, mut candidates)| {
             candidates.retain(|node| needed.counts(*node));
-            PartitionScan {
+            ListPart {
                 partition,
                 needed,
                 replicas: candidates.clone(),
@@ -243,7 +243,7 @@ impl ListState {
 
     /// Asks further replicas of each partition while `needs_more` says so. Combines all partitions
     /// for which one node is asked into one scan, except for disputed ones.
-    fn asks(&mut self, needs_more: impl Fn(&PartitionScan) -> bool) -> Vec<NodeScan> {
+    fn asks(&mut self, needs_more: impl Fn(&ListPart) -> bool) -> Vec<NodeScan> {
         let values = self.query.list.values;
         let mut asks: SmallMap<(NodeId, bool, Option<usize>), Vec<usize>> = SmallMap::new();
         for (at, part) in self.parts.iter_mut().enumerate() {

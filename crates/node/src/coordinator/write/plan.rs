@@ -77,7 +77,7 @@ fn decode_all(operations: &[Bytes], named: &mut usize) -> Result<Vec<Operation>,
 pub(crate) fn purpose_of(get: &Get, target: &Target) -> Result<Purpose, Refusal> {
     // In other buckets, the answer shows the client that the bucket is empty or has another kind.
     let commands = get.commands.as_ref();
-    let Some(commands) = commands.filter(|_| target.policy.properties().has_commands) else {
+    let Some(commands) = commands.filter(|_| target.policy.values.has_commands) else {
         return Ok(Purpose::Answer);
     };
     let read_only = |operation: Operation| match operation.into_command() {
@@ -129,7 +129,7 @@ impl PlannedKey {
         asked: KeyWrite,
         operations: Vec<Operation>,
     ) -> Result<Self, Refusal> {
-        let (rules, kind) = (target.policy.rules(), target.policy.properties());
+        let (rules, kind) = (target.policy.rules(), target.policy.values);
         let KeyWrite {
             action,
             context,
@@ -296,7 +296,7 @@ fn action_of(
 ) -> Result<quorate_crdt::Action, Refusal> {
     use quorate_crdt::Action as To;
     if let Some(kind) = operations.first().and_then(Operation::kind_of_command)
-        && kind != target.policy.properties().name
+        && !target.policy.values.has_commands
     {
         // The bucket may be new, and not be known here yet.
         let why = format!("there is no bucket '{}' of kind {kind}", target.bucket);
