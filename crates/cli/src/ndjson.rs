@@ -341,7 +341,7 @@ fn read_typed(kind: &str, value: Option<&Json>) -> Result<TypedValue, String> {
 }
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "a JSON object")]
 struct ReadLine {
     bucket: Option<String>,
     key: Option<String>,

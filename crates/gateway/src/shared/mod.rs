@@ -1,4 +1,4 @@
-//! What both protocols share. Nothing here knows HTTP or the protocol of Redis.
+//! What both protocols share. Nothing here imports `http` or `redis`.
 //!
 //! - `backend` is the way to the store, and `access` lets only allowed requests take it.
 //! - `listener`, `connections`, `tls` and `min_rate` accept connections and watch them.

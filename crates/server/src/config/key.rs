@@ -21,7 +21,7 @@ pub(super) enum Scope {
     /// The key describes a single node, for example its files. `http_insecure` is such a key,
     /// because it permits one `http_listen`.
     Own,
-    /// The same, and two nodes of a machine must have different values.
+    /// Like `Own`. In addition, two nodes of a machine must have different values.
     Unique,
 }
 

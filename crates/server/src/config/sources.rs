@@ -58,7 +58,7 @@ pub(super) fn load(
     for settings in &mut nodes {
         override_settings(settings, env.clone(), overrides.clone())?;
     }
-    check_own_settings(&nodes)?;
+    check_unique_settings(&nodes)?;
     let test_interval = test_interval(&env)?;
     let nodes_in_process = nodes.len();
     let nodes = nodes.into_iter().map(|settings| {
@@ -83,7 +83,7 @@ fn test_interval(env: &[(String, String)]) -> Result<Option<Duration>, ConfigErr
 }
 
 /// Checks that the nodes of a machine do not share a setting of which each node needs its own.
-fn check_own_settings(nodes: &[Settings]) -> Result<(), ConfigError> {
+fn check_unique_settings(nodes: &[Settings]) -> Result<(), ConfigError> {
     for key in KEYS.iter().filter(|key| key.scope == Scope::Unique) {
         let mut seen = BTreeSet::new();
         let given = nodes.iter().filter_map(|settings| settings.get(key.name));

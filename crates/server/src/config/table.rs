@@ -27,6 +27,8 @@ const MEMORY_BYTES_MIN: usize = 128 << 20;
 /// A row has the key, its type, a function of [`parse`], a [`Scope`], a default unless the key is
 /// required, and the help text. `key: Type` becomes a field of [`NodeConfig`]. `key -> Type` gets
 /// only the method, which [`HttpConfig`] or [`BackupConfig`] calls.
+///
+/// In a file, a key is a boolean if its function is `flag`, and may be a list if it is `list`.
 macro_rules! settings {
     (@form flag) => { Form::Flag };
     (@form list) => { Form::List };
@@ -34,7 +36,7 @@ macro_rules! settings {
     (@default) => { None };
     (@default $default:literal) => { Some($default) };
     ($(
-        $key:ident $(: $field:ty =)? $(-> $part:ty =)? $parse:ident $(($($argument:expr),*))?,
+        $key:ident $(: $field:ty =)? $(-> $nested:ty =)? $parse:ident $(($($argument:expr),*))?,
         $scope:ident, $(default $default:literal,)? $help:literal;
     )*) => {
         /// All keys.
@@ -72,7 +74,7 @@ macro_rules! settings {
         }
 
         impl Values<'_> {
-            $(pub(super) fn $key(&self) -> Result<$($field)? $($part)?, ConfigError> {
+            $(pub(super) fn $key(&self) -> Result<$($field)? $($nested)?, ConfigError> {
                 let setting = self.setting(stringify!($key))?;
                 let parsed = parse::$parse(&setting $($(, $argument)*)?);
                 parsed.map_err(|reason| setting.wrong(reason))
@@ -80,6 +82,7 @@ macro_rules! settings {
 
             pub(super) fn node_config(&self) -> Result<NodeConfig, ConfigError> {
                 Ok(NodeConfig {
+                    // `identity` names `$field`, so that only the rows with a field are repeated.
                     $($($key: std::convert::identity::<$field>(self.$key()?),)?)*
                     file: self.path.to_owned(),
                     http: self.http()?,

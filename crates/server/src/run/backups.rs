@@ -49,6 +49,7 @@ impl BackupConfig {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BackupReport(Arc<Mutex<Option<AgingStatus>>>);
 
+/// A status whose age is computed when it is read.
 #[derive(Clone, Debug, Default)]
 struct AgingStatus {
     status: BackupStatus,

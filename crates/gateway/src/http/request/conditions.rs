@@ -128,7 +128,7 @@ impl Tags {
         let malformed = |why: &str| {
             Problem::malformed(format!(
                 "The header '{name}' cannot be read: {why}. Send '*', or the ETag of an answer \
-                     unchanged, with its quotation marks; separate several ETags with commas."
+                 unchanged, with its quotation marks; separate several ETags with commas."
             ))
         };
         let (mut any, mut tags) = (false, Vec::new());

@@ -1,4 +1,5 @@
-//! Builds responses from the answers of the store.
+//! Builds responses from the answers of the store. `typed` also reads the operations to which
+//! its responses belong.
 
 pub(crate) mod answers;
 pub(crate) mod compression;

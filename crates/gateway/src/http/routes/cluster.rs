@@ -38,20 +38,20 @@ pub(crate) async fn respond(
     let checked = || get(parts, METHODS);
     Some(match parts.uri.path() {
         "/metrics" => checked().and_then(|()| metrics(backend, parts)),
-        "/v1/cluster" => after(checked(), overview(backend, parts)).await,
+        "/v1/cluster" => run_if_ok(checked(), overview(backend, parts)).await,
         "/v1/cluster/repair" => repair::on_repair(backend, parts).await,
         "/v1/cluster/layout" => {
-            let json = after(checked(), layout(backend, parts)).await;
+            let json = run_if_ok(checked(), layout(backend, parts)).await;
             json.map(|json| ok(JSON, json))
         }
-        "/v1/cluster/plan" => after(checked(), plan(backend, parts)).await,
-        "/v1/cluster/progress" => after(checked(), progress(backend, parts)).await,
+        "/v1/cluster/plan" => run_if_ok(checked(), plan(backend, parts)).await,
+        "/v1/cluster/progress" => run_if_ok(checked(), progress(backend, parts)).await,
         _ => return None,
     })
 }
 
 /// Runs a route only if its request has passed the check.
-async fn after<T>(
+async fn run_if_ok<T>(
     check: Result<(), Problem>,
     route: impl Future<Output = Result<T, Problem>>,
 ) -> Result<T, Problem> {

@@ -525,7 +525,8 @@ impl Reply {
     #[track_caller]
     pub(crate) fn says(&self, text: &str) -> &Self {
         let json = self.json();
-        assert!(json["detail"].as_str().unwrap().contains(text), "{json}");
+        let detail = json["detail"].as_str().unwrap();
+        assert!(detail.contains(text), "{text:?} is not in {json}");
         self
     }
 

@@ -4,7 +4,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use quorate_node::Event;
 
-use super::make::by_variant;
+use super::table::by_variant;
 
 by_variant! {
     /// The name and the help text of each event's counter.

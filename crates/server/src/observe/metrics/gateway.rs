@@ -3,7 +3,7 @@
 use prometheus_client::registry::Registry;
 
 use super::http::{Http, PortStats};
-use super::make::{new_registry, text_of};
+use super::table::{new_registry, text_of};
 use super::{process, redis};
 
 /// The metrics of the HTTP API, of the port for Redis clients, and of the process.

@@ -4,7 +4,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use quorate_gossip::{Counts, State};
 
-use super::make::{Labelled, Report as _, metrics};
+use super::table::{Labelled, Report as _, metrics};
 
 /// All states with their labels.
 const STATES: [(State, &str); 3] = [

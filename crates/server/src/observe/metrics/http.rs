@@ -6,7 +6,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use quorate_gateway::{ConnectionStats, RedisStats};
 
-use super::make::{Labelled, each, metrics, scraped};
+use super::table::{Labelled, by_label, metrics, scraped};
 
 /// What the ports for HTTP and for Redis clients count.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ impl Http {
         register_connections(registry, stats);
         let responses = Responses::register(registry);
         Http {
-            by_class: each(&responses.http_responses, "class", &CLASSES),
+            by_class: by_label(&responses.http_responses, "class", &CLASSES),
             throttled: responses.http_requests_throttled,
         }
     }

@@ -2,7 +2,7 @@
 
 use quorate_protocol::{Answer, KeyAnswer, Refusal, ReplicaRequest, Request};
 
-use super::make::by_variant;
+use super::table::by_variant;
 
 /// The names of all requests, as in [`Request::name`].
 pub(super) const OPERATIONS: [&str; 15] = [

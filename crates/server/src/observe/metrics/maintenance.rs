@@ -5,7 +5,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use quorate_protocol::MaintenanceStatus;
 
-use super::make::{metrics, or_unknown};
+use super::table::{metrics, or_unknown};
 
 metrics! {
     /// The metrics of maintenance.

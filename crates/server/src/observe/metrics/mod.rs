@@ -5,7 +5,7 @@
 //! label lookups or locks. Only scrapes, and the updates once a second, take locks. Labels have few
 //! values, such as operations, nodes and regions. Bucket names and keys are never labels.
 //!
-//! A metric is one row in a table, and its field has its name. `make` has the macros of the tables.
+//! A metric is one row in a table, and its field has its name. `table` has the macros.
 //!
 //! `docs/reference/metrics.md` lists all metrics. A test compares it with the exported ones.
 
@@ -15,11 +15,11 @@ mod gossip;
 mod http;
 mod labels;
 mod maintenance;
-mod make;
 mod node;
 mod process;
 mod redis;
 mod regions;
+mod table;
 mod traffic;
 
 use std::collections::BTreeSet;
@@ -39,9 +39,9 @@ pub(crate) use gateway::GatewayMetrics;
 pub(crate) use http::PortStats;
 use labels::{OPERATIONS, OUTCOMES, REASONS, REPLICA_REQUESTS};
 pub(crate) use labels::{Operation, reason_name};
-pub(crate) use make::Report;
-use make::{Seconds, each, or_unknown};
 pub(crate) use node::Measurements;
+pub(crate) use table::Report;
+use table::{Seconds, by_label, or_unknown};
 
 /// The metrics of one node.
 pub(crate) struct Metrics {
@@ -74,7 +74,7 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     pub(crate) fn new(own: &NodeSpec, storage: &Arc<Counters>, ports: &PortStats) -> Self {
-        let mut registry = make::new_registry();
+        let mut registry = table::new_registry();
         let info = Info::new(vec![
             ("id", own.id.0.to_string()),
             ("name", own.name.clone()),
@@ -91,9 +91,9 @@ impl Metrics {
         });
         let metrics = Metrics {
             requests,
-            durations: each(&work.request_duration_seconds, "operation", &OPERATIONS),
-            refused: each(&work.refused, "reason", REASONS),
-            replica_requests: each(&work.replica_requests, "kind", REPLICA_REQUESTS),
+            durations: by_label(&work.request_duration_seconds, "operation", &OPERATIONS),
+            refused: by_label(&work.refused, "reason", REASONS),
+            replica_requests: by_label(&work.replica_requests, "kind", REPLICA_REQUESTS),
             work,
             events: events::Events::register(&mut registry),
             maintenance: maintenance::Maintenance::register(&mut registry),
@@ -118,6 +118,7 @@ impl Metrics {
                 registry
             },
         };
+        // These series must exist before their first report.
         metrics.members.update(&[]);
         metrics.health.disk_free_bytes.report(or_unknown(None));
         metrics
@@ -125,7 +126,7 @@ impl Metrics {
 
     /// All metrics as OpenMetrics text.
     pub(crate) fn text(&self) -> String {
-        make::text_of(&self.registry)
+        table::text_of(&self.registry)
     }
 
     /// Counts a request of an own client.

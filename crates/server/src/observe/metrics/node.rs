@@ -7,7 +7,7 @@ use quorate_node::{HostStats, Node};
 use quorate_protocol::{BackupStatus, LargestPartition};
 use quorate_storage::Stats;
 
-use super::make::{Labelled, Seconds, metrics, or_unknown};
+use super::table::{Labelled, Seconds, metrics, or_unknown};
 
 /// A metric with the name of another node as its label.
 type ByPeer = Family<[(&'static str, String); 1], Gauge>;

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use prometheus_client::registry::Registry;
 use quorate_storage::rocks::Counters;
 
-use super::make::{MICRO, StorageHistogram, or_unknown, scraped};
+use super::table::{MICRO, StorageHistogram, or_unknown, scraped};
 
 pub(super) fn register_storage(registry: &mut Registry, storage: &Arc<Counters>) {
     scraped!(registry, storage, {

@@ -11,7 +11,7 @@ use prometheus_client::registry::Registry;
 use quorate_gateway::{CommandCount, Outcome, RedisStats};
 use quorate_protocol::{RedisRefusal, RedisTraffic};
 
-use super::make::scraped;
+use super::table::scraped;
 use super::traffic::SECONDS;
 
 /// The status names a refusal for so many seconds after it last occurred.

@@ -8,21 +8,21 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use quorate_protocol::RegionLink;
 
-use super::make::metrics;
+use super::table::metrics;
 use super::{Metrics, lock};
 
 /// This node's region and another region.
 pub(super) type Pair = [(&'static str, String); 2];
-type Seconds = Family<Pair, Gauge<f64, AtomicU64>>;
+type SecondsByPair = Family<Pair, Gauge<f64, AtomicU64>>;
 
 metrics! {
     /// The links to other regions.
     Regions {
         region_reachable: Family<Pair, Gauge>,
             "1 if this node is connected to a node of the other region";
-        region_round_trip_seconds: Seconds,
+        region_round_trip_seconds: SecondsByPair,
             "Round trip to the nearest node of the other region; -1 if unknown";
-        region_replication_lag_seconds: Seconds,
+        region_replication_lag_seconds: SecondsByPair,
             "How much older the other region's data is than this node's. Usually the time in which \
              99 % of recent writes arrived there; after an interruption, the time since its start, \
              until the replicas were compared";
@@ -52,7 +52,7 @@ impl Metrics {
         }
         for link in links {
             let pair = pair(&link.from, &link.to);
-            let set = |family: &Seconds, seconds: Option<f64>| {
+            let set = |family: &SecondsByPair, seconds: Option<f64>| {
                 family.get_or_create(&pair).set(seconds.unwrap_or(-1.0));
             };
             let round_trip = Some(link.round_trip_us).filter(|us| *us > 0);

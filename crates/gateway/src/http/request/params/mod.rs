@@ -97,7 +97,11 @@ macro_rules! parameters {
         const PARAMETERS: &[Parameter] =
             &[$(Parameter { name: Name::$name, text: $text, of: $of }),*];
 
-        fn apply($params: &mut Params, name: Name, $given: Given<'_>) -> Result<(), ParamError> {
+        fn apply(
+            $params: &mut Params,
+            name: Name,
+            $given: ParamValue<'_>,
+        ) -> Result<(), ParamError> {
             match name {
                 $(Name::$name => $set),*
             }
@@ -270,7 +274,7 @@ pub(crate) fn parse(operation: Operation, query: Option<&str>) -> Result<Params,
                 name: parameter.text,
             });
         }
-        let given = Given::new(parameter.text, &value);
+        let given = ParamValue::new(parameter.text, &value);
         apply(&mut params, parameter.name, given)?;
     }
     if let (true, Some(Lifetime::Ms(ms))) = (params.only_later, params.lifetime) {
@@ -356,9 +360,9 @@ pub(crate) fn lifetime(
     let lifetime = match (ttl, ttl_if_new) {
         (None, None) => return Ok(None),
         (Some(ttl), None) => {
-            Lifetime::parse(ttl).map_err(|e| Given::new("ttl", ttl).not_a_ttl(e))?
+            Lifetime::parse(ttl).map_err(|e| ParamValue::new("ttl", ttl).not_a_ttl(e))?
         }
-        (None, Some(ttl)) => Lifetime::MsIfNew(Given::new("ttl_if_new", ttl).ttl_ms()?),
+        (None, Some(ttl)) => Lifetime::MsIfNew(ParamValue::new("ttl_if_new", ttl).ttl_ms()?),
         (Some(_), Some(_)) => return Err(ParamError::TwoTtls),
     };
     Ok(Some(lifetime))
@@ -366,14 +370,14 @@ pub(crate) fn lifetime(
 
 /// A parameter with the value that a client has given.
 #[derive(Clone, Copy)]
-struct Given<'a> {
+struct ParamValue<'a> {
     name: &'static str,
     value: &'a str,
 }
 
-impl<'a> Given<'a> {
+impl<'a> ParamValue<'a> {
     fn new(name: &'static str, value: &'a str) -> Self {
-        Given { name, value }
+        ParamValue { name, value }
     }
 
     fn malformed(self, expected: impl Into<String>) -> ParamError {
@@ -398,7 +402,7 @@ impl<'a> Given<'a> {
 
     fn cursor(self) -> Result<String, ParamError> {
         match cursor::decode(self.value) {
-            Some(key) => Given::new(self.name, &key).part_of_key(),
+            Some(key) => ParamValue::new(self.name, &key).part_of_key(),
             None => Err(self.malformed("a key, or what an answer had as 'next'")),
         }
     }

@@ -52,7 +52,7 @@ macro_rules! metrics {
 
         impl $group {
             pub(crate) fn update(&self, $($source: $source_type),*) {
-                $(super::make::Report::report(&self.$name, $value);)*
+                $(super::table::Report::report(&self.$name, $value);)*
             }
         }
     };
@@ -68,8 +68,8 @@ macro_rules! scraped {
         scraped!($registry, { $name: $kind = $value, $help; });
     })*};
     ($registry:ident, { $($name:ident: $kind:ident = $value:expr, $help:literal;)* }) => {$(
-        let read = move || super::make::Number::$kind($value as _);
-        $registry.register(stringify!($name), $help, super::make::AtScrape(read));
+        let read = move || super::table::Number::$kind($value as _);
+        $registry.register(stringify!($name), $help, super::table::AtScrape(read));
     )*};
 }
 
@@ -112,7 +112,7 @@ pub(super) fn text_of(registry: &Registry) -> String {
 }
 
 /// Looks up the metric for each value of a label, so that counting needs no lookup.
-pub(super) fn each<M: Clone + Default>(
+pub(super) fn by_label<M: Clone + Default>(
     family: &Labelled<M>,
     label: &'static str,
     values: &[&'static str],
@@ -139,7 +139,7 @@ impl Report for Counter {
     }
 }
 
-/// -1 stands for an unknown number.
+/// -1 stands for an unknown number. Only `i128` holds it and every `u64`.
 pub(super) fn or_unknown(number: Option<u64>) -> i128 {
     number.map_or(-1, i128::from)
 }
