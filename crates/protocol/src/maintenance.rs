@@ -70,7 +70,7 @@ impl MaintenanceRequest {
         }
     }
 
-    /// Its size on the wire in bytes, without the parts that every message has.
+    /// Its size on the wire in bytes, without the parts that every message has. This encodes it.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         codec::to_bytes(self).len() as u64
@@ -78,7 +78,7 @@ impl MaintenanceRequest {
 }
 
 impl MaintenanceReply {
-    /// Its size on the wire in bytes, without the parts that every message has.
+    /// Its size on the wire in bytes, without the parts that every message has. This encodes it.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         codec::to_bytes(self).len() as u64

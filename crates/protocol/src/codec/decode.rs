@@ -7,6 +7,9 @@ use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, IntoDeserialize
 /// A list reserves memory for at most this many elements, because its length may be false.
 const RESERVED_ELEMENTS_MAX: usize = 1024;
 
+/// Stands for an unexpected text in an error. A quotation could take six times the text's size.
+const A_TEXT: de::Unexpected<'_> = de::Unexpected::Other("a text");
+
 type Name = &'static str;
 type Names = &'static [Name];
 
@@ -16,7 +19,8 @@ pub(super) struct Adapter<T>(pub(super) T);
 /// Wraps the visitor of a structure, and the accessor of its fields.
 struct Fields<T>(T);
 
-/// Defines methods that pass their visitor to the wrapped value: as it is, or in a wrapper.
+/// Defines methods that pass their visitor to the wrapped value. `a(x: T) => b(x), W` defines
+/// `a(x, visitor)` as `b(x, W(visitor))`. A name alone passes the visitor on as it is.
 macro_rules! forward {
     ($($method:ident)*) => {
         $(forward! { $method() => $method(), std::convert::identity; })*
@@ -41,7 +45,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Adapter<D> {
     forward! {
         deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
         deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
-        deserialize_f32 deserialize_f64 deserialize_bool deserialize_char deserialize_unit
+        deserialize_f32 deserialize_f64 deserialize_bool deserialize_char
         deserialize_str deserialize_string deserialize_bytes deserialize_byte_buf
         deserialize_identifier deserialize_any deserialize_ignored_any
     }
@@ -54,6 +58,8 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Adapter<D> {
         deserialize_tuple_struct(_: Name, _: usize) => deserialize_any(), Adapter;
         deserialize_struct(_: Name, _: Names) => deserialize_any(), Fields;
         deserialize_map() => deserialize_map(), Adapter;
+        // This method reads nil too, and refuses a text without quoting it.
+        deserialize_unit() => deserialize_bool(), std::convert::identity;
         deserialize_option() => deserialize_option(), Adapter;
         deserialize_newtype_struct(name: Name) => deserialize_newtype_struct(name), Adapter;
         deserialize_enum(name: Name, all: Names) => deserialize_enum(name, all), Adapter;
@@ -62,7 +68,8 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Adapter<D> {
     serde::forward_to_deserialize_any! { unit_struct }
 }
 
-/// Defines methods that wrap their argument and pass it to the wrapped value.
+/// Defines methods that wrap their argument. `a([&mut] Bound)` defines `a(&mut self, inner: impl
+/// Bound)` as `a(Adapter(inner))` of the wrapped value.
 macro_rules! wrap {
     ($($method:ident([$($this:tt)*] $bound:ident) -> $result:ty;)*) => {
         $(fn $method<T: de::$bound<'de>>($($this)* self, inner: T) -> $result {
@@ -82,6 +89,10 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Adapter<V> {
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.expecting(f)
+    }
+
+    fn visit_str<E: de::Error>(self, _: &str) -> Result<V::Value, E> {
+        Err(E::invalid_type(A_TEXT, &self))
     }
 
     fn visit_none<E: de::Error>(self) -> Result<V::Value, E> {
@@ -140,7 +151,15 @@ impl<'de, A: de::VariantAccess<'de>> de::VariantAccess<'de> for Adapter<A> {
 
     forward! {
         tuple_variant(length: usize) => tuple_variant(length), Adapter;
-        struct_variant(fields: Names) => struct_variant(fields), Fields;
+        struct_variant(_: Names) => newtype_variant_seed(), Fields;
+    }
+}
+
+impl<'de, V: Visitor<'de>> DeserializeSeed<'de> for Fields<V> {
+    type Value = V::Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<V::Value, D::Error> {
+        from.deserialize_any(self)
     }
 }
 
@@ -149,6 +168,10 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Fields<V> {
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.expecting(f)
+    }
+
+    fn visit_str<E: de::Error>(self, _: &str) -> Result<V::Value, E> {
+        Err(E::invalid_type(A_TEXT, &self))
     }
 
     fn visit_seq<A: de::SeqAccess<'de>>(self, mut fields: A) -> Result<V::Value, A::Error> {

@@ -143,4 +143,23 @@ fn a_deeply_nested_unknown_field_is_refused() {
 fn a_byte_string_is_not_a_list() {
     let bytes = to_bytes(&Bytes::from_static(&[1, 2, 3]));
     assert!(from_bytes::<Vec<u64>>(&bytes).is_err());
+    let variant = to_bytes(&BTreeMap::from([("One", Bytes::from_static(&[1, 2, 3]))]));
+    assert!(from_bytes::<OldVariant>(&variant).is_err());
+}
+
+/// A quotation would escape each of these bytes with six.
+#[test]
+fn an_unexpected_text_is_not_quoted() {
+    let text = to_bytes(&"\x7f".repeat(1_000));
+    for error in [
+        from_bytes::<Old>(&text).unwrap_err(),
+        from_bytes::<Vec<u8>>(&text).unwrap_err(),
+        from_bytes::<(u8, u8)>(&text).unwrap_err(),
+        from_bytes::<Added>(&text).unwrap_err(),
+        from_bytes::<Option<bool>>(&text).unwrap_err(),
+        from_bytes::<u128>(&text).unwrap_err(),
+        from_bytes::<()>(&text).unwrap_err(),
+    ] {
+        assert!(error.len() < 100, "{error}");
+    }
 }

@@ -226,7 +226,8 @@ pub(super) fn patience_us(timeout_ms: u32) -> u64 {
 }
 
 impl World {
-    /// Lets the workload act to which this caller id belongs.
+    /// Lets the workload act to which this caller id belongs. Meanwhile it gets no answers and no
+    /// other events. So it may run the world only in `check`, when all its clients have ended.
     pub(super) fn with_workload(
         &mut self,
         caller: u64,
