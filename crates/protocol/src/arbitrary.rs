@@ -60,6 +60,10 @@ pub(crate) fn nodes() -> impl Strategy<Value = BTreeSet<NodeId>> {
     btree_set(node(), 0..4)
 }
 
+pub(crate) fn growing_nodes() -> impl Strategy<Value = crate::NodeSet> {
+    nodes().prop_map(crate::node_set)
+}
+
 fn spec_of(id: u64) -> NodeSpec {
     NodeSpec {
         id: NodeId(id),

@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use crdts::CvRDT as _;
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
-use crate::codec;
+use crate::{NodeSet, codec};
 
 /// The live layouts that a node knows. A fact in here never becomes false later, so nodes merge two
 /// of these by taking the union.
@@ -105,13 +106,15 @@ pub struct LayoutChange {
     pub chosen: ProposedLayout,
     /// The nodes that have finished bootstrap: each has, for every vnode that it will hold, all
     /// data that the previous layouts had.
-    #[cfg_attr(test, proptest(strategy = "nodes()"))]
-    pub bootstrapped: BTreeSet<NodeId>,
+    #[cfg_attr(test, proptest(strategy = "growing_nodes()"))]
+    #[serde(with = "crate::node_set")]
+    pub bootstrapped: NodeSet,
     /// The nodes that know that all nodes have finished bootstrap, and have handed over the vnodes
     /// that they lose. The previous layouts retire once this set contains all nodes of the live
     /// layouts, except dead ones.
-    #[cfg_attr(test, proptest(strategy = "nodes()"))]
-    pub handed_over: BTreeSet<NodeId>,
+    #[cfg_attr(test, proptest(strategy = "growing_nodes()"))]
+    #[serde(with = "crate::node_set")]
+    pub handed_over: NodeSet,
 }
 
 impl LayoutChange {
@@ -120,9 +123,15 @@ impl LayoutChange {
     pub fn new(chosen: ProposedLayout) -> Self {
         LayoutChange {
             chosen,
-            bootstrapped: BTreeSet::new(),
-            handed_over: BTreeSet::new(),
+            bootstrapped: NodeSet::new(),
+            handed_over: NodeSet::new(),
         }
+    }
+
+    /// Adds what another node knows about the progress of the same change.
+    pub fn merge_progress(&mut self, other: &LayoutChange) {
+        self.bootstrapped.merge(other.bootstrapped.clone());
+        self.handed_over.merge(other.handed_over.clone());
     }
 
     /// Whether all nodes of the new layout have finished bootstrap.
@@ -190,11 +199,13 @@ pub struct NamedChange {
     #[cfg_attr(test, proptest(strategy = "nodes()"))]
     pub dead: BTreeSet<NodeId>,
     /// As in [`LayoutChange`].
-    #[cfg_attr(test, proptest(strategy = "nodes()"))]
-    pub bootstrapped: BTreeSet<NodeId>,
+    #[cfg_attr(test, proptest(strategy = "growing_nodes()"))]
+    #[serde(with = "crate::node_set")]
+    pub bootstrapped: NodeSet,
     /// As in [`LayoutChange`].
-    #[cfg_attr(test, proptest(strategy = "nodes()"))]
-    pub handed_over: BTreeSet<NodeId>,
+    #[cfg_attr(test, proptest(strategy = "growing_nodes()"))]
+    #[serde(with = "crate::node_set")]
+    pub handed_over: NodeSet,
 }
 
 /// A proposal for the next layout.

@@ -19,6 +19,7 @@ mod lifetime;
 mod listing;
 mod maintenance;
 mod message;
+mod node_set;
 #[cfg(feature = "openapi")]
 mod openapi;
 mod overview;
@@ -72,6 +73,7 @@ pub use message::{
     BucketsRequest, DecodeError, Header, KeyChange, LeadId, Merge, Message, PROTOCOL_VERSION, Read,
     ReplicaReply, ReplicaRequest, Route, decode_value, encode_value,
 };
+pub use node_set::{NodeSet, node_set};
 #[cfg(feature = "openapi")]
 pub use openapi::OptionalQuorum;
 pub use overview::{NodeOverview, NodeState, Overview, ReportedStatus};

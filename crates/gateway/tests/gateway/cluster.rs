@@ -159,7 +159,7 @@ async fn the_progress_of_a_layout_change_is_returned() {
                 layout,
                 dead: [NodeId(3)].into(),
             },
-            bootstrapped: [NodeId(1)].into(),
+            bootstrapped: quorate_protocol::node_set([NodeId(1)]),
             handed_over: Default::default(),
         }],
         throttle: Default::default(),
@@ -209,7 +209,7 @@ async fn the_progress_of_a_layout_change_is_returned() {
     );
 
     let change = live.changes.last_mut().unwrap();
-    change.bootstrapped = [1, 2, 4].map(NodeId).into();
+    change.bootstrapped = quorate_protocol::node_set([1, 2, 4].map(NodeId));
     script(&live);
     let text = http.get("/v1/cluster/progress").await.body;
     assert!(String::from_utf8_lossy(text.as_ref()).contains("\"retiring\""));

@@ -145,10 +145,7 @@ impl Layouts {
                 Some(known) if known.chosen != change.chosen => {
                     return Err(InvalidLayouts::Split(version));
                 }
-                Some(known) => {
-                    known.bootstrapped.extend(&change.bootstrapped);
-                    known.handed_over.extend(&change.handed_over);
-                }
+                Some(known) => known.merge_progress(change),
                 None if is_next => merged.changes.push(change.clone()),
                 None => {}
             }
@@ -196,12 +193,15 @@ impl Layouts {
         let mut known = self.known.clone();
         let change = known.changes.last_mut()?;
         let is_new = change.chosen.layout.node(me).is_some();
-        let bootstrapped = is_bootstrapped && is_new && change.bootstrapped.insert(me);
+        if is_bootstrapped && is_new {
+            change.bootstrapped.insert(me);
+        }
         // `self` does not contain what was just added to `bootstrapped`. If that completes the
         // change, this node has yet to hand over its data.
-        let handed_over =
-            self.is_change_complete() && has_handed_over && change.handed_over.insert(me);
-        (bootstrapped || handed_over).then_some(known)
+        if self.is_change_complete() && has_handed_over {
+            change.handed_over.insert(me);
+        }
+        (known.changes != self.known.changes).then_some(known)
     }
 
     /// Everything that is known.
@@ -414,12 +414,12 @@ mod tests {
     fn with_progress(layouts: &Layouts, bootstrapped: &[u64], complete: &[u64]) -> LiveLayouts {
         let mut known = layouts.known().clone();
         let change = known.changes.last_mut().expect("a change is under way");
-        change
-            .bootstrapped
-            .extend(bootstrapped.iter().map(|n| NodeId(*n)));
-        change
-            .handed_over
-            .extend(complete.iter().map(|n| NodeId(*n)));
+        bootstrapped
+            .iter()
+            .for_each(|n| change.bootstrapped.insert(NodeId(*n)));
+        complete
+            .iter()
+            .for_each(|n| change.handed_over.insert(NodeId(*n)));
         known
     }
 
@@ -502,7 +502,12 @@ mod tests {
         let own = all
             .with_own_progress(NodeId(0), true, true)
             .expect("something to add");
-        assert!(own.changes[0].bootstrapped.is_empty() && own.changes[1].bootstrapped.len() == 1);
+        assert!(
+            own.changes
+                .iter()
+                .map(|c| c.bootstrapped.read().len())
+                .eq([0, 1])
+        );
         // All nodes were bootstrapped for the second layout before they heard of the third. Then
         // reads use the second.
         let bootstrapped = second

@@ -40,15 +40,19 @@ fn skip_bootstrap(asked: &mut LayoutRequest, known: &LiveLayouts) {
         LayoutRequest::Tell(told) => {
             let all = nodes_of(told);
             if let Some(change) = told.changes.last_mut() {
-                change.bootstrapped.extend(&all);
-                change.handed_over.extend(&all);
+                for node in all {
+                    change.bootstrapped.insert(node);
+                    change.handed_over.insert(node);
+                }
             }
         }
         LayoutRequest::Name(told) => {
             let last = told.changes.last_mut();
             if let Some(change) = last.filter(|c| c.to.version == known.newest().version()) {
-                change.bootstrapped.extend(nodes_of(known));
-                change.handed_over.extend(nodes_of(known));
+                for node in nodes_of(known) {
+                    change.bootstrapped.insert(node);
+                    change.handed_over.insert(node);
+                }
             }
         }
         _ => {}

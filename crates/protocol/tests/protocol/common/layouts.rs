@@ -49,8 +49,8 @@ pub(crate) fn some_known_layouts() -> KnownLayouts {
             current: layout(1),
             changes: vec![LayoutChange {
                 chosen: some_proposed(),
-                bootstrapped: [NodeId(1)].into(),
-                handed_over: BTreeSet::new(),
+                bootstrapped: quorate_protocol::node_set([NodeId(1)]),
+                handed_over: Default::default(),
             }],
             throttle: some_throttle(),
         },
@@ -91,8 +91,8 @@ fn some_known() -> LiveLayouts {
         current: layout(1),
         changes: vec![LayoutChange {
             chosen: some_proposed(),
-            bootstrapped: [NodeId(1), NodeId(2)].into(),
-            handed_over: [NodeId(2)].into(),
+            bootstrapped: quorate_protocol::node_set([NodeId(1), NodeId(2)]),
+            handed_over: quorate_protocol::node_set([NodeId(2)]),
         }],
         throttle: BootstrapThrottle::default(),
     }
