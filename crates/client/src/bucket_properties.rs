@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use quorate_protocol::{Answer, BucketAction, PropertyChanges, Request};
+use quorate_protocol::{Answer, BucketAction, BucketKind, PropertyChanges, Request};
 
 use crate::bucket::Bucket;
 use crate::client::Client;
@@ -29,9 +29,37 @@ pub enum Kind {
     Redis,
 }
 
+#[doc(hidden)]
+impl From<Kind> for BucketKind {
+    fn from(kind: Kind) -> Self {
+        match kind {
+            Kind::Register => BucketKind::Register,
+            Kind::Lww => BucketKind::Lww,
+            Kind::Counter => BucketKind::Counter,
+            Kind::Set => BucketKind::Set,
+            Kind::Map => BucketKind::Map,
+            Kind::Redis => BucketKind::Redis,
+        }
+    }
+}
+
+#[doc(hidden)]
+impl From<BucketKind> for Kind {
+    fn from(kind: BucketKind) -> Self {
+        match kind {
+            BucketKind::Register => Kind::Register,
+            BucketKind::Lww => Kind::Lww,
+            BucketKind::Counter => Kind::Counter,
+            BucketKind::Set => Kind::Set,
+            BucketKind::Map => Kind::Map,
+            BucketKind::Redis => Kind::Redis,
+        }
+    }
+}
+
 impl fmt::Display for Kind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        quorate_protocol::BucketKind::from(*self).fmt(f)
+        BucketKind::from(*self).fmt(f)
     }
 }
 
@@ -55,7 +83,7 @@ impl BucketDescription {
     /// The kind of its values. `None` if only later versions of the client know it.
     #[must_use]
     pub fn kind(&self) -> Option<Kind> {
-        let kind: quorate_protocol::BucketKind = self.0.kind.parse().ok()?;
+        let kind: BucketKind = self.0.kind.parse().ok()?;
         Some(kind.into())
     }
 

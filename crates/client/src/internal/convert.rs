@@ -3,40 +3,12 @@
 use quorate_crdt::Value as TypedValue;
 use quorate_protocol as protocol;
 
-use crate::bucket_properties::{BucketDescription, Kind};
+use crate::bucket_properties::BucketDescription;
 use crate::explain::Explanation;
 use crate::lifetime::Lifetime;
 use crate::listing::{Content, Entry};
 use crate::quorum::IntoQuorum;
 use crate::reads::{Shown, Sibling, Value};
-
-#[doc(hidden)]
-impl From<Kind> for protocol::BucketKind {
-    fn from(kind: Kind) -> Self {
-        match kind {
-            Kind::Register => protocol::BucketKind::Register,
-            Kind::Lww => protocol::BucketKind::Lww,
-            Kind::Counter => protocol::BucketKind::Counter,
-            Kind::Set => protocol::BucketKind::Set,
-            Kind::Map => protocol::BucketKind::Map,
-            Kind::Redis => protocol::BucketKind::Redis,
-        }
-    }
-}
-
-#[doc(hidden)]
-impl From<protocol::BucketKind> for Kind {
-    fn from(kind: protocol::BucketKind) -> Self {
-        match kind {
-            protocol::BucketKind::Register => Kind::Register,
-            protocol::BucketKind::Lww => Kind::Lww,
-            protocol::BucketKind::Counter => Kind::Counter,
-            protocol::BucketKind::Set => Kind::Set,
-            protocol::BucketKind::Map => Kind::Map,
-            protocol::BucketKind::Redis => Kind::Redis,
-        }
-    }
-}
 
 #[doc(hidden)]
 impl From<BucketDescription> for protocol::BucketDescription {
