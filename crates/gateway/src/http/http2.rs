@@ -1,8 +1,8 @@
 //! Serves HTTP/2 connections, and closes them when nothing happens on them.
 //!
 //! HTTP/2 has flow control for each stream, so a client can stop reading a single response. The
-//! socket then has nothing to write, and [`MinRateStream`](crate::shared::min_rate::MinRateStream) does not
-//! notice the slow client. So this module checks whether each response makes progress.
+//! socket then has nothing to write, and `MinRateStream` does not notice the slow client. So this
+//! module checks whether each response makes progress.
 
 use std::convert::Infallible;
 use std::future::Future;
