@@ -92,9 +92,9 @@ fn a_durable_put_waits_for_syncs() {
     for (options, waits) in [(w(2), false), (durable, true)] {
         let caller = c.ask(0, put(KEY, "one litre").with(options));
         c.lose(0, 2);
-        c.write(0);
+        c.write_disk(0);
         c.deliver(0, 1);
-        c.write(1);
+        c.write_disk(1);
         if waits {
             assert!(c.wire.is_empty() && !c.is_written(caller));
             c.sync(1);

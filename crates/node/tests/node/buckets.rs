@@ -232,7 +232,7 @@ fn a_read_in_a_new_generation_waits_for_the_disk() {
     c.round_trip(0, 2);
     c.deliver(0, 2);
     assert!(c.wire.iter().all(|e| e.from != 2), "n2 answers too early");
-    c.write(2);
+    c.write_disk(2);
     c.deliver(2, 0);
     assert_eq!(c.answer_to(got), Some(&absent()));
 }

@@ -320,7 +320,7 @@ fn a_retry_of_a_counted_increment_succeeds_in_spite_of_its_condition() {
     c.change(0, increment(1));
     let read = c.call(1, get(KEY)).typed();
     let add = |again| {
-        named(2, "sale 1", again)
+        increment_with_id(2, "sale 1", again)
             .having_seen(&read.context)
             .on_condition(Condition::Unchanged)
     };

@@ -41,9 +41,9 @@ fn clients_can_change_the_deadline_of_every_kind_of_value() {
         c.change(1, touch(3 * TTL));
         assert_eq!(c.deadline(2, 3), after(3 * TTL), "{kind}");
         let touched = c.call(2, touch(2 * TTL).with(with_body()));
-        assert_eq!(ends(&touched), after(3 * TTL), "{kind}");
+        assert_eq!(deadline_in(&touched), after(3 * TTL), "{kind}");
         let touched = c.call(2, touch(4 * TTL).with(with_body()));
-        assert_eq!(ends(&touched), after(4 * TTL), "{kind}");
+        assert_eq!(deadline_in(&touched), after(4 * TTL), "{kind}");
 
         c.change(0, expire(Lifetime::Unlimited));
         assert_eq!(c.deadline(1, 3), Some(None), "{kind}");
@@ -229,12 +229,12 @@ fn a_counter_with_a_ttl_if_new_limits_a_rate() {
 fn a_new_counter_does_not_get_the_deadline_of_a_deleted_one() {
     for old in [Lifetime::Unlimited, Lifetime::Ms(ms(20 * HOUR))] {
         let mut c = Cluster::expiring(3, BucketKind::Counter);
-        c.change(0, lasting(named(5, "a", false), old));
+        c.change(0, lasting(increment_with_id(5, "a", false), old));
         c.change(0, delete(KEY));
         let end = c.now_ms() + ms(TTL);
         for id in ["b", "c"] {
             let if_new = Lifetime::MsIfNew(ms(TTL));
-            c.change(0, lasting(named(1, id, false), if_new));
+            c.change(0, lasting(increment_with_id(1, id, false), if_new));
         }
         assert_eq!(c.value(1), Some(Value::Counter(2)));
         assert_eq!(c.deadline(1, 3), Some(Some(end)));

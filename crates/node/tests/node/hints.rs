@@ -17,7 +17,7 @@ fn two_of_three() -> Refusal {
 
 #[test]
 fn a_restarted_holder_hands_off_its_hints() {
-    let (mut c, p, f) = stage(Cluster::of(4));
+    let (mut c, p, f) = with_roles(Cluster::of(4));
     c.close_links(p[2]);
     c.store(p[0], put(KEY, "v").with(w(3)));
     assert_eq!(c.hints(f[0]), 1);
@@ -39,7 +39,7 @@ fn a_restarted_holder_hands_off_its_hints() {
 /// The target takes longer to answer than the holder of the hint waits at first.
 #[test]
 fn a_slow_target_gets_its_hints() {
-    let (mut c, p, f) = stage(Cluster::of(4));
+    let (mut c, p, f) = with_roles(Cluster::of(4));
     c.close_links(p[2]);
     c.store(p[0], put(KEY, "v").with(w(3)));
     c.open_links(p[2]);
@@ -51,7 +51,7 @@ fn a_slow_target_gets_its_hints() {
 /// still gets its hints.
 #[test]
 fn a_slow_target_does_not_hold_up_others() {
-    let (mut c, p, f) = stage(Cluster::of(4));
+    let (mut c, p, f) = with_roles(Cluster::of(4));
     let (slow, fast) = (p[1].min(p[2]), p[1].max(p[2]));
     for (target, bytes) in [(slow, 2 << 20), (fast, 1)] {
         let record = record_with(&[(foreign(1), &"v".repeat(bytes))], &[]);
@@ -66,7 +66,7 @@ fn a_slow_target_does_not_hold_up_others() {
 #[test]
 fn acknowledgements_come_from_distinct_nodes() {
     // Two primaries are down, and the only fallback can replace just one of them.
-    let (mut c, p, _) = stage(Cluster::of(4));
+    let (mut c, p, _) = with_roles(Cluster::of(4));
     c.close_links(p[1]);
     c.close_links(p[2]);
     let sent = c.wire.len();
@@ -75,7 +75,7 @@ fn acknowledgements_come_from_distinct_nodes() {
     assert_eq!(c.wire.len(), sent, "nothing was sent");
     c.store(p[0], put(KEY, "v").with(w(2)));
     // With one more node, three nodes can acknowledge.
-    let (mut c, p, f) = stage(Cluster::of(5));
+    let (mut c, p, f) = with_roles(Cluster::of(5));
     c.close_links(p[1]);
     c.close_links(p[2]);
     c.store(p[0], put(KEY, "v").with(w(3)));
@@ -84,7 +84,7 @@ fn acknowledgements_come_from_distinct_nodes() {
 
 #[test]
 fn fallbacks_count_for_w_and_dw_and_not_for_pw() {
-    let (mut c, p, _) = stage(Cluster::of(4));
+    let (mut c, p, _) = with_roles(Cluster::of(4));
     c.close_links(p[2]);
     let refused = c.refused_at_once(p[0], put(KEY, "v").with(w(3).pw(3)));
     assert_eq!(refused, two_of_three());
@@ -98,7 +98,7 @@ fn fallbacks_count_for_w_and_dw_and_not_for_pw() {
 
 #[test]
 fn a_strict_write_asks_no_fallback() {
-    let (mut c, p, _) = stage(Cluster::of(4));
+    let (mut c, p, _) = with_roles(Cluster::of(4));
     c.close_links(p[2]);
     let refused = c.refused_at_once(p[0], put(KEY, "v").with(w(3).sloppy(false)));
     assert_matches!(refused, Refusal::Unavailable { .. });
@@ -115,7 +115,7 @@ fn a_strict_write_asks_no_fallback() {
 
 #[test]
 fn a_fallback_replaces_a_primary_that_is_lost_during_a_write() {
-    let (mut c, p, f) = stage(Cluster::of(4));
+    let (mut c, p, f) = with_roles(Cluster::of(4));
     let write = c.ask(p[0], put(KEY, "v").with(w(3)));
     c.close_links(p[1]);
     c.settle();
@@ -125,7 +125,7 @@ fn a_fallback_replaces_a_primary_that_is_lost_during_a_write() {
 
 #[test]
 fn a_fallback_replaces_a_full_primary_but_no_overloaded_one() {
-    let (mut c, p, f) = stage(Cluster::of(4));
+    let (mut c, p, f) = with_roles(Cluster::of(4));
     c.free_bytes(p[1], 1);
     c.store(p[0], put(KEY, "v").with(w(3)));
     assert_eq!(c.hints(f[0]), 1);
@@ -136,7 +136,7 @@ fn a_fallback_replaces_a_full_primary_but_no_overloaded_one() {
     c.run_a_while();
     assert_eq!((c.all_hints(), c.live(p[1], KEY).len()), (0, 1));
 
-    let (mut c, p, _) = stage(Cluster::of(4));
+    let (mut c, p, _) = with_roles(Cluster::of(4));
     let write = c.ask(p[0], put(KEY, "v").with(w(3)));
     let id = c.request_id(p[0], p[1]);
     c.lose(p[0], p[1]);
@@ -149,7 +149,7 @@ fn a_fallback_replaces_a_full_primary_but_no_overloaded_one() {
 #[test]
 fn a_fallback_with_too_many_hints_does_not_count_for_a_write() {
     let c = Cluster::limited(4, |l| l.hint_bytes_max = 200);
-    let (mut c, p, f) = stage(c);
+    let (mut c, p, f) = with_roles(c);
     c.close_links(p[2]);
     c.store(p[0], put(KEY, "v").with(w(3)));
     let long = "x".repeat(200);
@@ -168,7 +168,7 @@ fn a_fallback_with_too_many_hints_does_not_count_for_a_write() {
 
 #[test]
 fn no_hints_are_stored_on_a_nearly_full_disk() {
-    let (mut c, p, f) = stage(Cluster::of(4));
+    let (mut c, p, f) = with_roles(Cluster::of(4));
     c.close_links(p[2]);
     c.free_bytes(f[0], 1);
     assert!(!c.call(p[0], put(KEY, "v").with(w(3))).is_written());
@@ -178,7 +178,7 @@ fn no_hints_are_stored_on_a_nearly_full_disk() {
 #[test]
 fn the_number_of_pending_hint_writes_is_limited() {
     let c = Cluster::limited(4, |l| l.hint_writes_max = 1);
-    let (mut c, p, f) = stage(c);
+    let (mut c, p, f) = with_roles(c);
     c.close_links(p[2]);
     let first = c.ask(p[0], put(KEY, "v").with(w(3)));
     let second = c.ask(p[0], put(KEY, "v").with(w(3)));
@@ -212,7 +212,7 @@ fn fallbacks_count_only_for_the_quorum_of_their_own_region() {
 
 #[test]
 fn a_fallback_coordinates_while_all_primaries_are_down() {
-    let (mut c, p, f) = stage(Cluster::of(5));
+    let (mut c, p, f) = with_roles(Cluster::of(5));
     p.iter().for_each(|node| c.close_links(*node));
     let seen = c.call(f[0], put(KEY, "v")).context();
     assert_eq!(c.hints(f[0]), 3, "it keeps it for each of them");
@@ -256,7 +256,7 @@ fn a_node_outside_the_layout_coordinates_while_all_primaries_are_down() {
 
 #[test]
 fn a_restarted_fallback_generates_new_dots() {
-    let (mut c, p, f) = stage(Cluster::of(5));
+    let (mut c, p, f) = with_roles(Cluster::of(5));
     p.iter().for_each(|node| c.close_links(*node));
     c.store(f[0], put(KEY, "v"));
     c.restart(f[0], 0);
@@ -267,7 +267,7 @@ fn a_restarted_fallback_generates_new_dots() {
 
 #[test]
 fn a_read_asks_fallbacks_only_if_too_few_primaries_are_up() {
-    let (mut c, p, f) = stage(Cluster::of(5));
+    let (mut c, p, f) = with_roles(Cluster::of(5));
     c.store(p[0], put(KEY, "old"));
     c.close_links(p[2]);
     let read = c.ask(p[0], get(KEY));
@@ -308,7 +308,7 @@ fn a_read_asks_fallbacks_only_if_too_few_primaries_are_up() {
 fn a_fallback_without_a_hint_does_not_count_for_a_read() {
     // Regression test: the primary's digest was compared with the empty answer of a fallback, and
     // the read returned "absent".
-    let (mut c, p, f) = stage(Cluster::of(5));
+    let (mut c, p, f) = with_roles(Cluster::of(5));
     c.store(p[0], put(KEY, "v").with(w(3)));
     c.close_links(p[2]);
     for coordinator in [p[0], p[1]] {
@@ -324,7 +324,7 @@ fn a_fallback_without_a_hint_does_not_count_for_a_read() {
 
 #[test]
 fn the_explanation_names_fallbacks_and_their_primaries() {
-    let (mut c, p, f) = stage(Cluster::of(4));
+    let (mut c, p, f) = with_roles(Cluster::of(4));
     c.close_links(p[2]);
     let write = c.call(p[0], put(KEY, "v").with(w(3)).explained());
     let (_, explanation) = write.explained();
@@ -337,7 +337,7 @@ fn the_explanation_names_fallbacks_and_their_primaries() {
 
 #[test]
 fn a_coordinating_fallback_is_in_its_own_explanation() {
-    let (mut c, p, f) = stage(Cluster::of(5));
+    let (mut c, p, f) = with_roles(Cluster::of(5));
     p.iter().for_each(|node| c.close_links(*node));
     let (_, explanation) = c.call(f[0], put(KEY, "v").explained()).explained();
     let stood_in: Vec<_> = explanation.replicas[3..]
@@ -357,7 +357,7 @@ fn a_coordinating_fallback_is_in_its_own_explanation() {
 
 /// A fallback holds a hint for the third primary, which is back. The handoff message is in flight.
 fn during_handoff() -> (Cluster, [usize; 3], Vec<usize>) {
-    let (mut c, p, f) = stage(Cluster::of(4));
+    let (mut c, p, f) = with_roles(Cluster::of(4));
     c.close_links(p[2]);
     c.store(p[0], put(KEY, "v").with(w(3)));
     c.open_links(p[2]);
@@ -435,7 +435,7 @@ fn a_hint_that_changes_during_its_handoff_is_kept() {
 #[test]
 fn hints_of_a_dropped_bucket_are_deleted() {
     // The holder learns of the drop while the target is down.
-    let (mut c, p, _) = stage(Cluster::of(4));
+    let (mut c, p, _) = with_roles(Cluster::of(4));
     c.close_links(p[2]);
     c.store(p[0], put(KEY, "v").with(w(3)));
     c.ask(p[0], drop_bucket());
@@ -443,7 +443,7 @@ fn hints_of_a_dropped_bucket_are_deleted() {
     assert_eq!(c.all_hints(), 0);
     // The target learns of the drop while the holder is down. The holder learns of it at the
     // handoff.
-    let (mut c, p, f) = stage(Cluster::of(4));
+    let (mut c, p, f) = with_roles(Cluster::of(4));
     c.close_links(p[2]);
     c.store(p[0], put(KEY, "v").with(w(3)));
     c.close_links(f[0]);
@@ -460,7 +460,7 @@ fn hints_of_a_dropped_bucket_are_deleted() {
 #[test]
 fn the_handoff_keeps_to_its_byte_rate_and_ends() {
     let c = Cluster::limited(4, |l| l.background_bytes_per_second = 10_000);
-    let (mut c, p, _) = stage(c);
+    let (mut c, p, _) = with_roles(c);
     c.close_links(p[2]);
     let target = p[2];
     let value = "x".repeat(1_000);

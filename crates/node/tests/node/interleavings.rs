@@ -227,7 +227,7 @@ impl World {
                     c.wire.remove(which % sent);
                 }
             }
-            Step::Write(at) if self.os => c.write(*at),
+            Step::Write(at) if self.os => c.write_disk(*at),
             Step::Write(at) | Step::Sync(at) => c.sync(*at),
             Step::FailSync(at) => c.disks[*at].fail_next_sync(),
             Step::Up(a, b) => c.up(*a, *b),

@@ -137,8 +137,8 @@ fn the_only_holders_of_a_write_cannot_be_declared_dead() {
     let (a, b) = (of(KEY)[0], of(KEY)[1]);
     let asked = (0..5).find(|n| ![a, b].contains(n)).expect("one is left");
     let rest = (0..7).filter(|n| ![a, b].contains(n));
-    let caller = c.call(asked, layout_of(2, rest, &[a, b]));
-    assert_says(&caller.why(Refusal::Impossible), "no majority");
+    let answer = c.call(asked, layout_of(2, rest, &[a, b]));
+    assert_says(&answer.why(Refusal::Impossible), "no majority");
 
     // There are four replicas in two regions. The two replicas of one region may have been a local
     // quorum.
@@ -152,8 +152,8 @@ fn the_only_holders_of_a_write_cannot_be_declared_dead() {
             ..layout(2, [], dead)
         }))
     };
-    let caller = c.call(2, apply(&[5, 2, 3, 4], &[0, 1]));
-    assert_says(&caller.why(Refusal::Impossible), "no majority");
+    let answer = c.call(2, apply(&[5, 2, 3, 4], &[0, 1]));
+    assert_says(&answer.why(Refusal::Impossible), "no majority");
     c.apply(2, apply(&[0, 5, 2, 3, 4], &[1]));
 }
 
@@ -483,7 +483,7 @@ fn a_node_that_never_finished_its_bootstrap_abstains() {
     }
     let copy = c.disks[1].copy();
     for key in &keys {
-        c.store(0, delete(key).with(r(3)).with(w(3)));
+        c.store(0, delete(key).with(w(3).r(3)));
     }
     c.quietly(|c| c.run_for(20 * SECOND));
     assert!(

@@ -1,10 +1,8 @@
 //! Layout changes after a node was cut off or restarted, and has missed something.
 
-use std::collections::BTreeSet;
-
 use quorate_protocol::{
-    BucketAction, LayoutReply, LayoutRequest, LiveLayouts, Message, NamedLayouts, ReplicaReply,
-    ReplicaRequest,
+    BucketAction, LayoutReply, LayoutRequest, LiveLayouts, Message, NamedLayouts, NodeSet,
+    ReplicaReply, ReplicaRequest,
 };
 use quorate_ring::NodeId;
 
@@ -46,7 +44,7 @@ fn the_replica_set_of_a_dropped_bucket_leaves_no_vnode_incomplete() {
 }
 
 /// Whether a message says that node 0 has handed over its data, or that layout 1 is retired.
-fn is_over<'a>(current: u64, mut handed_over: impl Iterator<Item = &'a BTreeSet<NodeId>>) -> bool {
+fn is_over<'a>(current: u64, mut handed_over: impl Iterator<Item = &'a NodeSet>) -> bool {
     current >= 2 || handed_over.any(|nodes| nodes.contains(&NodeId(0)))
 }
 

@@ -16,7 +16,7 @@ fn a_removal_counts_if_no_hidden_value_explains_it() {
         vec![(hidden, "hidden")],
         vec![(hidden, "hidden"), (new, "new")],
     ] {
-        let (mut c, p, f) = stage(Cluster::at_rest(4, calm()));
+        let (mut c, p, f) = with_roles(Cluster::at_rest(4, calm()));
         c.store_record(p[0], KEY, &record_with(&[(hidden, "hidden")], &[]));
         c.store_record(p[0], KEY, &record_with(&[(old, "old")], &[hidden]));
         purge(&mut c, p[0], &[hidden]);
@@ -39,7 +39,7 @@ fn a_removal_counts_if_no_hidden_value_explains_it() {
 /// is purged. Only a fallback still has the tombstone, together with a hidden value.
 #[test]
 fn a_primary_is_asked_again_about_a_value_removed_meanwhile() {
-    let (mut c, p, f) = stage(Cluster::at_rest(4, calm()));
+    let (mut c, p, f) = with_roles(Cluster::at_rest(4, calm()));
     let (old, hidden, new) = (foreign(1), foreign(2), foreign(3));
     let kept = record_with(&[(hidden, "hidden"), (new, "new")], &[old]);
     c.inject(p[0], f[0], c.hint(u64::MAX, &kept, p[2]));
@@ -61,7 +61,7 @@ fn a_primary_is_asked_again_about_a_value_removed_meanwhile() {
 /// another value that replaces this one.
 #[test]
 fn a_primary_is_asked_again_if_it_received_a_hint_meanwhile() {
-    let (mut c, p, f) = stage(Cluster::at_rest(4, calm()));
+    let (mut c, p, f) = with_roles(Cluster::at_rest(4, calm()));
     let (old, new, newer, beside) = (foreign(1), foreign(2), foreign(3), foreign(4));
     let before = record_with(&[(old, "old"), (beside, "beside")], &[]);
     c.store_record(p[0], KEY, &before);
@@ -84,7 +84,7 @@ fn a_primary_is_asked_again_if_it_received_a_hint_meanwhile() {
 /// count as the second reply.
 #[test]
 fn a_duplicate_reply_does_not_count_for_a_second_question() {
-    let (mut c, p, f) = stage(Cluster::at_rest(4, calm()));
+    let (mut c, p, f) = with_roles(Cluster::at_rest(4, calm()));
     let (old, new, newer) = (foreign(1), foreign(2), foreign(3));
     c.store_record(p[1], KEY, &record_with(&[(old, "old")], &[]));
     let kept = record_with(&[(new, "new")], &[old]);

@@ -97,7 +97,7 @@ fn a_put_goes_on_if_its_read_fails() {
 
 #[test]
 fn a_fallback_replaces_the_values_in_its_hints() {
-    let (mut c, p, f) = stage(Cluster::of(5));
+    let (mut c, p, f) = with_roles(Cluster::of(5));
     let at = f[0];
     for node in p {
         c.close_links(node);

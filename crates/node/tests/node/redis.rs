@@ -34,8 +34,8 @@ fn a_script_reads_where_it_writes() {
     let read = c.call(second, get("limit").with(before_write)).typed();
     assert!(read.expires_ms > read.read_ms, "{read:?}");
     let write = run("limit", "INCR").having_seen(&read.context);
-    let caller = c.call(second, write.on_condition(Condition::Unchanged));
-    assert_matches!(caller, Answer::Keys(_));
+    let answer = c.call(second, write.on_condition(Condition::Unchanged));
+    assert_matches!(answer, Answer::Keys(_));
 }
 
 /// A node does not know whether its clock is right before it has heard of others. Its clients can

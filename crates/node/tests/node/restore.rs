@@ -52,7 +52,7 @@ fn a_write_between_read_and_restore_becomes_a_sibling() {
 
 #[test]
 fn a_primary_lost_during_a_restore_gets_all_values_later() {
-    let (mut c, p, f) = stage(Cluster::of(4));
+    let (mut c, p, f) = with_roles(Cluster::of(4));
     c.ask(p[0], restore(&["a", "b"]));
     // The primary goes down before the change arrives. So the coordinator builds the change again
     // for the fallback.

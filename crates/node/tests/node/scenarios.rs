@@ -193,7 +193,7 @@ fn a_durable_merge_of_a_written_record_requests_a_sync() {
     let first = c.merge(1, "k", &record);
     assert_eq!(c.replies_to(1, 0, first), []);
     let written = ReplicaReply::Merged { synced: false };
-    assert_eq!(c.replies_after(|c| c.write(0)), [written]);
+    assert_eq!(c.replies_after(|c| c.write_disk(0)), [written]);
     let message = c.merge_as(2, "k", &record, |merge| merge.durable = true);
     assert_eq!(c.replies_to(1, 0, message), []);
     let pending = c.disks[0].pending();

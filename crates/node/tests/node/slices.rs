@@ -87,7 +87,7 @@ fn large_values_that_have_expired_are_deleted_in_slices() {
     let mut c = Cluster::collecting(1);
     let ends = c.now_ms() + 1_000;
     for (i, key) in c.keys_of_one_partition(KEYS).iter().enumerate() {
-        c.store_record(0, key, &ending(i as u64 + 1, &large(i), ends));
+        c.store_record(0, key, &expiring_record(i as u64 + 1, &large(i), ends));
     }
     c.pass_on_clocks(SECOND + SKEW);
     c.run_for(20 * SECOND);

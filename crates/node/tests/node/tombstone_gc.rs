@@ -37,7 +37,7 @@ fn hinted(c: &Cluster, at: usize) -> Vec<Dot> {
 
 #[test]
 fn a_late_hint_does_not_restore_a_value_after_tombstone_gc() {
-    let (mut c, p, f) = stage(Cluster::at_rest(4, with_gc()));
+    let (mut c, p, f) = with_roles(Cluster::at_rest(4, with_gc()));
     c.disconnect(p[2]);
     c.store(p[0], put(KEY, "v").with(w(3)));
     assert_eq!(c.hints(f[0]), 1);
@@ -68,7 +68,7 @@ fn a_late_hint_does_not_restore_a_value_after_tombstone_gc() {
 
 #[test]
 fn a_tombstone_is_kept_while_one_primary_is_down() {
-    let (mut c, p, _) = stage(Cluster::at_rest(4, with_gc()));
+    let (mut c, p, _) = with_roles(Cluster::at_rest(4, with_gc()));
     c.store(p[0], put(KEY, "v").with(w(3)));
     c.disconnect(p[2]);
     c.store(p[0], delete(KEY));
@@ -88,7 +88,7 @@ fn a_tombstone_is_kept_while_one_primary_is_down() {
 /// before it confirmed, so a late copy of the value is still rejected.
 #[test]
 fn a_confirmed_tombstone_survives_a_power_loss() {
-    let (mut c, p, _) = stage(Cluster::at_rest(4, with_gc()));
+    let (mut c, p, _) = with_roles(Cluster::at_rest(4, with_gc()));
     c.store(p[0], put(KEY, "v").with(w(3)));
     let dot = c.first_dot(p[0], KEY);
     c.store(p[0], delete(KEY).with(w(3)));
@@ -110,7 +110,7 @@ fn a_restart_voids_earlier_confirmations() {
             tombstone_gc_interval: 3 * SECOND,
             ..calm()
         };
-        let (mut c, p, _) = stage(Cluster::at_rest(4, limits));
+        let (mut c, p, _) = with_roles(Cluster::at_rest(4, limits));
         c.store(p[0], put(KEY, "v").with(w(3)));
         c.store(p[0], delete(KEY).with(w(3)));
         c.run_for(4 * SECOND);
@@ -130,7 +130,7 @@ fn a_restart_voids_earlier_confirmations() {
 /// both were removed.
 #[test]
 fn a_hint_is_not_refused_again_after_a_missing_value_check() {
-    let (mut c, p, f) = stage(Cluster::at_rest(4, with_gc()));
+    let (mut c, p, f) = with_roles(Cluster::at_rest(4, with_gc()));
     c.disconnect(p[2]);
     c.store(p[0], put(KEY, "a").with(w(3)));
     c.store(p[0], put(KEY, "b").keeping_all().with(w(3)));
@@ -182,7 +182,7 @@ fn a_tombstone_is_kept_until_earlier_reads_are_over() {
         tombstone_gc_interval: 3 * SECOND,
         ..calm()
     };
-    let (mut c, p, _) = stage(Cluster::at_rest(4, limits));
+    let (mut c, p, _) = with_roles(Cluster::at_rest(4, limits));
     c.run_for(3 * SECOND);
     c.store(p[0], put(KEY, "v").with(w(3)));
     let read = c.ask(p[0], get(KEY).with(r(2)));
@@ -201,7 +201,7 @@ fn a_tombstone_is_kept_until_earlier_reads_are_over() {
 /// A replica that has missed a put does not hide its value.
 #[test]
 fn a_read_shows_a_value_that_one_replica_never_had() {
-    let (mut c, p, _) = stage(Cluster::at_rest(4, calm()));
+    let (mut c, p, _) = with_roles(Cluster::at_rest(4, calm()));
     c.store_record(p[0], KEY, &record_with(&[(foreign(1), "v")], &[]));
     assert_eq!(c.read(p[0], get(KEY).with(r(3))), ["v"]);
     assert_eq!(c.live(p[2], KEY), ["v"]);
@@ -209,7 +209,7 @@ fn a_read_shows_a_value_that_one_replica_never_had() {
 
 #[test]
 fn a_hinted_value_that_the_primaries_deleted_is_not_shown() {
-    let (mut c, p, f) = stage(Cluster::at_rest(4, with_gc()));
+    let (mut c, p, f) = with_roles(Cluster::at_rest(4, with_gc()));
     c.disconnect(p[2]);
     c.store(p[0], put(KEY, "v").with(w(3)));
     c.disconnect(f[0]);
@@ -232,7 +232,7 @@ fn a_hinted_value_that_the_primaries_deleted_is_not_shown() {
 /// The same, but no reachable primary has ever had the value. So the fallback's copy is shown.
 #[test]
 fn a_hinted_value_that_no_primary_has_seen_is_shown() {
-    let (mut c, p, f) = stage(Cluster::at_rest(4, with_gc()));
+    let (mut c, p, f) = with_roles(Cluster::at_rest(4, with_gc()));
     c.disconnect(p[2]);
     c.disconnect(p[1]);
     c.store(f[0], put(KEY, "v").with(w(2)));
@@ -248,7 +248,7 @@ fn a_hinted_value_that_no_primary_has_seen_is_shown() {
 /// accept the values of other keys, and still reject those of this key.
 #[test]
 fn a_purged_tombstone_range_affects_only_its_own_key() {
-    let (mut c, p, _) = stage(Cluster::at_rest(4, with_gc()));
+    let (mut c, p, _) = with_roles(Cluster::at_rest(4, with_gc()));
     let other = (0..)
         .map(|i| format!("other-{i}"))
         .find(|key| c.vnode(key) == c.vnode(KEY))
@@ -287,7 +287,7 @@ fn a_replica_that_missed_overwrites_keeps_no_residual_tombstones() {
         anti_entropy_interval: SECOND,
         ..with_gc()
     };
-    let (mut c, p, f) = stage(Cluster::at_rest(4, limits));
+    let (mut c, p, f) = with_roles(Cluster::at_rest(4, limits));
     c.store(p[0], put(KEY, "0").with(w(3)));
     c.disconnect(p[2]);
     let mut overwritten = Vec::new();
@@ -326,7 +326,7 @@ fn a_replica_that_missed_overwrites_keeps_no_residual_tombstones() {
 /// removed one.
 #[test]
 fn tombstone_gc_sends_removals_with_their_replacements() {
-    let (mut c, p, _) = stage(Cluster::at_rest(4, with_gc()));
+    let (mut c, p, _) = with_roles(Cluster::at_rest(4, with_gc()));
     let old = record_with(&[(foreign(1), "old")], &[]);
     c.store_record_on(p, KEY, &old);
     let new = record_with(&[(foreign(2), "new")], &[foreign(1)]);
@@ -339,7 +339,7 @@ fn tombstone_gc_sends_removals_with_their_replacements() {
 /// A replica whose disk has failed still knows that it has never had a value.
 #[test]
 fn a_replica_with_a_failed_disk_does_not_hide_a_hinted_value() {
-    let (mut c, p, f) = stage(Cluster::at_rest(4, calm()));
+    let (mut c, p, f) = with_roles(Cluster::at_rest(4, calm()));
     for at in p {
         c.disconnect(at);
     }
@@ -407,7 +407,7 @@ fn tombstones_are_collected_as_fast_as_they_arrive() {
 /// tombstones of a key that is written all the time are purged, too.
 #[test]
 fn a_replica_that_is_behind_confirms_earlier_tombstones() {
-    let (mut c, p, _) = stage(Cluster::at_rest(4, calm()));
+    let (mut c, p, _) = with_roles(Cluster::at_rest(4, calm()));
     let behind = record_with(&[(foreign(2), "b")], &[foreign(1)]);
     c.store_record(p[2], KEY, &behind);
     let asked = MaintenanceRequest::ConfirmTombstones(c.tombstones(&[foreign(1), foreign(2)]));

@@ -157,7 +157,7 @@ fn a_late_write_of_an_expired_value_is_hidden_and_deleted() {
 fn read_repair_neither_extends_nor_restores_expired_values() {
     let mut c = Cluster::collecting(3);
     let ends = c.now_ms() + 60_000;
-    c.store_record(0, "k", &ending(1, "v", ends));
+    c.store_record(0, "k", &expiring_record(1, "v", ends));
     c.pass_on_clocks(TTL / 2);
     assert_eq!(c.read(1, get("k").with(r(3))), ["v"]);
     for at in 0..3 {
@@ -327,7 +327,7 @@ fn expired_values_are_found_in_slices_despite_clock_jumps() {
     for i in 0..9u64 {
         // Some keys have two values with different deadlines.
         let key = format!("key-{}", i % 6);
-        c.store_record(0, &key, &ending(i + 1, "v", NOON + 1_000 + i));
+        c.store_record(0, &key, &expiring_record(i + 1, "v", NOON + 1_000 + i));
     }
     c.set_clock_to(0, NOON + 30_000);
     c.settle();
@@ -342,7 +342,7 @@ fn expired_values_are_found_in_slices_despite_clock_jumps() {
     // The clock is an hour behind when a value is stored. So its deadline is earlier than the
     // position that the sweep has already reached.
     c.set_clock_to(0, NOON - 3_600_000);
-    c.store_record(0, "early", &ending(20, "v", NOON - 3_500_000));
+    c.store_record(0, "early", &expiring_record(20, "v", NOON - 3_500_000));
     assert_eq!(c.rows(0, Family::Deadlines), 1);
     c.set_clock_to(0, NOON + 31_000);
     c.settle();

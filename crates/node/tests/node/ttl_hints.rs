@@ -17,7 +17,7 @@ fn with_few_siblings(nodes: usize) -> Cluster {
 /// The target needs the hint, because no replica deletes the value before all have seen it.
 #[test]
 fn an_expired_hint_is_handed_off_and_its_value_is_deleted() {
-    let (mut c, p, f) = stage(with_few_siblings(4));
+    let (mut c, p, f) = with_roles(with_few_siblings(4));
     let seen = c.call(p[0], put(KEY, "old").with(w(3))).context();
     c.disconnect(p[2]);
     let ends = lasting_ttl(put(KEY, "v")).having_seen(&seen).with(w(3));
@@ -38,7 +38,7 @@ fn an_expired_hint_is_handed_off_and_its_value_is_deleted() {
 
 #[test]
 fn a_hint_keeps_the_deadline_of_its_value() {
-    let (mut c, p, f) = stage(with_few_siblings(4));
+    let (mut c, p, f) = with_roles(with_few_siblings(4));
     c.disconnect(p[2]);
     let given = c.now_ms() + TTL.as_millis() as u64;
     c.store(p[0], lasting_ttl(put(KEY, "v")).with(w(3)));
@@ -64,7 +64,7 @@ fn a_hint_keeps_the_deadline_of_its_value() {
 /// them, as any put does.
 #[test]
 fn a_coordinating_fallback_removes_expired_values() {
-    let (mut c, p, f) = stage(with_few_siblings(5));
+    let (mut c, p, f) = with_roles(with_few_siblings(5));
     p.iter().for_each(|node| c.disconnect(*node));
     for i in 0..20 {
         let put = lasting_ttl(put(KEY, "v"));

@@ -47,9 +47,9 @@ fn increments_on_disconnected_nodes_add_up_later() {
 fn a_retried_increment_counts_once_at_any_coordinator() {
     let mut c = Cluster::typed(3, BucketKind::Counter);
     for at in [0, 1, 1, 2, 0] {
-        c.change(at, named(5, "order 17", at > 0));
+        c.change(at, increment_with_id(5, "order 17", at > 0));
     }
-    c.change(2, named(5, "order 18", false));
+    c.change(2, increment_with_id(5, "order 18", false));
     assert_eq!(c.value(1), Some(Value::Counter(10)));
 }
 
@@ -64,7 +64,7 @@ fn several_operations_with_one_id_count_once() {
         count("a_counter", 3),
     ];
     for at in [0, 1, 1, 2] {
-        c.change(at, named_change(&order, "order 17", at > 0));
+        c.change(at, change_with_id(&order, "order 17", at > 0));
     }
     let counts = [("a_counter", 4), ("b_counter", 2)];
     let counts = counts.map(|(name, count)| (field(name), Value::Counter(count)));
@@ -74,7 +74,7 @@ fn several_operations_with_one_id_count_once() {
         update: [].into(),
         remove: vec![field("a_counter")],
     };
-    let contradiction = named_change(&[count("a_counter", 1), remove], "order 18", false);
+    let contradiction = change_with_id(&[count("a_counter", 1), remove], "order 18", false);
     assert_says(&c.refused(0, contradiction), "both changed and removed");
 }
 
@@ -211,8 +211,8 @@ fn a_fallback_increments_a_counter_while_primaries_are_down() {
         // The fallback stores two increments as hints for all primaries. One primary receives both,
         // and the others none yet.
         for _ in 0..2 {
-            let caller = c.call(fallback, increment(10).with(w(1)));
-            assert_eq!(caller, changed(), "{times}");
+            let answer = c.call(fallback, increment(10).with(w(1)));
+            assert_eq!(answer, changed(), "{times}");
         }
         c.open_links(primaries[0]);
         c.run_a_while();
@@ -257,7 +257,7 @@ fn a_value_that_lost_to_a_later_write_is_pruned() {
 fn expired_op_ids_are_pruned_and_the_total_stays() {
     let mut c = pruning(BucketKind::Counter);
     for at in 0..3 {
-        c.change(at, named(1, &format!("order {at}"), false));
+        c.change(at, increment_with_id(1, &format!("order {at}"), false));
     }
     c.quietly(|c| c.run_for(8 * SECOND));
     assert_eq!(items(&c), [6, 6, 6]);

@@ -163,14 +163,14 @@ fn an_expired_set_does_not_return_with_the_deadline_of_the_next_one() {
 fn a_retry_after_a_change_of_the_deadline_is_not_counted() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
     c.disconnect(2);
-    c.change(0, named(1, "x", false));
+    c.change(0, increment_with_id(1, "x", false));
     c.reconnect(2);
     c.run_without(SECOND, is_exchange);
     c.change(0, expire(Lifetime::Ms(ms(HOUR))).with(w(3)));
-    c.change(2, named(1, "x", true).with(alone()));
+    c.change(2, increment_with_id(1, "x", true).with(alone()));
     assert_eq!(c.value(2), Some(Value::Counter(1)));
     c.change(0, increment(1));
-    c.change(0, named(1, "x", true));
+    c.change(0, increment_with_id(1, "x", true));
     assert_eq!(c.value(0), Some(Value::Counter(2)));
 }
 

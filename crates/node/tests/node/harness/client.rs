@@ -118,10 +118,13 @@ impl Cluster {
         self.call_and_wait(at, Request::List(list)).listing()
     }
 
-    /// An action on the bucket, which must succeed.
+    /// An action on the bucket, which must succeed within 50 ms.
     #[track_caller]
     pub(crate) fn manage(&mut self, at: usize, action: BucketAction) -> BucketDescription {
-        self.call_and_wait(at, bucket(BUCKET, action)).bucket()
+        let asked = self.now;
+        let answer = self.call_and_wait(at, bucket(BUCKET, action));
+        assert!(self.now.0 <= asked.0 + 50_000, "it has waited for a timer");
+        answer.bucket()
     }
 
     /// Creates the bucket with default properties, so that a later drop takes effect at once.

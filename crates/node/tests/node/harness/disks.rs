@@ -12,7 +12,7 @@ impl Cluster {
     // ---- Syncs ----
 
     /// The disk writes all commits and reports that.
-    pub(crate) fn write(&mut self, at: usize) {
+    pub(crate) fn write_disk(&mut self, at: usize) {
         let disk = self.disks[at].clone();
         let event = disk.write_up_to(disk.pending().last);
         self.on_disk_event(at, "written", event);

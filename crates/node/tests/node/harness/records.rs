@@ -35,8 +35,7 @@ pub(crate) fn record_with(live: &[(Dot, &str)], removed: &[Dot]) -> Record {
 }
 
 /// A record of one value with a deadline.
-/// A record of one value with a deadline.
-pub(crate) fn ending(counter: u64, value: &str, expires: u64) -> Record {
+pub(crate) fn expiring_record(counter: u64, value: &str, expires: u64) -> Record {
     let sibling = Sibling {
         range: DotRange::single(foreign(counter)),
         payload: payload(value),

@@ -117,6 +117,7 @@ pub(crate) trait With: Sized {
     /// Changes all keys of a write.
     fn with_keys(self, change: impl Fn(&mut KeyWrite)) -> Self;
     fn in_bucket(self, bucket: &str) -> Self;
+    /// Replaces all options.
     fn with(self, options: Options) -> Self;
     fn explained(self) -> Self;
     /// Lets a new layout lose data.

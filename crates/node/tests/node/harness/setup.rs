@@ -62,7 +62,7 @@ pub(crate) fn node_spec(i: usize, region: &str) -> NodeSpec {
 
 /// The cluster, with the primaries and the fallbacks of [`KEY`] in the order of its preference
 /// list.
-pub(crate) fn stage(c: Cluster) -> (Cluster, [usize; 3], Vec<usize>) {
+pub(crate) fn with_roles(c: Cluster) -> (Cluster, [usize; 3], Vec<usize>) {
     let (primaries, fallbacks) = (c.primaries(KEY), c.fallbacks(KEY));
     (c, primaries, fallbacks)
 }
@@ -111,13 +111,15 @@ impl Cluster {
         Cluster::with_maintenance(nodes, limits).rested()
     }
 
-    /// Like [`Cluster::at_rest`], with spare nodes that may join the layout.
+    /// Like [`Cluster::at_rest`], with spare nodes that may join the layout. The nodes also
+    /// compare their bucket tables.
     pub(crate) fn with_room(members: usize, spares: usize, limits: Limits) -> Self {
         let c = Cluster::with_spares(&vec!["here"; members + spares], members, limits);
         c.comparing_tables().rested()
     }
 
-    /// Like [`Cluster::at_rest`], with one node for each region in the list.
+    /// Like [`Cluster::at_rest`], with one node for each region in the list. The nodes also compare
+    /// their bucket tables.
     pub(crate) fn at_rest_in(regions: &[&str], limits: Limits) -> Self {
         let c = Cluster::with_spares(regions, regions.len(), limits);
         c.comparing_tables().rested()

@@ -20,12 +20,12 @@ pub(crate) fn increment(by: i64) -> Request {
 }
 
 /// An increment with an operation id. `again` marks a retry.
-pub(crate) fn named(by: i64, id: &str, again: bool) -> Request {
-    named_change(&[Operation::Increment(by)], id, again)
+pub(crate) fn increment_with_id(by: i64, id: &str, again: bool) -> Request {
+    change_with_id(&[Operation::Increment(by)], id, again)
 }
 
 /// Several operations with one operation id.
-pub(crate) fn named_change(operations: &[Operation], id: &str, again: bool) -> Request {
+pub(crate) fn change_with_id(operations: &[Operation], id: &str, again: bool) -> Request {
     let change = Change {
         operations: operations.iter().map(Operation::encode).collect(),
         op_id: Some(id.to_owned()),
@@ -92,7 +92,7 @@ pub(crate) fn touch(time: Duration) -> Request {
 }
 
 /// The deadline of the value in an answer. The outer `None` says that there is no value.
-pub(crate) fn ends(answer: &Answer) -> Option<Option<u64>> {
+pub(crate) fn deadline_in(answer: &Answer) -> Option<Option<u64>> {
     match answer.clone().of_key() {
         Ok(KeyAnswer::Found(KeyContent::Values { siblings, .. })) => Some(siblings[0].expires_ms),
         Ok(KeyAnswer::Found(KeyContent::Typed(typed))) => Some(typed.expires_ms),
@@ -154,7 +154,7 @@ impl Cluster {
     /// What [`ends`] says about a read from this many replicas.
     #[track_caller]
     pub(crate) fn deadline(&mut self, at: usize, replicas: u8) -> Option<Option<u64>> {
-        ends(&self.call(at, get(KEY).with(r(replicas))))
+        deadline_in(&self.call(at, get(KEY).with(r(replicas))))
     }
 
     /// Runs a Redis command, and returns its reply.
