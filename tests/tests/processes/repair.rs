@@ -158,12 +158,11 @@ fn rolled_back_and_empty_disks_recover_without_deleted_keys() {
     assert_eq!(cluster.metric(3, "quorate_losses_found_total"), Some(1));
     assert_all_hold(&mut cluster, &expected);
 
-    // Delete all data of node 2. The differing keys are found by node 2 or by a peer, depending on
-    // which starts its exchange first.
+    // Delete all data of node 2. It gets a partition as a stream, or by the exchange of a peer,
+    // depending on which begins first.
     let differing = |cluster: &Cluster, node| {
-        cluster
-            .metric(node, "quorate_exchange_differing_keys_total")
-            .unwrap_or(0)
+        let count = |name| cluster.metric(node, name).unwrap_or(0);
+        count("quorate_exchange_differing_keys_total") + count("quorate_stream_pages_total")
     };
     let before = differing(&cluster, 1) + differing(&cluster, 3);
     cluster.stop_node(2, CLOSE_MAX);
