@@ -7,7 +7,7 @@ use quorate_causal::{DecodeError, Reader, put_varint};
 use quorate_redis::KeyCommand;
 
 use crate::base::field::{Field, Kind};
-use crate::base::wire::{malformed, put_signed, put_text, rest, signed, text};
+use crate::base::wire::{decoded, encoded, malformed, put_signed, put_text, rest, signed, text};
 
 /// How deep maps may be nested.
 pub const DEPTH_MAX: usize = 8;
@@ -227,10 +227,7 @@ impl Operation {
     /// Encodes the operation.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::new();
-        out.put_u8(FORMAT);
-        self.put(&mut out);
-        out.freeze()
+        encoded(FORMAT, |out| self.put(out))
     }
 
     /// Decodes an operation.
@@ -240,17 +237,10 @@ impl Operation {
     /// [`DEPTH_MAX`] deep, or if the operation names more than [`NAMED_MAX`] elements and fields.
     /// The numbers are checked before the elements are read, so that a refusal costs little.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(bytes);
-        match reader.byte()? {
-            FORMAT => {}
-            format => return Err(DecodeError::Format(format)),
-        }
         let mut room = NAMED_MAX;
-        let operation = Operation::read(&mut reader, 0, &mut room)?;
-        match reader.is_empty() {
-            true => Ok(operation),
-            false => Err(DecodeError::NotCanonical("bytes are left over")),
-        }
+        decoded(FORMAT, bytes, |reader| {
+            Operation::read(reader, 0, &mut room)
+        })
     }
 
     fn put(&self, out: &mut BytesMut) {

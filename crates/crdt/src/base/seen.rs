@@ -5,6 +5,7 @@ use quorate_causal::{DecodeError, Dot, DotSet, Reader, Sibling};
 
 use crate::base::stamp::Stamp;
 use crate::base::totals::Sums;
+use crate::base::wire::{decoded, encoded};
 
 /// What a client has read of a key: the context of the answer.
 ///
@@ -69,10 +70,7 @@ impl Seen {
     /// Encodes the context, to be sealed for the client with `ContextKey::seal`.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::new();
-        out.put_u8(FORMAT);
-        self.put(&mut out);
-        out.freeze()
+        encoded(FORMAT, |out| self.put(out))
     }
 
     /// Decodes the output of [`Seen::encode`].
@@ -80,16 +78,7 @@ impl Seen {
     /// # Errors
     /// If the bytes are not the output of [`Seen::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(bytes);
-        match reader.byte()? {
-            FORMAT => {}
-            format => return Err(DecodeError::Format(format)),
-        }
-        let seen = Seen::read(&mut reader)?;
-        match reader.is_empty() {
-            true => Ok(seen),
-            false => Err(DecodeError::NotCanonical("bytes are left over")),
-        }
+        decoded(FORMAT, bytes, Seen::read)
     }
 
     pub(crate) fn put(&self, out: &mut BytesMut) {

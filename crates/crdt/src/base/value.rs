@@ -8,7 +8,7 @@ use quorate_redis::RedisValue;
 
 use crate::base::field::{Field, Kind};
 use crate::base::operation::{DEPTH_MAX, put_field, read_field};
-use crate::base::wire::{malformed, put_text, put_wide, rest, text, wide};
+use crate::base::wire::{decoded, encoded, malformed, put_text, put_wide, rest, text, wide};
 
 /// The format version of [`Value::encode`].
 const FORMAT: u8 = 1;
@@ -57,11 +57,10 @@ impl Value {
     /// Encodes the value, for the answer to a client.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::new();
-        out.put_u8(FORMAT);
-        out.put_u8(self.kind().map_or(REDIS, Kind::code));
-        self.put(&mut out);
-        out.freeze()
+        encoded(FORMAT, |out| {
+            out.put_u8(self.kind().map_or(REDIS, Kind::code));
+            self.put(out);
+        })
     }
 
     /// Decodes the output of [`Value::encode`].
@@ -69,23 +68,17 @@ impl Value {
     /// # Errors
     /// If the bytes are not the output of [`Value::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(bytes);
-        match reader.byte()? {
-            FORMAT => {}
-            format => return Err(DecodeError::Format(format)),
-        }
-        let code = reader.byte()?;
-        let value = match Kind::of_code(code) {
-            Some(kind) => Value::read(&mut reader, kind, 0)?,
-            None if code == REDIS => {
-                Value::Redis(RedisValue::decode(rest(&mut reader)?).map_err(malformed)?)
+        decoded(FORMAT, bytes, |reader| {
+            let code = reader.byte()?;
+            match Kind::of_code(code) {
+                Some(kind) => Value::read(reader, kind, 0),
+                None if code == REDIS => {
+                    let value = RedisValue::decode(rest(reader)?);
+                    value.map(Value::Redis).map_err(malformed)
+                }
+                None => Err(DecodeError::NotCanonical("a value of unknown kind")),
             }
-            None => return Err(DecodeError::NotCanonical("a value of unknown kind")),
-        };
-        match reader.is_empty() {
-            true => Ok(value),
-            false => Err(DecodeError::NotCanonical("bytes are left over")),
-        }
+        })
     }
 
     fn put(&self, out: &mut BytesMut) {

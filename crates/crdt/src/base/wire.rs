@@ -1,7 +1,33 @@
 //! Encodings of numbers and texts, in addition to those of `quorate-causal`.
 
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, Reader, put_varint};
+
+/// The version of a format, followed by what `put` writes.
+pub(crate) fn encoded(format: u8, put: impl FnOnce(&mut BytesMut)) -> Bytes {
+    let mut out = BytesMut::new();
+    out.put_u8(format);
+    put(&mut out);
+    out.freeze()
+}
+
+/// Decodes the output of [`encoded`]. `read` must take all bytes after the version.
+pub(crate) fn decoded<T>(
+    format: u8,
+    bytes: &[u8],
+    read: impl FnOnce(&mut Reader<'_>) -> Result<T, DecodeError>,
+) -> Result<T, DecodeError> {
+    let mut reader = Reader::new(bytes);
+    let found = reader.byte()?;
+    if found != format {
+        return Err(DecodeError::Format(found));
+    }
+    let value = read(&mut reader)?;
+    match reader.is_empty() {
+        true => Ok(value),
+        false => Err(DecodeError::NotCanonical("bytes are left over")),
+    }
+}
 
 /// Writes a signed number of up to 128 bits: zigzag, then LEB128.
 pub(crate) fn put_wide(out: &mut BytesMut, value: i128) {
@@ -57,9 +83,9 @@ pub(crate) fn as_text(bytes: &[u8]) -> Result<&str, DecodeError> {
 }
 
 /// Takes a copy of all bytes that are left.
-pub(crate) fn rest(reader: &mut Reader<'_>) -> Result<bytes::Bytes, DecodeError> {
+pub(crate) fn rest(reader: &mut Reader<'_>) -> Result<Bytes, DecodeError> {
     let rest = reader.bytes(reader.remaining() as u64)?;
-    Ok(bytes::Bytes::copy_from_slice(rest))
+    Ok(Bytes::copy_from_slice(rest))
 }
 
 pub(crate) fn malformed(error: quorate_redis::Malformed) -> DecodeError {
