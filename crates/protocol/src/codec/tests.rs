@@ -153,7 +153,7 @@ fn an_unexpected_text_is_not_quoted() {
     let text = to_bytes(&"\x7f".repeat(1_000));
     for error in [
         from_bytes::<Old>(&text).unwrap_err(),
-        from_bytes::<Vec<u8>>(&text).unwrap_err(),
+        from_bytes::<Vec<u64>>(&text).unwrap_err(),
         from_bytes::<(u8, u8)>(&text).unwrap_err(),
         from_bytes::<Added>(&text).unwrap_err(),
         from_bytes::<Option<bool>>(&text).unwrap_err(),
