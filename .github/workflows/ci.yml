@@ -28,7 +28,7 @@ jobs:
           rustup toolchain install 1.95 --profile default
           rustup default 1.95
 
-      # scripts/checks/lint installs its tools with micromamba.
+      # scripts/checks/lint and scripts/checks/redis install programs with micromamba.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

@@ -137,6 +137,20 @@ install_packages() {
     rm -f "$log"
 }
 
+# install_programs DIR PACKAGE=VERSION…: installs programs that Debian 12 lacks into DIR/bin, unless
+# they are there already. It starts no service, and needs no root.
+install_programs() {
+    local dir=$1
+    shift
+    [ "$(cat "$dir/installed" 2>/dev/null)" != "$*" ] || return 0
+    command -v micromamba >/dev/null 2>&1 ||
+        die "micromamba is not installed." "Install it, and run this script again."
+    say "Installing $*"
+    rm -rf "$dir"
+    micromamba create --quiet --yes --prefix "$dir" --channel conda-forge "$@" >&2
+    printf '%s\n' "$*" >"$dir/installed"
+}
+
 # The version of the workspace.
 version() { sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml; }
 

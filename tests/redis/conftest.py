@@ -3,10 +3,12 @@
 import json
 import os
 import uuid
+from contextlib import ExitStack
 
 import pytest
 from balancer import Balancer
 from sites import start_sites
+from valkey_server import Valkey
 
 
 @pytest.fixture(scope="session")
@@ -38,3 +40,12 @@ def sites(regions, url):
     ]
     with start_sites([balancer.url for balancer in balancers] or [url]) as sites:
         yield sites
+
+
+@pytest.fixture
+def start_valkey():
+    """A function that starts an empty Valkey with further arguments. The test's end stops it."""
+    if "VALKEY_SERVER" not in os.environ:
+        pytest.skip("needs Valkey")
+    with ExitStack() as servers:
+        yield lambda *options: servers.enter_context(Valkey(os.environ["VALKEY_SERVER"], *options))
