@@ -59,7 +59,7 @@ fn crdt() {
         "deadline",
     ];
     assert_layers("crdt", &["typed"], typed);
-    let redis = &["epoch key_name", "item", "state", "no_data writer"];
+    let redis = &["epoch key_name", "item", "cell", "state", "no_data writer"];
     assert_layers("crdt", &["redis"], redis);
 }
 

@@ -9,7 +9,7 @@ use crate::base::field::{Field, FieldError, Kind};
 use crate::base::op_id::OpId;
 use crate::base::operation::{Bound, DEPTH_MAX, NAMED_MAX, NAMES_TOO_MANY, Operation};
 use crate::base::value::Value;
-use crate::redis::{RedisValue, from_text, to_text};
+use crate::redis::{RedisValue, Score, from_text, to_text};
 
 /// What is wrong with the JSON of an operation, where, and how to fix it.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -238,7 +238,7 @@ fn expected(at: &str, what: &str, found: &Json) -> JsonError {
 impl Value {
     /// The value as the HTTP interface shows it: a number, a sorted array, an object by field,
     /// `true`, or a string. A number beyond 64 bits is a string of its digits, because most JSON
-    /// parsers would round it.
+    /// parsers would round it. For the same reason, and for `inf`, a score is a string.
     #[must_use]
     pub fn to_json(&self) -> Json {
         match self {
@@ -258,6 +258,13 @@ impl Value {
                 let content = match value {
                     RedisValue::String(text) => Json::String(to_text(text)),
                     RedisValue::Set(elements) => elements.iter().map(|e| to_text(e)).collect(),
+                    RedisValue::List(elements) => elements.iter().map(|e| to_text(e)).collect(),
+                    RedisValue::SortedSet(members) => {
+                        let members = members.iter();
+                        members
+                            .map(|(name, score)| (to_text(name), score.to_string()))
+                            .collect()
+                    }
                     RedisValue::Hash(fields) => {
                         let fields = fields.iter();
                         let fields =
@@ -338,6 +345,10 @@ fn redis_value(json: &Json, at: &str) -> Result<RedisValue, JsonError> {
         Json::String(text) => Ok(from_text(text)),
         other => Err(expected(at, "a string", other)),
     };
+    let score = |json: &Json| {
+        let score = Score::parse(&text(json)?);
+        score.ok_or_else(|| expected(at, "a score, such as \"1.5\" or \"inf\"", json))
+    };
     Ok(match part {
         Some((name, json)) if name == "string" => RedisValue::String(text(json)?),
         Some((name, Json::Object(fields))) if name == "hash" && !fields.is_empty() => {
@@ -348,8 +359,16 @@ fn redis_value(json: &Json, at: &str) -> Result<RedisValue, JsonError> {
         Some((name, Json::Array(elements))) if name == "set" && !elements.is_empty() => {
             RedisValue::Set(elements.iter().map(text).collect::<Result<_, _>>()?)
         }
+        Some((name, Json::Object(members))) if name == "zset" && !members.is_empty() => {
+            let members = members.iter();
+            let members = members.map(|(name, json)| Ok((from_text(name), score(json)?)));
+            RedisValue::SortedSet(members.collect::<Result<_, _>>()?)
+        }
+        Some((name, Json::Array(elements))) if name == "list" && !elements.is_empty() => {
+            RedisValue::List(elements.iter().map(text).collect::<Result<_, _>>()?)
+        }
         _ => {
-            let what = "an object with one of \"string\", \"hash\" and \"set\"";
+            let what = "an object with one of \"string\", \"hash\", \"set\", \"zset\" and \"list\"";
             return Err(expected(at, what, json));
         }
     })

@@ -1,7 +1,9 @@
 //! Values that Redis clients use: buckets of kind `redis`.
 //!
-//! A key has a string, a hash or a set. Its record consists of small items, as for counters, sets
-//! and maps. Clients change it by commands, which `quorate_redis` runs on the value in memory.
+//! A key has a string, a hash, a set, a sorted set or a list. Its record consists of small items,
+//! as for counters, sets and maps. Clients change it by commands, which `quorate_redis` runs on the
+//! value in memory.
+//!
 //! These rules decide what clients see:
 //!
 //! - Each item belongs to an *epoch*, a number. `SET` and `DEL` begin an epoch, and hide everything
@@ -14,11 +16,15 @@
 //!   ended, too. A node may have added to one of them before it heard of the deadline.
 //! - Two regions may create a value at the same time. They begin two epochs, and both count.
 //! - Within a hash, a text replaces all earlier texts of its field, and what was added to them.
+//!   A member of a sorted set is such a field, and its score is the text.
+//! - An element of a list keeps its position, a number. A push takes one before the first or after
+//!   the last. Elements with the same position are in the order of their dots.
 //!
 //! An epoch is the time when it began, and later than all epochs that its writer knew. Each item
 //! repeats which epochs were gone when it was written (its *floor*). So no record needs a trace of
 //! a deleted value once there is a new one.
 
+mod cell;
 mod epoch;
 mod item;
 mod key_name;
@@ -37,7 +43,7 @@ use quorate_redis::{Budget, Draft, ValueLimits};
 pub(crate) use item::FORMAT;
 pub use item::{has_no_data, is_item};
 pub use key_name::{from_text, to_text};
-pub use quorate_redis::{KeyCommand, RedisValue, Reply};
+pub use quorate_redis::{KeyCommand, RedisValue, Reply, Score};
 
 use crate::base::deadline::{DeadlineRule, NewDeadline};
 use crate::base::format::Format;

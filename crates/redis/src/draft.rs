@@ -1,11 +1,11 @@
 //! A value in memory on which commands run, exactly as in Redis. A [`Draft`] also notes what has
 //! changed, so that only this is stored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use crate::{Arguments, Budget, Error, KeyCommand, RedisValue, Reply};
+use crate::{Arguments, Budget, Decimal, Error, KeyCommand, RedisValue, Reply, Score};
 
 /// A value in memory, on which commands run one after the other.
 #[derive(Clone, Debug)]
@@ -42,24 +42,43 @@ pub struct Changes {
     /// Whether a value began because there was none, or because the last part was removed.
     pub has_begun: bool,
     /// What was added to the number in a string.
-    pub added: Option<i128>,
-    /// The changes of each field of a hash.
+    pub added: Option<Decimal>,
+    /// The changes of each field of a hash, or each member of a sorted set.
     pub fields: BTreeMap<Bytes, FieldChange>,
     /// Elements that were added (`true`) or removed.
     pub elements: BTreeMap<Bytes, bool>,
+    /// If a list has changed: for each element, its index before the changes. `None` for new ones.
+    pub origins: Option<VecDeque<Option<usize>>>,
     /// Whether the deadline has changed.
     pub has_new_end: bool,
 }
 
-/// What commands have done to a field of a hash.
+/// What commands have done to a field of a hash, or to a member of a sorted set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FieldChange {
-    /// It has a new text.
+    /// It has a new text or score.
     Assigned,
     /// This was added to its number.
-    Added(i128),
+    Added(Decimal),
+    /// This was added to its score.
+    AddedToScore(Score),
     /// It was removed.
     Removed,
+}
+
+impl Changes {
+    /// Notes a change of a field or member, after the earlier ones.
+    pub(crate) fn note(&mut self, name: &Bytes, change: FieldChange) {
+        use FieldChange::{Added, AddedToScore, Assigned};
+        let both = match (self.fields.get(name), change) {
+            (Some(Added(sum)), Added(by)) => Added(sum.plus(by)),
+            (Some(AddedToScore(sum)), AddedToScore(by)) => AddedToScore(sum.plus(by)),
+            // An earlier command has assigned or removed it.
+            (Some(_), Added(_) | AddedToScore(_)) => Assigned,
+            _ => change,
+        };
+        self.fields.insert(name.clone(), both);
+    }
 }
 
 impl Draft {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
-use crate::{Error, KeyCommand, RedisValue, Reply};
+use crate::{Error, KeyCommand, RedisValue, Reply, Score};
 
 /// The encoder has not written these bytes. The text says what is wrong.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -26,6 +26,8 @@ const DEPTH_MAX: usize = 4;
 const STRING: u8 = 1;
 const HASH: u8 = 2;
 const SET: u8 = 3;
+const SORTED_SET: u8 = 4;
+const LIST: u8 = 5;
 
 fn put_count(out: &mut BytesMut, count: usize) {
     out.put_u32(u32::try_from(count).expect("no request has 4 GiB"));
@@ -51,6 +53,10 @@ fn take_text(rest: &mut Bytes) -> Result<String, Malformed> {
     Ok(String::from_utf8_lossy(&take_bytes(rest)?).into_owned())
 }
 
+fn take_score(rest: &mut Bytes) -> Result<Score, Malformed> {
+    Score::new(rest.try_get_f64()?).ok_or(Malformed("a score that is no number"))
+}
+
 /// Returns what was decoded, if nothing is left.
 fn whole<T>(decoded: T, rest: &Bytes) -> Result<T, Malformed> {
     match rest.is_empty() {
@@ -67,13 +73,17 @@ impl KeyCommand {
         for argument in self.arguments() {
             put_bytes(out, argument);
         }
+        if self.command().is_random {
+            out.put_u64(self.seed());
+        }
     }
 
     /// The size of the encoded command, in bytes.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         let arguments = self.arguments().iter().map(|argument| 4 + argument.len());
-        8 + self.command().name.len() + arguments.sum::<usize>()
+        let seed = if self.command().is_random { 8 } else { 0 };
+        8 + seed + self.command().name.len() + arguments.sum::<usize>()
     }
 
     /// Decodes the output of [`KeyCommand::encode`]. The command shares the memory of `bytes`.
@@ -88,7 +98,11 @@ impl KeyCommand {
         }
         let arguments = (0..count).map(|_| take_bytes(&mut bytes));
         let command = KeyCommand::new(&name, arguments.collect::<Result<_, _>>()?);
-        whole(command.ok_or(Malformed("an unknown command"))?, &bytes)
+        let mut command = command.ok_or(Malformed("an unknown command"))?;
+        if command.command().is_random {
+            command = command.with_seed(bytes.try_get_u64()?);
+        }
+        whole(command, &bytes)
     }
 }
 
@@ -111,6 +125,19 @@ impl RedisValue {
             }
             RedisValue::Set(elements) => {
                 out.put_u8(SET);
+                put_count(out, elements.len());
+                elements.iter().for_each(|element| put_bytes(out, element));
+            }
+            RedisValue::SortedSet(members) => {
+                out.put_u8(SORTED_SET);
+                put_count(out, members.len());
+                for (member, score) in members {
+                    put_bytes(out, member);
+                    out.put_f64(score.get());
+                }
+            }
+            RedisValue::List(elements) => {
+                out.put_u8(LIST);
                 put_count(out, elements.len());
                 elements.iter().for_each(|element| put_bytes(out, element));
             }
@@ -142,10 +169,19 @@ impl RedisValue {
                 let elements = (0..take_count(rest)?).map(|_| take_bytes(rest));
                 RedisValue::Set(elements.collect::<Result<BTreeSet<_>, _>>()?)
             }
+            SORTED_SET => {
+                let count = take_count(rest)?;
+                let members = (0..count).map(|_| Ok((take_bytes(rest)?, take_score(rest)?)));
+                RedisValue::SortedSet(members.collect::<Result<_, Malformed>>()?)
+            }
+            LIST => {
+                let elements = (0..take_count(rest)?).map(|_| take_bytes(rest));
+                RedisValue::List(elements.collect::<Result<_, _>>()?)
+            }
             _ => return Err(Malformed("a value of unknown type")),
         };
         match value.items() {
-            0 => Err(Malformed("an empty hash or set")),
+            0 => Err(Malformed("a value without items")),
             _ => whole(value, rest),
         }
     }
@@ -176,7 +212,7 @@ fn put_replies(out: &mut BytesMut, replies: &[Reply]) {
     replies.iter().for_each(|reply| put_reply(out, reply));
 }
 
-/// The first byte is the one that RESP3 has for the type. Errors have letters.
+/// The first byte is the one that RESP3 has for the type. Errors and other types have letters.
 fn put_reply(out: &mut BytesMut, reply: &Reply) {
     let text = |out: &mut BytesMut, mark, text: &[u8]| {
         out.put_u8(mark);
@@ -188,6 +224,7 @@ fn put_reply(out: &mut BytesMut, reply: &Reply) {
     };
     match reply {
         Reply::Nil => out.put_u8(b'_'),
+        Reply::NilArray => out.put_u8(b'N'),
         Reply::Bool(is_set) => out.put_slice(&[b'#', u8::from(*is_set)]),
         Reply::Int(number) => {
             out.put_u8(b':');
@@ -201,6 +238,7 @@ fn put_reply(out: &mut BytesMut, reply: &Reply) {
         Reply::Bulk(bytes) => text(out, b'$', bytes),
         Reply::Array(all) => list(out, b'*', all),
         Reply::Map(all) => list(out, b'%', all),
+        Reply::Pairs(all) => list(out, b'P', all),
         Reply::Set(all) => list(out, b'~', all),
         Reply::Error(Error::WrongType) => out.put_u8(b'W'),
         Reply::Error(Error::OverBudget) => out.put_u8(b'B'),
@@ -221,6 +259,7 @@ fn take_replies(rest: &mut Bytes, depth: usize) -> Result<Vec<Reply>, Malformed>
 fn take_reply(rest: &mut Bytes, depth: usize) -> Result<Reply, Malformed> {
     Ok(match rest.try_get_u8()? {
         b'_' => Reply::Nil,
+        b'N' => Reply::NilArray,
         b'#' => Reply::Bool(rest.try_get_u8()? != 0),
         b':' => Reply::Int(rest.try_get_i64()?),
         b',' => Reply::Double(rest.try_get_f64()?),
@@ -228,6 +267,7 @@ fn take_reply(rest: &mut Bytes, depth: usize) -> Result<Reply, Malformed> {
         b'$' => Reply::Bulk(take_bytes(rest)?),
         b'*' => Reply::Array(take_replies(rest, depth + 1)?),
         b'%' => Reply::Map(take_replies(rest, depth + 1)?),
+        b'P' => Reply::Pairs(take_replies(rest, depth + 1)?),
         b'~' => Reply::Set(take_replies(rest, depth + 1)?),
         b'W' => Reply::Error(Error::WrongType),
         b'B' => Reply::Error(Error::OverBudget),
@@ -256,6 +296,8 @@ mod tests {
             RedisValue::String(bytes(b"\xff\0")),
             RedisValue::Hash(BTreeMap::from([(bytes(b"f"), bytes(b""))])),
             RedisValue::Set(BTreeSet::from([bytes(b"b"), bytes(b"a")])),
+            RedisValue::SortedSet([(bytes(b"m"), Score::parse(b"-inf").unwrap())].into()),
+            RedisValue::List([bytes(b"b"), bytes(b""), bytes(b"b")].into()),
         ] {
             assert_eq!(RedisValue::decode(encoded(&value)), Ok(value));
         }
@@ -283,6 +325,8 @@ mod tests {
         ];
         let replies = vec![
             Reply::Nil,
+            Reply::NilArray,
+            Reply::Pairs(vec![Reply::bulk("m"), Reply::Double(1.0)]),
             Reply::ok(),
             Reply::Int(-7),
             Reply::Double(0.5),

@@ -62,6 +62,7 @@ impl Error {
     pub const SYNTAX: Error = Error::invalid("syntax error");
     /// An argument or a value must be a number.
     pub const NOT_INTEGER: Error = Error::invalid("value is not an integer or out of range");
+    pub(crate) const NOT_FLOAT: Error = Error::invalid("value is not a valid float");
     pub(crate) const OVERFLOW: Error = Error::invalid("increment or decrement would overflow");
 
     /// An [`Error::Invalid`] with a fixed sentence.

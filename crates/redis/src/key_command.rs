@@ -12,11 +12,13 @@ use crate::{Command, Effect, Join, RedisValue, Run};
 pub struct KeyCommand {
     command: &'static Command,
     arguments: Vec<Bytes>,
+    seed: u64,
 }
 
 impl PartialEq for KeyCommand {
     fn eq(&self, other: &Self) -> bool {
         (self.command.name, &self.arguments) == (other.command.name, &other.arguments)
+            && self.seed == other.seed
     }
 }
 
@@ -24,7 +26,11 @@ impl Eq for KeyCommand {}
 
 impl KeyCommand {
     pub(crate) fn of(command: &'static Command, arguments: Vec<Bytes>) -> KeyCommand {
-        KeyCommand { command, arguments }
+        KeyCommand {
+            command,
+            arguments,
+            seed: 0,
+        }
     }
 
     /// `None` if no command on a key has this name and so many arguments.
@@ -36,7 +42,7 @@ impl KeyCommand {
             Run::EachKey(_, join) => arguments.len() == usize::from(join == Join::Pairs),
             Run::Alone(_) | Run::Port(_) => false,
         };
-        fits.then_some(KeyCommand { command, arguments })
+        fits.then(|| KeyCommand::of(command, arguments))
     }
 
     /// Reads a name and arguments with spaces between them, such as `EXPIRE 60 NX`. `None` if there
@@ -55,6 +61,18 @@ impl KeyCommand {
         let mut encoded = BytesMut::new();
         value.encode(&mut encoded);
         KeyCommand::of(&RESTORE, vec![encoded.freeze()])
+    }
+
+    /// Gives a command that chooses at random its seed. With the same seed and value, it chooses
+    /// the same, because the commands of a script run twice. Other commands stay as they are.
+    #[must_use]
+    pub fn with_seed(self, seed: u64) -> KeyCommand {
+        let seed = if self.command.is_random { seed } else { 0 };
+        KeyCommand { seed, ..self }
+    }
+
+    pub(crate) fn seed(&self) -> u64 {
+        self.seed
     }
 
     /// Its row of the table.

@@ -16,7 +16,7 @@
 //! // The key has no value yet.
 //! let mut draft = Draft::new(None, None, 1_800_000_000_000);
 //! assert_eq!(draft.run(&on_key, &mut Budget::new(1_000)), Reply::Int(5));
-//! assert_eq!(draft.changes().added, Some(5));
+//! assert_eq!(draft.changes().added, Some(5.into()));
 //! # Ok::<(), quorate_redis::Error>(())
 //! ```
 //!
@@ -30,6 +30,7 @@ mod draft;
 mod encoding;
 mod error;
 mod key_command;
+mod numbers;
 mod pattern;
 mod refused;
 mod reply;
@@ -44,6 +45,7 @@ pub use draft::{Changes, Draft, FieldChange, ValueLimits};
 pub use encoding::Malformed;
 pub use error::Error;
 pub use key_command::KeyCommand;
+pub use numbers::{Decimal, Score, double_text};
 pub use pattern::Pattern;
 pub use reply::Reply;
 pub use table::{Command, Effect, Join, PortCommand, Run};

@@ -10,6 +10,8 @@ use crate::{Budget, Error};
 pub enum Reply {
     /// There is no value.
     Nil,
+    /// There is no list. Only clients of the older protocol can tell it from [`Reply::Nil`].
+    NilArray,
     /// A short text without line breaks, such as `OK`.
     Simple(String),
     /// The command has failed.
@@ -26,6 +28,9 @@ pub enum Reply {
     Array(Vec<Reply>),
     /// A list of pairs: keys and values in turn. Clients of the older protocol get a flat list.
     Map(Vec<Reply>),
+    /// Like [`Reply::Map`], but in an order, and keys may repeat. Clients of the newer protocol get
+    /// a list of two for each pair.
+    Pairs(Vec<Reply>),
     /// A list without an order.
     Set(Vec<Reply>),
 }
@@ -94,11 +99,12 @@ impl Reply {
     pub fn size(&self) -> usize {
         Reply::BYTES
             + match self {
-                Reply::Nil | Reply::Int(_) | Reply::Double(_) | Reply::Bool(_) => 0,
+                Reply::Nil | Reply::NilArray => 0,
+                Reply::Int(_) | Reply::Double(_) | Reply::Bool(_) => 0,
                 Reply::Simple(text) => text.len(),
                 Reply::Error(error) => error.len(),
                 Reply::Bulk(bytes) => bytes.len(),
-                Reply::Array(all) | Reply::Map(all) | Reply::Set(all) => {
+                Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) | Reply::Set(all) => {
                     all.iter().map(Reply::size).sum()
                 }
             }

@@ -37,6 +37,8 @@ pub struct Command {
     pub effect: Effect,
     /// Which keys the command has, and what carries it out.
     pub run: Run,
+    /// Whether the command chooses at random. See [`KeyCommand::with_seed`].
+    pub is_random: bool,
 }
 
 /// What a command may do to data.
@@ -125,6 +127,7 @@ pub(crate) const fn row(name: &'static str, arity: i8, effect: Effect, run: Run)
         arity,
         effect,
         run,
+        is_random: false,
     }
 }
 

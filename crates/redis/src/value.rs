@@ -1,10 +1,12 @@
 //! The value of a key, as Redis clients see it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-/// The value of a key. Everything in it is bytes.
+use crate::Score;
+
+/// The value of a key. Everything in it is bytes, except scores.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RedisValue {
     /// A string. Numbers are strings, too.
@@ -13,9 +15,16 @@ pub enum RedisValue {
     Hash(BTreeMap<Bytes, Bytes>),
     /// A set of elements. It has at least one.
     Set(BTreeSet<Bytes>),
+    /// A sorted set: members, each with a score. It has at least one.
+    SortedSet(BTreeMap<Bytes, Score>),
+    /// A list of elements, from left to right. It has at least one.
+    List(VecDeque<Bytes>),
 }
 
 impl RedisValue {
+    /// Commands let a list grow to this size, in bytes. Each push and pop rewrites all of it.
+    pub const LIST_BYTES_MAX: usize = 1 << 20;
+
     /// The name of the type, as `TYPE` returns it.
     #[must_use]
     pub fn type_name(&self) -> &'static str {
@@ -23,16 +32,20 @@ impl RedisValue {
             RedisValue::String(_) => "string",
             RedisValue::Hash(_) => "hash",
             RedisValue::Set(_) => "set",
+            RedisValue::SortedSet(_) => "zset",
+            RedisValue::List(_) => "list",
         }
     }
 
-    /// The number of its fields or elements, or 1 for a string.
+    /// The number of its fields, members or elements, or 1 for a string.
     #[must_use]
     pub fn items(&self) -> usize {
         match self {
             RedisValue::String(_) => 1,
             RedisValue::Hash(fields) => fields.len(),
             RedisValue::Set(elements) => elements.len(),
+            RedisValue::SortedSet(members) => members.len(),
+            RedisValue::List(elements) => elements.len(),
         }
     }
 
@@ -43,6 +56,13 @@ impl RedisValue {
             RedisValue::String(text) => text.len(),
             RedisValue::Hash(fields) => fields.iter().map(|(f, text)| f.len() + text.len()).sum(),
             RedisValue::Set(elements) => elements.iter().map(Bytes::len).sum(),
+            RedisValue::SortedSet(members) => members.keys().map(member_bytes).sum(),
+            RedisValue::List(elements) => elements.iter().map(Bytes::len).sum(),
         }
     }
+}
+
+/// The size of a member of a sorted set with its score, in bytes.
+pub(crate) fn member_bytes(member: &Bytes) -> usize {
+    member.len() + size_of::<Score>()
 }

@@ -8,7 +8,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 use quorate_redis::{
-    Budget, Command, Draft, Error, FieldChange, KeyCommand, RedisValue, Reply, Run, ValueLimits,
+    Budget, Command, Decimal, Draft, Error, FieldChange, KeyCommand, RedisValue, Reply, Run,
+    ValueLimits,
 };
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -120,7 +121,7 @@ fn the_sum_of_increments_may_exceed_64_bits() {
         run(&mut string, &format!("INCRBY {max}"));
         run(&mut hash, &format!("HINCRBY f {max}"));
     }
-    let sum = 2 * i128::from(max);
+    let sum = Decimal::from(max).plus(max.into());
     assert_eq!(string.changes().added, Some(sum));
     assert_eq!(hash.changes().fields[&b"f"[..]], FieldChange::Added(sum));
 }

@@ -57,6 +57,7 @@ pub(crate) mod tag {
     pub(crate) const SET: u8 = 7;
     pub(crate) const DOUBLE: u8 = 8;
     pub(crate) const BOOL: u8 = 9;
+    pub(crate) const PAIRS: u8 = 10;
 }
 
 /// A frame that is being written.
@@ -109,7 +110,7 @@ impl Writer {
 
     pub(crate) fn reply(&mut self, reply: &Reply) {
         match reply {
-            Reply::Nil => self.byte(tag::NIL),
+            Reply::Nil | Reply::NilArray => self.byte(tag::NIL),
             Reply::Simple(text) => self.string(tag::SIMPLE, text.as_bytes()),
             Reply::Error(error) => self.string(tag::ERROR, error.to_string().as_bytes()),
             Reply::Bulk(bytes) => self.string(tag::BULK, bytes),
@@ -124,6 +125,7 @@ impl Writer {
             }
             Reply::Array(all) => self.replies(tag::ARRAY, all),
             Reply::Map(all) => self.replies(tag::MAP, all),
+            Reply::Pairs(all) => self.replies(tag::PAIRS, all),
             Reply::Set(all) => self.replies(tag::SET, all),
         }
     }
@@ -207,6 +209,10 @@ impl Reader {
         }
         let replies =
             |all: &mut Reader| all.list(Failure::ReplyTooLarge, |one| one.reply(depth + 1));
+        let pairs = |all: &mut Reader| {
+            let pairs = Some(replies(all)?).filter(|pairs| pairs.len() % 2 == 0);
+            pairs.ok_or(Failure::Crashed)
+        };
         Ok(match self.byte()? {
             tag::NIL => Reply::Nil,
             tag::SIMPLE => Reply::Simple(self.line()?),
@@ -217,10 +223,8 @@ impl Reader {
             tag::DOUBLE => Reply::Double(self.rest.try_get_f64_le().or(Err(Failure::Crashed))?),
             tag::ARRAY => Reply::Array(replies(self)?),
             tag::SET => Reply::Set(replies(self)?),
-            tag::MAP => match replies(self)? {
-                pairs if pairs.len() % 2 == 0 => Reply::Map(pairs),
-                _ => return Err(Failure::Crashed),
-            },
+            tag::MAP => Reply::Map(pairs(self)?),
+            tag::PAIRS => Reply::Pairs(pairs(self)?),
             _ => return Err(Failure::Crashed),
         })
     }

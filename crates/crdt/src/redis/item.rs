@@ -7,11 +7,11 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{Deadline, DecodeError, Reader, Sibling, put_varint};
+use quorate_redis::{Decimal, Score};
 
 use super::epoch::began_ms;
 use crate::base::stamp::Stamp;
-use crate::base::totals::Total;
-use crate::base::wire::{put_signed, signed};
+use crate::base::wire::{put_signed, put_wide, signed, wide};
 
 /// The format of payloads. The items of counters, sets and maps have format 1.
 pub(crate) const FORMAT: u8 = 2;
@@ -24,6 +24,11 @@ const FIELD: u8 = 3;
 const NO_FIELD: u8 = 4;
 const ELEMENT: u8 = 5;
 const TOTAL: u8 = 6;
+const TOTAL_WITH_FRACTION: u8 = 7;
+const MEMBER: u8 = 8;
+const NO_MEMBER: u8 = 9;
+const TOTAL_OF_SCORE: u8 = 10;
+const LIST_ELEMENT: u8 = 11;
 
 /// An item, with the epoch to which it belongs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,23 +52,113 @@ pub(super) enum RedisContent<'a> {
     NoData,
     /// The value of a string.
     String(&'a [u8]),
-    /// A field of a hash. `None` if the field was removed while nodes were adding to it.
-    Field(Stamp, &'a [u8], Option<&'a [u8]>),
+    /// A field of a hash with its text, or a member of a sorted set with the bytes of its score.
+    /// `None` if it was removed while nodes were adding to it.
+    Field(Stamp, Name<'a>, Option<&'a [u8]>),
     /// An element of a set.
     Element(&'a [u8]),
+    /// An element of a list, with its position.
+    ListElement(i64, &'a [u8]),
     /// What one actor has added to a number.
     Total(Added<'a>),
 }
 
-/// The total of one actor, and the number to which it belongs.
+/// The name of a field of a hash, or of a member of a sorted set.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Name<'a> {
+    pub(super) is_member: bool,
+    pub(super) bytes: &'a [u8],
+}
+
+/// The total of one actor (see `base/totals.rs`), and the number to which it belongs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Added<'a> {
-    /// The field of a hash. `None` for a string.
-    pub(super) field: Option<&'a [u8]>,
+    /// `None` for a string.
+    pub(super) field: Option<Name<'a>>,
     /// The stamp of the text to which the actor has added. A text with a later one replaces the
     /// total.
     pub(super) base: Stamp,
-    pub(super) total: Total,
+    /// The counter of the dot that began the total.
+    pub(super) began: u64,
+    pub(super) amount: Amount,
+}
+
+/// The sum of the increments in a total.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Amount {
+    /// For a string or a field.
+    Decimal(Decimal),
+    /// For a member. Doubles round in each step, so a score plus `sum` may differ from the `result`
+    /// that the client of the last increment got. `seen` is the fingerprint of the member's items
+    /// after that increment.
+    Score {
+        sum: Score,
+        result: Score,
+        seen: u64,
+    },
+}
+
+/// The text of a member.
+pub(super) fn score_bytes(score: Score) -> [u8; 8] {
+    score.get().to_be_bytes()
+}
+
+/// The score in the text of a member.
+pub(super) fn score_in(text: &[u8]) -> Option<Score> {
+    Score::new(f64::from_be_bytes(text.try_into().ok()?))
+}
+
+fn read_score(reader: &mut Reader<'_>) -> Result<Score, DecodeError> {
+    score_in(reader.bytes(8)?).ok_or(NO_SCORE)
+}
+
+impl Amount {
+    /// The total after a later increment.
+    pub(super) fn plus(self, mut later: Amount) -> Amount {
+        match (self, &mut later) {
+            (Amount::Decimal(before), Amount::Decimal(sum)) => *sum = before.plus(*sum),
+            (Amount::Score { sum: before, .. }, Amount::Score { sum, .. }) => {
+                *sum = before.plus(*sum)
+            }
+            _ => {}
+        }
+        later
+    }
+
+    /// The type of its item. Whole numbers have their own, because they take 8 bytes less.
+    fn item_type(self) -> u8 {
+        match self {
+            Amount::Decimal(sum) if sum.0 % Decimal::ONE == 0 => TOTAL,
+            Amount::Decimal(_) => TOTAL_WITH_FRACTION,
+            Amount::Score { .. } => TOTAL_OF_SCORE,
+        }
+    }
+
+    fn put(self, out: &mut BytesMut) {
+        match self {
+            Amount::Decimal(sum) if self.item_type() == TOTAL => {
+                put_wide(out, sum.0 / Decimal::ONE)
+            }
+            Amount::Decimal(sum) => put_wide(out, sum.0),
+            Amount::Score { sum, result, seen } => {
+                out.put_slice(&score_bytes(sum));
+                out.put_slice(&score_bytes(result));
+                put_varint(out, seen);
+            }
+        }
+    }
+
+    fn read(item_type: u8, reader: &mut Reader<'_>) -> Result<Amount, DecodeError> {
+        Ok(match item_type {
+            TOTAL => Amount::Decimal(Decimal(wide(reader)?.wrapping_mul(Decimal::ONE))),
+            TOTAL_WITH_FRACTION => Amount::Decimal(Decimal(wide(reader)?)),
+            _ => Amount::Score {
+                sum: read_score(reader)?,
+                result: read_score(reader)?,
+                seen: reader.varint()?,
+            },
+        })
+    }
 }
 
 /// Whether a payload is an item of a `redis` value.
@@ -80,7 +175,7 @@ pub fn has_no_data(payload: &[u8]) -> bool {
 
 /// Whether a payload only says what is gone.
 pub(crate) fn is_removal(payload: &[u8]) -> bool {
-    matches!(payload, [FORMAT, MARK | NO_FIELD, ..])
+    matches!(payload, [FORMAT, MARK | NO_FIELD | NO_MEMBER, ..])
 }
 
 impl<'a> Item<'a> {
@@ -91,10 +186,13 @@ impl<'a> Item<'a> {
             RedisContent::Mark => MARK,
             RedisContent::NoData => NO_DATA,
             RedisContent::String(_) => STRING,
+            RedisContent::Field(_, name, Some(_)) if name.is_member => MEMBER,
+            RedisContent::Field(_, name, None) if name.is_member => NO_MEMBER,
             RedisContent::Field(_, _, Some(_)) => FIELD,
             RedisContent::Field(_, _, None) => NO_FIELD,
             RedisContent::Element(_) => ELEMENT,
-            RedisContent::Total(_) => TOTAL,
+            RedisContent::ListElement(..) => LIST_ELEMENT,
+            RedisContent::Total(added) => added.amount.item_type(),
         });
         // Most floors are 0 or the epoch itself, and take one byte.
         put_varint(
@@ -111,15 +209,21 @@ impl<'a> Item<'a> {
             RedisContent::String(bytes) | RedisContent::Element(bytes) => out.put_slice(bytes),
             RedisContent::Field(stamp, name, text) => {
                 self.put_stamp(&mut out, stamp);
-                put_varint(&mut out, name.len() as u64);
-                out.put_slice(name);
+                put_varint(&mut out, name.bytes.len() as u64);
+                out.put_slice(name.bytes);
                 out.put_slice(text.unwrap_or_default());
             }
-            RedisContent::Total(Added { field, base, total }) => {
+            RedisContent::ListElement(position, element) => {
+                put_signed(&mut out, position);
+                out.put_slice(element);
+            }
+            RedisContent::Total(added) => {
+                let field = added.field.map(|name| name.bytes);
                 put_varint(&mut out, field.map_or(0, |name| name.len() as u64 + 1));
                 out.put_slice(field.unwrap_or_default());
-                self.put_stamp(&mut out, base);
-                total.put(&mut out);
+                self.put_stamp(&mut out, added.base);
+                put_varint(&mut out, added.began);
+                added.amount.put(&mut out);
             }
         }
         out.freeze()
@@ -153,30 +257,38 @@ impl<'a> Item<'a> {
             let tick = reader.varint()?;
             Ok::<_, DecodeError>(Stamp { ms, tick })
         };
+        let is_member = matches!(what, MEMBER | NO_MEMBER | TOTAL_OF_SCORE);
+        let name = |bytes| Name { is_member, bytes };
         let content = match what {
             MARK => RedisContent::Mark,
             NO_DATA => RedisContent::NoData,
             STRING => RedisContent::String(rest(&mut reader)?),
-            FIELD | NO_FIELD => {
+            FIELD | NO_FIELD | MEMBER | NO_MEMBER => {
                 let stamp = stamp(&mut reader)?;
                 let len = reader.varint()?;
-                let name = reader.bytes(len)?;
+                let name = name(reader.bytes(len)?);
                 let text = match what {
-                    FIELD => Some(rest(&mut reader)?),
+                    FIELD | MEMBER => Some(rest(&mut reader)?),
                     _ => None,
                 };
+                if what == MEMBER && text.and_then(score_in).is_none() {
+                    return Err(NO_SCORE);
+                }
                 RedisContent::Field(stamp, name, text)
             }
             ELEMENT => RedisContent::Element(rest(&mut reader)?),
-            TOTAL => {
+            LIST_ELEMENT => RedisContent::ListElement(signed(&mut reader)?, rest(&mut reader)?),
+            TOTAL | TOTAL_WITH_FRACTION | TOTAL_OF_SCORE => {
                 let field = match reader.varint()? {
+                    0 if is_member => return Err(NO_SCORE),
                     0 => None,
-                    len => Some(reader.bytes(len - 1)?),
+                    len => Some(name(reader.bytes(len - 1)?)),
                 };
                 RedisContent::Total(Added {
                     field,
                     base: stamp(&mut reader)?,
-                    total: Total::read(&mut reader)?,
+                    began: reader.varint()?,
+                    amount: Amount::read(what, &mut reader)?,
                 })
             }
             _ => return Err(DecodeError::NotCanonical("an item of unknown type")),
@@ -193,6 +305,7 @@ impl<'a> Item<'a> {
     }
 }
 
+const NO_SCORE: DecodeError = DecodeError::NotCanonical("a member or its score is missing");
 const MALFORMED: DecodeError = DecodeError::NotCanonical("an item of kind redis without an epoch");
 
 /// The epoch to which an item or a deadline belongs.
@@ -214,21 +327,40 @@ mod tests {
     #[test]
     fn items_round_trip() {
         let stamp = Stamp { ms: 99, tick: 3 };
+        let [field, member] = [false, true].map(|is_member| Name {
+            is_member,
+            bytes: b"",
+        });
+        let (sum, result) = (Score::parse(b"inf").unwrap(), Score::default());
         let total = Added {
-            field: Some(b""),
+            field: Some(field),
             base: stamp,
-            total: Total { began: 1, sum: -5 },
+            began: 1,
+            amount: Amount::Decimal((-5).into()),
         };
         for content in [
             RedisContent::Mark,
             RedisContent::NoData,
             RedisContent::String(b"text"),
-            RedisContent::Field(stamp, b"name", Some(b"text")),
-            RedisContent::Field(stamp, b"", None),
+            RedisContent::Field(stamp, field, Some(b"text")),
+            RedisContent::Field(stamp, field, None),
+            RedisContent::Field(stamp, member, Some(&score_bytes(sum))),
+            RedisContent::Field(stamp, member, None),
+            RedisContent::ListElement(-3, b"text"),
+            RedisContent::Total(Added {
+                field: Some(member),
+                amount: Amount::Score {
+                    sum,
+                    result,
+                    seen: u64::MAX,
+                },
+                ..total
+            }),
             RedisContent::Element(b"\xff"),
             RedisContent::Total(total),
             RedisContent::Total(Added {
                 field: None,
+                amount: Amount::Decimal(Decimal(-5)),
                 ..total
             }),
         ] {

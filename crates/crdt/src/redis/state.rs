@@ -13,14 +13,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_causal::{DecodeError, Dot, DotRange, DotSet, Record, Sibling};
-use quorate_redis::{RedisValue, number};
+use quorate_redis::RedisValue;
 
+use super::cell::{Assigned, Cell, StoredTotal};
 use super::epoch::began_ms;
-use super::item::{Added, Item, RedisContent, epoch_of};
+use super::item::{Item, Name, RedisContent, epoch_of};
 use crate::base::deadline::{is_over, latest_end};
 use crate::base::seen::Seen;
 use crate::base::stamp::Stamp;
-use crate::base::totals::{Sum, Sums};
 
 /// The items of a record, with what is known about their epochs.
 pub(super) struct State<'a> {
@@ -35,8 +35,8 @@ pub(super) struct State<'a> {
     last_ended: u64,
     /// The latest epoch that is known.
     pub(super) latest: u64,
-    /// The string itself (`None`), and the fields of a hash.
-    cells: BTreeMap<Option<&'a [u8]>, Cell<'a>>,
+    /// The string itself (`None`), the fields of a hash, and the members of a sorted set.
+    cells: BTreeMap<Option<Name<'a>>, Cell<'a>>,
 }
 
 pub(super) struct StoredItem<'a> {
@@ -51,39 +51,22 @@ pub(super) struct StoredItem<'a> {
     pub(super) is_visible: bool,
 }
 
-/// A string or a field of a hash: its latest text, and what was added to it.
-#[derive(Default)]
-pub(super) struct Cell<'a> {
-    pub(super) assigned: Option<Assigned<'a>>,
-    totals: Sums<StoredTotal<'a>>,
-}
-
-#[derive(Clone, Copy)]
-pub(super) struct Assigned<'a> {
-    pub(super) stamp: Stamp,
-    pub(super) sibling: &'a Sibling,
-    /// `None` if a field was removed.
-    text: Option<&'a [u8]>,
-}
-
-#[derive(Clone, Copy)]
-pub(super) struct StoredTotal<'a> {
-    pub(super) sibling: &'a Sibling,
-    pub(super) epoch: u64,
-    pub(super) added: Added<'a>,
-}
-
 impl<'a> RedisContent<'a> {
-    /// The field to which an item of a hash belongs.
-    pub(super) fn field(&self) -> Option<&'a [u8]> {
+    /// The field or member to which an item belongs.
+    pub(super) fn field(&self) -> Option<Name<'a>> {
         match self {
-            RedisContent::Field(_, name, _) => Some(name),
+            RedisContent::Field(_, name, _) => Some(*name),
             RedisContent::Total(added) => added.field,
-            RedisContent::Mark
-            | RedisContent::NoData
-            | RedisContent::String(_)
-            | RedisContent::Element(_) => None,
+            _ => None,
         }
+    }
+
+    /// Whether the item has content, which marks and removed fields lack.
+    pub(super) fn is_data(&self) -> bool {
+        !matches!(
+            self,
+            RedisContent::Mark | RedisContent::NoData | RedisContent::Field(_, _, None)
+        )
     }
 }
 
@@ -127,18 +110,13 @@ impl<'a> State<'a> {
         state.fill_cells();
         for stored in &mut state.items {
             let dot = stored.sibling.range.dot;
-            let cell = || state.cells.get(&stored.item.content.field());
+            let content = &stored.item.content;
+            let is_in = |cell: &Cell<'_>| cell.dots().any(|one| one == dot);
             stored.is_visible = stored.is_current()
-                && match stored.item.content {
-                    RedisContent::Mark | RedisContent::NoData | RedisContent::Field(_, _, None) => {
-                        false
-                    }
-                    RedisContent::Element(_) => true,
-                    RedisContent::String(_) | RedisContent::Field(..) => cell()
-                        .and_then(|cell| cell.assigned)
-                        .is_some_and(|assigned| assigned.sibling.range.dot == dot),
-                    RedisContent::Total(_) => cell()
-                        .is_some_and(|cell| cell.totals().any(|one| one.sibling.range.dot == dot)),
+                && content.is_data()
+                && match content {
+                    RedisContent::Element(_) | RedisContent::ListElement(..) => true,
+                    _ => state.cells.get(&content.field()).is_some_and(is_in),
                 };
         }
         Ok(state)
@@ -194,24 +172,17 @@ impl<'a> State<'a> {
                         epoch,
                         added,
                     };
-                    let dot = sibling.range.dot;
-                    let through = dot.counter;
-                    let totals = &mut self.cells.entry(field).or_default().totals;
-                    totals.note(added.total.first_dot(dot), Sum { through, sum });
+                    self.cells.entry(field).or_default().add(sum);
                     continue;
                 }
-                RedisContent::Mark | RedisContent::NoData | RedisContent::Element(_) => continue,
+                _ => continue,
             };
             let new = Assigned {
                 stamp,
                 sibling,
                 text,
             };
-            let order = |one: &Assigned<'_>| (one.stamp, one.sibling.range.dot);
-            let latest = &mut self.cells.entry(field).or_default().assigned;
-            if latest.is_none_or(|latest| order(&latest) < order(&new)) {
-                *latest = Some(new);
-            }
+            self.cells.entry(field).or_default().assign(new);
         }
     }
 
@@ -345,8 +316,8 @@ impl<'a> State<'a> {
             .collect()
     }
 
-    /// The string itself (`None`), or a field of the hash.
-    pub(super) fn cell(&self, field: Option<&'a [u8]>) -> Option<&Cell<'a>> {
+    /// The string itself (`None`), a field or a member.
+    pub(super) fn cell(&self, field: Option<Name<'a>>) -> Option<&Cell<'a>> {
         self.cells.get(&field)
     }
 
@@ -360,31 +331,79 @@ impl<'a> State<'a> {
         self.part_of_value(|_| true)
     }
 
-    /// The value with only some of its fields or elements, which may be none. If regions have
-    /// created values of several types at the same time, a string counts before a hash, and a hash
-    /// before a set.
+    /// The value with only some of its fields, members or elements, which may be none. If regions
+    /// have created values of several types at the same time, the first type in this order counts:
+    /// string, hash, set, sorted set, list.
     pub(super) fn part_of_value(&self, is_wanted: impl Fn(&[u8]) -> bool) -> Option<RedisValue> {
         if let Some(text) = self.cell(None).and_then(Cell::text) {
             return Some(RedisValue::String(text));
         }
-        if self.cells.values().any(Cell::has_text) {
-            let fields = self.cells.iter().filter_map(|(name, cell)| {
-                let name = name.filter(|name| is_wanted(name))?;
-                Some((Bytes::copy_from_slice(name), cell.text()?))
-            });
-            return Some(RedisValue::Hash(fields.collect()));
+        if let Some(fields) = self.fields(false, &is_wanted, Cell::text) {
+            return Some(RedisValue::Hash(fields));
         }
         let elements = self
             .visible()
             .filter_map(|stored| match stored.item.content {
-                RedisContent::Element(element) if is_wanted(element) => {
-                    Some(stored.sibling.payload.slice_ref(element))
+                RedisContent::Element(element) => Some((stored.sibling, element)),
+                _ => None,
+            });
+        if let Some(elements) = wanted(elements, &is_wanted) {
+            return Some(RedisValue::Set(elements));
+        }
+        if let Some(members) = self.fields(true, &is_wanted, Cell::score) {
+            return Some(RedisValue::SortedSet(members));
+        }
+        let elements = self.list().into_iter();
+        let elements = elements.map(|(_, sibling, element)| (sibling, element));
+        wanted(elements, &is_wanted).map(RedisValue::List)
+    }
+
+    /// The wanted fields or members, with what `read` finds in them. `None` if there are none at
+    /// all, wanted or not.
+    fn fields<T>(
+        &self,
+        are_members: bool,
+        is_wanted: impl Fn(&[u8]) -> bool,
+        read: impl Fn(&Cell<'a>) -> Option<T>,
+    ) -> Option<BTreeMap<Bytes, T>> {
+        let cells = self.cells.iter().filter_map(|(name, cell)| {
+            let name = name.filter(|name| name.is_member == are_members)?;
+            Some((name.bytes, cell))
+        });
+        cells.clone().find(|(_, cell)| cell.has_text())?;
+        let cells = cells.filter(|(name, _)| is_wanted(name));
+        let found =
+            cells.filter_map(|(name, cell)| Some((Bytes::copy_from_slice(name), read(cell)?)));
+        Some(found.collect())
+    }
+
+    /// The elements of the list from left to right, each with its position and its item.
+    pub(super) fn list(&self) -> Vec<(i64, &'a Sibling, &'a [u8])> {
+        let elements = self
+            .visible()
+            .filter_map(|stored| match stored.item.content {
+                RedisContent::ListElement(position, element) => {
+                    Some((position, stored.sibling, element))
                 }
                 _ => None,
             });
-        self.has_value()
-            .then(|| RedisValue::Set(elements.collect()))
+        let mut elements: Vec<_> = elements.collect();
+        // The sort is stable, so the dots order elements with the same position.
+        elements.sort_by_key(|(position, ..)| *position);
+        elements
     }
+}
+
+/// The wanted elements, which share the memory of their items. `None` if there are none at all.
+fn wanted<'a, T: FromIterator<Bytes>>(
+    elements: impl Iterator<Item = (&'a Sibling, &'a [u8])>,
+    is_wanted: impl Fn(&[u8]) -> bool,
+) -> Option<T> {
+    let mut elements = elements.peekable();
+    elements.peek()?;
+    let elements = elements.filter(|(_, element)| is_wanted(element));
+    let elements = elements.map(|(sibling, element)| sibling.payload.slice_ref(element));
+    Some(elements.collect())
 }
 
 fn dots_in(ranges: impl Iterator<Item = DotRange>) -> DotSet {
@@ -409,39 +428,5 @@ pub(super) fn start_of(epoch: u64) -> Stamp {
     Stamp {
         ms: began_ms(epoch),
         tick: 0,
-    }
-}
-
-impl<'a> Cell<'a> {
-    /// What was added to the latest text.
-    pub(super) fn totals(&self) -> impl DoubleEndedIterator<Item = StoredTotal<'a>> {
-        let stamp = self.assigned.map_or(Stamp::default(), |one| one.stamp);
-        let sums = self.totals.iter().map(|(_, latest)| latest.sum);
-        sums.filter(move |one| one.added.base >= stamp)
-    }
-
-    fn has_text(&self) -> bool {
-        self.assigned.is_some_and(|one| one.text.is_some()) || self.totals().next().is_some()
-    }
-
-    fn text(&self) -> Option<Bytes> {
-        let text = self.assigned.and_then(|assigned| {
-            let bytes = assigned.text?;
-            Some(assigned.sibling.payload.slice_ref(bytes))
-        });
-        let mut sums = self.totals().map(|one| one.added.total.sum).peekable();
-        if sums.peek().is_none() {
-            return text;
-        }
-        let start = match &text {
-            None => 0,
-            // Something else than a number was stored at the same time.
-            Some(text) => match number(text) {
-                None => return Some(text.clone()),
-                Some(start) => start,
-            },
-        };
-        let sum = sums.fold(i128::from(start), i128::saturating_add);
-        Some(sum.to_string().into())
     }
 }

@@ -1,18 +1,19 @@
 //! Turns what commands have changed into a record.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
-use quorate_causal::{Deadline, DotRange, DotSet, Expiry, Record, Sibling};
-use quorate_redis::{Changes, Draft, FieldChange, RedisValue};
+use bytes::Bytes;
+use quorate_causal::{Deadline, Dot, DotRange, DotSet, Expiry, Record, Sibling};
+use quorate_redis::{Changes, Draft, FieldChange, RedisValue, Score};
 
+use super::cell::{Cell, fingerprint};
 use super::epoch;
-use super::item::{Added, Item, RedisContent, name_of};
+use super::item::{Added, Amount, Item, Name, RedisContent, name_of, score_bytes};
 use super::state::{State, start_of};
 use crate::base::room::Room;
 use crate::base::shared_deadline::{SharedDeadline, forget_oldest};
 use crate::base::stamp::Stamp;
-use crate::base::totals::Total;
 use crate::base::write::{NextDot, WriteInputs};
 
 pub(super) struct Writer<'a, 'n> {
@@ -114,7 +115,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         fields.sort_by_key(|(stamp, _, range)| Reverse((*stamp, range.dot)));
         let mut forgotten = BTreeSet::new();
         for (_, name, range) in fields {
-            if !self.room.take(name.len()) {
+            if !self.room.take(name.bytes.len()) {
                 self.removed.insert_range(range);
                 forgotten.insert(name);
             }
@@ -122,7 +123,11 @@ impl<'a, 'n> Writer<'a, 'n> {
         for stored in self.state.current().filter(|stored| !stored.is_visible) {
             let content = stored.item.content;
             let is_replaced = !matches!(content, RedisContent::Field(_, _, None));
-            if is_replaced && content.field().is_some_and(|name| forgotten.contains(name)) {
+            if is_replaced
+                && content
+                    .field()
+                    .is_some_and(|name| forgotten.contains(&name))
+            {
                 self.removed.insert_range(stored.sibling.range);
             }
         }
@@ -147,43 +152,74 @@ impl<'a, 'n> Writer<'a, 'n> {
         });
     }
 
+    fn put_field(&mut self, bytes: &[u8], text: &[u8]) {
+        let name = Name {
+            is_member: false,
+            bytes,
+        };
+        self.put(RedisContent::Field(self.stamp, name, Some(text)));
+    }
+
+    fn put_member(&mut self, bytes: &[u8], score: Score) {
+        let name = Name {
+            is_member: true,
+            bytes,
+        };
+        self.put(RedisContent::Field(
+            self.stamp,
+            name,
+            Some(&score_bytes(score)),
+        ));
+    }
+
     fn write_all(&mut self) {
         match self.draft.value() {
             None => self.put(RedisContent::Mark),
             Some(RedisValue::String(text)) => self.put(RedisContent::String(text)),
             Some(RedisValue::Hash(fields)) => {
                 for (name, text) in fields {
-                    self.put(RedisContent::Field(self.stamp, name, Some(text)));
+                    self.put_field(name, text);
                 }
             }
             Some(RedisValue::Set(elements)) => {
-                elements
-                    .iter()
-                    .for_each(|element| self.put(RedisContent::Element(element)));
+                for element in elements {
+                    self.put(RedisContent::Element(element));
+                }
+            }
+            Some(RedisValue::SortedSet(members)) => {
+                for (name, score) in members {
+                    self.put_member(name, *score);
+                }
+            }
+            Some(RedisValue::List(elements)) => {
+                for (position, element) in (0..).zip(elements) {
+                    self.put(RedisContent::ListElement(position, element));
+                }
             }
         }
     }
 
     fn write_changes(&mut self) {
         let draft = self.draft;
+        let mut had_totals = self.remove_changed();
         if let Some(by) = draft.changes().added {
-            self.add(None, by);
+            self.add(None, Amount::Decimal(by));
         }
-        let had_totals = self.remove_changed();
         for (name, change) in &draft.changes().fields {
-            let text = match draft.value() {
-                Some(RedisValue::Hash(fields)) => fields.get(name),
-                _ => None,
-            };
-            match (change, text) {
-                (FieldChange::Added(by), Some(_)) => self.add(Some(name), *by),
-                (_, Some(text)) => self.put(RedisContent::Field(self.stamp, name, Some(text))),
-                // Another node may be adding to the field.
-                (_, None) if had_totals.contains(&name[..]) && self.room.take(name.len()) => {
-                    self.put(RedisContent::Field(self.stamp, name, None));
-                }
-                (_, None) => {}
+            if let Some(name) = self.write_field(name, *change) {
+                had_totals.remove(&name);
             }
+        }
+        // Another node may be adding to these fields.
+        for name in had_totals {
+            if self.room.take(name.bytes.len()) {
+                self.put(RedisContent::Field(self.stamp, name, None));
+            }
+        }
+        if let (Some(origins), Some(RedisValue::List(elements))) =
+            (&draft.changes().origins, draft.value())
+        {
+            self.write_list(origins, elements);
         }
         let elements = draft.changes().elements.iter();
         let added = elements.filter(|(_, is_added)| **is_added);
@@ -197,10 +233,57 @@ impl<'a, 'n> Writer<'a, 'n> {
         }
     }
 
+    /// Writes the change of a field or member. Returns its name, unless the value lacks it now.
+    fn write_field(&mut self, bytes: &'a [u8], change: FieldChange) -> Option<Name<'a>> {
+        let is_member = matches!(self.draft.value(), Some(RedisValue::SortedSet(_)));
+        let name = Some(Name { is_member, bytes });
+        match (self.draft.value()?, change) {
+            (RedisValue::Hash(_), FieldChange::Added(by)) => self.add(name, Amount::Decimal(by)),
+            (RedisValue::Hash(fields), _) => self.put_field(bytes, fields.get(bytes)?),
+            (RedisValue::SortedSet(members), FieldChange::AddedToScore(sum)) => {
+                let result = *members.get(bytes)?;
+                self.add(
+                    name,
+                    Amount::Score {
+                        sum,
+                        result,
+                        seen: 0,
+                    },
+                );
+            }
+            (RedisValue::SortedSet(members), _) => self.put_member(bytes, *members.get(bytes)?),
+            _ => return None,
+        }
+        name
+    }
+
+    /// Removes the elements that the list has lost, and puts the new ones at its ends.
+    fn write_list(&mut self, origins: &VecDeque<Option<usize>>, elements: &VecDeque<Bytes>) {
+        let before = self.state.list();
+        let mut kept = origins.iter().flatten().peekable();
+        for (index, (_, sibling, _)) in before.iter().enumerate() {
+            if kept.next_if_eq(&&index).is_none() {
+                self.removed.insert_range(sibling.range);
+            }
+        }
+        let on_left = origins.iter().position(Option::is_some).unwrap_or(0);
+        let first = before.first().map_or(0, |(position, ..)| *position);
+        let mut last = before.last().map_or(0, |(position, ..)| *position);
+        for (index, (origin, element)) in origins.iter().zip(elements).enumerate() {
+            let position = match origin {
+                Some(_) => continue,
+                None if index < on_left => first.saturating_sub((on_left - index) as i64),
+                None => last.saturating_add(1),
+            };
+            last = last.max(position);
+            self.put(RedisContent::ListElement(position, element));
+        }
+    }
+
     /// Removes the items of fields and elements that were changed. If no part of the value is left,
     /// removes everything: other regions may have created values of other types. Returns the fields
     /// that had totals.
-    fn remove_changed(&mut self) -> BTreeSet<&'a [u8]> {
+    fn remove_changed(&mut self) -> BTreeSet<Name<'a>> {
         let (changes, mut had_totals) = (self.draft.changes(), BTreeSet::new());
         let is_over = self.draft.value().is_none() || changes.has_begun;
         for stored in self.state.current() {
@@ -208,14 +291,16 @@ impl<'a, 'n> Writer<'a, 'n> {
             let is_changed = match (content, content.field()) {
                 (RedisContent::Element(element), _) => changes.elements.contains_key(element),
                 (_, Some(name)) => {
-                    let change = changes.fields.get(name);
-                    change.is_some_and(|change| !matches!(change, FieldChange::Added(_)))
+                    let change = changes.fields.get(name.bytes);
+                    matches!(change, Some(FieldChange::Assigned | FieldChange::Removed))
                 }
                 _ => false,
             };
-            if is_changed || (is_over && stored.is_visible) {
+            if is_changed || (is_over && content.is_data()) {
                 self.removed.insert_range(stored.sibling.range);
-                if let RedisContent::Total(Added { field, .. }) = content {
+                if let RedisContent::Total(Added { field, .. }) = content
+                    && (is_changed || stored.is_visible)
+                {
                     had_totals.extend(field);
                 }
             }
@@ -224,7 +309,7 @@ impl<'a, 'n> Writer<'a, 'n> {
     }
 
     /// Adds to a number: to the total of this actor (rule R7).
-    fn add(&mut self, field: Option<&'a [u8]>, by: i128) {
+    fn add(&mut self, field: Option<Name<'a>>, by: Amount) {
         let range = (self.next_dot)();
         let cell = self.state.cell(field);
         let text = cell.and_then(|cell| cell.assigned);
@@ -232,7 +317,8 @@ impl<'a, 'n> Writer<'a, 'n> {
         let mut added = Added {
             field,
             base: base.max(start_of(self.epoch)),
-            total: Total::new(range.dot),
+            began: range.dot.counter,
+            amount: by,
         };
         let mut totals = cell.into_iter().flat_map(|cell| cell.totals().rev());
         let own = totals.find(|one| {
@@ -241,10 +327,18 @@ impl<'a, 'n> Writer<'a, 'n> {
                 && self.inputs.own.find(dot).is_some()
         });
         if let Some(own) = own {
-            added = own.added;
+            added = Added {
+                amount: own.added.amount.plus(by),
+                ..own.added
+            };
             self.removed.insert_range(own.sibling.range);
         }
-        added.total = added.total.plus(by);
+        let stays = |dot: &Dot| !self.removed.contains(*dot);
+        if let Amount::Score { seen, .. } = &mut added.amount {
+            let others = cell.into_iter().flat_map(Cell::dots).filter(stays);
+            *seen = fingerprint(others.chain([range.dot]));
+        }
+        let text = text.filter(|text| stays(&text.sibling.range.dot));
         self.put_at(range, RedisContent::Total(added));
         // A replica that lacks the text would show a wrong number.
         self.live.extend(text.map(|text| text.sibling.clone()));

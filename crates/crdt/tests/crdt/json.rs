@@ -200,6 +200,20 @@ fn value(depth: u32) -> impl Strategy<Value = Value> {
     })
 }
 
+#[test]
+fn lists_and_sorted_sets_round_trip() {
+    for text in [
+        r#"{"list":["b","\\xff","b","\\x"]}"#,
+        r#"{"zset":{"\\xff":"-inf","a":"0.30000000000000004","b":"1e+300"}}"#,
+    ] {
+        let value = Value::redis_from_json(&serde_json::from_str(text).unwrap()).unwrap();
+        assert_eq!(value.to_json().to_string(), text);
+    }
+    for text in [r#"{"list":[]}"#, r#"{"zset":{"a":"nan"}}"#] {
+        assert!(Value::redis_from_json(&serde_json::from_str(text).unwrap()).is_err());
+    }
+}
+
 proptest! {
     /// The operation from `change_from` turns one value into the other, and a value written as JSON
     /// is read back unchanged.

@@ -66,10 +66,9 @@ fn assign(draft: &mut Draft, arguments: &Arguments<'_>) -> Result<usize, Error> 
     // Of several texts for a field, the last one counts.
     let texts = pairs.iter().map(|[name, text]| (name, text)).collect();
     let added = store(draft, &texts)?;
-    let changes = texts
-        .keys()
-        .map(|name| ((*name).clone(), FieldChange::Assigned));
-    draft.changes.fields.extend(changes);
+    for name in texts.keys() {
+        draft.changes.note(name, FieldChange::Assigned);
+    }
     Ok(added)
 }
 
@@ -133,12 +132,7 @@ fn hincrby(
     let before = before.ok_or(Error::invalid("hash value is not an integer"))?;
     let sum = before.checked_add(by).ok_or(Error::OVERFLOW)?;
     store(draft, &BTreeMap::from([(name, &sum.to_string().into())]))?;
-    let change = draft.changes.fields.entry(name.clone());
-    match change.or_insert(FieldChange::Added(0)) {
-        FieldChange::Added(added) => *added += i128::from(by),
-        // An earlier command of this request has assigned or removed it.
-        change => *change = FieldChange::Assigned,
-    }
+    draft.changes.note(name, FieldChange::Added(by.into()));
     Ok(Reply::Int(sum))
 }
 
@@ -148,8 +142,7 @@ fn hdel(draft: &mut Draft, arguments: Arguments<'_>, _: &mut Budget) -> Result<R
         for name in arguments.rest() {
             if let Some(text) = fields.remove(name) {
                 draft.bytes -= name.len() + text.len();
-                let changes = &mut draft.changes.fields;
-                changes.insert(name.clone(), FieldChange::Removed);
+                draft.changes.note(name, FieldChange::Removed);
             }
         }
     }

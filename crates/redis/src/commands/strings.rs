@@ -213,6 +213,6 @@ fn add(draft: &mut Draft, by: i64) -> Result<Reply, Error> {
     let text = Bytes::from(sum.to_string());
     draft.bytes = text.len();
     *draft.value_or(RedisValue::String(Bytes::new())) = RedisValue::String(text);
-    *draft.changes.added.get_or_insert(0) += i128::from(by);
+    draft.changes.added = Some(draft.changes.added.unwrap_or_default().plus(by.into()));
     Ok(Reply::Int(sum))
 }

@@ -4,7 +4,7 @@ use std::fmt::{Display, Write as _};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-use crate::Reply;
+use crate::{Reply, double_text};
 
 /// The size of a piece, in bytes. A longer text is a piece of its own, and is not copied.
 const PIECE_BYTES: usize = 64 << 10;
@@ -27,7 +27,8 @@ pub struct ReplyWriter {
     /// Whether the next list is a message that no command has asked for.
     is_push: bool,
     /// What is left of the replies, and of the lists that are being written. The innermost is last.
-    lists: Vec<std::vec::IntoIter<Reply>>,
+    /// The flag says whether each pair in the list is written as a list of its own.
+    lists: Vec<(std::vec::IntoIter<Reply>, bool)>,
     /// A long text, which follows the last piece.
     text: Option<Bytes>,
     out: BytesMut,
@@ -40,7 +41,7 @@ impl ReplyWriter {
         ReplyWriter {
             version,
             is_push,
-            lists: vec![replies.into_iter()],
+            lists: vec![(replies.into_iter(), false)],
             text: None,
             out: BytesMut::new(),
         }
@@ -49,8 +50,9 @@ impl ReplyWriter {
     fn put(&mut self, reply: Reply) {
         let is_new = self.version == Version::Three;
         match reply {
-            Reply::Nil if is_new => self.line('_', ""),
+            Reply::Nil | Reply::NilArray if is_new => self.line('_', ""),
             Reply::Nil => self.line('$', -1),
+            Reply::NilArray => self.line('*', -1),
             Reply::Simple(text) => self.line('+', text),
             Reply::Error(error) => self.line('-', error),
             Reply::Int(number) => self.line(':', number),
@@ -70,14 +72,20 @@ impl ReplyWriter {
             Reply::Array(all) if is_new && self.is_push => self.list('>', all.len(), all),
             Reply::Map(all) if is_new => self.list('%', all.len() / 2, all),
             Reply::Set(all) if is_new => self.list('~', all.len(), all),
-            Reply::Array(all) | Reply::Map(all) | Reply::Set(all) => self.list('*', all.len(), all),
+            Reply::Pairs(all) if is_new => {
+                self.line('*', all.len() / 2);
+                self.lists.push((all.into_iter(), true));
+            }
+            Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) | Reply::Set(all) => {
+                self.list('*', all.len(), all)
+            }
         }
     }
 
     fn list(&mut self, mark: char, count: usize, all: Vec<Reply>) {
         self.is_push = false;
         self.line(mark, count);
-        self.lists.push(all.into_iter());
+        self.lists.push((all.into_iter(), false));
     }
 
     fn line(&mut self, mark: char, text: impl Display) {
@@ -91,13 +99,6 @@ impl ReplyWriter {
     }
 }
 
-fn double_text(number: f64) -> String {
-    match number.is_nan() {
-        true => "nan".to_owned(),
-        false => number.to_string(),
-    }
-}
-
 impl Iterator for ReplyWriter {
     type Item = Bytes;
 
@@ -108,9 +109,13 @@ impl Iterator for ReplyWriter {
         }
         while self.text.is_none()
             && self.out.len() < PIECE_BYTES
-            && let Some(list) = self.lists.last_mut()
+            && let Some((list, has_pairs)) = self.lists.last_mut()
         {
             match list.next() {
+                Some(reply) if *has_pairs && list.len() % 2 == 1 => {
+                    self.line('*', 2);
+                    self.put(reply);
+                }
                 Some(reply) => self.put(reply),
                 None => _ = self.lists.pop(),
             }
@@ -146,6 +151,19 @@ mod tests {
                 "*4\r\n_\r\n%1\r\n$1\r\na\r\n,-1.5\r\n~1\r\n#t\r\n-ERR a b\r\n",
             ),
         ] {
+            assert_eq!(pieces(reply.clone(), version), [expected]);
+        }
+    }
+
+    #[test]
+    fn pairs_and_missing_lists_depend_on_the_version() {
+        let pairs = Reply::Pairs([1, 2, 3, 4].map(Reply::Int).into());
+        let reply = Reply::Array(vec![pairs, Reply::NilArray]);
+        for (version, expected) in [
+            (Version::Two, "*2 *4 :1 :2 :3 :4 *-1 "),
+            (Version::Three, "*2 *2 *2 :1 :2 *2 :3 :4 _ "),
+        ] {
+            let expected = expected.replace(' ', "\r\n");
             assert_eq!(pieces(reply.clone(), version), [expected]);
         }
     }

@@ -3,7 +3,7 @@
 //! A table can refer to one large string many times. So each string is counted before it is copied.
 
 use mlua::{IntoLua, Lua, LuaString, Table, Value};
-use quorate_redis::Reply;
+use quorate_redis::{Reply, double_text};
 
 use crate::Failure;
 use crate::wire::{DEPTH_MAX, ELEMENTS_MAX, Writer, kind, tag};
@@ -17,12 +17,12 @@ pub(super) fn field(lua: &Lua, name: &str, value: impl IntoLua) -> mlua::Result<
 pub(super) fn value_of(lua: &Lua, reply: &Reply, is_resp3: bool) -> mlua::Result<Value> {
     let inner = |reply| value_of(lua, reply, is_resp3);
     match reply {
-        Reply::Nil if is_resp3 => Ok(Value::Nil),
-        Reply::Nil => Ok(Value::Boolean(false)),
+        Reply::Nil | Reply::NilArray if is_resp3 => Ok(Value::Nil),
+        Reply::Nil | Reply::NilArray => Ok(Value::Boolean(false)),
         Reply::Bool(is_true) if is_resp3 => Ok(Value::Boolean(*is_true)),
         Reply::Bool(is_true) => Ok(Value::Number(u8::from(*is_true).into())),
         Reply::Double(number) if is_resp3 => field(lua, "double", *number),
-        Reply::Double(number) => number_text(*number).into_lua(lua),
+        Reply::Double(number) => double_text(*number).into_lua(lua),
         Reply::Int(number) => Ok(Value::Number(*number as f64)),
         Reply::Bulk(bytes) => lua.create_string(bytes).map(Value::String),
         Reply::Simple(text) => field(lua, "ok", &text[..]),
@@ -41,7 +41,11 @@ pub(super) fn value_of(lua: &Lua, reply: &Reply, is_resp3: bool) -> mlua::Result
             }
             field(lua, "set", set)
         }
-        Reply::Array(all) | Reply::Map(all) | Reply::Set(all) => {
+        Reply::Pairs(all) if is_resp3 => {
+            let pairs = all.chunks(2).map(|pair| Reply::Array(pair.to_vec()));
+            value_of(lua, &Reply::Array(pairs.collect()), is_resp3)
+        }
+        Reply::Array(all) | Reply::Map(all) | Reply::Pairs(all) | Reply::Set(all) => {
             let list = lua.create_table_with_capacity(all.len(), 0)?;
             for (index, element) in all.iter().enumerate() {
                 list.raw_seti(index + 1, inner(element)?)?;
@@ -53,11 +57,8 @@ pub(super) fn value_of(lua: &Lua, reply: &Reply, is_resp3: bool) -> mlua::Result
 
 /// Writes a number as briefly as possible.
 fn number_text(number: f64) -> String {
-    // This also turns -0 into 0.
-    match number as i64 {
-        whole if whole as f64 == number => whole.to_string(),
-        _ => number.to_string(),
-    }
+    // Adding 0 turns -0 into 0.
+    double_text(number + 0.0)
 }
 
 /// The frame for the arguments of `redis.call`. `None` if one is neither a string nor a number.

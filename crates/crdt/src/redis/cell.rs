@@ -1,0 +1,111 @@
+//! A string, a field of a hash, or a member of a sorted set: its latest text, and what actors have
+//! added to it. The text of a member is its score.
+
+use bytes::Bytes;
+use quorate_causal::{Dot, Sibling};
+use quorate_redis::{Decimal, Score};
+
+use super::item::{Added, Amount, score_in};
+use crate::base::stamp::Stamp;
+use crate::base::totals::{Sum, Sums};
+
+#[derive(Default)]
+pub(super) struct Cell<'a> {
+    pub(super) assigned: Option<Assigned<'a>>,
+    totals: Sums<StoredTotal<'a>>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Assigned<'a> {
+    pub(super) stamp: Stamp,
+    pub(super) sibling: &'a Sibling,
+    /// `None` if a field was removed.
+    pub(super) text: Option<&'a [u8]>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct StoredTotal<'a> {
+    pub(super) sibling: &'a Sibling,
+    pub(super) epoch: u64,
+    pub(super) added: Added<'a>,
+}
+
+/// A number that identifies a set of dots, whatever their order.
+pub(super) fn fingerprint(dots: impl Iterator<Item = Dot>) -> u64 {
+    let odd = |dot: Dot| (dot.actor.0 >> 64) as u64 ^ (dot.actor.0 as u64) << 1 | 1;
+    let mixed = dots.map(|dot| odd(dot).wrapping_mul(dot.counter));
+    mixed.fold(0, u64::wrapping_add)
+}
+
+impl<'a> Cell<'a> {
+    /// Notes a text, unless a later one is known.
+    pub(super) fn assign(&mut self, new: Assigned<'a>) {
+        let order = |one: &Assigned<'_>| (one.stamp, one.sibling.range.dot);
+        if self.assigned.is_none_or(|old| order(&old) < order(&new)) {
+            self.assigned = Some(new);
+        }
+    }
+
+    /// Notes a version of a total, unless a later one is known.
+    pub(super) fn add(&mut self, sum: StoredTotal<'a>) {
+        let dot = sum.sibling.range.dot;
+        let (counter, through) = (sum.added.began, dot.counter);
+        let began = Dot { counter, ..dot };
+        self.totals.note(began, Sum { through, sum });
+    }
+
+    /// What was added to the latest text, in the order of the actors.
+    pub(super) fn totals(&self) -> impl DoubleEndedIterator<Item = StoredTotal<'a>> {
+        let stamp = self.assigned.map_or(Stamp::default(), |one| one.stamp);
+        let sums = self.totals.iter().map(|(_, latest)| latest.sum);
+        sums.filter(move |one| one.added.base >= stamp)
+    }
+
+    /// The dots of the items that make up what clients see.
+    pub(super) fn dots(&self) -> impl Iterator<Item = Dot> {
+        let text = self.assigned.filter(|one| one.text.is_some());
+        let text = text.into_iter().map(|one| one.sibling);
+        let siblings = text.chain(self.totals().map(|one| one.sibling));
+        siblings.map(|sibling| sibling.range.dot)
+    }
+
+    pub(super) fn has_text(&self) -> bool {
+        self.dots().next().is_some()
+    }
+
+    /// What clients see of a string or a field.
+    pub(super) fn text(&self) -> Option<Bytes> {
+        let text = self.assigned.and_then(|assigned| {
+            let bytes = assigned.text?;
+            Some(assigned.sibling.payload.slice_ref(bytes))
+        });
+        let sums = self.totals().filter_map(|one| match one.added.amount {
+            Amount::Decimal(sum) => Some(sum),
+            Amount::Score { .. } => None,
+        });
+        let Some(sum) = sums.reduce(Decimal::plus) else {
+            return text;
+        };
+        match text.as_deref().map_or(Ok(Decimal(0)), Decimal::parse) {
+            Ok(start) => Some(start.plus(sum).to_string().into()),
+            // Something else than a number was stored at the same time.
+            Err(_) => text,
+        }
+    }
+
+    /// What clients see of a member. If one increment has seen all others, its result counts.
+    /// Otherwise the totals are added in the order of their actors, so all replicas round alike.
+    pub(super) fn score(&self) -> Option<Score> {
+        let mut score = self.assigned.and_then(|one| score_in(one.text?));
+        let mut all = None;
+        for one in self.totals() {
+            if let Amount::Score { sum, result, seen } = one.added.amount {
+                if seen == *all.get_or_insert_with(|| fingerprint(self.dots())) {
+                    return Some(result);
+                }
+                score = Some(score.unwrap_or_default().plus(sum));
+            }
+        }
+        score
+    }
+}
