@@ -280,9 +280,9 @@ test("the traffic page names the commands of Redis clients that were refused", a
   try {
     const [host, port] = dev.redis[1].split(":");
     const client = connect(port, host).resume();
-    client.write(`${"LPUSH jobs 1\r\n".repeat(1000)}QUIT\r\n`);
+    client.write(`${"BLPOP jobs 1\r\n".repeat(1000)}QUIT\r\n`);
     const page = await open("traffic", {}, dev.urls[0]);
-    await page.getByText("node-2 has refused 1,000 LPUSH").waitFor();
+    await page.getByText("node-2 has refused 1,000 BLPOP").waitFor();
     await page.evaluate(axe);
     const { violations } = await page.evaluate(() => globalThis.axe.run());
     assert.deepEqual([...violations, ...page.errors], []);

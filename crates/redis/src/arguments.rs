@@ -26,13 +26,27 @@ pub fn shown(word: &[u8]) -> String {
 pub struct Arguments<'a> {
     name: &'static str,
     rest: &'a [Bytes],
+    seed: u64,
 }
 
 impl<'a> Arguments<'a> {
     /// The arguments of the command with this name.
     #[must_use]
     pub fn new(name: &'static str, rest: &'a [Bytes]) -> Self {
-        Arguments { name, rest }
+        Arguments {
+            name,
+            rest,
+            seed: 0,
+        }
+    }
+
+    pub(crate) fn with_seed(self, seed: u64) -> Self {
+        Arguments { seed, ..self }
+    }
+
+    /// The seed of a command that chooses at random.
+    pub(crate) fn seed(&self) -> u64 {
+        self.seed
     }
 
     /// The name of the command, in small letters.
@@ -66,6 +80,46 @@ impl<'a> Arguments<'a> {
     /// Takes the next argument as an option or a subcommand, in small letters.
     pub fn option(&mut self) -> Option<String> {
         Some(shown(self.word().ok()?).to_ascii_lowercase())
+    }
+
+    /// Whether this option follows. Nothing else may be left.
+    pub(crate) fn last_option(&mut self, name: &str) -> Result<bool, Error> {
+        match self.option() {
+            None => Ok(false),
+            Some(option) if option == name && self.rest.is_empty() => Ok(true),
+            Some(_) => Err(Error::SYNTAX),
+        }
+    }
+
+    /// Takes the next argument with `take`, if there is one.
+    pub(crate) fn optional<T>(
+        &mut self,
+        take: impl FnOnce(&mut Self) -> Result<T, Error>,
+    ) -> Result<Option<T>, Error> {
+        (!self.rest.is_empty()).then(|| take(self)).transpose()
+    }
+
+    /// Takes the next argument as a number of at least 0. Anything else gets this sentence.
+    pub(crate) fn natural(&mut self, otherwise: &'static str) -> Result<usize, Error> {
+        let natural = number(self.word()?).and_then(|number| usize::try_from(number).ok());
+        natural.ok_or(Error::invalid(otherwise))
+    }
+
+    /// Takes the count of a pop, if there is one. Nothing else may be left.
+    pub(crate) fn count_to_pop(&mut self) -> Result<Option<usize>, Error> {
+        if self.rest.len() > 1 {
+            return Err(Error::SYNTAX);
+        }
+        self.optional(|rest| rest.natural("value is out of range, must be positive"))
+    }
+
+    /// Takes the next argument as a count whose sign has a meaning of its own.
+    pub(crate) fn signed_count(&mut self) -> Result<i64, Error> {
+        let count = Some(self.integer()?).filter(|count| *count != i64::MIN);
+        count.ok_or(Error::invalid(
+            "value is out of range, value must between -9223372036854775807 and \
+             9223372036854775807",
+        ))
     }
 
     /// Takes the next argument as the cursor of a scan.

@@ -21,6 +21,8 @@ impl Budget {
     pub const BYTES_PER_STEP: usize = 16;
     /// The steps for handling one command, field or element.
     pub const STEPS_PER_ITEM: usize = 64;
+    /// The steps for passing one field or element in a search.
+    pub(crate) const STEPS_PER_VISIT: usize = 4;
 
     /// The budget of a request whose replies may have so many bytes together.
     #[must_use]

@@ -128,6 +128,7 @@ impl Draft {
     /// Runs a command, and returns its reply. After an error, the value is as before.
     pub fn run(&mut self, command: &KeyCommand, budget: &mut Budget) -> Reply {
         let arguments = Arguments::new(command.command().name, command.arguments());
+        let arguments = arguments.with_seed(command.seed());
         let spent = budget.spend_steps(Budget::STEPS_PER_ITEM);
         let reply = spent.and_then(|()| command.function()(self, arguments, budget));
         reply.into()
@@ -255,6 +256,12 @@ impl Draft {
     /// The number of fields or elements.
     pub(crate) fn items(&self) -> usize {
         self.value.as_ref().map_or(0, RedisValue::items)
+    }
+
+    /// Spends the steps for comparing all fields or elements with something.
+    pub(crate) fn spend_on_search(&self, budget: &mut Budget) -> Result<(), Error> {
+        let visits = self.items() * Budget::STEPS_PER_VISIT;
+        budget.spend_steps(visits + self.bytes / Budget::BYTES_PER_STEP)
     }
 
     /// Checks the new size of the value. If two regions have filled it beyond the limit, it may

@@ -112,7 +112,7 @@ impl KeyCommand {
         self.command.writes() && !matches!(self.command.effect, Effect::Removes)
     }
 
-    /// Whether the command adds to a number.
+    /// Whether the command may add to a number.
     #[must_use]
     pub fn counts(&self) -> bool {
         matches!(self.command.effect, Effect::Counts)

@@ -11,21 +11,24 @@ use crate::{Error, shown};
 /// Commands of Redis that Quorate refuses, and why.
 const REFUSED: &[(&str, &str)] = &[
     (
-        "blmove blmpop blpop brpop brpoplpush lindex linsert llen lmove lmpop lpop lpos lpush \
-         lpushx lrange lrem lset ltrim rpop rpoplpush rpush rpushx",
-        "Quorate has no lists, because two regions would take the same element",
+        "blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin",
+        "Quorate has no blocking commands, because it is not a job queue: leave Sidekiq, Celery's \
+         broker, RQ and BullMQ on a Redis of their own",
     ),
     (
         "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup \
          xrevrange xsetid xtrim",
-        "Quorate has no streams, because two regions would run the same job",
+        "Quorate has no streams, because it is not a job queue: leave Sidekiq, Celery's broker, RQ \
+         and BullMQ on a Redis of their own",
     ),
     (
-        "bzmpop bzpopmax bzpopmin zadd zcard zcount zdiff zdiffstore zincrby zinter zintercard \
-         zinterstore zlexcount zmpop zmscore zpopmax zpopmin zrandmember zrange zrangebylex \
-         zrangebyscore zrangestore zrank zrem zremrangebylex zremrangebyrank zremrangebyscore \
-         zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion zunionstore",
-        "Quorate has no sorted sets",
+        "linsert lset",
+        "a list gets new elements only at its ends, so that all regions agree on their order",
+    ),
+    (
+        "lmove rpoplpush lmpop zmpop zdiff zdiffstore zinter zintercard zinterstore zrangestore \
+         zunion zunionstore",
+        "a command uses only one list or sorted set: a script can use several with the same tag",
     ),
     (
         "psubscribe publish pubsub punsubscribe spublish ssubscribe sunsubscribe",
@@ -69,10 +72,6 @@ const REFUSED: &[(&str, &str)] = &[
         "Quorate has no WATCH: use a script, which runs again if its key has changed",
     ),
     (
-        "incrbyfloat hincrbyfloat",
-        "Quorate adds only whole numbers, because sums of fractions depend on their order",
-    ),
-    (
         "bitcount bitfield bitfield_ro bitop bitpos getbit setbit pfadd pfcount pfmerge",
         "Quorate has no operations on bits",
     ),
@@ -82,8 +81,8 @@ const REFUSED: &[(&str, &str)] = &[
         "Quorate changes and combines only one key at a time",
     ),
     (
-        "spop srandmember randomkey hrandfield",
-        "Quorate returns no random elements",
+        "randomkey",
+        "Quorate cannot choose among all keys: use SCAN",
     ),
 ];
 

@@ -73,8 +73,32 @@ impl Reply {
     /// A part of a value, or [`Reply::Nil`]. Commands build their replies with this function, so
     /// that the budget covers each part before the next one is added.
     pub(crate) fn part(part: Option<&Bytes>, budget: &mut Budget) -> Result<Reply, Error> {
-        budget.spend_bytes(Reply::BYTES + part.map_or(0, Bytes::len))?;
-        Ok(part.cloned().map_or(Reply::Nil, Reply::Bulk))
+        part.cloned().map_or(Reply::Nil, Reply::Bulk).paid(budget)
+    }
+
+    /// The same reply, once the budget has covered it.
+    pub(crate) fn paid(self, budget: &mut Budget) -> Result<Reply, Error> {
+        budget.spend_bytes(self.size())?;
+        Ok(self)
+    }
+
+    /// The names of fields or members. With `reply_of`, the text or the score follows each name.
+    pub(crate) fn named<'a, V>(
+        parts: impl IntoIterator<Item = (&'a Bytes, V)>,
+        reply_of: Option<impl Fn(V) -> Reply>,
+        budget: &mut Budget,
+    ) -> Result<Reply, Error> {
+        let mut all = Vec::new();
+        for (name, value) in parts {
+            all.push(Reply::part(Some(name), budget)?);
+            if let Some(reply_of) = &reply_of {
+                all.push(reply_of(value).paid(budget)?);
+            }
+        }
+        Ok(match reply_of {
+            Some(_) => Reply::Pairs(all),
+            None => Reply::Array(all),
+        })
     }
 
     /// Several parts of a value. See [`Reply::part`].

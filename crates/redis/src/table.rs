@@ -5,14 +5,16 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 
-use crate::commands::{hashes, keys, server, sets, strings};
+use crate::commands::{hashes, keys, lists, server, sets, sorted_sets, strings};
 use crate::{Arguments, Budget, Draft, Error, KeyCommand, Reply, refused};
 
 /// The rows of all commands that clients can send.
-const ROWS: [&[Command]; 5] = [
+const ROWS: [&[Command]; 7] = [
     strings::ROWS,
     hashes::ROWS,
     sets::ROWS,
+    sorted_sets::ROWS,
+    lists::ROWS,
     keys::ROWS,
     server::ROWS,
 ];
@@ -55,7 +57,7 @@ pub enum Effect {
     Removes,
     /// It adds data.
     Adds,
-    /// It adds to a number.
+    /// It may add to a number.
     Counts,
     /// It replaces the value. The function says whether, with these arguments, the effect and the
     /// reply are the same whatever the key has.
@@ -141,6 +143,14 @@ pub(crate) fn by_name<T>(name: &[u8], find: impl FnOnce(&[u8]) -> Option<T>) -> 
 }
 
 impl Command {
+    /// The same row, for a command that chooses at random.
+    pub(crate) const fn random(self) -> Command {
+        Command {
+            is_random: true,
+            ..self
+        }
+    }
+
     /// All commands that clients can send.
     pub fn all() -> impl Iterator<Item = &'static Command> {
         ROWS.into_iter().flatten()

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -48,8 +48,8 @@ fn each_command_has_one_row() {
 fn what_is_refused_has_a_reason() {
     for (line, expected) in [
         (
-            "LPUSH k v",
-            "ERR unknown command 'LPUSH': Quorate has no lists",
+            "BLPOP k 0",
+            "ERR unknown command 'BLPOP': Quorate has no blocking commands",
         ),
         (
             "NONSENSE a b",
@@ -89,7 +89,7 @@ fn malformed_arguments_are_refused_as_in_redis() {
         let reply = run(&mut empty(), line);
         assert_eq!(reply.error().unwrap().to_string(), expected);
     }
-    for line in ["GET a", "HSET a", "LPUSH a", "SCAN 0"] {
+    for line in ["GET a", "HSET a", "BLPOP 0", "SCAN 0"] {
         assert_eq!(KeyCommand::parse(line), None);
     }
 }
@@ -106,6 +106,11 @@ fn only_a_set_without_conditions_is_blind() {
         "SET v KEEPTTL",
         "SET v EX 5 XX",
         "DEL",
+        "LPOP",
+        "RPOP 2",
+        "SPOP",
+        "ZPOPMIN",
+        "ZPOPMAX",
     ] {
         assert!(!is_blind(line), "{line}");
     }
@@ -157,6 +162,54 @@ fn a_restored_value_has_a_limit() {
 }
 
 #[test]
+fn a_list_has_at_most_one_mebibyte() {
+    let mut draft = Draft::new(None, None, NOW_MS);
+    let push = format!("RPUSH {}", "x".repeat(1 << 19));
+    run(&mut draft, &push);
+    assert_eq!(run(&mut draft, &push), Reply::Int(2));
+    let reply = run(&mut draft, "LPUSH x");
+    assert!(matches!(reply, Reply::Error(Error::TooLarge(_))));
+    run(&mut draft, "LPOP");
+    assert_eq!(run(&mut draft, &push), Reply::Int(2));
+}
+
+#[test]
+fn a_random_choice_depends_on_the_seed_that_travels_with_the_command() {
+    for (fill, choose) in [
+        ("SADD a b c", "SPOP"),
+        ("SADD a b c", "SRANDMEMBER"),
+        ("HSET a 1 b 1 c 1", "HRANDFIELD"),
+        ("ZADD 1 a 1 b 1 c", "ZRANDMEMBER"),
+    ] {
+        let mut draft = empty();
+        run(&mut draft, fill);
+        let mut chosen = BTreeSet::new();
+        for seed in 0..30 {
+            let command = KeyCommand::parse(choose).unwrap().with_seed(seed);
+            let mut encoded = BytesMut::new();
+            command.encode(&mut encoded);
+            assert_eq!(encoded.len(), command.encoded_len());
+            let decoded = KeyCommand::decode(encoded.freeze(), 0).unwrap();
+            let [here, there] =
+                [command, decoded].map(|one| draft.clone().run(&one, &mut budget()));
+            assert_eq!(here, there);
+            chosen.insert(format!("{here:?}"));
+        }
+        assert_eq!(chosen.len(), 3, "{choose}");
+    }
+}
+
+#[test]
+fn a_small_command_cannot_ask_for_a_huge_reply_or_value() {
+    let mut draft = empty();
+    run(&mut draft, "SADD a");
+    let reply = run(&mut draft, "SRANDMEMBER -9223372036854775807");
+    assert_eq!(reply, Reply::Error(Error::OverBudget));
+    let reply = run(&mut empty(), "SETRANGE 500000000 x");
+    assert!(matches!(reply, Reply::Error(Error::TooLarge(_))));
+}
+
+#[test]
 fn a_field_cannot_be_read_a_thousand_times_in_one_request() {
     let mut draft = empty();
     run(&mut draft, &format!("HSET f {}", "x".repeat(500_000)));
@@ -185,6 +238,9 @@ fn any_command() -> impl Strategy<Value = Vec<Bytes>> {
     let names: Vec<Bytes> = rows.map(|row| Bytes::from(row.name)).collect();
     let mut arguments = words("a b 0 1 -1 60 9223372036854775807 -9223372036854775808 * NX XX");
     arguments.extend(words("GET EX PXAT KEEPTTL PERSIST GT MATCH COUNT NOVALUES"));
+    arguments.extend(words(
+        "0.5 inf -inf (1 [a - + INCR REV BYSCORE LIMIT WITHSCORES RANK",
+    ));
     arguments.push("a".repeat(400_000).into());
     arguments.push(format!("*{}b", "a".repeat(2_000)).into());
     let arguments = (vec(select(arguments), 0..5), select(&[1, 1, 1, 300]));
@@ -222,6 +278,8 @@ proptest! {
                 match &mut part {
                     Some(RedisValue::Hash(fields)) => fields.retain(|f, _| names.contains(f)),
                     Some(RedisValue::Set(elements)) => elements.retain(|e| names.contains(e)),
+                    Some(RedisValue::SortedSet(all)) => all.retain(|m, _| names.contains(m)),
+                    Some(RedisValue::List(elements)) => elements.clear(),
                     _ => {}
                 }
                 let mut part = Draft::new(part, before.expires_ms(), NOW_MS);

@@ -16,7 +16,9 @@ use quorate_redis::{
 
 const WORDS: &str = "a b c 0 1 -1 2 60 -0 01 +1 1.5 * [a-c]? \\ [^ NX XX GT LT GET EX PX EXAT PXAT \
     KEEPTTL PERSIST MATCH COUNT NOVALUES INFO DOCS GETKEYS SET 1800000000 1800000000001 \
-    9007199254740992 9223372036854775 9223372036854775807 -9223372036854775808";
+    9007199254740992 9223372036854775 9223372036854775807 -9223372036854775808 \
+    inf -inf 1e19 -1e-17 1e308 (1 [a - + CH INCR REV BYSCORE BYLEX LIMIT WITHSCORES WITHSCORE \
+    WITHVALUES NOSCORES RANK MAXLEN";
 const LIMITS: ValueLimits = ValueLimits {
     items_max: 8,
     bytes_max: 300,
@@ -101,7 +103,7 @@ fn run(mut input: Unstructured<'_>) -> Result<()> {
             assert!(reply.size() <= 128 << 10, "{words:?}");
         }
         for (_, on_key) in command.on_keys(&words[1..]) {
-            check(&mut draft, &on_key, bytes);
+            check(&mut draft, &on_key.with_seed(input.len() as u64), bytes);
         }
     }
     Ok(())

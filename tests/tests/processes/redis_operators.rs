@@ -15,10 +15,10 @@ fn refused_commands_are_in_the_metrics_the_log_and_the_status() {
     let (mut cluster, addresses) = start_redis(1, &[]);
     let address = addresses[0].clone();
     let _idle: Vec<_> = (0..20).map(|_| TcpStream::connect(&address)).collect();
-    let _ = ask_redis(&address, &"LPUSH jobs secret\r\n".repeat(1_000));
+    let _ = ask_redis(&address, &"BLPOP jobs secret\r\n".repeat(1_000));
     let _ = ask_redis(&address, "SET a 1\r\nNONSENSE secret\r\nMORE-NONSENSE\r\n");
     let counted = |command, outcome| cluster.metric(1, &commands_total(command, outcome));
-    assert_eq!(counted("lpush", "unsupported"), Some(1_000));
+    assert_eq!(counted("blpop", "unsupported"), Some(1_000));
     assert_eq!(counted("unknown", "unsupported"), Some(2));
     assert_eq!(counted("set", "ok"), Some(1));
     assert!(cluster.metric(1, "quorate_redis_connections") >= Some(20));
@@ -27,7 +27,7 @@ fn refused_commands_are_in_the_metrics_the_log_and_the_status() {
     assert!(cluster.metric(1, "quorate_redis_sent_bytes_total") > Some(15_000));
 
     let status = || cluster.ok(&["status"]).text().to_owned();
-    let named = "1000 LPUSH (unsupported), 2 UNKNOWN (unsupported).";
+    let named = "1000 BLPOP (unsupported), 2 UNKNOWN (unsupported).";
     let is_named = wait_until(START_MAX, || status().contains(named));
     assert!(is_named, "{}", status());
     // Otherwise any client could hold up an update.
@@ -36,7 +36,7 @@ fn refused_commands_are_in_the_metrics_the_log_and_the_status() {
     let log = cluster.node(1).log();
     let logged = log.matches("a command of a Redis client was refused");
     assert_eq!(logged.count(), 2, "{log}");
-    assert!(log.contains("no lists"), "{log}");
+    assert!(log.contains("not a job queue"), "{log}");
     assert!(!log.contains("'secret'"), "a value is in the log: {log}");
 }
 
@@ -46,10 +46,10 @@ fn a_gateway_counts_its_own_redis_clients() {
     let redis = free_address();
     let options = ["--redis-listen", &redis];
     let (_gateway, address) = start_gateway(&cluster, &["read"], &options);
-    let _ = ask_redis(&redis, "ZADD a 1 b\r\n");
+    let _ = ask_redis(&redis, "XADD a * b c\r\n");
     let metrics = http().get(format!("http://{address}/metrics")).call();
     let metrics = metrics.unwrap().body_mut().read_to_string().unwrap();
-    let line = format!("{} 1\n", commands_total("zadd", "unsupported"));
+    let line = format!("{} 1\n", commands_total("xadd", "unsupported"));
     assert!(metrics.contains(&line), "{metrics}");
 }
 

@@ -34,7 +34,47 @@ const COMMANDS: &[&str] = &[
     "SADD x y",
     "SREM x",
     "SREM x y",
+    "SPOP",
+    "INCRBYFLOAT 0.1",
+    "HINCRBYFLOAT n -0.25",
+    "ZADD 0.1 a",
+    "ZADD 1e20 a inf n",
+    "ZINCRBY 0.2 a",
+    "ZINCRBY 0.3 a",
+    "ZINCRBY -1e20 a",
+    "ZINCRBY -inf n",
+    "ZREM a",
+    "ZPOPMAX 2",
+    "LPUSH a b",
+    "RPUSH a c",
+    "LPOP",
+    "RPOP 2",
+    "LREM 1 a",
+    "LTRIM 1 -2",
 ];
+
+const READS: &[&str] = &[
+    "TYPE",
+    "PTTL",
+    "GET",
+    "HMGET a z",
+    "HLEN",
+    "SISMEMBER y",
+    "SMEMBERS",
+    "ZMSCORE a z",
+    "ZRANK n",
+    "LINDEX -1",
+];
+
+/// Requests of up to three commands. Commands for a type need a value of this type, so a history
+/// draws them from neighbours in the list. One history in five draws from all.
+fn requests() -> impl Strategy<Value = Vec<Vec<&'static str>>> {
+    let neighbours = COMMANDS.windows(9).chain([COMMANDS; 8]);
+    select(Vec::from_iter(neighbours)).prop_flat_map(|some| {
+        let command = prop_oneof![4 => select(some), 1 => select(COMMANDS)];
+        vec(vec(command, 1..4), 24)
+    })
+}
 
 fn command(line: &str) -> KeyCommand {
     KeyCommand::parse(line).unwrap()
@@ -95,15 +135,17 @@ proptest! {
         steps in vec(
             (
                 select(&[0, 1, 500, 70_000, 2 * HOUR_MS, 50 * HOUR_MS]),
-                vec(select(COMMANDS), 1..4),
+                select(&[1, 1, 2]),
                 any::<bool>(),
             ),
             1..25,
         ),
+        requests in requests(),
     ) {
         let (mut replica, mut now_ms) = (Replica::default(), 1_800_000_000_000);
         let (mut value, mut end_ms) = (None, None);
-        for (pause_ms, lines, is_tidied) in steps {
+        for ((pause_ms, actor, is_tidied), lines) in steps.into_iter().zip(requests) {
+            replica.actor = actor;
             now_ms += pause_ms;
             if is_tidied {
                 replica.tidy(now_ms);
@@ -120,7 +162,7 @@ proptest! {
             let state = State::of(&replica.record, now_ms).unwrap();
             let shown = (state.value(), state.end_ms());
             prop_assert_eq!(shown, (value.clone(), end_ms), "{:?}", lines);
-            for line in ["TYPE", "PTTL", "GET", "HMGET a z", "HLEN", "SISMEMBER y", "SMEMBERS"] {
+            for line in READS {
                 let command = [command(line)];
                 let expected = memory.run_some(&command, Budget::for_values(0));
                 let replies = Redis.run_reads(&replica.record, &command, now_ms, 0).unwrap();
@@ -135,15 +177,15 @@ proptest! {
             (
                 select(&[0, 1, 500, 70_000, 2 * HOUR_MS, 50 * HOUR_MS]),
                 select(&[0, 1]),
-                vec(select(COMMANDS), 1..4),
                 any::<bool>(),
             ),
             1..25,
         ),
+        requests in requests(),
     ) {
         let mut replicas = [1, 2].map(|actor| Replica { actor, ..Replica::default() });
         let mut now_ms = 1_800_000_000_000;
-        for (pause_ms, at, lines, meet) in steps {
+        for ((pause_ms, at, meet), lines) in steps.into_iter().zip(requests) {
             now_ms += pause_ms;
             let commands: Vec<KeyCommand> = lines.iter().map(|line| command(line)).collect();
             replicas[at].run(&commands.iter().collect::<Vec<_>>(), now_ms);

@@ -53,6 +53,16 @@ fn writes_of(kind: ValueKind) -> Vec<&'static str> {
             "HDEL a b",
             "SADD a",
             "SREM a",
+            "INCRBYFLOAT 0.1",
+            "HINCRBYFLOAT a 0.1",
+            "ZADD 0.1 a",
+            "ZINCRBY 0.2 a",
+            "ttl 60 ZINCRBY inf a",
+            "ZINCRBY -inf a",
+            "ZPOPMIN",
+            "LPUSH a b",
+            "ttl 60 RPUSH c",
+            "LPOP",
         ],
     };
     [own, &["delete", "expire 60", "expire 90000"]].concat()
@@ -111,6 +121,12 @@ fn habits_of(kind: ValueKind) -> Vec<Habit> {
             habit(&["SADD a", "EXPIRE 86400", "SREM a"]),
             habit(&["ttl 86400 SADD a", "SREM a"]),
             habit(&["DEL", "SADD {}", "SREM {}"]),
+            habit(&["INCRBYFLOAT 0.1"]),
+            habit(&["ZADD 1 {}", "EXPIRE 86400", "ZREMRANGEBYSCORE 0 1"]),
+            habit(&["ZADD 1 {}", "ZREMRANGEBYRANK 0 -11", "EXPIRE 60"]),
+            habit(&["ZADD 1 stays", "ZINCRBY 0.5 {}", "ZPOPMIN"]),
+            habit(&["LPUSH {}", "LTRIM 0 9", "EXPIRE 60"]),
+            habit(&["ttl 86400 RPUSH {}", "LPOP"]),
             Habit {
                 name_bytes: 1_000,
                 ..habit(&["HINCRBY {} 1", "HDEL {}"])

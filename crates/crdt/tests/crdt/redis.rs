@@ -399,6 +399,163 @@ fn a_rate_limiter_in_use_for_long_stays_small() {
     assert!(regions[0].replica.record.live().len() < 8);
 }
 
+/// Runs `before` in the first region, and tells the second one. Then both run their commands at the
+/// same time, the second one a moment later. Both must show the same `reply` to `read` afterwards.
+fn check_merge(before: &str, at_once: [&str; 2], read: &str, reply: &str) {
+    fn words(reply: Reply) -> Vec<String> {
+        match reply {
+            Reply::Array(all) | Reply::Pairs(all) => all.into_iter().flat_map(words).collect(),
+            Reply::Bulk(text) => vec![String::from_utf8_lossy(&text).into_owned()],
+            Reply::Double(number) => vec![number.to_string()],
+            Reply::Simple(text) => vec![text],
+            other => panic!("{other:?}"),
+        }
+    }
+    let mut regions = clocks().into_iter().next().unwrap();
+    regions[0].run(0, before);
+    meet(&mut regions);
+    regions[0].run(1, at_once[0]);
+    regions[1].run(2, at_once[1]);
+    meet(&mut regions);
+    for region in &mut regions {
+        assert_eq!(words(region.reply(3, read)).join(" "), reply, "{at_once:?}");
+    }
+}
+
+#[test]
+fn members_merge_like_fields() {
+    for (at_once, reply) in [
+        (["ZADD 5 a", "ZADD 3 a"], "a 3"),
+        (["ZADD 5 a", "ZADD 1 a"], "a 1"),
+        (["ZADD 2 b", "ZADD 0 c"], "c 0 a 1 b 2"),
+        (["ZINCRBY 0.5 a", "ZADD INCR 2 a"], "a 3.5"),
+        (["ZINCRBY 2 b", "ZINCRBY 3 b"], "a 1 b 5"),
+        (["ZINCRBY 2 a", "ZADD 7 a"], "a 7"),
+        (["ZINCRBY inf a", "ZINCRBY -inf a"], "a 0"),
+        (["ZADD 5 a", "ZREM a"], "a 5"),
+        (["ZINCRBY 5 a", "ZREM a"], "a 5"),
+        (["ZPOPMIN", "ZPOPMIN; ZADD 2 b"], "b 2"),
+        (["DEL", "ZADD 2 b"], ""),
+    ] {
+        check_merge("ZADD 1 a", at_once, "ZRANGE 0 -1 WITHSCORES", reply);
+    }
+    // A removed member does not return with all that was added to it.
+    let at_once = ["ZINCRBY 1 a", "ZREM a"];
+    check_merge("ZINCRBY 5 a; ZADD 1 b", at_once, "ZRANGE 0 -1", "b");
+}
+
+/// In the other order, the same numbers are rounded differently.
+#[test]
+fn the_totals_of_a_score_are_added_in_the_order_of_the_actors() {
+    let at_once = ["ZINCRBY 0.2 a", "ZINCRBY 0.1 a"];
+    check_merge("ZADD 0.3 a", at_once, "ZSCORE a", "0.6");
+    let at_once = ["ZINCRBY 0.1 a", "ZINCRBY 0.2 a"];
+    check_merge("ZADD 0.3 a", at_once, "ZSCORE a", "0.6000000000000001");
+}
+
+#[test]
+fn fractions_add_up_exactly() {
+    let at_once = ["INCRBYFLOAT 0.1", "INCRBYFLOAT 0.2"];
+    check_merge("EXISTS", at_once, "GET", "0.3");
+    check_merge("SET 5", ["INCR", "INCRBYFLOAT -6.5"], "GET", "-0.5");
+    let at_once = ["HINCRBYFLOAT n 0.25", "HINCRBYFLOAT n 0.25"];
+    check_merge("HSET n 1.5e0", at_once, "HINCRBY n 1; HGET n", "3");
+}
+
+/// The total of each region leaves 128 bits, but their sum stays small.
+#[test]
+fn one_region_may_add_for_ever_what_another_one_subtracts() {
+    let mut regions = clocks().into_iter().next().unwrap();
+    regions[0].run(0, "SET 0.5");
+    for at_ms in 1..100 {
+        regions[0].run(at_ms, "INCRBYFLOAT 9e19");
+        meet(&mut regions);
+        regions[1].run(at_ms, "INCRBYFLOAT -9e19");
+        meet(&mut regions);
+        assert_eq!(regions[0].reply(at_ms, "GET"), bulk("0.5"));
+    }
+}
+
+#[test]
+fn all_pushed_elements_stay_in_the_same_order() {
+    for (at_once, reply) in [
+        (["RPUSH c d", "RPUSH x y"], "a b c x d y"),
+        (["LPUSH c", "LPUSH x; RPUSH y"], "c x a b y"),
+        (["RPUSH b", "RPUSH b"], "a b b b"),
+        (["LPOP", "LPOP"], "b"),
+        (["LPOP 2", "RPUSH x"], "x"),
+        (["LPUSH c; LTRIM 0 1", "LPUSH x; LTRIM 0 1"], "c x a"),
+        (["LREM 0 a", "LPUSH a"], "a b"),
+        (["DEL", "RPUSH x"], ""),
+    ] {
+        check_merge("RPUSH a b", at_once, "LRANGE 0 -1", reply);
+    }
+    check_merge("EXISTS", ["RPUSH a", "RPUSH x"], "LRANGE 0 -1", "a x");
+}
+
+#[test]
+fn of_two_new_types_the_same_one_counts_everywhere() {
+    let types = [
+        ("INCR", "string"),
+        ("HSET a 1", "hash"),
+        ("SADD a", "set"),
+        ("ZADD 1 a", "zset"),
+        ("RPUSH a", "list"),
+    ];
+    for (at, (first, name)) in types.into_iter().enumerate() {
+        for (second, _) in &types[at + 1..] {
+            check_merge("EXISTS", [first, second], "TYPE", name);
+            check_merge("EXISTS", [second, first], "TYPE", name);
+        }
+    }
+    // The other value does not appear when the first one becomes empty.
+    let mut regions = clocks().into_iter().next().unwrap();
+    regions[0].run(0, "HSET a 1");
+    regions[1].run(0, "ZADD 5 a 6 b");
+    meet(&mut regions);
+    regions[0].run(1, "HDEL a; ZINCRBY 1 b");
+    let pairs = Reply::Pairs(vec![bulk("b"), Reply::Double(1.0)]);
+    assert_eq!(regions[0].reply(2, "ZRANGE 0 -1 WITHSCORES"), pairs);
+}
+
+/// Two regions take turns on one key. `{now}` stands for the time, and `{old}` for a second before.
+#[test]
+fn windows_and_queues_do_not_grow_with_age() {
+    for (first, habit) in [
+        (
+            "EXISTS",
+            "ZREMRANGEBYSCORE -inf {old}; ZADD {now} {now}; EXPIRE 60",
+        ),
+        (
+            "EXISTS",
+            "ZREMRANGEBYSCORE -inf +inf; ZADD {now} {now}; EXPIRE 60",
+        ),
+        ("EXISTS", "LPUSH {now}; LTRIM 0 9; EXPIRE 60"),
+        ("RPUSH a b c", "RPUSH {now}; LPOP"),
+        ("RPUSH a", "LPOP; RPUSH {now}"),
+    ] {
+        let mut regions = clocks().into_iter().next().unwrap();
+        regions[0].run(0, first);
+        let mut sizes = Vec::new();
+        for round in 1..=4_000 {
+            meet(&mut regions);
+            let now = 1_000_000 + 100 * round;
+            let habit = habit.replace("{now}", &now.to_string());
+            let habit = habit.replace("{old}", &(now - 1_000).to_string());
+            let region = &mut regions[round as usize % 2];
+            assert_eq!(region.reply(now, &habit).error(), None);
+            if [250, 4_000].contains(&round) {
+                let record = &region.replica.record;
+                sizes.push((record.live().len(), record.encode().len()));
+            }
+        }
+        let ((young_items, young_bytes), (items, bytes)) = (sizes[0], sizes[1]);
+        assert_eq!(items, young_items, "{habit}");
+        // Positions, dots and times take a byte more now and then.
+        assert!(bytes <= young_bytes + items, "{habit}: {sizes:?}");
+    }
+}
+
 #[test]
 fn commands_answer_as_redis_does() {
     let mut region = clocks()

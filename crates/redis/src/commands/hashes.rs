@@ -4,27 +4,33 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::sets::Scan;
+use super::random::Sample;
+use super::scan::scan;
 use crate::Effect::{Adds, Counts, Reads, ReadsNamed, Removes};
 use crate::Run::OneKey;
 use crate::table::row;
-use crate::{Arguments, Budget, Command, Draft, Error, FieldChange, RedisValue, Reply, number};
+use crate::{
+    Arguments, Budget, Command, Decimal, Draft, Error, FieldChange, RedisValue, Reply, number,
+};
 
 #[rustfmt::skip]
 pub(crate) const ROWS: &[Command] = &[
-    row("hget",     3, ReadsNamed, OneKey(hget)),
-    row("hmget",   -3, ReadsNamed, OneKey(hmget)),
-    row("hexists",  3, ReadsNamed, OneKey(hexists)),
-    row("hlen",     2, Reads,      OneKey(|d, _, _| Ok(Reply::count(fields_of(d)?.len())))),
-    row("hgetall",  2, Reads,      OneKey(hgetall)),
-    row("hkeys",    2, Reads,      OneKey(hkeys)),
-    row("hvals",    2, Reads,      OneKey(hvals)),
-    row("hscan",   -3, Reads,      OneKey(hscan)),
-    row("hset",    -4, Adds,       OneKey(|d, a, _| assign(d, &a).map(Reply::count))),
-    row("hmset",   -4, Adds,       OneKey(|d, a, _| assign(d, &a).map(|_| Reply::ok()))),
-    row("hsetnx",   4, Adds,       OneKey(hsetnx)),
-    row("hincrby",  4, Counts,     OneKey(hincrby)),
-    row("hdel",    -3, Removes,    OneKey(hdel)),
+    row("hget",          3, ReadsNamed, OneKey(hget)),
+    row("hmget",        -3, ReadsNamed, OneKey(hmget)),
+    row("hexists",       3, ReadsNamed, OneKey(hexists)),
+    row("hstrlen",       3, ReadsNamed, OneKey(hstrlen)),
+    row("hlen",          2, Reads,      OneKey(|d, _, _| Ok(Reply::count(fields_of(d)?.len())))),
+    row("hgetall",       2, Reads,      OneKey(hgetall)),
+    row("hkeys",         2, Reads,      OneKey(hkeys)),
+    row("hvals",         2, Reads,      OneKey(hvals)),
+    row("hscan",        -3, Reads,      OneKey(hscan)),
+    row("hrandfield",   -2, Reads,      OneKey(hrandfield)).random(),
+    row("hset",         -4, Adds,       OneKey(|d, a, _| assign(d, &a).map(Reply::count))),
+    row("hmset",        -4, Adds,       OneKey(|d, a, _| assign(d, &a).map(|_| Reply::ok()))),
+    row("hsetnx",        4, Adds,       OneKey(hsetnx)),
+    row("hincrby",       4, Counts,     OneKey(hincrby)),
+    row("hincrbyfloat",  4, Counts,     OneKey(hincrbyfloat)),
+    row("hdel",         -3, Removes,    OneKey(hdel)),
 ];
 
 /// The fields of a key. It has none if it has no value.
@@ -95,6 +101,15 @@ fn hexists(
     Ok(Reply::flag(fields_of(draft)?.contains_key(name)))
 }
 
+fn hstrlen(
+    draft: &mut Draft,
+    mut arguments: Arguments<'_>,
+    _: &mut Budget,
+) -> Result<Reply, Error> {
+    let text = fields_of(draft)?.get(arguments.word()?);
+    Ok(Reply::count(text.map_or(0, Bytes::len)))
+}
+
 fn hgetall(draft: &mut Draft, _: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
     let parts = fields_of(draft)?.iter().flat_map(<[&Bytes; 2]>::from);
     Reply::parts(parts, budget).map(Reply::Map)
@@ -108,10 +123,26 @@ fn hvals(draft: &mut Draft, _: Arguments<'_>, budget: &mut Budget) -> Result<Rep
     Reply::parts(fields_of(draft)?.values(), budget).map(Reply::Array)
 }
 
-fn hscan(draft: &mut Draft, arguments: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
-    let scan = Scan::new(arguments, budget)?;
-    let fields = fields_of(draft)?.iter();
-    scan.reply(fields.map(|(name, text)| (name, Some(text))), budget)
+fn hscan(
+    draft: &mut Draft,
+    mut arguments: Arguments<'_>,
+    budget: &mut Budget,
+) -> Result<Reply, Error> {
+    arguments.cursor()?;
+    scan(arguments, fields_of(draft)?.iter(), Some(text), budget)
+}
+
+fn hrandfield(
+    draft: &mut Draft,
+    arguments: Arguments<'_>,
+    budget: &mut Budget,
+) -> Result<Reply, Error> {
+    let sample = Sample::new(arguments, "withvalues")?;
+    sample.reply(fields_of(draft)?.iter(), text, budget)
+}
+
+fn text(text: &Bytes) -> Reply {
+    Reply::Bulk(text.clone())
 }
 
 fn hsetnx(draft: &mut Draft, arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
@@ -134,6 +165,31 @@ fn hincrby(
     store(draft, &BTreeMap::from([(name, &sum.to_string().into())]))?;
     draft.changes.note(name, FieldChange::Added(by.into()));
     Ok(Reply::Int(sum))
+}
+
+fn hincrbyfloat(
+    draft: &mut Draft,
+    mut arguments: Arguments<'_>,
+    _: &mut Budget,
+) -> Result<Reply, Error> {
+    let reworded = |from: Error, to| {
+        move |error| {
+            if error == from {
+                Error::invalid(to)
+            } else {
+                error
+            }
+        }
+    };
+    let (name, by) = (arguments.word()?, Decimal::parse(arguments.word()?));
+    let by = by.map_err(reworded(Decimal::INFINITE, "value is NaN or Infinity"))?;
+    let text = fields_of(draft)?.get(name);
+    let before = text.map_or(Ok(Decimal(0)), |text| Decimal::parse(text));
+    let before = before.map_err(reworded(Error::NOT_FLOAT, "hash value is not a float"))?;
+    let sum = Bytes::from(before.plus_within_limit(by)?.to_string());
+    store(draft, &BTreeMap::from([(name, &sum)]))?;
+    draft.changes.note(name, FieldChange::Added(by));
+    Ok(Reply::Bulk(sum))
 }
 
 fn hdel(draft: &mut Draft, arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {

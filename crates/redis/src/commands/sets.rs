@@ -4,20 +4,24 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::random::{Sample, choose};
+use super::scan::scan;
 use crate::Effect::{Adds, Reads, ReadsNamed, Removes};
 use crate::Run::OneKey;
 use crate::table::row;
-use crate::{Arguments, Budget, Command, Draft, Error, Pattern, RedisValue, Reply};
+use crate::{Arguments, Budget, Command, Draft, Error, RedisValue, Reply};
 
 #[rustfmt::skip]
 pub(crate) const ROWS: &[Command] = &[
-    row("sismember",   3, ReadsNamed, OneKey(sismember)),
-    row("smismember", -3, ReadsNamed, OneKey(smismember)),
-    row("scard",       2, Reads,      OneKey(|d, _, _| Ok(Reply::count(elements_of(d)?.len())))),
-    row("smembers",    2, Reads,      OneKey(smembers)),
-    row("sscan",      -3, Reads,      OneKey(sscan)),
-    row("sadd",       -3, Adds,       OneKey(sadd)),
-    row("srem",       -3, Removes,    OneKey(srem)),
+    row("sismember",    3, ReadsNamed, OneKey(sismember)),
+    row("smismember",  -3, ReadsNamed, OneKey(smismember)),
+    row("scard",        2, Reads,      OneKey(|d, _, _| Ok(Reply::count(elements_of(d)?.len())))),
+    row("smembers",     2, Reads,      OneKey(smembers)),
+    row("sscan",       -3, Reads,      OneKey(sscan)),
+    row("srandmember", -2, Reads,      OneKey(srandmember)).random(),
+    row("sadd",        -3, Adds,       OneKey(sadd)),
+    row("srem",        -3, Removes,    OneKey(|d, a, _| remove(d, a.rest()))),
+    row("spop",        -2, Removes,    OneKey(spop)).random(),
 ];
 
 /// The elements of a key. It has none if it has no value.
@@ -53,13 +57,27 @@ fn smembers(draft: &mut Draft, _: Arguments<'_>, budget: &mut Budget) -> Result<
     Reply::parts(elements_of(draft)?.iter(), budget).map(Reply::Set)
 }
 
-fn sscan(draft: &mut Draft, arguments: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
-    let scan = Scan::new(arguments, budget)?;
-    if !scan.has_texts {
+fn sscan(
+    draft: &mut Draft,
+    mut arguments: Arguments<'_>,
+    budget: &mut Budget,
+) -> Result<Reply, Error> {
+    arguments.cursor()?;
+    let elements = elements_of(draft)?.iter().map(|element| (element, ()));
+    scan(arguments, elements, None::<fn(()) -> Reply>, budget)
+}
+
+fn srandmember(
+    draft: &mut Draft,
+    arguments: Arguments<'_>,
+    budget: &mut Budget,
+) -> Result<Reply, Error> {
+    if arguments.rest().len() > 1 {
         return Err(Error::SYNTAX);
     }
-    let elements = elements_of(draft)?.iter();
-    scan.reply(elements.map(|element| (element, None)), budget)
+    let sample = Sample::new(arguments, "")?;
+    let elements = elements_of(draft)?.iter().map(|element| (element, ()));
+    sample.reply(elements, |()| Reply::Nil, budget)
 }
 
 fn sadd(draft: &mut Draft, arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
@@ -77,10 +95,11 @@ fn sadd(draft: &mut Draft, arguments: Arguments<'_>, _: &mut Budget) -> Result<R
     Ok(Reply::count(new.len()))
 }
 
-fn srem(draft: &mut Draft, arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
+/// Removes elements. The reply says how many of them were there.
+fn remove(draft: &mut Draft, unwanted: &[Bytes]) -> Result<Reply, Error> {
     let before = elements_of(draft)?.len();
     if let Some(RedisValue::Set(elements)) = &mut draft.value {
-        for element in arguments.rest() {
+        for element in unwanted {
             if elements.remove(element) {
                 draft.bytes -= element.len();
                 draft.changes.elements.insert(element.clone(), false);
@@ -91,47 +110,19 @@ fn srem(draft: &mut Draft, arguments: Arguments<'_>, _: &mut Budget) -> Result<R
     Ok(Reply::count(before - draft.items()))
 }
 
-/// The options of `SSCAN` and `HSCAN`. One reply has everything, because a value is small.
-pub(super) struct Scan {
-    pattern: Option<Pattern>,
-    /// False after `NOVALUES`.
-    has_texts: bool,
-}
-
-impl Scan {
-    pub(super) fn new(mut arguments: Arguments<'_>, budget: &mut Budget) -> Result<Scan, Error> {
-        arguments.cursor()?;
-        let (mut pattern, mut has_texts) = (None, true);
-        while let Some(option) = arguments.option() {
-            match &option[..] {
-                "match" => pattern = Some(Pattern::new(arguments.word()?, budget)?),
-                "count" => _ = arguments.count()?,
-                "novalues" => has_texts = false,
-                _ => return Err(Error::SYNTAX),
-            }
-        }
-        Ok(Scan { pattern, has_texts })
-    }
-
-    /// The reply for these elements, or for these fields with their texts.
-    pub(super) fn reply<'a>(
-        &self,
-        parts: impl ExactSizeIterator<Item = (&'a Bytes, Option<&'a Bytes>)>,
-        budget: &mut Budget,
-    ) -> Result<Reply, Error> {
-        budget.spend_steps(parts.len() * Budget::STEPS_PER_ITEM)?;
-        let mut found = Vec::new();
-        for (name, text) in parts {
-            if let Some(pattern) = &self.pattern
-                && !pattern.matches(name, budget)?
-            {
-                continue;
-            }
-            found.push(Reply::part(Some(name), budget)?);
-            if text.is_some() && self.has_texts {
-                found.push(Reply::part(text, budget)?);
-            }
-        }
-        Ok(Reply::Array(vec![Reply::bulk("0"), Reply::Array(found)]))
-    }
+fn spop(
+    draft: &mut Draft,
+    mut arguments: Arguments<'_>,
+    budget: &mut Budget,
+) -> Result<Reply, Error> {
+    let count = arguments.count_to_pop()?;
+    let (elements, wanted) = (elements_of(draft)?.iter(), count.unwrap_or(1) as i64);
+    let chosen = choose(elements, wanted, arguments.seed(), budget)?;
+    let chosen: Vec<Bytes> = chosen.into_iter().cloned().collect();
+    let reply = match count {
+        None => Reply::part(chosen.first(), budget)?,
+        Some(_) => Reply::Set(Reply::parts(chosen.iter(), budget)?),
+    };
+    remove(draft, &chosen)?;
+    Ok(reply)
 }

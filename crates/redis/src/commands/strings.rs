@@ -6,29 +6,37 @@ use super::keys::DeadlineFormat;
 use crate::Effect::{Adds, Counts, ReadsNamed, Removes, Replaces};
 use crate::Run::{EachKey, OneKey};
 use crate::table::row;
-use crate::{Arguments, Budget, Command, Draft, Error, Join, RedisValue, Reply, number};
+use crate::{Arguments, Budget, Command, Decimal, Draft, Error, Join, RedisValue, Reply, number};
 
 #[rustfmt::skip]
 pub(crate) const ROWS: &[Command] = &[
-    row("get",       2, ReadsNamed,         OneKey(get)),
-    row("mget",     -2, ReadsNamed,         EachKey(get, Join::List)),
-    row("strlen",    2, ReadsNamed,         OneKey(strlen)),
-    row("getrange",  4, ReadsNamed,         OneKey(getrange)),
-    row("substr",    4, ReadsNamed,         OneKey(getrange)),
-    row("getdel",    2, Removes,            OneKey(getdel)),
-    row("getex",    -2, Removes,            OneKey(getex)),
-    row("set",      -3, Replaces(is_plain), OneKey(set)),
-    row("mset",     -3, Replaces(|_| true), EachKey(set, Join::Pairs)),
-    row("setex",     4, Replaces(|_| true), OneKey(|d, a, _| setex(d, a, DeadlineFormat::IN_S))),
-    row("psetex",    4, Replaces(|_| true), OneKey(|d, a, _| setex(d, a, DeadlineFormat::IN_MS))),
-    row("setnx",     3, Adds,               OneKey(setnx)),
-    row("getset",    3, Adds,               OneKey(getset)),
-    row("append",    3, Adds,               OneKey(append)),
-    row("incr",      2, Counts,             OneKey(|d, _, _| add(d, 1))),
-    row("decr",      2, Counts,             OneKey(|d, _, _| add(d, -1))),
-    row("incrby",    3, Counts,             OneKey(|d, mut a, _| add(d, a.integer()?))),
-    row("decrby",    3, Counts,             OneKey(decrby)),
+    row("get",          2, ReadsNamed,         OneKey(get)),
+    row("mget",        -2, ReadsNamed,         EachKey(get, Join::List)),
+    row("strlen",       2, ReadsNamed,         OneKey(strlen)),
+    row("getrange",     4, ReadsNamed,         OneKey(getrange)),
+    row("substr",       4, ReadsNamed,         OneKey(getrange)),
+    row("getdel",       2, Removes,            OneKey(getdel)),
+    row("getex",       -2, Removes,            OneKey(getex)),
+    row("set",         -3, Replaces(is_plain), OneKey(set)),
+    row("mset",        -3, Replaces(|_| true), EachKey(set, Join::Pairs)),
+    row("setex",        4, Replaces(|_| true), OneKey(|d, a, _| setex(d, a, IN_S))),
+    row("psetex",       4, Replaces(|_| true), OneKey(|d, a, _| setex(d, a, IN_MS))),
+    row("setnx",        3, Adds,               OneKey(setnx)),
+    row("getset",       3, Adds,               OneKey(getset)),
+    row("append",       3, Adds,               OneKey(append)),
+    row("setrange",     4, Adds,               OneKey(setrange)),
+    row("incr",         2, Counts,             OneKey(|d, _, _| add(d, 1))),
+    row("decr",         2, Counts,             OneKey(|d, _, _| add(d, -1))),
+    row("incrby",       3, Counts,             OneKey(|d, mut a, _| add(d, a.integer()?))),
+    row("decrby",       3, Counts,             OneKey(decrby)),
+    row("incrbyfloat",  3, Counts,             OneKey(incrbyfloat)),
 ];
+
+const IN_S: DeadlineFormat = DeadlineFormat::IN_S;
+const IN_MS: DeadlineFormat = DeadlineFormat::IN_MS;
+
+/// Beyond this size, Redis refuses a string, too. Clients then get its error.
+const REDIS_STRING_BYTES_MAX: usize = 512 << 20;
 
 /// The string of a key, if it has a value.
 fn text_of(draft: &Draft) -> Result<Option<&Bytes>, Error> {
@@ -49,8 +57,8 @@ fn store(draft: &mut Draft, text: &Bytes, expires_ms: Option<u64>) -> Result<(),
 /// Takes the deadline that follows the option `EX`, `PX`, `EXAT` or `PXAT`.
 fn end_after(option: &str, draft: &Draft, arguments: &mut Arguments<'_>) -> Result<u64, Error> {
     let time = match option {
-        "ex" => DeadlineFormat::IN_S,
-        "px" => DeadlineFormat::IN_MS,
+        "ex" => IN_S,
+        "px" => IN_MS,
         "exat" => DeadlineFormat::AT_S,
         "pxat" => DeadlineFormat::AT_MS,
         _ => return Err(Error::SYNTAX),
@@ -201,6 +209,35 @@ fn append(
     Ok(Reply::count(len))
 }
 
+fn setrange(
+    draft: &mut Draft,
+    mut arguments: Arguments<'_>,
+    budget: &mut Budget,
+) -> Result<Reply, Error> {
+    let start = usize::try_from(arguments.integer()?);
+    let start = start.or(Err(Error::invalid("offset is out of range")))?;
+    let (part, text) = (
+        arguments.word()?,
+        text_of(draft)?.cloned().unwrap_or_default(),
+    );
+    if part.is_empty() {
+        return Ok(Reply::count(text.len()));
+    }
+    let end = start.saturating_add(part.len());
+    let len = end.max(text.len());
+    if len > REDIS_STRING_BYTES_MAX {
+        let why = "string exceeds maximum allowed size (proto-max-bulk-len)";
+        return Err(Error::TooLarge(why.into()));
+    }
+    draft.check_size(1, len)?;
+    budget.spend_steps(len / Budget::BYTES_PER_STEP)?;
+    let mut new = BytesMut::zeroed(len);
+    new[..text.len()].copy_from_slice(&text);
+    new[start..end].copy_from_slice(part);
+    draft.renew(RedisValue::String(new.freeze()), draft.kept_end());
+    Ok(Reply::count(len))
+}
+
 fn decrby(draft: &mut Draft, mut arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     let by = arguments.integer()?.checked_neg();
     add(draft, by.ok_or(Error::invalid("decrement would overflow"))?)
@@ -210,9 +247,28 @@ fn add(draft: &mut Draft, by: i64) -> Result<Reply, Error> {
     let before = text_of(draft)?.map_or(Some(0), |text| number(text));
     let sum = before.ok_or(Error::NOT_INTEGER)?.checked_add(by);
     let sum = sum.ok_or(Error::OVERFLOW)?;
-    let text = Bytes::from(sum.to_string());
-    draft.bytes = text.len();
-    *draft.value_or(RedisValue::String(Bytes::new())) = RedisValue::String(text);
-    draft.changes.added = Some(draft.changes.added.unwrap_or_default().plus(by.into()));
+    store_sum(draft, sum.to_string().into(), by.into());
     Ok(Reply::Int(sum))
+}
+
+fn incrbyfloat(
+    draft: &mut Draft,
+    mut arguments: Arguments<'_>,
+    _: &mut Budget,
+) -> Result<Reply, Error> {
+    let before = text_of(draft)?.map_or(Ok(Decimal(0)), |text| Decimal::parse(text));
+    let by = Decimal::parse(arguments.word()?);
+    if [&before, &by].contains(&&Err(Error::NOT_FLOAT)) {
+        return Err(Error::NOT_FLOAT);
+    }
+    let (before, by) = (before?, by?);
+    let sum = Bytes::from(before.plus_within_limit(by)?.to_string());
+    store_sum(draft, sum.clone(), by);
+    Ok(Reply::Bulk(sum))
+}
+
+fn store_sum(draft: &mut Draft, sum: Bytes, by: Decimal) {
+    draft.bytes = sum.len();
+    *draft.value_or(RedisValue::String(Bytes::new())) = RedisValue::String(sum);
+    draft.changes.added = Some(draft.changes.added.unwrap_or_default().plus(by));
 }

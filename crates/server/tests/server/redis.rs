@@ -38,7 +38,7 @@ fn the_commands_of_a_client_take_effect_in_order_on_every_node() {
     let first = ask(
         &cluster,
         0,
-        "SET a 1\nINCR a\nHSET h x 1 y 2\nEXPIRE h 100\nGET a\nLPUSH l x",
+        "SET a 1\nINCR a\nHSET h x 1 y 2\nEXPIRE h 100\nGET a\nBLPOP l 0",
     );
     assert!(first.starts_with("+OK :2 :2 :1 $1 2 -ERR "), "{first}");
     assert_eq!(

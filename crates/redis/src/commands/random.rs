@@ -1,0 +1,73 @@
+//! Chooses parts of a value at random. The choice depends only on the seed and on the value.
+
+use bytes::Bytes;
+
+use crate::{Arguments, Budget, Error, Reply};
+
+/// Chooses `count` different parts, or all if there are fewer. If `count` is negative, chooses that
+/// many, and a part may repeat.
+pub(super) fn choose<T: Copy>(
+    parts: impl ExactSizeIterator<Item = T>,
+    count: i64,
+    mut seed: u64,
+    budget: &mut Budget,
+) -> Result<Vec<T>, Error> {
+    // The generator is SplitMix64 (Steele et al., 2014).
+    let mut below = |end: usize| {
+        seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (seed ^ (seed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        ((mixed ^ (mixed >> 31)) % end as u64) as usize
+    };
+    let (len, wanted) = (parts.len(), count.unsigned_abs() as usize);
+    let repeats = count < 0 && len > 0;
+    let wanted = if repeats { wanted } else { wanted.min(len) };
+    budget.spend_steps(len * Budget::STEPS_PER_VISIT)?;
+    budget.spend_steps(wanted.saturating_mul(Budget::STEPS_PER_ITEM))?;
+    let mut parts: Vec<T> = parts.collect();
+    if repeats {
+        return Ok((0..wanted).map(|_| parts[below(len)]).collect());
+    }
+    for at in 0..wanted {
+        parts.swap(at, at + below(len - at));
+    }
+    parts.truncate(wanted);
+    Ok(parts)
+}
+
+/// The arguments of `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER`.
+pub(super) struct Sample {
+    count: Option<i64>,
+    has_values: bool,
+    seed: u64,
+}
+
+impl Sample {
+    /// `option` asks for the texts or scores, too.
+    pub(super) fn new(mut arguments: Arguments<'_>, option: &str) -> Result<Sample, Error> {
+        let count = arguments.optional(Arguments::signed_count)?;
+        let has_values = arguments.last_option(option)?;
+        if has_values && count.is_some_and(|count| count.abs() > i64::MAX / 2) {
+            return Err(Error::invalid("value is out of range"));
+        }
+        Ok(Sample {
+            count,
+            has_values,
+            seed: arguments.seed(),
+        })
+    }
+
+    /// The reply for some of these names. `reply_of` writes the text or the score of one.
+    pub(super) fn reply<'a, V: Copy>(
+        &self,
+        parts: impl ExactSizeIterator<Item = (&'a Bytes, V)>,
+        reply_of: impl Fn(V) -> Reply,
+        budget: &mut Budget,
+    ) -> Result<Reply, Error> {
+        let chosen = choose(parts, self.count.unwrap_or(1), self.seed, budget)?;
+        match self.count {
+            None => Reply::part(chosen.first().map(|(name, _)| *name), budget),
+            Some(_) => Reply::named(chosen, self.has_values.then_some(reply_of), budget),
+        }
+    }
+}

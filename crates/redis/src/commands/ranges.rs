@@ -1,0 +1,137 @@
+//! The ranges that commands select: of indexes, of scores, or of names.
+
+use std::collections::BTreeMap;
+use std::ops::{self, Bound, RangeBounds as _};
+
+use bytes::Bytes;
+
+use crate::numbers::double;
+use crate::{Arguments, Budget, Error, Score, number};
+
+/// A member of a sorted set with its score.
+pub(super) type Member<'a> = (&'a Bytes, Score);
+
+/// The first and the last index of a range. Negative ones count from the end.
+#[derive(Clone, Copy)]
+pub(super) struct Indexes(pub(super) i64, pub(super) i64);
+
+impl Indexes {
+    pub(super) fn take(arguments: &mut Arguments<'_>) -> Result<Indexes, Error> {
+        Ok(Indexes(arguments.integer()?, arguments.integer()?))
+    }
+
+    /// The part of the range that exists in a value with so many items.
+    pub(super) fn within(self, len: usize) -> ops::Range<usize> {
+        let len = len as i64;
+        let absolute = |at: i64| if at < 0 { at + len } else { at };
+        let start = absolute(self.0).clamp(0, len);
+        let end = absolute(self.1).saturating_add(1).clamp(start, len);
+        start as usize..end as usize
+    }
+}
+
+/// What the bounds of a range mean.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum By {
+    Rank,
+    Score,
+    Name,
+}
+
+/// A name as a bound. `-` and `+` stand before and after all names.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Name<'a> {
+    First,
+    Is(&'a [u8]),
+    Last,
+}
+
+/// A range of the members of a sorted set.
+#[derive(Clone, Copy)]
+pub(super) enum Range<'a> {
+    Ranks(Indexes),
+    Scores(Bound<Score>, Bound<Score>),
+    Names(Bound<Name<'a>>, Bound<Name<'a>>),
+}
+
+fn score_bound(text: &[u8]) -> Result<Bound<Score>, Error> {
+    let score = |text: &[u8]| {
+        // Redis takes an empty bound for 0.
+        let number = if text.is_empty() {
+            Some(0.0)
+        } else {
+            double(text)
+        };
+        let score = number.and_then(Score::new);
+        score.ok_or(Error::invalid("min or max is not a float"))
+    };
+    match text {
+        [b'(', rest @ ..] => score(rest).map(Bound::Excluded),
+        _ => score(text).map(Bound::Included),
+    }
+}
+
+fn name_bound(text: &[u8]) -> Result<Bound<Name<'_>>, Error> {
+    match text {
+        b"-" => Ok(Bound::Excluded(Name::First)),
+        b"+" => Ok(Bound::Excluded(Name::Last)),
+        [b'(', name @ ..] => Ok(Bound::Excluded(Name::Is(name))),
+        [b'[', name @ ..] => Ok(Bound::Included(Name::Is(name))),
+        _ => Err(Error::invalid("min or max not valid string range item")),
+    }
+}
+
+impl<'a> Range<'a> {
+    pub(super) const ALL: Range<'static> = Range::Ranks(Indexes(0, -1));
+
+    pub(super) fn new(by: By, min: &'a [u8], max: &'a [u8]) -> Result<Self, Error> {
+        let index = |text| number(text).ok_or(Error::NOT_INTEGER);
+        Ok(match by {
+            By::Rank => Range::Ranks(Indexes(index(min)?, index(max)?)),
+            By::Score => Range::Scores(score_bound(min)?, score_bound(max)?),
+            By::Name => Range::Names(name_bound(min)?, name_bound(max)?),
+        })
+    }
+
+    /// The members within the bounds, in the order of their names. Ranks exclude none here.
+    pub(super) fn candidates<'m>(
+        self,
+        members: &'m BTreeMap<Bytes, Score>,
+        budget: &mut Budget,
+    ) -> Result<impl Iterator<Item = Member<'m>>, Error> {
+        budget.spend_steps(members.len() * Budget::STEPS_PER_VISIT)?;
+        if let Range::Names(..) = self {
+            let bytes: usize = members.keys().map(Bytes::len).sum();
+            budget.spend_steps(bytes / Budget::BYTES_PER_STEP)?;
+        }
+        let members = members.iter().map(|(name, score)| (name, *score));
+        Ok(members.filter(move |(name, score)| match self {
+            Range::Ranks(_) => true,
+            Range::Scores(min, max) => (min, max).contains(score),
+            Range::Names(min, max) => (min, max).contains(&Name::Is(name)),
+        }))
+    }
+
+    /// The members in the range, in the order of their scores, and then of their names.
+    pub(super) fn select<'m>(
+        self,
+        members: &'m BTreeMap<Bytes, Score>,
+        is_reversed: bool,
+        budget: &mut Budget,
+    ) -> Result<Vec<Member<'m>>, Error> {
+        let mut found: Vec<_> = self.candidates(members, budget)?.collect();
+        let len = found.len();
+        budget.spend_steps(len * len.max(1).ilog2() as usize)?;
+        // The sort is stable, so it need not compare names.
+        found.sort_by_key(|(_, score)| *score);
+        if is_reversed {
+            found.reverse();
+        }
+        if let Range::Ranks(indexes) = self {
+            let ranks = indexes.within(len);
+            found.truncate(ranks.end);
+            found.drain(..ranks.start);
+        }
+        Ok(found)
+    }
+}
