@@ -13,6 +13,8 @@ use crate::wire::{Writer, kind};
 
 /// Returns the function that runs a script with fresh globals.
 const PRELUDE: &str = include_str!("prelude.lua");
+/// Returns the library `cjson`.
+const CJSON: &str = include_str!("cjson.lua");
 /// The name of every script in errors.
 const NAME: &str = "@user_script";
 /// How much garbage a script may leave to the next one, in bytes. Garbage counts towards the limit,
@@ -57,9 +59,10 @@ impl Interpreter {
         let digest = |_: &Lua, text: LuaString| Ok(crate::script::digest(&text.as_bytes()));
         let digest = lua.create_function(digest)?;
         let seed = lua.create_function(|_, ()| Ok(RandomState::new().hash_one(()) as i32))?;
+        let cjson: Table = lua.load(CJSON).set_name("@cjson").call(Value::NULL)?;
         let prelude = lua.load(PRELUDE).set_name("@prelude");
         Ok(Interpreter {
-            run: prelude.call((call, digest, seed, REDIS_VERSION))?,
+            run: prelude.call((call, digest, seed, REDIS_VERSION, cjson))?,
             scripts: Vec::new(),
             live_bytes: lua.used_memory(),
             _name: lua.create_string(NAME)?,

@@ -3,7 +3,7 @@
 -- Scripts share one Lua state, but no script can reach a table that another one sees. It gets its
 -- own globals, and its own copy of each library that it uses. `getfenv` and `setfenv` are absent,
 -- because they would reach the real globals.
-local send, sha1hex, random_seed, version = ...
+local send, sha1hex, random_seed, version, cjson = ...
 local major, minor, patch = version:match('(%d+)%.(%d+)%.(%d+)')
 
 -- Whether the running script has called `redis.setresp(3)`.
@@ -66,7 +66,9 @@ end
 getmetatable('').__metatable = false
 string.dump, string.gfind = nil, nil
 
-local libraries = {redis = redis, server = redis, string = string, table = table, math = math}
+local libraries = {
+    redis = redis, server = redis, string = string, table = table, math = math, cjson = cjson,
+}
 local shared = {
     assert = assert, error = error, getmetatable = getmetatable, ipairs = ipairs, next = next,
     pairs = pairs, pcall = pcall, rawequal = rawequal, rawget = rawget, rawset = rawset,

@@ -73,6 +73,9 @@ async fn a_script_has_a_limit_of_memory() {
         "return string.rep('a', 1e9)",
         "local t = {} for i = 1, 1e9 do t[i] = {} end",
         "local t = {} for i = 1, 1e9 do t[i] = redis.call('list', ('x'):rep(1e6) .. i) end",
+        "local t = {('x'):rep(1e4)} for i = 1, 30 do t = {t, t} end return cjson.encode(t)",
+        "return cjson.encode(('\\0'):rep(2e7))",
+        "return cjson.decode('[' .. ('{},'):rep(3e6) .. '1]')",
     ];
     check(settings(), Failure::Memory, &texts).await;
 }

@@ -209,8 +209,10 @@ async fn a_script_leaves_nothing_to_the_next_one() {
                  visit(meta(t))
              end
          end
-         visit({_G, redis, string, table, math, KEYS, ARGV, meta(''), meta(1), meta(type)})
-         local reply = {traces, string.upper('a') .. ('b'):upper(), redis.call('count', 1)}
+         visit({_G, redis, string, table, math, cjson, KEYS, ARGV})
+         visit({meta(''), meta(1), meta(type), meta(cjson.null)})
+         local text = string.upper('a') .. ('b'):upper() .. cjson.encode({1})
+         local reply = {traces, text, redis.call('count', 1)}
          for t in pairs(seen) do
              for key in pairs(t) do rawset(t, key, nil) end
              rawset(t, 'trace', true)
@@ -218,7 +220,7 @@ async fn a_script_leaves_nothing_to_the_next_one() {
          return reply",
     );
     for _ in 0..3 {
-        let expected = Reply::Array(vec![Reply::Int(0), bulk("AB"), Reply::Int(1)]);
+        let expected = Reply::Array(vec![Reply::Int(0), bulk("AB[1]"), Reply::Int(1)]);
         assert_eq!(
             runner.run(&vandal, &[], &[], &mut answer).await,
             Ok(expected)

@@ -3,6 +3,7 @@
 #![cfg(target_os = "linux")]
 
 mod children;
+mod cjson;
 mod common;
 mod hostile_children;
 mod hostile_scripts;
