@@ -1,5 +1,5 @@
 //! Puts load on etcd, Redis, or Quorate's ports for HTTP and for Redis clients (`resp`), and
-//! measures the CPU time of their processes.
+//! measures the CPU time of their processes. Kvrocks gets the load of Redis.
 //! `scripts/compare` runs this program, and `quorate bench` for Quorate's own protocol.
 //!
 //! ```text
@@ -192,7 +192,8 @@ impl Client {
                 grpc(member, "Put", &request).await?;
             }
             Client::Redis(stream) => {
-                let wait = b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$1\r\n0\r\n";
+                // Without a timeout, Kvrocks may leave the last writes before a pause waiting.
+                let wait = b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$4\r\n1000\r\n";
                 let commands = [&set(&key, &value)[..], wait].concat();
                 resp(stream, &commands, b"+OK\r\n:1\r\n".len()).await?;
             }
@@ -296,8 +297,9 @@ async fn resp(stream: &mut TcpStream, commands: &[u8], length: usize) -> Result<
     let mut reply = Vec::with_capacity(length);
     while reply.len() < length {
         let read = stream.read_buf(&mut reply).await?;
-        // An error begins with `-`, and `$-1` means that the key has no value.
-        if read == 0 || reply.starts_with(b"-") || reply.starts_with(b"$-1") {
+        // An error, a key without a value, and a write that no replica has confirmed
+        let failures = [&b"-"[..], b"$-1", b"+OK\r\n:0"];
+        if read == 0 || failures.iter().any(|start| reply.starts_with(start)) {
             return Err(format!("Redis answers {:?}", String::from_utf8_lossy(&reply)).into());
         }
     }
