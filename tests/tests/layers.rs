@@ -38,7 +38,11 @@ fn node_names_kinds_only_where_it_maps_them_and_in_its_levels() {
 
 #[test]
 fn crdt() {
-    assert_layers("crdt", &[], &["base", "lww redis register typed", "json"]);
+    assert_layers(
+        "crdt",
+        &[],
+        &["base", "lww redis register typed", "grouping json"],
+    );
     let base = &[
         "wire",
         "deadline field format op_id room stamp totals",

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
 use quorate_client::{Client, Error as ClientError, internal};
+use quorate_crdt::Grouping;
 use quorate_protocol::{
-    BucketDescription, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, List, Listing, Options, Quorum,
-    Refusal, placed_by,
+    BucketDescription, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, List, Listing, Options, Quorum, Refusal,
 };
 use quorate_ring::{Layout, Partition};
 use tokio::sync::mpsc::Sender;
@@ -135,10 +135,10 @@ impl ClusterReader {
         &self,
         bucket: &BucketDescription,
     ) -> Result<Option<Vec<KeyVersion>>, Error> {
-        let group_by = bucket.group_by.as_deref();
+        let grouping = Grouping::new(&bucket.kind, bucket.group_by.as_deref());
         let partition = |key: &str| {
-            let (bucket, key) = placed_by(&bucket.name, key, group_by);
-            self.layout.partition_of(bucket, key.as_bytes()).0
+            let (bucket, key) = grouping.placed_by(&bucket.name, key);
+            self.layout.partition_of(bucket, &key).0
         };
         let list = List {
             bucket: bucket.name.clone(),

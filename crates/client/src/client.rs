@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_crdt::Grouping;
 use quorate_protocol::{
     Answer, BucketDescription, Header, Refusal, Request, TIMEOUT_DEFAULT, Trace,
 };
@@ -94,10 +95,9 @@ pub(crate) struct Shared {
     /// the time of the last search that found none.
     refreshing: tokio::sync::Mutex<Option<Instant>>,
     op_ids: OpIds,
-    /// The separators of groups, by bucket. The client knows those of the buckets whose properties
-    /// it was told. With them, it sends requests directly to a replica. If it does not know a
-    /// separator, a node forwards the request.
-    group_by: Mutex<BTreeMap<String, String>>,
+    /// The groupings of the buckets whose properties the client was told. With them, it sends
+    /// requests directly to a replica. If it does not know a grouping, a node forwards the request.
+    groupings: Mutex<BTreeMap<String, Grouping>>,
     /// The limits on hedged requests and on retries.
     pub(crate) hedges: Budget,
     pub(crate) retries: Budget,
@@ -120,17 +120,20 @@ impl Shared {
 
     /// Remembers whether a bucket has groups.
     pub(crate) fn learn_groups(&self, bucket: &BucketDescription) {
-        let mut known = self.group_by.lock().unwrap_or_else(PoisonError::into_inner);
-        match &bucket.group_by {
-            Some(separator) => _ = known.insert(bucket.name.clone(), separator.clone()),
-            None => _ = known.remove(&bucket.name),
+        let groupings = self.groupings.lock();
+        let mut known = groupings.unwrap_or_else(PoisonError::into_inner);
+        match Grouping::new(&bucket.kind, bucket.group_by.as_deref()) {
+            Grouping::None => _ = known.remove(&bucket.name),
+            grouping => _ = known.insert(bucket.name.clone(), grouping),
         }
     }
 
-    /// The separator of groups in the bucket of a request, if the client knows it.
-    fn group_by(&self, request: &Request) -> Option<String> {
-        let known = self.group_by.lock().unwrap_or_else(PoisonError::into_inner);
-        known.get(request.buckets().next()?).cloned()
+    /// The grouping of the bucket of a request, as far as the client knows it.
+    fn grouping(&self, request: &Request) -> Grouping {
+        let groupings = self.groupings.lock();
+        let known = groupings.unwrap_or_else(PoisonError::into_inner);
+        let grouping = request.buckets().next().and_then(|name| known.get(name));
+        grouping.cloned().unwrap_or_default()
     }
 }
 
@@ -254,7 +257,7 @@ impl Client {
             regions: Mutex::new(regions),
             refreshing: tokio::sync::Mutex::default(),
             op_ids: OpIds::default(),
-            group_by: Mutex::default(),
+            groupings: Mutex::default(),
             hedges: Budget::new(HEDGES_PERCENT, HEDGES_BURST),
             retries: Budget::new(RETRIES_PERCENT, RETRIES_BURST),
             metrics: ClientMetrics::default(),
@@ -387,10 +390,9 @@ impl Client {
             let candidates = {
                 let regions = self.shared.regions();
                 let region_rank = |node| regions.region_rank(node);
-                let group_by = self.shared.group_by(&request);
-                let group_by = group_by.as_deref();
+                let grouping = self.shared.grouping(&request);
                 view.routes
-                    .candidates(&request, group_by, status, region_rank)
+                    .candidates(&request, &grouping, status, region_rank)
             };
             self.preconnect(&view, &request, candidates.front().copied());
             let mut progress = RequestProgress::new(&request, candidates);
@@ -477,10 +479,9 @@ impl Client {
     fn preconnect(&self, view: &ClusterView, request: &Request, first: Option<NodeId>) {
         let preferred = {
             let regions = self.shared.regions();
-            let group_by = self.shared.group_by(request);
-            view.routes.preferred(request, group_by.as_deref(), |node| {
-                regions.region_rank(node)
-            })
+            let grouping = self.shared.grouping(request);
+            view.routes
+                .preferred(request, &grouping, |node| regions.region_rank(node))
         };
         let Some(preferred) = preferred else {
             return;

@@ -294,6 +294,7 @@ impl Regions {
 
 #[cfg(test)]
 mod tests {
+    use quorate_crdt::Grouping;
     use std::collections::BTreeMap;
 
     use quorate_protocol::{Get, Options, Request};
@@ -391,7 +392,7 @@ mod tests {
             let region_rank = |node| self.regions.region_rank(node);
             let status = |_| LinkStatus::Untried;
             self.routes
-                .candidates(request, None, status, region_rank)
+                .candidates(request, &Grouping::None, status, region_rank)
                 .into()
         }
     }
@@ -406,7 +407,10 @@ mod tests {
             // If `preferred` were outside the preferred region, the client would open connections
             // there.
             let region_rank = |node| world.regions.region_rank(node);
-            let preferred = world.routes.preferred(&get(1), None, region_rank).unwrap();
+            let preferred = world
+                .routes
+                .preferred(&get(1), &Grouping::None, region_rank)
+                .unwrap();
             assert_eq!(world.region(preferred), "eu");
         }
         let all = world.candidates(&get(1));

@@ -4,7 +4,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use quorate_protocol::{Answer, Explanation, Refusal, Request, placed_by};
+use quorate_crdt::Grouping;
+use quorate_protocol::{Answer, Explanation, Refusal, Request};
 use quorate_ring::{Layout, NodeId, ReplicaSet};
 
 use crate::error::Error;
@@ -53,11 +54,11 @@ impl Routes {
     /// A bucket may have fewer replicas than this function assumes, or none in some regions. The
     /// node that is asked then forwards the request.
     ///
-    /// `group_by` is the separator of groups in the bucket, if the client knows it.
+    /// `grouping` is that of the bucket, as far as the client knows it.
     pub(crate) fn candidates(
         &self,
         request: &Request,
-        group_by: Option<&str>,
+        grouping: &Grouping,
         status: impl Fn(NodeId) -> LinkStatus,
         region_rank: impl Fn(NodeId) -> RegionRank,
     ) -> VecDeque<NodeId> {
@@ -75,12 +76,13 @@ impl Routes {
             (is_away, is_unhealthy, preference, is_fallback, status)
         };
         let partition_of = |bucket: &str, key: &str| {
-            let (bucket, key) = placed_by(bucket, key, group_by);
-            self.layout.partition_of(bucket, key.as_bytes())
+            let (bucket, key) = grouping.placed_by(bucket, key);
+            self.layout.partition_of(bucket, &key)
         };
         let partition = match request {
             Request::List(list) => {
-                let is_group = group_by.is_some_and(|separator| list.prefix.contains(separator));
+                let separator = grouping.separator();
+                let is_group = separator.is_some_and(|separator| list.prefix.contains(separator));
                 let group = is_group.then(|| partition_of(&list.bucket, &list.prefix));
                 list.partition.or(group)
             }
@@ -111,10 +113,10 @@ impl Routes {
     pub(crate) fn preferred(
         &self,
         request: &Request,
-        group_by: Option<&str>,
+        grouping: &Grouping,
         region_rank: impl Fn(NodeId) -> RegionRank,
     ) -> Option<NodeId> {
-        self.candidates(request, group_by, |_| LinkStatus::Open, region_rank)
+        self.candidates(request, grouping, |_| LinkStatus::Open, region_rank)
             .front()
             .copied()
     }
@@ -319,7 +321,7 @@ mod tests {
         let routes = Routes::new(layout);
 
         let all: Vec<NodeId> = routes
-            .candidates(&get(), None, |_| LinkStatus::Untried, anywhere)
+            .candidates(&get(), &Grouping::None, |_| LinkStatus::Untried, anywhere)
             .into();
         assert_eq!(all[..3], preference.primaries);
         assert_eq!(all[3..], preference.fallbacks);
@@ -331,11 +333,14 @@ mod tests {
             n if n == failing => LinkStatus::Failing,
             _ => LinkStatus::Untried,
         };
-        let some = routes.candidates(&get(), None, status, anywhere);
+        let some = routes.candidates(&get(), &Grouping::None, status, anywhere);
         assert_eq!((some[0], some[4], some.len()), (open, failing, 5));
-        assert_eq!(routes.preferred(&get(), None, anywhere), Some(failing));
         assert_eq!(
-            routes.candidates(&Request::Describe, None, status, anywhere)[0],
+            routes.preferred(&get(), &Grouping::None, anywhere),
+            Some(failing)
+        );
+        assert_eq!(
+            routes.candidates(&Request::Describe, &Grouping::None, status, anywhere)[0],
             open
         );
     }

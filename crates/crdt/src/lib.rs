@@ -87,6 +87,7 @@
 //! why values are stored in this way.
 
 mod base;
+mod grouping;
 #[cfg(feature = "json")]
 pub mod json;
 pub mod lww;
@@ -114,7 +115,8 @@ pub use base::value::Value;
 pub use base::write::{
     Action, Change, Limits, NewValue, NextDot, Operations, Refusal, Write, WriteInputs,
 };
-pub use quorate_redis::{KeyCommand, Reply};
+pub use grouping::Grouping;
+pub use quorate_redis::{Budget, KeyCommand, Reply};
 pub use register::SIBLINGS_SHOWN_MAX;
 
 /// The kind of the values in a bucket.

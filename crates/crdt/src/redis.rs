@@ -42,6 +42,7 @@ use quorate_redis::{Budget, Draft, ValueLimits};
 
 pub(crate) use item::FORMAT;
 pub use item::{has_no_data, is_item};
+pub(crate) use key_name::bytes_of;
 pub use key_name::{from_text, to_text};
 pub use quorate_redis::{KeyCommand, RedisValue, Reply, Score};
 
@@ -73,7 +74,6 @@ impl Rules for Redis {
             is_ordered_by_time: true,
             has_commands: true,
             is_exclusive: true,
-            allows_groups: false,
             // Redis has no longest time to live, and a backup must restore every value.
             allows_any_deadline: true,
             // Another replica may have extended the value, and its change has only the deadline.
@@ -162,7 +162,7 @@ impl Rules for Redis {
             named.map(|all| all.into_iter().flatten().map(|name| &name[..]).collect());
         let value = state.part_of_value(|name| named.as_ref().is_none_or(|all| all.contains(name)));
         let mut draft = Draft::new(value, state.end_ms(), now_ms);
-        Ok(draft.run_some(commands, Budget::for_values(bytes_max)))
+        Ok(draft.run_some(commands, &mut Budget::for_values(bytes_max)))
     }
 
     fn dispensable(&self, record: &Record, now_ms: u64) -> Record {
@@ -222,7 +222,7 @@ pub fn delete() -> KeyCommand {
 /// and for which no command sets one.
 ///
 /// The commands of a write with a condition come from scripts, which have seen the replies already.
-/// So all of them run or none, and the only reply is `OK` or the first error.
+/// So all of them run, and the only reply is `OK`. An error refuses the write, with all its keys.
 fn run(
     commands: &[&KeyCommand],
     ttl: Option<NewDeadline>,
@@ -239,17 +239,13 @@ fn run(
         bytes_max: inputs.limits.value_bytes_max,
         ttl_ms,
     });
-    let budget = Budget::for_values(inputs.limits.value_bytes_max);
+    let mut budget = Budget::for_values(inputs.limits.value_bytes_max);
     let replies = if inputs.is_conditional {
-        if let Err(error) = draft.repeat(commands.iter().copied(), budget) {
-            return Ok(Change {
-                replies: vec![Reply::Error(error)],
-                ..Change::default()
-            });
-        }
+        let repeated = draft.repeat(commands.iter().copied(), &mut budget);
+        repeated.map_err(Refusal::Command)?;
         vec![Reply::ok()]
     } else {
-        draft.run_some(commands.iter().copied(), budget)
+        draft.run_some(commands.iter().copied(), &mut budget)
     };
     let change = Writer::new(&state, &draft, inputs, next_dot).write();
     // The replies are based on the removals that this replica or the read has found. So the
@@ -269,6 +265,7 @@ fn run(
     Ok(Change {
         record,
         replies,
+        steps: budget.steps_spent(),
         ..Change::default()
     })
 }

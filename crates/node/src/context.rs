@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use quorate_protocol::{
     Answer, BucketsRequest, Header, Message, Refusal, ReplicaReply, ReplicaRequest, Request,
-    RequestId, VnodeId, placed_by,
+    RequestId, VnodeId,
 };
 use quorate_ring::{NodeId, ReplicaSetId};
 use quorate_storage::DurableUpTo;
@@ -301,8 +301,8 @@ impl NodeContext {
     /// The partition, replicas and settings that apply to a key.
     pub(crate) fn target(&self, bucket: &str, key: &str) -> Target {
         let (id, policy) = self.buckets.resolve(bucket);
-        let (name, group) = placed_by(bucket, key, policy.group_by.as_deref());
-        let partition = self.layouts.partition_of(name, group.as_bytes());
+        let (name, group) = policy.grouping.placed_by(bucket, key);
+        let partition = self.layouts.partition_of(name, &group);
         Target {
             bucket: bucket.into(),
             key: key.to_owned(),

@@ -34,28 +34,6 @@ pub const SIBLINGS_SETTING_MAX: u32 = 128;
 /// The longest separator of groups, in bytes.
 pub const GROUP_BY_BYTES_MAX: usize = 16;
 
-/// Stands for the name of a bucket with groups when a partition is computed, see [`placed_by`].
-pub const IN_GROUPS: &str = "";
-
-/// The two texts that decide in which partition a key is: the name of its bucket, and the key. In a
-/// bucket with `group_by`, the group alone decides. So buckets with the same groups have their keys
-/// in the same partitions, and one write can change several of them.
-#[must_use]
-pub fn placed_by<'a>(bucket: &'a str, key: &'a str, group_by: Option<&str>) -> (&'a str, &'a str) {
-    match group_by {
-        Some(_) => (IN_GROUPS, group_of(key, group_by)),
-        None => (bucket, key),
-    }
-}
-
-/// The group of a key: its text before the first separator, or all of it if it has none. The group
-/// determines the partition. Without a separator, every key is a group of its own.
-#[must_use]
-pub fn group_of<'a>(key: &'a str, group_by: Option<&str>) -> &'a str {
-    let end = group_by.and_then(|separator| key.find(separator));
-    &key[..end.unwrap_or(key.len())]
-}
-
 /// Whether the name of a bucket matches a pattern. A pattern is the name of a bucket, or the
 /// beginning of names followed by `*`.
 #[must_use]
@@ -175,7 +153,7 @@ pub struct Properties {
     /// [`BucketDescription::local_conditions`].
     #[serde(default)]
     pub local_conditions: bool,
-    /// The separator after the group in each key (see [`group_of`]). It can change only while the
+    /// The separator after the group in each key. It can change only while the
     /// bucket has no keys.
     #[serde(default)]
     pub group_by: Option<String>,
@@ -556,7 +534,7 @@ pub struct BucketDescription {
     /// with the same condition, one succeeds in each region. The first replica of each region then
     /// checks them, so that no request has to wait for another region.
     pub local_conditions: bool,
-    /// The separator after the group in each key (see [`group_of`]). `None` if the bucket has no
+    /// The separator after the group in each key. `None` if the bucket has no
     /// groups.
     pub group_by: Option<String>,
 }

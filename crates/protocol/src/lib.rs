@@ -37,9 +37,8 @@ pub use answer::{Answer, Description, Explained, FoundValue, InSession, KeyAnswe
 pub use bounded::{REQUEST_VALUES_MAX, request_bytes_max, value_bytes_max};
 pub use bucket::{
     BUCKETS_MAX, BucketAction, BucketDescription, BucketDocument, BucketEntry, BucketKind,
-    BucketRequest, CLUSTER_BUCKET, GROUP_BY_BYTES_MAX, IN_GROUPS, LIMITED_BUCKETS_MAX, PROPERTIES,
-    Properties, PropertyChanges, REGIONS_MAX, RESERVED_PREFIX, SIBLINGS_SETTING_MAX, group_of,
-    matches_bucket_pattern, placed_by,
+    BucketRequest, CLUSTER_BUCKET, GROUP_BY_BYTES_MAX, LIMITED_BUCKETS_MAX, PROPERTIES, Properties,
+    PropertyChanges, REGIONS_MAX, RESERVED_PREFIX, SIBLINGS_SETTING_MAX, matches_bucket_pattern,
 };
 pub use certificates::{
     CERTIFICATE_BYTES_MAX, CertificateAnswer, CertificateMessage, CertificateRequest,

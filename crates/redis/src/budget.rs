@@ -2,9 +2,6 @@
 
 use crate::Error;
 
-/// The steps of a request. They take about 20 ms.
-const STEPS: usize = 1 << 23;
-
 /// What a request may still spend: bytes of replies, and steps.
 ///
 /// A step takes 2 to 3 ns. It compares one byte with a pattern, or copies a few bytes. Work in
@@ -14,9 +11,13 @@ const STEPS: usize = 1 << 23;
 pub struct Budget {
     bytes: usize,
     steps: usize,
+    /// Whether it has refused anything.
+    is_exceeded: bool,
 }
 
 impl Budget {
+    /// The steps of a request. They take about 20 ms.
+    pub const STEPS: usize = 1 << 23;
     /// How many bytes are copied in one step.
     pub const BYTES_PER_STEP: usize = 16;
     /// The steps for handling one command, field or element.
@@ -29,7 +30,8 @@ impl Budget {
     pub fn new(bytes: usize) -> Budget {
         Budget {
             bytes,
-            steps: STEPS,
+            steps: Budget::STEPS,
+            is_exceeded: false,
         }
     }
 
@@ -45,6 +47,7 @@ impl Budget {
     /// # Errors
     /// [`Error::OverBudget`], if fewer are left.
     pub fn spend_bytes(&mut self, bytes: usize) -> Result<(), Error> {
+        self.is_exceeded |= bytes > self.bytes;
         self.bytes = self.bytes.checked_sub(bytes).ok_or(Error::OverBudget)?;
         Ok(())
     }
@@ -54,6 +57,7 @@ impl Budget {
     /// # Errors
     /// [`Error::OverBudget`], if fewer are left.
     pub fn spend_steps(&mut self, steps: usize) -> Result<(), Error> {
+        self.is_exceeded |= steps > self.steps;
         self.steps = self.steps.checked_sub(steps).ok_or(Error::OverBudget)?;
         Ok(())
     }
@@ -68,6 +72,16 @@ impl Budget {
     #[must_use]
     pub fn steps(&self) -> usize {
         self.steps
+    }
+
+    /// The steps that were spent. More than [`Budget::STEPS`] if the budget has refused anything.
+    /// So a replica refuses a write to several keys that it could run only in part.
+    #[must_use]
+    pub fn steps_spent(&self) -> usize {
+        match self.is_exceeded {
+            true => Budget::STEPS + 1,
+            false => Budget::STEPS - self.steps,
+        }
     }
 
     /// Allows so many bytes again, because the replies so far were dropped.

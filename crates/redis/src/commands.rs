@@ -11,3 +11,4 @@ pub(crate) mod server;
 pub(crate) mod sets;
 pub(crate) mod sorted_sets;
 pub(crate) mod strings;
+pub(crate) mod together;

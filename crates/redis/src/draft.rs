@@ -113,6 +113,12 @@ impl Draft {
         self.value.as_ref()
     }
 
+    /// The size of the present value, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// When the present value ends, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn expires_ms(&self) -> Option<u64> {
@@ -139,11 +145,11 @@ impl Draft {
     pub fn run_some<'a>(
         &mut self,
         commands: impl IntoIterator<Item = &'a KeyCommand>,
-        mut budget: Budget,
+        budget: &mut Budget,
     ) -> Vec<Reply> {
         let mut replies = Vec::new();
         for command in commands {
-            let reply = self.run(command, &mut budget);
+            let reply = self.run(command, budget);
             let is_over = reply.error() == Some(&Error::OverBudget);
             if !is_over || replies.is_empty() {
                 replies.push(reply);
@@ -177,11 +183,11 @@ impl Draft {
     pub fn repeat<'a>(
         &mut self,
         commands: impl IntoIterator<Item = &'a KeyCommand>,
-        mut budget: Budget,
+        budget: &mut Budget,
     ) -> Result<(), Error> {
         self.defers_expiry = true;
         for command in commands {
-            if let Reply::Error(error) = self.run_with_short_lived_reply(command, &mut budget) {
+            if let Reply::Error(error) = self.run_with_short_lived_reply(command, budget) {
                 return Err(error);
             }
         }

@@ -40,7 +40,7 @@ impl KeyCommand {
         let fits = match command.run {
             Run::OneKey(_) => command.allows(arguments.len() + 2),
             Run::EachKey(_, join) => arguments.len() == usize::from(join == Join::Pairs),
-            Run::Alone(_) | Run::Port(_) => false,
+            _ => false,
         };
         fits.then(|| KeyCommand::of(command, arguments))
     }
@@ -61,6 +61,14 @@ impl KeyCommand {
         let mut encoded = BytesMut::new();
         value.encode(&mut encoded);
         KeyCommand::of(&RESTORE, vec![encoded.freeze()])
+    }
+
+    /// Like [`KeyCommand::restore`], and the value gets this deadline, or none at all.
+    pub(crate) fn restore_until(value: &RedisValue, end_ms: Option<u64>) -> KeyCommand {
+        let end_ms = end_ms.map_or(-1, |ms| i64::try_from(ms).unwrap_or(i64::MAX));
+        let mut command = KeyCommand::restore(value);
+        command.arguments.push(end_ms.to_string().into());
+        command
     }
 
     /// Gives a command that chooses at random its seed. With the same seed and value, it chooses
@@ -90,7 +98,7 @@ impl KeyCommand {
     pub(crate) fn function(&self) -> OnValue {
         match self.command.run {
             Run::OneKey(function) | Run::EachKey(function, _) => function,
-            Run::Alone(_) | Run::Port(_) => unreachable!("it was made from a command on keys"),
+            _ => unreachable!("it was made from a command on keys"),
         }
     }
 

@@ -35,6 +35,7 @@ mod pattern;
 mod refused;
 mod reply;
 mod table;
+mod tag;
 mod value;
 mod wire;
 
@@ -48,7 +49,8 @@ pub use key_command::KeyCommand;
 pub use numbers::{Decimal, Score, double_text};
 pub use pattern::Pattern;
 pub use reply::Reply;
-pub use table::{Command, Effect, Join, PortCommand, Run};
+pub use table::{Command, Effect, Join, Outcome, PortCommand, Run, Span};
+pub use tag::tag_of;
 pub use value::RedisValue;
 pub use wire::reader::{CommandReader, Limits, ProtocolError, WORD_BYTES};
 pub use wire::writer::{ReplyWriter, Version};

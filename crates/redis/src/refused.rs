@@ -68,17 +68,12 @@ const REFUSED: &[(&str, &str)] = &[
         "use `quorate export` and `quorate import`, or a backup, to copy data",
     ),
     (
-        "watch",
-        "Quorate has no WATCH: use a script, which runs again if its key has changed",
-    ),
-    (
         "bitcount bitfield bitfield_ro bitop bitpos getbit setbit pfadd pfcount pfmerge",
         "Quorate has no operations on bits",
     ),
     (
-        "sdiff sdiffstore sinter sintercard sinterstore smove sunion sunionstore msetnx renamenx \
-         copy sort sort_ro",
-        "Quorate changes and combines only one key at a time",
+        "sintercard smove renamenx copy sort sort_ro",
+        "use a script, which can combine the keys of one tag",
     ),
     (
         "randomkey",

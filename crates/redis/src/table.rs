@@ -5,17 +5,18 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 
-use crate::commands::{hashes, keys, lists, server, sets, sorted_sets, strings};
+use crate::commands::{hashes, keys, lists, server, sets, sorted_sets, strings, together};
 use crate::{Arguments, Budget, Draft, Error, KeyCommand, Reply, refused};
 
 /// The rows of all commands that clients can send.
-const ROWS: [&[Command]; 7] = [
+const ROWS: &[&[Command]] = &[
     strings::ROWS,
     hashes::ROWS,
     sets::ROWS,
     sorted_sets::ROWS,
     lists::ROWS,
     keys::ROWS,
+    together::ROWS,
     server::ROWS,
 ];
 
@@ -67,6 +68,13 @@ pub enum Effect {
 /// Carries out a command on the value of its key. The arguments do not contain the key.
 pub(crate) type OnValue = fn(&mut Draft, Arguments<'_>, &mut Budget) -> Result<Reply, Error>;
 
+/// The reply of a command that needs its keys together, and its writes. Each write has the position
+/// of its key among the keys.
+pub type Outcome = (Reply, Vec<(usize, KeyCommand)>);
+
+/// Carries out a command on the values of its keys. The arguments contain the keys.
+type OnValues = fn(&[&Draft], &[Bytes], &mut Budget) -> Result<Outcome, Error>;
+
 /// Which keys a command has, and what carries it out.
 #[derive(Clone, Copy, Debug)]
 pub enum Run {
@@ -74,10 +82,23 @@ pub enum Run {
     OneKey(OnValue),
     /// All arguments are keys, or pairs of a key and a word. The function runs on each value.
     EachKey(OnValue, Join),
+    /// The function needs the values of all keys together. The port reads them.
+    Together(OnValues, Span),
     /// The function needs nothing but the arguments.
     Alone(fn(Arguments<'_>, &mut Budget) -> Result<Reply, Error>),
     /// The port carries it out, because it needs the connection, the clock, or many keys.
     Port(PortCommand),
+}
+
+/// Which keys a command can use together.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Span {
+    /// All arguments are keys. They may have several [tags](crate::tag_of).
+    AnyTags,
+    /// All arguments are keys of one tag.
+    OneTag,
+    /// The arguments are pairs of a key and a word, and the keys have one tag.
+    PairsOfOneTag,
 }
 
 /// How the replies for several keys become one.
@@ -110,7 +131,6 @@ pub enum PortCommand {
     Multi,
     Ping,
     Quit,
-    Rename,
     Reset,
     Scan,
     Script,
@@ -120,6 +140,7 @@ pub enum PortCommand {
     Unsubscribe,
     Unwatch,
     Wait,
+    Watch,
 }
 
 /// A row of the table.
@@ -153,7 +174,7 @@ impl Command {
 
     /// All commands that clients can send.
     pub fn all() -> impl Iterator<Item = &'static Command> {
-        ROWS.into_iter().flatten()
+        ROWS.iter().copied().flatten()
     }
 
     /// The command with this name, in small or capital letters.
@@ -178,7 +199,7 @@ impl Command {
     pub fn of(words: &[Bytes]) -> Result<&'static Command, Error> {
         let (name, arguments) = words.split_first().ok_or(Error::SYNTAX)?;
         let command = Command::named(name).ok_or_else(|| refused::error(name, arguments))?;
-        let has_pairs = matches!(command.run, Run::EachKey(_, Join::Pairs));
+        let has_pairs = command.key_positions()[2] == 2;
         match command.allows(words.len()) && !(has_pairs && arguments.len() % 2 == 1) {
             true => Ok(command),
             false => Err(Error::wrong_number(command.name)),
@@ -205,11 +226,37 @@ impl Command {
     pub(crate) fn key_positions(&self) -> [i64; 3] {
         match self.run {
             Run::OneKey(_) => [1, 1, 1],
-            Run::EachKey(_, Join::Pairs) => [1, -1, 2],
-            Run::EachKey(..) => [1, -1, 1],
-            Run::Port(PortCommand::Rename) => [1, 2, 1],
+            Run::EachKey(_, Join::Pairs) | Run::Together(_, Span::PairsOfOneTag) => [1, -1, 2],
+            Run::Together(..) if self.arity > 0 => [1, i64::from(self.arity) - 1, 1],
+            Run::EachKey(..) | Run::Together(..) | Run::Port(PortCommand::Watch) => [1, -1, 1],
             Run::Alone(_) | Run::Port(_) => [0, 0, 0],
         }
+    }
+
+    /// The keys among the arguments of the command. Scripts name theirs in another way.
+    #[must_use]
+    pub fn keys<'a>(&self, arguments: &'a [Bytes]) -> Vec<&'a Bytes> {
+        let [_, last, step] = self.key_positions();
+        let keys = arguments.iter().step_by(step.max(1) as usize);
+        keys.take(usize::try_from(last).unwrap_or(usize::MAX))
+            .collect()
+    }
+
+    /// Runs a command that needs the values of its [keys](Command::keys) together. After an error,
+    /// it has no writes.
+    ///
+    /// # Panics
+    /// If it is another command, or if there is not one draft for each key.
+    pub fn run_together(
+        &self,
+        drafts: &[&Draft],
+        arguments: &[Bytes],
+        budget: &mut Budget,
+    ) -> Outcome {
+        let Run::Together(function, _) = self.run else {
+            panic!("{} does not need its keys together", self.name);
+        };
+        function(drafts, arguments, budget).unwrap_or_else(|why| (Reply::Error(why), Vec::new()))
     }
 
     /// What the command does to each of its keys. Empty if it does not run on values.
@@ -221,7 +268,7 @@ impl Command {
             Run::OneKey(_) => (arguments, arguments.len().max(1)),
             Run::EachKey(_, Join::Pairs) => (arguments, 2),
             Run::EachKey(..) => (arguments, 1),
-            Run::Alone(_) | Run::Port(_) => (&[][..], 1),
+            Run::Together(..) | Run::Alone(_) | Run::Port(_) => (&[][..], 1),
         };
         let parts = arguments.chunks(words_per_key);
         parts.map(move |part| (&part[0], KeyCommand::of(self, part[1..].to_vec())))

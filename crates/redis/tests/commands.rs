@@ -146,7 +146,7 @@ fn a_deadline_may_be_very_far_away() {
 fn a_deadline_that_has_passed_since_a_script_ran_ends_all_of_its_writes() {
     let lines = [format!("SET 5 PXAT {}", NOW_MS - 1), "INCR".to_owned()];
     let (commands, mut draft) = (lines.map(|line| KeyCommand::parse(&line).unwrap()), empty());
-    assert_eq!(draft.repeat(&commands, budget()), Ok(()));
+    assert_eq!(draft.repeat(&commands, &mut budget()), Ok(()));
     assert_eq!(draft.value(), None);
 }
 
@@ -216,7 +216,7 @@ fn a_field_cannot_be_read_a_thousand_times_in_one_request() {
     let reply = run(&mut draft, &format!("HMGET{}", " f".repeat(1_000)));
     assert_eq!(reply, Reply::Error(Error::OverBudget));
     let gets = vec![KeyCommand::parse("HGET f").unwrap(); 1_000];
-    assert_eq!(draft.run_some(&gets, budget()).len(), 6);
+    assert_eq!(draft.run_some(&gets, &mut budget()).len(), 6);
 }
 
 #[test]

@@ -39,7 +39,7 @@ mod wire;
 
 pub use child::run_if_child;
 pub use failure::Failure;
-pub use pool::{Owner, Pool, Runner, Settings};
+pub use pool::{Host, Owner, Pool, Runner, Settings};
 pub use script::Script;
 
 /// The parts that tests and fuzzers attack directly.

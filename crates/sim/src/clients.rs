@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_crdt::Grouping;
 use quorate_protocol::{
     self as protocol, Action, Answer, BucketAction, BucketRequest, FoundValue, Get, Header,
     KeyAnswer, KeyContent, KeyWrite, Lifetime, List, NewValue, Options, PropertyChanges, Quorum,
-    Refusal, Request, Value, Write, placed_by,
+    Refusal, Request, Value, Write,
 };
 use quorate_ring::Layout;
 use rand::Rng;
@@ -153,12 +154,13 @@ impl Mix {
     /// used, so that the simulator knows the replicas of a key whether or not the bucket has groups
     /// at the moment.
     fn rename_keys(&mut self, layout: &Layout) {
-        let partition = |key: &str, group_by| {
-            let (bucket, key) = placed_by(BUCKET, key, group_by);
-            layout.partition_of(bucket, key.as_bytes())
+        let partition = |key: &str, grouping: Grouping| {
+            let (bucket, key) = grouping.placed_by(BUCKET, key);
+            layout.partition_of(bucket, &key)
         };
+        let grouped = |key: &str| partition(key, Grouping::Separator(GROUP_BY.into()));
         let names = (0..).map(|number| format!("key{GROUP_BY}{number:04}"));
-        let mut names = names.filter(|key| partition(key, None) == partition(key, Some(GROUP_BY)));
+        let mut names = names.filter(|key| partition(key, Grouping::None) == grouped(key));
         for key in &mut self.keys {
             *key = names.next().expect("there is no last number");
         }

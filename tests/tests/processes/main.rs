@@ -29,6 +29,7 @@ mod redis_hostile;
 mod redis_keys;
 mod redis_operators;
 mod redis_scripts;
+mod redis_tags;
 mod region_status;
 mod regions;
 mod releases;

@@ -21,8 +21,6 @@ pub struct KindProperties {
     /// All writes go to the first replica of their region, and so do the reads before them. They
     /// never wait for another region.
     pub is_exclusive: bool,
-    /// A bucket may have `group_by`.
-    pub allows_groups: bool,
     /// A write may set any time as a deadline, also one beyond the longest time to live.
     pub allows_any_deadline: bool,
     /// Replicas must confirm that a value has expired before one of them deletes its data. See
@@ -43,7 +41,6 @@ impl KindProperties {
             is_ordered_by_time: false,
             has_commands: false,
             is_exclusive: false,
-            allows_groups: true,
             allows_any_deadline: false,
             confirms_expiry: false,
             expects_eviction: false,

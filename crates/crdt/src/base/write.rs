@@ -160,6 +160,8 @@ pub struct Change {
     pub overwritten: Vec<Sibling>,
     /// The replies to the Redis commands of the write, if it has any.
     pub replies: Vec<Reply>,
+    /// What these commands have [spent](quorate_redis::Budget::steps_spent).
+    pub steps: usize,
 }
 
 impl From<Record> for Change {
@@ -266,6 +268,9 @@ pub enum Refusal {
         /// The age of the id in seconds.
         age_s: u64,
     },
+    /// A command of a write with a condition has failed.
+    #[error("{0}")]
+    Command(quorate_redis::Error),
     /// The stored record is invalid.
     #[error("the stored value is {0}")]
     Corrupt(#[from] DecodeError),
@@ -324,6 +329,16 @@ impl Write {
             Action::Delete | Action::Expire(_) => false,
             Action::Change(change) => change.operations.iter().any(Operation::adds),
         }
+    }
+
+    /// Whether the write has only commands that read.
+    #[must_use]
+    pub fn only_reads(&self) -> bool {
+        let reads = |one: &Operation| matches!(one, Operation::Redis(it) if it.only_reads());
+        let Action::Change(Operations { operations, .. }) = &self.action else {
+            return false;
+        };
+        !operations.is_empty() && operations.iter().all(reads)
     }
 
     /// Whether the write adds to a counter.

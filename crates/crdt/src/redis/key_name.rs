@@ -1,5 +1,7 @@
 //! Bytes as text, for places that hold only text: the names of keys, and JSON.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 
 /// Begins the texts that stand for other bytes.
@@ -24,6 +26,11 @@ pub fn to_text(bytes: &[u8]) -> String {
 /// Reads the output of [`to_text`]. Any other text stands for itself.
 #[must_use]
 pub fn from_text(text: &str) -> Bytes {
+    bytes_of(text).into_owned().into()
+}
+
+/// Like [`from_text`], but copies nothing if the text stands for itself.
+pub(crate) fn bytes_of(text: &str) -> Cow<'_, [u8]> {
     let bytes = text.strip_prefix(MARK).and_then(|digits| {
         let pairs = digits.as_bytes().chunks(2);
         let byte = |pair: &[u8]| match pair {
@@ -35,7 +42,7 @@ pub fn from_text(text: &str) -> Bytes {
         };
         pairs.map(byte).collect::<Option<Vec<u8>>>()
     });
-    bytes.map_or_else(|| Bytes::copy_from_slice(text.as_bytes()), Bytes::from)
+    bytes.map_or(text.as_bytes().into(), Cow::Owned)
 }
 
 #[cfg(test)]

@@ -155,7 +155,7 @@ proptest! {
             }
             let commands: Vec<KeyCommand> = lines.iter().map(|line| command(line)).collect();
             let mut memory = Draft::new(value, end_ms, now_ms);
-            let expected: Vec<Reply> = memory.run_some(&commands, Budget::for_values(0));
+            let expected: Vec<Reply> = memory.run_some(&commands, &mut Budget::for_values(0));
             (value, end_ms) = (memory.value().cloned(), memory.expires_ms());
             let commands: Vec<&KeyCommand> = commands.iter().collect();
             prop_assert_eq!(replica.run(&commands, now_ms), expected, "{:?}", lines);
@@ -164,7 +164,7 @@ proptest! {
             prop_assert_eq!(shown, (value.clone(), end_ms), "{:?}", lines);
             for line in READS {
                 let command = [command(line)];
-                let expected = memory.run_some(&command, Budget::for_values(0));
+                let expected = memory.run_some(&command, &mut Budget::for_values(0));
                 let replies = Redis.run_reads(&replica.record, &command, now_ms, 0).unwrap();
                 prop_assert_eq!(replies, expected, "{}", line);
             }

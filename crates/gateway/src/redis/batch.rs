@@ -1,7 +1,8 @@
 //! Runs the commands that a client has sent together.
 //!
-//! Commands and scripts on different keys run at the same time. Those on one key run in order, and
-//! neighbouring commands become one request, so that they reach each replica in one piece.
+//! Commands and scripts on different tags run at the same time. Those on one tag run in order. What
+//! one command or one transaction does to a tag is a *unit*, and is stored as a whole. A unit with
+//! only plain commands goes to `commands`, and any other one becomes a job.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,13 +10,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use quorate_redis::{Command, Error, KeyCommand, Reply};
+use quorate_redis::{Command, Error, PortCommand, Reply, Run, tag_of};
 use tokio::time::Instant;
 
-use super::Port;
 use super::budget::{Memory, Pace, SMALL_REPLY_BYTES};
-use super::rounds::{self, Call};
-use super::store::{Caller, Store, TIMEOUT, check_key};
+use super::commands::Part;
+use super::job::{Call, Job, Step};
+use super::store::{Caller, Store, TIMEOUT, check_key, random};
+use super::watch::Watch;
+use super::{Port, between_tags, rounds};
 use crate::shared::shares::Client;
 
 /// A batch takes no further command if it has so many, or if they have so many bytes.
@@ -23,11 +26,11 @@ const COMMANDS_MAX: usize = 1_000;
 const BYTES_MAX: usize = 1 << 20;
 /// The same for a client that must send a token first.
 const COMMANDS_BEFORE_AUTH_MAX: usize = 8;
-/// So many tasks are collected before they run. One command or transaction may have more.
+/// So many tasks are collected before they run. Only a unit with more than this may be divided.
 const TASKS_MAX: usize = quorate_crdt::NAMED_MAX;
 /// The memory for replies that every batch has.
 const OWN_BYTES: usize = 64 << 10;
-/// The memory of a command on a key with a small reply, and that of a script that waits.
+/// The memory of a command on a key with a small reply, and that of a job that waits.
 const COMMAND_BYTES: usize = 256;
 const SCRIPT_BYTES: usize = 4 << 10;
 
@@ -37,6 +40,8 @@ pub(super) struct Batch {
     slots: Vec<Slot>,
     /// What has not run yet.
     waiting: Option<WaitingTasks>,
+    /// The transaction whose commands are being added.
+    transaction: Option<OpenTransaction>,
     /// The size of the commands, in bytes.
     pub(super) bytes: usize,
     /// Whether the replies are sent before the next command.
@@ -46,6 +51,12 @@ pub(super) struct Batch {
     /// The memory for the replies.
     pub(super) memory: Memory,
     pace: Pace,
+}
+
+struct OpenTransaction {
+    first_slot: usize,
+    /// With a watch, nothing runs until the transaction ends.
+    watch: Option<Arc<Watch>>,
 }
 
 enum Slot {
@@ -60,24 +71,48 @@ enum Slot {
 /// Tasks of one caller. So after `AUTH` or `SELECT`, no task runs together with an earlier one.
 struct WaitingTasks {
     caller: Arc<Caller>,
-    /// The keys in the order of their first tasks. A script may have no key.
-    keys: Vec<(Option<Bytes>, Tasks)>,
-    /// The index of each key in `keys`.
-    index: HashMap<Option<Bytes>, usize>,
+    /// The tags in the order of their first tasks.
+    tags: Vec<(Bytes, Vec<Task>)>,
+    /// The index of each tag in `tags`.
+    index: HashMap<Bytes, usize>,
     tasks: usize,
 }
 
-/// What a command or a script does to one key.
-enum Task {
-    Command(KeyCommand),
-    Script(Box<Call>),
+/// A step, and where it belongs.
+struct Task {
+    position: Position,
+    /// The first slot of its command, or of its transaction.
+    unit: usize,
+    step: Step,
+}
+
+/// The neighbouring tasks of a tag that belong to one command or transaction.
+struct Unit {
+    /// How many they are.
+    tasks: usize,
+    /// Whether they run on copies, and not in the store.
+    is_job: bool,
 }
 
 /// Where a reply belongs: its slot, and its index among the keys of the command.
 type Position = (usize, usize);
 
-/// The tasks on one key, in order.
-type Tasks = Vec<(Position, Task)>;
+/// The memory of a command that waits, in bytes.
+fn bytes_of(command: &'static Command, arguments: &[Bytes]) -> usize {
+    match command.run {
+        Run::Together(..) | Run::Port(PortCommand::Eval | PortCommand::EvalSha) => SCRIPT_BYTES,
+        _ => command.on_keys(arguments).len() * COMMAND_BYTES,
+    }
+}
+
+/// The tag of these keys. `None` if they have several, or if there are no keys.
+pub(super) fn common_tag<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Option<Bytes> {
+    let mut keys = keys.into_iter();
+    let first = keys.next()?;
+    let tag = tag_of(first);
+    keys.all(|key| tag_of(key) == tag)
+        .then(|| first.slice_ref(tag))
+}
 
 impl Batch {
     pub(super) fn new(port: &Arc<Port>, client: Client) -> Batch {
@@ -85,6 +120,7 @@ impl Batch {
             port: Arc::clone(port),
             slots: Vec::new(),
             waiting: None,
+            transaction: None,
             bytes: 0,
             is_full: false,
             is_push: false,
@@ -127,12 +163,69 @@ impl Batch {
         self.pace.spend(bytes).await;
     }
 
-    /// The replies to the last commands become a list.
-    pub(super) fn join_last(&mut self, count: usize) {
-        self.slots.push(Slot::Last(count));
+    /// These commands follow, as a transaction.
+    ///
+    /// # Errors
+    /// If there is no room for all of them.
+    pub(super) async fn begin_transaction(
+        &mut self,
+        commands: &[(&'static Command, Vec<Bytes>)],
+        watch: Option<Arc<Watch>>,
+    ) -> Result<(), Error> {
+        if watch.is_some() || self.tasks() >= TASKS_MAX {
+            self.run().await;
+        }
+        let bytes = commands
+            .iter()
+            .map(|(command, words)| bytes_of(command, &words[1..]));
+        self.memory.take(bytes.sum())?;
+        let first_slot = self.slots.len();
+        self.transaction = Some(OpenTransaction { first_slot, watch });
+        Ok(())
     }
 
-    /// Adds a command on keys. Each key counts as a request for the caller's rate.
+    /// The replies to the commands of the transaction become a list. With a watch, its tag is
+    /// written now. If that fails, the other tags are not written at all.
+    pub(super) async fn end_transaction(&mut self, caller: &Arc<Caller>) {
+        let Some(OpenTransaction { first_slot, watch }) = self.transaction.take() else {
+            return;
+        };
+        if let Some(watch) = watch
+            && let Err(reply) = Box::pin(self.run_watched(caller, watch)).await
+        {
+            self.waiting = None;
+            self.slots.truncate(first_slot);
+            return self.reply(Some("exec"), reply).await;
+        }
+        self.slots.push(Slot::Last(self.slots.len() - first_slot));
+    }
+
+    /// Runs the tasks of the watched tag. Fails with the reply for `EXEC`.
+    async fn run_watched(&mut self, caller: &Arc<Caller>, watch: Arc<Watch>) -> Result<(), Reply> {
+        let waiting = self.waiting.as_mut();
+        let waiting = waiting.filter(|all| all.caller.database == watch.database);
+        let tasks = waiting.and_then(|all| Some(&mut all.tags[*all.index.get(&watch.tag)?].1));
+        let tasks = tasks.map(std::mem::take).unwrap_or_default().into_iter();
+        let (positions, steps): (Vec<_>, _) = tasks.map(|task| (task.position, task.step)).unzip();
+        let mut caller = Arc::clone(caller);
+        Arc::make_mut(&mut caller).database = watch.database;
+        let job = Job {
+            watch: Some(Arc::clone(&watch)),
+            ..Job::new(&caller, &self.memory, steps)
+        };
+        let ended = rounds::run(Some(watch.tag.clone()), vec![job])
+            .await
+            .remove(0);
+        let replies = ended.map_err(Reply::Error)?.ok_or(Reply::NilArray)?;
+        keep(
+            &mut self.slots,
+            positions.into_iter().zip(replies).collect(),
+        );
+        Ok(())
+    }
+
+    /// Adds a command that runs on each of its keys. Each key counts as a request for the caller's
+    /// rate.
     pub(super) async fn add(
         &mut self,
         caller: &Arc<Caller>,
@@ -140,69 +233,134 @@ impl Batch {
         arguments: &[Bytes],
     ) {
         let parts = command.on_keys(arguments);
-        if let Err(error) = self.memory.take(parts.len() * COMMAND_BYTES) {
-            return self.reply(Some(command.name), Reply::Error(error)).await;
-        }
-        let slot = self.slots.len();
-        let replies = vec![Reply::Nil; parts.len()];
-        self.slots.push(Slot::OnKeys(command, replies));
-        for (at, (key, part)) in parts.enumerate() {
-            if let Err(error) = check_key(key) {
-                keep(&mut self.slots, vec![((slot, at), Reply::Error(error))]);
-                continue;
-            }
-            if at > 0 && !caller.admit() {
-                self.run().await;
+        let Some(slot) = self.add_slot(command, arguments).await else {
+            return;
+        };
+        for _ in 1..parts.len() {
+            if !caller.admit() {
+                if self.transaction.is_none() {
+                    self.run().await;
+                }
                 caller.wait_for_quota().await;
             }
-            let task = ((slot, at), Task::Command(part));
-            self.add_task(caller, Some(key.clone()), task).await;
+        }
+        for (at, (key, part)) in parts.enumerate() {
+            let step = Step::OnKey(key.clone(), part.with_seed(random()));
+            let tag = key.slice_ref(tag_of(key));
+            self.add_task(caller, tag, (slot, at), step).await;
         }
     }
 
-    /// Adds a script.
-    pub(super) async fn add_script(&mut self, command: &'static Command, call: Call) {
-        if let Err(error) = self.memory.take(SCRIPT_BYTES) {
-            return self.reply(Some(command.name), Reply::Error(error)).await;
+    /// Adds a command that needs its keys together. With several tags, it runs alone.
+    pub(super) async fn add_together(
+        &mut self,
+        caller: &Arc<Caller>,
+        command: &'static Command,
+        arguments: &[Bytes],
+    ) -> Result<(), Error> {
+        let keys = command.keys(arguments);
+        let Some(tag) = common_tag(keys.iter().copied()) else {
+            between_tags::check(command)?;
+            self.run().await;
+            self.is_full = true;
+            for _ in 1..keys.len().min(TASKS_MAX) {
+                caller.wait_for_quota().await;
+            }
+            let reply = between_tags::run(caller, command, arguments, &self.memory).await?;
+            self.reply(Some(command.name), reply).await;
+            return Ok(());
+        };
+        if let Some(slot) = self.add_slot(command, arguments).await {
+            let step = Step::Together(command, arguments.to_vec());
+            self.add_task(caller, tag, (slot, 0), step).await;
         }
-        let position = (self.slots.len(), 0);
-        self.slots.push(Slot::OnKeys(command, vec![Reply::Nil]));
-        let (caller, key) = (Arc::clone(&call.caller), call.key.clone());
-        let task = (position, Task::Script(Box::new(call)));
-        self.add_task(&caller, key, task).await;
+        Ok(())
     }
 
-    async fn add_task(&mut self, caller: &Arc<Caller>, key: Option<Bytes>, task: (Position, Task)) {
+    /// Adds a script. Unless its keys name one tag, it runs alone.
+    pub(super) async fn add_script(
+        &mut self,
+        caller: &Arc<Caller>,
+        command: &'static Command,
+        call: Call,
+    ) {
+        let Some(slot) = self.add_slot(command, &[]).await else {
+            return;
+        };
+        let (tag, step) = (common_tag(&call.keys), Step::Script(Box::new(call)));
+        if let Some(tag) = tag {
+            return self.add_task(caller, tag, (slot, 0), step).await;
+        }
+        self.run().await;
+        self.is_full = true;
+        let job = Job::new(caller, &self.memory, vec![step]);
+        let replies = run_jobs(None, vec![job]).await;
+        self.slots[slot] = Slot::OnKeys(command, replies);
+    }
+
+    /// Adds the slot for a command. `None` if a key is too long, or if there is no room. The slot
+    /// has that error then.
+    async fn add_slot(&mut self, command: &'static Command, arguments: &[Bytes]) -> Option<usize> {
+        let keys = command.keys(arguments);
+        let mut checked = keys.iter().try_for_each(|key| check_key(key));
+        // A transaction has made room for all its commands.
+        if self.transaction.is_none() {
+            if self.tasks() >= TASKS_MAX {
+                self.run().await;
+            }
+            checked = checked.and_then(|()| self.memory.take(bytes_of(command, arguments)));
+        }
+        if let Err(error) = checked {
+            self.reply(Some(command.name), Reply::Error(error)).await;
+            return None;
+        }
+        let replies = vec![Reply::Nil; command.on_keys(arguments).len().max(1)];
+        self.slots.push(Slot::OnKeys(command, replies));
+        Some(self.slots.len() - 1)
+    }
+
+    fn tasks(&self) -> usize {
+        self.waiting.as_ref().map_or(0, |all| all.tasks)
+    }
+
+    async fn add_task(&mut self, caller: &Arc<Caller>, tag: Bytes, position: Position, step: Step) {
+        let transaction = self.transaction.as_ref();
+        let unit = transaction.map_or(position.0, |open| open.first_slot);
+        let has_watch = transaction.is_some_and(|open| open.watch.is_some());
         let must_run =
-            |all: &WaitingTasks| all.tasks >= TASKS_MAX || !Arc::ptr_eq(&all.caller, caller);
-        if self.waiting.as_ref().is_some_and(must_run) {
+            |all: &WaitingTasks| all.tasks >= 2 * TASKS_MAX || !Arc::ptr_eq(&all.caller, caller);
+        if !has_watch && self.waiting.as_ref().is_some_and(must_run) {
             self.run().await;
         }
-        let bytes = COMMAND_BYTES + key.as_ref().map_or(0, Bytes::len);
+        let bytes = COMMAND_BYTES + tag.len();
         let waiting = self.waiting.get_or_insert_with(|| WaitingTasks {
             caller: Arc::clone(caller),
-            keys: Vec::new(),
+            tags: Vec::new(),
             index: HashMap::new(),
             tasks: 0,
         });
-        let at = *waiting.index.entry(key.clone()).or_insert_with(|| {
-            waiting.keys.push((key, Vec::new()));
-            waiting.keys.len() - 1
+        let at = *waiting.index.entry(tag.clone()).or_insert_with(|| {
+            waiting.tags.push((tag, Vec::new()));
+            waiting.tags.len() - 1
         });
-        waiting.keys[at].1.push(task);
+        waiting.tags[at].1.push(Task {
+            position,
+            unit,
+            step,
+        });
         waiting.tasks += 1;
         self.pace.spend(bytes).await;
     }
 
     /// Runs all commands. Afterwards, all replies are known.
     pub(super) async fn run(&mut self) {
-        let Some(WaitingTasks { caller, keys, .. }) = self.waiting.take() else {
+        let Some(WaitingTasks { caller, tags, .. }) = self.waiting.take() else {
             return;
         };
         let (mut running, mut deadline) = (FuturesUnordered::new(), Instant::now() + TIMEOUT);
-        // A key begins only when it has a permit. So the port has no more keys under way than
-        // permits. The keys wait together, and their time begins anew whenever one of them ends.
-        for (key, tasks) in keys {
+        // A tag begins only when it has a permit. So the port has no more tags under way than
+        // permits. The tags wait together, and their time begins anew whenever one of them ends.
+        for (tag, tasks) in tags {
             let mut entering = std::pin::pin!(caller.enter_before(deadline));
             let store = loop {
                 tokio::select! {
@@ -215,9 +373,9 @@ impl Batch {
                 }
             };
             match store {
-                Ok(store) => running.push(run_key(&caller, store, key, tasks, &self.memory)),
+                Ok(store) => running.push(run_tag(&caller, store, tag, tasks, &self.memory)),
                 Err(error) => {
-                    let refuse = |(position, _)| (position, Reply::Error(error.clone()));
+                    let refuse = |task: Task| (task.position, Reply::Error(error.clone()));
                     keep(&mut self.slots, tasks.into_iter().map(refuse).collect());
                 }
             }
@@ -260,48 +418,60 @@ fn keep(slots: &mut [Slot], replies: Vec<(Position, Reply)>) {
     }
 }
 
-/// Runs the tasks on one key in order.
-async fn run_key(
+/// Runs the tasks on one tag in order.
+async fn run_tag(
     caller: &Arc<Caller>,
     store: Store,
-    key: Option<Bytes>,
-    tasks: Tasks,
+    tag: Bytes,
+    tasks: Vec<Task>,
     memory: &Memory,
 ) -> Vec<(Position, Reply)> {
-    let (positions, tasks): (Vec<_>, Vec<_>) = tasks.into_iter().unzip();
-    let (mut tasks, mut first) = (tasks.into_iter().peekable(), Some(store));
+    let positions: Vec<Position> = tasks.iter().map(|task| task.position).collect();
+    let is_watched = (caller.watch.as_ref()).is_some_and(|watch| watch.covers(caller, &tag));
+    let units = tasks.chunk_by(|a, b| a.unit == b.unit).map(|tasks| Unit {
+        tasks: tasks.len(),
+        is_job: is_watched || !tasks.iter().all(|t| matches!(t.step, Step::OnKey(..))),
+    });
+    let units: Vec<Unit> = units.collect();
+    let (mut tasks, mut first) = (tasks.into_iter(), Some(store));
     let mut replies = Vec::with_capacity(positions.len());
-    while let Some(is_script) = tasks.peek().map(Task::is_script) {
-        let (mut commands, mut scripts) = (Vec::new(), Vec::new());
-        while let Some(task) = tasks.next_if(|task| task.is_script() == is_script) {
-            match task {
-                Task::Command(command) => commands.push(command),
-                Task::Script(call) => scripts.push(*call),
-            }
-        }
-        let store = first.take();
-        let Some(key) = key.as_ref().filter(|_| !is_script) else {
-            // A script has no permit while it waits for others.
+    for neighbours in units.chunk_by(|a, b| a.is_job == b.is_job) {
+        let (counts, store) = (neighbours.iter().map(|unit| unit.tasks), first.take());
+        if neighbours[0].is_job {
+            // A job has no permit while it waits for others.
             drop(store);
-            replies.extend(Box::pin(rounds::run(scripts, memory)).await);
+            let steps = counts.map(|count| tasks.by_ref().take(count).map(|t| t.step).collect());
+            let jobs = steps.map(|steps| Job::new(caller, memory, steps)).collect();
+            replies.extend(run_jobs(Some(tag.clone()), jobs).await);
             continue;
-        };
+        }
+        let parts = tasks.by_ref().take(counts.sum());
+        let parts = parts.filter_map(|Task { unit, step, .. }| match step {
+            Step::OnKey(key, command) => Some(Part { key, command, unit }),
+            Step::Together(..) | Step::Script(_) => None,
+        });
+        let parts: Vec<Part> = parts.collect();
         let store = match store {
             Some(store) => Ok(store),
             None => caller.enter().await,
         };
         replies.extend(match store {
-            Ok(store) => store.run(key, &commands, memory).await,
-            Err(error) => vec![Reply::Error(error); commands.len()],
+            Ok(store) => store.run(&parts, memory).await,
+            Err(error) => vec![Reply::Error(error); parts.len()],
         });
     }
     positions.into_iter().zip(replies).collect()
 }
 
-impl Task {
-    fn is_script(&self) -> bool {
-        matches!(self, Task::Script(_))
-    }
+/// Runs jobs that watch nothing. Returns one reply for each of their steps.
+async fn run_jobs(tag: Option<Bytes>, jobs: Vec<Job>) -> Vec<Reply> {
+    let counts: Vec<usize> = jobs.iter().map(|job| job.steps.len()).collect();
+    let ended = Box::pin(rounds::run(tag, jobs)).await.into_iter();
+    let replies = ended.zip(counts).flat_map(|(ended, count)| match ended {
+        Ok(replies) => replies.unwrap_or_default(),
+        Err(error) => vec![Reply::Error(error); count],
+    });
+    replies.collect()
 }
 
 /// Some clients send all commands again if the first reply has the code `LOADING` or `NOREPLICAS`.

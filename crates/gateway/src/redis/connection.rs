@@ -8,13 +8,13 @@ use quorate_redis::{
     Arguments, Budget, Command, Error, PortCommand, Reply, ReplyWriter, Run, shown,
 };
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::watch;
 
 use super::batch::{Batch, prevent_repetition};
 use super::budget::size_of;
 use super::inbox::Inbox;
 use super::session::{self, Session};
-use super::transaction::Transaction;
+use super::transaction::{Transaction, needs_earlier_commands};
+use super::watch::Watch;
 use super::{Outcome, Port, info_text};
 use crate::shared::shares::Client;
 
@@ -28,9 +28,6 @@ pub(super) struct Connection {
     client: Client,
     /// The commands after `MULTI`.
     transaction: Option<Transaction>,
-    /// Whether the client has sent a `WATCH`, which was refused. Some clients go on with `MULTI`,
-    /// and would take the transaction for a success.
-    has_watched: bool,
     is_over: bool,
 }
 
@@ -56,7 +53,6 @@ impl Connection {
             port,
             client,
             transaction: None,
-            has_watched: false,
             is_over: false,
         }
     }
@@ -65,7 +61,7 @@ impl Connection {
     pub(super) async fn serve<S: AsyncRead + AsyncWrite>(
         mut self,
         stream: S,
-        mut closing: watch::Receiver<bool>,
+        mut closing: tokio::sync::watch::Receiver<bool>,
     ) -> io::Result<()> {
         let port = Arc::clone(&self.port);
         let (from, mut to) = tokio::io::split(stream);
@@ -81,7 +77,8 @@ impl Connection {
                 let pieces = ReplyWriter::new(replies, self.session.version, is_push);
                 let sent = inbox.send(&mut to, pieces).await?;
                 // Until now, the memory of the commands has covered their small replies.
-                inbox.taken_bytes = self.transaction.as_ref().map_or(0, Transaction::bytes);
+                inbox.taken_bytes = self.transaction.as_ref().map_or(0, Transaction::bytes)
+                    + self.session.caller.watch.as_deref().map_or(0, Watch::bytes);
                 inbox.reserve_memory();
                 port.stats.sent(sent);
                 self.session.caller.charge_bytes(sent);
@@ -196,7 +193,6 @@ impl Connection {
                 Err(error) => batch.reply(Some(name), Reply::Error(error)).await,
             };
         }
-        self.has_watched |= name == "watch";
         match command {
             Ok(command) if matches!(command.run, Run::Port(PortCommand::Exec)) => {
                 if let Err(error) = self.execute(batch).await {
@@ -211,23 +207,39 @@ impl Connection {
     /// `EXEC`: runs the commands of a transaction.
     async fn execute(&mut self, batch: &mut Batch) -> Result<(), Error> {
         let transaction = self.transaction.take();
-        let commands = transaction
-            .ok_or(Error::invalid("EXEC without MULTI"))?
-            .finish();
-        let why = match (std::mem::take(&mut self.has_watched), commands) {
-            (true, _) => "WATCH was refused before it",
+        let transaction = transaction.ok_or(Error::invalid("EXEC without MULTI"))?;
+        let why = match (self.unwatch(), transaction.finish()) {
+            (Some(watch), _) if watch.has_failed => "WATCH has failed before it",
             (_, None) => "of previous errors.",
-            (_, Some(commands)) => {
-                let count = commands.len();
+            (watch, Some(commands)) => {
+                batch.begin_transaction(&commands, watch).await?;
                 for (command, words) in commands {
                     self.run(command, &words[1..], batch).await;
                 }
-                batch.join_last(count);
+                batch.end_transaction(&self.session.caller).await;
                 return Ok(());
             }
         };
         let error = format!("EXECABORT Transaction discarded because {why}");
         Err(Error::from_text(error))
+    }
+
+    /// `WATCH`.
+    async fn watch(&mut self, keys: &[Bytes], batch: &Batch) -> Result<Reply, Error> {
+        let database = self.session.caller.database;
+        let before = self.unwatch().map(Arc::unwrap_or_clone);
+        let mut watch = before.unwrap_or_else(|| Watch::new(database, &keys[0]));
+        let added = watch.add(&self.session.caller, keys, &batch.memory).await;
+        watch.has_failed |= added.is_err();
+        Arc::make_mut(&mut self.session.caller).watch = Some(Arc::new(watch));
+        added.map(|()| Reply::ok())
+    }
+
+    /// Ends the watch, and returns it.
+    fn unwatch(&mut self) -> Option<Arc<Watch>> {
+        // Without a watch, the caller stays the same, and its waiting commands need not run yet.
+        self.session.caller.watch.as_ref()?;
+        Arc::make_mut(&mut self.session.caller).watch.take()
     }
 
     /// Runs a command, or adds it to the batch.
@@ -244,9 +256,13 @@ impl Connection {
                 batch.spend(steps - budget.steps()).await;
                 reply
             }
-            Run::Port(how @ (PortCommand::Eval | PortCommand::EvalSha)) => {
-                match caller.script_call(arguments, how == PortCommand::EvalSha) {
-                    Ok(call) => return batch.add_script(command, call).await,
+            Run::Together(..) => match Box::pin(batch.add_together(caller, command, words)).await {
+                Ok(()) => return,
+                Err(error) => Err(error),
+            },
+            Run::Port(PortCommand::Eval | PortCommand::EvalSha) => {
+                match caller.script_call(command, arguments) {
+                    Ok(call) => return Box::pin(batch.add_script(caller, command, call)).await,
                     Err(error) => Err(error),
                 }
             }
@@ -263,9 +279,7 @@ impl Connection {
         batch: &mut Batch,
     ) -> Result<Reply, Error> {
         use PortCommand as P;
-        if let P::Scan | P::Keys | P::DbSize | P::Rename | P::FlushDb | P::FlushAll | P::Wait =
-            command
-        {
+        if needs_earlier_commands(command) {
             // It sees the effect of all commands before it.
             batch.run().await;
             batch.is_full = true;
@@ -276,10 +290,7 @@ impl Connection {
             P::Scan => caller.scan(arguments, &batch.memory).await,
             P::Keys => caller.keys(arguments.word()?, &batch.memory).await,
             P::DbSize => caller.count_keys().await.map(Reply::count),
-            P::Rename => {
-                let (from, to) = (arguments.word()?, arguments.word()?);
-                caller.enter().await?.rename(from, to, &batch.memory).await
-            }
+            P::Watch => self.watch(arguments.rest(), batch).await,
             P::FlushDb | P::FlushAll => {
                 let store = caller.enter().await?;
                 store.flush(arguments, command == P::FlushAll).await
@@ -305,19 +316,21 @@ impl Connection {
                 session.subscribe(&arguments, command == P::Subscribe)
             }
             P::Multi => {
-                self.transaction = Some(Transaction::default());
+                self.transaction = Some(Transaction::new(caller.watch.is_some()));
                 Ok(Reply::ok())
             }
             P::Discard if self.transaction.is_none() => {
                 Err(Error::invalid("DISCARD without MULTI"))
             }
             P::Discard | P::Unwatch => {
-                (self.transaction, self.has_watched) = (None, false);
+                self.transaction = None;
+                self.unwatch();
                 Ok(Reply::ok())
             }
             P::Reset => {
-                (self.transaction, self.has_watched) = (None, false);
-                Ok(session.reset())
+                self.transaction = None;
+                self.unwatch();
+                Ok(self.session.reset())
             }
             P::Quit => {
                 self.is_over = true;

@@ -26,11 +26,17 @@ pub(super) fn is_lost(answer: &Answer) -> bool {
     matches!(answer, Answer::QuorumTimeout(missed) if is_lost(missed))
 }
 
+/// Whether a request with fewer keys or commands may be accepted.
+pub(super) fn is_too_large(refusal: &Refusal) -> bool {
+    use Refusal::{Conflict, Impossible, TooLarge};
+    matches!(refusal, Impossible(_) | TooLarge { .. } | Conflict(_))
+}
+
 /// The error for an answer without a result.
 pub(super) fn error_of(answer: Answer, is_write: bool) -> Error {
     match answer {
         Answer::Refused(refusal) => error_of_refusal(&refusal, is_write),
-        Answer::QuorumTimeout(missed) => error_of_quorum(&missed),
+        Answer::QuorumTimeout(missed) => error_of_quorum(&missed, is_write),
         other => {
             let why = format!("an unexpected answer of the store: {}", other.name());
             Error::Unconfirmed(why.into())
@@ -39,12 +45,14 @@ pub(super) fn error_of(answer: Answer, is_write: bool) -> Error {
 }
 
 /// The error for a request that has missed its quorum.
-fn error_of_quorum(missed: &QuorumTimeout) -> Error {
+fn error_of_quorum(missed: &QuorumTimeout, is_write: bool) -> Error {
     let QuorumTimeout {
         needed, answered, ..
     } = missed;
     let what = match missed.cause() {
-        _ if !missed.may_have_written => return Error::Loading(missed.to_string().into()),
+        _ if !missed.may_have_written || !is_write => {
+            return Error::Loading(missed.to_string().into());
+        }
         QuorumCause::BucketDropped => {
             let why = "the database was emptied during the command, and its write is gone, too";
             return Error::Unavailable(why.into());
@@ -75,7 +83,7 @@ pub(super) fn error_of_refusal(refusal: &Refusal, is_write: bool) -> Error {
         Refusal::Unavailable { .. } if is_write => Error::NoReplicas,
         Refusal::DiskFull { .. } => Error::NoRoom,
         Refusal::NotAllowed(_) => Error::NoPermission,
-        Refusal::TooLarge { .. } => Error::TooLarge,
+        refusal if is_too_large(refusal) => Error::TooLarge,
         Refusal::Malformed(_) => Error::Invalid,
         // A client may repeat the command. Some do so after this code.
         refusal if refusal.may_succeed_elsewhere() => Error::Loading,

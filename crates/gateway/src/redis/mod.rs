@@ -4,13 +4,23 @@
 //! commands. A command on a key travels to the node that coordinates the key, which runs it and
 //! returns the reply.
 //!
-//! - `inbox` reads commands, and `connection` decides what to do with each of them. `session` and
-//!   `transaction` have what a connection remembers.
-//! - `batch` combines the commands that a client has sent together: those on one key become one
-//!   request, and different keys are handled at the same time.
-//! - `store` sends these requests. `databases` and `scan` have the commands on whole buckets.
-//! - `scripts` knows the scripts, and `rounds` runs them in child processes.
+//! - `inbox` reads commands, and `connection` decides what to do with each of them. `session`,
+//!   `transaction` and `watch` have what a connection remembers.
+//! - `batch` sorts the commands that a client has sent together by the tags of their keys.
+//!   Different tags are handled at the same time.
+//! - `commands` makes the plain commands of a tag one request, and `store` sends requests.
+//! - A `job`, such as a script, runs on `copies` of values, and writes with a condition. `rounds`
+//!   runs the jobs of a tag together, and `scripts` knows the texts of scripts.
+//! - `between_tags`, `databases` and `scan` have the commands that need more than one tag.
 //! - `budget` counts memory and time, and `stats` counts for operators.
+//!
+//! | term | meaning |
+//! |---|---|
+//! | step | What one command does to one key, or to the keys of a tag together. It has one reply. |
+//! | task | A step, with the place of its reply in the batch. |
+//! | unit | The steps of one command or transaction on one tag. They are stored together. |
+//! | part | A step of a plain unit, which the first replica runs. |
+//! | job | A unit that the port runs on copies. |
 //!
 //! *Invariant:* a command that is not in the table is refused, and changes nothing.
 //!
@@ -18,12 +28,16 @@
 //! run after each slice of work.
 
 mod batch;
+mod between_tags;
 mod budget;
+mod commands;
 mod connection;
+mod copies;
 mod databases;
 mod errors;
 mod inbox;
 mod info_text;
+mod job;
 mod rounds;
 mod scan;
 mod scripts;
@@ -31,6 +45,7 @@ mod session;
 mod stats;
 mod store;
 mod transaction;
+mod watch;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -40,7 +55,7 @@ use std::time::Duration;
 use quorate_redis::Reply;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 
 use crate::shared::access::{AccessRules, RestrictedBackend};
 use crate::shared::backend::Backend;
@@ -134,7 +149,7 @@ pub async fn serve_redis<F>(
         number: listener.local_addr().map_or(0, |address| address.port()),
         next_client: AtomicI64::new(1),
     });
-    let (closes, closing) = watch::channel(false);
+    let (closes, closing) = tokio::sync::watch::channel(false);
     let connect = |stream, client, place| {
         let (port, tls, closing) = (Arc::clone(&port), tls.clone(), closing.clone());
         tokio::spawn(serve_one(port, stream, tls, client, place, closing));
@@ -166,7 +181,7 @@ async fn serve_one(
     tls: Option<Arc<Tls>>,
     client: Client,
     _place: OpenConnection,
-    closing: watch::Receiver<bool>,
+    closing: tokio::sync::watch::Receiver<bool>,
 ) {
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_AFTER);
     if let Err(error) = SockRef::from(&stream).set_tcp_keepalive(&keepalive) {

@@ -17,6 +17,7 @@ use quorate_ring::Partition;
 use tokio::sync::OnceCell;
 
 use super::budget::Memory;
+use super::commands::Part;
 use super::errors::error_of;
 use super::store::Caller;
 use crate::shared::backend::parse_layout;
@@ -94,12 +95,13 @@ impl Caller {
         wanted: Reply,
         memory: &Memory,
     ) -> Result<Vec<Reply>, Error> {
-        let command = [KeyCommand::parse("TYPE").expect("the table has this command")];
+        let command = KeyCommand::parse("TYPE").expect("the table has this command");
         let mut found = Vec::new();
         for key in keys {
             let Reply::Bulk(name) = &key else { continue };
             self.wait_for_quota().await;
-            match self.enter().await?.run(name, &command, memory).await.pop() {
+            let part = Part::alone(name, command.clone());
+            match self.enter().await?.run(&[part], memory).await.pop() {
                 Some(Reply::Error(error)) => return Err(error),
                 reply => found.extend((reply.as_ref() == Some(&wanted)).then_some(key)),
             }

@@ -4,11 +4,11 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use quorate_protocol::{Action, Get, KeyWrite, Options, Request, Write};
-use quorate_redis::{Arguments, Error, Reply, shown};
+use quorate_redis::{Arguments, Command, Error, PortCommand, Reply, Run, shown};
 use quorate_script::{Failure, Owner, Pool, Script, Settings};
 
-use super::rounds::{self, Call, Queues};
+use super::job::{Call, too_late};
+use super::rounds::Queues;
 use super::store::{Caller, TIMEOUT, check_key};
 
 /// The maximum size of a script, in bytes.
@@ -111,29 +111,14 @@ impl Caller {
             let why = "scripts are turned off on this node: see the setting redis_scripts";
             return Err(Error::Unsupported(why.into()));
         }
-        self.check(&Request::Get(Get::new(
-            self.bucket(),
-            "",
-            Options::default(),
-        )))
+        self.check_reads()
     }
 
-    /// Checks that a script may change data.
-    pub(super) fn check_writes(&self, script: &Script) -> Result<(), Error> {
-        if !script.may_write() {
-            return Err(Error::invalid(
-                "Write commands are not allowed from read-only scripts",
-            ));
-        }
-        let write = KeyWrite::new(self.bucket(), "", Action::Delete);
-        self.check(&Request::Write(Write::one(write)))
-    }
-
-    /// Reads `EVAL`, or `EVALSHA` with `has_digest`.
+    /// Reads `EVAL`, `EVALSHA`, or one of their forms that only read.
     pub(super) fn script_call(
-        self: &Arc<Self>,
+        &self,
+        command: &Command,
         mut arguments: Arguments<'_>,
-        has_digest: bool,
     ) -> Result<Call, Error> {
         self.check_scripts()?;
         let (text, keys) = (arguments.word()?, arguments.integer()?);
@@ -143,25 +128,17 @@ impl Caller {
             .split_at_checked(usize::try_from(keys).map_err(negative)?);
         let too_many = Error::invalid("Number of keys can't be greater than number of args");
         let (keys, arguments) = parts.ok_or(too_many)?;
-        let script = match has_digest {
+        let script = match matches!(command.run, Run::Port(PortCommand::EvalSha)) {
             true => self.find(text).ok_or(Error::Other(
                 "NOSCRIPT No matching script. Please use EVAL.".into(),
             ))?,
             false => script_of(text).inspect(|script| self.remember(script))?,
         };
-        if keys.len() > 1 {
-            let why = format!(
-                "the script names {} keys, and a script of Quorate can use one: different keys may \
-                 be on different nodes",
-                keys.len()
-            );
-            return Err(Error::Unsupported(why.into()));
-        }
         keys.iter().try_for_each(|key| check_key(key))?;
         Ok(Call {
-            caller: Arc::clone(self),
+            may_write: script.may_write() && command.writes(),
             script,
-            key: keys.first().cloned(),
+            keys: keys.to_vec(),
             arguments: arguments.to_vec(),
         })
     }
@@ -183,7 +160,7 @@ impl Caller {
                         .await
                 };
                 let compiled = tokio::time::timeout(TIMEOUT, compiling).await;
-                let compiled = compiled.map_err(|_| rounds::too_late())?;
+                let compiled = compiled.map_err(|_| too_late())?;
                 compiled.map_err(|failure| error_of(&failure))?;
                 self.remember(&script);
                 Ok(Reply::bulk(script.digest().to_owned()))

@@ -1,8 +1,9 @@
 //! The commands between `MULTI` and `EXEC`.
 
 use bytes::Bytes;
-use quorate_redis::{Command, Error, Limits, PortCommand, Run};
+use quorate_redis::{Command, Error, Limits, PortCommand, Run, number};
 
+use super::batch::common_tag;
 use super::budget::size_of;
 
 /// The commands that wait for `EXEC`. Together, they have the limits of one command.
@@ -12,9 +13,44 @@ pub(super) struct Transaction {
     words: usize,
     bytes: usize,
     has_failed: bool,
+    /// Whether it follows a `WATCH`.
+    has_watch: bool,
+}
+
+/// Whether a command runs only after all commands before it.
+pub(super) fn needs_earlier_commands(command: PortCommand) -> bool {
+    use PortCommand::{DbSize, FlushAll, FlushDb, Keys, Scan, Wait, Watch};
+    matches!(
+        command,
+        Scan | Keys | DbSize | FlushDb | FlushAll | Wait | Watch
+    )
+}
+
+/// Whether a command can wait until the watched keys are checked. The others run alone, or change
+/// the connection.
+fn can_wait(command: &Command, arguments: &[Bytes]) -> bool {
+    use PortCommand::{Eval, EvalSha, Info, Ping, Time, Unwatch};
+    match command.run {
+        Run::OneKey(_) | Run::EachKey(..) | Run::Alone(_) => true,
+        Run::Together(..) => common_tag(command.keys(arguments)).is_some(),
+        Run::Port(Eval | EvalSha) => {
+            let count = number(&arguments[1]).and_then(|count| usize::try_from(count).ok());
+            let keys = count.and_then(|count| arguments[2..].get(..count));
+            // A wrong number of keys gets its own error later.
+            keys.is_none_or(|keys| common_tag(keys).is_some())
+        }
+        Run::Port(other) => matches!(other, Ping | Time | Info | Unwatch),
+    }
 }
 
 impl Transaction {
+    pub(super) fn new(has_watch: bool) -> Transaction {
+        Transaction {
+            has_watch,
+            ..Transaction::default()
+        }
+    }
+
     /// Whether a command waits for `EXEC`. The others end the transaction.
     pub(super) fn takes(command: &Command) -> bool {
         use PortCommand::{Discard, Exec, Quit, Reset};
@@ -36,16 +72,24 @@ impl Transaction {
         words: Vec<Bytes>,
         limits: Limits,
     ) -> Result<(), Error> {
-        use PortCommand::{Auth, Hello, Multi, Subscribe, Unsubscribe};
+        use PortCommand::{Auth, Hello, Multi, Subscribe, Unsubscribe, Watch};
         let (count, bytes) = (self.words + words.len(), self.bytes + size_of(&words));
         let checked = command.and_then(|command| match command.run {
             Run::Port(Multi) => Err(Error::invalid("MULTI calls can not be nested")),
-            Run::Port(Auth | Hello | Subscribe | Unsubscribe) => {
+            Run::Port(Auth | Hello | Subscribe | Unsubscribe | Watch) => {
                 let why = format!(
                     "{} is not allowed in transactions",
                     command.name.to_uppercase()
                 );
                 Err(Error::Invalid(why.into()))
+            }
+            _ if self.has_watch && !can_wait(command, &words[1..]) => {
+                let why = format!(
+                    "after WATCH, a transaction cannot contain this {}, because it does not belong \
+                     to one tag: send it before WATCH or after EXEC",
+                    command.name.to_uppercase()
+                );
+                Err(Error::Unsupported(why.into()))
             }
             _ if count > limits.words_max || bytes > limits.bytes_max => Err(Error::TooLarge(
                 "the transaction is too large: send several".into(),

@@ -29,11 +29,11 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_crdt::{KindProperties, Rules};
+use quorate_crdt::{Grouping, KindProperties, Rules};
 use quorate_protocol::{
     BUCKETS_MAX, BucketAction, BucketDescription, BucketEntry, BucketId, BucketKind,
     GROUP_BY_BYTES_MAX, LIMITED_BUCKETS_MAX, Lifetime, Properties, Quorum, REGIONS_MAX,
-    RESERVED_PREFIX, Refusal, group_of, matches_bucket_pattern,
+    RESERVED_PREFIX, Refusal, matches_bucket_pattern,
 };
 use quorate_ring::{NodeId, ReplicaSet, ReplicaSetId};
 use quorate_storage::{Batch, Family, Storage, StorageError};
@@ -67,8 +67,8 @@ pub(crate) struct Policy {
     pub(crate) ttl_ms: Option<u64>,
     /// Whether the table says that clients use the bucket ([`BucketEntry::is_in_use`]).
     pub(crate) is_in_use: bool,
-    /// The separator after the group in each key. See [`quorate_protocol::group_of`].
-    pub(crate) group_by: Option<Arc<str>>,
+    /// Which of its keys are stored together.
+    pub(crate) grouping: Grouping,
     /// Whether conditions hold within a region, and not in the whole cluster.
     pub(crate) local_conditions: bool,
 }
@@ -144,7 +144,7 @@ impl Buckets {
                 max_siblings: config.limits.max_siblings,
                 ttl_ms: None,
                 is_in_use: false,
-                group_by: None,
+                grouping: Grouping::None,
                 local_conditions: false,
             }),
             known: BTreeMap::new(),
@@ -300,11 +300,10 @@ impl Buckets {
         confirming.map(|known| known.id)
     }
 
-    /// The group of a key, if its bucket has groups. `None` if this generation is over.
-    pub(crate) fn group_in<'a>(&self, id: BucketId, key: &'a [u8]) -> Option<&'a str> {
+    /// The grouping of a bucket. `None` if it has no groups, or if this generation is over.
+    pub(crate) fn grouping(&self, id: BucketId) -> Option<&Grouping> {
         let known = self.known.get(self.name_of(id)?)?;
-        let separator = known.policy.group_by.as_deref()?;
-        Some(group_of(std::str::from_utf8(key).ok()?, Some(separator)))
+        Some(&known.policy.grouping).filter(|grouping| **grouping != Grouping::None)
     }
 
     /// The name of a bucket in the table. `None` if this generation is over.
@@ -412,7 +411,7 @@ impl Buckets {
                 .map_or(self.max_siblings, |most| most as usize),
             ttl_ms: given.ttl_ms,
             is_in_use: entry.is_in_use(),
-            group_by: given.group_by.filter(|s| !s.is_empty()).map(Arc::from),
+            grouping: Grouping::new(given.kind.name(), given.group_by.as_deref()),
             local_conditions: has_local_conditions(given.kind, given.local_conditions),
         };
         let known = KnownBucket {
@@ -521,7 +520,7 @@ impl Buckets {
         let before = self.resolve(name).1;
         let is_other = placement.set() != before.placement.set()
             || next.kind != before.kind
-            || next.group_by.as_deref() != before.group_by.as_deref();
+            || next.group_by.as_deref() != before.grouping.separator();
         Ok(Proposal {
             entry: BucketEntry {
                 generation: now.generation.saturating_add(u32::from(is_other)),
@@ -621,8 +620,11 @@ impl Buckets {
         if let Some(ms) = given.ttl_ms {
             ttl::ttl(ms)?;
         }
-        if !properties.allows_groups && given.group_by.is_some() {
-            return impossible(format!("a bucket of kind {kind} has no groups"));
+        if given.group_by.is_some() && Grouping::new(kind.name(), None) == Grouping::Tags {
+            return impossible(format!(
+                "a bucket of kind {kind} has no group_by: keys with the same tag in braces are \
+                 stored together"
+            ));
         }
         if let Some(separator) = &given.group_by
             && separator.len() > GROUP_BY_BYTES_MAX

@@ -59,7 +59,7 @@ impl Coordinator {
         }
         // From time to time, a write is a trial, which measures how long other regions take. All
         // replicas acknowledge it.
-        let is_trial = cx.begin_trial(id, write.target.vnode);
+        let is_trial = !write.is_local_read && cx.begin_trial(id, write.target.vnode);
         // For the explanation, if the client asked for one. Of several keys, it shows the first.
         let log = &mut state.accepted.explain_log;
         let delta = log
@@ -87,6 +87,10 @@ impl Coordinator {
             }
         }
         write.mark_written(written, cx.replica.wall_clock.now_ms);
+        if write.is_local_read {
+            write.mark_asked(cx.config.me);
+            return self.advance_write(cx, id);
+        }
         let merge = Merge {
             vnode: write.target.vnode,
             changes: write.changes().expect("the write was just made"),

@@ -535,6 +535,8 @@ impl Coordinator {
         let primaries = self.unreachable_primaries(cx, &target);
         let mut state = WriteState::new(&writing, terms);
         state.prefers_primaries = accepted.lead.is_some();
+        state.is_local_read =
+            primaries.is_none() && writing.keys.iter().all(|key| key.plan.write.only_reads());
         let terms = &state.terms;
         let write = VnodeWrite {
             hint_for: primaries

@@ -178,7 +178,7 @@ impl Coordinator {
                 target.key_bytes(),
                 missing.encode(),
             );
-            let is_grouped = target.policy.group_by.is_some();
+            let is_grouped = target.policy.grouping != quorate_crdt::Grouping::None;
             let sent = self.send_read_repair(cx, node, merge, is_grouped, accepted.trace);
             if let Some(log) = accepted.explain_log.as_mut().filter(|_| sent) {
                 log.repaired(cx.now, node, &missing);
@@ -244,7 +244,11 @@ impl Coordinator {
         let waits_for_own_copy = shows_values && write.stores_copy && !write.has_acknowledged(me);
         let mut targets = write.keys.iter().map(|key| &key.target);
         let is_dropped = targets.any(|target| cx.buckets.is_over(target.id, target.vnode.set));
-        let answer = match (write.quorum_state(), write.is_written()) {
+        let state = match write.is_local_read && write.has_acknowledged(me) {
+            true => QuorumState::Reached,
+            false => write.quorum_state(),
+        };
+        let answer = match (state, write.is_written()) {
             (QuorumState::Unreachable, _) => {
                 let answer = write.without_quorum(QuorumFailure::Unreachable);
                 return self.finish(cx, id, answer);

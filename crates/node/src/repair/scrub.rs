@@ -254,8 +254,10 @@ impl Pass {
             if digest.is_some() {
                 leaves.push(LeafChange::new(bucket, &key, None, digest));
                 let bytes = (key.len() + value_bytes(&record)) as u64;
-                let group = cx.buckets.group_in(bucket, &key);
-                self.size.add(bucket, group, bytes);
+                let named = cx.buckets.grouping(bucket).zip(str::from_utf8(&key).ok());
+                let group = named.map(|(grouping, key)| grouping.group_of(key));
+                let group = group.as_deref().map(String::from_utf8_lossy);
+                self.size.add(bucket, group.as_deref(), bytes);
                 visit(cx, &(vnode, bucket, key), &record);
             }
         }

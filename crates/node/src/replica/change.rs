@@ -8,12 +8,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotSet, DotView, Record, Union};
-use quorate_crdt::{Change, Limits, Reply, Rules, WriteInputs};
+use quorate_crdt::{Budget, Change, Limits, Reply, Rules, WriteInputs};
 use quorate_protocol::{BucketId, Condition, Refusal, SIBLINGS_BYTES_FACTOR, VnodeId};
 use rand::Rng as _;
 
 use crate::keys;
 use crate::replica::dot_generator::{DotGenerator, Role};
+use crate::replica::units::value_bytes;
 use crate::replica::vnode::Vnode;
 use crate::replica::{Replica, VnodeWrite, corrupt};
 
@@ -50,28 +51,49 @@ impl<W> Replica<W> {
         role: Role,
     ) -> Result<Vec<Change>, Refusal> {
         let before = self.generator(write.vnode).copy();
+        let changes = self.make_changes(write, records, role);
+        if changes.is_err() {
+            // A dot that is created and never sent would leave a permanent gap in every clock.
+            self.generator(write.vnode).take_back(before);
+        }
+        changes
+    }
+
+    fn make_changes(
+        &mut self,
+        write: &VnodeWrite,
+        records: &[Record],
+        role: Role,
+    ) -> Result<Vec<Change>, Refusal> {
+        let is_one = write.keys.len() == 1;
         let mut changes = Vec::with_capacity(write.keys.len());
+        let (mut steps, mut reply_bytes, mut change_bytes) = (0, 0, 0);
         for (key, record) in write.keys.iter().zip(records) {
-            let change = self.change(write, key, record, role);
-            let change = change.and_then(|change| {
+            let change = self.change(write, key, record, role).and_then(|change| {
                 if role == Role::Replica && quorate_crdt::adds_value(record, &change.record) {
                     self.check_room()?;
                 }
                 Ok(change)
             });
-            match change {
-                Ok(change) => changes.push(change),
-                Err(refusal) => {
-                    // A dot that is created and never sent would leave a permanent gap in every
-                    // clock.
-                    self.generator(write.vnode).take_back(before);
-                    return Err(match write.keys.len() {
-                        1 => refusal,
-                        _ => refusal.of_key(&key.bucket_name, &String::from_utf8_lossy(&key.key)),
-                    });
-                }
+            let change = change.map_err(|refusal| match is_one {
+                true => refusal,
+                false => refusal.of_key(&key.bucket_name, &String::from_utf8_lossy(&key.key)),
+            })?;
+            if !change.replies.is_empty() {
+                steps += change.steps;
+                reply_bytes += change.replies.iter().map(Reply::size).sum::<usize>();
+                change_bytes += value_bytes(&change.record);
             }
+            // All keys share the budget of one request.
+            let is_too_much =
+                steps > Budget::STEPS || reply_bytes.max(change_bytes) > write.siblings_bytes_max;
+            if is_too_much && !is_one {
+                let why = "the commands of the batch need too much work or memory: divide it";
+                return Err(Refusal::Impossible(why.to_owned()));
+            }
+            changes.push(change);
         }
+        check_answer_bytes(reply_bytes, write.answer_bytes_max)?;
         Ok(changes)
     }
 
@@ -152,10 +174,7 @@ impl<W> Replica<W> {
         };
         let mut next_dot = || generator.next_dot(&at, &mut self.rng);
         let change = plan.rules.change(&plan.write, inputs, &mut next_dot);
-        let change = change.map_err(refused)?;
-        let bytes = change.replies.iter().map(Reply::size).sum();
-        check_answer_bytes(bytes, write.answer_bytes_max)?;
-        Ok(change)
+        change.map_err(refused)
     }
 
     /// Refuses a write that keeps values which a read has found, if this replica would reject some
@@ -223,6 +242,7 @@ fn refused(refusal: quorate_crdt::Refusal) -> Refusal {
         | Why::TooLarge { .. }
         | Why::TooManyIds { .. }
         | Why::NotOneValue(_) => Refusal::Conflict(refusal.to_string()),
+        Why::Command(error) => Refusal::Conflict(error.to_string()),
         Why::OutOfBounds { .. } => Refusal::ConditionFailed(refusal.to_string()),
         Why::Kind(..)
         | Why::Field(_)

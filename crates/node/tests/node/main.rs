@@ -58,6 +58,7 @@ mod sessions;
 mod slices;
 mod slow_disks;
 mod streams;
+mod tags;
 mod tombstone_gc;
 mod ttl;
 mod ttl_hints;

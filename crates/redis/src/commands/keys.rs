@@ -1,6 +1,6 @@
 //! Commands for keys of any type, and for their deadlines.
 
-use crate::Effect::{Adds, Reads, ReadsNamed, Removes, Replaces};
+use crate::Effect::{Reads, ReadsNamed, Removes, Replaces};
 use crate::Run::{EachKey, OneKey, Port};
 use crate::draft::check_limit;
 use crate::table::row;
@@ -22,7 +22,6 @@ pub(crate) const ROWS: &[Command] = &[
     row("expireat",    -3, Removes,    OneKey(|d, a, _| expire(d, a, DeadlineFormat::AT_S))),
     row("pexpireat",   -3, Removes,    OneKey(|d, a, _| expire(d, a, DeadlineFormat::AT_MS))),
     row("persist",      2, Removes,    OneKey(persist)),
-    row("rename",       3, Adds,       Port(PortCommand::Rename)),
     row("scan",        -2, Reads,      Port(PortCommand::Scan)),
     row("keys",         2, Reads,      Port(PortCommand::Keys)),
     row("dbsize",       1, Reads,      Port(PortCommand::DbSize)),
@@ -31,7 +30,7 @@ pub(crate) const ROWS: &[Command] = &[
 ];
 
 /// Replaces a whole value. This row is not in the table, so clients and scripts cannot reach it.
-pub(crate) static RESTORE: Command = row("restore", 3, Replaces(|_| true), OneKey(restore));
+pub(crate) static RESTORE: Command = row("restore", -3, Replaces(|_| true), OneKey(restore));
 
 /// A restored value may have so many times the items of other values, because several regions may
 /// have filled it.
@@ -166,6 +165,11 @@ fn restore(
     check_limit("items", items, items_max, 0)?;
     budget.spend_steps(items * Budget::STEPS_PER_ITEM)?;
     let value = RedisValue::decode(encoded.clone()).map_err(unreadable)?;
-    draft.renew(value, draft.default_end());
+    let end_ms = match arguments.rest() {
+        [] => draft.default_end(),
+        // A negative number stands for no deadline.
+        _ => u64::try_from(arguments.integer()?).ok(),
+    };
+    draft.renew(value, end_ms);
     Ok(Reply::ok())
 }

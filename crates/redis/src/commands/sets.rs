@@ -25,7 +25,7 @@ pub(crate) const ROWS: &[Command] = &[
 ];
 
 /// The elements of a key. It has none if it has no value.
-fn elements_of(draft: &Draft) -> Result<&BTreeSet<Bytes>, Error> {
+pub(super) fn elements_of(draft: &Draft) -> Result<&BTreeSet<Bytes>, Error> {
     static NONE: BTreeSet<Bytes> = BTreeSet::new();
     match &draft.value {
         None => Ok(&NONE),

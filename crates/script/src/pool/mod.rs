@@ -4,6 +4,7 @@ mod process;
 mod turns;
 
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -150,6 +151,20 @@ impl Pool {
     }
 }
 
+/// Answers each `redis.call` and `redis.pcall` of a script. A function from words to a reply is a
+/// host, too.
+pub trait Host: Send {
+    /// Gets at least one word, and must check the words as if the client had sent them. The time
+    /// of the script goes on meanwhile.
+    fn call(&mut self, words: Vec<Bytes>) -> Pin<Box<dyn Future<Output = Reply> + Send + '_>>;
+}
+
+impl<F: FnMut(Vec<Bytes>) -> Reply + Send> Host for F {
+    fn call(&mut self, words: Vec<Bytes>) -> Pin<Box<dyn Future<Output = Reply> + Send + '_>> {
+        Box::pin(std::future::ready(self(words)))
+    }
+}
+
 /// Runs the scripts of one owner, one after the other. It holds a child until it is dropped, so
 /// drop it after some milliseconds. If a failure ends the child, the next script waits for a turn.
 pub struct Runner<'a> {
@@ -173,9 +188,7 @@ impl<'a> Runner<'a> {
         self.ask(script, None).await.map(drop)
     }
 
-    /// Runs a script with fresh globals. `call` answers each `redis.call` and `redis.pcall`. It
-    /// gets at least one word, and must check them as if the client had sent them. Dropping the
-    /// future kills the child.
+    /// Runs a script with fresh globals. Dropping the future kills the child.
     ///
     /// An error of the script is `Ok(Reply::Error(_))`. As in Redis, its earlier writes stay. The
     /// script chooses the code of this error, so the caller must not act on it.
@@ -188,12 +201,12 @@ impl<'a> Runner<'a> {
         script: &Script,
         keys: &[Bytes],
         arguments: &[Bytes],
-        call: &mut (dyn FnMut(Vec<Bytes>) -> Reply + Send),
+        host: &mut dyn Host,
     ) -> Result<Reply, Failure> {
         let call = Call {
             keys,
             arguments,
-            answer: call,
+            host,
         };
         self.ask(script, Some(call)).await
     }

@@ -39,7 +39,7 @@ const FIRST_READ_BYTES: usize = 4096;
 pub(super) struct Call<'a> {
     pub(super) keys: &'a [Bytes],
     pub(super) arguments: &'a [Bytes],
-    pub(super) answer: &'a mut (dyn FnMut(Vec<Bytes>) -> Reply + Send),
+    pub(super) host: &'a mut dyn super::Host,
 }
 
 /// A child. Dropping this kills it.
@@ -238,7 +238,7 @@ impl Link {
                 }
                 FromChild::Call(words) => {
                     frame = Writer::new(kind::ANSWER);
-                    frame.reply(&(call.answer)(words));
+                    frame.reply(&call.host.call(words).await);
                 }
                 FromChild::Ready => return Err(Failure::Crashed),
             }

@@ -1,7 +1,8 @@
 //! The end of a run: the replicas must converge. Then they are compared, and each key is read from
 //! all replicas.
 
-use quorate_protocol::{BucketEntry, placed_by};
+use quorate_crdt::Grouping;
+use quorate_protocol::BucketEntry;
 use quorate_ring::{Partition, ReplicaSet};
 
 use super::*;
@@ -348,8 +349,9 @@ impl World {
         let properties = properties.unwrap_or_default();
         let n = properties.n.unwrap_or(self.profile.copies);
         let set = ReplicaSet::new(n, properties.regions).expect("nodes have checked it");
-        let (bucket, key) = placed_by(bucket, key, properties.group_by.as_deref());
-        let partition = self.settled_layout.partition_of(bucket, key.as_bytes());
+        let grouping = Grouping::new(properties.kind.name(), properties.group_by.as_deref());
+        let (bucket, key) = grouping.placed_by(bucket, key);
+        let partition = self.settled_layout.partition_of(bucket, &key);
         self.replicas_of_set(partition, &set)
     }
 

@@ -19,9 +19,9 @@
 //! these keys.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_crdt::Grouping;
 use quorate_protocol::{
     Answer, BucketEntry, BucketId, BucketKind, BucketRequest, KeyChange, List, QuorumTimeout,
     Refusal, ReplicaReply, RequestId, ScanEntry, Scanned,
@@ -193,8 +193,8 @@ pub(crate) struct ListQuery {
     pub(crate) id: BucketId,
     pub(crate) kind: BucketKind,
     pub(crate) set: ReplicaSetId,
-    /// The separator of groups when the listing began. See [`quorate_protocol::group_of`].
-    pub(crate) group_by: Option<Arc<str>>,
+    /// The grouping of the bucket when the listing began.
+    pub(crate) grouping: Grouping,
 }
 
 impl ListState {

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_crdt::Grouping;
 use quorate_protocol::{
-    Answer, BucketRequest, Header, IN_GROUPS, KeyAnswer, LIST_VALUE_BYTES_MAX, List, Listing,
-    Merge, Message, Refusal, ReplicaReply, ReplicaRequest, RequestId, Scan, VnodeId, group_of,
-    placed_by,
+    Answer, BucketRequest, Header, KeyAnswer, LIST_VALUE_BYTES_MAX, List, Listing, Merge, Message,
+    Refusal, ReplicaReply, ReplicaRequest, RequestId, Scan, VnodeId,
 };
 use quorate_ring::Partition;
 
@@ -49,8 +49,8 @@ impl Coordinator {
             return Ok(());
         }
         let all = cx.layouts.partitions();
-        let group = group_of_range(&range, policy.group_by.as_deref());
-        let group = group.map(|group| cx.layouts.partition_of(IN_GROUPS, group));
+        let group = first_key_in_one_group(&range, &policy.grouping);
+        let group = group.map(|key| cx.target(&list.bucket, key).vnode.partition);
         let partitions = match list.partition.or(group) {
             None => 0..all,
             Some(Partition(one)) if one < all => one..one + 1,
@@ -85,7 +85,7 @@ impl Coordinator {
             id: bucket,
             kind: policy.kind,
             set: policy.placement.set(),
-            group_by: policy.group_by.clone(),
+            grouping: policy.grouping.clone(),
             bytes_max: match list.bytes_max {
                 0 => LIST_VALUE_BYTES_MAX,
                 bytes => (bytes as usize).min(LIST_VALUE_BYTES_MAX),
@@ -144,10 +144,10 @@ impl Coordinator {
         };
         let scans = list.take_scans();
         let merged = list.merge_pages(now_ms);
-        let (bucket, group_by) = (list.query.list.bucket.clone(), list.query.group_by.clone());
+        let (bucket, grouping) = (list.query.list.bucket.clone(), list.query.grouping.clone());
         let page = list.page(|key| {
-            let (name, group) = placed_by(&bucket, key, group_by.as_deref());
-            cx.layouts.partition_of(name, group.as_bytes())
+            let (name, group) = grouping.placed_by(&bucket, key);
+            cx.layouts.partition_of(name, &group)
         });
         let (of, set) = (list.query.id, list.query.set);
         let values = list.query.list.values;
@@ -161,7 +161,7 @@ impl Coordinator {
         if let Some(refusal) = cx.buckets.reject_stale(of, set) {
             return self.finish(cx, id, Answer::Refused(refusal));
         }
-        let is_grouped = group_by.is_some();
+        let is_grouped = grouping != Grouping::None;
         for PageRepair {
             partition,
             node,
@@ -378,7 +378,8 @@ impl Coordinator {
                 cx.replica.check_range(vnode, scan)?;
             }
         }
-        let has_groups = cx.buckets.group_in(scan.bucket, b"").is_some();
+        let grouping = cx.buckets.grouping(scan.bucket);
+        let has_groups = grouping.and_then(Grouping::separator).is_some();
         ScanJob::new(scan, cx.layouts.partitions(), has_groups)
     }
 }
@@ -403,14 +404,11 @@ fn range_of(list: &List) -> KeyRange {
     }
 }
 
-/// The group to which all keys of the range belong. `None` if they may belong to several.
-fn group_of_range<'a>(range: &'a KeyRange, group_by: Option<&str>) -> Option<&'a [u8]> {
-    let from = std::str::from_utf8(&range.from).ok()?;
-    let group = group_of(from, group_by);
+/// The start of a range whose keys all belong to one group. `None` if they may belong to several.
+fn first_key_in_one_group<'a>(range: &'a KeyRange, grouping: &Grouping) -> Option<&'a str> {
+    let (from, separator) = (str::from_utf8(&range.from).ok()?, grouping.separator()?);
     // Without a separator, `from` may be followed by keys of other groups.
-    let (_, rest) = from.split_at(group.len());
-    let separator = group_by.filter(|_| !rest.is_empty())?;
-    let end = keys::end_of(&range.from[..group.len() + separator.len()])?;
+    let end = keys::end_of(&range.from[..from.find(separator)? + separator.len()])?;
     let is_within = range.to.as_ref().is_some_and(|to| **to <= *end);
-    is_within.then_some(group.as_bytes())
+    is_within.then_some(from)
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_crdt::{KindProperties, NAMED_MAX, NewValue, OpId, Operation, Operations, Seen};
+use quorate_crdt::{
+    Grouping, KindProperties, NAMED_MAX, NewValue, OpId, Operation, Operations, Seen,
+};
 use quorate_protocol::{
     Action, Condition, Get, KeyWrite, Lifetime, Options, Refusal, Write, encode_value,
 };
@@ -167,7 +169,10 @@ impl PlannedKey {
         let (depends_on_value, is_behind) = match &write.action {
             quorate_crdt::Action::Change(change) => {
                 let is_blind = change.operations.iter().all(Operation::is_blind);
-                let is_behind = has_commands && cx.may_lack_exclusive_writes(&target);
+                // A write that only reads asks no other replica later.
+                let is_behind = has_commands
+                    && (cx.may_lack_exclusive_writes(&target)
+                        || (write.only_reads() && misses_replica_of_region(cx, &target)));
                 (!is_blind || condition.is_some(), is_behind)
             }
             // Another replica may have had the lead, and stored a value that this one lacks.
@@ -287,6 +292,16 @@ impl Coordinator {
     }
 }
 
+/// Whether a replica in the region of this node is out of reach. It may then make writes of its own.
+fn misses_replica_of_region(cx: &NodeContext, target: &Target) -> bool {
+    let placement = &target.policy.placement;
+    let mut replicas = placement.readers(target.vnode.partition).iter();
+    replicas.any(|replica| {
+        let is_in_reach = replica.node == cx.config.me || cx.is_up(replica.node);
+        replica.region == placement.region() && !is_in_reach
+    })
+}
+
 /// Converts an action for `quorate_crdt`.
 fn action_of(
     cx: &NodeContext,
@@ -362,12 +377,9 @@ fn check_group(keys: &[PlannedKey]) -> Result<(), Refusal> {
         return Ok(());
     };
     let first = &first.target;
-    let group_by = first.policy.group_by.as_deref();
-    let group = |target: &Target| {
-        let group_by = target.policy.group_by.as_deref();
-        quorate_protocol::group_of(&target.key, group_by).to_owned()
-    };
-    let (own, mut seen) = (group(first), BTreeSet::from([(&first.bucket, &first.key)]));
+    let grouping = &first.policy.grouping;
+    let own = grouping.group_of(&first.key);
+    let mut seen = BTreeSet::from([(&first.bucket, &first.key)]);
     for PlannedKey { target, .. } in others {
         if !seen.insert((&target.bucket, &target.key)) {
             return Err(Refusal::Malformed(format!(
@@ -376,7 +388,7 @@ fn check_group(keys: &[PlannedKey]) -> Result<(), Refusal> {
             )));
         }
         for target in [first, target] {
-            if target.policy.group_by.is_none() {
+            if target.policy.grouping == Grouping::None {
                 return Err(Refusal::Impossible(format!(
                     "the keys of bucket '{}' are in no groups, so one write cannot change several \
                      of them: create the bucket with group_by, or write to them one by one",
@@ -386,8 +398,10 @@ fn check_group(keys: &[PlannedKey]) -> Result<(), Refusal> {
         }
         let what_decides = |target: &Target| {
             let policy = &target.policy;
-            let group_by = policy.group_by.clone();
-            (target.vnode.set, group_by, policy.local_conditions)
+            // The name of the bucket is a part of the place of a tag.
+            let bucket = policy.grouping.placed_by(&target.bucket, "").0.to_owned();
+            let grouping = policy.grouping.clone();
+            (target.vnode.set, grouping, bucket, policy.local_conditions)
         };
         if what_decides(target) != what_decides(first) {
             return Err(Refusal::Impossible(format!(
@@ -396,13 +410,15 @@ fn check_group(keys: &[PlannedKey]) -> Result<(), Refusal> {
                 first.bucket, target.bucket
             )));
         }
-        if group(target) != own {
+        if grouping.group_of(&target.key) != own {
+            let part = match grouping.separator() {
+                Some(separator) => format!("the text before the first '{separator}'"),
+                None => "the tag in braces".to_owned(),
+            };
             return Err(Refusal::Impossible(format!(
-                "'{}' and '{}' are in different groups, because the text before the first '{}' \
-                 differs: write them one by one",
-                first.key,
-                target.key,
-                group_by.unwrap_or_default()
+                "'{}' and '{}' are in different groups, because {part} differs: write them one by \
+                 one",
+                first.key, target.key,
             )));
         }
     }

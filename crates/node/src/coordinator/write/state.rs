@@ -83,6 +83,9 @@ pub(crate) struct WriteState {
     pub(crate) fallbacks: Fallbacks,
     /// Whether this node itself stores the write, as a replica or as a fallback.
     pub(crate) stores_copy: bool,
+    /// Whether the write only reads, and this node is a replica. It is then sent to no other node.
+    /// Clients use such a write to see several keys at one moment, or to check their conditions.
+    pub(crate) is_local_read: bool,
     /// Why nodes have refused the write, if any has.
     pub(crate) refused_for: Option<QuorumCause>,
     /// What each node has reported. Nodes that have not reported anything are missing.
@@ -159,6 +162,7 @@ impl WriteState {
             written_ms: 0,
             fallbacks: Fallbacks::default(),
             stores_copy: true,
+            is_local_read: false,
             refused_for: None,
             copies: SmallMap::new(),
             asked: SmallMap::new(),

@@ -3,7 +3,7 @@
 //! A script reads its key, and then writes on condition that the key is unchanged. If other clients
 //! write the key all the time, the condition never holds. So the next attempt takes a *turn*
 //! ([`Options::turn`](quorate_protocol::Options::turn)): between its read and its write, the
-//! coordinator holds back all other exclusive requests for the key.
+//! coordinator holds back all other exclusive requests for the group of the key.
 //!
 //! *Invariant:* a turn is only a hint. The condition of the write is checked as always. A request
 //! that is held back has not begun, and is like one that the network has delayed.
@@ -36,7 +36,7 @@ const WAITING_BYTES_MAX: usize = 16 << 20;
 /// The turns that this node has given.
 #[derive(Default)]
 pub(crate) struct Turns {
-    by_key: BTreeMap<(BucketId, String), Turn>,
+    by_group: BTreeMap<(BucketId, Vec<u8>), Turn>,
     /// The size of the requests that wait, in bytes.
     bytes: usize,
 }
@@ -59,12 +59,12 @@ struct Waiting {
 impl Turns {
     /// Whether no client has a turn. Then no request waits for one.
     pub(crate) fn is_empty(&self) -> bool {
-        self.by_key.is_empty()
+        self.by_group.is_empty()
     }
 
     /// Forgets the requests whose clients are gone.
     pub(crate) fn abandon(&mut self, is_gone: impl Fn(ReplyTo) -> bool) {
-        for turn in self.by_key.values_mut() {
+        for turn in self.by_group.values_mut() {
             for gone in turn.waiting.extract_if(.., |one| is_gone(one.reply_to)) {
                 self.bytes -= gone.request.bytes();
             }
@@ -73,7 +73,7 @@ impl Turns {
 }
 
 impl Coordinator {
-    /// Coordinates an exclusive request, unless another client has the turn for its key.
+    /// Coordinates an exclusive request, unless another client has the turn for its group.
     pub(crate) fn coordinate_in_turn(
         &mut self,
         cx: &mut NodeContext,
@@ -83,17 +83,18 @@ impl Coordinator {
         (request, operations): (Request, Decoded),
     ) -> Result<(), Refusal> {
         let number = request.options().and_then(|options| options.turn);
-        if number.is_none() && self.turns.by_key.is_empty() {
+        if number.is_none() && self.turns.by_group.is_empty() {
             return self.coordinate(cx, accepted, target, session, (request, operations));
         }
-        let (key, turns) = ((target.id, target.key.clone()), &mut self.turns);
+        let group = target.policy.grouping.group_of(&target.key).into_owned();
+        let (key, turns) = ((target.id, group), &mut self.turns);
         // Writes that wait for the lead may already have waited for a turn. A new one would hold
         // them back again.
         let may_begin = !request.is_write()
-            && turns.by_key.len() < TURNS_MAX
+            && turns.by_group.len() < TURNS_MAX
             && !self.leads.is_awaited(lead_of(&target));
         let mut ends = None;
-        match (turns.by_key.get_mut(&key), number) {
+        match (turns.by_group.get_mut(&key), number) {
             (Some(turn), _) if number == Some(turn.number) => {
                 ends = request.is_write().then_some(turn.timer.1);
             }
@@ -119,7 +120,7 @@ impl Coordinator {
                     timer,
                     waiting: Vec::new(),
                 };
-                turns.by_key.insert(key, turn);
+                turns.by_group.insert(key, turn);
             }
             (None, _) => {}
         }
@@ -133,9 +134,9 @@ impl Coordinator {
     /// Ends the turn with this timer. The writes that have waited for it begin before the next
     /// turn. So they wait for only one turn, however many clients ask for one.
     pub(crate) fn end_turn(&mut self, cx: &mut NodeContext, id: RequestId) {
-        let mut turns = self.turns.by_key.iter();
+        let mut turns = self.turns.by_group.iter();
         let key = turns.find_map(|(key, turn)| (turn.timer.1 == id).then(|| key.clone()));
-        let Some(mut turn) = key.and_then(|key| self.turns.by_key.remove(&key)) else {
+        let Some(mut turn) = key.and_then(|key| self.turns.by_group.remove(&key)) else {
             return;
         };
         self.timers.remove(&(turn.timer.0, id, Timer::Turn));

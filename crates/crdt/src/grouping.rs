@@ -1,0 +1,105 @@
+//! Which keys of a bucket are stored together.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use quorate_redis::tag_of;
+
+use crate::base::rules::Rules as _;
+use crate::redis::{Redis, bytes_of};
+
+/// Stands for the name of every bucket with a separator when a partition is computed. So such
+/// buckets have a group in the same partition, and one write can change several of them.
+const ALL_BUCKETS: &str = "";
+
+/// Divides the keys of a bucket into *groups*. The keys of a group are in one partition, and one
+/// write can change several of them.
+///
+/// ```
+/// use quorate_crdt::Grouping;
+///
+/// let orders = Grouping::new("register", Some("/"));
+/// assert_eq!(*orders.group_of("ada/17"), *b"ada");
+/// let cache = Grouping::new("redis", None);
+/// assert_eq!(cache.placed_by("redis-0", "{ada}:cart"), cache.placed_by("redis-0", "ada"));
+/// ```
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub enum Grouping {
+    /// Each key is alone.
+    #[default]
+    None,
+    /// The group is the text before the first separator, or the whole key if it has none. So a
+    /// group is a range of keys.
+    Separator(Arc<str>),
+    /// The group is the [tag](quorate_redis::tag_of) of a Redis key.
+    Tags,
+}
+
+impl Grouping {
+    /// The grouping of a bucket, from the name of its kind and its property `group_by`.
+    #[must_use]
+    pub fn new(kind: &str, group_by: Option<&str>) -> Grouping {
+        match group_by {
+            _ if kind == Redis.properties().name => Grouping::Tags,
+            None | Some("") => Grouping::None,
+            Some(separator) => Grouping::Separator(separator.into()),
+        }
+    }
+
+    /// The separator, if groups are ranges of keys.
+    #[must_use]
+    pub fn separator(&self) -> Option<&str> {
+        match self {
+            Grouping::Separator(separator) => Some(separator),
+            Grouping::None | Grouping::Tags => None,
+        }
+    }
+
+    /// The group of a key. Without groups, it is the key itself.
+    #[must_use]
+    pub fn group_of<'a>(&self, key: &'a str) -> Cow<'a, [u8]> {
+        match self {
+            Grouping::None => key.as_bytes().into(),
+            Grouping::Separator(separator) => {
+                key.as_bytes()[..key.find(&**separator).unwrap_or(key.len())].into()
+            }
+            Grouping::Tags => match bytes_of(key) {
+                Cow::Borrowed(bytes) => tag_of(bytes).into(),
+                Cow::Owned(bytes) => tag_of(&bytes).to_vec().into(),
+            },
+        }
+    }
+
+    /// The two names from which the ring computes the partition of a key.
+    #[must_use]
+    pub fn placed_by<'a>(&self, bucket: &'a str, key: &'a str) -> (&'a str, Cow<'a, [u8]>) {
+        let bucket = self.separator().map_or(bucket, |_| ALL_BUCKETS);
+        (bucket, self.group_of(key))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::redis::to_text;
+
+    #[test]
+    fn a_tag_is_found_in_the_bytes_of_a_key() {
+        for (key, tag) in [
+            (&b"a"[..], &b"a"[..]),
+            (b"{a}:b", b"a"),
+            (b"x{a}{b}", b"a"),
+            (b"{}{a}", b"{}{a}"),
+            (b"}{a", b"}{a"),
+            (b"{{a}}", b"{a"),
+            (b"{a}:\xff", b"a"),
+            (b"{\xff}:b", b"\xff"),
+            (b"\xff", b"\xff"),
+            (b"\\x61", b"\\x61"),
+            (b"{\\x61}", b"\\x61"),
+            (b"", b""),
+        ] {
+            assert_eq!(*Grouping::Tags.group_of(&to_text(key)), *tag);
+        }
+    }
+}

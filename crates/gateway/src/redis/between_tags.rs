@@ -1,0 +1,96 @@
+//! Commands that need keys of several tags together. Each key is read and written alone.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_redis::{Budget, Command, Draft, Error, Reply, Run, Span};
+use tokio::time::Instant;
+
+use super::budget::Memory;
+use super::commands::Part;
+use super::copies::{Commit, Copies, Stop, USE_ONE_TAG};
+use super::store::{Caller, TIMEOUT};
+
+/// Checks that a command may have keys of several tags.
+pub(super) fn check(command: &Command) -> Result<(), Error> {
+    if let Run::Together(_, Span::AnyTags) = command.run {
+        return Ok(());
+    }
+    let name = command.name.to_uppercase();
+    let why = format!("{name} works for the keys of one tag: nothing was changed. {USE_ONE_TAG}");
+    Err(Error::Unsupported(why.into()))
+}
+
+/// Runs a command that has passed [`check`].
+pub(super) async fn run(
+    caller: &Arc<Caller>,
+    command: &'static Command,
+    arguments: &[Bytes],
+    memory: &Memory,
+) -> Result<Reply, Error> {
+    // No other command of several tags writes.
+    if command.writes() {
+        return rename(caller, command, arguments, memory).await;
+    }
+    let mut copies = Copies::new(caller, memory, None, false);
+    let keys = command.keys(arguments);
+    let combining = async {
+        copies.read_all(&keys).await?;
+        copies.combine(command, arguments, &keys).await
+    };
+    let (reply, _) = combining.await.map_err(|Stop(error)| error)?;
+    if let Some(watch) = &caller.watch {
+        watch.notice_changes(&copies);
+    }
+    Ok(reply)
+}
+
+/// `RENAME`. The target is stored first, and the source is deleted only if it has not changed
+/// since. So no change of the source is lost. Other clients of the source wait meanwhile.
+async fn rename(
+    caller: &Arc<Caller>,
+    command: &'static Command,
+    keys: &[Bytes],
+    memory: &Memory,
+) -> Result<Reply, Error> {
+    let (until, mut is_copied) = (Instant::now() + TIMEOUT / 2, false);
+    let error = loop {
+        let mut source = Copies::new(caller, memory, None, true);
+        let moving = async {
+            source.use_keys(&[&keys[0]]).await?;
+            let drafts = [
+                &source.snapshot(&keys[0])?.draft,
+                &Draft::new(None, None, 0),
+            ];
+            let (reply, writes) = command.run_together(&drafts, keys, &mut Budget::new(0));
+            first_error(&[reply])?;
+            let (deletes, copy): (Vec<_>, _) = writes.into_iter().partition(|(at, _)| *at == 0);
+            let part = |(_, command)| Part::alone(&keys[1], command);
+            let copy: Vec<Part> = copy.into_iter().map(part).collect();
+            let store = caller.enter().await.map_err(Stop)?;
+            first_error(&store.run(&copy, memory).await)?;
+            is_copied = true;
+            for (_, delete) in deletes {
+                source.run(&keys[0], delete).await?;
+            }
+            Ok(())
+        };
+        // The commit ends the turn, also after an error.
+        match (moving.await, source.commit().await) {
+            (Err(Stop(error)), _) | (_, Err(error) | Ok(Commit::TooLarge(error))) => break error,
+            (_, Ok(Commit::Done)) => return Ok(Reply::ok()),
+            _ if Instant::now() < until => {}
+            _ => break Error::Unavailable("other clients keep changing the key".into()),
+        }
+    };
+    let why = format!("the key was copied, and may still exist under its old name: {error}");
+    match is_copied {
+        true => Err(Error::Unconfirmed(why.into())),
+        false => Err(error),
+    }
+}
+
+fn first_error(replies: &[Reply]) -> Result<(), Stop> {
+    let error = replies.iter().find_map(Reply::error);
+    error.map_or(Ok(()), |error| Err(Stop(error.clone())))
+}

@@ -1,0 +1,216 @@
+//! Sends plain commands to the store, which runs them. They have no condition.
+//!
+//! Neighbouring commands of one tag become one request. The first replica runs all of them in one
+//! step, also if they only read. Commands that are too much for one request are divided, between
+//! [units](Part::unit) if that is possible.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_protocol::{Answer, Get, KeyAnswer, Options, Refusal, Request, WRITE_KEYS_MAX};
+use quorate_redis::{Budget, Draft, Error, KeyCommand, Reply};
+
+use super::budget::{Memory, SMALL_REPLY_BYTES};
+use super::errors::{error_of, is_too_large};
+use super::store::{EXISTS, Repetition, RequestSize, Store, decoded, encoded, name_of, now_ms};
+
+/// What a command does to one key.
+#[derive(Clone)]
+pub(super) struct Part {
+    pub(super) key: Bytes,
+    pub(super) command: KeyCommand,
+    /// The parts of one command, or of one transaction, have the same number.
+    pub(super) unit: usize,
+}
+
+impl Part {
+    /// A part of the only unit of its request.
+    pub(super) fn alone(key: &Bytes, command: KeyCommand) -> Part {
+        let (key, unit) = (key.clone(), 0);
+        Part { key, command, unit }
+    }
+}
+
+/// What has become of a request.
+enum Sent {
+    /// The replies to the first parts, at least one.
+    Answered(Vec<Reply>),
+    /// Nothing was done, and smaller requests may succeed.
+    MustDivide,
+    /// The parts only read, and the first replica has not answered them. Other replicas can answer
+    /// for one key at a time. They also can if the bucket does not exist yet.
+    MustReadEachKey,
+}
+
+/// Divides several parts near the middle, between two units if there are several.
+fn divide(parts: &[Part]) -> (&[Part], &[Part]) {
+    let middle = parts.len() / 2;
+    let between_units = (1..parts.len()).filter(|at| parts[at - 1].unit != parts[*at].unit);
+    let nearest = between_units.min_by_key(|at| at.abs_diff(middle));
+    parts.split_at(nearest.unwrap_or(middle))
+}
+
+impl Store {
+    /// Runs commands on the keys of one tag, in order. Usually, this takes one request.
+    pub(super) async fn run(&self, parts: &[Part], memory: &Memory) -> Vec<Reply> {
+        // The last of the pieces is sent next.
+        let (mut replies, mut pieces) = (Vec::with_capacity(parts.len()), vec![parts]);
+        while let Some(next) = pieces.pop() {
+            if next.is_empty() {
+                continue;
+            }
+            let has_writes = !next.iter().all(|part| part.command.only_reads());
+            match self.send(next, has_writes, memory).await {
+                Ok(Sent::Answered(answered)) => {
+                    pieces.push(&next[answered.len()..]);
+                    replies.extend(kept(answered, next, memory));
+                }
+                Ok(Sent::MustDivide) => {
+                    let (first, second) = divide(next);
+                    pieces.extend([second, first]);
+                }
+                Ok(Sent::MustReadEachKey) => {
+                    pieces.extend(next.chunk_by(|a, b| a.key == b.key).rev());
+                }
+                Err(error @ (Error::NoPermission(_) | Error::NoRoom(_))) if has_writes => {
+                    replies.extend(Box::pin(self.run_only_reads(next, error, memory)).await);
+                }
+                Err(error) => replies.extend(vec![Reply::Error(error); next.len()]),
+            }
+        }
+        replies
+    }
+
+    async fn send(&self, parts: &[Part], has_writes: bool, memory: &Memory) -> Result<Sent, Error> {
+        let (mut size, bytes_max) = (RequestSize::default(), self.caller.bytes_max());
+        match parts
+            .iter()
+            .try_for_each(|p| size.add(&p.command, bytes_max))
+        {
+            Err(_) if parts.len() > 1 => return Ok(Sent::MustDivide),
+            fits => fits?,
+        }
+        if !has_writes && parts.iter().all(|part| part.key == parts[0].key) {
+            return self.get(parts, size, memory).await.map(Sent::Answered);
+        }
+        // The positions of the parts of each key.
+        let mut by_key = BTreeMap::<&Bytes, Vec<usize>>::new();
+        for (at, part) in parts.iter().enumerate() {
+            by_key.entry(&part.key).or_default().push(at);
+        }
+        if by_key.len() > WRITE_KEYS_MAX {
+            return Ok(Sent::MustDivide);
+        }
+        // One more command shows whether a key has a value, for the statistics.
+        let exists = (!has_writes).then_some(&*EXISTS);
+        let keys = by_key.iter().map(|(key, positions)| {
+            let commands = positions.iter().map(|at| &parts[*at].command);
+            self.key_write(key, commands.chain(exists))
+        });
+        let keys = keys.collect::<Result<_, _>>()?;
+        let answer = match parts.iter().all(|part| part.command.is_blind()) {
+            _ if !has_writes => self.read_together(keys, None, memory).await?,
+            true => self.write(keys, None, Repetition::Harmless, memory).await?,
+            false => self.write(keys, None, Repetition::Never, memory).await?,
+        };
+        // A full disk still accepts the units that only remove.
+        let has_units = parts[0].unit != parts[parts.len() - 1].unit;
+        let may_help = |why: &Refusal| {
+            is_too_large(why) || (has_units && matches!(why, Refusal::DiskFull { .. }))
+        };
+        let answers = match answer {
+            Answer::Keys(answers) if answers.len() == by_key.len() => answers,
+            Answer::Refused(why) if by_key.len() > 1 && may_help(&why) => {
+                return Ok(Sent::MustDivide);
+            }
+            _ if !has_writes => return Ok(Sent::MustReadEachKey),
+            other => return Err(error_of(other, has_writes)),
+        };
+        // Only a request with one key can have fewer replies than commands.
+        let mut replies = vec![None; parts.len()];
+        for (positions, answer) in by_key.values().zip(answers) {
+            let KeyAnswer::Replies(of_key) = answer else {
+                return Err(error_of(answer.into(), has_writes));
+            };
+            let of_key = self.count_hits(decoded(&of_key)?, positions.len());
+            for (at, reply) in positions.iter().zip(of_key) {
+                replies[*at] = Some(reply);
+            }
+        }
+        Ok(Sent::Answered(
+            replies.into_iter().map_while(|r| r).collect(),
+        ))
+    }
+
+    /// Reads one key. Returns the replies to the first parts, at least one.
+    async fn get(
+        &self,
+        parts: &[Part],
+        mut size: RequestSize,
+        memory: &Memory,
+    ) -> Result<Vec<Reply>, Error> {
+        let (caller, name) = (&self.caller, name_of(&parts[0].key)?);
+        // One more command shows whether the key has a value, for the statistics.
+        let exists = size.add(&EXISTS, caller.bytes_max()).ok();
+        let exists = exists.map(|()| &*EXISTS);
+        let all = || parts.iter().map(|part| &part.command).chain(exists);
+        let get = |options| {
+            Request::Get(Get {
+                commands: Some(encoded(all())),
+                ..Get::new(caller.bucket(), &name, options)
+            })
+        };
+        let answer = Store::call_with_room(&caller.backend, Options::default(), memory, get);
+        let replies = match answer.await?.of_key() {
+            Ok(KeyAnswer::Replies(replies)) => decoded(&replies)?,
+            // The bucket was not created yet.
+            Ok(KeyAnswer::Absent) => {
+                Draft::new(None, None, now_ms()).run_some(all(), &mut Budget::for_values(0))
+            }
+            Ok(_) => return Err(self.other_kind()),
+            Err(answer) => return Err(error_of(answer, false)),
+        };
+        Ok(self.count_hits(replies, parts.len()))
+    }
+
+    /// Counts so many reads of one key as hits or misses, if a reply to `EXISTS` follows theirs.
+    /// Returns the replies without that one.
+    fn count_hits(&self, mut replies: Vec<Reply>, reads: usize) -> Vec<Reply> {
+        if replies.len() > reads {
+            let is_hit = replies.pop() == Some(Reply::Int(1));
+            (0..reads).for_each(|_| self.caller.port.stats.read_key(is_hit));
+        }
+        replies
+    }
+
+    /// The store has refused the writes among these parts with an error. The reads still run.
+    async fn run_only_reads(&self, parts: &[Part], error: Error, memory: &Memory) -> Vec<Reply> {
+        let reads = parts.iter().filter(|part| part.command.only_reads());
+        let reads: Vec<Part> = reads.cloned().collect();
+        let mut answers = self.run(&reads, memory).await.into_iter();
+        let replies = parts.iter().map(|part| {
+            let answer = part.command.only_reads().then(|| answers.next()).flatten();
+            answer.unwrap_or_else(|| Reply::Error(error.clone()))
+        });
+        replies.collect()
+    }
+}
+
+/// Takes the memory for the replies of one answer. They share it, so they are kept or dropped
+/// together.
+fn kept(mut replies: Vec<Reply>, parts: &[Part], memory: &Memory) -> Vec<Reply> {
+    let sizes = replies.iter().map(Reply::size);
+    let Err(error) = memory.take(sizes.filter(|bytes| *bytes > SMALL_REPLY_BYTES).sum()) else {
+        return replies;
+    };
+    let done = "the command was carried out, but too many replies are in memory to return its own";
+    for (reply, part) in replies.iter_mut().zip(parts) {
+        if reply.size() > Reply::BYTES && !matches!(reply, Reply::Simple(_) | Reply::Error(_)) {
+            *reply = Reply::Error(match part.command.only_reads() {
+                true => error.clone(),
+                false => Error::Unconfirmed(done.into()),
+            });
+        }
+    }
+    replies
+}

@@ -1,0 +1,345 @@
+//! Runs commands on copies of values, and then stores all of their changes or none.
+//!
+//! This is optimistic concurrency control (Kung and Robinson, 1981). A key is read from its first
+//! replica when a command needs it. One write then carries the commands that have changed anything,
+//! and the replica runs them again. Its condition is that no key that was used has changed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use quorate_crdt::redis;
+use quorate_protocol::{Answer, Condition, KeyWrite, Refusal, WRITE_KEYS_MAX};
+use quorate_redis::{Budget, Command, Draft, Error, KeyCommand, Reply, shown, tag_of};
+
+use super::budget::{Memory, Pace};
+use super::errors::{error_of, error_of_refusal, is_too_large};
+use super::store::{Caller, EXISTS, Repetition, RequestSize, Snapshot, random};
+
+/// So many keys are read at the same time, before a command needs them.
+pub(super) const AHEAD_MAX: usize = 16;
+
+/// The advice for a client that uses several tags together.
+pub(super) const USE_ONE_TAG: &str = "Give the keys a common part in braces, such as the prefix \
+                                      {shop}: in the settings of your library";
+
+/// The copies of some keys of one tag, and what commands have done to them.
+pub(super) struct Copies<'a> {
+    caller: &'a Arc<Caller>,
+    /// The memory for the copies.
+    memory: &'a Memory,
+    /// What the copies have grown by, in bytes.
+    grown_bytes: usize,
+    /// `None` until the first key decides it.
+    tag: Option<Bytes>,
+    /// The number of the turn that the reads take.
+    turn: Option<u32>,
+    /// The result of each read.
+    read: BTreeMap<Bytes, Result<Snapshot, Error>>,
+    /// The keys that commands have used.
+    used: BTreeSet<Bytes>,
+    /// The first key that the present job has used.
+    first_of_job: Option<Bytes>,
+    /// Whether a job has used several keys.
+    has_combined: bool,
+    /// The commands that have changed a copy.
+    writes: Vec<(Bytes, KeyCommand)>,
+    size: RequestSize,
+    /// The budget of the writes. It is that of their request.
+    budget: Budget,
+    pace: Pace,
+}
+
+/// Commands cannot go on, and their writes must be discarded. A script cannot catch this.
+pub(super) struct Stop(pub(super) Error);
+
+/// What has become of the changes.
+pub(super) enum Commit {
+    Done,
+    /// Nothing was stored, because another client has changed a key.
+    KeyChanged,
+    /// Nothing was stored, because the keys are too large for one request.
+    TooLarge(Error),
+}
+
+impl<'a> Copies<'a> {
+    /// With `takes_turn`, other clients of the tag wait from the first read until the commit.
+    pub(super) fn new(
+        caller: &'a Arc<Caller>,
+        memory: &'a Memory,
+        tag: Option<Bytes>,
+        takes_turn: bool,
+    ) -> Self {
+        Copies {
+            caller,
+            memory,
+            grown_bytes: 0,
+            tag,
+            turn: (takes_turn && caller.check_writes().is_ok()).then(|| random() as u32),
+            read: BTreeMap::new(),
+            used: BTreeSet::new(),
+            first_of_job: None,
+            has_combined: false,
+            writes: Vec::new(),
+            size: RequestSize::default(),
+            budget: Budget::for_values(caller.bytes_max()),
+            pace: Pace::default(),
+        }
+    }
+
+    pub(super) fn database(&self) -> u16 {
+        self.caller.database
+    }
+
+    /// The next commands belong to another job.
+    pub(super) fn begin_job(&mut self) {
+        self.first_of_job = None;
+    }
+
+    pub(super) fn has_read(&self, key: &Bytes) -> bool {
+        self.read.contains_key(key)
+    }
+
+    /// All keys that were read, with their copies.
+    pub(super) fn all(&self) -> impl Iterator<Item = (&Bytes, &Snapshot)> + Clone {
+        let read = self.read.iter();
+        read.filter_map(|(key, read)| Some((key, read.as_ref().ok()?)))
+    }
+
+    /// The number of keys that were read.
+    pub(super) fn reads(&self) -> usize {
+        self.read.len()
+    }
+
+    /// The number of commands that have changed a copy.
+    pub(super) fn writes(&self) -> usize {
+        self.writes.len()
+    }
+
+    /// Keeps only so many writes. The copies still have the other changes, so no further command
+    /// may run.
+    pub(super) fn discard_writes_after(&mut self, count: usize) {
+        self.writes.truncate(count);
+    }
+
+    /// Reads the first keys that were not read yet, at the same time.
+    pub(super) async fn read_ahead(&mut self, keys: &[&Bytes]) {
+        let mut new = BTreeSet::new();
+        for key in keys.iter().filter(|key| !self.has_read(key)) {
+            if new.len() < AHEAD_MAX {
+                new.insert((*key).clone());
+            }
+        }
+        let (caller, turn, memory) = (self.caller, self.turn, self.memory);
+        let reads = new.into_iter().map(|key| async move {
+            let read = async { caller.enter().await?.read(&key, turn, memory).await };
+            let snapshot = read.await;
+            (key, snapshot)
+        });
+        self.read.extend(join_all(reads).await);
+    }
+
+    /// Reads keys of any tags.
+    pub(super) async fn read_all(&mut self, keys: &[&Bytes]) -> Result<(), Stop> {
+        for some in keys.chunks(AHEAD_MAX) {
+            self.read_ahead(some).await;
+            for key in some {
+                self.snapshot(key)?;
+                if self.used.len() == WRITE_KEYS_MAX && !self.used.contains(*key) {
+                    let why = format!("at most {WRITE_KEYS_MAX} keys can be used together");
+                    return Err(Stop(Error::TooLarge(why.into())));
+                }
+                self.used.insert((*key).clone());
+                self.has_combined |=
+                    self.first_of_job.get_or_insert_with(|| (*key).clone()) != *key;
+            }
+            self.pace.spend(some.len() * Reply::BYTES).await;
+        }
+        Ok(())
+    }
+
+    /// Reads keys of the tag. The commit will check them.
+    pub(super) async fn use_keys(&mut self, keys: &[&Bytes]) -> Result<(), Stop> {
+        for key in keys {
+            let tag = self.tag.get_or_insert_with(|| key.slice_ref(tag_of(key)));
+            if tag != tag_of(key) {
+                let why = format!(
+                    "a script can use the keys of one tag, and '{}' does not have the tag '{}': \
+                     nothing was changed. {USE_ONE_TAG}",
+                    shown(key),
+                    shown(tag)
+                );
+                return Err(Stop(Error::Unsupported(why.into())));
+            }
+        }
+        self.read_all(keys).await
+    }
+
+    /// The copy of a key that was read.
+    pub(super) fn snapshot(&self, key: &Bytes) -> Result<&Snapshot, Stop> {
+        let read = self.read[key].as_ref();
+        read.map_err(|error| Stop(error.clone()))
+    }
+
+    /// Runs a command on the copies of its keys, one after the other. Its reads share one budget.
+    pub(super) async fn run_each(
+        &mut self,
+        command: &'static Command,
+        arguments: &[Bytes],
+    ) -> Result<Reply, Stop> {
+        self.use_keys(&command.keys(arguments)).await?;
+        let mut budget = Budget::for_values(self.caller.bytes_max());
+        let parts = command.on_keys(arguments);
+        let replies =
+            parts.map(|(key, part)| self.apply(key, part.with_seed(random()), &mut budget));
+        let replies = replies.collect::<Result<_, _>>()?;
+        self.pace.spend(budget.steps_spent()).await;
+        Ok(command.join(replies))
+    }
+
+    /// Runs a command on the copy of its key.
+    pub(super) async fn run(&mut self, key: &Bytes, command: KeyCommand) -> Result<Reply, Stop> {
+        self.use_keys(&[key]).await?;
+        let mut budget = Budget::for_values(self.caller.bytes_max());
+        let reply = self.apply(key, command, &mut budget);
+        self.pace.spend(budget.steps_spent()).await;
+        reply
+    }
+
+    /// Runs a command on a key that was read. `reads` pays for it if it only reads.
+    fn apply(
+        &mut self,
+        key: &Bytes,
+        command: KeyCommand,
+        reads: &mut Budget,
+    ) -> Result<Reply, Stop> {
+        let bytes_max = self.caller.bytes_max();
+        let Some(Ok(Snapshot { draft, .. })) = self.read.get_mut(key) else {
+            unreachable!("the key was read");
+        };
+        if command.only_reads() {
+            return Ok(draft.run(&command, reads));
+        }
+        let too_much = || {
+            let why = "the script or the transaction writes too much at once: nothing was changed";
+            Stop(Error::TooLarge(why.into()))
+        };
+        let (mut size, bytes_before) = (self.size, draft.bytes());
+        size.add(&command, bytes_max).map_err(|_| too_much())?;
+        let reply = match draft.run_with_short_lived_reply(&command, &mut self.budget) {
+            Reply::Error(Error::OverBudget) => return Err(too_much()),
+            Reply::Error(error) => return Ok(Reply::Error(error)),
+            reply => reply,
+        };
+        let grown = draft.bytes().saturating_sub(bytes_before);
+        self.memory.take(grown).map_err(Stop)?;
+        (self.size, self.grown_bytes) = (size, self.grown_bytes + grown);
+        // If a deadline in the past has deleted the value, the replica must do that at once.
+        let is_deleted = draft.value().is_none() && draft.changes().is_renewed;
+        let command = if is_deleted { redis::delete() } else { command };
+        self.writes.push((key.clone(), command));
+        Ok(reply)
+    }
+
+    /// Runs a command that needs its keys together.
+    pub(super) async fn run_together(
+        &mut self,
+        command: &'static Command,
+        arguments: &[Bytes],
+    ) -> Result<Reply, Stop> {
+        let keys = command.keys(arguments);
+        self.use_keys(&keys).await?;
+        let (reply, writes) = self.combine(command, arguments, &keys).await?;
+        for (at, write) in writes {
+            if let Reply::Error(error) = self.run(keys[at], write).await? {
+                return Err(Stop(error));
+            }
+        }
+        Ok(reply)
+    }
+
+    /// The reply and the writes of a command that needs its keys together. They were read.
+    pub(super) async fn combine(
+        &mut self,
+        command: &'static Command,
+        arguments: &[Bytes],
+        keys: &[&Bytes],
+    ) -> Result<quorate_redis::Outcome, Stop> {
+        let drafts = keys.iter().map(|key| Ok(&self.snapshot(key)?.draft));
+        let drafts: Vec<&Draft> = drafts.collect::<Result<_, Stop>>()?;
+        let mut budget = Budget::for_values(self.caller.bytes_max());
+        let outcome = command.run_together(&drafts, arguments, &mut budget);
+        self.pace.spend(budget.steps_spent()).await;
+        Ok(outcome)
+    }
+
+    /// Stores the changes, if no key that was used has changed. Without changes, it checks only
+    /// that the keys of each job had their values at one moment. It also ends the turn.
+    ///
+    /// # Errors
+    /// If the request has failed. The error says whether it may have stored the changes.
+    pub(super) async fn commit(self) -> Result<Commit, Error> {
+        let has_writes = !self.writes.is_empty();
+        if !has_writes && !self.has_combined {
+            self.end_turn().await;
+            return Ok(Commit::Done);
+        }
+        let store = self.caller.enter().await?;
+        let mut by_key = BTreeMap::<&Bytes, Vec<&KeyCommand>>::new();
+        for (key, command) in &self.writes {
+            by_key.entry(key).or_default().push(command);
+        }
+        let used = self.all().filter(|(key, _)| self.used.contains(*key));
+        let were_absent = used.clone().all(|(_, read)| read.context.is_empty());
+        let keys = used.map(|(key, read)| {
+            let commands = by_key.remove(key).unwrap_or_else(|| vec![&*EXISTS]);
+            Ok(KeyWrite {
+                condition: Some(Condition::Unchanged),
+                context: Some(read.context.clone()),
+                ..store.key_write(key, commands)?
+            })
+        });
+        let (keys, memory) = (keys.collect::<Result<_, Error>>()?, self.memory);
+        let answer = match has_writes {
+            true => {
+                store
+                    .write(keys, self.turn, Repetition::Never, memory)
+                    .await
+            }
+            false => store.read_together(keys, self.turn, memory).await,
+        };
+        match answer? {
+            Answer::Keys(_) => Ok(Commit::Done),
+            // The bucket is created with the first write.
+            Answer::Refused(Refusal::NotFound(_)) if were_absent && !has_writes => Ok(Commit::Done),
+            // A context is not accepted if its bucket was emptied in the meantime.
+            Answer::Refused(Refusal::ConditionFailed(_) | Refusal::BadContext(_)) => {
+                Ok(Commit::KeyChanged)
+            }
+            Answer::Refused(refusal) if is_too_large(&refusal) => {
+                Ok(Commit::TooLarge(error_of_refusal(&refusal, has_writes)))
+            }
+            other => Err(error_of(other, has_writes)),
+        }
+    }
+
+    /// Ends the turn without a change. If this fails, the turn soon ends by itself.
+    async fn end_turn(&self) {
+        if let (Some(_), Some(key)) = (self.turn, self.read.keys().next())
+            && let Ok(store) = self.caller.enter().await
+            && let Ok(nothing) = store.key_write(key, [&*EXISTS])
+        {
+            let _ = store
+                .read_together(vec![nothing], self.turn, self.memory)
+                .await;
+        }
+    }
+}
+
+impl Drop for Copies<'_> {
+    fn drop(&mut self) {
+        let read = self.read.values().flatten().map(|read| read.bytes);
+        self.memory.release(self.grown_bytes + read.sum::<usize>());
+    }
+}

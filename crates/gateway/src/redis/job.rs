@@ -1,0 +1,270 @@
+//! A *job* is what runs on [`Copies`], and is stored as a whole or not at all: a script, a command
+//! that needs several keys together, or a transaction with one of these or with `WATCH`.
+//!
+//! A script runs in a child process (`quorate_script`), and sends each of its commands here.
+//! *Invariant:* the port trusts nothing that a child sends. Each command goes through the table,
+//! the roles of the caller, and the limits of a request.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_redis::{Command, Error, KeyCommand, PortCommand, Reply, Run};
+use quorate_script::{Host, Runner, Script};
+use tokio::time::{Instant, timeout_at};
+
+use super::budget::Memory;
+use super::copies::{Copies, Stop};
+use super::scripts::error_of;
+use super::session::time;
+use super::store::{Caller, TIMEOUT};
+use super::watch::Watch;
+
+/// After this time, a round begins no further job, and a job returns its child between two steps.
+/// So a round fits into a turn, and other credentials get a child.
+pub(super) const SLICE_MAX: Duration = Duration::from_millis(50);
+
+/// What a command does to the keys of one tag. It has one reply.
+pub(super) enum Step {
+    OnKey(Bytes, KeyCommand),
+    /// A command with its arguments.
+    Together(&'static Command, Vec<Bytes>),
+    Script(Box<Call>),
+}
+
+/// A script with what its client passes.
+pub(super) struct Call {
+    pub(super) script: Script,
+    pub(super) may_write: bool,
+    pub(super) keys: Vec<Bytes>,
+    pub(super) arguments: Vec<Bytes>,
+}
+
+pub(super) struct Job {
+    pub(super) caller: Arc<Caller>,
+    /// The memory of the batch that gets the replies.
+    pub(super) memory: Memory,
+    /// No step begins after this time.
+    pub(super) deadline: Instant,
+    /// The job runs only if these keys are unchanged.
+    pub(super) watch: Option<Arc<Watch>>,
+    pub(super) steps: Vec<Step>,
+}
+
+/// The replies of a job, one for each step. `None` if a watched key has changed.
+pub(super) type Replies = Option<Vec<Reply>>;
+
+/// Why a job has no replies.
+pub(super) enum JobError {
+    /// It may succeed if it runs first on fresh copies.
+    Stopped(Error),
+    /// A script has exceeded its own limits, or the job is late.
+    Failed(Error),
+}
+
+impl From<Stop> for JobError {
+    fn from(Stop(error): Stop) -> Self {
+        JobError::Stopped(error)
+    }
+}
+
+/// The error for a job that has waited too long.
+pub(super) fn too_late() -> Error {
+    let why = format!(
+        "the script or the transaction has waited {} s for a process or for its keys, and has \
+         changed nothing",
+        TIMEOUT.as_secs()
+    );
+    Error::Unavailable(why.into())
+}
+
+/// The memory that a reply takes beyond that of its command, in bytes.
+fn bytes_of(reply: &Reply) -> usize {
+    reply.size().saturating_sub(1 << 10)
+}
+
+impl Job {
+    pub(super) fn new(caller: &Arc<Caller>, memory: &Memory, steps: Vec<Step>) -> Job {
+        Job {
+            caller: Arc::clone(caller),
+            memory: memory.clone(),
+            deadline: Instant::now() + TIMEOUT,
+            watch: None,
+            steps,
+        }
+    }
+
+    /// The keys that the job names, as far as they are at hand. A script may use others.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let of_steps = self.steps.iter().flat_map(|step| match step {
+            Step::OnKey(key, _) => std::slice::from_ref(key),
+            Step::Together(..) => &[],
+            Step::Script(call) => &call.keys,
+        });
+        self.watch
+            .iter()
+            .flat_map(|watch| watch.keys())
+            .chain(of_steps)
+    }
+
+    /// Releases the memory of replies that the client does not get.
+    pub(super) fn release(&self, replies: &[Reply]) {
+        self.memory.release(replies.iter().map(bytes_of).sum());
+    }
+
+    /// Runs the job, and takes the memory for its replies. `runner` gets a child process if a
+    /// script needs one.
+    ///
+    /// # Errors
+    /// If the writes of the job must be discarded.
+    pub(super) async fn run<'a>(
+        &'a self,
+        copies: &mut Copies<'_>,
+        runner: &mut Option<Runner<'a>>,
+    ) -> Result<Replies, JobError> {
+        copies.begin_job();
+        if let Some(watch) = &self.watch {
+            copies.use_keys(&Vec::from_iter(watch.keys())).await?;
+            if watch.notice_changes(copies) {
+                return Ok(None);
+            }
+        }
+        let (mut replies, mut since) = (Vec::with_capacity(self.steps.len()), Instant::now());
+        for step in &self.steps {
+            if since.elapsed() > SLICE_MAX {
+                (*runner, since) = (None, Instant::now());
+            }
+            let reply = self.run_step(step, copies, runner).await.and_then(|reply| {
+                let taken = self.memory.take(bytes_of(&reply));
+                taken.map(|()| reply).map_err(JobError::Stopped)
+            });
+            replies.push(reply.inspect_err(|_| self.release(&replies))?);
+        }
+        if let Some(watch) = &self.caller.watch {
+            watch.notice_changes(copies);
+        }
+        Ok(Some(replies))
+    }
+
+    async fn run_step<'a>(
+        &'a self,
+        step: &Step,
+        copies: &mut Copies<'_>,
+        runner: &mut Option<Runner<'a>>,
+    ) -> Result<Reply, JobError> {
+        if Instant::now() > self.deadline {
+            return Err(JobError::Failed(too_late()));
+        }
+        let writes = match step {
+            Step::OnKey(_, command) => !command.only_reads(),
+            Step::Together(command, _) => command.writes(),
+            Step::Script(_) => false,
+        };
+        if writes && let Err(error) = self.caller.check_writes() {
+            return Ok(Reply::Error(error));
+        }
+        match step {
+            Step::OnKey(key, command) => Ok(copies.run(key, command.clone()).await?),
+            Step::Together(command, words) => Ok(copies.run_together(command, words).await?),
+            Step::Script(call) => self.run_script(call, copies, runner).await,
+        }
+    }
+
+    async fn run_script<'a>(
+        &'a self,
+        call: &Call,
+        copies: &mut Copies<'_>,
+        runner: &mut Option<Runner<'a>>,
+    ) -> Result<Reply, JobError> {
+        let failed = |failure| JobError::Failed(error_of(&failure));
+        let runner = match runner {
+            Some(runner) => runner,
+            None => {
+                let (pool, owner) = (&self.caller.port.scripts.pool, self.caller.owner());
+                let new = timeout_at(self.deadline, pool.runner(&owner)).await;
+                let new = new.map_err(|_| JobError::Failed(too_late()))?;
+                runner.insert(new.map_err(failed)?)
+            }
+        };
+        let writes_before = copies.writes();
+        let mut host = ScriptHost {
+            caller: &self.caller,
+            may_write: call.may_write,
+            copies,
+            stop: None,
+        };
+        let running = runner.run(&call.script, &call.keys, &call.arguments, &mut host);
+        match (running.await, host.stop) {
+            (_, Some(error)) => Err(JobError::Stopped(error)),
+            (Ok(reply), _) => Ok(reply),
+            // It has changed nothing, so the rest of a transaction can run.
+            (Err(why), _) if copies.writes() == writes_before => Ok(Reply::Error(error_of(&why))),
+            (Err(why), _) => Err(failed(why)),
+        }
+    }
+}
+
+/// Runs the commands of one script.
+struct ScriptHost<'a, 'c> {
+    caller: &'a Caller,
+    may_write: bool,
+    copies: &'a mut Copies<'c>,
+    /// The error of a [`Stop`]. All further commands get it, too.
+    stop: Option<Error>,
+}
+
+impl Host for ScriptHost<'_, '_> {
+    fn call(&mut self, words: Vec<Bytes>) -> Pin<Box<dyn Future<Output = Reply> + Send + '_>> {
+        Box::pin(async move {
+            match self.check(&words) {
+                Ok(command) => match self.run(command, &words[1..]).await {
+                    Ok(reply) => reply,
+                    Err(Stop(error)) => Reply::Error(self.stop.insert(error).clone()),
+                },
+                Err(error) => {
+                    // Commands that work are counted with their script.
+                    let name = words.first().map_or("unknown", |name| Command::label(name));
+                    let is_refused = matches!(error, Error::Unsupported(_)) && self.stop.is_none();
+                    let reply = Reply::Error(error);
+                    if is_refused && name != "unknown" {
+                        self.caller.port.count(name, &reply);
+                    }
+                    reply
+                }
+            }
+        })
+    }
+}
+
+impl ScriptHost<'_, '_> {
+    /// Checks that the script may call this command.
+    fn check(&self, words: &[Bytes]) -> Result<&'static Command, Error> {
+        self.stop.clone().map_or(Ok(()), Err)?;
+        let command = Command::of(words)?;
+        if matches!(command.run, Run::Port(how) if how != PortCommand::Time)
+            || matches!(command.run, Run::Alone(_))
+        {
+            let why = format!(
+                "a script cannot call '{}': it can call the commands on keys, and TIME",
+                command.name
+            );
+            return Err(Error::Unsupported(why.into()));
+        }
+        match (command.writes(), self.may_write) {
+            (false, _) => Ok(command),
+            (true, true) => self.caller.check_writes().map(|()| command),
+            (true, false) => Err(Error::invalid(
+                "Write commands are not allowed from read-only scripts.",
+            )),
+        }
+    }
+
+    async fn run(&mut self, command: &'static Command, words: &[Bytes]) -> Result<Reply, Stop> {
+        match command.run {
+            Run::OneKey(_) | Run::EachKey(..) => self.copies.run_each(command, words).await,
+            Run::Together(..) => self.copies.run_together(command, words).await,
+            Run::Port(_) | Run::Alone(_) => Ok(time()),
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Tags in buckets of kind `redis`: the keys of a tag are on the same replicas, and one write can
+//! change or read several of them.
+
+use quorate_crdt::redis::Reply;
+use quorate_node::Limits;
+use quorate_protocol::{Answer, Condition, KeyAnswer, Refusal};
+
+use crate::harness::*;
+
+/// The first reply for each key of a write.
+fn replies(answer: Answer) -> Vec<Reply> {
+    let Answer::Keys(keys) = answer else {
+        panic!("{answer:?}");
+    };
+    let first = |key: KeyAnswer| reply_in(&key.into());
+    keys.into_iter().map(first).collect()
+}
+
+#[test]
+fn the_keys_of_a_tag_are_on_the_same_replicas() {
+    let mut c = Cluster::for_redis(&["here"; 5]);
+    // The last name stands for the bytes `{ada}` and 255.
+    let keys = ["ada", "{ada}:cart", "x:{ada}:{bob}", "\\x7b6164617dff"];
+    for (at, key) in keys.into_iter().enumerate() {
+        c.redis(at, key, "SET x");
+        let has_key = |at: &usize| !c.record(*at, key).is_empty();
+        assert_eq!(
+            Vec::from_iter((0..5).filter(has_key)),
+            sorted(c.replicas("ada"))
+        );
+    }
+    let both = batch(&[run("{ada}:cart", "GETDEL"), run("{bob}:cart", "GETDEL")]);
+    assert!(c.call(0, both).why(Refusal::Impossible).contains("the tag"));
+}
+
+#[test]
+fn a_write_that_only_reads_is_sent_to_no_other_node() {
+    let mut c = Cluster::for_redis(&["here"; 3]);
+    let [first, second, third] = c.primaries("t");
+    c.call(first, batch(&[run("{t}a", "SET 1"), run("{t}b", "SET 2")]));
+    // The first replica compares its data with the others, and then needs no reads.
+    c.run_for(5 * SECOND);
+    let caller = c.ask(first, batch(&[run("{t}a", "GET"), run("{t}b", "GET")]));
+    c.lose(first, second);
+    c.lose(first, third);
+    c.sync(first);
+    assert_eq!(
+        replies(c.answer(caller).clone()),
+        ["1", "2"].map(Reply::bulk)
+    );
+}
+
+/// A script has run its commands already. But the port may have had other limits than the node.
+#[test]
+fn a_command_that_fails_in_a_write_with_conditions_refuses_all_keys() {
+    let mut c = Cluster::for_redis(&["here"; 3]);
+    let both = batch(&[run("{t}a", "SET 1"), run("{t}b", "INCRBY x")]);
+    let answer = c.call(0, both.keeping_all().on_condition(Condition::Unchanged));
+    assert!(answer.why(Refusal::Conflict).contains("not an integer"));
+    assert_eq!(c.redis(0, "{t}a", "EXISTS"), Reply::Int(0));
+}
+
+#[test]
+fn the_keys_of_a_write_share_one_budget() {
+    let mut c = Cluster::for_redis(&["here"; 3]);
+    let write = |count: usize| {
+        let grow = |number| run(&format!("{{t}}{number}"), "SETRANGE 4000000 x");
+        batch(&Vec::from_iter((0..count).map(grow)))
+    };
+    let why = c.call(0, write(1_000)).why(Refusal::Impossible);
+    assert!(why.contains("divide"), "{why}");
+    assert_eq!(c.redis(0, "{t}0", "EXISTS"), Reply::Int(0));
+    assert_eq!(replies(c.call(0, write(2))), vec![Reply::Int(4_000_001); 2]);
+}
+
+#[test]
+fn the_scrub_finds_the_largest_tag() {
+    let limits = Limits {
+        scrub_interval: 4 * SECOND,
+        ..Limits::default()
+    };
+    let mut c = Cluster::for_redis_with(&["here"; 3], limits);
+    for number in 0..50 {
+        c.redis(0, &format!("user:{number}"), "SET x");
+        c.redis(0, &format!("{{app}}:{number}"), "SET x");
+    }
+    c.run_for(10 * SECOND);
+    let largest = c.nodes[0].largest_partition().expect("it was scrubbed");
+    assert_eq!(largest.group.expect("the bucket has tags").group, "app");
+}
+
+/// The second replica does not reach the first one, and makes a write with the third one.
+#[test]
+fn a_write_that_only_reads_asks_a_quorum_while_a_replica_is_out_of_reach() {
+    let mut c = Cluster::for_redis(&["here"; 3]);
+    let [first, second, _] = c.primaries("t");
+    c.call(first, batch(&[run("{t}a", "SET 1"), run("{t}b", "SET 1")]));
+    c.unlink(first, second);
+    c.run_for(20 * SECOND);
+    c.call(second, batch(&[run("{t}a", "SET 2"), run("{t}b", "SET 2")]));
+    let read = c.call(first, batch(&[run("{t}a", "GET"), run("{t}b", "GET")]));
+    assert_eq!(replies(read), ["2", "2"].map(Reply::bulk));
+}
