@@ -259,6 +259,10 @@ pub enum Mutant {
     LoseMarks,
     /// Each command of a Redis client runs twice.
     RunTwice,
+    /// The writes of a script to two keys of a tag are two requests.
+    TearScript,
+    /// `EXEC` has no condition, although its client has sent `WATCH`.
+    IgnoreWatch,
     /// Of the pages of a dot clock, only the first one of each actor is stored.
     LosePages,
     /// A node starts with stored sums of its Merkle trees, although commits have followed them.
@@ -273,6 +277,7 @@ impl Mutant {
             Mutant::OverwriteCorrupt | Mutant::ForgetCommits => Profile::LOSSES,
             Mutant::ForgetLevel => Profile::UPDATES,
             Mutant::IgnoreLeads | Mutant::StopSilently | Mutant::TrustOldSums => Profile::HANDOVERS,
+            Mutant::TearScript | Mutant::IgnoreWatch => Profile::HANDOVERS,
             Mutant::LoseMarks => Profile::REGIONS,
             Mutant::TakeOldWrites
             | Mutant::ServeOldReads

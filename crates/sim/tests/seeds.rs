@@ -178,6 +178,8 @@ test_mutants! {
         LoseEnds
         LoseMarks
         RunTwice
+        TearScript
+        IgnoreWatch
         LosePages
         TrustOldSums;
     rare:

@@ -8,6 +8,7 @@ mod combinations;
 pub(super) mod expiring;
 mod redis;
 mod registers;
+mod transfers;
 pub(super) mod typed;
 
 use quorate_protocol::{BucketAction, BucketKind, BucketRequest, KeyWrite, PropertyChanges, Write};
@@ -16,6 +17,7 @@ use self::combinations::Combinations;
 use self::expiring::Expiring;
 use self::redis::RedisClients;
 use self::registers::Registers;
+use self::transfers::Transfers;
 use self::typed::TypedClients;
 use super::*;
 use crate::history::Outcome;
@@ -91,11 +93,13 @@ pub(super) fn draw(
     }
     // The kind `redis` is new in an update.
     let redis = RedisClients::draw(seed, is_calm, profile.restarts).filter(|_| !profile.updates);
+    let transfers = Transfers::draw(seed, is_calm).filter(|_| !profile.updates);
     let all = [
         Some(boxed(Registers::new(mix))),
         TypedClients::draw(seed).map(boxed),
         Expiring::draw(seed).map(boxed),
         redis.map(boxed),
+        transfers.map(boxed),
         Combinations::draw(seed, profile.copies).map(boxed),
     ];
     all.into_iter().flatten().collect()
