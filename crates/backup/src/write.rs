@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use quorate_client::{Client, Entry, Error, Shown, Sibling, internal};
-use quorate_crdt::Value as TypedValue;
+use quorate_crdt::redis::Reply;
+use quorate_crdt::{Operation, Value as TypedValue};
 use quorate_protocol::{
-    BucketAction, BucketDescription, FoundValue, KeyContent, Lifetime, NewValue, Options,
-    PropertyChanges, Quorum, Refusal, Value, decode_value, encode_value,
+    Action, Answer, BucketAction, BucketDescription, Change, FoundValue, KeyAnswer, KeyContent,
+    KeyWrite, Lifetime, NewValue, Options, PropertyChanges, Quorum, Refusal, Request, Value, Write,
+    decode_value, encode_value,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -222,11 +224,25 @@ pub async fn change_typed(
             let expired = expire.options(options).timeout(timeout).await;
             return Ok(expired.map(|_| true));
         };
+        let w = options.w.or(Some(Quorum::Majority));
+        let options = Options { w, ..options };
+        if let Operation::Redis(_) = operation {
+            let change = Change {
+                operations: vec![operation.encode()],
+                lifetime: Some(lifetime),
+                ..Change::default()
+            };
+            let keys = vec![KeyWrite::new(bucket, key, Action::Change(change))];
+            let answer = client.call(Request::Write(Write { keys, options }), timeout);
+            return match answer.await {
+                Ok(answer) => check_restored(answer).map(|()| Ok(true)),
+                Err(error) => Ok(Err(error)),
+            };
+        }
         let mut change = client
             .bucket(bucket)
             .change(key, &operation)
             .options(options)
-            .w(options.w.unwrap_or(Quorum::Majority))
             .timeout(timeout)
             .context(context)
             .ttl(lifetime)
@@ -245,6 +261,20 @@ pub async fn change_typed(
         }
     }
     Err("it was deleted and stored too often today: try it tomorrow".to_owned())
+}
+
+/// Checks the answer to the command that replaces the value of a Redis client. If the value exceeds
+/// a limit, the request succeeds, and the reply has the error.
+fn check_restored(answer: Answer) -> Result<(), String> {
+    let replies = match answer.of_key() {
+        Ok(KeyAnswer::Replies(replies)) => Reply::decode(&replies).unwrap_or_default(),
+        _ => Vec::new(),
+    };
+    match &replies[..] {
+        [Reply::Error(error)] => Err(error.to_string()),
+        [_] => Ok(()),
+        _ => Err("a node has answered without a reply".to_owned()),
+    }
 }
 
 /// Turns the texts of properties into the changes that create their bucket.

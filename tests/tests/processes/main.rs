@@ -25,6 +25,7 @@ mod machines;
 mod membership;
 mod operations;
 mod redis;
+mod redis_copies;
 mod redis_hostile;
 mod redis_keys;
 mod redis_operators;

@@ -18,7 +18,8 @@ use crate::request::KeyArgs;
 /// A single value is printed unchanged, byte for byte. Only in a terminal, a line break follows,
 /// and control characters are escaped. Siblings are printed as a table with their context and the
 /// beginning of each value. -o json shows everything, also for a single value. Counters, sets and
-/// maps are printed as by their own commands. The exit code is 3 if the key is absent.
+/// maps are printed as by their own commands, and the values of Redis clients as JSON. The exit
+/// code is 3 if the key is absent.
 #[derive(clap::Args)]
 pub(crate) struct Get {
     #[command(flatten)]
@@ -85,7 +86,7 @@ impl Get {
             Some(entry) => match (Shown::try_from(entry.clone()), &self.file) {
                 (Ok(_), Some(_)) => {
                     return Err(Failure::new(
-                        "the key has a counter, set or map, and --file is for other values",
+                        "--file is not for counters, sets, maps and the values of Redis clients",
                     ));
                 }
                 (Ok(shown), None) => {

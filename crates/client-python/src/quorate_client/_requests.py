@@ -85,7 +85,7 @@ class ChangeOptions(CountOptions, total=False):
 class BucketProperties(TypedDict, total=False):
     """Properties of a bucket. "Using a cluster" describes them."""
 
-    kind: Literal["register", "lww", "counter", "set", "map"]
+    kind: Literal["register", "lww", "counter", "set", "map", "redis"]
     group_by: str
     n: int
     regions: list[str]

@@ -10,13 +10,14 @@ use super::parameters::{self, BucketPath, ContextHeader, KeyPath, SessionHeader}
 use super::parameters::{ReadConditions, WriteConditions};
 use super::problems;
 
-/// A counter, set or map. Its `type` says which.
+/// A counter, set or map, or the value of a Redis client. Its `type` says which.
 #[derive(ToSchema)]
 #[serde(untagged)]
 enum TypedValue {
     Counter(CounterValue),
     Set(SetValue),
     Map(MapValue),
+    Redis(RedisValue),
 }
 
 /// Declares the answer for each kind of value.
@@ -55,6 +56,8 @@ values! {
     SetValue SetKind::Set elements
     /// A map.
     MapValue MapKind::Map fields
+    /// The value of a Redis client. Only Redis clients can change it.
+    RedisValue RedisKind::Redis redis
 }
 
 fn number() -> OneOfBuilder {
@@ -82,10 +85,29 @@ pub(super) fn fields() -> ObjectBuilder {
         .additional_properties(Some(AdditionalProperties::FreeForm(true)))
 }
 
+fn redis() -> ObjectBuilder {
+    let text = || ObjectBuilder::new().schema_type(Type::String);
+    let texts = || ArrayBuilder::new().items(text());
+    let by_name = || ObjectBuilder::new().additional_properties(Some(text()));
+    ObjectBuilder::new()
+        .description(Some(
+            "One of `string`, `hash`, `set`, `list` and `zset`. A `zset` has a text with the score \
+             of each member, such as `1.5` or `inf`. Bytes that are not UTF-8, are empty or begin \
+             with `\\x` are written as `\\x` and hexadecimal digits.",
+        ))
+        .property("string", text())
+        .property("hash", by_name())
+        .property("set", texts())
+        .property("list", texts())
+        .property("zset", by_name())
+}
+
 /// The value of a counter, set or map.
 pub(super) fn any_value() -> OneOfBuilder {
     number()
-        .description(Some("For a counter, set or map: its value."))
+        .description(Some(
+            "For a counter, set or map, or a key of Redis clients: its value.",
+        ))
         .item(elements())
         .item(fields())
 }
