@@ -2,12 +2,13 @@
 
 import type { ComponentChildren } from "preact";
 import { useEffect, useMemo, useState } from "preact/hooks";
-import { type Explanation, type TypedKind, reasonOf } from "./api";
+import { type Explanation, type TypedKind, now, reasonOf } from "./api";
 import { useAction } from "./hooks";
+import { ITEMS_SHOWN, Redis, type RedisValue } from "./redis";
 import { compare, merge } from "./siblings";
 import { type Found, type Value, askAll, change, isTyped, put, read, remove, toBase64 } from "./store";
 import { editable, encode, isJson, mistakeIn } from "./text";
-import { bytes, count, millis } from "./words";
+import { bytes, count, millis, span } from "./words";
 
 interface KeyProps {
   bucket: string;
@@ -24,7 +25,7 @@ export function KeyView({ bucket, name, onChange, children }: KeyProps) {
   useEffect(() => run(async () => setFound(await read(bucket, name))), []);
   if (!found) return error === undefined ? null : <p class="card error">{reasonOf(error)}</p>;
 
-  const { kind, values, typed, context } = found;
+  const { kind, values, typed, expires, context } = found;
   const isEmpty = values.length === 0 && typed === undefined;
   const act = (work: () => Promise<void>) =>
     run(async () => {
@@ -54,7 +55,19 @@ export function KeyView({ bucket, name, onChange, children }: KeyProps) {
         </p>
       )}
       {isEmpty && <p class="muted">This key has no value.</p>}
-      {isTyped(kind) ? (
+      {expires && (
+        <p class="muted">
+          It expires in {span(Math.max(0, Date.parse(expires) - now()) / 1000)}, at {expires}.
+        </p>
+      )}
+      {kind === "redis" ? (
+        !isEmpty && (
+          <>
+            <Redis value={typed as RedisValue}>{(value) => <Bytes name={name} value={value} />}</Redis>
+            <p class="muted">Redis clients change this value.</p>
+          </>
+        )
+      ) : isTyped(kind) ? (
         <Typed
           kind={kind}
           value={typed}
@@ -105,7 +118,6 @@ function Single({ name, value, store, isBusy }: StoreProps & { value: Value | un
         onInput={(event) => setText(event.currentTarget.value)}
       />
       {mistake && <p class="error">This is not JSON: {mistake}</p>}
-      {value?.expires && <p class="muted">It expires at {value.expires}.</p>}
       <button type="submit" disabled={isBusy || mistake !== undefined || text === editor?.shown}>
         Store
       </button>
@@ -193,9 +205,6 @@ function Difference({ from, to }: { from: string | undefined; to: string }) {
   );
 }
 
-/** A set may have so many elements that a browser needs minutes to draw them. */
-const MEMBERS_SHOWN = 1000;
-
 interface TypedProps {
   kind: TypedKind;
   value: unknown;
@@ -218,14 +227,7 @@ function Typed({ kind, value, context, change }: TypedProps) {
       </p>
     );
   }
-  if (kind === "map" || kind === "redis") {
-    return value === undefined ? null : (
-      <>
-        <pre tabIndex={0}>{JSON.stringify(value, null, 2)}</pre>
-        {kind === "redis" && <p class="muted">Redis clients change this value.</p>}
-      </>
-    );
-  }
+  if (kind === "map") return value === undefined ? null : <pre tabIndex={0}>{JSON.stringify(value, null, 2)}</pre>;
   const members = (value ?? []) as string[];
   return (
     <form
@@ -236,7 +238,7 @@ function Typed({ kind, value, context, change }: TypedProps) {
       }}
     >
       <ul class="chips">
-        {members.slice(0, MEMBERS_SHOWN).map((member) => (
+        {members.slice(0, ITEMS_SHOWN).map((member) => (
           <li key={member}>
             {member}
             <button type="button" aria-label={`Remove ${member}`} onClick={() => change({ remove: [member], context })}>
@@ -245,8 +247,8 @@ function Typed({ kind, value, context, change }: TypedProps) {
           </li>
         ))}
       </ul>
-      {members.length > MEMBERS_SHOWN && (
-        <p class="muted">This set has {count(members.length - MEMBERS_SHOWN, "more element")}.</p>
+      {members.length > ITEMS_SHOWN && (
+        <p class="muted">This set has {count(members.length - ITEMS_SHOWN, "more element")}.</p>
       )}
       <label for="element">New element</label>
       <input id="element" value={element} onInput={(event) => setElement(event.currentTarget.value)} />

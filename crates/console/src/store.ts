@@ -15,6 +15,8 @@ export interface Found {
   kind: Kind;
   values: Value[];
   typed?: unknown;
+  /** When the only value expires. */
+  expires: string | undefined;
   /** Covers exactly these values. */
   context: string;
 }
@@ -35,6 +37,7 @@ interface Result {
   siblings?: Sibling[];
   /** A counter, set or map. */
   value?: unknown;
+  expires?: string;
   explain?: Explanation;
   error?: ProblemBody;
 }
@@ -70,7 +73,8 @@ export async function read(bucket: string, key: string): Promise<Found> {
     meta: sibling.meta ?? {},
     expires: sibling.expires,
   }));
-  return { kind, values, typed: result.value, context: result.context ?? "none" };
+  const expires = values.length === 1 ? values[0]?.expires : result.expires;
+  return { kind, values, typed: result.value, expires, context: result.context ?? "none" };
 }
 
 const fromBase64 = (text: string) => Uint8Array.from(atob(text), (letter) => letter.charCodeAt(0));

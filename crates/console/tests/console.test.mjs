@@ -1,6 +1,7 @@
 // Uses the console in a browser, as people do, with real nodes.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { readFile } from "node:fs/promises";
 import { createRequire } from "node:module";
 import { connect } from "node:net";
@@ -273,6 +274,49 @@ test("the charts begin with the last hour", async () => {
   await page.getByRole("link", { name: "Traffic" }).click();
   await page.getByRole("img", { name: /^Requests per second in the last (59 min|1 h): up to 59/ }).waitFor();
   await page.close();
+});
+
+test("values of Redis clients are shown by their type, with their deadlines", async () => {
+  const dev = await startDev();
+  try {
+    const [host, port] = dev.redis[0].split(":");
+    const client = connect(port, host).resume();
+    const many = Array.from({ length: 1500 }, (_, at) => at).join(" ");
+    const commands = [
+      String.raw`SET text "say \"hi\"\n<b>" EX 7000`,
+      String.raw`SET bytes "\xff\x00A"`,
+      "ZADD ranks 10 ada 9 bob inf top -inf last 9 amy",
+      "RPUSH recent b a b",
+      "EXPIRE recent 200000",
+      "HSET person name Ada",
+      `SADD many ${many}`,
+    ];
+    client.write(`${commands.join("\r\n")}\r\nQUIT\r\n`);
+    await once(client, "close");
+    const shown = async (key, selector) => {
+      const options = { viewport: { width: 390, height: 800 } };
+      const page = await open(`keys/redis-0/${key}`, options, dev.urls[0]);
+      await page.getByText("asked all copies").waitFor();
+      // The check of a thousand rows is slow.
+      if (key !== "many") {
+        await page.evaluate(axe);
+        const { violations } = await page.evaluate(() => globalThis.axe.run());
+        assert.deepEqual([...violations, ...page.errors], [], key);
+      }
+      const texts = await page.locator(selector).allTextContents();
+      const deadline = await page.getByText("It expires").allTextContents();
+      await page.close();
+      return [...texts, ...deadline.map((text) => text.split(",")[0])].join("|");
+    };
+    assert.equal(await shown("text", ".key pre"), 'say "hi"\n<b>|It expires in 1 h');
+    assert.match(await shown("bytes", ".key pre"), /^0000 +ff 00 41 +··A$/);
+    assert.equal(await shown("ranks", ".items td"), "last|-inf|amy|9|bob|9|ada|10|top|inf");
+    assert.equal(await shown("recent", ".items td"), "0|b|1|a|2|b|It expires in 2 d");
+    assert.equal(await shown("person", ".items td"), "name|Ada");
+    assert.equal(await shown("many", ".items caption"), "A set with 1,500 elements. These are the first 1,000.");
+  } finally {
+    await dev.stop();
+  }
 });
 
 test("the traffic page names the commands of Redis clients that were refused", async () => {
