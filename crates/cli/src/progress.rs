@@ -111,6 +111,14 @@ impl RunProgress {
         }
     }
 
+    /// Lets `print` write lines above the progress bar.
+    pub(crate) fn above<T>(&self, print: impl FnOnce() -> T) -> T {
+        match &self.bar {
+            Some(bar) => bar.suspend(print),
+            None => print(),
+        }
+    }
+
     fn describe(&self) -> String {
         let of = |total: Option<String>| total.map_or_else(String::new, |t| format!(" of {t}"));
         let seconds = self.began.elapsed().as_secs_f64().max(0.001);

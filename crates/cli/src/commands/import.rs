@@ -9,6 +9,7 @@ use quorate_protocol::{Options, VALUE_BYTES_MAX};
 use serde_json::json;
 
 use crate::commands::import_lines::{self, Lines};
+use crate::commands::import_redis::FromRedis;
 use crate::content_type;
 use crate::failure::Failure;
 use crate::feed::{self, LoadedFile};
@@ -18,7 +19,7 @@ use crate::problems::Problems;
 use crate::runtime;
 use crate::tree::{Root, Skip};
 
-/// Import the output of an export, or every file of a directory
+/// Import the output of an export, every file of a directory, or the data of a Redis server
 ///
 /// Reads lines of JSON from FILE or standard input, in the format of `quorate export`. Each line
 /// has "bucket" and "key". A plain value has "value" or "value_base64", and optionally
@@ -33,6 +34,10 @@ use crate::tree::{Root, Skip};
 /// With --dir every file of a directory becomes a key of BUCKET. The key is the path relative to
 /// the directory, with '/' as the separator. Symbolic links, names that are not UTF-8, and files
 /// that are too large or have too long a key are skipped and reported.
+///
+/// With --from all databases of a running Redis or Valkey are copied, with their deadlines.
+/// Database 3 goes to the bucket redis-3. A key arrives whole or not at all. The keys that do not
+/// fit are listed, and the exit code is then 1.
 #[derive(clap::Args)]
 pub(crate) struct Import {
     /// The bucket, with --dir; otherwise a file of lines, or - for standard input, which is the
@@ -50,7 +55,7 @@ pub(crate) struct Import {
     )]
     dirs: Vec<Root>,
 
-    /// The largest file that --dir imports, in bytes: use the nodes' value_bytes_max
+    /// The largest value that --dir and --from import, in bytes: use the nodes' value_bytes_max
     #[arg(long, value_name = "BYTES", default_value_t = VALUE_BYTES_MAX as u64)]
     value_bytes_max: u64,
 
@@ -59,6 +64,9 @@ pub(crate) struct Import {
 
     #[command(flatten)]
     timeout: TimeoutArgs,
+
+    #[command(flatten)]
+    redis: FromRedis,
 
     #[command(flatten)]
     write: WriteArgs,
@@ -85,9 +93,18 @@ struct Counts {
 
 impl Import {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
+        let options = self.write.into_options(Options::default());
+        if self.redis.url.is_some() {
+            let bytes_max = usize::try_from(self.value_bytes_max).unwrap_or(usize::MAX);
+            let (redis, timeout) = (self.redis, self.timeout.timeout);
+            return redis.run(bytes_max, options, timeout, &self.cluster, format);
+        }
+        // The error for a missing file would show the password.
+        if self.from.as_ref().is_some_and(|from| from.contains("://")) {
+            return Err(Failure::Usage("put --from before a URL".to_owned()));
+        }
         if self.dirs.is_empty() {
             let file = self.from.filter(|from| from != "-").map(PathBuf::from);
-            let options = self.write.into_options(Options::default());
             return import_lines::run(
                 file,
                 self.lines,
@@ -102,7 +119,6 @@ impl Import {
         let began = Instant::now();
         let mut problems = Problems::default();
         let mut counts = Counts::default();
-        let options = self.write.into_options(Options::default());
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
             let work = |item| store(client.clone(), bucket.clone(), item, options, self.timeout);

@@ -24,7 +24,7 @@ use crate::runtime;
 
 /// Maximum number of keys that are processed at the same time. With three nodes on one disk, more
 /// than a few dozen bring no further gain.
-const IN_FLIGHT_MAX: usize = 64;
+pub(crate) const IN_FLIGHT_MAX: usize = 64;
 
 /// Maximum size of the lines that are processed at the same time, in bytes. A single longer line is
 /// still processed, but alone.
@@ -272,7 +272,7 @@ fn report_skipped(counts: &mut Counts, number: u64, why: &str) {
 }
 
 /// The time of this machine's clock, in milliseconds since the Unix epoch.
-fn now_ms() -> u64 {
+pub(crate) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |since| since.as_millis() as u64)
 }

@@ -16,6 +16,7 @@ pub(crate) mod gateway;
 pub(crate) mod get;
 pub(crate) mod import;
 pub(crate) mod import_lines;
+pub(crate) mod import_redis;
 pub(crate) mod init;
 pub(crate) mod list;
 pub(crate) mod man;

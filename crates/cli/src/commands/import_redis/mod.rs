@@ -1,0 +1,281 @@
+//! `quorate import --from`: copies the databases of a running Redis or Valkey.
+//!
+//! One thread reads the source, and hands over batches of jobs. The main thread carries out one
+//! batch while the next one is read. So memory does not grow with the number of keys.
+
+mod read;
+mod report;
+mod source;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use quorate_backup::{Retries, StoredTyped, change_typed, create_bucket};
+use quorate_client::{Client, Refusal};
+use quorate_crdt::redis::from_text;
+use quorate_protocol::{BucketAction, BucketKind, Options, Quorum};
+use quorate_redis::DATABASES;
+use redis::cmd;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+use crate::commands::import_lines::IN_FLIGHT_MAX;
+use crate::failure::Failure;
+use crate::options::ClusterArgs;
+use crate::output::{self, Format};
+use crate::runtime;
+use read::{Reader, on_key};
+use report::{Outcome, Report};
+use source::{Database, Source, TlsArgs};
+
+/// The options of an import from Redis.
+#[derive(clap::Args)]
+#[command(next_help_heading = "From Redis or Valkey")]
+pub(crate) struct FromRedis {
+    /// The server: redis://[USER@]HOST[:PORT], or rediss:// for TLS. The variable REDISCLI_AUTH
+    /// has the password, unless the URL has one
+    #[arg(
+        id = "url",
+        long = "from",
+        value_name = "URL",
+        conflicts_with_all = ["from", "dirs", "bucket", "skip_bad"]
+    )]
+    pub(crate) url: Option<String>,
+
+    /// Write nothing. List the keys that do not fit, and the commands of the server's clients that
+    /// Quorate would refuse. This needs no cluster
+    #[arg(long, requires = "url", conflicts_with_all = ["overwrite", "delete"])]
+    check: bool,
+
+    /// Allow buckets that have keys, and replace the keys that differ
+    #[arg(long, requires = "url")]
+    overwrite: bool,
+
+    /// Also delete the keys that the server lacks, in all 16 databases
+    #[arg(long, requires = "overwrite")]
+    delete: bool,
+
+    #[command(flatten)]
+    tls: TlsArgs,
+}
+
+/// The name of a key in its bucket, and what to do about it.
+type Job = (String, Work);
+
+enum Work {
+    /// Store this value, which has so many bytes.
+    Store(StoredTyped, usize),
+    Delete,
+    /// The key has expired or was deleted since the scan found it.
+    Gone,
+    /// The key does not fit, for this reason.
+    LeaveOut(String),
+}
+
+/// The cluster, and how to write to it.
+#[derive(Clone)]
+struct Target {
+    client: Client,
+    options: Options,
+    timeout: Option<Duration>,
+}
+
+fn bucket_of(database: u32) -> String {
+    format!("redis-{database}")
+}
+
+impl FromRedis {
+    pub(crate) fn run(
+        self,
+        value_bytes_max: usize,
+        options: Options,
+        timeout: Option<Duration>,
+        cluster: &ClusterArgs,
+        format: Format,
+    ) -> Result<(), Failure> {
+        let mut source = Source::connect(self.url.as_deref().unwrap_or_default(), &self.tls)?;
+        let mut databases = source.databases()?;
+        let beyond = databases.split_off(&DATABASES.into());
+        let commands = self.check.then(|| source.commands()).transpose()?;
+        runtime::block_on(async {
+            let mut target = None;
+            if !self.check {
+                let client = cluster.connect().await?;
+                self.prepare(&client, &databases).await?;
+                target = Some(Target {
+                    client,
+                    options,
+                    timeout,
+                });
+            }
+            let keys = databases.values().map(|database| database.keys).sum();
+            let mut report = Report::start(format, keys, commands)?;
+            for (number, database) in beyond {
+                report.leave_out_database(number, database.keys)?;
+            }
+            // The receiver closes only after an error, which is reported instead.
+            let (sender, batches) = mpsc::channel(1);
+            let send = move |batch| sender.blocking_send(batch).map_err(|_| Failure::Reported);
+            let pruned = target.clone().filter(|_| self.delete);
+            let reader = tokio::task::spawn_blocking(move || {
+                for (&number, &database) in &databases {
+                    source.ask::<()>(cmd("SELECT").arg(number))?;
+                    let take = |jobs| send((number, jobs));
+                    Reader::read_all(&mut source, database, value_bytes_max, take)?;
+                }
+                pruned.map_or(Ok(()), |target| {
+                    target.find_surplus(&mut source, &databases, send)
+                })
+            });
+            let written = carry_out(target.as_ref(), batches, &mut report).await;
+            let read = reader.await.map_err(Failure::new)?;
+            report.finish(written.and(read))
+        })
+    }
+
+    /// Checks the buckets of all databases. Only then it creates the missing ones.
+    async fn prepare(
+        &self,
+        client: &Client,
+        databases: &BTreeMap<u32, Database>,
+    ) -> Result<(), Failure> {
+        let kind = BucketKind::Redis.name();
+        let mut missing = Vec::new();
+        for name in databases.keys().copied().map(bucket_of) {
+            let failed = |error| Failure::new(format!("'{name}': {error}"));
+            let bucket = client.bucket(&name);
+            let shown = bucket.manage(BucketAction::Show).await.map_err(failed)?;
+            let first = bucket.keys().r(Quorum::Majority).limit(1);
+            let has_keys = !first.await.map_err(failed)?.is_empty();
+            let why = if shown.kind != kind && (shown.created || has_keys) {
+                "has another kind than redis: drop it first"
+            } else if has_keys && !self.overwrite {
+                "has keys already: --overwrite replaces the ones that differ"
+            } else {
+                missing.extend((!shown.created).then_some(name));
+                continue;
+            };
+            let why = format!("bucket '{name}' {why}. Nothing was written");
+            return Err(Failure::new(why));
+        }
+        for name in missing {
+            let created = create_bucket(client, &name, &[("kind".into(), kind.into())]).await;
+            let failed = |error| Failure::new(format!("cannot create '{name}': {error}"));
+            if let Some(remark) = created.map_err(failed)? {
+                output::remark(&remark);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Carries out all jobs. Without a target, it only counts them.
+async fn carry_out(
+    target: Option<&Target>,
+    mut batches: mpsc::Receiver<(u32, Vec<Job>)>,
+    report: &mut Report,
+) -> Result<(), Failure> {
+    while let Some((database, jobs)) = report.during(batches.recv()).await {
+        let bucket = &bucket_of(database);
+        let outcomes = stream::iter(jobs).map(async |(key, work)| {
+            let outcome = match (work, target) {
+                (Work::LeaveOut(why), _) => Ok(Outcome::LeftOut(why)),
+                (Work::Store(stored, bytes), Some(target)) => {
+                    target.write((bucket, &key), Some(&stored), bytes).await
+                }
+                (Work::Delete, Some(target)) => target.write((bucket, &key), None, 0).await,
+                (Work::Store(_, bytes), None) => Ok(Outcome::Unchanged(bytes)),
+                (Work::Gone | Work::Delete, _) => Ok(Outcome::Gone),
+            };
+            (key, outcome)
+        });
+        let mut outcomes = outcomes.buffer_unordered(IN_FLIGHT_MAX);
+        while let Some((key, outcome)) = report.during(outcomes.next()).await {
+            report.count(database, &key, outcome?)?;
+        }
+    }
+    Ok(())
+}
+
+impl Target {
+    /// Makes a key hold this value, or deletes it, with retries. Both are idempotent.
+    async fn write(
+        &self,
+        (bucket, key): (&str, &str),
+        stored: Option<&StoredTyped>,
+        bytes: usize,
+    ) -> Result<Outcome, Failure> {
+        let (client, options, timeout) = (&self.client, self.options, self.timeout);
+        let mut retries = Retries::default();
+        loop {
+            let error = match stored {
+                Some(stored) => {
+                    match change_typed(client, (bucket, key), stored, options, timeout).await {
+                        Ok(Ok(true)) => return Ok(Outcome::Stored(bytes)),
+                        Ok(Ok(false)) => return Ok(Outcome::Unchanged(bytes)),
+                        Ok(Err(error)) => error,
+                        Err(why) => return Ok(Outcome::LeftOut(why)),
+                    }
+                }
+                None => {
+                    let delete = client.bucket(bucket).delete(key).options(options);
+                    match delete.timeout(timeout).await {
+                        Ok(_) => return Ok(Outcome::Deleted),
+                        Err(error) => error,
+                    }
+                }
+            };
+            if error.refusal() == Some(Refusal::TooLarge) {
+                return Ok(Outcome::LeftOut(error.to_string()));
+            }
+            if !retries.wait(&error).await {
+                let key = output::escape(key);
+                return Err(Failure::new(format!("'{key}' of '{bucket}': {error}")));
+            }
+        }
+    }
+
+    /// Sends a job for each key of the cluster that the source lacks. This function blocks.
+    fn find_surplus(
+        &self,
+        source: &mut Source,
+        databases: &BTreeMap<u32, Database>,
+        send: impl Fn((u32, Vec<Job>)) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let runtime = Handle::current();
+        for number in 0..DATABASES.into() {
+            let name = bucket_of(number);
+            let failed = |error| Failure::new(format!("cannot list '{name}': {error}"));
+            let bucket = self.client.bucket(&name);
+            let shown = runtime.block_on(bucket.manage(BucketAction::Show));
+            if shown.map_err(failed)?.kind != BucketKind::Redis.name() {
+                continue;
+            }
+            // The source may have fewer than 16 databases.
+            let has_keys = databases.contains_key(&number);
+            if has_keys {
+                source.ask::<()>(cmd("SELECT").arg(number))?;
+            }
+            let mut keys = bucket.keys().r(Quorum::Majority).timeout(self.timeout);
+            let mut page = Vec::new();
+            while let Some(key) = runtime.block_on(keys.next()).map_err(failed)? {
+                page.push(key);
+                if !keys.is_page_end() {
+                    continue;
+                }
+                let asked = page.iter().filter(|_| has_keys);
+                let asked = asked.map(|key| on_key("EXISTS", &from_text(key)));
+                let mut answers = source.ask_all(asked)?.into_iter();
+                let mut jobs = Vec::new();
+                for key in page.drain(..) {
+                    if !answers.next().map_or(Ok(false), |one| source.parse(one))? {
+                        jobs.push((key, Work::Delete));
+                    }
+                }
+                send((number, jobs))?;
+            }
+        }
+        Ok(())
+    }
+}

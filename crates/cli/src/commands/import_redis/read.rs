@@ -1,0 +1,325 @@
+//! Reads the keys of a database, and finds out which of them do not fit.
+//!
+//! Each step is one pipeline for all keys of a page. The first steps ask only for types and sizes,
+//! so that a value that is much too large is never transferred.
+
+use bytes::Bytes;
+use quorate_backup::StoredTyped;
+use quorate_crdt::redis::to_text;
+use quorate_crdt::{Limits, Operation, Value as TypedValue};
+use quorate_protocol::KEY_BYTES_MAX;
+use quorate_redis::{KeyCommand, RedisValue, Score};
+use redis::{Cmd, Value as Answer, cmd};
+
+use super::source::{Database, Source};
+use super::{Job, Work};
+use crate::commands::import_lines::now_ms;
+use crate::failure::Failure;
+
+/// How many keys one `SCAN` should return.
+const PAGE_KEYS: usize = 1_000;
+
+/// The size of the values that are read together, in bytes. A larger value is read alone.
+const BATCH_BYTES_MAX: usize = 8 << 20;
+
+/// The assumed size of a value if the server does not tell it, in bytes.
+const UNKNOWN_BYTES: usize = 64 << 10;
+
+/// The server needs less memory for an item than this many bytes plus twice its size.
+const ITEM_OVERHEAD_BYTES_MAX: usize = 256;
+
+/// How to read a type of value.
+struct Type {
+    /// The answer of `TYPE`.
+    name: &'static str,
+    /// The command that returns the number of items, or the bytes of a string.
+    length: &'static str,
+    /// The command that returns all of the value, and its arguments after the key.
+    read: (&'static str, &'static [&'static str]),
+    /// Turns the words of that answer into a value.
+    build: fn(Vec<Bytes>) -> Option<RedisValue>,
+}
+
+const TYPES: &[Type] = &[
+    Type {
+        name: "string",
+        length: "STRLEN",
+        read: ("GET", &[]),
+        build: |mut words| words.pop().map(RedisValue::String),
+    },
+    Type {
+        name: "hash",
+        length: "HLEN",
+        read: ("HGETALL", &[]),
+        build: |words| Some(RedisValue::Hash(pairs(words).collect())),
+    },
+    Type {
+        name: "set",
+        length: "SCARD",
+        read: ("SMEMBERS", &[]),
+        build: |words| Some(RedisValue::Set(words.into_iter().collect())),
+    },
+    Type {
+        name: "list",
+        length: "LLEN",
+        read: ("LRANGE", &["0", "-1"]),
+        build: |words| Some(RedisValue::List(words.into())),
+    },
+    Type {
+        name: "zset",
+        length: "ZCARD",
+        read: ("ZRANGE", &["0", "-1", "WITHSCORES"]),
+        build: |words| {
+            let score = |text: Bytes| Score::new(str::from_utf8(&text).ok()?.parse().ok()?);
+            let members = pairs(words).map(|(member, text)| Some((member, score(text)?)));
+            members.collect::<Option<_>>().map(RedisValue::SortedSet)
+        },
+    },
+];
+
+/// A key that fits, as far as is known.
+struct Key {
+    name: Vec<u8>,
+    of_type: &'static Type,
+    /// The approximate size of its value.
+    bytes: usize,
+}
+
+/// Reads one database.
+pub(super) struct Reader<'a> {
+    source: &'a mut Source,
+    database: Database,
+    value_bytes_max: usize,
+    /// Redis 6 has no `PEXPIRETIME`, and tells only how much time is left.
+    has_absolute_times: bool,
+    /// Some hosted servers refuse `MEMORY USAGE`.
+    tells_memory: bool,
+    /// The jobs that were not yet handed over.
+    jobs: Vec<Job>,
+}
+
+impl Reader<'_> {
+    /// Passes all keys of the selected database to `take`, in batches.
+    pub(super) fn read_all(
+        source: &mut Source,
+        database: Database,
+        value_bytes_max: usize,
+        mut take: impl FnMut(Vec<Job>) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        // The error for an unknown command repeats the key, and the library reads errors as UTF-8.
+        let tried = source.ask_all([on_key("PEXPIRETIME", b""), memory_usage(b"")])?;
+        let mut reader = Reader {
+            source,
+            database,
+            value_bytes_max,
+            has_absolute_times: matches!(tried[..], [Answer::Int(_), _]),
+            tells_memory: matches!(tried[..], [_, Answer::Int(_) | Answer::Nil]),
+            jobs: Vec::new(),
+        };
+        let mut cursor = 0_u64;
+        loop {
+            let mut scan = cmd("SCAN");
+            let names;
+            (cursor, names) = reader.source.ask(scan.arg((cursor, "COUNT", PAGE_KEYS)))?;
+            let keys = reader.ask_types(names)?;
+            let keys = reader.ask_sizes(keys)?;
+            let mut rest = &keys[..];
+            while !(rest.is_empty() && reader.jobs.is_empty()) {
+                let mut bytes = 0;
+                let fitting = rest.iter().take_while(|key| {
+                    bytes += key.bytes;
+                    bytes <= BATCH_BYTES_MAX || bytes == key.bytes
+                });
+                let batch;
+                (batch, rest) = rest.split_at(fitting.count());
+                reader.ask_values(batch)?;
+                take(std::mem::take(&mut reader.jobs))?;
+            }
+            if cursor == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    fn add(&mut self, name: &[u8], work: Work) {
+        self.jobs.push((to_text(name), work));
+    }
+
+    fn ask_types(&mut self, names: Vec<Vec<u8>>) -> Result<Vec<Key>, Failure> {
+        let commands = names.iter().map(|name| on_key("TYPE", name));
+        let answers = self.source.ask_all(commands)?;
+        let mut keys = Vec::new();
+        for (name, answer) in names.into_iter().zip(answers) {
+            let named: String = self.source.parse(answer)?;
+            match TYPES.iter().find(|known| known.name == named) {
+                _ if named == "none" => self.add(&name, Work::Gone),
+                _ if to_text(&name).len() > KEY_BYTES_MAX => {
+                    let (size, half) = (name.len(), KEY_BYTES_MAX / 2 - 1);
+                    let why = format!(
+                        "the key has {size} bytes, and the limit is {KEY_BYTES_MAX}, or {half} if \
+                         it is not UTF-8"
+                    );
+                    self.add(&name, Work::LeaveOut(why));
+                }
+                None => self.add(
+                    &name,
+                    Work::LeaveOut(format!("Quorate has no type {named}")),
+                ),
+                Some(of_type) => keys.push(Key {
+                    name,
+                    of_type,
+                    bytes: 0,
+                }),
+            }
+        }
+        Ok(keys)
+    }
+
+    /// Counts items before it asks for bytes, because the server visits each item for that.
+    fn ask_sizes(&mut self, keys: Vec<Key>) -> Result<Vec<Key>, Failure> {
+        let commands = keys.iter().map(|key| on_key(key.of_type.length, &key.name));
+        let answers = self.source.ask_all(commands)?;
+        let (mut fitting, mut counted) = (Vec::new(), Vec::new());
+        for (mut key, answer) in keys.into_iter().zip(answers) {
+            // If the type has changed, reading the value will fail, too.
+            let length = number(&answer).unwrap_or(0);
+            let checked = match key.of_type.name {
+                "string" => check("bytes", length, self.value_bytes_max),
+                _ => check("items", length, Limits::default().items_max),
+            };
+            match checked {
+                Err(why) => self.add(&key.name, Work::LeaveOut(why)),
+                Ok(()) if key.of_type.name == "string" => {
+                    key.bytes = length;
+                    fitting.push(key);
+                }
+                Ok(()) => counted.push((key, length)),
+            }
+        }
+        let asked = counted.iter().filter(|_| self.tells_memory);
+        let asked = asked.map(|(key, _)| memory_usage(&key.name));
+        let answers = self.source.ask_all(asked)?;
+        for (at, (mut key, items)) in counted.into_iter().enumerate() {
+            key.bytes = answers.get(at).and_then(number).unwrap_or(UNKNOWN_BYTES);
+            let (used, max) = (key.bytes, self.value_bytes_max);
+            if used.saturating_sub(items * ITEM_OVERHEAD_BYTES_MAX + UNKNOWN_BYTES) / 2 > max {
+                let why = format!("the value takes {used} bytes of memory, and the limit is {max}");
+                self.add(&key.name, Work::LeaveOut(why));
+            } else {
+                fitting.push(key);
+            }
+        }
+        Ok(fitting)
+    }
+
+    /// Reads each value in one transaction with its deadline.
+    fn ask_values(&mut self, keys: &[Key]) -> Result<(), Failure> {
+        let (deadline, since_ms) = match self.has_absolute_times {
+            true => ("PEXPIRETIME", 0),
+            false => ("PTTL", now_ms()),
+        };
+        let mut answers = self.source.ask_all(keys.iter().flat_map(|key| {
+            let (name, arguments) = key.of_type.read;
+            let mut read = on_key(name, &key.name);
+            read.arg(arguments);
+            [cmd("MULTI"), read, on_key(deadline, &key.name), cmd("EXEC")]
+        }))?;
+        for (key, answers) in keys.iter().zip(answers.chunks_mut(4)) {
+            for queued in &mut answers[..3] {
+                self.source.parse::<()>(std::mem::take(queued))?;
+            }
+            let results = answers[3].as_sequence().unwrap_or_default();
+            let work = match results {
+                [_, Answer::Int(-2)] => Work::Gone,
+                [content, Answer::Int(ms)] => match words(content).and_then(key.of_type.build) {
+                    Some(value) => {
+                        let expires_ms = u64::try_from(*ms).ok().map(|ms| since_ms + ms);
+                        self.work_for(key, value, expires_ms)?
+                    }
+                    None => Work::LeaveOut("its type changed while it was read".to_owned()),
+                },
+                _ => Work::LeaveOut("the server has not returned its value".to_owned()),
+            };
+            self.add(&key.name, work);
+        }
+        Ok(())
+    }
+
+    /// Checks the exact size of a value, which may also have grown since it was measured.
+    fn work_for(
+        &mut self,
+        key: &Key,
+        value: RedisValue,
+        expires_ms: Option<u64>,
+    ) -> Result<Work, Failure> {
+        let stored = Operation::Redis(KeyCommand::restore(&value)).encode();
+        let checked = check("items", value.items(), Limits::default().items_max)
+            .and_then(|()| match value {
+                RedisValue::List(_) => check("bytes", value.bytes(), RedisValue::LIST_BYTES_MAX),
+                _ => Ok(()),
+            })
+            .and_then(|()| check("bytes", stored.len(), self.value_bytes_max));
+        if let Err(why) = checked {
+            return Ok(Work::LeaveOut(why));
+        }
+        if let (RedisValue::Hash(fields), true) = (&value, self.database.has_fields_with_deadlines)
+        {
+            let mut ask = on_key("HPTTL", &key.name);
+            ask.arg(("FIELDS", fields.len()));
+            ask.arg(Vec::from_iter(fields.keys().map(|field| &field[..])));
+            // -1 stands for a field without a deadline, and -2 for one that was just deleted.
+            let left_ms: Vec<i64> = self.source.ask(&ask)?;
+            if left_ms.iter().any(|ms| *ms >= 0) {
+                let why = "its fields have deadlines, and in Quorate only a whole key has one";
+                return Ok(Work::LeaveOut(why.to_owned()));
+            }
+        }
+        let value = TypedValue::Redis(value);
+        Ok(Work::Store(StoredTyped { value, expires_ms }, stored.len()))
+    }
+}
+
+pub(super) fn on_key(name: &str, key: &[u8]) -> Cmd {
+    let mut command = cmd(name);
+    command.arg(key);
+    command
+}
+
+fn memory_usage(key: &[u8]) -> Cmd {
+    let mut command = cmd("MEMORY");
+    command.arg(("USAGE", key, "SAMPLES", 0));
+    command
+}
+
+fn check(unit: &str, size: usize, max: usize) -> Result<(), String> {
+    match size <= max {
+        true => Ok(()),
+        false => Err(format!(
+            "the value has {size} {unit}, and the limit is {max}"
+        )),
+    }
+}
+
+fn number(answer: &Answer) -> Option<usize> {
+    match answer {
+        Answer::Int(number) => usize::try_from(*number).ok(),
+        _ => None,
+    }
+}
+
+/// The text, or the texts of a list. `None` for an error.
+fn words(answer: &Answer) -> Option<Vec<Bytes>> {
+    let word = |answer: &Answer| match answer {
+        Answer::BulkString(word) => Some(Bytes::copy_from_slice(word)),
+        _ => None,
+    };
+    match answer {
+        Answer::Array(all) => all.iter().map(word).collect(),
+        one => Some(vec![word(one)?]),
+    }
+}
+
+fn pairs(words: Vec<Bytes>) -> impl Iterator<Item = (Bytes, Bytes)> {
+    let mut words = words.into_iter();
+    std::iter::from_fn(move || words.next().zip(words.next()))
+}

@@ -1,0 +1,186 @@
+//! What an import from Redis prints.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Instant;
+
+use quorate_redis::{DATABASES, refusal_of};
+use serde::Serialize;
+use serde_json::{Value as Json, json};
+
+use crate::failure::Failure;
+use crate::output::{self, Format, human_bytes};
+use crate::progress::RunProgress;
+
+/// Replicas and the import itself send these commands. Redis 6 counts no subcommands.
+const NOT_OF_APPLICATIONS: &[&str] = &[
+    "hpttl",
+    "memory",
+    "memory|usage",
+    "psync",
+    "replconf",
+    "sync",
+];
+
+/// How many keys the JSON document names, because it is kept in memory. The text names all.
+const LISTED_MAX: usize = 1_000;
+
+/// How much of a key the text shows.
+const KEY_CHARS_MAX: usize = 200;
+
+/// What has become of a key. The numbers are its size in bytes.
+pub(super) enum Outcome {
+    Stored(usize),
+    Unchanged(usize),
+    Deleted,
+    Gone,
+    LeftOut(String),
+}
+
+/// The members of the JSON document.
+#[derive(Default, Serialize)]
+struct Counts {
+    /// The keys that fit.
+    keys: u64,
+    bytes: u64,
+    stored: u64,
+    deleted: u64,
+    left_out: u64,
+    left_out_keys: Vec<Json>,
+    /// Only for a check.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    refused_commands: Option<Vec<Json>>,
+    seconds: f64,
+}
+
+pub(super) struct Report {
+    format: Format,
+    began: Instant,
+    progress: RunProgress,
+    counts: Counts,
+}
+
+impl Report {
+    /// Expects so many keys. A check also passes the commands that the source has run.
+    pub(super) fn start(
+        format: Format,
+        keys: u64,
+        commands: Option<BTreeMap<String, u64>>,
+    ) -> Result<Report, Failure> {
+        let mut report = Report {
+            format,
+            began: Instant::now(),
+            progress: RunProgress::start("keys", Some(keys), None),
+            counts: Counts::default(),
+        };
+        let Some(mut commands) = commands else {
+            return Ok(report);
+        };
+        commands.retain(|name, _| !NOT_OF_APPLICATIONS.contains(&&**name));
+        let mut refused = Vec::new();
+        for (name, calls) in commands {
+            let words = Vec::from_iter(name.split('|'));
+            if let Some(why) = refusal_of(words[0], words.get(1).copied()) {
+                let command = words.join(" ").to_uppercase();
+                report.print(&format!("command {command} (calls: {calls}): {why}"))?;
+                refused.push(json!({ "command": command, "calls": calls, "why": why }));
+            }
+        }
+        report.counts.refused_commands = Some(refused);
+        Ok(report)
+    }
+
+    fn print(&self, line: &str) -> Result<(), Failure> {
+        match self.format {
+            Format::Table => self.progress.above(|| output::line(line)),
+            Format::Json => Ok(()),
+        }
+    }
+
+    /// Waits for `work`, and shows the progress meanwhile.
+    pub(super) async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        loop {
+            tokio::select! {
+                result = &mut work => return result,
+                () = self.progress.due() => self.progress.print_line(),
+            }
+        }
+    }
+
+    pub(super) fn count(
+        &mut self,
+        database: u32,
+        key: &str,
+        outcome: Outcome,
+    ) -> Result<(), Failure> {
+        self.counts.stored += u64::from(matches!(outcome, Outcome::Stored(_)));
+        match outcome {
+            Outcome::Stored(bytes) | Outcome::Unchanged(bytes) => {
+                self.counts.keys += 1;
+                self.counts.bytes += bytes as u64;
+                self.progress.advance(bytes as u64);
+            }
+            Outcome::Deleted => self.counts.deleted += 1,
+            Outcome::Gone => self.progress.advance(0),
+            Outcome::LeftOut(why) => {
+                self.progress.advance(0);
+                let shown = match key.char_indices().nth(KEY_CHARS_MAX) {
+                    Some((end, _)) => format!("{}…", &key[..end]),
+                    None => key.to_owned(),
+                };
+                self.print(&format!("key '{shown}' in database {database}: {why}"))?;
+                self.leave_out(1, json!({ "database": database, "key": key, "why": why }));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn leave_out_database(&mut self, database: u32, keys: u64) -> Result<(), Failure> {
+        let why = format!("Quorate has only the databases 0 to {}", DATABASES - 1);
+        self.print(&format!("database {database} (keys: {keys}): {why}"))?;
+        self.leave_out(keys, json!({ "database": database, "why": why }));
+        Ok(())
+    }
+
+    fn leave_out(&mut self, keys: u64, entry: Json) {
+        self.counts.left_out += keys;
+        if self.counts.left_out_keys.len() < LISTED_MAX {
+            self.counts.left_out_keys.push(entry);
+        }
+    }
+
+    /// Prints the result. Fails if something does not fit, or if the run has `ended` early.
+    pub(super) fn finish(self, ended: Result<(), Failure>) -> Result<(), Failure> {
+        self.progress.finish();
+        let seconds = self.began.elapsed().as_secs_f64();
+        let counts = Counts {
+            seconds,
+            ..self.counts
+        };
+        let refused = counts.refused_commands.as_ref().map(Vec::len);
+        ended.map_err(|why| match refused {
+            Some(_) => why,
+            None => Failure::new(format!(
+                "{why}\nThe import is incomplete. Run it again with --overwrite."
+            )),
+        })?;
+        let (keys, stored, left_out) = (counts.keys, counts.stored, counts.left_out);
+        let result = match refused {
+            Some(refused) => format!("{keys} fit, {left_out} do not; {refused} refused commands"),
+            None => format!(
+                "{stored} stored, {} unchanged, {} deleted, {left_out} left out",
+                keys - stored,
+                counts.deleted
+            ),
+        };
+        let (all, bytes) = (keys + left_out, human_bytes(counts.bytes));
+        match self.format {
+            Format::Json => output::json(&counts)?,
+            Format::Table => {
+                output::line(&format!("{all} keys, {bytes} in {seconds:.1} s: {result}"))?;
+            }
+        }
+        Failure::reported_unless(left_out == 0 && refused.unwrap_or(0) == 0)
+    }
+}

@@ -1,0 +1,198 @@
+//! The connection to the server that an import reads. All functions block.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use redis::{ClientTlsConfig, Cmd, Connection, IntoConnectionInfo as _, RedisError};
+use redis::{ErrorKind, TlsCertificates, Value as Answer, cmd};
+
+use crate::failure::Failure;
+
+/// How long the server may be silent.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Other users of a machine can see the arguments of a process, but not its environment.
+const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
+
+/// The files for a connection with TLS.
+#[derive(clap::Args)]
+pub(super) struct TlsArgs {
+    /// Trust this CA for rediss://, instead of those of the system
+    #[arg(long, value_name = "FILE", requires = "url")]
+    from_ca: Option<PathBuf>,
+
+    /// The certificate of the client, if the server asks for one
+    #[arg(long, value_name = "FILE", requires_all = ["url", "from_key"])]
+    from_certificate: Option<PathBuf>,
+
+    /// The private key of that certificate
+    #[arg(long, value_name = "FILE", requires = "from_certificate")]
+    from_key: Option<PathBuf>,
+}
+
+/// What `INFO` says about a database that has keys.
+#[derive(Clone, Copy)]
+pub(super) struct Database {
+    pub(super) keys: u64,
+    pub(super) has_fields_with_deadlines: bool,
+}
+
+/// A running Redis or Valkey.
+pub(super) struct Source {
+    connection: Connection,
+    /// The host and the port. Errors name these and never the URL, which may have a password.
+    address: String,
+}
+
+impl TlsArgs {
+    /// `None` if no file was named.
+    fn load(&self) -> Result<Option<TlsCertificates>, Failure> {
+        let read = |path: &Option<PathBuf>| {
+            let read = |path: &PathBuf| {
+                fs::read(path).map_err(|why| Failure::io(format!("read {}", path.display()), &why))
+            };
+            path.as_ref().map(read).transpose()
+        };
+        let client = read(&self.from_certificate)?.zip(read(&self.from_key)?);
+        let files = TlsCertificates {
+            root_cert: read(&self.from_ca)?,
+            client_tls: client.map(|(client_cert, client_key)| ClientTlsConfig {
+                client_cert,
+                client_key,
+            }),
+        };
+        Ok((files.root_cert.is_some() || files.client_tls.is_some()).then_some(files))
+    }
+}
+
+impl Source {
+    pub(super) fn connect(url: &str, tls: &TlsArgs) -> Result<Source, Failure> {
+        // A part of a password could be mistaken for the address, if more follows the port.
+        let url = redis::parse_redis_url(url).filter(|url| {
+            matches!(url.path(), "" | "/") && url.query().is_none() && url.fragment().is_none()
+        });
+        let Some(mut info) = url.and_then(|url| url.into_connection_info().ok()) else {
+            return Err(Failure::Usage(format!(
+                "--from must be redis://[USER[:PASSWORD]@]HOST[:PORT], or rediss:// for TLS. Name \
+                 no database, because all of them are copied. Put a password with special \
+                 characters into {PASSWORD_VARIABLE}"
+            )));
+        };
+        let login = info.redis_settings().clone();
+        if let (None, Ok(password)) = (login.password(), std::env::var(PASSWORD_VARIABLE)) {
+            info = info.set_redis_settings(login.set_password(password));
+        }
+        let address = info.addr().to_string();
+        // Only the first call in a process has an effect.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let client = match tls.load()? {
+            Some(files) => redis::Client::build_with_tls(info, files),
+            None => redis::Client::open(info),
+        };
+        let connection = client.and_then(|client| {
+            let connection = client.get_connection_with_timeout(TIMEOUT)?;
+            connection.set_read_timeout(Some(TIMEOUT))?;
+            connection.set_write_timeout(Some(TIMEOUT))?;
+            Ok(connection)
+        });
+        Ok(Source {
+            connection: connection.map_err(|error| failure(&address, &error))?,
+            address,
+        })
+    }
+
+    /// Sends commands as a pipeline. An error of a command is among the answers.
+    ///
+    /// The library's own pipelines wait for the timeout once for each command.
+    pub(super) fn ask_all(
+        &mut self,
+        commands: impl IntoIterator<Item = Cmd>,
+    ) -> Result<Vec<Answer>, Failure> {
+        let packed = Vec::from_iter(commands.into_iter().map(|one| one.get_packed_command()));
+        if packed.is_empty() {
+            return Ok(Vec::new());
+        }
+        let sent = self.connection.send_packed_command(&packed.concat());
+        let receive = |_| self.connection.recv_response();
+        let answers = sent.and_then(|()| packed.iter().map(receive).collect());
+        answers.map_err(|error| failure(&self.address, &error))
+    }
+
+    /// Sends one command, which must succeed.
+    pub(super) fn ask<T: redis::FromRedisValue>(&mut self, command: &Cmd) -> Result<T, Failure> {
+        let answer = command.query(&mut self.connection);
+        answer.map_err(|error| failure(&self.address, &error))
+    }
+
+    /// Converts the answer to a command that must succeed.
+    pub(super) fn parse<T: redis::FromRedisValue>(&self, answer: Answer) -> Result<T, Failure> {
+        let parsed = answer.extract_error();
+        let parsed = parsed.and_then(|answer| Ok(redis::from_redis_value(answer)?));
+        parsed.map_err(|error| failure(&self.address, &error))
+    }
+
+    /// The databases that have keys. Fails if the server may have only a part of the data.
+    pub(super) fn databases(&mut self) -> Result<BTreeMap<u32, Database>, Failure> {
+        let info: String = self.ask(&cmd("INFO"))?;
+        let mut databases = BTreeMap::new();
+        for (name, text) in info.lines().filter_map(|line| line.split_once(':')) {
+            if let Some(number) = name.strip_prefix("db").and_then(|n| n.parse().ok()) {
+                // Redis and Valkey have different names for it.
+                let hashes = count(text, "subexpiry") + count(text, "keys_with_volatile_items");
+                let database = Database {
+                    keys: count(text, "keys"),
+                    has_fields_with_deadlines: hashes > 0,
+                };
+                databases.insert(number, database);
+            }
+            let why = match (name, text) {
+                ("cluster_enabled", "1") => {
+                    "is a node of a Redis Cluster, which cannot be imported"
+                }
+                ("redis_mode" | "server_mode", "sentinel") => "is a Sentinel: name its master",
+                ("loading", "1") => "is still loading its data: try again later",
+                ("master_link_status", "down") => "is a replica that has lost its master",
+                _ => continue,
+            };
+            return Err(Failure::new(format!("{} {why}", self.address)));
+        }
+        Ok(databases)
+    }
+
+    /// The commands that the server has run, each with the number of its calls.
+    pub(super) fn commands(&mut self) -> Result<BTreeMap<String, u64>, Failure> {
+        let info: String = self.ask(cmd("INFO").arg("commandstats"))?;
+        let rows = info.lines().filter_map(|line| {
+            let (name, text) = line.strip_prefix("cmdstat_")?.split_once(':')?;
+            Some((name.to_owned(), count(text, "calls")))
+        });
+        Ok(rows.filter(|(_, calls)| *calls > 0).collect())
+    }
+}
+
+/// A number in a text such as `keys=3,expires=1`. 0 if it is missing.
+fn count(text: &str, name: &str) -> u64 {
+    let mut parts = text.split(',');
+    let digits = parts.find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
+    digits.and_then(|digits| digits.parse().ok()).unwrap_or(0)
+}
+
+fn failure(address: &str, error: &RedisError) -> Failure {
+    let text = error.to_string();
+    let why = if error.kind() == ErrorKind::AuthenticationFailed {
+        "the user name or the password is wrong".to_owned()
+    } else if error.code() == Some("NOAUTH") {
+        format!("it needs a password: put it into {PASSWORD_VARIABLE}")
+    } else if error.is_timeout() {
+        format!("no answer within {TIMEOUT:?}")
+    } else if text.contains("UnknownIssuer") {
+        format!("{text}: name its CA with --from-ca")
+    } else if error.is_connection_dropped() && !error.is_connection_refusal() {
+        format!("{text}. A server with TLS needs rediss://, and perhaps --from-certificate")
+    } else {
+        text
+    };
+    Failure::new(format!("cannot read from {address}: {why}"))
+}

@@ -1,0 +1,35 @@
+//! Which commands Quorate would refuse, judged only by their names.
+
+use crate::{Command, refused};
+
+/// The commands that Quorate has only in part, with the subcommands that always work.
+const IN_PART: &[(&str, &str)] = &[
+    (
+        "client",
+        "getname id info list no-evict no-touch setinfo setname",
+    ),
+    ("command", "count docs info list"),
+    ("config", "get resetstat rewrite"),
+    ("function", "flush"),
+    ("script", "exists flush load"),
+];
+
+/// Why Quorate refuses a command that another server has counted. `None` if Quorate has it. Both
+/// names are in small letters.
+#[must_use]
+pub fn refusal_of(name: &str, subcommand: Option<&str>) -> Option<&'static str> {
+    if Command::named(name.as_bytes()).is_none() {
+        let known = refused::find(name.as_bytes());
+        return Some(known.map_or("Quorate has no such command", |(_, why)| why));
+    }
+    let working = IN_PART.iter().find(|(command, _)| *command == name);
+    match (name, subcommand.zip(working)) {
+        // The port accepts only one channel, on which no message ever comes.
+        ("subscribe", _) => refusal_of("publish", None),
+        ("config", Some(("set", _))) => Some("Quorate refuses settings that would change answers"),
+        (_, Some((subcommand, (_, all)))) if !all.split(' ').any(|one| one == subcommand) => {
+            Some("Quorate has no such subcommand")
+        }
+        _ => None,
+    }
+}
