@@ -45,6 +45,12 @@ def content(port, database):
     """All keys of a database, each with its type, its value and its deadline."""
     client = redis.Redis(port=port, db=database)
     keys = sorted(set(client.scan_iter(count=1_000)))
+    # A busy node refuses a part of a long pipeline.
+    parts = [read_keys(client, keys[at : at + 50]) for at in range(0, len(keys), 50)]
+    return {key: found for part in parts for key, found in part.items()}
+
+
+def read_keys(client, keys):
     pipeline = client.pipeline(transaction=False)
     for key in keys:
         pipeline.type(key)
