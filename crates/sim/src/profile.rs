@@ -257,6 +257,8 @@ pub enum Mutant {
     /// Replicas do not get what a deleted value of a Redis client leaves behind. So a field that is
     /// added at the same time remains.
     LoseMarks,
+    /// A replica that gets two new elements of a list from another one swaps them.
+    ReorderLists,
     /// Each command of a Redis client runs twice.
     RunTwice,
     /// The writes of a script to two keys of a tag are two requests.

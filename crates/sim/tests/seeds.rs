@@ -177,6 +177,7 @@ test_mutants! {
         ForgetLevel
         LoseEnds
         LoseMarks
+        ReorderLists
         RunTwice
         TearScript
         IgnoreWatch

@@ -254,6 +254,21 @@ impl World {
                     !is_redis || !quorate_crdt::is_removal(&item.payload)
                 });
             }),
+            // The two elements of a push differ only in their last byte.
+            Mutant::ReorderLists
+                if merge
+                    .changes
+                    .iter()
+                    .all(|one| one.key.starts_with(b"list-")) =>
+            {
+                edit_records(merge, |live, _| {
+                    for item in live {
+                        if let [start @ .., last @ (b'a' | b'b')] = &item.payload[..] {
+                            item.payload = [start, &[last ^ b'a' ^ b'b']].concat().into();
+                        }
+                    }
+                });
+            }
             Mutant::OverwriteEverywhere if merge.changes.len() == 1 => {
                 let stored = self.stored_by(to, &merge.changes[0].key);
                 edit_records(merge, |live, removed| {

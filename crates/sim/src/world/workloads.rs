@@ -4,6 +4,7 @@
 //! Every seed has [`Registers`]. Each other workload is in some of the seeds. It has a random
 //! stream of its own, so a seed without it runs as if it did not exist.
 
+mod collections;
 mod combinations;
 pub(super) mod expiring;
 mod redis;
@@ -13,6 +14,7 @@ pub(super) mod typed;
 
 use quorate_protocol::{BucketAction, BucketKind, BucketRequest, KeyWrite, PropertyChanges, Write};
 
+use self::collections::Collections;
 use self::combinations::Combinations;
 use self::expiring::Expiring;
 use self::redis::RedisClients;
@@ -101,6 +103,9 @@ pub(super) fn draw(
         redis.map(boxed),
         transfers.map(boxed),
         Combinations::draw(seed, profile.copies).map(boxed),
+        Collections::draw(seed, is_calm)
+            .filter(|_| !profile.updates)
+            .map(boxed),
     ];
     all.into_iter().flatten().collect()
 }

@@ -100,14 +100,18 @@ pub(super) struct RedisClients {
 }
 
 fn write(key: &str, operations: &[Operation]) -> KeyWrite {
+    write_to(BUCKET_NAME, key, operations)
+}
+
+pub(super) fn write_to(bucket: &str, key: &str, operations: &[Operation]) -> KeyWrite {
     let change = Action::Change(Change {
         operations: operations.iter().map(Operation::encode).collect(),
         ..Change::default()
     });
-    KeyWrite::new(BUCKET_NAME, key, change)
+    KeyWrite::new(bucket, key, change)
 }
 
-fn command(line: &str) -> Operation {
+pub(super) fn command(line: &str) -> Operation {
     Operation::Redis(KeyCommand::parse(line).expect("a known command"))
 }
 
@@ -416,6 +420,11 @@ impl RedisClients {
     }
 }
 
+/// Whether the run had no faults. Nodes that are declared dead count as a fault.
+pub(super) fn is_healthy(world: &World) -> bool {
+    !world.profile.faults && world.losses.is_empty() && world.gone.is_empty()
+}
+
 /// Reads a value at rest. Fails with a sentence if the answer is not a value of kind `redis`.
 fn value_at_rest(world: &mut World, key: &str) -> Result<Option<RedisValue>, String> {
     match world.read_at_rest(BUCKET_NAME, key).map(Answer::of_key) {
@@ -537,9 +546,7 @@ impl Workload for RedisClients {
     fn check(&mut self, world: &mut World) {
         let was_full = world.accidents.contains_key("full disk");
         self.all_deletes_hide = world.profile.regions > 1 && !was_full;
-        // Nodes that are declared dead count as a fault.
-        let are_healthy = !world.profile.faults && world.losses.is_empty() && world.gone.is_empty();
-        if self.is_calm || are_healthy {
+        if self.is_calm || is_healthy(world) {
             world.violations.extend(self.check_numbers());
         }
         if world.has_lost_track() {
