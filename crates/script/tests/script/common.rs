@@ -39,6 +39,7 @@ pub(crate) fn answer(words: Vec<Bytes>) -> Reply {
     match &words[0][..] {
         b"list" => Reply::Array(rest()),
         b"map" => Reply::Map(rest()),
+        b"pairs" => Reply::Pairs(rest()),
         b"set" => Reply::Set(rest()),
         b"many" => Reply::Array(vec![bulk("x"); 20_000]),
         b"count" => Reply::Int(words.len() as i64 - 1),

@@ -72,6 +72,11 @@ async fn scripts_can_use_resp3() {
             "redis.setresp(3) return redis.call('nil') ~= nil",
             Reply::Bool(false),
         ),
+        (
+            "redis.setresp(3) return redis.call('pairs', 'a', 1, 'b', 2)[2][1]",
+            bulk("b"),
+        ),
+        ("return redis.call('pairs', 'a', 1, 'b', 2)[3]", bulk("b")),
         // The next script begins with RESP2 again.
         ("return redis.call('true')", Reply::Int(1)),
     ])
