@@ -103,7 +103,7 @@ fn shown_in(answer: Answer) -> Option<Vec<String>> {
 impl Collections {
     /// Creates the clients, if the seed has this workload.
     pub(super) fn draw(seed: u64, is_calm: bool) -> Option<Self> {
-        let mut rng = stream(seed, 11);
+        let mut rng = stream(seed, 12);
         rng.random_bool(0.25).then(|| Collections {
             rng,
             is_calm,
