@@ -16,7 +16,7 @@ use super::*;
 
 /// The lowest caller id of these requests.
 const CALLERS: u64 = 5 << 44;
-const BUCKET_NAME: &str = "transfers";
+const BUCKET_NAME: &str = "transfers-redis";
 const KEYS: [&str; 3] = ["count", "from", "to"];
 /// How long the clients use a tag, in microseconds.
 const TAG_US: u64 = 6_000_000;
