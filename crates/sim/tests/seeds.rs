@@ -68,7 +68,9 @@ fn seeds_with_faults_hold() {
         "hanging disk",
         "ParkedRefused",
     ];
-    hold((0..120).map(|seed| (seed, Profile::SHORT)), &sometimes);
+    // In seed 140, an exchange streams its records.
+    let seeds = (0..120).chain([140]);
+    hold(seeds.map(|seed| (seed, Profile::SHORT)), &sometimes);
 }
 
 #[test]
