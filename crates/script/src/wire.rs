@@ -233,7 +233,8 @@ impl Reader {
 /// The first word of an error is its code. A text without one gets `ERR`.
 fn error_of(text: String) -> Error {
     let code = text.split(' ').next().unwrap_or_default();
-    let has_code = !code.is_empty() && code.bytes().all(|byte| byte.is_ascii_uppercase());
+    let is_in_code = |byte| matches!(byte, b'A'..=b'Z' | b'0'..=b'9' | b'_');
+    let has_code = !code.is_empty() && code.bytes().all(is_in_code);
     Error::from_text(match has_code {
         true => text,
         false => format!("ERR {text}"),

@@ -52,6 +52,10 @@ local function safe_unpack(list, first, last)
     if type(list) ~= 'table' then
         error("bad argument #1 to 'unpack' (table expected, got " .. type(list) .. ')', 2)
     end
+    -- The arguments count towards Lua's limit of 8,000 values.
+    if first == nil and last == nil then
+        return unpack(list)
+    end
     first, last = tonumber(first or 1), tonumber(last or #list)
     if not (first and last) then
         error("bad argument to 'unpack' (number expected)", 2)
@@ -62,6 +66,19 @@ local function safe_unpack(list, first, last)
     return unpack(list, first, last)
 end
 
+local function is_error_reply(value)
+    return type(value) == 'table' and type(rawget(value, 'err')) == 'string'
+end
+
+-- As in Redis, `pcall` returns the error of a command as a string, so a script can concatenate it.
+local function caught(is_done, ...)
+    if not is_done and is_error_reply((...)) then
+        return false, rawget((...), 'err')
+    end
+    return is_done, ...
+end
+local function text_pcall(...) return caught(pcall(...)) end
+
 -- All strings share one metatable, which leads to the real library.
 getmetatable('').__metatable = false
 string.dump, string.gfind = nil, nil
@@ -71,7 +88,7 @@ local libraries = {
 }
 local shared = {
     assert = assert, error = error, getmetatable = getmetatable, ipairs = ipairs, next = next,
-    pairs = pairs, pcall = pcall, rawequal = rawequal, rawget = rawget, rawset = rawset,
+    pairs = pairs, pcall = text_pcall, rawequal = rawequal, rawget = rawget, rawset = rawset,
     select = select, setmetatable = setmetatable, tonumber = tonumber, tostring = tostring,
     type = type, unpack = safe_unpack, xpcall = xpcall, _VERSION = _VERSION,
 }
@@ -112,7 +129,7 @@ return function(script, digest, keys, arguments)
     local is_done, result = pcall(setfenv(script, environment))
     -- The compiled script stays, and must not keep the arguments alive.
     setfenv(script, no_globals)
-    if is_done or type(result) == 'table' and type(rawget(result, 'err')) == 'string' then
+    if is_done or is_error_reply(result) then
         return result, is_resp3, false
     elseif result == 'not enough memory' then
         return nil, false, true

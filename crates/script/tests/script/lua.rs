@@ -35,6 +35,10 @@ async fn values_are_converted_as_in_redis() {
         ("return redis.call('ok')", Reply::ok()),
         ("return redis.call('double')", bulk("1.5")),
         ("return redis.pcall('x').err", bulk("WRONGTYPE not this")),
+        (
+            "return select(2, pcall(redis.call, 'x'))",
+            bulk("WRONGTYPE not this"),
+        ),
         ("return redis.sha1hex('')", bulk(empty_digest)),
         ("return {ok='a\\r\\n+b'}", Reply::Simple("a  +b".into())),
         ("return {unpack({'a', 'b', 'c'}, 2)}", list(&["b", "c"])),
@@ -107,6 +111,10 @@ async fn commands_and_replies_can_have_thousands_of_elements() {
         ),
         (call, Reply::Int(7990)),
         (
+            "local t = {} for i = 1, 7999 do t[i] = i end return redis.call('count', unpack(t))",
+            Reply::Int(7999),
+        ),
+        (
             "return #redis.call('list', ('x'):rep(8e6))[1]",
             Reply::Int(8_000_000),
         ),
@@ -119,15 +127,11 @@ async fn errors_say_what_is_wrong() {
     let pool = Pool::new(settings());
     let absent = "ERR user_script:1: Script attempted to access nonexistent global variable";
     for (text, expected) in [
-        ("return redis.error_reply('MY words')", "MY words"),
+        ("return redis.error_reply('MY_1 words')", "MY_1 words"),
         ("return redis.error_reply('my words')", "ERR my words"),
         ("error({err='MY words'})", "MY words"),
         ("error({})", "ERR unknown error"),
         ("redis.call('x') return 1", "WRONGTYPE not this"),
-        (
-            "return select(2, pcall(redis.call, 'x'))",
-            "WRONGTYPE not this",
-        ),
         ("redis.call()", "ERR Please specify at least one argument"),
         (
             "redis.call('list', {})",
