@@ -1,0 +1,92 @@
+"""Uses the port through libraries that need lists, sorted sets, or scripts with several keys."""
+
+import asyncio
+import queue
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import limits
+import pytest
+import redis
+from apscheduler.jobstores.redis import RedisJobStore
+from apscheduler.schedulers.background import BackgroundScheduler
+from cashews import Cache
+from sites import eventually
+
+
+@pytest.fixture(params=["moving-window", "sliding-window-counter"])
+def limiter(request, url):
+    return limits.strategies.STRATEGIES[request.param](limits.storage.storage_from_string(url))
+
+
+def test_a_window_of_limits_admits_exactly_its_limit(limiter, name):
+    limit = limits.parse("25/hour")
+    with ThreadPoolExecutor(4) as pool:
+        assert sum(pool.map(lambda _: limiter.hit(limit, name), range(40))) == 25
+    assert limiter.get_window_stats(limit, name).remaining == 0
+    assert limiter.hit(limit, f"{name}-other", cost=20)
+    assert limiter.get_window_stats(limit, f"{name}-other").remaining == 5
+    limiter.clear(limit, name)
+    assert limiter.hit(limit, name)
+
+
+def test_a_window_of_limits_moves_on(limiter, name):
+    limit, began = limits.parse("4 per 2 seconds"), time.time()
+    assert limiter.hit(limit, name, cost=4)
+    # The sliding window renames its key meanwhile.
+    eventually(lambda: limiter.hit(limit, name))
+    assert time.time() - began > 1.99
+
+
+# The job store pickles the name of a job's function, so the function cannot be a closure.
+runs = queue.Queue()
+
+
+def job(word):
+    runs.put(word)
+
+
+def test_apscheduler_runs_the_jobs_that_another_scheduler_has_stored(url, name):
+    def scheduler():
+        pool = redis.ConnectionPool.from_url(url)
+        store = RedisJobStore(0, f"{name}.jobs", f"{name}.run_times", connection_pool=pool)
+        defaults = {"misfire_grace_time": None}
+        return BackgroundScheduler(jobstores={"default": store}, job_defaults=defaults)
+
+    first, second = scheduler(), scheduler()
+    first.start(paused=True)
+    first.add_job(job, "interval", ["later"], id="later", hours=1)
+    first.add_job(job, "interval", ["paused"], id="paused", seconds=0.1).pause()
+    first.add_job(job, "interval", ["often"], id="often", seconds=0.1)
+    first.add_job(job, "date", ["once"], id="once")
+    second.start()
+    try:
+        words = []
+        eventually(lambda: words.append(runs.get(timeout=10)) or words.count("often") == 3)
+        assert sorted(words) == ["often", "often", "often", "once"]
+        eventually(lambda: [job.id for job in second.get_jobs()] == ["often", "later", "paused"])
+        second.remove_job("later")
+        assert first.get_job("later") is None
+    finally:
+        second.shutdown()
+        first.shutdown()
+
+
+@pytest.mark.filterwarnings("ignore:Call to deprecated close")
+def test_cashews_deletes_the_keys_of_a_tag(url, name):
+    async def use():
+        cache = Cache()
+        # By default, the library hides errors.
+        cache.setup(url, suppress=False)
+        # It takes 100 keys of a tag at a time.
+        keys = [f"{name}:{number}" for number in range(120)]
+        for key in keys:
+            await cache.set(key, "milk", expire="1h", tags=[f"{name}-drinks"])
+        await cache.set(name, "eggs", expire="1h", tags=[f"{name}-food"])
+        assert set(await cache.get_many(*keys)) == {"milk"}
+        await cache.delete_tags(f"{name}-drinks")
+        assert set(await cache.get_many(*keys)) == {None}
+        assert await cache.get(name) == "eggs"
+        await cache.close()
+
+    asyncio.run(use())
