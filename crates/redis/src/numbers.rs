@@ -12,7 +12,7 @@ pub(crate) fn double(text: &[u8]) -> Option<f64> {
 }
 
 /// Writes a double as Redis does: with the fewest digits that identify it, and with an exponent
-/// only if it is very large or small.
+/// if it is very large or small, or has many digits on both sides of its point.
 #[must_use]
 pub fn double_text(number: f64) -> String {
     if number.is_nan() {
@@ -21,7 +21,7 @@ pub fn double_text(number: f64) -> String {
     if number != 0.0 && number.abs() <= (1u64 << 62) as f64 && number.fract() == 0.0 {
         return (number as i64).to_string();
     }
-    if (1e-3..1e18).contains(&number.abs()) {
+    if (1e-3..1e4).contains(&number.abs()) {
         return number.to_string();
     }
     let scientific = format!("{number:e}");
@@ -180,7 +180,8 @@ mod tests {
     #[test]
     fn scores_are_written_as_valkey_writes_them() {
         for text in "0 -3 0.1 1.5 inf -inf 0.000001 1e-7 1.5e-6 0.0012345678 1.2345678e-4 \
-            1000000000000000000 1e+19 1.5e+300 12345678901234567000 5e-324"
+            1000000000000000000 1e+19 1.5e+300 12345678901234567000 5e-324 9999.1234567 \
+            10000.123456 1.00001234567e+4"
             .split(' ')
         {
             assert_eq!(Score::parse(text.as_bytes()).unwrap().to_string(), text);

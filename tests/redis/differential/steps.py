@@ -59,6 +59,16 @@ def shape(reply):
     return (type(reply), [shape(part) for part in reply] if isinstance(reply, list) else None)
 
 
+def with_shortest_scores(reply):
+    """Several texts with 16 or 17 digits can stand for one double. Valkey may print any of them."""
+    if isinstance(reply, list):
+        return type(reply)(map(with_shortest_scores, reply))
+    if not isinstance(reply, bytes):
+        return reply
+    long = rb"(?=[\d.]{17})\d+\.\d+(e[+-]\d+)?"
+    return type(reply)(re.sub(long, lambda m: b"%r%b" % (float(m[0]), m[1] or b""), reply))
+
+
 def items(reply, width):
     words = flat(reply)
     return sorted(repr(words[at : at + width]) for at in range(0, len(words), width))
@@ -100,7 +110,12 @@ class Command:
         # After a command on a copy, one more command deletes the copy.
         theirs = replies[-2 if len(replies) > 2 else -1]
         self.has_succeeded = not isinstance(ours, Error)
-        if repr(ours) != repr(theirs) and not self.may_differ(ours, theirs, replies[0]):
+        if repr(ours) == repr(theirs):
+            return
+        parts = [ours, theirs, replies[0]]
+        if self.name.startswith(("z", "eval")):
+            parts = [with_shortest_scores(part) for part in parts]
+        if repr(parts[0]) != repr(parts[1]) and not self.may_differ(*parts):
             raise Difference(self.words, ours, theirs)
 
     def may_differ(self, ours, theirs, before):
