@@ -178,7 +178,7 @@ fn a_large_value_breaks_no_promise_of_a_command_with_several_keys() {
     let mut client = RedisClient::connect(&addresses[0]);
     let mut fits = |len: &usize| ask(&mut client, &format!("SETRANGE a {len} x")).starts_with(':');
     // The largest value is too large for the request that would copy it.
-    (0..=8 << 20)
+    ((8 << 20) - 64..=8 << 20)
         .rev()
         .step_by(16)
         .find(|len| fits(len))

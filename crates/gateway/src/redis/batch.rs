@@ -236,15 +236,17 @@ impl Batch {
         let Some(slot) = self.add_slot(command, arguments).await else {
             return;
         };
-        for _ in 1..parts.len() {
-            if !caller.admit() {
-                if self.transaction.is_none() {
+        // The keys before a pause do not wait, unless they must be stored with the later ones.
+        let may_divide = self.transaction.is_none()
+            && parts.len() > 1
+            && common_tag(command.keys(arguments)).is_none();
+        for (at, (key, part)) in parts.enumerate() {
+            if at > 0 && !caller.admit() {
+                if may_divide {
                     self.run().await;
                 }
                 caller.wait_for_quota().await;
             }
-        }
-        for (at, (key, part)) in parts.enumerate() {
             let step = Step::OnKey(key.clone(), part.with_seed(random()));
             let tag = key.slice_ref(tag_of(key));
             self.add_task(caller, tag, (slot, at), step).await;
