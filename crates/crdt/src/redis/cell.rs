@@ -32,15 +32,22 @@ pub(super) struct StoredTotal<'a> {
 
 /// A number that identifies a set of dots, whatever their order.
 pub(super) fn fingerprint(dots: impl Iterator<Item = Dot>) -> u64 {
-    let odd = |dot: Dot| (dot.actor.0 >> 64) as u64 ^ (dot.actor.0 as u64) << 1 | 1;
-    let mixed = dots.map(|dot| odd(dot).wrapping_mul(dot.counter));
+    // The last step of SplitMix64 (Steele, Lea and Flood, 2014) makes sums of counters differ.
+    let mix = |x: u64| {
+        let x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        x ^ (x >> 31)
+    };
+    let actor = |dot: Dot| (dot.actor.0 >> 64) as u64 ^ dot.actor.0 as u64;
+    let mixed = dots.map(|dot| mix(actor(dot) ^ mix(dot.counter)));
     mixed.fold(0, u64::wrapping_add)
 }
 
 impl<'a> Cell<'a> {
-    /// Notes a text, unless a later one is known.
+    /// Notes a text, unless a later one is known. A removal has deleted the texts that it has seen,
+    /// so it loses against every text that is left.
     pub(super) fn assign(&mut self, new: Assigned<'a>) {
-        let order = |one: &Assigned<'_>| (one.stamp, one.sibling.range.dot);
+        let order = |one: &Assigned<'_>| (one.text.is_some(), one.stamp, one.sibling.range.dot);
         if self.assigned.is_none_or(|old| order(&old) < order(&new)) {
             self.assigned = Some(new);
         }
@@ -93,8 +100,9 @@ impl<'a> Cell<'a> {
         }
     }
 
-    /// What clients see of a member. If one increment has seen all others, its result counts.
-    /// Otherwise the totals are added in the order of their actors, so all replicas round alike.
+    /// What clients see of a member. That is the reply to the last increment, unless others were
+    /// made at the same time. Then the totals are added in the order of their actors, so all
+    /// replicas round alike.
     pub(super) fn score(&self) -> Option<Score> {
         let mut score = self.assigned.and_then(|one| score_in(one.text?));
         let mut all = None;

@@ -266,6 +266,8 @@ impl<'a, 'n> Writer<'a, 'n> {
                 self.removed.insert_range(sibling.range);
             }
         }
+        // New elements before the first old one get positions below the old list. All others get
+        // positions above it.
         let on_left = origins.iter().position(Option::is_some).unwrap_or(0);
         let first = before.first().map_or(0, |(position, ..)| *position);
         let mut last = before.last().map_or(0, |(position, ..)| *position);

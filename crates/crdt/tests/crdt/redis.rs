@@ -442,6 +442,10 @@ fn members_merge_like_fields() {
     // A removed member does not return with all that was added to it.
     let at_once = ["ZINCRBY 1 a", "ZREM a"];
     check_merge("ZINCRBY 5 a; ZADD 1 b", at_once, "ZRANGE 0 -1", "b");
+    // The mark that prevents this does not remove a score that it has not seen.
+    for at_once in [["ZADD 7 a", "ZREM a"], ["ZREM a", "ZADD 7 a"]] {
+        check_merge("ZINCRBY 5 a; ZADD 1 b", at_once, "ZSCORE a", "7");
+    }
 }
 
 /// In the other order, the same numbers are rounded differently.
