@@ -166,6 +166,18 @@ def test_a_bucket_with_keys_needs_overwrite_and_loses_keys_only_with_delete(node
     assert content(port, 9) == {}
 
 
+def test_a_wrong_source_or_a_wrong_option_deletes_and_writes_nothing(nodes, start_valkey, tmp_path):
+    port = nodes.redis_ports[0]
+    redis.Redis(port=port).set("kept", 1)
+    for url, why in [(start_valkey().url, "has no keys"), (f"redis://127.0.0.1:{port}", "itself")]:
+        assert why in run(nodes, url, "--overwrite", "--delete", code=1)
+    assert content(port, 0).keys() == {b"kept"}
+    (tmp_path / "empty").touch()
+    for option in ["--check", "--overwrite"]:
+        command = [os.environ["QUORATE_BINARY"], "import", tmp_path / "empty", option]
+        assert b"cannot be used with" in subprocess.run(command, capture_output=True).stderr
+
+
 def test_a_server_without_absolute_deadlines_can_be_imported(nodes, start_valkey):
     valkey = start_valkey("--rename-command", "PEXPIRETIME", "", "--rename-command", "MEMORY", "")
     fill(redis.Redis(port=valkey.port))

@@ -29,6 +29,10 @@ use read::{Reader, on_key};
 use report::{Outcome, Report};
 use source::{Database, Source, TlsArgs};
 
+/// The arguments of other imports. Each option must name them, because the parser does not require
+/// `--from` beside them.
+const FOR_FILES: [&str; 4] = ["from", "dirs", "bucket", "skip_bad"];
+
 /// The options of an import from Redis.
 #[derive(clap::Args)]
 #[command(next_help_heading = "From Redis or Valkey")]
@@ -39,21 +43,21 @@ pub(crate) struct FromRedis {
         id = "url",
         long = "from",
         value_name = "URL",
-        conflicts_with_all = ["from", "dirs", "bucket", "skip_bad"]
+        conflicts_with_all = FOR_FILES
     )]
     pub(crate) url: Option<String>,
 
     /// Write nothing. List the keys that do not fit, and the commands of the server's clients that
     /// Quorate would refuse. This needs no cluster
-    #[arg(long, requires = "url", conflicts_with_all = ["overwrite", "delete"])]
+    #[arg(long, requires = "url", conflicts_with_all = FOR_FILES, conflicts_with = "overwrite")]
     check: bool,
 
     /// Allow buckets that have keys, and replace the keys that differ
-    #[arg(long, requires = "url")]
+    #[arg(long, requires = "url", conflicts_with_all = FOR_FILES)]
     overwrite: bool,
 
     /// Also delete the keys that the server lacks, in all 16 databases
-    #[arg(long, requires = "overwrite")]
+    #[arg(long, requires = "overwrite", conflicts_with_all = FOR_FILES, conflicts_with = "check")]
     delete: bool,
 
     #[command(flatten)]
@@ -97,6 +101,12 @@ impl FromRedis {
         let mut source = Source::connect(self.url.as_deref().unwrap_or_default(), &self.tls)?;
         let mut databases = source.databases()?;
         let beyond = databases.split_off(&DATABASES.into());
+        if self.delete && databases.is_empty() {
+            return Err(Failure::new(
+                "the server has no keys, so --delete would empty all 16 databases: check its \
+                 address. Nothing was written",
+            ));
+        }
         let commands = self.check.then(|| source.commands()).transpose()?;
         runtime::block_on(async {
             let mut target = None;
@@ -117,16 +127,14 @@ impl FromRedis {
             // The receiver closes only after an error, which is reported instead.
             let (sender, batches) = mpsc::channel(1);
             let send = move |batch| sender.blocking_send(batch).map_err(|_| Failure::Reported);
-            let pruned = target.clone().filter(|_| self.delete);
+            let to_prune = target.clone().filter(|_| self.delete);
             let reader = tokio::task::spawn_blocking(move || {
-                for (&number, &database) in &databases {
+                for &number in databases.keys() {
                     source.ask::<()>(cmd("SELECT").arg(number))?;
                     let take = |jobs| send((number, jobs));
-                    Reader::read_all(&mut source, database, value_bytes_max, take)?;
+                    Reader::read_all(&mut source, number, value_bytes_max, take)?;
                 }
-                pruned.map_or(Ok(()), |target| {
-                    target.find_surplus(&mut source, &databases, send)
-                })
+                to_prune.map_or(Ok(()), |target| target.find_surplus(&mut source, send))
             });
             let written = carry_out(target.as_ref(), batches, &mut report).await;
             let read = reader.await.map_err(Failure::new)?;
@@ -240,7 +248,6 @@ impl Target {
     fn find_surplus(
         &self,
         source: &mut Source,
-        databases: &BTreeMap<u32, Database>,
         send: impl Fn((u32, Vec<Job>)) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let runtime = Handle::current();
@@ -252,11 +259,7 @@ impl Target {
             if shown.map_err(failed)?.kind != BucketKind::Redis.name() {
                 continue;
             }
-            // The source may have fewer than 16 databases.
-            let has_keys = databases.contains_key(&number);
-            if has_keys {
-                source.ask::<()>(cmd("SELECT").arg(number))?;
-            }
+            let has_database = source.select(number)?;
             let mut keys = bucket.keys().r(Quorum::Majority).timeout(self.timeout);
             let mut page = Vec::new();
             while let Some(key) = runtime.block_on(keys.next()).map_err(failed)? {
@@ -264,14 +267,15 @@ impl Target {
                 if !keys.is_page_end() {
                     continue;
                 }
-                let asked = page.iter().filter(|_| has_keys);
-                let asked = asked.map(|key| on_key("EXISTS", &from_text(key)));
-                let mut answers = source.ask_all(asked)?.into_iter();
-                let mut jobs = Vec::new();
-                for key in page.drain(..) {
-                    if !answers.next().map_or(Ok(false), |one| source.parse(one))? {
-                        jobs.push((key, Work::Delete));
-                    }
+                let mut jobs = Vec::from_iter(page.drain(..).map(|key| (key, Work::Delete)));
+                if has_database {
+                    let asked = jobs
+                        .iter()
+                        .map(|(key, _)| on_key("EXISTS", &from_text(key)));
+                    let answers = source.ask_all(asked)?.into_iter();
+                    let exists = answers.map(|answer| source.parse::<bool>(answer));
+                    let mut exists = exists.collect::<Result<Vec<_>, _>>()?.into_iter();
+                    jobs.retain(|_| exists.next() == Some(false));
                 }
                 send((number, jobs))?;
             }

@@ -1,7 +1,7 @@
 //! Reads the keys of a database, and finds out which of them do not fit.
 //!
 //! Each step is one pipeline for all keys of a page. The first steps ask only for types and sizes,
-//! so that a value that is much too large is never transferred.
+//! so that a value that is much too large is not transferred.
 
 use bytes::Bytes;
 use quorate_backup::StoredTyped;
@@ -11,7 +11,7 @@ use quorate_protocol::KEY_BYTES_MAX;
 use quorate_redis::{KeyCommand, RedisValue, Score};
 use redis::{Cmd, Value as Answer, cmd};
 
-use super::source::{Database, Source};
+use super::source::Source;
 use super::{Job, Work};
 use crate::commands::import_lines::now_ms;
 use crate::failure::Failure;
@@ -88,7 +88,8 @@ struct Key {
 /// Reads one database.
 pub(super) struct Reader<'a> {
     source: &'a mut Source,
-    database: Database,
+    /// Its number.
+    database: u32,
     value_bytes_max: usize,
     /// Redis 6 has no `PEXPIRETIME`, and tells only how much time is left.
     has_absolute_times: bool,
@@ -102,11 +103,11 @@ impl Reader<'_> {
     /// Passes all keys of the selected database to `take`, in batches.
     pub(super) fn read_all(
         source: &mut Source,
-        database: Database,
+        database: u32,
         value_bytes_max: usize,
         mut take: impl FnMut(Vec<Job>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        // The error for an unknown command repeats the key, and the library reads errors as UTF-8.
+        // Try with an empty key. An error would repeat the key, and must be UTF-8 for the library.
         let tried = source.ask_all([on_key("PEXPIRETIME", b""), memory_usage(b"")])?;
         let mut reader = Reader {
             source,
@@ -157,7 +158,7 @@ impl Reader<'_> {
                     let (size, half) = (name.len(), KEY_BYTES_MAX / 2 - 1);
                     let why = format!(
                         "the key has {size} bytes, and the limit is {KEY_BYTES_MAX}, or {half} if \
-                         it is not UTF-8"
+                         it is not UTF-8 or begins with \\x"
                     );
                     self.add(&name, Work::LeaveOut(why));
                 }
@@ -202,7 +203,9 @@ impl Reader<'_> {
         for (at, (mut key, items)) in counted.into_iter().enumerate() {
             key.bytes = answers.get(at).and_then(number).unwrap_or(UNKNOWN_BYTES);
             let (used, max) = (key.bytes, self.value_bytes_max);
-            if used.saturating_sub(items * ITEM_OVERHEAD_BYTES_MAX + UNKNOWN_BYTES) / 2 > max {
+            let overhead = items * ITEM_OVERHEAD_BYTES_MAX + UNKNOWN_BYTES;
+            let bytes_min = used.saturating_sub(overhead) / 2;
+            if bytes_min > max {
                 let why = format!("the value takes {used} bytes of memory, and the limit is {max}");
                 self.add(&key.name, Work::LeaveOut(why));
             } else {
@@ -224,6 +227,9 @@ impl Reader<'_> {
             read.arg(arguments);
             [cmd("MULTI"), read, on_key(deadline, &key.name), cmd("EXEC")]
         }))?;
+        // Clients may have given the first field a deadline since the import began.
+        let database = self.source.databases()?.remove(&self.database);
+        let checks_fields = database.is_some_and(|database| database.has_fields_with_deadlines);
         for (key, answers) in keys.iter().zip(answers.chunks_mut(4)) {
             for queued in &mut answers[..3] {
                 self.source.parse::<()>(std::mem::take(queued))?;
@@ -234,7 +240,7 @@ impl Reader<'_> {
                 [content, Answer::Int(ms)] => match words(content).and_then(key.of_type.build) {
                     Some(value) => {
                         let expires_ms = u64::try_from(*ms).ok().map(|ms| since_ms + ms);
-                        self.work_for(key, value, expires_ms)?
+                        self.work_for(key, (value, expires_ms), checks_fields)?
                     }
                     None => Work::LeaveOut("its type changed while it was read".to_owned()),
                 },
@@ -249,8 +255,8 @@ impl Reader<'_> {
     fn work_for(
         &mut self,
         key: &Key,
-        value: RedisValue,
-        expires_ms: Option<u64>,
+        (value, expires_ms): (RedisValue, Option<u64>),
+        checks_fields: bool,
     ) -> Result<Work, Failure> {
         let stored = Operation::Redis(KeyCommand::restore(&value)).encode();
         let checked = check("items", value.items(), Limits::default().items_max)
@@ -262,8 +268,7 @@ impl Reader<'_> {
         if let Err(why) = checked {
             return Ok(Work::LeaveOut(why));
         }
-        if let (RedisValue::Hash(fields), true) = (&value, self.database.has_fields_with_deadlines)
-        {
+        if let (RedisValue::Hash(fields), true) = (&value, checks_fields) {
             let mut ask = on_key("HPTTL", &key.name);
             ask.arg(("FIELDS", fields.len()));
             ask.arg(Vec::from_iter(fields.keys().map(|field| &field[..])));

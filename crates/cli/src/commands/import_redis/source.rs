@@ -133,6 +133,15 @@ impl Source {
         parsed.map_err(|error| failure(&self.address, &error))
     }
 
+    /// Selects a database. Returns false if the server has fewer databases.
+    pub(super) fn select(&mut self, number: u32) -> Result<bool, Failure> {
+        match cmd("SELECT").arg(number).exec(&mut self.connection) {
+            Ok(()) => Ok(true),
+            Err(error) if error.to_string().contains("out of range") => Ok(false),
+            Err(error) => Err(failure(&self.address, &error)),
+        }
+    }
+
     /// The databases that have keys. Fails if the server may have only a part of the data.
     pub(super) fn databases(&mut self) -> Result<BTreeMap<u32, Database>, Failure> {
         let info: String = self.ask(&cmd("INFO"))?;
@@ -152,6 +161,7 @@ impl Source {
                     "is a node of a Redis Cluster, which cannot be imported"
                 }
                 ("redis_mode" | "server_mode", "sentinel") => "is a Sentinel: name its master",
+                ("server_name", "quorate") => "is Quorate itself: name the port of Redis",
                 ("loading", "1") => "is still loading its data: try again later",
                 ("master_link_status", "down") => "is a replica that has lost its master",
                 _ => continue,
@@ -190,7 +200,7 @@ fn failure(address: &str, error: &RedisError) -> Failure {
     } else if text.contains("UnknownIssuer") {
         format!("{text}: name its CA with --from-ca")
     } else if error.is_connection_dropped() && !error.is_connection_refusal() {
-        format!("{text}. A server with TLS needs rediss://, and perhaps --from-certificate")
+        format!("{text}. If the server has TLS, use rediss://, and perhaps --from-certificate")
     } else {
         text
     };
