@@ -25,7 +25,7 @@ pub enum Kind {
     Set,
     /// A map of fields. Each field is a counter, a set, a map, a flag or a text.
     Map,
-    /// Strings, hashes and sets of Redis clients.
+    /// The values of Redis clients: strings, hashes, sets, sorted sets and lists.
     Redis,
 }
 

@@ -8,7 +8,7 @@
 //! - `register`: whole values. If they are concurrent, they stay as siblings.
 //! - [`lww`]: whole values, of which the last writer wins.
 //! - [`typed`]: counters, sets and maps.
-//! - [`redis`]: strings, hashes and sets, which clients change by Redis commands.
+//! - [`redis`]: strings, hashes, sets, sorted sets and lists, which Redis commands change.
 //!
 //! ```
 //! use quorate_causal::{Actor, Dot, DotRange, DotSet, Record};
@@ -132,7 +132,7 @@ pub enum ValueKind {
     Set,
     /// Maps of fields, each with a value of its own kind.
     Map,
-    /// Strings, hashes and sets, which clients change by Redis commands.
+    /// Strings, hashes, sets, sorted sets and lists, which clients change by Redis commands.
     Redis,
 }
 

@@ -61,7 +61,7 @@ pub enum BucketKind {
     Set,
     /// A map of fields. Each field is a counter, a set, a map, a flag or a register.
     Map,
-    /// Strings, hashes and sets of Redis clients.
+    /// The values of Redis clients: strings, hashes, sets, sorted sets and lists.
     Redis,
 }
 

@@ -222,8 +222,8 @@ impl<'a> Copies<'a> {
             return Ok(draft.run(&command, reads));
         }
         let too_much = || {
-            let why = "the script or the transaction writes too much at once, or its writes need too \
-                       much work: nothing was changed";
+            let why = "the script or the transaction writes too much at once, or its writes need \
+                       too much work: nothing was changed";
             Stop(Error::TooLarge(why.into()))
         };
         let (mut size, bytes_before) = (self.size, draft.bytes());

@@ -4,8 +4,8 @@
 //!
 //! A key has its old version again if another client adds an element and removes it. The watching
 //! client may have seen this element. So all its commands on the watched tag run as jobs, and each
-//! of them compares the versions, too. *Invariant:* if `EXEC` succeeds, the client has seen only the
-//! watched version of each key.
+//! of them compares the versions, too. *Invariant:* if `EXEC` succeeds, the client has seen only
+//! the watched version of each key.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher as _};

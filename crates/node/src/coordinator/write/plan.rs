@@ -292,7 +292,7 @@ impl Coordinator {
     }
 }
 
-/// Whether a replica in the region of this node is out of reach. It may then make writes of its own.
+/// Whether a replica in this region is out of reach. It may then make its own writes.
 fn misses_replica_of_region(cx: &NodeContext, target: &Target) -> bool {
     let placement = &target.policy.placement;
     let mut replicas = placement.readers(target.vnode.partition).iter();

@@ -148,7 +148,7 @@ impl Cluster {
         self.nodes[at].clock_of(BUCKET, KEY).expect("a sound disk")
     }
 
-    /// The number of a node's rows in a family, including those that are not written yet.
+    /// The number of a node's rows in a family, including the rows that are not written yet.
     pub(crate) fn rows(&self, at: usize, family: Family) -> usize {
         let rows = self.nodes[at].storage().scan(family, &[], None, usize::MAX);
         rows.expect("a sound disk").len()
