@@ -161,7 +161,8 @@ def test_a_bucket_with_keys_needs_overwrite_and_loses_keys_only_with_delete(node
     source.expire("string", 3_600)
     source.persist(b"hash\xfe{tag}")
     assert "6 stored, 6 unchanged, 0 deleted" in run(nodes, valkey.url, "--overwrite")
-    assert "0 stored, 12 unchanged, 2 deleted" in run(nodes, valkey.url, "--overwrite", "--delete")
+    printed = run(nodes, valkey.url, "--overwrite", "--delete")
+    assert "0 stored, 12 unchanged, 2 deleted" in printed and "database 9: 1 deleted" in printed
     assert content(port, 3) == content(valkey.port, 3)
     assert content(port, 9) == {}
 
@@ -196,7 +197,9 @@ def test_a_check_needs_no_cluster_and_does_not_list_its_own_commands(start_valke
         assert "11 fit, 0 do not; 0 refused commands" in run(None, valkey.url, "--check")
     misfits = fill_with_misfits(valkey)
     assert_left_out(run(None, valkey.url, "--check", "-o", "json", code=1), misfits)
+    redis.Redis(port=valkey.port).eval("return 1", 0)
     printed = run(None, valkey.url, "--check", code=1)
+    assert "note: clients use EVAL." in printed
     assert "key 'wide' in database 0" in printed and "command XADD (calls: 1)" in printed
 
 

@@ -23,12 +23,13 @@ const REFUSED: &[(&str, &str)] = &[
     ),
     (
         "linsert lset",
-        "a list gets new elements only at its ends, so that all regions agree on their order",
+        "a list changes only by pushes and removals, so that all regions agree on its order: use a \
+         hash or a sorted set",
     ),
     (
         "lmove rpoplpush lmpop zmpop zdiff zdiffstore zinter zintercard zinterstore zrangestore \
          zunion zunionstore",
-        "a command uses only one list or sorted set: a script can use several with the same tag",
+        "use the commands for one list or sorted set, or a script on the keys of one tag",
     ),
     (
         "psubscribe publish pubsub punsubscribe spublish ssubscribe sunsubscribe",
@@ -36,7 +37,7 @@ const REFUSED: &[(&str, &str)] = &[
     ),
     (
         "geoadd geodist geohash geopos georadius georadiusbymember geosearch geosearchstore",
-        "Quorate has no places",
+        "Quorate has no geo commands",
     ),
     (
         "hexpire hexpireat hexpiretime hgetdel hgetex hpersist hpexpire hpexpireat hpexpiretime \
@@ -68,8 +69,12 @@ const REFUSED: &[(&str, &str)] = &[
         "use `quorate export` and `quorate import`, or a backup, to copy data",
     ),
     (
-        "bitcount bitfield bitfield_ro bitop bitpos getbit setbit pfadd pfcount pfmerge",
+        "bitcount bitfield bitfield_ro bitop bitpos getbit setbit",
         "Quorate has no operations on bits",
+    ),
+    (
+        "pfadd pfcount pfmerge",
+        "Quorate has no HyperLogLog: use a set, or leave it on Redis",
     ),
     (
         "sintercard smove renamenx copy sort sort_ro",

@@ -22,6 +22,10 @@ const NOT_OF_APPLICATIONS: &[&str] = &[
     "sync",
 ];
 
+/// Quorate has these commands, but only for the keys of one tag.
+const FOR_ONE_TAG: &str =
+    "eval evalsha eval_ro evalsha_ro watch msetnx sunionstore sinterstore sdiffstore";
+
 /// How many keys the JSON document names, because it is kept in memory. The text names all.
 const LISTED_MAX: usize = 1_000;
 
@@ -58,6 +62,8 @@ pub(super) struct Report {
     began: Instant,
     progress: RunProgress,
     counts: Counts,
+    /// How many keys were deleted from each database.
+    deleted: BTreeMap<u32, u64>,
 }
 
 impl Report {
@@ -72,11 +78,21 @@ impl Report {
             began: Instant::now(),
             progress: RunProgress::start("keys", Some(keys), None),
             counts: Counts::default(),
+            deleted: BTreeMap::new(),
         };
         let Some(mut commands) = commands else {
             return Ok(report);
         };
         commands.retain(|name, _| !NOT_OF_APPLICATIONS.contains(&&**name));
+        let for_one_tag = FOR_ONE_TAG.split(' ');
+        let for_one_tag = Vec::from_iter(for_one_tag.filter(|name| commands.contains_key(*name)));
+        if !for_one_tag.is_empty() {
+            let names = for_one_tag.join(", ").to_uppercase();
+            report.print(&format!(
+                "note: clients use {names}. Try your application, because the keys of each such \
+                 call need the same tag in braces"
+            ))?;
+        }
         let mut refused = Vec::new();
         for (name, calls) in commands {
             let words = Vec::from_iter(name.split('|'));
@@ -121,7 +137,7 @@ impl Report {
                 self.counts.bytes += bytes as u64;
                 self.progress.advance(bytes as u64);
             }
-            Outcome::Deleted => self.counts.deleted += 1,
+            Outcome::Deleted => *self.deleted.entry(database).or_default() += 1,
             Outcome::Gone => self.progress.advance(0),
             Outcome::LeftOut(why) => {
                 self.progress.advance(0);
@@ -152,10 +168,14 @@ impl Report {
 
     /// Prints the result. Fails if something does not fit, or if the run has `ended` early.
     pub(super) fn finish(self, ended: Result<(), Failure>) -> Result<(), Failure> {
+        for (database, keys) in &self.deleted {
+            self.print(&format!("database {database}: {keys} deleted"))?;
+        }
         self.progress.finish();
         let seconds = self.began.elapsed().as_secs_f64();
         let counts = Counts {
             seconds,
+            deleted: self.deleted.values().sum(),
             ..self.counts
         };
         let refused = counts.refused_commands.as_ref().map(Vec::len);
