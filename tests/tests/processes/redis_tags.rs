@@ -164,6 +164,17 @@ fn commands_beyond_the_limits_of_a_batch_are_divided() {
     let grow: Vec<String> = grow.collect();
     let replies = client.exchange((grow.join("\r\n") + "\r\n").as_bytes(), 12);
     assert_eq!(replies, [":4000000"; 12]);
+    // A small transaction does not lose its promise because its keys have grown.
+    let sizes = keys[..12].iter().map(|key| format!("STRLEN {key}\r\n"));
+    let all = format!(
+        "MULTI\r\nSET {{app}}:new 1\r\n{}EXEC\r\n",
+        String::from_iter(sizes)
+    );
+    let refused = client.exchange(all.as_bytes(), 15).pop().unwrap();
+    assert!(
+        refused.starts_with("*13 -ERR the keys are too large"),
+        "{refused}"
+    );
     assert_eq!(client.ask(&with_keys("DEL")), ":2500");
 
     let script = "EVAL \"for i = 1, 1001 do redis.call('SET', '{app}:' .. i, 1) end\" 0";

@@ -83,6 +83,7 @@ struct Task {
     position: Position,
     /// The first slot of its command, or of its transaction.
     unit: usize,
+    is_in_transaction: bool,
     step: Step,
 }
 
@@ -348,6 +349,7 @@ impl Batch {
         waiting.tags[at].1.push(Task {
             position,
             unit,
+            is_in_transaction: self.transaction.is_some(),
             step,
         });
         waiting.tasks += 1;
@@ -448,8 +450,13 @@ async fn run_tag(
             continue;
         }
         let parts = tasks.by_ref().take(counts.sum());
-        let parts = parts.filter_map(|Task { unit, step, .. }| match step {
-            Step::OnKey(key, command) => Some(Part { key, command, unit }),
+        let parts = parts.filter_map(|task| match task.step {
+            Step::OnKey(key, command) => Some(Part {
+                key,
+                command,
+                unit: task.unit,
+                is_in_transaction: task.is_in_transaction,
+            }),
             Step::Together(..) | Step::Script(_) => None,
         });
         let parts: Vec<Part> = parts.collect();

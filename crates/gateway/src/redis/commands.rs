@@ -3,6 +3,9 @@
 //! Neighbouring commands of one tag become one request. The first replica runs all of them in one
 //! step, also if they only read. Commands that are too much for one request are divided, between
 //! [units](Part::unit) if that is possible.
+//!
+//! *Invariant:* a transaction is divided only for its own size, which its client knows. If the
+//! stored values are too large for one request, the transaction is refused.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +14,7 @@ use quorate_protocol::{Answer, Get, KeyAnswer, Options, Refusal, Request, WRITE_
 use quorate_redis::{Budget, Draft, Error, KeyCommand, Reply};
 
 use super::budget::{Memory, SMALL_REPLY_BYTES};
-use super::errors::{error_of, is_too_large};
+use super::errors::{error_of, is_too_large, too_large_together};
 use super::store::{EXISTS, Repetition, RequestSize, Store, decoded, encoded, name_of, now_ms};
 
 /// What a command does to one key.
@@ -21,13 +24,18 @@ pub(super) struct Part {
     pub(super) command: KeyCommand,
     /// The parts of one command, or of one transaction, have the same number.
     pub(super) unit: usize,
+    pub(super) is_in_transaction: bool,
 }
 
 impl Part {
     /// A part of the only unit of its request.
     pub(super) fn alone(key: &Bytes, command: KeyCommand) -> Part {
-        let (key, unit) = (key.clone(), 0);
-        Part { key, command, unit }
+        Part {
+            key: key.clone(),
+            command,
+            unit: 0,
+            is_in_transaction: false,
+        }
     }
 }
 
@@ -37,9 +45,9 @@ enum Sent {
     Answered(Vec<Reply>),
     /// Nothing was done, and smaller requests may succeed.
     MustDivide,
-    /// The parts only read, and the first replica has not answered them. Other replicas can answer
-    /// for one key at a time. They also can if the bucket does not exist yet.
-    MustReadEachKey,
+    /// The parts only read, and the first replica has not answered them. They are sent again in
+    /// pieces. This function says whether two neighbours stay in one piece.
+    MustReadApart(fn(&Part, &Part) -> bool),
 }
 
 /// Divides several parts near the middle, between two units if there are several.
@@ -69,9 +77,7 @@ impl Store {
                     let (first, second) = divide(next);
                     pieces.extend([second, first]);
                 }
-                Ok(Sent::MustReadEachKey) => {
-                    pieces.extend(next.chunk_by(|a, b| a.key == b.key).rev());
-                }
+                Ok(Sent::MustReadApart(stay)) => pieces.extend(next.chunk_by(stay).rev()),
                 Err(error @ (Error::NoPermission(_) | Error::NoRoom(_))) if has_writes => {
                     replies.extend(Box::pin(self.run_only_reads(next, error, memory)).await);
                 }
@@ -113,17 +119,9 @@ impl Store {
             true => self.write(keys, None, Repetition::Harmless, memory).await?,
             false => self.write(keys, None, Repetition::Never, memory).await?,
         };
-        // A full disk still accepts the units that only remove.
-        let has_units = parts[0].unit != parts[parts.len() - 1].unit;
-        let may_help = |why: &Refusal| {
-            is_too_large(why) || (has_units && matches!(why, Refusal::DiskFull { .. }))
-        };
         let answers = match answer {
             Answer::Keys(answers) if answers.len() == by_key.len() => answers,
-            Answer::Refused(why) if by_key.len() > 1 && may_help(&why) => {
-                return Ok(Sent::MustDivide);
-            }
-            _ if !has_writes => return Ok(Sent::MustReadEachKey),
+            other if by_key.len() > 1 => return after_failure(parts, other, has_writes),
             other => return Err(error_of(other, has_writes)),
         };
         // Only a request with one key can have fewer replies than commands.
@@ -193,6 +191,29 @@ impl Store {
             answer.unwrap_or_else(|| Reply::Error(error.clone()))
         });
         replies.collect()
+    }
+}
+
+/// Decides what follows if a request with several keys has failed.
+fn after_failure(parts: &[Part], answer: Answer, has_writes: bool) -> Result<Sent, Error> {
+    use Refusal::{DiskFull, NotAllowed, NotFound};
+    let has_units = parts.iter().any(|part| part.unit != parts[0].unit);
+    match answer {
+        Answer::Refused(why) if is_too_large(&why) => {
+            match has_units || !parts[0].is_in_transaction {
+                true => Ok(Sent::MustDivide),
+                false => Err(too_large_together(&why)),
+            }
+        }
+        // A full disk still accepts the units that only remove.
+        Answer::Refused(DiskFull { .. }) if has_units => Ok(Sent::MustDivide),
+        // Any replica can answer a unit with one key.
+        _ if has_units && !has_writes => Ok(Sent::MustReadApart(|a, b| a.unit == b.unit)),
+        // The bucket does not exist yet, or the certificate of this gateway may only read.
+        Answer::Refused(NotFound(_) | NotAllowed(_)) if !has_writes => {
+            Ok(Sent::MustReadApart(|a, b| a.key == b.key))
+        }
+        other => Err(error_of(other, has_writes)),
     }
 }
 

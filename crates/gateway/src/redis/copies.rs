@@ -14,7 +14,7 @@ use quorate_protocol::{Answer, Condition, KeyWrite, Refusal, WRITE_KEYS_MAX};
 use quorate_redis::{Budget, Command, Draft, Error, KeyCommand, Reply, shown, tag_of};
 
 use super::budget::{Memory, Pace};
-use super::errors::{error_of, error_of_refusal, is_too_large};
+use super::errors::{error_of, is_too_large, too_large_together};
 use super::store::{Caller, EXISTS, Repetition, RequestSize, Snapshot, random};
 
 /// So many keys are read at the same time, before a command needs them.
@@ -319,7 +319,7 @@ impl<'a> Copies<'a> {
                 Ok(Commit::KeyChanged)
             }
             Answer::Refused(refusal) if is_too_large(&refusal) => {
-                Ok(Commit::TooLarge(error_of_refusal(&refusal, has_writes)))
+                Ok(Commit::TooLarge(too_large_together(&refusal)))
             }
             other => Err(error_of(other, has_writes)),
         }

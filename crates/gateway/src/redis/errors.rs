@@ -32,6 +32,15 @@ pub(super) fn is_too_large(refusal: &Refusal) -> bool {
     matches!(refusal, Impossible(_) | TooLarge { .. } | Conflict(_))
 }
 
+/// The error for a transaction or a script whose request [is too large](is_too_large).
+pub(super) fn too_large_together(refusal: &Refusal) -> Error {
+    let why = format!(
+        "the keys are too large to be used in one step, and nothing was changed: use fewer keys \
+         at once, or keep them smaller ({refusal})"
+    );
+    Error::TooLarge(why.into())
+}
+
 /// The error for an answer without a result.
 pub(super) fn error_of(answer: Answer, is_write: bool) -> Error {
     match answer {

@@ -518,7 +518,11 @@ impl Coordinator {
                 return Err(refusal);
             }
         }
-        self.check_writable(cx, &target, &terms)?;
+        let primaries = self.unreachable_primaries(cx, &target);
+        let is_local_read = primaries.is_none() && writing.only_reads();
+        if !is_local_read {
+            self.check_writable(cx, &target, &terms)?;
+        }
         for PlannedKey { target, plan, .. } in &writing.keys {
             if plan.write.adds() {
                 cx.replica.check_room()?;
@@ -532,11 +536,9 @@ impl Coordinator {
                 cx.check_clock()?;
             }
         }
-        let primaries = self.unreachable_primaries(cx, &target);
         let mut state = WriteState::new(&writing, terms);
         state.prefers_primaries = accepted.lead.is_some();
-        state.is_local_read =
-            primaries.is_none() && writing.keys.iter().all(|key| key.plan.write.only_reads());
+        state.is_local_read = is_local_read;
         let terms = &state.terms;
         let write = VnodeWrite {
             hint_for: primaries

@@ -101,3 +101,17 @@ fn a_write_that_only_reads_asks_a_quorum_while_a_replica_is_out_of_reach() {
     let read = c.call(first, batch(&[run("{t}a", "GET"), run("{t}b", "GET")]));
     assert_eq!(replies(read), ["2", "2"].map(Reply::bulk));
 }
+
+#[test]
+fn a_write_that_only_reads_needs_only_the_quorum_of_a_read() {
+    let mut c = Cluster::for_redis(&["here"; 3]);
+    let [first, second, third] = c.primaries("t");
+    c.call(first, batch(&[run("{t}a", "SET 1"), run("{t}b", "SET 2")]));
+    c.disconnect(second);
+    c.disconnect(third);
+    c.run_for(5 * SECOND);
+    let read = || batch(&[run("{t}a", "GET"), run("{t}b", "GET")]);
+    assert!(c.call(first, read()).nothing_happened());
+    let alone = c.call(first, read().with(r(1)));
+    assert_eq!(replies(alone), ["1", "2"].map(Reply::bulk));
+}

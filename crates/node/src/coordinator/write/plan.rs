@@ -233,6 +233,11 @@ impl Writing {
         &self.keys[0].target
     }
 
+    /// Whether all its commands only read.
+    pub(crate) fn only_reads(&self) -> bool {
+        self.keys.iter().all(|key| key.plan.write.only_reads())
+    }
+
     /// What the write requires of its replicas.
     pub(crate) fn terms(&self) -> Result<WriteTerms, Refusal> {
         let targets = self.keys.iter().map(|key| &key.target);

@@ -100,7 +100,9 @@ impl Coordinator {
     ) -> Result<(), Refusal> {
         // If the write cannot meet its quorums, refuse it before the reads.
         Terms::new(writing.target(), &writing.options, writing.session.as_ref()).read()?;
-        self.check_writable(cx, writing.target(), &writing.terms()?)?;
+        if !writing.only_reads() {
+            self.check_writable(cx, writing.target(), &writing.terms()?)?;
+        }
         let left = accepted.deadline.since(cx.now);
         let state = PrepareState {
             writing,
