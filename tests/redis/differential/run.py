@@ -100,6 +100,7 @@ class Run:
             while self.count < end:
                 self.pick([self.mixture, self.mixture, self.watch, self.watch, self.expiry])()
             self.compare_data()
+            print(f"{self.count} of {count} commands", flush=True)
         for name in ["flushdb", "flushall"]:
             self.send_words(self.links[0], ["select", 0], [name])
             self.compare_data()
