@@ -1,6 +1,6 @@
 //! Runs seeds, and checks that they find every mutant.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use quorate_sim::history::Kind;
 use quorate_sim::{Mutant, Profile, check_seed, run_seed};
@@ -30,20 +30,26 @@ fn seeds_without_faults_hold() {
 }
 
 /// Checks that all seeds pass, and that each event in `sometimes` happened in at least one of them.
+/// Each change of the protocol moves a rare event to other seeds. So while one is missing, up to
+/// 1,000 further seeds of the last profile run.
 fn hold(seeds: impl IntoIterator<Item = (u64, Profile)>, sometimes: &[&str]) {
-    let mut happened = BTreeSet::new();
-    for (seed, profile) in seeds {
+    let seeds = Vec::from_iter(seeds);
+    let (last, profile) = seeds.last().cloned().unwrap();
+    let further = (last + 1..=last + 1_000).map(|seed| (seed, profile.clone()));
+    let (given, mut missing) = (seeds.len(), sometimes.to_vec());
+    for (at, (seed, profile)) in seeds.into_iter().chain(further).enumerate() {
         let report = check_seed(seed, &profile);
         assert!(
             report.violations.is_empty(),
             "seed {seed}: {:#?}",
             report.violations
         );
-        happened.extend(report.counts.into_keys());
+        missing.retain(|what| !report.counts.contains_key(*what));
+        if at + 1 >= given && missing.is_empty() {
+            return println!("the last seed was {seed}");
+        }
     }
-    for what in sometimes {
-        assert!(happened.contains(*what), "{what} never happened");
-    }
+    panic!("{missing:?} never happened");
 }
 
 #[test]
@@ -68,8 +74,8 @@ fn seeds_with_faults_hold() {
         "hanging disk",
         "ParkedRefused",
     ];
-    // In seed 140, an exchange streams its records.
-    let seeds = (0..120).chain([140]);
+    // In seed 226, an exchange streams its records.
+    let seeds = (0..120).chain([226]);
     hold(seeds.map(|seed| (seed, Profile::SHORT)), &sometimes);
 }
 
