@@ -139,7 +139,8 @@ fn a_node_without_its_data_directory_acknowledges_nothing() {
     };
     assert_eq!(put(&cluster, "before"), 204);
     let data = cluster.data_dir(2);
-    fs::remove_dir_all(&data).expect("a directory");
+    // The running node may create a file while the directory is being emptied.
+    assert!(wait_until(SOON, || fs::remove_dir_all(&data).is_ok()));
 
     let ready = format!("http://{}/readyz", cluster.address(2));
     let why = || {
