@@ -72,7 +72,7 @@ fn gateway() {
     assert_layers("gateway", &[], &["shared", "http redis"]);
     let shared = &[
         "backend listener min_rate shares tls",
-        "access limits",
+        "access limits news",
         "connections quotas",
     ];
     assert_layers("gateway", &["shared"], shared);

@@ -40,6 +40,8 @@ pub(crate) fn needs(request: &Request) -> Vec<Need<'_>> {
         Request::Get(get) if get.options.turn.is_some() => &[Role::Write],
         Request::Get(_) | Request::List(_) => &[Role::Read],
         Request::Write(_) => &[Role::Write],
+        Request::News(news) if news.publishes() => &[Role::Write],
+        Request::News(_) => &[Role::Read],
         Request::Bucket(bucket) if bucket.action == BucketAction::Show => {
             &[Role::Read, Role::Write, Role::Buckets]
         }

@@ -1,11 +1,12 @@
 //! The driver: sends requests to the nodes that the routing chooses.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_crdt::Grouping;
+use quorate_news::Watches;
 use quorate_protocol::{
     Answer, BucketDescription, Header, Refusal, Request, TIMEOUT_DEFAULT, Trace,
 };
@@ -102,6 +103,8 @@ pub(crate) struct Shared {
     pub(crate) hedges: Budget,
     pub(crate) retries: Budget,
     pub(crate) metrics: ClientMetrics,
+    /// The watches own a clone of the client. They end with the last watch.
+    pub(crate) watches: Mutex<Weak<Watches>>,
 }
 
 /// The cluster according to one layout.
@@ -261,6 +264,7 @@ impl Client {
             hedges: Budget::new(HEDGES_PERCENT, HEDGES_BURST),
             retries: Budget::new(RETRIES_PERCENT, RETRIES_BURST),
             metrics: ClientMetrics::default(),
+            watches: Mutex::default(),
         };
         Client {
             shared: Arc::new(shared),
@@ -433,7 +437,7 @@ impl Client {
 
     /// Looks for a layout newer than `version`. Asks the connected nodes first, then every known
     /// address. Returns whether the client knows a newer one now.
-    async fn refresh(&self, version: u64) -> bool {
+    pub(crate) async fn refresh(&self, version: u64) -> bool {
         let is_known = || self.view().layout.version() > version;
         let mut last = self.shared.refreshing.lock().await;
         if is_known() {

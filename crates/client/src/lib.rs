@@ -32,6 +32,11 @@
 //! it with a write, [`Bucket::expire`] without one, and [`GetRequest::touch`] with a read. If none
 //! of them is used, the property of the [bucket](Bucket::ttl) applies to new values.
 //!
+//! # Watches
+//!
+//! [`Bucket::watch`] and [`Bucket::watch_prefix`] report the present values and then each change.
+//! [`Bucket::mirror`] keeps the keys of a prefix in memory, and answers without a request.
+//!
 //! # Errors
 //!
 //! Every failed request returns an [`Error`]. [`Error::is_retryable`] says whether to try again,
@@ -156,6 +161,7 @@ mod session;
 mod survey;
 mod typed;
 mod unsent;
+mod watch;
 mod writes;
 
 pub use batch::{BatchRequest, BatchedWrite};
@@ -175,4 +181,5 @@ pub use reads::{Found, GetRequest, ShowRequest, Shown, Sibling, Value};
 pub use refusal::Refusal;
 pub use session::{Session, SessionError};
 pub use typed::{ChangeRequest, Changed, Counted};
+pub use watch::{Mirror, Watch, WatchEvent};
 pub use writes::{DeleteRequest, ExpireRequest, PutRequest};

@@ -21,6 +21,7 @@
 //! | `PUT /v1/buckets/B/ttl/K` | changes when a value of any kind expires: 204, 404 |
 //! | `POST /v1/batch` | 200 with one result for each operation |
 //! | `GET`, `HEAD /v1/buckets/B/keys` | 200 with a page of keys, or a stream of lines |
+//! | `GET` of a key or of keys, with `Accept: text/event-stream` | 200 with the present values, and then each change |
 //! | `GET /v1/buckets` | 200 with every bucket that was created |
 //! | `GET`, `HEAD`, `PUT /v1/buckets/B` | 200 with its properties |
 //! | `DELETE /v1/buckets/B?confirm=B` | 204: the bucket and everything in it is dropped |

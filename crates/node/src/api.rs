@@ -1,6 +1,7 @@
 //! The inputs and outputs of a node.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -72,6 +73,9 @@ pub enum Output {
     /// A put has replaced values that its client did not name. The node reports this only if
     /// [`Node::set_request_log`](crate::Node::set_request_log) enabled it.
     Overwrite(Overwrite),
+    /// In this bucket, this key has changed on this node. The change may not be on disk yet. The
+    /// node reports this only for the buckets of [`Node::listen_to`](crate::Node::listen_to).
+    Changed(Arc<str>, String),
 }
 
 /// Events for metrics. The simulator also uses them to check that rare code paths ran.

@@ -295,6 +295,11 @@ impl Node {
         self.report_corruption();
     }
 
+    /// Reports each change in these buckets from now on, as [`Output::Changed`], and in no others.
+    pub fn listen_to<'a>(&mut self, buckets: impl Iterator<Item = &'a str>) {
+        self.cx.replica.notifications.listen_to(buckets);
+    }
+
     /// Tells the node how long it took to handle the last [`Input::Wake`]. Background work then
     /// pauses in proportion, so that it takes a bounded share of the thread even on a slow disk.
     /// Without this call, the node assumes half a millisecond.

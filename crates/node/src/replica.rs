@@ -20,6 +20,7 @@ pub(crate) mod expired_data;
 pub(crate) mod expiry;
 pub(crate) mod healing;
 pub(crate) mod hints;
+pub(crate) mod notifications;
 pub(crate) mod rebuild;
 pub(crate) mod residual_tombstones;
 pub(crate) mod rollback;
@@ -60,6 +61,7 @@ use crate::replica::durability::CommitTracker;
 use crate::replica::empty_ranges::EmptyRanges;
 use crate::replica::expired_data::LatelyExpired;
 use crate::replica::expiry::Sweep;
+use crate::replica::notifications::Notifications;
 use crate::replica::rollback::{RollbackDetector, Witnesses};
 use crate::replica::session::{Session, live_dots};
 use crate::replica::trees::Shape;
@@ -205,6 +207,7 @@ pub(crate) struct Replica<W> {
     /// The number and size of the hints for each target.
     hints: SmallMap<NodeId, Held>,
     pub(crate) empty_ranges: EmptyRanges,
+    pub(crate) notifications: Notifications,
 }
 
 impl<W> Replica<W> {
@@ -249,6 +252,7 @@ impl<W> Replica<W> {
             loss_at: None,
             hints: SmallMap::new(),
             empty_ranges: EmptyRanges::default(),
+            notifications: Notifications::default(),
         })
     }
 

@@ -11,7 +11,7 @@ use crate::codec;
 use crate::regions::Named;
 use crate::{
     BootstrapThrottle, BucketDescription, BucketEntry, ClusterStatus, Explanation, KeyContent,
-    KnownLayouts, Listing, QuorumTimeout, RegionReplicas, Repaired, Value,
+    KnownLayouts, Listing, News, QuorumTimeout, RegionReplicas, Repaired, Value,
 };
 
 /// One live value in an answer.
@@ -98,6 +98,10 @@ pub enum Answer {
     /// The answer to a request within a session. It contains any other answer except a refusal, a
     /// [`QuorumTimeout`] or an explained answer.
     InSession(#[cfg_attr(test, proptest(strategy = "in_session()"))] Box<InSession>),
+    /// The news of a node.
+    News(News),
+    /// The item is in the news of the node. So many ports listen to the messages of its bucket.
+    Appended(u32),
 }
 
 /// An answer inside another answer. It is encoded separately, so that messages do not nest. A peer
@@ -240,6 +244,8 @@ impl Answer {
             Answer::Throttle(_) => "Throttle",
             Answer::Explained(_) => "Explained",
             Answer::InSession(_) => "InSession",
+            Answer::News(_) => "News",
+            Answer::Appended(_) => "Appended",
             Answer::Refused(_) => "Refused",
             Answer::QuorumTimeout(_) => "QuorumTimeout",
         }
@@ -357,6 +363,13 @@ pub enum Refusal {
 }
 
 impl Refusal {
+    /// The refusal of a request that could not be passed to any node.
+    pub const NO_NODE: Refusal = Refusal::Unavailable {
+        needed: 1,
+        answered: 0,
+        regions: Vec::new(),
+    };
+
     /// The same refusal, which says which key of a write is the reason. Refusals without a text
     /// stay as they are.
     #[must_use]

@@ -19,6 +19,7 @@ mod lifetime;
 mod listing;
 mod maintenance;
 mod message;
+mod news;
 mod node_set;
 #[cfg(feature = "openapi")]
 mod openapi;
@@ -71,6 +72,9 @@ pub use maintenance::{
 pub use message::{
     BucketsRequest, DecodeError, Header, KeyChange, LeadId, Merge, Message, PROTOCOL_VERSION, Read,
     ReplicaReply, ReplicaRequest, Route, decode_value, encode_value,
+};
+pub use news::{
+    News, NewsAction, NewsItem, NewsRequest, PULL_BUCKETS_MAX, Position, Pull, Subscriptions, Topic,
 };
 pub use node_set::{NodeSet, node_set};
 #[cfg(feature = "openapi")]

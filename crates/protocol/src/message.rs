@@ -356,6 +356,7 @@ messages! {
     10 (id, header, apply) => Message::Request(id, header, Request::Apply(apply));
     11 (id, header) => Message::Request(id, header, Request::Layouts);
     12 (id, header, throttle) => Message::Request(id, header, Request::SetThrottle(throttle));
+    32 (id, header, news) => Message::Request(id, header, Request::News(news));
 
     // 13 and 14 are messages about certificates: see `kind`.
     15 (id, answer) => Message::Answer(id, answer);
@@ -500,14 +501,7 @@ impl Message {
             // The request may have been carried out.
             kind::ANSWER => Message::Answer(
                 id,
-                Answer::QuorumTimeout(QuorumTimeout {
-                    needed: 1,
-                    answered: 0,
-                    timed_out: false,
-                    may_have_written: true,
-                    regions: Vec::new(),
-                    refused_for: None,
-                }),
+                Answer::QuorumTimeout(QuorumTimeout::unanswered(false, true)),
             ),
             kind if is_between_nodes(kind) => Message::Reply(id, ReplicaReply::Refused(refusal())),
             _ => Message::Answer(id, Answer::Refused(refusal())),

@@ -72,6 +72,19 @@ impl QuorumCause {
 }
 
 impl QuorumTimeout {
+    /// The outcome of a request to one node that has not answered.
+    #[must_use]
+    pub const fn unanswered(timed_out: bool, may_have_written: bool) -> Self {
+        QuorumTimeout {
+            needed: 1,
+            answered: 0,
+            timed_out,
+            may_have_written,
+            regions: Vec::new(),
+            refused_for: None,
+        }
+    }
+
     /// Why the quorum was missed.
     #[must_use]
     pub fn cause(&self) -> QuorumCause {

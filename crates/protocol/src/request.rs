@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
-use crate::{ApplyLayout, BucketAction, BucketRequest, List, Repair, Write};
+use crate::{ApplyLayout, BucketAction, BucketRequest, List, NewsRequest, Repair, Write};
 
 /// The longest bucket name, in bytes.
 pub const BUCKET_BYTES_MAX: usize = 128;
@@ -260,6 +260,8 @@ pub enum Request {
     /// Set the bootstrap throttle, in bytes per second, as in
     /// [`BootstrapThrottle`](crate::BootstrapThrottle).
     SetThrottle(Option<u64>),
+    /// Pull the news of one node, or add to it. The driver answers this, and not the core.
+    News(NewsRequest),
 }
 
 /// Reads a key.
@@ -308,14 +310,17 @@ impl Request {
 
     /// The buckets of the request. A write may have several.
     pub fn buckets(&self) -> impl Iterator<Item = &str> {
-        let (one, keys) = match self {
-            Request::Write(write) => (None, &write.keys[..]),
-            Request::Get(get) => (Some(&get.bucket), &[][..]),
-            Request::List(list) => (Some(&list.bucket), &[][..]),
-            Request::Bucket(request) => (Some(&request.bucket), &[][..]),
-            _ => (None, &[][..]),
+        let (named, keys) = match self {
+            Request::Write(write) => (&[][..], &write.keys[..]),
+            Request::Get(Get { bucket, .. })
+            | Request::List(List { bucket, .. })
+            | Request::Bucket(BucketRequest { bucket, .. }) => {
+                (std::slice::from_ref(bucket), &[][..])
+            }
+            Request::News(news) => (news.buckets(), &[][..]),
+            _ => (&[][..], &[][..]),
         };
-        let buckets = one.into_iter().chain(keys.iter().map(|key| &key.bucket));
+        let buckets = named.iter().chain(keys.iter().map(|key| &key.bucket));
         buckets.map(String::as_str)
     }
 
@@ -334,6 +339,7 @@ impl Request {
             Request::Layouts => "layouts",
             Request::SetThrottle(_) => "set_throttle",
             Request::Apply(_) => "apply",
+            Request::News(_) => "news",
         }
     }
 
@@ -342,6 +348,7 @@ impl Request {
     pub fn is_write(&self) -> bool {
         match self {
             Request::Write(_) | Request::Apply(_) => true,
+            Request::News(news) => news.publishes(),
             Request::Bucket(request) => !matches!(request.action, BucketAction::Show),
             Request::Get(_)
             | Request::Describe

@@ -6,6 +6,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant, SystemTime};
 
 use quorate_causal::ContextKey;
+use quorate_news::{NEWS_BYTES_DEFAULT, Rings};
 use quorate_node::{
     BucketDefaults, Caller, Config, HostStats, Input, LEVELS, Limits, Node, Output, Time,
 };
@@ -35,6 +36,31 @@ struct Slot {
     disk: MemoryDisk,
     /// `None` while the node is stopped.
     node: Option<Node>,
+    rings: Rings<Caller>,
+}
+
+impl Slot {
+    /// Passes the changed keys among the outputs to the rings, and adds the answers of the rings.
+    fn exchange_news(&mut self, now: Duration, outputs: &mut Vec<Output>) {
+        let Some(node) = &mut self.node else {
+            return;
+        };
+        for output in &*outputs {
+            if let Output::Changed(bucket, key) = output {
+                self.rings.changed(now, bucket, key.clone());
+            }
+        }
+        let version = node.described_layout().version();
+        let answers = self.rings.answers(now, version, |b| node.generation_of(b));
+        outputs.extend(
+            answers
+                .into_iter()
+                .map(|(caller, answer)| Output::Answer(caller, answer)),
+        );
+        if let Some(buckets) = self.rings.take_listened() {
+            node.listen_to(buckets);
+        }
+    }
 }
 
 pub(crate) struct Nodes {
@@ -56,7 +82,15 @@ impl Nodes {
     pub(crate) fn new(layout: &Layout) -> Self {
         let slot = |id: NodeId| {
             let disk = MemoryDisk::new();
-            (id, Slot { disk, node: None })
+            let rings = Rings::new(0, 0);
+            (
+                id,
+                Slot {
+                    disk,
+                    node: None,
+                    rings,
+                },
+            )
         };
         let ids = layout.nodes().iter().map(|node| node.id);
         let mut nodes = Nodes {
@@ -197,6 +231,7 @@ impl Nodes {
             seed,
         );
         slot.node = Some(node.expect("the layout and the disk are valid"));
+        slot.rings = Rings::new(rand::random(), NEWS_BYTES_DEFAULT);
         self.send_host_stats(id);
         if !self.isolated.contains(&id) {
             self.connect(id);
@@ -285,7 +320,14 @@ impl Nodes {
                 let Some(node) = &mut slot.node else {
                     continue;
                 };
-                node.handle(now, input, &mut outputs);
+                let uptime = self.origin.elapsed();
+                match input {
+                    Input::Request(caller, _, Request::News(news)) => {
+                        slot.rings.ask(uptime, caller, news.action);
+                    }
+                    input => node.handle(now, input, &mut outputs),
+                }
+                slot.exchange_news(uptime, &mut outputs);
                 for output in outputs.drain(..) {
                     match output {
                         Output::Send(to, message) if self.are_connected(id, to) => {
@@ -301,7 +343,8 @@ impl Nodes {
                         | Output::Event(_)
                         | Output::OwnReplica(_)
                         | Output::SlowRequest(_)
-                        | Output::Overwrite(_) => {}
+                        | Output::Overwrite(_)
+                        | Output::Changed(..) => {}
                     }
                 }
             }

@@ -90,7 +90,7 @@ impl List {
                     let entries = self.configure(bucket.range(""));
                     let line = |entry: quorate_client::Entry| {
                         let key = entry.key.clone();
-                        (self.lines(entry, format), key)
+                        (lines(&self.bucket, entry, format), key)
                     };
                     print(entries, line).await
                 }
@@ -117,34 +117,34 @@ impl List {
             .options(self.read.into_options(Options::default()))
             .timeout(self.timeout.timeout)
     }
+}
 
-    /// The lines for a key with its values.
-    fn lines(&self, entry: quorate_client::Entry, format: Format) -> String {
-        let key = entry.key.clone();
-        let content = ndjson::LineContent::from(quorate_backup::StoredContent::from(entry));
-        if format == Format::Json {
-            let entry = ndjson::Entry {
-                bucket: self.bucket.clone(),
-                key,
-                content,
-            };
-            return String::from_utf8_lossy(&entry.to_line()).into_owned();
-        }
-        let line = |value: &str| {
-            let (key, value) = (output::quoted(&key), output::escape(value));
-            format!("{key}\t{value}\n")
+/// The lines for a key with its values.
+pub(super) fn lines(bucket: &str, entry: quorate_client::Entry, format: Format) -> String {
+    let key = entry.key.clone();
+    let content = ndjson::LineContent::from(quorate_backup::StoredContent::from(entry));
+    if format == Format::Json {
+        let entry = ndjson::Entry {
+            bucket: bucket.to_owned(),
+            key,
+            content,
         };
-        match content {
-            ndjson::LineContent::Values(values) => {
-                let text = |stored: &StoredValue| match std::str::from_utf8(&stored.value.data) {
-                    Ok(text) => line(text),
-                    Err(_) => line(&format!("({} bytes, not text)", stored.value.data.len())),
-                };
-                values.iter().map(text).collect()
-            }
-            ndjson::LineContent::Typed(stored) => line(&stored.value.to_json().to_string()),
-            ndjson::LineContent::Properties(_) => String::new(),
+        return String::from_utf8_lossy(&entry.to_line()).into_owned();
+    }
+    let line = |value: &str| {
+        let (key, value) = (output::quoted(&key), output::escape(value));
+        format!("{key}\t{value}\n")
+    };
+    match content {
+        ndjson::LineContent::Values(values) => {
+            let text = |stored: &StoredValue| match std::str::from_utf8(&stored.value.data) {
+                Ok(text) => line(text),
+                Err(_) => line(&format!("({} bytes, not text)", stored.value.data.len())),
+            };
+            values.iter().map(text).collect()
         }
+        ndjson::LineContent::Typed(stored) => line(&stored.value.to_json().to_string()),
+        ndjson::LineContent::Properties(_) => String::new(),
     }
 }
 

@@ -29,3 +29,4 @@ pub(crate) mod sim;
 pub(crate) mod status;
 pub(crate) mod typed;
 pub(crate) mod verify;
+pub(crate) mod watch;

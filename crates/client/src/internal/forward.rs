@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_protocol::{Answer, Explained, Header, QuorumTimeout, Refusal, Request};
+use quorate_ring::NodeId;
 
 use crate::client::Client;
 use crate::error::Error;
@@ -14,6 +15,9 @@ impl Client {
     ///
     /// The timeout, the trace and the session in `header` are those of the other client.
     pub async fn forward(&self, header: Header, request: Request) -> Answer {
+        if let Request::News(news) = &request {
+            return self.ask_node(news.node, request).await;
+        }
         let timeout = Duration::from_millis(header.timeout_ms.into());
         let timeout = (!timeout.is_zero()).then_some(timeout);
         let timer = self.begin(&request);
@@ -27,6 +31,25 @@ impl Client {
             None => answer,
         }
     }
+
+    /// Sends a request to this node and to no other, once and without a timeout.
+    async fn ask_node(&self, node: NodeId, request: Request) -> Answer {
+        let view = self.view();
+        if !view.links.contains_key(&node) {
+            self.refresh(view.layout.version()).await;
+        }
+        let unknown = QuorumTimeout::unanswered(false, request.is_write());
+        if let Some(link) = self.view().links.get(&node)
+            && let Ok(open) = link.connect(&self.shared.transport).await
+            && let Ok(mut sent) = open.send(Header::default(), request)
+        {
+            return sent
+                .answer()
+                .await
+                .unwrap_or(Answer::QuorumTimeout(unknown));
+        }
+        Answer::Refused(Refusal::NO_NODE)
+    }
 }
 
 /// The answer of a node that corresponds to an error.
@@ -35,21 +58,11 @@ fn answer_of(error: Error) -> Answer {
     match error {
         Error::Refused { refusal, .. } => Answer::Refused(refusal),
         Error::QuorumTimeout { timeout, .. } => Answer::QuorumTimeout(timeout),
-        Error::Unreachable { .. } => Answer::Refused(Refusal::Unavailable {
-            needed: 1,
-            answered: 0,
-            regions: Vec::new(),
-        }),
+        Error::Unreachable { .. } => Answer::Refused(Refusal::NO_NODE),
         error => {
             tracing::debug!(%error, "a request for another client has failed");
-            Answer::QuorumTimeout(QuorumTimeout {
-                needed: 1,
-                answered: 0,
-                timed_out: matches!(error, Error::TimedOut { .. }),
-                may_have_written,
-                regions: Vec::new(),
-                refused_for: None,
-            })
+            let timed_out = matches!(error, Error::TimedOut { .. });
+            Answer::QuorumTimeout(QuorumTimeout::unanswered(timed_out, may_have_written))
         }
     }
 }

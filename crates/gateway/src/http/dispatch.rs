@@ -16,13 +16,13 @@ use tracing::Instrument as _;
 
 use super::gateway::{Gateway, ValuesCharged, discard};
 use super::problem::{Problem, ProblemKind, only_get};
-use super::request::body;
 use super::request::charged_body::charge_body;
-use super::request::key_path::{self, KeyPath};
+use super::request::key_path::{self, KeyPath, KeyRoute};
 use super::request::request_id::{self, REQUEST_ID};
+use super::request::{accept, body};
 use super::response::{answers, compression};
 use super::routes::buckets::{self, BucketPath};
-use super::routes::{batch, cluster, console, experiment, keys, listing, openapi};
+use super::routes::{batch, cluster, console, experiment, keys, listing, openapi, watch};
 use crate::shared::access::{AccessRules, Sender};
 use crate::shared::backend::Backend;
 use crate::shared::limits::Limits;
@@ -150,11 +150,18 @@ async fn serve(
 
 async fn handle(gateway: &Gateway, parts: &Parts, body: Body) -> Result<Response, Problem> {
     let path = parts.uri.path();
+    let is_watch = parts.method == Method::GET && accept::wants_events(&parts.headers);
     if let Some(path) = KeyPath::split(path) {
+        if is_watch && path.route != KeyRoute::Ttl {
+            return Box::pin(watch::on_key(gateway, parts, path)).await;
+        }
         return keys::on_key(gateway, parts, path, body).await;
     }
     if let Some(bucket) = key_path::bucket_of_keys(path) {
-        let listed = listing::on_keys(gateway, parts, bucket).await;
+        let listed = match is_watch {
+            true => Box::pin(watch::on_keys(gateway, parts, bucket)).await,
+            false => listing::on_keys(gateway, parts, bucket).await,
+        };
         return listed.inspect_err(|_| discard(&parts.headers, body));
     }
     if let Some(path) = BucketPath::split(path) {

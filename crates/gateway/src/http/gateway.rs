@@ -8,6 +8,7 @@ use axum::http::header::{CONTENT_ENCODING, EXPECT};
 use axum::http::request::Parts;
 use axum::response::Response;
 use bytes::Bytes;
+use quorate_news::{Target, Watch, Watches};
 use quorate_protocol::{Answer, Explanation, Header, KeyAnswer, KeyContent, Request};
 
 use super::problem::{Problem, ProblemKind};
@@ -18,6 +19,7 @@ use super::response::{degraded, explain};
 use crate::shared::access::{RestrictedBackend, Sender};
 use crate::shared::backend::Backend;
 use crate::shared::limits::Limits;
+use crate::shared::news::cluster_of;
 use crate::shared::quotas::Quotas;
 use crate::shared::shares::{Client, Share, Shares};
 
@@ -33,7 +35,14 @@ pub(crate) struct Gateway {
     credential: Option<Arc<str>>,
     /// The memory for responses, over all connections.
     responses: Arc<Shares>,
+    watches: Arc<Watches>,
+    /// The memory for watches. It is separate, because they last and must not crowd out responses.
+    watched: Arc<Shares>,
 }
+
+/// Tells a response without an end that its port closes. It is an extension of the request.
+#[derive(Clone)]
+pub(crate) struct Closing(pub(crate) tokio::sync::watch::Receiver<bool>);
 
 /// Marks a response with values. The client was charged when they were read, so the response is not
 /// charged again.
@@ -71,6 +80,8 @@ impl AnswerExtras {
 impl Gateway {
     pub(crate) fn new(backend: Arc<dyn Backend>, limits: Limits) -> Gateway {
         Gateway {
+            watches: Watches::new(cluster_of(&backend)),
+            watched: limits.responses(),
             backend: RestrictedBackend::new(backend, limits.requests()),
             in_flight: limits.bodies(),
             quotas: Quotas::new(&limits),
@@ -85,10 +96,7 @@ impl Gateway {
         Gateway {
             credential: sender.as_ref().map(|sender| Arc::clone(&sender.name)),
             backend: self.backend.of(sender, parts.extensions.get().copied()),
-            limits: self.limits.clone(),
-            in_flight: Arc::clone(&self.in_flight),
-            quotas: Arc::clone(&self.quotas),
-            responses: Arc::clone(&self.responses),
+            ..self.clone()
         }
     }
 
@@ -99,6 +107,25 @@ impl Gateway {
         };
         let charged = self.quotas.charge_requests(credential, count);
         charged.map_err(|exceeded| Problem::too_many_requests(credential, exceeded))
+    }
+
+    /// Whether the client has sent a token.
+    pub(crate) fn has_credential(&self) -> bool {
+        self.credential.is_some()
+    }
+
+    /// Charges one request, once the rate of the client's credential allows it.
+    pub(crate) async fn wait_for_quota(&self) {
+        if let Some(credential) = &self.credential {
+            self.quotas.wait(credential).await;
+        }
+    }
+
+    /// Begins a watch within the budget of the client of this request.
+    pub(crate) fn watch(&self, parts: &Parts, bucket: &str, target: Target) -> Watch {
+        let client = parts.extensions.get::<Client>().copied();
+        self.watches
+            .watch(bucket, target, || self.watched.share(client))
     }
 
     /// A share of the memory for bodies, for the client of this request.

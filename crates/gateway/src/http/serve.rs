@@ -21,6 +21,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tower::ServiceExt as _;
 
+use super::gateway::Closing;
 use super::http2;
 use crate::shared::connections::{
     ConnectionStats, DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, accept,
@@ -98,6 +99,7 @@ fn connect(
         let respond = move |request: hyper::Request<Incoming>| {
             let mut request = request.map(Body::new);
             request.extensions_mut().insert(client);
+            request.extensions_mut().insert(Closing(closing.clone()));
             request.extensions_mut().insert(Arc::clone(&stats));
             let (router, closing) = (router.clone(), closing.clone());
             let version = request.version();

@@ -168,8 +168,8 @@ impl Caller {
 
     /// Checks that the token allows reading the database.
     pub(super) fn check_reads(&self) -> Result<(), Error> {
-        let get = Get::new(self.bucket(), "", Options::default());
-        self.check(&Request::Get(get))
+        let checked = self.backend.check_reads(&self.bucket());
+        checked.map_err(|refusal| error_of_refusal(&refusal, false))
     }
 
     /// Checks that the token allows changing the database.

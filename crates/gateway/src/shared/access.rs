@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_access::{Credential, Denied, audit};
-use quorate_protocol::{Answer, Header, Refusal, Request};
+use quorate_protocol::{Answer, Get, Header, Options, Refusal, Request};
 
 use super::backend::{Backend, Experiment};
 use super::shares::{Client, Shares};
@@ -116,6 +116,11 @@ impl RestrictedBackend {
     pub(crate) fn check_request(&self, request: &Request) -> Result<(), Refusal> {
         let credential = self.credential()?;
         credential.map_or(Ok(()), |credential| credential.check(request))
+    }
+
+    /// Checks that the token allows reading a bucket.
+    pub(crate) fn check_reads(&self, bucket: &str) -> Result<(), Refusal> {
+        self.check_request(&Request::Get(Get::new(bucket, "", Options::default())))
     }
 
     fn credential(&self) -> Result<Option<Arc<Credential>>, Refusal> {

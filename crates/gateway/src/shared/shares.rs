@@ -110,6 +110,14 @@ impl Share {
         true
     }
 
+    /// Sets the size of the share. Returns false if it cannot [`grow`](Share::grow) so far.
+    pub(crate) fn set(&mut self, amount: usize) -> bool {
+        if amount < self.amount {
+            self.shrink(self.amount - amount);
+        }
+        amount == self.amount || self.grow(amount - self.amount)
+    }
+
     /// Releases a part of the share.
     pub(crate) fn shrink(&mut self, amount: usize) {
         let mut taken = self.of.lock();

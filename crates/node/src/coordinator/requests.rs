@@ -261,6 +261,7 @@ impl Coordinator {
             | Request::Describe
             | Request::Layouts
             | Request::SetThrottle(_)
+            | Request::News(_)
             | Request::Status
             | Request::Apply(_) => {
                 unreachable!("the request names a key, or was answered before")

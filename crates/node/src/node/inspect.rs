@@ -460,6 +460,18 @@ impl Node {
         self.cx.layouts.known()
     }
 
+    /// The layout that clients get.
+    #[must_use]
+    pub fn described_layout(&self) -> &quorate_ring::Layout {
+        self.cx.layouts.reading()
+    }
+
+    /// How often a bucket was dropped.
+    #[must_use]
+    pub fn generation_of(&self, bucket: &str) -> u32 {
+        self.cx.buckets.resolve(bucket).0.generation()
+    }
+
     /// Whether this node would accept the layouts that an input contains. True if it contains none.
     ///
     /// The driver connects to the nodes of a new layout before this node uses that layout. It must

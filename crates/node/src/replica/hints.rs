@@ -337,7 +337,11 @@ impl<W> Replica<W> {
         for ((bucket, key), incoming) in changes {
             let row = Bytes::from(keys::hint(target, vnode, bucket, key));
             match self.merge_into_hint(target, row, incoming, limit, &mut merged) {
-                Ok(row) => changed.extend(row),
+                Ok(None) => {}
+                Ok(Some(row)) => {
+                    changed.push(row);
+                    self.notifications.note(bucket, key);
+                }
                 Err(refusal) => {
                     match held {
                         Some(held) => self.hints.insert(target, held),

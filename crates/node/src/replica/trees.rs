@@ -88,6 +88,10 @@ impl<W> Replica<W> {
         } else {
             batch.put(Family::Records, at, record.encode());
         }
+        // A tombstone changes what reads return, even if its value has never been here.
+        if before.digest != after.digest || (after.has_tombstones && !before.has_tombstones) {
+            self.notifications.note(bucket, key);
+        }
         if before.digest != after.digest {
             self.put_leaf(id, bucket, key, before.digest, after.digest, batch);
             self.note_for_scrub((id, bucket, key), before.digest, after.digest);

@@ -66,14 +66,7 @@ impl LocalNode {
             return Answer::Refused(Refusal::Draining);
         }
         // If the node shuts down before it answers, the outcome is unknown.
-        let unknown = QuorumTimeout {
-            needed: 1,
-            answered: 0,
-            timed_out: false,
-            may_have_written: !read_only,
-            regions: Vec::new(),
-            refused_for: None,
-        };
+        let unknown = QuorumTimeout::unanswered(false, !read_only);
         answer.await.unwrap_or(Answer::QuorumTimeout(unknown))
     }
 }

@@ -167,6 +167,7 @@ impl World {
             }
             Output::Event(event) => *self.events.entry(event).or_default() += 1,
             Output::Overwrite(overwrite) => self.on_overwrite(&overwrite),
+            Output::Changed(..) => {}
             // The simulator does not ask for these.
             Output::OwnReplica(_) | Output::SlowRequest(_) => {}
         }

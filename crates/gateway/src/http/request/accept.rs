@@ -41,6 +41,14 @@ pub(crate) fn wants_lines(headers: &HeaderMap) -> bool {
     weight(&ranges, "application", "x-ndjson") > weight(&ranges, "application", "json")
 }
 
+/// Whether `Accept` names server-sent events, with no less weight than JSON.
+pub(crate) fn wants_events(headers: &HeaderMap) -> bool {
+    let ranges = ranges(headers);
+    let is_named = ranges.iter().any(|(range, _)| range == "text/event-stream");
+    is_named
+        && weight(&ranges, "text", "event-stream") >= weight(&ranges, "application", "json").max(1)
+}
+
 /// Whether `Accept` gives OpenMetrics a greater weight than plain text.
 pub(crate) fn wants_open_metrics(headers: &HeaderMap) -> bool {
     let ranges = ranges(headers);

@@ -18,6 +18,7 @@ use flate2::write::GzEncoder;
 use futures_util::{Stream, StreamExt as _, stream};
 use tokio::sync::Semaphore;
 
+use super::answers::EVENT_STREAM;
 use super::memory::{self, ResponseMemory, SharedBody};
 use crate::http::slices::slices;
 use crate::http::tags::TAG_END;
@@ -148,6 +149,8 @@ fn is_worthwhile(response: &Response) -> bool {
         )
         && memory::length(response).is_none_or(|length| length >= SIZE_MIN)
         && is_text(response.headers())
+        // An encoder holds events back, and needs much memory for as long as the watch lasts.
+        && response.headers().get(CONTENT_TYPE) != Some(&EVENT_STREAM)
 }
 
 /// Whether the content type is text. Images, archives and the like are compressed already, and

@@ -206,7 +206,12 @@ async fn page(backend: &RestrictedBackend, mut asked: ListingRequest) -> Result<
 /// What each key of a listing holds, as a JSON document.
 fn items(listing: Listing) -> Result<Vec<Document>, Problem> {
     let contents = listing.keys.into_iter().zip(listing.contents);
-    let item = |(key, content): (String, KeyContent)| match content {
+    contents.map(|(key, content)| item(key, content)).collect()
+}
+
+/// What a key holds, as a JSON document of one line.
+pub(super) fn item(key: String, content: KeyContent) -> Result<Document, Problem> {
+    match content {
         KeyContent::Values { siblings, context } => {
             let opening = format!("{{\"key\":{},", to_json(&key));
             Ok(siblings::json(&opening, siblings, &context, None))
@@ -216,8 +221,7 @@ fn items(listing: Listing) -> Result<Vec<Document>, Problem> {
             document["key"] = key.into();
             Ok(Document::of_json(document.to_string()))
         }
-    };
-    contents.map(item).collect()
+    }
 }
 
 /// Strings, and lists of strings, always serialise.

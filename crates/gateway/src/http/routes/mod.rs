@@ -9,3 +9,4 @@ pub(crate) mod keys;
 pub(crate) mod listing;
 pub(crate) mod openapi;
 mod repair;
+pub(crate) mod watch;

@@ -15,6 +15,7 @@ mod gossip;
 mod http;
 mod labels;
 mod maintenance;
+mod news;
 mod node;
 mod process;
 mod redis;
@@ -57,6 +58,7 @@ pub(crate) struct Metrics {
     pub(crate) backups: node::Backups,
     pub(crate) partitions: node::Partitions,
     pub(crate) health: node::Health,
+    pub(crate) news: news::News,
     /// The series of `work` for each value of their labels.
     requests: [[Counter; OUTCOMES.len()]; OPERATIONS.len()],
     durations: Vec<Seconds>,
@@ -106,6 +108,7 @@ impl Metrics {
             backups: node::Backups::register(&mut registry),
             partitions: node::Partitions::register(&mut registry),
             health: node::Health::register(&mut registry),
+            news: news::News::register(&mut registry),
             hints_of: Mutex::default(),
             region_pairs: Mutex::default(),
             samples: Mutex::default(),

@@ -159,7 +159,8 @@ impl Tracer {
             Output::Send(_, Message::Abandon(_))
             | Output::Event(_)
             | Output::SlowRequest(_)
-            | Output::Overwrite(_) => {}
+            | Output::Overwrite(_)
+            | Output::Changed(..) => {}
         }
     }
 

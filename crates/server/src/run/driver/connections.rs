@@ -169,6 +169,7 @@ impl Driver {
         }
         let address = sender.remote_address();
         if self.connections.insert(id, direction, sender) {
+            self.relayed.end(Some(node));
             self.input(Input::Down(node));
         }
         tracing::info!(
@@ -189,6 +190,7 @@ impl Driver {
         self.processes.remove(id);
         match direction {
             Direction::Dialled(node) => {
+                self.relayed.end(Some(node));
                 // The node's address may have changed.
                 self.is_roster_stale = true;
                 tracing::info!(

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_node::Input;
-use quorate_protocol::{Answer, CertificateAnswer, CertificateMessage, Header, Message, Refusal};
+use quorate_protocol::{
+    Answer, CertificateAnswer, CertificateMessage, Header, Message, Refusal, Request,
+};
 use quorate_ring::NodeId;
 use quorate_transport::Identity;
 
@@ -62,7 +64,20 @@ impl Driver {
         match (&link.direction, message) {
             (Direction::Dialled(node), message @ (Message::Answer(..) | Message::Reply(..))) => {
                 let node = *node;
-                self.defer_until_connected(Input::Message(node, message));
+                if let Some(message) = self.relayed.take_answer(message) {
+                    self.defer_until_connected(Input::Message(node, message));
+                }
+            }
+            (
+                Direction::Accepted(Identity::Node(_)),
+                Message::Request(request, _, Request::News(news)),
+            ) => {
+                let answer_to = AnswerTo::Client {
+                    connection: id,
+                    request,
+                    writes: news.publishes(),
+                };
+                self.on_news_request(answer_to, news);
             }
             (
                 Direction::Accepted(Identity::Node(node)),
@@ -96,8 +111,9 @@ impl Driver {
             }
             (
                 Direction::Accepted(Identity::Client(name)),
-                Message::Request(request, mut header, body),
+                Message::Request(request, mut header, mut body),
             ) if !header.forwarded => {
+                self.keep_readable(name, &mut body);
                 let access = &self.config.access;
                 let requests_max = self.config.http.limits.client_requests_max();
                 let admitted = match self.pending.of_connection(id) < requests_max {

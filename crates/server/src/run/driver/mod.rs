@@ -15,7 +15,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_gossip::Member;
-use quorate_node::{Input, Node, Output, RequestLogConfig, SmallMap, Time, unknown_level};
+use quorate_news::Rings;
+use quorate_node::{Caller, Input, Node, Output, RequestLogConfig, SmallMap, Time, unknown_level};
 use quorate_protocol::Message;
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::{CommitEvent, Storage};
@@ -41,6 +42,7 @@ mod connections;
 mod health;
 mod incoming;
 mod new_layouts;
+mod news;
 mod outgoing;
 mod processes;
 mod requests;
@@ -51,6 +53,7 @@ mod warnings;
 
 use connections::Connections;
 use health::HealthLog;
+use news::Relayed;
 use processes::Processes;
 use requests::{AnswerTo, LargeBatches, PendingRequests};
 use traffic::Traffic;
@@ -97,6 +100,8 @@ pub(crate) struct DriverConfig {
     pub(crate) http: HttpConfig,
     /// Requests that take longer than this are logged.
     pub(crate) slow_request: Option<Duration>,
+    /// The memory for the news of this node, in bytes.
+    pub(crate) news_bytes: usize,
     /// After this time without packets from this node, every peer considers the connection lost.
     pub(crate) silence_max: Duration,
     /// Records in the data directory whether the node was shut down cleanly.
@@ -142,6 +147,8 @@ pub(crate) struct Driver {
     is_roster_stale: bool,
     pending: PendingRequests,
     large_batches: LargeBatches,
+    rings: Rings<Caller>,
+    relayed: Relayed,
     outputs: Vec<Output>,
     /// Inputs for the core that result from messages that could not be sent.
     follow_ups: Vec<Input>,
@@ -177,6 +184,8 @@ impl Driver {
             overwrites: false,
         });
         let mut driver = Driver {
+            rings: Rings::new(rand::random(), config.news_bytes),
+            relayed: Relayed::default(),
             node,
             config,
             readiness,
@@ -301,10 +310,14 @@ impl Driver {
             }
             self.refresh_stale_roster();
             self.release_deferred();
-            if self.outputs.is_empty() && self.follow_ups.is_empty() {
+            self.answer_news();
+            if !self.outputs.is_empty() || !self.follow_ups.is_empty() {
+                self.flush();
+            } else if self.rings.is_drained() && self.stop_deadline.is_none() {
+                self.drain_requests();
+            } else {
                 break;
             }
-            self.flush();
         }
     }
 
@@ -414,6 +427,8 @@ impl Driver {
             Event::NewerLayout(node) => self.input(Input::NewerLayout(node)),
             Event::HostSample(sample) => {
                 self.end_abandoned_requests();
+                self.relayed.end(None);
+                self.metrics.news.update(&self.rings.stats());
                 self.on_host_sample(&sample);
             }
             Event::Opened(id, direction, sender) => self.on_connection(id, direction, sender),
@@ -427,18 +442,21 @@ impl Driver {
                 self.drain();
             }
             Event::Reopen => {
-                self.is_reopening = self.stop_deadline.is_none();
+                self.is_reopening = !self.rings.is_closed();
                 self.drain();
             }
         }
     }
 
+    /// Begins to stop. The listeners first get the last messages, because QUIC clients cannot pull
+    /// any more after [`Driver::drain_requests`].
+    pub(super) fn drain(&mut self) {
+        self.rings.close();
+    }
+
     /// Stops accepting requests, and tells nodes and clients to send no more. The loop ends when
     /// they have all their answers.
-    pub(super) fn drain(&mut self) {
-        if self.stop_deadline.is_some() {
-            return;
-        }
+    fn drain_requests(&mut self) {
         tracing::info!(
             node = self.config.name,
             requests = self.pending.len(),

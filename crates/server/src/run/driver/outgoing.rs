@@ -13,14 +13,7 @@ use crate::run::event::ConnectionId;
 
 /// Replaces the answer to a write if that answer is too large. "Refused" would wrongly say that
 /// nothing was written.
-pub(super) const OUTCOME_UNKNOWN: QuorumTimeout = QuorumTimeout {
-    needed: 1,
-    answered: 0,
-    timed_out: false,
-    may_have_written: true,
-    regions: Vec::new(),
-    refused_for: None,
-};
+pub(super) const OUTCOME_UNKNOWN: QuorumTimeout = QuorumTimeout::unanswered(false, true);
 
 impl Driver {
     /// Executes the core's outputs until there are none left.
@@ -41,6 +34,7 @@ impl Driver {
                         self.metrics.delays.slow_requests.inc();
                         self.slow_log.add(&self.config.name, &self.peers, &slow);
                     }
+                    Output::Changed(bucket, key) => self.on_changed(&bucket, key),
                     // The tracer has seen the first. The driver does not ask for the second.
                     Output::OwnReplica(_) | Output::Overwrite(_) => {}
                 }

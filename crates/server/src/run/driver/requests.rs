@@ -180,6 +180,9 @@ impl Driver {
         request: Request,
         since: Instant,
     ) {
+        if let Request::News(news) = request {
+            return self.on_news_request(answer_to, news);
+        }
         let is_half_full = self.pending.len() >= self.config.http.limits.requests_max / 2;
         if is_half_full && self.swept.elapsed() >= SWEEP_INTERVAL {
             self.end_abandoned_requests();
@@ -208,6 +211,15 @@ impl Driver {
             true => self.large_batches.0.push_back(new),
             false => self.begin(new),
         }
+    }
+
+    /// Adds a pending request that the metrics do not count.
+    pub(super) fn add_uncounted(&mut self, answer_to: AnswerTo) -> Caller {
+        self.pending.insert(PendingRequest {
+            answer_to,
+            operation: None,
+            since: self.now(),
+        })
     }
 
     /// Begins the large batch that has waited longest. Returns whether there was one.

@@ -1,0 +1,76 @@
+//! `quorate watch`
+
+use std::io;
+
+use quorate_client::WatchEvent;
+use serde_json::json;
+
+use super::list::lines;
+use crate::failure::Failure;
+use crate::lines::Writer;
+use crate::options::ClusterArgs;
+use crate::output::{self, Format};
+use crate::runtime;
+
+/// Print a key, or the keys with a prefix, and then each change
+///
+/// Prints the present values as `quorate list --values` does, and then the new value of each key
+/// that changes. A key that is deleted or expires is printed with "(absent)". States in between may
+/// be skipped. The command outlasts failures of nodes, and runs until it is interrupted. Without a
+/// key or prefix, it watches the whole bucket. It fails if that has more than 10,000 keys.
+///
+/// With -o json, values are the lines of an export. A key without a value is
+/// {"absent":true,"key":"..."}, and {"ready":true} follows the present values.
+#[derive(clap::Args)]
+pub(crate) struct Watch {
+    /// The bucket
+    bucket: String,
+
+    /// The key
+    #[arg(conflicts_with = "prefix")]
+    key: Option<String>,
+
+    /// All keys with this prefix
+    #[arg(long, default_value = "", hide_default_value = true)]
+    prefix: String,
+
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+impl Watch {
+    pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
+        runtime::block_on(async {
+            let bucket = self.cluster.connect().await?.bucket(&self.bucket);
+            let mut watch = match &self.key {
+                Some(key) => bucket.watch(key),
+                None => bucket.watch_prefix(&self.prefix),
+            };
+            let writer = Writer::start(Box::new(io::stdout()));
+            let ended = loop {
+                let event = match watch.next().await {
+                    Ok(event) => event,
+                    Err(error) => break Err(Failure::of_request(&error)),
+                };
+                let text = match (event, format) {
+                    (WatchEvent::Value(entry), _) => lines(&self.bucket, entry, format),
+                    (WatchEvent::Absent(key), Format::Table) => {
+                        format!("{}\t(absent)\n", output::quoted(&key))
+                    }
+                    (WatchEvent::Absent(key), Format::Json) => {
+                        let line = json!({ "absent": true, "key": key }).to_string();
+                        format!("{}\n", output::escape(&line))
+                    }
+                    (WatchEvent::Ready, Format::Json) => "{\"ready\":true}\n".to_owned(),
+                    (WatchEvent::Ready, Format::Table) => continue,
+                };
+                if writer.write(text.into_bytes(), None).await.is_err() {
+                    break Ok(());
+                }
+            };
+            let written = writer.finish().result;
+            written.map_err(|error| Failure::io("write", &error))?;
+            ended
+        })
+    }
+}

@@ -1,0 +1,141 @@
+//! The cluster as a port sees it: its nodes, and the way to each of them.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use quorate_protocol::{
+    Answer, Header, NewsAction, NewsItem, NewsRequest, QuorumTimeout, Refusal, Request,
+};
+use quorate_ring::{Layout, NodeId};
+use tokio::time::{Instant, timeout};
+
+/// The time for a request for news. A pull waits for a second of it.
+const NEWS_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long the list of nodes is used. The shorter time applies if a node has a newer layout.
+const NODES_AGE_MAX: Duration = Duration::from_secs(10);
+const NODES_AGE_MIN: Duration = Duration::from_millis(200);
+
+type Asking = Pin<Box<dyn Future<Output = Answer> + Send>>;
+
+/// The nodes of a layout.
+#[derive(Debug)]
+pub(crate) struct Nodes {
+    version: u64,
+    /// The region of the port.
+    pub(crate) region: String,
+    /// The nodes, the nearest first. The flag says whether a node is in the region of the port.
+    pub(crate) all: Vec<(NodeId, bool)>,
+}
+
+/// Sends the requests of a port.
+pub struct Cluster {
+    ask: Box<dyn Fn(Header, Request) -> Asking + Send + Sync>,
+    nodes: tokio::sync::Mutex<Option<(Arc<Nodes>, Instant)>>,
+    /// The latest version of the layout that a node has reported.
+    pub(crate) layout_version: AtomicU64,
+}
+
+impl fmt::Debug for Cluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cluster").finish_non_exhaustive()
+    }
+}
+
+impl Cluster {
+    /// `ask` sends a request. It must pass a [`Request::News`] to the node that the request names,
+    /// and all other requests to a near node.
+    pub fn new<F>(ask: impl Fn(Header, Request) -> F + Send + Sync + 'static) -> Arc<Cluster>
+    where
+        F: Future<Output = Answer> + Send + 'static,
+    {
+        Arc::new(Cluster {
+            ask: Box::new(move |header, request| Box::pin(ask(header, request))),
+            nodes: tokio::sync::Mutex::default(),
+            layout_version: AtomicU64::new(0),
+        })
+    }
+
+    pub(crate) fn ask(&self, header: Header, request: Request) -> Asking {
+        (self.ask)(header, request)
+    }
+
+    /// Asks one node for news, or gives it an item. This takes at most four seconds.
+    pub async fn ask_node(&self, node: NodeId, action: NewsAction) -> Answer {
+        let request = Request::News(NewsRequest { node, action });
+        let unknown = Answer::QuorumTimeout(QuorumTimeout::unanswered(true, request.is_write()));
+        let asking = self.ask(Header::default(), request);
+        timeout(NEWS_TIMEOUT, asking).await.unwrap_or(unknown)
+    }
+
+    /// Publishes a message at the nearest node that takes it. `node` is where the publisher's last
+    /// message went. Messages keep their order, because they go to the same node while it works.
+    ///
+    /// # Errors
+    /// A refusal if the message was not published, or a timeout if that is unknown.
+    pub async fn publish(
+        &self,
+        node: &mut Option<NodeId>,
+        bucket: &str,
+        message: &NewsItem,
+    ) -> Result<(), Answer> {
+        let mut refusal = Refusal::NO_NODE;
+        let mut candidates: Vec<NodeId> = node.take().into_iter().collect();
+        let mut has_all = false;
+        loop {
+            if candidates.is_empty() && !std::mem::replace(&mut has_all, true) {
+                let nodes = self.nodes().await;
+                let all = nodes.iter().flat_map(|nodes| nodes.all.iter().rev());
+                candidates.extend(all.map(|(node, _)| node));
+            }
+            let candidate = candidates.pop().ok_or(Answer::Refused(refusal))?;
+            let append = NewsAction::Append(bucket.to_owned(), message.clone());
+            refusal = match self.ask_node(candidate, append).await {
+                Answer::Appended(_) => {
+                    *node = Some(candidate);
+                    return Ok(());
+                }
+                // A node of version 0.1 finds the request impossible.
+                Answer::Refused(why @ Refusal::Impossible(_)) => why,
+                Answer::Refused(why) if why.may_succeed_elsewhere() => why,
+                answer => return Err(answer),
+            };
+        }
+    }
+
+    /// The nodes. `None` if no node has ever described them.
+    pub(crate) async fn nodes(&self) -> Option<Arc<Nodes>> {
+        let mut known = self.nodes.lock().await;
+        let is_recent = known.as_ref().is_some_and(|(nodes, at)| {
+            match nodes.version < self.layout_version.load(Ordering::Relaxed) {
+                true => at.elapsed() < NODES_AGE_MIN,
+                false => at.elapsed() < NODES_AGE_MAX,
+            }
+        });
+        if !is_recent {
+            let before = known.as_ref().map(|(nodes, _)| Arc::clone(nodes));
+            let nodes = self.describe().await.map(Arc::new).or(before);
+            *known = nodes.map(|nodes| (nodes, Instant::now()));
+        }
+        known.as_ref().map(|(nodes, _)| Arc::clone(nodes))
+    }
+
+    async fn describe(&self) -> Option<Nodes> {
+        let Answer::Described(described) = self.ask(Header::default(), Request::Describe).await
+        else {
+            return None;
+        };
+        let layout: Layout = serde_json::from_slice(&described.layout).ok()?;
+        let mut all: Vec<_> = layout.nodes().iter().collect();
+        all.sort_by_key(|node| node.name != described.node);
+        let region = all.first()?.region.clone();
+        all.sort_by_key(|node| node.region != region);
+        Some(Nodes {
+            version: layout.version(),
+            all: all.iter().map(|n| (n.id, n.region == region)).collect(),
+            region,
+        })
+    }
+}

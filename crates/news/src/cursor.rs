@@ -1,0 +1,115 @@
+//! What one client of a watcher has got so far.
+//!
+//! A client has no queue. It gets the latest state of each key that has changed since it last
+//! asked. So a slow client skips states, and its memory is bounded by the number of keys.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_protocol::KeyContent;
+
+use crate::watcher::{Target, Watcher};
+
+/// What a client of a watch gets.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Event {
+    /// The state of a key. `None` if it has no value.
+    Key(Arc<str>, Option<Arc<KeyContent>>),
+    /// The events so far are the values that were present when the watch began. It comes once.
+    Ready,
+}
+
+#[derive(Debug)]
+enum Stage {
+    /// The client waits until the watcher shows all changes before this time.
+    Waiting(Duration),
+    /// The client gets the present values in the order of their keys. This was the last one.
+    Present(Option<Arc<str>>),
+    Changes,
+}
+
+/// The position of one client in the changes of a [`Watcher`].
+#[derive(Debug)]
+pub struct Cursor {
+    stage: Stage,
+    /// The latest change that the cursor has passed.
+    version: u64,
+    /// The keys whose values the client has, with their versions.
+    shown: BTreeMap<Arc<str>, u64>,
+    /// Keys that the watcher forgot before the client learned of their deletes.
+    gone: Vec<Arc<str>>,
+    /// [`Watcher::forgotten`] when `gone` was last filled.
+    forgotten: u64,
+}
+
+impl Cursor {
+    /// Adds a client to a watcher. Its first values come from a check that begins after now.
+    pub fn new(watcher: &mut Watcher, now: Duration) -> Cursor {
+        watcher.check_soon(now);
+        Cursor {
+            stage: Stage::Waiting(now),
+            version: 0,
+            shown: BTreeMap::new(),
+            gone: Vec::new(),
+            forgotten: 0,
+        }
+    }
+
+    /// The number of keys whose values the client has.
+    pub(crate) fn len(&self) -> usize {
+        self.shown.len()
+    }
+
+    /// The next event, if there is one now.
+    pub fn next(&mut self, watcher: &Watcher) -> Option<Event> {
+        loop {
+            let key = match &self.stage {
+                Stage::Waiting(began) if watcher.current_at(None) < Some(*began) => return None,
+                Stage::Waiting(_) => {
+                    (self.stage, self.version) = (Stage::Present(None), watcher.version);
+                    match &watcher.target {
+                        Target::Key(key) if watcher.get(key).is_none() => {
+                            return Some(Event::Key(key.as_str().into(), None));
+                        }
+                        _ => continue,
+                    }
+                }
+                Stage::Present(last) => {
+                    let from = last.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+                    let mut rest = watcher.keys.range::<str, _>((from, Bound::Unbounded));
+                    let Some((key, _)) = rest.next() else {
+                        self.stage = Stage::Changes;
+                        return Some(Event::Ready);
+                    };
+                    self.stage = Stage::Present(Some(Arc::clone(key)));
+                    Arc::clone(key)
+                }
+                Stage::Changes => self.next_changed(watcher)?,
+            };
+            let known = watcher.keys.get(&key);
+            let found = known.and_then(|known| Some((known.content.clone()?, known.version)));
+            let is_new = match &found {
+                Some((_, version)) => self.shown.insert(key.clone(), *version) != Some(*version),
+                None => self.shown.remove(&key).is_some(),
+            };
+            if is_new {
+                return Some(Event::Key(key, found.map(|(content, _)| content)));
+            }
+        }
+    }
+
+    fn next_changed(&mut self, watcher: &Watcher) -> Option<Arc<str>> {
+        if watcher.forgotten > self.version.max(self.forgotten) {
+            self.forgotten = watcher.forgotten;
+            let gone = self.shown.keys().filter(|key| watcher.get(key).is_none());
+            self.gone = gone.cloned().collect();
+        }
+        self.gone.pop().or_else(|| {
+            let (version, key) = watcher.changes.range(self.version + 1..).next()?;
+            self.version = *version;
+            Some(Arc::clone(key))
+        })
+    }
+}

@@ -1,0 +1,233 @@
+//! Pulls one topic of some buckets from all nodes. Each node has a task that keeps one pull open.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use quorate_protocol::{
+    Answer, BucketAction, BucketRequest, Header, NewsAction, NewsItem, Pull, Refusal, Request,
+    Topic,
+};
+use quorate_ring::NodeId;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::Task;
+use crate::cluster::{Cluster, Nodes};
+use crate::rings::PULL_WAIT;
+
+/// How often the feed looks whether the list of nodes has changed.
+const NODES_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after a failed pull.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The pause after a pull that has brought changes. It bounds the cost of a listener: a busy node
+/// sends the changes of this time in one answer.
+const CHANGES_PAUSE: Duration = Duration::from_millis(8);
+
+/// What a feed has learned.
+#[derive(Debug)]
+pub enum Report {
+    /// The next items of a bucket at a node.
+    Items(NodeId, String, Vec<NewsItem>),
+    /// Items of this bucket may be lost.
+    Gap(String),
+    /// A node has become unreachable, or has another layout or generation of a bucket.
+    ClusterChanged,
+}
+
+/// A node that the feed pulls from.
+#[derive(Clone, Copy, Debug, Default)]
+struct Source {
+    /// Whether the latest list has the node.
+    is_wanted: bool,
+    /// Whether the node is in the region of the port, or holds a bucket that this region lacks.
+    is_near: bool,
+    /// Whether the last pull has succeeded. `None` during the first one.
+    is_up: Option<bool>,
+    /// When the last pull that has succeeded was sent.
+    heard_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    cluster: Arc<Cluster>,
+    /// The first pull.
+    pull: Pull,
+    began: Instant,
+    sources: watch::Sender<BTreeMap<NodeId, Source>>,
+    reports: mpsc::Sender<Report>,
+}
+
+/// Listens to the news of the cluster until it is dropped.
+#[derive(Debug)]
+pub struct Feed {
+    sources: watch::Receiver<BTreeMap<NodeId, Source>>,
+    _task: Task,
+}
+
+impl Feed {
+    /// Begins to listen. The feed pulls only as fast as the caller takes its reports.
+    #[must_use]
+    pub fn start(
+        cluster: Arc<Cluster>,
+        topic: Topic,
+        buckets: Vec<String>,
+    ) -> (Feed, mpsc::Receiver<Report>) {
+        let (reports, receiver) = mpsc::channel(1);
+        let (sources, known) = watch::channel(BTreeMap::new());
+        let pull = Pull {
+            listener: RandomState::new().hash_one(()),
+            topic,
+            buckets,
+            position: None,
+            age_ms: 0,
+        };
+        let shared = Shared {
+            cluster,
+            pull,
+            began: Instant::now(),
+            sources,
+            reports,
+        };
+        let feed = Feed {
+            sources: known,
+            _task: Task::spawn(Arc::new(shared).follow_nodes()),
+        };
+        (feed, receiver)
+    }
+
+    /// Waits until the feed has a position at all reachable nodes of its region.
+    pub async fn positioned(&self) {
+        let is_done = |sources: &BTreeMap<NodeId, Source>| {
+            !sources.is_empty() && sources.values().all(|s| !s.is_near || s.is_up.is_some())
+        };
+        // The sender lives as long as the feed.
+        let _ = self.sources.clone().wait_for(is_done).await;
+    }
+
+    /// The nodes whose last pull has succeeded, those of this region first.
+    #[must_use]
+    pub fn reachable(&self) -> Vec<NodeId> {
+        let sources = self.sources.borrow();
+        let up = sources.iter().filter(|(_, s)| s.is_up == Some(true));
+        let mut up: Vec<_> = up.collect();
+        up.sort_by_key(|(_, source)| !source.is_near);
+        up.into_iter().map(|(node, _)| *node).collect()
+    }
+
+    /// The time up to which all nodes of this region have sent their news.
+    pub(crate) fn heard_at(&self) -> Option<Instant> {
+        let sources = self.sources.borrow();
+        let near = sources.values().filter(|source| source.is_near);
+        near.map(|source| source.heard_at).min().flatten()
+    }
+}
+
+impl Shared {
+    /// Starts a task for each node of the layout.
+    async fn follow_nodes(self: Arc<Self>) {
+        let mut pullers = JoinSet::new();
+        let mut last: Option<Arc<Nodes>> = None;
+        loop {
+            let nodes = self.cluster.nodes().await;
+            if let Some(nodes) = nodes.filter(|n| last.as_ref().is_none_or(|l| !Arc::ptr_eq(l, n)))
+            {
+                let wanted = self.wanted(&nodes).await;
+                self.sources.send_modify(|sources| {
+                    sources.values_mut().for_each(|s| s.is_wanted = false);
+                    for (node, is_near) in wanted {
+                        let source = sources.entry(node).or_insert_with(|| {
+                            pullers.spawn(Arc::clone(&self).pull_from(node));
+                            Source::default()
+                        });
+                        (source.is_wanted, source.is_near) = (true, is_near);
+                    }
+                });
+                last = Some(nodes);
+            }
+            while pullers.try_join_next().is_some() {}
+            sleep(NODES_INTERVAL).await;
+        }
+    }
+
+    /// The nodes to pull from, and whether they are near. Messages come from everywhere. Changes
+    /// come from this region, if it has replicas of the bucket.
+    async fn wanted(&self, nodes: &Nodes) -> Vec<(NodeId, bool)> {
+        let (Topic::Changes, [bucket]) = (self.pull.topic, &self.pull.buckets[..]) else {
+            return nodes.all.clone();
+        };
+        let (bucket, action) = (bucket.clone(), BucketAction::Show);
+        let show = Request::Bucket(BucketRequest { bucket, action });
+        let is_elsewhere = match self.cluster.ask(Header::default(), show).await {
+            Answer::Bucket(shown) => shown.regions.is_some_and(|r| !r.contains(&nodes.region)),
+            _ => false,
+        };
+        let wanted = nodes
+            .all
+            .iter()
+            .filter(|(_, is_near)| *is_near || is_elsewhere);
+        wanted.map(|(node, _)| (*node, true)).collect()
+    }
+
+    async fn pull_from(self: Arc<Self>, node: NodeId) {
+        let mut pull = self.pull.clone();
+        // The layout and the generations in the last answer. `None` after a failure.
+        let mut view = None;
+        loop {
+            let sent_at = Instant::now();
+            pull.age_ms = self.began.elapsed().as_millis() as u64;
+            let action = NewsAction::Pull(pull.clone());
+            let before = view.take();
+            let mut pause = Some(RETRY_PAUSE);
+            match self.cluster.ask_node(node, action).await {
+                Answer::News(news) => {
+                    let version = &self.cluster.layout_version;
+                    version.fetch_max(news.layout_version, Ordering::Relaxed);
+                    pull.position = Some(news.position);
+                    if !news.position.is_end {
+                        view = Some((news.layout_version, news.generations));
+                        let has_changes = pull.topic == Topic::Changes && !news.items.is_empty();
+                        pause = has_changes.then_some(CHANGES_PAUSE);
+                    }
+                    for bucket in news.gaps {
+                        self.report(Report::Gap(bucket)).await;
+                    }
+                    for (bucket, items) in news.items {
+                        self.report(Report::Items(node, bucket, items)).await;
+                    }
+                }
+                // The node is of version 0.1, or will refuse again for another reason.
+                Answer::Refused(why) if why != Refusal::NO_NODE => pause = Some(PULL_WAIT),
+                _ => {}
+            }
+            if before.is_some() && view != before {
+                self.report(Report::ClusterChanged).await;
+            }
+            let mut is_over = false;
+            self.sources.send_modify(|sources| {
+                let source = sources.entry(node).or_default();
+                source.is_up = Some(view.is_some());
+                source.heard_at = view.map(|_| sent_at).or(source.heard_at);
+                // A node that has left the layout may still have messages.
+                is_over = !source.is_wanted && (view.is_none() || pull.topic == Topic::Changes);
+                if is_over {
+                    sources.remove(&node);
+                }
+            });
+            if is_over {
+                return;
+            }
+            if let Some(pause) = pause {
+                sleep(pause).await;
+            }
+        }
+    }
+
+    async fn report(&self, report: Report) {
+        // Without a receiver, the feed is about to be dropped.
+        let _ = self.reports.send(report).await;
+    }
+}

@@ -1,0 +1,57 @@
+//! Watches of keys, and messages between clients.
+//!
+//! Each node keeps its latest *news* in memory: the keys that have changed there, and the messages
+//! that clients have published. A *port* is the HTTP port or Redis port of a node or gateway, or
+//! the Rust client. While a port has watchers or subscribers, it keeps a request open at each node.
+//! Nothing is stored, and nodes do not know what a port is interested in.
+//!
+//! | type | runs in | purpose |
+//! |---|---|---|
+//! | [`Rings`] | each node | Keeps the news, and answers pulls. |
+//! | [`Cluster`] | each port | Finds the nodes, and publishes messages. |
+//! | [`Feed`] | each port | Pulls from all nodes. |
+//! | [`Watcher`] | each port | Decides when to read a key or to list a prefix. |
+//! | [`Cursor`] | each port | Decides what one client of a watcher gets next. |
+//! | [`Watches`] | each port | Runs one watcher for all clients of the same key or prefix. |
+//!
+//! `Rings`, `Watcher` and `Cursor` are state machines without I/O, which the simulator runs. Their
+//! times are durations since any fixed moment. The other types need a tokio runtime.
+//!
+//! *Invariant:* a notification only causes a read. So a watcher that loses notifications is late,
+//! but never wrong.
+
+mod cluster;
+mod cursor;
+mod feed;
+mod rings;
+mod watcher;
+mod watches;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub use cluster::Cluster;
+pub use cursor::{Cursor, Event};
+pub use feed::{Feed, Report};
+pub use rings::{NEWS_BYTES_DEFAULT, RingStats, Rings};
+pub use watcher::{Target, Ticket, WATCH_KEYS_MAX, WatchError, Watcher};
+pub use watches::{Memory, Watch, Watches};
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A task that ends when this is dropped.
+#[derive(Debug)]
+struct Task(tokio::task::AbortHandle);
+
+impl Task {
+    fn spawn(task: impl Future<Output = ()> + Send + 'static) -> Task {
+        Task(tokio::spawn(task).abort_handle())
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}

@@ -1,0 +1,392 @@
+//! The news of one node, and the pulls that wait for it.
+//!
+//! All items of a node are numbered in one sequence. So one position serves for several rings, and
+//! their items keep their order.
+//!
+//! *Invariant:* a listener gets each item after its position once, or learns of a gap.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use quorate_protocol::{
+    Answer, BUCKET_BYTES_MAX, News, NewsAction, NewsItem, PULL_BUCKETS_MAX, Position, Pull,
+    Refusal, Topic,
+};
+
+/// The default memory for the news of a node, in bytes.
+pub const NEWS_BYTES_DEFAULT: usize = 32 << 20;
+
+/// How long a pull waits for news. An empty answer tells the port that it has missed nothing.
+pub(crate) const PULL_WAIT: Duration = Duration::from_secs(1);
+/// A port counts as a listener for this long after it has sent a pull.
+const LISTENER_TIME: Duration = Duration::from_secs(3);
+/// How long a message is kept. A port that cannot reach the node for longer has a gap.
+const MESSAGE_AGE_MAX: Duration = Duration::from_secs(60);
+/// How often old items, listeners and pulls are looked for.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+/// An answer ends once its items have this size, in bytes.
+const ANSWER_BYTES: usize = 1 << 20;
+/// The maximum number of rings of each topic.
+const RINGS_MAX: usize = 4096;
+
+/// The number of an item, and when it was added.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Mark {
+    number: u64,
+    at: Duration,
+}
+
+/// The latest items of one topic of one bucket.
+#[derive(Debug, Default)]
+struct Ring {
+    items: VecDeque<(Mark, NewsItem)>,
+    bytes: usize,
+    /// The latest item that the ring has dropped, or may have missed.
+    lost: Option<Mark>,
+    /// The listeners, each with the time at which it stops counting.
+    listeners: BTreeMap<u64, Duration>,
+}
+
+impl Ring {
+    /// Drops the oldest items while the condition holds. Returns their size in bytes.
+    fn drop_while(&mut self, is_dropped: impl Fn(&Ring, Mark) -> bool) -> usize {
+        let before = self.bytes;
+        while let Some((mark, item)) = self.items.front()
+            && is_dropped(self, *mark)
+        {
+            self.lost = Some(*mark);
+            self.bytes -= item.bytes();
+            self.items.pop_front();
+        }
+        self.items.shrink_to(2 * self.items.len());
+        before - self.bytes
+    }
+}
+
+/// What the rings of a node hold and have done, for metrics.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RingStats {
+    /// The size of all items, in bytes.
+    pub bytes: usize,
+    /// The pulls that wait for news.
+    pub waiting: usize,
+    /// How many changes of keys were recorded.
+    pub changes: u64,
+    /// How many messages were published.
+    pub messages: u64,
+    /// How often a listener was told that it has missed messages.
+    pub gaps: u64,
+}
+
+/// The rings of one node. `W` says where an answer goes.
+///
+/// The driver passes on requests and changed keys. After each turn, and a few times a second, it
+/// calls [`Rings::answers`] and [`Rings::take_listened`].
+#[derive(Debug)]
+pub struct Rings<W> {
+    run: u64,
+    bytes_max: usize,
+    /// The number of the next item.
+    next: u64,
+    /// The rings of each [`Topic`], by the names of their buckets.
+    rings: [BTreeMap<String, Ring>; 2],
+    /// The latest lost message of all rings that were removed.
+    forgotten: Option<Mark>,
+    /// The pulls that wait, each with its time of arrival.
+    pulls: Vec<(W, Pull, Duration)>,
+    /// Publishers that are sent to another node once the listeners have all earlier messages.
+    late_publishers: Vec<W>,
+    answers: Vec<(W, Answer)>,
+    /// Whether a pull that waits may have an answer.
+    has_news: bool,
+    has_new_listened: bool,
+    is_closed: bool,
+    sweep_at: Duration,
+    stats: RingStats,
+}
+
+impl<W> Rings<W> {
+    /// Creates empty rings. `run` must be a fresh random number at every start of the node.
+    /// `bytes_max` is the memory for all items. With 0, the node refuses all requests.
+    #[must_use]
+    pub fn new(run: u64, bytes_max: usize) -> Self {
+        Rings {
+            run,
+            bytes_max,
+            next: 0,
+            rings: Default::default(),
+            forgotten: None,
+            pulls: Vec::new(),
+            late_publishers: Vec::new(),
+            answers: Vec::new(),
+            has_news: false,
+            has_new_listened: false,
+            is_closed: false,
+            sweep_at: Duration::ZERO,
+            stats: RingStats::default(),
+        }
+    }
+
+    /// Takes a request. [`Rings::answers`] returns its answer, now or later.
+    pub fn ask(&mut self, now: Duration, waiter: W, action: NewsAction) {
+        let answer = match action {
+            NewsAction::Pull(pull) => match self.listen(now, &pull) {
+                Ok(()) => return self.pulls.push((waiter, pull, now)),
+                Err(refusal) => Answer::Refused(refusal),
+            },
+            // The next message of this publisher must not overtake those that are still here.
+            NewsAction::Append(..) if self.is_closed => return self.late_publishers.push(waiter),
+            NewsAction::Append(bucket, item) => self
+                .append(now, &bucket, item)
+                .map_or_else(Answer::Refused, Answer::Appended),
+        };
+        self.answers.push((waiter, answer));
+    }
+
+    /// Records that a key has changed on this node.
+    pub fn changed(&mut self, now: Duration, bucket: &str, key: String) {
+        self.stats.changes += 1;
+        self.push(now, Topic::Changes, bucket, NewsItem::Changed(key));
+    }
+
+    /// Takes no more messages, because the node is about to stop.
+    pub fn close(&mut self) {
+        (self.is_closed, self.has_news) = (true, true);
+    }
+
+    /// Whether [`Rings::close`] was called.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+
+    /// Whether the rings are closed, and every listener has got all messages or is gone.
+    #[must_use]
+    pub fn is_drained(&self) -> bool {
+        let mut rings = self.rings[Topic::Messages as usize].values();
+        self.is_closed && rings.all(|ring| ring.listeners.is_empty())
+    }
+
+    /// The buckets whose changes are needed, if they are others than at the last call.
+    pub fn take_listened(&mut self) -> Option<impl Iterator<Item = &str>> {
+        let buckets = self.rings[Topic::Changes as usize].keys();
+        std::mem::take(&mut self.has_new_listened).then(|| buckets.map(String::as_str))
+    }
+
+    /// The figures for metrics.
+    #[must_use]
+    pub fn stats(&self) -> RingStats {
+        RingStats {
+            waiting: self.pulls.len(),
+            ..self.stats
+        }
+    }
+
+    /// The answers that are due. `layout_version` and `generation_of` say what the node knows.
+    pub fn answers(
+        &mut self,
+        now: Duration,
+        layout_version: u64,
+        generation_of: impl Fn(&str) -> u32,
+    ) -> Vec<(W, Answer)> {
+        if now >= self.sweep_at {
+            self.sweep(now);
+        }
+        if std::mem::take(&mut self.has_news) {
+            let mut pulls = std::mem::take(&mut self.pulls);
+            let is_due = |(_, pull, at): &mut (W, Pull, Duration)| {
+                now >= *at + PULL_WAIT || self.has_answer(pull)
+            };
+            let due: Vec<_> = pulls.extract_if(.., is_due).collect();
+            self.pulls = pulls;
+            for (waiter, pull, at) in due {
+                let generations = pull.buckets.iter().map(|b| u64::from(generation_of(b)));
+                let news = self.news(&pull, at, (layout_version, generations.sum()));
+                self.answers.push((waiter, Answer::News(news)));
+            }
+        }
+        if self.is_drained() {
+            let refuse = |waiter| (waiter, Answer::Refused(Refusal::Draining));
+            self.answers
+                .extend(self.late_publishers.drain(..).map(refuse));
+        }
+        std::mem::take(&mut self.answers)
+    }
+
+    /// The ring of a bucket, which is created if necessary.
+    fn ring(&mut self, now: Duration, topic: Topic, bucket: &str) -> Result<&mut Ring, Refusal> {
+        if self.bytes_max == 0 {
+            let why = "this node keeps no news, because its setting news_bytes is 0";
+            return Err(Refusal::Impossible(why.to_owned()));
+        }
+        if bucket.len() > BUCKET_BYTES_MAX {
+            let why = format!("the name of a bucket has at most {BUCKET_BYTES_MAX} bytes");
+            return Err(Refusal::Malformed(why));
+        }
+        let rings = &mut self.rings[topic as usize];
+        if !rings.contains_key(bucket) && rings.len() < RINGS_MAX {
+            let ring = rings.entry(bucket.to_owned()).or_default();
+            ring.lost = self.forgotten;
+            if topic == Topic::Changes {
+                // One number stands for all changes that were not recorded.
+                let number = self.next;
+                self.next += 1;
+                ring.lost = Some(Mark { number, at: now });
+                self.has_new_listened = true;
+            }
+        }
+        rings.get_mut(bucket).ok_or(Refusal::Overloaded)
+    }
+
+    fn listen(&mut self, now: Duration, pull: &Pull) -> Result<(), Refusal> {
+        if pull.buckets.len() > PULL_BUCKETS_MAX {
+            let why = format!("a pull has at most {PULL_BUCKETS_MAX} buckets");
+            return Err(Refusal::Malformed(why));
+        }
+        for bucket in &pull.buckets {
+            let ring = self.ring(now, pull.topic, bucket)?;
+            ring.listeners.insert(pull.listener, now + LISTENER_TIME);
+        }
+        self.has_news |= self.has_answer(pull);
+        Ok(())
+    }
+
+    /// Adds an item for a port. Returns the number of listeners.
+    fn append(&mut self, now: Duration, bucket: &str, item: NewsItem) -> Result<u32, Refusal> {
+        let listeners = self.ring(now, Topic::Messages, bucket)?.listeners.len();
+        // The item must fit into the half that a full ring keeps.
+        let (size, limit) = (item.bytes() as u64, self.bytes_max as u64 / 3);
+        if size > limit {
+            return Err(Refusal::TooLarge { size, limit });
+        }
+        self.stats.messages += u64::from(matches!(item, NewsItem::Message { .. }));
+        self.push(now, Topic::Messages, bucket, item);
+        Ok(listeners as u32)
+    }
+
+    fn push(&mut self, now: Duration, topic: Topic, bucket: &str, item: NewsItem) {
+        // The largest ring makes room, so that a busy bucket causes no gap in a quiet one.
+        while self.stats.bytes + item.bytes() > self.bytes_max {
+            let rings = self.rings.iter_mut().flat_map(BTreeMap::values_mut);
+            let Some(largest) = rings.filter(|r| r.bytes > 0).max_by_key(|r| r.bytes) else {
+                break;
+            };
+            let half = largest.bytes / 2;
+            self.stats.bytes -= largest.drop_while(|ring, _| ring.bytes > half);
+        }
+        if let Some(ring) = self.rings[topic as usize].get_mut(bucket) {
+            let number = self.next;
+            self.next += 1;
+            ring.bytes += item.bytes();
+            self.stats.bytes += item.bytes();
+            ring.items.push_back((Mark { number, at: now }, item));
+            self.has_news = true;
+        }
+    }
+
+    /// Drops old items and listeners, and the rings that are not needed any more.
+    fn sweep(&mut self, now: Duration) {
+        self.sweep_at = now + SWEEP_INTERVAL;
+        self.has_news = true;
+        let ages = [
+            (Topic::Changes, LISTENER_TIME),
+            (Topic::Messages, MESSAGE_AGE_MAX),
+        ];
+        for (topic, age_max) in ages {
+            self.rings[topic as usize].retain(|_, ring| {
+                ring.listeners.retain(|_, until| *until > now);
+                let is_needed = topic == Topic::Messages || !ring.listeners.is_empty();
+                self.stats.bytes -=
+                    ring.drop_while(|_, mark| !is_needed || mark.at + age_max < now);
+                let stays = !ring.items.is_empty() || !ring.listeners.is_empty();
+                match topic {
+                    Topic::Changes => self.has_new_listened |= !stays,
+                    Topic::Messages if !stays => self.forgotten = self.forgotten.max(ring.lost),
+                    Topic::Messages => {}
+                }
+                stays
+            });
+        }
+    }
+
+    /// The number of the first item that a pull asks for, if its position is of this run.
+    fn start_of(&self, pull: &Pull) -> Option<u64> {
+        let position = pull.position.filter(|position| position.run == self.run);
+        position.map(|position| position.next)
+    }
+
+    fn has_answer(&self, pull: &Pull) -> bool {
+        let Some(start) = self.start_of(pull).filter(|_| !self.is_closed) else {
+            return true;
+        };
+        let rings = &self.rings[pull.topic as usize];
+        let mut rings = pull.buckets.iter().filter_map(|bucket| rings.get(bucket));
+        rings.any(|ring| {
+            let latest = ring.items.back().map(|(mark, _)| *mark).or(ring.lost);
+            latest.is_some_and(|mark| mark.number >= start)
+        })
+    }
+
+    /// The answer to a pull that has arrived at this time.
+    fn news(
+        &mut self,
+        pull: &Pull,
+        at: Duration,
+        (layout_version, generations): (u64, u64),
+    ) -> News {
+        let start = self.start_of(pull);
+        let since = at.saturating_sub(Duration::from_millis(pull.age_ms));
+        let is_wanted = |mark: Mark| start.map_or(mark.at >= since, |start| mark.number >= start);
+        let has_crashed = pull.position.is_some_and(|position| !position.is_end);
+        let is_all_lost = start.is_none() && (has_crashed || pull.topic == Topic::Changes);
+
+        let (mut gaps, mut queues) = (Vec::new(), Vec::new());
+        for bucket in &pull.buckets {
+            let ring = self.rings[pull.topic as usize].get(bucket);
+            let has_gap = is_all_lost || ring.is_none_or(|ring| ring.lost.is_some_and(is_wanted));
+            if has_gap {
+                gaps.push(bucket.clone());
+            }
+            // After a gap, a watcher reads everything again.
+            if let Some(ring) = ring.filter(|_| !has_gap || pull.topic == Topic::Messages) {
+                let first = ring.items.partition_point(|(mark, _)| !is_wanted(*mark));
+                queues.push((bucket, ring.items.range(first..).peekable()));
+            }
+        }
+
+        let mut items: Vec<(String, Vec<NewsItem>)> = Vec::new();
+        let (mut bytes, mut next) = (0, self.next);
+        while let Some((bucket, (mark, item))) = queues
+            .iter_mut()
+            .filter_map(|(bucket, queue)| Some((queue.peek()?.0, *bucket, queue)))
+            .min_by_key(|(mark, ..)| *mark)
+            .and_then(|(_, bucket, queue)| Some((bucket, queue.next()?)))
+        {
+            if bytes >= ANSWER_BYTES {
+                next = mark.number;
+                break;
+            }
+            bytes += item.bytes();
+            match items.last_mut().filter(|(last, _)| last == bucket) {
+                Some((_, run)) => run.push(item.clone()),
+                None => items.push((bucket.clone(), vec![item.clone()])),
+            }
+        }
+
+        let is_end = self.is_closed && next == self.next;
+        for bucket in pull.buckets.iter().filter(|_| is_end) {
+            if let Some(ring) = self.rings[pull.topic as usize].get_mut(bucket) {
+                ring.listeners.remove(&pull.listener);
+            }
+        }
+        self.stats.gaps += u64::from(pull.topic == Topic::Messages && !gaps.is_empty());
+        let run = self.run;
+        News {
+            items,
+            gaps,
+            position: Position { run, next, is_end },
+            layout_version,
+            generations,
+        }
+    }
+}

@@ -1,0 +1,548 @@
+//! The state machine that follows one key or one prefix.
+//!
+//! It makes two kinds of requests:
+//!
+//! - A *read* gets one key in a session. Only reads change what the watcher shows, so it never goes
+//!   back to an older state.
+//! - A *check* gets the key without a session, or lists the prefix. It only flags the keys that
+//!   differ from what the watcher shows. Checks make up for lost notifications.
+//!
+//! *Invariant:* the flag of a key is cleared before its read begins. So each notification is
+//! followed by a read that begins after it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_protocol::{
+    Answer, Get, Header, KeyAnswer, KeyContent, LIST_KEYS_DEFAULT, List, Options, Refusal, Request,
+};
+
+/// The maximum number of keys with the prefix of a watch.
+pub const WATCH_KEYS_MAX: usize = 10_000;
+
+/// The time between two checks of a key, and of a prefix.
+const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+const PREFIX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// A session is given up if it has hidden the state of the replicas for this long. The write that
+/// it has seen was lost with its node then, or is out of reach.
+pub(crate) const SESSION_PATIENCE: Duration = Duration::from_secs(5);
+/// How long the session of a deleted key is kept. The replicas have the delete by then.
+const ABSENT_TIME: Duration = Duration::from_secs(10);
+/// The first pause after a failed request. It doubles up to six times.
+const PAUSE_MIN: Duration = Duration::from_millis(25);
+/// How many reads one watcher has under way.
+const READS_MAX: usize = 16;
+/// The size at which a page of a listing ends, in bytes.
+const PAGE_BYTES: u32 = 256 << 10;
+/// How many sessions of clients one read takes over.
+const SESSIONS_MAX: usize = 8;
+/// The memory for a key without its name, value and session, in bytes.
+const KEY_BYTES: usize = 512;
+
+/// What a watch follows in its bucket.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Target {
+    /// One key.
+    Key(String),
+    /// All keys that begin with this text.
+    Prefix(String),
+}
+
+impl Target {
+    /// Whether the watch follows this key.
+    #[must_use]
+    pub fn contains(&self, key: &str) -> bool {
+        match self {
+            Target::Key(own) => key == own,
+            Target::Prefix(prefix) => key.starts_with(prefix),
+        }
+    }
+}
+
+/// Why a watch has ended. Failures of nodes and links never end it.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum WatchError {
+    /// The cluster will never answer the reads.
+    #[error("{0}")]
+    Refused(Refusal),
+    /// The prefix has more than [`WATCH_KEYS_MAX`] keys.
+    #[error("the prefix has more than {WATCH_KEYS_MAX} keys: watch a longer prefix")]
+    TooManyKeys,
+    /// The watch exceeds its [`Memory`](crate::Memory).
+    #[error(
+        "the watched values need more memory than this client may use: watch fewer keys, or raise \
+         the setting http_response_bytes_max"
+    )]
+    NoMemory,
+}
+
+impl From<WatchError> for Refusal {
+    fn from(error: WatchError) -> Refusal {
+        match error {
+            WatchError::Refused(refusal) => refusal,
+            other => Refusal::Impossible(other.to_string()),
+        }
+    }
+}
+
+/// A key may lack changes from this time on. `None` is earlier than all times.
+type Since = Option<Duration>;
+
+/// Says to which request an answer belongs.
+#[derive(Debug)]
+pub struct Ticket(Option<Read>);
+
+#[derive(Debug)]
+struct Read {
+    key: Arc<str>,
+    /// The flag that the read has cleared.
+    flag: Option<Since>,
+    /// How many sessions it has sent.
+    sessions: usize,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Key {
+    /// What the watcher shows. `None` if the key has no value.
+    pub(crate) content: Option<Arc<KeyContent>>,
+    /// The number of its latest change. 0 if it never had a value.
+    pub(crate) version: u64,
+    /// What the watcher and its clients have seen.
+    pub(crate) sessions: Vec<Bytes>,
+    /// Set if the key has to be read.
+    flag: Option<Since>,
+    is_being_read: bool,
+    /// Its entry in [`Watcher::timers`].
+    timer: Option<Duration>,
+    /// Since when the replicas differ from the session.
+    differs_since: Option<Duration>,
+    failures: u32,
+    /// Its part of [`Watcher::bytes`].
+    bytes: usize,
+}
+
+/// A check that is under way.
+#[derive(Debug)]
+struct Check {
+    began: Duration,
+    /// The last key of the pages so far.
+    after: Option<String>,
+    /// How many keys these pages had.
+    listed: usize,
+    /// When to ask for the next page. `None` while a request is under way.
+    page_at: Option<Duration>,
+    failures: u32,
+}
+
+/// Follows one key or prefix.
+///
+/// After each input, and at [`Watcher::wake_at`], the driver sends all requests of
+/// [`Watcher::next_request`]. Each of them must get an answer, if only a timeout.
+#[derive(Debug)]
+pub struct Watcher {
+    bucket: String,
+    pub(crate) target: Target,
+    pub(crate) keys: BTreeMap<Arc<str>, Key>,
+    /// The keys by their versions.
+    pub(crate) changes: BTreeMap<u64, Arc<str>>,
+    /// The number of the latest change.
+    pub(crate) version: u64,
+    /// The latest version of all deleted keys that were removed from `keys`.
+    pub(crate) forgotten: u64,
+    /// When to read or forget each key.
+    timers: BTreeSet<(Duration, Arc<str>)>,
+    /// How many flags there are of each time, including those of the reads under way.
+    flags: BTreeMap<Since, usize>,
+    reads: usize,
+    /// The number of keys with a value.
+    present: usize,
+    bytes: usize,
+    check: Option<Check>,
+    check_at: Duration,
+    /// When the last complete check began.
+    checked: Since,
+    /// The time of the latest gap that no check has made up for.
+    gap: Since,
+}
+
+impl Watcher {
+    /// Creates a watcher that knows nothing yet.
+    #[must_use]
+    pub fn new(bucket: String, target: Target) -> Watcher {
+        Watcher {
+            bucket,
+            target,
+            keys: BTreeMap::new(),
+            changes: BTreeMap::new(),
+            version: 0,
+            forgotten: 0,
+            timers: BTreeSet::new(),
+            flags: BTreeMap::new(),
+            reads: 0,
+            present: 0,
+            bytes: 0,
+            check: None,
+            check_at: Duration::ZERO,
+            checked: None,
+            gap: None,
+        }
+    }
+
+    /// A node has reported a change of this key.
+    pub fn notify(&mut self, now: Duration, key: &str) {
+        if !self.target.contains(key) {
+            return;
+        }
+        match self.keys.len() < 4 * WATCH_KEYS_MAX || self.keys.contains_key(key) {
+            true => self.flag(key, Some(now), now),
+            // The reads do not keep up with new keys.
+            false => self.on_gap(now),
+        }
+    }
+
+    /// Notifications were lost.
+    pub fn on_gap(&mut self, now: Duration) {
+        self.gap = Some(now);
+        self.check_soon(now);
+    }
+
+    /// Begins a check, after the one under way.
+    pub fn check_soon(&mut self, now: Duration) {
+        self.check_at = self.check_at.min(now);
+    }
+
+    /// Takes over what a client has seen of a key. A node must have accepted the session.
+    pub fn resume(&mut self, now: Duration, key: &str, session: Bytes) {
+        if self.target.contains(key) {
+            self.flag(key, self.checked, now);
+            let sessions = &mut self.key(key).sessions;
+            if sessions.len() < SESSIONS_MAX && !sessions.contains(&session) {
+                sessions.push(session);
+            }
+        }
+    }
+
+    /// What a key holds, as far as the watcher knows.
+    #[must_use]
+    pub fn get(&self, key: &str) -> Option<&Arc<KeyContent>> {
+        self.keys.get(key)?.content.as_ref()
+    }
+
+    /// All keys that have a value, in their order.
+    pub fn values(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<KeyContent>)> {
+        let keys = self.keys.iter();
+        keys.filter_map(|(name, key)| Some((name, key.content.as_ref()?)))
+    }
+
+    /// The watcher shows all changes before this time. `None` before it has the first values.
+    /// `heard` is the time up to which all nodes have sent their notifications, if that is known.
+    #[must_use]
+    pub fn current_at(&self, heard: Option<Duration>) -> Option<Duration> {
+        let known = Some(self.checked?).max(heard.filter(|_| self.gap.is_none()));
+        self.flags
+            .keys()
+            .next()
+            .map_or(known, |flag| known.min(*flag))
+    }
+
+    /// The memory for the keys and values, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// When [`Watcher::next_request`] has work, if no input comes before.
+    #[must_use]
+    pub fn wake_at(&self) -> Option<Duration> {
+        let check = self.check.as_ref();
+        let check = check.map_or(Some(self.check_at), |check| check.page_at);
+        let timer = self.timers.first().filter(|_| self.reads < READS_MAX);
+        check.into_iter().chain(timer.map(|(at, _)| *at)).min()
+    }
+
+    /// The next request that is due.
+    pub fn next_request(&mut self, now: Duration) -> Option<(Ticket, Header, Request)> {
+        while self.reads < READS_MAX
+            && let Some((_, name)) = self.timers.first().filter(|(at, _)| *at <= now).cloned()
+        {
+            self.set_timer(&name, None);
+            let key = self.key(&name);
+            if key.content.is_none() && key.flag.is_none() && key.differs_since.is_none() {
+                self.forget(&name);
+                continue;
+            }
+            let is_given_up = |since: &mut Duration| now >= *since + SESSION_PATIENCE;
+            if key.differs_since.take_if(is_given_up).is_some() {
+                key.sessions.clear();
+            }
+            key.is_being_read = true;
+            let header = Header {
+                session: Some(key.sessions.clone()),
+                ..Header::default()
+            };
+            let read = Read {
+                flag: key.flag.take(),
+                sessions: key.sessions.len(),
+                key: Arc::clone(&name),
+            };
+            self.reads += 1;
+            return Some((Ticket(Some(read)), header, self.get_of(&name)));
+        }
+        let request = self.next_page(now)?;
+        Some((Ticket(None), Header::default(), request))
+    }
+
+    /// Takes the answer to a request. `clock_ms` is the time of day, in milliseconds since the Unix
+    /// epoch.
+    ///
+    /// # Errors
+    /// If the watch has ended.
+    pub fn on_answer(
+        &mut self,
+        now: Duration,
+        clock_ms: u64,
+        ticket: Ticket,
+        answer: Answer,
+    ) -> Result<(), WatchError> {
+        use Refusal::{Impossible, Malformed, NotAllowed, TooLarge};
+        if let Answer::Refused(
+            refusal @ (Malformed(_) | NotAllowed(_) | Impossible(_) | TooLarge { .. }),
+        ) = answer
+        {
+            return Err(WatchError::Refused(refusal));
+        }
+        match ticket.0 {
+            Some(read) => self.on_read(now, clock_ms, &read, answer),
+            None => self.on_page(now, answer),
+        }
+        let listed = self.check.as_ref().map_or(0, |check| check.listed);
+        match self.present.max(listed) > WATCH_KEYS_MAX {
+            true => Err(WatchError::TooManyKeys),
+            false => Ok(()),
+        }
+    }
+
+    fn on_read(&mut self, now: Duration, clock_ms: u64, read: &Read, answer: Answer) {
+        let name = &*read.key;
+        self.reads -= 1;
+        self.count_flag(read.flag, -1);
+        let key = self.key(name);
+        key.is_being_read = false;
+        if let Answer::Refused(Refusal::SessionNotSatisfied | Refusal::BadContext(_)) = answer {
+            key.differs_since.get_or_insert(now);
+        }
+        let Some((content, session)) = found_in_session(answer) else {
+            let retry_at = now + pause(&mut key.failures);
+            return self.flag(name, read.flag.unwrap_or(Some(now)), retry_at);
+        };
+        key.failures = 0;
+        key.sessions.splice(..read.sessions, [session]);
+        let expires_in = content.as_ref().and_then(|c| expires_in(c, clock_ms));
+        if !is_same(key.content.as_deref(), content.as_ref()) {
+            self.show(&read.key, content);
+        }
+        let is_prefix = matches!(self.target, Target::Prefix(_));
+        let key = self.key(name);
+        let timers = [
+            key.flag.map(|_| now),
+            key.differs_since.map(|since| since + SESSION_PATIENCE),
+            expires_in.map(|time| now + time),
+            (is_prefix && key.content.is_none()).then_some(now + ABSENT_TIME),
+        ];
+        let bytes = KEY_BYTES
+            + name.len()
+            + key.sessions.iter().map(Bytes::len).sum::<usize>()
+            + key.content.as_ref().map_or(0, |content| content.bytes());
+        let before = std::mem::replace(&mut key.bytes, bytes);
+        self.bytes = self.bytes + bytes - before;
+        self.set_timer(name, timers.into_iter().flatten().min());
+    }
+
+    /// Shows another state of a key.
+    fn show(&mut self, name: &Arc<str>, content: Option<KeyContent>) {
+        self.version += 1;
+        self.present += usize::from(content.is_some());
+        let version = self.version;
+        let key = self.key(name);
+        key.differs_since = None;
+        let before = std::mem::replace(&mut key.content, content.map(Arc::new));
+        let version_before = std::mem::replace(&mut key.version, version);
+        self.present -= usize::from(before.is_some());
+        self.changes.remove(&version_before);
+        self.changes.insert(version, Arc::clone(name));
+    }
+
+    fn forget(&mut self, name: &str) {
+        if let Some(key) = self.keys.remove(name) {
+            self.changes.remove(&key.version);
+            self.forgotten = self.forgotten.max(key.version);
+            self.bytes -= key.bytes;
+        }
+    }
+
+    /// The request for the next page of a check, if one is due.
+    fn next_page(&mut self, now: Duration) -> Option<Request> {
+        if self.check.is_none() && now >= self.check_at {
+            self.check_at = now
+                + match self.target {
+                    Target::Key(_) => KEY_CHECK_INTERVAL,
+                    Target::Prefix(_) => PREFIX_CHECK_INTERVAL,
+                };
+            self.check = Some(Check {
+                began: now,
+                after: None,
+                listed: 0,
+                page_at: Some(now),
+                failures: 0,
+            });
+        }
+        let check = self.check.as_mut()?;
+        check.page_at.take_if(|at| *at <= now)?;
+        Some(match &self.target {
+            Target::Key(key) => self.get_of(key),
+            Target::Prefix(prefix) => Request::List(List {
+                bucket: self.bucket.clone(),
+                prefix: prefix.clone(),
+                after: check.after.clone(),
+                limit: LIST_KEYS_DEFAULT,
+                bytes_max: PAGE_BYTES,
+                values: true,
+                ..List::default()
+            }),
+        })
+    }
+
+    fn on_page(&mut self, now: Duration, answer: Answer) {
+        let Some(mut check) = self.check.take() else {
+            return;
+        };
+        let (page, next): (BTreeMap<_, _>, _) = match (&self.target, answer.of_key()) {
+            (Target::Key(key), Ok(KeyAnswer::Found(found))) => {
+                ([(key.clone(), found)].into(), None)
+            }
+            (_, Ok(KeyAnswer::Absent)) => Default::default(),
+            (_, Err(Answer::Listed(listing))) => {
+                let page = listing.keys.into_iter().zip(listing.contents);
+                (page.collect(), listing.next)
+            }
+            _ => {
+                check.page_at = Some(now + pause(&mut check.failures));
+                self.check = Some(check);
+                return;
+            }
+        };
+        let from = check.after.as_deref();
+        let from = from.map_or(Bound::Unbounded, Bound::Excluded);
+        let known = self.keys.range::<str, _>((from, Bound::Unbounded));
+        let known = known.map(|(name, _)| name.to_string());
+        let known = known.take_while(|name| next.as_ref().is_none_or(|last| name <= last));
+        for name in known.chain(page.keys().cloned()).collect::<BTreeSet<_>>() {
+            if !is_same(self.get(&name).map(|shown| &**shown), page.get(&name)) {
+                self.flag(&name, self.checked, now);
+                self.key(&name).differs_since.get_or_insert(now);
+            }
+        }
+        check.listed += page.len();
+        if next.is_some() || check.listed > WATCH_KEYS_MAX {
+            (check.after, check.page_at, check.failures) = (next, Some(now), 0);
+            self.check = Some(check);
+        } else {
+            self.checked = Some(check.began);
+            self.gap.take_if(|at| *at <= check.began);
+        }
+    }
+
+    fn get_of(&self, key: &str) -> Request {
+        Request::Get(Get::new(&self.bucket, key, Options::default()))
+    }
+
+    /// The state of a key that was flagged before.
+    fn key(&mut self, name: &str) -> &mut Key {
+        let key = self.keys.get_mut(name);
+        key.expect("a key stays while it has a flag, a timer or a read")
+    }
+
+    /// Makes sure that a read of the key begins at this time, or after the read under way.
+    fn flag(&mut self, name: &str, since: Since, read_at: Duration) {
+        if !self.keys.contains_key(name) {
+            self.keys.insert(name.into(), Key::default());
+        }
+        let key = self.key(name);
+        let before = key.flag;
+        key.flag = Some(before.map_or(since, |before| before.min(since)));
+        let (flag, timer, is_being_read) = (key.flag, key.timer, key.is_being_read);
+        self.count_flag(flag, 1);
+        self.count_flag(before, -1);
+        if !is_being_read && timer.is_none_or(|at| read_at < at) {
+            self.set_timer(name, Some(read_at));
+        }
+    }
+
+    fn count_flag(&mut self, flag: Option<Since>, more: isize) {
+        if let Some(since) = flag {
+            let count = self.flags.entry(since).or_default();
+            *count = count.saturating_add_signed(more);
+            if *count == 0 {
+                self.flags.remove(&since);
+            }
+        }
+    }
+
+    fn set_timer(&mut self, name: &str, at: Option<Duration>) {
+        let before = std::mem::replace(&mut self.key(name).timer, at);
+        if let Some((name, _)) = self.keys.get_key_value(name) {
+            if let Some(before) = before {
+                self.timers.remove(&(before, Arc::clone(name)));
+            }
+            self.timers.extend(at.map(|at| (at, Arc::clone(name))));
+        }
+    }
+}
+
+/// Counts a failure, and returns the pause after it.
+pub(crate) fn pause(failures: &mut u32) -> Duration {
+    let pause = PAUSE_MIN * (1 << *failures);
+    *failures = (*failures + 1).min(6);
+    pause
+}
+
+/// What a read in a session has found, and the session afterwards. `None` if the read has failed.
+pub(crate) fn found_in_session(answer: Answer) -> Option<(Option<KeyContent>, Bytes)> {
+    let Answer::InSession(answer) = answer else {
+        return None;
+    };
+    let (answer, session) = answer.open().ok()?;
+    match answer.of_key().ok()? {
+        KeyAnswer::Found(content) => Some((Some(content), session)),
+        KeyAnswer::Absent => Some((None, session)),
+        KeyAnswer::Written { .. } | KeyAnswer::Replies(_) => None,
+    }
+}
+
+/// Whether two reads have found the same writes.
+fn is_same(one: Option<&KeyContent>, other: Option<&KeyContent>) -> bool {
+    use KeyContent::{Typed, Values};
+    match (one, other) {
+        (Some(Values { siblings, .. }), Some(Values { siblings: b, .. })) => siblings == b,
+        (Some(Typed(a)), Some(Typed(b))) => {
+            (&a.value, &a.context, a.expires_ms) == (&b.value, &b.context, b.expires_ms)
+        }
+        (one, other) => one.is_none() && other.is_none(),
+    }
+}
+
+/// When to read a value again because of its deadline. If the deadline has passed here but not on
+/// the node, the pauses double.
+fn expires_in(content: &KeyContent, clock_ms: u64) -> Option<Duration> {
+    let (deadline_ms, read_ms) = match content {
+        KeyContent::Values { siblings, .. } => {
+            (siblings.iter().filter_map(|s| s.expires_ms).min()?, None)
+        }
+        KeyContent::Typed(typed) => (typed.expires_ms?, typed.read_ms),
+    };
+    let left_ms = deadline_ms.abs_diff(read_ms.unwrap_or(clock_ms));
+    Some(Duration::from_millis(left_ms) + PAUSE_MIN)
+}

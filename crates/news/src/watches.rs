@@ -1,0 +1,377 @@
+//! Runs the watchers of a port. Each watched bucket has a feed. Each watched key or prefix has one
+//! watcher with one task, however many clients watch it.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use quorate_protocol::{Answer, Get, Header, NewsItem, Options, Refusal, Request, Topic};
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::cluster::Cluster;
+use crate::cursor::{Cursor, Event};
+use crate::feed::{Feed, Report};
+use crate::watcher::{SESSION_PATIENCE, Target, WatchError, Watcher, found_in_session, pause};
+use crate::{Task, lock};
+
+/// How many requests the watchers of a port have under way. After a gap, all of them want to read.
+const REQUESTS_MAX: usize = 64;
+/// The memory for a watch, and for each key that its client has got, in bytes.
+const WATCH_BYTES: usize = 2048;
+const SHOWN_KEY_BYTES: usize = 64;
+
+/// A part of a client's budget of memory. Dropping it frees the memory.
+pub trait Memory: Debug + Send + Sync {
+    /// Sets the size of the part. Returns false if the budget does not allow it.
+    fn resize(&mut self, bytes: usize) -> bool;
+}
+
+/// No limit.
+impl Memory for () {
+    fn resize(&mut self, _bytes: usize) -> bool {
+        true
+    }
+}
+
+/// The watches of a port.
+#[derive(Debug)]
+pub struct Watches {
+    reader: Arc<Reader>,
+    /// Lock order: this lock comes before that of a watcher.
+    buckets: Mutex<BTreeMap<String, Bucket>>,
+}
+
+/// Sends the requests of all watchers, and has their clock.
+#[derive(Debug)]
+struct Reader {
+    cluster: Arc<Cluster>,
+    permits: Semaphore,
+    origin: Instant,
+}
+
+/// A bucket that has watchers.
+#[derive(Debug)]
+struct Bucket {
+    feed: Feed,
+    keys: BTreeMap<String, Running>,
+    prefixes: BTreeMap<String, Running>,
+    _task: Task,
+}
+
+#[derive(Debug)]
+struct Running {
+    shared: Arc<Shared>,
+    clients: usize,
+    _task: Task,
+}
+
+/// What the task of a watcher shares with its clients.
+#[derive(Debug)]
+struct Shared {
+    watcher: Mutex<Watcher>,
+    /// Wakes the task after an input.
+    has_input: Notify,
+    /// Wakes the clients. It has the error once the watcher has ended.
+    progress: watch::Sender<Option<WatchError>>,
+}
+
+impl Reader {
+    fn now(&self) -> Duration {
+        self.origin.elapsed()
+    }
+
+    async fn ask(&self, header: Header, request: Request) -> Answer {
+        let _permit = self.permits.acquire().await;
+        self.cluster.ask(header, request).await
+    }
+
+    /// Reads a key in the session of a client, and returns the session afterwards. `None` if the
+    /// session is not valid.
+    async fn confirm(&self, bucket: &str, key: &str, session: Bytes) -> Option<Bytes> {
+        let header = Header {
+            session: Some(vec![session]),
+            ..Header::default()
+        };
+        let mut failures = 0;
+        loop {
+            let get = Request::Get(Get::new(bucket, key, Options::default()));
+            match self.ask(header.clone(), get).await {
+                Answer::Refused(why)
+                    if why != Refusal::SessionNotSatisfied && !why.may_succeed_elsewhere() =>
+                {
+                    return None;
+                }
+                answer @ Answer::InSession(_) => return Some(found_in_session(answer)?.1),
+                _ => sleep(pause(&mut failures)).await,
+            }
+        }
+    }
+}
+
+impl Bucket {
+    /// The map that has the watcher of this target, and its key in the map.
+    fn place_of<'a>(&mut self, target: &'a Target) -> (&mut BTreeMap<String, Running>, &'a str) {
+        match target {
+            Target::Key(key) => (&mut self.keys, key),
+            Target::Prefix(prefix) => (&mut self.prefixes, prefix),
+        }
+    }
+
+    fn on_report(&self, now: Duration, report: &Report) {
+        let all = self.keys.values().chain(self.prefixes.values());
+        let items = match report {
+            Report::Items(_, _, items) => items,
+            Report::Gap(_) => return all.for_each(|r| r.shared.input(|w| w.on_gap(now))),
+            Report::ClusterChanged => {
+                return all.for_each(|r| r.shared.input(|w| w.check_soon(now)));
+            }
+        };
+        for item in items {
+            let NewsItem::Changed(key) = item else {
+                continue;
+            };
+            let lengths = (0..=key.len()).take_while(|_| !self.prefixes.is_empty());
+            let prefixes = lengths.filter_map(|length| self.prefixes.get(key.get(..length)?));
+            for running in prefixes.chain(self.keys.get(key)) {
+                running.shared.input(|watcher| watcher.notify(now, key));
+            }
+        }
+    }
+}
+
+impl Shared {
+    fn input<T>(&self, input: impl FnOnce(&mut Watcher) -> T) -> T {
+        let result = input(&mut lock(&self.watcher));
+        self.has_input.notify_one();
+        result
+    }
+
+    /// Sends the requests of the watcher until it ends.
+    async fn run(&self, reader: Arc<Reader>, mut memory: Box<dyn Memory>) -> WatchError {
+        let mut requests = JoinSet::new();
+        loop {
+            let wake_at = {
+                let mut watcher = lock(&self.watcher);
+                while let Some((ticket, header, request)) = watcher.next_request(reader.now()) {
+                    let reader = Arc::clone(&reader);
+                    requests.spawn(async move { (ticket, reader.ask(header, request).await) });
+                }
+                watcher.wake_at().map(|at| reader.origin + at)
+            };
+            let (ticket, answer) = tokio::select! {
+                Some(Ok(answered)) = requests.join_next() => answered,
+                () = self.has_input.notified() => continue,
+                () = sleep_until(wake_at.unwrap_or(reader.origin)), if wake_at.is_some() => continue,
+            };
+            let clock = SystemTime::now().duration_since(UNIX_EPOCH);
+            let clock_ms = clock.map_or(0, |clock| clock.as_millis() as u64);
+            let mut watcher = lock(&self.watcher);
+            let before = (watcher.version, watcher.current_at(None));
+            if let Err(error) = watcher.on_answer(reader.now(), clock_ms, ticket, answer) {
+                return error;
+            }
+            if !memory.resize(watcher.bytes()) {
+                return WatchError::NoMemory;
+            }
+            if before != (watcher.version, watcher.current_at(None)) {
+                self.progress.send_replace(None);
+            }
+        }
+    }
+}
+
+impl Watches {
+    /// Creates the watches of a port. They do nothing until the first call of [`Watches::watch`].
+    #[must_use]
+    pub fn new(cluster: Arc<Cluster>) -> Arc<Watches> {
+        let reader = Reader {
+            cluster,
+            permits: Semaphore::new(REQUESTS_MAX),
+            origin: Instant::now(),
+        };
+        Arc::new(Watches {
+            reader: Arc::new(reader),
+            buckets: Mutex::default(),
+        })
+    }
+
+    /// Begins a watch. The caller has checked that its client may read the bucket.
+    ///
+    /// `memory` returns a new part of the client's budget. The first client of a key or prefix also
+    /// pays for the values.
+    pub fn watch<M: Memory + 'static>(
+        self: &Arc<Self>,
+        bucket: &str,
+        target: Target,
+        memory: impl Fn() -> M,
+    ) -> Watch {
+        let mut buckets = lock(&self.buckets);
+        let watched = buckets.entry(bucket.to_owned()).or_insert_with(|| {
+            let cluster = Arc::clone(&self.reader.cluster);
+            let (feed, reports) = Feed::start(cluster, Topic::Changes, vec![bucket.to_owned()]);
+            Bucket {
+                feed,
+                keys: BTreeMap::new(),
+                prefixes: BTreeMap::new(),
+                _task: Task::spawn(Arc::clone(self).pass_on(bucket.to_owned(), reports)),
+            }
+        });
+        let (running, name) = watched.place_of(&target);
+        let has_ended = |old: &Running| old.shared.progress.borrow().is_some();
+        if running.get(name).is_some_and(has_ended) {
+            running.remove(name);
+        }
+        let running = running.entry(name.to_owned()).or_insert_with(|| {
+            let shared = Arc::new(Shared {
+                watcher: Mutex::new(Watcher::new(bucket.to_owned(), target.clone())),
+                has_input: Notify::new(),
+                progress: watch::Sender::new(None),
+            });
+            let (own, reader, memory) = (Arc::clone(&shared), self.reader.clone(), memory());
+            let run = async move {
+                let error = own.run(reader, Box::new(memory)).await;
+                own.progress.send_replace(Some(error));
+            };
+            Running {
+                shared,
+                clients: 0,
+                _task: Task::spawn(run),
+            }
+        });
+        running.clients += 1;
+        let shared = Arc::clone(&running.shared);
+        Watch {
+            watches: Arc::clone(self),
+            bucket: bucket.to_owned(),
+            target,
+            cursor: shared.input(|watcher| Cursor::new(watcher, self.reader.now())),
+            progress: shared.progress.subscribe(),
+            memory: Box::new(memory()),
+            shared,
+        }
+    }
+
+    async fn pass_on(self: Arc<Self>, bucket: String, mut reports: mpsc::Receiver<Report>) {
+        while let Some(report) = reports.recv().await {
+            if let Some(bucket) = lock(&self.buckets).get(&bucket) {
+                bucket.on_report(self.reader.now(), &report);
+            }
+        }
+    }
+}
+
+/// The watch of one client. Dropping it ends the watch.
+#[derive(Debug)]
+pub struct Watch {
+    watches: Arc<Watches>,
+    bucket: String,
+    target: Target,
+    shared: Arc<Shared>,
+    cursor: Cursor,
+    progress: watch::Receiver<Option<WatchError>>,
+    memory: Box<dyn Memory>,
+}
+
+impl Watch {
+    /// Waits for the next event. No event is lost if the future is dropped.
+    ///
+    /// # Errors
+    /// If the watch has ended.
+    pub async fn next(&mut self) -> Result<Event, WatchError> {
+        loop {
+            self.progress.mark_unchanged();
+            if let Some(event) = self.try_next()? {
+                return Ok(event);
+            }
+            // The sender lives as long as this watch.
+            let _ = self.progress.changed().await;
+        }
+    }
+
+    /// The next event, if there is one now.
+    ///
+    /// # Errors
+    /// If the watch has ended.
+    pub fn try_next(&mut self) -> Result<Option<Event>, WatchError> {
+        self.inspect(|_| ())?;
+        if !self
+            .memory
+            .resize(WATCH_BYTES + self.cursor.len() * SHOWN_KEY_BYTES)
+        {
+            return Err(WatchError::NoMemory);
+        }
+        Ok(self.cursor.next(&lock(&self.shared.watcher)))
+    }
+
+    /// Looks at the present values.
+    ///
+    /// # Errors
+    /// If the watch has ended.
+    pub fn inspect<T>(&self, look: impl FnOnce(&Watcher) -> T) -> Result<T, WatchError> {
+        let error = self.progress.borrow().clone();
+        error.map_or_else(|| Ok(look(&lock(&self.shared.watcher))), Err)
+    }
+
+    /// How old the values of [`Watch::inspect`] may be. `None` before the first ones.
+    #[must_use]
+    pub fn age(&self) -> Option<Duration> {
+        let reader = &self.watches.reader;
+        let heard_at = lock(&self.watches.buckets)
+            .get(&self.bucket)
+            .and_then(|bucket| bucket.feed.heard_at());
+        let heard = heard_at.map(|at| at.saturating_duration_since(reader.origin));
+        let current_at = lock(&self.shared.watcher).current_at(heard)?;
+        Some(reader.now().saturating_sub(current_at))
+    }
+
+    /// What the watch has seen of a key, for [`Watch::resume`] at another port.
+    #[must_use]
+    pub fn session_of(&self, key: &str) -> Option<Bytes> {
+        let watcher = lock(&self.shared.watcher);
+        watcher.keys.get(key)?.sessions.first().cloned()
+    }
+
+    /// Begins the watch again, so that it shows no older state of these keys than their sessions
+    /// have seen. It ignores sessions that no node accepts within five seconds.
+    pub async fn resume(&mut self, sessions: Vec<(String, Bytes)>) {
+        let reader = &self.watches.reader;
+        // The client reads first. Otherwise a bad session would stall the other clients, too.
+        let confirm_all = async {
+            for (key, session) in sessions {
+                if self.target.contains(&key)
+                    && let Some(session) = reader.confirm(&self.bucket, &key, session).await
+                {
+                    self.shared.input(|w| w.resume(reader.now(), &key, session));
+                }
+            }
+        };
+        let _ = timeout(SESSION_PATIENCE, confirm_all).await;
+        self.cursor = self.shared.input(|w| Cursor::new(w, reader.now()));
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        let mut buckets = lock(&self.watches.buckets);
+        let Some(bucket) = buckets.get_mut(&self.bucket) else {
+            return;
+        };
+        let (all, name) = bucket.place_of(&self.target);
+        // A watcher that has ended may have been replaced.
+        if let Some(running) = all.get_mut(name)
+            && Arc::ptr_eq(&running.shared, &self.shared)
+        {
+            running.clients -= 1;
+            if running.clients == 0 {
+                all.remove(name);
+            }
+        }
+        if bucket.keys.is_empty() && bucket.prefixes.is_empty() {
+            buckets.remove(&self.bucket);
+        }
+    }
+}

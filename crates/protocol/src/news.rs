@@ -1,0 +1,177 @@
+//! News: what each node keeps in memory for watchers and subscribers, and how ports pull it.
+
+use bytes::Bytes;
+use quorate_ring::NodeId;
+use serde::{Deserialize, Serialize};
+
+#[cfg(test)]
+use crate::arbitrary::*;
+
+/// The maximum number of buckets in one [`Pull`].
+pub const PULL_BUCKETS_MAX: usize = 16;
+
+/// A request for the news of one node.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct NewsRequest {
+    /// The node that has to answer.
+    #[cfg_attr(test, proptest(strategy = "node()"))]
+    pub node: NodeId,
+    /// What it has to do.
+    pub action: NewsAction,
+}
+
+/// What a [`NewsRequest`] asks for.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub enum NewsAction {
+    /// Return news as soon as there is any.
+    Pull(Pull),
+    /// Add an item to the [`Topic::Messages`] of this bucket.
+    Append(String, NewsItem),
+}
+
+/// The two kinds of news. Each bucket has a ring for each of them, so that a flood of writes drops
+/// no message.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub enum Topic {
+    /// The keys that have changed on the node. The node records them only while a port listens.
+    Changes,
+    /// The items that ports have appended.
+    Messages,
+}
+
+/// Asks for the news after a position. The node answers after about a second if there is none.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct Pull {
+    /// A random number that is the same in all pulls of one listener.
+    pub listener: u64,
+    /// The kind of news.
+    pub topic: Topic,
+    /// The buckets, at most [`PULL_BUCKETS_MAX`]. A node leaves out buckets that the caller may not
+    /// read.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub buckets: Vec<String>,
+    /// The position of the last answer. `None` in the first pull.
+    pub position: Option<Position>,
+    /// For how many milliseconds the caller has been listening. Without a position in the present
+    /// run of the node, it gets the messages of this time.
+    pub age_ms: u64,
+}
+
+/// How far a listener has got in the news of one node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct Position {
+    /// A random number for each start of the node.
+    pub run: u64,
+    /// The number of the first item that the listener has not got.
+    pub next: u64,
+    /// Whether the node is stopping, and the listener has got all items of this run.
+    pub is_end: bool,
+}
+
+/// One entry of a ring.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub enum NewsItem {
+    /// This key has changed on the node.
+    Changed(String),
+    /// A message for the subscribers of a channel.
+    Message {
+        /// The name of the channel.
+        #[cfg_attr(test, proptest(strategy = "bytes()"))]
+        channel: Bytes,
+        /// The message.
+        #[cfg_attr(test, proptest(strategy = "bytes()"))]
+        payload: Bytes,
+    },
+    /// A port asks all ports about their subscribers. Each appends its [`NewsItem::Counts`].
+    Question {
+        /// A random number.
+        id: u64,
+        /// What the port wants to know.
+        about: Subscriptions,
+    },
+    /// The reply of one port to a [`NewsItem::Question`].
+    Counts {
+        /// The number of the question.
+        id: u64,
+        /// Channels or patterns, each with its number of subscribers.
+        #[cfg_attr(
+            test,
+            proptest(strategy = "few_of((bytes(), proptest::prelude::any::<u32>()))")
+        )]
+        counts: Vec<(Bytes, u32)>,
+    },
+}
+
+/// The subscriptions that a [`NewsItem::Question`] asks about.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub enum Subscriptions {
+    /// These channels.
+    Named(#[cfg_attr(test, proptest(strategy = "few_of(bytes())"))] Vec<Bytes>),
+    /// All channels that match this pattern.
+    Matching(#[cfg_attr(test, proptest(strategy = "bytes()"))] Bytes),
+    /// All patterns.
+    Patterns,
+}
+
+impl NewsItem {
+    /// The approximate memory that the item needs, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let size = |name: &Bytes| 64 + name.len();
+        128 + match self {
+            NewsItem::Changed(key) => key.len(),
+            NewsItem::Message { channel, payload } => channel.len() + payload.len(),
+            NewsItem::Question { about, .. } => match about {
+                Subscriptions::Named(channels) => channels.iter().map(size).sum(),
+                Subscriptions::Matching(pattern) => pattern.len(),
+                Subscriptions::Patterns => 0,
+            },
+            NewsItem::Counts { counts, .. } => counts.iter().map(|(name, _)| size(name)).sum(),
+        }
+    }
+}
+
+/// The answer to a [`Pull`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct News {
+    /// The items in their order. Neighbours of the same bucket are together, behind its name.
+    #[cfg_attr(
+        test,
+        proptest(strategy = "few_of((proptest::prelude::any::<String>(), few()))")
+    )]
+    pub items: Vec<(String, Vec<NewsItem>)>,
+    /// The buckets of which the listener may have missed items.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub gaps: Vec<String>,
+    /// The position for the next pull.
+    pub position: Position,
+    /// The version of the layout that the node describes to clients.
+    pub layout_version: u64,
+    /// The sum of the generations of the buckets. It grows when a bucket is dropped.
+    pub generations: u64,
+}
+
+impl NewsRequest {
+    /// The buckets of the request.
+    #[must_use]
+    pub fn buckets(&self) -> &[String] {
+        match &self.action {
+            NewsAction::Pull(pull) => &pull.buckets,
+            NewsAction::Append(bucket, _) => std::slice::from_ref(bucket),
+        }
+    }
+
+    /// Whether the request publishes a message.
+    #[must_use]
+    pub fn publishes(&self) -> bool {
+        matches!(self.action, NewsAction::Append(_, NewsItem::Message { .. }))
+    }
+}

@@ -1,0 +1,117 @@
+//! The news of this node, and the way of its ports to the news of other nodes.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use quorate_node::Output;
+use quorate_protocol::{
+    Answer, Get, Header, Message, NewsAction, NewsRequest, Options, Refusal, Request, RequestId,
+};
+use quorate_ring::NodeId;
+use tokio::sync::oneshot;
+
+use super::Driver;
+use super::requests::AnswerTo;
+
+/// The requests that this node has passed to other nodes for its ports.
+#[derive(Default)]
+pub(super) struct Relayed {
+    requests: HashMap<RequestId, (NodeId, oneshot::Sender<Answer>)>,
+    count: u64,
+}
+
+impl Relayed {
+    /// The ids count down from the highest number. Those of the core are in the lower half.
+    fn insert(&mut self, node: NodeId, answer_to: oneshot::Sender<Answer>) -> RequestId {
+        self.count += 1;
+        let id = RequestId(u64::MAX - self.count);
+        self.requests.insert(id, (node, answer_to));
+        id
+    }
+
+    /// Passes an answer to the port that waits for it. Returns all other messages.
+    pub(super) fn take_answer(&mut self, message: Message) -> Option<Message> {
+        match message {
+            Message::Answer(id, answer) if id.0 >= u64::MAX - self.count => {
+                let (_, answer_to) = self.requests.remove(&id)?;
+                // The port may have stopped waiting.
+                let _ = answer_to.send(answer);
+                None
+            }
+            message => Some(message),
+        }
+    }
+
+    /// Ends the requests to a node whose connection is lost, and those that no port waits for.
+    pub(super) fn end(&mut self, lost: Option<NodeId>) {
+        self.requests
+            .retain(|_, (node, answer_to)| Some(*node) != lost && !answer_to.is_closed());
+    }
+}
+
+impl Driver {
+    fn uptime(&self) -> Duration {
+        self.origin.elapsed()
+    }
+
+    /// Handles a request of a port: of this node, of another node, or of a QUIC client.
+    pub(super) fn on_news_request(&mut self, answer_to: AnswerTo, request: NewsRequest) {
+        let (node, me) = (request.node, self.config.id);
+        let answer_to = match (answer_to, self.connections.dialled(node)) {
+            (AnswerTo::Http { answer_to, .. }, Some(connection)) => {
+                let id = self.relayed.insert(node, answer_to);
+                let frame =
+                    Message::Request(id, Header::default(), Request::News(request)).encode();
+                if let Err(refusal) = self.send_frame(connection, frame) {
+                    self.relayed
+                        .take_answer(Message::Answer(id, Answer::Refused(refusal)));
+                }
+                return;
+            }
+            (answer_to, _) => answer_to,
+        };
+        let caller = self.add_uncounted(answer_to);
+        // Ports pull only from the nodes of the layout that clients get.
+        let is_unheard = request.publishes() && self.node.described_layout().node(me).is_none();
+        if node != me || is_unheard {
+            let refused = Answer::Refused(Refusal::NO_NODE);
+            return self.outputs.push(Output::Answer(caller, refused));
+        }
+        self.rings.ask(self.uptime(), caller, request.action);
+    }
+
+    /// Removes the buckets from a pull that this QUIC client may not read. If it may read none,
+    /// all of them stay, and the check of the request refuses it.
+    pub(super) fn keep_readable(&self, client: &str, request: &mut Request) {
+        if let Request::News(NewsRequest { action, .. }) = request
+            && let NewsAction::Pull(pull) = action
+        {
+            let may_read = |bucket: &String| {
+                let get = Request::Get(Get::new(bucket, "", Options::default()));
+                let access = &self.config.access;
+                let admitted = access.admit_client(client, &mut Header::default(), &get);
+                admitted.is_ok()
+            };
+            if pull.buckets.iter().any(may_read) {
+                pull.buckets.retain(may_read);
+            }
+        }
+    }
+
+    pub(super) fn on_changed(&mut self, bucket: &str, key: String) {
+        self.rings.changed(self.uptime(), bucket, key);
+    }
+
+    /// Queues the answers of the rings, and tells the core which buckets have listeners.
+    pub(super) fn answer_news(&mut self) {
+        let (now, node) = (self.uptime(), &mut self.node);
+        let version = node.described_layout().version();
+        let answers = self.rings.answers(now, version, |b| node.generation_of(b));
+        let answers = answers.into_iter();
+        self.outputs
+            .extend(answers.map(|(caller, answer)| Output::Answer(caller, answer)));
+        if let Some(buckets) = self.rings.take_listened() {
+            node.listen_to(buckets);
+        }
+    }
+}
