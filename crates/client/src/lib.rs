@@ -1,6 +1,6 @@
 #![doc = include_str!("../README.md")]
 //!
-//! The folder `examples` has four small programs, which run against the cluster that `quorate dev`
+//! The folder `examples` has five small programs, which run against the cluster that `quorate dev`
 //! starts. Run one with `cargo run --example cart` in the folder of this crate.
 //!
 //! | example | what it shows |
@@ -9,6 +9,7 @@
 //! | `page_views` | Counts page views: every view counts once, even if an answer is lost |
 //! | `sessions` | Web sessions that end after half an hour without a request |
 //! | `presence` | Who is online: keys that expire, and a listing |
+//! | `feature_flags` | Flags in memory, which follow the cluster: a mirror |
 //!
 //! # Values and siblings
 //!

@@ -162,10 +162,11 @@ impl Shared {
                 }
                 watcher.wake_at().map(|at| reader.origin + at)
             };
+            let timer = sleep_until(wake_at.unwrap_or(reader.origin));
             let (ticket, answer) = tokio::select! {
                 Some(Ok(answered)) = requests.join_next() => answered,
                 () = self.has_input.notified() => continue,
-                () = sleep_until(wake_at.unwrap_or(reader.origin)), if wake_at.is_some() => continue,
+                () = timer, if wake_at.is_some() => continue,
             };
             let clock = SystemTime::now().duration_since(UNIX_EPOCH);
             let clock_ms = clock.map_or(0, |clock| clock.as_millis() as u64);

@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 #[path = "../../client/examples/cart.rs"]
 mod cart;
 #[allow(dead_code, unreachable_pub)]
+#[path = "../../client/examples/feature_flags.rs"]
+mod feature_flags;
+#[allow(dead_code, unreachable_pub)]
 #[path = "../../client/examples/page_views.rs"]
 mod page_views;
 #[allow(dead_code, unreachable_pub)]
@@ -70,5 +73,7 @@ async fn the_examples_do_what_they_say() -> Result<(), Error> {
     let visit = sessions::run(&client, "7d0f1b").await?;
     assert_eq!((visit.user.as_str(), visit.pages), ("ada", 2));
     assert_eq!(presence::run(&client).await?, ["ada", "grace"]);
+    let age = tokio::time::timeout(Duration::from_secs(20), feature_flags::run(&client)).await;
+    assert!(age.expect("the mirror shows the flag")? < Duration::from_secs(20));
     Ok(())
 }

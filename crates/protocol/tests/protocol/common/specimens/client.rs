@@ -25,6 +25,44 @@ fn non_member(id: u64) -> NonMember {
     }
 }
 
+const POSITION: Position = Position {
+    run: u64::MAX,
+    next: 300,
+    is_end: false,
+};
+
+fn of_node(action: NewsAction) -> Request {
+    let node = quorate_ring::NodeId(7);
+    Request::News(NewsRequest { node, action })
+}
+
+fn pull() -> Pull {
+    Pull {
+        listener: 9,
+        topic: Topic::Messages,
+        buckets: vec![text("b"), text("c")],
+        position: Some(POSITION),
+        age_ms: 1_000,
+    }
+}
+
+/// An item of each form.
+fn news_items() -> Vec<NewsItem> {
+    let (channel, payload) = (Bytes::from_static(b"news"), context());
+    let question = |about| NewsItem::Question { id: 1, about };
+    vec![
+        NewsItem::Changed(text("k")),
+        NewsItem::Message { channel, payload },
+        question(Subscriptions::Named(vec![context()])),
+        question(Subscriptions::Matching(context())),
+        question(Subscriptions::Patterns),
+        NewsItem::Counts {
+            id: 1,
+            counts: vec![(context(), 2)],
+        },
+    ]
+}
+
 fn context() -> Bytes {
     Bytes::from_static(&[1, 2, 3])
 }
@@ -247,6 +285,11 @@ fn other_requests() -> Vec<(&'static str, Request)> {
         ("apply", Request::Apply(Box::new(layouts::some_apply()))),
         ("layouts", Request::Layouts),
         ("set-throttle", Request::SetThrottle(Some(1 << 20))),
+        ("pull", of_node(NewsAction::Pull(pull()))),
+        (
+            "append",
+            of_node(NewsAction::Append(text("b"), news_items().remove(1))),
+        ),
     ]
 }
 
@@ -439,5 +482,16 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
             "in-session",
             Answer::InSession(InSession::new(&KeyAnswer::Absent.into(), context)),
         ),
+        (
+            "news",
+            Answer::News(News {
+                items: vec![(text("b"), news_items())],
+                gaps: vec![text("c")],
+                position: POSITION,
+                layout_version: 2,
+                generations: 1,
+            }),
+        ),
+        ("appended", Answer::Appended(3)),
     ]
 }

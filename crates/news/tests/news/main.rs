@@ -1,0 +1,4 @@
+//! Tests of the state machines. `quorate-testing` and the simulator run them with real nodes.
+
+mod rings;
+mod watcher;

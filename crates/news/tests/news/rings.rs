@@ -1,0 +1,265 @@
+//! The rings of one node.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_news::Rings;
+use quorate_protocol::{Answer, News, NewsAction, NewsItem, Position, Pull, Refusal, Topic};
+
+const MEMORY: usize = 1 << 20;
+
+/// A node with a clock. Waiters are names.
+struct Node {
+    rings: Rings<&'static str>,
+    now: Duration,
+}
+
+/// A port that listens.
+struct Port(Pull);
+
+impl Node {
+    fn new(run: u64) -> Node {
+        let (rings, now) = (Rings::new(run, MEMORY), Duration::ZERO);
+        Node { rings, now }
+    }
+
+    fn answers(&mut self) -> Vec<(&'static str, Answer)> {
+        self.rings.answers(self.now, 1, |_| 0)
+    }
+
+    fn wait(&mut self, seconds: u64) -> Vec<(&'static str, Answer)> {
+        self.now += Duration::from_secs(seconds);
+        self.answers()
+    }
+
+    fn send(&mut self, bucket: &str, text: &str) {
+        let payload = Bytes::from(text.to_owned());
+        let channel = Bytes::new();
+        let append = NewsAction::Append(bucket.to_owned(), NewsItem::Message { channel, payload });
+        self.rings.ask(self.now, "publisher", append);
+    }
+
+    fn publish(&mut self, bucket: &str, text: &str) -> Answer {
+        self.send(bucket, text);
+        self.answers().remove(0).1
+    }
+}
+
+impl Port {
+    fn new(topic: Topic, buckets: &[&str]) -> Port {
+        Port(Pull {
+            listener: 1,
+            topic,
+            buckets: buckets.iter().map(|&name| name.to_owned()).collect(),
+            position: None,
+            age_ms: 0,
+        })
+    }
+
+    fn ask(&self, node: &mut Node) {
+        let pull = NewsAction::Pull(self.0.clone());
+        node.rings.ask(node.now, "port", pull);
+    }
+
+    fn take(&mut self, mut answers: Vec<(&str, Answer)>) -> News {
+        let ("port", Answer::News(news)) = answers.remove(0) else {
+            panic!("no news");
+        };
+        self.0.position = Some(news.position);
+        news
+    }
+
+    /// Pulls news that the node has already.
+    fn pull(&mut self, node: &mut Node) -> News {
+        self.ask(node);
+        self.take(node.answers())
+    }
+}
+
+fn texts(news: &News) -> Vec<String> {
+    let text = |bucket: &str, item: &NewsItem| match item {
+        NewsItem::Changed(key) => format!("{bucket}/{key}"),
+        NewsItem::Message { payload, .. } => format!("{bucket}:{}", payload.escape_ascii()),
+        other => panic!("{other:?}"),
+    };
+    let runs = news.items.iter();
+    let texts = runs.flat_map(|(bucket, items)| items.iter().map(move |item| text(bucket, item)));
+    texts.collect()
+}
+
+#[test]
+fn a_pull_waits_for_news_of_its_buckets_or_for_a_second() {
+    let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
+    assert!(port.pull(&mut node).gaps.is_empty());
+    port.ask(&mut node);
+    assert_eq!(node.publish("other", "x"), Answer::Appended(0));
+    assert!(node.answers().is_empty());
+    assert!(texts(&port.take(node.wait(1))).is_empty());
+
+    port.ask(&mut node);
+    node.send("a", "hello");
+    let mut answers = node.answers();
+    assert_eq!(answers.remove(0), ("publisher", Answer::Appended(1)));
+    assert_eq!(texts(&port.take(answers)), ["a:hello"]);
+}
+
+#[test]
+fn messages_of_several_buckets_keep_their_order() {
+    let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["b", "a"]));
+    port.pull(&mut node);
+    for (bucket, text) in [("a", "1"), ("b", "2"), ("c", "3"), ("a", "4"), ("a", "5")] {
+        node.publish(bucket, text);
+    }
+    assert_eq!(texts(&port.pull(&mut node)), ["a:1", "b:2", "a:4", "a:5"]);
+}
+
+#[test]
+fn a_large_backlog_comes_in_several_answers_and_each_message_once() {
+    let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
+    node.rings = Rings::new(1, 8 * MEMORY);
+    port.pull(&mut node);
+    let sent: Vec<String> = (0..30).map(|n| format!("{n:0>50000}").repeat(2)).collect();
+    for text in &sent {
+        node.publish("a", text);
+    }
+    let answers = [(); 3].map(|()| texts(&port.pull(&mut node)));
+    assert_eq!(answers.each_ref().map(Vec::len), [11, 11, 8]);
+    let sent: Vec<String> = sent.iter().map(|text| format!("a:{text}")).collect();
+    assert!(answers.concat() == sent);
+}
+
+#[test]
+fn a_busy_bucket_has_a_gap_and_a_quiet_one_has_none() {
+    let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["busy", "quiet"]));
+    port.pull(&mut node);
+    node.publish("quiet", "kept");
+    for _ in 0..1_000 {
+        node.publish("busy", &"x".repeat(10_000));
+        assert!(node.rings.stats().bytes <= MEMORY);
+    }
+    let news = port.pull(&mut node);
+    assert_eq!(news.gaps, ["busy"]);
+    assert_eq!(texts(&news)[0], "quiet:kept");
+    assert_eq!(node.rings.stats().gaps, 1);
+    let too_large = node.publish("busy", &"x".repeat(MEMORY / 2));
+    assert!(matches!(
+        too_large,
+        Answer::Refused(Refusal::TooLarge { .. })
+    ));
+}
+
+#[test]
+fn a_port_that_was_cut_off_gets_the_messages_of_a_minute() {
+    let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
+    port.pull(&mut node);
+    node.publish("a", "in time");
+    node.wait(59);
+    let news = port.pull(&mut node);
+    assert_eq!(
+        (texts(&news), news.gaps.len()),
+        (vec!["a:in time".to_owned()], 0)
+    );
+
+    node.publish("a", "too late");
+    node.wait(61);
+    assert_eq!(node.rings.stats().bytes, 0);
+    assert_eq!(port.pull(&mut node).gaps, ["a"]);
+}
+
+#[test]
+fn a_port_that_finds_a_node_late_gets_the_messages_since_it_began_to_listen() {
+    let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
+    node.publish("a", "before");
+    node.wait(10);
+    node.publish("a", "after");
+    node.wait(2);
+    port.0.age_ms = 5_000;
+    assert_eq!(texts(&port.pull(&mut node)), ["a:after"]);
+}
+
+#[test]
+fn a_planned_restart_is_no_gap_and_a_crash_is_one() {
+    let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
+    port.pull(&mut node);
+    node.publish("a", "last");
+    node.rings.close();
+    node.send("a", "refused");
+    assert!(
+        node.answers().is_empty(),
+        "the publisher could overtake its last message"
+    );
+    assert!(!node.rings.is_drained());
+    port.ask(&mut node);
+    let mut answers = node.answers();
+    assert_eq!(
+        answers.remove(1),
+        ("publisher", Answer::Refused(Refusal::Draining))
+    );
+    assert_eq!(texts(&port.take(answers)), ["a:last"]);
+    assert!(node.rings.is_drained());
+    assert!(texts(&port.pull(&mut node)).is_empty() && node.rings.is_drained());
+
+    let mut node = Node::new(2);
+    node.publish("a", "first");
+    let news = port.pull(&mut node);
+    assert_eq!(
+        (texts(&news), news.gaps.len()),
+        (vec!["a:first".to_owned()], 0)
+    );
+    assert_eq!(port.pull(&mut Node::new(3)).gaps, ["a"]);
+}
+
+#[test]
+fn a_listener_that_is_gone_delays_a_stop_by_three_seconds_at_most() {
+    let mut node = Node::new(1);
+    Port::new(Topic::Messages, &["a"]).pull(&mut node);
+    node.rings.close();
+    node.wait(3);
+    assert!(node.rings.is_drained());
+}
+
+#[test]
+fn changes_are_recorded_only_while_a_port_listens() {
+    let (mut node, mut port) = (Node::new(1), Port::new(Topic::Changes, &["a"]));
+    let listened = |node: &mut Node| node.rings.take_listened().map(|all| all.count());
+    assert_eq!(listened(&mut node), None);
+    assert_eq!(
+        port.pull(&mut node).gaps,
+        ["a"],
+        "earlier changes are unknown"
+    );
+    assert_eq!(listened(&mut node), Some(1));
+    node.rings.changed(node.now, "a", "k".to_owned());
+    let news = port.pull(&mut node);
+    assert_eq!((texts(&news), news.gaps.len()), (vec!["a/k".to_owned()], 0));
+
+    node.wait(4);
+    assert_eq!(
+        (listened(&mut node), node.rings.stats().bytes),
+        (Some(0), 0)
+    );
+    assert_eq!(port.pull(&mut node).gaps, ["a"]);
+}
+
+#[test]
+fn hostile_pulls_are_refused_or_harmless() {
+    let mut node = Node::new(1);
+    let refusal = |node: &mut Node, port: Port| {
+        port.ask(node);
+        matches!(node.answers()[..], [(_, Answer::Refused(_))])
+    };
+    assert!(refusal(&mut node, Port::new(Topic::Changes, &["a"; 17])));
+    assert!(refusal(
+        &mut node,
+        Port::new(Topic::Changes, &[&"a".repeat(129)])
+    ));
+    let names = (0..5_000).map(|number| number.to_string());
+    let refused = names.filter(|name| refusal(&mut node, Port::new(Topic::Changes, &[name])));
+    assert_eq!(refused.count(), 5_000 - 4_096);
+
+    let mut port = Port::new(Topic::Messages, &["a"]);
+    let (run, next, is_end) = (1, u64::MAX, true);
+    (port.0.position, port.0.age_ms) = (Some(Position { run, next, is_end }), u64::MAX);
+    port.ask(&mut node);
+    assert!(texts(&port.take(node.wait(1))).is_empty());
+}

@@ -1,0 +1,71 @@
+//! Watches and mirrors of the Rust client.
+
+use std::time::Duration;
+
+use quorate_client::{Error, Kind, Watch, WatchEvent};
+use quorate_testing::Cluster;
+
+/// Less than the timer of a watcher, so that only a notification can be in time.
+const SOON: Duration = Duration::from_secs(20);
+
+async fn next(watch: &mut Watch) -> Result<String, Error> {
+    let event = tokio::time::timeout(SOON, watch.next()).await;
+    Ok(match event.expect("an event")? {
+        WatchEvent::Value(entry) => {
+            format!("{}={}", entry.key, entry.json::<serde_json::Value>()?)
+        }
+        WatchEvent::Absent(key) => format!("{key} absent"),
+        WatchEvent::Ready => "ready".to_owned(),
+    })
+}
+
+#[tokio::test]
+async fn a_watch_reports_puts_deletes_expiry_and_the_drop_of_its_bucket() -> Result<(), Error> {
+    let cluster = Cluster::start(3);
+    let bucket = cluster.client().bucket("b");
+    bucket.put("k1", "1").await?;
+    let mut watch = cluster.client_at(2).bucket("b").watch_prefix("k");
+    assert_eq!(
+        [next(&mut watch).await?, next(&mut watch).await?],
+        ["k1=1", "ready"]
+    );
+    bucket.put("other", "0").await?;
+    bucket.put("k2", "2").await?;
+    assert_eq!(next(&mut watch).await?, "k2=2");
+    bucket.delete("k2").await?;
+    assert_eq!(next(&mut watch).await?, "k2 absent");
+    bucket.put("k3", "3").await?;
+    assert_eq!(next(&mut watch).await?, "k3=3");
+    bucket.expire("k3", Duration::from_secs(1)).await?;
+    while next(&mut watch).await? != "k3 absent" {}
+    bucket.drop().await?;
+    assert_eq!(next(&mut watch).await?, "k1 absent");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_watch_of_a_counter_goes_on_whichever_node_stops() -> Result<(), Error> {
+    let cluster = Cluster::start(3);
+    let views = cluster.client().bucket("views").kind(Kind::Counter);
+    let views = views.ensure().await?;
+    let mut watch = views.watch("home");
+    assert_eq!(
+        [next(&mut watch).await?, next(&mut watch).await?],
+        ["home absent", "ready"]
+    );
+    for node in 1..=3 {
+        cluster.stop(node);
+        views.counter("home").incr().await?;
+        while next(&mut watch).await? != format!("home={node}") {}
+        cluster.restart(node);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_watch_that_cannot_work_ends_with_an_error() {
+    let cluster = Cluster::start(3);
+    let mut watch = cluster.client().bucket("b").watch("k".repeat(2_000));
+    let error = next(&mut watch).await.unwrap_err();
+    assert!(!error.is_retryable(), "{error}");
+}
