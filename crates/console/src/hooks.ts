@@ -2,7 +2,7 @@ import { useCallback, useEffect, useRef, useState } from "preact/hooks";
 import { get } from "./api";
 
 /** The pause after a failure, in milliseconds. */
-const AFTER_FAILURE = 1000;
+export const AFTER_FAILURE = 1000;
 
 export interface Polled<T> {
   data?: T;
@@ -46,6 +46,17 @@ export function usePolled<T>(path: string | undefined, pause: (data?: T) => numb
     };
   }, [path]);
   return state;
+}
+
+/** Whether the reader can see this tab. */
+export function useIsVisible(): boolean {
+  const [isVisible, setVisible] = useState(!document.hidden);
+  useEffect(() => {
+    const onChange = () => setVisible(!document.hidden);
+    document.addEventListener("visibilitychange", onChange);
+    return () => document.removeEventListener("visibilitychange", onChange);
+  }, []);
+  return isVisible;
 }
 
 /** Decodes a part of an address. If somebody wrote a plain `%` into it, the part stays as it is. */

@@ -3,10 +3,11 @@
 import type { ComponentChildren } from "preact";
 import { useEffect, useMemo, useState } from "preact/hooks";
 import { type Explanation, type TypedKind, now, reasonOf } from "./api";
-import { useAction } from "./hooks";
+import { useAction, useIsVisible } from "./hooks";
 import { ITEMS_SHOWN, Redis, type RedisValue } from "./redis";
 import { compare, merge } from "./siblings";
-import { type Found, type Value, askAll, change, isTyped, put, read, remove, toBase64 } from "./store";
+import type { Found, Value } from "./store";
+import { askAll, change, follow, isTyped, put, read, remove, toBase64 } from "./store";
 import { editable, encode, isJson, mistakeIn } from "./text";
 import { bytes, count, millis, span } from "./words";
 
@@ -20,17 +21,30 @@ interface KeyProps {
 }
 
 export function KeyView({ bucket, name, onChange, children }: KeyProps) {
-  const [found, setFound] = useState<Found>();
+  const [latest, setLatest] = useState<Found>();
+  // The page keeps this state during an edit, so a put replaces only what the reader has seen.
+  const [edited, setEdited] = useState<Found>();
+  const [lost, setLost] = useState<unknown>();
+  const [writes, setWrites] = useState(0);
   const [run, isBusy, error] = useAction();
-  useEffect(() => run(async () => setFound(await read(bucket, name))), []);
+  useEffect(() => run(async () => setLatest(await read(bucket, name))), []);
+  // A hidden tab has no watch, because all tabs share 6 connections.
+  const followed = useIsVisible() ? latest?.kind : undefined;
+  const show = (found: Found) => (setLatest(found), setLost(undefined));
+  // The read after a write may replace a newer event, so the watch begins again.
+  useEffect(() => followed && follow(bucket, name, followed, show, setLost), [followed, writes]);
+  const found = edited ?? latest;
   if (!found) return error === undefined ? null : <p class="card error">{reasonOf(error)}</p>;
 
   const { kind, values, typed, expires, context } = found;
   const isEmpty = values.length === 0 && typed === undefined;
+  const isOutdated = latest?.context !== context && !(isEmpty && latest?.values.length === 0);
   const act = (work: () => Promise<void>) =>
     run(async () => {
       await work();
-      setFound(await read(bucket, name));
+      setLatest(await read(bucket, name));
+      setEdited(undefined);
+      setWrites((number) => number + 1);
       onChange();
     });
   const store = (value: Value) => act(() => put(bucket, name, context, value, isEmpty));
@@ -54,6 +68,7 @@ export function KeyView({ bucket, name, onChange, children }: KeyProps) {
           {reasonOf(error)}
         </p>
       )}
+      {lost !== undefined && <p class="error">The key may have changed. {reasonOf(lost)}</p>}
       {isEmpty && <p class="muted">This key has no value.</p>}
       {expires && (
         <p class="muted">
@@ -75,12 +90,27 @@ export function KeyView({ bucket, name, onChange, children }: KeyProps) {
           context={context}
         />
       ) : values.length < 2 ? (
-        <Single key={context} name={name} value={values[0]} store={store} isBusy={isBusy} />
+        <Single
+          key={context}
+          name={name}
+          value={values[0]}
+          store={store}
+          isBusy={isBusy}
+          onEditing={(isEditing) => setEdited(isEditing ? found : undefined)}
+        />
       ) : (
         <Siblings name={name} values={values} store={store} isBusy={isBusy} />
       )}
+      {isOutdated && !isBusy && (
+        <p role="status">
+          The key has changed since you began to edit.{" "}
+          <button type="button" onClick={() => setEdited(undefined)}>
+            Discard my edit
+          </button>
+        </p>
+      )}
       {!isEmpty && (
-        <Where bucket={bucket} name={name} version={context}>
+        <Where bucket={bucket} name={name} writes={writes}>
           {children}
         </Where>
       )}
@@ -95,7 +125,13 @@ interface StoreProps {
   isBusy: boolean;
 }
 
-function Single({ name, value, store, isBusy }: StoreProps & { value: Value | undefined }) {
+interface SingleProps extends StoreProps {
+  value: Value | undefined;
+  /** The reader edits while the editor has the focus, or has another text than the value. */
+  onEditing: (isEditing: boolean) => void;
+}
+
+function Single({ name, value, store, isBusy, onEditing }: SingleProps) {
   const editor = useMemo(() => value && editable(value), [value]);
   const [text, setText] = useState(editor?.shown ?? "");
   if (value && !editor) return <Bytes name={name} value={value} />;
@@ -116,6 +152,8 @@ function Single({ name, value, store, isBusy }: StoreProps & { value: Value | un
         spellcheck={false}
         value={text}
         onInput={(event) => setText(event.currentTarget.value)}
+        onFocus={() => onEditing(true)}
+        onBlur={() => onEditing(text !== (editor?.shown ?? ""))}
       />
       {mistake && <p class="error">This is not JSON: {mistake}</p>}
       <button type="submit" disabled={isBusy || mistake !== undefined || text === editor?.shown}>
@@ -257,17 +295,20 @@ function Typed({ kind, value, context, change }: TypedProps) {
   );
 }
 
-/** Asks all replicas for the key, and shows what each of them has. */
+/**
+ * Asks all replicas for the key, and shows what each of them has. It asks again after the reader's
+ * own `writes`, but not after those of other clients, which may be many.
+ */
 function Where({
   bucket,
   name,
-  version,
+  writes,
   children,
-}: Omit<KeyProps, "onChange"> & { version: string }) {
+}: Omit<KeyProps, "onChange"> & { writes: number }) {
   const [explained, setExplained] = useState<Explanation>();
   const [run, isBusy, error] = useAction();
   const ask = async () => setExplained(await askAll(bucket, name));
-  useEffect(() => run(ask), [version]);
+  useEffect(() => run(ask), [writes]);
   if (!explained) return error === undefined ? null : <p class="error">{reasonOf(error)}</p>;
   const answers = explained.replicas.map((replica) => replica.steps.findLast((step) => !step.what.startsWith("asked")));
   const versionOf = (answer: (typeof answers)[number]) => (answer?.what === "record" ? answer.dots.join() : undefined);

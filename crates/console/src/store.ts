@@ -1,7 +1,8 @@
-// Reads and writes one key.
+// Reads, follows and writes one key.
 
 import { type Bucket, type Explanation, type Kind, Problem, type ProblemBody, get, now, paths, send } from "./api";
 import { encode } from "./text";
+import { watch } from "./watch";
 
 export interface Value {
   type: string;
@@ -33,6 +34,9 @@ interface Sibling {
 }
 
 interface Result {
+  /** Only an event of a watch has it. */
+  key?: string;
+  type?: Kind;
   context?: string;
   siblings?: Sibling[];
   /** A counter, set or map. */
@@ -67,6 +71,10 @@ export async function read(bucket: string, key: string): Promise<Found> {
   const { kind } = await get<Bucket>(paths.bucket(bucket));
   const result = await batch({ op: "get", bucket, key });
   if (!result.error?.type.endsWith(":absent")) check(result);
+  return foundIn(kind, result);
+}
+
+function foundIn(kind: Kind, result: Result): Found {
   const values = (result.siblings ?? []).map((sibling) => ({
     type: sibling.content_type ?? "",
     data: sibling.value === undefined ? fromBase64(sibling.value_base64 ?? "") : encode(sibling.value),
@@ -75,6 +83,34 @@ export async function read(bucket: string, key: string): Promise<Found> {
   }));
   const expires = values.length === 1 ? values[0]?.expires : result.expires;
   return { kind, values, typed: result.value, expires, context: result.context ?? "none" };
+}
+
+/** Reports what a key has, now and after each change. Returns the function that ends this. */
+export function follow(
+  bucket: string,
+  key: string,
+  kind: Kind,
+  show: (found: Found) => void,
+  fail: (error: unknown) => void,
+) {
+  const stop = new AbortController();
+  // A browser removes `.` and `..` from a path, so these keys are followed as prefixes.
+  const isPrefix = key === "." || key === "..";
+  let found = foundIn(kind, {});
+  const onEvent = (name: string, data: string) => {
+    const result = JSON.parse(data, exact) as Result;
+    // The bucket may have been created since the key was opened.
+    if (result.key === key) found = foundIn(result.type ?? kind, result);
+    if (result.key === key || name === "ready") show(found);
+  };
+  const onError = (error: unknown) => {
+    // The watch of a prefix does not name a key that was deleted before it began.
+    found = foundIn(kind, {});
+    fail(error);
+  };
+  const path = isPrefix ? `${paths.keys(bucket)}?prefix=${key}` : paths.key(bucket, key);
+  void watch(path, stop.signal, onEvent, onError);
+  return () => stop.abort();
 }
 
 const fromBase64 = (text: string) => Uint8Array.from(atob(text), (letter) => letter.charCodeAt(0));
