@@ -36,8 +36,9 @@ from ._requests import (
     WriteOptions,
 )
 from ._session import Session
-from ._sync import Bucket, Client, Counter, Flag, Map, Register, Set
+from ._sync import Bucket, Client, Counter, Flag, Map, Register, Set, Watch
 from ._values import Found, Shown, Value
+from ._watch import AsyncWatch
 
 __all__ = [
     "AsyncBucket",
@@ -47,6 +48,7 @@ __all__ = [
     "AsyncMap",
     "AsyncRegister",
     "AsyncSet",
+    "AsyncWatch",
     "BatchError",
     "BatchOperation",
     "Bucket",
@@ -76,5 +78,6 @@ __all__ = [
     "Timeout",
     "Ttl",
     "Value",
+    "Watch",
     "WriteOptions",
 ]

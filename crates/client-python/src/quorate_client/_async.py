@@ -52,6 +52,7 @@ from ._requests import (
 from ._sending import Sender, checked_urls
 from ._session import Session
 from ._values import Found, Shown
+from ._watch import AsyncWatch
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
@@ -381,6 +382,25 @@ class AsyncBucket:
             if page["next"] is None:
                 return
             params["after"] = page["next"]
+
+    def watch(self, key: str) -> AsyncWatch[Found]:
+        """Follows a key of any kind. The watch returns what the key holds now, and then changes.
+
+        A `Found` is false if the key is absent. The watch may skip states in between. It always
+        ends with what a read in its region returns. Once it has returned something, failures of
+        nodes only delay it. It raises `ProblemError` if the client may not read the bucket.
+        """
+        request = Request("GET", path("buckets", self.name, "keys", key))
+        nothing = _values.absent(key)
+        return AsyncWatch(self._client._sender, request, lambda keys: keys.get(key, nothing))
+
+    def watch_prefix(self, prefix: str = "") -> AsyncWatch[dict[str, Found]]:
+        """Like `watch`, for up to 10,000 keys that begin with `prefix`.
+
+        The first dictionary has all keys that have a value. Each later one has keys that changed.
+        """
+        request = Request("GET", path("buckets", self.name, "keys"), {"prefix": prefix})
+        return AsyncWatch(self._client._sender, request, dict)
 
     async def show(self, key: str, **options: Unpack[GetOptions]) -> Shown | None:
         """Reads a counter, set or map with its context. `None` if the key is absent."""

@@ -35,7 +35,7 @@ class Pool:
         self.places = places
         """Each request holds one of `REQUESTS_MAX` places."""
         self.process = os.getpid()
-        self._new_http = new_http
+        self.new_http = new_http
         self._idle: deque[tuple[Any, float]] = deque()
         """Unused `httpx` clients, and since when. Those that were used last are at the end."""
 
@@ -44,7 +44,7 @@ class Pool:
         try:
             http, _ = self._idle.pop()
         except IndexError:
-            http = self._new_http()
+            http = self.new_http()
         try:
             answer: httpx.Response = await http.request(method, url, **parts)
             return answer

@@ -6,6 +6,7 @@ import random
 import secrets
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
 from pathlib import PurePath
 from typing import Any
 
@@ -29,6 +30,8 @@ USUAL_WEIGHT = 0.125
 # How long the client waits after the timeout of the request. The node answers when that timeout
 # ends, and its answer says more than a timeout of the client.
 SLACK_S = 0.5
+# A node sends a comment on a quiet stream every 15 s. The client gives up after two missing ones.
+SILENCE_MAX_S = 40.0
 
 # The upper bound of the random pause before the first retry. It doubles with each further one, up
 # to a maximum.
@@ -167,6 +170,28 @@ class Sender:
         if request.seen:
             request.seen.store(tokens, answer.headers.get("Quorate-Session"))
         return _checked(answer, request.is_write)
+
+    async def open_stream(
+        self, connection: AsyncExitStack, request: Request, last_id: str, failures: int
+    ) -> httpx.Response:
+        """Asks a node for server-sent events. Each failure selects the next node.
+
+        The stream takes no place in the pool, because it would keep that place forever.
+        """
+        url = self._urls[(self._node + failures) % len(self._urls)]
+        http = self.transport.pool().new_http()
+        connection.push_async_callback(http.aclose)
+        headers = {**self._headers, "Accept": "text/event-stream", "Last-Event-ID": last_id}
+        limits = httpx.Timeout(SILENCE_MAX_S, connect=CONNECT_TIMEOUT_S)
+        parts = {"params": request.params, "headers": headers, "timeout": limits}
+        asked = http.build_request("GET", url + request.path, **parts)
+        answer: httpx.Response = await http.send(asked, stream=True)
+        connection.push_async_callback(answer.aclose)
+        if not answer.headers.get("content-type", "").startswith("text/event-stream"):
+            await answer.aread()
+            _checked(answer, is_write=False)
+            raise QuorateError(f"{url} sends no events: watches need Quorate 0.2.0 or newer")
+        return answer
 
 
 def checked_urls(urls: Sequence[str]) -> list[str]:

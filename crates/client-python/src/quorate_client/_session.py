@@ -36,7 +36,7 @@ class Session:
 
     For each key, a read in a session returns everything that was read or written in it before, or
     what has replaced it. A put without a context replaces what the session has seen. There are no
-    guarantees for listings and batches.
+    guarantees for listings, batches and watches.
 
     `str(session)` is its text. Another process continues the session with `Session(text)`.
     """

@@ -5,9 +5,11 @@ from __future__ import annotations
 import copy
 import functools
 import os
+import socket
 import time
 import types
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import httpx
@@ -26,6 +28,8 @@ from ._pool import REQUESTS_MAX, BlockingPlaces, Pool, http_options
 from ._requests import BucketProperties, Timeout
 from ._sending import Sender, checked_urls
 from ._session import Session
+from ._values import Found
+from ._watch import AsyncWatch
 
 if TYPE_CHECKING:
     from typing_extensions import Concatenate, ParamSpec, Unpack
@@ -35,14 +39,37 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
+class BlockingBody(httpx.AsyncByteStream):
+    """The body of a blocking answer, as `AsyncWatch` reads it."""
+
+    def __init__(self, answer: httpx.Response) -> None:
+        self._chunks = cast(httpx.SyncByteStream, answer.stream)
+        self._extensions = answer.extensions
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        for chunk in self._chunks:
+            yield chunk
+
+    async def aclose(self) -> None:
+        # Closing a socket does not wake another thread that reads from it, but a shutdown does.
+        with suppress(KeyError, OSError):
+            self._extensions["network_stream"].get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+
+
 class BlockingHttp:
-    """A blocking `httpx` client, as `Pool` uses it."""
+    """A blocking `httpx` client, as `Pool` and `Sender` use it."""
 
     def __init__(self, **options: Any) -> None:
         self._http = httpx.Client(**options)
+        self.build_request = self._http.build_request
 
     async def request(self, method: str, url: str, **parts: Any) -> httpx.Response:
         return self._http.request(method, url, **parts)
+
+    async def send(self, request: httpx.Request, stream: bool) -> httpx.Response:
+        answer = self._http.send(request, stream=stream)
+        answer.stream = BlockingBody(answer)
+        return answer
 
     async def aclose(self) -> None:
         self._http.close()
@@ -197,6 +224,14 @@ class Bucket:
         run(self._inner.ensure(**properties))
         return self
 
+    def watch(self, key: str) -> Watch[Found]:
+        """Follows a key of any kind. See `AsyncBucket.watch`."""
+        return Watch(self._inner.watch(key))
+
+    def watch_prefix(self, prefix: str = "") -> Watch[dict[str, Found]]:
+        """Follows the keys that begin with `prefix`. See `AsyncBucket.watch_prefix`."""
+        return Watch(self._inner.watch_prefix(prefix))
+
     def counter(self, key: str) -> Counter:
         """A counter, in a bucket of kind `counter`."""
         return Counter(self._inner.counter(key))
@@ -208,6 +243,27 @@ class Bucket:
     def map(self, key: str) -> Map:
         """A map, in a bucket of kind `map`."""
         return Map(self._inner.map(key))
+
+
+class Watch(Iterator[T]):
+    """An iterator that waits for changes. It has a connection of its own until it is closed."""
+
+    def __init__(self, inner: AsyncWatch[T]) -> None:
+        self._inner = inner
+
+    def __next__(self) -> T:
+        try:
+            return run(self._inner.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    close = blocking(AsyncWatch.close)
+
+    def __enter__(self) -> Watch[T]:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
 
 class Typed:

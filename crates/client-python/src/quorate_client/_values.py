@@ -143,6 +143,11 @@ def found(key: str, answer: httpx.Response) -> Found:
     return Found(key, [value], headers["quorate-context"])
 
 
+def absent(key: str) -> Found:
+    """A key without a value. A put with this context replaces nothing."""
+    return Found(key, [], "none")
+
+
 def found_in(key: str, document: Mapping[str, Any]) -> Found:
     """Reads what a document says about a key, such as the result of an operation in a batch."""
     values = [
