@@ -6,17 +6,18 @@ import asyncio
 import json
 import os
 import uuid
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, cast
 from urllib.request import urlopen
 
 import pytest
 
-from quorate_client import AsyncBucket, AsyncClient, Client, _async, _cluster
+from quorate_client import AsyncBucket, AsyncClient, AsyncWatch, Client, _async, _cluster
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--url", default=os.environ.get("QUORATE_TEST_URL"), help="URL of a node")
+    parser.addoption("--binary", help="path of quorate, for tests that kill nodes")
 
 
 @pytest.fixture(scope="session")
@@ -52,9 +53,14 @@ class Awaited:
             return member
         return lambda *args, **options: self._wait(member(*args, **options))
 
+    def __next__(self) -> Any:
+        return self.__anext__()
+
     def _wait(self, result: Any) -> Any:
         if asyncio.iscoroutine(result):
             result = self._loop.run_until_complete(result)
+        if isinstance(result, AsyncWatch):
+            return Awaited(result, self._loop)
         if isinstance(result, AsyncIterator):
             return iter(self._loop.run_until_complete(collect(result)))
         if isinstance(result, (AsyncClient, AsyncBucket, _async.AsyncTyped)):
@@ -67,17 +73,29 @@ async def collect(items: AsyncIterator[Any]) -> list[Any]:
 
 
 @pytest.fixture(params=["blocking", "asynchronous"])
-def client(request: pytest.FixtureRequest, url: str) -> Iterator[Client]:
-    """A client of the cluster."""
-    if request.param == "blocking":
-        with Client(url) as client:
-            yield client
-        return
+def connect(request: pytest.FixtureRequest) -> Iterator[Callable[..., Client]]:
+    """Creates clients, with the arguments of `Client`."""
     loop = asyncio.new_event_loop()
-    awaited = Awaited(AsyncClient(url), loop)
-    yield cast(Client, awaited)
-    awaited.close()
+    clients: list[Client] = []
+
+    def connect(*urls: str, **options: Any) -> Client:
+        if request.param == "blocking":
+            clients.append(Client(*urls, **options))
+        else:
+            clients.append(cast(Client, Awaited(AsyncClient(*urls, **options), loop)))
+        return clients[-1]
+
+    yield connect
+    for client in clients:
+        client.close()
+    loop.run_until_complete(loop.shutdown_asyncgens())
     loop.close()
+
+
+@pytest.fixture
+def client(connect: Callable[..., Client], url: str) -> Client:
+    """A client of the cluster."""
+    return connect(url)
 
 
 @pytest.fixture

@@ -51,7 +51,7 @@ async function freePorts(count) {
   }
 }
 
-async function isReady(url) {
+export async function isReady(url) {
   try {
     return (await fetch(`${url}/readyz`)).ok;
   } catch {

@@ -1,0 +1,336 @@
+"""Watches, with real nodes, and with a server whose streams the tests choose."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import queue
+import random
+import re
+import signal
+import socket
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from quorate_client import (
+    AsyncClient,
+    Client,
+    Found,
+    NoAnswerError,
+    ProblemError,
+    QuorateError,
+    _sending,
+)
+
+Connect = Callable[..., Client]
+GUIDE = Path(__file__).parents[3] / "docs/using/watch-examples.md"
+
+
+@pytest.fixture(autouse=True)
+def time_limit() -> Iterator[None]:
+    """Fails a test that waits forever."""
+    before = signal.signal(signal.SIGALRM, lambda *_: pytest.fail("the test still waits"))
+    signal.alarm(180)
+    yield
+    signal.alarm(0)
+    signal.signal(signal.SIGALRM, before)
+
+
+def until(condition: Callable[[], object]) -> None:
+    while not condition():
+        time.sleep(0.02)
+
+
+def contents(changes: dict[str, Found]) -> dict[str, Any]:
+    return {key: found.json() for key, found in changes.items()}
+
+
+def test_a_key_is_followed_until_it_expires(client: Client, key: str) -> None:
+    bucket = client.bucket("client-test")
+    key = f"../{key} ?ü"
+    with closing(bucket.watch(key)) as watch:
+        assert next(watch) == Found(key, [], "none")
+        # These characters end a line for Python. The large value has many chunks.
+        for value in ("a\n\nb\u2028c\x85d", b"\xff\x00", "é" * 200_000):
+            bucket.put(key, value, meta={"by": "ada"}, w="all")
+            assert next(watch).siblings == bucket.get(key).siblings
+        bucket.put(key, "other", context="none")
+        assert len(next(watch).siblings) == 2
+        bucket.put(key, "last", ttl=1)
+        until(lambda: not next(watch))
+
+
+def test_counters_sets_and_maps_are_followed(client: Client, key: str) -> None:
+    counters = client.bucket("client-test-counters").ensure(kind="counter")
+    sets = client.bucket("client-test-watched-sets").ensure(kind="set")
+    maps = client.bucket("client-test-watched-maps").ensure(kind="map")
+    cases: list[tuple[Any, Callable[[], object], Any]] = [
+        (counters, lambda: counters.counter(key).add(0), 0),
+        (sets, lambda: sets.set(key).add("milk"), ["milk"]),
+        (maps, lambda: maps.map(key).flag("paid").set(True), {"paid_flag": True}),
+    ]
+    for bucket, change, content in cases:
+        with closing(bucket.watch(key)) as watch:
+            assert not next(watch)
+            change()
+            found = next(watch)
+            assert found and found.json() == content
+
+
+def test_a_prefix_begins_with_all_values(client: Client, key: str) -> None:
+    bucket = client.bucket("client-test")
+    with closing(bucket.watch_prefix(f"{key}/none/")) as watch:
+        assert next(watch) == {}
+    prefix = f"{key}/+& "
+    a, b = f"{prefix}a", f"{prefix}b"
+    bucket.put_json(a, 1, w="all")
+    bucket.put_json(b, 2, w="all")
+    with closing(bucket.watch_prefix(prefix)) as watch:
+        assert contents(next(watch)) == {a: 1, b: 2}
+        bucket.put_json(f"{key}/other", 3)
+        bucket.delete(a)
+        assert contents(next(watch)) == {a: None}
+
+
+def test_a_refused_watch_raises_the_problem(client: Client) -> None:
+    with pytest.raises(ProblemError, match="prefix"):
+        next(client.bucket("client-test").watch_prefix("x" * 5_000))
+
+
+def test_the_feature_flags_of_the_guide_follow_the_cluster(
+    url: str, key: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = tmp_path / "client.toml"
+    config.write_text(f'urls = ["{url}"]')
+    monkeypatch.setenv("QUORATE_CONFIG", str(config))
+    [example] = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+    names: dict[str, Any] = {}
+    with Client(url, timeout=30) as client:
+        settings = client.bucket("settings")
+        settings.put_json(f"flags/{key}", True, w="all")
+        exec(example, names)
+        with names["watch"]:
+            assert names["is_on"](key)
+            assert not names["is_on"](f"{key}-new")
+            settings.put_json(f"flags/{key}-new", True)
+            settings.delete(f"flags/{key}")
+            until(lambda: names["is_on"](f"{key}-new") and not names["is_on"](key))
+            settings.put_json(f"flags/{key}-new", False, context="none")
+            until(lambda: not names["is_on"](f"{key}-new"))
+
+
+class Cluster:
+    """Three processes of nodes."""
+
+    def __init__(self, binary: str, folder: Path) -> None:
+        self._binary, self._folder = binary, folder
+        # A server reads variables whose names begin with QUORATE_ as settings.
+        self._env = {name: text for name, text in os.environ.items() if "QUORATE_" not in name}
+        # The system does not assign ports from this range to other sockets.
+        bases = random.sample(range(10_000, 16_000), 100)
+        base = next(base for base in bases if all(is_free(base + at) for at in (1, 2, 3)))
+        init = [binary, "init", str(folder), "--nodes", "3", "--base-port", str(base)]
+        subprocess.run(init, env=self._env, check=True, capture_output=True)
+        self.urls = [f"http://127.0.0.1:{base + at}" for at in (1, 2, 3)]
+        self.nodes = [self._start(at) for at in (1, 2, 3)]
+
+    def _start(self, number: int) -> subprocess.Popen[bytes]:
+        command = [self._binary, "server", "--config", f"{self._folder}/node-{number}.toml"]
+        return subprocess.Popen(command, env=self._env)
+
+    def is_ready(self) -> bool:
+        with suppress(httpx.TransportError), httpx.Client(trust_env=False) as http:
+            return all(http.get(f"{url}/readyz").is_success for url in self.urls)
+        return False
+
+
+def is_free(port: int) -> bool:
+    with suppress(OSError), socket.socket() as tcp, socket.socket(type=socket.SOCK_DGRAM) as udp:
+        tcp.bind(("127.0.0.1", port))
+        udp.bind(("127.0.0.1", port))
+        return True
+    return False
+
+
+@pytest.fixture
+def cluster(pytestconfig: pytest.Config, tmp_path: Path) -> Iterator[Cluster]:
+    binary = pytestconfig.getoption("binary")
+    if not binary:
+        pytest.skip("give the path of quorate with --binary=PATH")
+    cluster = Cluster(binary, tmp_path / "cluster")
+    try:
+        until(cluster.is_ready)
+        yield cluster
+    finally:
+        for node in cluster.nodes:
+            node.kill()
+            node.wait()
+
+
+def test_a_watch_reports_what_changed_while_its_node_was_killed(
+    connect: Connect, cluster: Cluster
+) -> None:
+    writer = connect(cluster.urls[2], timeout=60).bucket("b")
+    for name in ("changed", "deleted", "same"):
+        writer.put_json(name, 1, w="all")
+    bucket = connect(*cluster.urls[:2], timeout=60).bucket("b")
+    with closing(bucket.watch_prefix()) as every, closing(bucket.watch("deleted")) as one:
+        assert contents(next(every)) == {"changed": 1, "deleted": 1, "same": 1}
+        assert next(one).json() == 1
+        cluster.nodes[0].kill()
+        cluster.nodes[0].wait()
+        # A watch reconnects only while its caller waits, so it misses these writes.
+        writer.put_json("changed", 2)
+        writer.delete("deleted")
+        writer.put_json("new", 3)
+        assert contents(next(every)) == {"changed": 2, "deleted": None, "new": 3}
+        assert not next(one)
+        writer.put_json("deleted", 4)
+        assert contents(next(every)) == {"deleted": 4}
+        assert next(one).json() == 4
+
+
+class Streams(ThreadingHTTPServer):
+    """Answers each request with the next of `answers`: a status, or the text of a stream."""
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.answers: list[int | str] = []
+        self.requests: list[Any] = []
+        self.closed: queue.Queue[None] = queue.Queue()
+        """Gets an item when a client closes a silent stream."""
+
+
+class Handler(BaseHTTPRequestHandler):
+    server: Streams
+
+    def do_GET(self) -> None:
+        self.server.requests.append(self.headers)
+        answer = self.server.answers.pop(0)
+        self.send_response(answer if isinstance(answer, int) else 200)
+        if isinstance(answer, int):
+            return self.end_headers()
+        self.send_header("Content-Type", "text/event-stream")
+        self.end_headers()
+        self.wfile.write(answer.encode())
+        if answer.endswith(SILENCE):
+            with suppress(ConnectionError):
+                self.rfile.read()
+            self.server.closed.put(None)
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+@pytest.fixture
+def streams() -> Iterator[Streams]:
+    with Streams() as server:
+        threading.Thread(target=server.serve_forever, args=[0.02]).start()
+        yield server
+        server.shutdown()
+
+
+# A stream that ends with a comment stays open.
+SILENCE = ":\n\n"
+
+
+def value(key: str, number: int) -> str:
+    return f"event: value\ndata: {json.dumps({'key': key, 'context': 'c', 'value': number})}\n\n"
+
+
+def ready(event_id: str = "") -> str:
+    return f"event: ready\ndata: {{}}\nid: {event_id}\n\n"
+
+
+def problem(status: int) -> str:
+    document = {"type": "urn:quorate:problem:x", "title": "T", "detail": "D", "status": status}
+    return f"retry: 1000\nevent: problem\ndata: {json.dumps(document)}\n\n"
+
+
+def test_only_a_lasting_problem_ends_a_watch(connect: Connect, streams: Streams) -> None:
+    streams.answers = [
+        value("a", 1) + value("b", 1) + ready("first") + problem(503),
+        429,
+        502,
+        # The caller must not get a part of the present values, or a part of an event.
+        value("a", 2) + "event: later\ndata: ?\nid: early\n\n" + value("b", 2)[:30],
+        value("a", 1) + value("b", 1) + ready("second") + problem(429),
+        value("b", 1) + ready() + problem(401),
+    ]
+    watch = connect(streams.url, token="secret").bucket("b").watch_prefix()
+    assert contents(next(watch)) == {"a": 1, "b": 1}
+    assert contents(next(watch)) == {"a": None}
+    with pytest.raises(ProblemError) as refused:
+        next(watch)
+    assert refused.value.status == 401
+    ids = [request["Last-Event-ID"] for request in streams.requests]
+    assert ids == ["", "first", "first", "first", "first", "second"]
+    assert {request["Authorization"] for request in streams.requests} == {"Bearer secret"}
+
+
+def test_a_silent_connection_is_replaced(
+    connect: Connect, streams: Streams, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_sending, "SILENCE_MAX_S", 0.5)
+    # A busy machine may need several attempts for each value.
+    streams.answers = [value("k", 1) + ready() + SILENCE] * 100
+    with closing(connect(streams.url, timeout=60).bucket("b").watch("k")) as watch:
+        assert next(watch).json() == 1
+        streams.answers = [value("k", 2) + ready() + SILENCE] * 100
+        assert next(watch).json() == 2
+        streams.closed.get()
+
+
+def test_a_watch_that_cannot_begin_says_why(connect: Connect, streams: Streams) -> None:
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        client = connect(f"http://127.0.0.1:{unused.getsockname()[1]}", timeout=0.1)
+        with pytest.raises(NoAnswerError, match="cannot begin"):
+            next(client.bucket("b").watch("k"))
+    streams.answers = [200]
+    with pytest.raises(QuorateError, match="sends no events"):
+        next(connect(streams.url).bucket("b").watch("k"))
+
+
+def test_another_thread_ends_a_waiting_loop(
+    streams: Streams, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_sending, "SILENCE_MAX_S", 3_600)
+    streams.answers = [ready() + SILENCE]
+    watch = Client(streams.url).bucket("b").watch("k")
+    assert not next(watch)
+    threading.Timer(0.1, watch.close).start()
+    assert list(watch) == []
+    streams.closed.get()
+
+
+def test_a_cancelled_task_loses_nothing_and_another_task_ends_a_loop(
+    streams: Streams, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_sending, "SILENCE_MAX_S", 3_600)
+    streams.answers = [ready() + SILENCE, value("k", 1) + ready() + SILENCE]
+
+    async def follow() -> None:
+        async with AsyncClient(streams.url).bucket("b").watch("k") as watch:
+            assert not await watch.__anext__()
+            with pytest.raises(asyncio.TimeoutError):
+                await asyncio.wait_for(watch.__anext__(), 0.1)
+            async for found in watch:
+                assert found.json() == 1
+                closer = asyncio.create_task(watch.close())
+            await closer
+
+    asyncio.run(follow())
+    streams.closed.get()
+    streams.closed.get()
