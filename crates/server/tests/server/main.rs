@@ -14,3 +14,4 @@ mod redis;
 mod requests;
 mod starting;
 mod telemetry;
+mod watches;

@@ -48,7 +48,9 @@ pub(super) struct Sibling {
 
 /// Get a key
 ///
-/// The answer has status `200` if the key has one value, and `300` if it has siblings.
+/// The answer has status `200` if the key has one value, and `300` if it has siblings. With
+/// `Accept: text/event-stream` and without parameters, the answer is a watch: a stream of the
+/// events `value`, `absent`, `ready` and `problem`.
 #[utoipa::path(
     get,
     path = "/v1/buckets/{bucket}/keys/{key}",
@@ -229,7 +231,9 @@ struct Item {
 ///
 /// The keys are sorted by their bytes. With `values=true`, the answer has their values, too. With
 /// `Accept: application/x-ndjson`, the answer is a stream with a line for each key: `{"key": "…"}`,
-/// or an item. If its last line is `{"error": …}`, keys are missing.
+/// or an item. If its last line is `{"error": …}`, keys are missing. With
+/// `Accept: text/event-stream`, the answer is a watch of up to 10,000 keys, as for a get. A watch
+/// has only the parameter `prefix`.
 #[utoipa::path(
     get,
     path = "/v1/buckets/{bucket}/keys",

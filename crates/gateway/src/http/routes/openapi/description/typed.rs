@@ -183,6 +183,8 @@ struct MapOperation {
 }
 
 /// Get a counter, set or map
+///
+/// With `Accept: text/event-stream`, the answer is a watch, as for other keys.
 #[utoipa::path(
     get,
     path = "/v1/buckets/{bucket}/crdt/{key}",
