@@ -1,6 +1,6 @@
 //! What each request needs.
 
-use quorate_protocol::{BucketAction, CLUSTER_BUCKET, RESERVED_PREFIX, Request};
+use quorate_protocol::{BucketAction, CLUSTER_BUCKET, NewsAction, RESERVED_PREFIX, Request};
 
 use crate::ACCESS_KEY;
 use crate::role::Role;
@@ -40,7 +40,7 @@ pub(crate) fn needs(request: &Request) -> Vec<Need<'_>> {
         Request::Get(get) if get.options.turn.is_some() => &[Role::Write],
         Request::Get(_) | Request::List(_) => &[Role::Read],
         Request::Write(_) => &[Role::Write],
-        Request::News(news) if news.publishes() => &[Role::Write],
+        Request::News(news) if matches!(news.action, NewsAction::Append(..)) => &[Role::Write],
         Request::News(_) => &[Role::Read],
         Request::Bucket(bucket) if bucket.action == BucketAction::Show => {
             &[Role::Read, Role::Write, Role::Buckets]

@@ -81,20 +81,19 @@ impl Cluster {
         bucket: &str,
         message: &NewsItem,
     ) -> Result<(), Answer> {
-        let mut refusal = Refusal::NO_NODE;
-        let mut candidates: Vec<NodeId> = node.take().into_iter().collect();
-        let mut has_all = false;
-        loop {
-            if candidates.is_empty() && !std::mem::replace(&mut has_all, true) {
-                let nodes = self.nodes().await;
-                let all = nodes.iter().flat_map(|nodes| nodes.all.iter().rev());
-                candidates.extend(all.map(|(node, _)| node));
+        let append = || NewsAction::Append(bucket.to_owned(), message.clone());
+        if let Some(last) = *node {
+            match self.ask_node(last, append()).await {
+                Answer::Appended(_) => return Ok(()),
+                Answer::Refused(Refusal::Draining | Refusal::Unavailable { .. }) => {}
+                answer => return Err(answer),
             }
-            let candidate = candidates.pop().ok_or(Answer::Refused(refusal))?;
-            let append = NewsAction::Append(bucket.to_owned(), message.clone());
-            refusal = match self.ask_node(candidate, append).await {
+        }
+        let mut refusal = Refusal::NO_NODE;
+        for (candidate, _) in self.nodes().await.iter().flat_map(|nodes| &nodes.all) {
+            refusal = match self.ask_node(*candidate, append()).await {
                 Answer::Appended(_) => {
-                    *node = Some(candidate);
+                    *node = Some(*candidate);
                     return Ok(());
                 }
                 // A node of version 0.1 finds the request impossible.
@@ -103,6 +102,7 @@ impl Cluster {
                 answer => return Err(answer),
             };
         }
+        Err(Answer::Refused(refusal))
     }
 
     /// The nodes. `None` if no node has ever described them.

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use quorate_protocol::KeyContent;
 
-use crate::watcher::{Target, Watcher};
+use crate::target::Target;
+use crate::watcher::Watcher;
 
 /// What a client of a watch gets.
 #[derive(Clone, PartialEq, Eq, Debug)]

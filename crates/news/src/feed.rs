@@ -38,6 +38,9 @@ pub enum Report {
     ClusterChanged,
 }
 
+/// The version of a node's layout, and the sum of its generations of the buckets.
+type View = (u64, u64);
+
 /// A node that the feed pulls from.
 #[derive(Clone, Copy, Debug, Default)]
 struct Source {
@@ -161,69 +164,80 @@ impl Shared {
         };
         let (bucket, action) = (bucket.clone(), BucketAction::Show);
         let show = Request::Bucket(BucketRequest { bucket, action });
-        let is_elsewhere = match self.cluster.ask(Header::default(), show).await {
+        let may_be_elsewhere = match self.cluster.ask(Header::default(), show).await {
             Answer::Bucket(shown) => shown.regions.is_some_and(|r| !r.contains(&nodes.region)),
-            _ => false,
+            _ => true,
         };
         let wanted = nodes
             .all
             .iter()
-            .filter(|(_, is_near)| *is_near || is_elsewhere);
+            .filter(|(_, is_near)| *is_near || may_be_elsewhere);
         wanted.map(|(node, _)| (*node, true)).collect()
     }
 
     async fn pull_from(self: Arc<Self>, node: NodeId) {
         let mut pull = self.pull.clone();
-        // The layout and the generations in the last answer. `None` after a failure.
-        let mut view = None;
+        let mut last = None;
         loop {
             let sent_at = Instant::now();
             pull.age_ms = self.began.elapsed().as_millis() as u64;
-            let action = NewsAction::Pull(pull.clone());
-            let before = view.take();
-            let mut pause = Some(RETRY_PAUSE);
-            match self.cluster.ask_node(node, action).await {
-                Answer::News(news) => {
-                    let version = &self.cluster.layout_version;
-                    version.fetch_max(news.layout_version, Ordering::Relaxed);
-                    pull.position = Some(news.position);
-                    if !news.position.is_end {
-                        view = Some((news.layout_version, news.generations));
-                        let has_changes = pull.topic == Topic::Changes && !news.items.is_empty();
-                        pause = has_changes.then_some(CHANGES_PAUSE);
-                    }
-                    for bucket in news.gaps {
-                        self.report(Report::Gap(bucket)).await;
-                    }
-                    for (bucket, items) in news.items {
-                        self.report(Report::Items(node, bucket, items)).await;
-                    }
-                }
-                // The node is of version 0.1, or will refuse again for another reason.
-                Answer::Refused(why) if why != Refusal::NO_NODE => pause = Some(PULL_WAIT),
-                _ => {}
-            }
-            if before.is_some() && view != before {
+            let (view, pause) = self.pull_once(node, &mut pull).await;
+            if last.is_some() && view != last {
                 self.report(Report::ClusterChanged).await;
             }
+            last = view;
+            let is_up = view.is_some();
             let mut is_over = false;
             self.sources.send_modify(|sources| {
                 let source = sources.entry(node).or_default();
-                source.is_up = Some(view.is_some());
-                source.heard_at = view.map(|_| sent_at).or(source.heard_at);
+                source.is_up = Some(is_up);
+                source.heard_at = is_up.then_some(sent_at).or(source.heard_at);
                 // A node that has left the layout may still have messages.
-                is_over = !source.is_wanted && (view.is_none() || pull.topic == Topic::Changes);
+                is_over = !source.is_wanted && (!is_up || pull.topic == Topic::Changes);
                 if is_over {
                     sources.remove(&node);
                 }
             });
             if is_over {
-                return;
+                break;
             }
             if let Some(pause) = pause {
                 sleep(pause).await;
             }
         }
+        if pull.position.is_some_and(|position| !position.is_end) {
+            for bucket in pull.buckets {
+                self.report(Report::Gap(bucket)).await;
+            }
+        }
+    }
+
+    /// Sends a pull, reports its answer, and advances its position. Returns the node's view, unless
+    /// the node is down or closed, and the pause before the next pull.
+    async fn pull_once(&self, node: NodeId, pull: &mut Pull) -> (Option<View>, Option<Duration>) {
+        let action = NewsAction::Pull(pull.clone());
+        let news = match self.cluster.ask_node(node, action).await {
+            Answer::News(news) => news,
+            // The node is of version 0.1, or will refuse again for another reason.
+            Answer::Refused(why) if why != Refusal::NO_NODE => return (None, Some(PULL_WAIT)),
+            _ => return (None, Some(RETRY_PAUSE)),
+        };
+        let version = &self.cluster.layout_version;
+        version.fetch_max(news.layout_version, Ordering::Relaxed);
+        let before = pull.position.replace(news.position);
+        let has_changes = pull.topic == Topic::Changes && !news.items.is_empty();
+        for bucket in news.gaps {
+            self.report(Report::Gap(bucket)).await;
+        }
+        for (bucket, items) in news.items {
+            self.report(Report::Items(node, bucket, items)).await;
+        }
+        // This pull has confirmed the end of the node's messages.
+        if news.position.is_end && before.is_some_and(|before| before.is_end) {
+            return (None, Some(RETRY_PAUSE));
+        }
+        let view = (news.layout_version, news.generations);
+        (Some(view), has_changes.then_some(CHANGES_PAUSE))
     }
 
     async fn report(&self, report: Report) {

@@ -23,7 +23,9 @@
 mod cluster;
 mod cursor;
 mod feed;
+mod reads;
 mod rings;
+mod target;
 mod watcher;
 mod watches;
 
@@ -33,7 +35,8 @@ pub use cluster::Cluster;
 pub use cursor::{Cursor, Event};
 pub use feed::{Feed, Report};
 pub use rings::{NEWS_BYTES_DEFAULT, RingStats, Rings};
-pub use watcher::{Target, Ticket, WATCH_KEYS_MAX, WatchError, Watcher};
+pub use target::{Target, WATCH_KEYS_MAX, WatchError};
+pub use watcher::{Ticket, Watcher};
 pub use watches::{Memory, Watch, Watches};
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -6,6 +6,7 @@
 //! *Invariant:* a listener gets each item after its position once, or learns of a gap.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::iter::Peekable;
 use std::time::Duration;
 
 use quorate_protocol::{
@@ -24,8 +25,14 @@ const LISTENER_TIME: Duration = Duration::from_secs(3);
 const MESSAGE_AGE_MAX: Duration = Duration::from_secs(60);
 /// How often old items, listeners and pulls are looked for.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
-/// An answer ends once its items have this size, in bytes.
-const ANSWER_BYTES: usize = 1 << 20;
+/// An answer ends once its items have this size, in bytes: for changes, and for messages.
+const ANSWER_BYTES: [usize; 2] = [128 << 10, 1 << 20];
+/// [`Rings::answers`] answers no further pull once its answers have this size, in bytes.
+const TURN_BYTES: usize = 8 << 20;
+/// The largest item that is not a message, in bytes.
+const COUNTS_BYTES_MAX: usize = 1 << 20;
+/// The maximum number of listeners that a ring knows. Further ones get its items nevertheless.
+const LISTENERS_MAX: usize = 1024;
 /// The maximum number of rings of each topic.
 const RINGS_MAX: usize = 4096;
 
@@ -149,18 +156,14 @@ impl<W> Rings<W> {
         self.push(now, Topic::Changes, bucket, NewsItem::Changed(key));
     }
 
-    /// Takes no more messages, because the node is about to stop.
-    pub fn close(&mut self) {
-        (self.is_closed, self.has_news) = (true, true);
+    /// Sets whether the node takes no messages, because it stops or has left the layout.
+    pub fn set_closed(&mut self, is_closed: bool) {
+        self.has_news |= is_closed != self.is_closed;
+        self.is_closed = is_closed;
     }
 
-    /// Whether [`Rings::close`] was called.
-    #[must_use]
-    pub fn is_closed(&self) -> bool {
-        self.is_closed
-    }
-
-    /// Whether the rings are closed, and every listener has got all messages or is gone.
+    /// Whether the rings are closed, and every listener has confirmed that it has all messages.
+    /// Three seconds after they were closed, this is true in any case.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         let mut rings = self.rings[Topic::Messages as usize].values();
@@ -182,7 +185,8 @@ impl<W> Rings<W> {
         }
     }
 
-    /// The answers that are due. `layout_version` and `generation_of` say what the node knows.
+    /// The answers that are due, or the first of them if they are large. `layout_version` and
+    /// `generation_of` say what the node knows.
     pub fn answers(
         &mut self,
         now: Duration,
@@ -193,19 +197,24 @@ impl<W> Rings<W> {
             self.sweep(now);
         }
         if std::mem::take(&mut self.has_news) {
-            let mut pulls = std::mem::take(&mut self.pulls);
-            let is_due = |(_, pull, at): &mut (W, Pull, Duration)| {
-                now >= *at + PULL_WAIT || self.has_answer(pull)
-            };
-            let due: Vec<_> = pulls.extract_if(.., is_due).collect();
-            self.pulls = pulls;
-            for (waiter, pull, at) in due {
+            let mut bytes = 0;
+            for (waiter, pull, at) in std::mem::take(&mut self.pulls) {
+                let is_due = now >= at + PULL_WAIT || self.has_answer(&pull);
+                if !is_due || bytes >= TURN_BYTES {
+                    self.has_news |= is_due;
+                    self.pulls.push((waiter, pull, at));
+                    continue;
+                }
                 let generations = pull.buckets.iter().map(|b| u64::from(generation_of(b)));
                 let news = self.news(&pull, at, (layout_version, generations.sum()));
+                let items = news.items.iter().flat_map(|(_, items)| items);
+                bytes += items.map(NewsItem::bytes).sum::<usize>();
+                self.stats.gaps +=
+                    u64::from(pull.topic == Topic::Messages && !news.gaps.is_empty());
                 self.answers.push((waiter, Answer::News(news)));
             }
         }
-        if self.is_drained() {
+        if self.is_drained() || !self.is_closed {
             let refuse = |waiter| (waiter, Answer::Refused(Refusal::Draining));
             self.answers
                 .extend(self.late_publishers.drain(..).map(refuse));
@@ -243,9 +252,17 @@ impl<W> Rings<W> {
             let why = format!("a pull has at most {PULL_BUCKETS_MAX} buckets");
             return Err(Refusal::Malformed(why));
         }
+        let is_closed = self.is_closed;
+        let has_all = pull.position.is_some_and(|p| p.run == self.run && p.is_end);
         for bucket in &pull.buckets {
-            let ring = self.ring(now, pull.topic, bucket)?;
-            ring.listeners.insert(pull.listener, now + LISTENER_TIME);
+            let listeners = &mut self.ring(now, pull.topic, bucket)?.listeners;
+            let has_room =
+                listeners.len() < LISTENERS_MAX || listeners.contains_key(&pull.listener);
+            if !is_closed && has_room {
+                listeners.insert(pull.listener, now + LISTENER_TIME);
+            } else if has_all {
+                listeners.remove(&pull.listener);
+            }
         }
         self.has_news |= self.has_answer(pull);
         Ok(())
@@ -254,8 +271,16 @@ impl<W> Rings<W> {
     /// Adds an item for a port. Returns the number of listeners.
     fn append(&mut self, now: Duration, bucket: &str, item: NewsItem) -> Result<u32, Refusal> {
         let listeners = self.ring(now, Topic::Messages, bucket)?.listeners.len();
-        // The item must fit into the half that a full ring keeps.
-        let (size, limit) = (item.bytes() as u64, self.bytes_max as u64 / 3);
+        // An item must fit into the half that a full ring keeps.
+        let limit = match item {
+            NewsItem::Changed(_) => {
+                let why = "only the node itself reports changes";
+                return Err(Refusal::Malformed(why.to_owned()));
+            }
+            NewsItem::Message { .. } => self.bytes_max / 3,
+            _ => COUNTS_BYTES_MAX.min(self.bytes_max / 3),
+        };
+        let (size, limit) = (item.bytes() as u64, limit as u64);
         if size > limit {
             return Err(Refusal::TooLarge { size, limit });
         }
@@ -328,65 +353,70 @@ impl<W> Rings<W> {
     }
 
     /// The answer to a pull that has arrived at this time.
-    fn news(
-        &mut self,
-        pull: &Pull,
-        at: Duration,
-        (layout_version, generations): (u64, u64),
-    ) -> News {
+    fn news(&self, pull: &Pull, at: Duration, (layout_version, generations): (u64, u64)) -> News {
         let start = self.start_of(pull);
         let since = at.saturating_sub(Duration::from_millis(pull.age_ms));
         let is_wanted = |mark: Mark| start.map_or(mark.at >= since, |start| mark.number >= start);
-        let has_crashed = pull.position.is_some_and(|position| !position.is_end);
-        let is_all_lost = start.is_none() && (has_crashed || pull.topic == Topic::Changes);
+        // The listener has not got the end of an earlier run, so the node has crashed.
+        let has_crashed = start.is_none() && pull.position.is_some_and(|p| !p.is_end);
 
         let (mut gaps, mut queues) = (Vec::new(), Vec::new());
         for bucket in &pull.buckets {
             let ring = self.rings[pull.topic as usize].get(bucket);
-            let has_gap = is_all_lost || ring.is_none_or(|ring| ring.lost.is_some_and(is_wanted));
+            let has_lost = ring
+                .map_or(self.forgotten, |ring| ring.lost)
+                .is_some_and(is_wanted);
+            let has_gap = match pull.topic {
+                Topic::Changes => has_lost || start.is_none() || ring.is_none(),
+                Topic::Messages => has_lost || has_crashed,
+            };
             if has_gap {
                 gaps.push(bucket.clone());
             }
             // After a gap, a watcher reads everything again.
             if let Some(ring) = ring.filter(|_| !has_gap || pull.topic == Topic::Messages) {
                 let first = ring.items.partition_point(|(mark, _)| !is_wanted(*mark));
-                queues.push((bucket, ring.items.range(first..).peekable()));
+                queues.push((&bucket[..], ring.items.range(first..).peekable()));
             }
         }
-
-        let mut items: Vec<(String, Vec<NewsItem>)> = Vec::new();
-        let (mut bytes, mut next) = (0, self.next);
-        while let Some((bucket, (mark, item))) = queues
-            .iter_mut()
-            .filter_map(|(bucket, queue)| Some((queue.peek()?.0, *bucket, queue)))
-            .min_by_key(|(mark, ..)| *mark)
-            .and_then(|(_, bucket, queue)| Some((bucket, queue.next()?)))
-        {
-            if bytes >= ANSWER_BYTES {
-                next = mark.number;
-                break;
-            }
-            bytes += item.bytes();
-            match items.last_mut().filter(|(last, _)| last == bucket) {
-                Some((_, run)) => run.push(item.clone()),
-                None => items.push((bucket.clone(), vec![item.clone()])),
-            }
-        }
-
-        let is_end = self.is_closed && next == self.next;
-        for bucket in pull.buckets.iter().filter(|_| is_end) {
-            if let Some(ring) = self.rings[pull.topic as usize].get_mut(bucket) {
-                ring.listeners.remove(&pull.listener);
-            }
-        }
-        self.stats.gaps += u64::from(pull.topic == Topic::Messages && !gaps.is_empty());
-        let run = self.run;
+        let (items, rest) = merge(queues, ANSWER_BYTES[pull.topic as usize]);
+        let position = Position {
+            run: self.run,
+            next: rest.unwrap_or(self.next),
+            is_end: self.is_closed && rest.is_none(),
+        };
         News {
             items,
             gaps,
-            position: Position { run, next, is_end },
+            position,
             layout_version,
             generations,
+        }
+    }
+}
+
+/// Takes the items of several buckets in the order of their numbers, until they have this size in
+/// bytes. Also returns the number of the first item that is left.
+fn merge<'a>(
+    mut queues: Vec<(&str, Peekable<impl Iterator<Item = &'a (Mark, NewsItem)>>)>,
+    bytes_max: usize,
+) -> (Vec<(String, Vec<NewsItem>)>, Option<u64>) {
+    let mut items: Vec<(String, Vec<NewsItem>)> = Vec::new();
+    let mut bytes = 0;
+    loop {
+        let heads = queues.iter_mut();
+        let heads = heads.filter_map(|(bucket, queue)| Some((*queue.peek()?, *bucket, queue)));
+        let Some(((mark, item), bucket, queue)) = heads.min_by_key(|((mark, _), ..)| *mark) else {
+            return (items, None);
+        };
+        if bytes >= bytes_max {
+            return (items, Some(mark.number));
+        }
+        queue.next();
+        bytes += item.bytes();
+        match items.last_mut().filter(|(last, _)| last == bucket) {
+            Some((_, run)) => run.push(item.clone()),
+            None => items.push((bucket.to_owned(), vec![item.clone()])),
         }
     }
 }

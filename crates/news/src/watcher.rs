@@ -20,8 +20,8 @@ use quorate_protocol::{
     Answer, Get, Header, KeyAnswer, KeyContent, LIST_KEYS_DEFAULT, List, Options, Refusal, Request,
 };
 
-/// The maximum number of keys with the prefix of a watch.
-pub const WATCH_KEYS_MAX: usize = 10_000;
+use crate::reads::{expires_in, found_in_session, is_same, pause};
+use crate::target::{Target, WATCH_KEYS_MAX, WatchError};
 
 /// The time between two checks of a key, and of a prefix.
 const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -31,8 +31,6 @@ const PREFIX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) const SESSION_PATIENCE: Duration = Duration::from_secs(5);
 /// How long the session of a deleted key is kept. The replicas have the delete by then.
 const ABSENT_TIME: Duration = Duration::from_secs(10);
-/// The first pause after a failed request. It doubles up to six times.
-const PAUSE_MIN: Duration = Duration::from_millis(25);
 /// How many reads one watcher has under way.
 const READS_MAX: usize = 16;
 /// The size at which a page of a listing ends, in bytes.
@@ -42,58 +40,19 @@ const SESSIONS_MAX: usize = 8;
 /// The memory for a key without its name, value and session, in bytes.
 const KEY_BYTES: usize = 512;
 
-/// What a watch follows in its bucket.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Target {
-    /// One key.
-    Key(String),
-    /// All keys that begin with this text.
-    Prefix(String),
+/// From when on the watcher may lack changes of a key.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Since {
+    Ever,
+    Time(Duration),
 }
-
-impl Target {
-    /// Whether the watch follows this key.
-    #[must_use]
-    pub fn contains(&self, key: &str) -> bool {
-        match self {
-            Target::Key(own) => key == own,
-            Target::Prefix(prefix) => key.starts_with(prefix),
-        }
-    }
-}
-
-/// Why a watch has ended. Failures of nodes and links never end it.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum WatchError {
-    /// The cluster will never answer the reads.
-    #[error("{0}")]
-    Refused(Refusal),
-    /// The prefix has more than [`WATCH_KEYS_MAX`] keys.
-    #[error("the prefix has more than {WATCH_KEYS_MAX} keys: watch a longer prefix")]
-    TooManyKeys,
-    /// The watch exceeds its [`Memory`](crate::Memory).
-    #[error(
-        "the watched values need more memory than this client may use: watch fewer keys, or raise \
-         the setting http_response_bytes_max"
-    )]
-    NoMemory,
-}
-
-impl From<WatchError> for Refusal {
-    fn from(error: WatchError) -> Refusal {
-        match error {
-            WatchError::Refused(refusal) => refusal,
-            other => Refusal::Impossible(other.to_string()),
-        }
-    }
-}
-
-/// A key may lack changes from this time on. `None` is earlier than all times.
-type Since = Option<Duration>;
 
 /// Says to which request an answer belongs.
 #[derive(Debug)]
-pub struct Ticket(Option<Read>);
+pub struct Ticket {
+    /// `None` for the request of a check.
+    read: Option<Read>,
+}
 
 #[derive(Debug)]
 struct Read {
@@ -111,11 +70,12 @@ pub(crate) struct Key {
     /// The number of its latest change. 0 if it never had a value.
     pub(crate) version: u64,
     /// What the watcher and its clients have seen.
-    pub(crate) sessions: Vec<Bytes>,
+    sessions: Vec<Bytes>,
     /// Set if the key has to be read.
     flag: Option<Since>,
     is_being_read: bool,
-    /// Its entry in [`Watcher::timers`].
+    /// Its entry in [`Watcher::timers`]. Then the key is read, or forgotten if it has no value and
+    /// nothing calls for a read.
     timer: Option<Duration>,
     /// Since when the replicas differ from the session.
     differs_since: Option<Duration>,
@@ -165,7 +125,7 @@ pub struct Watcher {
     /// When the last complete check began.
     checked: Since,
     /// The time of the latest gap that no check has made up for.
-    gap: Since,
+    gap: Option<Duration>,
 }
 
 impl Watcher {
@@ -186,7 +146,7 @@ impl Watcher {
             bytes: 0,
             check: None,
             check_at: Duration::ZERO,
-            checked: None,
+            checked: Since::Ever,
             gap: None,
         }
     }
@@ -197,7 +157,7 @@ impl Watcher {
             return;
         }
         match self.keys.len() < 4 * WATCH_KEYS_MAX || self.keys.contains_key(key) {
-            true => self.flag(key, Some(now), now),
+            true => self.flag(key, Since::Time(now), now),
             // The reads do not keep up with new keys.
             false => self.on_gap(now),
         }
@@ -218,6 +178,7 @@ impl Watcher {
     pub fn resume(&mut self, now: Duration, key: &str, session: Bytes) {
         if self.target.contains(key) {
             self.flag(key, self.checked, now);
+            self.key(key).differs_since = None;
             let sessions = &mut self.key(key).sessions;
             if sessions.len() < SESSIONS_MAX && !sessions.contains(&session) {
                 sessions.push(session);
@@ -237,15 +198,27 @@ impl Watcher {
         keys.filter_map(|(name, key)| Some((name, key.content.as_ref()?)))
     }
 
+    /// What the watcher has seen of the keys that changed last, the latest one first.
+    pub fn sessions(&self) -> impl Iterator<Item = (&str, &Bytes)> {
+        let names = self.changes.values().rev();
+        names.filter_map(|name| Some((&**name, self.keys.get(name)?.sessions.first()?)))
+    }
+
     /// The watcher shows all changes before this time. `None` before it has the first values.
     /// `heard` is the time up to which all nodes have sent their notifications, if that is known.
     #[must_use]
     pub fn current_at(&self, heard: Option<Duration>) -> Option<Duration> {
-        let known = Some(self.checked?).max(heard.filter(|_| self.gap.is_none()));
-        self.flags
-            .keys()
-            .next()
-            .map_or(known, |flag| known.min(*flag))
+        let oldest_flag = self.flags.keys().next().copied();
+        let Since::Time(checked) = self.checked else {
+            return None;
+        };
+        let heard = heard.filter(|_| self.gap.is_none());
+        let known = heard.map_or(checked, |heard| heard.max(checked));
+        match oldest_flag {
+            None => Some(known),
+            Some(Since::Time(since)) => Some(known.min(since)),
+            Some(Since::Ever) => None,
+        }
     }
 
     /// The memory for the keys and values, in bytes.
@@ -289,10 +262,10 @@ impl Watcher {
                 key: Arc::clone(&name),
             };
             self.reads += 1;
-            return Some((Ticket(Some(read)), header, self.get_of(&name)));
+            return Some((Ticket { read: Some(read) }, header, self.get_of(&name)));
         }
         let request = self.next_page(now)?;
-        Some((Ticket(None), Header::default(), request))
+        Some((Ticket { read: None }, Header::default(), request))
     }
 
     /// Takes the answer to a request. `clock_ms` is the time of day, in milliseconds since the Unix
@@ -314,12 +287,19 @@ impl Watcher {
         {
             return Err(WatchError::Refused(refusal));
         }
-        match ticket.0 {
+        match ticket.read {
             Some(read) => self.on_read(now, clock_ms, &read, answer),
             None => self.on_page(now, answer),
         }
-        let listed = self.check.as_ref().map_or(0, |check| check.listed);
-        match self.present.max(listed) > WATCH_KEYS_MAX {
+        // Only a listing ends the watch, because some of the present keys may be deleted already.
+        if self.present > WATCH_KEYS_MAX && self.check.is_none() {
+            self.check_soon(now);
+        }
+        match self
+            .check
+            .as_ref()
+            .is_some_and(|check| check.listed > WATCH_KEYS_MAX)
+        {
             true => Err(WatchError::TooManyKeys),
             false => Ok(()),
         }
@@ -336,7 +316,7 @@ impl Watcher {
         }
         let Some((content, session)) = found_in_session(answer) else {
             let retry_at = now + pause(&mut key.failures);
-            return self.flag(name, read.flag.unwrap_or(Some(now)), retry_at);
+            return self.flag(name, read.flag.unwrap_or(Since::Time(now)), retry_at);
         };
         key.failures = 0;
         key.sessions.splice(..read.sessions, [session]);
@@ -450,7 +430,7 @@ impl Watcher {
             (check.after, check.page_at, check.failures) = (next, Some(now), 0);
             self.check = Some(check);
         } else {
-            self.checked = Some(check.began);
+            self.checked = Since::Time(check.began);
             self.gap.take_if(|at| *at <= check.began);
         }
     }
@@ -500,49 +480,4 @@ impl Watcher {
             self.timers.extend(at.map(|at| (at, Arc::clone(name))));
         }
     }
-}
-
-/// Counts a failure, and returns the pause after it.
-pub(crate) fn pause(failures: &mut u32) -> Duration {
-    let pause = PAUSE_MIN * (1 << *failures);
-    *failures = (*failures + 1).min(6);
-    pause
-}
-
-/// What a read in a session has found, and the session afterwards. `None` if the read has failed.
-pub(crate) fn found_in_session(answer: Answer) -> Option<(Option<KeyContent>, Bytes)> {
-    let Answer::InSession(answer) = answer else {
-        return None;
-    };
-    let (answer, session) = answer.open().ok()?;
-    match answer.of_key().ok()? {
-        KeyAnswer::Found(content) => Some((Some(content), session)),
-        KeyAnswer::Absent => Some((None, session)),
-        KeyAnswer::Written { .. } | KeyAnswer::Replies(_) => None,
-    }
-}
-
-/// Whether two reads have found the same writes.
-fn is_same(one: Option<&KeyContent>, other: Option<&KeyContent>) -> bool {
-    use KeyContent::{Typed, Values};
-    match (one, other) {
-        (Some(Values { siblings, .. }), Some(Values { siblings: b, .. })) => siblings == b,
-        (Some(Typed(a)), Some(Typed(b))) => {
-            (&a.value, &a.context, a.expires_ms) == (&b.value, &b.context, b.expires_ms)
-        }
-        (one, other) => one.is_none() && other.is_none(),
-    }
-}
-
-/// When to read a value again because of its deadline. If the deadline has passed here but not on
-/// the node, the pauses double.
-fn expires_in(content: &KeyContent, clock_ms: u64) -> Option<Duration> {
-    let (deadline_ms, read_ms) = match content {
-        KeyContent::Values { siblings, .. } => {
-            (siblings.iter().filter_map(|s| s.expires_ms).min()?, None)
-        }
-        KeyContent::Typed(typed) => (typed.expires_ms?, typed.read_ms),
-    };
-    let left_ms = deadline_ms.abs_diff(read_ms.unwrap_or(clock_ms));
-    Some(Duration::from_millis(left_ms) + PAUSE_MIN)
 }

@@ -2,8 +2,10 @@
 //! watcher with one task, however many clients watch it.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -15,11 +17,13 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::cluster::Cluster;
 use crate::cursor::{Cursor, Event};
 use crate::feed::{Feed, Report};
-use crate::watcher::{SESSION_PATIENCE, Target, WatchError, Watcher, found_in_session, pause};
+use crate::reads::{found_in_session, pause};
+use crate::target::{Target, WatchError};
+use crate::watcher::{SESSION_PATIENCE, Watcher};
 use crate::{Task, lock};
 
 /// How many requests the watchers of a port have under way. After a gap, all of them want to read.
-const REQUESTS_MAX: usize = 64;
+const REQUESTS_MAX: usize = 128;
 /// The memory for a watch, and for each key that its client has got, in bytes.
 const WATCH_BYTES: usize = 2048;
 const SHOWN_KEY_BYTES: usize = 64;
@@ -43,6 +47,7 @@ pub struct Watches {
     reader: Arc<Reader>,
     /// Lock order: this lock comes before that of a watcher.
     buckets: Mutex<BTreeMap<String, Bucket>>,
+    next_client: AtomicU64,
 }
 
 /// Sends the requests of all watchers, and has their clock.
@@ -65,7 +70,6 @@ struct Bucket {
 #[derive(Debug)]
 struct Running {
     shared: Arc<Shared>,
-    clients: usize,
     _task: Task,
 }
 
@@ -73,6 +77,10 @@ struct Running {
 #[derive(Debug)]
 struct Shared {
     watcher: Mutex<Watcher>,
+    /// A part of the budget of each client, by its number. The first one pays for the values.
+    payers: Mutex<BTreeMap<u64, Box<dyn Memory>>>,
+    /// Only one request of a watcher waits for a permit. So watchers get permits in turn.
+    gate: tokio::sync::Mutex<()>,
     /// Wakes the task after an input.
     has_input: Notify,
     /// Wakes the clients. It has the error once the watcher has ended.
@@ -82,11 +90,6 @@ struct Shared {
 impl Reader {
     fn now(&self) -> Duration {
         self.origin.elapsed()
-    }
-
-    async fn ask(&self, header: Header, request: Request) -> Answer {
-        let _permit = self.permits.acquire().await;
-        self.cluster.ask(header, request).await
     }
 
     /// Reads a key in the session of a client, and returns the session afterwards. `None` if the
@@ -99,7 +102,7 @@ impl Reader {
         let mut failures = 0;
         loop {
             let get = Request::Get(Get::new(bucket, key, Options::default()));
-            match self.ask(header.clone(), get).await {
+            match self.cluster.ask(header.clone(), get).await {
                 Answer::Refused(why)
                     if why != Refusal::SessionNotSatisfied && !why.may_succeed_elsewhere() =>
                 {
@@ -150,15 +153,49 @@ impl Shared {
         result
     }
 
+    /// The watcher, unless the watch of this client has ended.
+    fn watcher_for(&self, client: u64) -> Result<MutexGuard<'_, Watcher>, WatchError> {
+        let watcher = lock(&self.watcher);
+        match self.progress.borrow().clone() {
+            Some(error) => Err(error),
+            None if lock(&self.payers).contains_key(&client) => Ok(watcher),
+            None => Err(WatchError::NoMemory),
+        }
+    }
+
+    /// Charges the values to the first client whose budget allows it. Ends the watches of the
+    /// clients before it.
+    fn charge(&self, bytes: usize) -> Result<(), WatchError> {
+        let mut payers = lock(&self.payers);
+        loop {
+            let mut first = payers.first_entry().ok_or(WatchError::NoMemory)?;
+            if first.get_mut().resize(bytes) {
+                return Ok(());
+            }
+            first.remove();
+            self.progress.send_replace(None);
+        }
+    }
+
+    async fn ask(&self, reader: &Reader, header: Header, request: Request) -> Answer {
+        let _permit = {
+            let _gate = self.gate.lock().await;
+            reader.permits.acquire().await
+        };
+        reader.cluster.ask(header, request).await
+    }
+
     /// Sends the requests of the watcher until it ends.
-    async fn run(&self, reader: Arc<Reader>, mut memory: Box<dyn Memory>) -> WatchError {
+    async fn run(self: &Arc<Self>, reader: &Arc<Reader>) -> Result<Infallible, WatchError> {
         let mut requests = JoinSet::new();
         loop {
             let wake_at = {
                 let mut watcher = lock(&self.watcher);
+                self.charge(watcher.bytes())?;
                 while let Some((ticket, header, request)) = watcher.next_request(reader.now()) {
-                    let reader = Arc::clone(&reader);
-                    requests.spawn(async move { (ticket, reader.ask(header, request).await) });
+                    let (own, reader) = (Arc::clone(self), Arc::clone(reader));
+                    requests
+                        .spawn(async move { (ticket, own.ask(&reader, header, request).await) });
                 }
                 watcher.wake_at().map(|at| reader.origin + at)
             };
@@ -172,12 +209,7 @@ impl Shared {
             let clock_ms = clock.map_or(0, |clock| clock.as_millis() as u64);
             let mut watcher = lock(&self.watcher);
             let before = (watcher.version, watcher.current_at(None));
-            if let Err(error) = watcher.on_answer(reader.now(), clock_ms, ticket, answer) {
-                return error;
-            }
-            if !memory.resize(watcher.bytes()) {
-                return WatchError::NoMemory;
-            }
+            watcher.on_answer(reader.now(), clock_ms, ticket, answer)?;
             if before != (watcher.version, watcher.current_at(None)) {
                 self.progress.send_replace(None);
             }
@@ -197,13 +229,14 @@ impl Watches {
         Arc::new(Watches {
             reader: Arc::new(reader),
             buckets: Mutex::default(),
+            next_client: AtomicU64::new(0),
         })
     }
 
     /// Begins a watch. The caller has checked that its client may read the bucket.
     ///
-    /// `memory` returns a new part of the client's budget. The first client of a key or prefix also
-    /// pays for the values.
+    /// `memory` returns a new part of the client's budget. Of all clients of a key or prefix, the
+    /// oldest one pays for the values.
     pub fn watch<M: Memory + 'static>(
         self: &Arc<Self>,
         bucket: &str,
@@ -226,27 +259,16 @@ impl Watches {
         if running.get(name).is_some_and(has_ended) {
             running.remove(name);
         }
-        let running = running.entry(name.to_owned()).or_insert_with(|| {
-            let shared = Arc::new(Shared {
-                watcher: Mutex::new(Watcher::new(bucket.to_owned(), target.clone())),
-                has_input: Notify::new(),
-                progress: watch::Sender::new(None),
-            });
-            let (own, reader, memory) = (Arc::clone(&shared), self.reader.clone(), memory());
-            let run = async move {
-                let error = own.run(reader, Box::new(memory)).await;
-                own.progress.send_replace(Some(error));
-            };
-            Running {
-                shared,
-                clients: 0,
-                _task: Task::spawn(run),
-            }
-        });
-        running.clients += 1;
+        let client = self.next_client.fetch_add(1, Ordering::Relaxed);
+        let payer = || (client, Box::new(memory()) as Box<dyn Memory>);
+        let running = running
+            .entry(name.to_owned())
+            .and_modify(|running| lock(&running.shared.payers).extend([payer()]))
+            .or_insert_with(|| self.start(bucket, &target, payer()));
         let shared = Arc::clone(&running.shared);
         Watch {
             watches: Arc::clone(self),
+            client,
             bucket: bucket.to_owned(),
             target,
             cursor: shared.input(|watcher| Cursor::new(watcher, self.reader.now())),
@@ -254,6 +276,26 @@ impl Watches {
             memory: Box::new(memory()),
             shared,
         }
+    }
+
+    /// Starts a watcher for its first client.
+    fn start(&self, bucket: &str, target: &Target, payer: (u64, Box<dyn Memory>)) -> Running {
+        let (bucket, target) = (bucket.to_owned(), target.clone());
+        let shared = Arc::new(Shared {
+            watcher: Mutex::new(Watcher::new(bucket.clone(), target.clone())),
+            payers: Mutex::new([payer].into()),
+            gate: tokio::sync::Mutex::default(),
+            has_input: Notify::new(),
+            progress: watch::Sender::new(None),
+        });
+        let (own, reader) = (Arc::clone(&shared), Arc::clone(&self.reader));
+        let _task = Task::spawn(async move {
+            let Err(error) = own.run(&reader).await;
+            own.progress.send_replace(Some(error));
+            // A client that does not read must not keep the values in memory.
+            *lock(&own.watcher) = Watcher::new(bucket, target);
+        });
+        Running { shared, _task }
     }
 
     async fn pass_on(self: Arc<Self>, bucket: String, mut reports: mpsc::Receiver<Report>) {
@@ -269,6 +311,7 @@ impl Watches {
 #[derive(Debug)]
 pub struct Watch {
     watches: Arc<Watches>,
+    client: u64,
     bucket: String,
     target: Target,
     shared: Arc<Shared>,
@@ -298,14 +341,14 @@ impl Watch {
     /// # Errors
     /// If the watch has ended.
     pub fn try_next(&mut self) -> Result<Option<Event>, WatchError> {
-        self.inspect(|_| ())?;
         if !self
             .memory
             .resize(WATCH_BYTES + self.cursor.len() * SHOWN_KEY_BYTES)
         {
             return Err(WatchError::NoMemory);
         }
-        Ok(self.cursor.next(&lock(&self.shared.watcher)))
+        let watcher = self.shared.watcher_for(self.client)?;
+        Ok(self.cursor.next(&watcher))
     }
 
     /// Looks at the present values.
@@ -313,8 +356,7 @@ impl Watch {
     /// # Errors
     /// If the watch has ended.
     pub fn inspect<T>(&self, look: impl FnOnce(&Watcher) -> T) -> Result<T, WatchError> {
-        let error = self.progress.borrow().clone();
-        error.map_or_else(|| Ok(look(&lock(&self.shared.watcher))), Err)
+        Ok(look(&*self.shared.watcher_for(self.client)?))
     }
 
     /// How old the values of [`Watch::inspect`] may be. `None` before the first ones.
@@ -329,15 +371,8 @@ impl Watch {
         Some(reader.now().saturating_sub(current_at))
     }
 
-    /// What the watch has seen of a key, for [`Watch::resume`] at another port.
-    #[must_use]
-    pub fn session_of(&self, key: &str) -> Option<Bytes> {
-        let watcher = lock(&self.shared.watcher);
-        watcher.keys.get(key)?.sessions.first().cloned()
-    }
-
-    /// Begins the watch again, so that it shows no older state of these keys than their sessions
-    /// have seen. It ignores sessions that no node accepts within five seconds.
+    /// Begins the watch again, with the [`Watcher::sessions`] of another port. It then shows no
+    /// older state of these keys. It ignores sessions that no node accepts within five seconds.
     pub async fn resume(&mut self, sessions: Vec<(String, Bytes)>) {
         let reader = &self.watches.reader;
         // The client reads first. Otherwise a bad session would stall the other clients, too.
@@ -358,18 +393,22 @@ impl Watch {
 impl Drop for Watch {
     fn drop(&mut self) {
         let mut buckets = lock(&self.watches.buckets);
-        let Some(bucket) = buckets.get_mut(&self.bucket) else {
-            return;
+        let is_last = {
+            let mut payers = lock(&self.shared.payers);
+            payers.remove(&self.client);
+            payers.is_empty()
+        };
+        let Some(bucket) = buckets.get_mut(&self.bucket).filter(|_| is_last) else {
+            // The next client pays now.
+            return self.shared.has_input.notify_one();
         };
         let (all, name) = bucket.place_of(&self.target);
         // A watcher that has ended may have been replaced.
-        if let Some(running) = all.get_mut(name)
-            && Arc::ptr_eq(&running.shared, &self.shared)
+        if all
+            .get(name)
+            .is_some_and(|running| Arc::ptr_eq(&running.shared, &self.shared))
         {
-            running.clients -= 1;
-            if running.clients == 0 {
-                all.remove(name);
-            }
+            all.remove(name);
         }
         if bucket.keys.is_empty() && bucket.prefixes.is_empty() {
             buckets.remove(&self.bucket);

@@ -31,8 +31,8 @@ pub enum NewsAction {
     Append(String, NewsItem),
 }
 
-/// The two kinds of news. Each bucket has a ring for each of them, so that a flood of writes drops
-/// no message.
+/// The two kinds of news. Each bucket has a ring for each of them, so that a port gets only what
+/// it needs, and lost changes close no subscriber.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Topic {
@@ -69,7 +69,8 @@ pub struct Position {
     pub run: u64,
     /// The number of the first item that the listener has not got.
     pub next: u64,
-    /// Whether the node is stopping, and the listener has got all items of this run.
+    /// Whether the node takes no more messages, and the listener has got all of them. The listener
+    /// confirms this with its next pull.
     pub is_end: bool,
 }
 

@@ -182,22 +182,22 @@ fn a_planned_restart_is_no_gap_and_a_crash_is_one() {
     let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
     port.pull(&mut node);
     node.publish("a", "last");
-    node.rings.close();
+    node.rings.set_closed(true);
     node.send("a", "refused");
     assert!(
         node.answers().is_empty(),
         "the publisher could overtake its last message"
     );
     assert!(!node.rings.is_drained());
+    assert_eq!(texts(&port.pull(&mut node)), ["a:last"]);
+    assert!(!node.rings.is_drained(), "the answer may be lost");
     port.ask(&mut node);
     let mut answers = node.answers();
     assert_eq!(
         answers.remove(1),
         ("publisher", Answer::Refused(Refusal::Draining))
     );
-    assert_eq!(texts(&port.take(answers)), ["a:last"]);
-    assert!(node.rings.is_drained());
-    assert!(texts(&port.pull(&mut node)).is_empty() && node.rings.is_drained());
+    assert!(texts(&port.take(answers)).is_empty() && node.rings.is_drained());
 
     let mut node = Node::new(2);
     node.publish("a", "first");
@@ -210,12 +210,31 @@ fn a_planned_restart_is_no_gap_and_a_crash_is_one() {
 }
 
 #[test]
-fn a_listener_that_is_gone_delays_a_stop_by_three_seconds_at_most() {
-    let mut node = Node::new(1);
-    Port::new(Topic::Messages, &["a"]).pull(&mut node);
-    node.rings.close();
-    node.wait(3);
+fn a_listener_that_never_confirms_delays_a_stop_by_three_seconds() {
+    let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
+    port.pull(&mut node);
+    node.rings.set_closed(true);
+    for _ in 0..3 {
+        assert!(!node.rings.is_drained());
+        port.ask(&mut node);
+        node.wait(1);
+    }
     assert!(node.rings.is_drained());
+    assert!(port.pull(&mut node).gaps.is_empty());
+}
+
+#[test]
+fn the_answers_of_one_turn_are_bounded_however_many_pulls_wait() {
+    let first_turn = |pulls| {
+        let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
+        port.pull(&mut node);
+        node.publish("a", &"x".repeat(MEMORY / 4));
+        (0..pulls).for_each(|_| port.ask(&mut node));
+        let turns: Vec<usize> = (0..100).map(|_| node.answers().len()).collect();
+        assert_eq!(turns.iter().sum::<usize>(), pulls);
+        turns[0]
+    };
+    assert_eq!(first_turn(100), first_turn(1_600));
 }
 
 #[test]

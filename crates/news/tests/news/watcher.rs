@@ -336,3 +336,12 @@ fn a_prefix_may_have_ten_thousand_keys_and_no_more() {
         Err(WatchError::TooManyKeys)
     );
 }
+
+#[test]
+fn keys_that_replace_others_during_an_outage_are_not_too_many() {
+    let names: Vec<String> = (0..6_000).map(|n| format!("kz{n}")).collect();
+    let old: Vec<(&str, u64)> = names.iter().map(|name| (&name[..], 1)).collect();
+    let mut watched = Watched::ready(prefix(), &old);
+    watched.store.values = (0..6_000).map(|n| (format!("ka{n}"), 1)).collect();
+    assert_eq!(watched.events_within(60_000).len(), 12_000);
+}

@@ -45,7 +45,7 @@ fn a_stream_resumes_at_another_node_with_any_id() {
     let cluster = Cluster::start(3);
     cluster.put(0, "b/keys/k", "one");
     let mut stream = Stream::open(&cluster, 0, "b/keys/k", "accept-encoding: gzip, zstd\r\n");
-    assert!(stream.until("data:").contains(r#""value":"one""#));
+    assert!(stream.until("data: {").contains(r#""value":"one""#));
     let id = stream.until("id: aw.").replace("id: ", "");
     let ids = [
         &id,
@@ -57,7 +57,7 @@ fn a_stream_resumes_at_another_node_with_any_id() {
     for id in ids {
         let header = format!("last-event-id: {id}\r\n");
         let mut stream = Stream::open(&cluster, 1, "b/keys?prefix=k", &header);
-        assert!(stream.until("data:").contains(r#""value":"one""#), "{id}");
+        assert!(stream.until("data: {").contains(r#""value":"one""#), "{id}");
         stream.until("event: ready");
     }
 }
@@ -112,7 +112,7 @@ fn a_watch_ends_if_its_values_exceed_the_budget_of_its_client() {
         cluster.put(0, &format!("b/keys/{number}"), &"x".repeat(60_000));
     }
     stream.until("event: problem");
-    assert!(stream.until("data:").contains("watch fewer keys"));
+    assert!(stream.until("data: {").contains("watch fewer keys"));
     // Other requests of the client go on, and so do smaller watches.
     assert_eq!(cluster.get(0, "b/keys/1").status, 200);
     Stream::open(&cluster, 0, "b/keys?prefix=1", "").until("event: ready");

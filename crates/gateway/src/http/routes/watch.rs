@@ -10,7 +10,6 @@
 //! The id of an event has the sessions of the keys that changed last. A client that reconnects
 //! sends it as `Last-Event-ID`, and then gets no older state of these keys.
 
-use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +23,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use quorate_news::{Event, Target, Watch, WatchError};
+use quorate_news::{Event, Target, Watch, WatchError, Watcher};
 use quorate_protocol::{BUCKET_BYTES_MAX, KEY_BYTES_MAX, Refusal};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
@@ -40,7 +39,8 @@ use crate::shared::news::TOKEN_CHECK_INTERVAL;
 
 /// How long the response waits for the first event. A problem within this time gets an HTTP status.
 const FIRST_EVENT_TIME: Duration = Duration::from_secs(2);
-/// A quiet stream sends a comment this often. So proxies keep it open, and clients notice its loss.
+/// A quiet stream sends a comment about this often. So proxies keep it open, and clients notice
+/// its loss.
 const HEARTBEAT: Duration = Duration::from_secs(15);
 /// The pause of a stream whose client has used up its memory for responses.
 const MEMORY_PAUSE: Duration = Duration::from_millis(100);
@@ -97,7 +97,6 @@ async fn respond(
         gateway: gateway.clone(),
         memory: gateway.response_memory(parts),
         closing: parts.extensions.get().cloned(),
-        latest: VecDeque::new(),
     };
     let chunks = stream::unfold(Some(Box::new(events)), async |events| {
         let mut events = events?;
@@ -128,6 +127,21 @@ async fn respond(
     Ok(response)
 }
 
+/// The id of an event: the keys that changed last and their sessions.
+fn id_of(watcher: &Watcher) -> String {
+    let mut parts = Vec::new();
+    let mut length = 0;
+    for (key, session) in watcher.sessions().take(ID_SESSIONS_MAX) {
+        let part = [key.as_bytes(), session].map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
+        let part = part.join(".");
+        if length + part.len() < ID_BYTES_MAX {
+            length += part.len() + 1;
+            parts.push(part);
+        }
+    }
+    parts.join(",")
+}
+
 /// The keys and sessions in `Last-Event-ID`. `None` if the request has no id of this form.
 fn sessions_of(headers: &HeaderMap) -> Option<Vec<(String, Bytes)>> {
     let id = headers.get("last-event-id")?.to_str().ok()?;
@@ -141,12 +155,7 @@ fn sessions_of(headers: &HeaderMap) -> Option<Vec<(String, Bytes)>> {
 
 impl From<WatchError> for Problem {
     fn from(error: WatchError) -> Problem {
-        let is_memory = error == WatchError::NoMemory;
-        let problem = Problem::from(Refusal::from(error));
-        match is_memory {
-            true => Problem::new(ProblemKind::Overloaded, problem.detail()),
-            false => problem,
-        }
+        Refusal::from(error).into()
     }
 }
 
@@ -159,8 +168,6 @@ struct Events {
     gateway: Gateway,
     memory: ResponseMemory,
     closing: Option<Closing>,
-    /// The keys of the latest events, the last one first.
-    latest: VecDeque<Arc<str>>,
 }
 
 impl Events {
@@ -196,11 +203,12 @@ impl Events {
                     .ok()
                     .transpose()?;
             }
-            if self.next.is_some() {
-                self.gateway.wait_for_quota().await;
-            }
+            let may_send = self.next.is_some()
+                && timeout(interval, self.gateway.wait_for_quota())
+                    .await
+                    .is_ok();
             self.gateway.backend.check_reads(&self.bucket)?;
-            if let Some(event) = &self.next {
+            if let Some(event) = self.next.as_ref().filter(|_| may_send) {
                 // The text of a value may have twice its size. The chunk keeps only what it needs.
                 let size = match event {
                     Event::Key(_, Some(content)) => 2 * content.bytes(),
@@ -222,11 +230,6 @@ impl Events {
     fn chunk(&mut self) -> Result<Bytes, Problem> {
         let mut text = Vec::new();
         while let Some(event) = self.next.take() {
-            if let Event::Key(key, _) = &event {
-                self.latest.retain(|other| other != key);
-                self.latest.truncate(ID_SESSIONS_MAX - 1);
-                self.latest.push_front(Arc::clone(key));
-            }
             match event {
                 Event::Key(key, Some(content)) => {
                     text.extend(b"event: value\ndata: ");
@@ -250,24 +253,7 @@ impl Events {
             }
             text.extend(b"\n\n");
         }
-        text.extend(format!("\nid: {}\n\n", self.id()).bytes());
+        text.extend(format!("\nid: {}\n\n", self.watch.inspect(id_of)?).bytes());
         Ok(text.into_boxed_slice().into())
-    }
-
-    fn id(&self) -> String {
-        let mut parts = Vec::new();
-        let mut length = 0;
-        for key in &self.latest {
-            let Some(session) = self.watch.session_of(key) else {
-                continue;
-            };
-            let part = [key.as_bytes(), &session].map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
-            let part = part.join(".");
-            if length + part.len() < ID_BYTES_MAX {
-                length += part.len() + 1;
-                parts.push(part);
-            }
-        }
-        parts.join(",")
     }
 }

@@ -79,6 +79,11 @@ impl Connections {
         clients.map(|(id, _)| *id)
     }
 
+    /// Whether this is a connection with a client.
+    pub(super) fn is_client(&self, id: ConnectionId) -> bool {
+        self.get(id).is_some_and(|link| is_client(&link.direction))
+    }
+
     /// Sends further answers to the peer on the given connection, which must be open.
     pub(super) fn answer_on(&mut self, node: NodeId, id: ConnectionId) {
         self.accepted.insert(node, id);

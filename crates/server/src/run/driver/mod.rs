@@ -10,7 +10,7 @@
 //! message with a new layout, which may be held back (`new_layouts`).
 
 use std::collections::BTreeSet;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,7 @@ use super::access::Access;
 use super::backend::Readiness;
 use super::backups::BackupReport;
 use super::data_dir::shutdown_marker::ShutdownMarker;
-use super::event::{Event, HttpRequest};
+use super::event::{ConnectionId, Event, HttpRequest};
 use super::peers::gossip::LocalInfo;
 use crate::config::HttpConfig;
 use crate::host::neighbours::Neighbours;
@@ -147,7 +147,10 @@ pub(crate) struct Driver {
     is_roster_stale: bool,
     pending: PendingRequests,
     large_batches: LargeBatches,
-    rings: Rings<Caller>,
+    /// The news. A request of a QUIC client also names its connection.
+    rings: Rings<(Caller, Option<ConnectionId>)>,
+    /// How many requests of each QUIC client the rings hold, including abandoned ones.
+    news_requests: HashMap<ConnectionId, usize>,
     relayed: Relayed,
     outputs: Vec<Output>,
     /// Inputs for the core that result from messages that could not be sent.
@@ -155,7 +158,9 @@ pub(crate) struct Driver {
     warnings: PeerWarnings,
     processes: Processes,
     traffic: Traffic,
-    /// Set once the node was asked to stop: when it stops even if requests are pending.
+    /// Whether the node was asked to stop. It first lets its listeners pull the last messages.
+    is_stopping: bool,
+    /// Set once the node drains: when it stops even if requests are pending.
     stop_deadline: Option<Instant>,
     /// Whether the node stops only to open its database again.
     is_reopening: bool,
@@ -185,7 +190,9 @@ impl Driver {
         });
         let mut driver = Driver {
             rings: Rings::new(rand::random(), config.news_bytes),
+            news_requests: HashMap::new(),
             relayed: Relayed::default(),
+            is_stopping: false,
             node,
             config,
             readiness,
@@ -313,8 +320,9 @@ impl Driver {
             self.answer_news();
             if !self.outputs.is_empty() || !self.follow_ups.is_empty() {
                 self.flush();
-            } else if self.rings.is_drained() && self.stop_deadline.is_none() {
-                self.drain_requests();
+            } else if self.is_stopping && self.stop_deadline.is_none() && self.rings.is_drained() {
+                // From here on, QUIC clients cannot pull.
+                self.drain();
             } else {
                 break;
             }
@@ -439,24 +447,18 @@ impl Driver {
             }
             Event::Stop => {
                 self.is_reopening = false;
-                self.drain();
+                self.is_stopping = true;
             }
             Event::Reopen => {
-                self.is_reopening = !self.rings.is_closed();
-                self.drain();
+                self.is_reopening = !self.is_stopping;
+                self.is_stopping = true;
             }
         }
     }
 
-    /// Begins to stop. The listeners first get the last messages, because QUIC clients cannot pull
-    /// any more after [`Driver::drain_requests`].
-    pub(super) fn drain(&mut self) {
-        self.rings.close();
-    }
-
     /// Stops accepting requests, and tells nodes and clients to send no more. The loop ends when
     /// they have all their answers.
-    fn drain_requests(&mut self) {
+    fn drain(&mut self) {
         tracing::info!(
             node = self.config.name,
             requests = self.pending.len(),

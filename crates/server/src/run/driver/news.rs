@@ -1,17 +1,22 @@
 //! The news of this node, and the way of its ports to the news of other nodes.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::time::Duration;
 
 use quorate_node::Output;
 use quorate_protocol::{
-    Answer, Get, Header, Message, NewsAction, NewsRequest, Options, Refusal, Request, RequestId,
+    Answer, Get, Header, Message, NewsAction, NewsRequest, Options, PULL_BUCKETS_MAX, Refusal,
+    Request, RequestId,
 };
 use quorate_ring::NodeId;
 use tokio::sync::oneshot;
 
 use super::Driver;
 use super::requests::AnswerTo;
+
+/// How many requests of one QUIC client the rings hold. A client has one for each watched bucket.
+const CLIENT_REQUESTS_MAX: usize = 512;
 
 /// The requests that this node has passed to other nodes for its ports.
 #[derive(Default)]
@@ -56,7 +61,7 @@ impl Driver {
 
     /// Handles a request of a port: of this node, of another node, or of a QUIC client.
     pub(super) fn on_news_request(&mut self, answer_to: AnswerTo, request: NewsRequest) {
-        let (node, me) = (request.node, self.config.id);
+        let node = request.node;
         let answer_to = match (answer_to, self.connections.dialled(node)) {
             (AnswerTo::Http { answer_to, .. }, Some(connection)) => {
                 let id = self.relayed.insert(node, answer_to);
@@ -70,14 +75,28 @@ impl Driver {
             }
             (answer_to, _) => answer_to,
         };
+        let client = match answer_to {
+            AnswerTo::Client { connection, .. } if self.connections.is_client(connection) => {
+                Some(connection)
+            }
+            _ => None,
+        };
         let caller = self.add_uncounted(answer_to);
-        // Ports pull only from the nodes of the layout that clients get.
-        let is_unheard = request.publishes() && self.node.described_layout().node(me).is_none();
-        if node != me || is_unheard {
-            let refused = Answer::Refused(Refusal::NO_NODE);
-            return self.outputs.push(Output::Answer(caller, refused));
-        }
-        self.rings.ask(self.uptime(), caller, request.action);
+        let count = client.and_then(|client| self.news_requests.get(&client));
+        let refusal = if node != self.config.id {
+            Refusal::NO_NODE
+        } else if count.is_some_and(|count| *count >= CLIENT_REQUESTS_MAX) {
+            Refusal::Overloaded
+        } else {
+            if let Some(client) = client {
+                *self.news_requests.entry(client).or_default() += 1;
+            }
+            return self
+                .rings
+                .ask(self.uptime(), (caller, client), request.action);
+        };
+        self.outputs
+            .push(Output::Answer(caller, Answer::Refused(refusal)));
     }
 
     /// Removes the buckets from a pull that this QUIC client may not read. If it may read none,
@@ -85,6 +104,7 @@ impl Driver {
     pub(super) fn keep_readable(&self, client: &str, request: &mut Request) {
         if let Request::News(NewsRequest { action, .. }) = request
             && let NewsAction::Pull(pull) = action
+            && pull.buckets.len() <= PULL_BUCKETS_MAX
         {
             let may_read = |bucket: &String| {
                 let get = Request::Get(Get::new(bucket, "", Options::default()));
@@ -105,11 +125,23 @@ impl Driver {
     /// Queues the answers of the rings, and tells the core which buckets have listeners.
     pub(super) fn answer_news(&mut self) {
         let (now, node) = (self.uptime(), &mut self.node);
-        let version = node.described_layout().version();
-        let answers = self.rings.answers(now, version, |b| node.generation_of(b));
-        let answers = answers.into_iter();
-        self.outputs
-            .extend(answers.map(|(caller, answer)| Output::Answer(caller, answer)));
+        let layout = node.described_layout();
+        // Ports pull only from the nodes of this layout.
+        let is_unheard = layout.node(self.config.id).is_none();
+        self.rings.set_closed(self.is_stopping || is_unheard);
+        let answers = self
+            .rings
+            .answers(now, layout.version(), |b| node.generation_of(b));
+        for ((caller, client), answer) in answers {
+            self.outputs.push(Output::Answer(caller, answer));
+            if let Some(Entry::Occupied(mut count)) = client.map(|id| self.news_requests.entry(id))
+            {
+                *count.get_mut() -= 1;
+                if *count.get() == 0 {
+                    count.remove();
+                }
+            }
+        }
         if let Some(buckets) = self.rings.take_listened() {
             node.listen_to(buckets);
         }

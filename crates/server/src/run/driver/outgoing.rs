@@ -56,7 +56,8 @@ impl Driver {
             return;
         }
         if event == NodeEvent::LevelUnknown {
-            return self.drain();
+            self.is_stopping = true;
+            return;
         }
         let node = &self.config.name;
         let version = self.layout_version();

@@ -1,0 +1,54 @@
+//! What follows from the answer to a read.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_protocol::{Answer, KeyAnswer, KeyContent};
+
+/// The first pause after a failed request. It doubles up to six times.
+const PAUSE_MIN: Duration = Duration::from_millis(25);
+
+/// Counts a failure, and returns the pause after it.
+pub(crate) fn pause(failures: &mut u32) -> Duration {
+    let pause = PAUSE_MIN * (1 << *failures);
+    *failures = (*failures + 1).min(6);
+    pause
+}
+
+/// What a read in a session has found, and the session afterwards. `None` if the read has failed.
+pub(crate) fn found_in_session(answer: Answer) -> Option<(Option<KeyContent>, Bytes)> {
+    let Answer::InSession(answer) = answer else {
+        return None;
+    };
+    let (answer, session) = answer.open().ok()?;
+    match answer.of_key().ok()? {
+        KeyAnswer::Found(content) => Some((Some(content), session)),
+        KeyAnswer::Absent => Some((None, session)),
+        KeyAnswer::Written { .. } | KeyAnswer::Replies(_) => None,
+    }
+}
+
+/// Whether two reads have found the same writes.
+pub(crate) fn is_same(one: Option<&KeyContent>, other: Option<&KeyContent>) -> bool {
+    use KeyContent::{Typed, Values};
+    match (one, other) {
+        (Some(Values { siblings, .. }), Some(Values { siblings: b, .. })) => siblings == b,
+        (Some(Typed(a)), Some(Typed(b))) => {
+            (&a.value, &a.context, a.expires_ms) == (&b.value, &b.context, b.expires_ms)
+        }
+        (one, other) => one.is_none() && other.is_none(),
+    }
+}
+
+/// When to read a value again because of its deadline. If the deadline has passed here but not on
+/// the node, the pauses double.
+pub(crate) fn expires_in(content: &KeyContent, clock_ms: u64) -> Option<Duration> {
+    let (deadline_ms, read_ms) = match content {
+        KeyContent::Values { siblings, .. } => {
+            (siblings.iter().filter_map(|s| s.expires_ms).min()?, None)
+        }
+        KeyContent::Typed(typed) => (typed.expires_ms?, typed.read_ms),
+    };
+    let left_ms = deadline_ms.abs_diff(read_ms.unwrap_or(clock_ms));
+    Some(Duration::from_millis(left_ms) + PAUSE_MIN)
+}

@@ -1,0 +1,52 @@
+//! What a watch follows, and why it may end.
+
+use quorate_protocol::Refusal;
+
+/// The maximum number of keys with the prefix of a watch.
+pub const WATCH_KEYS_MAX: usize = 10_000;
+
+/// What a watch follows in its bucket.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Target {
+    /// One key.
+    Key(String),
+    /// All keys that begin with this text.
+    Prefix(String),
+}
+
+impl Target {
+    /// Whether the watch follows this key.
+    #[must_use]
+    pub fn contains(&self, key: &str) -> bool {
+        match self {
+            Target::Key(own) => key == own,
+            Target::Prefix(prefix) => key.starts_with(prefix),
+        }
+    }
+}
+
+/// Why a watch has ended. Failures of nodes and links never end it.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum WatchError {
+    /// The cluster will never answer the reads.
+    #[error("{0}")]
+    Refused(Refusal),
+    /// The prefix has more than [`WATCH_KEYS_MAX`] keys.
+    #[error("the prefix has more than {WATCH_KEYS_MAX} keys: watch a longer prefix")]
+    TooManyKeys,
+    /// The watch exceeds its [`Memory`](crate::Memory).
+    #[error(
+        "the watched values need more memory than this client may use: watch fewer keys, or raise \
+         the setting http_response_bytes_max"
+    )]
+    NoMemory,
+}
+
+impl From<WatchError> for Refusal {
+    fn from(error: WatchError) -> Refusal {
+        match error {
+            WatchError::Refused(refusal) => refusal,
+            other => Refusal::Impossible(other.to_string()),
+        }
+    }
+}
