@@ -13,7 +13,7 @@ use quorate_protocol::{
 use quorate_ring::NodeId;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::Task;
 use crate::cluster::{Cluster, Nodes};
@@ -21,6 +21,8 @@ use crate::rings::PULL_WAIT;
 
 /// How often the feed looks whether the list of nodes has changed.
 const NODES_INTERVAL: Duration = Duration::from_millis(500);
+/// For how long after its start a feed waits for a position in other regions.
+const FAR_PATIENCE: Duration = Duration::from_secs(2);
 /// The pause after a failed pull.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The pause after a pull that has brought changes. It bounds the cost of a listener: a busy node
@@ -68,6 +70,7 @@ struct Shared {
 #[derive(Debug)]
 pub struct Feed {
     sources: watch::Receiver<BTreeMap<NodeId, Source>>,
+    far_until: Instant,
     _task: Task,
 }
 
@@ -97,18 +100,24 @@ impl Feed {
         };
         let feed = Feed {
             sources: known,
+            far_until: shared.began + FAR_PATIENCE,
             _task: Task::spawn(Arc::new(shared).follow_nodes()),
         };
         (feed, receiver)
     }
 
-    /// Waits until the feed has a position at all reachable nodes of its region.
+    /// Waits until the feed has a position at all reachable nodes of its region. A new feed also
+    /// waits a little for other regions. Otherwise it would miss what they publish while its first
+    /// pull is under way.
     pub async fn positioned(&self) {
-        let is_done = |sources: &BTreeMap<NodeId, Source>| {
-            !sources.is_empty() && sources.values().all(|s| !s.is_near || s.is_up.is_some())
+        let mut sources = self.sources.clone();
+        let has_all = |all: &BTreeMap<NodeId, Source>, only_near: bool| {
+            let is_done = |s: &Source| s.is_up.is_some() || (only_near && !s.is_near);
+            !all.is_empty() && all.values().all(is_done)
         };
         // The sender lives as long as the feed.
-        let _ = self.sources.clone().wait_for(is_done).await;
+        let _ = timeout_at(self.far_until, sources.wait_for(|all| has_all(all, false))).await;
+        let _ = sources.wait_for(|all| has_all(all, true)).await;
     }
 
     /// The nodes whose last pull has succeeded, those of this region first.
