@@ -5,10 +5,13 @@ import os
 import socket
 import subprocess
 import tempfile
+import time
+import urllib.request
 from pathlib import Path
 
 # Nodes and commands read variables with this prefix as settings.
 ENVIRONMENT = {name: text for name, text in os.environ.items() if not name.startswith("QUORATE_")}
+NO_PROXY = urllib.request.ProxyHandler({})
 
 
 def free_ports(count):
@@ -57,13 +60,27 @@ class Nodes:
     def start(self, node):
         config = self.dir / f"cluster/node-{node + 1}.toml"
         listen = ["--redis-listen", f"127.0.0.1:{self.redis_ports[node]}"]
-        with open(self.dir / f"node-{node + 1}.log", "ab") as log:
-            self.processes[node] = subprocess.Popen(
-                [self.binary, "server", "--config", config, *listen, *self.options],
-                env=ENVIRONMENT,
-                stdout=log,
-                stderr=log,
-            )
+        self.spawn(node, f"node-{node + 1}", "server", "--config", config, *listen, *self.options)
+
+    def spawn(self, key, name, *arguments):
+        with open(self.dir / f"{name}.log", "ab") as log:
+            command = [self.binary, *arguments]
+            self.processes[key] = subprocess.Popen(command, env=ENVIRONMENT, stdout=log, stderr=log)
+
+    def start_gateway(self):
+        """Starts a gateway for the running nodes, and waits until it is ready."""
+        self.gateway_port = free_ports(2)
+        redis, http = [f"127.0.0.1:{self.gateway_port + n}" for n in range(2)]
+        options = ["--config", self.dir / "cluster/client.toml", "--http-listen", http]
+        self.spawn("gateway", "gateway", "gateway", *options, "--redis-listen", redis)
+        deadline = time.monotonic() + 60
+        while True:
+            try:
+                with urllib.request.build_opener(NO_PROXY).open(f"http://{http}/readyz", None, 60):
+                    return
+            except OSError:
+                assert time.monotonic() < deadline, "The gateway is not ready."
+                time.sleep(0.05)
 
     def start_all(self):
         """Starts the nodes that do not run, and waits until all are ready."""
@@ -72,6 +89,11 @@ class Nodes:
                 self.start(node)
         for port in self.http_ports:
             self.run("ready", "--endpoint", f"127.0.0.1:{port}", "--timeout", "60s")
+
+    def stop(self, node):
+        """Stops a node as an operator does."""
+        self.processes[node].terminate()
+        assert self.processes[node].wait(90) == 0
 
     def kill(self, node):
         process = self.processes.pop(node)

@@ -30,6 +30,10 @@ class Set(Typed, list):
     pass
 
 
+class Push(Typed, list):
+    pass
+
+
 class NoArray(Typed, tuple):
     """RESP2 has a second kind of nil, for commands that return an array otherwise."""
 
@@ -48,6 +52,10 @@ class Client:
         self.socket = socket.create_connection(("127.0.0.1", port), timeout=120)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.replies = self.socket.makefile("rb")
+
+    def close(self):
+        self.replies.close()
+        self.socket.close()
 
     def read(self):
         line = self.replies.readline()
@@ -73,6 +81,8 @@ class Client:
                 return Double(rest)
             case b"%":
                 return Map(self.read() for _ in range(2 * int(rest)))
+            case b">":
+                return Push(self.read() for _ in range(int(rest)))
             case b"~":
                 return Set(self.read() for _ in range(int(rest)))
         raise ValueError(f"not a reply: {line}")

@@ -210,7 +210,8 @@ def test_a_check_lists_the_commands_that_the_port_refuses(nodes, start_valkey):
         CLIENT TRACKING off, COMMAND COUNT, COMMAND DOCS get, COMMAND INFO get, COMMAND LIST,
         COMMAND GETKEYS get a, CONFIG GET save, CONFIG HELP, CONFIG SET maxmemory 1gb,
         FUNCTION FLUSH, FUNCTION LIST, SCRIPT EXISTS a, SCRIPT FLUSH, SCRIPT LOAD return,
-        SCRIPT DEBUG no, SLOWLOG LEN, lolwut, pfadd a, lpush l a, blpop l 1, subscribe a"""
+        SCRIPT DEBUG no, SLOWLOG LEN, lolwut, pfadd a, lpush l a, blpop l 1,
+        PUBSUB NUMPAT, PUBSUB SHARDCHANNELS, publish a b, spublish a b, subscribe a"""
     source, target = [redis.Connection(port=port) for port in [valkey.port, nodes.redis_ports[0]]]
     refused = set()
     for words in map(str.split, lines.split(",")):
@@ -223,7 +224,7 @@ def test_a_check_lists_the_commands_that_the_port_refuses(nodes, start_valkey):
             refused.add(" ".join(words[: 2 if words[0].isupper() else 1]).upper())
     listed = run(None, valkey.url, "--check", "-o", "json", code=1)["refused_commands"]
     assert {entry["command"] for entry in listed} == refused
-    assert len(refused) == 12
+    assert len(refused) == 13
 
 
 def test_tls_and_a_user_who_may_only_read(nodes, start_valkey, tmp_path):

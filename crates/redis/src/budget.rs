@@ -22,6 +22,8 @@ impl Budget {
     pub const BYTES_PER_STEP: usize = 16;
     /// The steps for handling one command, field or element.
     pub const STEPS_PER_ITEM: usize = 64;
+    /// The steps for passing one subscription in a search.
+    pub const STEPS_PER_NAME: usize = 16;
     /// The steps for passing one field or element in a search.
     pub(crate) const STEPS_PER_VISIT: usize = 4;
 
@@ -32,6 +34,15 @@ impl Budget {
             bytes,
             steps: Budget::STEPS,
             is_exceeded: false,
+        }
+    }
+
+    /// A budget of so many steps, at most [`Budget::STEPS`], for work without a reply.
+    #[must_use]
+    pub fn of_steps(steps: usize) -> Budget {
+        Budget {
+            steps,
+            ..Budget::new(0)
         }
     }
 

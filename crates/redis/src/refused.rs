@@ -32,8 +32,8 @@ const REFUSED: &[(&str, &str)] = &[
         "use the commands for one list or sorted set, or a script on the keys of one tag",
     ),
     (
-        "psubscribe publish pubsub punsubscribe spublish ssubscribe sunsubscribe",
-        "Quorate delivers no messages to other clients",
+        "spublish ssubscribe sunsubscribe",
+        "Quorate has no sharded channels: use PUBLISH and SUBSCRIBE",
     ),
     (
         "geoadd geodist geohash geopos georadius georadiusbymember geosearch geosearchstore",

@@ -11,6 +11,7 @@ const IN_PART: &[(&str, &str)] = &[
     ("command", "count docs info list"),
     ("config", "get resetstat rewrite"),
     ("function", "flush"),
+    ("pubsub", "channels numpat numsub"),
     ("script", "exists flush load"),
 ];
 
@@ -24,8 +25,6 @@ pub fn refusal_of(name: &str, subcommand: Option<&str>) -> Option<&'static str> 
     }
     let working = IN_PART.iter().find(|(command, _)| *command == name);
     match (name, subcommand.zip(working)) {
-        // The port accepts only one channel, on which no message ever comes.
-        ("subscribe", _) => refusal_of("publish", None),
         ("config", Some(("set", _))) => Some("Quorate refuses settings that would change answers"),
         (_, Some((subcommand, (_, all)))) if !all.split(' ').any(|one| one == subcommand) => {
             Some("Quorate has no such subcommand")

@@ -28,7 +28,7 @@ NOT_COMPARED = {
     "auth client hello quit reset": "They use no data, and only change the connection.",
     "command config info time": "They describe the server, so their replies must differ.",
     "cluster readonly readwrite function": "They only tell a client that a feature is absent.",
-    "subscribe unsubscribe": "Quorate delivers no messages.",
+    "subscribe unsubscribe psubscribe punsubscribe publish pubsub": "See test_channels.py.",
     "wait": "Valkey has no replicas here.",
 }
 

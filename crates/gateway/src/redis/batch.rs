@@ -11,10 +11,12 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use quorate_redis::{Command, Error, PortCommand, Reply, Run, tag_of};
+use quorate_ring::NodeId;
 use tokio::time::Instant;
 
 use super::budget::{Memory, Pace, SMALL_REPLY_BYTES};
 use super::commands::Part;
+use super::errors::outcome_of;
 use super::job::{Call, Job, Step};
 use super::store::{Caller, Store, TIMEOUT, check_key, random};
 use super::watch::Watch;
@@ -46,8 +48,6 @@ pub(super) struct Batch {
     pub(super) bytes: usize,
     /// Whether the replies are sent before the next command.
     pub(super) is_full: bool,
-    /// Whether the reply is a message about a subscription.
-    pub(super) is_push: bool,
     /// The memory for the replies.
     pub(super) memory: Memory,
     pace: Pace,
@@ -64,8 +64,19 @@ enum Slot {
     Ready(Option<&'static str>, Reply),
     /// The replies that have arrived, one for each key of the command.
     OnKeys(&'static Command, Vec<Reply>),
+    /// A channel and a message. It is published after all commands on keys have run.
+    Message(Arc<Caller>, [Bytes; 2]),
     /// The last replies, as a list.
     Last(usize),
+}
+
+impl Slot {
+    /// Whether Quorate has not done what a correct command asked for.
+    fn is_refused(&self) -> bool {
+        let is_refused = |reply: &Reply| reply.error().is_some_and(|e| outcome_of(e).is_refusal());
+        matches!(self, Slot::Ready(_, reply) if is_refused(reply))
+            || matches!(self, Slot::OnKeys(_, replies) if replies.iter().any(is_refused))
+    }
 }
 
 /// Tasks of one caller. So after `AUTH` or `SELECT`, no task runs together with an earlier one.
@@ -124,7 +135,6 @@ impl Batch {
             transaction: None,
             bytes: 0,
             is_full: false,
-            is_push: false,
             memory: Memory::new(port.replies.share(Some(client)), OWN_BYTES),
             pace: Pace::default(),
         }
@@ -198,7 +208,25 @@ impl Batch {
             self.slots.truncate(first_slot);
             return self.reply(Some("exec"), reply).await;
         }
+        let is_message = |slot: &Slot| matches!(slot, Slot::Message(..));
+        if self.slots[first_slot..].iter().any(is_message) {
+            // A message may announce the writes of its transaction.
+            Box::pin(self.run()).await;
+            let slots = &mut self.slots[first_slot..];
+            if slots.iter().any(Slot::is_refused) {
+                let why = "the message was not published, because its transaction has failed";
+                let error = || Reply::Error(Error::Unavailable(why.into()));
+                let messages = slots.iter_mut().filter(|slot| is_message(slot));
+                messages.for_each(|slot| *slot = Slot::Ready(Some("publish"), error()));
+            }
+        }
         self.slots.push(Slot::Last(self.slots.len() - first_slot));
+    }
+
+    /// Adds a `PUBLISH`.
+    pub(super) fn add_message(&mut self, caller: &Arc<Caller>, words: &[Bytes]) {
+        let words = [words[0].clone(), words[1].clone()];
+        self.slots.push(Slot::Message(Arc::clone(caller), words));
     }
 
     /// Runs the tasks of the watched tag. Fails with the reply for `EXEC`.
@@ -390,14 +418,19 @@ impl Batch {
         }
     }
 
-    /// Runs all commands, and returns their replies in order, with their memory.
-    pub(super) async fn finish(mut self) -> (Vec<Reply>, Memory) {
+    /// Runs all commands, and returns their replies in order, with their memory. `node` is where
+    /// the last message of the connection went.
+    pub(super) async fn finish(mut self, node: &mut Option<NodeId>) -> (Vec<Reply>, Memory) {
         self.run().await;
         let mut replies = Vec::with_capacity(self.slots.len());
         for slot in self.slots {
             let (name, reply) = match slot {
                 Slot::Ready(name, reply) => (name, reply),
                 Slot::OnKeys(command, replies) => (Some(command.name), command.join(replies)),
+                Slot::Message(caller, words) => {
+                    let publishing = Box::pin(caller.publish(node, &words, &mut self.pace));
+                    (Some("publish"), publishing.await.into())
+                }
                 Slot::Last(count) => {
                     let last = replies.split_off(replies.len() - count);
                     (Some("exec"), Reply::Array(last))

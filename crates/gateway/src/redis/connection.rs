@@ -4,18 +4,23 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use quorate_redis::{
     Arguments, Budget, Command, Error, PortCommand, Reply, ReplyWriter, Run, shown,
 };
+use quorate_ring::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::timeout;
 
 use super::batch::{Batch, prevent_repetition};
 use super::budget::size_of;
 use super::inbox::Inbox;
 use super::session::{self, Session};
+use super::subscriber::Subscriber;
 use super::transaction::{Transaction, needs_earlier_commands};
 use super::watch::Watch;
 use super::{Outcome, Port, info_text};
+use crate::shared::news::TOKEN_CHECK_INTERVAL;
 use crate::shared::shares::Client;
 
 /// The first words of the lines of an HTTP request.
@@ -28,6 +33,8 @@ pub(super) struct Connection {
     client: Client,
     /// The commands after `MULTI`.
     transaction: Option<Transaction>,
+    /// The node that has taken the last message of this connection.
+    publishes_at: Option<NodeId>,
     is_over: bool,
 }
 
@@ -37,13 +44,16 @@ fn is_open(command: &Command) -> bool {
     matches!(command.run, Run::Port(Auth | Hello | Quit | Reset))
 }
 
+/// Whether a client that [only listens](Session::only_listens) may send a command.
+fn is_for_listeners(command: &Command) -> bool {
+    use PortCommand::{Ping, Quit, Reset, Subscribe};
+    matches!(command.run, Run::Port(Ping | Quit | Reset | Subscribe))
+}
+
 /// Whether the reply to a command is sent alone. It may have another version than those before.
 fn ends_batch(command: &Command) -> bool {
-    use PortCommand::{Hello, Reset, Subscribe, Unsubscribe};
-    matches!(
-        command.run,
-        Run::Port(Hello | Reset | Subscribe | Unsubscribe)
-    )
+    use PortCommand::{Hello, Reset, Subscribe};
+    matches!(command.run, Run::Port(Hello | Reset | Subscribe))
 }
 
 impl Connection {
@@ -53,6 +63,7 @@ impl Connection {
             port,
             client,
             transaction: None,
+            publishes_at: None,
             is_over: false,
         }
     }
@@ -67,14 +78,22 @@ impl Connection {
         let (from, mut to) = tokio::io::split(stream);
         let mut inbox = Inbox::new(from, Arc::clone(&port), self.client);
         while !self.is_over {
+            if let Some(subscriber) = self.session.subscriber() {
+                let pushing = Box::pin(self.push(subscriber, &mut inbox, &mut to));
+                tokio::select! {
+                    biased;
+                    pushed = pushing => pushed?,
+                    _ = closing.wait_for(|closes| *closes) => return Ok(()),
+                }
+            }
             let mut batch = Batch::new(&port, self.client);
             self.take_commands(&mut inbox, &mut batch).await;
-            if !batch.is_empty() {
-                let (is_push, is_large) = (batch.is_push, batch.is_large());
+            if !batch.is_empty() || batch.is_full {
+                let is_large = batch.is_large();
                 // The memory of the replies is free after they were sent.
-                let (mut replies, _memory) = batch.finish().await;
+                let (mut replies, _memory) = batch.finish(&mut self.publishes_at).await;
                 prevent_repetition(&mut replies, !is_large && inbox.has_nothing_more());
-                let pieces = ReplyWriter::new(replies, self.session.version, is_push);
+                let pieces = ReplyWriter::new(replies, self.session.version, false);
                 let sent = inbox.send(&mut to, pieces).await?;
                 // Until now, the memory of the commands has covered their small replies.
                 inbox.taken_bytes = self.transaction.as_ref().map_or(0, Transaction::bytes)
@@ -89,17 +108,51 @@ impl Connection {
             let is_idle = inbox.is_empty();
             let has_token = self.session.caller.credential.is_some();
             let needs_token = self.session.needs_token();
+            let news = self.session.subscriber().map(|own| own.has_news.notified());
+            let news = OptionFuture::from(news.map(|news| timeout(TOKEN_CHECK_INTERVAL, news)));
             self.is_over = self.is_over
                 || tokio::select! {
                     biased;
                     more = inbox.wait() => !more?,
                     _ = closing.wait_for(|closes| *closes), if is_idle => true,
+                    Some(_) = news => false,
                     () = tokio::time::sleep(port.limits.idle_max), if needs_token || has_token => {
                         needs_token || self.session.check_token().is_err()
                     }
                 };
         }
         inbox.close(to).await
+    }
+
+    /// Sends the messages that wait. Fails if the subscriber was closed, or has lost its token.
+    async fn push(
+        &self,
+        subscriber: &Subscriber,
+        inbox: &mut Inbox<impl AsyncRead + Unpin>,
+        to: &mut (impl AsyncWrite + Unpin),
+    ) -> io::Result<()> {
+        let (session, mut queue) = (&self.session, std::mem::take(&mut *subscriber.queue()));
+        let ends = async {
+            let closes = || timeout(TOKEN_CHECK_INTERVAL, subscriber.must_close.notified());
+            while session.caller.backend.denied().is_none() && closes().await.is_err() {}
+        };
+        let pushes = std::mem::take(&mut queue.pushes);
+        let sending = async {
+            if !pushes.is_empty() {
+                session.caller.wait_for_quota().await;
+            }
+            let pieces = ReplyWriter::new(pushes, session.version, true);
+            inbox.send(to, pieces).await
+        };
+        let sent = tokio::select! {
+            biased;
+            () = ends => return Err(io::ErrorKind::ConnectionAborted.into()),
+            sent = sending => sent?,
+        };
+        subscriber.memory.release(queue.taken_bytes);
+        self.port.stats.sent(sent);
+        session.caller.charge_bytes(sent);
+        Ok(())
     }
 
     /// Takes the commands that have arrived.
@@ -182,6 +235,14 @@ impl Connection {
             self.port
                 .stats
                 .log_first_refusal(name, Outcome::Unsupported, &why);
+        }
+        if self.session.only_listens() && command.as_ref().is_ok_and(|c| !is_for_listeners(c)) {
+            let why = format!(
+                "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
+                 RESET are allowed in this context"
+            );
+            let error = Reply::Error(Error::Invalid(why.into()));
+            return batch.reply(Some(name), error).await;
         }
         if let Some(transaction) = &mut self.transaction
             && command
@@ -266,6 +327,14 @@ impl Connection {
                     Err(error) => Err(error),
                 }
             }
+            Run::Port(PortCommand::Publish) => return batch.add_message(caller, words),
+            Run::Port(PortCommand::Subscribe) => {
+                match Box::pin(self.session.subscribe(command.name, words)).await {
+                    // The confirmations wait in the queue of the subscriber.
+                    Ok(()) => return self.port.stats.count(command.name, Outcome::Ok),
+                    Err(error) => Err(error),
+                }
+            }
             Run::Port(other) => Box::pin(self.run_here(other, arguments, batch)).await,
         };
         batch.reply(Some(command.name), reply.into()).await;
@@ -311,10 +380,7 @@ impl Connection {
             P::Auth => session.auth(arguments.rest()).await,
             P::Hello => session.hello(arguments).await,
             P::Client => session.client(arguments),
-            P::Subscribe | P::Unsubscribe => {
-                batch.is_push = true;
-                session.subscribe(&arguments, command == P::Subscribe)
-            }
+            P::PubSub => caller.pubsub(arguments).await,
             P::Multi => {
                 self.transaction = Some(Transaction::new(caller.watch.is_some()));
                 Ok(Reply::ok())
@@ -336,7 +402,9 @@ impl Connection {
                 self.is_over = true;
                 Ok(Reply::ok())
             }
-            P::Exec | P::Eval | P::EvalSha => unreachable!("the callers carry it out"),
+            P::Exec | P::Eval | P::EvalSha | P::Publish | P::Subscribe => {
+                unreachable!("the callers carry it out")
+            }
         }
     }
 }

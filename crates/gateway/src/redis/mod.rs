@@ -12,6 +12,7 @@
 //! - A `job`, such as a script, runs on `copies` of values, and writes with a condition. `rounds`
 //!   runs the jobs of a tag together, and `scripts` knows the texts of scripts.
 //! - `between_tags`, `databases` and `scan` have the commands that need more than one tag.
+//! - `channels` passes messages to each `subscriber`, and `subscriptions` says which ones it wants.
 //! - `budget` counts memory and time, and `stats` counts for operators.
 //!
 //! | term | meaning |
@@ -30,6 +31,7 @@
 mod batch;
 mod between_tags;
 mod budget;
+mod channels;
 mod commands;
 mod connection;
 mod copies;
@@ -44,6 +46,8 @@ mod scripts;
 mod session;
 mod stats;
 mod store;
+mod subscriber;
+mod subscriptions;
 mod transaction;
 mod watch;
 
@@ -63,9 +67,11 @@ use crate::shared::connections::{DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, 
 use crate::shared::limits::Limits;
 use crate::shared::listener::Listener;
 use crate::shared::min_rate::MinRateStream;
+use crate::shared::news::cluster_of;
 use crate::shared::quotas::Quotas;
 use crate::shared::shares::{Client, Shares};
 use crate::shared::tls::Tls;
+use channels::Channels;
 use connection::Connection;
 use databases::Databases;
 use scan::Scans;
@@ -95,6 +101,7 @@ struct Port {
     received: Arc<Shares>,
     /// The memory for replies.
     replies: Arc<Shares>,
+    channels: Channels,
     databases: Databases,
     scans: Scans,
     scripts: Scripts,
@@ -133,6 +140,7 @@ pub async fn serve_redis<F>(
     let listener = listener.into();
     let port = Arc::new(Port {
         restricted: RestrictedBackend::new(Arc::clone(&backend), limits.requests()),
+        channels: Channels::new(cluster_of(&backend)),
         backend,
         rules,
         quotas: Quotas::new(&limits),

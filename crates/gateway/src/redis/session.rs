@@ -10,12 +10,10 @@ use quorate_redis::{Arguments, DATABASES, Error, REDIS_VERSION, Reply, Version};
 
 use super::Port;
 use super::store::Caller;
+use super::subscriber::Subscriber;
+use super::subscriptions::Subscriptions;
 use crate::shared::access::Sender;
 use crate::shared::shares::Client;
-
-/// The channel on which `StackExchange.Redis` listens for a new master. It does so on every
-/// connection. Quorate has no master, so no message ever comes.
-const MASTER_CHANGED: &[u8] = b"__Booksleeve_MasterChanged";
 
 /// The longest name of a client, and the longest token, in bytes.
 const TEXT_BYTES_MAX: usize = 1 << 10;
@@ -26,9 +24,10 @@ pub(super) struct Session {
     pub(super) caller: Arc<Caller>,
     pub(super) version: Version,
     id: i64,
+    client: Client,
     name: Bytes,
-    /// Whether the client listens for messages.
-    is_subscribed: bool,
+    /// `None` before the first command about subscriptions.
+    subscriptions: Option<Subscriptions>,
 }
 
 /// `TIME`.
@@ -46,8 +45,9 @@ impl Session {
             caller: Arc::new(Caller::new(port, client)),
             version: Version::default(),
             id: port.next_client.fetch_add(1, Ordering::Relaxed),
+            client,
             name: Bytes::new(),
-            is_subscribed: false,
+            subscriptions: None,
         }
     }
 
@@ -76,8 +76,9 @@ impl Session {
     pub(super) fn ping(&self, arguments: &[Bytes]) -> Result<Reply, Error> {
         self.check_ready()?;
         match arguments {
-            [] if self.is_subscribed && self.version == Version::Two => {
-                Ok(Reply::Array(["pong", ""].map(Reply::bulk).into()))
+            [] | [_] if self.only_listens() => {
+                let text = arguments.first().cloned().unwrap_or_default();
+                Ok(Reply::Array(vec![Reply::bulk("pong"), Reply::Bulk(text)]))
             }
             [] => Ok(Reply::Simple("PONG".to_owned())),
             [text] => Ok(Reply::Bulk(text.clone())),
@@ -89,7 +90,7 @@ impl Session {
     pub(super) fn reset(&mut self) -> Reply {
         self.set_sender(None);
         Arc::make_mut(&mut self.caller).database = 0;
-        (self.version, self.name, self.is_subscribed) = (Version::Two, Bytes::new(), false);
+        (self.version, self.name, self.subscriptions) = (Version::Two, Bytes::new(), None);
         Reply::Simple("RESET".to_owned())
     }
 
@@ -97,6 +98,7 @@ impl Session {
         let caller = Arc::make_mut(&mut self.caller);
         caller.credential = sender.as_ref().map(|sender| Arc::clone(&sender.name));
         caller.backend = caller.backend.with_sender(sender);
+        self.subscriber().inspect(|own| own.authorize(&self.caller));
     }
 
     /// `SELECT`.
@@ -225,23 +227,27 @@ impl Session {
         }
     }
 
-    /// `SUBSCRIBE` and `UNSUBSCRIBE`: a message for each channel.
-    pub(super) fn subscribe(
+    pub(super) fn subscriber(&self) -> Option<&Subscriber> {
+        Some(&self.subscriptions.as_ref()?.subscriber)
+    }
+
+    /// Whether the client has subscriptions, and could not tell other replies from messages.
+    pub(super) fn only_listens(&self) -> bool {
+        self.version == Version::Two && self.subscriptions.as_ref().is_some_and(|s| !s.is_empty())
+    }
+
+    /// `SUBSCRIBE`, `UNSUBSCRIBE`, and their forms for patterns.
+    pub(super) async fn subscribe(
         &mut self,
-        arguments: &Arguments<'_>,
-        subscribes: bool,
-    ) -> Result<Reply, Error> {
-        let channel = match arguments.rest() {
-            [channel] if channel == MASTER_CHANGED => Reply::bulk(MASTER_CHANGED),
-            [] if self.is_subscribed => Reply::bulk(MASTER_CHANGED),
-            [] => Reply::Nil,
-            _ => {
-                let why = "Quorate delivers no messages to other clients";
-                return Err(Error::Unsupported(why.into()));
-            }
-        };
-        self.is_subscribed = subscribes;
-        let name = Reply::bulk(arguments.name());
-        Ok(Reply::Array(vec![name, channel, Reply::flag(subscribes)]))
+        command: &'static str,
+        names: &[Bytes],
+    ) -> Result<(), Error> {
+        let new = || Subscriptions::new(Subscriber::new(&self.caller.port, self.client), self.id);
+        let subscriptions = self.subscriptions.get_or_insert_with(new);
+        match command.ends_with("unsubscribe") {
+            true => subscriptions.remove(command, names).await,
+            false => subscriptions.add(&self.caller, command, names).await?,
+        }
+        Ok(())
     }
 }

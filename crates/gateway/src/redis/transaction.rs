@@ -19,17 +19,17 @@ pub(super) struct Transaction {
 
 /// Whether a command runs only after all commands before it.
 pub(super) fn needs_earlier_commands(command: PortCommand) -> bool {
-    use PortCommand::{DbSize, FlushAll, FlushDb, Keys, Scan, Wait, Watch};
+    use PortCommand::{DbSize, FlushAll, FlushDb, Keys, PubSub, Scan, Wait, Watch};
     matches!(
         command,
-        Scan | Keys | DbSize | FlushDb | FlushAll | Wait | Watch
+        Scan | Keys | DbSize | FlushDb | FlushAll | Wait | Watch | PubSub
     )
 }
 
 /// Whether a command can wait until the watched keys are checked. The others run alone, or change
 /// the connection.
 fn can_wait(command: &Command, arguments: &[Bytes]) -> bool {
-    use PortCommand::{Eval, EvalSha, Info, Ping, Time, Unwatch};
+    use PortCommand::{Eval, EvalSha, Info, Ping, Publish, Time, Unwatch};
     match command.run {
         Run::OneKey(_) | Run::EachKey(..) | Run::Alone(_) => true,
         Run::Together(..) => common_tag(command.keys(arguments)).is_some(),
@@ -39,7 +39,7 @@ fn can_wait(command: &Command, arguments: &[Bytes]) -> bool {
             // A wrong number of keys gets its own error later.
             keys.is_none_or(|keys| common_tag(keys).is_some())
         }
-        Run::Port(other) => matches!(other, Ping | Time | Info | Unwatch),
+        Run::Port(other) => matches!(other, Ping | Time | Info | Unwatch | Publish),
     }
 }
 
@@ -72,11 +72,11 @@ impl Transaction {
         words: Vec<Bytes>,
         limits: Limits,
     ) -> Result<(), Error> {
-        use PortCommand::{Auth, Hello, Multi, Subscribe, Unsubscribe, Watch};
+        use PortCommand::{Auth, Hello, Multi, Subscribe, Watch};
         let (count, bytes) = (self.words + words.len(), self.bytes + size_of(&words));
         let checked = command.and_then(|command| match command.run {
             Run::Port(Multi) => Err(Error::invalid("MULTI calls can not be nested")),
-            Run::Port(Auth | Hello | Subscribe | Unsubscribe | Watch) => {
+            Run::Port(Auth | Hello | Subscribe | Watch) => {
                 let why = format!(
                     "{} is not allowed in transactions",
                     command.name.to_uppercase()

@@ -24,7 +24,7 @@ pub enum Version {
 #[derive(Debug)]
 pub struct ReplyWriter {
     version: Version,
-    /// Whether the next list is a message that no command has asked for.
+    /// Whether the lists are messages of subscriptions.
     is_push: bool,
     /// What is left of the replies, and of the lists that are being written. The innermost is last.
     /// The flag says whether each pair in the list is written as a list of its own.
@@ -35,7 +35,7 @@ pub struct ReplyWriter {
 }
 
 impl ReplyWriter {
-    /// Writes these replies. `is_push` says whether the first list is a message of a subscription.
+    /// Writes these replies. `is_push` says whether they are messages of subscriptions.
     #[must_use]
     pub fn new(replies: Vec<Reply>, version: Version, is_push: bool) -> ReplyWriter {
         ReplyWriter {
@@ -83,7 +83,6 @@ impl ReplyWriter {
     }
 
     fn list(&mut self, mark: char, count: usize, all: Vec<Reply>) {
-        self.is_push = false;
         self.line(mark, count);
         self.lists.push((all.into_iter(), false));
     }

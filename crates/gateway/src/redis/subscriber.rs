@@ -1,0 +1,165 @@
+//! The messages that wait for one connection.
+//!
+//! *Invariant:* a sender never waits. If a message has no room, the connection is closed.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use quorate_redis::{Budget, DATABASES, Error, Pattern, Reply};
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+
+use super::Port;
+use super::budget::Memory;
+use super::databases::bucket_of;
+use super::store::Caller;
+use crate::shared::shares::{Client, Share};
+
+/// A subscriber is too slow if so many bytes wait behind the ones that are being sent.
+const WAITING_BYTES_MAX: usize = 16 << 20;
+/// The memory for messages that every subscriber has.
+const OWN_BYTES: usize = 64 << 10;
+/// The subscribers of one client pay together for a payload above this size, because they share it.
+const SMALL_PAYLOAD_BYTES: usize = 1 << 10;
+
+/// What each client has paid for one payload. `None` if it has no room.
+pub(super) type Paid = HashMap<Client, Option<Arc<Share>>>;
+
+/// A connection, as the senders of messages see it.
+pub(super) struct Subscriber {
+    pub(super) port: Arc<Port>,
+    pub(super) client: Client,
+    /// A bit for each database that the token may read. A closed subscriber has none.
+    readable: AtomicU16,
+    queue: Mutex<Queue>,
+    pub(super) memory: Memory,
+    /// Wakes the connection after a push, and when it must close.
+    pub(super) has_news: Notify,
+    pub(super) must_close: Notify,
+}
+
+/// Messages and confirmations, in the order in which the client gets them.
+#[derive(Default)]
+pub(super) struct Queue {
+    pub(super) pushes: Vec<Reply>,
+    /// Their part of [`Subscriber::memory`].
+    pub(super) taken_bytes: usize,
+    message_bytes: usize,
+    payloads: Vec<Arc<Share>>,
+}
+
+/// One channel or pattern of one subscriber.
+pub(super) struct Subscription {
+    pub(super) subscriber: Arc<Subscriber>,
+    pub(super) name: Bytes,
+    pub(super) pattern: Option<Pattern>,
+    /// The tasks that report changes of keys.
+    pub(super) reporters: JoinSet<()>,
+    pub(super) _memory: Share,
+}
+
+impl Subscriber {
+    pub(super) fn new(port: &Arc<Port>, client: Client) -> Subscriber {
+        Subscriber {
+            port: Arc::clone(port),
+            client,
+            readable: AtomicU16::new(0),
+            queue: Mutex::default(),
+            memory: Memory::new(port.replies.share(Some(client)), OWN_BYTES),
+            has_news: Notify::new(),
+            must_close: Notify::new(),
+        }
+    }
+
+    /// Notes which databases the caller may read. The roles of a token never change.
+    pub(super) fn authorize(&self, caller: &Caller) {
+        let readable =
+            (0..DATABASES).filter(|n| caller.backend.check_reads(&bucket_of(*n)).is_ok());
+        let bits = readable.map(|database| 1 << database).sum();
+        self.readable.store(bits, Ordering::Relaxed);
+    }
+
+    pub(super) fn reads(&self, database: u16) -> bool {
+        self.readable.load(Ordering::Relaxed) & (1 << database) != 0
+    }
+
+    /// A new part of the client's memory.
+    pub(super) fn share(&self) -> Share {
+        self.port.replies.share(Some(self.client))
+    }
+
+    pub(super) fn queue(&self) -> MutexGuard<'_, Queue> {
+        // Nothing panics under this lock.
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds a list of words. `paid_bytes` of it have their memory already.
+    pub(super) fn push(&self, words: Vec<Reply>, paid_bytes: usize) {
+        let (push, mut queue) = (Reply::Array(words), self.queue());
+        let bytes = push.size() - paid_bytes;
+        if self.memory.take(bytes).is_err() {
+            return self.close(Error::NoRoom, "its client has no memory left");
+        }
+        queue.taken_bytes += bytes;
+        queue.pushes.push(push);
+        self.has_news.notify_one();
+    }
+
+    /// Closes the connection. Operators see this as a refused `SUBSCRIBE` of this kind.
+    pub(super) fn close(&self, kind: fn(Cow<'static, str>) -> Error, why: &str) {
+        if self.readable.swap(0, Ordering::Relaxed) != 0 {
+            let why = format!("a subscriber at {} was closed: {why}", self.client);
+            self.port
+                .count("subscribe", &Reply::Error(kind(why.into())));
+        }
+        self.must_close.notify_one();
+        self.has_news.notify_one();
+    }
+}
+
+impl Subscription {
+    /// Whether it gets a message of this database. Without a pattern, the channel must be its own.
+    pub(super) fn wants(&self, database: u16, channel: &[u8], budget: &mut Budget) -> bool {
+        let reads = self.subscriber.reads(database);
+        let Some(pattern) = &self.pattern else {
+            return reads;
+        };
+        let visited = budget.spend_steps(Budget::STEPS_PER_NAME);
+        let matches = visited.and_then(|()| Ok(reads && pattern.matches(channel, budget)?));
+        matches.unwrap_or_else(|_| {
+            let why = "the patterns of its client need too much work";
+            self.subscriber.close(Error::TooLarge, why);
+            false
+        })
+    }
+
+    /// Queues a message.
+    pub(super) fn send(&self, channel: &Bytes, payload: &Bytes, paid: &mut Paid) {
+        let (subscriber, mut paid_bytes) = (&self.subscriber, 0);
+        let mut queue = subscriber.queue();
+        if queue.message_bytes > WAITING_BYTES_MAX {
+            return subscriber.close(Error::NoRoom, "it reads its messages too slowly");
+        }
+        queue.message_bytes += 4 * Reply::BYTES + channel.len() + payload.len();
+        let pay = || {
+            let mut share = subscriber.share();
+            share.grow(payload.len()).then(|| Arc::new(share))
+        };
+        if payload.len() > SMALL_PAYLOAD_BYTES
+            && let Some(share) = paid.entry(subscriber.client).or_insert_with(pay)
+        {
+            queue.payloads.push(Arc::clone(share));
+            paid_bytes = payload.len();
+        }
+        drop(queue);
+        let head = match self.pattern {
+            Some(_) => &[Bytes::from("pmessage"), self.name.clone()][..],
+            None => &[Bytes::from("message")],
+        };
+        let words = head.iter().chain([channel, payload]).cloned();
+        subscriber.push(words.map(Reply::Bulk).collect(), paid_bytes);
+    }
+}
