@@ -2,6 +2,7 @@
 
 mod accidents;
 mod changes;
+mod checks;
 mod clocks;
 mod cold_reads;
 mod convergence;
@@ -16,7 +17,6 @@ mod restarts;
 mod sales;
 mod status;
 mod updates;
-mod watch;
 mod wire;
 mod workloads;
 

@@ -5,7 +5,7 @@ use quorate_causal::Sibling;
 use quorate_protocol::{Action, KeyWrite, LayoutReply, LayoutRequest, LiveLayouts, Merge};
 use quorate_storage::{Batch, DurabilityLevel, Storage as _};
 
-use super::watch::value_ids;
+use super::checks::value_ids;
 use super::*;
 
 /// The length of the storage key of a clock's page, except the first page of an actor. It has the

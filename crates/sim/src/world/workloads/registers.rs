@@ -1,7 +1,7 @@
 //! The clients of registers, which every seed has: which node each client asks, and how it handles
 //! the answers. The [`oracle`](crate::oracle) checks their history.
 
-use super::watch::value_ids;
+use super::checks::value_ids;
 use super::*;
 use crate::losses::excuse;
 
