@@ -39,6 +39,9 @@
 //! In a third of the seeds, a client works on counters, sets and `lww` values that expire. No
 //! expired value may come back, and no extended value may be lost.
 //!
+//! In a quarter of the seeds, clients watch the keys of the others. They must end with what a read
+//! returns. While nodes are healthy, they must get each change soon, and never go back.
+//!
 //! Corruption is simulated for single entries, not for whole blocks.
 
 mod clients;

@@ -269,6 +269,11 @@ pub enum Mutant {
     LosePages,
     /// A node starts with stored sums of its Merkle trees, although commits have followed them.
     TrustOldSums,
+    /// Only the replica that coordinates a write notifies watchers. It does so before a quorum has
+    /// the write.
+    NotifyOnlyFirst,
+    /// A watcher reads without its session.
+    WatchWithoutSession,
 }
 
 impl Mutant {
@@ -280,6 +285,7 @@ impl Mutant {
             Mutant::ForgetLevel => Profile::UPDATES,
             Mutant::IgnoreLeads | Mutant::StopSilently | Mutant::TrustOldSums => Profile::HANDOVERS,
             Mutant::TearScript | Mutant::IgnoreWatch => Profile::HANDOVERS,
+            Mutant::NotifyOnlyFirst => Profile::CALM,
             Mutant::LoseMarks => Profile::REGIONS,
             Mutant::TakeOldWrites
             | Mutant::ServeOldReads

@@ -10,6 +10,7 @@ mod disaster;
 mod disks;
 pub(crate) mod growth;
 mod mutants;
+mod news;
 mod nodes;
 mod regions;
 mod requests;
@@ -25,6 +26,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_causal::{ContextKey, Dot, DotSet, Expiry, Record};
+use quorate_news::Rings;
 use quorate_node::{
     BucketDefaults, Caller, Config, Event, HostStats, Input, LEVELS, Levels, Limits, Node, Output,
     Overwrite, RequestLogConfig, Time, newest_level,
@@ -70,6 +72,9 @@ const CONVERGE_US: u64 = 90_000_000;
 const STABLE_US: u64 = 12_000_000;
 /// Maximum time until every node has compared its bucket table with every other node.
 const COMPARE_ALL_TABLES_US: u64 = 60_000_000;
+/// How much longer a run with watchers rests. A watcher lists its prefix once a minute, and may
+/// then take five seconds to give up a session. The checks before have taken 18 s of this time.
+const WATCH_US: u64 = 50_000_000;
 /// How often each node gets its host statistics and the time of day.
 const HOST_STATS_US: u64 = 1_000_000;
 /// Maximum time until a node has dropped expired values.
@@ -160,6 +165,8 @@ enum Happening {
 struct Slot {
     /// The running process, if there is one.
     node: Option<Node>,
+    /// The news of this process. Answers go to caller ids.
+    rings: Rings<u64>,
     disk: MemoryDisk,
     /// The levels that its version of Quorate knows.
     levels: Levels,
@@ -425,6 +432,7 @@ impl World {
             let offset_ms = world.rng.random_range(-most..=most);
             world.slots.push(Slot {
                 node: None,
+                rings: news::new_rings(i, 0),
                 disk: MemoryDisk::new(),
                 levels: World::first_levels(profile),
                 epoch: 0,

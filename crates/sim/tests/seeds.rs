@@ -73,6 +73,10 @@ fn seeds_with_faults_hold() {
         "cold rows",
         "hanging disk",
         "ParkedRefused",
+        "watch: with notifications",
+        "watch: by the timer",
+        "watch: reconnect",
+        "watch: probed",
     ];
     // In seed 226, an exchange streams its records.
     let seeds = (0..120).chain([226]);
@@ -190,7 +194,9 @@ test_mutants! {
         TearScript
         IgnoreWatch
         LosePages
-        TrustOldSums;
+        TrustOldSums
+        NotifyOnlyFirst
+        WatchWithoutSession;
     rare:
         ForgetCommits
         ConfirmExpiry

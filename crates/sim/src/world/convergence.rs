@@ -55,6 +55,9 @@ impl World {
             world.all_differences().is_empty()
         });
         self.violations.extend(self.all_differences());
+        if self.needs(Need::TimeToWatch) {
+            self.run_for(WATCH_US);
+        }
         self.with_each_workload(|workload, world| workload.check(world));
         let live = shown.iter().filter(|(_, values)| !values.is_empty());
         let live: Vec<String> = live.map(|(key, _)| key.clone()).collect();

@@ -87,6 +87,16 @@ impl World {
         }
     }
 
+    /// Whether a node reports the keys that this input changes. A replica that does not coordinate
+    /// a write gets it as a merge.
+    pub(super) fn may_notify(&self, input: &Input) -> bool {
+        self.profile.mutant != Some(Mutant::NotifyOnlyFirst)
+            || !matches!(
+                input,
+                Input::Message(_, Message::Replica(_, _, ReplicaRequest::Merge(_)))
+            )
+    }
+
     /// Applies the defects that concern requests of clients.
     pub(super) fn mutate_request(&mut self, mut request: Request) -> Request {
         match (self.profile.mutant, &mut request) {

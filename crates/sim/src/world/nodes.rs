@@ -48,6 +48,7 @@ impl World {
         slot.node = Some(node);
         slot.unclean = false;
         slot.epoch += 1;
+        slot.rings = news::new_rings(i, slot.epoch);
         slot.syncing = false;
         slot.disk_failed = false;
         slot.wakes.clear();
@@ -108,6 +109,7 @@ impl World {
         if self.slots[i].node.is_none() {
             return;
         }
+        let notifies = self.may_notify(&input);
         let reads_fail = self.begin_failing_reads(i);
         let (cold_before, tickets) = (
             self.begin_cold_reads(i, &input),
@@ -124,9 +126,11 @@ impl World {
         self.most_read = self.most_read.max((read_bytes, i, self.now));
         self.end_failing_reads(i, reads_fail);
         self.end_cold_reads(i, cold_before, &tickets);
+        out.retain(|output| notifies || !matches!(output, Output::Changed(..)));
         for output in out {
             self.output(i, output);
         }
+        self.answer_news(i);
         self.after_input(i);
     }
 
@@ -167,7 +171,10 @@ impl World {
             }
             Output::Event(event) => *self.events.entry(event).or_default() += 1,
             Output::Overwrite(overwrite) => self.on_overwrite(&overwrite),
-            Output::Changed(..) => {}
+            Output::Changed(bucket, key) => {
+                let now = self.elapsed();
+                self.slots[i].rings.changed(now, &bucket, key);
+            }
             // The simulator does not ask for these.
             Output::OwnReplica(_) | Output::SlowRequest(_) => {}
         }

@@ -43,10 +43,13 @@ fn leaves_a_value(change: &Change) -> bool {
 }
 
 /// Whether the content is of the kind of its bucket. The names of buckets with counters, sets and
-/// maps end with their kind.
+/// maps end with their kind. The bucket of the collections has the kind `redis`.
 fn has_right_kind(bucket: &str, content: &KeyContent) -> bool {
     let mut kinds = BucketKind::ALL.into_iter().filter(|kind| kind.is_typed());
-    let kind = kinds.find(|kind| bucket.ends_with(kind.name()));
+    let kind = match bucket.ends_with("collections") {
+        true => Some(BucketKind::Redis),
+        false => kinds.find(|kind| bucket.ends_with(kind.name())),
+    };
     match content {
         KeyContent::Values { .. } => kind.is_none(),
         KeyContent::Typed(typed) => kind == Some(typed.kind),
@@ -140,6 +143,11 @@ impl World {
 
     /// Gives a request to a node.
     pub(super) fn ask_node(&mut self, i: usize, caller: Caller, header: Header, request: Request) {
+        if let Request::News(news) = request {
+            let now = self.elapsed();
+            self.slots[i].rings.ask(now, caller.0, news.action);
+            return self.answer_news(i);
+        }
         let asked = OpenRequest {
             epoch: self.slots[i].epoch,
             at: self.now,

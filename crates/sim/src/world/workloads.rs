@@ -11,6 +11,7 @@ mod redis;
 mod registers;
 mod transfers;
 pub(super) mod typed;
+mod watchers;
 
 use quorate_protocol::{BucketAction, BucketKind, BucketRequest, KeyWrite, PropertyChanges, Write};
 
@@ -21,6 +22,7 @@ use self::redis::RedisClients;
 use self::registers::Registers;
 use self::transfers::Transfers;
 use self::typed::TypedClients;
+use self::watchers::Watchers;
 use super::*;
 use crate::history::Outcome;
 
@@ -72,6 +74,8 @@ pub(super) enum Need {
     TimeToExpire,
     /// After the faults, nodes have time to compare their bucket tables.
     TimeToCompareTables,
+    /// At rest, watchers have time to read without a notification.
+    TimeToWatch,
 }
 
 /// An answer at the moment when it leaves its node.
@@ -106,6 +110,7 @@ pub(super) fn draw(
         Collections::draw(seed, is_calm)
             .filter(|_| !profile.updates)
             .map(boxed),
+        Watchers::draw(seed, profile.mutant).map(boxed),
     ];
     all.into_iter().flatten().collect()
 }

@@ -1,0 +1,116 @@
+//! What the client of a watch has got.
+
+use super::*;
+
+/// The keys that have a value, each with its [`comparable`] content.
+pub(super) type Values = BTreeMap<String, KeyContent>;
+
+/// A content without the parts that may differ between two reads of the same state.
+pub(super) fn comparable(mut content: KeyContent) -> KeyContent {
+    match &mut content {
+        KeyContent::Values { context, .. } => context.clear(),
+        KeyContent::Typed(typed) => (typed.context, typed.read_ms) = (Bytes::new(), None),
+    }
+    content
+}
+
+/// The writes that a content shows.
+#[derive(Default)]
+struct Writes {
+    /// The dots in the context. Their ranges also cover counters of other keys.
+    ranges: DotSet,
+    /// The earliest deadline. 0 if it is unknown.
+    expires_ms: Option<u64>,
+}
+
+impl Writes {
+    fn of(bucket: &str, key: &str, content: &KeyContent) -> Writes {
+        let secret = ContextKey::new(&SECRET);
+        let open = |generation| {
+            let bucket = BucketId::new(bucket, generation).0;
+            secret.open(bucket, key.as_bytes(), content.context()).ok()
+        };
+        let body = (0..1_000).find_map(open);
+        // The encoding begins with the format, and then has the dots.
+        let dots = body.and_then(|body| quorate_causal::Reader::new(body.get(1..)?).dots().ok());
+        Writes {
+            ranges: dots.expect("the context of a read opens"),
+            expires_ms: match content {
+                KeyContent::Values { siblings, .. } => {
+                    siblings.iter().filter_map(|s| s.expires_ms).min()
+                }
+                // Parts of such a value may expire earlier than all of it.
+                KeyContent::Typed(value) => (bucket != typed::bucket_of(value.kind)).then_some(0),
+            },
+        }
+    }
+
+    /// The last dot of each range, which is a write to this key.
+    fn dots(&self) -> impl Iterator<Item = Dot> {
+        self.ranges.iter().flat_map(|(actor, counters)| {
+            let ranges = counters.iter();
+            ranges.map(move |(_, counter)| Dot { actor, counter })
+        })
+    }
+}
+
+/// What a client has got of one key.
+#[derive(Default)]
+struct Heard {
+    /// The time of the latest event.
+    at: u64,
+    shown: Writes,
+    /// The writes that an event has shown, and a later one has not.
+    removed: DotSet,
+}
+
+#[derive(Default)]
+pub(super) struct Client {
+    pub(super) values: Values,
+    heard: BTreeMap<String, Heard>,
+}
+
+impl Client {
+    /// Takes the event of a key. Returns a write in it that the client has seen removed.
+    pub(super) fn take(
+        &mut self,
+        world: &World,
+        (bucket, key): (&str, &str),
+        content: Option<&KeyContent>,
+    ) -> Option<Dot> {
+        let mut shown = Writes::default();
+        self.values.remove(key);
+        if let Some(content) = content {
+            shown = Writes::of(bucket, key, content);
+            self.values
+                .insert(key.to_owned(), comparable(content.clone()));
+        }
+        let heard = self.heard.entry(key.to_owned()).or_default();
+        let back = shown.dots().find(|dot| heard.removed.contains(*dot));
+        let before = std::mem::replace(&mut heard.shown, shown);
+        // A node whose clock is behind may show an expired value again.
+        if !before
+            .expires_ms
+            .is_some_and(|ms| world.may_have_expired(ms))
+        {
+            let removed = before
+                .dots()
+                .filter(|dot| !heard.shown.ranges.contains(*dot));
+            heard.removed.join(&removed.collect());
+        }
+        heard.at = world.now;
+        back
+    }
+
+    /// Whether the client has got an event about this key since this time.
+    pub(super) fn has_heard(&self, key: &str, since: u64) -> bool {
+        self.heard.get(key).is_some_and(|heard| heard.at >= since)
+    }
+
+    /// The keys of which the client has other values.
+    pub(super) fn differences(&self, found: &Values) -> BTreeSet<String> {
+        let keys = self.values.keys().chain(found.keys());
+        let keys = keys.filter(|key| self.values.get(*key) != found.get(*key));
+        keys.cloned().collect()
+    }
+}
