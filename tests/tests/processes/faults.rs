@@ -18,6 +18,8 @@
 //!     --test processes faults -- --nocapture
 //! ```
 
+mod watches;
+
 use std::env;
 use std::fs;
 use std::path::Path;

@@ -12,9 +12,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use quorate_tests::clients::{Client, Quorums, Recorder};
+use quorate_protocol::{Answer, Refusal};
+use quorate_tests::clients::{BUCKET, Client, Quorums, Recorder};
 use quorate_tests::judgement::{BOUND, SaveOnPanic, StopOnDrop, at_rest, judge};
 use quorate_tests::{Cluster, quorate, run, wait_until};
+use serde_json::json;
+
+use crate::followers::{Follower, connect, pull, read_strictly};
 
 const NODES: u16 = 3;
 const CLIENTS: usize = 4;
@@ -22,6 +26,9 @@ const CLIENTS: usize = 4;
 const THINK: Duration = Duration::from_millis(20);
 /// How long a node may take to end after SIGTERM.
 const END_MAX: Duration = Duration::from_secs(30);
+
+/// The watched keys: some of those of the first client.
+const WATCHED: &str = "0-1";
 
 /// With this variable, a debug build knows only the first level.
 const AS_OLD: (&str, &str) = ("TEST_QUORATE_AS_0_1", "1");
@@ -47,7 +54,8 @@ fn server(cluster: &Cluster, number: u16, version: Version) -> Command {
         }
         (Version::New, _) => new,
         (Version::Old, None) => {
-            new.env(AS_OLD.0, AS_OLD.1);
+            // Version 0.1 has no news.
+            new.env(AS_OLD.0, AS_OLD.1).env("QUORATE_NEWS_BYTES", "0");
             new
         }
     }
@@ -100,6 +108,18 @@ fn a_cluster_is_updated_node_by_node_and_back() {
         cluster.start_node_as(number, &mut command);
     }
     cluster.await_all();
+
+    // Old nodes refuse to be listened to. A watch begins anyway, and lasts through the update.
+    let (runtime, watcher) = connect(cluster.client_config());
+    for node in 1..=usize::from(NODES) {
+        let answer = runtime.block_on(pull(&watcher, node, &[BUCKET], None));
+        assert!(
+            matches!(answer, Answer::Refused(Refusal::Impossible(_))),
+            "{answer:?}"
+        );
+    }
+    let follower = Follower::of_watch(&runtime, || watcher.bucket(BUCKET).watch_prefix(WATCHED));
+    follower.expect(&json!({}));
 
     let recorder = Recorder::default();
     let _save = SaveOnPanic {
@@ -180,6 +200,15 @@ fn a_cluster_is_updated_node_by_node_and_back() {
             keys.extend(client.join().expect("no request fails"));
         }
     });
+
+    let mut found = None;
+    assert!(wait_until(BOUND, || {
+        found = read_strictly(&cluster, BUCKET, WATCHED);
+        found.is_some()
+    }));
+    assert!(found.as_ref().is_some_and(|found| !found.is_empty()));
+    follower.expect(&json!(found));
+    drop(runtime);
 
     // The old version cannot read this data, and changes nothing.
     cluster.stop_node(1, END_MAX);

@@ -1,0 +1,202 @@
+//! Watches and mirrors with real processes. `faults/watches.rs` tests them under random faults.
+
+use std::fs;
+use std::time::Duration;
+
+use quorate_protocol::{Answer, NewsItem, Refusal};
+use quorate_tests::judgement::BOUND;
+use quorate_tests::{Cluster, Process, wait_until};
+use serde_json::{Value as Json, json};
+
+use crate::common::start_gateway;
+use crate::followers::{Follower, SOON, connect, mirror, mirrored, prefix_url, pull};
+
+/// The status and the detail of a problem document.
+fn problem(text: &str) -> (u64, String) {
+    let problem: Json = serde_json::from_str(text).unwrap_or_else(|_| panic!("{text}"));
+    (
+        problem["status"].as_u64().unwrap(),
+        problem["detail"].to_string(),
+    )
+}
+
+#[test]
+fn a_mirror_answers_while_the_cluster_is_down() {
+    let mut cluster = Cluster::start(3);
+    cluster.ok(&["put", "flags", "shop/a", "on", "--w", "all"]);
+    let (runtime, client) = connect(cluster.client_config());
+    let flags = mirror(&runtime, &client, "flags", "shop/");
+    assert_eq!(json!(mirrored(&flags)), json!({"shop/a": ["on"]}));
+
+    // A mirror is up to two seconds old while all nodes answer.
+    let old = Duration::from_secs(4);
+    cluster.kill_nodes(&[1, 2, 3]);
+    assert!(wait_until(BOUND, || flags.age() > old));
+    let flag = flags
+        .get("shop/a")
+        .unwrap()
+        .expect("the value is still there");
+    assert_eq!(flag.one().unwrap().data, "on");
+
+    cluster.start_all();
+    cluster.ok(&["put", "flags", "shop/b", "off"]);
+    cluster.ok(&["delete", "flags", "shop/a"]);
+    let is_current = || json!(mirrored(&flags)) == json!({"shop/b": ["off"]}) && flags.age() < old;
+    assert!(wait_until(BOUND, is_current), "{flags:?}");
+}
+
+#[test]
+fn the_command_prints_each_change() {
+    let cluster = Cluster::start(1);
+    cluster.ok(&["put", "flags", "shop/a", "on"]);
+    let start = |name, line: &str| {
+        let arguments = Vec::from_iter(line.split(' '));
+        Process::start(&mut cluster.command(&arguments), cluster.dir(), name)
+    };
+    let table = start("table", "watch flags --prefix shop/");
+    let json = start("json", "watch flags shop/a -o json");
+    let printed = |process: &Process, lines: &[&str]| {
+        let has_all = || process.stdout().lines().eq(lines.iter().copied());
+        assert!(wait_until(SOON, has_all), "{}", process.stdout());
+    };
+    let rows = ["shop/a\ton", "shop/b\toff", "shop/a\t(absent)"];
+    let lines = [
+        r#"{"bucket":"flags","key":"shop/a","value":"on"}"#,
+        r#"{"ready":true}"#,
+        r#"{"absent":true,"key":"shop/a"}"#,
+    ];
+    printed(&table, &rows[..1]);
+    printed(&json, &lines[..2]);
+    cluster.ok(&["put", "flags", "other", "on"]);
+    cluster.ok(&["put", "flags", "shop/b", "off"]);
+    printed(&table, &rows[..2]);
+    cluster.ok(&["delete", "flags", "shop/a"]);
+    printed(&table, &rows);
+    printed(&json, &lines);
+}
+
+#[test]
+fn a_prefix_with_too_many_keys_ends_its_watch() {
+    let cluster = Cluster::start_with(1, |_, server| {
+        server.env("QUORATE_DURABILITY", "os");
+    });
+    let line = |number| json!({"bucket": "many", "key": format!("k{number}"), "value": ""});
+    let lines: Vec<String> = (0..=10_000)
+        .map(|number| line(number).to_string())
+        .collect();
+    let file = cluster.dir().join("lines");
+    fs::write(&file, lines.join("\n")).unwrap();
+    cluster.ok(&["import", file.to_str().unwrap(), "--timeout", "30s"]);
+
+    let advice = "more than 10000 keys: watch a longer prefix";
+    let follower = Follower::over_http(prefix_url(&cluster.address(1), "many", "k"), None);
+    let (status, detail) = problem(&follower.end(BOUND));
+    assert!(
+        status == 422 && detail.contains(advice),
+        "{status} {detail}"
+    );
+    drop(follower);
+    let mut watch = Process::start(
+        &mut cluster.command(&["watch", "many"]),
+        cluster.dir(),
+        "watch",
+    );
+    assert_eq!(watch.ended(BOUND).code(), Some(1));
+    assert!(watch.log().contains(advice), "{}", watch.log());
+    assert_eq!(watch.stdout(), "");
+}
+
+#[test]
+fn a_stream_needs_a_token_that_may_read_its_bucket() {
+    let cluster = Cluster::start_with(1, |_, server| {
+        server.env("QUORATE_HTTP_AUTHENTICATION", "token");
+    });
+    let created = cluster.ok(&[
+        "access", "create", "shop", "--role", "read", "--bucket", "carts",
+    ]);
+    let token = Some(created.text().trim());
+    let with_tokens = ["--http-authentication", "token"];
+    let (_gateway, gateway) = start_gateway(&cluster, &["read", "metrics"], &with_tokens);
+    cluster.ok(&["put", "carts", "ada", "milk"]);
+    let followers = [cluster.address(1), gateway].map(|address| {
+        let follow = |bucket, token| Follower::over_http(prefix_url(&address, bucket, ""), token);
+        // The port has learned of the token when a stream has begun.
+        let follower = follow("carts", token);
+        follower.expect(&json!({"ada": ["milk"]}));
+        assert_eq!(problem(&follow("users", token).end(SOON)).0, 403);
+        assert_eq!(problem(&follow("carts", None).end(SOON)).0, 401);
+        let follower = follow("carts", token);
+        follower.expect(&json!({"ada": ["milk"]}));
+        follower
+    });
+    cluster.ok(&["access", "revoke", "shop"]);
+    for follower in followers {
+        let (_, detail) = problem(&follower.end(SOON));
+        assert!(detail.contains("'shop' was revoked"), "{detail}");
+    }
+}
+
+#[test]
+fn a_client_gets_news_only_of_buckets_that_it_may_read() {
+    let cluster = Cluster::start(1);
+    let dir = cluster.dir().join("reader");
+    let issue = ["certificates", "issue", "reader", dir.to_str().unwrap()];
+    cluster.ok(&[&issue[..], &["--role", "read", "--bucket", "carts"]].concat());
+    let config = dir.join("client.toml");
+    let list = ["list", "carts", "--config", config.to_str().unwrap()];
+    assert!(wait_until(SOON, || cluster.cli(&list).code == Some(0)));
+    let (runtime, reader) = connect(&config);
+    let refused = runtime.block_on(pull(&reader, 1, &["users"], None));
+    assert!(
+        matches!(refused, Answer::Refused(Refusal::NotAllowed(_))),
+        "{refused:?}"
+    );
+    let denied = Follower::of_watch(&runtime, || reader.bucket("users").watch("ada"));
+    assert!(denied.end(SOON).contains("'read'"), "{denied:?}");
+
+    // The node records the changes of both buckets, because other clients watch them.
+    let followers = ["users", "carts"].map(|bucket| {
+        let follower = Follower::over_http(prefix_url(&cluster.address(1), bucket, ""), None);
+        follower.expect(&json!({}));
+        (bucket, follower)
+    });
+    let (mut position, mut items) = (None, Vec::new());
+    // The node keeps a change for a few seconds. A busy machine may need another attempt.
+    assert!(wait_until(BOUND, || {
+        for (bucket, _) in &followers {
+            cluster.ok(&["put", bucket, "ada", "milk"]);
+        }
+        match runtime.block_on(pull(&reader, 1, &["users", "carts"], position)) {
+            Answer::News(news) => (position, items) = (Some(news.position), news.items),
+            other => panic!("{other:?}"),
+        }
+        !items.is_empty()
+    }));
+    let changed = vec![NewsItem::Changed("ada".to_owned())];
+    assert_eq!(items, [("carts".to_owned(), changed)]);
+}
+
+#[test]
+fn a_stream_reports_a_drop_and_is_closed_when_its_port_stops() {
+    let mut cluster = Cluster::start(1);
+    let (mut gateway, address) = start_gateway(&cluster, &["read"], &[]);
+    cluster.ok(&["put", "carts", "ada", "milk"]);
+    let urls = [
+        prefix_url(&address, "carts", ""),
+        cluster.url(1, "carts", "ada"),
+    ];
+    let followers = urls.map(|url| Follower::over_http(url, None));
+    let expect = |values: Json| followers.iter().for_each(|one| one.expect(&values));
+    expect(json!({"ada": ["milk"]}));
+    cluster.ok(&["bucket", "delete", "carts", "--confirm", "carts"]);
+    expect(json!({}));
+    cluster.ok(&["put", "carts", "ada", "bread"]);
+    expect(json!({"ada": ["bread"]}));
+
+    // If a process waited for its streams, it would give up later and break their connections.
+    cluster.stop_node(1, SOON);
+    gateway.stop(SOON);
+    for follower in &followers {
+        assert_eq!(follower.end(SOON), "closed");
+    }
+}
