@@ -1,6 +1,7 @@
 //! What the client of a watch has got.
 
 use super::*;
+use crate::types::KINDS;
 
 /// The keys that have a value, each with its [`comparable`] content.
 pub(super) type Values = BTreeMap<String, KeyContent>;
@@ -19,7 +20,7 @@ pub(super) fn comparable(mut content: KeyContent) -> KeyContent {
 struct Writes {
     /// The dots in the context. Their ranges also cover counters of other keys.
     ranges: DotSet,
-    /// The earliest deadline. 0 if it is unknown.
+    /// The earliest deadline.
     expires_ms: Option<u64>,
 }
 
@@ -39,8 +40,7 @@ impl Writes {
                 KeyContent::Values { siblings, .. } => {
                     siblings.iter().filter_map(|s| s.expires_ms).min()
                 }
-                // Parts of such a value may expire earlier than all of it.
-                KeyContent::Typed(value) => (bucket != typed::bucket_of(value.kind)).then_some(0),
+                KeyContent::Typed(typed) => typed.expires_ms,
             },
         }
     }
@@ -51,6 +51,20 @@ impl Writes {
             let ranges = counters.iter();
             ranges.map(move |(_, counter)| Dot { actor, counter })
         })
+    }
+}
+
+/// Whether it is certain that no client has changed a deadline of this key. A session does not
+/// remember deadlines. So replicas that have missed an extension may hide a value for a moment.
+fn has_fixed_deadlines(world: &World, bucket: &str, key: &str) -> bool {
+    let busy = world
+        .clients
+        .iter()
+        .filter_map(|client| client.busy.as_ref());
+    let mut operations = world.history.iter().chain(busy);
+    match bucket {
+        BUCKET => !operations.any(|op| op.expire.is_some() && op.key == key),
+        _ => KINDS.iter().any(|kind| typed::bucket_of(*kind) == bucket),
     }
 }
 
@@ -89,10 +103,10 @@ impl Client {
         let back = shown.dots().find(|dot| heard.removed.contains(*dot));
         let before = std::mem::replace(&mut heard.shown, shown);
         // A node whose clock is behind may show an expired value again.
-        if !before
+        let may_have_expired = before
             .expires_ms
-            .is_some_and(|ms| world.may_have_expired(ms))
-        {
+            .is_some_and(|ms| world.may_have_expired(ms));
+        if !may_have_expired && has_fixed_deadlines(world, bucket, key) {
             let removed = before
                 .dots()
                 .filter(|dot| !heard.shown.ranges.contains(*dot));
