@@ -72,8 +72,9 @@ fn gateway() {
     assert_layers("gateway", &[], &["shared", "http redis"]);
     let shared = &[
         "backend listener min_rate shares tls",
-        "access limits news",
+        "access limits",
         "connections quotas",
+        "news",
     ];
     assert_layers("gateway", &["shared"], shared);
     let http = &[

@@ -37,7 +37,7 @@ pub use feed::{Feed, Report};
 pub use rings::{NEWS_BYTES_DEFAULT, RingStats, Rings};
 pub use target::{Target, WATCH_KEYS_MAX, WatchError};
 pub use watcher::{Ticket, Watcher};
-pub use watches::{Memory, Watch, Watches};
+pub use watches::{Budget, Watch, Watches};
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

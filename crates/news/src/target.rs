@@ -34,10 +34,10 @@ pub enum WatchError {
     /// The prefix has more than [`WATCH_KEYS_MAX`] keys.
     #[error("the prefix has more than {WATCH_KEYS_MAX} keys: watch a longer prefix")]
     TooManyKeys,
-    /// The watch exceeds its [`Memory`](crate::Memory).
+    /// The watch exceeds its [`Budget`](crate::Budget). It may work when other watches have ended.
     #[error(
-        "the watched values need more memory than this client may use: watch fewer keys, or raise \
-         the setting http_response_bytes_max"
+        "the memory for watches, or this client's share of it, is used up: watch fewer or smaller \
+         values, or raise the setting http_response_bytes_max"
     )]
     NoMemory,
 }

@@ -23,23 +23,29 @@ use crate::watcher::{SESSION_PATIENCE, Watcher};
 use crate::{Task, lock};
 
 /// How many requests the watchers of a port have under way. After a gap, all of them want to read.
-const REQUESTS_MAX: usize = 128;
+const REQUESTS_MAX: usize = 64;
 /// The memory for a watch, and for each key that its client has got, in bytes.
 const WATCH_BYTES: usize = 2048;
 const SHOWN_KEY_BYTES: usize = 64;
 
-/// A part of a client's budget of memory. Dropping it frees the memory.
-pub trait Memory: Debug + Send + Sync {
-    /// Sets the size of the part. Returns false if the budget does not allow it.
-    fn resize(&mut self, bytes: usize) -> bool;
-}
-
-/// No limit.
-impl Memory for () {
+/// What a client may use. Each value has a part of the client's memory, which is freed with it.
+/// The defaults set no limit.
+pub trait Budget: Debug + Send + Sync {
+    /// Sets the size of the part, in bytes. Returns false if the budget does not allow it.
     fn resize(&mut self, _bytes: usize) -> bool {
         true
     }
+
+    /// Charges one request. Returns false if the client's rates do not allow one now.
+    fn admit(&self) -> bool {
+        true
+    }
+
+    /// Charges the bytes of an answer.
+    fn charge(&self, _bytes: usize) {}
 }
+
+impl Budget for () {}
 
 /// The watches of a port.
 #[derive(Debug)]
@@ -78,7 +84,7 @@ struct Running {
 struct Shared {
     watcher: Mutex<Watcher>,
     /// A part of the budget of each client, by its number. The first one pays for the values.
-    payers: Mutex<BTreeMap<u64, Box<dyn Memory>>>,
+    payers: Mutex<BTreeMap<u64, Box<dyn Budget>>>,
     /// Only one request of a watcher waits for a permit. So watchers get permits in turn.
     gate: tokio::sync::Mutex<()>,
     /// Wakes the task after an input.
@@ -177,12 +183,29 @@ impl Shared {
         }
     }
 
+    /// Charges a request to the first client whose rates allow it, and returns its number.
+    fn admit(&self) -> Option<u64> {
+        let payers = lock(&self.payers);
+        let admitted = payers.iter().find(|(_, budget)| budget.admit());
+        admitted.map(|(client, _)| *client)
+    }
+
     async fn ask(&self, reader: &Reader, header: Header, request: Request) -> Answer {
-        let _permit = {
-            let _gate = self.gate.lock().await;
-            reader.permits.acquire().await
+        let gate = self.gate.lock().await;
+        let mut failures = 0;
+        let client = loop {
+            match self.admit() {
+                Some(client) => break client,
+                None => sleep(pause(&mut failures)).await,
+            }
         };
-        reader.cluster.ask(header, request).await
+        let _permit = reader.permits.acquire().await;
+        drop(gate);
+        let answer = reader.cluster.ask(header, request).await;
+        if let Some(budget) = lock(&self.payers).get(&client) {
+            budget.charge(answer.large_bytes());
+        }
+        answer
     }
 
     /// Sends the requests of the watcher until it ends.
@@ -235,13 +258,13 @@ impl Watches {
 
     /// Begins a watch. The caller has checked that its client may read the bucket.
     ///
-    /// `memory` returns a new part of the client's budget. Of all clients of a key or prefix, the
-    /// oldest one pays for the values.
-    pub fn watch<M: Memory + 'static>(
+    /// `budget` returns a new part of the client's budget. Of all clients of a key or prefix, the
+    /// oldest one pays for the values, and the oldest one within its rates pays for each request.
+    pub fn watch<B: Budget + 'static>(
         self: &Arc<Self>,
         bucket: &str,
         target: Target,
-        memory: impl Fn() -> M,
+        budget: impl Fn() -> B,
     ) -> Watch {
         let mut buckets = lock(&self.buckets);
         let watched = buckets.entry(bucket.to_owned()).or_insert_with(|| {
@@ -260,7 +283,7 @@ impl Watches {
             running.remove(name);
         }
         let client = self.next_client.fetch_add(1, Ordering::Relaxed);
-        let payer = || (client, Box::new(memory()) as Box<dyn Memory>);
+        let payer = || (client, Box::new(budget()) as Box<dyn Budget>);
         let running = running
             .entry(name.to_owned())
             .and_modify(|running| lock(&running.shared.payers).extend([payer()]))
@@ -273,13 +296,13 @@ impl Watches {
             target,
             cursor: shared.input(|watcher| Cursor::new(watcher, self.reader.now())),
             progress: shared.progress.subscribe(),
-            memory: Box::new(memory()),
+            memory: Box::new(budget()),
             shared,
         }
     }
 
     /// Starts a watcher for its first client.
-    fn start(&self, bucket: &str, target: &Target, payer: (u64, Box<dyn Memory>)) -> Running {
+    fn start(&self, bucket: &str, target: &Target, payer: (u64, Box<dyn Budget>)) -> Running {
         let (bucket, target) = (bucket.to_owned(), target.clone());
         let shared = Arc::new(Shared {
             watcher: Mutex::new(Watcher::new(bucket.clone(), target.clone())),
@@ -317,7 +340,7 @@ pub struct Watch {
     shared: Arc<Shared>,
     cursor: Cursor,
     progress: watch::Receiver<Option<WatchError>>,
-    memory: Box<dyn Memory>,
+    memory: Box<dyn Budget>,
 }
 
 impl Watch {

@@ -208,6 +208,30 @@ impl Answer {
         }
     }
 
+    /// The approximate size of the answer's large fields, in bytes.
+    #[must_use]
+    pub fn large_bytes(&self) -> usize {
+        match self {
+            Answer::Keys(keys) => {
+                let sizes = keys.iter().map(|key| match key {
+                    KeyAnswer::Found(content) => content.bytes(),
+                    KeyAnswer::Written { context } => context.len() + 16,
+                    KeyAnswer::Absent => 8,
+                    KeyAnswer::Replies(replies) => replies.len() + 8,
+                });
+                sizes.sum()
+            }
+            Answer::Described(description) => description.layout.len(),
+            Answer::Listed(listing) => {
+                let keys = listing.keys.iter().map(|key| key.len() + 12);
+                keys.chain(listing.contents.iter().map(KeyContent::bytes))
+                    .sum()
+            }
+            Answer::InSession(inner) => inner.answer.0.len(),
+            _ => 0,
+        }
+    }
+
     /// Whether this is a refusal, with or without an explanation, and the same request may succeed
     /// at another node.
     #[must_use]

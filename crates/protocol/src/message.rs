@@ -13,9 +13,9 @@ use thiserror::Error;
 use crate::arbitrary::*;
 use crate::codec;
 use crate::{
-    Answer, BucketEntry, BucketId, KeyAnswer, KeyContent, LayoutReply, LayoutRequest,
-    MaintenanceReply, MaintenanceRequest, NodeStatus, QuorumTimeout, REQUEST_VALUES_MAX, Refusal,
-    Request, RequestId, Scan, Scanned, Trace, Value, VnodeId, bounded,
+    Answer, BucketEntry, BucketId, LayoutReply, LayoutRequest, MaintenanceReply,
+    MaintenanceRequest, NodeStatus, QuorumTimeout, REQUEST_VALUES_MAX, Refusal, Request, RequestId,
+    Scan, Scanned, Trace, Value, VnodeId, bounded,
 };
 
 /// The version of these messages, which the handshake negotiates.
@@ -404,24 +404,7 @@ impl Message {
                 Request::Write(write) => write.bytes() + 128 * write.keys.len(),
                 _ => 0,
             },
-            Message::Answer(_, answer) => match answer {
-                Answer::Keys(keys) => {
-                    let sizes = keys.iter().map(|key| match key {
-                        KeyAnswer::Found(content) => content.bytes(),
-                        KeyAnswer::Written { context } => context.len() + 16,
-                        KeyAnswer::Absent => 8,
-                        KeyAnswer::Replies(replies) => replies.len() + 8,
-                    });
-                    sizes.sum()
-                }
-                Answer::Described(description) => description.layout.len(),
-                Answer::Listed(listing) => {
-                    let keys = listing.keys.iter().map(|key| key.len() + 12);
-                    keys.chain(listing.contents.iter().map(KeyContent::bytes))
-                        .sum()
-                }
-                _ => 0,
-            },
+            Message::Answer(_, answer) => answer.large_bytes(),
             Message::Replica(_, _, request) => match request {
                 ReplicaRequest::Merge(merge) => merge.bytes() + 24 * merge.changes.len(),
                 ReplicaRequest::Maintenance(maintenance) => match &**maintenance {

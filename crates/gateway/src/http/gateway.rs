@@ -19,7 +19,7 @@ use super::response::{degraded, explain};
 use crate::shared::access::{RestrictedBackend, Sender};
 use crate::shared::backend::Backend;
 use crate::shared::limits::Limits;
-use crate::shared::news::cluster_of;
+use crate::shared::news::{WatchBudget, cluster_of};
 use crate::shared::quotas::Quotas;
 use crate::shared::shares::{Client, Share, Shares};
 
@@ -124,8 +124,11 @@ impl Gateway {
     /// Begins a watch within the budget of the client of this request.
     pub(crate) fn watch(&self, parts: &Parts, bucket: &str, target: Target) -> Watch {
         let client = parts.extensions.get::<Client>().copied();
-        self.watches
-            .watch(bucket, target, || self.watched.share(client))
+        self.watches.watch(bucket, target, || WatchBudget {
+            memory: self.watched.share(client),
+            quotas: Arc::clone(&self.quotas),
+            credential: self.credential.clone(),
+        })
     }
 
     /// A share of the memory for bodies, for the client of this request.

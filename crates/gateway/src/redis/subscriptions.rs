@@ -20,6 +20,7 @@ use super::databases::bucket_of;
 use super::errors::error_of_refusal;
 use super::store::{Caller, name_of};
 use super::subscriber::{Paid, Subscriber, Subscription};
+use crate::shared::news::WatchBudget;
 
 /// The maximum number of subscriptions of a connection. The port removes them without a pause.
 const NAMES_MAX: usize = 1 << 16;
@@ -160,9 +161,12 @@ impl Subscriptions {
         }
         if let Some((databases, target)) = keys_of(&name, is_pattern)? {
             for database in databases.iter().filter(|n| subscriber.reads(**n)) {
-                caller.wait_for_quota().await;
                 let (all, bucket) = (&caller.port.channels.watches, bucket_of(*database));
-                let mut watch = all.watch(&bucket, target.clone(), || subscriber.share());
+                let mut watch = all.watch(&bucket, target.clone(), || WatchBudget {
+                    memory: subscriber.share(),
+                    quotas: Arc::clone(&caller.port.quotas),
+                    credential: caller.credential.clone(),
+                });
                 let late = |_| Error::Loading("the keys could not be read in time".into());
                 let ended = |error| error_of_refusal(&Refusal::from(error), false);
                 let mut next = async || timeout(PATIENCE, watch.next()).await;

@@ -37,6 +37,8 @@ pub struct ConnectionStats {
     refused: AtomicU64,
     timed_out: AtomicU64,
     response_bytes: AtomicUsize,
+    watches: AtomicUsize,
+    watches_failed: AtomicU64,
 }
 
 impl ConnectionStats {
@@ -72,6 +74,18 @@ impl ConnectionStats {
         self.response_bytes.load(Ordering::Relaxed)
     }
 
+    /// The number of open watches.
+    #[must_use]
+    pub fn watches(&self) -> usize {
+        self.watches.load(Ordering::Relaxed)
+    }
+
+    /// How many watches have ended with a problem.
+    #[must_use]
+    pub fn watches_failed(&self) -> u64 {
+        self.watches_failed.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn count_timeout(&self) {
         self.timed_out.fetch_add(1, Ordering::Relaxed);
     }
@@ -82,6 +96,26 @@ impl ConnectionStats {
 
     pub(crate) fn remove_response_bytes(&self, count: usize) {
         self.response_bytes.fetch_sub(count, Ordering::Relaxed);
+    }
+}
+
+/// Counts a watch until it is dropped.
+pub(crate) struct OpenWatch(Arc<ConnectionStats>);
+
+impl OpenWatch {
+    pub(crate) fn new(stats: Arc<ConnectionStats>) -> OpenWatch {
+        stats.watches.fetch_add(1, Ordering::Relaxed);
+        OpenWatch(stats)
+    }
+
+    pub(crate) fn count_failure(&self) {
+        self.0.watches_failed.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+impl Drop for OpenWatch {
+    fn drop(&mut self) {
+        self.0.watches.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

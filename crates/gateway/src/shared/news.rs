@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_news::{Cluster, Memory};
+use quorate_news::{Budget, Cluster};
 
 use super::backend::Backend;
+use super::quotas::Quotas;
 use super::shares::Share;
 
 /// How often a stream checks that its token is still accepted.
@@ -21,8 +22,28 @@ pub(crate) fn cluster_of(backend: &Arc<dyn Backend>) -> Arc<Cluster> {
     })
 }
 
-impl Memory for Share {
+/// What the watch of a client may use.
+#[derive(Debug)]
+pub(crate) struct WatchBudget {
+    pub(crate) memory: Share,
+    pub(crate) quotas: Arc<Quotas>,
+    /// The name of the client's credential. Without one, its rates have no limit.
+    pub(crate) credential: Option<Arc<str>>,
+}
+
+impl Budget for WatchBudget {
     fn resize(&mut self, bytes: usize) -> bool {
-        self.set(bytes)
+        self.memory.set(bytes)
+    }
+
+    fn admit(&self) -> bool {
+        let credential = self.credential.as_ref();
+        credential.is_none_or(|name| self.quotas.admit(name).is_ok())
+    }
+
+    fn charge(&self, bytes: usize) {
+        if let Some(name) = &self.credential {
+            self.quotas.charge_bytes(name, bytes);
+        }
     }
 }

@@ -95,9 +95,14 @@ fn watchers_of_one_key_share_their_reads_and_leave_nothing_behind() {
     }
     // Each of three replicas notifies. Each first pull and a slow machine may add some checks.
     assert!((5..50).contains(&reads()), "{}", reads());
+    assert_eq!(metric(&cluster, 0, "quorate_http_watches "), 100);
     drop(streams);
     until("the nodes to have no listeners", || {
-        let gauges = ["quorate_news_pulls ", "quorate_news_bytes "];
+        let gauges = [
+            "quorate_http_watches ",
+            "quorate_news_pulls ",
+            "quorate_news_bytes ",
+        ];
         (0..3).all(|at| gauges.iter().all(|name| metric(&cluster, at, name) == 0))
     });
 }
@@ -112,7 +117,8 @@ fn a_watch_ends_if_its_values_exceed_the_budget_of_its_client() {
         cluster.put(0, &format!("b/keys/{number}"), &"x".repeat(60_000));
     }
     stream.until("event: problem");
-    assert!(stream.until("data: {").contains("watch fewer keys"));
+    assert!(stream.until("data: {").contains(r#""status":503"#));
+    assert_eq!(metric(&cluster, 0, "quorate_http_watches_failed_total "), 1);
     // Other requests of the client go on, and so do smaller watches.
     assert_eq!(cluster.get(0, "b/keys/1").status, 200);
     Stream::open(&cluster, 0, "b/keys?prefix=1", "").until("event: ready");

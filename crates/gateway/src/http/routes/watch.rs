@@ -35,6 +35,7 @@ use crate::http::request::key_path::{KeyPath, bounded};
 use crate::http::request::params;
 use crate::http::response::answers::EVENT_STREAM;
 use crate::http::response::memory::ResponseMemory;
+use crate::shared::connections::OpenWatch;
 use crate::shared::news::TOKEN_CHECK_INTERVAL;
 
 /// How long the response waits for the first event. A problem within this time gets an HTTP status.
@@ -89,9 +90,11 @@ async fn respond(
         gateway.charge_requests(sessions.len())?;
         watch.resume(sessions).await;
     }
+    let open = OpenWatch::new(parts.extensions.get().cloned().unwrap_or_default());
     let first = timeout(FIRST_EVENT_TIME, watch.next()).await.ok();
     let events = Events {
-        next: first.transpose()?,
+        next: first.transpose().inspect_err(|_| open.count_failure())?,
+        open,
         watch,
         bucket,
         gateway: gateway.clone(),
@@ -103,6 +106,7 @@ async fn respond(
         Some(match events.next_chunk().await? {
             Ok(chunk) => (chunk, Some(events)),
             Err(problem) => {
+                events.open.count_failure();
                 // `EventSource` always reconnects.
                 let retry_ms = if problem.is_transient() {
                     1_000
@@ -155,13 +159,19 @@ fn sessions_of(headers: &HeaderMap) -> Option<Vec<(String, Bytes)>> {
 
 impl From<WatchError> for Problem {
     fn from(error: WatchError) -> Problem {
-        Refusal::from(error).into()
+        let is_transient = error == WatchError::NoMemory;
+        let problem = Problem::from(Refusal::from(error));
+        match is_transient {
+            true => Problem::new(ProblemKind::Overloaded, problem.detail()),
+            false => problem,
+        }
     }
 }
 
 /// The stream of one client.
 struct Events {
     watch: Watch,
+    open: OpenWatch,
     /// An event that was taken from the watch, and not sent yet.
     next: Option<Event>,
     bucket: String,

@@ -59,6 +59,9 @@ fn register_connections(registry: &mut Registry, stats: &Arc<ConnectionStats>) {
         http_connections: Gauge = stats.open(), "Open HTTP connections";
         http_response_bytes: Gauge = stats.response_bytes(),
             "Bytes of HTTP responses that clients have not read yet";
+        http_watches: Gauge = stats.watches(), "Open watches of HTTP clients";
+        http_watches_failed: Counter = stats.watches_failed(),
+            "Watches that ended with a problem: too many keys, no memory, or a revoked token";
         http_connections_refused: Counter = stats.refused(),
             "HTTP connections that were closed at once, because the limit for this node or for the \
              client was reached";

@@ -59,6 +59,7 @@ pub(crate) struct Metrics {
     pub(crate) partitions: node::Partitions,
     pub(crate) health: node::Health,
     pub(crate) news: news::News,
+    pub(crate) news_refusals: news::Refusals,
     /// The series of `work` for each value of their labels.
     requests: [[Counter; OUTCOMES.len()]; OPERATIONS.len()],
     durations: Vec<Seconds>,
@@ -109,6 +110,7 @@ impl Metrics {
             partitions: node::Partitions::register(&mut registry),
             health: node::Health::register(&mut registry),
             news: news::News::register(&mut registry),
+            news_refusals: news::Refusals::register(&mut registry),
             hints_of: Mutex::default(),
             region_pairs: Mutex::default(),
             samples: Mutex::default(),

@@ -17,3 +17,12 @@ metrics! {
             "Times that a port was told that it has missed messages, and closed its subscribers";
     }
 }
+
+metrics! {
+    /// What the driver counts itself.
+    Refusals {
+        news_refused: Counter,
+            "Requests for news that were refused because too many buckets have listeners; their \
+             watches wait for timers";
+    }
+}

@@ -86,6 +86,7 @@ impl Driver {
         let refusal = if node != self.config.id {
             Refusal::NO_NODE
         } else if count.is_some_and(|count| *count >= CLIENT_REQUESTS_MAX) {
+            self.metrics.news_refusals.news_refused.inc();
             Refusal::Overloaded
         } else {
             if let Some(client) = client {
@@ -133,6 +134,9 @@ impl Driver {
             .rings
             .answers(now, layout.version(), |b| node.generation_of(b));
         for ((caller, client), answer) in answers {
+            if answer == Answer::Refused(Refusal::Overloaded) {
+                self.metrics.news_refusals.news_refused.inc();
+            }
             self.outputs.push(Output::Answer(caller, answer));
             if let Some(Entry::Occupied(mut count)) = client.map(|id| self.news_requests.entry(id))
             {
