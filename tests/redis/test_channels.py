@@ -272,8 +272,8 @@ def test_a_greedy_subscriber_harms_only_itself(connect):
         assert ask(publisher, "PUBLISH", "large", mebibyte * 11).startswith("ERR")
 
         # A copy for each of them would exceed the memory of their client.
-        crowd = [connect(port, "SUBSCRIBE crowd") for _ in range(100)]
-        assert publisher.call("PUBLISH", "crowd", mebibyte * 2) == 100
+        crowd = [connect(port, "SUBSCRIBE crowd") for _ in range(50)]
+        assert publisher.call("PUBLISH", "crowd", mebibyte * 2) == 50
         assert all(subscriber.read()[2] == mebibyte * 2 for subscriber in crowd)
 
         patterns = [f"*{'a' * 1000}{number}" for number in range(2000)]

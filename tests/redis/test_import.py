@@ -219,7 +219,7 @@ def test_a_check_lists_the_commands_that_the_port_refuses(nodes, start_valkey):
         source.read_response(push_request=True)
         target.send_command(*words)
         try:
-            target.read_response()
+            target.read_response(push_request=True)
         except redis.ResponseError:
             refused.add(" ".join(words[: 2 if words[0].isupper() else 1]).upper())
     listed = run(None, valkey.url, "--check", "-o", "json", code=1)["refused_commands"]
