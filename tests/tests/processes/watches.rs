@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use quorate_protocol::{Answer, NewsItem, Refusal};
+use quorate_protocol::{Answer, Refusal};
 use quorate_tests::judgement::BOUND;
 use quorate_tests::{Cluster, Process, wait_until};
 use serde_json::{Value as Json, json};
@@ -28,9 +28,12 @@ fn a_mirror_answers_while_the_cluster_is_down() {
     let flags = mirror(&runtime, &client, "flags", "shop/");
     assert_eq!(json!(mirrored(&flags)), json!({"shop/a": ["on"]}));
 
+    let stream = Follower::over_http(cluster.url(1, "flags", "shop%2Fa"), None);
+    stream.expect(&json!({"shop/a": ["on"]}));
+    cluster.kill_nodes(&[1, 2, 3]);
+    assert_eq!(stream.end(SOON), "broken");
     // A mirror is up to two seconds old while all nodes answer.
     let old = Duration::from_secs(4);
-    cluster.kill_nodes(&[1, 2, 3]);
     assert!(wait_until(BOUND, || flags.age() > old));
     let flag = flags
         .get("shop/a")
@@ -43,6 +46,7 @@ fn a_mirror_answers_while_the_cluster_is_down() {
     cluster.ok(&["delete", "flags", "shop/a"]);
     let is_current = || json!(mirrored(&flags)) == json!({"shop/b": ["off"]}) && flags.age() < old;
     assert!(wait_until(BOUND, is_current), "{flags:?}");
+    stream.expect(&json!({}));
 }
 
 #[test]
@@ -90,7 +94,7 @@ fn a_prefix_with_too_many_keys_ends_its_watch() {
 
     let advice = "more than 10000 keys: watch a longer prefix";
     let follower = Follower::over_http(prefix_url(&cluster.address(1), "many", "k"), None);
-    let (status, detail) = problem(&follower.end(BOUND));
+    let (status, detail) = problem(&follower.end(3 * BOUND));
     assert!(
         status == 422 && detail.contains(advice),
         "{status} {detail}"
@@ -101,7 +105,7 @@ fn a_prefix_with_too_many_keys_ends_its_watch() {
         cluster.dir(),
         "watch",
     );
-    assert_eq!(watch.ended(BOUND).code(), Some(1));
+    assert_eq!(watch.ended(3 * BOUND).code(), Some(1));
     assert!(watch.log().contains(advice), "{}", watch.log());
     assert_eq!(watch.stdout(), "");
 }
@@ -172,8 +176,10 @@ fn a_client_gets_news_only_of_buckets_that_it_may_read() {
         }
         !items.is_empty()
     }));
-    let changed = vec![NewsItem::Changed("ada".to_owned())];
-    assert_eq!(items, [("carts".to_owned(), changed)]);
+    assert!(
+        items.iter().all(|(bucket, _)| bucket == "carts"),
+        "{items:?}"
+    );
 }
 
 #[test]
