@@ -81,8 +81,7 @@ impl Routes {
         };
         let partition = match request {
             Request::List(list) => {
-                let separator = grouping.separator();
-                let is_group = separator.is_some_and(|separator| list.prefix.contains(separator));
+                let is_group = grouping.deciding_start(&list.prefix).is_some();
                 let group = is_group.then(|| partition_of(&list.bucket, &list.prefix));
                 list.partition.or(group)
             }

@@ -55,6 +55,22 @@ impl Grouping {
         }
     }
 
+    /// The start of a key that decides its group: all keys that begin with it are in this group.
+    /// `None` if longer keys that begin like this one may be in other groups.
+    #[must_use]
+    pub fn deciding_start<'a>(&self, key: &'a str) -> Option<&'a str> {
+        let length = match self {
+            Grouping::None => return None,
+            Grouping::Separator(separator) => key.find(&**separator)? + separator.len(),
+            Grouping::Tags => {
+                let (before, rest) = key.split_once('{')?;
+                let tag_length = rest.find('}').filter(|length| *length > 0)?;
+                before.len() + tag_length + 2
+            }
+        };
+        Some(&key[..length])
+    }
+
     /// The group of a key. Without groups, it is the key itself.
     #[must_use]
     pub fn group_of<'a>(&self, key: &'a str) -> Cow<'a, [u8]> {
@@ -82,6 +98,14 @@ impl Grouping {
 mod tests {
     use super::*;
     use crate::redis::to_text;
+
+    #[test]
+    fn a_whole_tag_decides_the_group_of_all_longer_keys() {
+        let start = |key| Grouping::Tags.deciding_start(key);
+        assert_eq!(start("x{a}{b}:1"), Some("x{a}"));
+        assert_eq!(start("}{{a}}"), Some("}{{a}"));
+        assert_eq!(["a", "{a", "{}{a}"].map(start), [None; 3]);
+    }
 
     #[test]
     fn a_tag_is_found_in_the_bytes_of_a_key() {

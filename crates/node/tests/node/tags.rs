@@ -3,7 +3,7 @@
 
 use quorate_crdt::redis::Reply;
 use quorate_node::Limits;
-use quorate_protocol::{Answer, Condition, KeyAnswer, Refusal};
+use quorate_protocol::{Answer, Condition, KeyAnswer, Refusal, Request};
 
 use crate::harness::*;
 
@@ -31,6 +31,19 @@ fn the_keys_of_a_tag_are_on_the_same_replicas() {
     }
     let both = batch(&[run("{ada}:cart", "GETDEL"), run("{bob}:cart", "GETDEL")]);
     assert!(c.call(0, both).why(Refusal::Impossible).contains("the tag"));
+}
+
+/// A listing of all partitions takes only a few keys of each. A watch of a tag needed many pages.
+#[test]
+fn a_listing_within_a_tag_fills_its_page_from_one_partition() {
+    let mut c = Cluster::for_redis(&["here"; 5]);
+    for number in 0..100 {
+        c.redis(0, &format!("{{ada}}:{number}"), "SET x");
+    }
+    let at = c.replicas("ada")[0];
+    let caller = c.ask(at, Request::List(list("{ada}", 100)));
+    assert_eq!(c.recipients(|_| true).len(), 1);
+    assert_eq!(c.wait_for(caller).listing().keys.len(), 100);
 }
 
 #[test]

@@ -406,9 +406,8 @@ fn range_of(list: &List) -> KeyRange {
 
 /// The start of a range whose keys all belong to one group. `None` if they may belong to several.
 fn first_key_in_one_group<'a>(range: &'a KeyRange, grouping: &Grouping) -> Option<&'a str> {
-    let (from, separator) = (str::from_utf8(&range.from).ok()?, grouping.separator()?);
-    // Without a separator, `from` may be followed by keys of other groups.
-    let end = keys::end_of(&range.from[..from.find(separator)? + separator.len()])?;
+    let from = str::from_utf8(&range.from).ok()?;
+    let end = keys::end_of(grouping.deciding_start(from)?.as_bytes())?;
     let is_within = range.to.as_ref().is_some_and(|to| **to <= *end);
     is_within.then_some(from)
 }
