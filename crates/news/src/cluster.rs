@@ -90,7 +90,9 @@ impl Cluster {
             }
         }
         let mut refusal = Refusal::NO_NODE;
-        for (candidate, _) in self.nodes().await.iter().flat_map(|nodes| &nodes.all) {
+        let (nodes, tried) = (self.nodes().await, *node);
+        let all = nodes.iter().flat_map(|nodes| &nodes.all);
+        for (candidate, _) in all.filter(|(candidate, _)| Some(*candidate) != tried) {
             refusal = match self.ask_node(*candidate, append()).await {
                 Answer::Appended(_) => {
                     *node = Some(*candidate);

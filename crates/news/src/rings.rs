@@ -162,8 +162,8 @@ impl<W> Rings<W> {
         self.is_closed = is_closed;
     }
 
-    /// Whether the rings are closed, and every listener has confirmed that it has all messages.
-    /// Three seconds after they were closed, this is true in any case.
+    /// Whether the rings are closed, and every listener has confirmed that it has all messages or
+    /// has timed out. This takes at most three seconds.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         let mut rings = self.rings[Topic::Messages as usize].values();

@@ -183,10 +183,11 @@ impl Shared {
         }
     }
 
-    /// Charges a request to the first client whose rates allow it, and returns its number.
+    /// Charges a request to the newest client whose rates allow it, and returns its number. Each
+    /// new client causes a check.
     fn admit(&self) -> Option<u64> {
         let payers = lock(&self.payers);
-        let admitted = payers.iter().find(|(_, budget)| budget.admit());
+        let admitted = payers.iter().rfind(|(_, budget)| budget.admit());
         admitted.map(|(client, _)| *client)
     }
 
@@ -259,7 +260,7 @@ impl Watches {
     /// Begins a watch. The caller has checked that its client may read the bucket.
     ///
     /// `budget` returns a new part of the client's budget. Of all clients of a key or prefix, the
-    /// oldest one pays for the values, and the oldest one within its rates pays for each request.
+    /// oldest one pays for the values, and the newest one within its rates pays for each request.
     pub fn watch<B: Budget + 'static>(
         self: &Arc<Self>,
         bucket: &str,

@@ -33,7 +33,7 @@ pub enum NewsAction {
 
 /// The two kinds of news. Each bucket has a ring for each of them, so that a port gets only what
 /// it needs, and lost changes close no subscriber.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Topic {
     /// The keys that have changed on the node. The node records them only while a port listens.

@@ -7,6 +7,7 @@ use quorate_ring::NodeId;
 
 use crate::client::Client;
 use crate::error::Error;
+use crate::routing::LinkStatus;
 
 #[doc(hidden)]
 impl Client {
@@ -40,6 +41,8 @@ impl Client {
         }
         let unknown = QuorumTimeout::unanswered(false, request.is_write());
         if let Some(link) = self.view().links.get(&node)
+            // A publisher goes on to the next node, and does not wait for another dial.
+            && !(request.is_write() && link.status() == LinkStatus::Failing)
             && let Ok(open) = link.connect(&self.shared.transport).await
             && let Ok(mut sent) = open.send(Header::default(), request)
         {

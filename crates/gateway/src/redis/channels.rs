@@ -33,14 +33,16 @@ pub(super) const CLIENT_STEPS: usize = 1 << 19;
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 /// The feed outlives the last subscription by this time, because Celery subscribes for each task.
 const LINGER_TIME: Duration = Duration::from_secs(60);
-/// How long `PUBSUB` waits for other ports. A port that has stopped is awaited for a few seconds.
+/// How long `PUBSUB` waits for other ports. A port that has stopped still counts for 3 s.
 const COUNTS_TIME: Duration = Duration::from_secs(2);
-/// The maximum size of a question, and of the answer of one port, in bytes.
+/// The maximum size of a question, and of the answer of one port, in bytes. Both take room from
+/// messages.
+const QUESTION_BYTES_MAX: usize = 64 << 10;
 const COUNTS_BYTES_MAX: usize = 1 << 20;
 /// How many questions a port asks at the same time, and how many answers it has under way.
 const QUESTIONS_MAX: usize = 16;
 const ANSWERS_MAX: usize = 64;
-/// The only count of a port whose answer would exceed its budget.
+/// A port sends this instead of its counts if they exceed its budget.
 const TOO_MANY: (Bytes, u32) = (Bytes::new(), u32::MAX);
 
 /// Whether a subscription has a pattern, its name, and the id of its connection.
@@ -246,7 +248,7 @@ impl Caller {
     ) -> Result<Reply, Error> {
         self.check_writes()?;
         let (channels, channel) = (&self.port.channels, channel_of(channel)?);
-        // A receiver may unsubscribe as soon as it has the message.
+        // Count first, because a receiver may unsubscribe as soon as it has the message.
         let (receivers, steps) = {
             let table = channels.table();
             let (receivers, steps) = table.receivers(self.database, &channel);
@@ -270,7 +272,7 @@ impl Caller {
         self.check_reads()?;
         let subcommand = arguments.option().unwrap_or_default();
         let words = arguments.rest();
-        if size_of(words) > COUNTS_BYTES_MAX {
+        if size_of(words) > QUESTION_BYTES_MAX {
             return Err(Error::OverBudget);
         }
         let names = words.iter().map(|word| channel_of(word));

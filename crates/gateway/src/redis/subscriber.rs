@@ -121,7 +121,8 @@ impl Subscriber {
 }
 
 impl Subscription {
-    /// Whether it gets a message of this database. Without a pattern, the channel must be its own.
+    /// Whether it gets a message of this database. Without a pattern, the caller has already
+    /// compared the channel.
     pub(super) fn wants(&self, database: u16, channel: &[u8], budget: &mut Budget) -> bool {
         let reads = self.subscriber.reads(database);
         let Some(pattern) = &self.pattern else {

@@ -22,7 +22,7 @@ use super::store::{Caller, name_of};
 use super::subscriber::{Paid, Subscriber, Subscription};
 use crate::shared::news::WatchBudget;
 
-/// The maximum number of subscriptions of a connection. The port removes them without a pause.
+/// The maximum number of subscriptions of a connection. The port removes them all under one lock.
 const NAMES_MAX: usize = 1 << 16;
 /// The memory for a subscription, and for each byte of a pattern.
 const NAME_BYTES: usize = 512;
@@ -146,7 +146,7 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// A new subscription, and its watches. They have passed the present values.
+    /// A new subscription, and its watches. The watches have skipped the present values.
     async fn prepare(
         &self,
         caller: &Caller,

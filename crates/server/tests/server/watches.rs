@@ -2,11 +2,14 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::common::{Cluster, plans, until};
 
 const EVENTS: (&str, &str) = ("accept", "text/event-stream");
+
+/// Less than the timer of a watcher, so that only a notification can be in time.
+const SOON: Duration = Duration::from_secs(25);
 
 /// An open watch.
 struct Stream(BufReader<TcpStream>);
@@ -14,9 +17,7 @@ struct Stream(BufReader<TcpStream>);
 impl Stream {
     fn open(cluster: &Cluster, at: usize, path: &str, headers: &str) -> Stream {
         let mut socket = TcpStream::connect(&cluster.report.nodes[at].http).unwrap();
-        // Less than the timer of a watcher, so that only a notification can be in time.
-        let timeout = Duration::from_secs(25);
-        socket.set_read_timeout(Some(timeout)).unwrap();
+        socket.set_read_timeout(Some(SOON)).unwrap();
         // The answer to a request of HTTP/1.0 has no chunks.
         let request = format!(
             "GET /v1/buckets/{path} HTTP/1.0\r\nhost: localhost\r\naccept: text/event-stream\r\n\
@@ -28,9 +29,10 @@ impl Stream {
 
     /// Skips to the next line that contains this text, and returns the line.
     fn until(&mut self, text: &str) -> String {
-        let mut lines = (&mut self.0).lines().map(Result::unwrap);
+        let (began, lines) = (Instant::now(), (&mut self.0).lines().map(Result::unwrap));
+        let mut lines = lines.take_while(|_| began.elapsed() < SOON);
         let found = lines.find(|line| line.contains(text));
-        found.unwrap_or_else(|| panic!("the stream has ended without {text}"))
+        found.unwrap_or_else(|| panic!("the stream has no {text}"))
     }
 }
 

@@ -29,7 +29,7 @@ use super::access::Access;
 use super::backend::Readiness;
 use super::backups::BackupReport;
 use super::data_dir::shutdown_marker::ShutdownMarker;
-use super::event::{ConnectionId, Event, HttpRequest};
+use super::event::{Event, HttpRequest};
 use super::peers::gossip::LocalInfo;
 use crate::config::HttpConfig;
 use crate::host::neighbours::Neighbours;
@@ -53,7 +53,7 @@ mod warnings;
 
 use connections::Connections;
 use health::HealthLog;
-use news::Relayed;
+use news::{Puller, Relayed};
 use processes::Processes;
 use requests::{AnswerTo, LargeBatches, PendingRequests};
 use traffic::Traffic;
@@ -147,10 +147,10 @@ pub(crate) struct Driver {
     is_roster_stale: bool,
     pending: PendingRequests,
     large_batches: LargeBatches,
-    /// The news. A request of a QUIC client also names its connection.
-    rings: Rings<(Caller, Option<ConnectionId>)>,
-    /// How many requests of each QUIC client the rings hold, including abandoned ones.
-    news_requests: HashMap<ConnectionId, usize>,
+    /// The news of this node.
+    rings: Rings<(Caller, Option<Puller>)>,
+    /// How many pulls of each QUIC client the rings hold, including abandoned ones.
+    client_pulls: HashMap<Puller, usize>,
     relayed: Relayed,
     outputs: Vec<Output>,
     /// Inputs for the core that result from messages that could not be sent.
@@ -190,7 +190,7 @@ impl Driver {
         });
         let mut driver = Driver {
             rings: Rings::new(rand::random(), config.news_bytes),
-            news_requests: HashMap::new(),
+            client_pulls: HashMap::new(),
             relayed: Relayed::default(),
             is_stopping: false,
             node,

@@ -7,16 +7,21 @@ use std::time::Duration;
 use quorate_node::Output;
 use quorate_protocol::{
     Answer, Get, Header, Message, NewsAction, NewsRequest, Options, PULL_BUCKETS_MAX, Refusal,
-    Request, RequestId,
+    Request, RequestId, Topic,
 };
 use quorate_ring::NodeId;
 use tokio::sync::oneshot;
 
 use super::Driver;
 use super::requests::AnswerTo;
+use crate::run::event::ConnectionId;
 
-/// How many requests of one QUIC client the rings hold. A client has one for each watched bucket.
-const CLIENT_REQUESTS_MAX: usize = 512;
+/// How many pulls of each topic the rings hold for one QUIC client. A client has one for each
+/// watched bucket.
+const CLIENT_PULLS_MAX: usize = 512;
+
+/// A QUIC client, and the topic of its pull.
+pub(super) type Puller = (ConnectionId, Topic);
 
 /// The requests that this node has passed to other nodes for its ports.
 #[derive(Default)]
@@ -75,22 +80,24 @@ impl Driver {
             }
             (answer_to, _) => answer_to,
         };
-        let client = match answer_to {
-            AnswerTo::Client { connection, .. } if self.connections.is_client(connection) => {
-                Some(connection)
+        let client = match (&answer_to, &request.action) {
+            (AnswerTo::Client { connection, .. }, NewsAction::Pull(pull))
+                if self.connections.is_client(*connection) =>
+            {
+                Some((*connection, pull.topic))
             }
             _ => None,
         };
         let caller = self.add_uncounted(answer_to);
-        let count = client.and_then(|client| self.news_requests.get(&client));
+        let count = client.and_then(|client| self.client_pulls.get(&client));
         let refusal = if node != self.config.id {
             Refusal::NO_NODE
-        } else if count.is_some_and(|count| *count >= CLIENT_REQUESTS_MAX) {
+        } else if count.is_some_and(|count| *count >= CLIENT_PULLS_MAX) {
             self.metrics.news_refusals.news_refused.inc();
             Refusal::Overloaded
         } else {
             if let Some(client) = client {
-                *self.news_requests.entry(client).or_default() += 1;
+                *self.client_pulls.entry(client).or_default() += 1;
             }
             return self
                 .rings
@@ -138,8 +145,7 @@ impl Driver {
                 self.metrics.news_refusals.news_refused.inc();
             }
             self.outputs.push(Output::Answer(caller, answer));
-            if let Some(Entry::Occupied(mut count)) = client.map(|id| self.news_requests.entry(id))
-            {
+            if let Some(Entry::Occupied(mut count)) = client.map(|id| self.client_pulls.entry(id)) {
                 *count.get_mut() -= 1;
                 if *count.get() == 0 {
                     count.remove();
