@@ -67,7 +67,7 @@ fn the_command_prints_each_change() {
     let lines = [
         r#"{"bucket":"flags","key":"shop/a","value":"on"}"#,
         r#"{"ready":true}"#,
-        r#"{"absent":true,"key":"shop/a"}"#,
+        r#"{"absent":true,"bucket":"flags","key":"shop/a"}"#,
     ];
     printed(&table, &rows[..1]);
     printed(&json, &lines[..2]);

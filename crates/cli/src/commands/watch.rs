@@ -20,7 +20,7 @@ use crate::runtime;
 /// key or prefix, it watches the whole bucket. It fails if that has more than 10,000 keys.
 ///
 /// With -o json, values are the lines of an export. A key without a value is
-/// {"absent":true,"key":"..."}, and {"ready":true} follows the present values.
+/// {"absent":true,"bucket":"...","key":"..."}, and {"ready":true} follows the present values.
 #[derive(clap::Args)]
 pub(crate) struct Watch {
     /// The bucket
@@ -42,10 +42,16 @@ impl Watch {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         runtime::block_on(async {
             let bucket = self.cluster.connect().await?.bucket(&self.bucket);
-            let mut watch = match &self.key {
-                Some(key) => bucket.watch(key),
-                None => bucket.watch_prefix(&self.prefix),
+            let (mut watch, watched) = match &self.key {
+                Some(key) => (bucket.watch(key), format!("the key {key:?}")),
+                None => (
+                    bucket.watch_prefix(&self.prefix),
+                    format!("the keys that begin with {:?}", self.prefix),
+                ),
             };
+            if format == Format::Table {
+                output::remark(&format!("watching {watched} in bucket {:?}", self.bucket));
+            }
             let writer = Writer::start(Box::new(io::stdout()));
             let ended = loop {
                 let event = match watch.next().await {
@@ -58,8 +64,8 @@ impl Watch {
                         format!("{}\t(absent)\n", output::quoted(&key))
                     }
                     (WatchEvent::Absent(key), Format::Json) => {
-                        let line = json!({ "absent": true, "key": key }).to_string();
-                        format!("{}\n", output::escape(&line))
+                        let line = json!({ "absent": true, "bucket": self.bucket, "key": key });
+                        format!("{}\n", output::escape(&line.to_string()))
                     }
                     (WatchEvent::Ready, Format::Json) => "{\"ready\":true}\n".to_owned(),
                     (WatchEvent::Ready, Format::Table) => continue,

@@ -59,7 +59,7 @@ pub(crate) async fn on_key(
     path: KeyPath<'_>,
 ) -> Result<Response, Problem> {
     let target = path.decode()?;
-    params::at_most_one(parts.uri.query(), &[])?;
+    prefix_in(parts, &[])?;
     respond(gateway, parts, target.bucket, Target::Key(target.key)).await
 }
 
@@ -70,12 +70,19 @@ pub(crate) async fn on_keys(
     bucket: &str,
 ) -> Result<Response, Problem> {
     let bucket = bounded("bucket name", bucket, BUCKET_BYTES_MAX)?;
-    let prefix = params::at_most_one(parts.uri.query(), &["prefix"])?.unwrap_or_default();
+    let prefix = prefix_in(parts, &["prefix"])?;
     if prefix.len() > KEY_BYTES_MAX {
         let why = format!("A prefix has at most {KEY_BYTES_MAX} bytes.");
         return Err(Problem::new(ProblemKind::BadParameter, why));
     }
     respond(gateway, parts, bucket, Target::Prefix(prefix)).await
+}
+
+/// Reads the query. It may have only these parameters, although the route has others.
+fn prefix_in(parts: &Parts, known: &[&'static str]) -> Result<String, Problem> {
+    let prefix = params::at_most_one(parts.uri.query(), known);
+    let prefix = prefix.map_err(|problem| problem.within("In a watch (text/event-stream)"))?;
+    Ok(prefix.unwrap_or_default())
 }
 
 async fn respond(
