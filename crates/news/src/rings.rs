@@ -141,7 +141,7 @@ impl<W> Rings<W> {
                 Ok(()) => return self.pulls.push((waiter, pull, now)),
                 Err(refusal) => Answer::Refused(refusal),
             },
-            // The next message of this publisher must not overtake those that are still here.
+            // The next message of this publisher must not overtake its earlier ones.
             NewsAction::Append(..) if self.is_closed => return self.late_publishers.push(waiter),
             NewsAction::Append(bucket, item) => self
                 .append(now, &bucket, item)

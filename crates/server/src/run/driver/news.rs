@@ -52,7 +52,7 @@ impl Relayed {
         }
     }
 
-    /// Ends the requests to a node whose connection is lost, and those that no port waits for.
+    /// Ends the requests to a node whose connection is lost, and all abandoned requests.
     pub(super) fn end(&mut self, lost: Option<NodeId>) {
         self.requests
             .retain(|_, (node, answer_to)| Some(*node) != lost && !answer_to.is_closed());
