@@ -120,7 +120,7 @@ impl Feed {
         let _ = sources.wait_for(|all| has_all(all, true)).await;
     }
 
-    /// The nodes whose last pull has succeeded, those of this region first.
+    /// The nodes whose last pull has succeeded. The nodes of this region come first.
     #[must_use]
     pub fn reachable(&self) -> Vec<NodeId> {
         let sources = self.sources.borrow();

@@ -114,7 +114,7 @@ pub struct Watcher {
     pub(crate) forgotten: u64,
     /// When to read or forget each key.
     timers: BTreeSet<(Duration, Arc<str>)>,
-    /// How many flags there are of each time, including those of the reads under way.
+    /// The number of flags for each time. A flag counts until its read has ended.
     flags: BTreeMap<Since, usize>,
     reads: usize,
     /// The number of keys with a value.

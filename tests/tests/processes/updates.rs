@@ -27,7 +27,7 @@ const THINK: Duration = Duration::from_millis(20);
 /// How long a node may take to end after SIGTERM.
 const END_MAX: Duration = Duration::from_secs(30);
 
-/// The watched keys: some of those of the first client.
+/// The watchers follow some keys of the first client.
 const WATCHED: &str = "0-1";
 
 /// With this variable, a debug build knows only the first level.

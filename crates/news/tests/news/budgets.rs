@@ -1,4 +1,4 @@
-//! Who pays for a watcher that several clients share.
+//! The budgets of several clients that share a watcher.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

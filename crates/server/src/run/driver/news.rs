@@ -31,7 +31,7 @@ pub(super) struct Relayed {
 }
 
 impl Relayed {
-    /// The ids count down from the highest number. Those of the core are in the lower half.
+    /// The ids count down from the highest number. The core uses the lower half.
     fn insert(&mut self, node: NodeId, answer_to: oneshot::Sender<Answer>) -> RequestId {
         self.count += 1;
         let id = RequestId(u64::MAX - self.count);
