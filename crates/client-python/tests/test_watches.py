@@ -128,6 +128,15 @@ def test_the_feature_flags_of_the_guide_follow_the_cluster(
             settings.put_json(f"flags/{key}-new", False, context="none")
             until(lambda: not names["is_on"](f"{key}-new"))
 
+    def revoked() -> Iterator[dict[str, Found]]:
+        yield {}
+        raise QuorateError("the token was revoked")
+
+    names["watch"] = revoked()
+    names["follow"]()
+    with pytest.raises(RuntimeError, match="no longer updated"):
+        names["is_on"](key)
+
 
 class Cluster:
     """Three processes of nodes."""
