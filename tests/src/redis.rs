@@ -39,6 +39,13 @@ impl RedisClient {
         })
     }
 
+    /// Reads until the port closes the connection.
+    pub fn wait_for_close(&mut self) {
+        if let Err(error) = std::io::copy(&mut self.0, &mut std::io::sink()) {
+            assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
+        }
+    }
+
     /// Sends a command, and returns its reply.
     pub fn ask(&mut self, words: &[impl AsRef<[u8]>]) -> String {
         self.send(&RedisClient::encoded(words))
@@ -53,7 +60,7 @@ impl RedisClient {
     /// Reads a reply, and returns it as words with spaces between them. Numbers, errors and the
     /// lengths of lists keep their marks. A text of more than 2,000 bytes becomes its length, such
     /// as `$5000`.
-    fn reply(&mut self) -> String {
+    pub fn reply(&mut self) -> String {
         let mut line = String::new();
         assert_ne!(
             self.0.read_line(&mut line).unwrap(),

@@ -36,7 +36,7 @@ impl Watch {
     /// valid, or the prefix has more than 10,000 keys.
     pub async fn next(&mut self) -> Result<WatchEvent, Error> {
         Ok(match self.0.next().await.map_err(ended)? {
-            Event::Key(key, Some(content)) => WatchEvent::Value(entry(&key, content)?),
+            Event::Key(key, Some(shown)) => WatchEvent::Value(entry(&key, shown.content.clone())?),
             Event::Key(key, None) => WatchEvent::Absent(key.to_string()),
             Event::Ready => WatchEvent::Ready,
         })
@@ -69,7 +69,7 @@ impl Mirror {
     pub fn entries(&self) -> Result<Vec<Entry>, Error> {
         let all = self.0.inspect(|watcher| {
             let values = watcher.values();
-            let values = values.map(|(key, content)| entry(key, Arc::clone(content)));
+            let values = values.map(|(key, content)| entry(key, content.clone()));
             values.collect()
         });
         all.map_err(ended)?
@@ -165,8 +165,8 @@ impl Client {
     }
 }
 
-fn entry(key: &str, content: Arc<KeyContent>) -> Result<Entry, Error> {
-    Entry::new(key.to_owned(), Arc::unwrap_or_clone(content))
+fn entry(key: &str, content: KeyContent) -> Result<Entry, Error> {
+    Entry::new(key.to_owned(), content)
 }
 
 fn ended(error: WatchError) -> Error {

@@ -8,16 +8,17 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_protocol::KeyContent;
-
 use crate::target::Target;
-use crate::watcher::Watcher;
+use crate::watcher::{Snapshot, Watcher};
+
+/// The memory for a key that the client has got, without its name, in bytes.
+const SHOWN_KEY_BYTES: usize = 64;
 
 /// What a client of a watch gets.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
     /// The state of a key. `None` if it has no value.
-    Key(Arc<str>, Option<Arc<KeyContent>>),
+    Key(Arc<str>, Option<Arc<Snapshot>>),
     /// The events so far are the values that were present when the watch began. It comes once.
     Ready,
 }
@@ -39,6 +40,8 @@ pub struct Cursor {
     version: u64,
     /// The keys whose values the client has, with their versions.
     shown: BTreeMap<Arc<str>, u64>,
+    /// The length of their names. A slow client keeps them after the watcher has forgotten them.
+    name_bytes: usize,
     /// Keys that the watcher forgot before the client learned of their deletes.
     gone: Vec<Arc<str>>,
     /// [`Watcher::forgotten`] when `gone` was last filled.
@@ -53,14 +56,15 @@ impl Cursor {
             stage: Stage::Waiting(now),
             version: 0,
             shown: BTreeMap::new(),
+            name_bytes: 0,
             gone: Vec::new(),
             forgotten: 0,
         }
     }
 
-    /// The number of keys whose values the client has.
-    pub(crate) fn len(&self) -> usize {
-        self.shown.len()
+    /// The memory for the keys whose values the client has, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.shown.len() * SHOWN_KEY_BYTES + self.name_bytes
     }
 
     /// The next event, if there is one now.
@@ -91,11 +95,14 @@ impl Cursor {
             };
             let known = watcher.keys.get(&key);
             let found = known.and_then(|known| Some((known.content.clone()?, known.version)));
-            let is_new = match &found {
-                Some((_, version)) => self.shown.insert(key.clone(), *version) != Some(*version),
-                None => self.shown.remove(&key).is_some(),
+            let version = found.as_ref().map(|(_, version)| *version);
+            let before = match version {
+                Some(version) => self.shown.insert(key.clone(), version),
+                None => self.shown.remove(&key),
             };
-            if is_new {
+            self.name_bytes += version.map_or(0, |_| key.len());
+            self.name_bytes -= before.map_or(0, |_| key.len());
+            if version != before {
                 return Some(Event::Key(key, found.map(|(content, _)| content)));
             }
         }

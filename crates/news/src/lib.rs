@@ -13,12 +13,16 @@
 //! | [`Watcher`] | each port | Decides when to read a key or to list a prefix. |
 //! | [`Cursor`] | each port | Decides what one client of a watcher gets next. |
 //! | [`Watches`] | each port | Runs one watcher for all clients of the same key or prefix. |
+//! | [`Throttle`] | each port | Limits the time and the requests of one credential. |
 //!
 //! `Rings`, `Watcher` and `Cursor` are state machines without I/O, which the simulator runs. Their
 //! times are durations since any fixed moment. The other types need a tokio runtime.
 //!
 //! *Invariant:* a notification only causes a read. So a watcher that loses notifications is late,
 //! but never wrong.
+//!
+//! *Invariant:* a failed request changes nothing that a watcher shows. Only a get that has found no
+//! value removes a key.
 
 mod cluster;
 mod cursor;
@@ -26,6 +30,7 @@ mod feed;
 mod reads;
 mod rings;
 mod target;
+mod throttle;
 mod watcher;
 mod watches;
 
@@ -36,7 +41,8 @@ pub use cursor::{Cursor, Event};
 pub use feed::{Feed, Report};
 pub use rings::{NEWS_BYTES_DEFAULT, RingStats, Rings};
 pub use target::{Target, WATCH_KEYS_MAX, WatchError};
-pub use watcher::{Ticket, Watcher};
+pub use throttle::Throttle;
+pub use watcher::{Snapshot, Ticket, Watcher};
 pub use watches::{Budget, Watch, Watches};
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -19,6 +19,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     Answer, Get, Header, KeyAnswer, KeyContent, LIST_KEYS_DEFAULT, List, Options, Refusal, Request,
 };
+use tokio::sync::OnceCell;
 
 use crate::reads::{expires_in, found_in_session, is_same, pause};
 use crate::target::{Target, WATCH_KEYS_MAX, WatchError};
@@ -39,6 +40,17 @@ const PAGE_BYTES: u32 = 256 << 10;
 const SESSIONS_MAX: usize = 8;
 /// The memory for a key without its name, value and session, in bytes.
 const KEY_BYTES: usize = 512;
+/// The memory for a read that has no answer yet, in bytes.
+const READ_BYTES: usize = 2048;
+
+/// One state of a key. All clients of a watcher share it.
+#[derive(PartialEq, Eq, Debug)]
+pub struct Snapshot {
+    /// What the key holds.
+    pub content: KeyContent,
+    /// The content in the format of the port. The first client encodes it for all others.
+    pub encoded: OnceCell<Bytes>,
+}
 
 /// From when on the watcher may lack changes of a key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -66,7 +78,7 @@ struct Read {
 #[derive(Debug, Default)]
 pub(crate) struct Key {
     /// What the watcher shows. `None` if the key has no value.
-    pub(crate) content: Option<Arc<KeyContent>>,
+    pub(crate) content: Option<Arc<Snapshot>>,
     /// The number of its latest change. 0 if it never had a value.
     pub(crate) version: u64,
     /// What the watcher and its clients have seen.
@@ -188,14 +200,14 @@ impl Watcher {
 
     /// What a key holds, as far as the watcher knows.
     #[must_use]
-    pub fn get(&self, key: &str) -> Option<&Arc<KeyContent>> {
-        self.keys.get(key)?.content.as_ref()
+    pub fn get(&self, key: &str) -> Option<&KeyContent> {
+        Some(&self.keys.get(key)?.content.as_ref()?.content)
     }
 
     /// All keys that have a value, in their order.
-    pub fn values(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<KeyContent>)> {
+    pub fn values(&self) -> impl Iterator<Item = (&Arc<str>, &KeyContent)> {
         let keys = self.keys.iter();
-        keys.filter_map(|(name, key)| Some((name, key.content.as_ref()?)))
+        keys.filter_map(|(name, key)| Some((name, &key.content.as_ref()?.content)))
     }
 
     /// What the watcher has seen of the keys that changed last, the latest one first.
@@ -221,10 +233,10 @@ impl Watcher {
         }
     }
 
-    /// The memory for the keys and values, in bytes.
+    /// The memory for the keys, values and reads, in bytes. A key counts before it is read.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes + self.reads * READ_BYTES
     }
 
     /// When [`Watcher::next_request`] has work, if no input comes before.
@@ -321,7 +333,7 @@ impl Watcher {
         key.failures = 0;
         key.sessions.splice(..read.sessions, [session]);
         let expires_in = content.as_ref().and_then(|c| expires_in(c, clock_ms));
-        if !is_same(key.content.as_deref(), content.as_ref()) {
+        if !is_same(self.get(name), content.as_ref()) {
             self.show(&read.key, content);
         }
         let is_prefix = matches!(self.target, Target::Prefix(_));
@@ -335,7 +347,10 @@ impl Watcher {
         let bytes = KEY_BYTES
             + name.len()
             + key.sessions.iter().map(Bytes::len).sum::<usize>()
-            + key.content.as_ref().map_or(0, |content| content.bytes());
+            + key
+                .content
+                .as_ref()
+                .map_or(0, |shown| shown.content.bytes());
         let before = std::mem::replace(&mut key.bytes, bytes);
         self.bytes = self.bytes + bytes - before;
         self.set_timer(name, timers.into_iter().flatten().min());
@@ -348,7 +363,9 @@ impl Watcher {
         let version = self.version;
         let key = self.key(name);
         key.differs_since = None;
-        let before = std::mem::replace(&mut key.content, content.map(Arc::new));
+        let encoded = OnceCell::new();
+        let snapshot = content.map(|content| Arc::new(Snapshot { content, encoded }));
+        let before = std::mem::replace(&mut key.content, snapshot);
         let version_before = std::mem::replace(&mut key.version, version);
         self.present -= usize::from(before.is_some());
         self.changes.remove(&version_before);
@@ -420,7 +437,7 @@ impl Watcher {
         let known = known.map(|(name, _)| name.to_string());
         let known = known.take_while(|name| next.as_ref().is_none_or(|last| name <= last));
         for name in known.chain(page.keys().cloned()).collect::<BTreeSet<_>>() {
-            if !is_same(self.get(&name).map(|shown| &**shown), page.get(&name)) {
+            if !is_same(self.get(&name), page.get(&name)) {
                 self.flag(&name, self.checked, now);
                 self.key(&name).differs_since.get_or_insert(now);
             }
@@ -448,7 +465,9 @@ impl Watcher {
     /// Makes sure that a read of the key begins at this time, or after the read under way.
     fn flag(&mut self, name: &str, since: Since, read_at: Duration) {
         if !self.keys.contains_key(name) {
-            self.keys.insert(name.into(), Key::default());
+            let key = self.keys.entry(name.into()).or_default();
+            key.bytes = KEY_BYTES + name.len();
+            self.bytes += key.bytes;
         }
         let key = self.key(name);
         let before = key.flag;

@@ -19,14 +19,18 @@ use crate::cursor::{Cursor, Event};
 use crate::feed::{Feed, Report};
 use crate::reads::{found_in_session, pause};
 use crate::target::{Target, WatchError};
+use crate::throttle::Throttle;
 use crate::watcher::{SESSION_PATIENCE, Watcher};
 use crate::{Task, lock};
 
 /// How many requests the watchers of a port have under way. After a gap, all of them want to read.
 const REQUESTS_MAX: usize = 64;
-/// The memory for a watch, and for each key that its client has got, in bytes.
+/// The memory for a watch, in bytes.
 const WATCH_BYTES: usize = 2048;
-const SHOWN_KEY_BYTES: usize = 64;
+/// The steps for a notification of one watcher, with the read that it begins.
+const NOTIFY_STEPS: usize = 4096;
+/// The steps for looking up one prefix of a changed key.
+const LOOKUP_STEPS: usize = 64;
 
 /// What a client may use. Each value has a part of the client's memory, which is freed with it.
 /// The defaults set no limit.
@@ -36,13 +40,18 @@ pub trait Budget: Debug + Send + Sync {
         true
     }
 
-    /// Charges one request. Returns false if the client's rates do not allow one now.
+    /// Charges one request. Returns false if the client may not send one now.
     fn admit(&self) -> bool {
         true
     }
 
     /// Charges the bytes of an answer.
     fn charge(&self, _bytes: usize) {}
+
+    /// The throttle for the client's requests.
+    fn throttle(&self) -> Option<&Arc<Throttle>> {
+        None
+    }
 }
 
 impl Budget for () {}
@@ -130,25 +139,16 @@ impl Bucket {
         }
     }
 
-    fn on_report(&self, now: Duration, report: &Report) {
-        let all = self.keys.values().chain(self.prefixes.values());
-        let items = match report {
-            Report::Items(_, _, items) => items,
-            Report::Gap(_) => return all.for_each(|r| r.shared.input(|w| w.on_gap(now))),
-            Report::ClusterChanged => {
-                return all.for_each(|r| r.shared.input(|w| w.check_soon(now)));
-            }
+    /// The watchers of a key. `None` stands for all keys.
+    fn watchers_of(&self, key: Option<&str>) -> Vec<Arc<Shared>> {
+        let shared = |running: &Running| Arc::clone(&running.shared);
+        let Some(key) = key else {
+            let all = self.keys.values().chain(self.prefixes.values());
+            return all.map(shared).collect();
         };
-        for item in items {
-            let NewsItem::Changed(key) = item else {
-                continue;
-            };
-            let lengths = (0..=key.len()).take_while(|_| !self.prefixes.is_empty());
-            let prefixes = lengths.filter_map(|length| self.prefixes.get(key.get(..length)?));
-            for running in prefixes.chain(self.keys.get(key)) {
-                running.shared.input(|watcher| watcher.notify(now, key));
-            }
-        }
+        let lengths = (0..=key.len()).take_while(|_| !self.prefixes.is_empty());
+        let prefixes = lengths.filter_map(|length| self.prefixes.get(key.get(..length)?));
+        prefixes.chain(self.keys.get(key)).map(shared).collect()
     }
 }
 
@@ -183,22 +183,30 @@ impl Shared {
         }
     }
 
-    /// Charges a request to the newest client whose rates allow it, and returns its number. Each
-    /// new client causes a check.
-    fn admit(&self) -> Option<u64> {
+    /// Charges a request to the newest client that may send it, because each new client causes a
+    /// check. Prefers a client that need not wait. Returns its number and its throttle.
+    fn admit(&self) -> Option<(u64, Option<Arc<Throttle>>)> {
         let payers = lock(&self.payers);
-        let admitted = payers.iter().rfind(|(_, budget)| budget.admit());
-        admitted.map(|(client, _)| *client)
+        let (client, budget) = [false, true].into_iter().find_map(|is_busy| {
+            payers.iter().rfind(|(_, budget)| {
+                budget.throttle().is_some_and(|own| own.is_busy()) == is_busy && budget.admit()
+            })
+        })?;
+        Some((*client, budget.throttle().cloned()))
     }
 
     async fn ask(&self, reader: &Reader, header: Header, request: Request) -> Answer {
         let gate = self.gate.lock().await;
         let mut failures = 0;
-        let client = loop {
+        let (client, throttle) = loop {
             match self.admit() {
-                Some(client) => break client,
+                Some(admitted) => break admitted,
                 None => sleep(pause(&mut failures)).await,
             }
+        };
+        let _own_permit = match &throttle {
+            Some(throttle) => Some(throttle.request().await),
+            None => None,
         };
         let _permit = reader.permits.acquire().await;
         drop(gate);
@@ -215,12 +223,13 @@ impl Shared {
         loop {
             let wake_at = {
                 let mut watcher = lock(&self.watcher);
-                self.charge(watcher.bytes())?;
                 while let Some((ticket, header, request)) = watcher.next_request(reader.now()) {
                     let (own, reader) = (Arc::clone(self), Arc::clone(reader));
                     requests
                         .spawn(async move { (ticket, own.ask(&reader, header, request).await) });
                 }
+                // An error aborts the new requests before they are sent.
+                self.charge(watcher.bytes())?;
                 watcher.wake_at().map(|at| reader.origin + at)
             };
             let timer = sleep_until(wake_at.unwrap_or(reader.origin));
@@ -323,9 +332,34 @@ impl Watches {
     }
 
     async fn pass_on(self: Arc<Self>, bucket: String, mut reports: mpsc::Receiver<Report>) {
+        let throttle = Throttle::default();
         while let Some(report) = reports.recv().await {
-            if let Some(bucket) = lock(&self.buckets).get(&bucket) {
-                bucket.on_report(self.reader.now(), &report);
+            let keys: Vec<Option<&str>> = match &report {
+                Report::Items(_, _, items) => {
+                    let keys = items.iter().filter_map(|item| match item {
+                        NewsItem::Changed(key) => Some(key.as_str()),
+                        _ => None,
+                    });
+                    keys.map(Some).collect()
+                }
+                Report::Gap(_) | Report::ClusterChanged => vec![None],
+            };
+            for key in keys {
+                throttle.admit(key.map_or(0, str::len) * LOOKUP_STEPS).await;
+                let watchers = lock(&self.buckets).get(&bucket).map(|b| b.watchers_of(key));
+                for shared in watchers.unwrap_or_default() {
+                    throttle.admit(NOTIFY_STEPS).await;
+                    // No client pays for a watcher that has ended.
+                    if shared.progress.borrow().is_some() {
+                        continue;
+                    }
+                    let now = self.reader.now();
+                    shared.input(|watcher| match (key, &report) {
+                        (Some(key), _) => watcher.notify(now, key),
+                        (None, Report::Gap(_)) => watcher.on_gap(now),
+                        (None, _) => watcher.check_soon(now),
+                    });
+                }
             }
         }
     }
@@ -365,14 +399,24 @@ impl Watch {
     /// # Errors
     /// If the watch has ended.
     pub fn try_next(&mut self) -> Result<Option<Event>, WatchError> {
-        if !self
-            .memory
-            .resize(WATCH_BYTES + self.cursor.len() * SHOWN_KEY_BYTES)
-        {
-            return Err(WatchError::NoMemory);
-        }
+        self.reserve()?;
         let watcher = self.shared.watcher_for(self.client)?;
         Ok(self.cursor.next(&watcher))
+    }
+
+    /// Takes the memory for the watch itself. Each request for an event does this, too.
+    ///
+    /// # Errors
+    /// If the budget does not allow it.
+    pub fn reserve(&mut self) -> Result<(), WatchError> {
+        let has_room = self.memory.resize(WATCH_BYTES + self.cursor.bytes());
+        has_room.then_some(()).ok_or(WatchError::NoMemory)
+    }
+
+    /// Whether other clients get the same events.
+    #[must_use]
+    pub fn is_shared(&self) -> bool {
+        lock(&self.shared.payers).len() > 1
     }
 
     /// Looks at the present values.

@@ -26,6 +26,7 @@ mod machines;
 mod membership;
 mod operations;
 mod redis;
+mod redis_channels;
 mod redis_copies;
 mod redis_hostile;
 mod redis_keys;

@@ -20,7 +20,7 @@ use crate::common::start_redis;
 const GROWTH_MIB_MAX: u64 = 500;
 
 /// The most memory that the first node has had, in MiB.
-fn peak_mib(cluster: &mut Cluster) -> u64 {
+pub(crate) fn peak_mib(cluster: &mut Cluster) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.node(1).id())).unwrap();
     let line = status
         .lines()

@@ -3,12 +3,13 @@
 use std::fs;
 use std::time::Duration;
 
+use quorate_client::WatchEvent;
 use quorate_protocol::{Answer, Refusal};
 use quorate_tests::judgement::BOUND;
-use quorate_tests::{Cluster, Process, wait_until};
+use quorate_tests::{Cluster, Process, RedisClient, wait_until};
 use serde_json::{Value as Json, json};
 
-use crate::common::start_gateway;
+use crate::common::{start_gateway, start_redis};
 use crate::followers::{Follower, SOON, connect, mirror, mirrored, prefix_url, pull};
 
 /// The status and the detail of a problem document.
@@ -205,4 +206,49 @@ fn a_stream_reports_a_drop_and_is_closed_when_its_port_stops() {
     for follower in &followers {
         assert_eq!(follower.end(SOON), "closed");
     }
+}
+
+#[test]
+fn a_watch_ends_with_503_if_its_node_is_cut_off() {
+    let (mut cluster, addresses) = start_redis(3, &[]);
+    cluster.ok(&["put", "carts", "ada", "milk"]);
+    let stream = Follower::over_http(cluster.url(1, "carts", "ada"), None);
+    stream.expect(&json!({"ada": ["milk"]}));
+    let mut subscriber = RedisClient::connect(&addresses[0]);
+    let mut subscribe = || subscriber.ask(&["SUBSCRIBE", "__keyspace@0__:k"]);
+    assert!(wait_until(SOON, || subscribe().ends_with(":1")));
+    cluster.kill_nodes(&[2, 3]);
+
+    // The first stream ends, and the next one does not begin.
+    assert!(
+        wait_until(SOON, || stream.got().ends.len() > 1),
+        "{stream:?}"
+    );
+    assert!(stream.got().ends.iter().all(|end| problem(end).0 == 503));
+    subscriber.wait_for_close();
+}
+
+#[test]
+fn a_watch_reports_no_absence_while_all_primaries_are_away() {
+    let mut cluster = Cluster::start(5);
+    let (runtime, client) = connect(cluster.client_config());
+    let (bucket, keys) = (client.bucket("b"), (0..100).map(|n| format!("k{n}")));
+    for key in keys.clone() {
+        let put = || runtime.block_on(bucket.put(&key, "v").w(3).pw(3).into_future());
+        assert!(wait_until(BOUND, || put().is_ok()));
+    }
+    let all = mirror(&runtime, &client, "b", "k");
+    cluster.kill_nodes(&[3, 4, 5]);
+    runtime.block_on(async {
+        let mut watches = tokio::task::JoinSet::new();
+        let of_keys = keys.map(|key| bucket.watch(key));
+        for mut watch in of_keys.chain([bucket.watch_prefix("")]) {
+            let first = async move { watch.next().await.unwrap() };
+            watches.spawn(tokio::time::timeout(Duration::from_secs(5), first));
+        }
+        for event in watches.join_all().await.into_iter().flatten() {
+            assert!(matches!(event, WatchEvent::Value(_)), "{event:?}");
+        }
+    });
+    assert_eq!(mirrored(&all).len(), 100);
 }

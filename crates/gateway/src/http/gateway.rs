@@ -19,7 +19,7 @@ use super::response::{degraded, explain};
 use crate::shared::access::{RestrictedBackend, Sender};
 use crate::shared::backend::Backend;
 use crate::shared::limits::Limits;
-use crate::shared::news::{WatchBudget, cluster_of};
+use crate::shared::news::{Account, Accounts, cluster_of};
 use crate::shared::quotas::Quotas;
 use crate::shared::shares::{Client, Share, Shares};
 
@@ -36,8 +36,7 @@ pub(crate) struct Gateway {
     /// The memory for responses, over all connections.
     responses: Arc<Shares>,
     watches: Arc<Watches>,
-    /// The memory for watches. It is separate, because they last and must not crowd out responses.
-    watched: Arc<Shares>,
+    accounts: Arc<Accounts>,
 }
 
 /// Tells a response without an end that its port closes. It is an extension of the request.
@@ -81,7 +80,7 @@ impl Gateway {
     pub(crate) fn new(backend: Arc<dyn Backend>, limits: Limits) -> Gateway {
         Gateway {
             watches: Watches::new(cluster_of(&backend)),
-            watched: limits.responses(),
+            accounts: Arc::new(Accounts::new(&limits)),
             backend: RestrictedBackend::new(backend, limits.requests()),
             in_flight: limits.bodies(),
             quotas: Quotas::new(&limits),
@@ -109,11 +108,6 @@ impl Gateway {
         charged.map_err(|exceeded| Problem::too_many_requests(credential, exceeded))
     }
 
-    /// Whether the client has sent a token.
-    pub(crate) fn has_credential(&self) -> bool {
-        self.credential.is_some()
-    }
-
     /// Charges one request, once the rate of the client's credential allows it.
     pub(crate) async fn wait_for_quota(&self) {
         if let Some(credential) = &self.credential {
@@ -121,14 +115,11 @@ impl Gateway {
         }
     }
 
-    /// Begins a watch within the budget of the client of this request.
-    pub(crate) fn watch(&self, parts: &Parts, bucket: &str, target: Target) -> Watch {
-        let client = parts.extensions.get::<Client>().copied();
-        self.watches.watch(bucket, target, || WatchBudget {
-            memory: self.watched.share(client),
-            quotas: Arc::clone(&self.quotas),
-            credential: self.credential.clone(),
-        })
+    /// Begins a watch within the budget of the client. Also returns the client's account.
+    pub(crate) fn watch(&self, bucket: &str, target: Target) -> (Watch, Account) {
+        let account = self.accounts.of(&self.backend);
+        let budget = || account.budget(&self.backend, &self.quotas);
+        (self.watches.watch(bucket, target, budget), account)
     }
 
     /// A share of the memory for bodies, for the client of this request.

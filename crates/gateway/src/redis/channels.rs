@@ -1,18 +1,18 @@
-//! The subscriptions of a port, `PUBLISH` and `PUBSUB`.
+//! The feed of a port, `PUBLISH` and `PUBSUB`.
 //!
 //! While a port has subscribers, it pulls the messages of all databases from all nodes. One task
-//! passes them to the queues of the subscribers. It also answers the questions of `PUBSUB`, which
+//! passes them to the backlogs of the tenants. It also answers the questions of `PUBSUB`, which
 //! travel like messages.
 
-use std::collections::btree_map::Range;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_news::{Cluster, Feed, Report, Watches};
+use futures_util::future::join_all;
+use quorate_news::{Cluster, Feed, Report, Throttle, Watches};
 use quorate_protocol::{Answer, NewsAction, NewsItem, Refusal, Subscriptions, Topic};
-use quorate_redis::{Arguments, Budget, DATABASES, Error, Pattern, Reply};
+use quorate_redis::{Arguments, Budget, DATABASES, Error, Reply};
 use quorate_ring::NodeId;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -22,13 +22,14 @@ use super::Port;
 use super::budget::{Pace, size_of};
 use super::databases::bucket_of;
 use super::errors::error_of_refusal;
+use super::keyspace::database_in;
 use super::store::{Caller, random};
-use super::subscriber::{Paid, Subscription};
+use super::tenants::{Counts, Tenants};
+use crate::shared::limits::Limits;
+use crate::shared::news::Accounts;
 
 /// The longest name of a channel, in bytes. The channel of the longest key fits.
 const NAME_BYTES_MAX: usize = 2 << 10;
-/// The steps for the patterns of one client and one message. They take about a millisecond.
-pub(super) const CLIENT_STEPS: usize = 1 << 19;
 /// How long a command waits for the feed or for a watch. A silent node delays them by 4 s.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 /// The feed outlives the last subscription by this time, because Celery subscribes for each task.
@@ -39,30 +40,27 @@ const COUNTS_TIME: Duration = Duration::from_secs(2);
 /// messages.
 const QUESTION_BYTES_MAX: usize = 64 << 10;
 const COUNTS_BYTES_MAX: usize = 1 << 20;
-/// How many questions a port asks at the same time, and how many answers it has under way.
+/// How many questions a port asks at the same time, and how many answers it has under way for
+/// each database.
 const QUESTIONS_MAX: usize = 16;
 const ANSWERS_MAX: usize = 64;
 /// A port sends this instead of its counts if they exceed its budget.
 const TOO_MANY: (Bytes, u32) = (Bytes::new(), u32::MAX);
 
-/// Whether a subscription has a pattern, its name, and the id of its connection.
-pub(super) type Key = (bool, Bytes, i64);
-/// Sorts after all channels, and before all patterns.
-pub(super) const FIRST_PATTERN: Key = (true, Bytes::new(), 0);
-type Counts = Vec<(Bytes, u32)>;
-
 /// The channels of a port.
 pub(super) struct Channels {
     cluster: Arc<Cluster>,
     pub(super) watches: Arc<Watches>,
+    pub(super) accounts: Accounts,
     /// Lock order: this lock comes before that of a queue.
     table: Mutex<Table>,
     askers: Semaphore,
+    /// Limits the time for answering questions.
+    answering: Throttle,
 }
 
-#[derive(Default)]
 pub(super) struct Table {
-    pub(super) all: BTreeMap<Key, Subscription>,
+    pub(super) tenants: Tenants,
     /// The feed, and when it was last needed.
     feed: Option<(Arc<Feed>, Instant)>,
     /// Where the answers to the questions of this port go.
@@ -83,11 +81,17 @@ fn no_node() -> Error {
 }
 
 impl Channels {
-    pub(super) fn new(cluster: Arc<Cluster>) -> Channels {
+    pub(super) fn new(cluster: Arc<Cluster>, limits: &Limits) -> Channels {
         Channels {
             watches: Watches::new(Arc::clone(&cluster)),
             cluster,
-            table: Mutex::default(),
+            accounts: Accounts::new(limits),
+            table: Mutex::new(Table {
+                tenants: Tenants::new(limits.response_memory_max() / 4),
+                feed: None,
+                questions: HashMap::new(),
+            }),
+            answering: Throttle::default(),
             askers: Semaphore::new(QUESTIONS_MAX),
         }
     }
@@ -95,77 +99,6 @@ impl Channels {
     pub(super) fn table(&self) -> MutexGuard<'_, Table> {
         // Nothing panics under this lock.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Table {
-    fn of_channel(&self, name: &Bytes) -> Range<'_, Key, Subscription> {
-        let key = |id| (false, name.clone(), id);
-        self.all.range(key(0)..=key(i64::MAX))
-    }
-
-    /// The subscriptions that get a message, and the steps that the search has taken.
-    fn receivers(&self, database: u16, channel: &Bytes) -> (Vec<&Subscription>, usize) {
-        let (mut budgets, full) = (HashMap::new(), Budget::of_steps(CLIENT_STEPS));
-        let all = self
-            .of_channel(channel)
-            .chain(self.all.range(FIRST_PATTERN..));
-        let found = Vec::from_iter(all.map(|(_, one)| one).filter(|one| {
-            let budget = budgets.entry(one.subscriber.client).or_insert(full);
-            one.wants(database, channel, budget)
-        }));
-        let steps = budgets.values().map(|left| CLIENT_STEPS - left.steps());
-        let steps = steps.sum::<usize>() + found.len() * 4 * Budget::STEPS_PER_ITEM;
-        (found, steps)
-    }
-
-    /// Counts the subscribers that may read a database.
-    fn count(&self, db: u16, about: &Subscriptions, budget: &mut Budget) -> Result<Counts, Error> {
-        let (ranges, pattern): (Vec<_>, &[u8]) = match about {
-            Subscriptions::Named(all) => (all.iter().map(|n| self.of_channel(n)).collect(), b"*"),
-            Subscriptions::Matching(pattern) => (vec![self.all.range(..FIRST_PATTERN)], pattern),
-            Subscriptions::Patterns => (vec![self.all.range(FIRST_PATTERN..)], b"*"),
-        };
-        let (pattern, mut counts) = (Pattern::new(pattern, budget)?, Counts::new());
-        for (_, one) in ranges.into_iter().flatten() {
-            budget.spend_steps(Budget::STEPS_PER_NAME)?;
-            match counts.last_mut() {
-                _ if !one.subscriber.reads(db) => {}
-                Some((last, count)) if *last == one.name => *count += 1,
-                _ if pattern.matches(&one.name, budget)? => {
-                    budget.spend_bytes(Reply::BYTES + one.name.len())?;
-                    counts.push((one.name.clone(), 1));
-                }
-                _ => {}
-            }
-        }
-        Ok(counts)
-    }
-
-    /// Handles an item of the feed. Returns the steps for that, and the answer to a question.
-    fn take(&self, database: u16, item: NewsItem) -> (usize, Option<NewsItem>) {
-        match item {
-            NewsItem::Message { channel, payload } => {
-                let (receivers, steps) = self.receivers(database, &channel);
-                let mut paid = Paid::new();
-                for one in receivers {
-                    one.send(&channel, &payload, &mut paid);
-                }
-                return (steps, None);
-            }
-            NewsItem::Question { id, about } => {
-                let mut budget = Budget::new(COUNTS_BYTES_MAX);
-                let counts = self.count(database, &about, &mut budget);
-                let counts = counts.unwrap_or_else(|_| vec![TOO_MANY]);
-                return (budget.steps_spent(), Some(NewsItem::Counts { id, counts }));
-            }
-            NewsItem::Counts { id, counts } => {
-                // The asker may have stopped waiting.
-                let _ = self.questions.get(&id).map(|asker| asker.send(counts));
-            }
-            NewsItem::Changed(_) => {}
-        }
-        (0, None)
     }
 }
 
@@ -193,9 +126,23 @@ fn database_of(bucket: &str) -> Option<u16> {
     (0..DATABASES).find(|database| bucket_of(*database) == bucket)
 }
 
+/// Answers a question of `PUBSUB` at the node that has passed it on.
+async fn answer(port: Arc<Port>, node: NodeId, database: u16, id: u64, about: Subscriptions) {
+    let (channels, mut budget) = (&port.channels, Budget::new(COUNTS_BYTES_MAX));
+    channels.answering.admit(0).await;
+    let counts = channels
+        .table()
+        .tenants
+        .count(database, &about, &mut budget);
+    channels.answering.charge(budget.steps_spent());
+    let counts = counts.unwrap_or_else(|_| vec![TOO_MANY]);
+    let append = NewsAction::Append(bucket_of(database), NewsItem::Counts { id, counts });
+    channels.cluster.ask_node(node, append).await;
+}
+
 /// Handles the reports of a feed, until the feed or the port is dropped.
 async fn pass_on(port: Weak<Port>, mut reports: mpsc::Receiver<Report>) {
-    let (mut pace, mut answers) = (Pace::default(), JoinSet::new());
+    let (mut pace, mut answers) = (Pace::default(), HashMap::<u16, JoinSet<()>>::new());
     while let Some(report) = timeout(PATIENCE, reports.recv()).await.transpose()
         && let Some(port) = port.upgrade()
     {
@@ -205,21 +152,30 @@ async fn pass_on(port: Weak<Port>, mut reports: mpsc::Receiver<Report>) {
                 let Some(database) = database_of(&bucket) else {
                     continue;
                 };
+                let answers = answers.entry(database).or_default();
                 for item in items {
                     while answers.try_join_next().is_some() {}
-                    let bytes = item.bytes();
-                    let (steps, answer) = channels.table().take(database, item);
-                    if let Some(answer) = answer.filter(|_| answers.len() < ANSWERS_MAX) {
-                        let cluster = Arc::clone(&channels.cluster);
-                        let append = NewsAction::Append(bucket.clone(), answer);
-                        answers.spawn(async move { cluster.ask_node(node, append).await });
+                    let mut steps = item.bytes();
+                    match item {
+                        NewsItem::Message { channel, payload } => {
+                            steps += channels.table().tenants.enqueue(database, channel, payload);
+                        }
+                        NewsItem::Question { id, about } if answers.len() < ANSWERS_MAX => {
+                            answers.spawn(answer(Arc::clone(&port), node, database, id, about));
+                        }
+                        NewsItem::Counts { id, counts } => {
+                            // The asker may have stopped waiting.
+                            let table = channels.table();
+                            let _ = table.questions.get(&id).map(|asker| asker.send(counts));
+                        }
+                        NewsItem::Question { .. } | NewsItem::Changed(_) => {}
                     }
-                    pace.spend(bytes + steps).await;
+                    pace.spend(steps).await;
                 }
             }
             Ok(Report::Gap(bucket)) => {
                 let (table, database) = (channels.table(), database_of(&bucket));
-                let all = table.all.values().map(|one| &one.subscriber);
+                let all = table.tenants.subscribers();
                 let all = all.filter(|one| database.is_some_and(|database| one.reads(database)));
                 let why = "messages may be lost, because a node has crashed or was out of reach";
                 let closed = all.map(|one| one.close(Error::Unavailable, why));
@@ -229,9 +185,9 @@ async fn pass_on(port: Weak<Port>, mut reports: mpsc::Receiver<Report>) {
             }
             Ok(Report::ClusterChanged) | Err(_) => {}
         }
-        let Table { all, feed, .. } = &mut *channels.table();
+        let Table { tenants, feed, .. } = &mut *channels.table();
         match feed {
-            Some((_, needed_at)) if !all.is_empty() => *needed_at = Instant::now(),
+            Some((_, needed_at)) if !tenants.is_empty() => *needed_at = Instant::now(),
             _ => drop(feed.take_if(|(_, needed_at)| needed_at.elapsed() > LINGER_TIME)),
         }
     }
@@ -248,15 +204,27 @@ impl Caller {
     ) -> Result<Reply, Error> {
         self.check_writes()?;
         let (channels, channel) = (&self.port.channels, channel_of(channel)?);
+        let database = database_in(&channel).unwrap_or(self.database);
+        if database != self.database {
+            let mut there = self.clone();
+            there.database = database;
+            there.check_writes()?;
+        }
         // Count first, because a receiver may unsubscribe as soon as it has the message.
-        let (receivers, steps) = {
-            let table = channels.table();
-            let (receivers, steps) = table.receivers(self.database, &channel);
-            (receivers.len(), steps)
-        };
-        pace.spend(steps + payload.len()).await;
+        let (throttle, mut receivers) = (channels.accounts.of(&self.backend).throttle, 0);
+        let tenants = channels.table().tenants.candidates(database, &channel);
+        for payer in tenants {
+            throttle.admit(0).await;
+            let (count, steps) = channels
+                .table()
+                .tenants
+                .receivers(&payer, database, &channel);
+            throttle.charge(steps);
+            receivers += count;
+        }
+        pace.spend(payload.len()).await;
         let payload = Bytes::copy_from_slice(payload);
-        let (bucket, message) = (self.bucket(), NewsItem::Message { channel, payload });
+        let (bucket, message) = (bucket_of(database), NewsItem::Message { channel, payload });
         match channels.cluster.publish(node, &bucket, &message).await {
             Ok(()) => Ok(Reply::count(receivers)),
             Err(Answer::Refused(why)) if why == Refusal::NO_NODE => Err(no_node()),
@@ -267,7 +235,7 @@ impl Caller {
         }
     }
 
-    /// `PUBSUB`. It counts the subscribers that may read the caller's database.
+    /// `PUBSUB`. It shows only the names of databases that the caller may read.
     pub(super) async fn pubsub(&self, mut arguments: Arguments<'_>) -> Result<Reply, Error> {
         self.check_reads()?;
         let subcommand = arguments.option().unwrap_or_default();
@@ -283,7 +251,7 @@ impl Caller {
             ("numpat", 0) => Subscriptions::Patterns,
             _ => return Err(Error::unknown_subcommand("PUBSUB", &subcommand)),
         };
-        let counts = self.ask_ports(&about).await?;
+        let counts = self.ask_databases(&about).await?;
         let count = |name| Reply::count(counts.get(name).copied().unwrap_or(0));
         let pairs = words.iter().map(|w| [Reply::Bulk(w.clone()), count(w)]);
         Ok(match about {
@@ -295,18 +263,54 @@ impl Caller {
         })
     }
 
+    /// Asks about each database that may have the names, and adds up the counts. Each question
+    /// and its answers travel with the messages of their database, whose roles protect them.
+    async fn ask_databases(&self, about: &Subscriptions) -> Result<BTreeMap<Bytes, usize>, Error> {
+        let mut questions = Vec::new();
+        if let Subscriptions::Named(names) = about {
+            let mut by_database: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
+            for name in names {
+                let database = database_in(name).unwrap_or(self.database);
+                by_database.entry(database).or_default().push(name.clone());
+            }
+            let all = by_database.into_iter();
+            questions.extend(all.map(|(database, names)| (database, Subscriptions::Named(names))));
+        } else {
+            questions.extend((0..DATABASES).map(|database| (database, about.clone())));
+        }
+        questions.retain(|(database, _)| self.backend.check_reads(&bucket_of(*database)).is_ok());
+        let asking = Vec::from_iter(questions.iter().map(|(n, about)| self.ask_ports(*n, about)));
+        let mut sums = BTreeMap::new();
+        for counts in join_all(asking).await {
+            for (name, count) in counts? {
+                *sums.entry(name).or_default() += count;
+            }
+        }
+        Ok(sums)
+    }
+
     /// Asks all ports of the cluster, including this one, and adds up their counts.
-    async fn ask_ports(&self, about: &Subscriptions) -> Result<BTreeMap<Bytes, usize>, Error> {
+    async fn ask_ports(
+        &self,
+        database: u16,
+        about: &Subscriptions,
+    ) -> Result<BTreeMap<Bytes, usize>, Error> {
         let (channels, mut sums) = (&self.port.channels, BTreeMap::new());
+        let throttle = channels.accounts.of(&self.backend).throttle;
+        let _own_turn = throttle.request().await;
         let _turn = channels.askers.acquire().await;
         for node in self.port.feed().await? {
             let (id, about) = (random(), about.clone());
             let (sender, mut answers) = mpsc::unbounded_channel();
             channels.table().questions.retain(|_, to| !to.is_closed());
             channels.table().questions.insert(id, sender);
-            let question = NewsAction::Append(self.bucket(), NewsItem::Question { id, about });
-            let Answer::Appended(ports) = channels.cluster.ask_node(node, question).await else {
-                continue;
+            let question =
+                NewsAction::Append(bucket_of(database), NewsItem::Question { id, about });
+            let ports = match channels.cluster.ask_node(node, question).await {
+                Answer::Appended(ports) => ports,
+                // The certificate of a gateway may allow only some databases.
+                Answer::Refused(Refusal::NotAllowed(_)) if database != self.database => 0,
+                _ => continue,
             };
             let until = Instant::now() + COUNTS_TIME;
             for _ in 0..ports {

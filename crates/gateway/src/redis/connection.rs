@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
@@ -16,6 +17,7 @@ use super::batch::{Batch, prevent_repetition};
 use super::budget::size_of;
 use super::inbox::Inbox;
 use super::session::{self, Session};
+use super::store::Caller;
 use super::subscriber::Subscriber;
 use super::transaction::{Transaction, needs_earlier_commands};
 use super::watch::Watch;
@@ -25,6 +27,10 @@ use crate::shared::shares::Client;
 
 /// The first words of the lines of an HTTP request.
 const BROWSER: [&[u8]; 2] = [b"post", b"host:"];
+
+/// A client that has closed its side of the connection may still read. So it gets this time for a
+/// subscription.
+const HALF_CLOSED_TIME: Duration = Duration::from_millis(500);
 
 /// A connection of a Redis client.
 pub(super) struct Connection {
@@ -56,6 +62,14 @@ fn ends_batch(command: &Command) -> bool {
     matches!(command.run, Run::Port(Hello | Reset | Subscribe))
 }
 
+/// Waits until a client has left, or has lost its token.
+async fn gone(caller: Arc<Caller>, inbox: &mut Inbox<impl AsyncRead + Unpin>) {
+    tokio::time::sleep(HALF_CLOSED_TIME).await;
+    while caller.backend.denied().is_none()
+        && timeout(TOKEN_CHECK_INTERVAL, inbox.closed()).await.is_err()
+    {}
+}
+
 impl Connection {
     pub(super) fn new(port: Arc<Port>, client: Client) -> Connection {
         Connection {
@@ -78,6 +92,7 @@ impl Connection {
         let (from, mut to) = tokio::io::split(stream);
         let mut inbox = Inbox::new(from, Arc::clone(&port), self.client);
         while !self.is_over {
+            self.session.check_subscriptions();
             if let Some(subscriber) = self.session.subscriber() {
                 let pushing = Box::pin(self.push(subscriber, &mut inbox, &mut to));
                 tokio::select! {
@@ -205,7 +220,18 @@ impl Connection {
             batch.bytes += bytes;
             batch.is_full |= ends_batch;
             inbox.taken_bytes += bytes;
-            self.take(command, words, inbox.limits(), batch).await;
+            let (limits, run) = (inbox.limits(), command.as_ref().map(|command| &command.run));
+            if matches!(run, Ok(Run::Port(PortCommand::Subscribe))) {
+                // A subscription may read many keys. This work ends with its client.
+                let gone = Box::pin(gone(Arc::clone(caller), inbox));
+                tokio::select! {
+                    biased;
+                    () = Box::pin(self.take(command, words, limits, batch)) => {}
+                    () = gone => self.is_over = true,
+                }
+            } else {
+                self.take(command, words, limits, batch).await;
+            }
             inbox.needs_token = self.session.needs_token();
         }
     }

@@ -186,6 +186,16 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         Ok(count > 0)
     }
 
+    /// Waits until the client has closed the connection. Receives its commands in the meantime.
+    pub(super) async fn closed(&mut self) {
+        while self.reserve_memory() && self.received_bytes < AHEAD_BYTES_MAX {
+            if !matches!(self.read().await, Ok(1..)) {
+                return;
+            }
+        }
+        std::future::pending().await
+    }
+
     /// Sends replies, and returns their size. Receives further commands in the meantime, because a
     /// client may send all of them before it reads a reply.
     pub(super) async fn send(

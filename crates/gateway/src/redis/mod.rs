@@ -13,6 +13,7 @@
 //!   runs the jobs of a tag together, and `scripts` knows the texts of scripts.
 //! - `between_tags`, `databases` and `scan` have the commands that need more than one tag.
 //! - `channels` passes messages to each `subscriber`, and `subscriptions` says which ones it wants.
+//!   `tenants` keeps them apart by credential, and `keyspace` reads the channels of keys.
 //! - `budget` counts memory and time, and `stats` counts for operators.
 //!
 //! | term | meaning |
@@ -40,6 +41,7 @@ mod errors;
 mod inbox;
 mod info_text;
 mod job;
+mod keyspace;
 mod rounds;
 mod scan;
 mod scripts;
@@ -48,6 +50,7 @@ mod stats;
 mod store;
 mod subscriber;
 mod subscriptions;
+mod tenants;
 mod transaction;
 mod watch;
 
@@ -140,7 +143,7 @@ pub async fn serve_redis<F>(
     let listener = listener.into();
     let port = Arc::new(Port {
         restricted: RestrictedBackend::new(Arc::clone(&backend), limits.requests()),
-        channels: Channels::new(cluster_of(&backend)),
+        channels: Channels::new(cluster_of(&backend), &limits),
         backend,
         rules,
         quotas: Quotas::new(&limits),

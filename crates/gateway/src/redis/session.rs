@@ -98,6 +98,8 @@ impl Session {
         let caller = Arc::make_mut(&mut self.caller);
         caller.credential = sender.as_ref().map(|sender| Arc::clone(&sender.name));
         caller.backend = caller.backend.with_sender(sender);
+        // The next subscription is charged to the new token.
+        self.subscriptions.take_if(|own| own.is_empty());
         self.subscriber().inspect(|own| own.authorize(&self.caller));
     }
 
@@ -231,6 +233,13 @@ impl Session {
         Some(&self.subscriptions.as_ref()?.subscriber)
     }
 
+    /// See [`Subscriptions::check_readiness`].
+    pub(super) fn check_subscriptions(&mut self) {
+        if let Some(subscriptions) = &mut self.subscriptions {
+            subscriptions.check_readiness(&self.caller);
+        }
+    }
+
     /// Whether the client has subscriptions, and could not tell other replies from messages.
     pub(super) fn only_listens(&self) -> bool {
         self.version == Version::Two && self.subscriptions.as_ref().is_some_and(|s| !s.is_empty())
@@ -242,7 +251,7 @@ impl Session {
         command: &'static str,
         names: &[Bytes],
     ) -> Result<(), Error> {
-        let new = || Subscriptions::new(Subscriber::new(&self.caller.port, self.client), self.id);
+        let new = || Subscriptions::new(Subscriber::new(&self.caller, self.client));
         let subscriptions = self.subscriptions.get_or_insert_with(new);
         match command.ends_with("unsubscribe") {
             true => subscriptions.remove(command, names).await,

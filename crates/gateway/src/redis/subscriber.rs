@@ -3,7 +3,7 @@
 //! *Invariant:* a sender never waits. If a message has no room, the connection is closed.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::cell::OnceCell;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -16,22 +16,25 @@ use super::Port;
 use super::budget::Memory;
 use super::databases::bucket_of;
 use super::store::Caller;
+use crate::shared::news::Account;
 use crate::shared::shares::{Client, Share};
 
 /// A subscriber is too slow if so many bytes wait behind the ones that are being sent.
 const WAITING_BYTES_MAX: usize = 16 << 20;
 /// The memory for messages that every subscriber has.
 const OWN_BYTES: usize = 64 << 10;
-/// The subscribers of one client pay together for a payload above this size, because they share it.
+/// The subscribers of one tenant pay together for a payload above this size, because they share it.
 const SMALL_PAYLOAD_BYTES: usize = 1 << 10;
 
-/// What each client has paid for one payload. `None` if it has no room.
-pub(super) type Paid = HashMap<Client, Option<Arc<Share>>>;
+/// What a tenant has paid for one payload. `None` if it has no room.
+pub(super) type Paid = OnceCell<Option<Arc<Share>>>;
 
 /// A connection, as the senders of messages see it.
 pub(super) struct Subscriber {
     pub(super) port: Arc<Port>,
-    pub(super) client: Client,
+    client: Client,
+    /// The account of the token with which the connection has begun to subscribe.
+    pub(super) account: Account,
     /// A bit for each database that the token may read. A closed subscriber has none.
     readable: AtomicU16,
     queue: Mutex<Queue>,
@@ -55,6 +58,8 @@ pub(super) struct Queue {
 pub(super) struct Subscription {
     pub(super) subscriber: Arc<Subscriber>,
     pub(super) name: Bytes,
+    /// The database whose readers may see the name.
+    pub(super) database: u16,
     pub(super) pattern: Option<Pattern>,
     /// The tasks that report changes of keys.
     pub(super) reporters: JoinSet<()>,
@@ -62,13 +67,15 @@ pub(super) struct Subscription {
 }
 
 impl Subscriber {
-    pub(super) fn new(port: &Arc<Port>, client: Client) -> Subscriber {
+    pub(super) fn new(caller: &Caller, client: Client) -> Subscriber {
+        let account = caller.port.channels.accounts.of(&caller.backend);
         Subscriber {
-            port: Arc::clone(port),
+            port: Arc::clone(&caller.port),
             client,
             readable: AtomicU16::new(0),
             queue: Mutex::default(),
-            memory: Memory::new(port.replies.share(Some(client)), OWN_BYTES),
+            memory: Memory::new(account.share(), OWN_BYTES),
+            account,
             has_news: Notify::new(),
             must_close: Notify::new(),
         }
@@ -80,15 +87,20 @@ impl Subscriber {
             (0..DATABASES).filter(|n| caller.backend.check_reads(&bucket_of(*n)).is_ok());
         let bits = readable.map(|database| 1 << database).sum();
         self.readable.store(bits, Ordering::Relaxed);
+        self.port.channels.table().tenants.on_authorized(self);
+    }
+
+    /// Stops all messages. Returns false if they were stopped before.
+    pub(super) fn mute(&self) -> bool {
+        self.readable.swap(0, Ordering::Relaxed) != 0
+    }
+
+    pub(super) fn readable(&self) -> u16 {
+        self.readable.load(Ordering::Relaxed)
     }
 
     pub(super) fn reads(&self, database: u16) -> bool {
-        self.readable.load(Ordering::Relaxed) & (1 << database) != 0
-    }
-
-    /// A new part of the client's memory.
-    pub(super) fn share(&self) -> Share {
-        self.port.replies.share(Some(self.client))
+        self.readable() & (1 << database) != 0
     }
 
     pub(super) fn queue(&self) -> MutexGuard<'_, Queue> {
@@ -110,7 +122,7 @@ impl Subscriber {
 
     /// Closes the connection. Operators see this as a refused `SUBSCRIBE` of this kind.
     pub(super) fn close(&self, kind: fn(Cow<'static, str>) -> Error, why: &str) {
-        if self.readable.swap(0, Ordering::Relaxed) != 0 {
+        if self.mute() {
             let why = format!("a subscriber at {} was closed: {why}", self.client);
             self.port
                 .count("subscribe", &Reply::Error(kind(why.into())));
@@ -125,11 +137,11 @@ impl Subscription {
     /// compared the channel.
     pub(super) fn wants(&self, database: u16, channel: &[u8], budget: &mut Budget) -> bool {
         let reads = self.subscriber.reads(database);
-        let Some(pattern) = &self.pattern else {
+        let Some(pattern) = self.pattern.as_ref().filter(|_| reads) else {
             return reads;
         };
         let visited = budget.spend_steps(Budget::STEPS_PER_NAME);
-        let matches = visited.and_then(|()| Ok(reads && pattern.matches(channel, budget)?));
+        let matches = visited.and_then(|()| pattern.matches(channel, budget));
         matches.unwrap_or_else(|_| {
             let why = "the patterns of its client need too much work";
             self.subscriber.close(Error::TooLarge, why);
@@ -138,7 +150,7 @@ impl Subscription {
     }
 
     /// Queues a message.
-    pub(super) fn send(&self, channel: &Bytes, payload: &Bytes, paid: &mut Paid) {
+    pub(super) fn send(&self, channel: &Bytes, payload: &Bytes, paid: &Paid) {
         let (subscriber, mut paid_bytes) = (&self.subscriber, 0);
         let mut queue = subscriber.queue();
         if queue.message_bytes > WAITING_BYTES_MAX {
@@ -146,11 +158,11 @@ impl Subscription {
         }
         queue.message_bytes += 4 * Reply::BYTES + channel.len() + payload.len();
         let pay = || {
-            let mut share = subscriber.share();
+            let mut share = subscriber.account.share();
             share.grow(payload.len()).then(|| Arc::new(share))
         };
         if payload.len() > SMALL_PAYLOAD_BYTES
-            && let Some(share) = paid.entry(subscriber.client).or_insert_with(pay)
+            && let Some(share) = paid.get_or_init(pay)
         {
             queue.payloads.push(Arc::clone(share));
             paid_bytes = payload.len();

@@ -3,97 +3,119 @@
 //! Confirmations go through the same queue as messages. So a client gets messages of a channel only
 //! between its two confirmations. The channels of the keyspace get their messages from watches.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use quorate_crdt::redis::from_text;
 use quorate_news::{Event, Target, Watch};
 use quorate_protocol::Refusal;
 use quorate_redis::{Budget, DATABASES, Error, Pattern, Reply};
+use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::budget::Pace;
-use super::channels::{CLIENT_STEPS, FIRST_PATTERN, Key, PATIENCE, channel_of};
+use super::channels::{PATIENCE, channel_of};
 use super::databases::bucket_of;
 use super::errors::error_of_refusal;
-use super::store::{Caller, name_of};
+use super::keyspace::{keys_of, keyspace_of};
+use super::store::Caller;
 use super::subscriber::{Paid, Subscriber, Subscription};
-use crate::shared::news::WatchBudget;
+use super::tenants::{FIRST_PATTERN, Key, TENANT_STEPS};
+use crate::shared::news::ReadinessCheck;
 
-/// The maximum number of subscriptions of a connection. The port removes them all under one lock.
+/// The maximum number of subscriptions of a connection.
 const NAMES_MAX: usize = 1 << 16;
 /// The memory for a subscription, and for each byte of a pattern.
 const NAME_BYTES: usize = 512;
 const PATTERN_FACTOR: usize = 80;
+/// The steps for handling a name or an event, and for beginning or ending a watch.
+const NAME_STEPS: usize = 1 << 10;
+const WATCH_STEPS: usize = 8 << 10;
 
 /// The subscriptions of a connection. Dropping it ends them.
 pub(super) struct Subscriptions {
     pub(super) subscriber: Arc<Subscriber>,
+    /// It differs from the connection's id, because subscriptions outlast `RESET` for a moment.
     id: i64,
-    /// Its keys in the table of the port.
-    keys: BTreeSet<Key>,
+    /// Its keys in the table of the port, each with its number of watches.
+    keys: BTreeMap<Key, usize>,
+    /// The sum of these numbers.
+    watches: usize,
+    /// The new subscriptions of the command under way, by their names.
+    pending: BTreeMap<Bytes, Pending>,
+    readiness: ReadinessCheck,
 }
 
-/// How the channels for the keys of a database begin.
-fn keyspace_of(database: u16) -> Vec<u8> {
-    format!("__keyspace@{database}__:").into_bytes()
+/// A subscription that is not confirmed yet, and its watches with their databases.
+type Pending = (Subscription, Vec<(u16, Watch)>);
+
+/// Waits until the subscriber may add or remove a subscription with so many watches.
+async fn admit(subscriber: &Subscriber, watches: usize) {
+    let steps = NAME_STEPS + watches * WATCH_STEPS;
+    subscriber.account.throttle.admit(steps).await;
 }
 
-/// The databases whose keyspace a channel or a pattern names, and the keys to watch there.
-fn keys_of(name: &[u8], is_pattern: bool) -> Result<Option<(Vec<u16>, Target)>, Error> {
-    if name.starts_with(b"__keyevent") {
-        let why = "Quorate has no channels for events: subscribe to __keyspace@0__:KEY";
-        return Err(Error::Unsupported(why.into()));
-    } else if !name.starts_with(b"__key") {
-        return Ok(None);
+/// Drops subscriptions that were never confirmed.
+async fn discard(pending: &mut BTreeMap<Bytes, Pending>) {
+    while let Some((_, (subscription, watches))) = pending.pop_first() {
+        admit(&subscription.subscriber, watches.len()).await;
     }
-    let end = name.windows(3).position(|three| three == b"__:");
-    let (head, key) = name.split_at(end.map_or(name.len(), |at| at + 3));
-    let mut budget = Budget::new(0);
-    let pattern = Pattern::new(head, &mut budget)?;
-    let databases = (0..DATABASES).filter(|database| match is_pattern {
-        true => pattern.matches(&keyspace_of(*database), &mut budget) == Ok(true),
-        false => head == keyspace_of(*database),
-    });
-    let special = key.iter().position(|byte| b"*?[\\".contains(byte));
-    let target = match special.or(end.is_none().then_some(0)) {
-        Some(at) if is_pattern => {
-            let text = key[..at].utf8_chunks().next();
-            Target::Prefix(text.map_or("", |text| text.valid()).to_owned())
+}
+
+/// Waits until a new watch has reported the present values.
+async fn skip_present(subscriber: &Subscriber, watch: &mut Watch) -> Result<(), Error> {
+    let late = |_| Error::Loading("the keys could not be read in time".into());
+    let ended = |error| error_of_refusal(&Refusal::from(error), false);
+    loop {
+        admit(subscriber, 0).await;
+        let event = timeout(PATIENCE, watch.next()).await.map_err(late)?;
+        if event.map_err(ended)? == Event::Ready {
+            return Ok(());
         }
-        _ => Target::Key(name_of(key)?),
-    };
-    Ok(Some((databases.collect(), target)))
+    }
 }
 
 /// Turns the changes of a watch into messages for a subscription.
 async fn report(subscriber: Arc<Subscriber>, key: Key, database: u16, mut watch: Watch) {
-    let mut pace = Pace::default();
+    let account = &subscriber.account;
     loop {
         let (changed, event) = match watch.next().await {
             Ok(Event::Key(changed, value)) => (changed, value.map_or("del", |_| "set")),
             Ok(Event::Ready) => continue,
             Err(error) => return subscriber.close(Error::TooLarge, &error.to_string()),
         };
+        admit(&subscriber, 0).await;
         let channel = Bytes::from([keyspace_of(database), from_text(&changed).into()].concat());
-        let mut budget = Budget::of_steps(CLIENT_STEPS);
-        if let Some(subscription) = subscriber.port.channels.table().all.get(&key)
+        let mut budget = Budget::of_steps(TENANT_STEPS);
+        let table = subscriber.port.channels.table();
+        if let Some(subscription) = table.tenants.get(&account.payer, &key)
             && subscription.wants(database, &channel, &mut budget)
         {
-            subscription.send(&channel, &event.into(), &mut Paid::new());
+            subscription.send(&channel, &event.into(), &Paid::new());
         }
-        pace.spend(NAME_BYTES + CLIENT_STEPS - budget.steps()).await;
+        account.throttle.charge(TENANT_STEPS - budget.steps());
     }
 }
 
 impl Subscriptions {
-    pub(super) fn new(subscriber: Subscriber, id: i64) -> Subscriptions {
+    pub(super) fn new(subscriber: Subscriber) -> Subscriptions {
         Subscriptions {
+            id: subscriber.port.next_client.fetch_add(1, Ordering::Relaxed),
             subscriber: Arc::new(subscriber),
-            id,
-            keys: BTreeSet::new(),
+            keys: BTreeMap::new(),
+            watches: 0,
+            pending: BTreeMap::new(),
+            readiness: ReadinessCheck::default(),
+        }
+    }
+
+    /// Closes a subscriber of the keyspace if its node is not ready, because it misses changes.
+    pub(super) fn check_readiness(&mut self, caller: &Caller) {
+        if let (Err(why), 1..) = (self.readiness.check(&caller.backend), self.watches) {
+            let why = format!("it watches keys, and this node is not ready: {why}");
+            self.subscriber.close(Error::Unavailable, &why);
         }
     }
 
@@ -122,100 +144,177 @@ impl Subscriptions {
             caller.check_reads()?;
         }
         let is_pattern = command == "psubscribe";
-        let (mut prepared, mut pace) = (Vec::new(), Pace::default());
-        for name in names {
-            prepared.push(self.prepare(caller, name, is_pattern).await?);
-            pace.spend(NAME_BYTES + name.len() * PATTERN_FACTOR).await;
+        if let Err(error) = self.prepare(caller, names, is_pattern).await {
+            discard(&mut self.pending).await;
+            return Err(error);
         }
-        caller.port.feed().await?;
-        for (mut subscription, watches) in prepared {
-            pace.spend(NAME_BYTES).await;
-            let name = subscription.name.clone();
-            let key = (is_pattern, name.clone(), self.id);
+        for name in names {
+            let pending = self.pending.remove(name);
+            let count = pending.as_ref().map_or(0, |(_, watches)| watches.len());
+            admit(&self.subscriber, count).await;
             // No message can come before the confirmation, because senders need this lock.
             let mut table = caller.port.channels.table();
-            if self.keys.insert(key.clone()) {
+            if let Some((mut subscription, watches)) = pending {
+                let key = (is_pattern, subscription.name.clone(), self.id);
                 for (database, watch) in watches {
                     let report = report(self.subscriber.clone(), key.clone(), database, watch);
                     subscription.reporters.spawn(report);
                 }
-                table.all.insert(key, subscription);
+                self.watches += count;
+                self.keys.insert(key.clone(), count);
+                table.tenants.insert(key, subscription);
             }
-            self.confirm(command, Reply::Bulk(name));
+            self.confirm(command, Reply::Bulk(name.clone()));
         }
         Ok(())
     }
 
-    /// A new subscription, and its watches. The watches have skipped the present values.
+    /// Fills `pending` with the names that are new. It checks and charges all of them before it
+    /// reads any key.
     async fn prepare(
-        &self,
+        &mut self,
         caller: &Caller,
-        name: &[u8],
+        names: &[Bytes],
         is_pattern: bool,
-    ) -> Result<(Subscription, Vec<(u16, Watch)>), Error> {
-        let (subscriber, name) = (Arc::clone(&self.subscriber), channel_of(name)?);
-        let (mut memory, mut watches) = (subscriber.share(), Vec::new());
-        if !memory.grow(NAME_BYTES + name.len() * if is_pattern { PATTERN_FACTOR } else { 1 }) {
-            let why = "the subscriptions of this client need too much memory";
-            return Err(Error::NoRoom(why.into()));
+    ) -> Result<(), Error> {
+        let (subscriber, account) = (&self.subscriber, &self.subscriber.account);
+        let mut wanted: BTreeMap<Target, Vec<(Bytes, Vec<u16>)>> = BTreeMap::new();
+        for name in names {
+            let name = channel_of(name)?;
+            let bytes = NAME_BYTES + name.len() * if is_pattern { PATTERN_FACTOR } else { 1 };
+            account.throttle.admit(NAME_STEPS + bytes).await;
+            let key = (is_pattern, name.clone(), self.id);
+            if self.keys.contains_key(&key) || self.pending.contains_key(&name) {
+                continue;
+            }
+            let mut memory = account.share();
+            if !memory.grow(bytes) {
+                let why = "the subscriptions of this client need too much memory";
+                return Err(Error::NoRoom(why.into()));
+            }
+            let (databases, target) = keys_of(&name, is_pattern)?.unzip();
+            let mut databases = databases.unwrap_or_else(|| (0..DATABASES).collect());
+            databases.retain(|database| subscriber.reads(*database));
+            let selected = databases.iter().find(|n| **n == caller.database);
+            let Some(&database) = selected.or(databases.first()) else {
+                let why = "the token may not read the database of this channel";
+                return Err(Error::NoPermission(why.into()));
+            };
+            let pattern = is_pattern.then(|| Pattern::new(&name, &mut Budget::new(0)));
+            let subscription = Subscription {
+                subscriber: Arc::clone(subscriber),
+                name: name.clone(),
+                database,
+                pattern: pattern.transpose()?,
+                reporters: JoinSet::new(),
+                _memory: memory,
+            };
+            self.pending
+                .insert(name.clone(), (subscription, Vec::new()));
+            if let Some(target) = target {
+                wanted.entry(target).or_default().push((name, databases));
+            }
         }
-        if let Some((databases, target)) = keys_of(&name, is_pattern)? {
-            for database in databases.iter().filter(|n| subscriber.reads(**n)) {
-                let (all, bucket) = (&caller.port.channels.watches, bucket_of(*database));
-                let mut watch = all.watch(&bucket, target.clone(), || WatchBudget {
-                    memory: subscriber.share(),
-                    quotas: Arc::clone(&caller.port.quotas),
-                    credential: caller.credential.clone(),
-                });
-                let late = |_| Error::Loading("the keys could not be read in time".into());
-                let ended = |error| error_of_refusal(&Refusal::from(error), false);
-                let mut next = async || timeout(PATIENCE, watch.next()).await;
-                while next().await.map_err(late)?.map_err(ended)? != Event::Ready {}
+        for (target, names) in wanted {
+            self.watch(caller, target, &names).await?;
+        }
+        caller.port.feed().await.map(drop)
+    }
+
+    /// Begins the watches of pending names in their databases. They have the same target, and
+    /// begin together so that they share their listings.
+    async fn watch(
+        &mut self,
+        caller: &Caller,
+        target: Target,
+        names: &[(Bytes, Vec<u16>)],
+    ) -> Result<(), Error> {
+        let ready = caller.backend.ready();
+        ready.map_err(|why| Error::Loading(why.into()))?;
+        let (subscriber, port) = (&self.subscriber, &caller.port);
+        let budget = || subscriber.account.budget(&caller.backend, &port.quotas);
+        for (name, databases) in names {
+            admit(subscriber, databases.len()).await;
+            let (_, watches) = self.pending.get_mut(name).expect("the name is pending");
+            for database in databases {
+                let (all, bucket) = (&port.channels.watches, bucket_of(*database));
+                let mut watch = all.watch(&bucket, target.clone(), budget);
+                let reserved = watch.reserve();
+                reserved.map_err(|error| Error::NoRoom(error.to_string().into()))?;
                 watches.push((*database, watch));
             }
-            if watches.is_empty() && !databases.is_empty() {
-                let why = "the token may not read the database of this keyspace";
-                return Err(Error::NoPermission(why.into()));
+        }
+        for (name, _) in names {
+            let (_, watches) = self.pending.get_mut(name).expect("the name is pending");
+            for (_, watch) in watches {
+                skip_present(subscriber, watch).await?;
             }
         }
-        let pattern = is_pattern.then(|| Pattern::new(&name, &mut Budget::new(0)));
-        let subscription = Subscription {
-            subscriber,
-            name,
-            pattern: pattern.transpose()?,
-            reporters: JoinSet::new(),
-            _memory: memory,
-        };
-        Ok((subscription, watches))
+        Ok(())
     }
 
     /// `UNSUBSCRIBE` or `PUNSUBSCRIBE`. Without names, it ends all subscriptions of its kind.
     pub(super) async fn remove(&mut self, command: &'static str, names: &[Bytes]) {
-        let (is_pattern, mut pace) = (command == "punsubscribe", Pace::default());
+        let is_pattern = command == "punsubscribe";
         let mut names = names.to_vec();
         if names.is_empty() {
             let all = match is_pattern {
                 true => self.keys.range(FIRST_PATTERN..),
                 false => self.keys.range(..FIRST_PATTERN),
             };
-            names.extend(all.map(|(_, name, _)| name.clone()));
+            names.extend(all.map(|((_, name, _), _)| name.clone()));
         }
         if names.is_empty() {
             self.confirm(command, Reply::Nil);
         }
         for name in names {
             let key = (is_pattern, name, self.id);
-            self.keys.remove(&key);
-            self.subscriber.port.channels.table().all.remove(&key);
+            let (subscriber, watches) = (&self.subscriber, self.keys.remove(&key).unwrap_or(0));
+            self.watches -= watches;
+            unsubscribe(subscriber, &key);
             self.confirm(command, Reply::Bulk(key.1));
-            pace.spend(NAME_BYTES).await;
+            admit(subscriber, watches).await;
+        }
+    }
+}
+
+fn unsubscribe(subscriber: &Subscriber, key: &Key) {
+    let mut table = subscriber.port.channels.table();
+    table.tenants.remove(&subscriber.account.payer, key);
+}
+
+/// Subscriptions whose connection has ended. A task removes them in time slices. If the runtime
+/// drops this task, the rest is removed at once.
+struct Ended {
+    subscriber: Arc<Subscriber>,
+    keys: BTreeMap<Key, usize>,
+}
+
+impl Drop for Ended {
+    fn drop(&mut self) {
+        for key in self.keys.keys() {
+            unsubscribe(&self.subscriber, key);
         }
     }
 }
 
 impl Drop for Subscriptions {
     fn drop(&mut self) {
-        let mut table = self.subscriber.port.channels.table();
-        self.keys.iter().for_each(|key| drop(table.all.remove(key)));
+        self.subscriber.mute();
+        let mut pending = std::mem::take(&mut self.pending);
+        let mut ended = Ended {
+            subscriber: Arc::clone(&self.subscriber),
+            keys: std::mem::take(&mut self.keys),
+        };
+        let removing = async move {
+            discard(&mut pending).await;
+            while let Some((key, watches)) = ended.keys.pop_first() {
+                unsubscribe(&ended.subscriber, &key);
+                admit(&ended.subscriber, watches).await;
+            }
+        };
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(removing);
+        }
     }
 }

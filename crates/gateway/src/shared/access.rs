@@ -6,7 +6,7 @@ use quorate_access::{Credential, Denied, audit};
 use quorate_protocol::{Answer, Get, Header, Options, Refusal, Request};
 
 use super::backend::{Backend, Experiment};
-use super::shares::{Client, Shares};
+use super::shares::{Client, Payer, Shares};
 
 /// Who may use a gateway.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -99,6 +99,14 @@ impl RestrictedBackend {
         RestrictedBackend {
             sender,
             ..self.clone()
+        }
+    }
+
+    /// Who is charged for the sender's watches and subscriptions.
+    pub(crate) fn payer(&self) -> Payer {
+        match &self.sender {
+            Some(sender) => Payer::Credential(Arc::clone(&sender.name)),
+            None => self.client.map_or(Payer::Local, Payer::Address),
         }
     }
 

@@ -1,16 +1,24 @@
 //! Connects the watches and subscriptions of a port to its backend and to its budgets.
 
-use std::sync::Arc;
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use quorate_news::{Budget, Cluster};
+use quorate_news::{Budget, Cluster, Throttle};
+use tokio::time::Instant;
 
+use super::access::RestrictedBackend;
 use super::backend::Backend;
+use super::limits::Limits;
 use super::quotas::Quotas;
-use super::shares::Share;
+use super::shares::{Payer, Share, Shares};
 
-/// How often a stream checks that its token is still accepted.
+/// How often a stream checks that its token is still accepted, and that its node is ready.
 pub(crate) const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// A watch ends if its node is not ready for this long. Without the delay, each short stall would
+/// make all clients reconnect.
+const UNREADY_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The cluster behind a backend. Its requests serve all clients of the port, so no token limits
 /// them. The port checks the token of each client that gets news.
@@ -22,13 +30,100 @@ pub(crate) fn cluster_of(backend: &Arc<dyn Backend>) -> Arc<Cluster> {
     })
 }
 
-/// What the watch of a client may use.
-#[derive(Debug)]
+/// Tells a watch when to end because its node is not ready. The client then moves to another node.
+#[derive(Default)]
+pub(crate) struct ReadinessCheck {
+    unready_since: Option<Instant>,
+}
+
+impl ReadinessCheck {
+    /// Returns the reason if the watch must end.
+    pub(crate) fn check(&mut self, backend: &RestrictedBackend) -> Result<(), String> {
+        let ready = backend.ready();
+        let since = self.unready_since.unwrap_or_else(Instant::now);
+        self.unready_since = ready.is_err().then_some(since);
+        match since.elapsed() < UNREADY_TIME_MAX {
+            true => Ok(()),
+            false => ready,
+        }
+    }
+}
+
+/// The memory and the time for the watches and subscriptions of a port. The memory is separate from
+/// that for responses, because they last and must not crowd out responses.
+pub(crate) struct Accounts {
+    memory: Arc<Shares>,
+    throttles: Mutex<HashMap<Payer, Weak<Throttle>>>,
+}
+
+/// What all watches and subscriptions of one payer share.
+#[derive(Clone)]
+pub(crate) struct Account {
+    pub(crate) payer: Payer,
+    pub(crate) throttle: Arc<Throttle>,
+    memory: Arc<Shares>,
+}
+
+impl Accounts {
+    pub(crate) fn new(limits: &Limits) -> Accounts {
+        Accounts {
+            memory: limits.responses(),
+            throttles: Mutex::default(),
+        }
+    }
+
+    /// The account of the client that has this access.
+    pub(crate) fn of(&self, backend: &RestrictedBackend) -> Account {
+        // Nothing panics under this lock.
+        let mut all = self
+            .throttles
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if all.len() == all.capacity() {
+            all.retain(|_, throttle| throttle.strong_count() > 0);
+            let len = all.len();
+            all.reserve(len);
+        }
+        let known = all.entry(backend.payer()).or_default();
+        let throttle = known.upgrade().unwrap_or_default();
+        *known = Arc::downgrade(&throttle);
+        Account {
+            payer: backend.payer(),
+            throttle,
+            memory: Arc::clone(&self.memory),
+        }
+    }
+}
+
+impl Account {
+    /// A new part of the payer's memory.
+    pub(crate) fn share(&self) -> Share {
+        self.memory.share_of(self.payer.clone())
+    }
+
+    /// The budget for a watch of the client that has this access.
+    pub(crate) fn budget(&self, backend: &RestrictedBackend, quotas: &Arc<Quotas>) -> WatchBudget {
+        WatchBudget {
+            memory: self.share(),
+            throttle: Arc::clone(&self.throttle),
+            quotas: Arc::clone(quotas),
+            backend: backend.clone(),
+        }
+    }
+}
+
+/// What the watch of a client may use. Without a credential, its rates have no limit.
 pub(crate) struct WatchBudget {
-    pub(crate) memory: Share,
-    pub(crate) quotas: Arc<Quotas>,
-    /// The name of the client's credential. Without one, its rates have no limit.
-    pub(crate) credential: Option<Arc<str>>,
+    memory: Share,
+    throttle: Arc<Throttle>,
+    quotas: Arc<Quotas>,
+    backend: RestrictedBackend,
+}
+
+impl fmt::Debug for WatchBudget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WatchBudget").finish_non_exhaustive()
+    }
 }
 
 impl Budget for WatchBudget {
@@ -37,13 +132,19 @@ impl Budget for WatchBudget {
     }
 
     fn admit(&self) -> bool {
-        let credential = self.credential.as_ref();
-        credential.is_none_or(|name| self.quotas.admit(name).is_ok())
+        let Payer::Credential(name) = self.backend.payer() else {
+            return true;
+        };
+        self.backend.denied().is_none() && self.quotas.admit(&name).is_ok()
     }
 
     fn charge(&self, bytes: usize) {
-        if let Some(name) = &self.credential {
-            self.quotas.charge_bytes(name, bytes);
+        if let Payer::Credential(name) = self.backend.payer() {
+            self.quotas.charge_bytes(&name, bytes);
         }
+    }
+
+    fn throttle(&self) -> Option<&Arc<Throttle>> {
+        Some(&self.throttle)
     }
 }

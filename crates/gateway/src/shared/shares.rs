@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The unit that a limit applies to: an IPv4 address, or the /64 network of an IPv6 address,
 /// because one machine commonly has all addresses of such a network.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct Client(IpAddr);
 
 impl Client {
@@ -28,28 +28,40 @@ impl fmt::Display for Client {
     }
 }
 
+/// Who is charged for a resource. Watches and subscriptions are charged to their credential if they
+/// have one, because all clients behind a proxy have the same address.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(crate) enum Payer {
+    /// A request that did not come over a socket, as in tests. Only the total limit applies.
+    Local,
+    Address(Client),
+    Credential(Arc<str>),
+}
+
+/// A credential gets at most this share, even if the address of a proxy may use everything.
+const CREDENTIAL_PERCENT_MAX: usize = 50;
+
 /// The limits of a resource, and how much of it each client uses.
 #[derive(Debug)]
 pub(crate) struct Shares {
     max: usize,
     /// The maximum for one client.
     client_max: usize,
+    credential_max: usize,
     taken: Mutex<Taken>,
 }
 
 #[derive(Debug, Default)]
 struct Taken {
     all: usize,
-    by_client: HashMap<Client, usize>,
+    by_client: HashMap<Payer, usize>,
 }
 
 /// The amount that one request or connection uses. Dropping it releases the amount.
 #[derive(Debug)]
 pub(crate) struct Share {
     of: Arc<Shares>,
-    /// `None` for requests that did not come over a socket, as in tests. Only the total limit
-    /// applies to them.
-    client: Option<Client>,
+    payer: Payer,
     amount: usize,
 }
 
@@ -66,15 +78,21 @@ impl Shares {
         Arc::new(Shares {
             max,
             client_max,
+            credential_max: part(max, percent.min(CREDENTIAL_PERCENT_MAX)).max(client_min),
             taken: Mutex::default(),
         })
     }
 
     /// A share of size 0, which may grow.
     pub(crate) fn share(self: &Arc<Self>, client: Option<Client>) -> Share {
+        self.share_of(client.map_or(Payer::Local, Payer::Address))
+    }
+
+    /// The same for any payer.
+    pub(crate) fn share_of(self: &Arc<Self>, payer: Payer) -> Share {
         Share {
             of: Arc::clone(self),
-            client,
+            payer,
             amount: 0,
         }
     }
@@ -95,17 +113,19 @@ impl Share {
     /// client's.
     pub(crate) fn grow(&mut self, amount: usize) -> bool {
         let mut taken = self.of.lock();
-        let own = self.client.map(|client| taken.by_client.get(&client));
-        let own = own.flatten().copied().unwrap_or(0);
+        let own = taken.by_client.get(&self.payer).copied().unwrap_or(0);
+        let own_max = match self.payer {
+            Payer::Local => usize::MAX,
+            Payer::Address(_) => self.of.client_max,
+            Payer::Credential(_) => self.of.credential_max,
+        };
         let is_free = taken.all.saturating_add(amount) <= self.of.max;
-        let is_fair = self.client.is_none() || own.saturating_add(amount) <= self.of.client_max;
+        let is_fair = own.saturating_add(amount) <= own_max;
         if !is_free || !is_fair {
             return false;
         }
         taken.all += amount;
-        if let Some(client) = self.client {
-            taken.by_client.insert(client, own + amount);
-        }
+        taken.by_client.insert(self.payer.clone(), own + amount);
         self.amount += amount;
         true
     }
@@ -123,12 +143,10 @@ impl Share {
         let mut taken = self.of.lock();
         self.amount -= amount;
         taken.all -= amount;
-        if let Some(client) = self.client
-            && let Some(own) = taken.by_client.get_mut(&client)
-        {
+        if let Some(own) = taken.by_client.get_mut(&self.payer) {
             *own -= amount;
             if *own == 0 {
-                taken.by_client.remove(&client);
+                taken.by_client.remove(&self.payer);
             }
         }
     }

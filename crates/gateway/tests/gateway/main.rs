@@ -15,3 +15,4 @@ mod requests;
 mod response_memory;
 mod sessions;
 mod typed;
+mod watches;

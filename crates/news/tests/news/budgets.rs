@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_news::{Budget, Cluster, Event, Target, Watch, WatchError, Watches};
+use quorate_news::{Budget, Cluster, Event, Target, Throttle, Watch, WatchError, Watches};
 use quorate_protocol::{
     Answer, FoundValue, Header, InSession, KeyAnswer, KeyContent, Refusal, Request, Value,
 };
@@ -98,4 +98,26 @@ async fn a_watcher_reads_only_within_the_rates_of_one_of_its_clients() {
     // A check and a read
     assert!(other.charged_bytes.load(Ordering::Relaxed) >= 2 * VALUE_BYTES);
     assert_eq!(throttled.charged_bytes.load(Ordering::Relaxed), 0);
+}
+
+#[tokio::test]
+async fn many_tasks_with_one_throttle_get_one_time_slice_in_each_round() {
+    let (throttle, done) = (Arc::new(Throttle::default()), Arc::new(AtomicUsize::new(0)));
+    for _ in 0..500 {
+        let (throttle, done) = (Arc::clone(&throttle), Arc::clone(&done));
+        tokio::spawn(async move {
+            throttle.admit(VALUE_BYTES).await;
+            done.fetch_add(1, Ordering::Relaxed);
+        });
+    }
+    let bystander = tokio::spawn(async move {
+        let mut before = 0;
+        while before < 500 {
+            let now = done.load(Ordering::Relaxed);
+            assert!(now - before < 10, "{before} to {now}");
+            before = now;
+            tokio::task::yield_now().await;
+        }
+    });
+    bystander.await.unwrap();
 }

@@ -141,7 +141,7 @@ impl Watched {
 fn events(cursor: &mut Cursor, watcher: &Watcher) -> Vec<String> {
     let text = |event| match event {
         Event::Ready => "ready".to_owned(),
-        Event::Key(key, content) => match content.as_deref() {
+        Event::Key(key, content) => match content.as_ref().map(|shown| &shown.content) {
             Some(KeyContent::Values { siblings, .. }) => format!("{key}={}", siblings[0].dot),
             _ => format!("{key} absent"),
         },
@@ -344,4 +344,30 @@ fn keys_that_replace_others_during_an_outage_are_not_too_many() {
     let mut watched = Watched::ready(prefix(), &old);
     watched.store.values = (0..6_000).map(|n| (format!("ka{n}"), 1)).collect();
     assert_eq!(watched.events_within(60_000).len(), 12_000);
+}
+
+#[test]
+fn a_key_counts_before_it_is_read() {
+    let mut watched = Watched::ready(prefix(), &[]);
+    (0..100).for_each(|number| watched.write(&format!("k{number:0999}"), Some(1)));
+    assert!(watched.watcher.bytes() > 100_000);
+}
+
+#[test]
+fn a_failed_request_never_shows_a_key_as_absent() {
+    for target in [key(), prefix()] {
+        let mut watched = Watched::new(target, &[("k", 1)]);
+        watched.store.is_down = true;
+        assert!(watched.events_within(100_000).is_empty());
+        watched.store.is_down = false;
+        assert_eq!(watched.events_within(2_000), ["k=1", "ready"]);
+
+        // Even a check that lacks the key only causes reads.
+        watched.set("k", None);
+        watched.watcher.on_gap(watched.now);
+        let check = watched.send().unwrap();
+        watched.deliver(check).unwrap();
+        watched.store.is_down = true;
+        assert!(watched.events_within(100_000).is_empty());
+    }
 }

@@ -16,6 +16,7 @@ struct Stream(BufReader<TcpStream>);
 
 impl Stream {
     fn open(cluster: &Cluster, at: usize, path: &str, headers: &str) -> Stream {
+        until("the node to be ready", || cluster.ready(at).status == 200);
         let mut socket = TcpStream::connect(&cluster.report.nodes[at].http).unwrap();
         socket.set_read_timeout(Some(SOON)).unwrap();
         // The answer to a request of HTTP/1.0 has no chunks.

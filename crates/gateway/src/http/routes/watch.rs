@@ -10,8 +10,7 @@
 //! The id of an event has the sessions of the keys that changed last. A client that reconnects
 //! sends it as `Last-Event-ID`, and then gets no older state of these keys.
 
-use std::convert::Infallible;
-use std::sync::Arc;
+use std::convert::{Infallible, identity};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -23,10 +22,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use quorate_news::{Event, Target, Watch, WatchError, Watcher};
+use quorate_news::{Event, Snapshot, Target, Watch, WatchError, Watcher};
 use quorate_protocol::{BUCKET_BYTES_MAX, KEY_BYTES_MAX, Refusal};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::listing::item;
 use crate::http::gateway::{Closing, Gateway};
@@ -36,7 +36,8 @@ use crate::http::request::params;
 use crate::http::response::answers::EVENT_STREAM;
 use crate::http::response::memory::ResponseMemory;
 use crate::shared::connections::OpenWatch;
-use crate::shared::news::TOKEN_CHECK_INTERVAL;
+use crate::shared::news::{Account, ReadinessCheck, TOKEN_CHECK_INTERVAL};
+use crate::shared::shares::Share;
 
 /// How long the response waits for the first event. A problem within this time gets an HTTP status.
 const FIRST_EVENT_TIME: Duration = Duration::from_secs(2);
@@ -47,6 +48,13 @@ const HEARTBEAT: Duration = Duration::from_secs(15);
 const MEMORY_PAUSE: Duration = Duration::from_millis(100);
 /// A chunk takes no more events once it has this size, in bytes.
 const CHUNK_BYTES: usize = 32 << 10;
+/// The steps for sending a chunk, and for each of its events. Each byte takes one more step.
+const CHUNK_STEPS: usize = 16 << 10;
+const EVENT_STEPS: usize = 256;
+/// The steps for encoding one byte of an event.
+const ENCODING_STEPS: usize = 8;
+/// A stream lets other tasks run after encoding so many bytes of one value.
+const ENCODING_SLICE_BYTES: usize = 256 << 10;
 /// The id of an event has at most this many sessions, and this many bytes. Proxies limit the size
 /// of headers.
 const ID_SESSIONS_MAX: usize = 4;
@@ -92,7 +100,8 @@ async fn respond(
     target: Target,
 ) -> Result<Response, Problem> {
     gateway.backend.check_reads(&bucket)?;
-    let mut watch = gateway.watch(parts, &bucket, target);
+    gateway.backend.ready().map_err(not_ready)?;
+    let (mut watch, account) = gateway.watch(&bucket, target);
     if let Some(sessions) = sessions_of(&parts.headers) {
         gateway.charge_requests(sessions.len())?;
         watch.resume(sessions).await;
@@ -103,6 +112,8 @@ async fn respond(
         next: first.transpose().inspect_err(|_| open.count_failure())?,
         open,
         watch,
+        account,
+        readiness: ReadinessCheck::default(),
         bucket,
         gateway: gateway.clone(),
         memory: gateway.response_memory(parts),
@@ -110,7 +121,11 @@ async fn respond(
     };
     let chunks = stream::unfold(Some(Box::new(events)), async |events| {
         let mut events = events?;
-        Some(match events.next_chunk().await? {
+        // A client can keep the server from polling this body. A task is always polled, so the
+        // streams that wait for its throttle or its encoding go on.
+        let task = tokio::spawn(async move { (events.next_chunk().await, events) });
+        let (chunk, events) = AbortOnDropHandle::new(task).await.ok()?;
+        Some(match chunk? {
             Ok(chunk) => (chunk, Some(events)),
             Err(problem) => {
                 events.open.count_failure();
@@ -124,10 +139,11 @@ async fn respond(
                     "retry: {retry_ms}\nevent: problem\ndata: {}\n\n",
                     json!(problem)
                 );
-                (text.into(), None)
+                (vec![text.into()], None)
             }
         })
     });
+    let chunks = chunks.flat_map(stream::iter);
     let chunks = stream::iter([Bytes::from_static(b"retry: 1000\n\n")]).chain(chunks);
     let mut response = Response::new(Body::from_stream(chunks.map(Ok::<_, Infallible>)));
     let out = response.headers_mut();
@@ -136,6 +152,11 @@ async fn respond(
     // Otherwise nginx holds events back until its buffer is full.
     out.insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(response)
+}
+
+fn not_ready(why: String) -> Problem {
+    let why = format!("This node is not ready: {why}. Watch at another node.");
+    Problem::new(ProblemKind::NotReady, why)
 }
 
 /// The id of an event: the keys that changed last and their sessions.
@@ -175,9 +196,23 @@ impl From<WatchError> for Problem {
     }
 }
 
+/// An encoded value that all streams of a watcher send, with its memory.
+struct SharedText {
+    text: Bytes,
+    _memory: Share,
+}
+
+impl AsRef<[u8]> for SharedText {
+    fn as_ref(&self) -> &[u8] {
+        &self.text
+    }
+}
+
 /// The stream of one client.
 struct Events {
     watch: Watch,
+    account: Account,
+    readiness: ReadinessCheck,
     open: OpenWatch,
     /// An event that was taken from the watch, and not sent yet.
     next: Option<Event>,
@@ -189,7 +224,7 @@ struct Events {
 
 impl Events {
     /// Waits for the next part of the response. `None` if the port closes.
-    async fn next_chunk(&mut self) -> Option<Result<Bytes, Problem>> {
+    async fn next_chunk(&mut self) -> Option<Result<Vec<Bytes>, Problem>> {
         let mut closing = self.closing.clone();
         let closes = async {
             closing
@@ -207,12 +242,8 @@ impl Events {
         }
     }
 
-    async fn wait_for_chunk(&mut self) -> Result<Bytes, Problem> {
-        let began = Instant::now();
-        let interval = match self.gateway.has_credential() {
-            true => TOKEN_CHECK_INTERVAL,
-            false => HEARTBEAT,
-        };
+    async fn wait_for_chunk(&mut self) -> Result<Vec<Bytes>, Problem> {
+        let (began, interval) = (Instant::now(), TOKEN_CHECK_INTERVAL);
         loop {
             if self.next.is_none() {
                 self.next = timeout(interval, self.watch.next())
@@ -225,34 +256,40 @@ impl Events {
                     .await
                     .is_ok();
             self.gateway.backend.check_reads(&self.bucket)?;
+            let ready = self.readiness.check(&self.gateway.backend);
+            ready.map_err(not_ready)?;
             if let Some(event) = self.next.as_ref().filter(|_| may_send) {
-                // The text of a value may have twice its size. The chunk keeps only what it needs.
-                let size = match event {
-                    Event::Key(_, Some(content)) => 2 * content.bytes(),
-                    _ => 0,
-                };
-                if self.memory.reserve(size + 2 * CHUNK_BYTES).is_ok() {
-                    let chunk = self.chunk()?;
-                    return Ok(self.memory.reserve(chunk.len())?.keep(chunk));
+                self.account.throttle.admit(CHUNK_STEPS).await;
+                if let Ok(estimate) = self.memory.reserve(text_bytes(event) + 2 * CHUNK_BYTES) {
+                    let pieces = self.chunk().await?;
+                    let size = pieces.iter().map(Bytes::len).sum();
+                    self.account.throttle.charge(size);
+                    // The chunk keeps only the memory that it needs.
+                    drop(estimate);
+                    let memory = self.memory.reserve(size)?;
+                    return Ok(pieces.into_iter().map(|piece| memory.keep(piece)).collect());
                 }
                 sleep(MEMORY_PAUSE).await;
             }
-            if began.elapsed() >= HEARTBEAT {
-                return Ok(Bytes::from_static(b":\n\n"));
+            if began.elapsed() + interval > HEARTBEAT {
+                return Ok(vec![Bytes::from_static(b":\n\n")]);
             }
         }
     }
 
-    /// The next event, and the small ones that are ready behind it.
-    fn chunk(&mut self) -> Result<Bytes, Problem> {
-        let mut text = Vec::new();
+    /// The next event, and the small ones that are ready behind it. A large value is not copied.
+    async fn chunk(&mut self) -> Result<Vec<Bytes>, Problem> {
+        let (mut pieces, mut text) = (Vec::new(), Vec::new());
         while let Some(event) = self.next.take() {
+            self.account.throttle.charge(EVENT_STEPS);
             match event {
-                Event::Key(key, Some(content)) => {
+                Event::Key(key, Some(snapshot)) => {
                     text.extend(b"event: value\ndata: ");
-                    let item = item(key.to_string(), Arc::unwrap_or_clone(content))?;
-                    item.into_bytes()
-                        .for_each(|bytes| text.extend_from_slice(&bytes));
+                    let data = self.encode_once(&key, &snapshot).await?;
+                    match data.len() > CHUNK_BYTES {
+                        true => pieces.extend([Bytes::from(std::mem::take(&mut text)), data]),
+                        false => text.extend_from_slice(&data),
+                    }
                 }
                 Event::Key(key, None) => {
                     text.extend(format!("event: absent\ndata: {}", json!({ "key": *key })).bytes());
@@ -260,17 +297,51 @@ impl Events {
                 Event::Ready => text.extend(b"event: ready\ndata: {}"),
             }
             self.next = self.watch.try_next()?;
-            let size = match &self.next {
-                Some(Event::Key(_, Some(content))) => content.bytes(),
-                Some(_) => 0,
-                None => break,
-            };
-            if text.len() + size > CHUNK_BYTES {
+            let fits = |next: &Event| text.len() + text_bytes(next) <= CHUNK_BYTES;
+            if !pieces.is_empty() || !self.next.as_ref().is_some_and(fits) {
                 break;
             }
             text.extend(b"\n\n");
         }
         text.extend(format!("\nid: {}\n\n", self.watch.inspect(id_of)?).bytes());
+        pieces.push(text.into_boxed_slice().into());
+        Ok(pieces)
+    }
+
+    /// The data of a `value` event. The first stream keeps it for the others, if it has the memory.
+    async fn encode_once(&self, key: &str, snapshot: &Snapshot) -> Result<Bytes, Problem> {
+        // The error is the result that is not kept.
+        let keep = || async move {
+            let text = self.encode(key, snapshot).await.map_err(Err)?;
+            let mut _memory = self.account.share();
+            match self.watch.is_shared() && _memory.grow(size_of::<SharedText>() + text.len()) {
+                true => Ok(Bytes::from_owner(SharedText { text, _memory })),
+                false => Err(Ok(text)),
+            }
+        };
+        let kept = snapshot.encoded.get_or_try_init(keep).await;
+        kept.cloned().or_else(identity)
+    }
+
+    async fn encode(&self, key: &str, snapshot: &Snapshot) -> Result<Bytes, Problem> {
+        let (mut text, mut yielded_at) = (Vec::new(), 0);
+        for piece in item(key.to_owned(), snapshot.content.clone())?.into_bytes() {
+            text.extend_from_slice(&piece);
+            self.account.throttle.charge(piece.len() * ENCODING_STEPS);
+            if text.len() > yielded_at + ENCODING_SLICE_BYTES {
+                yielded_at = text.len();
+                tokio::task::yield_now().await;
+            }
+        }
         Ok(text.into_boxed_slice().into())
     }
+}
+
+/// The size of the value in an event, in bytes. Before it is encoded, this is an estimate.
+fn text_bytes(event: &Event) -> usize {
+    let Event::Key(_, Some(snapshot)) = event else {
+        return 0;
+    };
+    let encoded = snapshot.encoded.get();
+    encoded.map_or(2 * snapshot.content.bytes(), Bytes::len)
 }

@@ -133,10 +133,9 @@ impl Watch {
                 self.is_ready = true;
                 continue;
             };
+            let content = content.as_ref().map(|shown| &shown.content);
             let is_protected = self.port.has_kept_session(&key) && world.keeps_all_data();
-            if let Some(dot) = self
-                .client
-                .take(world, (&self.bucket, &key), content.as_deref())
+            if let Some(dot) = self.client.take(world, (&self.bucket, &key), content)
                 && (are_healthy(world) || is_protected)
             {
                 self.report(

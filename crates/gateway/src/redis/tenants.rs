@@ -1,0 +1,299 @@
+//! The subscriptions of a port, with fair queuing of their messages.
+//!
+//! A *tenant* is a credential, or the address of clients without one. Each tenant has its own
+//! backlog of messages, and one task that matches them and passes them to its subscribers. So a
+//! tenant with expensive subscriptions delays only its own messages. If the backlogs have no more
+//! room, the longest one is dropped, and its subscribers are closed.
+
+use std::collections::btree_map::Range;
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use quorate_protocol::Subscriptions;
+use quorate_redis::{Budget, Error, Pattern, Reply};
+use tokio::sync::Notify;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::Port;
+use super::budget::Pace;
+use super::keyspace::database_in;
+use super::subscriber::{Paid, Subscriber, Subscription};
+use crate::shared::shares::{Payer, Share, Shares};
+
+/// The steps for the patterns of one tenant and one message. They take about a millisecond.
+pub(super) const TENANT_STEPS: usize = 1 << 19;
+/// The steps for passing a message to one tenant or subscriber.
+const SEND_STEPS: usize = 4 * Budget::STEPS_PER_ITEM;
+/// The memory for a message without its channel and payload, and for its place in one backlog.
+const MESSAGE_BYTES: usize = 256;
+const PLACE_BYTES: usize = 16;
+
+/// Whether a subscription has a pattern, its name, and the id of its subscriber.
+pub(super) type Key = (bool, Bytes, i64);
+/// Sorts after all channels, and before all patterns.
+pub(super) const FIRST_PATTERN: Key = (true, Bytes::new(), 0);
+/// Channels or patterns, each with its number of subscribers.
+pub(super) type Counts = Vec<(Bytes, u32)>;
+
+/// All subscriptions of a port.
+pub(super) struct Tenants {
+    all: HashMap<Payer, Tenant>,
+    /// The tenants that subscribe to each channel. `None` stands for any pattern.
+    index: BTreeSet<(Option<Bytes>, Payer)>,
+    /// The memory for all backlogs. A message counts once, because they share it.
+    memory: Arc<Shares>,
+}
+
+struct Tenant {
+    subscriptions: BTreeMap<Key, Subscription>,
+    /// A bit for each database that any of its subscribers may read, or could read before.
+    readable: u16,
+    backlog: VecDeque<Arc<Message>>,
+    backlog_bytes: usize,
+    has_backlog: Arc<Notify>,
+    _task: AbortOnDropHandle<()>,
+}
+
+struct Message {
+    database: u16,
+    channel: Bytes,
+    payload: Bytes,
+    bytes: usize,
+    _memory: Share,
+}
+
+/// The channel of a subscription in [`Tenants::index`].
+fn indexed((is_pattern, name, _): &Key) -> Option<Bytes> {
+    (!is_pattern).then(|| name.clone())
+}
+
+impl Tenant {
+    fn start(subscriber: &Subscriber) -> Tenant {
+        let (port, has_backlog) = (Arc::downgrade(&subscriber.port), Arc::new(Notify::new()));
+        let task = deliver(port, subscriber.account.payer.clone(), has_backlog.clone());
+        Tenant {
+            subscriptions: BTreeMap::new(),
+            readable: 0,
+            backlog: VecDeque::new(),
+            backlog_bytes: 0,
+            has_backlog,
+            _task: AbortOnDropHandle::new(tokio::spawn(task)),
+        }
+    }
+
+    fn reads(&self, database: u16) -> bool {
+        self.readable & (1 << database) != 0
+    }
+
+    /// The subscriptions to a channel. `None` stands for all patterns.
+    fn of(&self, channel: Option<&Bytes>) -> Range<'_, Key, Subscription> {
+        let Some(name) = channel else {
+            return self.subscriptions.range(FIRST_PATTERN..);
+        };
+        let key = |id| (false, name.clone(), id);
+        self.subscriptions.range(key(0)..=key(i64::MAX))
+    }
+
+    /// The subscriptions that get a message, and the steps that the search has taken.
+    fn receivers(&self, database: u16, channel: &Bytes) -> (Vec<&Subscription>, usize) {
+        let (mut budget, mut found, mut steps) = (Budget::of_steps(TENANT_STEPS), Vec::new(), 0);
+        for (_, one) in self.of(Some(channel)).chain(self.of(None)) {
+            steps += Budget::STEPS_PER_NAME;
+            if one.wants(database, channel, &mut budget) {
+                found.push(one);
+            }
+        }
+        steps += TENANT_STEPS - budget.steps() + (1 + found.len()) * SEND_STEPS;
+        (found, steps)
+    }
+
+    /// Delivers the oldest message of the backlog, and returns the steps for that.
+    fn deliver_next(&mut self) -> Option<usize> {
+        let Some(message) = self.backlog.pop_front() else {
+            self.backlog.shrink_to_fit();
+            return None;
+        };
+        self.backlog_bytes -= message.bytes;
+        let (receivers, steps) = self.receivers(message.database, &message.channel);
+        let paid = Paid::new();
+        for one in receivers {
+            one.send(&message.channel, &message.payload, &paid);
+        }
+        Some(steps + message.bytes)
+    }
+
+    fn drop_backlog(&mut self) {
+        (self.backlog, self.backlog_bytes, self.readable) = (VecDeque::new(), 0, 0);
+        for one in self.subscriptions.values() {
+            let why = "the subscriptions of its client need too much work for so many messages";
+            one.subscriber.close(Error::NoRoom, why);
+        }
+    }
+}
+
+/// The task of a tenant.
+async fn deliver(port: Weak<Port>, payer: Payer, has_backlog: Arc<Notify>) {
+    let deliver_next = || {
+        let port = port.upgrade()?;
+        let mut table = port.channels.table();
+        table.tenants.all.get_mut(&payer)?.deliver_next()
+    };
+    loop {
+        has_backlog.notified().await;
+        let mut pace = Pace::default();
+        while let Some(steps) = deliver_next() {
+            pace.spend(steps).await;
+        }
+    }
+}
+
+impl Tenants {
+    pub(super) fn new(backlog_bytes_max: usize) -> Tenants {
+        Tenants {
+            all: HashMap::new(),
+            index: BTreeSet::new(),
+            memory: Shares::new(backlog_bytes_max, 100, 0),
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    pub(super) fn get(&self, payer: &Payer, key: &Key) -> Option<&Subscription> {
+        self.all.get(payer)?.subscriptions.get(key)
+    }
+
+    /// The subscriber of each subscription.
+    pub(super) fn subscribers(&self) -> impl Iterator<Item = &Subscriber> {
+        let all = self.all.values().flat_map(|one| one.subscriptions.values());
+        all.map(|one| &*one.subscriber)
+    }
+
+    pub(super) fn insert(&mut self, key: Key, subscription: Subscription) {
+        let subscriber = &subscription.subscriber;
+        let payer = subscriber.account.payer.clone();
+        self.index.insert((indexed(&key), payer.clone()));
+        let tenant = self.all.entry(payer);
+        let tenant = tenant.or_insert_with(|| Tenant::start(subscriber));
+        tenant.readable |= subscriber.readable();
+        tenant.subscriptions.insert(key, subscription);
+    }
+
+    /// A subscriber has got another token.
+    pub(super) fn on_authorized(&mut self, subscriber: &Subscriber) {
+        if let Some(tenant) = self.all.get_mut(&subscriber.account.payer) {
+            tenant.readable |= subscriber.readable();
+        }
+    }
+
+    pub(super) fn remove(&mut self, payer: &Payer, key: &Key) {
+        let Some(tenant) = self.all.get_mut(payer) else {
+            return;
+        };
+        tenant.subscriptions.remove(key);
+        if tenant.of(indexed(key).as_ref()).next().is_none() {
+            self.index.remove(&(indexed(key), payer.clone()));
+        }
+        if tenant.subscriptions.is_empty() {
+            self.all.remove(payer);
+        }
+    }
+
+    /// The tenants that subscribe to a channel. `None` stands for any pattern.
+    fn of(&self, channel: Option<Bytes>) -> impl Iterator<Item = &Payer> {
+        let rest = self.index.range((channel.clone(), Payer::Local)..);
+        rest.map_while(move |(name, payer)| (*name == channel).then_some(payer))
+    }
+
+    /// The tenants that may want a message.
+    pub(super) fn candidates(&self, database: u16, channel: &Bytes) -> BTreeSet<Payer> {
+        let all = self.of(Some(channel.clone())).chain(self.of(None));
+        let all = all.filter(|payer| self.all[*payer].reads(database));
+        all.cloned().collect()
+    }
+
+    /// How many subscriptions of a tenant get a message, and the steps for the search.
+    pub(super) fn receivers(&self, payer: &Payer, db: u16, channel: &Bytes) -> (usize, usize) {
+        let found = self.all.get(payer).map(|one| one.receivers(db, channel));
+        found.map_or((0, 0), |(receivers, steps)| (receivers.len(), steps))
+    }
+
+    /// Adds a message to the backlogs. Returns the steps for that.
+    pub(super) fn enqueue(&mut self, database: u16, channel: Bytes, payload: Bytes) -> usize {
+        let payers = self.candidates(database, &channel);
+        // A client with a certificate can append any channel to the messages of its database.
+        if payers.is_empty() || database_in(&channel).is_some_and(|own| own != database) {
+            return SEND_STEPS;
+        }
+        let bytes = MESSAGE_BYTES + channel.len() + payload.len();
+        let mut memory = self.memory.share(None);
+        // A message that is larger than all the memory passes while no other one waits.
+        while !memory.grow(bytes + payers.len() * PLACE_BYTES)
+            && let Some(longest) = self.all.values_mut().max_by_key(|one| one.backlog_bytes)
+            && longest.backlog_bytes > 0
+        {
+            longest.drop_backlog();
+        }
+        let message = Arc::new(Message {
+            database,
+            channel,
+            payload,
+            bytes,
+            _memory: memory,
+        });
+        for payer in &payers {
+            if let Some(tenant) = self.all.get_mut(payer) {
+                tenant.backlog.push_back(Arc::clone(&message));
+                tenant.backlog_bytes += bytes;
+                tenant.has_backlog.notify_one();
+            }
+        }
+        payers.len() * SEND_STEPS
+    }
+
+    /// Answers a question of `PUBSUB`. All readers of the database can see the answer, so it
+    /// reveals only names that belong to this database.
+    pub(super) fn count(
+        &self,
+        database: u16,
+        about: &Subscriptions,
+        budget: &mut Budget,
+    ) -> Result<Counts, Error> {
+        let tenants = self.all.values().filter(|one| one.reads(database));
+        let (mut ranges, mut pattern) = (Vec::new(), &b"*"[..]);
+        match about {
+            Subscriptions::Named(names) => {
+                for name in names {
+                    for payer in self.of(Some(name.clone())) {
+                        budget.spend_steps(Budget::STEPS_PER_ITEM)?;
+                        ranges.push(self.all[payer].of(Some(name)));
+                    }
+                }
+            }
+            Subscriptions::Matching(wanted) => {
+                ranges.extend(tenants.map(|one| one.subscriptions.range(..FIRST_PATTERN)));
+                pattern = wanted;
+            }
+            Subscriptions::Patterns => ranges.extend(tenants.map(|one| one.of(None))),
+        }
+        let is_named = matches!(about, Subscriptions::Named(_));
+        let (pattern, mut counts) = (Pattern::new(pattern, budget)?, BTreeMap::new());
+        for (_, one) in ranges.into_iter().flatten() {
+            budget.spend_steps(Budget::STEPS_PER_NAME)?;
+            // For an ordinary channel, `PUBLISH` in this database would return the same count.
+            let is_visible = one.database == database || (is_named && one.reporters.is_empty());
+            if !is_visible || !one.subscriber.reads(database) {
+                continue;
+            }
+            if let Some(count) = counts.get_mut(&one.name) {
+                *count += 1;
+            } else if pattern.matches(&one.name, budget)? {
+                budget.spend_bytes(Reply::BYTES + one.name.len())?;
+                counts.insert(one.name.clone(), 1);
+            }
+        }
+        Ok(counts.into_iter().collect())
+    }
+}

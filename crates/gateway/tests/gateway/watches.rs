@@ -1,0 +1,84 @@
+//! The work that many streams of one key cause.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use axum::body::Body;
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
+use quorate_protocol::{
+    Answer, FoundValue, Header, InSession, KeyAnswer, KeyContent, Refusal, Request, Value,
+};
+use tokio::task::JoinSet;
+use tower::ServiceExt as _;
+
+const VALUE_BYTES: usize = 150_000;
+const STREAMS: usize = 200;
+
+/// Answers only gets, always with the same value.
+struct OneValue;
+
+impl Backend for OneValue {
+    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Answer> {
+        let value = FoundValue {
+            dot: "1".to_owned(),
+            value: Value::new(vec![0; VALUE_BYTES]),
+            expires_ms: None,
+        };
+        let (siblings, context) = (vec![value], Bytes::new());
+        let found = KeyAnswer::Found(KeyContent::Values { siblings, context }).into();
+        Box::pin(std::future::ready(match (request, header.session) {
+            (Request::Get(_), None) => found,
+            (Request::Get(_), _) => Answer::InSession(InSession::new(&found, Bytes::new())),
+            _ => Answer::Refused(Refusal::NO_NODE),
+        }))
+    }
+
+    fn ready(&self) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn a_value_is_encoded_once_and_sent_in_time_slices() {
+    let router = router(
+        Arc::new(OneValue),
+        Limits::default(),
+        AccessRules::default(),
+    );
+    let mut bodies = Vec::new();
+    for _ in 0..STREAMS {
+        let request = axum::http::Request::get("/v1/buckets/b/keys/k");
+        let request = request.header("accept", "text/event-stream");
+        let response = router.clone().oneshot(request.body(Body::empty()).unwrap());
+        bodies.push(response.await.unwrap().into_body());
+    }
+    let (mut clients, served) = (JoinSet::new(), Arc::new(AtomicUsize::new(0)));
+    for mut body in bodies {
+        let served = Arc::clone(&served);
+        clients.spawn(async move {
+            loop {
+                let data = body.frame().await.unwrap().unwrap().into_data().unwrap();
+                if data.len() > VALUE_BYTES {
+                    served.fetch_add(1, Ordering::Relaxed);
+                    return (data, body);
+                }
+            }
+        });
+    }
+    let bystander = tokio::spawn(async move {
+        let mut before = 0;
+        while before < STREAMS {
+            let now = served.load(Ordering::Relaxed);
+            assert!(now - before < 10, "{before} to {now} in one round");
+            before = now;
+            tokio::task::yield_now().await;
+        }
+    });
+    let all = clients.join_all().await;
+    let copies = BTreeSet::from_iter(all.iter().map(|(data, _)| data.as_ptr().addr()));
+    assert_eq!(copies.len(), 1);
+    bystander.await.unwrap();
+}
