@@ -167,6 +167,18 @@ def test_a_bucket_with_keys_needs_overwrite_and_loses_keys_only_with_delete(node
     assert content(port, 9) == {}
 
 
+def test_a_url_with_a_database_copies_and_deletes_only_there(nodes, start_valkey):
+    valkey, port = start_valkey(), nodes.redis_ports[0]
+    for database in [0, 3]:
+        redis.Redis(port=valkey.port, db=database).set("new", database)
+        redis.Redis(port=port, db=database).set("old", 1)
+    for database, left in [(0, b"old"), (3, b"new")]:
+        printed = run(nodes, f"{valkey.url}/{database}", "--overwrite", "--delete")
+        assert "1 stored, 0 unchanged, 1 deleted" in printed
+        assert content(port, database) == content(valkey.port, database)
+        assert list(content(port, 3)) == [left]
+
+
 def test_a_wrong_source_or_a_wrong_option_deletes_and_writes_nothing(nodes, start_valkey, tmp_path):
     port = nodes.redis_ports[0]
     redis.Redis(port=port).set("kept", 1)
@@ -266,4 +278,4 @@ def test_a_source_that_may_lack_data_is_refused(start_valkey):
     assert "Redis Cluster" in run(None, clustered.url, code=1)
     replica = start_valkey("--replicaof", "127.0.0.1", 1)
     assert "has lost its master" in run(None, replica.url, code=1)
-    assert "Name no database" in run(None, f"{replica.url}/3", code=2)
+    assert "[/DATABASE]" in run(None, f"{replica.url}/sesame@host", code=2)

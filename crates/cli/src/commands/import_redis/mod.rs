@@ -37,8 +37,8 @@ const FOR_FILES: [&str; 4] = ["from", "dirs", "bucket", "skip_bad"];
 #[derive(clap::Args)]
 #[command(next_help_heading = "From Redis or Valkey")]
 pub(crate) struct FromRedis {
-    /// The server: redis://[USER@]HOST[:PORT], or rediss:// for TLS. The variable REDISCLI_AUTH
-    /// has the password, unless the URL has one
+    /// The server: redis://[USER@]HOST[:PORT][/DATABASE], or rediss:// for TLS. Without a database,
+    /// all are copied. The variable REDISCLI_AUTH has the password, unless the URL has one
     #[arg(
         id = "url",
         long = "from",
@@ -56,7 +56,7 @@ pub(crate) struct FromRedis {
     #[arg(long, requires = "url", conflicts_with_all = FOR_FILES)]
     overwrite: bool,
 
-    /// Also delete the keys that the server lacks, in all 16 databases
+    /// Also delete the keys that the server lacks: in the database of the URL, or else in all 16
     #[arg(long, requires = "overwrite", conflicts_with_all = FOR_FILES, conflicts_with = "check")]
     delete: bool,
 
@@ -103,8 +103,8 @@ impl FromRedis {
         let beyond = databases.split_off(&DATABASES.into());
         if self.delete && databases.is_empty() {
             return Err(Failure::new(
-                "the server has no keys, so --delete would empty all 16 databases: check its \
-                 address. Nothing was written",
+                "the server has no keys to copy, so --delete would only delete: check its address \
+                 and the database. Nothing was written",
             ));
         }
         let commands = self.check.then(|| source.commands()).transpose()?;
@@ -252,6 +252,9 @@ impl Target {
     ) -> Result<(), Failure> {
         let runtime = Handle::current();
         for number in 0..DATABASES.into() {
+            if !source.includes(number) {
+                continue;
+            }
             let name = bucket_of(number);
             let failed = |error| Failure::new(format!("cannot list '{name}': {error}"));
             let bucket = self.client.bucket(&name);

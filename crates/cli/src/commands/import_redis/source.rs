@@ -44,6 +44,8 @@ pub(super) struct Source {
     connection: Connection,
     /// The host and the port. Errors name these and never the URL, which may have a password.
     address: String,
+    /// The database that the URL names. `None` for all.
+    only_database: Option<u32>,
 }
 
 impl TlsArgs {
@@ -69,15 +71,17 @@ impl TlsArgs {
 
 impl Source {
     pub(super) fn connect(url: &str, tls: &TlsArgs) -> Result<Source, Failure> {
-        // A part of a password could be mistaken for the address, if more follows the port.
+        let database_in = |path: &str| path.strip_prefix('/')?.parse::<u32>().ok();
+        // A part of a password could be mistaken for the address, if anything else follows.
         let url = redis::parse_redis_url(url).filter(|url| {
-            matches!(url.path(), "" | "/") && url.query().is_none() && url.fragment().is_none()
+            let is_plain = matches!(url.path(), "" | "/") || database_in(url.path()).is_some();
+            is_plain && url.query().is_none() && url.fragment().is_none()
         });
+        let only_database = url.as_ref().and_then(|url| database_in(url.path()));
         let Some(mut info) = url.and_then(|url| url.into_connection_info().ok()) else {
             return Err(Failure::Usage(format!(
-                "--from must be redis://[USER[:PASSWORD]@]HOST[:PORT], or rediss:// for TLS. Name \
-                 no database, because all of them are copied. Put a password with special \
-                 characters into {PASSWORD_VARIABLE}"
+                "--from must be redis://[USER[:PASSWORD]@]HOST[:PORT][/DATABASE], or rediss:// for \
+                 TLS. Put a password with special characters into {PASSWORD_VARIABLE}"
             )));
         };
         let login = info.redis_settings().clone();
@@ -100,7 +104,13 @@ impl Source {
         Ok(Source {
             connection: connection.map_err(|error| failure(&address, &error))?,
             address,
+            only_database,
         })
+    }
+
+    /// Whether the import includes this database.
+    pub(super) fn includes(&self, number: u32) -> bool {
+        self.only_database.is_none_or(|only| only == number)
     }
 
     /// Sends commands as a pipeline. An error of a command is among the answers.
@@ -142,7 +152,7 @@ impl Source {
         }
     }
 
-    /// The databases that have keys. Fails if the server may have only a part of the data.
+    /// The included databases with keys. Fails if the server may have only a part of the data.
     pub(super) fn databases(&mut self) -> Result<BTreeMap<u32, Database>, Failure> {
         let info: String = self.ask(&cmd("INFO"))?;
         let mut databases = BTreeMap::new();
@@ -168,6 +178,7 @@ impl Source {
             };
             return Err(Failure::new(format!("{} {why}", self.address)));
         }
+        databases.retain(|number, _| self.includes(*number));
         Ok(databases)
     }
 
