@@ -32,6 +32,7 @@ mod no_data;
 mod state;
 #[cfg(test)]
 mod tests;
+mod version;
 mod writer;
 
 use std::collections::BTreeSet;
@@ -223,6 +224,7 @@ pub fn delete() -> KeyCommand {
 ///
 /// The commands of a write with a condition come from scripts, which have seen the replies already.
 /// So all of them run, and the only reply is `OK`. An error refuses the write, with all its keys.
+/// If a command belongs to a transaction, only a limit does so.
 fn run(
     commands: &[&KeyCommand],
     ttl: Option<NewDeadline>,
@@ -231,6 +233,13 @@ fn run(
 ) -> Result<Change, Refusal> {
     let now_ms = inputs.now_ms;
     let all = inputs.merged();
+    if commands == [&KeyCommand::version()] {
+        return Ok(Change {
+            replies: vec![Reply::Bulk(version::of(&all).encode())],
+            ..Change::default()
+        });
+    }
+    version::check(commands, &all, inputs.limits.tombstones_kept_ms)?;
     let state = State::of(&all, now_ms)?;
     // The deadline may have passed on the way here. Then the new value ends at once.
     let ttl_ms = ttl.and_then(|ttl| Some(ttl.at_ms?.saturating_sub(now_ms)));
@@ -244,6 +253,9 @@ fn run(
         let repeated = draft.repeat(commands.iter().copied(), &mut budget);
         repeated.map_err(Refusal::Command)?;
         vec![Reply::ok()]
+    } else if commands.iter().any(|command| command.is_in_transaction()) {
+        let replies = draft.run_all(commands.iter().copied(), &mut budget);
+        replies.map_err(Refusal::Command)?
     } else {
         draft.run_some(commands.iter().copied(), &mut budget)
     };

@@ -91,6 +91,8 @@ pub(crate) struct VnodeWrite {
     pub(crate) siblings_bytes_max: usize,
     /// The memory that the client has for the replies to its commands, in bytes.
     pub(crate) answer_bytes_max: Option<u32>,
+    /// The minimum time until a tombstone is purged, in milliseconds.
+    pub(crate) tombstones_kept_ms: u64,
 }
 
 /// The result of a write to one key.

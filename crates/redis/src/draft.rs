@@ -20,6 +20,11 @@ pub struct Draft {
     pub(crate) changes: Changes,
     /// Whether a value stays for now, although its new deadline has passed.
     defers_expiry: bool,
+    /// Whether a collection may exceed its limits until [`Draft::check_deferred_limits`].
+    defers_limits: bool,
+    /// The items and the bytes of the value when it was loaded or replaced.
+    initial_size: (usize, usize),
+    has_added: bool,
 }
 
 /// The limits of a value.
@@ -86,9 +91,10 @@ impl Draft {
     /// `now_ms` the time of day, both in milliseconds since the Unix epoch.
     #[must_use]
     pub fn new(value: Option<RedisValue>, expires_ms: Option<u64>, now_ms: u64) -> Draft {
+        let (items, bytes) = value.as_ref().map_or((0, 0), |v| (v.items(), v.bytes()));
         Draft {
             expires_ms: expires_ms.filter(|_| value.is_some()),
-            bytes: value.as_ref().map_or(0, RedisValue::bytes),
+            bytes,
             value,
             now_ms,
             limits: ValueLimits {
@@ -98,6 +104,9 @@ impl Draft {
             },
             changes: Changes::default(),
             defers_expiry: false,
+            defers_limits: false,
+            initial_size: (items, bytes),
+            has_added: false,
         }
     }
 
@@ -105,6 +114,30 @@ impl Draft {
     #[must_use]
     pub fn with_limits(self, limits: ValueLimits) -> Draft {
         Draft { limits, ..self }
+    }
+
+    /// Lets collections exceed their limits until [`Draft::check_deferred_limits`], so that a
+    /// script can push to a full list and then trim it. The size of the request bounds the excess.
+    pub fn defer_limits(&mut self) {
+        self.defers_limits = true;
+    }
+
+    /// Checks the size of the value at the end of a script or transaction.
+    ///
+    /// # Errors
+    /// If the value has grown beyond a limit. The draft must then be dropped.
+    pub fn check_deferred_limits(&self) -> Result<(), Error> {
+        let (_, bytes) = self.initial_size;
+        if let Some(RedisValue::List(_)) = self.value {
+            check_limit("bytes", self.bytes, RedisValue::LIST_BYTES_MAX, bytes)?;
+        }
+        self.check_size(self.items(), self.bytes)
+    }
+
+    /// Whether a command has created the value or an item, even if a later one has removed it.
+    #[must_use]
+    pub fn has_added(&self) -> bool {
+        self.has_added
     }
 
     /// The present value.
@@ -135,9 +168,26 @@ impl Draft {
     pub fn run(&mut self, command: &KeyCommand, budget: &mut Budget) -> Reply {
         let arguments = Arguments::new(command.command().name, command.arguments());
         let arguments = arguments.with_seed(command.seed());
+        let items_before = self.items();
         let spent = budget.spend_steps(Budget::STEPS_PER_ITEM);
         let reply = spent.and_then(|()| command.function()(self, arguments, budget));
+        self.has_added |= self.items() > items_before;
         reply.into()
+    }
+
+    /// Runs all commands of a transaction. An error that Redis has too is only a reply.
+    ///
+    /// # Errors
+    /// If the commands exceed [a limit](Error::is_limit). The draft must then be dropped.
+    pub fn run_all<'a>(
+        &mut self,
+        commands: impl IntoIterator<Item = &'a KeyCommand>,
+        budget: &mut Budget,
+    ) -> Result<Vec<Reply>, Error> {
+        self.defer_limits();
+        let run = |command| self.run(command, budget).within_limits();
+        let replies = commands.into_iter().map(run).collect::<Result<_, _>>()?;
+        self.check_deferred_limits().map(|()| replies)
     }
 
     /// Runs commands, one after the other, as far as the budget covers them. The caller must send
@@ -185,6 +235,7 @@ impl Draft {
         commands: impl IntoIterator<Item = &'a KeyCommand>,
         budget: &mut Budget,
     ) -> Result<(), Error> {
+        self.defer_limits();
         self.defers_expiry = true;
         for command in commands {
             if let Reply::Error(error) = self.run_with_short_lived_reply(command, budget) {
@@ -195,7 +246,7 @@ impl Draft {
         if self.has_passed(self.expires_ms) {
             self.delete();
         }
-        Ok(())
+        self.check_deferred_limits()
     }
 
     fn has_passed(&self, expires_ms: Option<u64>) -> bool {
@@ -221,6 +272,7 @@ impl Draft {
         self.delete();
         if !self.has_passed(expires_ms) {
             (self.bytes, self.expires_ms) = (value.bytes(), expires_ms);
+            self.initial_size = (value.items(), self.bytes);
             self.value = Some(value);
         }
     }
@@ -230,6 +282,7 @@ impl Draft {
     pub(crate) fn value_or(&mut self, empty: RedisValue) -> &mut RedisValue {
         if self.value.is_none() {
             self.changes.has_begun = true;
+            self.initial_size = (0, 0);
             self.expires_ms = self.default_end();
         }
         self.value.get_or_insert(empty)
@@ -270,11 +323,31 @@ impl Draft {
         budget.spend_steps(visits + self.bytes / Budget::BYTES_PER_STEP)
     }
 
+    /// Checks the new size of a collection, unless its limits are deferred.
+    pub(crate) fn check_growth(&self, items: usize, bytes: usize) -> Result<(), Error> {
+        match self.defers_limits {
+            true => Ok(()),
+            false => self.check_size(items, bytes),
+        }
+    }
+
+    /// Like [`Draft::check_growth`], with the lower limit of a list.
+    pub(crate) fn check_list_growth(&self, items: usize, bytes: usize) -> Result<(), Error> {
+        if !self.defers_limits {
+            check_limit("bytes", bytes, RedisValue::LIST_BYTES_MAX, self.bytes)?;
+        }
+        self.check_growth(items, bytes)
+    }
+
     /// Checks the new size of the value. If two regions have filled it beyond the limit, it may
     /// still change as long as it does not grow.
     pub(crate) fn check_size(&self, items: usize, bytes: usize) -> Result<(), Error> {
-        check_limit("items", items, self.limits.items_max, self.items())?;
-        check_limit("bytes", bytes, self.limits.bytes_max, self.bytes)
+        let (items_before, bytes_before) = match self.defers_limits {
+            true => self.initial_size,
+            false => (self.items(), self.bytes),
+        };
+        check_limit("items", items, self.limits.items_max, items_before)?;
+        check_limit("bytes", bytes, self.limits.bytes_max, bytes_before)
     }
 }
 

@@ -22,6 +22,9 @@ const TRUNCATED: Malformed = Malformed("it ends too early");
 /// How deep replies are nested at most. The deepest is that of a scan, a list in a list.
 const DEPTH_MAX: usize = 4;
 
+/// The last byte of a command that belongs to a transaction.
+const IN_TRANSACTION: u8 = b'T';
+
 // The types of values.
 const STRING: u8 = 1;
 const HASH: u8 = 2;
@@ -76,6 +79,9 @@ impl KeyCommand {
         if self.command().is_random {
             out.put_u64(self.seed());
         }
+        if self.is_in_transaction() {
+            out.put_u8(IN_TRANSACTION);
+        }
     }
 
     /// The size of the encoded command, in bytes.
@@ -83,7 +89,8 @@ impl KeyCommand {
     pub fn encoded_len(&self) -> usize {
         let arguments = self.arguments().iter().map(|argument| 4 + argument.len());
         let seed = if self.command().is_random { 8 } else { 0 };
-        8 + seed + self.command().name.len() + arguments.sum::<usize>()
+        let flag = usize::from(self.is_in_transaction());
+        8 + seed + flag + self.command().name.len() + arguments.sum::<usize>()
     }
 
     /// Decodes the output of [`KeyCommand::encode`]. The command shares the memory of `bytes`.
@@ -102,7 +109,10 @@ impl KeyCommand {
         if command.command().is_random {
             command = command.with_seed(bytes.try_get_u64()?);
         }
-        whole(command, &bytes)
+        match bytes[..] {
+            [IN_TRANSACTION] => Ok(command.in_transaction(true)),
+            _ => whole(command, &bytes),
+        }
     }
 }
 

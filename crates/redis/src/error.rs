@@ -89,6 +89,16 @@ impl Error {
         Error::Other(text.into())
     }
 
+    /// Whether the command has exceeded a limit that Redis does not have. Such an error refuses a
+    /// whole script or transaction, because their authors do not expect it.
+    #[must_use]
+    pub fn is_limit(&self) -> bool {
+        matches!(
+            self,
+            Error::TooLarge(_) | Error::OverBudget | Error::NoRoom(_)
+        )
+    }
+
     /// The length of its sentence, in bytes.
     pub(crate) fn len(&self) -> usize {
         match self {

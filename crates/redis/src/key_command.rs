@@ -2,9 +2,9 @@
 
 use bytes::{Bytes, BytesMut};
 
-use crate::commands::keys::RESTORE;
+use crate::commands::keys::{IF_VERSION, RESTORE, VERSION};
 use crate::table::OnValue;
-use crate::{Command, Effect, Join, RedisValue, Run};
+use crate::{Command, Effect, Join, RedisValue, Run, number};
 
 /// What a command does to one key: its row of the table, and its arguments without the key. This is
 /// what the port sends to a replica. The arguments are checked when it runs.
@@ -13,12 +13,13 @@ pub struct KeyCommand {
     command: &'static Command,
     arguments: Vec<Bytes>,
     seed: u64,
+    is_in_transaction: bool,
 }
 
 impl PartialEq for KeyCommand {
     fn eq(&self, other: &Self) -> bool {
         (self.command.name, &self.arguments) == (other.command.name, &other.arguments)
-            && self.seed == other.seed
+            && (self.seed, self.is_in_transaction) == (other.seed, other.is_in_transaction)
     }
 }
 
@@ -30,12 +31,14 @@ impl KeyCommand {
             command,
             arguments,
             seed: 0,
+            is_in_transaction: false,
         }
     }
 
     /// `None` if no command on a key has this name and so many arguments.
     pub(crate) fn new(name: &[u8], arguments: Vec<Bytes>) -> Option<KeyCommand> {
-        let internal = (name == RESTORE.name.as_bytes()).then_some(&RESTORE);
+        let mut internal = [&RESTORE, &VERSION, &IF_VERSION].into_iter();
+        let internal = internal.find(|command| command.name.as_bytes() == name);
         let command = internal.or_else(|| Command::named(name))?;
         let fits = match command.run {
             Run::OneKey(_) => command.allows(arguments.len() + 2),
@@ -69,6 +72,57 @@ impl KeyCommand {
         let mut command = KeyCommand::restore(value);
         command.arguments.push(end_ms.to_string().into());
         command
+    }
+
+    /// Asks for the version vector of a key, which covers its tombstones. It must be the only
+    /// command for its key, in a write without a condition.
+    #[must_use]
+    pub fn version() -> KeyCommand {
+        KeyCommand::of(&VERSION, Vec::new())
+    }
+
+    /// Refuses its write if the key may have been written since [`KeyCommand::version`] returned
+    /// this version, `age_ms` milliseconds ago. An empty version is that of an empty record.
+    #[must_use]
+    pub fn if_version(version: Bytes, age_ms: u64) -> KeyCommand {
+        KeyCommand::of(&IF_VERSION, vec![version, age_ms.to_string().into()])
+    }
+
+    /// The arguments of [`KeyCommand::if_version`], if this is such a command.
+    #[must_use]
+    pub fn expected_version(&self) -> Option<(&Bytes, u64)> {
+        (self.command.name == IF_VERSION.name).then(|| {
+            let age_ms = number(&self.arguments[1]).map_or(u64::MAX, i64::unsigned_abs);
+            (&self.arguments[0], age_ms)
+        })
+    }
+
+    /// Sets whether the command belongs to a transaction. The replica then runs all commands for
+    /// its key with [`Draft::run_all`](crate::Draft::run_all), so a limit refuses the whole write.
+    #[must_use]
+    pub fn in_transaction(self, is_in_transaction: bool) -> KeyCommand {
+        KeyCommand {
+            is_in_transaction,
+            ..self
+        }
+    }
+
+    /// See [`KeyCommand::in_transaction`].
+    #[must_use]
+    pub fn is_in_transaction(&self) -> bool {
+        self.is_in_transaction
+    }
+
+    /// How many bytes the command may create beyond its own size: the offset of a `SETRANGE`. 0 if
+    /// the command will be refused, because a value may have only `bytes_max` bytes.
+    #[must_use]
+    pub fn padding_bytes(&self, bytes_max: usize) -> usize {
+        let offset = self
+            .arguments
+            .first()
+            .filter(|_| self.command.name == "setrange");
+        let offset = offset.and_then(|word| usize::try_from(number(word)?).ok());
+        offset.filter(|bytes| *bytes < bytes_max).unwrap_or(0)
     }
 
     /// Gives a command that chooses at random its seed. With the same seed and value, it chooses

@@ -1,5 +1,6 @@
 //! Numbers with fractions: the scores of sorted sets, and the decimals in strings and fields.
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::fmt::{self, Display};
 
@@ -106,7 +107,9 @@ impl Decimal {
     const TEXT_BYTES_MAX: usize = 512;
 
     pub(crate) const INFINITE: Error = Error::invalid("increment would produce NaN or Infinity");
-    const TOO_LARGE: Error = Error::invalid("a number with a fraction must stay below 1e20");
+    const TOO_LARGE: Error = Error::TooLarge(Cow::Borrowed(
+        "a number with a fraction must stay below 1e20",
+    ));
 
     /// Reads a number in any notation, and rounds it to the last place.
     ///

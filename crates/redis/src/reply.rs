@@ -118,6 +118,17 @@ impl Reply {
         }
     }
 
+    /// The reply itself, which may be an error that Redis has too.
+    ///
+    /// # Errors
+    /// If its command has exceeded [a limit](Error::is_limit).
+    pub fn within_limits(self) -> Result<Reply, Error> {
+        match self {
+            Reply::Error(error) if error.is_limit() => Err(error),
+            reply => Ok(reply),
+        }
+    }
+
     /// The memory that it takes at most, in bytes.
     #[must_use]
     pub fn size(&self) -> usize {

@@ -35,6 +35,9 @@ NOT_COMPARED = {
 # These commands reach beyond one tag. So scripts, and transactions after `WATCH`, cannot use them.
 BEYOND_A_TAG = {"keys", "dbsize", "select"}
 
+# Only Quorate refuses a huge number, and with it the whole script or transaction.
+MAY_EXCEED_A_LIMIT = FRACTIONS
+
 # Scripts that compute, with the syntax of their keys and arguments.
 PROGRAMS = {
     """local amount = math.min(tonumber(redis.call('get', KEYS[1])) or 0, ARGV[1])
@@ -141,10 +144,10 @@ class Run:
             script = digest(text) if name == "evalsha" else text
             return Command([name, script, *self.words.expand(syntax, tag)])
         (_, call), text = self.pick(list(Script.TEXTS.items()))
-        without = BEYOND_A_TAG | {"ping", "echo"}
+        without = BEYOND_A_TAG | MAY_EXCEED_A_LIMIT | {"ping", "echo"}
         if call == "call":
             # An error hides the earlier replies, which Valkey needs to follow these commands.
-            without = without | FRACTIONS | set(CANDIDATES)
+            without = without | set(CANDIDATES)
         if self.chance(0.25):
             name += "_ro"
             without = without | self.writers if self.chance(0.8) else without
@@ -158,6 +161,7 @@ class Run:
     def transaction(self, tags, without=()):
         """Each command has one of these tags. With `None`, it may have several."""
         count = self.pick([0, 1, 2, 4, 8])
+        without = MAY_EXCEED_A_LIMIT.union(without)
         steps = [self.step(self.pick(tags), without) for _ in range(count)]
         return Transaction(steps, "discard" if self.chance(0.1) else "exec")
 

@@ -30,6 +30,7 @@ mod redis_channels;
 mod redis_copies;
 mod redis_hostile;
 mod redis_keys;
+mod redis_limits;
 mod redis_operators;
 mod redis_scripts;
 mod redis_tags;

@@ -101,6 +101,27 @@ fn a_transaction_keeps_only_its_words_and_has_a_limit() {
 }
 
 #[test]
+fn what_setrange_creates_counts_as_if_it_was_sent() {
+    let (_cluster, addresses) = start_redis(1, &[]);
+    let mut client = RedisClient::connect(&addresses[0]);
+    let mut transaction = |keys: [&str; 2]| {
+        let lines = keys.map(|key| format!("SETRANGE {key} 5000000 x\r\n"));
+        let all = format!("MULTI\r\n{}EXEC\r\n", lines.concat());
+        client.exchange(all.as_bytes(), 4).pop().unwrap()
+    };
+    assert!(transaction(["{t}a", "{t}b"]).starts_with("*2 -ERR"));
+    assert_eq!(transaction(["a", "a"]), "*2 :5000001 :5000001");
+    assert_eq!(transaction(["b", "c"]), "*2 :5000001 :5000001");
+    let script = "for i = 1, 2 do redis.call('SETRANGE', '{t}' .. i, 5e6, 'x') end";
+    assert!(client.ask(&["EVAL", script, "0"]).starts_with("-ERR"));
+
+    // A batch ends after one large value, so the next command finds that write counted.
+    let pipeline = b"SETRANGE d 8000000 x\r\nINFO commandstats\r\n";
+    let info = client.exchange(pipeline, 2).pop().unwrap();
+    assert!(info.contains("cmdstat_setrange:calls=7,"), "{info}");
+}
+
+#[test]
 fn a_pattern_has_a_budget() {
     let (_cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);

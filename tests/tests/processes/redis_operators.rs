@@ -41,6 +41,17 @@ fn refused_commands_are_in_the_metrics_the_log_and_the_status() {
 }
 
 #[test]
+fn the_handshake_of_a_current_client_is_no_refusal() {
+    let (cluster, addresses) = start_redis(1, &[]);
+    let commands = "CLIENT MAINT_NOTIFICATIONS ON\r\nCLIENT LIST\r\n";
+    let replies = ask_redis(&addresses[0], commands);
+    assert!(replies.starts_with("-ERR unknown subcommand"), "{replies}");
+    assert!(replies.contains(" addr=127."), "{replies}");
+    let counted = cluster.metric(1, &commands_total("client", "invalid"));
+    assert_eq!(counted, Some(1));
+}
+
+#[test]
 fn a_gateway_counts_its_own_redis_clients() {
     let cluster = Cluster::start(1);
     let redis = free_address();

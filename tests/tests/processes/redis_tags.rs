@@ -8,12 +8,12 @@ use quorate_tests::judgement::StopOnDrop;
 use crate::common::start_redis;
 
 /// Sends commands together, and returns the last reply. Spaces divide their words.
-fn pipeline(client: &mut RedisClient, lines: &[&str]) -> String {
+pub(crate) fn pipeline(client: &mut RedisClient, lines: &[&str]) -> String {
     let mut replies = client.exchange((lines.join("\r\n") + "\r\n").as_bytes(), lines.len());
     replies.pop().unwrap()
 }
 
-fn ask(client: &mut RedisClient, line: &str) -> String {
+pub(crate) fn ask(client: &mut RedisClient, line: &str) -> String {
     pipeline(client, &[line])
 }
 
@@ -94,7 +94,7 @@ fn a_changed_watch_lets_exec_write_no_tag_at_all() {
     ask(&mut other, "SET {w}:unwatched 1");
     assert_eq!(pipeline(&mut client, &elsewhere), "*1 :1");
 
-    // The set has its old version again, but the client has seen another one.
+    // The set has its old value again, but the client has seen another one.
     ask(&mut other, "SADD s a");
     ask(&mut client, "WATCH s");
     ask(&mut other, "SADD s b");
@@ -111,10 +111,60 @@ fn a_changed_watch_lets_exec_write_no_tag_at_all() {
 }
 
 #[test]
+fn watch_notices_a_value_that_came_and_went() {
+    let (_cluster, addresses) = start_redis(3, &[]);
+    let [mut client, mut other] = [0, 1].map(|at| RedisClient::connect(&addresses[at]));
+    let cases = [
+        // The first case has no bucket yet.
+        ["PING", "SET k 1", "DEL k"],
+        ["DEL k", "SADD k a", "SREM k a"],
+        ["RPUSH k a", "RPUSH k b", "RPOP k"],
+    ];
+    for is_one_write in [false, true] {
+        for [before, comes, goes] in cases {
+            ask(&mut other, before);
+            for command in ["INCR {k}:claims", "PING"] {
+                assert_eq!(ask(&mut client, "WATCH k"), "+OK");
+                match is_one_write {
+                    true => _ = pipeline(&mut other, &["MULTI", comes, goes, "EXEC"]),
+                    false => _ = [comes, goes].map(|line| ask(&mut other, line)),
+                }
+                let lines = ["WATCH k", "MULTI", command, "EXEC"];
+                assert_eq!(pipeline(&mut client, &lines[1..]), "*-1", "{comes}");
+                assert!(pipeline(&mut client, &lines).starts_with("*1 "), "{comes}");
+            }
+        }
+        ask(&mut other, "DEL k");
+    }
+    assert_eq!(ask(&mut client, "GET {k}:claims"), "6");
+}
+
+/// Symfony's cache does this, because it expects Redis Cluster.
+#[test]
+fn a_script_can_catch_the_error_for_a_second_tag() {
+    let (_cluster, addresses) = start_redis(1, &[]);
+    let mut client = RedisClient::connect(&addresses[0]);
+    ask(&mut client, "SET b kept");
+    for (middle, count) in [
+        ("assert(not pcall(redis.call, 'DEL', 'b'))", "2"),
+        ("assert(redis.pcall('DEL', 'a', 'b').err)", "2"),
+        ("redis.pcall('DEL', 'b') redis.call('LPOP', 'a')", "1"),
+        ("redis.call('DEL', 'b\\n')", "$-1"),
+        ("assert(pcall(redis.call, 'DEL', 'b'))", "$-1"),
+        ("redis.call('XADD', 'a', '*', 'f', 1)", "$-1"),
+    ] {
+        let script = format!("redis.call('INCR', 'a') {middle} redis.call('INCR', 'a')");
+        client.ask(&["EVAL", &script, "1", "a"]);
+        assert_eq!(ask(&mut client, "GETDEL a"), count, "{middle}");
+    }
+    assert_eq!(ask(&mut client, "GET b"), "kept");
+}
+
+#[test]
 fn what_reaches_a_second_tag_stores_nothing() {
     let (_cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
-    let script = "EVAL \"redis.call('SET', 'a', 1) redis.pcall('GET', 'b') return 1\" 0";
+    let script = "EVAL \"redis.call('SET', 'a', 1) redis.call('GET', 'b') return 1\" 0";
     for line in [script, "MSETNX a 1 b 2", "SUNIONSTORE a b"] {
         let refused = ask(&mut client, line);
         assert!(refused.contains("in braces"), "{line}: {refused}");

@@ -120,7 +120,7 @@ impl<'a> WriteInputs<'a> {
     }
 }
 
-/// Size limits for the value of one key.
+/// Limits for the value of one key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
     /// Maximum number of siblings after a put, and their maximum total size in bytes.
@@ -135,6 +135,8 @@ pub struct Limits {
     /// Maximum size of a whole value in bytes. It limits the values of Redis clients in place of
     /// `bytes_max`, because their strings may be as large as a whole value.
     pub value_bytes_max: usize,
+    /// Minimum time until a tombstone is purged, in milliseconds. It limits the age of a `WATCH`.
+    pub tombstones_kept_ms: u64,
 }
 
 impl Default for Limits {
@@ -147,6 +149,7 @@ impl Default for Limits {
             items_max: 10_000,
             bytes_max: 1 << 20,
             value_bytes_max: 1 << 20,
+            tombstones_kept_ms: u64::MAX,
         }
     }
 }
@@ -268,9 +271,12 @@ pub enum Refusal {
         /// The age of the id in seconds.
         age_s: u64,
     },
-    /// A command of a write with a condition has failed.
+    /// A command of a write with a condition has failed, or a transaction has exceeded a limit.
     #[error("{0}")]
     Command(quorate_redis::Error),
+    /// The key may have been written since a `WATCH` read its version.
+    #[error("the key may have changed since WATCH")]
+    VersionChanged,
     /// The stored record is invalid.
     #[error("the stored value is {0}")]
     Corrupt(#[from] DecodeError),

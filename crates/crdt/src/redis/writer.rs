@@ -72,7 +72,8 @@ impl<'a, 'n> Writer<'a, 'n> {
 
     pub(super) fn write(mut self) -> Record {
         let changes = self.draft.changes();
-        let stays_absent = self.draft.value().is_none() && self.state.is_blank();
+        let has_added = self.draft.has_added();
+        let stays_absent = !has_added && self.draft.value().is_none() && self.state.is_blank();
         let is_needless = stays_absent && !(changes.is_renewed && self.inputs.marks_absent);
         if is_needless || *changes == Changes::default() {
             return Record::new();
@@ -80,6 +81,10 @@ impl<'a, 'n> Writer<'a, 'n> {
         match changes.is_renewed {
             true => self.write_all(),
             false => self.write_changes(),
+        }
+        // The commands have undone their own addition. `WATCH` still needs a new dot.
+        if has_added && self.live.is_empty() && self.removed.is_empty() {
+            self.put(RedisContent::Mark);
         }
         if !self.live.is_empty() {
             self.remove_hidden();

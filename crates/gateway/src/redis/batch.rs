@@ -19,6 +19,7 @@ use super::commands::Part;
 use super::errors::outcome_of;
 use super::job::{Call, Job, Step};
 use super::store::{Caller, Store, TIMEOUT, check_key, random};
+use super::transaction::script_keys;
 use super::watch::Watch;
 use super::{Port, between_tags, rounds};
 use crate::shared::shares::Client;
@@ -28,7 +29,7 @@ const COMMANDS_MAX: usize = 1_000;
 const BYTES_MAX: usize = 1 << 20;
 /// The same for a client that must send a token first.
 const COMMANDS_BEFORE_AUTH_MAX: usize = 8;
-/// So many tasks are collected before they run. Only a unit with more than this may be divided.
+/// So many tasks are collected before they run. Only a command with more keys may be divided.
 const TASKS_MAX: usize = quorate_crdt::NAMED_MAX;
 /// The memory for replies that every batch has.
 const OWN_BYTES: usize = 64 << 10;
@@ -94,7 +95,6 @@ struct Task {
     position: Position,
     /// The first slot of its command, or of its transaction.
     unit: usize,
-    is_in_transaction: bool,
     step: Step,
 }
 
@@ -112,7 +112,11 @@ type Position = (usize, usize);
 /// The memory of a command that waits, in bytes.
 fn bytes_of(command: &'static Command, arguments: &[Bytes]) -> usize {
     match command.run {
-        Run::Together(..) | Run::Port(PortCommand::Eval | PortCommand::EvalSha) => SCRIPT_BYTES,
+        // If the command is refused, each of its keys may become a task.
+        Run::Together(..) => SCRIPT_BYTES + command.keys(arguments).len() * COMMAND_BYTES,
+        Run::Port(PortCommand::Eval | PortCommand::EvalSha) => {
+            SCRIPT_BYTES + script_keys(arguments).unwrap_or_default().len() * COMMAND_BYTES
+        }
         _ => command.on_keys(arguments).len() * COMMAND_BYTES,
     }
 }
@@ -262,7 +266,7 @@ impl Batch {
         arguments: &[Bytes],
     ) {
         let parts = command.on_keys(arguments);
-        let Some(slot) = self.add_slot(command, arguments).await else {
+        let Some(slot) = self.add_slot(caller, command, arguments).await else {
             return;
         };
         // The keys before a pause do not wait, unless they must be stored with the later ones.
@@ -276,6 +280,8 @@ impl Batch {
                 }
                 caller.wait_for_quota().await;
             }
+            self.bytes += part.padding_bytes(caller.bytes_max());
+            let part = part.in_transaction(self.transaction.is_some());
             let step = Step::OnKey(key.clone(), part.with_seed(random()));
             let tag = key.slice_ref(tag_of(key));
             self.add_task(caller, tag, (slot, at), step).await;
@@ -291,7 +297,10 @@ impl Batch {
     ) -> Result<(), Error> {
         let keys = command.keys(arguments);
         let Some(tag) = common_tag(keys.iter().copied()) else {
-            between_tags::check(command)?;
+            if let Err(error) = between_tags::check(command) {
+                self.refuse_tags(caller, &keys, &error).await;
+                return Err(error);
+            }
             self.run().await;
             self.is_full = true;
             for _ in 1..keys.len().min(TASKS_MAX) {
@@ -301,7 +310,7 @@ impl Batch {
             self.reply(Some(command.name), reply).await;
             return Ok(());
         };
-        if let Some(slot) = self.add_slot(command, arguments).await {
+        if let Some(slot) = self.add_slot(caller, command, arguments).await {
             let step = Step::Together(command, arguments.to_vec());
             self.add_task(caller, tag, (slot, 0), step).await;
         }
@@ -315,7 +324,7 @@ impl Batch {
         command: &'static Command,
         call: Call,
     ) {
-        let Some(slot) = self.add_slot(command, &[]).await else {
+        let Some(slot) = self.add_slot(caller, command, &[]).await else {
             return;
         };
         let (tag, step) = (common_tag(&call.keys), Step::Script(Box::new(call)));
@@ -331,7 +340,12 @@ impl Batch {
 
     /// Adds the slot for a command. `None` if a key is too long, or if there is no room. The slot
     /// has that error then.
-    async fn add_slot(&mut self, command: &'static Command, arguments: &[Bytes]) -> Option<usize> {
+    async fn add_slot(
+        &mut self,
+        caller: &Arc<Caller>,
+        command: &'static Command,
+        arguments: &[Bytes],
+    ) -> Option<usize> {
         let keys = command.keys(arguments);
         let mut checked = keys.iter().try_for_each(|key| check_key(key));
         // A transaction has made room for all its commands.
@@ -342,12 +356,34 @@ impl Batch {
             checked = checked.and_then(|()| self.memory.take(bytes_of(command, arguments)));
         }
         if let Err(error) = checked {
+            self.refuse_tags(caller, &keys, &error).await;
             self.reply(Some(command.name), Reply::Error(error)).await;
             return None;
         }
         let replies = vec![Reply::Nil; command.on_keys(arguments).len().max(1)];
         self.slots.push(Slot::OnKeys(command, replies));
         Some(self.slots.len() - 1)
+    }
+
+    /// Refuses all that the open transaction does to the tags of these keys, because Quorate cannot
+    /// run the next command. The caller must add the error as the reply to that command.
+    pub(super) async fn refuse_tags(
+        &mut self,
+        caller: &Arc<Caller>,
+        keys: &[&Bytes],
+        error: &Error,
+    ) {
+        if self.transaction.is_none() {
+            return;
+        }
+        let (position, error) = ((self.slots.len(), 0), Arc::new(error.clone()));
+        for key in keys {
+            let (tag, step) = (
+                key.slice_ref(tag_of(key)),
+                Step::Refused(Arc::clone(&error)),
+            );
+            self.add_task(caller, tag, position, step).await;
+        }
     }
 
     fn tasks(&self) -> usize {
@@ -358,8 +394,10 @@ impl Batch {
         let transaction = self.transaction.as_ref();
         let unit = transaction.map_or(position.0, |open| open.first_slot);
         let has_watch = transaction.is_some_and(|open| open.watch.is_some());
-        let must_run =
-            |all: &WaitingTasks| all.tasks >= 2 * TASKS_MAX || !Arc::ptr_eq(&all.caller, caller);
+        let must_run = |all: &WaitingTasks| {
+            let is_full = transaction.is_none() && all.tasks >= 2 * TASKS_MAX;
+            is_full || !Arc::ptr_eq(&all.caller, caller)
+        };
         if !has_watch && self.waiting.as_ref().is_some_and(must_run) {
             self.run().await;
         }
@@ -377,7 +415,6 @@ impl Batch {
         waiting.tags[at].1.push(Task {
             position,
             unit,
-            is_in_transaction: self.transaction.is_some(),
             step,
         });
         waiting.tasks += 1;
@@ -390,9 +427,23 @@ impl Batch {
             return;
         };
         let (mut running, mut deadline) = (FuturesUnordered::new(), Instant::now() + TIMEOUT);
+        let mut padding_bytes = 0;
         // A tag begins only when it has a permit. So the port has no more tags under way than
         // permits. The tags wait together, and their time begins anew whenever one of them ends.
         for (tag, tasks) in tags {
+            // Backpressure for small commands that create large values.
+            if padding_bytes >= BYTES_MAX {
+                while let Some(replies) = running.next().await {
+                    keep(&mut self.slots, replies);
+                }
+                caller.wait_for_quota().await;
+                (padding_bytes, deadline) = (0, Instant::now() + TIMEOUT);
+            }
+            for task in &tasks {
+                if let Step::OnKey(_, command) = &task.step {
+                    padding_bytes += command.padding_bytes(caller.bytes_max());
+                }
+            }
             let mut entering = std::pin::pin!(caller.enter_before(deadline));
             let store = loop {
                 tokio::select! {
@@ -488,9 +539,8 @@ async fn run_tag(
                 key,
                 command,
                 unit: task.unit,
-                is_in_transaction: task.is_in_transaction,
             }),
-            Step::Together(..) | Step::Script(_) => None,
+            Step::Together(..) | Step::Script(_) | Step::Refused(_) => None,
         });
         let parts: Vec<Part> = parts.collect();
         let store = match store {
@@ -507,6 +557,12 @@ async fn run_tag(
 
 /// Runs jobs that watch nothing. Returns one reply for each of their steps.
 async fn run_jobs(tag: Option<Bytes>, jobs: Vec<Job>) -> Vec<Reply> {
+    if let [job] = &jobs[..]
+        && let Some(error) = job.refusal()
+    {
+        // One command may refuse very many tags. They must not all wait for a round.
+        return vec![Reply::Error(error); job.steps.len()];
+    }
     let counts: Vec<usize> = jobs.iter().map(|job| job.steps.len()).collect();
     let ended = Box::pin(rounds::run(tag, jobs)).await.into_iter();
     let replies = ended.zip(counts).flat_map(|(ended, count)| match ended {

@@ -1,9 +1,10 @@
 //! Counts the memory and the time that a connection takes from the other clients.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use quorate_redis::{Error, WORD_BYTES};
+use quorate_redis::{Error, KeyCommand, WORD_BYTES};
 
 use crate::shared::shares::Share;
 
@@ -88,6 +89,30 @@ impl Taken {
         }
         self.bytes = bytes;
         true
+    }
+}
+
+/// The bytes that the commands of one write may create without carrying them. The port counts them
+/// as if the client had sent them, because all replicas receive and store them.
+#[derive(Default)]
+pub(super) struct Padding {
+    by_key: BTreeMap<Bytes, usize>,
+    bytes: usize,
+}
+
+impl Padding {
+    /// Adds a command. `bytes_max` is the limit of a value.
+    pub(super) fn add(&mut self, key: &Bytes, command: &KeyCommand, bytes_max: usize) {
+        let bytes = command.padding_bytes(bytes_max);
+        let counted = self.by_key.get(key).copied().unwrap_or(0);
+        if bytes > counted {
+            self.by_key.insert(key.clone(), bytes);
+            self.bytes += bytes - counted;
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
     }
 }
 

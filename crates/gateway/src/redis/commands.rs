@@ -4,8 +4,7 @@
 //! step, also if they only read. Commands that are too much for one request are divided, between
 //! [units](Part::unit) if that is possible.
 //!
-//! *Invariant:* a transaction is divided only for its own size, which its client knows. If the
-//! stored values are too large for one request, the transaction is refused.
+//! *Invariant:* a transaction is never divided. If it exceeds a limit, all its parts are refused.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +12,8 @@ use bytes::Bytes;
 use quorate_protocol::{Answer, Get, KeyAnswer, Options, Refusal, Request, WRITE_KEYS_MAX};
 use quorate_redis::{Budget, Draft, Error, KeyCommand, Reply};
 
-use super::budget::{Memory, SMALL_REPLY_BYTES};
-use super::errors::{error_of, is_too_large, too_large_together};
+use super::budget::{Memory, Padding, SMALL_REPLY_BYTES};
+use super::errors::{error_of, is_too_large, too_large_together, too_much};
 use super::store::{EXISTS, Repetition, RequestSize, Store, decoded, encoded, name_of, now_ms};
 
 /// What a command does to one key.
@@ -24,7 +23,6 @@ pub(super) struct Part {
     pub(super) command: KeyCommand,
     /// The parts of one command, or of one transaction, have the same number.
     pub(super) unit: usize,
-    pub(super) is_in_transaction: bool,
 }
 
 impl Part {
@@ -34,7 +32,6 @@ impl Part {
             key: key.clone(),
             command,
             unit: 0,
-            is_in_transaction: false,
         }
     }
 }
@@ -48,6 +45,11 @@ enum Sent {
     /// The parts only read, and the first replica has not answered them. They are sent again in
     /// pieces. This function says whether two neighbours stay in one piece.
     MustReadApart(fn(&Part, &Part) -> bool),
+}
+
+/// Whether these neighbouring parts belong to one transaction.
+fn is_one_transaction(parts: &[Part]) -> bool {
+    parts[0].command.is_in_transaction() && parts[0].unit == parts[parts.len() - 1].unit
 }
 
 /// Divides several parts near the middle, between two units if there are several.
@@ -68,10 +70,13 @@ impl Store {
                 continue;
             }
             let has_writes = !next.iter().all(|part| part.command.only_reads());
-            match self.send(next, has_writes, memory).await {
+            match self.send_with_padding(next, has_writes, memory).await {
                 Ok(Sent::Answered(answered)) => {
                     pieces.push(&next[answered.len()..]);
                     replies.extend(kept(answered, next, memory));
+                }
+                Ok(Sent::MustDivide) if is_one_transaction(next) => {
+                    replies.extend(vec![Reply::Error(too_much()); next.len()]);
                 }
                 Ok(Sent::MustDivide) => {
                     let (first, second) = divide(next);
@@ -87,6 +92,29 @@ impl Store {
         replies
     }
 
+    /// Charges the [`Padding`] of the parts, and sends them.
+    async fn send_with_padding(
+        &self,
+        parts: &[Part],
+        has_writes: bool,
+        memory: &Memory,
+    ) -> Result<Sent, Error> {
+        let (mut padding, bytes_max) = (Padding::default(), self.caller.bytes_max());
+        for part in parts {
+            padding.add(&part.key, &part.command, bytes_max);
+        }
+        let bytes = padding.bytes();
+        if bytes > bytes_max {
+            return Ok(Sent::MustDivide);
+        } else if bytes > 0 {
+            memory.take(bytes)?;
+            self.caller.charge_bytes(bytes);
+        }
+        let sent = self.send(parts, has_writes, memory).await;
+        memory.release(bytes);
+        sent
+    }
+
     async fn send(&self, parts: &[Part], has_writes: bool, memory: &Memory) -> Result<Sent, Error> {
         let (mut size, bytes_max) = (RequestSize::default(), self.caller.bytes_max());
         match parts
@@ -97,7 +125,13 @@ impl Store {
             fits => fits?,
         }
         if !has_writes && parts.iter().all(|part| part.key == parts[0].key) {
-            return self.get(parts, size, memory).await.map(Sent::Answered);
+            let replies = self.get(parts, size, memory).await?;
+            // A second request would show the rest of a transaction another value.
+            let at_cut = parts.get(replies.len().saturating_sub(1)..=replies.len());
+            return Ok(match at_cut.is_some_and(is_one_transaction) {
+                true => Sent::MustDivide,
+                false => Sent::Answered(replies),
+            });
         }
         // The positions of the parts of each key.
         let mut by_key = BTreeMap::<&Bytes, Vec<usize>>::new();
@@ -121,10 +155,12 @@ impl Store {
         };
         let answers = match answer {
             Answer::Keys(answers) if answers.len() == by_key.len() => answers,
-            other if by_key.len() > 1 => return after_failure(parts, other, has_writes),
+            other if by_key.len() > 1 || parts.iter().any(|p| p.command.is_in_transaction()) => {
+                return after_failure(parts, other, has_writes);
+            }
             other => return Err(error_of(other, has_writes)),
         };
-        // Only a request with one key can have fewer replies than commands.
+        // Only a request with one key and no transaction can have fewer replies than commands.
         let mut replies = vec![None; parts.len()];
         for (positions, answer) in by_key.values().zip(answers) {
             let KeyAnswer::Replies(of_key) = answer else {
@@ -181,30 +217,32 @@ impl Store {
         replies
     }
 
-    /// The store has refused the writes among these parts with an error. The reads still run.
+    /// The store has refused the writes among these parts with an error. The reads still run,
+    /// unless a limit has refused their transaction.
     async fn run_only_reads(&self, parts: &[Part], error: Error, memory: &Memory) -> Vec<Reply> {
-        let reads = parts.iter().filter(|part| part.command.only_reads());
+        let runs = |part: &Part| {
+            part.command.only_reads() && !(error.is_limit() && part.command.is_in_transaction())
+        };
+        let reads = parts.iter().filter(|part| runs(part));
         let reads: Vec<Part> = reads.cloned().collect();
         let mut answers = self.run(&reads, memory).await.into_iter();
         let replies = parts.iter().map(|part| {
-            let answer = part.command.only_reads().then(|| answers.next()).flatten();
+            let answer = runs(part).then(|| answers.next()).flatten();
             answer.unwrap_or_else(|| Reply::Error(error.clone()))
         });
         replies.collect()
     }
 }
 
-/// Decides what follows if a request with several keys has failed.
+/// Decides what follows if a request with several keys, or with a transaction, has failed.
 fn after_failure(parts: &[Part], answer: Answer, has_writes: bool) -> Result<Sent, Error> {
     use Refusal::{DiskFull, NotAllowed, NotFound};
     let has_units = parts.iter().any(|part| part.unit != parts[0].unit);
     match answer {
-        Answer::Refused(why) if is_too_large(&why) => {
-            match has_units || !parts[0].is_in_transaction {
-                true => Ok(Sent::MustDivide),
-                false => Err(too_large_together(&why)),
-            }
-        }
+        Answer::Refused(why) if is_too_large(&why) => match is_one_transaction(parts) {
+            true => Err(too_large_together(&why)),
+            false => Ok(Sent::MustDivide),
+        },
         // A full disk still accepts the units that only remove.
         Answer::Refused(DiskFull { .. }) if has_units => Ok(Sent::MustDivide),
         // Any replica can answer a unit with one key.
@@ -227,7 +265,8 @@ fn kept(mut replies: Vec<Reply>, parts: &[Part], memory: &Memory) -> Vec<Reply> 
     let done = "the command was carried out, but too many replies are in memory to return its own";
     for (reply, part) in replies.iter_mut().zip(parts) {
         if reply.size() > Reply::BYTES && !matches!(reply, Reply::Simple(_) | Reply::Error(_)) {
-            *reply = Reply::Error(match part.command.only_reads() {
+            let command = &part.command;
+            *reply = Reply::Error(match command.only_reads() && !command.is_in_transaction() {
                 true => error.clone(),
                 false => Error::Unconfirmed(done.into()),
             });

@@ -1,6 +1,7 @@
 //! One connection: reads commands, runs them, and writes the replies.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use super::inbox::Inbox;
 use super::session::{self, Session};
 use super::store::Caller;
 use super::subscriber::Subscriber;
-use super::transaction::{Transaction, needs_earlier_commands};
+use super::transaction::{Transaction, needs_earlier_commands, script_keys};
 use super::watch::Watch;
 use super::{Outcome, Port, info_text};
 use crate::shared::news::TOKEN_CHECK_INTERVAL;
@@ -37,6 +38,7 @@ pub(super) struct Connection {
     port: Arc<Port>,
     session: Session,
     client: Client,
+    address: SocketAddr,
     /// The commands after `MULTI`.
     transaction: Option<Transaction>,
     /// The node that has taken the last message of this connection.
@@ -71,11 +73,12 @@ async fn gone(caller: Arc<Caller>, inbox: &mut Inbox<impl AsyncRead + Unpin>) {
 }
 
 impl Connection {
-    pub(super) fn new(port: Arc<Port>, client: Client) -> Connection {
+    pub(super) fn new(port: Arc<Port>, client: Client, address: SocketAddr) -> Connection {
         Connection {
             session: Session::new(&port, client),
             port,
             client,
+            address,
             transaction: None,
             publishes_at: None,
             is_over: false,
@@ -350,6 +353,11 @@ impl Connection {
             Run::Port(PortCommand::Eval | PortCommand::EvalSha) => {
                 match caller.script_call(command, arguments) {
                     Ok(call) => return Box::pin(batch.add_script(caller, command, call)).await,
+                    Err(error) if error.is_limit() => {
+                        let keys = Vec::from_iter(script_keys(words).unwrap_or_default());
+                        Box::pin(batch.refuse_tags(caller, &keys, &error)).await;
+                        Err(error)
+                    }
                     Err(error) => Err(error),
                 }
             }
@@ -405,7 +413,7 @@ impl Connection {
             P::Select => session.select(arguments),
             P::Auth => session.auth(arguments.rest()).await,
             P::Hello => session.hello(arguments).await,
-            P::Client => session.client(arguments),
+            P::Client => session.client(arguments, self.address),
             P::PubSub => caller.pubsub(arguments).await,
             P::Multi => {
                 self.transaction = Some(Transaction::new(caller.watch.is_some()));

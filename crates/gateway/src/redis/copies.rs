@@ -13,12 +13,15 @@ use quorate_crdt::redis;
 use quorate_protocol::{Answer, Condition, KeyWrite, Refusal, WRITE_KEYS_MAX};
 use quorate_redis::{Budget, Command, Draft, Error, KeyCommand, Reply, shown, tag_of};
 
-use super::budget::{Memory, Pace};
-use super::errors::{error_of, is_too_large, too_large_together};
+use super::budget::{Memory, Pace, Padding};
+use super::errors::{error_of, is_too_large, too_large_together, too_much};
 use super::store::{Caller, EXISTS, Repetition, RequestSize, Snapshot, random};
 
 /// So many keys are read at the same time, before a command needs them.
 pub(super) const AHEAD_MAX: usize = 16;
+
+/// A commit with no more padding does not wait for others, in bytes.
+const PADDING_FREE_BYTES: usize = 4 << 10;
 
 /// The advice for a client that uses several tags together.
 pub(super) const USE_ONE_TAG: &str = "Give the keys a common part in braces, such as the prefix \
@@ -43,9 +46,10 @@ pub(super) struct Copies<'a> {
     first_of_job: Option<Bytes>,
     /// Whether a job has used several keys.
     has_combined: bool,
-    /// The commands that have changed a copy.
+    /// The commands that have changed a copy, and the conditions of watches.
     writes: Vec<(Bytes, KeyCommand)>,
     size: RequestSize,
+    padding: Padding,
     /// The budget of the writes. It is that of their request.
     budget: Budget,
     pace: Pace,
@@ -83,6 +87,7 @@ impl<'a> Copies<'a> {
             has_combined: false,
             writes: Vec::new(),
             size: RequestSize::default(),
+            padding: Padding::default(),
             budget: Budget::for_values(caller.bytes_max()),
             pace: Pace::default(),
         }
@@ -112,9 +117,31 @@ impl<'a> Copies<'a> {
         self.read.len()
     }
 
-    /// The number of commands that have changed a copy.
+    /// The number of commands that the commit will carry.
     pub(super) fn writes(&self) -> usize {
         self.writes.len()
+    }
+
+    /// Whether a command has changed a copy.
+    pub(super) fn has_writes(&self) -> bool {
+        self.writes.iter().any(|(_, command)| !command.only_reads())
+    }
+
+    /// Adds a condition on a used key to the commit.
+    pub(super) fn require(&mut self, key: &Bytes, condition: KeyCommand) -> Result<(), Stop> {
+        let added = self.size.add(&condition, self.caller.bytes_max());
+        added.map_err(|_| Stop(too_much()))?;
+        self.writes.push((key.clone(), condition));
+        Ok(())
+    }
+
+    /// Checks the sizes of the values that were changed after so many writes.
+    pub(super) fn check_sizes_after(&self, count: usize) -> Result<(), Stop> {
+        for (key, _) in &self.writes[count..] {
+            let draft = &self.snapshot(key)?.draft;
+            draft.check_deferred_limits().map_err(Stop)?;
+        }
+        Ok(())
     }
 
     /// Keeps only so many writes. The copies still have the other changes, so no further command
@@ -159,10 +186,11 @@ impl<'a> Copies<'a> {
         Ok(())
     }
 
-    /// Reads keys of the tag. The commit will check them.
-    pub(super) async fn use_keys(&mut self, keys: &[&Bytes]) -> Result<(), Stop> {
+    /// Checks that the keys have the tag. The first keys that pass decide the tag, if it is open.
+    pub(super) fn check_tag(&mut self, keys: &[&Bytes]) -> Result<(), Error> {
+        let mut tag = self.tag.clone();
         for key in keys {
-            let tag = self.tag.get_or_insert_with(|| key.slice_ref(tag_of(key)));
+            let tag = tag.get_or_insert_with(|| key.slice_ref(tag_of(key)));
             if tag != tag_of(key) {
                 let why = format!(
                     "a script can use the keys of one tag, and '{}' does not have the tag '{}': \
@@ -170,9 +198,16 @@ impl<'a> Copies<'a> {
                     shown(key),
                     shown(tag)
                 );
-                return Err(Stop(Error::Unsupported(why.into())));
+                return Err(Error::Unsupported(why.into()));
             }
         }
+        self.tag = tag;
+        Ok(())
+    }
+
+    /// Reads keys of the tag. The commit will check them.
+    pub(super) async fn use_keys(&mut self, keys: &[&Bytes]) -> Result<(), Stop> {
+        self.check_tag(keys).map_err(Stop)?;
         self.read_all(keys).await
     }
 
@@ -219,18 +254,17 @@ impl<'a> Copies<'a> {
             unreachable!("the key was read");
         };
         if command.only_reads() {
-            return Ok(draft.run(&command, reads));
+            return draft.run(&command, reads).within_limits().map_err(Stop);
         }
-        let too_much = || {
-            let why = "the script or the transaction writes too much at once, or its writes need \
-                       too much work: nothing was changed";
-            Stop(Error::TooLarge(why.into()))
-        };
         let (mut size, bytes_before) = (self.size, draft.bytes());
-        size.add(&command, bytes_max).map_err(|_| too_much())?;
+        self.padding.add(key, &command, bytes_max);
+        if size.add(&command, bytes_max).is_err() || self.padding.bytes() > bytes_max {
+            return Err(Stop(too_much()));
+        }
+        draft.defer_limits();
         let reply = match draft.run_with_short_lived_reply(&command, &mut self.budget) {
-            Reply::Error(Error::OverBudget) => return Err(too_much()),
-            Reply::Error(error) => return Ok(Reply::Error(error)),
+            Reply::Error(Error::OverBudget) => return Err(Stop(too_much())),
+            reply @ Reply::Error(_) => return reply.within_limits().map_err(Stop),
             reply => reply,
         };
         let grown = draft.bytes().saturating_sub(bytes_before);
@@ -257,7 +291,7 @@ impl<'a> Copies<'a> {
                 return Err(Stop(error));
             }
         }
-        Ok(reply)
+        reply.within_limits().map_err(Stop)
     }
 
     /// The reply and the writes of a command that needs its keys together. They were read.
@@ -281,11 +315,18 @@ impl<'a> Copies<'a> {
     /// # Errors
     /// If the request has failed. The error says whether it may have stored the changes.
     pub(super) async fn commit(self) -> Result<Commit, Error> {
-        let has_writes = !self.writes.is_empty();
-        if !has_writes && !self.has_combined {
+        let has_writes = self.has_writes();
+        if self.writes.is_empty() && !self.has_combined {
             self.end_turn().await;
             return Ok(Commit::Done);
         }
+        let _gate = match self.padding.bytes() {
+            ..=PADDING_FREE_BYTES => None,
+            bytes => {
+                self.caller.charge_bytes(bytes);
+                Some(self.caller.padding_gate.lock().await)
+            }
+        };
         let store = self.caller.enter().await?;
         let mut by_key = BTreeMap::<&Bytes, Vec<&KeyCommand>>::new();
         for (key, command) in &self.writes {

@@ -34,10 +34,21 @@ pub(super) fn is_too_large(refusal: &Refusal) -> bool {
 
 /// The error for a transaction or a script whose request [is too large](is_too_large).
 pub(super) fn too_large_together(refusal: &Refusal) -> Error {
-    let why = format!(
-        "the keys are too large to be used in one step, and nothing was changed: use fewer keys \
-         at once, or keep them smaller ({refusal})"
-    );
+    let why = match refusal {
+        // It has the error of a command.
+        Refusal::Conflict(why) => format!("nothing was changed: {}", why.replacen("ERR ", "", 1)),
+        _ => format!(
+            "the keys are too large to be used in one step, and nothing was changed: use fewer \
+             keys at once, or keep them smaller ({refusal})"
+        ),
+    };
+    Error::TooLarge(why.into())
+}
+
+/// The error for a transaction or a script whose commands do not fit into one request.
+pub(super) fn too_much() -> Error {
+    let why = "the script or the transaction has too many keys, arguments or bytes for one tag, \
+               or needs too much work: nothing was changed. Send several smaller ones";
     Error::TooLarge(why.into())
 }
 

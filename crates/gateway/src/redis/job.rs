@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_redis::{Command, Error, KeyCommand, PortCommand, Reply, Run};
-use quorate_script::{Host, Runner, Script};
+use quorate_script::{Failure, Host, Runner, Script};
 use tokio::time::{Instant, timeout_at};
 
 use super::budget::Memory;
@@ -31,6 +31,8 @@ pub(super) enum Step {
     /// A command with its arguments.
     Together(&'static Command, Vec<Bytes>),
     Script(Box<Call>),
+    /// A command that Quorate cannot run. It refuses its whole job.
+    Refused(Arc<Error>),
 }
 
 /// A script with what its client passes.
@@ -99,13 +101,21 @@ impl Job {
     pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let of_steps = self.steps.iter().flat_map(|step| match step {
             Step::OnKey(key, _) => std::slice::from_ref(key),
-            Step::Together(..) => &[],
+            Step::Together(..) | Step::Refused(_) => &[],
             Step::Script(call) => &call.keys,
         });
         self.watch
             .iter()
             .flat_map(|watch| watch.keys())
             .chain(of_steps)
+    }
+
+    /// The error of the first [`Step::Refused`].
+    pub(super) fn refusal(&self) -> Option<Error> {
+        self.steps.iter().find_map(|step| match step {
+            Step::Refused(error) => Some(Error::clone(error)),
+            _ => None,
+        })
     }
 
     /// Releases the memory of replies that the client does not get.
@@ -124,10 +134,14 @@ impl Job {
         runner: &mut Option<Runner<'a>>,
     ) -> Result<Replies, JobError> {
         copies.begin_job();
+        let writes_before = copies.writes();
         if let Some(watch) = &self.watch {
             copies.use_keys(&Vec::from_iter(watch.keys())).await?;
             if watch.notice_changes(copies) {
                 return Ok(None);
+            }
+            for (key, condition) in watch.conditions() {
+                copies.require(key, condition)?;
             }
         }
         let (mut replies, mut since) = (Vec::with_capacity(self.steps.len()), Instant::now());
@@ -141,6 +155,8 @@ impl Job {
             });
             replies.push(reply.inspect_err(|_| self.release(&replies))?);
         }
+        let checked = copies.check_sizes_after(writes_before);
+        checked.inspect_err(|_| self.release(&replies))?;
         if let Some(watch) = &self.caller.watch {
             watch.notice_changes(copies);
         }
@@ -159,7 +175,7 @@ impl Job {
         let writes = match step {
             Step::OnKey(_, command) => !command.only_reads(),
             Step::Together(command, _) => command.writes(),
-            Step::Script(_) => false,
+            Step::Script(_) | Step::Refused(_) => false,
         };
         if writes && let Err(error) = self.caller.check_writes() {
             return Ok(Reply::Error(error));
@@ -168,6 +184,7 @@ impl Job {
             Step::OnKey(key, command) => Ok(copies.run(key, command.clone()).await?),
             Step::Together(command, words) => Ok(copies.run_together(command, words).await?),
             Step::Script(call) => self.run_script(call, copies, runner).await,
+            Step::Refused(error) => Err(JobError::Failed(Error::clone(error))),
         }
     }
 
@@ -193,16 +210,31 @@ impl Job {
             may_write: call.may_write,
             copies,
             stop: None,
+            unsupported: None,
         };
         let running = runner.run(&call.script, &call.keys, &call.arguments, &mut host);
         match (running.await, host.stop) {
             (_, Some(error)) => Err(JobError::Stopped(error)),
-            (Ok(reply), _) => Ok(reply),
-            // It has changed nothing, so the rest of a transaction can run.
-            (Err(why), _) if copies.writes() == writes_before => Ok(Reply::Error(error_of(&why))),
+            (Ok(reply), _) => match host.unsupported.filter(|error| is_uncaught(error, &reply)) {
+                Some(error) => Err(JobError::Failed(error)),
+                None => Ok(reply),
+            },
+            // As in Redis, the rest of a transaction runs.
+            (Err(why @ Failure::DoesNotCompile(_)), _) if copies.writes() == writes_before => {
+                Ok(Reply::Error(error_of(&why)))
+            }
             (Err(why), _) => Err(failed(why)),
         }
     }
+}
+
+/// Whether a script has ended with this error of a command. It may have added words to the text.
+fn is_uncaught(error: &Error, reply: &Reply) -> bool {
+    // The reply of a script has no line breaks.
+    let text = error.to_string().replace(['\r', '\n'], " ");
+    reply
+        .error()
+        .is_some_and(|end| end.to_string().contains(&text))
 }
 
 /// Runs the commands of one script.
@@ -212,6 +244,9 @@ struct ScriptHost<'a, 'c> {
     copies: &'a mut Copies<'c>,
     /// The error of a [`Stop`]. All further commands get it, too.
     stop: Option<Error>,
+    /// The error of the last command that Redis would have run, such as one on a second tag. The
+    /// script may catch it, as in Redis Cluster. Otherwise, its writes are discarded.
+    unsupported: Option<Error>,
 }
 
 impl Host for ScriptHost<'_, '_> {
@@ -228,6 +263,7 @@ impl Host for ScriptHost<'_, '_> {
                     let is_refused = matches!(error, Error::Unsupported(_)) && self.stop.is_none();
                     let reply = Reply::Error(error);
                     if is_refused && name != "unknown" {
+                        self.unsupported = reply.error().cloned();
                         self.caller.port.count(name, &reply);
                     }
                     reply
@@ -261,6 +297,9 @@ impl ScriptHost<'_, '_> {
     }
 
     async fn run(&mut self, command: &'static Command, words: &[Bytes]) -> Result<Reply, Stop> {
+        if let Err(error) = self.copies.check_tag(&command.keys(words)) {
+            return Ok(Reply::Error(self.unsupported.insert(error).clone()));
+        }
         match command.run {
             Run::OneKey(_) | Run::EachKey(..) => self.copies.run_each(command, words).await,
             Run::Together(..) => self.copies.run_together(command, words).await,

@@ -194,13 +194,17 @@ async fn serve_one(
     _place: OpenConnection,
     closing: tokio::sync::watch::Receiver<bool>,
 ) {
+    let Ok(address) = stream.peer_addr() else {
+        // The client has reset the connection.
+        return;
+    };
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_AFTER);
     if let Err(error) = SockRef::from(&stream).set_tcp_keepalive(&keepalive) {
         tracing::debug!(%error, "TCP keep-alive could not be set");
     }
     let limits = &port.limits;
     let stream = MinRateStream::new(stream, limits.rate_window, limits.bytes_per_second_min);
-    let connection = Connection::new(port, client);
+    let connection = Connection::new(port, client, address);
     let served = match tls {
         None => connection.serve(stream, closing).await,
         Some(tls) => match tokio::time::timeout(HANDSHAKE_MAX, tls.accept(stream)).await {

@@ -126,12 +126,19 @@ impl Rounds {
         let caller = Arc::clone(&first.caller);
         let mut copies = Copies::new(&caller, &first.memory, self.tag.clone(), self.takes_turn);
         let ended = self.run_jobs(&mut copies).await;
-        let (count, reads, has_writes) = (ended.len(), copies.reads(), copies.writes() > 0);
+        let (count, reads, has_writes) = (ended.len(), copies.reads(), copies.has_writes());
         let commit = copies.commit().await;
         if !matches!(commit, Ok(Commit::Done)) {
             for (one, ended) in self.jobs.iter().zip(&ended) {
                 let replies = ended.as_ref().ok().and_then(Option::as_ref);
                 one.job.release(replies.map_or(&[], Vec::as_slice));
+                // The next round would not see in its copies that a value came and went.
+                if let Some(watch) = &one.job.watch
+                    && replies.is_some()
+                    && matches!(commit, Ok(Commit::KeyChanged))
+                {
+                    watch.check_versions(&caller, &one.job.memory).await;
+                }
             }
         }
         match commit {

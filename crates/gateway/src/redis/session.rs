@@ -1,5 +1,6 @@
 //! What a connection remembers, and the commands that change it.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -211,7 +212,11 @@ impl Session {
     }
 
     /// `CLIENT`.
-    pub(super) fn client(&mut self, mut arguments: Arguments<'_>) -> Result<Reply, Error> {
+    pub(super) fn client(
+        &mut self,
+        mut arguments: Arguments<'_>,
+        address: SocketAddr,
+    ) -> Result<Reply, Error> {
         let subcommand = arguments.option().unwrap_or_default();
         match (&subcommand[..], arguments.rest()) {
             ("id", []) => Ok(Reply::Int(self.id)),
@@ -220,10 +225,17 @@ impl Session {
             ("setname", [name]) => self.set_name(name),
             // These only describe the client, or save memory.
             ("setinfo", [_, _]) | ("no-evict" | "no-touch", [_]) => Ok(Reply::ok()),
+            // Clients probe for this when they connect. Redis has the same error, so it does not
+            // count as a refusal.
+            ("maint_notifications", _) => Err(Error::invalid(
+                "unknown subcommand 'maint_notifications' of CLIENT",
+            )),
             ("info" | "list", []) => {
                 let name = String::from_utf8_lossy(&self.name);
                 let (id, database) = (self.id, self.caller.database);
-                Ok(Reply::bulk(format!("id={id} name={name} db={database}\n")))
+                Ok(Reply::bulk(format!(
+                    "id={id} addr={address} name={name} db={database}\n"
+                )))
             }
             _ => Err(Error::unknown_subcommand("CLIENT", &subcommand)),
         }

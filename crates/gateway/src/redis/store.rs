@@ -49,6 +49,8 @@ pub(super) struct Caller {
     pub(super) watch: Option<Arc<Watch>>,
     /// Only one request of a connection waits for a permit. So connections get permits in turn.
     gate: Arc<Mutex<()>>,
+    /// The jobs of a connection store [padding](super::budget::Padding) one after the other.
+    pub(super) padding_gate: Arc<Mutex<()>>,
 }
 
 /// The store, for a caller that has a permit. The permit is for one request at a time.
@@ -154,6 +156,7 @@ impl Caller {
             database: 0,
             watch: None,
             gate: Arc::default(),
+            padding_gate: Arc::default(),
         }
     }
 

@@ -26,6 +26,12 @@ pub(super) fn needs_earlier_commands(command: PortCommand) -> bool {
     )
 }
 
+/// The keys among the arguments of `EVAL`. `None` if their number is wrong.
+pub(super) fn script_keys(arguments: &[Bytes]) -> Option<&[Bytes]> {
+    let count = usize::try_from(number(arguments.get(1)?)?).ok()?;
+    arguments[2..].get(..count)
+}
+
 /// Whether a command can wait until the watched keys are checked. The others run alone, or change
 /// the connection.
 fn can_wait(command: &Command, arguments: &[Bytes]) -> bool {
@@ -33,12 +39,8 @@ fn can_wait(command: &Command, arguments: &[Bytes]) -> bool {
     match command.run {
         Run::OneKey(_) | Run::EachKey(..) | Run::Alone(_) => true,
         Run::Together(..) => common_tag(command.keys(arguments)).is_some(),
-        Run::Port(Eval | EvalSha) => {
-            let count = number(&arguments[1]).and_then(|count| usize::try_from(count).ok());
-            let keys = count.and_then(|count| arguments[2..].get(..count));
-            // A wrong number of keys gets its own error later.
-            keys.is_none_or(|keys| common_tag(keys).is_some())
-        }
+        // A wrong number of keys gets its own error later.
+        Run::Port(Eval | EvalSha) => script_keys(arguments).is_none_or(|k| common_tag(k).is_some()),
         Run::Port(other) => matches!(other, Ping | Time | Info | Unwatch | Publish),
     }
 }

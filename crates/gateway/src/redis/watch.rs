@@ -2,23 +2,26 @@
 //!
 //! Only the connection knows them, so nodes keep no state for a watch.
 //!
-//! A key has its old version again if another client adds an element and removes it. The watching
-//! client may have seen this element. So all its commands on the watched tag run as jobs, and each
-//! of them compares the versions, too. *Invariant:* if `EXEC` succeeds, the client has seen only
-//! the watched version of each key.
+//! A version has two parts. The context covers what clients see. The version vector also covers
+//! tombstones, so the replica detects a value that came and went.
+//!
+//! All commands of the client on the watched tag run as jobs, and compare the contexts, too.
+//! *Invariant:* if `EXEC` succeeds, the client has seen only the watched version of each key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hasher as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use quorate_protocol::WRITE_KEYS_MAX;
-use quorate_redis::{Changes, Error, WORD_BYTES, shown, tag_of};
+use quorate_protocol::{Answer, KeyAnswer, Refusal, WRITE_KEYS_MAX};
+use quorate_redis::{Changes, Error, KeyCommand, Reply, WORD_BYTES, shown, tag_of};
+use tokio::time::Instant;
 
 use super::budget::Memory;
 use super::copies::{AHEAD_MAX, Copies, Stop, USE_ONE_TAG};
-use super::store::{Caller, Snapshot};
+use super::errors::error_of;
+use super::store::{Caller, Snapshot, decoded};
 
 /// What a connection watches.
 #[derive(Clone)]
@@ -26,7 +29,11 @@ pub(super) struct Watch {
     pub(super) database: u16,
     pub(super) tag: Bytes,
     /// For each key, a digest of its context.
-    versions: BTreeMap<Bytes, u64>,
+    contexts: BTreeMap<Bytes, u64>,
+    /// For each key, its version vector.
+    vectors: BTreeMap<Bytes, Bytes>,
+    /// When the first `WATCH` began.
+    since: Instant,
     /// Whether a job has found another version of a key.
     has_changed: Arc<AtomicBool>,
     /// Whether a `WATCH` has failed. Some clients go on with `MULTI`, and would take the
@@ -34,10 +41,52 @@ pub(super) struct Watch {
     pub(super) has_failed: bool,
 }
 
-fn version_of(copy: &Snapshot) -> u64 {
+fn digest_of(copy: &Snapshot) -> u64 {
     let mut hasher = DefaultHasher::new();
     hasher.write(&copy.context);
     hasher.finish()
+}
+
+/// Sends one command for each key to the first replica. The commands only read.
+async fn ask(
+    caller: &Arc<Caller>,
+    commands: Vec<(&Bytes, KeyCommand)>,
+    memory: &Memory,
+) -> Result<Answer, Error> {
+    let store = caller.enter().await?;
+    let keys = commands
+        .iter()
+        .map(|(key, one)| store.key_write(key, [one]));
+    let keys = keys.collect::<Result<_, _>>()?;
+    store.read_together(keys, None, memory).await
+}
+
+/// Reads the version vectors of these keys.
+async fn read_vectors(
+    caller: &Arc<Caller>,
+    keys: &BTreeSet<&Bytes>,
+    memory: &Memory,
+) -> Result<Vec<Bytes>, Error> {
+    let commands = keys
+        .iter()
+        .map(|key| (*key, KeyCommand::version()))
+        .collect();
+    let vector_in = |answer: KeyAnswer| {
+        if let KeyAnswer::Replies(replies) = &answer
+            && let [Reply::Bulk(vector)] = &decoded(replies)?[..]
+        {
+            return Ok(Bytes::copy_from_slice(vector));
+        }
+        Err(error_of(answer.into(), false))
+    };
+    match ask(caller, commands, memory).await? {
+        Answer::Keys(answers) => answers.into_iter().map(vector_in).collect(),
+        // The bucket is created with the first write.
+        Answer::Refused(Refusal::NotFound(_)) => Ok(vec![Bytes::new(); keys.len()]),
+        // The certificate of this gateway may only read. The contexts protect what it reads.
+        Answer::Refused(Refusal::NotAllowed(_)) => Ok(Vec::new()),
+        other => Err(error_of(other, false)),
+    }
 }
 
 impl Watch {
@@ -46,19 +95,41 @@ impl Watch {
         Watch {
             database,
             tag: Bytes::copy_from_slice(tag_of(key)),
-            versions: BTreeMap::new(),
+            contexts: BTreeMap::new(),
+            vectors: BTreeMap::new(),
+            since: Instant::now(),
             has_changed: Arc::default(),
             has_failed: false,
         }
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
-        self.versions.keys()
+        self.contexts.keys()
     }
 
     /// Its memory, in bytes.
     pub(super) fn bytes(&self) -> usize {
-        self.tag.len() + self.keys().map(|key| WORD_BYTES + key.len()).sum::<usize>()
+        let words = self
+            .keys()
+            .chain(self.vectors.keys())
+            .chain(self.vectors.values());
+        self.tag.len() + words.map(|word| WORD_BYTES + word.len()).sum::<usize>()
+    }
+
+    /// For each key, the command that refuses a write if the version vector has grown.
+    pub(super) fn conditions(&self) -> Vec<(&Bytes, KeyCommand)> {
+        let age_ms = self.since.elapsed().as_millis() as u64;
+        let vectors = self.vectors.iter();
+        vectors
+            .map(|(key, vector)| (key, KeyCommand::if_version(vector.clone(), age_ms)))
+            .collect()
+    }
+
+    /// Asks the first replica whether the [conditions](Watch::conditions) hold, and notes a change.
+    pub(super) async fn check_versions(&self, caller: &Arc<Caller>, memory: &Memory) {
+        let answer = ask(caller, self.conditions(), memory).await;
+        let differs = matches!(answer, Ok(Answer::Refused(Refusal::ConditionFailed(_))));
+        self.has_changed.fetch_or(differs, Ordering::Relaxed);
     }
 
     /// Whether the watched keys have this tag, in the database of the caller.
@@ -71,8 +142,8 @@ impl Watch {
     pub(super) fn notice_changes(&self, copies: &Copies<'_>) -> bool {
         // A job may have changed a copy.
         let differs = |(key, copy): (&Bytes, &Snapshot)| {
-            self.versions.get(key).is_some_and(|version| {
-                *version != version_of(copy) || *copy.draft.changes() != Changes::default()
+            self.contexts.get(key).is_some_and(|digest| {
+                *digest != digest_of(copy) || *copy.draft.changes() != Changes::default()
             })
         };
         let differs = copies.database() == self.database && copies.all().any(differs);
@@ -89,7 +160,7 @@ impl Watch {
         keys: &[Bytes],
         memory: &Memory,
     ) -> Result<(), Error> {
-        if self.versions.len() + keys.len() > WRITE_KEYS_MAX {
+        if self.contexts.len() + keys.len() > WRITE_KEYS_MAX {
             let why = format!("a connection can watch at most {WRITE_KEYS_MAX} keys");
             return Err(Error::TooLarge(why.into()));
         }
@@ -105,6 +176,13 @@ impl Watch {
         for _ in 1..keys.len() {
             caller.wait_for_quota().await;
         }
+        let distinct = BTreeSet::from_iter(keys);
+        let vectors = read_vectors(caller, &distinct, memory).await?;
+        for (key, vector) in distinct.into_iter().zip(vectors) {
+            self.vectors
+                .entry(Bytes::copy_from_slice(key))
+                .or_insert(vector);
+        }
         for some in keys.chunks(AHEAD_MAX) {
             let mut copies = Copies::new(caller, memory, None, false);
             let read = copies.read_all(&Vec::from_iter(some)).await;
@@ -112,7 +190,7 @@ impl Watch {
             for (key, copy) in copies.all() {
                 // The key may be a part of a large buffer.
                 let key = Bytes::copy_from_slice(key);
-                self.versions.entry(key).or_insert(version_of(copy));
+                self.contexts.entry(key).or_insert(digest_of(copy));
             }
         }
         Ok(())

@@ -554,6 +554,7 @@ impl Coordinator {
             }),
             siblings_bytes_max: cx.config.limits.siblings_bytes_max,
             answer_bytes_max: terms.options.answer_bytes_max,
+            tombstones_kept_ms: cx.config.limits.tombstone_gc_interval.as_millis() as u64,
         };
         let placement = &target.policy.placement;
         if let Some(primaries) = primaries {

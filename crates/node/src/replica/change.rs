@@ -169,6 +169,7 @@ impl<W> Replica<W> {
                 siblings_max: plan.max_siblings,
                 siblings_bytes_max: write.siblings_bytes_max,
                 value_bytes_max: write.siblings_bytes_max / SIBLINGS_BYTES_FACTOR,
+                tombstones_kept_ms: write.tombstones_kept_ms,
                 ..Limits::default()
             },
         };
@@ -243,7 +244,9 @@ fn refused(refusal: quorate_crdt::Refusal) -> Refusal {
         | Why::TooManyIds { .. }
         | Why::NotOneValue(_) => Refusal::Conflict(refusal.to_string()),
         Why::Command(error) => Refusal::Conflict(error.to_string()),
-        Why::OutOfBounds { .. } => Refusal::ConditionFailed(refusal.to_string()),
+        Why::OutOfBounds { .. } | Why::VersionChanged => {
+            Refusal::ConditionFailed(refusal.to_string())
+        }
         Why::Kind(..)
         | Why::Field(_)
         | Why::Contradiction(_)

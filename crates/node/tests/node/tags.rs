@@ -1,9 +1,10 @@
 //! Tags in buckets of kind `redis`: the keys of a tag are on the same replicas, and one write can
 //! change or read several of them.
 
-use quorate_crdt::redis::Reply;
+use quorate_crdt::Operation;
+use quorate_crdt::redis::{KeyCommand, Reply};
 use quorate_node::Limits;
-use quorate_protocol::{Answer, Condition, KeyAnswer, Refusal, Request};
+use quorate_protocol::{Action, Answer, Condition, KeyAnswer, Refusal, Request};
 
 use crate::harness::*;
 
@@ -71,6 +72,35 @@ fn a_command_that_fails_in_a_write_with_conditions_refuses_all_keys() {
     let answer = c.call(0, both.keeping_all().on_condition(Condition::Unchanged));
     assert!(answer.why(Refusal::Conflict).contains("not an integer"));
     assert_eq!(c.redis(0, "{t}a", "EXISTS"), Reply::Int(0));
+}
+
+#[test]
+fn a_watched_version_fails_after_a_new_tombstone_or_its_possible_purge() {
+    let limits = Limits {
+        tombstone_gc_interval: SECOND,
+        ..Limits::default()
+    };
+    let mut c = Cluster::for_redis_with(&["here"; 3], limits);
+    let request = |command| write_key("k", Action::change(Operation::Redis(command).encode()));
+    let come_and_go = |c: &mut Cluster| ["SADD a", "SREM a"].map(|line| c.redis(0, "k", line));
+    come_and_go(&mut c);
+    let Reply::Bulk(version) = reply_in(&c.call(0, request(KeyCommand::version()))) else {
+        panic!("no version");
+    };
+    let holds = |c: &mut Cluster, age_ms| {
+        let answer = c.call(0, request(KeyCommand::if_version(version.clone(), age_ms)));
+        !matches!(answer, Answer::Refused(Refusal::ConditionFailed(_)))
+    };
+    assert!(holds(&mut c, 0));
+    c.run_for(10 * SECOND);
+    assert!(c.record(0, "k").is_empty());
+    assert!(
+        holds(&mut c, 0),
+        "the purge of an earlier tombstone is no change"
+    );
+    assert!(!holds(&mut c, 1_000));
+    come_and_go(&mut c);
+    assert!(!holds(&mut c, 0));
 }
 
 #[test]

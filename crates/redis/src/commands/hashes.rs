@@ -54,7 +54,7 @@ fn store(draft: &mut Draft, texts: &BTreeMap<&Bytes, &Bytes>) -> Result<usize, E
         }
         bytes += text.len();
     }
-    draft.check_size(present.len() + added, bytes)?;
+    draft.check_growth(present.len() + added, bytes)?;
     draft.bytes = bytes;
     if let RedisValue::Hash(fields) = draft.value_or(RedisValue::Hash(BTreeMap::new())) {
         for (name, text) in texts {

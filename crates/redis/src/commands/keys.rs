@@ -32,6 +32,11 @@ pub(crate) const ROWS: &[Command] = &[
 /// Replaces a whole value. This row is not in the table, so clients and scripts cannot reach it.
 pub(crate) static RESTORE: Command = row("restore", -3, Replaces(|_| true), OneKey(restore));
 
+/// The two internal commands behind `WATCH`. They need the stored record, so the replica evaluates
+/// them. On a value in memory, they do nothing.
+pub(crate) static VERSION: Command = row("version", 2, Reads, OneKey(exists));
+pub(crate) static IF_VERSION: Command = row("ifversion", 4, Reads, OneKey(exists));
+
 /// A restored value may have so many times the items of other values, because several regions may
 /// have filled it.
 const RESTORE_ITEMS_FACTOR: usize = 4;

@@ -8,7 +8,6 @@ use self::End::{Left, Right};
 use super::ranges::Indexes;
 use crate::Effect::{Adds, Reads, Removes};
 use crate::Run::OneKey;
-use crate::draft::check_limit;
 use crate::table::row;
 use crate::{Arguments, Budget, Command, Draft, Error, RedisValue, Reply};
 
@@ -166,8 +165,7 @@ fn all_if_zero(count: usize) -> usize {
 fn push(draft: &mut Draft, new: &[Bytes], end: End) -> Result<Reply, Error> {
     let len = elements_of(draft)?.len() + new.len();
     let size = draft.bytes + new.iter().map(Bytes::len).sum::<usize>();
-    check_limit("bytes", size, RedisValue::LIST_BYTES_MAX, draft.bytes)?;
-    draft.check_size(len, size)?;
+    draft.check_list_growth(len, size)?;
     draft.value_or(RedisValue::List(VecDeque::new()));
     edit(draft, |elements, origins, bytes| {
         *bytes = size;

@@ -84,7 +84,7 @@ fn sadd(draft: &mut Draft, arguments: Arguments<'_>, _: &mut Budget) -> Result<R
     let (present, all) = (elements_of(draft)?, arguments.rest().iter());
     let new: BTreeSet<&Bytes> = all.clone().filter(|e| !present.contains(*e)).collect();
     let bytes = draft.bytes + new.iter().map(|element| element.len()).sum::<usize>();
-    draft.check_size(present.len() + new.len(), bytes)?;
+    draft.check_growth(present.len() + new.len(), bytes)?;
     draft.bytes = bytes;
     if let RedisValue::Set(elements) = draft.value_or(RedisValue::Set(BTreeSet::new())) {
         elements.extend(all.clone().cloned());

@@ -286,7 +286,7 @@ fn zadd(draft: &mut Draft, arguments: Arguments<'_>, incr: bool) -> Result<Reply
         changed += usize::from(before != Some(new));
         scores.insert(name, new);
     }
-    draft.check_size(present.len() + added, bytes)?;
+    draft.check_growth(present.len() + added, bytes)?;
     draft.bytes = bytes;
     let (mut reply, change) = match options.incr {
         true => (Reply::Nil, FieldChange::AddedToScore(given[0].1)),

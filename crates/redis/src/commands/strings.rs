@@ -227,7 +227,7 @@ fn setrange(
     let len = end.max(text.len());
     if len > REDIS_STRING_BYTES_MAX {
         let why = "string exceeds maximum allowed size (proto-max-bulk-len)";
-        return Err(Error::TooLarge(why.into()));
+        return Err(Error::invalid(why));
     }
     draft.check_size(1, len)?;
     budget.spend_steps(len / Budget::BYTES_PER_STEP)?;

@@ -32,6 +32,8 @@ fn rename(drafts: &[&Draft], keys: &[Bytes], _: &mut Budget) -> Result<Outcome, 
     if keys[0] == keys[1] {
         return Ok((Reply::ok(), Vec::new()));
     }
+    // The target accepts a value beyond the limits.
+    drafts[0].check_deferred_limits()?;
     let copy = KeyCommand::restore_until(value, drafts[0].expires_ms());
     Ok((Reply::ok(), vec![(1, copy), (0, command("DEL"))]))
 }

@@ -70,12 +70,26 @@ local function is_error_reply(value)
     return type(value) == 'table' and type(rawget(value, 'err')) == 'string'
 end
 
+-- Redis does not limit the memory of a script. So a script fails even if it catches this error.
+local is_out_of_memory = false
+local function note_memory(is_done, ...)
+    is_out_of_memory = is_out_of_memory or (not is_done and (...) == 'not enough memory')
+    return is_done, ...
+end
+local function noting_xpcall(body, handler)
+    -- `cjson` raises the error again, and the handler could then replace its text.
+    return note_memory(xpcall(body, function(why)
+        note_memory(false, why)
+        return handler(why)
+    end))
+end
+
 -- As in Redis, `pcall` returns the error of a command as a string, so a script can concatenate it.
 local function caught(is_done, ...)
     if not is_done and is_error_reply((...)) then
         return false, rawget((...), 'err')
     end
-    return is_done, ...
+    return note_memory(is_done, ...)
 end
 local function text_pcall(...) return caught(pcall(...)) end
 
@@ -90,7 +104,7 @@ local shared = {
     assert = assert, error = error, getmetatable = getmetatable, ipairs = ipairs, next = next,
     pairs = pairs, pcall = text_pcall, rawequal = rawequal, rawget = rawget, rawset = rawset,
     select = select, setmetatable = setmetatable, tonumber = tonumber, tostring = tostring,
-    type = type, unpack = safe_unpack, xpcall = xpcall, _VERSION = _VERSION,
+    type = type, unpack = safe_unpack, xpcall = noting_xpcall, _VERSION = _VERSION,
 }
 
 -- Fills the globals of a script as it uses them. As in Redis, a misspelt variable is an error.
@@ -122,17 +136,18 @@ local no_globals = {}
 
 -- Returns the reply, whether it follows the rules of RESP3, and whether the memory ran out.
 return function(script, digest, keys, arguments)
-    is_resp3 = false
+    is_resp3, is_out_of_memory = false, false
     local environment = {}
     local globals = setmetatable({KEYS = keys, ARGV = arguments, _G = environment}, on_demand)
     setmetatable(environment, {__index = globals, __newindex = refuse_global})
     local is_done, result = pcall(setfenv(script, environment))
+    note_memory(is_done, result)
     -- The compiled script stays, and must not keep the arguments alive.
     setfenv(script, no_globals)
-    if is_done or is_error_reply(result) then
-        return result, is_resp3, false
-    elseif result == 'not enough memory' then
+    if is_out_of_memory then
         return nil, false, true
+    elseif is_done or is_error_reply(result) then
+        return result, is_resp3, false
     elseif type(result) ~= 'string' and type(result) ~= 'number' then
         -- Errors of functions in Rust are userdata.
         result = type(result) == 'userdata' and tostring(result):match('[^\n]*') or 'unknown error'

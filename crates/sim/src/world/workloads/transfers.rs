@@ -125,6 +125,7 @@ impl Transfers {
         let is_ignored = op.task == Task::Watch && mutant == Some(Mutant::IgnoreWatch);
         let write = |(at, line): (usize, String)| {
             let command = KeyCommand::parse(&line).expect("a known command");
+            let command = command.in_transaction(op.task == Task::Multi);
             let change = Action::Change(Change {
                 operations: vec![Operation::Redis(command).encode()],
                 ..Change::default()
