@@ -80,6 +80,7 @@ pub struct Nemesis<'a> {
     bag: Vec<Fault>,
     /// The current faults of processes, each with its node.
     now: Vec<(Fault, u16)>,
+    last_strike: Vec<(Fault, u16)>,
     counts: BTreeMap<Fault, u32>,
     /// The nodes that may lose state: all but one replica of every key. At least one replica must
     /// never lose state, because only such a replica can reject values whose tombstones were
@@ -111,6 +112,7 @@ impl<'a> Nemesis<'a> {
             rng,
             bag: Vec::new(),
             now: Vec::new(),
+            last_strike: Vec::new(),
             counts: BTreeMap::new(),
             losers,
             copies: BTreeMap::new(),
@@ -129,6 +131,31 @@ impl<'a> Nemesis<'a> {
         self.cluster
     }
 
+    /// Injects no [`Fault::Rollback`] from now on, so that no disk loses data.
+    pub fn keep_disks(&mut self) {
+        self.losers.clear();
+        self.bag.clear();
+    }
+
+    /// Stops a node with SIGSTOP until [`Nemesis::heal`].
+    pub fn pause(&mut self, number: u16) {
+        self.cluster.node(number).signal(Signal::STOP);
+        self.now.push((Fault::Pause, number));
+    }
+
+    /// Kills these nodes. [`Nemesis::heal`] starts them again.
+    pub fn kill(&mut self, numbers: &[u16]) {
+        self.cluster.kill_nodes(numbers);
+        self.now
+            .extend(numbers.iter().map(|number| (Fault::Kill, *number)));
+    }
+
+    /// The faults of the last [`Nemesis::strike`], each with the node that was drawn for it.
+    #[must_use]
+    pub fn last_strike(&self) -> &[(Fault, u16)] {
+        &self.last_strike
+    }
+
     /// How often each kind of fault has happened.
     #[must_use]
     pub fn counts(&self) -> &BTreeMap<Fault, u32> {
@@ -143,9 +170,12 @@ impl<'a> Nemesis<'a> {
 
     /// Injects one or two faults. Returns how long they shall last.
     pub fn strike(&mut self) -> Duration {
+        self.last_strike.clear();
         for _ in 0..self.rng.random_range(1..=2) {
             if self.bag.is_empty() {
                 self.bag = Fault::ALL.to_vec();
+                self.bag
+                    .retain(|fault| *fault != Fault::Rollback || !self.losers.is_empty());
                 self.bag.shuffle(&mut self.rng);
             }
             let fault = self.bag.pop().expect("it was filled");
@@ -257,6 +287,7 @@ impl<'a> Nemesis<'a> {
             let concerned = concerned.into_iter().map(|number| (fault, number));
             self.now.extend(concerned);
         }
+        self.last_strike.push((fault, one));
         *self.counts.entry(fault).or_default() += 1;
     }
 

@@ -1,10 +1,10 @@
 //! A Redis client that can also send what no library would.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// A connection to the port for Redis clients. All methods panic if it fails.
+/// A connection to the port for Redis clients. Methods without `try_` panic if it fails.
 #[derive(Debug)]
 pub struct RedisClient(BufReader<TcpStream>);
 
@@ -12,12 +12,27 @@ impl RedisClient {
     /// Connects to this address.
     #[must_use]
     pub fn connect(address: &str) -> RedisClient {
-        let stream = TcpStream::connect(address).unwrap();
-        stream.set_nodelay(true).unwrap();
-        stream
-            .set_read_timeout(Some(Duration::from_secs(120)))
-            .unwrap();
-        RedisClient(BufReader::new(stream))
+        RedisClient::try_connect(address, Duration::from_secs(120)).unwrap()
+    }
+
+    /// Connects to this address, with a timeout for each reply.
+    ///
+    /// # Errors
+    /// If the connection fails.
+    pub fn try_connect(address: &str, timeout: Duration) -> io::Result<RedisClient> {
+        let stream = TcpStream::connect(address)?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(timeout))?;
+        Ok(RedisClient(BufReader::new(stream)))
+    }
+
+    /// Sends a command, and returns its reply.
+    ///
+    /// # Errors
+    /// If the connection fails or times out. It must not be used again.
+    pub fn try_ask(&mut self, words: &[impl AsRef<[u8]>]) -> io::Result<String> {
+        self.0.get_mut().write_all(&RedisClient::encoded(words))?;
+        self.try_reply()
     }
 
     /// A command, as it is sent.
@@ -61,24 +76,29 @@ impl RedisClient {
     /// lengths of lists keep their marks. A text of more than 2,000 bytes becomes its length, such
     /// as `$5000`.
     pub fn reply(&mut self) -> String {
+        self.try_reply().unwrap()
+    }
+
+    fn try_reply(&mut self) -> io::Result<String> {
         let mut line = String::new();
-        assert_ne!(
-            self.0.read_line(&mut line).unwrap(),
-            0,
-            "the port has closed"
-        );
+        self.0.read_line(&mut line)?;
+        if !line.ends_with("\r\n") {
+            return Err(io::Error::other("the port has closed"));
+        }
         line.truncate(line.len() - 2);
         match (&line[..1], line[1..].parse::<usize>()) {
             ("$", Ok(len)) => {
                 let mut text = vec![0; len + 2];
-                self.0.read_exact(&mut text).unwrap();
-                match len > 2_000 {
+                self.0.read_exact(&mut text)?;
+                Ok(match len > 2_000 {
                     true => line,
                     false => String::from_utf8_lossy(&text[..len]).into_owned(),
-                }
+                })
             }
-            ("*", Ok(count)) => (0..count).fold(line, |all, _| all + " " + &self.reply()),
-            _ => line,
+            ("*", Ok(count)) => {
+                (0..count).try_fold(line, |all, _| Ok(all + " " + &self.try_reply()?))
+            }
+            _ => Ok(line),
         }
     }
 }

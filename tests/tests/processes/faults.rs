@@ -11,13 +11,17 @@
 //! how the processes react, so a seed that fails may pass the next time. Therefore a failed test
 //! keeps the history, one line of JSON for each operation, and the nodes' logs.
 //!
-//! To run the test for longer:
+//! [`guarantees`] checks the other clients and kinds of values, with faults that aim at timeouts.
+//!
+//! To run both tests for longer:
 //!
 //! ```text
 //! QUORATE_FAULTS_SECONDS=600 QUORATE_FAULTS_SEED=7 cargo test -p quorate-cli -p quorate-tests \
 //!     --test processes faults -- --nocapture
 //! ```
 
+mod guarantees;
+mod recipes;
 mod watches;
 
 use std::env;
@@ -33,9 +37,11 @@ use quorate_sim::losses::{Loss, excuse};
 use quorate_tests::clients::{Client, Quorums, REPLICAS, Recorder};
 use quorate_tests::judgement::{BOUND, SaveOnPanic, StopOnDrop, at_rest, count, judge};
 use quorate_tests::nemesis::{Fault, Nemesis};
-use quorate_tests::{Cluster, http, network, wait_until};
+use quorate_tests::network::{Link, Network};
+use quorate_tests::{Cluster, free_address, http, network, wait_until};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use serde_json::Value as Json;
 
 /// The default duration of the faults. It is enough for each kind of fault to happen once or twice.
 const SECONDS: u64 = 20;
@@ -82,6 +88,63 @@ fn hints(cluster: &Cluster, nodes: u16) -> Option<u64> {
         }
     }
     Some(sum)
+}
+
+/// The primaries of the key with this URL, in the order of its preference list. `None` unless all
+/// of them have the same value.
+fn primaries_with_value(url: &str) -> Option<Vec<u16>> {
+    let request = http().get(format!("{url}?r=all&sloppy=false&explain=true"));
+    let answer = request
+        .call()
+        .ok()
+        .filter(|answer| matches!(answer.status().as_u16(), 200 | 300))?;
+    let explanation: Json =
+        serde_json::from_slice(answer.headers()["quorate-explain"].as_bytes()).unwrap();
+    let replicas = explanation["replicas"].as_array().unwrap();
+    // If the digests differ, the coordinator asks all replicas for their records.
+    let steps = replicas
+        .iter()
+        .flat_map(|replica| replica["steps"].as_array().unwrap());
+    let records: Vec<&Json> = steps.filter(|step| step["what"] == "record").collect();
+    if records
+        .iter()
+        .any(|record| record["dots"] != records[0]["dots"])
+    {
+        return None;
+    }
+    let number = |replica: &Json| {
+        replica["node"]
+            .as_str()?
+            .strip_prefix("node-")?
+            .parse()
+            .ok()
+    };
+    replicas.iter().map(number).collect()
+}
+
+/// Gives each node a port for Redis clients, before it starts. Returns their addresses.
+fn listen_for_redis(cluster: &Cluster, nodes: u16) -> Vec<String> {
+    let listen = |number| {
+        let (config, address) = (cluster.node_config(number), free_address());
+        let rest = fs::read_to_string(&config).unwrap();
+        fs::write(config, format!("redis_listen = \"{address}\"\n{rest}")).unwrap();
+        address
+    };
+    (1..=nodes).map(listen).collect()
+}
+
+/// Drops all packets between the nodes in `side` and the others.
+fn partition(network: &Network, nodes: u16, side: &[u16]) {
+    let cut = Link {
+        cut: true,
+        ..Link::default()
+    };
+    for other in (1..=nodes).filter(|other| !side.contains(other)) {
+        for one in side {
+            network.set(*one, other, cut);
+            network.set(other, *one, cut);
+        }
+    }
 }
 
 #[test]

@@ -1,0 +1,387 @@
+//! Runs operations over HTTP, the Rust client and the Redis protocol, and records their outcomes.
+//!
+//! All requests have the default options. If an answer says that nothing was written, the client
+//! records that, and the rules check it.
+
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+use quorate_client::{Error, Refusal};
+use quorate_tests::{RedisClient, wait_until};
+use rand::{Rng as _, SeedableRng as _};
+use rand_chacha::ChaCha8Rng;
+use serde_json::{Value as Json, json};
+use tokio::runtime::Runtime;
+use ureq::http::Response;
+use ureq::{Agent, Body};
+
+use super::history::{Event, History, Key, Kind, Op, Outcome, Protocol, Time, Workload};
+use super::{BOUND, NODES};
+
+/// Longer than the timeouts of requests, so that clients get the errors of the nodes.
+const TIMEOUT: Duration = Duration::from_secs(7);
+
+const TRANSFER: &str = "redis.call('DECRBY', KEYS[1], ARGV[1]) \
+                        return redis.call('INCRBY', KEYS[2], ARGV[1])";
+const RELEASE: &str = "if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 end \
+                       return redis.call('DEL', KEYS[1])";
+
+/// The addresses of the nodes, followed by that of the gateway, and the Rust client.
+pub(super) struct Endpoints {
+    pub(super) http: Vec<String>,
+    pub(super) redis: Vec<String>,
+    pub(super) rust: quorate_client::Client,
+    pub(super) runtime: Runtime,
+}
+
+/// A client that runs one operation at a time.
+pub(super) struct Client<'a> {
+    pub(super) endpoints: &'a Endpoints,
+    pub(super) history: &'a History,
+    pub(super) rng: ChaCha8Rng,
+    agent: Agent,
+    endpoint: u16,
+    prefers_rust: bool,
+}
+
+impl<'a> Client<'a> {
+    pub(super) fn new(endpoints: &'a Endpoints, history: &'a History, rng: ChaCha8Rng) -> Self {
+        let config = Agent::config_builder()
+            .http_status_as_error(false)
+            .max_redirects(0)
+            .max_redirects_will_error(false)
+            // Each request has its own connection. If that is refused, the request was never sent.
+            .max_idle_connections(0)
+            .timeout_global(Some(TIMEOUT));
+        let agent = config.build().into();
+        let mut client = Client {
+            endpoints,
+            history,
+            rng,
+            agent,
+            endpoint: 1,
+            prefers_rust: false,
+        };
+        client.reroute();
+        client
+    }
+
+    /// Another client with the same history.
+    pub(super) fn fork(&mut self) -> Client<'a> {
+        Client::new(
+            self.endpoints,
+            self.history,
+            ChaCha8Rng::from_rng(&mut self.rng),
+        )
+    }
+
+    /// Runs `work` with `count` new clients at the same time, and passes the index of each.
+    pub(super) fn in_parallel<T: Send>(
+        &mut self,
+        count: usize,
+        work: impl Fn(usize, &mut Client<'a>) -> T + Sync,
+    ) -> Vec<T> {
+        thread::scope(|scope| {
+            let spawn = |index| {
+                let (mut client, work) = (self.fork(), &work);
+                scope.spawn(move || work(index, &mut client))
+            };
+            let threads = Vec::from_iter((0..count).map(spawn));
+            threads
+                .into_iter()
+                .map(|thread| thread.join().unwrap())
+                .collect()
+        })
+    }
+
+    /// Chooses the endpoint and the protocol of the next operations.
+    pub(super) fn reroute(&mut self) {
+        self.endpoint = self.rng.random_range(1..=NODES + 1);
+        self.prefers_rust = self.rng.random_bool(0.4);
+    }
+
+    /// Runs an operation, and records it.
+    pub(super) fn run(&mut self, key: &Key, op: Op) -> Event {
+        let start = Time::now();
+        let (protocol, outcome) = match key.kind {
+            Kind::Redis => (Protocol::Redis, self.over_redis(key, op)),
+            _ if self.prefers_rust => (Protocol::Rust, self.over_rust(key, op)),
+            _ => (Protocol::Http, self.over_http(key, op)),
+        };
+        let event = self.event(op, outcome, protocol, start);
+        self.history.record(key, event.clone());
+        event
+    }
+
+    /// Reads a key, or the two accounts of transfers, from all primaries.
+    pub(super) fn read_at_rest(&mut self, key: &Key) -> Event {
+        let start = Time::now();
+        let mut read = |key: &Key| {
+            let mut outcome = Outcome::No;
+            wait_until(BOUND, || {
+                self.reroute();
+                outcome = self.over_http(key, Op::ReadAtRest);
+                matches!(outcome, Outcome::Ok(_))
+            });
+            match outcome {
+                Outcome::Ok(values) => values,
+                _ => panic!("{key:?} cannot be read after the faults: {outcome:?}"),
+            }
+        };
+        let values = match key.workload {
+            Workload::Transfer => key
+                .accounts()
+                .iter()
+                .map(|key| read(key).iter().sum())
+                .collect(),
+            _ => read(key),
+        };
+        self.event(Op::ReadAtRest, Outcome::Ok(values), Protocol::Http, start)
+    }
+
+    /// Changes the properties of a bucket. No rule depends on the outcome.
+    pub(super) fn change_bucket(&self, bucket: &str, properties: &Json) {
+        let (start, url) = (Time::now(), self.api(&format!("buckets/{bucket}")));
+        let request = self.agent.put(url).content_type("application/json");
+        let status = request
+            .send(properties.to_string())
+            .map(|answer| answer.status());
+        self.history.note(
+            start,
+            &format!("bucket {bucket} {properties} -> {status:?}"),
+        );
+    }
+
+    /// Measures how long a listing of a bucket takes now.
+    pub(super) fn time_listing(&self, bucket: &str) -> Duration {
+        let (start, url) = (Instant::now(), self.api(&format!("buckets/{bucket}/keys")));
+        let _ = self.agent.get(url).call();
+        start.elapsed()
+    }
+
+    pub(super) fn url(&self, key: &Key) -> String {
+        let route = match key.kind {
+            Kind::Register | Kind::Lww => "keys",
+            _ => "crdt",
+        };
+        let name = key.name.replace('{', "%7B").replace('}', "%7D");
+        self.api(&format!("buckets/{}/{route}/{name}", key.bucket))
+    }
+
+    fn api(&self, path: &str) -> String {
+        let address = &self.endpoints.http[usize::from(self.endpoint) - 1];
+        format!("http://{address}/v1/{path}")
+    }
+
+    fn event(&self, op: Op, outcome: Outcome, protocol: Protocol, start: Time) -> Event {
+        Event {
+            op,
+            outcome,
+            protocol,
+            endpoint: self.endpoint,
+            start,
+            end: Time::now(),
+        }
+    }
+
+    fn over_http(&self, key: &Key, op: Op) -> Outcome {
+        let (agent, url) = (&self.agent, &self.url(key));
+        let post = |url: &str, body: Json| {
+            agent
+                .post(url)
+                .content_type("application/json")
+                .send(body.to_string())
+        };
+        let answer = match op {
+            Op::Get => agent.get(url).call(),
+            Op::ReadAtRest => agent.get(format!("{url}?r=all&sloppy=false")).call(),
+            Op::Put(value) => agent.put(url).send(value.to_string()),
+            Op::Delete => agent.delete(url).call(),
+            Op::Add(element) => post(url, json!({"add": [element.to_string()]})),
+            Op::Remove(element) => post(url, json!({"remove": [element.to_string()]})),
+            Op::Increment(by) => post(url, json!({"increment": by})),
+            Op::Transfer(amount) => {
+                let change = |account: Key, by: i64| {
+                    let Key { bucket, name, .. } = account;
+                    json!({"op": "change", "bucket": bucket, "key": name, "increment": by})
+                };
+                let [from, to] = key.accounts();
+                let ops = [change(from, -amount), change(to, amount)];
+                post(&self.api("batch"), json!({"atomic": true, "ops": ops}))
+            }
+            Op::Acquire(owner) => agent
+                .put(url)
+                .header("If-None-Match", "*")
+                .send(owner.to_string()),
+            Op::Release(owner) => {
+                let read = agent.get(url).call();
+                let etag = read
+                    .as_ref()
+                    .ok()
+                    .and_then(|read| read.headers().get("etag").cloned());
+                match (outcome_of_http(Op::Get, read), etag) {
+                    (Outcome::Ok(values), Some(etag)) if values == [owner] => {
+                        agent.delete(url).header("If-Match", etag).call()
+                    }
+                    (Outcome::Ok(_), _) => return Outcome::No,
+                    (failure, _) => return failure,
+                }
+            }
+            Op::Balances | Op::Push(_) | Op::Pop => unreachable!("only for Redis clients"),
+        };
+        outcome_of_http(op, answer)
+    }
+
+    fn over_rust(&self, key: &Key, op: Op) -> Outcome {
+        let (bucket, name) = (self.endpoints.rust.bucket(&key.bucket), &key.name);
+        let request = async {
+            match op {
+                Op::Get => {
+                    let siblings = bucket
+                        .get(name)
+                        .await?
+                        .into_iter()
+                        .flat_map(|found| found.siblings);
+                    let values =
+                        siblings.map(|one| number(&String::from_utf8_lossy(&one.value.data)));
+                    return Ok(Outcome::Ok(values.collect()));
+                }
+                Op::Put(value) => _ = bucket.put(name, value.to_string()).await?,
+                Op::Delete => bucket.delete(name).await?,
+                Op::Add(element) => _ = bucket.set(name).add(element.to_string()).await?,
+                Op::Remove(element) => _ = bucket.set(name).remove(element.to_string()).await?,
+                Op::Increment(by) => _ = bucket.counter(name).add(by).await?,
+                Op::Transfer(amount) => {
+                    let [from, to] = key.accounts().map(|key| bucket.counter(key.name));
+                    bucket
+                        .batch()
+                        .write(from.add(-amount))
+                        .write(to.add(amount))
+                        .await?;
+                }
+                Op::Acquire(owner) => _ = bucket.put(name, owner.to_string()).if_absent().await?,
+                Op::Release(owner) => match bucket
+                    .get(name)
+                    .await?
+                    .as_ref()
+                    .map(|found| &found.siblings[..])
+                {
+                    Some([one]) if one.value.data == owner.to_string() => {
+                        bucket.delete(name).if_match(&one.dot).await?
+                    }
+                    _ => return Ok(Outcome::No),
+                },
+                Op::ReadAtRest | Op::Balances | Op::Push(_) | Op::Pop => unreachable!("{op:?}"),
+            }
+            Ok::<_, Error>(Outcome::Ok(Vec::new()))
+        };
+        match self.endpoints.runtime.block_on(request) {
+            Ok(outcome) => outcome,
+            Err(error) if error.may_have_happened() => Outcome::Unknown(error.to_string()),
+            Err(error) if error.refusal() == Some(Refusal::ConditionFailed) => Outcome::No,
+            Err(error) => Outcome::Refused(error.to_string()),
+        }
+    }
+
+    fn over_redis(&mut self, key: &Key, op: Op) -> Outcome {
+        let (name, [from, to]) = (&key.name, key.accounts().map(|key| key.name));
+        let commands = match op {
+            Op::Get => format!("GET|{name}"),
+            Op::Put(value) => format!("SET|{name}|{value}"),
+            Op::Delete => format!("DEL|{name}"),
+            Op::Add(element) => format!("SADD|{name}|{element}"),
+            Op::Remove(element) => format!("SREM|{name}|{element}"),
+            Op::Increment(by) => format!("INCRBY|{name}|{by}"),
+            Op::Transfer(by) if self.rng.random() => format!("EVAL|{TRANSFER}|2|{from}|{to}|{by}"),
+            Op::Transfer(by) => format!("MULTI;DECRBY|{from}|{by};INCRBY|{to}|{by};EXEC"),
+            Op::Balances => format!("MGET|{from}|{to}"),
+            Op::Acquire(owner) => format!("SET|{name}|{owner}|NX"),
+            Op::Release(owner) => format!("EVAL|{RELEASE}|1|{name}|{owner}"),
+            Op::Push(element) => format!("RPUSH|{name}|{element}"),
+            Op::Pop => format!("LPOP|{name}"),
+            Op::ReadAtRest => unreachable!("only over HTTP"),
+        };
+        let select = if key.is_strict { "SELECT|1;" } else { "" };
+        let address = &self.endpoints.redis[usize::from(self.endpoint) - 1];
+        let mut connection = match RedisClient::try_connect(address, TIMEOUT) {
+            Ok(connection) => connection,
+            Err(error) => return Outcome::Refused(error.to_string()),
+        };
+        let mut reply = String::new();
+        for command in format!("{select}{commands}").split(';') {
+            reply = match connection.try_ask(&Vec::from_iter(command.split('|'))) {
+                Ok(reply) if reply.contains("is unknown") => return Outcome::Unknown(reply),
+                Ok(reply) if reply.split(' ').any(is_error_code) => return Outcome::Refused(reply),
+                Ok(reply) => reply,
+                Err(error) => return Outcome::Unknown(error.to_string()),
+            };
+        }
+        let words = reply
+            .split(' ')
+            .filter(|word| !word.starts_with(['*', '+', '$']));
+        let numbers = words.map(|word| number(word.trim_start_matches(':')));
+        match (op, reply.as_str()) {
+            (Op::Acquire(_) | Op::Pop, "$-1") => Outcome::No,
+            (Op::Delete | Op::Remove(_) | Op::Release(_), ":0") => Outcome::No,
+            (Op::Release(_), _) => Outcome::Ok(Vec::new()),
+            (Op::Transfer(_), _) => Outcome::Ok(numbers.rev().take(1).collect()),
+            _ => Outcome::Ok(numbers.collect()),
+        }
+    }
+}
+
+fn is_error_code(word: &str) -> bool {
+    word.strip_prefix('-')
+        .is_some_and(|code| code.starts_with(char::is_uppercase))
+}
+
+fn number(text: &str) -> i64 {
+    text.parse()
+        .unwrap_or_else(|_| panic!("no client has written {text:?}"))
+}
+
+/// The numbers in the answer to a get of any kind.
+fn numbers(value: &Json) -> Vec<i64> {
+    match value {
+        Json::String(text) => vec![number(text)],
+        Json::Array(items) => items.iter().flat_map(numbers).collect(),
+        Json::Object(members) => {
+            let names = ["siblings", "value", "string", "set", "list"];
+            numbers(
+                names
+                    .iter()
+                    .find_map(|name| members.get(*name))
+                    .expect("a value"),
+            )
+        }
+        other => vec![number(&other.to_string())],
+    }
+}
+
+fn outcome_of_http(op: Op, answer: Result<Response<Body>, ureq::Error>) -> Outcome {
+    let read = |mut answer: Response<Body>| {
+        Ok((
+            answer.status().as_u16(),
+            answer.body_mut().read_to_string()?,
+        ))
+    };
+    let (status, body) = match answer.and_then(read) {
+        Ok(answer) => answer,
+        Err(ureq::Error::Io(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+            return Outcome::Refused(error.to_string());
+        }
+        Err(error) => return Outcome::Unknown(error.to_string()),
+    };
+    let body = serde_json::from_str(&body).unwrap_or(Json::String(body));
+    let why = format!("{status} {}", body["detail"].as_str().unwrap_or_default());
+    let is_read = matches!(op, Op::Get | Op::ReadAtRest);
+    match status {
+        200 | 300 if is_read => Outcome::Ok(numbers(&body)),
+        404 if is_read => Outcome::Ok(Vec::new()),
+        200 | 204 => Outcome::Ok(Vec::new()),
+        412 => Outcome::No,
+        400..500 | 503 | 507 => Outcome::Refused(why),
+        504 if body["may_have_written"] == false => Outcome::Refused(why),
+        _ => Outcome::Unknown(why),
+    }
+}

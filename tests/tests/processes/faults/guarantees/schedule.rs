@@ -1,0 +1,214 @@
+//! Faults that aim at the timeouts of the product, mixed with the random faults of the nemesis.
+//!
+//! A stall of about one timeout is the worst case: the sender gives up and tries another node,
+//! while the first node still gets the request.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use quorate_tests::nemesis::Nemesis;
+use quorate_tests::network::{Link, Network};
+use quorate_tests::{Cluster, Process, wait_until};
+use rand::Rng as _;
+use rand::seq::{IndexedRandom as _, SliceRandom as _};
+use rand_chacha::ChaCha8Rng;
+use rustix::process::Signal;
+
+use super::NODES;
+use super::history::{History, Time};
+use crate::faults::partition;
+
+/// After this silence, a connection counts as lost. Most retries begin then.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(800);
+/// The timeouts on the path of a request, in milliseconds.
+const TIMEOUTS_MS: [u64; 14] = [
+    100,    // A read asks all replicas.
+    250,    // The turn of a script ends.
+    400,    // The latest hedge.
+    500,    // A node's queue, and the optional read before a write.
+    600,    // A probe of gossip.
+    700,    // A request waits for a reconnect.
+    800,    // The idle timeout.
+    1_000,  // An exclusive write waits for primaries.
+    2_000,  // The permission for a lead, handoff, and read repair.
+    3_000,  // The Redis frontend retries.
+    4_000,  // A Redis command.
+    5_000,  // Any other request.
+    6_000,  // Gossip declares a suspect down.
+    10_000, // The Rust client refreshes its layout.
+];
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    /// Stops a node for 0.5 to 1.5 times a timeout.
+    Pause,
+    /// Stops a node for slightly longer than the idle timeout.
+    PauseUntilIdle,
+    PauseGateway,
+    /// Delays each packet to or from a node by 0.5 to 1.5 times a timeout.
+    Delay,
+    /// Holds these packets for such a time, and then delivers all at once.
+    Hold,
+    /// Limits the rate of these packets.
+    Narrow,
+    KillPrimaries,
+    CutPrimaries,
+    /// One or two faults of the nemesis.
+    Random,
+}
+
+/// One cycle of faults. Each cycle has another order.
+const CYCLE: [Fault; 15] = [
+    Fault::Pause,
+    Fault::Pause,
+    Fault::PauseUntilIdle,
+    Fault::PauseUntilIdle,
+    Fault::PauseUntilIdle,
+    Fault::PauseUntilIdle,
+    Fault::PauseGateway,
+    Fault::Delay,
+    Fault::Hold,
+    Fault::Hold,
+    Fault::Narrow,
+    Fault::KillPrimaries,
+    Fault::CutPrimaries,
+    Fault::Random,
+    Fault::Random,
+];
+
+pub(super) struct Schedule<'a> {
+    nemesis: Nemesis<'a>,
+    network: &'a Network,
+    gateway: &'a Process,
+    rng: ChaCha8Rng,
+    /// The rest of the current cycle.
+    faults: Vec<Fault>,
+}
+
+impl<'a> Schedule<'a> {
+    pub(super) fn new(
+        mut nemesis: Nemesis<'a>,
+        network: &'a Network,
+        gateway: &'a Process,
+        rng: ChaCha8Rng,
+    ) -> Self {
+        nemesis.keep_disks();
+        Schedule {
+            nemesis,
+            network,
+            gateway,
+            rng,
+            faults: Vec::new(),
+        }
+    }
+
+    pub(super) fn cluster(&self) -> &Cluster {
+        self.nemesis.cluster()
+    }
+
+    /// Injects and heals one fault after the other, for at least this time.
+    pub(super) fn run(&mut self, time: Duration, primaries: &[u16], history: &History) {
+        let until = Instant::now() + time;
+        while Instant::now() < until {
+            if self.faults.is_empty() {
+                self.faults = CYCLE.to_vec();
+                self.faults.shuffle(&mut self.rng);
+            }
+            thread::sleep(Duration::from_millis(self.rng.random_range(100..600)));
+            let (start, fault) = (Time::now(), self.faults.pop().expect("it was filled"));
+            let target = self.inject(fault, primaries);
+            self.nemesis.heal();
+            history.note(start, &format!("{fault:?} {target}"));
+            // Only a connection can time out. But some faults shall hit a cluster that recovers.
+            if self.rng.random_bool(0.8) {
+                wait_until(Duration::from_secs(3), || {
+                    thread::sleep(Duration::from_millis(100));
+                    self.cluster().is_connected()
+                });
+            }
+        }
+    }
+
+    /// Injects a fault, and waits until it shall end. Returns a description of its target.
+    fn inject(&mut self, fault: Fault, primaries: &[u16]) -> String {
+        let (rng, network) = (&mut self.rng, self.network);
+        let node = rng.random_range(1..=NODES);
+        let timeout = match rng.random_bool(0.3) {
+            true => IDLE_TIMEOUT,
+            false => Duration::from_millis(*TIMEOUTS_MS.choose(rng).unwrap()),
+        };
+        let stall = timeout.mul_f64(rng.random_range(0.5..1.5));
+        let outage = Duration::from_millis(rng.random_range(2_000..3_500));
+        let direction = *["to", "from", "to and from"].choose(rng).unwrap();
+        let shape = |delay, bytes_per_second| {
+            let link = Link {
+                delay,
+                bytes_per_second,
+                in_order: true,
+                ..Link::default()
+            };
+            // The link from a node to itself is that of the clients beside it.
+            for other in 1..=NODES {
+                if direction != "from" {
+                    network.set(other, node, link);
+                }
+                if direction != "to" {
+                    network.set(node, other, link);
+                }
+            }
+        };
+        let (time, target) = match fault {
+            Fault::Pause => {
+                self.nemesis.pause(node);
+                (stall, format!("node {node}"))
+            }
+            Fault::PauseUntilIdle => {
+                self.nemesis.pause(node);
+                (
+                    IDLE_TIMEOUT.mul_f64(rng.random_range(1.1..1.5)),
+                    format!("node {node}"),
+                )
+            }
+            Fault::PauseGateway => {
+                self.gateway.signal(Signal::STOP);
+                thread::sleep(stall);
+                self.gateway.signal(Signal::CONT);
+                return String::new();
+            }
+            Fault::Delay => {
+                shape(stall, None);
+                (
+                    stall.max(outage),
+                    format!("{direction} node {node} by {stall:.2?}"),
+                )
+            }
+            Fault::Hold => {
+                let until = Instant::now() + stall;
+                while let Some(left) = until.checked_duration_since(Instant::now()) {
+                    shape(left, None);
+                    thread::sleep(left.min(Duration::from_millis(10)));
+                }
+                return format!("{direction} node {node}");
+            }
+            Fault::Narrow => {
+                let rate = rng.random_range(1_000..20_000);
+                shape(Duration::ZERO, Some(rate));
+                (outage, format!("{direction} node {node}, {rate} B/s"))
+            }
+            Fault::KillPrimaries => {
+                self.nemesis.kill(primaries);
+                (outage, format!("{primaries:?}"))
+            }
+            Fault::CutPrimaries => {
+                partition(network, NODES, primaries);
+                (outage, format!("{primaries:?}"))
+            }
+            Fault::Random => (
+                self.nemesis.strike(),
+                format!("{:?}", self.nemesis.last_strike()),
+            ),
+        };
+        thread::sleep(time);
+        target
+    }
+}
