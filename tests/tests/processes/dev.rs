@@ -286,3 +286,24 @@ fn latency_between_regions_is_simulated() {
         dev.stop(Duration::from_secs(20));
     }
 }
+
+/// The latency makes the nodes slow to connect.
+#[test]
+fn a_dev_cluster_serves_puts_once_it_has_printed_its_addresses() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let mut command = Command::new(quorate());
+    command
+        .env("XDG_STATE_HOME", dir.path())
+        .env("TMPDIR", dir.path());
+    command.args(["dev", "--http-port", "0", "-o", "json"]);
+    command.args(["--regions", "eu,us,ap", "--latency"]);
+    let dev = Process::start(&mut command, dir.path(), "dev");
+    let printed = || serde_json::from_str::<serde_json::Value>(&dev.stdout());
+    assert!(wait_until(START_MAX, || printed().is_ok()), "{}", dev.log());
+    let printed = printed().expect("JSON");
+    let url = printed["nodes"][0]["url"].as_str().expect("a URL");
+    let put = http()
+        .put(format!("{url}/v1/buckets/b/keys/k?w=2"))
+        .send("v");
+    assert_eq!(put.expect("an answer").status(), 204);
+}

@@ -1,10 +1,14 @@
 //! `quorate dev`
 
 use std::path::PathBuf;
+use std::pin::pin;
+use std::time::Duration;
 
 use quorate_client::internal::local::{self, LocalCluster};
+use quorate_client::{Client, ClientConfig};
 use quorate_server::{DevCluster, DevNode, DevOptions, Distance, LogFormat, REDIS_PORT};
 use serde_json::json;
+use tokio::time::{sleep, timeout};
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -75,6 +79,11 @@ const NODES_MAX: u16 = 16;
 const NODE_MEMORY_MB: u32 = 23;
 const NODE_DISK_MB: u32 = 46;
 
+/// How long to wait for the nodes before their addresses are printed anyway.
+const READY_MAX: Duration = Duration::from_secs(30);
+/// The time between two checks of the nodes.
+const READY_PAUSE: Duration = Duration::from_millis(20);
+
 /// Parses `eu:us=45ms`.
 fn distance(text: &str) -> Result<Distance, String> {
     let parts = text.split_once('=').and_then(|(regions, delay)| {
@@ -106,7 +115,7 @@ impl Dev {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         check_count(self.nodes, self.many)?;
         runtime::block_on(async move {
-            let stop = runtime::stop_signal()?;
+            let mut stop = pin!(runtime::stop_signal()?);
             let options = DevOptions {
                 nodes: self.nodes,
                 regions: self.regions,
@@ -130,6 +139,18 @@ impl Dev {
                     None
                 })
             });
+            // Scripts send their first request as soon as they have the addresses.
+            let ready = timeout(READY_MAX, until_ready(cluster.client_config().to_owned()));
+            tokio::select! {
+                signal = &mut stop => {
+                    output::remark(&format!("{signal}: closing"));
+                    drop(state_file);
+                    return cluster.stop().map_err(Failure::new);
+                }
+                waited = ready => if waited.is_err() {
+                    output::remark("some nodes are not ready yet: `quorate status` says why");
+                },
+            }
             show(&cluster, format, state_file.is_some())?;
             let redis = cluster.nodes()[0].redis.as_str();
             if chooses_port && !redis.ends_with(&format!(":{REDIS_PORT}")) {
@@ -153,6 +174,21 @@ impl Dev {
             let stopped = cluster.stop().map_err(Failure::new);
             ended.and(stopped)
         })
+    }
+}
+
+/// Waits until every node is ready.
+async fn until_ready(config: PathBuf) {
+    let are_ready = async || {
+        let client = Client::connect(ClientConfig::load(&config).ok()?)
+            .await
+            .ok()?;
+        let status = client.status().await.ok()?;
+        let mut nodes = status.nodes.iter();
+        Some(status.silent.is_empty() && nodes.all(|node| node.not_ready.is_none()))
+    };
+    while are_ready().await != Some(true) {
+        sleep(READY_PAUSE).await;
     }
 }
 
