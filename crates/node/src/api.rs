@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::{Answer, Header, Message, Request, Trace};
+use quorate_protocol::{Answer, Header, Merge, Message, Request, Trace};
 use quorate_ring::{NodeId, Partition};
 use quorate_storage::DurableUpTo;
 
@@ -27,6 +27,9 @@ pub enum Input {
     ClientsGone(BTreeSet<Caller>),
     /// A message from another node. The transport has verified the sender.
     Message(NodeId, Message),
+    /// The driver has dropped a merge of another node, because its deadline passed in a queue. So
+    /// this node's replica may be behind (rule R17).
+    MergeDropped(Merge),
     /// The disk has made progress: these are the latest commits that are written and synced.
     Durable(DurableUpTo),
     /// A write or sync failed. Nothing after it may be acknowledged.

@@ -199,6 +199,7 @@ impl Node {
                 self.coordinator.abandon(&mut self.cx, is_gone);
             }
             Input::Message(from, message) => self.on_message(from, message),
+            Input::MergeDropped(merge) => self.cx.note_refused(&merge),
             Input::Durable(durable_up_to) => {
                 self.cx.on_durable(durable_up_to);
                 if let Some(layouts) = self.membership.take_durable_layouts(&mut self.cx) {

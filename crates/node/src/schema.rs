@@ -94,7 +94,7 @@ impl Schema {
         let bytes = others.map(|p| about(&p.request).1).sum::<usize>() + about(&request).1;
         let is_full = self.parked_requests.len() >= REQUESTS_MAX || bytes > BYTES_MAX;
         let asked_at = match asked_at {
-            Some(_) if is_full => return refuse(cx, from, id),
+            Some(_) if is_full => return refuse(cx, from, id, &request),
             Some(at) => at,
             None => {
                 cx.request_bucket_table(from);
@@ -140,7 +140,7 @@ impl Schema {
         let all = std::mem::take(&mut self.parked_requests).into_iter();
         let (old, mut rest): (Vec<_>, Vec<_>) = all.partition(|p| now.since(p.since) >= KEPT_FOR);
         for asked in old {
-            refuse(cx, asked.from, asked.id);
+            refuse(cx, asked.from, asked.id, &asked.request);
         }
         let mut late = BTreeSet::new();
         for asked in &mut rest {
@@ -157,7 +157,10 @@ impl Schema {
 }
 
 /// Tells the sender that nothing was done.
-fn refuse(cx: &mut NodeContext, from: NodeId, id: RequestId) {
+fn refuse(cx: &mut NodeContext, from: NodeId, id: RequestId, request: &ReplicaRequest) {
+    if let ReplicaRequest::Merge(merge) = request {
+        cx.note_refused(merge);
+    }
     let refused = ReplicaReply::Refused(Refusal::Unavailable {
         needed: 1,
         answered: 0,

@@ -87,7 +87,7 @@ impl NodeContext {
         merged
     }
 
-    /// This node has refused a merge because of its disk. So its replica is behind (rule R17).
+    /// This node has refused or dropped a merge. So its replica is behind (rule R17).
     pub(crate) fn note_refused(&mut self, merge: &Merge) {
         if merge.hint_for.is_none() {
             self.missed_writes_at.insert(merge.vnode, self.now);

@@ -1,5 +1,6 @@
 //! Puts without a context, which replace the values that their coordinator has (rule R17).
 
+use quorate_node::Input;
 use quorate_protocol::Lifetime;
 
 use crate::harness::*;
@@ -145,4 +146,20 @@ fn a_put_with_a_context_keeps_a_sibling_that_its_read_has_found() {
     let new = lasting(put("k", "mine"), Lifetime::MsIfNew(60_000)).having_seen(&seen);
     c.store(2, new);
     assert_eq!(c.read_all("k"), ["mine", "theirs"]);
+}
+
+/// Otherwise its put would leave the missed value as a sibling.
+#[test]
+fn a_replica_that_has_dropped_an_overdue_merge_reads_before_it_overwrites() {
+    for (is_told, left) in [(true, 1), (false, 2)] {
+        let mut c = Cluster::at_rest(3, calm());
+        c.ask(0, put("k", "missed"));
+        let overdue = c.take_oldest(0, 2).as_merge().cloned().expect("a merge");
+        c.settle();
+        if is_told {
+            c.input(2, Input::MergeDropped(overdue));
+        }
+        c.store(2, put("k", "new").with(w(3)));
+        assert_eq!(c.live(0, "k").len(), left);
+    }
 }

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_node::Input;
 use quorate_protocol::{
-    Answer, CertificateAnswer, CertificateMessage, Header, Message, Refusal, Request,
+    Answer, CertificateAnswer, CertificateMessage, Header, Message, Refusal, ReplicaRequest,
+    Request,
 };
 use quorate_ring::NodeId;
 use quorate_transport::Identity;
@@ -91,6 +92,9 @@ impl Driver {
                 self.metrics.replica_asked(&body);
                 if !deduct_queue_time(&mut header, since.elapsed()) {
                     self.metrics.delays.replica_requests_overdue.inc();
+                    if let ReplicaRequest::Merge(merge) = body {
+                        self.input(Input::MergeDropped(merge));
+                    }
                     return;
                 }
                 let message = Message::Replica(request, header, body);
