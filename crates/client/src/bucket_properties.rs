@@ -147,20 +147,19 @@ macro_rules! properties {
 }
 
 properties! {
-    /// The kind of its values. It can be changed while the bucket has no keys.
+    /// The kind of its values. It is fixed at creation.
     kind(kind: Kind) => Ok(kind.into());
 
     /// The separator of groups, for example `/`. All keys with the same text before the first
     /// separator form a group. They are stored together, so that a [`range`](Bucket::range) reads
-    /// them from one place, and a [`batch`](Bucket::batch) writes all or none. It can be changed
-    /// while the bucket has no keys. An empty text means no groups.
+    /// them from one place, and a [`batch`](Bucket::batch) writes all or none. It is fixed at
+    /// creation. An empty text means no groups.
     group_by(separator: impl Into<String>) => Ok(separator.into());
 
-    /// The number of replicas in each region. It can be changed while the bucket has no keys.
+    /// The number of replicas in each region. It is fixed at creation.
     n(replicas: u8) => Ok(replicas);
 
-    /// The regions that have replicas. The default is all regions. They can be changed while the
-    /// bucket has no keys.
+    /// The regions that have replicas. The default is all regions. They are fixed at creation.
     regions(regions: impl IntoIterator<Item = impl Into<String>>) => {
         let mut regions: Vec<String> = regions.into_iter().map(Into::into).collect();
         regions.sort_unstable();
@@ -208,8 +207,8 @@ impl BucketSetup {
     ///
     /// # Errors
     ///
-    /// The errors of any write. Refused as a conflict if the bucket has keys, and another kind,
-    /// separator of groups, `n` or regions.
+    /// The errors of any write. Refused as a conflict if the bucket was created or has keys, and
+    /// has another kind, separator of groups, `n` or regions.
     pub async fn ensure(self) -> Result<Bucket, Error> {
         if let Some(reason) = self.invalid {
             return Err(Error::InvalidRequest { reason });

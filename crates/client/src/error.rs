@@ -321,6 +321,7 @@ mod tests {
                 generation: 1,
                 version: 1,
                 properties: Some(Properties::default()),
+                superseded: None,
             })),
             Refusal::DiskFull { free: 1, needed: 2 },
             Refusal::HintsFull { held: 2, limit: 1 },

@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use quorate_protocol::{
     Answer, BucketsRequest, Header, Message, Refusal, ReplicaReply, ReplicaRequest, Request,
-    RequestId, VnodeId,
+    RequestId, Superseded, VnodeId,
 };
 use quorate_ring::{NodeId, ReplicaSetId};
 use quorate_storage::DurableUpTo;
@@ -93,8 +93,8 @@ pub(crate) struct NodeContext {
     /// When the last comparison began that found a pair of replicas equal, or made them equal. One
     /// of the two is on this node.
     pub(crate) last_equal_at: SmallMap<(VnodeId, NodeId), Time>,
-    /// When each vnode of this node may last have missed writes. It refused one because the disk
-    /// was too slow or too full, or it took the lead for exclusive writes.
+    /// When each vnode of this node may last have missed writes. It refused or dropped one, or it
+    /// took the lead for exclusive writes.
     pub(crate) missed_writes_at: SmallMap<VnodeId, Time>,
     /// The maintenance requests without a reply.
     pending_requests: BTreeMap<RequestId, PendingRequest>,
@@ -302,7 +302,9 @@ impl NodeContext {
     /// The partition, replicas and settings that apply to a key.
     pub(crate) fn target(&self, bucket: &str, key: &str) -> Target {
         let (id, policy) = self.buckets.resolve(bucket);
-        let (name, group) = policy.grouping.placed_by(bucket, key);
+        let (name, group) = policy
+            .grouping
+            .placed_by(Superseded::bucket_of(bucket), key);
         let partition = self.layouts.partition_of(name, &group);
         Target {
             bucket: bucket.into(),

@@ -33,6 +33,10 @@ const FIRST: LevelContent = LevelContent {
 /// vnodes as streams (decision 41).
 pub(crate) const LARGE_NODES: u32 = 2;
 
+/// From this level on, nodes keep the generations that the creation of a bucket supersedes
+/// (decision 9).
+pub(crate) const SUPERSEDED_GENERATIONS: u32 = 2;
+
 const SECOND: LevelContent = LevelContent {
     level: Level {
         number: LARGE_NODES,

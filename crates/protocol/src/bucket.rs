@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::codec;
-use crate::{BucketId, Lifetime, Quorum, TtlError, ttl_text};
+use crate::{BucketId, Lifetime, Quorum, Superseded, TtlError, ttl_text};
 
 /// The maximum number of entries in the bucket table. Every node holds the table in memory and
 /// sends it to nodes that reconnect. Ten thousand entries take about two megabytes.
@@ -153,8 +153,7 @@ pub struct Properties {
     /// [`BucketDescription::local_conditions`].
     #[serde(default)]
     pub local_conditions: bool,
-    /// The separator after the group in each key. It can change only while the
-    /// bucket has no keys.
+    /// The separator after the group in each key. Fixed at creation.
     #[serde(default)]
     pub group_by: Option<String>,
 }
@@ -163,7 +162,7 @@ pub struct Properties {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct BucketEntry {
-    /// The generation: starts at 0, and each drop of the bucket begins the next. The greater
+    /// The generation: starts at 0. A drop increases it, and a creation may. The greater
     /// generation wins in a merge. It is part of every record's key (rule R11).
     pub generation: u32,
     /// How often this generation was changed. Its first change creates the bucket, or is the first
@@ -172,9 +171,11 @@ pub struct BucketEntry {
     /// The properties. `None` if no client created the bucket in this generation, so that it has
     /// the defaults.
     pub properties: Option<Properties>,
-    /// The bucket's name. It is the last field, so that the derived order is the order of merging:
-    /// the greater entry wins.
+    /// The bucket's name. It follows the fields above, so that the derived order is the order of
+    /// merging: the greater entry wins.
     pub name: String,
+    /// The earlier generations that nodes keep. `None` if all of them are dropped.
+    pub superseded: Option<Superseded>,
 }
 
 impl BucketEntry {
@@ -186,6 +187,7 @@ impl BucketEntry {
             version: 0,
             properties: None,
             name: name.to_owned(),
+            superseded: None,
         }
     }
 
@@ -247,7 +249,7 @@ pub struct PropertyChanges {
     /// Whether conditions hold within a region.
     pub local_conditions: Option<bool>,
     /// The separator after the group in each key. Empty for a bucket without groups. For an
-    /// existing bucket with keys, it must be the current one.
+    /// existing bucket, it must be the current one.
     pub group_by: Option<String>,
 }
 
@@ -375,7 +377,7 @@ pub struct BucketDocument<'a> {
     name: &'a str,
     /// Whether a client created it. If not, all properties are the defaults.
     created: bool,
-    /// The generation: starts at 0, and each drop of the bucket begins the next.
+    /// The generation: starts at 0. A drop increases it, and a creation may.
     generation: u32,
     /// How often this generation was changed, including its first use.
     version: u64,
@@ -498,7 +500,7 @@ pub struct BucketRequest {
 pub struct BucketDescription {
     /// Its name.
     pub name: String,
-    /// The generation: starts at 0, and each drop of the bucket begins the next.
+    /// The generation: starts at 0. A drop increases it, and a creation may.
     pub generation: u32,
     /// How often this generation was changed, including its first use.
     pub version: u64,

@@ -27,7 +27,7 @@ pub struct Explanation {
     pub layout_version: u64,
     /// The key's partition.
     pub partition: u16,
-    /// The bucket's generation: how often it was dropped before.
+    /// The bucket's generation. A drop increases it, and a creation may.
     pub generation: u32,
     /// The quorums that the request needed, in words.
     #[cfg_attr(test, proptest(strategy = "few()"))]
@@ -160,6 +160,10 @@ pub struct NodeStatus {
     pub undated_keys: Option<UndatedKeys>,
     /// The disk space that expired Redis values still take. `None` if there is none.
     pub expired_space: Option<ExpiredSpace>,
+    /// The names of the first few [superseded](crate::Superseded) generations that were in use.
+    /// `None` if there is none.
+    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
+    pub superseded: Option<Vec<String>>,
 }
 
 /// The disk space that expired Redis values take on a node. Sizes are before compression.

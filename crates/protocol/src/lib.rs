@@ -31,6 +31,7 @@ mod regions;
 mod repair;
 mod request;
 mod staged;
+mod superseded;
 mod trace;
 mod write;
 
@@ -94,5 +95,6 @@ pub use request::{
     TIMEOUT_MAX, VALUE_BYTES_MAX, Value,
 };
 pub use staged::{LayoutPlan, PlannedNode, STAGED_PREFIX, StagedChange, apply_staged};
+pub use superseded::Superseded;
 pub use trace::Trace;
 pub use write::{Action, Change, KeyWrite, NewValue, PUT_VALUES_MAX, WRITE_KEYS_MAX, Write};

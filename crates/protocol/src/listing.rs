@@ -160,6 +160,9 @@ pub struct Scan {
     /// and needs the tombstones of values that another replica still has.
     #[cfg_attr(test, proptest(strategy = "few_of(bytes())"))]
     pub listed: Vec<Bytes>,
+    /// `Some(true)` if the client asks for a [superseded](crate::Superseded) generation. Otherwise,
+    /// the replica refuses to scan one.
+    pub superseded: Option<bool>,
 }
 
 /// The reply to a [`Scan`].

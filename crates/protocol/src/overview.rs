@@ -217,6 +217,7 @@ impl Overview {
                 .chain(last_backup)
                 .chain(refusals)
                 .chain(crate::concerns::expired::notes(status))
+                .chain(crate::superseded::notes(status))
                 .chain(missing_upgrade(status, layout))
                 .collect(),
             non_members: status.non_members.clone(),

@@ -92,7 +92,7 @@ pub(crate) struct Mix {
 
 /// The separator of groups.
 const GROUP_BY: &str = "-";
-/// Chance that an operation changes `group_by`. Nodes accept this only while the bucket is empty.
+/// Chance that an operation sets `group_by`. Nodes accept this only if it creates an empty bucket.
 const REGROUPS: f64 = 0.03;
 
 impl Mix {

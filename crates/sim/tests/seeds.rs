@@ -72,6 +72,7 @@ fn seeds_with_faults_hold() {
         "ValuePruned",
         "cold rows",
         "hanging disk",
+        "put in a superseded generation",
         "ParkedRefused",
         "watch: with notifications",
         "watch: by the timer",

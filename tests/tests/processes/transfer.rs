@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use quorate_tests::release::canonical;
-use quorate_tests::{Cluster, Done, http, quorate, run};
+use quorate_tests::{Cluster, Done, START_MAX, http, quorate, run, wait_until};
 
 /// Lines with all features that a value can have.
 fn all_sorts() -> String {
@@ -358,7 +358,45 @@ fn a_bucket_with_groups_is_listed_exported_and_imported() {
     assert_eq!(shown.expect(0).json()["group_by"], "/");
     let refused = ["bucket", "update", "orders", "--group-by", "-"];
     let refused = cluster.cli(&refused).expect(1);
-    assert!(refused.stderr.contains("already has keys"), "{refused:?}");
+    assert!(refused.stderr.contains("are fixed"), "{refused:?}");
+}
+
+/// Only the first node has the put, and it is down while the others create the bucket.
+#[test]
+fn a_put_that_a_creation_has_missed_is_named_and_exported() {
+    const NAME: &str = "quorate.superseded.0.b";
+    let mut cluster = Cluster::start(3);
+    cluster.kill_nodes(&[2, 3]);
+    let url = format!("{}?w=1", cluster.url(1, "b", "k"));
+    let is_stored = || {
+        http()
+            .put(&url)
+            .send("raced")
+            .is_ok_and(|put| put.status() == 204)
+    };
+    assert!(wait_until(START_MAX, is_stored));
+    cluster.kill_node(1);
+    cluster.start_node(2);
+    cluster.start_node(3);
+    let url = format!("{}/v1/buckets/b", cluster.origin(2));
+    assert!(wait_until(START_MAX, || {
+        let create = http().put(&url).content_type("application/json");
+        create
+            .send(r#"{"kind": "set"}"#)
+            .is_ok_and(|answer| answer.status().is_success())
+    }));
+    cluster.start_node(1);
+    cluster.await_all();
+
+    let prints = |command: &[&str], text| cluster.cli(command).text().contains(text);
+    assert!(wait_until(START_MAX, || prints(&["status"], NAME)));
+    assert!(wait_until(START_MAX, || prints(&["export", NAME], "raced")));
+    let out = cluster.dir().join("out");
+    cluster.ok(&["export", NAME, "--r", "all", "--file", text(&out)]);
+    cluster.ok(&["import", text(&out), "--bucket", "saved"]);
+    assert!(prints(&["export", "saved"], "raced"));
+    cluster.ok(&["bucket", "delete", NAME, "--confirm", NAME]);
+    assert!(wait_until(START_MAX, || !prints(&["status"], NAME)));
 }
 
 /// One node cannot have two replicas, so it refuses `n=2`. The import takes over the kind.

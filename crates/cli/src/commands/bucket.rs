@@ -17,8 +17,8 @@ use crate::runtime;
 /// Buckets and their properties
 ///
 /// A bucket exists as soon as something is put into it, with the cluster's defaults. Creating one
-/// sets properties of its own. kind, group-by, n and regions can be changed while the bucket has no
-/// keys. The others can be changed at any time. A request can override r, w, pr, pw, dw, sloppy and
+/// sets properties of its own. kind, group-by, n and regions are fixed when the bucket is created.
+/// The others can be changed at any time. A request can override r, w, pr, pw, dw, sloppy and
 /// ttl.
 #[derive(Args)]
 pub(crate) struct Bucket {

@@ -24,6 +24,11 @@
 //! know that generation or a later one. Suppose that few nodes have heard of a drop. Without this
 //! rule, a second drop could begin the same generation. Data that was put after the first drop
 //! would then still be there after the second.
+//!
+//! *Invariant:* only a drop discards data. See [`superseded`] for generations that end otherwise.
+
+mod proposals;
+mod superseded;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,17 +36,13 @@ use std::sync::Arc;
 
 use quorate_crdt::{Grouping, KindProperties, Rules};
 use quorate_protocol::{
-    BUCKETS_MAX, BucketAction, BucketDescription, BucketEntry, BucketId, BucketKind,
-    GROUP_BY_BYTES_MAX, LIMITED_BUCKETS_MAX, Lifetime, Properties, Quorum, REGIONS_MAX,
-    RESERVED_PREFIX, Refusal, matches_bucket_pattern,
+    BucketDescription, BucketEntry, BucketId, BucketKind, Properties, RESERVED_PREFIX, Refusal,
 };
 use quorate_ring::{NodeId, ReplicaSet, ReplicaSetId};
 use quorate_storage::{Batch, Family, Storage, StorageError};
 
 use crate::cluster::layouts::Layouts;
 use crate::cluster::placement::Placement;
-use crate::cluster::quorum::{QuorumSpec, ReplicaNode};
-use crate::cluster::ttl;
 use crate::config::{BucketDefaults, Config};
 use crate::keys;
 use crate::kinds::rules_of;
@@ -102,6 +103,8 @@ struct LatestGeneration {
     /// The replica set of its keys.
     set: ReplicaSetId,
     is_in_use: bool,
+    /// All generations before this one are dropped.
+    dropped_before: u32,
 }
 
 /// The bucket table. See the [module](self).
@@ -115,6 +118,8 @@ pub(crate) struct Buckets {
     /// The latest known generation of each bucket in the table. The key is the id of the bucket's
     /// first generation.
     latest: BTreeMap<BucketId, LatestGeneration>,
+    /// The superseded generations. Their entries have the names that operators use for them.
+    superseded: BTreeMap<BucketId, KnownBucket>,
     /// The replicas of every partition, for each replica set in the table.
     placements: SmallMap<ReplicaSetId, Arc<Placement>>,
     digest: u128,
@@ -149,6 +154,7 @@ impl Buckets {
             }),
             known: BTreeMap::new(),
             latest: BTreeMap::new(),
+            superseded: BTreeMap::new(),
             placements: SmallMap::from_iter([(set.id(), placement)]),
             digest: 0,
         };
@@ -168,7 +174,7 @@ impl Buckets {
 
     /// The current id of a bucket, and the properties that apply to a request.
     pub(crate) fn resolve(&self, name: &str) -> (BucketId, Arc<Policy>) {
-        match self.known.get(name) {
+        match self.by_name(name) {
             Some(known) => (known.id, known.policy.clone()),
             None => (BucketId::new(name, 0), self.implicit.clone()),
         }
@@ -177,7 +183,7 @@ impl Buckets {
     /// The table's entry for a bucket. If there is none, returns the entry of a bucket that was
     /// never created.
     pub(crate) fn entry(&self, name: &str) -> BucketEntry {
-        match self.known.get(name) {
+        match self.by_name(name) {
             Some(known) => known.entry.clone(),
             None => BucketEntry::implicit(name),
         }
@@ -194,32 +200,52 @@ impl Buckets {
         }
     }
 
-    /// Whether this generation of a bucket is over.
-    pub(crate) fn is_over(&self, id: BucketId, set: ReplicaSetId) -> bool {
-        self.reject_stale(id, set).is_some()
+    /// Like [`Buckets::reject_stale`], but accepts superseded generations.
+    pub(crate) fn reject_dropped(&self, id: BucketId, set: ReplicaSetId) -> Option<Refusal> {
+        match self.superseded.get(&id) {
+            Some(kept) if kept.policy.placement.set() == set => None,
+            _ => self.reject_stale(id, set),
+        }
     }
 
-    /// Whether this generation is later than the latest one that this node knows.
+    /// Whether this generation of a bucket is over, so that its data may be deleted.
+    pub(crate) fn is_over(&self, id: BucketId, set: ReplicaSetId) -> bool {
+        self.reject_dropped(id, set).is_some()
+    }
+
+    /// Whether this node has not heard of this generation, nor of its drop.
     pub(crate) fn is_unknown_generation(&self, id: BucketId) -> bool {
-        let known = self.latest.get(&id.with_generation(0));
-        id.generation() > known.map_or(0, |latest| latest.id.generation())
+        let Some(latest) = self.latest.get(&id.with_generation(0)) else {
+            return id.generation() > 0;
+        };
+        id != latest.id
+            && id.generation() >= latest.dropped_before
+            && !self.superseded.contains_key(&id)
     }
 
     /// Whether this node may store records of this generation: its table has the name that belongs
     /// to them.
     pub(crate) fn is_named(&self, id: BucketId) -> bool {
         let known = self.latest.get(&id.with_generation(0));
-        known.is_some_and(|latest| latest.id > id || (latest.id == id && latest.is_in_use))
+        known.is_some_and(|latest| match latest.id == id {
+            true => latest.is_in_use,
+            false => !self.is_unknown_generation(id),
+        })
     }
 
-    /// Returns this node's entry if the proposed one is too late. There are two cases:
+    /// Returns this node's entry if the proposed one is too late. There are three cases:
+    /// - The proposal would create a bucket that this node knows as created.
     /// - The proposal would begin a generation, and this node already knows that one or a later
     ///   one.
     /// - The proposal is no later version than this node's entry, which may have been acknowledged
     ///   to a client.
     pub(crate) fn too_late(&self, proposed: &BucketEntry) -> Option<BucketEntry> {
         let now = self.entry(&proposed.name);
-        if now != *proposed
+        let creates = proposed.version == 0 && proposed.superseded.is_some();
+        if creates && now.properties.is_some() && now.generation >= proposed.dropped_before() {
+            return Some(now);
+        }
+        if !now.is_same_version(proposed)
             && (now.generation, now.version) >= (proposed.generation, proposed.version)
         {
             return Some(now);
@@ -241,7 +267,7 @@ impl Buckets {
     /// buckets that exist. Unlike [`Buckets::placements`], this leaves out the replica sets of
     /// dropped buckets.
     pub(crate) fn placements_in_use(&self) -> impl Iterator<Item = &Arc<Placement>> {
-        let policies = self.known.values().map(|known| &known.policy);
+        let policies = self.kept().map(|known| &known.policy);
         let sets = policies.chain([&self.implicit]).map(|p| p.placement.set());
         let sets: BTreeSet<ReplicaSetId> = sets.collect();
         sets.into_iter().filter_map(|set| self.placements.get(&set))
@@ -249,7 +275,7 @@ impl Buckets {
 
     /// The buckets with this replica set, in quotes.
     pub(crate) fn named(&self, set: ReplicaSetId) -> Vec<String> {
-        let known = self.known.values();
+        let known = self.kept();
         let known = known.filter(|k| k.policy.placement.set() == set);
         known.map(|k| format!("'{}'", k.entry.name)).collect()
     }
@@ -270,43 +296,42 @@ impl Buckets {
             *policy = Arc::new(moved);
         };
         move_policy(&mut self.implicit);
-        for known in self.known.values_mut() {
+        for known in self.known.values_mut().chain(self.superseded.values_mut()) {
             move_policy(&mut known.policy);
         }
     }
 
-    /// The replica set of a generation's records. `None` if the table has another generation of the
-    /// bucket. Buckets that are not in the table have the default replica set.
+    /// The replica set of a generation's records. `None` if the generation is dropped or
+    /// unknown. Buckets that are not in the table have the default replica set.
     pub(crate) fn set_of(&self, id: BucketId) -> Option<ReplicaSetId> {
         match self.latest.get(&id.with_generation(0)) {
             None => Some(self.implicit.placement.set()),
-            Some(latest) => (latest.id == id).then_some(latest.set),
+            Some(latest) if latest.id == id => Some(latest.set),
+            Some(_) => Some(self.superseded.get(&id)?.policy.placement.set()),
         }
     }
 
     /// The rules of a generation's values. If the table does not have this generation, they are
     /// those of buckets that no client has created.
     pub(crate) fn rules_of(&self, id: BucketId) -> &'static dyn Rules {
-        let latest = self.latest.get(&id.with_generation(0));
-        let latest = latest.filter(|latest| latest.id == id);
-        let known = latest.and_then(|latest| self.known.get(&latest.name));
+        let known = self.by_id(id);
         known.map_or(&self.implicit, |known| &known.policy).rules()
     }
 
     /// The buckets whose replicas [confirm expiry](KindProperties::confirms_expiry).
     pub(crate) fn confirming_expiry(&self) -> impl Iterator<Item = BucketId> {
-        let known = self.known.values();
+        let known = self.kept();
         let confirming = known.filter(|known| known.policy.values.confirms_expiry);
         confirming.map(|known| known.id)
     }
 
     /// The grouping of a bucket. `None` if it has no groups, or if this generation is over.
     pub(crate) fn grouping(&self, id: BucketId) -> Option<&Grouping> {
-        let known = self.known.get(self.name_of(id)?)?;
+        let known = self.by_id(id)?;
         Some(&known.policy.grouping).filter(|grouping| **grouping != Grouping::None)
     }
 
-    /// The name of a bucket in the table. `None` if this generation is over.
+    /// The name of a bucket in the table. `None` unless this is its latest generation.
     pub(crate) fn name_of(&self, id: BucketId) -> Option<&str> {
         let latest = self.latest.get(&id.with_generation(0))?;
         (latest.id == id).then_some(&*latest.name)
@@ -357,8 +382,7 @@ impl Buckets {
     }
 
     /// Merges an entry into the table, and adds the change to `batch`. Returns `None` if the entry
-    /// is not new. Otherwise, returns the id of the generation that the entry begins, if it begins
-    /// one.
+    /// is not new.
     ///
     /// # Errors
     /// A message, if the entry is invalid under this layout.
@@ -367,12 +391,15 @@ impl Buckets {
         entry: BucketEntry,
         layouts: &Layouts,
         batch: &mut Batch,
-    ) -> Result<Option<Option<BucketId>>, String> {
+    ) -> Result<Option<Merged>, String> {
         let before = self.entry(&entry.name);
-        if entry <= before {
+        let entry = before.join(&entry);
+        if entry == before {
             return Ok(None);
         }
         let began = (entry.generation > before.generation).then(|| entry.id());
+        let drops = entry.dropped_before() > before.dropped_before();
+        let dropped_before = drops.then(|| entry.id().with_generation(entry.dropped_before()));
         let row = entry.encode();
         let at = keys::bucket(&entry.name);
         let was = self.known.get(&entry.name).map_or(0, |k| part(&k.entry));
@@ -380,10 +407,33 @@ impl Buckets {
         self.set(entry, layouts)?;
         batch.put(Family::Meta, at, row);
         self.digest ^= was ^ is;
-        Ok(Some(began))
+        Ok(Some(Merged {
+            began,
+            dropped_before,
+        }))
     }
 
     fn set(&mut self, entry: BucketEntry, layouts: &Layouts) -> Result<(), String> {
+        let known = self.with_policy(entry, layouts)?;
+        self.set_superseded(&known.entry, layouts)?;
+        let latest = LatestGeneration {
+            id: known.id,
+            name: known.entry.name.clone(),
+            set: known.policy.placement.set(),
+            is_in_use: known.entry.is_in_use(),
+            dropped_before: known.entry.dropped_before(),
+        };
+        self.latest.insert(known.id.with_generation(0), latest);
+        self.known.insert(known.entry.name.clone(), known);
+        Ok(())
+    }
+
+    /// Computes the policy of an entry, and adds its replica set to the table.
+    fn with_policy(
+        &mut self,
+        entry: BucketEntry,
+        layouts: &Layouts,
+    ) -> Result<KnownBucket, String> {
         let given = entry.properties.clone().unwrap_or_default();
         let defaults = quorums(&given, &self.defaults);
         let set = ReplicaSet::new(defaults.n, given.regions).map_err(|e| e.to_string())?;
@@ -393,14 +443,6 @@ impl Buckets {
             .entry(set.id())
             .or_insert_with(|| Arc::new(Placement::new(layouts, &set, me)))
             .clone();
-        let id = entry.id();
-        let latest = LatestGeneration {
-            id,
-            name: entry.name.clone(),
-            set: set.id(),
-            is_in_use: entry.is_in_use(),
-        };
-        self.latest.insert(id.with_generation(0), latest);
         let policy = Policy {
             kind: given.kind,
             values: rules_of(given.kind).properties(),
@@ -414,315 +456,11 @@ impl Buckets {
             grouping: Grouping::new(given.kind.name(), given.group_by.as_deref()),
             local_conditions: has_local_conditions(given.kind, given.local_conditions),
         };
-        let known = KnownBucket {
-            id,
+        Ok(KnownBucket {
+            id: entry.id(),
             policy: Arc::new(policy),
             entry,
-        };
-        self.known.insert(known.entry.name.clone(), known);
-        Ok(())
-    }
-
-    /// Applies a change to the entry `now`, and returns the result as a proposal.
-    ///
-    /// # Errors
-    /// A refusal, if the change contradicts the state of the bucket, or can never work under this
-    /// layout.
-    pub(crate) fn propose(
-        &self,
-        now: BucketEntry,
-        action: &BucketAction,
-        layouts: &Layouts,
-    ) -> Result<Proposal, Refusal> {
-        let name = now.name.clone();
-        let name = name.as_str();
-        let is_known = now != BucketEntry::implicit(name);
-        let is_created = now.properties.is_some();
-        let (mut next, changes) = match action {
-            BucketAction::Show => {
-                return Ok(Proposal {
-                    entry: now,
-                    must_be_empty: false,
-                });
-            }
-            BucketAction::Drop if !is_known => {
-                return Err(Refusal::NotFound(format!(
-                    "there is no bucket '{name}': it was never created or written to"
-                )));
-            }
-            BucketAction::Update(_) | BucketAction::Clear if !is_created => {
-                return Err(Refusal::NotFound(format!(
-                    "bucket '{name}' was not created, so it has the defaults: create it first"
-                )));
-            }
-            BucketAction::Drop | BucketAction::Clear => {
-                let Some(generation) = now.generation.checked_add(1) else {
-                    return Err(Refusal::Impossible(format!(
-                        "bucket '{name}' was dropped too often to drop it again: use another name"
-                    )));
-                };
-                let entry = BucketEntry {
-                    generation,
-                    version: 0,
-                    properties: now.properties.filter(|_| *action == BucketAction::Clear),
-                    name: now.name,
-                };
-                return Ok(Proposal {
-                    entry,
-                    must_be_empty: false,
-                });
-            }
-            BucketAction::Create(_) if is_created => {
-                return Err(Refusal::ConditionFailed(format!(
-                    "bucket '{name}' exists already: update it, or drop it first"
-                )));
-            }
-            BucketAction::Create(changes)
-            | BucketAction::Update(changes)
-            | BucketAction::Set(changes) => (now.properties.clone().unwrap_or_default(), changes),
-        };
-        let regions = changes.regions.clone().map(|mut regions| {
-            regions.sort_unstable();
-            regions.dedup();
-            regions
-        });
-        if let Some(kind) = changes.kind.filter(|kind| *kind != next.kind) {
-            next.kind = kind;
-            // Only registers have siblings. If the change sets their number together with another
-            // kind, `check` refuses it.
-            next.max_siblings = None;
-        }
-        if let Some(separator) = &changes.group_by {
-            next.group_by = Some(separator.clone()).filter(|separator| !separator.is_empty());
-        }
-        next.n = changes.n.or(next.n);
-        next.regions = regions.or(next.regions);
-        let set = |to: &mut Option<Quorum>, from: Option<Quorum>| *to = from.or(*to);
-        set(&mut next.r, changes.r);
-        set(&mut next.w, changes.w);
-        set(&mut next.pr, changes.pr);
-        set(&mut next.pw, changes.pw);
-        set(&mut next.dw, changes.dw);
-        next.max_siblings = changes.max_siblings.or(next.max_siblings);
-        match changes.ttl {
-            None => {}
-            Some(Lifetime::Unlimited) => next.ttl_ms = None,
-            Some(Lifetime::Ms(ms)) => next.ttl_ms = Some(ms),
-            Some(Lifetime::MsIfNew(_) | Lifetime::MsAtLeast(_) | Lifetime::Until(_)) => {
-                return Err(Refusal::Impossible(
-                    "a bucket's ttl is a duration, not a point in time".to_owned(),
-                ));
-            }
-        }
-        next.sloppy = changes.sloppy.or(next.sloppy);
-        next.local_conditions = changes.local_conditions.unwrap_or(next.local_conditions);
-        let placement = self.check(&next, layouts)?;
-        let before = self.resolve(name).1;
-        let is_other = placement.set() != before.placement.set()
-            || next.kind != before.kind
-            || next.group_by.as_deref() != before.grouping.separator();
-        Ok(Proposal {
-            entry: BucketEntry {
-                generation: now.generation.saturating_add(u32::from(is_other)),
-                version: if is_other { 0 } else { now.version + 1 },
-                properties: Some(next),
-                name: now.name,
-            },
-            must_be_empty: is_other,
         })
-    }
-
-    /// Checks that a write or a change of a bucket may add an entry, if it would add one.
-    /// `limited_to` are the buckets to which the client's credential is limited. A client with such
-    /// a credential can use only a part of the table, so that it leaves room for the others.
-    ///
-    /// The table also contains the entries of dropped buckets, because a node that was away must
-    /// hear of the drop. But the names of these buckets can be used again.
-    ///
-    /// # Errors
-    /// A refusal, if there is no room.
-    pub(crate) fn check_room(
-        &self,
-        now: &BucketEntry,
-        limited_to: &[String],
-    ) -> Result<(), Refusal> {
-        if self.known.contains_key(&now.name) {
-            return Ok(());
-        }
-        let entries = self.known.values().map(|known| &known.entry);
-        let is_own = |entry: &&BucketEntry| {
-            let matches = |pattern: &String| matches_bucket_pattern(pattern, &entry.name);
-            limited_to.is_empty() || limited_to.iter().any(matches)
-        };
-        let own: Vec<&BucketEntry> = entries.filter(is_own).collect();
-        let whose = if self.known.len() >= BUCKETS_MAX {
-            format!("the cluster has reached its limit of {BUCKETS_MAX}")
-        } else if !limited_to.is_empty() && own.len() >= LIMITED_BUCKETS_MAX {
-            format!(
-                "this client's credential is limited to the buckets {}, and has reached its limit \
-                 of {LIMITED_BUCKETS_MAX}",
-                limited_to.join(", ")
-            )
-        } else {
-            return Ok(());
-        };
-        let dropped = own.iter().filter(|entry| !entry.is_in_use());
-        let way_out = match dropped.clone().next() {
-            None => "use an existing bucket, and tell keys apart by a prefix".to_owned(),
-            Some(first) => format!(
-                "{} buckets are dropped, and their names can be used again, such as '{}'",
-                dropped.count(),
-                first.name
-            ),
-        };
-        Err(Refusal::Impossible(format!(
-            "{whose} bucket names, which includes dropped buckets: {way_out}"
-        )))
-    }
-
-    /// Checks that a bucket with these properties can work with the latest layout. Returns its
-    /// replicas.
-    fn check(&self, given: &Properties, layouts: &Layouts) -> Result<Placement, Refusal> {
-        let impossible = |why: String| Err(Refusal::Impossible(why));
-        if let Some(regions) = &given.regions {
-            if regions.len() > REGIONS_MAX {
-                return impossible(format!("a bucket can have at most {REGIONS_MAX} regions"));
-            }
-            let have: Vec<&str> = layouts.newest().regions().collect();
-            if let Some(unknown) = regions.iter().find(|r| !have.contains(&r.as_str())) {
-                return impossible(format!(
-                    "there is no region '{unknown}': this cluster has {}",
-                    have.join(", ")
-                ));
-            }
-        }
-        let defaults = quorums(given, &self.defaults);
-        let set = ReplicaSet::new(defaults.n, given.regions.clone());
-        let set = set.map_err(|e| Refusal::Impossible(e.to_string()))?;
-        if given.n.is_some() {
-            for region in layouts.newest().regions().filter(|r| set.covers(r)) {
-                let count = layouts.newest().machines(region);
-                if usize::from(set.n) > count {
-                    return impossible(format!(
-                        "n={} is more than the number of machines in region '{region}', which is \
-                         {count}",
-                        set.n
-                    ));
-                }
-            }
-        }
-        let (kind, properties) = (given.kind, rules_of(given.kind).properties());
-        if !properties.has_siblings && given.max_siblings.is_some() {
-            return impossible(format!(
-                "a bucket of kind {kind} has no max_siblings, because it never has siblings"
-            ));
-        }
-        if let Some(ms) = given.ttl_ms {
-            ttl::ttl(ms)?;
-        }
-        if given.group_by.is_some() && Grouping::new(kind.name(), None) == Grouping::Tags {
-            return impossible(format!(
-                "a bucket of kind {kind} has no group_by: keys with the same tag in braces are \
-                 stored together"
-            ));
-        }
-        if let Some(separator) = &given.group_by
-            && separator.len() > GROUP_BY_BYTES_MAX
-        {
-            return impossible(format!(
-                "the separator of groups has {} bytes: it may have {GROUP_BY_BYTES_MAX}",
-                separator.len()
-            ));
-        }
-        if given.max_siblings == Some(0) {
-            return impossible("max_siblings=0 allows no value: it must be at least 1".to_owned());
-        }
-        // Check only the quorums that were given. The defaults never ask for more replicas than
-        // there are.
-        let placement = Placement::new(layouts, &set, self.me);
-        for replicas in placement.replica_groups() {
-            for (name, quorum, may_be_zero) in [
-                ("r", given.r, false),
-                ("w", given.w, false),
-                ("pr", given.pr, true),
-                ("pw", given.pw, true),
-                ("dw", given.dw, true),
-            ] {
-                if let Some(quorum) = quorum.filter(|q| *q != Quorum::Local) {
-                    QuorumSpec::new(name, quorum, replicas, placement.region(), may_be_zero)?;
-                }
-            }
-        }
-        Ok(placement)
-    }
-
-    /// The quorums of nodes that must know a change before it is acknowledged. In each region, they
-    /// contain so many replicas of each partition that every later quorum includes one of them.
-    /// This applies to the replica set before the change and to the one after it.
-    ///
-    /// A change in the first generation of a bucket deletes no data. So it need not wait for
-    /// regions that are away, and buckets can be created during a network partition. A region is
-    /// away if no majority of its replicas is in `up`. It hears of the change later. If the bucket
-    /// was changed there as well, the greater entry wins.
-    ///
-    /// If a bucket names its regions, every node must know it. A node outside these regions that
-    /// had not heard of the bucket would store its data. This applies to each change of such a
-    /// bucket, because it may repeat a change that failed halfway.
-    pub(crate) fn quorums_to_inform(
-        &self,
-        name: &str,
-        after: &BucketEntry,
-        layouts: &Layouts,
-        up: &BTreeSet<NodeId>,
-    ) -> Vec<QuorumSpec> {
-        let mut kinds = BTreeSet::new();
-        let before = self.resolve(name).1.placement.clone();
-        let generation = after.generation;
-        let given = after.properties.clone().unwrap_or_default();
-        let n = given.n.unwrap_or(self.defaults.n);
-        let is_restricted = given.regions.is_some();
-        let set = ReplicaSet::new(n, given.regions).expect("the set was checked or is the default");
-        let after = Placement::new(layouts, &set, self.me);
-        for placement in [&*before, &after] {
-            kinds.extend(
-                placement
-                    .replica_groups()
-                    .into_iter()
-                    .map(|replicas| replicas.to_vec()),
-            );
-        }
-        let needed = |quorum, replicas: &[ReplicaNode]| {
-            QuorumSpec::new("bucket", quorum, replicas, before.region(), false)
-                .expect("these quorums can always be met")
-        };
-        let is_away = |region: u16, replicas: &[ReplicaNode]| {
-            let replicas = replicas.iter().filter(|replica| replica.region == region);
-            let reached = replicas
-                .clone()
-                .filter(|replica| up.contains(&replica.node));
-            region != before.region() && reached.count() <= replicas.count() / 2
-        };
-        let majorities = kinds.iter().map(|replicas| {
-            let mut awaited = replicas.clone();
-            if generation == 0 {
-                awaited.retain(|replica| !is_away(replica.region, replicas));
-            }
-            match awaited.is_empty() {
-                true => needed(Quorum::Each, replicas),
-                false => needed(Quorum::Each, &awaited),
-            }
-        });
-        let mut all: Vec<QuorumSpec> = majorities.collect();
-        if is_restricted {
-            let nodes = layouts.nodes().into_iter();
-            let replicas = nodes.map(|node| ReplicaNode {
-                node,
-                region: before.region(),
-                is_dead: false,
-            });
-            all.push(needed(Quorum::All, &replicas.collect::<Vec<ReplicaNode>>()));
-        }
-        all
     }
 }
 
@@ -734,14 +472,22 @@ fn part(entry: &BucketEntry) -> u128 {
     u128::from_be_bytes(first)
 }
 
+/// What a new entry has changed.
+#[derive(Debug)]
+pub(crate) struct Merged {
+    /// The generation that it begins.
+    pub(crate) began: Option<BucketId>,
+    /// If it drops generations: the first one that stays.
+    pub(crate) dropped_before: Option<BucketId>,
+}
+
 /// A proposed change of a bucket.
 #[derive(Debug)]
 pub(crate) struct Proposal {
     /// The bucket's entry after the change.
     pub(crate) entry: BucketEntry,
     /// Whether the bucket must have no keys before the change. The change gives it another replica
-    /// set or kind, and so begins a new generation. The old records would be deleted, although the
-    /// client did not ask for that.
+    /// set or kind, and so begins a new generation. Clients would no longer see the old records.
     pub(crate) must_be_empty: bool,
 }
 

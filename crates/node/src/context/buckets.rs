@@ -1,7 +1,7 @@
 //! Merges entries into the bucket table and stores them. The entries come from changes that
 //! coordinators propose, and from the tables and refusals of other nodes.
 //!
-//! An entry that begins a new generation of a bucket also starts the deletion of the earlier data.
+//! An entry that drops generations of a bucket also starts the deletion of their data.
 //! `cluster::buckets` has the table itself and its invariants.
 
 use bytes::Bytes;
@@ -23,14 +23,15 @@ impl NodeContext {
         waiter: Waiter,
         entry: BucketEntry,
     ) -> Option<(Waiter, ReplicaReply)> {
-        if let Some(entry) = self.buckets.too_late(&entry) {
+        let is_repeated = self.buckets.repeats_creation(&entry, &self.layouts);
+        if !is_repeated && let Some(entry) = self.buckets.too_late(&entry) {
             return Some((waiter, ReplicaReply::Bucket(Box::new(entry))));
         }
         if let Err(refusal) = self.merge_entry(entry.clone()) {
             return Some((waiter, ReplicaReply::Refused(refusal)));
         }
         let now = self.buckets.entry(&entry.name);
-        if now != entry {
+        if !is_repeated && !now.is_same_version(&entry) {
             return Some((waiter, ReplicaReply::Bucket(Box::new(now))));
         }
         // Wait for a sync even if the entry was here before, because it may not be on disk yet.
@@ -79,21 +80,23 @@ impl NodeContext {
     /// Merges an entry into the bucket table and stores it.
     pub(crate) fn merge_entry(&mut self, entry: BucketEntry) -> Result<(), Refusal> {
         let mut batch = Batch::new();
-        let (name, sets) = (entry.name.clone(), self.buckets.placements().count());
+        let sets = |cx: &Self| Vec::from_iter(cx.buckets.placements().map(|p| p.set()));
+        let sets_before = sets(self);
         let merged = self.buckets.merge(entry, &self.layouts, &mut batch);
-        let Some(began) = merged.map_err(Refusal::Impossible)? else {
+        let Some(merged) = merged.map_err(Refusal::Impossible)? else {
             return Ok(());
         };
-        if self.buckets.placements().count() > sets {
-            let set = self.buckets.resolve(&name).1.placement.set();
-            self.on_new_set(set);
+        for set in sets(self) {
+            if !sets_before.contains(&set) {
+                self.on_new_set(set);
+            }
         }
-        if let Some(id) = began {
+        if let Some(id) = merged.dropped_before {
             batch.put(Family::Meta, crate::keys::bucket_purge(id), Bytes::new());
             self.purge_before(id);
         }
         let committed = self.replica.commit(batch);
-        if let Some(id) = began {
+        if let Some(id) = merged.began {
             self.replica.generation_began(id, committed.is_ok());
         }
         committed
@@ -132,7 +135,8 @@ impl NodeContext {
     /// Merges the bucket table of another node.
     pub(crate) fn on_table(&mut self, entries: Vec<BucketEntry>) {
         for entry in entries {
-            if entry > self.buckets.entry(&entry.name) {
+            let own = self.buckets.entry(&entry.name);
+            if entry != own && own.join(&entry) != own {
                 self.emit(Event::BucketLearnt);
                 // An entry that is invalid here, or cannot be stored, must not keep out the others.
                 let _ = self.merge_entry(entry);

@@ -148,8 +148,7 @@ impl NodeContext {
     /// Whether records of this bucket generation may be read and written: this node knows the
     /// generation, and it is not over.
     pub(crate) fn may_touch(&self, bucket: BucketId, set: ReplicaSetId) -> bool {
-        self.buckets.reject_stale(bucket, set).is_none()
-            && !self.buckets.is_unknown_generation(bucket)
+        !self.buckets.is_over(bucket, set) && !self.buckets.is_unknown_generation(bucket)
     }
 
     /// The primaries of a vnode, in the order of the preference list.

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_protocol::{
-    Action, BUCKET_BYTES_MAX, Header, KEY_BYTES_MAX, LIST_KEYS_MAX, List, META_PAIRS_MAX, Options,
-    PUT_VALUES_MAX, Quorum, RESERVED_PREFIX, Refusal, Request, Value, WRITE_KEYS_MAX, Write,
+    Action, BUCKET_BYTES_MAX, BucketAction, Header, KEY_BYTES_MAX, LIST_KEYS_MAX, List,
+    META_PAIRS_MAX, Options, PUT_VALUES_MAX, Quorum, RESERVED_PREFIX, Refusal, Request, Superseded,
+    Value, WRITE_KEYS_MAX, Write,
 };
 use quorate_ring::Partition;
 
@@ -20,6 +21,7 @@ use crate::replica::session::Session;
 
 /// Checks the name of a bucket.
 pub(crate) fn bucket_name(bucket: &str) -> Result<(), Refusal> {
+    let bucket = Superseded::bucket_of(bucket);
     if bucket.is_empty() {
         return Err(Refusal::Malformed("the bucket's name is empty".to_owned()));
     }
@@ -33,8 +35,24 @@ pub(crate) fn bucket_name(bucket: &str) -> Result<(), Refusal> {
 }
 
 /// Refuses a request for one of the cluster's own buckets, unless the request comes from a `quorate
-/// cluster` command.
+/// cluster` command. A superseded generation can only be shown, listed and dropped.
 pub(crate) fn reserved(header: &Header, request: &Request) -> Result<(), Refusal> {
+    if let Some(name) = request
+        .buckets()
+        .find(|b| Superseded::parse_name(b).is_some())
+    {
+        return match request {
+            Request::List(_) => Ok(()),
+            Request::Bucket(asked)
+                if matches!(asked.action, BucketAction::Show | BucketAction::Drop) =>
+            {
+                Ok(())
+            }
+            _ => Err(Refusal::NotAllowed(format!(
+                "'{name}' is a superseded generation: it can only be listed, exported and dropped"
+            ))),
+        };
+    }
     let mut reserved = request.buckets().filter(|b| b.starts_with(RESERVED_PREFIX));
     match reserved.next() {
         Some(bucket) if !header.is_command => Err(Refusal::NotAllowed(format!(

@@ -243,7 +243,7 @@ impl Coordinator {
         let shows_values = write.terms.return_body && !write.has_failed(me);
         let waits_for_own_copy = shows_values && write.stores_copy && !write.has_acknowledged(me);
         let mut targets = write.keys.iter().map(|key| &key.target);
-        let is_dropped = targets.any(|target| cx.buckets.is_over(target.id, target.vnode.set));
+        let is_dropped = targets.any(|t| cx.buckets.reject_stale(t.id, t.vnode.set).is_some());
         let state = match write.is_local_read && write.has_acknowledged(me) {
             true => QuorumState::Reached,
             false => write.quorum_state(),

@@ -148,14 +148,29 @@ impl Node {
     }
 
     /// Handles a request to this node as a replica.
-    pub(crate) fn on_replica_request(&mut self, waiter: Waiter, request: ReplicaRequest) {
+    pub(crate) fn on_replica_request(
+        &mut self,
+        waiter: Waiter,
+        header: &Header,
+        request: ReplicaRequest,
+    ) {
+        // A request has a deadline if a client waits for it. The others, such as handoff and
+        // repair, go on in superseded generations.
+        let is_awaited = || match waiter {
+            Waiter::Peer(..) => header.timeout_ms > 0,
+            Waiter::Own(id) => self.coordinator.deadline_of(id).is_some(),
+        };
         let buckets = &self.cx.buckets;
+        let reject = |id, set| {
+            let refusal = buckets.reject_stale(id, set)?;
+            (is_awaited() || buckets.is_over(id, set)).then_some(refusal)
+        };
         let stale = match &request {
             ReplicaRequest::Merge(merge) => {
                 let mut changes = merge.changes.iter();
-                changes.find_map(|change| buckets.reject_stale(change.bucket, merge.vnode.set))
+                changes.find_map(|change| reject(change.bucket, merge.vnode.set))
             }
-            ReplicaRequest::Read(read) => buckets.reject_stale(read.bucket, read.vnode.set),
+            ReplicaRequest::Read(read) => reject(read.bucket, read.vnode.set),
             _ => None,
         };
         if let Some(refusal) = stale {

@@ -113,6 +113,7 @@ impl Node {
             failed_neighbours: self.cx.host_stats.failed_neighbours.clone(),
             undated_keys: self.undated_keys(),
             expired_space: self.expired_space(),
+            superseded: Some(self.cx.buckets.superseded_names()).filter(|all| !all.is_empty()),
         }
     }
 

@@ -41,7 +41,7 @@ impl Node {
     ) {
         let wait = (arrival == Arrival::New).then(|| self.what_to_wait_for(&request));
         let Some(wait) = wait.flatten() else {
-            return self.on_replica_request(waiter, request);
+            return self.on_replica_request(waiter, &header, request);
         };
         if self.cx.check_room_to_park().is_err() {
             return self.refuse_parked(waiter, &request);

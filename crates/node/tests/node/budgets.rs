@@ -2,7 +2,7 @@
 
 use quorate_causal::{Actor, DotSet, Record};
 use quorate_crdt::Value;
-use quorate_protocol::{Answer, BucketKind, KeyContent, List, Listing, Request};
+use quorate_protocol::{Answer, BucketAction, BucketKind, KeyContent, List, Listing, Request};
 
 use crate::harness::*;
 
@@ -19,7 +19,11 @@ fn at(number: usize, request: Request) -> Request {
 
 /// Three nodes with this number of large sets in one group.
 fn large_sets(sets: usize) -> Cluster {
-    let mut c = Cluster::typed(3, BucketKind::Set).grouped();
+    let mut c = Cluster::of(3).comparing_tables();
+    c.set_clocks(0);
+    let mut grouped_sets = with_kind(BucketKind::Set);
+    grouped_sets.group_by = Some("/".to_owned());
+    c.manage(0, BucketAction::Create(grouped_sets));
     (0..sets).for_each(|number| fill(&mut c, number));
     c
 }

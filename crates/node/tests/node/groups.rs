@@ -83,14 +83,10 @@ fn a_range_of_a_group_asks_only_its_replicas() {
 }
 
 #[test]
-fn the_separator_can_change_only_while_the_bucket_is_empty() {
+fn the_separator_is_fixed() {
     let mut c = five_with_groups();
-    c.store(0, put("ada/1", "v"));
     let refused = c.call_and_wait(1, group_by("-"));
     assert_matches!(refused.refusal(), Refusal::Conflict(why) if why.contains("groups"));
-    c.store(0, delete("ada/1"));
-    let changed = c.call_and_wait(1, group_by("")).bucket();
-    assert_eq!((changed.generation, changed.group_by), (2, None));
 }
 
 /// The node was away when the bucket got groups. It would look for the key in another partition.
@@ -194,9 +190,11 @@ fn at_key(key: &str, request: Request) -> Request {
 /// Two stocks and an order: if one stock is empty, the other one is not changed either.
 #[test]
 fn changes_of_counters_succeed_or_fail_together() {
-    let mut c = five_with_groups();
+    let mut c = Cluster::of(5);
     c.set_clocks(0);
-    c.manage(0, BucketAction::Set(with_kind(BucketKind::Counter)));
+    let mut counters = with_kind(BucketKind::Counter);
+    counters.group_by = Some("/".to_owned());
+    c.manage(0, BucketAction::Set(counters));
     let take = |key: &str| at_key(key, change(&bounded(-1)));
     let add = |key: &str, by| at_key(key, increment(by));
     let count = |c: &mut Cluster, key: &str| {

@@ -58,6 +58,7 @@ mod sessions;
 mod slices;
 mod slow_disks;
 mod streams;
+mod superseded;
 mod tags;
 mod tombstone_gc;
 mod ttl;

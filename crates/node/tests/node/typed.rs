@@ -137,26 +137,9 @@ fn a_bucket_with_keys_does_not_change_its_kind() {
     assert_matches!(c.call_and_wait(1, set.clone()), Answer::Refused(_));
     c.store(0, delete(KEY));
     assert_matches!(c.call_and_wait(1, set), Answer::Bucket(_));
-    // The kind of an empty bucket can still be changed.
-    let update = |kind| bucket(BUCKET, BucketAction::Update(with_kind(kind)));
-    for kind in [BucketKind::Map, BucketKind::Register] {
-        let updated = c.call_and_wait(1, update(kind));
-        assert_matches!(&updated, Answer::Bucket(b) if b.kind == kind.name());
-    }
-    c.store(0, put(KEY, "v"));
-    let refused = c.call_and_wait(1, update(BucketKind::Set));
-    assert_matches!(refused, Answer::Refused(_));
-    c.store(0, delete(KEY));
-    assert_matches!(
-        c.call_and_wait(1, update(BucketKind::Set)),
-        Answer::Bucket(_)
-    );
     let ttl = properties(|p| p.ttl = Some(Lifetime::Ms(60_000)));
     let ttl = bucket(BUCKET, BucketAction::Update(ttl));
     let updated = c.call(1, ttl);
-    assert_matches!(&updated, Answer::Bucket(b) if b.ttl_ms == Some(60_000));
-    // Another kind leaves the ttl as it is.
-    let updated = c.call_and_wait(1, update(BucketKind::Lww));
     assert_matches!(&updated, Answer::Bucket(b) if b.ttl_ms == Some(60_000));
 }
 

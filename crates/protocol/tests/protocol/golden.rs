@@ -96,7 +96,16 @@ fn what_nodes_store_may_get_new_fields() {
     let longer = [&bytes[..1], &with_new_field(layout), others].concat();
     assert_eq!(LiveLayouts::decode(&longer).unwrap(), layouts);
 
-    let entry = BucketEntry::implicit("cart");
+    // The last field must be set, because the encoding omits it otherwise.
+    let superseded = Superseded {
+        dropped_before: 0,
+        used: vec![(0, None)],
+    };
+    let entry = BucketEntry {
+        generation: 7,
+        superseded: Some(superseded),
+        ..BucketEntry::implicit("cart")
+    };
     let longer = with_new_field(&entry.encode());
     assert_eq!(BucketEntry::decode(&longer).unwrap(), entry);
     let value = Value {

@@ -226,8 +226,10 @@ impl World {
                 };
                 // The context belongs to some generation of the bucket.
                 let latest = self.generation();
-                let mut generations = 0..=latest + self.drops();
-                match generations.find_map(|generation| Some((generation, open(generation)?))) {
+                let opened = self
+                    .possible_generations(BUCKET)
+                    .find_map(|generation| Some((generation, open(generation)?)));
+                match opened {
                     // Nodes may have deleted the data of a dropped generation. Or the nodes that
                     // know of a later generation may be down.
                     Some((generation, _)) if generation != latest => return None,
@@ -368,6 +370,14 @@ impl World {
                  {copies} copies on disk, {primaries} of them on primaries"
             ));
         }
+    }
+
+    /// The generations to which a context of a bucket may belong, the likely ones first.
+    pub(super) fn possible_generations(&self, bucket: &str) -> impl Iterator<Item = u32> {
+        let nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
+        nodes
+            .map(move |node| node.generation_of(bucket))
+            .chain(0..1 << 20)
     }
 
     /// The latest generation of the bucket that any node knows of.

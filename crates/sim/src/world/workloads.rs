@@ -6,6 +6,7 @@
 
 mod collections;
 mod combinations;
+mod creations;
 pub(super) mod expiring;
 mod redis;
 mod registers;
@@ -17,6 +18,7 @@ use quorate_protocol::{BucketAction, BucketKind, BucketRequest, KeyWrite, Proper
 
 use self::collections::Collections;
 use self::combinations::Combinations;
+use self::creations::Creations;
 use self::expiring::Expiring;
 use self::redis::RedisClients;
 use self::registers::Registers;
@@ -108,6 +110,10 @@ pub(super) fn draw(
         transfers.map(boxed),
         Combinations::draw(seed, profile.copies).map(boxed),
         Collections::draw(seed, is_calm)
+            .filter(|_| !profile.updates)
+            .map(boxed),
+        // Nodes keep superseded generations from level 2 on.
+        Creations::draw(seed, profile.copies)
             .filter(|_| !profile.updates)
             .map(boxed),
         Watchers::draw(seed, profile.mutant).map(boxed),

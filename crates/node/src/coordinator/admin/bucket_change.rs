@@ -1,7 +1,7 @@
 //! Coordinates requests that show, create, change or drop a bucket.
 //!
-//! Some changes are allowed only if the bucket has no keys. For these, the coordinator lists the
-//! bucket first. Then it proposes the new entry to every node, and answers
+//! A bucket can be created with another kind or placement than the default only if it has no keys.
+//! So the coordinator lists it first. Then it proposes the new entry to every node, and answers
 //! once enough nodes have it on disk. If a node has a greater entry, the coordinator applies the
 //! change to that entry, and proposes the result.
 //!
@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use quorate_protocol::{
     Answer, BucketAction, BucketEntry, BucketKind, BucketRequest, Header, List, Listing, Message,
-    Options, Quorum, Refusal, ReplicaReply, ReplicaRequest, RequestId,
+    Options, PropertyChanges, Quorum, Refusal, ReplicaReply, ReplicaRequest, RequestId, Superseded,
 };
 use quorate_ring::NodeId;
 
@@ -35,11 +35,21 @@ impl Coordinator {
         request: BucketRequest,
     ) -> Result<(), Refusal> {
         accept::bucket_name(&request.bucket)?;
+        cx.buckets.check_superseded(&request.bucket)?;
         if request.action == BucketAction::Show {
             let entry = cx.buckets.entry(&request.bucket);
             let shown = cx.buckets.describe(&entry);
             cx.answer(accepted.reply_to, Answer::Bucket(Box::new(shown)));
             return Ok(());
+        }
+        if let Some((bucket, generation)) = Superseded::parse_name(&request.bucket) {
+            // This is a drop (`accept::reserved`). For the bucket itself, it changes no property.
+            let proposed = cx.buckets.without_superseded(bucket, generation)?;
+            let request = BucketRequest {
+                bucket: bucket.to_owned(),
+                action: BucketAction::Update(PropertyChanges::default()),
+            };
+            return self.change(cx, accepted, request, proposed);
         }
         if let BucketAction::Create(changes)
         | BucketAction::Update(changes)
@@ -105,9 +115,8 @@ impl Coordinator {
         self.begin_list(cx, accepted, list, Some((request, generation)))
     }
 
-    /// The listing has shown whether the bucket has keys. Now the bucket may be changed. A put may
-    /// still arrive before all nodes know the change. It is treated like one that came before the
-    /// change.
+    /// The listing has shown whether the bucket has keys. Now the bucket may be created. A put may
+    /// still arrive before all nodes know of that. It stays in the superseded generation.
     pub(crate) fn on_bucket_checked(&mut self, cx: &mut NodeContext, check: BucketCheck) {
         let BucketCheck {
             mut accepted,
@@ -251,7 +260,7 @@ impl Coordinator {
         // There are two reasons not to propose again. Either this was the last attempt. Or this
         // change wanted to begin a generation with another replica set or kind, and another change
         // has begun one in the meantime. That generation may contain data, which this change must
-        // not drop. In both cases, the outcome is unknown, because some nodes may have accepted the
+        // not end. In both cases, the outcome is unknown, because some nodes may have accepted the
         // last proposal.
         if change.is_last() || (begins_generation && !change.action.drops_data()) {
             return self.finish(cx, id, answer);
@@ -262,7 +271,10 @@ impl Coordinator {
         };
         let own = cx.buckets.entry(&request.bucket);
         let base = match (told.generation, told.version) >= (own.generation, own.version) {
-            true => told,
+            true => BucketEntry {
+                superseded: own.join(&told).superseded,
+                ..told
+            },
             false => own,
         };
         let proposed = match cx.buckets.propose(base, &request.action, &cx.layouts) {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_crdt::Grouping;
 use quorate_protocol::{
     Answer, BucketRequest, Header, KeyAnswer, LIST_VALUE_BYTES_MAX, List, Listing, Merge, Message,
-    Refusal, ReplicaReply, ReplicaRequest, RequestId, Scan, VnodeId,
+    Refusal, ReplicaReply, ReplicaRequest, RequestId, Scan, Superseded, VnodeId,
 };
 use quorate_ring::Partition;
 
@@ -41,6 +41,7 @@ impl Coordinator {
         change: Option<(BucketRequest, u32)>,
     ) -> Result<(), Refusal> {
         accept::list(&list)?;
+        cx.buckets.check_superseded(&list.bucket)?;
         let now = accepted.began;
         let (bucket, policy) = cx.buckets.resolve(&list.bucket);
         let range = range_of(&list);
@@ -146,7 +147,7 @@ impl Coordinator {
         let merged = list.merge_pages(now_ms);
         let (bucket, grouping) = (list.query.list.bucket.clone(), list.query.grouping.clone());
         let page = list.page(|key| {
-            let (name, group) = grouping.placed_by(&bucket, key);
+            let (name, group) = grouping.placed_by(Superseded::bucket_of(&bucket), key);
             cx.layouts.partition_of(name, &group)
         });
         let (of, set) = (list.query.id, list.query.set);
@@ -158,7 +159,11 @@ impl Coordinator {
         };
         // After a drop, the answer would contain values of the old generation with contexts for the
         // new one.
-        if let Some(refusal) = cx.buckets.reject_stale(of, set) {
+        let stale = match Superseded::parse_name(&bucket) {
+            Some(_) => cx.buckets.reject_dropped(of, set),
+            None => cx.buckets.reject_stale(of, set),
+        };
+        if let Some(refusal) = stale {
             return self.finish(cx, id, Answer::Refused(refusal));
         }
         let is_grouped = grouping != Grouping::None;
@@ -242,6 +247,7 @@ impl Coordinator {
                 bytes_max: list.query.bytes_max as u32,
                 records: ask.records,
                 listed: ask.listed.clone(),
+                superseded: Superseded::parse_name(&list.query.list.bucket).map(|_| true),
             });
             let scan_id = cx.fresh_id();
             list.note_scan(scan_id, ask);
@@ -351,7 +357,11 @@ impl Coordinator {
 
     /// Checks a scan, and returns the job for it.
     fn scan_job(&mut self, cx: &mut NodeContext, scan: &Scan) -> Result<ScanJob, Refusal> {
-        if let Some(refusal) = cx.buckets.reject_stale(scan.bucket, scan.set) {
+        let stale = match scan.superseded {
+            Some(true) => cx.buckets.reject_dropped(scan.bucket, scan.set),
+            _ => cx.buckets.reject_stale(scan.bucket, scan.set),
+        };
+        if let Some(refusal) = stale {
             return Err(refusal);
         }
         if scan.partitions.len() != usize::from(cx.layouts.partitions()).div_ceil(8) {

@@ -66,6 +66,7 @@ fn header() -> Header {
 
 fn entry() -> BucketEntry {
     BucketEntry {
+        superseded: None,
         generation: 2,
         version: 5,
         properties: Some(Properties {
@@ -89,6 +90,7 @@ fn entry() -> BucketEntry {
 
 fn node_status() -> NodeStatus {
     NodeStatus {
+        superseded: None,
         traffic: Traffic {
             seconds: 10,
             reads: 1_000,

@@ -61,6 +61,7 @@ pub(crate) fn requests() -> Vec<(&'static str, ReplicaRequest)> {
         (
             "scan",
             ReplicaRequest::Scan(Scan {
+                superseded: None,
                 set: vnode.set,
                 bucket,
                 kind: BucketKind::Register,

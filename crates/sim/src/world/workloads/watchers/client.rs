@@ -25,13 +25,13 @@ struct Writes {
 }
 
 impl Writes {
-    fn of(bucket: &str, key: &str, content: &KeyContent) -> Writes {
+    fn of(world: &World, bucket: &str, key: &str, content: &KeyContent) -> Writes {
         let secret = ContextKey::new(&SECRET);
         let open = |generation| {
             let bucket = BucketId::new(bucket, generation).0;
             secret.open(bucket, key.as_bytes(), content.context()).ok()
         };
-        let body = (0..1_000).find_map(open);
+        let body = world.possible_generations(bucket).find_map(open);
         // The encoding begins with the format, and then has the dots.
         let dots = body.and_then(|body| quorate_causal::Reader::new(body.get(1..)?).dots().ok());
         Writes {
@@ -95,7 +95,7 @@ impl Client {
         let mut shown = Writes::default();
         self.values.remove(key);
         if let Some(content) = content {
-            shown = Writes::of(bucket, key, content);
+            shown = Writes::of(world, bucket, key, content);
             self.values
                 .insert(key.to_owned(), comparable(content.clone()));
         }

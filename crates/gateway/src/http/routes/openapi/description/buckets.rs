@@ -16,17 +16,17 @@ struct BucketList {
 /// The properties to set. All others stay as they are, or have the defaults of the cluster.
 #[derive(ToSchema)]
 struct BucketProperties {
-    /// The data type of its values. Fixed once the bucket has keys.
+    /// The data type of its values. Fixed at creation.
     #[schema(required = false)]
     kind: BucketKind,
-    /// The separator after the group in each key, for example `/`. Empty for no groups. Fixed once
-    /// the bucket has keys.
+    /// The separator after the group in each key, for example `/`. Empty for no groups. Fixed at
+    /// creation.
     #[schema(required = false, max_length = 16)]
     group_by: String,
-    /// The number of replicas in each region. Fixed once the bucket has keys.
+    /// The number of replicas in each region. Fixed at creation.
     #[schema(required = false, minimum = 1)]
     n: u8,
-    /// The regions that have replicas. Fixed once the bucket has keys.
+    /// The regions that have replicas. Fixed at creation.
     #[schema(required = false)]
     regions: Vec<String>,
     /// The number of replicas that must answer a read.

@@ -1,0 +1,332 @@
+//! What a client's change does to an entry of the bucket table, and which nodes must know of it.
+
+use std::collections::BTreeSet;
+
+use quorate_crdt::Grouping;
+use quorate_protocol::{
+    BUCKETS_MAX, BucketAction, BucketEntry, GROUP_BY_BYTES_MAX, LIMITED_BUCKETS_MAX, Lifetime,
+    Properties, Quorum, REGIONS_MAX, Refusal, matches_bucket_pattern,
+};
+use quorate_ring::{NodeId, ReplicaSet};
+
+use super::{Buckets, Proposal, quorums, superseded};
+use crate::cluster::layouts::Layouts;
+use crate::cluster::placement::Placement;
+use crate::cluster::quorum::{QuorumSpec, ReplicaNode};
+use crate::cluster::ttl;
+use crate::kinds::rules_of;
+
+impl Buckets {
+    /// Applies a change to the entry `now`, and returns the result as a proposal.
+    ///
+    /// # Errors
+    /// A refusal, if the change contradicts the state of the bucket, or can never work under this
+    /// layout.
+    pub(crate) fn propose(
+        &self,
+        now: BucketEntry,
+        action: &BucketAction,
+        layouts: &Layouts,
+    ) -> Result<Proposal, Refusal> {
+        let name = now.name.clone();
+        let name = name.as_str();
+        let is_known = now != BucketEntry::implicit(name);
+        let is_created = now.properties.is_some();
+        let (mut next, changes) = match action {
+            BucketAction::Show => {
+                return Ok(Proposal {
+                    entry: now,
+                    must_be_empty: false,
+                });
+            }
+            BucketAction::Drop if !is_known => {
+                return Err(Refusal::NotFound(format!(
+                    "there is no bucket '{name}': it was never created or written to"
+                )));
+            }
+            BucketAction::Update(_) | BucketAction::Clear if !is_created => {
+                return Err(Refusal::NotFound(format!(
+                    "bucket '{name}' was not created, so it has the defaults: create it first"
+                )));
+            }
+            BucketAction::Drop | BucketAction::Clear => {
+                let Some(generation) = now.generation.checked_add(1) else {
+                    return Err(Refusal::Impossible(format!(
+                        "bucket '{name}' was dropped too often to drop it again: use another name"
+                    )));
+                };
+                let entry = BucketEntry {
+                    generation,
+                    version: 0,
+                    properties: now.properties.filter(|_| *action == BucketAction::Clear),
+                    name: now.name,
+                    superseded: None,
+                };
+                return Ok(Proposal {
+                    entry,
+                    must_be_empty: false,
+                });
+            }
+            BucketAction::Create(_) if is_created => {
+                return Err(Refusal::ConditionFailed(format!(
+                    "bucket '{name}' exists already: update it, or drop it first"
+                )));
+            }
+            BucketAction::Create(changes)
+            | BucketAction::Update(changes)
+            | BucketAction::Set(changes) => (now.properties.clone().unwrap_or_default(), changes),
+        };
+        let regions = changes.regions.clone().map(|mut regions| {
+            regions.sort_unstable();
+            regions.dedup();
+            regions
+        });
+        if let Some(kind) = changes.kind.filter(|kind| *kind != next.kind) {
+            next.kind = kind;
+            // Only registers have siblings. If the change sets their number together with another
+            // kind, `check` refuses it.
+            next.max_siblings = None;
+        }
+        if let Some(separator) = &changes.group_by {
+            next.group_by = Some(separator.clone()).filter(|separator| !separator.is_empty());
+        }
+        next.n = changes.n.or(next.n);
+        next.regions = regions.or(next.regions);
+        let set = |to: &mut Option<Quorum>, from: Option<Quorum>| *to = from.or(*to);
+        set(&mut next.r, changes.r);
+        set(&mut next.w, changes.w);
+        set(&mut next.pr, changes.pr);
+        set(&mut next.pw, changes.pw);
+        set(&mut next.dw, changes.dw);
+        next.max_siblings = changes.max_siblings.or(next.max_siblings);
+        match changes.ttl {
+            None => {}
+            Some(Lifetime::Unlimited) => next.ttl_ms = None,
+            Some(Lifetime::Ms(ms)) => next.ttl_ms = Some(ms),
+            Some(Lifetime::MsIfNew(_) | Lifetime::MsAtLeast(_) | Lifetime::Until(_)) => {
+                return Err(Refusal::Impossible(
+                    "a bucket's ttl is a duration, not a point in time".to_owned(),
+                ));
+            }
+        }
+        next.sloppy = changes.sloppy.or(next.sloppy);
+        next.local_conditions = changes.local_conditions.unwrap_or(next.local_conditions);
+        let placement = self.check(&next, layouts)?;
+        let before = now.properties.clone().unwrap_or_default();
+        let set_before = ReplicaSet::new(before.n.unwrap_or(self.defaults.n), before.regions);
+        let is_same = set_before.is_ok_and(|set| set.id() == placement.set())
+            && next.kind == before.kind
+            && next.group_by == before.group_by;
+        let entry = if is_same {
+            BucketEntry {
+                version: now.version + 1,
+                properties: Some(next),
+                ..now
+            }
+        } else if is_created {
+            return Err(Refusal::Conflict(format!(
+                "bucket '{name}' exists, so its kind, groups, n and regions are fixed: use another \
+                 name, or drop the bucket with its data first"
+            )));
+        } else {
+            superseded::create(&now, next, placement.set(), layouts)?
+        };
+        Ok(Proposal {
+            entry,
+            must_be_empty: !is_same,
+        })
+    }
+
+    /// Checks that a write or a change of a bucket may add an entry, if it would add one.
+    /// `limited_to` are the buckets to which the client's credential is limited. A client with such
+    /// a credential can use only a part of the table, so that it leaves room for the others.
+    ///
+    /// The table also contains the entries of dropped buckets, because a node that was away must
+    /// hear of the drop. But the names of these buckets can be used again.
+    ///
+    /// # Errors
+    /// A refusal, if there is no room.
+    pub(crate) fn check_room(
+        &self,
+        now: &BucketEntry,
+        limited_to: &[String],
+    ) -> Result<(), Refusal> {
+        if self.known.contains_key(&now.name) {
+            return Ok(());
+        }
+        let entries = self.known.values().map(|known| &known.entry);
+        let is_own = |entry: &&BucketEntry| {
+            let matches = |pattern: &String| matches_bucket_pattern(pattern, &entry.name);
+            limited_to.is_empty() || limited_to.iter().any(matches)
+        };
+        let own: Vec<&BucketEntry> = entries.filter(is_own).collect();
+        let whose = if self.known.len() >= BUCKETS_MAX {
+            format!("the cluster has reached its limit of {BUCKETS_MAX}")
+        } else if !limited_to.is_empty() && own.len() >= LIMITED_BUCKETS_MAX {
+            format!(
+                "this client's credential is limited to the buckets {}, and has reached its limit \
+                 of {LIMITED_BUCKETS_MAX}",
+                limited_to.join(", ")
+            )
+        } else {
+            return Ok(());
+        };
+        let dropped = own.iter().filter(|entry| !entry.is_in_use());
+        let way_out = match dropped.clone().next() {
+            None => "use an existing bucket, and tell keys apart by a prefix".to_owned(),
+            Some(first) => format!(
+                "{} buckets are dropped, and their names can be used again, such as '{}'",
+                dropped.count(),
+                first.name
+            ),
+        };
+        Err(Refusal::Impossible(format!(
+            "{whose} bucket names, which includes dropped buckets: {way_out}"
+        )))
+    }
+
+    /// Checks that a bucket with these properties can work with the latest layout. Returns its
+    /// replicas.
+    fn check(&self, given: &Properties, layouts: &Layouts) -> Result<Placement, Refusal> {
+        let impossible = |why: String| Err(Refusal::Impossible(why));
+        if let Some(regions) = &given.regions {
+            if regions.len() > REGIONS_MAX {
+                return impossible(format!("a bucket can have at most {REGIONS_MAX} regions"));
+            }
+            let have: Vec<&str> = layouts.newest().regions().collect();
+            if let Some(unknown) = regions.iter().find(|r| !have.contains(&r.as_str())) {
+                return impossible(format!(
+                    "there is no region '{unknown}': this cluster has {}",
+                    have.join(", ")
+                ));
+            }
+        }
+        let defaults = quorums(given, &self.defaults);
+        let set = ReplicaSet::new(defaults.n, given.regions.clone());
+        let set = set.map_err(|e| Refusal::Impossible(e.to_string()))?;
+        if given.n.is_some() {
+            for region in layouts.newest().regions().filter(|r| set.covers(r)) {
+                let count = layouts.newest().machines(region);
+                if usize::from(set.n) > count {
+                    return impossible(format!(
+                        "n={} is more than the number of machines in region '{region}', which is \
+                         {count}",
+                        set.n
+                    ));
+                }
+            }
+        }
+        let (kind, properties) = (given.kind, rules_of(given.kind).properties());
+        if !properties.has_siblings && given.max_siblings.is_some() {
+            return impossible(format!(
+                "a bucket of kind {kind} has no max_siblings, because it never has siblings"
+            ));
+        }
+        if let Some(ms) = given.ttl_ms {
+            ttl::ttl(ms)?;
+        }
+        if given.group_by.is_some() && Grouping::new(kind.name(), None) == Grouping::Tags {
+            return impossible(format!(
+                "a bucket of kind {kind} has no group_by: keys with the same tag in braces are \
+                 stored together"
+            ));
+        }
+        if let Some(separator) = &given.group_by
+            && separator.len() > GROUP_BY_BYTES_MAX
+        {
+            return impossible(format!(
+                "the separator of groups has {} bytes: it may have {GROUP_BY_BYTES_MAX}",
+                separator.len()
+            ));
+        }
+        if given.max_siblings == Some(0) {
+            return impossible("max_siblings=0 allows no value: it must be at least 1".to_owned());
+        }
+        // Check only the quorums that were given. The defaults never ask for more replicas than
+        // there are.
+        let placement = Placement::new(layouts, &set, self.me);
+        for replicas in placement.replica_groups() {
+            for (name, quorum, may_be_zero) in [
+                ("r", given.r, false),
+                ("w", given.w, false),
+                ("pr", given.pr, true),
+                ("pw", given.pw, true),
+                ("dw", given.dw, true),
+            ] {
+                if let Some(quorum) = quorum.filter(|q| *q != Quorum::Local) {
+                    QuorumSpec::new(name, quorum, replicas, placement.region(), may_be_zero)?;
+                }
+            }
+        }
+        Ok(placement)
+    }
+
+    /// The quorums of nodes that must know a change before it is acknowledged. In each region, they
+    /// contain so many replicas of each partition that every later quorum includes one of them.
+    /// This applies to the replica set before the change and to the one after it.
+    ///
+    /// A change in the first generation of a bucket deletes no data. So it need not wait for
+    /// regions that are away, and buckets can be created during a network partition. A region is
+    /// away if no majority of its replicas is in `up`. It hears of the change later. If the bucket
+    /// was changed there as well, the greater entry wins.
+    ///
+    /// If a bucket names its regions, every node must know it. A node outside these regions that
+    /// had not heard of the bucket would store its data. This applies to each change of such a
+    /// bucket, because it may repeat a change that failed halfway.
+    pub(crate) fn quorums_to_inform(
+        &self,
+        name: &str,
+        after: &BucketEntry,
+        layouts: &Layouts,
+        up: &BTreeSet<NodeId>,
+    ) -> Vec<QuorumSpec> {
+        let mut kinds = BTreeSet::new();
+        let before = self.resolve(name).1.placement.clone();
+        let generation = after.generation;
+        let given = after.properties.clone().unwrap_or_default();
+        let n = given.n.unwrap_or(self.defaults.n);
+        let is_restricted = given.regions.is_some();
+        let set = ReplicaSet::new(n, given.regions).expect("the set was checked or is the default");
+        let after = Placement::new(layouts, &set, self.me);
+        for placement in [&*before, &after] {
+            kinds.extend(
+                placement
+                    .replica_groups()
+                    .into_iter()
+                    .map(|replicas| replicas.to_vec()),
+            );
+        }
+        let needed = |quorum, replicas: &[ReplicaNode]| {
+            QuorumSpec::new("bucket", quorum, replicas, before.region(), false)
+                .expect("these quorums can always be met")
+        };
+        let is_away = |region: u16, replicas: &[ReplicaNode]| {
+            let replicas = replicas.iter().filter(|replica| replica.region == region);
+            let reached = replicas
+                .clone()
+                .filter(|replica| up.contains(&replica.node));
+            region != before.region() && reached.count() <= replicas.count() / 2
+        };
+        let majorities = kinds.iter().map(|replicas| {
+            let mut awaited = replicas.clone();
+            if generation == 0 {
+                awaited.retain(|replica| !is_away(replica.region, replicas));
+            }
+            match awaited.is_empty() {
+                true => needed(Quorum::Each, replicas),
+                false => needed(Quorum::Each, &awaited),
+            }
+        });
+        let mut all: Vec<QuorumSpec> = majorities.collect();
+        if is_restricted {
+            let nodes = layouts.nodes().into_iter();
+            let replicas = nodes.map(|node| ReplicaNode {
+                node,
+                region: before.region(),
+                is_dead: false,
+            });
+            all.push(needed(Quorum::All, &replicas.collect::<Vec<ReplicaNode>>()));
+        }
+        all
+    }
+}

@@ -1,0 +1,167 @@
+//! The generations that a creation has ended, and no drop (decision 9).
+//!
+//! Replicas refuse clients' reads and writes in such a generation. But it may contain acknowledged
+//! writes, so handoff, anti-entropy, repair and layout changes treat it like any other bucket.
+
+use std::collections::BTreeMap;
+
+use quorate_protocol::{BucketEntry, BucketId, Properties, Refusal, Superseded};
+use quorate_ring::ReplicaSetId;
+
+use super::{Buckets, KnownBucket};
+use crate::cluster::layouts::Layouts;
+use crate::levels::SUPERSEDED_GENERATIONS;
+
+/// A creation chooses one of this number of generations. With fewer, two different creations would
+/// share one more often. With more, a name could be created less than half a million times.
+const CHOICES: u32 = 8_192;
+/// The maximum number of superseded generations in a node's status.
+const REPORTED_MAX: usize = 16;
+
+/// The entry that creates a bucket in a new generation, and supersedes the generation of `now`.
+///
+/// The new number depends on a hash of the kind and placement. So concurrent creations share a
+/// generation if they agree on these, and otherwise keep their records apart.
+pub(super) fn create(
+    now: &BucketEntry,
+    properties: Properties,
+    set: ReplicaSetId,
+    layouts: &Layouts,
+) -> Result<BucketEntry, Refusal> {
+    let keeps = layouts.usable_level() >= SUPERSEDED_GENERATIONS;
+    let separator = properties.group_by.as_deref().unwrap_or_default();
+    let hash = blake3::hash(format!("{} {} {separator}", set.0, properties.kind).as_bytes());
+    let [high, low, ..] = *hash.as_bytes();
+    let step = match keeps {
+        // A concurrent drop takes the step 1.
+        true => 2 + u32::from(u16::from_be_bytes([high, low])) % CHOICES,
+        false => 1,
+    };
+    let Some(generation) = now.generation.checked_add(step) else {
+        return Err(Refusal::Impossible(format!(
+            "bucket '{}' was dropped too often to create it again: use another name",
+            now.name
+        )));
+    };
+    Ok(now.join(&BucketEntry {
+        generation,
+        version: 0,
+        properties: Some(properties),
+        name: now.name.clone(),
+        superseded: keeps.then(|| Superseded {
+            dropped_before: now.dropped_before(),
+            used: Vec::new(),
+        }),
+    }))
+}
+
+impl Buckets {
+    /// Whether a proposal creates the bucket exactly as this node has it. Many instances of a
+    /// program do that at the same time, and all of them succeed.
+    pub(crate) fn repeats_creation(&self, proposed: &BucketEntry, layouts: &Layouts) -> bool {
+        // An entry that clears a bucket has properties too, but no client sends one at level 1.
+        let creates = proposed.version == 0
+            && proposed.properties.is_some()
+            && (proposed.superseded.is_some() || layouts.newest().level() < SUPERSEDED_GENERATIONS);
+        let now = self.entry(&proposed.name);
+        creates && now.generation == proposed.generation && now.properties == proposed.properties
+    }
+
+    /// All generations whose data nodes keep.
+    pub(super) fn kept(&self) -> impl Iterator<Item = &KnownBucket> {
+        self.known.values().chain(self.superseded.values())
+    }
+
+    /// The latest generation of a bucket, or the superseded generation with this name.
+    pub(super) fn by_name(&self, name: &str) -> Option<&KnownBucket> {
+        match Superseded::parse_name(name) {
+            None => self.known.get(name),
+            Some((bucket, generation)) => self.superseded.get(&BucketId::new(bucket, generation)),
+        }
+    }
+
+    /// A generation whose data nodes keep.
+    pub(super) fn by_id(&self, id: BucketId) -> Option<&KnownBucket> {
+        match self.name_of(id) {
+            Some(name) => self.known.get(name),
+            None => self.superseded.get(&id),
+        }
+    }
+
+    /// Replaces the superseded generations of a bucket by those of its new entry.
+    pub(super) fn set_superseded(
+        &mut self,
+        entry: &BucketEntry,
+        layouts: &Layouts,
+    ) -> Result<(), String> {
+        // The generation after the last drop needs no creation. So a client may have written to it
+        // at a node from which this one has not heard yet.
+        let first = entry
+            .superseded
+            .iter()
+            .map(|all| (all.dropped_before, (0, None)));
+        let used = entry.superseded_in_use().iter().cloned();
+        let used = used.map(|(generation, properties)| (generation, (1, properties)));
+        let mut kept = Vec::new();
+        for (generation, (version, properties)) in BTreeMap::from_iter(first.chain(used)) {
+            let earlier = BucketEntry {
+                generation,
+                version,
+                properties,
+                ..BucketEntry::implicit(&entry.name)
+            };
+            let mut known = self.with_policy(earlier, layouts)?;
+            known.entry.name = Superseded::name(&entry.name, generation);
+            kept.push((known.id, known));
+        }
+        let earlier = entry.id().with_generation(0)..entry.id();
+        while let Some((&id, _)) = self.superseded.range(earlier.clone()).next() {
+            self.superseded.remove(&id);
+        }
+        self.superseded.extend(kept);
+        Ok(())
+    }
+
+    /// The names of the first few superseded generations that were in use.
+    pub(crate) fn superseded_names(&self) -> Vec<String> {
+        let entries = self.superseded.values().map(|known| &known.entry);
+        let used = entries.filter(|entry| entry.is_in_use()).take(REPORTED_MAX);
+        used.map(|entry| entry.name.clone()).collect()
+    }
+
+    /// Refuses the name of a superseded generation that this node does not have.
+    pub(crate) fn check_superseded(&self, name: &str) -> Result<(), Refusal> {
+        if Superseded::parse_name(name).is_some() && self.by_name(name).is_none() {
+            return Err(Refusal::NotFound(format!(
+                "there is no '{name}': `quorate status` names the superseded generations"
+            )));
+        }
+        Ok(())
+    }
+
+    /// The entry that drops a superseded generation, and leaves the bucket as it is.
+    ///
+    /// # Errors
+    /// A refusal, if an earlier generation was in use, because the entry would drop that one too.
+    pub(crate) fn without_superseded(
+        &self,
+        bucket: &str,
+        generation: u32,
+    ) -> Result<BucketEntry, Refusal> {
+        let now = self.entry(bucket);
+        if let Some((first, _)) = now.superseded_in_use().first()
+            && *first < generation
+        {
+            let first = Superseded::name(bucket, *first);
+            return Err(Refusal::Conflict(format!("delete '{first}' first")));
+        }
+        let dropped = BucketEntry {
+            generation: generation + 1,
+            ..BucketEntry::implicit(bucket)
+        };
+        Ok(BucketEntry {
+            version: now.version + 1,
+            ..now.join(&dropped)
+        })
+    }
+}

@@ -1,0 +1,122 @@
+//! Superseded generations: those that the creation of a bucket has ended, and no drop.
+//!
+//! A write that races with the creation can be acknowledged in such a generation. So nodes keep
+//! its records, and operators can export them under a reserved name (decision 9).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+#[cfg(test)]
+use crate::arbitrary::*;
+use crate::{BucketEntry, ClusterStatus, Properties};
+
+/// The prefix of the names of superseded generations. It is reserved, like all with `quorate.`.
+const PREFIX: &str = "quorate.superseded.";
+
+/// The earlier generations of a bucket that were not dropped. Needs level 2.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct Superseded {
+    /// All generations before this one are dropped.
+    pub dropped_before: u32,
+    /// The generations that were created or written to, ascending, with their properties.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub used: Vec<(u32, Option<Properties>)>,
+}
+
+impl Superseded {
+    /// The name under which operators list and drop a superseded generation.
+    #[must_use]
+    pub fn name(bucket: &str, generation: u32) -> String {
+        format!("{PREFIX}{generation}.{bucket}")
+    }
+
+    /// The bucket and the generation in such a name. `None` for any other name.
+    #[must_use]
+    pub fn parse_name(name: &str) -> Option<(&str, u32)> {
+        let (generation, bucket) = name.strip_prefix(PREFIX)?.split_once('.')?;
+        Some((bucket, generation.parse().ok()?))
+    }
+
+    /// The bucket that a name refers to: the name itself, unless it is of a superseded generation.
+    #[must_use]
+    pub fn bucket_of(name: &str) -> &str {
+        Superseded::parse_name(name).map_or(name, |(bucket, _)| bucket)
+    }
+}
+
+impl BucketEntry {
+    /// All generations before this one are dropped.
+    #[must_use]
+    pub fn dropped_before(&self) -> u32 {
+        let superseded = self.superseded.as_ref();
+        superseded.map_or(self.generation, |all| all.dropped_before)
+    }
+
+    /// The superseded generations that were created or written to, ascending.
+    #[must_use]
+    pub fn superseded_in_use(&self) -> &[(u32, Option<Properties>)] {
+        self.superseded.as_ref().map_or(&[], |all| &all.used)
+    }
+
+    /// Whether two entries of a bucket are equal, apart from their superseded generations.
+    #[must_use]
+    pub fn is_same_version(&self, other: &BucketEntry) -> bool {
+        (self.generation, self.version) == (other.generation, other.version)
+            && self.properties == other.properties
+    }
+
+    /// Merges two entries of a bucket. The greater one wins, and keeps all generations of both that
+    /// neither has dropped.
+    #[must_use]
+    pub fn join(&self, other: &BucketEntry) -> BucketEntry {
+        let winner = self.max(other);
+        let dropped_before = self.dropped_before().max(other.dropped_before());
+        let kept = dropped_before..winner.generation;
+        let mut all = BTreeSet::new();
+        for entry in [self, other] {
+            all.extend(entry.superseded_in_use().iter().cloned());
+            if entry.is_in_use() {
+                let fixed = entry.properties.as_ref().map(Properties::fixed);
+                all.insert((entry.generation, fixed));
+            }
+        }
+        let mut used = BTreeMap::from_iter(all);
+        used.retain(|generation, _| kept.contains(generation));
+        BucketEntry {
+            superseded: (!kept.is_empty()).then(|| Superseded {
+                dropped_before,
+                used: used.into_iter().collect(),
+            }),
+            ..winner.clone()
+        }
+    }
+}
+
+impl Properties {
+    /// Only the properties that are fixed within a generation.
+    fn fixed(&self) -> Properties {
+        Properties {
+            kind: self.kind,
+            n: self.n,
+            regions: self.regions.clone(),
+            group_by: self.group_by.clone(),
+            ..Properties::default()
+        }
+    }
+}
+
+/// A note for `quorate status` about each superseded generation that a node reports.
+pub(crate) fn notes(status: &ClusterStatus) -> impl Iterator<Item = String> {
+    let nodes = status.nodes.iter();
+    let names = nodes.flat_map(|node| node.superseded.iter().flatten());
+    BTreeSet::from_iter(names).into_iter().map(|name| {
+        format!(
+            "Bucket '{}' was in use when it was created. Writes that raced with the creation, if \
+             any, are in '{name}'. Save them with `quorate export`, and then remove that name with \
+             `quorate bucket delete`.",
+            Superseded::bucket_of(name)
+        )
+    })
+}

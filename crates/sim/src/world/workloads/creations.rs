@@ -1,0 +1,152 @@
+//! A client whose puts race with creations of their buckets, with different kinds and placements.
+//!
+//! It drops nothing, and puts each key once. So at rest, every acknowledged put must be in its
+//! bucket, or in a superseded generation that the status names.
+
+use quorate_protocol::{Action, NewValue, Superseded, Value};
+
+use super::*;
+
+/// The lowest caller id of these requests.
+const CALLERS: u64 = 13 << CALLER_BITS;
+const BUCKETS: usize = 3;
+/// The number of requests for each bucket. The first ones are creations.
+const REQUESTS: usize = 12;
+
+/// The client. Its log has the bucket of each request.
+pub(super) struct Creations {
+    rng: ChaCha12Rng,
+    copies: u8,
+    log: Log<String>,
+}
+
+impl Creations {
+    /// Creates the client, if the seed has it.
+    pub(super) fn draw(seed: u64, copies: u8) -> Option<Self> {
+        let (mut rng, log) = (stream(seed, 23), Log::new(CALLERS));
+        rng.random_bool(0.2)
+            .then_some(Creations { rng, copies, log })
+    }
+
+    fn properties(&mut self) -> PropertyChanges {
+        PropertyChanges {
+            kind: self.rng.random_bool(0.5).then_some(BucketKind::Lww),
+            n: self.rng.random_bool(0.2).then_some(self.copies + 1),
+            group_by: self.rng.random_bool(0.5).then(|| "-".to_owned()),
+            ..PropertyChanges::default()
+        }
+    }
+}
+
+/// The keys of a bucket or of a superseded generation, as an export reads them.
+fn export(world: &mut World, name: &str) -> Vec<String> {
+    let (mut keys, mut after) = (Vec::new(), None);
+    loop {
+        let answer = world.ask_and_wait(Request::List(List {
+            bucket: name.to_owned(),
+            after,
+            limit: 100,
+            values: true,
+            options: reading(Quorum::Majority),
+            ..List::default()
+        }));
+        let Some(Answer::Listed(page)) = answer else {
+            world
+                .violations
+                .push(format!("at rest, a listing of {name} gave {answer:?}"));
+            return keys;
+        };
+        keys.extend(page.keys);
+        after = page.next;
+        if after.is_none() {
+            return keys;
+        }
+    }
+}
+
+impl Workload for Creations {
+    fn callers(&self) -> u64 {
+        CALLERS
+    }
+
+    fn begin(&mut self, world: &mut World, client: usize) {
+        let sent = self.log.sent.len();
+        if world.healing || sent == BUCKETS * REQUESTS {
+            return;
+        }
+        let (bucket, step) = (format!("race-{}", sent / REQUESTS), sent % REQUESTS);
+        let (key, request) = if step < 2 || step == REQUESTS / 2 {
+            (String::new(), set_bucket(&bucket, self.properties()))
+        } else {
+            let key = format!("key-{sent}");
+            let (value, lifetime) = (Value::new(vec![b'v']), None);
+            let put = KeyWrite::new(
+                &bucket,
+                &key,
+                Action::Put(vec![NewValue { value, lifetime }]),
+            );
+            (key, write_one(put, Options::default()))
+        };
+        let node = self.rng.random_range(0..world.slots.len());
+        let timeout_ms = draw_timeout_ms(&mut self.rng);
+        self.log
+            .send(world, (node, timeout_ms), (key, bucket, request));
+        let gap_us = match step + 1 {
+            1 => 0,
+            REQUESTS => self.rng.random_range(0..3_000_000),
+            _ => world.delay() * self.rng.random_range(0..3),
+        };
+        world.plan(gap_us, Happening::Begin(CALLERS, client));
+    }
+
+    fn on_answer(&mut self, world: &mut World, told: NodeAnswer) {
+        self.log.answered(world.now, told.caller, &told.answer);
+    }
+
+    fn needs(&self, need: Need) -> bool {
+        need == Need::TimeToCompareTables
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        let puts = self.log.sent.iter().filter(|sent| !sent.key.is_empty());
+        puts.map(|put| (put.op.clone(), put.key.clone())).collect()
+    }
+
+    fn check(&mut self, world: &mut World) {
+        if world.disaster.is_some() || !world.losses.is_empty() || !world.lost_disks.is_empty() {
+            return;
+        }
+        let Some(Answer::Status(status)) = world.ask_and_wait(Request::Status) else {
+            return world
+                .violations
+                .push("at rest, there is no status".to_owned());
+        };
+        let named = status
+            .nodes
+            .iter()
+            .flat_map(|node| node.superseded.iter().flatten());
+        let buckets = BTreeSet::from_iter(self.log.sent.iter().map(|sent| sent.op.as_str()));
+        let named = named.filter(|name| buckets.contains(Superseded::bucket_of(name)));
+        let named = BTreeSet::from_iter(named);
+        let superseded = Vec::from_iter(named.iter().flat_map(|name| export(world, name)));
+        let current = Vec::from_iter(buckets.iter().flat_map(|name| export(world, name)));
+        for put in self
+            .log
+            .sent
+            .iter()
+            .filter(|s| s.is_done() && !s.key.is_empty())
+        {
+            if superseded.contains(&put.key) {
+                *world
+                    .accidents
+                    .entry("put in a superseded generation")
+                    .or_default() += 1;
+            } else if !current.contains(&put.key) {
+                world.violations.push(format!(
+                    "the put of {} in {} was acknowledged, and is in no generation",
+                    put.key, put.op
+                ));
+            }
+        }
+    }
+}
