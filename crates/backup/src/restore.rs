@@ -227,7 +227,7 @@ async fn write(
         };
         // The attempt may have succeeded.
         reads_first = true;
-        if retries.wait(&error).await {
+        if retries.wait_to_write(&error, client, &bucket).await {
             continue;
         }
         let is_refused = matches!(error, ClientError::Refused { .. }) && !error.is_retryable();

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_client::{Error, Refusal};
+use quorate_client::{Client, Error, Refusal};
+use quorate_protocol::{BucketAction, BucketKind};
 
 /// How often a request is tried before it counts as failed. The pauses add up to about half a
 /// minute, which is longer than a node needs to restart.
@@ -34,7 +35,7 @@ impl Retries {
     }
 
     /// Whether to retry a request after this error. If so, this function has already waited for the
-    /// pause. Use it only for idempotent requests.
+    /// pause. For writes of keys, use [`Retries::wait_to_write`].
     ///
     /// It also allows a retry if another client has changed the key since it was read, because each
     /// attempt reads the key again.
@@ -47,5 +48,21 @@ impl Retries {
         tokio::time::sleep(self.pause).await;
         self.pause = (self.pause * 2).min(PAUSE_MAX);
         true
+    }
+
+    /// Like [`Retries::wait`], for a write with a context to a key of this bucket.
+    ///
+    /// After an unknown outcome, it allows a retry only in a bucket of kind register. There, a
+    /// delayed duplicate can at most add a sibling. In other kinds, it could undo a later write.
+    pub async fn wait_to_write(&mut self, error: &Error, client: &Client, bucket: &str) -> bool {
+        if !error.may_have_happened() {
+            return self.wait(error).await;
+        }
+        while self.wait(error).await {
+            if let Ok(shown) = client.bucket(bucket).manage(BucketAction::Show).await {
+                return shown.kind == BucketKind::Register.name();
+            }
+        }
+        false
     }
 }

@@ -159,7 +159,7 @@ pub(crate) fn restored(values: &[StoredValue]) -> Vec<NewValue> {
 /// would leave two equal siblings.
 ///
 /// # Errors
-/// Those of the client. An attempt with an unknown outcome can be repeated.
+/// Those of the client.
 pub async fn replace_values(
     client: &Client,
     (bucket, key): (&str, &str),

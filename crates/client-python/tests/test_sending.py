@@ -12,7 +12,7 @@ from typing import Any, Union
 import httpx
 import pytest
 
-from quorate_client import Client, ConditionError, NoAnswerError, ProblemError, _sending
+from quorate_client import Client, NoAnswerError, ProblemError, _sending
 
 Answer = Union[httpx.Response, Exception]
 
@@ -89,22 +89,25 @@ def test_an_increment_is_repeated_under_the_same_id() -> None:
     assert second == third == {**first, "again": True}
 
 
-def test_a_touch_and_a_new_expiry_are_repeated() -> None:
-    nodes = Nodes(LOST, FOUND)
-    assert nodes.client.bucket("b").get("k", touch=1800)
-    assert nodes.hosts() == "ab"
-    assert [request.url.params["touch"] for request in nodes.requests] == ["1800000ms"] * 2
-    nodes = Nodes(TIMEOUT, httpx.Response(204))
-    assert nodes.client.bucket("b").persist("k")
-    assert nodes.hosts() == "ab"
-    last = nodes.requests[1]
-    assert (last.method, last.url.path) == ("PUT", "/v1/buckets/b/ttl/k")
-    assert last.url.params["ttl"] == "none"
-
-    nodes = Nodes(LOST)
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda bucket: bucket.get("k", touch=1800),
+        lambda bucket: bucket.persist("k"),
+        lambda bucket: bucket.delete("k"),
+        lambda bucket: bucket.set("k").add("a"),
+        lambda bucket: bucket.set("k").remove("a"),
+        lambda bucket: bucket.counter("k").delete(),
+        lambda bucket: bucket.counter("k").incr(ttl=60),
+        lambda bucket: bucket.map("k").update({"visits_counter": 1, "new_flag": True}),
+    ],
+)
+def test_a_write_whose_duplicate_could_undo_a_later_one_is_sent_once(write: Any) -> None:
+    nodes = Nodes(LOST, COUNTED)
     with pytest.raises(NoAnswerError) as raised:
-        nodes.client.bucket("b").get("k", touch=1800)
+        write(nodes.client.bucket("b"))
     assert raised.value.may_have_happened
+    assert nodes.hosts() == "a"
 
 
 def test_an_error_tells_of_an_earlier_attempt_that_may_have_happened() -> None:
@@ -115,11 +118,11 @@ def test_an_error_tells_of_an_earlier_attempt_that_may_have_happened() -> None:
     assert nodes.hosts() == "ab"
 
 
-def test_a_retry_that_is_out_of_bounds_has_a_certain_outcome() -> None:
+def test_a_retry_that_is_out_of_bounds_leaves_the_outcome_unknown() -> None:
     nodes = Nodes(LOST, refusal(412))
-    with pytest.raises(ConditionError) as raised:
+    with pytest.raises(NoAnswerError) as raised:
         nodes.client.bucket("b").counter("k").decr(min=0)
-    assert not raised.value.may_have_happened
+    assert raised.value.may_have_happened
     assert nodes.hosts() == "ab"
 
 

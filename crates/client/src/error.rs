@@ -27,8 +27,8 @@ use crate::unsent::Unsent;
 /// | `Refused`: `Invalid`, `TooLarge`, `NotAllowed` | no | no | Correct the program, or its
 /// certificate's roles |
 /// | `Refused`: `DiskFull` | no | no | Free disk space, or add nodes |
-/// | `QuorumTimeout` | yes | if it is a write that a replica may have | Read the key, then decide |
-/// | `Lost`, `TimedOut` | yes | if it is a write | Read the key, then decide |
+/// | `QuorumTimeout` | yes | if it is a write that a replica may have | See below |
+/// | `Lost`, `TimedOut` | yes | if it is a write | See below |
 /// | `Contended` | yes | no | Try again, or use a counter, set or map |
 /// | `Siblings` | no | no | Merge them with `resolve` or `update_json` |
 /// | `InvalidRequest`, `Unreadable` | no | no | Correct the program |
@@ -36,9 +36,9 @@ use crate::unsent::Unsent;
 ///
 /// [`refusal`](Error::refusal) returns the reason for `Refused`.
 ///
-/// It is safe to repeat a write that may have happened if doing it twice is the same as doing it
-/// once. A repeated put with the same context can leave the value twice, as siblings. The client
-/// itself repeats operations on counters, and counts them once.
+/// A write that may have happened can take effect at any later time, also after later writes. The
+/// client itself repeats only increments, which count once. A put with a context is safe to repeat
+/// in a bucket of kind register, because its duplicate can only add a sibling.
 ///
 /// ```no_run
 /// # async fn example(users: quorate_client::Bucket) -> Result<(), quorate_client::Error> {

@@ -79,7 +79,7 @@
 //! **Unresponsive nodes.** The client asks a node last if its answer is overdue, or if it says that
 //! it cannot serve any request now. The node still gets one request a second.
 //!
-//! **Retries.** The client resends reads, changes of an expiry, and operations that count once,
+//! **Retries.** The client resends reads, and increments without a `ttl` (they count once),
 //! after a failure. Where the cluster may need time to recover, it waits first and doubles the
 //! pause each time. It resends at most 20% of the requests, plus a burst of 1,000. Beyond that it
 //! returns the error at once, because retries do not help when so much fails.

@@ -237,7 +237,7 @@ impl<T> GetRequest<T> {
         let key = draft.request.key.clone();
         let explained = match ttl {
             None => draft.send(Request::Get).await.and_then(of_key),
-            Some(ttl) => draft.map(|get| touch(get, ttl)).send_repeatedly().await,
+            Some(ttl) => draft.map(|get| touch(get, ttl)).send_write().await,
         };
         explained.and_then(|answer| match answer {
             KeyAnswer::Found(content) => to_result(Entry::new(key, content)?).map(Some),

@@ -5,13 +5,13 @@ use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
+use quorate_crdt::Operation;
 use quorate_protocol::{Action, Answer, KeyAnswer, KeyWrite, Lifetime, Request, Write};
 use tokio::time::Instant;
 
 use crate::client::{Client, deadline};
 use crate::error::Error;
 use crate::explain::Explained;
-use crate::refusal::Refusal;
 
 /// The minimum pause before a request of unknown outcome is sent again. The node that was asked may
 /// have gone down, and the other nodes need a moment to notice. The actual pause is random, up to
@@ -90,51 +90,38 @@ impl Draft<Write> {
         }
     }
 
-    /// Sends a write of one key.
-    pub(crate) async fn send_write(self) -> Explained<KeyAnswer> {
-        let explained = self.send(Request::Write).await;
-        explained.and_then(|answer| answer.of_key().map_err(|other| unexpected(&other, true)))
-    }
-
-    /// Sends a write that has the same effect if it is sent several times. While its outcome is
-    /// unknown, this sends it again, until it times out or the limit on retries is reached.
-    pub(crate) async fn send_repeatedly(mut self) -> Explained<KeyAnswer> {
+    /// Sends a write of one key. While the outcome is unknown, this sends the retries that
+    /// [`Write::retry`] allows, until the timeout or the limit on retries is reached.
+    pub(crate) async fn send_write(mut self) -> Explained<KeyAnswer> {
+        let Some(retry) = self.request.retry(Operation::tolerates_duplicate) else {
+            return self.send_once().await;
+        };
         let deadline = deadline(self.timeout);
-        let has_condition = self.key().condition.is_some();
-        let mut unknown = None;
+        let first = self.clone().send_once().await;
+        let is_unknown = |error: &Error| error.may_have_happened() && error.is_retryable();
+        if !first.result.as_ref().is_err_and(is_unknown) {
+            return first;
+        }
+        self.request = retry;
         let mut pause = RESEND_AFTER;
-        loop {
-            self.timeout = Some(deadline.saturating_duration_since(Instant::now()));
-            let explained = self.clone().send_write().await;
-            let has_time = Instant::now() + 2 * pause < deadline;
-            let Err(error) = &explained.result else {
-                return explained;
-            };
-            let is_retryable = error.is_retryable();
-            let reported = match (error.may_have_happened(), unknown.take()) {
-                (true, _) => explained,
-                // A counter refuses a number out of bounds only if it has not counted an earlier
-                // attempt. The exception is an attempt that only an unreachable node has counted.
-                // A condition may fail because of an earlier attempt.
-                (false, _)
-                    if !has_condition && error.refusal() == Some(Refusal::ConditionFailed) =>
-                {
-                    return explained;
-                }
-                // An earlier attempt may have happened, even if this one changed nothing.
-                (false, Some(before)) => before,
-                (false, None) => return explained,
-            };
-            if !(is_retryable && has_time && self.client.try_spend_retry()) {
-                return reported;
-            }
-            unknown = Some(reported);
-            if let Action::Change(change) = &mut self.key().action {
-                change.again = true;
-            }
+        while Instant::now() + 2 * pause < deadline && self.client.try_spend_retry() {
             tokio::time::sleep(pause.mul_f64(1.0 + rand::random::<f64>())).await;
             pause *= 2;
+            self.timeout = Some(deadline.saturating_duration_since(Instant::now()));
+            let next = self.clone().send_once().await;
+            match &next.result {
+                Ok(_) => return next,
+                Err(error) if error.is_retryable() => {}
+                Err(_) => break,
+            }
         }
+        // A refused retry says nothing about the first attempt, which may still run.
+        first
+    }
+
+    async fn send_once(self) -> Explained<KeyAnswer> {
+        let explained = self.send(Request::Write).await;
+        explained.and_then(|answer| answer.of_key().map_err(|other| unexpected(&other, true)))
     }
 }
 

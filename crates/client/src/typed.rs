@@ -16,9 +16,9 @@ use crate::writes::{conditions, ttl, write_options};
 
 /// An operation on a counter, set or map under construction: await it to send it.
 ///
-/// Sends one request at a time. If an operation adds to a counter and its outcome is unknown, the
-/// client resends it, and it counts once. If the future is dropped before it is ready, the
-/// operation may happen or not.
+/// Sends one request at a time. After an unknown outcome, the client resends an operation that only
+/// adds to counters and has no [`ttl`](Self::ttl). It counts once. If the future is dropped before
+/// it is ready, the operation may happen or not.
 ///
 /// `R` says what the answer is: [`Counted`] for an addition to a counter, and else [`Changed`].
 #[must_use = "a request is sent when it is awaited"]
@@ -79,10 +79,7 @@ impl<R> ChangeRequest<R> {
 
     async fn send(mut self) -> Explained<Option<Shown>> {
         let key = self.0.key().key.clone();
-        let explained = match self.change().op_id {
-            None => self.0.send_write().await,
-            Some(_) => self.0.send_repeatedly().await,
-        };
+        let explained = self.0.send_write().await;
         explained.and_then(|answer| match answer {
             KeyAnswer::Found(content) => Shown::try_from(Entry::new(key, content)?).map(Some),
             KeyAnswer::Absent | KeyAnswer::Written { .. } | KeyAnswer::Replies(_) => Ok(None),

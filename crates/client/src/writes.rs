@@ -31,8 +31,8 @@ pub struct DeleteRequest(pub(crate) Draft<Write>);
 /// A new deadline for a value, under construction: await it to send it. The result says whether the
 /// key has a value.
 ///
-/// Sends one request at a time. If its outcome is unknown, the client resends it. If the future is
-/// dropped before it is ready, the deadline may change or not.
+/// Sends one request at a time. If the future is dropped before it is ready, the deadline may
+/// change or not.
 #[must_use = "a request is sent when it is awaited"]
 #[derive(Clone, Debug)]
 pub struct ExpireRequest(Draft<Write>);
@@ -286,7 +286,7 @@ impl ExpireRequest {
     }
 
     async fn run(self) -> Explained<bool> {
-        let explained = self.0.send_repeatedly().await;
+        let explained = self.0.send_write().await;
         explained.and_then(|answer| Ok(answer != KeyAnswer::Absent))
     }
 }

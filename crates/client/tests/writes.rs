@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_client::internal::InProcess;
 use quorate_client::{Bucket, Client, Error};
-use quorate_crdt::Value as TypedValue;
+use quorate_crdt::{Operation, Value as TypedValue};
 use quorate_protocol::{
     Action, Answer, BucketKind, Condition, Header, KeyAnswer, KeyContent, KeyWrite, Lifetime,
     Options, Refusal, Request, TypedValue as Encoded, Write,
@@ -99,27 +99,41 @@ fn found(kind: BucketKind, value: &TypedValue) -> Answer {
 }
 
 #[tokio::test]
-async fn a_new_deadline_is_sent_again_if_its_outcome_is_unknown() -> Result<(), Error> {
+async fn a_write_whose_duplicate_could_undo_a_later_one_is_sent_once() {
     let (node, bucket) = Node::bucket(written());
-    assert!(bucket.expire("k", MINUTE).only_later().await?);
-    let sent = expire(Lifetime::MsAtLeast(60_000), false);
-    assert_eq!(node.asked(), [sent.clone(), sent]);
-    assert!(bucket.persist("k").await?);
-    assert_eq!(node.asked()[1], expire(Lifetime::Unlimited, false));
+    let sent_once = |error: Option<Error>| {
+        assert!(error.expect("the answer was lost").may_have_happened());
+        let [request] = node.asked().try_into().expect("one request");
+        request
+    };
+    let sent = sent_once(bucket.expire("k", MINUTE).only_later().await.err());
+    assert_eq!(sent, expire(Lifetime::MsAtLeast(60_000), false));
+    let sent = sent_once(bucket.persist("k").await.err());
+    assert_eq!(sent, expire(Lifetime::Unlimited, false));
+    let sent = sent_once(bucket.get("k").touch(MINUTE).await.err());
+    assert_eq!(sent, expire(Lifetime::MsAtLeast(60_000), true));
+    sent_once(bucket.put("k", "v").await.err());
+    sent_once(bucket.delete("k").await.err());
+    sent_once(bucket.set("k").add("a").op_id("id").await.err());
+    sent_once(bucket.counter("k").incr().ttl(MINUTE).await.err());
 
-    let (node, bucket) = Node::bucket(KeyAnswer::Absent.into());
-    assert!(!bucket.expire("k", MINUTE).await?);
-    assert_eq!(node.asked().len(), 2);
-    assert_eq!(bucket.get("k").touch(MINUTE).await?, None);
-    let sent = expire(Lifetime::MsAtLeast(60_000), true);
-    assert_eq!(node.asked(), [sent.clone(), sent]);
-    Ok(())
+    let fields = [
+        ("visits_counter", Operation::Increment(1)),
+        ("name_register", Operation::Assign("Ada".to_owned())),
+    ];
+    let update = Operation::Update {
+        update: fields.map(|(name, op)| (name.parse().unwrap(), op)).into(),
+        remove: Default::default(),
+    };
+    sent_once(bucket.change("k", &update).await.err());
 }
 
 #[tokio::test]
 async fn a_set_is_read_with_its_deadline() -> Result<(), Error> {
     let value = TypedValue::Set(["a".to_owned()].into());
     let (node, bucket) = Node::bucket(found(BucketKind::Set, &value));
+    // The node answers only if it was asked before.
+    node.asked.lock().unwrap().push(Request::Describe);
     let shown = bucket.show("k").touch(MINUTE).await?.expect("it exists");
     assert_eq!((shown.typed(), shown.expires_ms), (&value, Some(5)));
     let error = bucket.get("k").await.unwrap_err().to_string();
@@ -166,10 +180,10 @@ async fn a_condition_that_an_earlier_attempt_may_have_broken_leaves_the_outcome_
     let sent = (Some(Condition::Unchanged), 0);
     assert_eq!(conditions.collect::<Vec<_>>(), [sent.clone(), sent]);
 
-    // A bound of a counter is different: the counter remembers what it has counted.
+    // The first attempt may still run at a node whose counter is within the bound.
     let (_, bucket) = Node::bucket(Answer::Refused(refusal));
     let error = bucket.counter("k").decr().min(0).await.unwrap_err();
-    assert!(!error.may_have_happened(), "{error}");
+    assert!(error.may_have_happened(), "{error}");
 }
 
 #[tokio::test]

@@ -30,6 +30,7 @@ mod redis_traffic;
 mod regions;
 mod repair;
 mod request;
+mod retry;
 mod staged;
 mod superseded;
 mod trace;

@@ -192,6 +192,8 @@ test_mutants! {
         LoseMarks
         ReorderLists
         RunTwice
+        ResendAnyWrite
+        TrustFallbacks
         TearScript
         IgnoreWatch
         LosePages

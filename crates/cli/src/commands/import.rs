@@ -168,8 +168,7 @@ impl Import {
     }
 }
 
-/// Stores one file, with retries. A put with an unknown outcome can be retried, because each
-/// attempt reads the key first.
+/// Stores one file, with retries. Each attempt reads the key first.
 async fn store(
     client: Client,
     bucket: String,
@@ -187,7 +186,7 @@ async fn store(
                 if error.refusal() == Some(Refusal::TooLarge) {
                     return FileOutcome::TooLarge(item.path);
                 }
-                if !retries.wait(&error).await {
+                if !retries.wait_to_write(&error, &client, &bucket).await {
                     return FileOutcome::Failed(item.key, error);
                 }
             }

@@ -277,8 +277,7 @@ pub(crate) fn now_ms() -> u64 {
     since.map_or(0, |since| since.as_millis() as u64)
 }
 
-/// Stores one line, with retries. Expired values are skipped. The key is read before each attempt,
-/// so an attempt with an unknown outcome can be repeated.
+/// Stores one line, with retries. Expired values are skipped. The key is read before each attempt.
 async fn store(
     client: Client,
     line: Line,
@@ -371,7 +370,7 @@ async fn store(
                 Some(refusal) if !refusal.may_succeed_elsewhere() => {
                     break LineOutcome::Failed(error.to_string());
                 }
-                _ if retries.wait(&error).await => {}
+                _ if retries.wait_to_write(&error, &client, &entry.bucket).await => {}
                 _ => break LineOutcome::Failed(error.to_string()),
             },
         }

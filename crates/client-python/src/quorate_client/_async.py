@@ -185,7 +185,7 @@ class AsyncBucket:
 
     async def get(self, key: str, **options: Unpack[GetOptions]) -> Found:
         """The values of a key, with their context."""
-        answer = await self._send("GET", "keys", key, options, is_repeatable=True)
+        answer = await self._send("GET", "keys", key, options)
         return _values.found(key, answer)
 
     async def get_json(
@@ -307,8 +307,7 @@ class AsyncBucket:
         """Deletes the values that the context covers, or without one, all that a read returns."""
         params: dict[str, Any] = {**options}
         headers = _preconditions(params)
-        repeatable = _is_repeatable(headers)
-        await self._send("DELETE", "keys", key, params, headers=headers, is_repeatable=repeatable)
+        await self._send("DELETE", "keys", key, params, headers=headers)
 
     async def expire(
         self, key: str, ttl: Ttl, *, only_later: bool = False, **options: Unpack[WriteOptions]
@@ -319,7 +318,7 @@ class AsyncBucket:
         Returns whether the key has a value.
         """
         params = {**options, "ttl": ttl, "only_later": only_later}
-        answer = await self._send("PUT", "ttl", key, params, is_repeatable=True)
+        answer = await self._send("PUT", "ttl", key, params)
         return answer.is_success
 
     async def persist(self, key: str, **options: Unpack[WriteOptions]) -> bool:
@@ -404,7 +403,7 @@ class AsyncBucket:
 
     async def show(self, key: str, **options: Unpack[GetOptions]) -> Shown | None:
         """Reads a counter, set or map with its context. `None` if the key is absent."""
-        return _values.shown(await self._send("GET", "crdt", key, options, is_repeatable=True))
+        return _values.shown(await self._send("GET", "crdt", key, options))
 
     def counter(self, key: str) -> AsyncCounter:
         """A counter, in a bucket of kind `counter`."""
@@ -440,7 +439,7 @@ class AsyncBucket:
             for name, value in wanted.items()
         )
         if not (now["created"] and has_all):
-            await self._manage("PUT", json=wanted, is_repeatable=True)
+            await self._manage("PUT", json=wanted)
         return self
 
     async def drop(self) -> None:
@@ -480,10 +479,7 @@ class AsyncTyped:
             return
         params: dict[str, Any] = {**options}
         headers = _preconditions(params)
-        repeatable = _is_repeatable(headers)
-        await self._bucket._send(
-            "DELETE", "crdt", self._key, params, headers=headers, is_repeatable=repeatable
-        )
+        await self._bucket._send("DELETE", "crdt", self._key, params, headers=headers)
 
     async def _read(self, options: GetOptions) -> Any:
         """The value, or `None` if it is absent."""
@@ -505,16 +501,8 @@ class AsyncTyped:
         if "increment" in document or "update" in document:
             document.setdefault("op_id", new_op_id())
         headers = _preconditions(params)
-        # Increments have an id, and other operations can be repeated without one.
-        repeatable = _is_repeatable(headers)
         answer = await self._bucket._send(
-            "POST",
-            "crdt",
-            self._key,
-            params,
-            headers=headers,
-            json=document,
-            is_repeatable=repeatable,
+            "POST", "crdt", self._key, params, headers=headers, json=document
         )
         return _values.shown(answer)
 
@@ -681,11 +669,6 @@ def _preconditions(params: dict[str, Any]) -> dict[str, str]:
     if "if_match" in given:
         headers["If-Match"] = f'"{given["if_match"]}"'
     return headers
-
-
-def _is_repeatable(headers: Mapping[str, str]) -> bool:
-    """Whether the write can be repeated. A repeated one would find that its condition is broken."""
-    return not headers.keys() & {"If-Match", "If-None-Match"}
 
 
 def _in_batch(operation: BatchOperation) -> dict[str, Any]:

@@ -140,8 +140,6 @@ class Request:
     headers: Mapping[str, str] = field(default_factory=dict)
     content: bytes | None = None
     json: dict[str, Any] | None = None
-    is_repeatable: bool = False
-    """Whether a write has the same effect if it is carried out twice within its timeout."""
     takes_timeout: bool = True
     """Whether the route has the parameter `timeout`."""
     reads_only: bool = False
@@ -158,11 +156,36 @@ class Request:
     def is_write(self) -> bool:
         return "touch" in self.params or (self.method != "GET" and not self.reads_only)
 
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether the client may send the request again after an unknown outcome.
+
+        The first attempt may still run after later writes, and must not undo them. This holds only
+        for reads, and for increments that have an id and set no `ttl`.
+        """
+        if not self.is_write:
+            return True
+        if not self.json or "op_id" not in self.json or self.params.get("ttl") is not None:
+            return False
+        has_condition = self.headers.keys() & {"If-Match", "If-None-Match"}
+        return _only_increments(self.json) and not has_condition
+
     def again(self) -> Request:
         """The request to send if this one may have been carried out."""
         if self.json and "op_id" in self.json:
             return replace(self, json={**self.json, "again": True})
         return self
+
+
+def _only_increments(operation: Any) -> bool:
+    """Whether an operation only adds to counters, also in the fields of a map."""
+    if not isinstance(operation, Mapping):
+        # A number is short for an increment. `True` is a number too, and enables a flag.
+        return type(operation) is int
+    fields = operation.get("update")
+    if isinstance(fields, Mapping):
+        return not operation.get("remove") and all(map(_only_increments, fields.values()))
+    return "increment" in operation
 
 
 def path(*parts: str) -> str:

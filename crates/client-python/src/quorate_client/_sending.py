@@ -13,7 +13,7 @@ from typing import Any
 import httpx
 
 from . import _cluster
-from ._errors import ConditionError, NoAnswerError, ProblemError, QuorateError, problem
+from ._errors import NoAnswerError, ProblemError, QuorateError, problem
 from ._pool import Pool, Transport
 from ._requests import Request, Timeout, seconds
 
@@ -100,14 +100,10 @@ class Sender:
             limits = httpx.Timeout(left_s + SLACK_S, connect=min(left_s, CONNECT_TIMEOUT_S))
             if len(self._urls) > 1 and self._retries_left >= 1 and patience_s < left_s:
                 limits.connect = patience_s
-                if request.is_repeatable or not request.is_write:
+                if request.is_repeatable:
                     limits.read = patience_s
             try:
                 return await self._ask(pool, self._urls[node], request, left_s, limits)
-            except ConditionError:
-                # A counter refuses a number out of bounds only if it has not counted an earlier
-                # attempt. The exception is an attempt that only an unreachable node has counted.
-                raise
             except (NoAnswerError, ProblemError) as error:
                 refused = error if isinstance(error, ProblemError) else refused
                 if isinstance(error.__cause__, NOT_SENT):

@@ -42,9 +42,7 @@ impl Bucket {
 
     /// Applies an operation to a counter, set or map of any kind.
     ///
-    /// An operation that adds to a counter gets an id, by which the counter recognises it. If its
-    /// outcome is unknown, the client therefore sends it again, and it counts once. The client does
-    /// so until the request times out or the limit on retries is reached.
+    /// An operation that adds to a counter gets an id, by which the counter recognises a retry.
     pub fn change(&self, key: impl Into<String>, operation: &Operation) -> ChangeRequest {
         let change = Change {
             operations: vec![operation.encode()],

@@ -143,6 +143,29 @@ impl Operation {
         }
     }
 
+    /// Whether a delayed duplicate of an encoded operation leaves all later writes intact. This is
+    /// true for commands that only read, and for increments that have an operation id.
+    ///
+    /// The id protects only increments, because a counter subtracts duplicates when replicas merge.
+    /// An addition or an assignment in the same update would take effect again.
+    #[must_use]
+    pub fn tolerates_duplicate(encoded: &Bytes, has_id: bool) -> bool {
+        Operation::decode(encoded).is_ok_and(|operation| match operation {
+            Operation::Redis(command) => command.only_reads(),
+            other => has_id && other.only_increments(),
+        })
+    }
+
+    fn only_increments(&self) -> bool {
+        match self {
+            Operation::Increment(_) | Operation::BoundedIncrement { .. } => true,
+            Operation::Update { update, remove } => {
+                remove.is_empty() && update.values().all(Operation::only_increments)
+            }
+            _ => false,
+        }
+    }
+
     /// Whether the operation removes anything.
     fn removes(&self) -> bool {
         match self {
@@ -159,8 +182,7 @@ impl Operation {
         }
     }
 
-    /// Whether the operation adds to a counter. Only such an operation has a different effect when
-    /// it is executed twice.
+    /// Whether the operation adds to a counter.
     #[must_use]
     pub fn counts(&self) -> bool {
         match self {

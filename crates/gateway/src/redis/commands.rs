@@ -14,7 +14,7 @@ use quorate_redis::{Budget, Draft, Error, KeyCommand, Reply};
 
 use super::budget::{Memory, Padding, SMALL_REPLY_BYTES};
 use super::errors::{error_of, is_too_large, too_large_together, too_much};
-use super::store::{EXISTS, Repetition, RequestSize, Store, decoded, encoded, name_of, now_ms};
+use super::store::{EXISTS, RequestSize, Store, decoded, encoded, name_of, now_ms};
 
 /// What a command does to one key.
 #[derive(Clone)]
@@ -148,10 +148,9 @@ impl Store {
             self.key_write(key, commands.chain(exists))
         });
         let keys = keys.collect::<Result<_, _>>()?;
-        let answer = match parts.iter().all(|part| part.command.is_blind()) {
-            _ if !has_writes => self.read_together(keys, None, memory).await?,
-            true => self.write(keys, None, Repetition::Harmless, memory).await?,
-            false => self.write(keys, None, Repetition::Never, memory).await?,
+        let answer = match has_writes {
+            true => self.write(keys, None, memory).await?,
+            false => self.read_together(keys, None, memory).await?,
         };
         let answers = match answer {
             Answer::Keys(answers) if answers.len() == by_key.len() => answers,

@@ -15,7 +15,7 @@ use quorate_redis::{Budget, Command, Draft, Error, KeyCommand, Reply, shown, tag
 
 use super::budget::{Memory, Pace, Padding};
 use super::errors::{error_of, is_too_large, too_large_together, too_much};
-use super::store::{Caller, EXISTS, Repetition, RequestSize, Snapshot, random};
+use super::store::{Caller, EXISTS, RequestSize, Snapshot, random};
 
 /// So many keys are read at the same time, before a command needs them.
 pub(super) const AHEAD_MAX: usize = 16;
@@ -344,11 +344,7 @@ impl<'a> Copies<'a> {
         });
         let (keys, memory) = (keys.collect::<Result<_, Error>>()?, self.memory);
         let answer = match has_writes {
-            true => {
-                store
-                    .write(keys, self.turn, Repetition::Never, memory)
-                    .await
-            }
+            true => store.write(keys, self.turn, memory).await,
             false => store.read_together(keys, self.turn, memory).await,
         };
         match answer? {

@@ -84,7 +84,7 @@ fn error_of_quorum(missed: &QuorumTimeout, is_write: bool) -> Error {
     };
     let why = format!(
         "the outcome is unknown: {answered} of {needed} replicas have confirmed the write, and \
-         {what}. Read the key before you repeat the command"
+         {what}. The write may still take effect later"
     );
     Error::Unconfirmed(why.into())
 }

@@ -70,14 +70,6 @@ pub(super) struct Snapshot {
     pub(super) bytes: usize,
 }
 
-/// Whether a write is sent again if its outcome is unknown.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Repetition {
-    Never,
-    /// The effect and the reply are the same if the write is made twice.
-    Harmless,
-}
-
 /// Counts the commands of a request, which must stay within the limits of the store.
 #[derive(Clone, Copy, Default)]
 pub(super) struct RequestSize {
@@ -357,13 +349,7 @@ impl Store {
     ) -> Result<Answer, Error> {
         self.caller.check_reads()?;
         let backend = self.caller.backend.with_sender(None);
-        let (options, request) = write_of(keys, turn);
-        let send = || Store::call_with_room(&backend, options, memory, &request);
-        match send().await? {
-            // Another replica takes over.
-            answer if is_lost(&answer) => send().await,
-            answer => Ok(answer),
-        }
+        Store::send_write(&backend, &write_of(keys, turn), memory).await
     }
 
     /// Sends a write, and creates the bucket first if it does not exist.
@@ -371,49 +357,49 @@ impl Store {
         &self,
         keys: Vec<KeyWrite>,
         turn: Option<u32>,
-        repetition: Repetition,
         memory: &Memory,
     ) -> Result<Answer, Error> {
-        let (backend, (options, request)) = (&self.caller.backend, write_of(keys, turn));
-        let (until, mut lost) = (Instant::now() + BUCKET_MAX, None);
-        let answer = loop {
-            let answer = match self.create_bucket().await {
-                Ok(()) => Store::call_with_room(backend, options, memory, &request).await,
-                Err(error) => Err(error),
-            };
-            let pause = match answer {
-                _ if Instant::now() > until => break answer,
-                // The first replica was lost while it made the write. Another one takes over.
-                Ok(answer) if repetition == Repetition::Harmless && is_lost(&answer) => {
-                    lost = Some(answer);
-                    REPEAT_PAUSE
-                }
-                // The coordinator does not know a new bucket yet, or the bucket was dropped.
-                Ok(Answer::Refused(Refusal::NotFound(_))) => {
-                    self.forget_bucket();
-                    BUCKET_PAUSE
-                }
-                answer => break answer,
-            };
-            tokio::time::sleep(pause).await;
-        };
-        // If the last attempt has failed, the outcome of an earlier one is still unknown.
-        match lost {
-            Some(lost) if !matches!(answer, Ok(Answer::Keys(_))) => Ok(lost),
-            _ => answer,
+        let (write, until) = (write_of(keys, turn), Instant::now() + BUCKET_MAX);
+        loop {
+            self.create_bucket().await?;
+            let answer = Store::send_write(&self.caller.backend, &write, memory).await?;
+            // The coordinator does not know a new bucket yet, or the bucket was dropped.
+            let lacks_bucket = matches!(answer, Answer::Refused(Refusal::NotFound(_)));
+            if !lacks_bucket || Instant::now() > until {
+                return Ok(answer);
+            }
+            self.forget_bucket();
+            tokio::time::sleep(BUCKET_PAUSE).await;
         }
+    }
+
+    /// Sends a write. If its coordinator is lost, the retry policy decides whether the next replica
+    /// gets the write, too.
+    async fn send_write(
+        backend: &RestrictedBackend,
+        write: &Write,
+        memory: &Memory,
+    ) -> Result<Answer, Error> {
+        let request = |write: &Write, options| {
+            let keys = write.keys.clone();
+            Request::Write(Write { keys, options })
+        };
+        let first = |options| request(write, options);
+        let answer = Store::call_with_room(backend, write.options, memory, first).await?;
+        if is_lost(&answer)
+            && let Some(retry) = write.retry(Operation::tolerates_duplicate)
+        {
+            let second = |options| request(&retry, options);
+            return Store::call_with_room(backend, retry.options, memory, second).await;
+        }
+        Ok(answer)
     }
 }
 
-/// The options of a write, and a function that builds the write from its final options.
-fn write_of(keys: Vec<KeyWrite>, turn: Option<u32>) -> (Options, impl Fn(Options) -> Request) {
+fn write_of(keys: Vec<KeyWrite>, turn: Option<u32>) -> Write {
     let options = Options {
         turn,
         ..Options::default()
     };
-    let request = move |options| {
-        let keys = keys.clone();
-        Request::Write(Write { keys, options })
-    };
-    (options, request)
+    Write { keys, options }
 }

@@ -10,6 +10,7 @@ mod creations;
 pub(super) mod expiring;
 mod redis;
 mod registers;
+mod sequences;
 mod transfers;
 pub(super) mod typed;
 mod watchers;
@@ -22,6 +23,7 @@ use self::creations::Creations;
 use self::expiring::Expiring;
 use self::redis::RedisClients;
 use self::registers::Registers;
+use self::sequences::Sequences;
 use self::transfers::Transfers;
 use self::typed::TypedClients;
 use self::watchers::Watchers;
@@ -114,6 +116,9 @@ pub(super) fn draw(
             .map(boxed),
         // Nodes keep superseded generations from level 2 on.
         Creations::draw(seed, profile.copies)
+            .filter(|_| !profile.updates)
+            .map(boxed),
+        Sequences::draw(seed)
             .filter(|_| !profile.updates)
             .map(boxed),
         Watchers::draw(seed, profile.mutant).map(boxed),

@@ -207,7 +207,7 @@ async fn carry_out(
 }
 
 impl Target {
-    /// Makes a key hold this value, or deletes it, with retries. Both are idempotent.
+    /// Makes a key hold this value, or deletes it, with retries.
     async fn write(
         &self,
         (bucket, key): (&str, &str),
@@ -237,7 +237,7 @@ impl Target {
             if error.refusal() == Some(Refusal::TooLarge) {
                 return Ok(Outcome::LeftOut(error.to_string()));
             }
-            if !retries.wait(&error).await {
+            if !retries.wait_to_write(&error, client, bucket).await {
                 let key = output::escape(key);
                 return Err(Failure::new(format!("'{key}' of '{bucket}': {error}")));
             }

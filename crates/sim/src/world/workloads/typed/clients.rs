@@ -215,7 +215,7 @@ impl TypedClients {
     pub(super) fn end(
         &mut self,
         client: usize,
-        mut request: Request,
+        request: Request,
         now: u64,
         answer: Option<Answer>,
     ) -> Option<Request> {
@@ -247,14 +247,12 @@ impl TypedClients {
         if done.outcome == Outcome::Unknown
             && done.attempts < ATTEMPTS_MAX
             && self.rng.random_bool(0.8)
-            && matches!(&done.effect, Effect::Add(name) if name.parse::<u32>().is_ok())
-            && let Request::Write(write) = &mut request
-            && let Action::Change(change) = &mut write.keys[0].action
+            && let Request::Write(write) = &request
+            && let Some(retry) = write.retry(Operation::tolerates_duplicate)
         {
-            change.again = true;
             done.attempts += 1;
             self.clients[client].busy = Some(done);
-            return Some(request);
+            return Some(Request::Write(retry));
         }
         self.done.push(done);
         None

@@ -1,0 +1,179 @@
+//! Clients that send two writes to a key of their own, one after the other. They retry by the policy
+//! of the gateway and the Rust client ([`Write::retry`]).
+//!
+//! A quarter of the seeds have this workload. If both writes were acknowledged, the key must end
+//! with the result of running them once and in order.
+
+use quorate_crdt::Operation;
+use quorate_crdt::redis::Reply;
+
+use super::redis::{command, write_to};
+use super::*;
+
+const CALLERS: u64 = 6 << CALLER_BITS;
+const BUCKET_NAME: &str = "sequences-redis";
+/// The mean time between the starts of two clients, in microseconds.
+const GAP_US: u64 = 300_000;
+const TIMEOUT_MS: u32 = 1_500;
+/// How many requests a client sends at most.
+const REQUESTS_MAX: u64 = 8;
+
+/// Two writes, a command that reads the key at rest, and its reply.
+type Script = ([&'static str; 2], &'static str, i64);
+
+const SCRIPTS: [Script; 4] = [
+    (["SET old", "SET newer"], "STRLEN", 5),
+    (["SET old", "DEL"], "EXISTS", 0),
+    (["SADD a b", "SREM a"], "SCARD", 1),
+    HELD_LOCK,
+];
+/// All primaries store the lock. So no sloppy quorum may grant it again.
+const HELD_LOCK: Script = (["SET own", "SET stolen NX"], "STRLEN", 3);
+
+struct Client {
+    script: Script,
+    /// The number of its writes that were acknowledged.
+    acknowledged: usize,
+    /// The number of its requests that have ended.
+    requests: u64,
+}
+
+pub(super) struct Sequences {
+    rng: ChaCha12Rng,
+    has_bucket: bool,
+    /// The clients by number. Each creation of the bucket takes a number, too.
+    clients: BTreeMap<usize, Client>,
+}
+
+fn key_of(number: usize) -> String {
+    format!("sequence-{number}")
+}
+
+fn caller_of(number: usize, request: u64) -> u64 {
+    CALLERS + number as u64 * REQUESTS_MAX + request
+}
+
+impl Sequences {
+    /// Creates the workload, if the seed has it.
+    pub(super) fn draw(seed: u64) -> Option<Self> {
+        let mut rng = stream(seed, 21);
+        rng.random_bool(0.25).then(|| Sequences {
+            rng,
+            has_bucket: false,
+            clients: BTreeMap::new(),
+        })
+    }
+
+    /// The first write of a client that is not acknowledged yet.
+    fn next_write(&self, world: &World, number: usize) -> Write {
+        let client = &self.clients[&number];
+        let mut options = Options::default();
+        match (client.script, client.acknowledged) {
+            (HELD_LOCK, 0) => options.pw = Some(Quorum::All),
+            (HELD_LOCK, _) => {
+                options.r = Some(Quorum::Count(1));
+                options.w = Some(Quorum::Count(1));
+                if world.profile.mutant == Some(Mutant::TrustFallbacks) {
+                    options.pr = Some(Quorum::Count(0));
+                }
+            }
+            _ => (options.pr, options.pw) = (Some(Quorum::Majority), Some(Quorum::Majority)),
+        }
+        let operation = command(client.script.0[client.acknowledged]);
+        let keys = vec![write_to(BUCKET_NAME, &key_of(number), &[operation])];
+        Write { keys, options }
+    }
+
+    fn send(&mut self, world: &mut World, caller: u64, request: Request) {
+        let node = self.rng.random_range(0..world.slots.len());
+        let patience_us = patience_us(TIMEOUT_MS);
+        world.call((node, patience_us), caller, within(TIMEOUT_MS), request);
+    }
+}
+
+impl Workload for Sequences {
+    fn callers(&self) -> u64 {
+        CALLERS
+    }
+
+    fn begin(&mut self, world: &mut World, number: usize) {
+        if world.healing {
+            return;
+        }
+        if !self.clients.contains_key(&number) {
+            let gap_us = self.rng.random_range(0..2 * GAP_US);
+            world.plan(gap_us, Happening::Begin(CALLERS, number + 1));
+        }
+        if !self.has_bucket {
+            let create = set_bucket(BUCKET_NAME, of_kind(BucketKind::Redis));
+            return self.send(world, caller_of(number, 0), create);
+        }
+        let client = self.clients.entry(number).or_insert(Client {
+            script: SCRIPTS[number % SCRIPTS.len()],
+            acknowledged: 0,
+            requests: 0,
+        });
+        if client.acknowledged < 2 && client.requests < REQUESTS_MAX {
+            let caller = caller_of(number, client.requests);
+            let write = self.next_write(world, number);
+            self.send(world, caller, Request::Write(write));
+        }
+    }
+
+    fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {
+        world.return_answer(answered.caller, answered.answer);
+    }
+
+    fn on_return(&mut self, world: &mut World, caller: u64, answer: Option<Answer>) {
+        let number = ((caller - CALLERS) / REQUESTS_MAX) as usize;
+        let outcome = answer.as_ref().map_or(Outcome::Unknown, Outcome::from);
+        let Some(client) = self.clients.get_mut(&number) else {
+            self.has_bucket |= outcome == Outcome::Ok;
+            return;
+        };
+        if caller != caller_of(number, client.requests) {
+            return; // The request has ended already.
+        }
+        client.requests += 1;
+        let pause_us = match outcome {
+            Outcome::Ok => {
+                client.acknowledged += 1;
+                // The next write is later by every clock.
+                SKEW_US
+            }
+            Outcome::Fail => GAP_US,
+            Outcome::Unknown => {
+                let write = self.next_write(world, number);
+                let may_retry = write.retry(Operation::tolerates_duplicate).is_some();
+                if !may_retry && world.profile.mutant != Some(Mutant::ResendAnyWrite) {
+                    return;
+                }
+                0
+            }
+        };
+        world.plan(pause_us, Happening::Begin(CALLERS, number));
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        let keys = self.clients.keys().map(|number| key_of(*number));
+        keys.map(|key| (BUCKET_NAME.to_owned(), key)).collect()
+    }
+
+    fn check(&mut self, world: &mut World) {
+        if world.has_lost_track() || !world.keeps_all_data() {
+            return;
+        }
+        for (number, client) in self.clients.iter().filter(|(_, c)| c.acknowledged == 2) {
+            let ((writes, read, reply), key) = (client.script, key_of(*number));
+            let answer = world.ask_and_wait(Request::Get(Get {
+                commands: Some(vec![command(read).encode()]),
+                ..Get::new(BUCKET_NAME, &key, reading(Quorum::All))
+            }));
+            if answer != Some(KeyAnswer::Replies(Reply::encode(&[Reply::Int(reply)])).into()) {
+                let why = format!("key {key}: after {writes:?}, {read} gave {answer:?}");
+                world.violations.push(why);
+            }
+            *world.accidents.entry("sequence checked").or_default() += 1;
+        }
+    }
+}
