@@ -6,7 +6,7 @@ import os
 import re
 import socket
 import subprocess
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -84,6 +84,11 @@ def test_clients_get_only_to_nodes_that_can_serve_them(authentication):
 
             nodes.kill(2)
             eventually(lambda: proxy.checks()[2] == "DOWN L4CON", 30)
+            for port in nodes.redis_ports[:2]:
+                # Until a node notices the loss, the outcome of a SET may be unknown.
+                with redis.Redis("127.0.0.1", port, password=token, retry=None) as client:
+                    with suppress(redis.ResponseError):
+                        client.set("greeting", "hello")
             assert use_new_connections() == set(nodes.redis_ports[:2])
 
             # The last node accepts connections, but has no quorum.

@@ -292,3 +292,28 @@ def test_the_put_of_an_update_gets_the_time_that_is_left(monkeypatch: pytest.Mon
     nodes = Nodes(absent, STORED)
     nodes.client.bucket("b").update_json("k", merge)
     assert [request.url.params["timeout"] for request in nodes.requests] == ["500ms", "125ms"]
+
+
+def without_primary(kind: str) -> Nodes:
+    """Nodes that reach only the fallbacks of a key."""
+    no_primary = refusal(503, needed=1, answered=0)
+    properties = httpx.Response(200, json={"kind": kind, "pr": 0})
+    absent = refusal(404, type="urn:quorate:problem:absent")
+    absent.headers["Quorate-Context"] = "none"
+    return Nodes(no_primary, no_primary, properties, absent, STORED)
+
+
+def test_an_update_without_a_primary_adds_a_sibling() -> None:
+    nodes = without_primary("register")
+    assert nodes.client.bucket("b").update_json("k", len) == 0
+    put = nodes.requests[-1]
+    assert (put.headers["Quorate-Context"], put.url.params["pr"]) == ("none", "0")
+
+
+@pytest.mark.parametrize(("kind", "merge"), [("lww", len), ("register", max)])
+def test_an_update_that_needs_the_value_fails_without_a_primary(kind: str, merge: Any) -> None:
+    nodes = without_primary(kind)
+    with pytest.raises(ProblemError) as raised:
+        nodes.client.bucket("b").update_json("k", merge)
+    assert raised.value.status == 503
+    assert {request.method for request in nodes.requests} == {"GET"}

@@ -4,7 +4,7 @@ use std::fmt;
 use std::future::IntoFuture;
 use std::time::Duration;
 
-use quorate_protocol::Condition;
+use quorate_protocol::{BucketAction, BucketKind, Condition};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
@@ -100,6 +100,9 @@ impl Bucket {
     /// - While nodes are down, partitioned or slow to answer, updates through two nodes can both
     ///   succeed. They leave siblings, which the next update merges. Two numbers cannot be merged
     ///   correctly: use a [`counter`](Bucket::counter) if every increment has to count.
+    /// - If no primary of the key is in reach, `change` gets only the values that fallbacks have,
+    ///   usually none. Its result becomes a sibling. The update fails instead in a bucket of kind
+    ///   `lww`, if `pr` is set, or if `change` gets no value and returns `None`.
     /// - A delete that comes first makes the update start again, unless the key had siblings. If a
     ///   delete and an update happen at the same time, the updated value can stay. Store a value
     ///   such as `ended` instead of deleting if that matters.
@@ -116,6 +119,7 @@ impl Bucket {
     ) -> UpdateJsonRequest<'a, T, R> {
         let key = key.into();
         UpdateJsonRequest {
+            bucket: self.clone(),
             get: self.get(&key),
             put: self.put(key, ""),
             change: Box::new(change),
@@ -223,6 +227,7 @@ impl<'a, T: DeserializeOwned + 'a> IntoFuture for GetJsonRequest<'a, T> {
 /// the future is dropped before it is ready, the last result of the closure may be stored or not.
 #[must_use = "a request is sent when it is awaited"]
 pub struct UpdateJsonRequest<'a, T, R = T> {
+    bucket: Bucket,
     get: GetRequest,
     put: PutRequest,
     change: Box<dyn FnMut(Vec<T>) -> R + Send + 'a>,
@@ -270,8 +275,19 @@ impl<T, R> UpdateJsonRequest<'_, T, R> {
 
 impl<T: Serialize + DeserializeOwned, R: Updated<T>> UpdateJsonRequest<'_, T, R> {
     async fn run(mut self) -> Result<R, Error> {
-        self.put = self.put.read_quorums_of(self.get.request());
         let deadline = deadline(self.timeout);
+        match self.update(deadline, None).await {
+            Err(error) if may_use_fallbacks(&self.bucket, &self.get, &error).await => {
+                self.get = self.get.pr(0);
+                self.update(deadline, Some(error)).await
+            }
+            result => result,
+        }
+    }
+
+    /// Reads and writes until no other write comes first. `no_primary` is the error of an earlier
+    /// attempt that found no primary.
+    async fn update(&mut self, deadline: Instant, no_primary: Option<Error>) -> Result<R, Error> {
         let left = || deadline.saturating_duration_since(Instant::now());
         let mut pause = PAUSE_FIRST;
         loop {
@@ -286,10 +302,13 @@ impl<T: Serialize + DeserializeOwned, R: Updated<T>> UpdateJsonRequest<'_, T, R>
             };
             let changed = (self.change)(siblings);
             let Some(value) = changed.value() else {
-                return Ok(changed);
+                // The program must not take an unknown value for an absent one.
+                return no_primary
+                    .filter(|_| found.is_none())
+                    .map_or(Ok(changed), Err);
             };
             let put = self.put.clone().json(value).timeout(left());
-            let put = put.condition(condition);
+            let put = put.read_quorums_of(self.get.request()).condition(condition);
             match put.context(found.map(|found| found.context)).await {
                 Ok(_) => return Ok(changed),
                 Err(error) if error.refusal() == Some(Refusal::ConditionFailed) => {}
@@ -305,6 +324,22 @@ impl<T: Serialize + DeserializeOwned, R: Updated<T>> UpdateJsonRequest<'_, T, R>
             pause = (2 * pause).min(PAUSE_MAX);
         }
     }
+}
+
+/// Whether an update goes on with fallbacks alone after this error. In a bucket of kind `lww`, its
+/// result would replace the value that it could not read.
+async fn may_use_fallbacks(bucket: &Bucket, get: &GetRequest, error: &Error) -> bool {
+    use quorate_protocol::Refusal::Unavailable;
+
+    let lacks_primary = matches!(
+        crate::internal::refusal(error),
+        Some(Unavailable { answered: 0, .. })
+    );
+    if !lacks_primary || get.request().options.pr.is_some() {
+        return false;
+    }
+    let shown = bucket.manage(BucketAction::Show).await;
+    shown.is_ok_and(|shown| shown.kind == BucketKind::Register.name() && shown.pr == "0")
 }
 
 impl<T, R> fmt::Debug for UpdateJsonRequest<'_, T, R> {

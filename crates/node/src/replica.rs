@@ -10,6 +10,7 @@
 pub(crate) mod bucket_purge;
 pub(crate) mod change;
 pub(crate) mod condition;
+mod confirmed;
 pub(crate) mod corruption;
 pub(crate) mod disk_order;
 pub(crate) mod dot_generator;
@@ -107,6 +108,8 @@ pub(crate) struct Written {
     pub(crate) overwritten: Vec<Sibling>,
     /// The record afterwards.
     pub(crate) record: Record,
+    /// Whether the answer may show the record. The copy of an incomplete vnode alone is not enough.
+    pub(crate) may_show: bool,
     /// The encoded replies to the Redis commands of the write. Empty if it has none.
     pub(crate) replies: Bytes,
 }
@@ -144,6 +147,7 @@ impl Written {
             stored,
             overwritten: change.overwritten,
             record,
+            may_show: true,
             replies: match change.replies.is_empty() {
                 true => Bytes::new(),
                 false => Reply::encode(&change.replies),
@@ -465,11 +469,17 @@ impl<W> Replica<W> {
         for ((key, change), known) in write.keys.iter().zip(made).zip(known) {
             let at = (write.vnode, key.bucket, &key.key[..]);
             let merged = self.merge_record(at, known, &change.record, source, &mut changes)?;
-            let shown = match self.ignores_own_values(write.vnode, key) {
-                true => change.record.clone(),
-                false => merged.record,
+            let is_readable = self.is_readable(write.vnode);
+            let shown = match key.read.as_ref().filter(|_| !is_readable) {
+                Some(read) => {
+                    self.confirmed_for_answer(write.vnode, read, &merged.record, &change.record)
+                }
+                None => merged.record,
             };
-            written.push(Written::new(key, change, shown));
+            written.push(Written {
+                may_show: is_readable || key.read.is_some(),
+                ..Written::new(key, change, shown)
+            });
         }
         Ok((self.commit_merged(write.vnode, changes, source), written))
     }

@@ -183,7 +183,8 @@ pub struct Options {
     pub r: Option<Quorum>,
     /// The number of replicas that must accept a write.
     pub w: Option<Quorum>,
-    /// The number of primaries that must be among the replicas that answer a read.
+    /// The number of primaries that must be among the replicas that answer a read. See also
+    /// [`Options::needs_primary`].
     pub pr: Option<Quorum>,
     /// The number of primaries that must be among the replicas that accept a write.
     pub pw: Option<Quorum>,
@@ -208,6 +209,15 @@ pub struct Options {
     /// answer needs more, the request is refused with [`TooLarge`](crate::Refusal::TooLarge), which
     /// says how much. `None` for no limit.
     pub answer_bytes_max: Option<u32>,
+}
+
+impl Options {
+    /// Whether a primary must answer before a key counts as absent, and before a write that depends
+    /// on the value. Only an explicit `pr=0` accepts the hints of fallbacks alone (decision 50).
+    #[must_use]
+    pub fn needs_primary(&self) -> bool {
+        self.pr != Some(Quorum::Count(0))
+    }
 }
 
 /// The condition of a conditional write.

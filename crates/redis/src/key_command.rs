@@ -3,6 +3,7 @@
 use bytes::{Bytes, BytesMut};
 
 use crate::commands::keys::{IF_VERSION, RESTORE, VERSION};
+use crate::commands::sorted_sets::has_condition;
 use crate::table::OnValue;
 use crate::{Command, Effect, Join, RedisValue, Run, number};
 
@@ -178,6 +179,28 @@ impl KeyCommand {
     #[must_use]
     pub fn counts(&self) -> bool {
         matches!(self.command.effect, Effect::Counts)
+    }
+
+    /// Whether these commands must know the present value of their key. Conditions, removals and
+    /// reads must. Increments and additions need not, because they merge with the value later.
+    /// Their replies count only the part of the value that is known.
+    pub fn need_value<'a>(commands: impl IntoIterator<Item = &'a KeyCommand>) -> bool {
+        let mut has_added = false;
+        // The value is known after a command that replaces it.
+        for command in commands.into_iter().take_while(|one| !one.is_blind()) {
+            let is_unconditional = match command.command.name {
+                "hset" | "hmset" | "sadd" | "lpush" | "rpush" => true,
+                "zadd" => !has_condition(&command.arguments),
+                // Rate limiters and session stores send an expiry with each addition.
+                "expire" | "pexpire" | "expireat" | "pexpireat" => has_added,
+                _ => command.counts(),
+            };
+            if !is_unconditional {
+                return true;
+            }
+            has_added = true;
+        }
+        false
     }
 
     /// Whether the effect and the reply are the same whatever the key has.

@@ -280,3 +280,51 @@ async fn the_merged_value_contains_each_update_once() -> Result<(), Error> {
     assert_eq!(counts, (0..WRITERS).map(|writer| (writer, EACH)).collect());
     Ok(())
 }
+
+#[tokio::test]
+async fn an_update_without_a_primary_adds_a_sibling_or_fails() -> Result<(), Error> {
+    for kind in [Kind::Register, Kind::Lww] {
+        let cluster = Cluster::start(5);
+        let bucket = cluster.client().bucket("b").kind(kind).ensure().await?;
+        let keys: Vec<String> = (0..100).map(|number| format!("key-{number}")).collect();
+        for key in &keys {
+            bucket.put_json(key, &[1]).w(Quorum::All).await?;
+        }
+        (3..=5).for_each(|node| cluster.stop(node));
+        let mut unreadable = None;
+        for key in &keys {
+            match bucket.get(key).await {
+                Ok(found) => assert_eq!(texts(found), ["[1]"]),
+                Err(_) => unreadable = Some(key),
+            }
+        }
+        let key = unreadable.expect("all primaries of some key are stopped");
+
+        let if_present = bucket.update_json(key, |mut all: Vec<Vec<u8>>| all.pop());
+        assert_eq!(
+            if_present.await.unwrap_err().refusal(),
+            Some(Refusal::Unavailable)
+        );
+        for item in [2, 3] {
+            let append = |all: Vec<Vec<u8>>| [all.concat(), vec![item]].concat();
+            let updated = bucket.update_json(key, append).await;
+            assert_eq!(updated.is_ok(), kind == Kind::Register, "{updated:?}");
+        }
+        cluster.restart(3);
+        cluster.restart(4);
+        let expected: &[&str] = match kind {
+            Kind::Register => &["[1]", "[2,3]"],
+            _ => &["[1]"],
+        };
+        let began = Instant::now();
+        while !bucket
+            .get(key)
+            .await
+            .is_ok_and(|found| texts(found) == expected)
+        {
+            assert!(began.elapsed() < Duration::from_secs(60));
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+    Ok(())
+}

@@ -26,6 +26,7 @@ from ._errors import (
     NoAnswerError,
     QuorateError,
     SiblingsError,
+    lacks_primary,
     problem,
 )
 from ._pool import REQUESTS_MAX, Pool, http_options
@@ -241,7 +242,9 @@ class AsyncBucket:
         """Like `put`, for anything that JSON can express."""
         return await self._put(key, _values.encode_json(value), options)
 
-    async def _put(self, key: str, value: tuple[bytes, str], options: PutOptions) -> str:
+    async def _put(
+        self, key: str, value: tuple[bytes, str], options: PutOptions, **parts: Any
+    ) -> str:
         data, content_type = value
         params: dict[str, Any] = {**options}
         headers = {
@@ -249,7 +252,7 @@ class AsyncBucket:
             **_values.encode_meta(params.pop("meta", {})),
             **_preconditions(params),
         }
-        answer = await self._send("PUT", "keys", key, params, headers=headers, content=data)
+        answer = await self._send("PUT", "keys", key, params, headers=headers, content=data, **parts)
         return answer.headers["quorate-context"]
 
     async def update_json(
@@ -271,13 +274,45 @@ class AsyncBucket:
 
         `ttl` is that of the result. The default is that of the bucket, not that of the old values.
         With `ttl_if_new` instead, the result expires when the old value would have.
+
+        If no primary of the key is in reach, `merge` gets only the values that fallbacks have,
+        usually none. Its result becomes a sibling. The update fails instead in a bucket of kind
+        `lww`, if `pr` is set, or if `merge` gets no value and raises an exception.
         """
         deadline = self._client._sender.deadline(options)
+        given = {**options, "ttl": ttl, "ttl_if_new": ttl_if_new}
+        try:
+            return await self._update(key, merge, given, deadline)
+        except QuorateError as error:
+            if not lacks_primary(error) or options.get("pr") is not None:
+                raise
+            properties = await self.properties()
+            if (properties["kind"], properties["pr"]) != ("register", 0):
+                raise
+            no_primary = error
+
+        def merge_hints(values: list[Any]) -> T:
+            try:
+                return merge(values)
+            except Exception as error:
+                if values:
+                    raise
+                # The program must not take an unknown value for an absent one.
+                raise no_primary from error
+
+        return await self._update(key, merge_hints, {**given, "pr": 0}, deadline)
+
+    async def _update(
+        self, key: str, merge: Callable[[list[Any]], T], options: dict[str, Any], deadline: float
+    ) -> T:
+        """Reads and writes until no other write comes first."""
+        waits = options.get("pr") is not None
         reads: Any = {name: options[name] for name in ("r", "pr", "sloppy") if name in options}
         pause_max = UPDATE_PAUSE_FIRST_S
         while True:
             reads["timeout"] = _left(deadline)
-            found = await self.get(key, **reads)
+            answer = await self._send("GET", "keys", key, reads, waits_for_primary=waits)
+            found = _values.found(key, answer)
             merged = merge([_values.decode_json(key, value) for value in found.siblings])
             if merged is None:
                 raise TypeError(
@@ -285,7 +320,6 @@ class AsyncBucket:
                     "the new value"
                 )
             changes: Any = {**options, "context": found.context}
-            changes |= {"ttl": ttl, "ttl_if_new": ttl_if_new}
             # HTTP has no condition for siblings. If another write comes first, it becomes a sibling
             # of the merged value, and the next update merges the two.
             if not found:
@@ -294,7 +328,7 @@ class AsyncBucket:
                 changes["if_match"] = found.siblings[0].dot
             changes["timeout"] = _left(deadline)
             try:
-                await self.put_json(key, merged, **changes)
+                await self._put(key, _values.encode_json(merged), changes, waits_for_primary=waits)
                 return merged
             except ConditionError as error:
                 pause = random.uniform(0, pause_max)

@@ -88,6 +88,13 @@ class BatchError(QuorateError):
         self.is_retryable = all(error.is_retryable for error in errors.values())
 
 
+def lacks_primary(error: QuorateError | None) -> bool:
+    """Whether a node has refused a request because no primary of its key has answered."""
+    if not isinstance(error, ProblemError):
+        return False
+    return error.status == 503 and error.document.get("answered") == 0
+
+
 def problem(document: Mapping[str, Any], is_write: bool) -> ProblemError:
     """The error for a problem document."""
     kind = ConditionError if document["status"] == 412 else ProblemError

@@ -140,6 +140,8 @@ class Request:
     headers: Mapping[str, str] = field(default_factory=dict)
     content: bytes | None = None
     json: dict[str, Any] | None = None
+    waits_for_primary: bool = True
+    """Whether to retry until the timeout if no node reaches a primary of the key."""
     takes_timeout: bool = True
     """Whether the route has the parameter `timeout`."""
     reads_only: bool = False

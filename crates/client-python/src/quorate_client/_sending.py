@@ -13,7 +13,7 @@ from typing import Any
 import httpx
 
 from . import _cluster
-from ._errors import NoAnswerError, ProblemError, QuorateError, problem
+from ._errors import NoAnswerError, ProblemError, QuorateError, lacks_primary, problem
 from ._pool import Pool, Transport
 from ._requests import Request, Timeout, seconds
 
@@ -93,8 +93,10 @@ class Sender:
         refused: ProblemError | None = None
         # The nodes to which the last connection failed.
         unreachable: set[int] = set()
+        attempts = 0
         while True:
             node = self._node
+            attempts += 1
             # The pause before a retry may end after the deadline.
             left_s = max(deadline - time.monotonic(), 0.001)
             limits = httpx.Timeout(left_s + SLACK_S, connect=min(left_s, CONNECT_TIMEOUT_S))
@@ -121,7 +123,9 @@ class Sender:
                 pause = random.uniform(0, pause_max)
                 is_safe = unknown is None or request.is_repeatable
                 has_time = time.monotonic() + pause < deadline
-                if not (is_safe and has_time and self._retries_left >= 1):
+                has_no_primary = attempts >= len(self._urls) and lacks_primary(refused)
+                may_wait = has_time and (request.waits_for_primary or not has_no_primary)
+                if not (is_safe and may_wait and self._retries_left >= 1):
                     raise unknown or refused or error
             if unknown:
                 request = request.again()

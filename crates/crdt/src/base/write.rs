@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use quorate_causal::{DecodeError, DotRange, DotView, Record, Sibling};
-use quorate_redis::Reply;
+use quorate_redis::{KeyCommand, Reply};
 use thiserror::Error;
 
 use crate::base::deadline::NewDeadline;
@@ -301,6 +301,24 @@ impl Write {
             Action::Change(change) => {
                 let mut operations = change.operations.iter();
                 operations.any(|operation| operation.needs_read(self.seen.is_some()))
+            }
+            Action::Expire(_) => true,
+        }
+    }
+
+    /// Whether the write has the wrong effect if its coordinator does not know the present value.
+    /// Puts, increments and additions have not, because they merge with the value later.
+    #[must_use]
+    pub fn needs_value(&self) -> bool {
+        match &self.action {
+            Action::Put(_) => false,
+            Action::Delete => self.seen.is_none(),
+            Action::Change(change) => {
+                let commands = change.operations.iter().filter_map(|one| match one {
+                    Operation::Redis(command) => Some(command),
+                    _ => None,
+                });
+                self.needs_read() || KeyCommand::need_value(commands)
             }
             Action::Expire(_) => true,
         }

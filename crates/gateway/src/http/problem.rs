@@ -284,8 +284,9 @@ impl From<Refusal> for Problem {
 
 impl From<QuorumTimeout> for Problem {
     fn from(timeout: QuorumTimeout) -> Self {
-        let advice = "Read the key to find out. It is safe to repeat a put with the same context, \
-                      though the first may remain as a sibling.";
+        let advice = "It may still take effect later. In a bucket of kind register, it is safe to \
+                      repeat a put with the same context, though the first may remain as a \
+                      sibling.";
         Problem::quorum_timeout(timeout, advice)
     }
 }

@@ -95,6 +95,31 @@ async fn clients_need_a_token_with_the_right_role() {
 }
 
 #[tokio::test]
+async fn a_set_with_an_unknown_outcome_is_not_sent_again() {
+    use quorate_gateway::Backend as _;
+    use quorate_protocol::{Answer, BucketAction, BucketRequest, Header, QuorumTimeout};
+
+    let port = Port::start(false).await;
+    let (bucket, action) = ("redis-0".to_owned(), BucketAction::Show);
+    let show = Request::Bucket(BucketRequest { bucket, action });
+    let Answer::Bucket(mut bucket) = port.store.call(Header::default(), show).await else {
+        panic!("the store shows every bucket");
+    };
+    (bucket.created, bucket.kind) = (true, "redis".to_owned());
+    port.store.script(Answer::Bucket(bucket));
+    let lost = Answer::QuorumTimeout(QuorumTimeout::unanswered(false, true));
+    port.store.script_after(2, lost);
+
+    let replies = port.ask("SET k old\r\nQUIT\r\n").await;
+    assert!(
+        replies.starts_with("-ERR the outcome is unknown"),
+        "{replies}"
+    );
+    let calls = port.store.calls();
+    assert_eq!(calls.iter().filter(|(_, sent)| sent.is_write()).count(), 1);
+}
+
+#[tokio::test]
 async fn strangers_cannot_send_much() {
     let port = Port::start(true).await;
     let replies = port.ask("*2\r\n$4\r\nAUTH\r\n$1000000\r\n").await;

@@ -198,6 +198,11 @@ impl NodeContext {
         })
     }
 
+    /// The refusal of a request that needs the value of a key, if no complete primary has answered.
+    pub(crate) fn no_primary(&self, target: &Target) -> Refusal {
+        self.no_replica_in_reach(self.primaries(target.vnode).into_iter())
+    }
+
     /// The regions in which some of these replicas have not answered. `replicas` says for each
     /// replica whether it has. Empty if the cluster has only one region.
     pub(crate) fn by_region(&self, replicas: &SmallMap<NodeId, bool>) -> Vec<RegionReplicas> {

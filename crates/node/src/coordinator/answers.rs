@@ -65,6 +65,13 @@ impl Coordinator {
         record: &Record,
         now_ms: u64,
     ) -> Result<KeyAnswer, Refusal> {
+        if !read.has_primary() && read.needed.options.needs_primary() {
+            // A fallback without a hint knows nothing about the key.
+            let has_value = read.target.policy.rules().has_value(record, now_ms);
+            if !has_value.map_err(corrupt)? {
+                return Err(cx.no_primary(&read.target));
+            }
+        }
         let bytes_max = read.needed.options.answer_bytes_max;
         if let Purpose::Commands(commands) = &read.purpose {
             let (rules, limits) = (read.target.policy.rules(), &cx.config.limits);

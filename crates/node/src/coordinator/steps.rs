@@ -198,7 +198,11 @@ impl Coordinator {
             let read = KeyRead {
                 of,
                 read: id,
-                found: Ok(Found { record, are_equal }),
+                found: Ok(Found {
+                    record,
+                    are_equal,
+                    has_primary: read.has_primary(),
+                }),
                 log: accepted.explain_log,
             };
             return self.end_subrequest(cx, Subrequest::KeyRead(read));

@@ -29,6 +29,8 @@ pub(crate) struct KeyPlan {
     pub(crate) write: quorate_crdt::Write,
     /// What a read quorum has returned, if it was asked first.
     pub(crate) read: Option<Record>,
+    /// Whether the write is refused unless a complete primary supplies the present value.
+    pub(crate) needs_primary: bool,
     /// What must be true for the key. This replica checks it in the same step in which it makes the
     /// write. So of several conditional writes with the same coordinator, only one succeeds.
     pub(crate) condition: Option<Condition>,
@@ -97,17 +99,7 @@ impl<W> Replica<W> {
         Ok(changes)
     }
 
-    /// Whether a write ignores this replica's record, and uses only the result of its read. This is
-    /// true for a new deadline of whole values, if the replica may have lost state. Its record may
-    /// then have values that were deleted long ago, and the answer would show them.
-    pub(crate) fn ignores_own_values(&self, vnode: VnodeId, plan: &KeyPlan) -> bool {
-        let is_expire = matches!(plan.write.action, quorate_crdt::Action::Expire(_));
-        is_expire
-            && !plan.rules.properties().has_items
-            && !(self.is_complete(vnode) && self.answers_reads())
-    }
-
-    fn generator(&mut self, vnode: VnodeId) -> &mut DotGenerator {
+    pub(super) fn generator(&mut self, vnode: VnodeId) -> &mut DotGenerator {
         let dots = self.dots_mut(vnode).expect("the vnode was just loaded");
         dots.seen_and_generator().1
     }
@@ -123,13 +115,17 @@ impl<W> Replica<W> {
         let now_ms = self.wall_clock.now_ms;
         let (no_record, no_dots) = (Record::new(), DotSet::new());
         let read = plan.read.as_ref().unwrap_or(&no_record);
-        plan.check_condition(record, write.session.as_deref(), now_ms)?;
+        let confirmed = match role == Role::Replica && !self.is_readable(write.vnode) {
+            true => self.confirmed_for_write(write.vnode, plan, record)?,
+            false => Cow::Borrowed(record),
+        };
+        plan.check_condition(&confirmed, write.session.as_deref(), now_ms)?;
         let kind = plan.rules.properties();
         if kind.builds_on_read(&plan.write.action) {
             self.refuse_late(write.vnode, plan, role, (record, read))?;
         }
-        let record = match role == Role::Replica && self.ignores_own_values(write.vnode, plan) {
-            true => &no_record,
+        let record = match plan.builds_on_confirmed() {
+            true => &*confirmed,
             false => record,
         };
         // A full disk accepts marks, so clients could fill its reserve with those of absent keys.

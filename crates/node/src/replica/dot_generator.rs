@@ -92,6 +92,11 @@ impl DotGenerator {
         self.has_old_total |= self.counted_as == Some(Role::Fallback);
     }
 
+    /// Whether a dot has this actor id. The vnode has then created it since its start.
+    pub(crate) fn has_created(&self, dot: Dot) -> bool {
+        self.actor == Some(dot.actor)
+    }
+
     /// Whether a record contains a dot with this actor id that the vnode never created.
     pub(crate) fn has_uncreated_dot(&self, record: &Record) -> bool {
         let Some(actor) = self.actor else {

@@ -88,6 +88,11 @@ impl<W> Replica<W> {
         Ok(self.is_verified() && self.is_complete(vnode))
     }
 
+    /// Whether the records of the vnode count for a quorum read.
+    pub(crate) fn is_readable(&self, vnode: VnodeId) -> bool {
+        self.is_complete(vnode) && self.answers_reads()
+    }
+
     /// Whether the vnode has all the data that it should have (see `context::completeness`), and
     /// its clock can be read.
     pub(crate) fn is_complete(&self, vnode: VnodeId) -> bool {

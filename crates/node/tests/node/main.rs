@@ -66,3 +66,4 @@ mod ttl_hints;
 mod typed;
 mod typed_deadlines;
 mod warming;
+mod without_primary;

@@ -206,6 +206,17 @@ struct AddOptions {
     incr: bool,
 }
 
+/// Whether the arguments of a `ZADD` have `NX`, `XX`, `GT` or `LT`.
+pub(crate) fn has_condition(arguments: &[Bytes]) -> bool {
+    let is_condition = |one: &Bytes| {
+        [b"nx", b"xx", b"gt", b"lt"]
+            .iter()
+            .any(|name| one.eq_ignore_ascii_case(*name))
+    };
+    let is_option = |one: &&Bytes| one.iter().all(u8::is_ascii_alphabetic);
+    arguments.iter().take_while(is_option).any(is_condition)
+}
+
 impl AddOptions {
     /// Returns the options, and the scores and names that follow them.
     fn read(mut arguments: Arguments<'_>, incr: bool) -> Result<(Self, Vec<Member<'_>>), Error> {

@@ -19,6 +19,7 @@ use crate::coordinator::write::plan::Exclusive;
 /// - An exclusive write goes to the first node of the preference list that is up. All nodes choose
 ///   the same one, so that it can detect conflicts. In a bucket with `local_conditions`, all nodes
 ///   of a region do. A node that is about to stop, or whose disk hangs, comes last.
+/// - While its vnode is incomplete, this node is the last choice for writes that return the value.
 /// - While its disk hangs, this node is the last choice for all requests.
 /// - This node is the last choice for writes that it would refuse, because its disk is nearly full
 ///   or too slow, or because its clock is wrong. But it passes on only the exclusive writes that it
@@ -50,7 +51,9 @@ pub(crate) fn candidates(
         return nodes;
     }
     let lacks_room = request.is_write() && cx.replica.check_room().is_err();
-    if is_replica && !lacks_room && !cx.has_withdrawn(me) {
+    let returns_body = request.options().is_some_and(|options| options.return_body);
+    let lacks_values = returns_body && !cx.replica.is_readable(target.vnode);
+    if is_replica && !lacks_room && !lacks_values && !cx.has_withdrawn(me) {
         return vec![me];
     }
     let kind = match request.is_write() {

@@ -351,6 +351,12 @@ impl ReadState {
             .filter(|(node, _)| !self.fallbacks.has(*node))
     }
 
+    /// Whether a primary has answered. An incomplete vnode refuses all reads, so it never counts.
+    pub(crate) fn has_primary(&self) -> bool {
+        let mut heard = self.heard.iter();
+        heard.any(|(node, heard)| !matches!(heard, Heard::Lost) && !self.fallbacks.has(*node))
+    }
+
     /// Notes that a replica is asked, and returns the message for it.
     fn ask(&mut self, now: Time, node: NodeId, digest_only: bool) -> Ask {
         let repeats = self.asked.get(&node).map_or(0, |asked| asked.repeats);

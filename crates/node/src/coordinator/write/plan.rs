@@ -127,6 +127,7 @@ impl PlannedKey {
     pub(crate) fn new(
         cx: &mut NodeContext,
         target: Target,
+        options: &Options,
         session: Option<&Session>,
         asked: KeyWrite,
         operations: Vec<Operation>,
@@ -184,8 +185,15 @@ impl PlannedKey {
                 overwrites && condition.is_none() && cx.may_be_behind(target.vnode),
             ),
         };
-        let first_read = if condition_reads || write.needs_read() || (depends_on_value && is_behind)
-        {
+        // A kind with commands ignores the context of a delete.
+        let deletes_all = kind.has_commands && write.action == quorate_crdt::Action::Delete;
+        let needs_value = condition.is_some() || write.needs_value() || deletes_all;
+        let has_own_copy = cx.is_replica(target.vnode) && cx.replica.is_readable(target.vnode);
+        let must_read = condition_reads
+            || write.needs_read()
+            || (depends_on_value && is_behind)
+            || ((depends_on_value || needs_value) && !has_own_copy);
+        let first_read = if must_read {
             FirstRead::Needed
         } else if is_behind {
             // Without a read, the write may lose to an earlier one that it does not know.
@@ -203,6 +211,7 @@ impl PlannedKey {
                 rules,
                 write,
                 read: None,
+                needs_primary: needs_value && options.needs_primary(),
                 condition,
                 max_siblings: target.policy.max_siblings,
                 has_several_regions,
@@ -271,7 +280,8 @@ impl Coordinator {
                 false => cx.target(&asked.bucket, &asked.key),
             };
             let (bucket, key) = (target.bucket.clone(), asked.key.clone());
-            let planned = PlannedKey::new(cx, target, session.as_deref(), asked, operations);
+            let (options, session) = (&write.options, session.as_deref());
+            let planned = PlannedKey::new(cx, target, options, session, asked, operations);
             keys.push(planned.map_err(|refusal| match is_one {
                 true => refusal,
                 false => refusal.of_key(&bucket, &key),

@@ -63,6 +63,8 @@ pub(crate) struct Found {
     pub(crate) record: Record,
     /// Whether all replicas that were asked had the same values.
     pub(crate) are_equal: bool,
+    /// Whether a primary has answered, and not only fallbacks.
+    pub(crate) has_primary: bool,
 }
 
 impl PrepareState {
@@ -201,7 +203,13 @@ impl Coordinator {
         };
         let key = &mut state.writing.keys[at];
         match found {
-            Ok(Found { record, are_equal }) => {
+            Ok(found) if key.plan.needs_primary && !found.has_primary => {
+                let refusal = cx.no_primary(&key.target);
+                return self.finish(cx, id, Answer::Refused(refusal));
+            }
+            Ok(Found {
+                record, are_equal, ..
+            }) => {
                 let limit = cx.config.limits.siblings_bytes_max;
                 if let Err(refusal) = state.found.add(&record, limit) {
                     return self.finish(cx, id, Answer::Refused(refusal));

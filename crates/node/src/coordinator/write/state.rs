@@ -288,7 +288,7 @@ impl WriteState {
     pub(crate) fn mark_written(&mut self, written: Vec<Written>, now_ms: u64) {
         self.written_ms = now_ms;
         for (key, written) in self.keys.iter_mut().zip(written) {
-            let shows_record = self.terms.return_body || key.is_expire;
+            let shows_record = (self.terms.return_body || key.is_expire) && written.may_show;
             key.made = Some(MadeChange {
                 delta: written.delta,
                 stored: written.stored,

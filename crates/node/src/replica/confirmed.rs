@@ -1,0 +1,93 @@
+//! Writes that an incomplete vnode coordinates (decision 50).
+//!
+//! After a rollback, a record may have values that were deleted long ago. So conditions and replies
+//! use only its *confirmed* values: those that the quorum read before the write has found, and those
+//! that the vnode has written since its start.
+
+use std::borrow::Cow;
+
+use quorate_causal::{DotSet, Record, Sibling};
+use quorate_crdt::{Action, Operation};
+use quorate_protocol::{Refusal, VnodeId};
+
+use crate::replica::Replica;
+use crate::replica::change::KeyPlan;
+
+impl KeyPlan {
+    /// Whether the change is computed from confirmed values, because its result reaches the client.
+    /// All other changes use the whole record, so that they also replace unconfirmed values.
+    pub(super) fn builds_on_confirmed(&self) -> bool {
+        match &self.write.action {
+            Action::Expire(_) => true,
+            Action::Change(change) => !change.operations.iter().all(Operation::is_blind),
+            Action::Put(_) | Action::Delete => false,
+        }
+    }
+
+    /// Whether an unconfirmed value could change the outcome of the write. A delete, and a new
+    /// expiry of whole values, concern only the values that their read has found.
+    fn depends_on_all_values(&self) -> bool {
+        self.condition.is_some()
+            || match self.write.action {
+                Action::Change(_) => true,
+                Action::Expire(_) => self.rules.properties().has_items,
+                Action::Put(_) | Action::Delete => false,
+            }
+    }
+}
+
+impl<W> Replica<W> {
+    /// The confirmed part of a record, before a write. The vnode must be loaded.
+    ///
+    /// # Errors
+    /// If the write depends on an unconfirmed value. That value may be deleted, or it may be an
+    /// acknowledged write that a sloppy read has missed.
+    pub(super) fn confirmed_for_write<'a>(
+        &mut self,
+        vnode: VnodeId,
+        plan: &KeyPlan,
+        own: &'a Record,
+    ) -> Result<Cow<'a, Record>, Refusal> {
+        let confirmed = self.confirmed(vnode, plan.read.as_ref().unwrap_or(&Record::new()), own);
+        let is_in_doubt = plan.read.is_none() || confirmed.live().len() < own.live().len();
+        if is_in_doubt && plan.needs_primary && plan.depends_on_all_values() {
+            let why = "it may have lost state, and other replicas do not confirm its values";
+            return Err(Refusal::Recovering(why.to_owned()));
+        }
+        Ok(confirmed)
+    }
+
+    /// What the answer to a write may show. `own` is the record after the write.
+    pub(super) fn confirmed_for_answer(
+        &mut self,
+        vnode: VnodeId,
+        read: &Record,
+        own: &Record,
+        change: &Record,
+    ) -> Record {
+        let mut shown = self.confirmed(vnode, read, own).into_owned();
+        shown.merge(read);
+        shown.merge(change);
+        shown
+    }
+
+    fn confirmed<'a>(&mut self, vnode: VnodeId, read: &Record, own: &'a Record) -> Cow<'a, Record> {
+        let generator = self.generator(vnode);
+        let is_confirmed = |value: &Sibling| {
+            let dot = value.range.dot;
+            generator.has_created(dot)
+                || read.find(dot).is_some()
+                || read.tombstones().contains(dot)
+        };
+        if own.live().iter().all(is_confirmed) {
+            return Cow::Borrowed(own);
+        }
+        // An unconfirmed value may have replaced a value of the read. One of the two must stay.
+        let found = read.live().iter().map(|value| value.range.dot);
+        let found: DotSet = found.filter(|dot| !generator.has_created(*dot)).collect();
+        let mut tombstones = own.tombstones().clone();
+        tombstones.subtract(&found);
+        let live = own.live().iter().filter(|value| is_confirmed(value));
+        Cow::Owned(Record::from_parts(live.cloned().collect(), tombstones))
+    }
+}

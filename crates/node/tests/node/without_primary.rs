@@ -1,0 +1,158 @@
+//! An unknown value is not an absent one. Neither fallbacks nor an incomplete vnode decide alone
+//! what a key has, and both still accept writes.
+
+use quorate_crdt::Value;
+use quorate_crdt::redis::Reply;
+use quorate_protocol::{Answer, BucketKind, Condition, Header, Lifetime, Refusal, Request};
+
+use crate::harness::*;
+
+/// Stores a write on all primaries of [`KEY`], and cuts them off. Returns a fallback.
+fn lose_primaries(c: &mut Cluster, write: Request) -> usize {
+    assert_matches!(c.call(0, write.with(w(3))), Answer::Keys(_));
+    for primary in c.primaries(KEY) {
+        c.disconnect(primary);
+    }
+    c.run_for(2 * SECOND);
+    c.fallbacks(KEY)[0]
+}
+
+fn bring_back_primaries(c: &mut Cluster) {
+    for primary in c.primaries(KEY) {
+        c.reconnect(primary);
+    }
+    c.run_a_while();
+}
+
+#[test]
+fn fallbacks_alone_do_not_report_a_key_as_absent() {
+    let mut c = Cluster::of(5);
+    let at = lose_primaries(&mut c, put(KEY, "old"));
+    assert_unavailable(&c.refused(at, get(KEY)), 1, 0);
+    assert_eq!(c.call(at, get(KEY).with(r(2).pr(0))), absent());
+
+    let context = c.store(at, put(KEY, "new")).context();
+    assert_eq!(c.read(at, get(KEY)), ["new"]);
+    c.change(at, delete(KEY).having_seen(&context));
+    assert_unavailable(&c.refused(at, get(KEY)), 1, 0);
+}
+
+#[test]
+fn fallbacks_alone_decide_no_condition_and_delete_nothing() {
+    let mut c = Cluster::of(5);
+    let at = lose_primaries(&mut c, put(KEY, "old"));
+    for has_hint in [false, true] {
+        if has_hint {
+            c.store(at, put(KEY, "new"));
+        }
+        for condition in [Condition::Absent, Condition::Present, Condition::Unchanged] {
+            let write = put(KEY, "conditional").on_condition(condition);
+            assert_unavailable(&c.refused(at, write), 1, 0);
+        }
+        assert_unavailable(&c.refused(at, delete(KEY)), 1, 0);
+        assert_unavailable(&c.refused(at, expire(Lifetime::Unlimited)), 1, 0);
+    }
+    bring_back_primaries(&mut c);
+    assert_eq!(sorted(c.read_all(KEY)), ["new", "old"]);
+}
+
+#[test]
+fn fallbacks_alone_count_but_check_no_bound() {
+    let mut c = Cluster::typed(5, BucketKind::Counter);
+    let at = lose_primaries(&mut c, increment(5));
+    c.change(at, increment(1));
+    assert_unavailable(&c.refused(at, change(&bounded(-1))), 1, 0);
+    bring_back_primaries(&mut c);
+    assert_eq!(c.value(at), Some(Value::Counter(6)));
+}
+
+#[test]
+fn fallbacks_alone_refuse_locks_and_pops() {
+    let mut c = Cluster::for_redis(&["here"; 5]);
+    let at = lose_primaries(&mut c, run(KEY, "RPUSH a"));
+    for has_hint in [false, true] {
+        if has_hint {
+            c.redis(at, KEY, "RPUSH b");
+        }
+        let lines = "SET v NX,SETNX v,GETSET v,LPOP,DEL,EXPIRE 9,RPUSHX c,ZADD CH NX 1 a,APPEND c";
+        for line in lines.split(',') {
+            assert_unavailable(&c.refused(at, run(KEY, line)), 1, 0);
+        }
+    }
+}
+
+#[test]
+fn fallbacks_alone_accept_sets_increments_and_additions() {
+    for (before, meanwhile, read, expected) in [
+        ("SET old", &["SET newer", "GET"][..], "STRLEN", 5),
+        ("INCRBY 5", &["INCR", "EXPIRE 600"], "INCRBY 0", 6),
+        ("SADD a", &["SADD b"], "SCARD", 2),
+        ("HSET a 1", &["HSET b 2"], "HLEN", 2),
+        ("RPUSH a", &["RPUSH b"], "LLEN", 2),
+        ("ZADD 1 a", &["ZADD 2 nx"], "ZCARD", 2),
+    ] {
+        let mut c = Cluster::for_redis(&["here"; 5]);
+        let at = lose_primaries(&mut c, run(KEY, before));
+        c.pass_on_clocks(SECOND / 100);
+        assert_matches!(c.call(at, run_all(KEY, meanwhile)), Answer::Keys(_));
+        bring_back_primaries(&mut c);
+        assert_eq!(c.redis(at, KEY, read), Reply::Int(expected), "{before}");
+    }
+}
+
+/// Restores the first replica from a copy that was made between two writes. The others have purged
+/// the tombstones of the second write. Returns this replica, which has not recovered yet.
+fn restore_between(c: &mut Cluster, first: Request, second: Request) -> usize {
+    let [at, other, _] = c.primaries(KEY);
+    assert_matches!(c.call(at, first.with(w(3))), Answer::Keys(_));
+    let copy = c.disks[at].copy();
+    assert_matches!(c.call(at, second.with(w(3))), Answer::Keys(_));
+    c.run_for(30 * SECOND);
+    assert!(c.record(other, KEY).tombstones().is_empty());
+    c.roll_back(at, copy);
+    c.pass_on_clocks(SECOND / 100);
+    c.reconnect(at);
+    c.run_without(3 * SECOND, is_exchange);
+    assert!(c.nodes[at].incomplete_vnodes() > 0);
+    at
+}
+
+fn call_during_recovery(c: &mut Cluster, at: usize, forwarded: bool, request: Request) -> Answer {
+    let header = Header {
+        forwarded,
+        ..Header::default()
+    };
+    let caller = c.ask_as(at, header, request);
+    c.settle_without(is_exchange);
+    c.answer(caller).clone()
+}
+
+#[test]
+fn a_restored_replica_shows_no_removed_element() {
+    let mut c = Cluster::expiring(3, BucketKind::Set);
+    let at = restore_between(&mut c, elements(&["a", "b"], &[]), elements(&[], &["a"]));
+    let add = |element| elements(&[element], &[]).with(with_body());
+    // It must coordinate a forwarded write itself.
+    assert_eq!(call_during_recovery(&mut c, at, true, add("c")), changed());
+    let shown = call_during_recovery(&mut c, at, false, add("d")).typed();
+    assert_eq!(Value::decode(&shown.value).ok(), set(&["b", "c", "d"]));
+}
+
+#[test]
+fn a_restored_replica_pops_no_element_again() {
+    let mut c = Cluster::expiring(3, BucketKind::Redis);
+    let at = restore_between(&mut c, run(KEY, "RPUSH a b"), run(KEY, "LPOP"));
+    let mut call = |at, line| call_during_recovery(&mut c, at, false, run(KEY, line));
+    assert_matches!(call(at, "LPOP").refusal(), Refusal::Recovering(_));
+    assert_eq!(reply_in(&call(at, "RPUSH c")), Reply::Int(2));
+    let popped = reply_in(&call((at + 1) % 3, "LPOP"));
+    assert_eq!(popped, Reply::Bulk("b".into()));
+}
+
+#[test]
+fn a_restored_replica_checks_no_condition_against_a_deleted_value() {
+    let mut c = Cluster::collecting(3);
+    let at = restore_between(&mut c, put(KEY, "deleted"), delete(KEY));
+    let create = put(KEY, "new").on_condition(Condition::Absent);
+    assert!(call_during_recovery(&mut c, (at + 1) % 3, false, create).is_written());
+}
