@@ -137,8 +137,8 @@ pub struct Counter(ValuePath);
 
 impl Counter {
     /// Adds to the counter. A negative number subtracts. If the outcome is unknown, the client
-    /// sends the operation again, and it counts once. Clones of the returned request count once
-    /// together.
+    /// sends an operation without a `ttl` again, and it counts once. Clones of the returned request
+    /// count once together.
     ///
     /// The answer is the new number. [`min`](ChangeRequest::min) and [`max`](ChangeRequest::max)
     /// limit it.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_crdt::{Bound, Operation};
-use quorate_protocol::{Action, Change, KeyAnswer, Write};
+use quorate_protocol::{Action, Change, KeyAnswer, Options, Write};
 
 use crate::error::Error;
 use crate::explain::Explained;
@@ -79,11 +79,35 @@ impl<R> ChangeRequest<R> {
 
     async fn send(mut self) -> Explained<Option<Shown>> {
         let key = self.0.key().key.clone();
+        let bucket = self.0.key().bucket.clone();
+        let bucket = self.0.client.bucket(bucket);
+        let (options, timeout) = (self.0.request.options, self.0.timeout);
         let explained = self.0.send_write().await;
+        if options.return_body && matches!(explained.result, Ok(KeyAnswer::Written { .. })) {
+            // The coordinator could not show its copy, for example because it is recovering.
+            let shown = bucket
+                .show(key)
+                .options(Options {
+                    r: options.r.or(options.w),
+                    ..Options::default()
+                })
+                .timeout(timeout)
+                .await;
+            return explained.and_then(|_| shown.map_err(without_value));
+        }
         explained.and_then(|answer| match answer {
             KeyAnswer::Found(content) => Shown::try_from(Entry::new(key, content)?).map(Some),
             KeyAnswer::Absent | KeyAnswer::Written { .. } | KeyAnswer::Replies(_) => Ok(None),
         })
+    }
+}
+
+/// The error of a successful operation whose new value cannot be read.
+fn without_value(error: Error) -> Error {
+    Error::Unexpected {
+        node: "the node".to_owned(),
+        what: format!("without the new value, and it cannot be read: {error}"),
+        write: true,
     }
 }
 
@@ -150,12 +174,8 @@ impl ChangeRequest<Counted> {
         } = self.send().await;
         let result = match result {
             Ok(Some(shown)) => counter.number(shown.value),
-            // Another client has deleted it, or the coordinator could not read its copy.
-            Ok(None) => counter.get().await.map_err(|error| Error::Unexpected {
-                node: "the node".to_owned(),
-                what: format!("without the number, and it cannot be read: {error}"),
-                write: true,
-            }),
+            // Another client has deleted it.
+            Ok(None) => counter.get().await.map_err(without_value),
             Err(error) => Err(error),
         };
         Explained {

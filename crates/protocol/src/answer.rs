@@ -456,6 +456,15 @@ impl fmt::Display for Refusal {
                  read it and put with the context of that answer"
             ),
             Refusal::Unavailable {
+                needed: 1,
+                answered: 0,
+                regions,
+            } => write!(
+                f,
+                "no primary replica is in reach{}; nothing was changed: try again when one is back",
+                Named(regions)
+            ),
+            Refusal::Unavailable {
                 needed,
                 answered,
                 regions,

@@ -26,6 +26,13 @@ impl PartialEq for KeyCommand {
 
 impl Eq for KeyCommand {}
 
+/// Whether an `EXPIRE` has a positive time, and no condition but `NX`.
+fn is_plain_expiry(arguments: &[Bytes]) -> bool {
+    arguments.split_first().is_some_and(|(time, options)| {
+        number(time) > Some(0) && options.iter().all(|one| one.eq_ignore_ascii_case(b"nx"))
+    })
+}
+
 impl KeyCommand {
     pub(crate) fn of(command: &'static Command, arguments: Vec<Bytes>) -> KeyCommand {
         KeyCommand {
@@ -184,21 +191,27 @@ impl KeyCommand {
     /// Whether these commands must know the present value of their key. Conditions, removals and
     /// reads must. Increments and additions need not, because they merge with the value later.
     /// Their replies count only the part of the value that is known.
-    pub fn need_value<'a>(commands: impl IntoIterator<Item = &'a KeyCommand>) -> bool {
-        let mut has_added = false;
+    ///
+    /// `is_present` says that the key is known to have a value, or a part of one.
+    pub fn any_needs_value<'a>(
+        commands: impl IntoIterator<Item = &'a KeyCommand>,
+        mut is_present: bool,
+    ) -> bool {
         // The value is known after a command that replaces it.
         for command in commands.into_iter().take_while(|one| !one.is_blind()) {
             let is_unconditional = match command.command.name {
                 "hset" | "hmset" | "sadd" | "lpush" | "rpush" => true,
                 "zadd" => !has_condition(&command.arguments),
-                // Rate limiters and session stores send an expiry with each addition.
-                "expire" | "pexpire" | "expireat" | "pexpireat" => has_added,
+                // Otherwise, the counter of a rate limiter would be created and never expire.
+                "expire" | "pexpire" | "expireat" | "pexpireat" => {
+                    is_present && is_plain_expiry(&command.arguments)
+                }
                 _ => command.counts(),
             };
             if !is_unconditional {
                 return true;
             }
-            has_added = true;
+            is_present = true;
         }
         false
     }

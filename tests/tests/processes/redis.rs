@@ -1,28 +1,29 @@
 //! Redis clients, while a node hangs. `scripts/checks/redis` has the other tests of their port.
 
-use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::TcpStream;
-
-use quorate_tests::Cluster;
+use quorate_tests::{Cluster, RedisClient};
 use rustix::process::Signal;
 
-/// Most keys have their first replica on one of the nodes, which then hangs. The port notices after
-/// 0.8 s that the node is lost. It sends a plain `SET` to another one, because it does no harm if
-/// the first attempt is made as well.
+/// A third of the keys have their first replica on the node that hangs. That node may run their
+/// `SET`s when it continues, after later ones. So these must not be acknowledged.
 #[test]
-fn a_plain_set_does_not_fail_when_its_first_replica_hangs() {
+fn a_set_at_a_replica_that_hangs_has_an_unknown_outcome() {
     let (mut cluster, addresses) = Cluster::start_for_redis(3, |_| {});
-    let mut client = TcpStream::connect(&addresses[0]).unwrap();
-    let mut replies = BufReader::new(client.try_clone().unwrap()).lines();
+    let mut client = RedisClient::connect(&addresses[0]);
+    let mut for_all_keys = |command: &str, value: &str| {
+        let lines = (0..30).map(|number| format!("{command} key-{number} {value}\r\n"));
+        client.exchange(lines.collect::<String>().as_bytes(), 30)
+    };
+    for_all_keys("SET", "first");
 
-    client.write_all(b"SET greeting hello\r\n").unwrap();
-    assert_eq!(replies.next().unwrap().unwrap(), "+OK");
     cluster.node(3).signal(Signal::STOP);
-    for number in 0..30 {
-        write!(client, "SET key-{number} x\r\n").unwrap();
-    }
-    for number in 0..30 {
-        assert_eq!(replies.next().unwrap().unwrap(), "+OK", "key-{number}");
-    }
+    let (old, new) = (for_all_keys("SET", "old"), for_all_keys("SET", "new"));
     cluster.node(3).signal(Signal::CONT);
+    let is_unknown = |reply: &String| reply.starts_with("-ERR the outcome is unknown");
+    assert!(old.iter().any(is_unknown), "{old:?}");
+    assert_eq!(new, ["+OK"; 30]);
+
+    cluster.await_all();
+    for (value, old) in for_all_keys("GET", "").iter().zip(&old) {
+        assert!(value == "new" || is_unknown(old), "{value} after {old}");
+    }
 }

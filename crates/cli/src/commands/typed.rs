@@ -29,8 +29,8 @@ enum CounterAction {
     Get(Get),
     /// Add to a counter
     ///
-    /// If the outcome is unknown, the operation is sent again until --timeout expires. It is
-    /// counted only once.
+    /// If the outcome is unknown, an operation without --ttl is sent again until --timeout expires.
+    /// It is counted only once.
     Add {
         #[command(flatten)]
         key: KeyArgs,

@@ -252,7 +252,9 @@ class AsyncBucket:
             **_values.encode_meta(params.pop("meta", {})),
             **_preconditions(params),
         }
-        answer = await self._send("PUT", "keys", key, params, headers=headers, content=data, **parts)
+        answer = await self._send(
+            "PUT", "keys", key, params, headers=headers, content=data, **parts
+        )
         return answer.headers["quorate-context"]
 
     async def update_json(
@@ -326,6 +328,9 @@ class AsyncBucket:
                 changes["if_absent"] = True
             elif len(found.siblings) == 1:
                 changes["if_match"] = found.siblings[0].dot
+            else:
+                # A put without a condition does not read, and takes no quorums for it.
+                changes |= {"r": None, "pr": None}
             changes["timeout"] = _left(deadline)
             try:
                 await self._put(key, _values.encode_json(merged), changes, waits_for_primary=waits)
@@ -563,7 +568,7 @@ class AsyncCounter(AsyncTyped):
         result would be less than `min`, or more than `max`, the call raises `ConditionError` and
         changes nothing. For example, `add(-1, min=0)` reserves an item that is in stock.
 
-        If the outcome is unknown, the client sends the operation again, and it counts once. To
+        After an unknown outcome, the client resends an addition without `ttl`. It counts once. To
         repeat the call yourself after an error, give it an `op_id`, which is any unique text. Call
         it again with the same `op_id` and `again=True`, within a minute.
         """

@@ -308,8 +308,9 @@ impl Write {
 
     /// Whether the write has the wrong effect if its coordinator does not know the present value.
     /// Puts, increments and additions have not, because they merge with the value later.
+    /// `is_present` says that the key is known to have a value, or a part of one.
     #[must_use]
-    pub fn needs_value(&self) -> bool {
+    pub fn needs_value(&self, is_present: bool) -> bool {
         match &self.action {
             Action::Put(_) => false,
             Action::Delete => self.seen.is_none(),
@@ -318,7 +319,7 @@ impl Write {
                     Operation::Redis(command) => Some(command),
                     _ => None,
                 });
-                self.needs_read() || KeyCommand::need_value(commands)
+                self.needs_read() || KeyCommand::any_needs_value(commands, is_present)
             }
             Action::Expire(_) => true,
         }

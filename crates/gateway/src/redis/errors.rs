@@ -94,7 +94,7 @@ pub(super) fn error_of_refusal(refusal: &Refusal, is_write: bool) -> Error {
     let why = match refusal {
         Refusal::Unavailable {
             needed, answered, ..
-        } => {
+        } if *needed > 1 => {
             format!("{needed} replicas are needed and {answered} are in reach: nothing was done")
         }
         refusal => refusal.to_string(),

@@ -374,7 +374,7 @@ impl Store {
     }
 
     /// Sends a write. If its coordinator is lost, the retry policy decides whether the next replica
-    /// gets the write, too.
+    /// gets the write, too. The policy allows this for commands that only read.
     async fn send_write(
         backend: &RestrictedBackend,
         write: &Write,

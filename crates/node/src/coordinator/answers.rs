@@ -66,9 +66,10 @@ impl Coordinator {
         now_ms: u64,
     ) -> Result<KeyAnswer, Refusal> {
         if !read.has_primary() && read.needed.options.needs_primary() {
-            // A fallback without a hint knows nothing about the key.
+            // A fallback without a hint knows nothing about the key. A hint may have only a part of
+            // the value, so no script or transaction may build on it.
             let has_value = read.target.policy.rules().has_value(record, now_ms);
-            if !has_value.map_err(corrupt)? {
+            if !has_value.map_err(corrupt)? || read.needed.options.before_write == Some(true) {
                 return Err(cx.no_primary(&read.target));
             }
         }

@@ -40,6 +40,16 @@ pub(crate) struct KeyPlan {
     pub(crate) has_several_regions: bool,
 }
 
+impl KeyPlan {
+    /// Whether the write may go on although its read has found only these hints, and no primary.
+    pub(crate) fn accepts_hints(&self, hints: &Record, now_ms: u64) -> bool {
+        let has_commands = self.rules.properties().runs_commands(&self.write.action);
+        let is_present = || self.rules.has_value(hints, now_ms).unwrap_or(false);
+        !self.needs_primary
+            || (has_commands && self.condition.is_none() && !self.write.needs_value(is_present()))
+    }
+}
+
 impl<W> Replica<W> {
     /// Computes one change for each key of a write. `records` has the present record of each key,
     /// in the same order. The vnode must be loaded.

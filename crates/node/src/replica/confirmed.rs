@@ -1,8 +1,8 @@
 //! Writes that an incomplete vnode coordinates (decision 50).
 //!
 //! After a rollback, a record may have values that were deleted long ago. So conditions and replies
-//! use only its *confirmed* values: those that the quorum read before the write has found, and those
-//! that the vnode has written since its start.
+//! use only its *confirmed* values: those that the quorum read before the write has found, and
+//! those that the vnode has written since its start.
 
 use std::borrow::Cow;
 
@@ -82,7 +82,9 @@ impl<W> Replica<W> {
         if own.live().iter().all(is_confirmed) {
             return Cow::Borrowed(own);
         }
-        // An unconfirmed value may have replaced a value of the read. One of the two must stay.
+        // An unconfirmed value may have replaced a value of the read. Its tombstone is left out
+        // with it, or the result would have neither value. Values that this vnode has written since
+        // its start keep their tombstones, because their successors are confirmed.
         let found = read.live().iter().map(|value| value.range.dot);
         let found: DotSet = found.filter(|dot| !generator.has_created(*dot)).collect();
         let mut tombstones = own.tombstones().clone();

@@ -1,7 +1,7 @@
 //! Disks that have lost state: rolled back to an old copy, with a missing record, or with a corrupt
 //! one. A replica never reports lost data as absent, and recovers it from the others.
 
-use quorate_protocol::{Answer, DotStatus, Lifetime};
+use quorate_protocol::{Answer, DotStatus, Header, Lifetime};
 use quorate_storage::Family;
 
 use crate::harness::*;
@@ -85,7 +85,15 @@ fn a_new_deadline_shows_no_deleted_value_of_a_rolled_back_coordinator() {
     c.settle_without(is_exchange);
     assert_eq!(c.live(2, KEY), ["deleted"]);
 
-    let caller = c.ask(2, expire(Lifetime::Ms(ms(HOUR))).with(r(2).return_body()));
+    let forwarded = Header {
+        forwarded: true,
+        ..Header::default()
+    };
+    let caller = c.ask_as(
+        2,
+        forwarded,
+        expire(Lifetime::Ms(ms(HOUR))).with(r(2).return_body()),
+    );
     c.settle_without(is_exchange);
     assert_eq!(c.shown(caller), ["new"]);
 }

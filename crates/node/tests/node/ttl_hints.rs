@@ -70,7 +70,8 @@ fn a_coordinating_fallback_removes_expired_values() {
         let put = lasting_ttl(put(KEY, "v"));
         assert!(c.call(f[i % 2], put).is_written(), "put {i}");
         c.pass_on_clocks(TTL);
-        assert_eq!(c.read(f[i % 2], get(KEY)), [""; 0], "after put {i}");
+        let get = get(KEY).with(r(2).pr(0));
+        assert_eq!(c.read(f[i % 2], get), [""; 0], "after put {i}");
     }
     // Both fallbacks have the same record: the coordinator, and the one that was asked later to
     // store a hint.

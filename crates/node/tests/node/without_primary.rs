@@ -74,10 +74,12 @@ fn fallbacks_alone_refuse_locks_and_pops() {
         if has_hint {
             c.redis(at, KEY, "RPUSH b");
         }
-        let lines = "SET v NX,SETNX v,GETSET v,LPOP,DEL,EXPIRE 9,RPUSHX c,ZADD CH NX 1 a,APPEND c";
+        let lines = "SET v NX,SETNX v,GETSET v,LPOP,DEL,EXPIRE 0,RPUSHX c,ZADD CH NX 1 a,APPEND c";
         for line in lines.split(',') {
             assert_unavailable(&c.refused(at, run(KEY, line)), 1, 0);
         }
+        assert_unavailable(&c.refused(at, get(KEY).with(in_turn(7))), 1, 0);
+        c.run_for(SECOND);
     }
 }
 
@@ -98,6 +100,15 @@ fn fallbacks_alone_accept_sets_increments_and_additions() {
         bring_back_primaries(&mut c);
         assert_eq!(c.redis(at, KEY, read), Reply::Int(expected), "{before}");
     }
+}
+
+#[test]
+fn a_counter_that_fallbacks_create_can_get_an_expiry() {
+    let mut c = Cluster::for_redis(&["here"; 5]);
+    let at = lose_primaries(&mut c, run(KEY, "INCR"));
+    assert_unavailable(&c.refused(at, run(KEY, "EXPIRE 60")), 1, 0);
+    assert_eq!(c.redis(at, KEY, "INCR"), Reply::Int(1));
+    assert_eq!(c.redis(at, KEY, "EXPIRE 60"), Reply::Int(1));
 }
 
 /// Restores the first replica from a copy that was made between two writes. The others have purged
@@ -142,10 +153,10 @@ fn a_restored_replica_shows_no_removed_element() {
 fn a_restored_replica_pops_no_element_again() {
     let mut c = Cluster::expiring(3, BucketKind::Redis);
     let at = restore_between(&mut c, run(KEY, "RPUSH a b"), run(KEY, "LPOP"));
-    let mut call = |at, line| call_during_recovery(&mut c, at, false, run(KEY, line));
-    assert_matches!(call(at, "LPOP").refusal(), Refusal::Recovering(_));
-    assert_eq!(reply_in(&call(at, "RPUSH c")), Reply::Int(2));
-    let popped = reply_in(&call((at + 1) % 3, "LPOP"));
+    let mut call = |forwarded, line| call_during_recovery(&mut c, at, forwarded, run(KEY, line));
+    assert_matches!(call(true, "LPOP").refusal(), Refusal::Recovering(_));
+    assert_eq!(reply_in(&call(true, "RPUSH c")), Reply::Int(2));
+    let popped = reply_in(&call(false, "LPOP"));
     assert_eq!(popped, Reply::Bulk("b".into()));
 }
 

@@ -19,7 +19,8 @@ use crate::coordinator::write::plan::Exclusive;
 /// - An exclusive write goes to the first node of the preference list that is up. All nodes choose
 ///   the same one, so that it can detect conflicts. In a bucket with `local_conditions`, all nodes
 ///   of a region do. A node that is about to stop, or whose disk hangs, comes last.
-/// - While its vnode is incomplete, this node is the last choice for writes that return the value.
+/// - While its vnode is incomplete, this node is the last choice for exclusive writes, and for
+///   writes that return the value.
 /// - While its disk hangs, this node is the last choice for all requests.
 /// - This node is the last choice for writes that it would refuse, because its disk is nearly full
 ///   or too slow, or because its clock is wrong. But it passes on only the exclusive writes that it
@@ -40,6 +41,7 @@ pub(crate) fn candidates(
         let has_no_time =
             target.policy.values.needs_clock_to_lead() && cx.clock_state() != ClockState::Right;
         let always_refuses = (cx.replica.is_full() && exclusive.adds) || has_no_time;
+        let comes_last = always_refuses || !cx.replica.is_complete(target.vnode);
         let is_up = |replica: &&ReplicaNode| replica.node == me || cx.is_up(replica.node);
         let mut up: Vec<&ReplicaNode> = replicas.iter().filter(is_up).collect();
         let is_here = |replica: &ReplicaNode| replica.region == placement.region();
@@ -47,7 +49,7 @@ pub(crate) fn candidates(
             up.retain(|replica| is_here(replica));
         }
         let mut nodes: Vec<NodeId> = up.iter().map(|replica| replica.node).collect();
-        nodes.sort_by_key(|node| (cx.has_withdrawn(*node), *node == me && always_refuses));
+        nodes.sort_by_key(|node| (cx.has_withdrawn(*node), *node == me && comes_last));
         return nodes;
     }
     let lacks_room = request.is_write() && cx.replica.check_room().is_err();

@@ -187,7 +187,7 @@ impl PlannedKey {
         };
         // A kind with commands ignores the context of a delete.
         let deletes_all = kind.has_commands && write.action == quorate_crdt::Action::Delete;
-        let needs_value = condition.is_some() || write.needs_value() || deletes_all;
+        let needs_value = condition.is_some() || write.needs_value(false) || deletes_all;
         let has_own_copy = cx.is_replica(target.vnode) && cx.replica.is_readable(target.vnode);
         let must_read = condition_reads
             || write.needs_read()

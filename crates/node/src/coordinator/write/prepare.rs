@@ -201,9 +201,9 @@ impl Coordinator {
         let Some(at) = state.reads.remove(&read) else {
             return;
         };
-        let key = &mut state.writing.keys[at];
+        let (key, now_ms) = (&mut state.writing.keys[at], cx.replica.wall_clock.now_ms);
         match found {
-            Ok(found) if key.plan.needs_primary && !found.has_primary => {
+            Ok(found) if !found.has_primary && !key.plan.accepts_hints(&found.record, now_ms) => {
                 let refusal = cx.no_primary(&key.target);
                 return self.finish(cx, id, Answer::Refused(refusal));
             }
