@@ -154,6 +154,10 @@ impl Store {
         };
         let answers = match answer {
             Answer::Keys(answers) if answers.len() == by_key.len() => answers,
+            // Fallbacks alone still accept the units that do not need the value.
+            Answer::Refused(Refusal::Unavailable { answered: 0, .. }) if has_units(parts) => {
+                return Ok(Sent::MustDivide);
+            }
             other if by_key.len() > 1 || parts.iter().any(|p| p.command.is_in_transaction()) => {
                 return after_failure(parts, other, has_writes);
             }
@@ -233,10 +237,15 @@ impl Store {
     }
 }
 
+/// Whether the parts belong to several commands or transactions.
+fn has_units(parts: &[Part]) -> bool {
+    parts.iter().any(|part| part.unit != parts[0].unit)
+}
+
 /// Decides what follows if a request with several keys, or with a transaction, has failed.
 fn after_failure(parts: &[Part], answer: Answer, has_writes: bool) -> Result<Sent, Error> {
     use Refusal::{DiskFull, NotAllowed, NotFound};
-    let has_units = parts.iter().any(|part| part.unit != parts[0].unit);
+    let has_units = has_units(parts);
     match answer {
         Answer::Refused(why) if is_too_large(&why) => match is_one_transaction(parts) {
             true => Err(too_large_together(&why)),
