@@ -122,6 +122,21 @@ fn a_subscription_stops_reading_if_its_client_leaves_or_loses_its_token() {
     }
 }
 
+/// The first token pays for the reads of the watch. Without it, no notification would come.
+#[test]
+fn a_subscriber_is_closed_if_the_token_of_its_subscription_is_revoked() {
+    let (cluster, addresses) = start_redis(1, &[]);
+    let [mut client] = login(&cluster, &addresses[0], "first", 0);
+    let created = cluster.ok(&["access", "create", "second", "--role", "read"]);
+    let (mut other, token) = (RedisClient::connect(&addresses[0]), created.text().trim());
+    assert!(wait_until(BOUND, || other.ask(&["AUTH", token]) == "+OK"));
+    let commands = format!("HELLO 3\r\nSUBSCRIBE __keyspace@0__:a\r\nAUTH {token}\r\n");
+    client.exchange(commands.as_bytes(), 0);
+    while client.reply() != "+OK" {}
+    cluster.ok(&["access", "revoke", "first"]);
+    client.wait_for_close();
+}
+
 #[test]
 fn names_and_events_stay_within_their_database() {
     let (cluster, addresses) = start_redis(1, &[]);

@@ -295,8 +295,8 @@ impl Problem {
     /// The problem for an operation on a typed value that missed its quorum. The operation may have
     /// happened.
     pub(crate) fn of_change(timeout: QuorumTimeout) -> Self {
-        let advice = "It may still take effect later. If it only increments and has no ttl, send it \
-                      again with the same op_id and \"again\": true: it counts once.";
+        let advice = "It may still take effect later. If it only increments and has no ttl, send \
+                      it again with the same op_id and \"again\": true: it counts once.";
         Problem::quorum_timeout(timeout, advice)
     }
 

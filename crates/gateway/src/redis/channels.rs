@@ -40,9 +40,9 @@ const COUNTS_TIME: Duration = Duration::from_secs(2);
 /// messages.
 const QUESTION_BYTES_MAX: usize = 64 << 10;
 const COUNTS_BYTES_MAX: usize = 1 << 20;
-/// How many questions a port asks at the same time, and how many answers it has under way for
-/// each database.
-const QUESTIONS_MAX: usize = 16;
+/// How many `PUBSUB` commands a port runs at the same time, and how many answers it has under way
+/// for each database. One credential can run half of these commands.
+const QUESTIONS_MAX: usize = 32;
 const ANSWERS_MAX: usize = 64;
 /// A port sends this instead of its counts if they exceed its budget.
 const TOO_MANY: (Bytes, u32) = (Bytes::new(), u32::MAX);
@@ -279,6 +279,9 @@ impl Caller {
             questions.extend((0..DATABASES).map(|database| (database, about.clone())));
         }
         questions.retain(|(database, _)| self.backend.check_reads(&bucket_of(*database)).is_ok());
+        let throttle = self.port.channels.accounts.of(&self.backend).throttle;
+        let _own_permit = throttle.request().await;
+        let _permit = self.port.channels.askers.acquire().await;
         let asking = Vec::from_iter(questions.iter().map(|(n, about)| self.ask_ports(*n, about)));
         let mut sums = BTreeMap::new();
         for counts in join_all(asking).await {
@@ -296,9 +299,6 @@ impl Caller {
         about: &Subscriptions,
     ) -> Result<BTreeMap<Bytes, usize>, Error> {
         let (channels, mut sums) = (&self.port.channels, BTreeMap::new());
-        let throttle = channels.accounts.of(&self.backend).throttle;
-        let _own_turn = throttle.request().await;
-        let _turn = channels.askers.acquire().await;
         for node in self.port.feed().await? {
             let (id, about) = (random(), about.clone());
             let (sender, mut answers) = mpsc::unbounded_channel();

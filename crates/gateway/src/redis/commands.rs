@@ -4,7 +4,7 @@
 //! step, also if they only read. Commands that are too much for one request are divided, between
 //! [units](Part::unit) if that is possible.
 //!
-//! *Invariant:* a transaction is never divided. If it exceeds a limit, all its parts are refused.
+//! *Invariant:* this module never divides a transaction. A limit refuses all its parts.
 
 use std::collections::BTreeMap;
 

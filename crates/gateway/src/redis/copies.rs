@@ -17,6 +17,8 @@ use super::budget::{Memory, Pace, Padding};
 use super::errors::{error_of, is_too_large, too_large_together, too_much};
 use super::store::{Caller, EXISTS, RequestSize, Snapshot, random};
 
+/// How the error for a key with a second tag begins.
+pub(super) const SECOND_TAG: &str = "a script can use the keys of one tag";
 /// So many keys are read at the same time, before a command needs them.
 pub(super) const AHEAD_MAX: usize = 16;
 
@@ -193,7 +195,7 @@ impl<'a> Copies<'a> {
             let tag = tag.get_or_insert_with(|| key.slice_ref(tag_of(key)));
             if tag != tag_of(key) {
                 let why = format!(
-                    "a script can use the keys of one tag, and '{}' does not have the tag '{}': \
+                    "{SECOND_TAG}, and '{}' does not have the tag '{}': \
                      nothing was changed. {USE_ONE_TAG}",
                     shown(key),
                     shown(tag)

@@ -15,7 +15,7 @@ use quorate_script::{Failure, Host, Runner, Script};
 use tokio::time::{Instant, timeout_at};
 
 use super::budget::Memory;
-use super::copies::{Copies, Stop};
+use super::copies::{Copies, SECOND_TAG, Stop};
 use super::scripts::error_of;
 use super::session::time;
 use super::store::{Caller, TIMEOUT};
@@ -232,9 +232,9 @@ impl Job {
 fn is_uncaught(error: &Error, reply: &Reply) -> bool {
     // The reply of a script has no line breaks.
     let text = error.to_string().replace(['\r', '\n'], " ");
-    reply
-        .error()
-        .is_some_and(|end| end.to_string().contains(&text))
+    let end = reply.error().map(Error::to_string);
+    // The script may have caught several errors for a second tag, and raised an earlier one.
+    end.is_some_and(|end| end.contains(&text) || end.contains(SECOND_TAG))
 }
 
 /// Runs the commands of one script.

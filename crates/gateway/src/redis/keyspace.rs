@@ -30,7 +30,9 @@ pub(super) fn keys_of(name: &[u8], is_pattern: bool) -> Result<Option<(Vec<u16>,
     // The part for keys begins after the first colon.
     let colon = name.iter().position(|byte| *byte == b':');
     let (head, key) = name.split_at(colon.map_or(name.len(), |at| at + 1));
-    let has = |word: &[u8]| is_pattern && head.windows(word.len()).any(|part| part == word);
+    let start = literal_start(name);
+    let may_match = is_pattern && (COMMON.starts_with(start) || start.starts_with(COMMON));
+    let has = |word: &[u8]| may_match && head.windows(word.len()).any(|part| part == word);
     if !name.starts_with(COMMON) && !has(b"keyspace") && !has(b"keyevent@") {
         return Ok(None);
     }
@@ -58,7 +60,6 @@ pub(super) fn keys_of(name: &[u8], is_pattern: bool) -> Result<Option<(Vec<u16>,
             return Ok(Some((databases, Target::Prefix(String::new()))));
         }
     }
-    let start = literal_start(name);
     let is_reserved = KEYSPACE.starts_with(start) || KEYEVENT.starts_with(start);
     if name.starts_with(KEYSPACE) || (is_pattern && is_reserved && start.len() > COMMON.len()) {
         let why = format!(

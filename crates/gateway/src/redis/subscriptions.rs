@@ -23,7 +23,9 @@ use super::keyspace::{keys_of, keyspace_of};
 use super::store::Caller;
 use super::subscriber::{Paid, Subscriber, Subscription};
 use super::tenants::{FIRST_PATTERN, Key, TENANT_STEPS};
+use crate::shared::access::RestrictedBackend;
 use crate::shared::news::ReadinessCheck;
+use crate::shared::shares::Payer;
 
 /// The maximum number of subscriptions of a connection.
 const NAMES_MAX: usize = 1 << 16;
@@ -46,6 +48,8 @@ pub(super) struct Subscriptions {
     /// The new subscriptions of the command under way, by their names.
     pending: BTreeMap<Bytes, Pending>,
     readiness: ReadinessCheck,
+    /// The tokens that pay for the reads of its watches. `AUTH` does not change them.
+    watch_tokens: BTreeMap<Payer, RestrictedBackend>,
 }
 
 /// A subscription that is not confirmed yet, and its watches with their databases.
@@ -108,11 +112,19 @@ impl Subscriptions {
             watches: 0,
             pending: BTreeMap::new(),
             readiness: ReadinessCheck::default(),
+            watch_tokens: BTreeMap::new(),
         }
     }
 
-    /// Closes a subscriber of the keyspace if its node is not ready, because it misses changes.
+    /// Closes a subscriber of the keyspace if it would miss changes: its node is not ready, or the
+    /// token with which it has subscribed is no longer valid.
     pub(super) fn check_readiness(&mut self, caller: &Caller) {
+        if self.watches == 0 {
+            self.watch_tokens.clear();
+        } else if self.watch_tokens.values().any(|one| one.denied().is_some()) {
+            let why = "the token with which it has subscribed is no longer valid";
+            self.subscriber.close(Error::NoAuth, why);
+        }
         if let (Err(why), 1..) = (self.readiness.check(&caller.backend), self.watches) {
             let why = format!("it watches keys, and this node is not ready: {why}");
             self.subscriber.close(Error::Unavailable, &why);
@@ -231,6 +243,8 @@ impl Subscriptions {
     ) -> Result<(), Error> {
         let ready = caller.backend.ready();
         ready.map_err(|why| Error::Loading(why.into()))?;
+        self.watch_tokens
+            .insert(caller.backend.payer(), caller.backend.clone());
         let (subscriber, port) = (&self.subscriber, &caller.port);
         let budget = || subscriber.account.budget(&caller.backend, &port.quotas);
         for (name, databases) in names {

@@ -53,6 +53,7 @@ impl ReadinessCheck {
 /// that for responses, because they last and must not crowd out responses.
 pub(crate) struct Accounts {
     memory: Arc<Shares>,
+    cache_memory: Arc<Shares>,
     throttles: Mutex<HashMap<Payer, Weak<Throttle>>>,
 }
 
@@ -62,12 +63,14 @@ pub(crate) struct Account {
     pub(crate) payer: Payer,
     pub(crate) throttle: Arc<Throttle>,
     memory: Arc<Shares>,
+    cache_memory: Arc<Shares>,
 }
 
 impl Accounts {
     pub(crate) fn new(limits: &Limits) -> Accounts {
         Accounts {
             memory: limits.responses(),
+            cache_memory: Shares::new(limits.response_memory_max() / 4, limits.client_percent, 0),
             throttles: Mutex::default(),
         }
     }
@@ -91,6 +94,7 @@ impl Accounts {
             payer: backend.payer(),
             throttle,
             memory: Arc::clone(&self.memory),
+            cache_memory: Arc::clone(&self.cache_memory),
         }
     }
 }
@@ -99,6 +103,12 @@ impl Account {
     /// A new part of the payer's memory.
     pub(crate) fn share(&self) -> Share {
         self.memory.share_of(self.payer.clone())
+    }
+
+    /// A new part of the payer's memory for encoded events. This cache has its own limit, so that
+    /// it never takes the memory that a watch needs.
+    pub(crate) fn cache_share(&self) -> Share {
+        self.cache_memory.share_of(self.payer.clone())
     }
 
     /// The budget for a watch of the client that has this access.

@@ -313,7 +313,7 @@ impl Events {
         // The error is the result that is not kept.
         let keep = || async move {
             let text = self.encode(key, snapshot).await.map_err(Err)?;
-            let mut _memory = self.account.share();
+            let mut _memory = self.account.cache_share();
             match self.watch.is_shared() && _memory.grow(size_of::<SharedText>() + text.len()) {
                 true => Ok(Bytes::from_owner(SharedText { text, _memory })),
                 false => Err(Ok(text)),
