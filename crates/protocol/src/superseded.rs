@@ -114,8 +114,8 @@ pub(crate) fn notes(status: &ClusterStatus) -> impl Iterator<Item = String> {
     BTreeSet::from_iter(names).into_iter().map(|name| {
         format!(
             "Bucket '{}' was in use when it was created. Writes that raced with the creation, if \
-             any, are in '{name}'. Save them with `quorate export`, and then remove that name with \
-             `quorate bucket delete`.",
+             any, are in '{name}'. When all nodes are up, save them with `quorate export --r \
+             all`. Then remove that name with `quorate bucket delete`.",
             Superseded::bucket_of(name)
         )
     })

@@ -141,7 +141,8 @@ impl Export {
     async fn describe(&self, client: &Client, name: &str) -> Result<BucketDescription, Failure> {
         let describe = async || {
             let bucket = client.bucket(name).manage(BucketAction::Show).await?;
-            let exists = bucket.created || {
+            let is_superseded = quorate_protocol::Superseded::parse_name(name).is_some();
+            let exists = bucket.created || is_superseded || {
                 let keys = client.bucket(name).keys().limit(1);
                 let keys = keys.options(self.read.into_options(Options::default()));
                 !keys.timeout(self.timeout.timeout).await?.is_empty()

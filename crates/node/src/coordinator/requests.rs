@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_protocol::{
-    Answer, Explanation, Header, Message, RESERVED_PREFIX, Refusal, Request, RequestId,
+    Answer, Explanation, Header, Message, RESERVED_PREFIX, Refusal, Request, RequestId, Superseded,
 };
 use quorate_ring::NodeId;
 
@@ -225,7 +225,7 @@ impl Coordinator {
         }
         accept::reserved(header, request)?;
         let timeout = accept::timeout(header, limits)?;
-        let is_own = |bucket: &str| bucket.starts_with(RESERVED_PREFIX);
+        let is_own = |bucket: &str| Superseded::bucket_of(bucket).starts_with(RESERVED_PREFIX);
         let is_own_read = !request.is_write() && request.buckets().any(is_own);
         let is_overloaded = if is_own_read {
             self.requests.len() >= limits.requests_max + RESERVED_REQUESTS
