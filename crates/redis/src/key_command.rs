@@ -26,11 +26,9 @@ impl PartialEq for KeyCommand {
 
 impl Eq for KeyCommand {}
 
-/// Whether an `EXPIRE` has a positive time, and no condition but `NX`.
+/// Whether an `EXPIRE` has a positive time, and no condition.
 fn is_plain_expiry(arguments: &[Bytes]) -> bool {
-    arguments.split_first().is_some_and(|(time, options)| {
-        number(time) > Some(0) && options.iter().all(|one| one.eq_ignore_ascii_case(b"nx"))
-    })
+    matches!(arguments, [time] if number(time) > Some(0))
 }
 
 impl KeyCommand {

@@ -263,8 +263,6 @@ pub enum Mutant {
     RunTwice,
     /// The gateway sends any write again after an unknown outcome.
     ResendAnyWrite,
-    /// Fallbacks alone decide a condition.
-    TrustFallbacks,
     /// The writes of a script to two keys of a tag are two requests.
     TearScript,
     /// `EXEC` has no condition, although its client has sent `WATCH`.

@@ -193,7 +193,6 @@ test_mutants! {
         ReorderLists
         RunTwice
         ResendAnyWrite
-        TrustFallbacks
         TearScript
         IgnoreWatch
         LosePages

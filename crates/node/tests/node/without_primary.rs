@@ -108,6 +108,7 @@ fn a_counter_that_fallbacks_create_can_get_an_expiry() {
     let at = lose_primaries(&mut c, run(KEY, "INCR"));
     assert_unavailable(&c.refused(at, run(KEY, "EXPIRE 60")), 1, 0);
     assert_eq!(c.redis(at, KEY, "INCR"), Reply::Int(1));
+    assert_unavailable(&c.refused(at, run(KEY, "EXPIRE 60 NX")), 1, 0);
     assert_eq!(c.redis(at, KEY, "EXPIRE 60"), Reply::Int(1));
 }
 

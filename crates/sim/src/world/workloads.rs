@@ -118,7 +118,7 @@ pub(super) fn draw(
         Creations::draw(seed, profile.copies)
             .filter(|_| !profile.updates)
             .map(boxed),
-        Sequences::draw(seed)
+        Sequences::draw(seed, profile.mutant)
             .filter(|_| !profile.updates)
             .map(boxed),
         Watchers::draw(seed, profile.mutant).map(boxed),

@@ -21,14 +21,11 @@ const REQUESTS_MAX: u64 = 8;
 /// Two writes, a command that reads the key at rest, and its reply.
 type Script = ([&'static str; 2], &'static str, i64);
 
-const SCRIPTS: [Script; 4] = [
+const SCRIPTS: [Script; 3] = [
     (["SET old", "SET newer"], "STRLEN", 5),
     (["SET old", "DEL"], "EXISTS", 0),
     (["SADD a b", "SREM a"], "SCARD", 1),
-    HELD_LOCK,
 ];
-/// All primaries store the lock. So no sloppy quorum may grant it again.
-const HELD_LOCK: Script = (["SET own", "SET stolen NX"], "STRLEN", 3);
 
 struct Client {
     script: Script,
@@ -49,15 +46,19 @@ fn key_of(number: usize) -> String {
     format!("sequence-{number}")
 }
 
+fn number_reply(number: i64) -> Answer {
+    KeyAnswer::Replies(Reply::encode(&[Reply::Int(number)])).into()
+}
+
 fn caller_of(number: usize, request: u64) -> u64 {
     CALLERS + number as u64 * REQUESTS_MAX + request
 }
 
 impl Sequences {
     /// Creates the workload, if the seed has it.
-    pub(super) fn draw(seed: u64) -> Option<Self> {
+    pub(super) fn draw(seed: u64, mutant: Option<Mutant>) -> Option<Self> {
         let mut rng = stream(seed, 21);
-        rng.random_bool(0.25).then(|| Sequences {
+        (rng.random_bool(0.25) || mutant == Some(Mutant::ResendAnyWrite)).then(|| Sequences {
             rng,
             has_bucket: false,
             clients: BTreeMap::new(),
@@ -65,20 +66,14 @@ impl Sequences {
     }
 
     /// The first write of a client that is not acknowledged yet.
-    fn next_write(&self, world: &World, number: usize) -> Write {
+    fn next_write(&self, number: usize) -> Write {
         let client = &self.clients[&number];
-        let mut options = Options::default();
-        match (client.script, client.acknowledged) {
-            (HELD_LOCK, 0) => options.pw = Some(Quorum::All),
-            (HELD_LOCK, _) => {
-                options.r = Some(Quorum::Count(1));
-                options.w = Some(Quorum::Count(1));
-                if world.profile.mutant == Some(Mutant::TrustFallbacks) {
-                    options.pr = Some(Quorum::Count(0));
-                }
-            }
-            _ => (options.pr, options.pw) = (Some(Quorum::Majority), Some(Quorum::Majority)),
-        }
+        let majority = Some(Quorum::Majority);
+        let options = Options {
+            pr: majority,
+            pw: majority,
+            ..Options::default()
+        };
         let operation = command(client.script.0[client.acknowledged]);
         let keys = vec![write_to(BUCKET_NAME, &key_of(number), &[operation])];
         Write { keys, options }
@@ -115,7 +110,7 @@ impl Workload for Sequences {
         });
         if client.acknowledged < 2 && client.requests < REQUESTS_MAX {
             let caller = caller_of(number, client.requests);
-            let write = self.next_write(world, number);
+            let write = self.next_write(number);
             self.send(world, caller, Request::Write(write));
         }
     }
@@ -136,6 +131,8 @@ impl Workload for Sequences {
         }
         client.requests += 1;
         let pause_us = match outcome {
+            // During faults, the first replica may lack the value. The removal then reports 0.
+            Outcome::Ok if answer == Some(number_reply(0)) => return,
             Outcome::Ok => {
                 client.acknowledged += 1;
                 // The next write is later by every clock.
@@ -143,7 +140,7 @@ impl Workload for Sequences {
             }
             Outcome::Fail => GAP_US,
             Outcome::Unknown => {
-                let write = self.next_write(world, number);
+                let write = self.next_write(number);
                 let may_retry = write.retry(Operation::tolerates_duplicate).is_some();
                 if !may_retry && world.profile.mutant != Some(Mutant::ResendAnyWrite) {
                     return;
@@ -169,7 +166,7 @@ impl Workload for Sequences {
                 commands: Some(vec![command(read).encode()]),
                 ..Get::new(BUCKET_NAME, &key, reading(Quorum::All))
             }));
-            if answer != Some(KeyAnswer::Replies(Reply::encode(&[Reply::Int(reply)])).into()) {
+            if answer != Some(number_reply(reply)) {
                 let why = format!("key {key}: after {writes:?}, {read} gave {answer:?}");
                 world.violations.push(why);
             }
