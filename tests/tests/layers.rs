@@ -63,7 +63,13 @@ fn crdt() {
         "deadline",
     ];
     assert_layers("crdt", &["typed"], typed);
-    let redis = &["epoch key_name", "item", "cell", "state", "no_data writer"];
+    let redis = &[
+        "epoch key_name version",
+        "item",
+        "cell",
+        "state",
+        "no_data writer",
+    ];
     assert_layers("crdt", &["redis"], redis);
 }
 

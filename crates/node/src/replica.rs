@@ -469,17 +469,7 @@ impl<W> Replica<W> {
         for ((key, change), known) in write.keys.iter().zip(made).zip(known) {
             let at = (write.vnode, key.bucket, &key.key[..]);
             let merged = self.merge_record(at, known, &change.record, source, &mut changes)?;
-            let is_readable = self.is_readable(write.vnode);
-            let shown = match key.read.as_ref().filter(|_| !is_readable) {
-                Some(read) => {
-                    self.confirmed_for_answer(write.vnode, read, &merged.record, &change.record)
-                }
-                None => merged.record,
-            };
-            written.push(Written {
-                may_show: is_readable || key.read.is_some(),
-                ..Written::new(key, change, shown)
-            });
+            written.push(self.written(write.vnode, key, change, merged.record));
         }
         Ok((self.commit_merged(write.vnode, changes, source), written))
     }

@@ -7,11 +7,11 @@
 use std::borrow::Cow;
 
 use quorate_causal::{DotSet, Record, Sibling};
-use quorate_crdt::{Action, Operation};
+use quorate_crdt::{Action, Change, Operation};
 use quorate_protocol::{Refusal, VnodeId};
 
-use crate::replica::Replica;
 use crate::replica::change::KeyPlan;
+use crate::replica::{Replica, Written};
 
 impl KeyPlan {
     /// Whether the change is computed from confirmed values, because its result reaches the client.
@@ -57,18 +57,27 @@ impl<W> Replica<W> {
         Ok(confirmed)
     }
 
-    /// What the answer to a write may show. `own` is the record after the write.
-    pub(super) fn confirmed_for_answer(
+    /// The result of a write, with what its answer may show. `own` is the record after the write.
+    pub(super) fn written(
         &mut self,
         vnode: VnodeId,
-        read: &Record,
-        own: &Record,
-        change: &Record,
-    ) -> Record {
-        let mut shown = self.confirmed(vnode, read, own).into_owned();
+        plan: &KeyPlan,
+        change: Change,
+        own: Record,
+    ) -> Written {
+        if self.is_readable(vnode) {
+            return Written::new(plan, change, own);
+        }
+        let Some(read) = &plan.read else {
+            return Written {
+                may_show: false,
+                ..Written::new(plan, change, own)
+            };
+        };
+        let mut shown = self.confirmed(vnode, read, &own).into_owned();
         shown.merge(read);
-        shown.merge(change);
-        shown
+        shown.merge(&change.record);
+        Written::new(plan, change, shown)
     }
 
     fn confirmed<'a>(&mut self, vnode: VnodeId, read: &Record, own: &'a Record) -> Cow<'a, Record> {
