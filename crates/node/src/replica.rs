@@ -42,7 +42,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::{DecodeError, Digest, Dot, DotSet, DotView, Record, Sibling, Union};
-use quorate_crdt::{Action, Change, Reply, Seen};
+use quorate_crdt::Seen;
 use quorate_protocol::{BucketId, Merge, Read, Refusal, ReplicaReply, VnodeId};
 use quorate_ring::NodeId;
 use quorate_storage::{
@@ -132,27 +132,6 @@ impl VnodeWrite {
             records.push(record);
         }
         Ok(records)
-    }
-}
-
-impl Written {
-    /// The result of this change, after which the key has this record.
-    fn new(plan: &KeyPlan, change: Change, record: Record) -> Self {
-        let stored = match plan.write.action {
-            Action::Put(_) => plan.rules.context(&change.record).unwrap_or_default(),
-            _ => Seen::default(),
-        };
-        Written {
-            delta: change.record.encode(),
-            stored,
-            overwritten: change.overwritten,
-            record,
-            may_show: true,
-            replies: match change.replies.is_empty() {
-                true => Bytes::new(),
-                false => Reply::encode(&change.replies),
-            },
-        }
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotSet, DotView, Record, Union};
-use quorate_crdt::{Budget, Change, Limits, Reply, Rules, WriteInputs};
+use quorate_crdt::{Action, Budget, Change, Limits, Reply, Rules, Seen, WriteInputs};
 use quorate_protocol::{BucketId, Condition, Refusal, SIBLINGS_BYTES_FACTOR, VnodeId};
 use rand::Rng as _;
 
@@ -16,7 +16,7 @@ use crate::keys;
 use crate::replica::dot_generator::{DotGenerator, Role};
 use crate::replica::units::value_bytes;
 use crate::replica::vnode::Vnode;
-use crate::replica::{Replica, VnodeWrite, corrupt};
+use crate::replica::{Replica, VnodeWrite, Written, corrupt};
 
 /// What a client's write does to one key.
 #[derive(Clone, Debug)]
@@ -47,6 +47,27 @@ impl KeyPlan {
         let is_present = || self.rules.has_value(hints, now_ms).unwrap_or(false);
         !self.needs_primary
             || (has_commands && self.condition.is_none() && !self.write.needs_value(is_present()))
+    }
+}
+
+impl Written {
+    /// The result of this change, after which the key has this record.
+    pub(super) fn new(plan: &KeyPlan, change: Change, record: Record) -> Self {
+        let stored = match plan.write.action {
+            Action::Put(_) => plan.rules.context(&change.record).unwrap_or_default(),
+            _ => Seen::default(),
+        };
+        Written {
+            delta: change.record.encode(),
+            stored,
+            overwritten: change.overwritten,
+            record,
+            may_show: true,
+            replies: match change.replies.is_empty() {
+                true => Bytes::new(),
+                false => Reply::encode(&change.replies),
+            },
+        }
     }
 }
 
