@@ -287,7 +287,7 @@ impl Mutant {
             Mutant::ForgetLevel => Profile::UPDATES,
             Mutant::IgnoreLeads | Mutant::StopSilently | Mutant::TrustOldSums => Profile::HANDOVERS,
             Mutant::TearScript | Mutant::IgnoreWatch => Profile::HANDOVERS,
-            Mutant::NotifyOnlyFirst => Profile::CALM,
+            Mutant::NotifyOnlyFirst | Mutant::ResendAnyWrite => Profile::CALM,
             Mutant::LoseMarks => Profile::REGIONS,
             Mutant::TakeOldWrites
             | Mutant::ServeOldReads

@@ -82,6 +82,14 @@ impl Sequences {
     fn send(&mut self, world: &mut World, caller: u64, request: Request) {
         let node = self.rng.random_range(0..world.slots.len());
         let patience_us = patience_us(TIMEOUT_MS);
+        // Other faults rarely delay a request until after the next write. The calm profile does,
+        // because no other fault excuses a wrong value there.
+        let may_delay = self.has_bucket && world.profile.name == Profile::CALM.name;
+        if may_delay && self.rng.random_bool(0.3) {
+            world.plan(GAP_US, Happening::Return(caller, None));
+            let header = within(TIMEOUT_MS);
+            return world.send_request(2 * SKEW_US, node, Caller(caller), header, request);
+        }
         world.call((node, patience_us), caller, within(TIMEOUT_MS), request);
     }
 }
