@@ -43,8 +43,12 @@ impl NodeContext {
     /// Whether this node has just started, and has not been connected to this other node yet.
     pub(crate) fn may_connect_soon(&self, node: NodeId) -> bool {
         let is_new = self.peers.get(&node).is_some_and(|peer| !peer.is_known);
-        let uptime = self.started_at.map(|at| self.now.since(at));
-        is_new && uptime < Some(CONNECT_TIME_MAX)
+        is_new && self.is_starting()
+    }
+
+    /// Whether this node has started less than [`CONNECT_TIME_MAX`] ago.
+    pub(crate) fn is_starting(&self) -> bool {
+        self.started_at.map(|at| self.now.since(at)) < Some(CONNECT_TIME_MAX)
     }
 
     /// The reachable nodes, including this one.

@@ -73,7 +73,7 @@ impl Coordinator {
         };
         match read.quorum_state() {
             QuorumState::Pending => {}
-            QuorumState::Unreachable if read.needs_fallbacks_after_all() => {
+            QuorumState::Unreachable if read.needs_fallbacks_after_all(cx.is_starting()) => {
                 allow_fallbacks(cx, read);
                 self.advance_read(cx, id);
             }

@@ -168,3 +168,15 @@ fn a_restored_replica_checks_no_condition_against_a_deleted_value() {
     let create = put(KEY, "new").on_condition(Condition::Absent);
     assert!(call_during_recovery(&mut c, (at + 1) % 3, false, create).is_written());
 }
+
+#[test]
+fn increments_go_on_while_one_primary_is_down_and_another_recovers() {
+    let mut c = Cluster::expiring(5, BucketKind::Redis);
+    restore_between(&mut c, run(KEY, "INCR"), run(KEY, "INCR"));
+    let [recovering, complete, down] = c.primaries(KEY);
+    c.disconnect(down);
+    for (at, count) in [(complete, 3), (recovering, 4), (c.fallbacks(KEY)[0], 5)] {
+        let answer = call_during_recovery(&mut c, at, false, run(KEY, "INCR"));
+        assert_eq!(reply_in(&answer), Reply::Int(count));
+    }
+}
