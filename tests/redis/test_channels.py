@@ -221,7 +221,7 @@ def test_the_keyspace_reports_set_and_del(nodes, connect, name):
     expect("old", b"set", one, many)
     writer.call("PEXPIRE", f"{name}:old", 500)
     for subscriber in [one, many]:
-        # The new deadline is a change, too, unless the key has expired before the port reads it.
+        # The new expiry time is a change, too, unless the key has expired before the port reads it.
         events = [payload(subscriber)]
         assert events == ["del"] or events + [payload(subscriber)] == ["set", "del"]
 

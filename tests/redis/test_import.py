@@ -42,7 +42,7 @@ def run(nodes, url, *options, code=0, password=None):
 
 
 def content(port, database):
-    """All keys of a database, each with its type, its value and its deadline."""
+    """All keys of a database, each with its type, its value and its expiry time."""
     client = redis.Redis(port=port, db=database)
     keys = sorted(set(client.scan_iter(count=1_000)))
     # A busy node refuses a part of a long pipeline.
@@ -70,7 +70,7 @@ def read_keys(client, keys):
 
 
 def fill(client):
-    """Stores each type twice, with and without a deadline."""
+    """Stores each type twice, with and without an expiry time."""
     scores = {b"\xff": "-inf", "": 0.1 + 0.2, "\\x41": 1e300, "top": "inf", "tiny": 5e-324}
     for suffix in [b"", b"\xfe{tag}"]:
         client.set(b"string" + suffix, b"\x00\xff")
@@ -104,7 +104,7 @@ def fill_with_misfits(valkey):
         "long list": "the limit is 1048576",
         "\\x" + "ff" * 512: "the key has 512 bytes",
         "stream": "no type stream",
-        "fields that end": "deadlines",
+        "fields that end": "expiry times",
         None: "databases 0 to 15",
     }
 
@@ -116,7 +116,7 @@ def assert_left_out(result, expected):
     assert result["left_out"] == len(expected)
 
 
-def test_all_databases_arrive_with_their_own_deadlines(nodes, start_valkey):
+def test_all_databases_arrive_with_their_own_expiries(nodes, start_valkey):
     valkey = start_valkey()
     for database in [0, 7, 15]:
         fill(redis.Redis(port=valkey.port, db=database))
@@ -191,7 +191,7 @@ def test_a_wrong_source_or_a_wrong_option_deletes_and_writes_nothing(nodes, star
         assert b"cannot be used with" in subprocess.run(command, capture_output=True).stderr
 
 
-def test_a_server_without_absolute_deadlines_can_be_imported(nodes, start_valkey):
+def test_a_server_without_absolute_expiries_can_be_imported(nodes, start_valkey):
     valkey = start_valkey("--rename-command", "PEXPIRETIME", "", "--rename-command", "MEMORY", "")
     fill(redis.Redis(port=valkey.port))
     run(nodes, valkey.url)

@@ -109,7 +109,7 @@ def test_expiry(client, name):
     eventually(lambda: client.get(name) is None)
     assert client.ttl(name) == client.pttl(name) == -2
     assert client.expire(name, 100) is False
-    # A deadline that has passed deletes the key at once.
+    # An expiry time that has passed deletes the key at once.
     client.set(name, "x")
     assert client.expire(name, -1) is True
     assert client.exists(name) == 0

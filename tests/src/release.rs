@@ -26,8 +26,8 @@ pub const BUCKETS: [&str; 7] = [
 /// The file with the sample cluster, and with a backup of it.
 pub const ARCHIVE: &str = "cluster.tar.gz";
 
-/// For values that expire: nearly the latest possible deadline.
-const DEADLINE: &str = "2036-01-01T00:00:00Z";
+/// For values that expire: nearly the latest possible expiry time.
+const EXPIRY: &str = "2036-01-01T00:00:00Z";
 
 /// Values of every kind, as lines for `quorate import`.
 fn lines() -> String {
@@ -42,7 +42,7 @@ fn lines() -> String {
         json!({"bucket": "carts", "key": "bytes", "value_base64": "/wD+", "meta": {"by": "me"}}),
         json!({"bucket": "carts", "key": "empty", "value": ""}),
         json!({"bucket": "carts", "key": "large", "value": large, "content_type": "text/plain"}),
-        json!({"bucket": "carts", "key": "ends", "value": "late", "expires": DEADLINE}),
+        json!({"bucket": "carts", "key": "ends", "value": "late", "expires": EXPIRY}),
         json!({"bucket": "names", "key": "ada", "value": "Ada"}),
         json!({"bucket": "orders", "key": "ada/1", "value": "{}", "meta": {"by": "me"}}),
     ];

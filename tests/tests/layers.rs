@@ -45,10 +45,10 @@ fn crdt() {
     );
     let base = &[
         "wire",
-        "deadline field format op_id room stamp totals",
+        "expiry field format op_id room stamp totals",
         "operation seen",
         "value write",
-        "difference properties shared_deadline",
+        "difference properties shared_expiry",
         "rules",
         "whole",
     ];
@@ -60,7 +60,7 @@ fn crdt() {
         "view",
         "obsolete",
         "change shown",
-        "deadline",
+        "expiry",
     ];
     assert_layers("crdt", &["typed"], typed);
     let redis = &[

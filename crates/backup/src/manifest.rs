@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::{CLUSTER_BUCKET, deadline_text};
+use quorate_protocol::{CLUSTER_BUCKET, timestamp_text};
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
@@ -347,7 +347,7 @@ pub(crate) fn encode(part: &impl Serialize) -> Vec<u8> {
 /// A time as a part of the name of a file, such as `2030-01-31T12-00-00.000Z`. Not every file
 /// system allows colons.
 fn time_name(ms: u64) -> String {
-    deadline_text(ms).replace(':', "-")
+    timestamp_text(ms).replace(':', "-")
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_protocol::deadline_text;
+use quorate_protocol::timestamp_text;
 
 use crate::create::{CreateOptions, Created, create};
 use crate::error::Error;
@@ -142,7 +142,7 @@ impl Schedule {
         if let Some((number, started_ms)) = known
             && backup.is_none_or(|(latest, _)| latest < number)
         {
-            self.gone = Some((deadline_text(started_ms), now));
+            self.gone = Some((timestamp_text(started_ms), now));
         }
         let age = match latest {
             // One is due.
@@ -227,7 +227,7 @@ impl Schedule {
         let latest = self.seen.as_ref().and_then(|seen| seen.backup);
         match latest {
             Some((_, started_ms)) if started_ms > clock.now_ms() + CLOCKS_DIFFER_MS => {
-                let time = deadline_text(started_ms);
+                let time = timestamp_text(started_ms);
                 Some(format!(
                     "the last backup has the time {time}, which is in the future: a clock was wrong"
                 ))

@@ -209,7 +209,7 @@ pub async fn change_typed(
             Ok(fetched) => fetched,
             Err(error) => return Ok(Err(error)),
         };
-        let has_deadline = fetched
+        let has_expiry = fetched
             .as_ref()
             .is_some_and(|f| f.expires_ms == *expires_ms);
         let (before, context) = fetched
@@ -217,7 +217,7 @@ pub async fn change_typed(
             .unzip();
         let operation = value.change_from(before.as_ref());
         let Some(operation) = operation.map_err(|too_far| too_far.to_string())? else {
-            if has_deadline {
+            if has_expiry {
                 return Ok(Ok(round > 0));
             }
             let expire = client.bucket(bucket).expire(key, lifetime);

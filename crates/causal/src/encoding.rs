@@ -13,13 +13,13 @@
 //! unsigned LEB128. Each record has exactly one encoding, so that equal records are equal bytes:
 //! the decoder rejects entries that are out of order or duplicated.
 //!
-//! If any value has a deadline, the record uses another format. In that format each payload length
-//! is followed by the deadline: how often it was shortened, and its end plus 1, or 0 if the value
-//! does not expire. Records without deadlines therefore do not pay for them. For the deadline of a
-//! typed value, the name of the value follows in the same form, and the time when the deadline was
-//! first set.
+//! If any value has an expiry time, the record uses another format. In that format each payload
+//! length is followed by the expiry time: how often it was shortened, and its end plus 1, or 0 if
+//! the value does not expire. Records without expiry times therefore do not pay for them. For the
+//! expiry time of a typed value, the name of the value follows in the same form, and the time when
+//! the expiry time was first set.
 //!
-//! A record with many values and no deadlines, such as a set, uses a third format, which writes
+//! A record with many values and no expiry times, such as a set, uses a third format, which writes
 //! each actor only once. It starts with the number of actors. For each actor it contains the actor,
 //! the number of its values and, for each value:
 //!
@@ -30,9 +30,11 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
-use crate::expiry::Deadlines;
+use crate::expiry::Expiries;
 use crate::record::NO_DATA;
-use crate::{Actor, Deadline, Digest, Dot, DotRange, DotSet, Expiry, IntervalSet, Record, Sibling};
+use crate::{
+    Actor, Digest, Dot, DotRange, DotSet, Expiry, ExpiryTime, IntervalSet, Record, Sibling,
+};
 
 /// Why bytes could not be decoded: they are truncated or corrupt, or a newer release wrote them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
@@ -48,11 +50,11 @@ pub enum DecodeError {
     NotCanonical(&'static str),
 }
 
-/// Format of a record in which no value has a deadline.
+/// Format of a record in which no value has an expiry time.
 const PLAIN: u8 = 1;
-/// Format of a record in which at least one value has a deadline.
-const WITH_DEADLINES: u8 = 2;
-/// Format of a record with at least [`MANY_VALUES`] values, none of which has a deadline.
+/// Format of a record in which at least one value has an expiry time.
+const WITH_EXPIRIES: u8 = 2;
+/// Format of a record with at least [`MANY_VALUES`] values, none of which has an expiry time.
 const MANY: u8 = 3;
 const MANY_VALUES: usize = 16;
 
@@ -69,20 +71,20 @@ impl Record {
         let mut out = BytesMut::with_capacity(
             payloads + 64 + self.live().len() * each + self.tombstones().actors() * 32,
         );
-        let has_deadlines = self.live().iter().any(|s| s.expiry.has_any());
-        if !has_deadlines && self.live().len() >= MANY_VALUES {
+        let has_expiries = self.live().iter().any(|s| s.expiry.has_any());
+        if !has_expiries && self.live().len() >= MANY_VALUES {
             put_many(&mut out, self.live());
         } else {
-            out.put_u8(if has_deadlines { WITH_DEADLINES } else { PLAIN });
+            out.put_u8(if has_expiries { WITH_EXPIRIES } else { PLAIN });
             put_varint(&mut out, self.live().len() as u64);
             for sibling in self.live() {
                 put_range(&mut out, &sibling.range);
                 put_varint(&mut out, sibling.payload.len() as u64);
-                if has_deadlines {
-                    put_deadline(&mut out, sibling.expiry.deadline);
+                if has_expiries {
+                    put_expiry_time(&mut out, sibling.expiry.time);
                 }
-                if has_deadlines && sibling.is_deadline() {
-                    put_deadline(&mut out, sibling.expiry.name);
+                if has_expiries && sibling.is_expiry() {
+                    put_expiry_time(&mut out, sibling.expiry.name);
                     put_varint(&mut out, sibling.expiry.since_ms);
                 }
             }
@@ -128,10 +130,10 @@ impl Record {
     /// As [`Record::decode`], but only the part before the tombstones is checked.
     pub fn digest_of(bytes: &[u8], at_ms: u64) -> Result<Digest, DecodeError> {
         let heads = Reader::new(bytes).heads()?;
-        let deadlines = heads.iter().filter(|h| h.len == 0).map(|h| &h.expiry);
-        let deadlines = Deadlines::new(deadlines);
+        let expiries = heads.iter().filter(|h| h.len == 0).map(|h| &h.expiry);
+        let expiries = Expiries::new(expiries);
         let shown = heads.iter();
-        let end = |h: &Head| deadlines.of(h.expiry.value_name(h.len == 0)).at_ms();
+        let end = |h: &Head| expiries.of(h.expiry.value_name(h.len == 0)).at_ms();
         let is_expired =
             |h: &&Head| h.len == NO_DATA.len() as u64 || end(h).is_some_and(|end| end <= at_ms);
         let shown = shown.filter(|h| at_ms == 0 || !is_expired(h));
@@ -149,20 +151,20 @@ impl Record {
     pub fn count_of(bytes: &[u8]) -> usize {
         let mut reader = Reader::new(bytes);
         let count = match reader.byte() {
-            Ok(PLAIN | WITH_DEADLINES) => reader.count(19),
+            Ok(PLAIN | WITH_EXPIRIES) => reader.count(19),
             Ok(MANY) => reader.many_heads().map(|heads| heads.len()),
             _ => Ok(0),
         };
         count.unwrap_or(0)
     }
 
-    /// The deadlines of an encoded record's values, in no particular order. If no value has a
-    /// deadline, this reads only the first byte.
+    /// The expiry times of an encoded record's values, in no particular order. If no value has an
+    /// expiry time, this reads only the first byte.
     ///
     /// # Errors
     /// As [`Record::decode`], but only the part before the tombstones is checked.
-    pub fn deadlines_of(bytes: &[u8]) -> Result<Vec<u64>, DecodeError> {
-        if bytes.first() != Some(&WITH_DEADLINES) {
+    pub fn expiries_of(bytes: &[u8]) -> Result<Vec<u64>, DecodeError> {
+        if bytes.first() != Some(&WITH_EXPIRIES) {
             return Ok(Vec::new());
         }
         let heads = Reader::new(bytes).heads()?;
@@ -259,10 +261,10 @@ fn put_range(out: &mut BytesMut, range: &DotRange) {
     put_varint(out, range.dot.counter - range.after - 1);
 }
 
-fn put_deadline(out: &mut BytesMut, deadline: Deadline) {
-    put_varint(out, deadline.shortened);
+fn put_expiry_time(out: &mut BytesMut, time: ExpiryTime) {
+    put_varint(out, time.shortened);
     // The end of a value that does not expire becomes 0.
-    put_varint(out, deadline.end_ms.wrapping_add(1));
+    put_varint(out, time.end_ms.wrapping_add(1));
 }
 
 fn put_many(out: &mut BytesMut, live: &[Sibling]) {
@@ -406,7 +408,7 @@ impl<'a> Reader<'a> {
     fn heads(&mut self) -> Result<Vec<Head>, DecodeError> {
         let format = self.byte()?;
         match format {
-            PLAIN | WITH_DEADLINES => {}
+            PLAIN | WITH_EXPIRIES => {}
             MANY => return self.many_heads(),
             format => return Err(DecodeError::Format(format)),
         }
@@ -419,11 +421,11 @@ impl<'a> Reader<'a> {
             }
             let len = self.varint()?;
             let mut expiry = Expiry::default();
-            if format == WITH_DEADLINES {
-                expiry.deadline = self.deadline()?;
+            if format == WITH_EXPIRIES {
+                expiry.time = self.expiry_time()?;
             }
-            if format == WITH_DEADLINES && len == 0 {
-                expiry.name = self.deadline()?;
+            if format == WITH_EXPIRIES && len == 0 {
+                expiry.name = self.expiry_time()?;
                 expiry.since_ms = self.varint()?;
             }
             heads.push(Head { range, len, expiry });
@@ -433,16 +435,16 @@ impl<'a> Reader<'a> {
                 "many values in the format for few",
             ));
         }
-        if format == WITH_DEADLINES && !heads.iter().any(|h| h.expiry.has_any()) {
+        if format == WITH_EXPIRIES && !heads.iter().any(|h| h.expiry.has_any()) {
             return Err(DecodeError::NotCanonical(
-                "no deadlines in the format for deadlines",
+                "no expiry times in the format for expiry times",
             ));
         }
         Ok(heads)
     }
 
-    fn deadline(&mut self) -> Result<Deadline, DecodeError> {
-        Ok(Deadline {
+    fn expiry_time(&mut self) -> Result<ExpiryTime, DecodeError> {
+        Ok(ExpiryTime {
             shortened: self.varint()?,
             end_ms: self.varint()?.wrapping_sub(1),
         })

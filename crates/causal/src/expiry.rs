@@ -2,38 +2,38 @@
 
 use std::collections::BTreeMap;
 
-/// An earlier deadline counts as a shortening only if it is at least this much earlier, in
-/// milliseconds. Nodes compute deadlines with their own clocks. So two extensions of the same
+/// An earlier expiry time counts as a shortening only if it is at least this much earlier, in
+/// milliseconds. Nodes compute expiry times with their own clocks. So two extensions of the same
 /// length at almost the same time may differ by this much.
 const SHORTENING_MIN_MS: u64 = 100;
 
 /// The time of a value that does not expire.
 const NEVER: u64 = u64::MAX;
 
-/// The deadline of a value. If two nodes change it at the same time, the greater one counts.
+/// The expiry time of a value. If two nodes change it at the same time, the greater one counts.
 ///
 /// So of two extensions, the longer one counts, and a shortening counts before an extension.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Deadline {
+pub struct ExpiryTime {
     /// How often it was shortened. Must come first, because the order is derived.
     pub(crate) shortened: u64,
     /// In milliseconds since the Unix epoch, or [`NEVER`].
     pub(crate) end_ms: u64,
 }
 
-impl Default for Deadline {
-    /// The deadline of a value that does not expire.
+impl Default for ExpiryTime {
+    /// The expiry time of a value that does not expire.
     fn default() -> Self {
-        Deadline::new(None)
+        ExpiryTime::new(None)
     }
 }
 
-impl Deadline {
-    /// The first deadline of a value, in milliseconds since the Unix epoch. `None` if the value
+impl ExpiryTime {
+    /// The first expiry time of a value, in milliseconds since the Unix epoch. `None` if the value
     /// does not expire.
     #[must_use]
     pub fn new(at_ms: Option<u64>) -> Self {
-        Deadline {
+        ExpiryTime {
             shortened: 0,
             end_ms: at_ms.unwrap_or(NEVER),
         }
@@ -45,42 +45,43 @@ impl Deadline {
         Some(self.end_ms).filter(|end| *end != NEVER)
     }
 
-    /// The deadline after a client has set it to this time. The result is greater than the present
-    /// deadline, or equal if the new time is hardly earlier.
+    /// The expiry time after a client has set it to this time. The result is greater than the
+    /// present expiry time, or equal if the new time is hardly earlier.
     #[must_use]
     pub fn changed(self, at_ms: Option<u64>) -> Self {
         let end_ms = at_ms.unwrap_or(NEVER);
         match self.end_ms.checked_sub(end_ms) {
-            None | Some(0) => Deadline { end_ms, ..self },
+            None | Some(0) => ExpiryTime { end_ms, ..self },
             Some(earlier) if earlier < SHORTENING_MIN_MS => self,
-            Some(_) => Deadline {
+            Some(_) => ExpiryTime {
                 shortened: self.shortened.saturating_add(1),
                 end_ms,
             },
         }
     }
 
-    /// The name of a value that is known by a number of at least 1, and not by its first deadline.
-    /// Without a [deadline](crate::Sibling::is_deadline) in its record, the value does not expire.
+    /// The name of a value that is known by a number of at least 1, and not by its first expiry
+    /// time. Without an [expiry time](crate::Sibling::is_expiry) in its record, the value does not
+    /// expire.
     #[must_use]
     pub fn numbered(number: u64) -> Self {
-        Deadline {
+        ExpiryTime {
             shortened: number,
             end_ms: NEVER,
         }
     }
 
-    /// The number in the name of a value. `None` if it is known by its first deadline.
+    /// The number in the name of a value. `None` if it is known by its first expiry time.
     #[must_use]
     pub fn number(self) -> Option<u64> {
         (self.end_ms == NEVER && self.shortened > 0).then_some(self.shortened)
     }
 
-    /// The name of a typed value that had no deadline and gets one now, if none of its key's values
-    /// is in `used`. See [`Sibling::value_name`](crate::Sibling::value_name).
+    /// The name of a typed value that had no expiry time and gets one now, if none of its key's
+    /// values is in `used`. See [`Sibling::value_name`](crate::Sibling::value_name).
     #[must_use]
-    pub fn name_of_undated(used: impl Fn(Deadline) -> bool) -> Self {
-        let mut names = (1..).map(Deadline::numbered);
+    pub fn name_of_undated(used: impl Fn(ExpiryTime) -> bool) -> Self {
+        let mut names = (1..).map(ExpiryTime::numbered);
         let unused = names.find(|name| !used(*name));
         unused.expect("a record has fewer values")
     }
@@ -89,92 +90,92 @@ impl Deadline {
 /// When a value expires.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Expiry {
-    pub(crate) deadline: Deadline,
-    /// For the deadline of a typed value: the name of the value.
-    pub(crate) name: Deadline,
-    /// For the deadline of a typed value: when it was first set, in milliseconds since the Unix
+    pub(crate) time: ExpiryTime,
+    /// For the expiry time of a typed value: the name of the value.
+    pub(crate) name: ExpiryTime,
+    /// For the expiry time of a typed value: when it was first set, in milliseconds since the Unix
     /// epoch. 0 for everything else.
     pub(crate) since_ms: u64,
 }
 
 impl Expiry {
-    /// The first deadline of a value, in milliseconds since the Unix epoch. `None` if the value
+    /// The first expiry time of a value, in milliseconds since the Unix epoch. `None` if the value
     /// does not expire.
     #[must_use]
     pub fn first(at_ms: Option<u64>) -> Self {
-        Expiry::of_item(Deadline::new(at_ms))
+        Expiry::of_item(ExpiryTime::new(at_ms))
     }
 
     /// The expiry of an item that belongs to the typed value with this name.
     #[must_use]
-    pub fn of_item(name: Deadline) -> Self {
+    pub fn of_item(name: ExpiryTime) -> Self {
         Expiry {
-            deadline: name,
+            time: name,
             ..Expiry::default()
         }
     }
 
-    /// The deadline of the typed value with this name, which was first set at the time `since_ms`.
-    /// Only for a sibling [that stores it](crate::Sibling::is_deadline).
+    /// The expiry time of the typed value with this name, which was first set at the time
+    /// `since_ms`. Only for a sibling [that stores it](crate::Sibling::is_expiry).
     #[must_use]
-    pub fn of_value(name: Deadline, deadline: Deadline, since_ms: u64) -> Self {
+    pub fn of_value(name: ExpiryTime, time: ExpiryTime, since_ms: u64) -> Self {
         Expiry {
-            deadline,
+            time,
             name,
             since_ms,
         }
     }
 
-    /// When the deadline of a typed value was first set, in milliseconds since the Unix epoch.
+    /// When the expiry time of a typed value was first set, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn since_ms(&self) -> u64 {
         self.since_ms
     }
 
-    /// The deadline. For an item of a typed value, the deadline of the whole value counts instead,
-    /// if the record contains it.
+    /// The expiry time. For an item of a typed value, the expiry time of the whole value counts
+    /// instead, if the record contains it.
     #[must_use]
-    pub fn deadline(&self) -> Deadline {
-        self.deadline
+    pub fn time(&self) -> ExpiryTime {
+        self.time
     }
 
-    /// When the deadline ends, in milliseconds since the Unix epoch. `None` if the value does not
+    /// When the value expires, in milliseconds since the Unix epoch. `None` if the value does not
     /// expire.
     #[must_use]
     pub fn at_ms(&self) -> Option<u64> {
-        self.deadline.at_ms()
+        self.time.at_ms()
     }
 
-    /// See [`Sibling::value_name`](crate::Sibling::value_name). `is_deadline` says whether this
-    /// belongs to a sibling that stores the deadline of a typed value.
-    pub(crate) fn value_name(&self, is_deadline: bool) -> Deadline {
-        match is_deadline {
+    /// See [`Sibling::value_name`](crate::Sibling::value_name). `is_expiry` says whether this
+    /// belongs to a sibling that stores the expiry time of a typed value.
+    pub(crate) fn value_name(&self, is_expiry: bool) -> ExpiryTime {
+        match is_expiry {
             true => self.name,
-            false => self.deadline,
+            false => self.time,
         }
     }
 
-    /// Whether this differs from the expiry of a value that never had a deadline.
+    /// Whether this differs from the expiry of a value that never had an expiry time.
     #[must_use]
     pub fn has_any(&self) -> bool {
         *self != Expiry::default()
     }
 
-    /// Whether the deadline is past at time `at_ms`.
+    /// Whether the expiry time is past at time `at_ms`.
     #[must_use]
     pub fn is_over(&self, at_ms: u64) -> bool {
         self.at_ms().is_some_and(|end| end <= at_ms)
     }
 
-    /// Sets a new time. See [`Deadline::changed`].
+    /// Sets a new time. See [`ExpiryTime::changed`].
     pub fn change(&mut self, at_ms: Option<u64>) {
-        self.deadline = self.deadline.changed(at_ms);
+        self.time = self.time.changed(at_ms);
     }
 
     /// Merges the expiry of another copy of the same value. Returns whether this changed anything.
     pub(crate) fn merge(&mut self, theirs: &Expiry) -> bool {
         let before = *self;
-        self.deadline = self.deadline.max(theirs.deadline);
+        self.time = self.time.max(theirs.time);
         // Copies from correct nodes have the same `name` and `since_ms`.
         self.name = self.name.max(theirs.name);
         self.since_ms = self.since_ms.max(theirs.since_ms);
@@ -182,25 +183,26 @@ impl Expiry {
     }
 }
 
-/// The deadlines of the typed values in one record. With this index, one pass over the record finds
-/// when each item expires.
-pub(crate) struct Deadlines {
+/// The expiry times of the typed values in one record. With this index, one pass over the record
+/// finds when each item expires.
+pub(crate) struct Expiries {
     /// By the names of the values. If nodes have stored one several times, the greatest counts.
-    by_name: BTreeMap<Deadline, Deadline>,
+    by_name: BTreeMap<ExpiryTime, ExpiryTime>,
 }
 
-impl Deadlines {
+impl Expiries {
     pub(crate) fn new<'a>(all: impl Iterator<Item = &'a Expiry>) -> Self {
-        let mut by_name: BTreeMap<Deadline, Deadline> = BTreeMap::new();
+        let mut by_name: BTreeMap<ExpiryTime, ExpiryTime> = BTreeMap::new();
         for expiry in all {
-            let known = by_name.entry(expiry.name).or_insert(expiry.deadline);
-            *known = expiry.deadline.max(*known);
+            let known = by_name.entry(expiry.name).or_insert(expiry.time);
+            *known = expiry.time.max(*known);
         }
-        Deadlines { by_name }
+        Expiries { by_name }
     }
 
-    /// The deadline of the value with this name. If there is none, the name itself is the deadline.
-    pub(crate) fn of(&self, name: Deadline) -> Deadline {
+    /// The expiry time of the value with this name. If there is none, the name itself is the expiry
+    /// time.
+    pub(crate) fn of(&self, name: ExpiryTime) -> ExpiryTime {
         self.by_name.get(&name).copied().unwrap_or(name)
     }
 }

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use crate::expiry::Deadlines;
-use crate::{Context, Deadline, Dot, DotRange, DotSet, DotView, Expiry};
+use crate::expiry::Expiries;
+use crate::{Context, Dot, DotRange, DotSet, DotView, Expiry, ExpiryTime};
 
 /// The payload of an expired value whose data was deleted. It is less than the payload of any
 /// value, so a merge with a complete copy restores the data.
@@ -15,7 +15,7 @@ pub struct Sibling {
     /// The dot of the write, with its dot range.
     pub range: DotRange,
     /// The value, as the calling layer encoded it, in at least 2 bytes. If the payload is empty,
-    /// this sibling stores the [deadline](Sibling::is_deadline) of the whole record. If it is
+    /// this sibling stores the [expiry time](Sibling::is_expiry) of the whole record. If it is
     /// [`NO_DATA`], the value has expired, and only its dot is left.
     pub payload: Bytes,
     /// When the value expires (rule R16).
@@ -24,31 +24,31 @@ pub struct Sibling {
 
 impl Sibling {
     /// Whether this sibling only says when all values of its record expire. A value that consists
-    /// of many items, such as a set, has one deadline for all of them.
+    /// of many items, such as a set, has one expiry time for all of them.
     #[must_use]
-    pub fn is_deadline(&self) -> bool {
+    pub fn is_expiry(&self) -> bool {
         self.payload.is_empty()
     }
 
-    /// The name of the typed value to which this sibling belongs: its first deadline. So an item
+    /// The name of the typed value to which this sibling belongs: its first expiry time. So an item
     /// that arrives late does not become a part of a newer value of the key.
     ///
-    /// If the value began without a deadline, its items get a new name when a client sets one. All
-    /// nodes choose the same name, because they may do this at the same time.
+    /// If the value began without an expiry time, its items get a new name when a client sets one.
+    /// All nodes choose the same name, because they may do this at the same time.
     #[must_use]
-    pub fn value_name(&self) -> Deadline {
-        self.expiry.value_name(self.is_deadline())
+    pub fn value_name(&self) -> ExpiryTime {
+        self.expiry.value_name(self.is_expiry())
     }
 
-    /// Whether the data of the value was deleted, because every clock had passed its deadline.
+    /// Whether the data of the value was deleted, because every clock had passed its expiry time.
     #[must_use]
     pub fn has_no_data(&self) -> bool {
         *self.payload == *NO_DATA
     }
 
     /// Whether the value has expired at time `at_ms`, in milliseconds since the Unix epoch. Pass 0
-    /// if the time is unknown: then no deadline has passed. For an item of a typed value, use
-    /// [`Record::expired`], because the deadline of the whole record counts.
+    /// if the time is unknown: then no expiry time has passed. For an item of a typed value, use
+    /// [`Record::expired`], because the expiry time of the whole record counts.
     #[must_use]
     pub fn is_expired(&self, at_ms: u64) -> bool {
         self.has_no_data() || self.expiry.is_over(at_ms)
@@ -100,8 +100,8 @@ pub struct Change {
     pub removed: Vec<Dot>,
     /// Whether the record gained tombstones.
     pub gained_tombstones: bool,
-    /// Whether a sibling that was live before has another deadline now, or its data again. Between
-    /// correct replicas, the dot range never changes.
+    /// Whether a sibling that was live before has another expiry time now, or its data again.
+    /// Between correct replicas, the dot range never changes.
     pub altered: bool,
     /// Only set by [`Record::admit`]: dots of incoming live values that this replica has already
     /// seen, and that are not live here now. These values are delayed copies of removed ones, or
@@ -172,8 +172,8 @@ impl Record {
         Context::new(self.live.iter().map(|s| s.range))
     }
 
-    /// A digest of the live dots and their deadlines. Replicas that show the same values have the
-    /// same digest. The values need not be hashed, because each dot identifies its value.
+    /// A digest of the live dots and their expiry times. Replicas that show the same values have
+    /// the same digest. The values need not be hashed, because each dot identifies its value.
     /// Tombstones are left out, as they are in Merkle trees (rule R14).
     #[must_use]
     pub fn digest(&self) -> Digest {
@@ -333,18 +333,18 @@ impl Record {
         }
     }
 
-    /// The siblings that store deadlines of the whole record (see [`Sibling::is_deadline`]). There
+    /// The siblings that store expiry times of the whole record (see [`Sibling::is_expiry`]). There
     /// are several if nodes have set one at the same time.
-    pub fn deadlines(&self) -> impl Iterator<Item = &Sibling> {
-        self.live.iter().filter(|s| s.is_deadline())
+    pub fn expiries(&self) -> impl Iterator<Item = &Sibling> {
+        self.live.iter().filter(|s| s.is_expiry())
     }
 
     /// When each live sibling expires, in milliseconds since the Unix epoch, or `None` if it does
     /// not.
     pub fn ends(&self) -> impl Iterator<Item = (&Sibling, Option<u64>)> {
-        let deadlines = Deadlines::new(self.deadlines().map(|s| &s.expiry));
+        let expiries = Expiries::new(self.expiries().map(|s| &s.expiry));
         let live = self.live.iter();
-        live.map(move |s| (s, deadlines.of(s.value_name()).at_ms()))
+        live.map(move |s| (s, expiries.of(s.value_name()).at_ms()))
     }
 
     /// The dots, with their ranges, of the values that have expired at time `at_ms`, in
@@ -373,7 +373,7 @@ impl Record {
     }
 
     /// The siblings and tombstones of this record that `other` lacks, and the siblings whose
-    /// deadlines differ there, or whose data was deleted there.
+    /// expiry times differ there, or whose data was deleted there.
     #[must_use]
     pub fn missing_in(&self, other: &Record) -> Record {
         let live = self
@@ -404,8 +404,8 @@ impl Record {
     }
 }
 
-/// Identifies a set of live dots with their deadlines: 128 bits of a blake3 hash over the dots in
-/// ascending order.
+/// Identifies a set of live dots with their expiry times: 128 bits of a blake3 hash over the dots
+/// in ascending order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest(pub [u8; 16]);
 
@@ -429,10 +429,10 @@ impl Digest {
         for (dot, expiry) in values {
             all.extend_from_slice(&dot.actor.0.to_be_bytes());
             all.extend_from_slice(&dot.counter.to_be_bytes());
-            let deadline = expiry.deadline;
-            if deadline != Deadline::default() {
-                all.extend_from_slice(&deadline.shortened.to_be_bytes());
-                all.extend_from_slice(&deadline.end_ms.to_be_bytes());
+            let time = expiry.time;
+            if time != ExpiryTime::default() {
+                all.extend_from_slice(&time.shortened.to_be_bytes());
+                all.extend_from_slice(&time.end_ms.to_be_bytes());
             }
         }
         let mut digest = [0; 16];

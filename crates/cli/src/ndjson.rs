@@ -27,7 +27,7 @@ use quorate_backup::{StoredTyped, StoredValue};
 use quorate_crdt::{Kind, Value as TypedValue};
 use quorate_protocol::{
     BucketDescription, KEY_BYTES_MAX, PropertyChanges, SIBLINGS_BYTES_FACTOR, VALUE_BYTES_MAX,
-    Value, deadline_text, parse_deadline,
+    Value, parse_timestamp, timestamp_text,
 };
 use serde::de::{MapAccess, SeqAccess, Visitor};
 use serde::ser::{SerializeMap, Serializer};
@@ -139,7 +139,7 @@ impl<'a> WrittenValue<'a> {
             value_base64: value_base64(value),
             content_type: value.content_type.as_deref(),
             meta: WrittenMeta(&value.meta),
-            expires: expires_ms.map(deadline_text),
+            expires: expires_ms.map(timestamp_text),
         }
     }
 }
@@ -186,7 +186,7 @@ impl Entry {
                 written.typed = Some(WrittenTyped {
                     r#type: value.kind_name(),
                     value: value.to_json(),
-                    expires: expires_ms.map(deadline_text),
+                    expires: expires_ms.map(timestamp_text),
                 });
             }
             LineContent::Values(values) => match &values[..] {
@@ -403,7 +403,7 @@ impl ReadValue {
 
 /// Reads when a value expires, in milliseconds since the Unix epoch.
 fn read_expires(text: Option<String>) -> Result<Option<u64>, String> {
-    let expires = text.as_deref().map(parse_deadline).transpose();
+    let expires = text.as_deref().map(parse_timestamp).transpose();
     expires.map_err(|why| format!("\"expires\": {why}"))
 }
 

@@ -259,8 +259,8 @@ impl<T, R> UpdateJsonRequest<'_, T, R> {
         self
     }
 
-    /// How long the new value lives if the key has none. Otherwise, the new value has the deadline
-    /// of the old one.
+    /// How long the new value lives if the key has none. Otherwise, the new value has the expiry
+    /// time of the old one.
     pub fn ttl_if_new(mut self, ttl: Duration) -> Self {
         self.put = self.put.ttl_if_new(ttl);
         self

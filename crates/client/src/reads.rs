@@ -211,7 +211,7 @@ impl<T> GetRequest<T> {
     }
 
     /// Also sets the time to live of the value, from now on. A value that expires later, or never,
-    /// keeps its deadline. This makes the read a write, which needs the permission to write, and
+    /// keeps its expiry time. This makes the read a write, which needs the permission to write, and
     /// which costs as much.
     ///
     /// ```no_run

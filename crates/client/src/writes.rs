@@ -28,10 +28,10 @@ pub struct PutRequest(pub(crate) Draft<Write>);
 #[derive(Clone, Debug)]
 pub struct DeleteRequest(pub(crate) Draft<Write>);
 
-/// A new deadline for a value, under construction: await it to send it. The result says whether the
-/// key has a value.
+/// A new expiry time for a value, under construction: await it to send it. The result says whether
+/// the key has a value.
 ///
-/// Sends one request at a time. If the future is dropped before it is ready, the deadline may
+/// Sends one request at a time. If the future is dropped before it is ready, the expiry time may
 /// change or not.
 #[must_use = "a request is sent when it is awaited"]
 #[derive(Clone, Debug)]
@@ -80,7 +80,7 @@ impl Bucket {
         ExpireRequest(self.write(key, Action::Expire(lifetime.into().0)))
     }
 
-    /// Removes the deadline of a value of any kind. It then lives until it is deleted.
+    /// Removes the expiry time of a value of any kind. It then lives until it is deleted.
     pub fn persist(&self, key: impl Into<String>) -> ExpireRequest {
         self.expire(key, Lifetime::UNLIMITED)
     }
@@ -184,15 +184,15 @@ macro_rules! ttl {
     () => {
         /// How long the whole value lives from now on: a duration from 1 second to 10 years, or
         /// another [`Lifetime`](crate::Lifetime). If this method is not called, a new value has the
-        /// default of the bucket, and a counter, set or map that exists keeps its deadline. A field
-        /// of a map has no deadline of its own.
+        /// default of the bucket, and a counter, set or map that exists keeps its expiry time. A
+        /// field of a map has no expiry time of its own.
         pub fn ttl(mut self, ttl: impl Into<crate::Lifetime>) -> Self {
             self.0.set_lifetime(ttl.into().0);
             self
         }
 
         /// Like [`ttl`](Self::ttl), but only if the write creates the value. Otherwise, the value
-        /// keeps the deadline that it has.
+        /// keeps the expiry time that it has.
         pub fn ttl_if_new(self, ttl: Duration) -> Self {
             self.ttl(quorate_protocol::Lifetime::MsIfNew(crate::writes::ms(ttl)))
         }

@@ -129,7 +129,7 @@ async fn a_write_whose_duplicate_could_undo_a_later_one_is_sent_once() {
 }
 
 #[tokio::test]
-async fn a_set_is_read_with_its_deadline() -> Result<(), Error> {
+async fn a_set_is_read_with_its_expiry() -> Result<(), Error> {
     let value = TypedValue::Set(["a".to_owned()].into());
     let (node, bucket) = Node::bucket(found(BucketKind::Set, &value));
     // The node answers only if it was asked before.

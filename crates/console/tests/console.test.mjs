@@ -276,7 +276,7 @@ test("the charts begin with the last hour", async () => {
   await page.close();
 });
 
-test("values of Redis clients are shown by their type, with their deadlines", async () => {
+test("values of Redis clients are shown by their type, with their expiry times", async () => {
   const dev = await startDev();
   try {
     const [host, port] = dev.redis[0].split(":");
@@ -304,9 +304,9 @@ test("values of Redis clients are shown by their type, with their deadlines", as
         assert.deepEqual([...violations, ...page.errors], [], key);
       }
       const texts = await page.locator(selector).allTextContents();
-      const deadline = await page.getByText("It expires").allTextContents();
+      const expiry = await page.getByText("It expires").allTextContents();
       await page.close();
-      return [...texts, ...deadline.map((text) => text.split(",")[0])].join("|");
+      return [...texts, ...expiry.map((text) => text.split(",")[0])].join("|");
     };
     assert.equal(await shown("text", ".key pre"), 'say "hi"\n<b>|It expires in 1 h');
     assert.match(await shown("bytes", ".key pre"), /^0000 +ff 00 41 +··A$/);

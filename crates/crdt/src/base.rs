@@ -1,8 +1,8 @@
 //! What the kinds share: the trait that they implement, writes and values as clients know them,
-//! contexts, deadlines and totals.
+//! contexts, expiry times and totals.
 
-pub(crate) mod deadline;
 pub(crate) mod difference;
+pub(crate) mod expiry;
 pub(crate) mod field;
 pub(crate) mod format;
 pub(crate) mod op_id;
@@ -11,7 +11,7 @@ pub(crate) mod properties;
 pub(crate) mod room;
 pub(crate) mod rules;
 pub(crate) mod seen;
-pub(crate) mod shared_deadline;
+pub(crate) mod shared_expiry;
 pub(crate) mod stamp;
 pub(crate) mod totals;
 pub(crate) mod value;

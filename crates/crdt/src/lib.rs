@@ -80,8 +80,8 @@
 //! contain an earlier total than the actor's last one. The vnode must therefore create its next
 //! dots under a new actor id.
 //!
-//! *Deadlines.* A whole value has its own deadline. A typed value has one for all its items: a
-//! sibling without a payload.
+//! *Expiry times.* A whole value has its own expiry time. A typed value has one for all its items:
+//! a sibling without a payload.
 //!
 //! The crate is pure: it uses no clock, no randomness, and no input or output. Decision 23 explains
 //! why values are stored in this way.
@@ -98,8 +98,8 @@ pub mod typed;
 use bytes::Bytes;
 use quorate_causal::{Digest, DotSet, Record, Sibling};
 
-pub use base::deadline::{DeadlineRule, NewDeadline};
 pub use base::difference::TooFar;
+pub use base::expiry::{ExpiryRule, NewExpiry};
 pub use base::field::{Field, FieldError, Kind, NAME_BYTES_MAX};
 use base::format::Format;
 pub use base::op_id::{
@@ -163,9 +163,9 @@ fn format_of(payload: &[u8]) -> &'static dyn Format {
     }
 }
 
-/// The format of the payloads in a record. A deadline has no payload.
+/// The format of the payloads in a record. An expiry time has no payload.
 fn format_in(record: &Record) -> &'static dyn Format {
-    let first = record.live().iter().find(|s| !s.is_deadline());
+    let first = record.live().iter().find(|s| !s.is_expiry());
     format_of(first.map_or(&[], |first| &first.payload))
 }
 

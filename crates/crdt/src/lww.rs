@@ -99,7 +99,7 @@ impl Format for Lww {
     }
 
     fn lacks_data(&self, value: &Sibling) -> bool {
-        // A delete has no deadline.
+        // A delete has no expiry time.
         value.expiry.has_any() && self.is_removal(&value.payload)
     }
 
@@ -173,7 +173,7 @@ fn put(
         Some(new) => {
             let replaced = shown(&all, inputs.now_ms)?;
             let replaced = replaced.into_iter().map(|value| value.expires_ms);
-            Some((&new.payload[..], new.deadline.of_new_value(replaced)))
+            Some((&new.payload[..], new.expiry.of_new_value(replaced)))
         }
     };
     let now_ms = inputs.now_ms.max(inputs.not_before_ms);

@@ -9,11 +9,12 @@
 //! - Each item belongs to an *epoch*, a number. `SET` and `DEL` begin an epoch, and hide everything
 //!   in earlier ones. So what a region adds to a value that was deleted elsewhere stays hidden,
 //!   whatever the clocks say. Of two epochs that began at the same time, the later one counts.
-//! - A deadline belongs to an epoch, and so ends everything in it, also items that arrive later.
-//! - The first write after a deadline begins an epoch too, but does not hide the last one. Another
-//!   region may have extended the deadline, and then clients see both.
-//! - Once an epoch has ended and a later one has begun, all earlier ones without a deadline have
-//!   ended, too. A node may have added to one of them before it heard of the deadline.
+//! - An expiry time belongs to an epoch, and so ends everything in it, also items that arrive
+//!   later.
+//! - The first write after an expiry time begins an epoch too, but does not hide the last one.
+//!   Another region may have extended the expiry time, and then clients see both.
+//! - Once an epoch has ended and a later one has begun, all earlier ones without an expiry time
+//!   have ended, too. A node may have added to one of them before it heard of the expiry time.
 //! - Two regions may create a value at the same time. They begin two epochs, and both count.
 //! - Within a hash, a text replaces all earlier texts of its field, and what was added to them.
 //!   A member of a sorted set is such a field, and its score is the text.
@@ -47,7 +48,7 @@ pub(crate) use key_name::bytes_of;
 pub use key_name::{from_text, to_text};
 pub use quorate_redis::{KeyCommand, RedisValue, Reply, Score};
 
-use crate::base::deadline::{DeadlineRule, NewDeadline};
+use crate::base::expiry::{ExpiryRule, NewExpiry};
 use crate::base::format::Format;
 use crate::base::operation::Operation;
 use crate::base::properties::KindProperties;
@@ -76,8 +77,8 @@ impl Rules for Redis {
             has_commands: true,
             is_exclusive: true,
             // Redis has no longest time to live, and a backup must restore every value.
-            allows_any_deadline: true,
-            // Another replica may have extended the value, and its change has only the deadline.
+            allows_any_expiry: true,
+            // Another replica may have extended the value, and its change has only the expiry time.
             confirms_expiry: true,
             expects_eviction: true,
         }
@@ -111,10 +112,10 @@ impl Rules for Redis {
                     Operation::Redis(command) => Some(command),
                     _ => None,
                 });
-                run(&Vec::from_iter(commands), change.deadline, inputs, next_dot)
+                run(&Vec::from_iter(commands), change.expiry, inputs, next_dot)
             }
             Action::Delete => run(&[&delete()], None, inputs, next_dot),
-            Action::Expire(deadline) => run(&[&expire(*deadline)], None, inputs, next_dot),
+            Action::Expire(expiry) => run(&[&expire(*expiry)], None, inputs, next_dot),
             Action::Put(_) => panic!("a put in a bucket of kind redis"),
         }
     }
@@ -143,8 +144,8 @@ impl Rules for Redis {
         Ok(State::of(record, now_ms)?.seen() == *seen)
     }
 
-    /// The write always runs, because only its command knows whether it changes the deadline.
-    fn keeps_deadline(&self, _: &Record, _: NewDeadline, _: u64) -> Result<bool, DecodeError> {
+    /// The write always runs, because only its command knows whether it changes the expiry time.
+    fn keeps_expiry(&self, _: &Record, _: NewExpiry, _: u64) -> Result<bool, DecodeError> {
         Ok(false)
     }
 
@@ -199,16 +200,16 @@ impl Format for Redis {
     }
 }
 
-/// The command that sets a deadline.
-fn expire(deadline: NewDeadline) -> KeyCommand {
-    let at_ms = deadline.at_ms.map(|ms| ms.min(i64::MAX as u64));
-    let line = match (at_ms, deadline.rule) {
-        (Some(ms), DeadlineRule::Set) => format!("PEXPIREAT {ms}"),
-        (Some(ms), DeadlineRule::IfNew) => format!("PEXPIREAT {ms} NX"),
-        (Some(ms), DeadlineRule::AtLeast) => format!("PEXPIREAT {ms} GT"),
-        (None, DeadlineRule::Set | DeadlineRule::AtLeast) => "PERSIST".to_owned(),
-        // A value without a deadline stays as it is.
-        (None, DeadlineRule::IfNew) => "EXISTS".to_owned(),
+/// The command that sets an expiry time.
+fn expire(expiry: NewExpiry) -> KeyCommand {
+    let at_ms = expiry.at_ms.map(|ms| ms.min(i64::MAX as u64));
+    let line = match (at_ms, expiry.rule) {
+        (Some(ms), ExpiryRule::Set) => format!("PEXPIREAT {ms}"),
+        (Some(ms), ExpiryRule::IfNew) => format!("PEXPIREAT {ms} NX"),
+        (Some(ms), ExpiryRule::AtLeast) => format!("PEXPIREAT {ms} GT"),
+        (None, ExpiryRule::Set | ExpiryRule::AtLeast) => "PERSIST".to_owned(),
+        // A value without an expiry time stays as it is.
+        (None, ExpiryRule::IfNew) => "EXISTS".to_owned(),
     };
     KeyCommand::parse(&line).expect("the table has these commands")
 }
@@ -219,15 +220,15 @@ pub fn delete() -> KeyCommand {
     KeyCommand::parse("DEL").expect("the table has this command")
 }
 
-/// Runs commands on a value, one after the other. `ttl` is the deadline of a value that begins now
-/// and for which no command sets one.
+/// Runs commands on a value, one after the other. `ttl` is the expiry time of a value that begins
+/// now and for which no command sets one.
 ///
 /// The commands of a write with a condition come from scripts, which have seen the replies already.
 /// So all of them run, and the only reply is `OK`. An error refuses the write, with all its keys.
 /// If a command belongs to a transaction, only a limit does so.
 fn run(
     commands: &[&KeyCommand],
-    ttl: Option<NewDeadline>,
+    ttl: Option<NewExpiry>,
     inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, Refusal> {
@@ -241,7 +242,7 @@ fn run(
     }
     version::check(commands, &all, inputs.limits.tombstones_kept_ms)?;
     let state = State::of(&all, now_ms)?;
-    // The deadline may have passed on the way here. Then the new value ends at once.
+    // The expiry time may have passed on the way here. Then the new value ends at once.
     let ttl_ms = ttl.and_then(|ttl| Some(ttl.at_ms?.saturating_sub(now_ms)));
     let mut draft = Draft::new(state.value(), state.end_ms(), now_ms).with_limits(ValueLimits {
         items_max: inputs.limits.items_max,
@@ -267,7 +268,7 @@ fn run(
     // A client repeats a delete if its outcome was unknown.
     let may_be_repeated = (change.is_empty() || state.is_blank()) && commands.iter().any(removes);
     let has_removals = || !all.tombstones().is_empty() || state.has_marks();
-    // The other replicas may delete the data of a value whose new deadline only this one knows.
+    // The other replicas may delete the data of a value whose new expiry time only this one knows.
     let is_unknown = |item: &Sibling| inputs.own.find(item.range.dot).is_none();
     let lacks_data = follows_read && inputs.read.live().iter().any(is_unknown);
     let record = match lacks_data || ((follows_read || may_be_repeated) && has_removals()) {
@@ -298,15 +299,15 @@ fn needless(record: &Record, now_ms: u64) -> Result<DotSet, DecodeError> {
             RedisContent::Field(stamp, _, None) => !is_old(stamp.ms) || !ends_together,
             _ => stored.is_visible || !ends_together,
         };
-        // Garbage collection finds only items whose deadline is in the record.
+        // Garbage collection finds only items whose expiry time is in the record.
         let is_late = state.is_late(stored, now_ms.saturating_sub(DRIFT_MAX_MS));
         if is_late || !is_needed {
             removed.insert_range(stored.sibling.range);
         }
     }
-    for deadline in state.unused_deadlines() {
-        if is_old(deadline.expiry.since_ms()) {
-            removed.insert_range(deadline.range);
+    for sibling in state.unused_expiries() {
+        if is_old(sibling.expiry.since_ms()) {
+            removed.insert_range(sibling.range);
         }
     }
     Ok(removed)

@@ -74,8 +74,8 @@ impl Rules for Register {
 
     fn digest(&self, record: &[u8], now_ms: u64) -> Result<Option<Digest>, DecodeError> {
         let digest = Record::digest_of(record, now_ms)?;
-        // Most values have no deadline. Only if all have one, the record may show none of them.
-        let has_value = Record::deadlines_of(record)?.is_empty() || digest != Digest::of_nothing();
+        // Most values have no expiry time. Only if all have one, the record may show none of them.
+        let has_value = Record::expiries_of(record)?.is_empty() || digest != Digest::of_nothing();
         Ok(has_value.then_some(digest))
     }
 }
@@ -146,7 +146,7 @@ fn put(
     let live = values.iter().map(|new| Sibling {
         range: next_dot(),
         payload: new.payload.clone(),
-        expiry: new.deadline.of_new_value(replaced()),
+        expiry: new.expiry.of_new_value(replaced()),
     });
     let live = live.collect();
     Ok(Change {

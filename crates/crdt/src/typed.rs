@@ -5,7 +5,7 @@
 
 mod change;
 mod counter;
-mod deadline;
+mod expiry;
 mod item;
 mod obsolete;
 mod shown;
@@ -18,7 +18,7 @@ pub(crate) use item::FORMAT;
 pub use obsolete::obsolete;
 pub use shown::{context, value_of};
 
-use crate::base::deadline::NewDeadline;
+use crate::base::expiry::NewExpiry;
 use crate::base::field::Kind;
 use crate::base::format::Format;
 use crate::base::op_id::OpId;
@@ -78,7 +78,7 @@ impl Rules for Typed {
                 };
                 apply(kind, &operations, seen, inputs, next_dot)
             }
-            Action::Expire(new) => deadline::expire(kind, *new, inputs, next_dot),
+            Action::Expire(new) => expiry::expire(kind, *new, inputs, next_dot),
             Action::Put(_) => panic!("a put in a bucket of kind {kind}"),
         }
     }
@@ -115,10 +115,10 @@ impl Rules for Typed {
         Ok(context(&unexpired(record, now_ms))?.has_same_items(seen))
     }
 
-    fn keeps_deadline(
+    fn keeps_expiry(
         &self,
         record: &Record,
-        new: NewDeadline,
+        new: NewExpiry,
         now_ms: u64,
     ) -> Result<bool, DecodeError> {
         let shown = unexpired(record, now_ms);
@@ -135,9 +135,9 @@ impl Rules for Typed {
     fn dispensable(&self, record: &Record, now_ms: u64) -> Record {
         let mut obsolete = obsolete(record, true, now_ms).unwrap_or_default();
         if matches!(self.has_value(record, 0), Ok(false)) {
-            // A deadline is left from a value that was deleted before it could expire.
-            for deadline in record.deadlines() {
-                obsolete.insert_range(deadline.range);
+            // An expiry time is left from a value that was deleted before it could expire.
+            for expiry in record.expiries() {
+                obsolete.insert_range(expiry.range);
             }
         }
         Record::from_parts(Vec::new(), obsolete)
@@ -162,9 +162,9 @@ fn apply(
     next_dot: NextDot<'_>,
 ) -> Result<Change, Refusal> {
     let mut live = inputs.own.live().iter().chain(inputs.read.live());
-    let has_deadline = operations.deadline.is_some() || live.any(|s| s.expiry.has_any());
-    let change = match has_deadline {
-        true => deadline::change_dated(kind, operations, seen, inputs, next_dot),
+    let has_expiry = operations.expiry.is_some() || live.any(|s| s.expiry.has_any());
+    let change = match has_expiry {
+        true => expiry::change_dated(kind, operations, seen, inputs, next_dot),
         false => change_items(kind, operations, inputs, seen, inputs.limits, next_dot),
     }?;
     if !inputs.was_read {

@@ -40,15 +40,15 @@ pub(crate) fn is_same(one: Option<&KeyContent>, other: Option<&KeyContent>) -> b
     }
 }
 
-/// When to read a value again because of its deadline. If the deadline has passed here but not on
-/// the node, the pauses double.
+/// When to read a value again because of its expiry time. If the expiry time has passed here but
+/// not on the node, the pauses double.
 pub(crate) fn expires_in(content: &KeyContent, clock_ms: u64) -> Option<Duration> {
-    let (deadline_ms, read_ms) = match content {
+    let (expiry_ms, read_ms) = match content {
         KeyContent::Values { siblings, .. } => {
             (siblings.iter().filter_map(|s| s.expires_ms).min()?, None)
         }
         KeyContent::Typed(typed) => (typed.expires_ms?, typed.read_ms),
     };
-    let left_ms = deadline_ms.abs_diff(read_ms.unwrap_or(clock_ms));
+    let left_ms = expiry_ms.abs_diff(read_ms.unwrap_or(clock_ms));
     Some(Duration::from_millis(left_ms) + PAUSE_MIN)
 }

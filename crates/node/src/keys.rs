@@ -214,14 +214,14 @@ pub(crate) fn residual_tombstones(vnode: VnodeId, bucket: BucketId, key: &[u8]) 
     [RESIDUAL_TOMBSTONES, &tombstones(vnode, bucket, key)].concat()
 }
 
-/// The key of a row in the index of deadlines. It consists of the deadline, and the storage key of
-/// the record that has a value with this deadline.
-pub(crate) fn deadline(expires_ms: u64, record: &[u8]) -> Vec<u8> {
+/// The key of a row in the expiry index. It consists of the expiry time, and the storage key of
+/// the record that has a value with this expiry time.
+pub(crate) fn expiry(expires_ms: u64, record: &[u8]) -> Vec<u8> {
     [&expires_ms.to_be_bytes()[..], record].concat()
 }
 
 /// The storage key of the record that such a row names.
-pub(crate) fn record_of_deadline(row: &[u8]) -> Option<&[u8]> {
+pub(crate) fn record_of_expiry(row: &[u8]) -> Option<&[u8]> {
     row.get(8..)
 }
 

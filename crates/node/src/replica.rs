@@ -163,7 +163,7 @@ pub(crate) struct Replica<W> {
     /// The number of corrupt tree entries that were rewritten and not reported yet.
     /// `corruption_found` counts them too.
     pub(crate) leaves_repaired: usize,
-    /// How many more keys without a deadline each bucket has since the start of the node.
+    /// How many more keys without an expiry time each bucket has since the start of the node.
     pub(crate) undated: BTreeMap<BucketId, i64>,
     /// The row of residual tombstones from which trimming continues.
     pub(crate) trimmed: Option<Vec<u8>>,
@@ -337,7 +337,7 @@ impl<W> Replica<W> {
     }
 
     /// The reply to a read, whether or not the record is on disk yet. It includes expired values,
-    /// because another replica may know a later deadline.
+    /// because another replica may know a later expiry time.
     fn read_reply(&mut self, read: &Read) -> ReplicaReply {
         if let Err(refusal) = self.check_ready_for(read.vnode, read.bucket, &read.key, read.strict)
         {
@@ -631,10 +631,10 @@ impl<W> Replica<W> {
             .iter()
             .any(|dot| !dots.clock().contains(*dot) && !self.found_deleted.contains(dot));
         let changed = !already_removed.is_empty() || !change.is_none();
-        // Accept a deadline or a removal even if the disk is full, like a delete.
+        // Accept an expiry time or a removal even if the disk is full, like a delete.
         let adds = |dot: &Dot| {
             let added = record.find(*dot);
-            added.is_some_and(|s| !s.is_deadline() && !quorate_crdt::is_removal(&s.payload))
+            added.is_some_and(|s| !s.is_expiry() && !quorate_crdt::is_removal(&s.payload))
         };
         if change.added.iter().any(adds) {
             // Refuse the whole record. If this replica stored the tombstones without the value, it

@@ -22,7 +22,7 @@ pub struct FoundValue {
     pub dot: String,
     /// The value.
     pub value: Value,
-    /// Its deadline in milliseconds since the Unix epoch. `None` if it never expires.
+    /// Its expiry time in milliseconds since the Unix epoch. `None` if it never expires.
     pub expires_ms: Option<u64>,
 }
 

@@ -27,8 +27,8 @@ const PARTITION_BYTES_MAX: u64 = 1 << 30;
 /// See [`PARTITION_BYTES_MAX`].
 const PARTITION_RATIO_MAX: u64 = 4;
 
-/// A bucket of Redis clients is reported if it has grown by this number of keys without a deadline,
-/// and if the free space of the disk is less than the data.
+/// A bucket of Redis clients is reported if it has grown by this number of keys without an expiry
+/// time, and if the free space of the disk is less than the data.
 const UNDATED_KEYS_MAX: u64 = 100_000;
 
 /// A node that does not know a new layout after this number of seconds is reported. Reachable nodes
@@ -269,9 +269,9 @@ fn undated_keys(nodes: &[NodeOverview]) -> Option<String> {
     });
     let (name, undated) = growing.max_by_key(|(_, undated)| undated.keys)?;
     Some(format!(
-        "Redis clients have stored {} keys without a deadline in bucket '{bucket}' since {name} \
+        "Redis clients have stored {} keys without a TTL in bucket '{bucket}' since {name} \
          started, and its disk is more than half full. Quorate deletes none of them: set a \
-         deadline in the application, or give the bucket one with \
+         TTL in the application, or give the bucket one with \
          `quorate bucket update {bucket} --ttl 7d`.",
         undated.keys,
         bucket = undated.bucket,

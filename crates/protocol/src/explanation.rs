@@ -155,8 +155,8 @@ pub struct NodeStatus {
     /// The nodes of the same process that cannot run, by name, each with the reason.
     #[cfg_attr(test, proptest(strategy = "texts_by_name()"))]
     pub failed_neighbours: BTreeMap<String, String>,
-    /// The bucket of Redis clients that has grown most by keys without a deadline. `None` if there
-    /// is none.
+    /// The bucket of Redis clients that has grown most by keys without an expiry time. `None` if
+    /// there is none.
     pub undated_keys: Option<UndatedKeys>,
     /// The disk space that expired Redis values still take. `None` if there is none.
     pub expired_space: Option<ExpiredSpace>,
@@ -170,7 +170,8 @@ pub struct NodeStatus {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct ExpiredSpace {
-    /// An estimate of the values that wait until all clocks have passed their deadlines, in bytes.
+    /// An estimate of the values that wait until all clocks have passed their expiry times, in
+    /// bytes.
     pub lately_bytes: u64,
     /// The size of the values that wait for unreachable replicas, in bytes.
     pub blocked_bytes: u64,

@@ -58,8 +58,8 @@ pub use layouts::{
     LayoutRequest, LiveLayouts, NamedChange, NamedLayouts, PastLayout, Promise, ProposedLayout,
 };
 pub use lifetime::{
-    CLOCK_OFF_MAX, Lifetime, TTL_MAX, TTL_MIN, TTL_SKEW_MAX, TtlError, deadline_text,
-    parse_deadline, parse_duration, span_text, ttl_text,
+    CLOCK_OFF_MAX, Lifetime, TTL_MAX, TTL_MIN, TTL_SKEW_MAX, TtlError, parse_duration,
+    parse_timestamp, span_text, timestamp_text, ttl_text,
 };
 pub use listing::{
     KeyContent, LIST_KEYS_DEFAULT, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, List, Listing, Scan,

@@ -8,15 +8,15 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 
-/// The shortest time to live. Replicas compare deadlines with clocks that differ by milliseconds at
-/// best, so a much shorter time could not be kept.
+/// The shortest time to live. Replicas compare expiry times with clocks that differ by milliseconds
+/// at best, so a much shorter time could not be kept.
 pub const TTL_MIN: Duration = Duration::from_secs(1);
 /// The longest time to live: ten years of 365 days. Values that should live longer should have no
 /// time to live.
 pub const TTL_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
-/// The largest difference between the clocks of a cluster for which deadlines are exact. Each
-/// replica keeps an expired value for this long after its deadline before it deletes it. With one
-/// hour, a clock that jumps by an hour, for example because of daylight saving time, deletes
+/// The largest difference between the clocks of a cluster for which expiry times are exact. Each
+/// replica keeps an expired value for this long after its expiry time before it deletes it. With
+/// one hour, a clock that jumps by an hour, for example because of daylight saving time, deletes
 /// nothing too early.
 pub const TTL_SKEW_MAX: Duration = Duration::from_secs(3_600);
 /// The largest difference between a node's clock and the median of all clocks of its cluster. A
@@ -38,12 +38,12 @@ pub enum Lifetime {
     /// clock.
     Ms(u64),
     /// Like [`Lifetime::Ms`], but only if the request creates the value. A value that exists keeps
-    /// its deadline.
+    /// its expiry time.
     MsIfNew(u64),
-    /// Like [`Lifetime::Ms`], but a value that expires later, or never, keeps its deadline.
+    /// Like [`Lifetime::Ms`], but a value that expires later, or never, keeps its expiry time.
     MsAtLeast(u64),
     /// Until this time, in milliseconds since the Unix epoch. This is for a value that already has
-    /// a deadline, for example from an export.
+    /// an expiry time, for example from an export.
     Until(u64),
 }
 
@@ -132,19 +132,19 @@ pub fn ttl_text(mut ms: u64) -> String {
     text
 }
 
-/// Formats a deadline for users: in UTC and RFC 3339 format, with milliseconds. A deadline after
+/// Formats a timestamp for users: in UTC and RFC 3339 format, with milliseconds. A time after
 /// the year 9999, which no correct node creates, is shown as the end of that year.
 #[must_use]
-pub fn deadline_text(expires_ms: u64) -> String {
+pub fn timestamp_text(expires_ms: u64) -> String {
     let at = UNIX_EPOCH + Duration::from_millis(expires_ms.min(TIMES_END_MS));
     humantime::format_rfc3339_millis(at).to_string()
 }
 
-/// Parses a deadline into milliseconds since the Unix epoch.
+/// Parses a timestamp into milliseconds since the Unix epoch.
 ///
 /// # Errors
 /// A sentence, if the text is not a UTC time in RFC 3339 format, or is not after the epoch.
-pub fn parse_deadline(text: &str) -> Result<u64, String> {
+pub fn parse_timestamp(text: &str) -> Result<u64, String> {
     let at = humantime::parse_rfc3339(text).ok();
     let since = at.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
     match since.map(|since| since.as_millis() as u64) {
@@ -205,19 +205,22 @@ mod tests {
     }
 
     #[test]
-    fn deadlines_are_written_in_utc() {
-        assert_eq!(deadline_text(1_900_000_000_123), "2030-03-17T17:46:40.123Z");
+    fn timestamps_are_written_in_utc() {
         assert_eq!(
-            parse_deadline("2030-03-17T17:46:40.123Z"),
+            timestamp_text(1_900_000_000_123),
+            "2030-03-17T17:46:40.123Z"
+        );
+        assert_eq!(
+            parse_timestamp("2030-03-17T17:46:40.123Z"),
             Ok(1_900_000_000_123)
         );
         assert_eq!(
-            parse_deadline("2030-03-17T17:46:40Z"),
+            parse_timestamp("2030-03-17T17:46:40Z"),
             Ok(1_900_000_000_000)
         );
-        assert_eq!(deadline_text(u64::MAX), "9999-12-31T23:59:59.999Z");
+        assert_eq!(timestamp_text(u64::MAX), "9999-12-31T23:59:59.999Z");
         for text in ["", "tomorrow", "2030-03-17", "1970-01-01T00:00:00Z", "1"] {
-            assert!(parse_deadline(text).unwrap_err().contains("UTC"), "{text}");
+            assert!(parse_timestamp(text).unwrap_err().contains("UTC"), "{text}");
         }
     }
 

@@ -145,7 +145,7 @@ pub struct ReportedStatus {
     /// Its largest partition. Absent until its first scrub after a start.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub largest_partition: Option<LargestPartition>,
-    /// The bucket of Redis clients that has grown most by keys without a deadline, since the node
+    /// The bucket of Redis clients that has grown most by keys without a TTL, since the node
     /// started. Absent if there is none.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub undated_keys: Option<UndatedKeys>,

@@ -64,8 +64,8 @@ pub enum Action {
     Delete,
     /// Changes a counter, set or map.
     Change(Change),
-    /// Changes only the deadline of the value. The coordinator first reads the value from a quorum.
-    /// If there is none, the answer is [`KeyAnswer::Absent`](crate::KeyAnswer::Absent).
+    /// Changes only the expiry time of the value. The coordinator first reads the value from a
+    /// quorum. If there is none, the answer is [`KeyAnswer::Absent`](crate::KeyAnswer::Absent).
     Expire(Lifetime),
 }
 

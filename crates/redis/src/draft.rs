@@ -18,7 +18,7 @@ pub struct Draft {
     pub(crate) bytes: usize,
     pub(crate) limits: ValueLimits,
     pub(crate) changes: Changes,
-    /// Whether a value stays for now, although its new deadline has passed.
+    /// Whether a value stays for now, although its new expiry time has passed.
     defers_expiry: bool,
     /// Whether a collection may exceed its limits until [`Draft::check_deferred_limits`].
     defers_limits: bool,
@@ -54,7 +54,7 @@ pub struct Changes {
     pub elements: BTreeMap<Bytes, bool>,
     /// If a list has changed: for each element, its index before the changes. `None` for new ones.
     pub origins: Option<VecDeque<Option<usize>>>,
-    /// Whether the deadline has changed.
+    /// Whether the expiry time has changed.
     pub has_new_end: bool,
 }
 
@@ -87,7 +87,7 @@ impl Changes {
 }
 
 impl Draft {
-    /// A draft that begins with this value, without limits. `expires_ms` is its deadline and
+    /// A draft that begins with this value, without limits. `expires_ms` is its expiry time and
     /// `now_ms` the time of day, both in milliseconds since the Unix epoch.
     #[must_use]
     pub fn new(value: Option<RedisValue>, expires_ms: Option<u64>, now_ms: u64) -> Draft {
@@ -226,7 +226,7 @@ impl Draft {
 
     /// Runs commands that a script has run a moment ago on the same value, with
     /// [`Draft::run_with_short_lived_reply`]. No time passes within a script. So if one of their
-    /// deadlines has passed since, the value ends only after the last command.
+    /// expiry times has passed since, the value ends only after the last command.
     ///
     /// # Errors
     /// The first error of a command. The draft must then be dropped.
@@ -253,13 +253,13 @@ impl Draft {
         !self.defers_expiry && expires_ms.is_some_and(|end| end <= self.now_ms)
     }
 
-    /// The deadline of a new value for which no command sets one.
+    /// The expiry time of a new value for which no command sets one.
     pub(crate) fn default_end(&self) -> Option<u64> {
         let ttl_ms = self.limits.ttl_ms;
         ttl_ms.map(|ttl_ms| self.now_ms.saturating_add(ttl_ms))
     }
 
-    /// The deadline that the value keeps if a command replaces only its content.
+    /// The expiry time that the value keeps if a command replaces only its content.
     pub(crate) fn kept_end(&self) -> Option<u64> {
         match self.value {
             Some(_) => self.expires_ms,
@@ -303,7 +303,7 @@ impl Draft {
         }
     }
 
-    /// Changes the deadline. If it has passed, the value is deleted.
+    /// Changes the expiry time. If it has passed, the value is deleted.
     pub(crate) fn set_end(&mut self, expires_ms: Option<u64>) {
         if self.has_passed(expires_ms) {
             return self.delete();

@@ -72,7 +72,7 @@ impl KeyCommand {
         KeyCommand::of(&RESTORE, vec![encoded.freeze()])
     }
 
-    /// Like [`KeyCommand::restore`], and the value gets this deadline, or none at all.
+    /// Like [`KeyCommand::restore`], and the value gets this expiry time, or none at all.
     pub(crate) fn restore_until(value: &RedisValue, end_ms: Option<u64>) -> KeyCommand {
         let end_ms = end_ms.map_or(-1, |ms| i64::try_from(ms).unwrap_or(i64::MAX));
         let mut command = KeyCommand::restore(value);

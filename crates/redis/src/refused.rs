@@ -42,7 +42,7 @@ const REFUSED: &[(&str, &str)] = &[
     (
         "hexpire hexpireat hexpiretime hgetdel hgetex hpersist hpexpire hpexpireat hpexpiretime \
          hpttl hsetex httl",
-        "a deadline belongs to a whole key",
+        "an expiry time belongs to a whole key",
     ),
     ("fcall fcall_ro", "Quorate has no functions: use EVAL"),
     ("acl", "Quorate has tokens: see `quorate access list`"),

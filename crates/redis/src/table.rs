@@ -49,12 +49,12 @@ pub struct Command {
 pub enum Effect {
     /// It uses no data.
     None,
-    /// It reads only a string, the type, the deadline, or the fields and elements that its
+    /// It reads only a string, the type, the expiry time, or the fields and elements that its
     /// arguments name.
     ReadsNamed,
     /// It reads all of a value, or many keys.
     Reads,
-    /// It removes data, or changes a deadline. So it also works on a full disk.
+    /// It removes data, or changes an expiry time. So it also works on a full disk.
     Removes,
     /// It adds data.
     Adds,

@@ -133,7 +133,7 @@ fn the_sum_of_increments_may_exceed_64_bits() {
 
 /// JavaScript programs write "for ever" like this.
 #[test]
-fn a_deadline_may_be_very_far_away() {
+fn an_expiry_may_be_very_far_away() {
     let mut draft = empty();
     run(&mut draft, "SET v");
     assert_eq!(run(&mut draft, "EXPIRE 9007199254740992"), Reply::Int(1));
@@ -143,7 +143,7 @@ fn a_deadline_may_be_very_far_away() {
 
 /// Otherwise the `INCR` would begin a new value, which never ends.
 #[test]
-fn a_deadline_that_has_passed_since_a_script_ran_ends_all_of_its_writes() {
+fn an_expiry_that_has_passed_since_a_script_ran_ends_all_of_its_writes() {
     let lines = [format!("SET 5 PXAT {}", NOW_MS - 1), "INCR".to_owned()];
     let (commands, mut draft) = (lines.map(|line| KeyCommand::parse(&line).unwrap()), empty());
     assert_eq!(draft.repeat(&commands, &mut budget()), Ok(()));

@@ -73,7 +73,7 @@ pub(crate) struct Mix {
     drops: f64,
     /// Chance that a put's value has a TTL.
     pub(crate) ttls: f64,
-    /// Chance that a get also changes the deadline of the values.
+    /// Chance that a get also changes the expiry time of the values.
     pub(crate) expires: f64,
     /// The fraction of the clients that use sessions.
     sessions: f64,
@@ -714,8 +714,8 @@ impl Client {
                     *shown = found.take().unwrap_or_default();
                 }
                 match &answers[..] {
-                    // The get has changed the deadline. Then the coordinator's own copy failed, so
-                    // it could not show the values.
+                    // The get has changed the expiry time. Then the coordinator's own copy failed,
+                    // so it could not show the values.
                     [KeyAnswer::Written { .. }] if is_get => Outcome::Fail,
                     _ => Outcome::Ok,
                 }

@@ -60,12 +60,12 @@ pub enum Condition {
     One(Vec<u64>),
 }
 
-/// A change of the deadline of a key's values.
+/// A change of the expiry time of a key's values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Expire {
     /// The new time to live in microseconds. `None` if it does not end during the run.
     pub ttl_us: Option<u64>,
-    /// Whether an earlier deadline changes nothing.
+    /// Whether an earlier expiry time changes nothing.
     pub only_later: bool,
 }
 
@@ -95,8 +95,8 @@ pub struct Operation {
     /// A number that all writes of a batch share. Gets share one if they are one page of a listing
     /// that must show all of a batch or nothing.
     pub together: Option<u64>,
-    /// The change of the deadline that a get also asks for. The values of the get are then those
-    /// whose deadline was changed.
+    /// The change of the expiry time that a get also asks for. The values of the get are then those
+    /// whose expiry time was changed.
     pub expire: Option<Expire>,
     /// Two times in microseconds, if the value may expire during the run: from the first on, the
     /// value may be gone, and from the second on, no node may show it.

@@ -59,12 +59,12 @@
 //!
 //! **Expiry**
 //!
-//! - Two times matter for a value with a TTL: its deadline minus the allowed clock skew, and its
-//!   deadline plus the allowed clock skew. From the first time on, the value may be gone. It then
-//!   counts as superseded, although no operation superseded it. From the second time on, nothing
-//!   shows it. A write that reads first need not have removed an expired value, because its read
-//!   may not have found the value any more. If a clock jumped, nothing is checked about values with
-//!   a TTL.
+//! - Two times matter for a value with a TTL: its expiry time minus the allowed clock skew, and its
+//!   expiry time plus the allowed clock skew. From the first time on, the value may be gone. It
+//!   then counts as superseded, although no operation superseded it. From the second time on,
+//!   nothing shows it. A write that reads first need not have removed an expired value, because its
+//!   read may not have found the value any more. If a clock jumped, nothing is checked about values
+//!   with a TTL.
 //!
 //! **Listings**
 //!

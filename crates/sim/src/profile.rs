@@ -190,12 +190,12 @@ pub enum Mutant {
     IgnoreConditions,
     /// A listing asks one replica of each partition, regardless of `r`.
     ListOne,
-    /// Copies of a value have later deadlines than the original (against rule R16).
+    /// Copies of a value have later expiry times than the original (against rule R16).
     ExtendTtl,
-    /// Copies of a value have no deadline, so nodes show expired values (against rule R16).
+    /// Copies of a value have no expiry time, so nodes show expired values (against rule R16).
     LoseTtl,
-    /// Replicas confirm that a value has expired, although they know a later deadline (against rule
-    /// R16).
+    /// Replicas confirm that a value has expired, although they know a later expiry time (against
+    /// rule R16).
     ConfirmExpiry,
     /// A fallback deletes a hint although the target node has not stored it.
     SkipHintFlush,
@@ -252,7 +252,7 @@ pub enum Mutant {
     OverwriteEverywhere,
     /// A new version writes something before the cluster has the level for it.
     ForgetLevel,
-    /// Nodes ignore the deadlines that Redis clients set.
+    /// Nodes ignore the expiry times that Redis clients set.
     LoseEnds,
     /// Replicas do not get what a deleted value of a Redis client leaves behind. So a field that is
     /// added at the same time remains.

@@ -259,10 +259,10 @@ pub(crate) struct World {
     dots: BTreeMap<Dot, (Bytes, Bytes, Option<u64>)>,
     /// The puts that have replaced values without a context.
     overwriting: BTreeSet<u64>,
-    /// The deadlines with which each value was shown.
-    deadlines: BTreeMap<u64, BTreeSet<Option<u64>>>,
+    /// The expiry times with which each value was shown.
+    expiries: BTreeMap<u64, BTreeSet<Option<u64>>>,
     /// The nodes whose clocks were ever wrong by more than the allowed skew. If there are any, the
-    /// deadlines of values are checked only after healing. The values of `lww` buckets are still
+    /// expiry times of values are checked only after healing. The values of `lww` buckets are still
     /// checked if there is only one such node, because that node notices that its clock is wrong.
     clocks_jumped: BTreeSet<usize>,
     /// From this time on, no answer of a node with a wrong clock is under way any more.
@@ -400,7 +400,7 @@ impl World {
             history: Vec::new(),
             dots: BTreeMap::new(),
             overwriting: BTreeSet::new(),
-            deadlines: BTreeMap::new(),
+            expiries: BTreeMap::new(),
             clocks_jumped: BTreeSet::new(),
             clocks_right_from: u64::MAX,
             late_us,

@@ -95,9 +95,9 @@ pub enum Family {
     /// An index of the records whose tombstones are not yet garbage-collected: one small entry
     /// each.
     Tombstones,
-    /// An index of the records that have a value with a time to live, ordered by deadline: one
+    /// An index of the records that have a value with a time to live, ordered by expiry time: one
     /// small entry each.
-    Deadlines,
+    Expiries,
 }
 
 impl Family {
@@ -109,7 +109,7 @@ impl Family {
         Family::Hints,
         Family::Trees,
         Family::Tombstones,
-        Family::Deadlines,
+        Family::Expiries,
     ];
 
     /// The name of the family on disk and in messages. It never changes.
@@ -121,7 +121,8 @@ impl Family {
             Family::Hints => "hints",
             Family::Trees => "trees",
             Family::Tombstones => "tombstones",
-            Family::Deadlines => "deadlines",
+            // The name is stored on disk, so it cannot change.
+            Family::Expiries => "deadlines",
         }
     }
 }

@@ -403,7 +403,7 @@ async fn every_kind_of_value_can_expire() -> Result {
                 .map(drop),
             _ => bucket.put("k", "v").ttl_if_new(n * HOUR).await.map(drop),
         };
-        // Returns the deadline.
+        // Returns the expiry time.
         let read = async |touch: Option<Duration>| match kind {
             Kind::Counter | Kind::Set => {
                 let show = bucket.show("k");

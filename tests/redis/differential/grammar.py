@@ -10,8 +10,8 @@ from resp import to_bytes
 SYNTAX = {
     "get getdel strlen incr decr": "string",
     "getrange substr": "string index index",
-    "getex": "string [deadline|PERSIST]",
-    "set": "string text [NX|XX] [GET] [deadline|KEEPTTL]",
+    "getex": "string [expiry|PERSIST]",
+    "set": "string text [NX|XX] [GET] [expiry|KEEPTTL]",
     "setex": "string in_s text",
     "psetex": "string in_ms text",
     "setnx getset append": "string text",
@@ -81,7 +81,7 @@ SYNTAX = {name: syntax for names, syntax in SYNTAX.items() for name in names.spl
 
 # Parts that several commands have.
 PARTS = {
-    "deadline": "(EX in_s|PX in_ms|EXAT at_s|PXAT at_ms)",
+    "expiry": "(EX in_s|PX in_ms|EXAT at_s|PXAT at_ms)",
     "condition": "(NX|XX|GT|LT|XX GT|XX LT)",
     "limit": "LIMIT count index",
 }
@@ -94,7 +94,7 @@ FILLING = ["hset", "sadd", "zadd", "zadd", "lpush", "rpush"]
 TAGS = [b"a", b"user:1", b"\xff\x00", b"\\x41"]
 TYPES = ["string", "hash", "set", "list", "zset"]
 MEMBERS = [b"", b"\x00", b"\xff\r\n", "é", *"a aa ab b B c d 1 10 2 -3".split()]
-# The year 2200. Relative deadlines end earlier.
+# The year 2200. Relative expiry times end earlier.
 ABSOLUTE_MS = 7_258_118_400_000
 
 
@@ -196,7 +196,7 @@ class Words:
         return self.pick(["*", "a*", "?", "*[a-c1]", "[^a]*", "*{a}*", "*set*", "\\a", "*\\\\*"])
 
     def in_s(self):
-        """The servers run a command at different times. So relative deadlines differ by at least
+        """The servers run a command at different times. So relative expiry times differ by at least
         an hour, and `GT` and `LT` have the same result on both."""
         self.hours = (self.hours + 618_034) % 1_000_003
         return 3600 * (self.hours + 1)

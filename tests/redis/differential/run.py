@@ -191,7 +191,7 @@ class Run:
         self.send(link, Pipeline(first), self.transaction(self.pick([[tag], TAGS]), BEYOND_A_TAG))
 
     def expiry(self):
-        """Lets a value reach its deadline."""
+        """Lets a value reach its expiry time."""
         link, key = self.pick(self.links), self.words.key("key", None)
         self.send_words(link, ["pexpire", key, 1])
         # Both servers use the clock of this machine, in whole milliseconds.
@@ -227,7 +227,7 @@ def exchange(client, parts):
 
 
 def reads_of(valkey, keys):
-    """The commands that return the values and deadlines of these keys."""
+    """The commands that return the values and expiry times of these keys."""
     for key, kind in zip(keys, valkey.pipeline([encode("type", key) for key in keys])):
         name, *rest = READ_ALL[kind]
         yield from [[name, key, *rest], ["pexpiretime", key]]

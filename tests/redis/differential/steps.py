@@ -19,8 +19,8 @@ DELAY_MS_MAX = 120_000
 # The replies of these commands have no order. The number is that of the words in an item.
 UNORDERED = {"hgetall": 2, "hscan": 2, "zscan": 2, "hkeys": 1, "hvals": 1, "keys": 1}
 UNORDERED |= dict.fromkeys(["smembers", "sscan", "sunion", "sinter", "sdiff"], 1)
-# The unit of each command that returns a deadline, in milliseconds.
-DEADLINES = {"ttl": 1000, "pttl": 1, "expiretime": 1000, "pexpiretime": 1}
+# The unit of each command that returns an expiry time, in milliseconds.
+EXPIRIES = {"ttl": 1000, "pttl": 1, "expiretime": 1000, "pexpiretime": 1}
 # For each command that chooses at random, the one that returns all candidates.
 CANDIDATES = {
     "spop": ["smembers"],
@@ -137,8 +137,8 @@ class Command:
                 ours, theirs = ours[1] if ours[0] == theirs[0] else None, theirs[1]
             width = 1 if self.words[-1] in (b"NOVALUES", b"NOSCORES") else UNORDERED[self.name]
             return items(ours, width) == items(theirs, width)
-        if self.name in DEADLINES:
-            unit_ms = DEADLINES[self.name]
+        if self.name in EXPIRIES:
+            unit_ms = EXPIRIES[self.name]
             is_exact = min(ours, theirs) < 0 or theirs * unit_ms >= ABSOLUTE_MS
             return not is_exact and abs(ours - theirs) * unit_ms < DELAY_MS_MAX
         if self.name in CANDIDATES:

@@ -190,7 +190,7 @@ fn a_scan_lists_each_key_once_and_any_node_continues_it() {
 }
 
 #[test]
-fn a_script_sees_the_deadlines_that_are_stored() {
+fn a_script_sees_the_expiries_that_are_stored() {
     let (cluster, addresses) = start_redis(1, &[]);
     let create = [
         "bucket", "create", "redis-0", "--kind", "redis", "--ttl", "1h",

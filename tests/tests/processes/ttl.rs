@@ -44,7 +44,7 @@ fn a_value_expires_on_every_node_and_in_every_interface() {
     assert_eq!(kept.status(), 200);
     assert!(kept.headers().get("quorate-expires").is_none());
 
-    // An export contains the deadline, and an import does not extend it.
+    // An export contains the expiry time, and an import does not extend it.
     let out = cluster.dir().join("out");
     let out = out.to_str().expect("a path of text");
     cluster.ok(&["export", "b", "--file", out]);

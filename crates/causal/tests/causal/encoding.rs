@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_causal::{
-    Actor, Deadline, DecodeError, Dot, DotRange, DotSet, Expiry, IntervalSet, Record, Sibling,
+    Actor, DecodeError, Dot, DotRange, DotSet, Expiry, ExpiryTime, IntervalSet, Record, Sibling,
 };
 
 fn dot(actor: u128, counter: u64) -> Dot {
@@ -217,8 +217,8 @@ fn the_encoding_of_record_format_2_does_not_change() {
             range: DotRange::single(dot(1, 2)),
             payload: Bytes::new(),
             expiry: Expiry::of_value(
-                Deadline::new(Some(300)),
-                Deadline::new(Some(500)).changed(Some(300)),
+                ExpiryTime::new(Some(300)),
+                ExpiryTime::new(Some(500)).changed(Some(300)),
                 200,
             ),
         },
@@ -230,25 +230,25 @@ fn the_encoding_of_record_format_2_does_not_change() {
     ];
     let record = Record::from_parts(live, DotSet::new());
     let golden = concat!(
-        "02", // format: with deadlines
+        "02", // format: with expiry times
         "03", // siblings
         "00000000000000000000000000000001",
         "01", // actor 1, counter 1,
         "00",
         "04",     // none before it; 4 bytes of payload,
-        "00ad02", // never shortened, deadline 300
+        "00ad02", // never shortened, expiry time 300
         "00000000000000000000000000000001",
         "02", // actor 1, counter 2,
         "00",
         "00",     // none before it; no payload,
-        "01ad02", // deadline 300, shortened once,
-        "00ad02", // of a value whose first deadline was 300,
+        "01ad02", // expiry time 300, shortened once,
+        "00ad02", // of a value whose first expiry time was 300,
         "c801",   // set at the time 200
         "00000000000000000000000000000001",
         "03", // actor 1, counter 3,
         "00",
         "04",       // none before it; 4 bytes of payload,
-        "0000",     // no deadline
+        "0000",     // no expiry time
         "00",       // no tombstones
         "6d696c6b", // payloads
         "65676773",
@@ -261,13 +261,13 @@ fn the_encoding_of_record_format_2_does_not_change() {
         "00000000000000000000000000000001",
         "01",
         "0004",
-        "0000", // no deadline
+        "0000", // no expiry time
         "00",
         "6d696c6b",
     );
     assert!(matches!(
         Record::decode(&bytes(none_has_one)),
-        Err(DecodeError::NotCanonical(why)) if why.contains("deadlines")
+        Err(DecodeError::NotCanonical(why)) if why.contains("expiry times")
     ));
 }
 
@@ -339,7 +339,7 @@ fn any_record() -> impl Strategy<Value = Record> {
     let value = (payload, end(), change).prop_map(|(payload, first, change)| {
         let mut expiry = match first {
             Some(_) if payload.is_empty() => {
-                let first = Deadline::new(first);
+                let first = ExpiryTime::new(first);
                 Expiry::of_value(first, first, 5)
             }
             first => Expiry::first(first),
@@ -370,7 +370,7 @@ fn any_record() -> impl Strategy<Value = Record> {
         any::<bool>(),
     )
         .prop_map(|(mut live, intervals, some_end)| {
-            // Copies of a value are either all deadlines, or none is.
+            // Copies of a value are either all expiry times, or none is.
             live.sort_by_key(|s| s.range.dot);
             live.dedup_by_key(|s| s.range.dot);
             if !some_end {
@@ -492,8 +492,8 @@ proptest! {
         let live = record.live().iter().map(|s| s.range.dot);
         let hidden = live.filter(|dot| shown.find(*dot).is_none());
         prop_assert!(record.expired(at).map(|s| s.dot).eq(hidden));
-        let deadlines: Vec<u64> = record.live().iter().filter_map(|s| s.expiry.at_ms()).collect();
-        prop_assert_eq!(Record::deadlines_of(&bytes).unwrap(), deadlines);
+        let expiries: Vec<u64> = record.live().iter().filter_map(|s| s.expiry.at_ms()).collect();
+        prop_assert_eq!(Record::expiries_of(&bytes).unwrap(), expiries);
     }
 
     #[test]

@@ -1,8 +1,8 @@
-//! The deadline of a value while several nodes change it.
+//! The expiry time of a value while several nodes change it.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use quorate_causal::{Actor, Deadline, Dot, DotRange, DotSet, Expiry, Record, Sibling};
+use quorate_causal::{Actor, Dot, DotRange, DotSet, Expiry, ExpiryTime, Record, Sibling};
 
 fn end() -> impl Strategy<Value = Option<u64>> {
     proptest::option::weighted(0.8, 1..900_u64)
@@ -37,7 +37,7 @@ fn at_ms(record: &Record) -> Option<u64> {
 }
 
 proptest! {
-    /// Three copies of a value, whose nodes change the deadline and exchange their copies.
+    /// Three copies of a value, whose nodes change the expiry time and exchange their copies.
     #[test]
     fn the_order_of_merges_does_not_matter(
         first in end(),
@@ -69,7 +69,7 @@ proptest! {
     }
 }
 
-/// Two nodes change a deadline at the same time. It ended at 1000.
+/// Two nodes change an expiry time at the same time. It ended at 1000.
 #[test]
 fn of_concurrent_changes_a_shortening_counts_and_then_the_later_end() {
     let cases = [
@@ -90,15 +90,15 @@ fn of_concurrent_changes_a_shortening_counts_and_then_the_later_end() {
 }
 
 #[test]
-fn a_value_without_a_deadline_can_get_one() {
+fn a_value_without_an_expiry_can_get_one() {
     let value = record(Expiry::default());
     assert_eq!(at_ms(&merged(&value, &changed(&value, Some(7)))), Some(7));
 }
 
 #[test]
-fn values_that_began_without_a_deadline_get_different_names() {
-    let first = Deadline::name_of_undated(|_| false);
-    let second = Deadline::name_of_undated(|name| name == first);
-    assert!(Deadline::default() < first && first < second);
+fn values_that_began_without_an_expiry_get_different_names() {
+    let first = ExpiryTime::name_of_undated(|_| false);
+    let second = ExpiryTime::name_of_undated(|name| name == first);
+    assert!(ExpiryTime::default() < first && first < second);
     assert_eq!((first.at_ms(), second.at_ms()), (None, None));
 }

@@ -188,7 +188,7 @@ impl World {
         let put = puts.then(|| {
             let range = replica.next_dot();
             let payload = value_of(range.dot);
-            let expiry = Expiry::first(deadline_of(range.dot));
+            let expiry = Expiry::first(expiry_of(range.dot));
             Sibling {
                 range,
                 payload,
@@ -322,8 +322,9 @@ fn value_of(dot: Dot) -> Bytes {
     Bytes::from(format!("value of {:x}:{}", dot.actor.0, dot.counter))
 }
 
-/// Every third value has a deadline. The dot identifies the deadline together with the value.
-fn deadline_of(dot: Dot) -> Option<u64> {
+/// Every third value has an expiry time. The dot identifies the expiry time together with the
+/// value.
+fn expiry_of(dot: Dot) -> Option<u64> {
     dot.counter.is_multiple_of(3).then_some(1_000 + dot.counter)
 }
 

@@ -1,7 +1,7 @@
 //! Named scenarios of one key: what clients and replicas do, and which values must remain.
 
 use bytes::Bytes;
-use quorate_causal::{Actor, Context, Deadline, Dot, DotRange, DotSet, Expiry, Record, Sibling};
+use quorate_causal::{Actor, Context, Dot, DotRange, DotSet, Expiry, ExpiryTime, Record, Sibling};
 
 /// A replica that coordinates writes, with its record of the key. It generates the dots of all its
 /// keys from one counter.
@@ -445,7 +445,7 @@ fn a_tombstone_interval_is_purged_only_from_its_start() {
 }
 
 #[test]
-fn all_values_of_a_record_can_have_one_deadline() {
+fn all_values_of_a_record_can_have_one_expiry() {
     let value = |counter, payload: &'static str, end| Sibling {
         range: DotRange::single(Dot {
             actor: Actor(1),
@@ -453,7 +453,7 @@ fn all_values_of_a_record_can_have_one_deadline() {
         }),
         payload: payload.into(),
         expiry: match payload {
-            "" => Expiry::of_value(Deadline::new(end), Deadline::new(end), 0),
+            "" => Expiry::of_value(ExpiryTime::new(end), ExpiryTime::new(end), 0),
             _ => Expiry::first(end),
         },
     };
@@ -462,7 +462,7 @@ fn all_values_of_a_record_can_have_one_deadline() {
         DotSet::new(),
     );
     assert_eq!((set.expired(6).count(), set.expired(7).count()), (0, 2));
-    // The deadline changes for all values that had it, also if they arrive later.
+    // The expiry time changes for all values that had it, also if they arrive later.
     let mut extended = value(2, "", Some(7));
     extended.expiry.change(Some(9));
     set.merge(&Record::from_parts(vec![extended], DotSet::new()));
@@ -474,13 +474,13 @@ fn all_values_of_a_record_can_have_one_deadline() {
     let mut shown = set.clone();
     shown.hide_expired(9);
     assert!(shown.is_empty(), "no tombstones are left");
-    // A value without a deadline was written by a node that did not know of one. It stays.
+    // A value without an expiry time was written by a node that did not know of one. It stays.
     set.merge(&Record::from_parts(
         vec![value(5, "milk", None)],
         DotSet::new(),
     ));
     assert_eq!(set.expired(9).count(), 4);
-    // Without such a deadline, each value has its own.
+    // Without such an expiry time, each value has its own.
     let ended = Record::from_parts(
         vec![value(1, "a", Some(7)), value(2, "b", None)],
         DotSet::new(),

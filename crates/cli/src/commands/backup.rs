@@ -13,7 +13,7 @@ use quorate_backup::{
     Backups, CreateOptions, Created, Damage, Error, KeepRule, Key, Manifest, Progress,
     PruneOptions, Repository, RestoreOptions, directory_of,
 };
-use quorate_protocol::{deadline_text, parse_deadline, span_text};
+use quorate_protocol::{parse_timestamp, span_text, timestamp_text};
 use serde_json::json;
 
 use crate::failure::Failure;
@@ -98,7 +98,7 @@ struct Restore {
 
     /// Restore the latest backup that began at this time or earlier, such as 2030-01-31T12:00:00Z
     /// [default: the latest]
-    #[arg(long, value_name = "TIME", value_parser = parse_deadline, overrides_with = "at")]
+    #[arg(long, value_name = "TIME", value_parser = parse_timestamp, overrides_with = "at")]
     at: Option<u64>,
 
     /// Restore a backup of the cluster whose id begins with this, if there are several
@@ -151,7 +151,7 @@ struct Verify {
     from: String,
 
     /// Only the latest backup that began at this time or earlier [default: all backups]
-    #[arg(long, value_name = "TIME", value_parser = parse_deadline)]
+    #[arg(long, value_name = "TIME", value_parser = parse_timestamp)]
     at: Option<u64>,
 
     /// Only backups of the cluster whose id begins with this
@@ -377,7 +377,7 @@ impl Create {
             Format::Json => output::json(&describe(&manifest)),
             Format::Table => output::line(&format!(
                 "backup of {}: {} in {}, {} uploaded in {seconds:.1} s",
-                deadline_text(manifest.started_ms),
+                timestamp_text(manifest.started_ms),
                 count(manifest.keys(), "key"),
                 count(manifest.clients_buckets().count() as u64, "bucket"),
                 human_bytes(manifest.uploaded),
@@ -390,7 +390,7 @@ fn describe(manifest: &Manifest) -> serde_json::Value {
     let buckets = manifest.clients_buckets();
     let buckets = buckets.map(|bucket| json!({ "name": bucket.name, "keys": bucket.keys }));
     json!({
-        "time": deadline_text(manifest.started_ms),
+        "time": timestamp_text(manifest.started_ms),
         "seconds": (manifest.finished_ms - manifest.started_ms) as f64 / 1e3,
         "cluster": manifest.cluster,
         "keys": manifest.keys(),
@@ -434,7 +434,7 @@ fn choose(
     if latest.len() > 1 {
         let clusters = latest.iter().map(|backup| {
             let (id, keys) = (short(backup), backup.keys());
-            let time = deadline_text(backup.started_ms);
+            let time = timestamp_text(backup.started_ms);
             format!("--cluster {id}: {keys} keys, {time}")
         });
         let clusters: Vec<String> = clusters.collect();
@@ -449,7 +449,7 @@ fn choose(
             Some(at) => format!(
                 "there is no backup at {place} that began at {} or earlier: `quorate backup list` \
                  shows their times",
-                deadline_text(at)
+                timestamp_text(at)
             ),
         })
     })
@@ -486,7 +486,7 @@ impl Restore {
             let repository = self.key.open(&self.from)?;
             let backups = load(&repository, &self.from).await?;
             let manifest = choose(&backups, self.from_cluster.as_deref(), self.at, &self.from)?;
-            let time = deadline_text(manifest.started_ms);
+            let time = timestamp_text(manifest.started_ms);
             remark(&format!("restoring the backup of {time}"));
             let progress = Progress::default();
             let restore =
@@ -505,7 +505,7 @@ impl Restore {
             remark(what);
         }
         if let Some(ms) = restored.credentials_ms {
-            let time = deadline_text(ms);
+            let time = timestamp_text(ms);
             remark(&format!(
                 "restored the credentials of {time}: tokens and certificates that were revoked \
                  later are valid again. Look at `quorate access list`, and revoke them"
@@ -518,7 +518,7 @@ impl Restore {
         let seconds = began.elapsed().as_secs_f64();
         match format {
             Format::Json => output::json(&json!({
-                "time": deadline_text(manifest.started_ms),
+                "time": timestamp_text(manifest.started_ms),
                 "keys": restored.keys,
                 "present": restored.present,
                 "expired": restored.expired,
@@ -578,7 +578,7 @@ impl List {
         for backup in &backups {
             table.add_row([
                 short(backup).to_owned(),
-                deadline_text(backup.started_ms),
+                timestamp_text(backup.started_ms),
                 span_text((backup.finished_ms - backup.started_ms) / 1_000),
                 backup.clients_buckets().count().to_string(),
                 backup.keys().to_string(),
@@ -620,7 +620,7 @@ impl Verify {
                 let backups = backups.iter().map(|backup| {
                     json!({
                         "cluster": backup.cluster,
-                        "time": deadline_text(backup.started_ms),
+                        "time": timestamp_text(backup.started_ms),
                         "complete": is_complete(backup),
                     })
                 });
@@ -641,7 +641,7 @@ impl Verify {
                     };
                     table.add_row([
                         short(backup).to_owned(),
-                        deadline_text(backup.started_ms),
+                        timestamp_text(backup.started_ms),
                         backup.keys().to_string(),
                         state.to_owned(),
                     ]);
@@ -674,7 +674,7 @@ impl Prune {
             let times = pruned
                 .backups
                 .iter()
-                .map(|old| deadline_text(old.started_ms));
+                .map(|old| timestamp_text(old.started_ms));
             return output::json(&json!({
                 "deleted": times.collect::<Vec<_>>(),
                 "kept": pruned.kept,
@@ -689,7 +689,7 @@ impl Prune {
         }
         let would = if self.dry_run { "would be " } else { "" };
         for old in &pruned.backups {
-            let (cluster, time) = (short(old), deadline_text(old.started_ms));
+            let (cluster, time) = (short(old), timestamp_text(old.started_ms));
             output::line(&format!("{cluster}  {time}  {would}deleted"))?;
         }
         output::line(&format!(

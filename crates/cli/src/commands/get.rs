@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use quorate_client::{Bytes, Entry, Found, GetRequest, Shown};
-use quorate_protocol::{Explanation, FoundValue, deadline_text};
+use quorate_protocol::{Explanation, FoundValue, timestamp_text};
 use serde::Serialize;
 
 use crate::commands::typed;
@@ -156,7 +156,7 @@ impl<'a> ShownSibling<'a> {
             value: value.text(),
             value_base64: output::value_base64(value),
             content_type: value.content_type.as_deref(),
-            expires: sibling.expires_ms.map(deadline_text),
+            expires: sibling.expires_ms.map(timestamp_text),
             meta: value
                 .meta
                 .iter()

@@ -35,7 +35,7 @@ use crate::tree::{Root, Skip};
 /// the directory, with '/' as the separator. Symbolic links, names that are not UTF-8, and files
 /// that are too large or have too long a key are skipped and reported.
 ///
-/// With --from all databases of a running Redis or Valkey are copied, with their deadlines.
+/// With --from all databases of a running Redis or Valkey are copied, with their expiry times.
 /// Database 3 goes to the bucket redis-3. A key arrives whole or not at all. The keys that do not
 /// fit are listed, and the exit code is then 1.
 #[derive(clap::Args)]

@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use quorate_client::{Bucket, ChangeRequest, Changed, ShowRequest, Shown};
 use quorate_crdt::json::Request;
 use quorate_crdt::{Bound, Field, Operation, Value};
-use quorate_protocol::{Explanation, Lifetime, deadline_text};
+use quorate_protocol::{Explanation, Lifetime, timestamp_text};
 use serde_json::{Value as Json, json};
 
 use crate::explain;
@@ -325,7 +325,7 @@ pub(crate) fn print(
             document["value"] = shown.typed().to_json();
             document["context"] = output::context_text(&shown.context).into();
             if let Some(expires_ms) = shown.expires_ms {
-                document["expires"] = deadline_text(expires_ms).into();
+                document["expires"] = timestamp_text(expires_ms).into();
             }
         }
         return output::json(&explain::with(document, explanation));

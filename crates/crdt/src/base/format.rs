@@ -31,7 +31,7 @@ pub(crate) trait Format {
         false
     }
 
-    /// Whether a value without its data has got a later deadline since. It needs the data back.
+    /// Whether a value without its data has got a later expiry time since. It needs the data back.
     fn needs_data(&self, _record: &Record) -> bool {
         false
     }

@@ -21,13 +21,13 @@ pub struct KindProperties {
     /// All writes go to the first replica of their region, and so do the reads before them. They
     /// never wait for another region.
     pub is_exclusive: bool,
-    /// A write may set any time as a deadline, also one beyond the longest time to live.
-    pub allows_any_deadline: bool,
+    /// A write may set any time as an expiry time, also one beyond the longest time to live.
+    pub allows_any_expiry: bool,
     /// Replicas must confirm that a value has expired before one of them deletes its data. See
     /// `without_confirmed_data`.
     pub confirms_expiry: bool,
     /// Its clients often rely on a server that evicts keys. So a node warns if many keys have no
-    /// deadline.
+    /// expiry time.
     pub expects_eviction: bool,
 }
 
@@ -41,7 +41,7 @@ impl KindProperties {
             is_ordered_by_time: false,
             has_commands: false,
             is_exclusive: false,
-            allows_any_deadline: false,
+            allows_any_expiry: false,
             confirms_expiry: false,
             expects_eviction: false,
         }
@@ -78,7 +78,8 @@ impl KindProperties {
         self.has_items || matches!(action, Action::Expire(_))
     }
 
-    /// Whether a write stores a time of day: a deadline, or a stamp that decides which write wins.
+    /// Whether a write stores a time of day: an expiry time, or a stamp that decides which write
+    /// wins.
     #[must_use]
     pub fn stores_time(self, write: &Write) -> bool {
         self.is_ordered_by_time || write.names_time()

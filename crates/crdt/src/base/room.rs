@@ -16,8 +16,8 @@ pub(crate) struct Room {
 }
 
 impl Room {
-    /// For the deadlines of values that have no items any more.
-    pub(crate) const DEADLINES: Room = Room {
+    /// For the expiry times of values that have no items any more.
+    pub(crate) const EXPIRIES: Room = Room {
         items: 100,
         bytes: 0,
     };

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_causal::{DecodeError, Digest, Dot, Record};
 use quorate_redis::{KeyCommand, Reply};
 
-use crate::base::deadline::NewDeadline;
+use crate::base::expiry::NewExpiry;
 use crate::base::op_id::OpId;
 use crate::base::properties::KindProperties;
 use crate::base::seen::Seen;
@@ -61,12 +61,12 @@ pub trait Rules: Debug + Sync {
         Ok(shown.iter().all(|dot| seen.has(*dot)))
     }
 
-    /// Whether a new deadline changes nothing, because the value keeps its present one. The
-    /// default is for whole values, each of which has its own deadline.
-    fn keeps_deadline(
+    /// Whether a new expiry time changes nothing, because the value keeps its present one. The
+    /// default is for whole values, each of which has its own expiry time.
+    fn keeps_expiry(
         &self,
         record: &Record,
-        new: NewDeadline,
+        new: NewExpiry,
         now_ms: u64,
     ) -> Result<bool, DecodeError> {
         let shown = self.shown_dots(record, now_ms)?;
@@ -127,7 +127,7 @@ impl dyn Rules {
     }
 
     /// Whether a write whose read has returned this record has nothing to do. This is so for a
-    /// delete if there is no trace of the key, and for a new deadline if the value keeps its
+    /// delete if there is no trace of the key, and for a new expiry time if the value keeps its
     /// present one. `are_equal` says whether all replicas have returned the same.
     ///
     /// If the read has found tombstones alone, a delete writes them again. One of them may be on a
@@ -145,7 +145,7 @@ impl dyn Rules {
                 read.is_empty() && !has_seen && !self.properties().is_ordered_by_time
             }
             Action::Expire(_) if !self.has_value(read, now_ms)? => true,
-            Action::Expire(new) => are_equal && self.keeps_deadline(read, *new, now_ms)?,
+            Action::Expire(new) => are_equal && self.keeps_expiry(read, *new, now_ms)?,
             Action::Put(_) | Action::Change(_) => false,
         })
     }

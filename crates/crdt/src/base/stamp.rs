@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 use quorate_causal::{DecodeError, Reader, put_varint};
 
-/// How far a stamp may be ahead of the local clock, in milliseconds: an hour, as for deadlines.
+/// How far a stamp may be ahead of the local clock, in milliseconds: an hour, as for expiry times.
 pub const DRIFT_MAX_MS: u64 = 3_600_000;
 
 /// A hybrid logical clock (Kulkarni et al., 2014): a time of day, and a tick that orders writes of

@@ -1,8 +1,8 @@
-//! What the kinds share whose values are put as a whole. Each such value has its own deadline.
+//! What the kinds share whose values are put as a whole. Each such value has its own expiry time.
 
 use quorate_causal::Record;
 
-use crate::base::deadline::NewDeadline;
+use crate::base::expiry::NewExpiry;
 use crate::base::rules::Rules;
 use crate::base::write::{Action, Change, Refusal, WriteInputs};
 
@@ -17,11 +17,11 @@ pub(crate) fn check(kind: &str, action: &Action) -> Result<(), String> {
     }
 }
 
-/// The change that a new deadline makes, and nothing else. Empty if there is no value, for example
-/// because it was deleted since the read.
+/// The change that a new expiry time makes, and nothing else. Empty if there is no value, for
+/// example because it was deleted since the read.
 pub(crate) fn expire(
     rules: &dyn Rules,
-    deadline: NewDeadline,
+    expiry: NewExpiry,
     inputs: WriteInputs<'_>,
 ) -> Result<Change, Refusal> {
     let mut all = inputs.read.clone();
@@ -33,8 +33,8 @@ pub(crate) fn expire(
     let live = shown.iter().filter_map(|dot| all.find(*dot));
     let mut live: Vec<_> = live.cloned().collect();
     for value in &mut live {
-        if !deadline.keeps(value.expiry.at_ms()) {
-            value.expiry.change(deadline.at_ms);
+        if !expiry.keeps(value.expiry.at_ms()) {
+            value.expiry.change(expiry.at_ms);
         }
     }
     // The change contains the values too, because a replica may lack them. Then it also needs the

@@ -11,7 +11,7 @@ use quorate_causal::{DecodeError, DotRange, DotView, Record, Sibling};
 use quorate_redis::{KeyCommand, Reply};
 use thiserror::Error;
 
-use crate::base::deadline::NewDeadline;
+use crate::base::expiry::NewExpiry;
 use crate::base::field::{FieldError, Kind};
 use crate::base::op_id::{OpId, RETRY_MS};
 use crate::base::operation::{Bound, DEPTH_MAX, Operation};
@@ -37,8 +37,8 @@ pub enum Action {
     Delete,
     /// Changes a counter, set or map.
     Change(Operations),
-    /// Changes only the deadline.
-    Expire(NewDeadline),
+    /// Changes only the expiry time.
+    Expire(NewExpiry),
 }
 
 /// A whole value that has no dot yet.
@@ -47,7 +47,7 @@ pub struct NewValue {
     /// The value, as the caller has encoded it.
     pub payload: Bytes,
     /// When it expires.
-    pub deadline: NewDeadline,
+    pub expiry: NewExpiry,
 }
 
 /// Operations on a counter, set or map. They are carried out together.
@@ -60,8 +60,8 @@ pub struct Operations {
     pub id: Option<OpId>,
     /// Whether this is a retry, so that the operations may have been done before.
     pub again: bool,
-    /// The new deadline of the whole value, if it is to change.
-    pub deadline: Option<NewDeadline>,
+    /// The new expiry time of the whole value, if it is to change.
+    pub expiry: Option<NewExpiry>,
 }
 
 /// What the vnode that makes a write knows about the key.
@@ -79,8 +79,9 @@ pub struct WriteInputs<'a> {
     /// Every dot that this vnode has ever seen, on any key, including adopted dots. Empty on a
     /// fallback.
     pub clock: &'a dyn DotView,
-    /// Whether the vnode belongs to a fallback. The primaries may delete a value and its deadline
-    /// before they get the hint. So a fallback adds a new deadline, and does not change an old one.
+    /// Whether the vnode belongs to a fallback. The primaries may delete a value and its expiry
+    /// time before they get the hint. So a fallback adds a new expiry time, and does not change an
+    /// old one.
     pub is_fallback: bool,
     /// Whether a Redis `DEL` stores its mark even if the key has no value here. Another region may
     /// have an earlier value that is still on its way.
@@ -294,7 +295,7 @@ impl Write {
     #[must_use]
     pub fn needs_read(&self) -> bool {
         match &self.action {
-            Action::Put(values) => values.iter().any(|new| new.deadline.needs_present()),
+            Action::Put(values) => values.iter().any(|new| new.expiry.needs_present()),
             // A client that has seen nothing deletes nothing, and the read shows whether there is
             // anything to do.
             Action::Delete => self.seen.as_ref().is_none_or(Seen::is_empty),
@@ -334,13 +335,13 @@ impl Write {
         }
     }
 
-    /// Whether the write sets a deadline, or assigns a text that gets a stamp.
+    /// Whether the write sets an expiry time, or assigns a text that gets a stamp.
     pub(crate) fn names_time(&self) -> bool {
         match &self.action {
-            Action::Put(values) => values.iter().any(|new| new.deadline.at_ms.is_some()),
+            Action::Put(values) => values.iter().any(|new| new.expiry.at_ms.is_some()),
             Action::Delete => false,
             Action::Change(change) => {
-                change.deadline.is_some() || change.operations.iter().any(Operation::assigns)
+                change.expiry.is_some() || change.operations.iter().any(Operation::assigns)
             }
             Action::Expire(_) => true,
         }

@@ -2,7 +2,7 @@
 //!
 //! An epoch is the time in milliseconds when it began, followed by a fraction. Each epoch of a key
 //! adds a random step to the fraction. So two regions that begin a value at the same time do not
-//! share its deadline.
+//! share its expiry time.
 
 /// The number of bits in the fraction. With them, an epoch takes 9 bytes as a varint.
 const FRACTION_BITS: u32 = 21;

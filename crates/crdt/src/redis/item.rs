@@ -1,12 +1,12 @@
 //! The encoding of the items of a `redis` value.
 //!
 //! Each item belongs to an *epoch* of its key, a number. The epoch is not in the payload but in the
-//! expiry of the sibling, where it names the value ([`Deadline::numbered`]). So all items of an
-//! epoch share its deadline. The payload has a format (1 byte), the type (1 byte), the *floor*, and
-//! the content.
+//! expiry of the sibling, where it names the value ([`ExpiryTime::numbered`]). So all items of an
+//! epoch share its expiry time. The payload has a format (1 byte), the type (1 byte), the *floor*,
+//! and the content.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_causal::{Deadline, DecodeError, Reader, Sibling, put_varint};
+use quorate_causal::{DecodeError, ExpiryTime, Reader, Sibling, put_varint};
 use quorate_redis::{Decimal, Score};
 
 use super::epoch::began_ms;
@@ -38,7 +38,7 @@ pub(super) struct Item<'a> {
     /// it knew of nothing that is gone.
     pub(super) floor: u64,
     /// When the value ended, as far as the writer of the item knew, in milliseconds since the Unix
-    /// epoch. It counts if the deadline of the epoch is not in the record any more, because the
+    /// epoch. It counts if the expiry time of the epoch is not in the record any more, because the
     /// item has arrived late.
     pub(super) end_ms: Option<u64>,
     pub(super) content: RedisContent<'a>,
@@ -308,14 +308,14 @@ impl<'a> Item<'a> {
 const NO_SCORE: DecodeError = DecodeError::NotCanonical("a member or its score is missing");
 const MALFORMED: DecodeError = DecodeError::NotCanonical("an item of kind redis without an epoch");
 
-/// The epoch to which an item or a deadline belongs.
+/// The epoch to which an item or an expiry time belongs.
 pub(super) fn epoch_of(sibling: &Sibling) -> Result<u64, DecodeError> {
     sibling.value_name().number().ok_or(MALFORMED)
 }
 
 /// The name of the values of an epoch.
-pub(super) fn name_of(epoch: u64) -> Deadline {
-    Deadline::numbered(epoch)
+pub(super) fn name_of(epoch: u64) -> ExpiryTime {
+    ExpiryTime::numbered(epoch)
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
-//! Expired values whose data was deleted, although not all replicas could confirm their deadline.
+//! Expired values whose data was deleted, although not all replicas could confirm their expiry
+//! time.
 //!
-//! Each item of such a value keeps its dot, its floor, and the deadline that was confirmed. Clients
-//! see nothing of an epoch that has such an item, and their writes begin a new epoch. A replica
-//! that was unreachable may know a later deadline. It also has the data then, and a merge with its
-//! record restores the value.
+//! Each item of such a value keeps its dot, its floor, and the expiry time that was confirmed.
+//! Clients see nothing of an epoch that has such an item, and their writes begin a new epoch. A
+//! replica that was unreachable may know a later expiry time. It also has the data then, and a
+//! merge with its record restores the value.
 
 use quorate_causal::{DotSet, Record};
 
@@ -16,7 +17,7 @@ pub(super) fn without_data(record: &Record, expired: &DotSet, saved_min: usize) 
     let (mut live, mut saved) = (Vec::with_capacity(record.live().len()), 0);
     for (sibling, end_ms) in record.ends() {
         let mut sibling = sibling.clone();
-        let has_data = !sibling.is_deadline() && !is_removal(&sibling.payload);
+        let has_data = !sibling.is_expiry() && !is_removal(&sibling.payload);
         if has_data && expired.contains(sibling.range.dot) {
             let rest = Item {
                 end_ms,
@@ -32,7 +33,7 @@ pub(super) fn without_data(record: &Record, expired: &DotSet, saved_min: usize) 
     (saved >= saved_min).then(|| Record::from_parts(live, record.tombstones().clone()))
 }
 
-/// Whether a value without its data has got a later deadline since. It needs the data back then.
+/// Whether a value without its data has got a later expiry time since. It needs the data back then.
 pub(crate) fn needs_data(record: &Record) -> bool {
     let mut live = record.live().iter();
     live.any(|sibling| has_no_data(&sibling.payload))

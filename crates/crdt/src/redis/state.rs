@@ -3,8 +3,8 @@
 //! An item is
 //!
 //! - *hidden* if a later `SET` or `DEL` has replaced its epoch. Also if its epoch has no known
-//!   deadline, and a later one had ended before the latest one began,
-//! - *expired* if the deadline of its epoch has passed, or if the epoch has lost data,
+//!   expiry time, and a later one had ended before the latest one began,
+//! - *expired* if the expiry time of its epoch has passed, or if the epoch has lost data,
 //! - *current* otherwise,
 //! - *visible* if it is current, has content, and is not replaced by another current item. Marks
 //!   and removed fields have no content.
@@ -18,7 +18,7 @@ use quorate_redis::RedisValue;
 use super::cell::{Assigned, Cell, StoredTotal};
 use super::epoch::began_ms;
 use super::item::{Item, Name, RedisContent, epoch_of};
-use crate::base::deadline::{is_over, latest_end};
+use crate::base::expiry::{is_over, latest_end};
 use crate::base::seen::Seen;
 use crate::base::stamp::Stamp;
 
@@ -26,12 +26,12 @@ use crate::base::stamp::Stamp;
 pub(super) struct State<'a> {
     /// In ascending order of their dots.
     pub(super) items: Vec<StoredItem<'a>>,
-    /// Deadlines, with their epochs, and when these end.
-    deadlines: Vec<(u64, &'a Sibling, Option<u64>)>,
+    /// Expiry times, with their epochs, and when these end.
+    expiries: Vec<(u64, &'a Sibling, Option<u64>)>,
     /// Everything in earlier epochs is gone.
     pub(super) floor: u64,
-    /// This epoch had ended when the latest one began. All earlier ones without a deadline have
-    /// ended, too: a node may have added to one of them before it heard of its deadline.
+    /// This epoch had ended when the latest one began. All earlier ones without an expiry time have
+    /// ended, too: a node may have added to one of them before it heard of its expiry time.
     last_ended: u64,
     /// The latest epoch that is known.
     pub(super) latest: u64,
@@ -75,23 +75,23 @@ impl<'a> State<'a> {
     pub(super) fn of(record: &'a Record, now_ms: u64) -> Result<Self, DecodeError> {
         let mut state = State {
             items: Vec::with_capacity(record.live().len()),
-            deadlines: Vec::new(),
+            expiries: Vec::new(),
             floor: 0,
             last_ended: 0,
             latest: 0,
             cells: BTreeMap::new(),
         };
-        let has_deadline = record.deadlines().map(epoch_of);
-        let has_deadline: BTreeSet<u64> = has_deadline.collect::<Result<_, _>>()?;
+        let has_expiry = record.expiries().map(epoch_of);
+        let has_expiry: BTreeSet<u64> = has_expiry.collect::<Result<_, _>>()?;
         for (sibling, end_ms) in record.ends() {
             let epoch = epoch_of(sibling)?;
             state.latest = state.latest.max(epoch);
-            if sibling.is_deadline() {
-                state.deadlines.push((epoch, sibling, end_ms));
+            if sibling.is_expiry() {
+                state.expiries.push((epoch, sibling, end_ms));
                 continue;
             }
             let item = Item::of(sibling)?;
-            let end_ms = match has_deadline.contains(&epoch) {
+            let end_ms = match has_expiry.contains(&epoch) {
                 true => end_ms,
                 false => item.end_ms,
             };
@@ -127,7 +127,7 @@ impl<'a> State<'a> {
         items.filter(|stored| stored.item.content == RedisContent::NoData)
     }
 
-    /// An epoch whose data was deleted stays expired, also if it has a later deadline by now.
+    /// An epoch whose data was deleted stays expired, also if it has a later expiry time by now.
     fn expire_incomplete(&mut self) {
         let epochs: BTreeSet<u64> = self
             .without_data()
@@ -138,7 +138,7 @@ impl<'a> State<'a> {
         }
     }
 
-    /// Whether an epoch whose data was deleted has got a later deadline since.
+    /// Whether an epoch whose data was deleted has got a later expiry time since.
     pub(super) fn needs_data(&self) -> bool {
         let mut items = self.without_data();
         items.any(|stored| !is_over(stored.end_ms, stored.item.end_ms.unwrap_or(0)))
@@ -147,15 +147,15 @@ impl<'a> State<'a> {
     fn hide_earlier(&mut self) {
         let began_ms = began_ms(self.latest);
         let ended = self
-            .deadlines
+            .expiries
             .iter()
             .filter(|(_, _, end_ms)| is_over(*end_ms, began_ms));
         self.last_ended = ended.map(|(epoch, ..)| *epoch).max().unwrap_or(0);
         for stored in &mut self.items {
             let epoch = stored.item.epoch;
-            let mut deadlines = self.deadlines.iter();
+            let mut expiries = self.expiries.iter();
             stored.is_hidden = epoch < self.floor
-                || (epoch < self.last_ended && !deadlines.any(|(of, ..)| *of == epoch));
+                || (epoch < self.last_ended && !expiries.any(|(of, ..)| *of == epoch));
         }
     }
 
@@ -218,24 +218,24 @@ impl<'a> State<'a> {
     /// Whether there is nothing that a `DEL` could remove. An expired value counts, because another
     /// replica may have extended it.
     pub(super) fn is_blank(&self) -> bool {
-        self.deadlines.is_empty() && self.marks().count() == self.items.len()
+        self.expiries.is_empty() && self.marks().count() == self.items.len()
     }
 
-    /// The items that later epochs hide, with the deadlines that nothing needs any more.
+    /// The items that later epochs hide, with the expiry times that nothing needs any more.
     pub(super) fn hidden(&self) -> DotSet {
         let items = self.items.iter().filter(|stored| stored.is_hidden);
         let items = items.map(|stored| stored.sibling.range);
-        let deadlines = self.deadlines.iter();
-        let deadlines = deadlines.filter(|(epoch, ..)| *epoch < self.floor);
-        let deadlines = deadlines.map(|(_, sibling, _)| sibling.range);
-        dots_in(items.chain(deadlines))
+        let expiries = self.expiries.iter();
+        let expiries = expiries.filter(|(epoch, ..)| *epoch < self.floor);
+        let expiries = expiries.map(|(_, sibling, _)| sibling.range);
+        dots_in(items.chain(expiries))
     }
 
     pub(super) fn everything(&self) -> DotSet {
         let items = self.items.iter().map(|stored| stored.sibling.range);
-        let deadlines = self.deadlines.iter();
-        let deadlines = deadlines.map(|(_, sibling, _)| sibling.range);
-        dots_in(items.chain(deadlines))
+        let expiries = self.expiries.iter();
+        let expiries = expiries.map(|(_, sibling, _)| sibling.range);
+        dots_in(items.chain(expiries))
     }
 
     /// The epochs that had expired at the time `now_ms`, and when the latest one began. Without
@@ -244,7 +244,7 @@ impl<'a> State<'a> {
         let items = self.items.iter();
         let items = items.map(|stored| (stored.item.epoch, stored.sibling, stored.end_ms));
         let mut dots = DotSet::new();
-        for (epoch, sibling, end_ms) in items.chain(self.deadlines.iter().copied()) {
+        for (epoch, sibling, end_ms) in items.chain(self.expiries.iter().copied()) {
             if epoch < self.last_ended && is_over(end_ms, now_ms) {
                 dots.insert_range(sibling.range);
             }
@@ -262,23 +262,24 @@ impl<'a> State<'a> {
         stamps.max().unwrap_or_default()
     }
 
-    /// All deadlines that are stored for an epoch.
-    pub(super) fn deadlines_of(&self, epoch: u64) -> impl Iterator<Item = &'a Sibling> {
-        let stored = self.deadlines.iter();
+    /// All expiry times that are stored for an epoch.
+    pub(super) fn expiries_of(&self, epoch: u64) -> impl Iterator<Item = &'a Sibling> {
+        let stored = self.expiries.iter();
         let stored = stored.filter(move |(of, ..)| *of == epoch);
         stored.map(|(_, sibling, _)| *sibling)
     }
 
-    /// Whether an item has arrived after the deadline of its epoch was deleted, and has ended, too.
+    /// Whether an item has arrived after the expiry time of its epoch was deleted, and has ended,
+    /// too.
     pub(super) fn is_late(&self, stored: &StoredItem<'a>, now_ms: u64) -> bool {
-        self.deadlines_of(stored.item.epoch).next().is_none() && is_over(stored.item.end_ms, now_ms)
+        self.expiries_of(stored.item.epoch).next().is_none() && is_over(stored.item.end_ms, now_ms)
     }
 
-    /// The deadlines without items.
-    pub(super) fn unused_deadlines(&self) -> impl Iterator<Item = &'a Sibling> {
+    /// The expiry times without items.
+    pub(super) fn unused_expiries(&self) -> impl Iterator<Item = &'a Sibling> {
         let used: BTreeSet<u64> = self.items.iter().map(|stored| stored.item.epoch).collect();
-        let deadlines = self.deadlines.iter();
-        let unused = deadlines.filter(move |(epoch, ..)| !used.contains(epoch));
+        let expiries = self.expiries.iter();
+        let unused = expiries.filter(move |(epoch, ..)| !used.contains(epoch));
         unused.map(|(_, sibling, _)| *sibling)
     }
 
@@ -289,7 +290,7 @@ impl<'a> State<'a> {
     }
 
     /// The context of an answer that shows the record. In place of the latest stamp, it has the
-    /// deadline of the value, so that a changed deadline is a change, too.
+    /// expiry time of the value, so that a changed expiry time is a change, too.
     pub(super) fn seen(&self) -> Seen {
         let ms = self.end_ms().unwrap_or(0);
         Seen {

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use quorate_causal::{Deadline, Dot, DotRange, DotSet, Expiry, Record, Sibling};
+use quorate_causal::{Dot, DotRange, DotSet, Expiry, ExpiryTime, Record, Sibling};
 use quorate_redis::{Changes, Draft, FieldChange, RedisValue, Score};
 
 use super::cell::{Cell, fingerprint};
@@ -12,7 +12,7 @@ use super::epoch;
 use super::item::{Added, Amount, Item, Name, RedisContent, name_of, score_bytes};
 use super::state::{State, start_of};
 use crate::base::room::Room;
-use crate::base::shared_deadline::{SharedDeadline, forget_oldest};
+use crate::base::shared_expiry::{SharedExpiry, forget_oldest};
 use crate::base::stamp::Stamp;
 use crate::base::write::{NextDot, WriteInputs};
 
@@ -89,7 +89,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         if !self.live.is_empty() {
             self.remove_hidden();
         }
-        self.write_deadlines();
+        self.write_expiries();
         Record::from_parts(self.live, self.removed)
     }
 
@@ -104,7 +104,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         let marks = self.state.marks();
         marks.for_each(|mark| _ = self.removed.insert_range(mark.range));
         self.forget_removed_fields();
-        let unused = self.state.unused_deadlines().collect();
+        let unused = self.state.unused_expiries().collect();
         forget_oldest(unused, Sibling::value_name, &mut self.removed);
     }
 
@@ -351,15 +351,15 @@ impl<'a, 'n> Writer<'a, 'n> {
         self.live.extend(text.map(|text| text.sibling.clone()));
     }
 
-    fn write_deadlines(&mut self) {
+    fn write_expiries(&mut self) {
         let (draft, inputs) = (self.draft, self.inputs);
         if draft.value().is_none() {
             return;
         }
         if self.is_new {
             if draft.expires_ms().is_some() {
-                let first = Deadline::new(draft.expires_ms());
-                let new = SharedDeadline::new(name_of(self.epoch), []);
+                let first = ExpiryTime::new(draft.expires_ms());
+                let new = SharedExpiry::new(name_of(self.epoch), []);
                 self.live.push(new.store(first, inputs, self.next_dot));
             }
             return;
@@ -368,7 +368,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             return;
         }
         for epoch in self.state.epochs() {
-            let shared = SharedDeadline::new(name_of(epoch), self.state.deadlines_of(epoch));
+            let shared = SharedExpiry::new(name_of(epoch), self.state.expiries_of(epoch));
             let present = shared.present().unwrap_or_default();
             let new = shared.store(present.changed(draft.expires_ms()), inputs, self.next_dot);
             shared.remove_earlier(new.range.dot, &mut self.removed);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
 
-use crate::base::deadline::latest_end;
+use crate::base::expiry::latest_end;
 use crate::base::field::{Field, Kind};
 use crate::base::seen::Seen;
 use crate::base::stamp::Stamp;
@@ -127,7 +127,7 @@ pub fn context(record: &Record) -> Result<Seen, DecodeError> {
 
 /// The items of a typed value that clients see, and when each of them expires, in milliseconds
 /// since the Unix epoch. `None` for an item that does not expire. Usually, all have the same
-/// deadline.
+/// expiry time.
 pub(crate) fn items(record: &Record) -> Vec<(&Sibling, Option<u64>)> {
     // A removal may have arrived before the items that it removes.
     let removed = obsolete(record, false, 0).unwrap_or_default();

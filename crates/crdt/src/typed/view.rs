@@ -23,7 +23,7 @@ impl<'a> View<'a> {
     pub(crate) fn of_siblings(
         siblings: impl Iterator<Item = &'a Sibling>,
     ) -> Result<Self, DecodeError> {
-        let items = siblings.filter(|sibling| !sibling.is_deadline());
+        let items = siblings.filter(|sibling| !sibling.is_expiry());
         let items = items.map(|sibling| Ok((sibling, parse(&sibling.payload)?)));
         let mut view = View {
             items: items.collect::<Result<_, DecodeError>>()?,

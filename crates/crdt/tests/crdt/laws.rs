@@ -13,8 +13,7 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use quorate_causal::Record;
 use quorate_crdt::{
-    Action, DeadlineRule, NewDeadline, NewValue, Operation, Operations, ShownValue, ValueKind,
-    Write,
+    Action, ExpiryRule, NewExpiry, NewValue, Operation, Operations, ShownValue, ValueKind, Write,
 };
 
 use crate::common::{Replica, START_MS, at};
@@ -151,18 +150,18 @@ fn hidden_bytes_max(kind: ValueKind) -> usize {
 
 /// The write that a line describes. `ttl` stands for the time to live of the bucket, in seconds.
 fn write_of(line: &str, now_ms: u64) -> Write {
-    let after = |seconds: &str, rule| NewDeadline {
+    let after = |seconds: &str, rule| NewExpiry {
         at_ms: Some(now_ms + seconds.parse::<u64>().unwrap() * 1_000),
         rule,
     };
-    let (deadline, line) = match line.strip_prefix("ttl ").and_then(|l| l.split_once(' ')) {
-        Some((seconds, line)) => (Some(after(seconds, DeadlineRule::IfNew)), line),
+    let (expiry, line) = match line.strip_prefix("ttl ").and_then(|l| l.split_once(' ')) {
+        Some((seconds, line)) => (Some(after(seconds, ExpiryRule::IfNew)), line),
         None => (None, line),
     };
     let change = |operation| {
         Action::Change(Operations {
             operations: vec![operation],
-            deadline,
+            expiry,
             ..Operations::default()
         })
     };
@@ -170,10 +169,10 @@ fn write_of(line: &str, now_ms: u64) -> Write {
     let action = match line.split_once(' ').unwrap_or((line, "")) {
         ("put", text) => Action::Put(vec![NewValue {
             payload: Bytes::from(format!("text {text}")),
-            deadline: deadline.unwrap_or_default(),
+            expiry: expiry.unwrap_or_default(),
         }]),
         ("delete", _) => Action::Delete,
-        ("expire", seconds) => Action::Expire(after(seconds, DeadlineRule::Set)),
+        ("expire", seconds) => Action::Expire(after(seconds, ExpiryRule::Set)),
         ("count", "") => change(Operation::Increment(1)),
         ("count", field) => change(at(&[field], Operation::Increment(1))),
         ("assign", field) => change(at(&[field], Operation::Assign(now_ms.to_string()))),

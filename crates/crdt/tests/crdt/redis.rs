@@ -183,7 +183,7 @@ fn a_delete_wins_over_many_sets_in_each_millisecond_before_it() {
 }
 
 #[test]
-fn everything_ends_with_the_deadline() {
+fn everything_ends_with_the_expiry() {
     for mut regions in clocks() {
         regions[0].run(0, "INCR");
         meet(&mut regions);
@@ -231,7 +231,7 @@ fn an_extended_value_stays_with_both_changes() {
 }
 
 #[test]
-fn the_deadline_goes_with_the_last_part() {
+fn the_expiry_goes_with_the_last_part() {
     for mut regions in clocks() {
         regions[0].run(0, "SADD a; EXPIRE 60");
         meet(&mut regions);
@@ -297,7 +297,7 @@ fn a_fixed_order_of_types_decides() {
 }
 
 #[test]
-fn a_value_in_use_outlives_the_deadlines_of_another_region() {
+fn a_value_in_use_outlives_the_expiries_of_another_region() {
     for mut regions in clocks() {
         regions[0].run(0, "HSET a 1; EXPIRE 100000");
         for hour in 0..4 {

@@ -272,7 +272,7 @@ impl<'a> Copies<'a> {
         let grown = draft.bytes().saturating_sub(bytes_before);
         self.memory.take(grown).map_err(Stop)?;
         (self.size, self.grown_bytes) = (size, self.grown_bytes + grown);
-        // If a deadline in the past has deleted the value, the replica must do that at once.
+        // If an expiry time in the past has deleted the value, the replica must do that at once.
         let is_deleted = draft.value().is_none() && draft.changes().is_renewed;
         let command = if is_deleted { redis::delete() } else { command };
         self.writes.push((key.clone(), command));

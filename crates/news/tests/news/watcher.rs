@@ -245,7 +245,7 @@ fn a_second_client_gets_the_values_of_its_own_time() {
 }
 
 #[test]
-fn a_value_is_read_again_at_its_deadline() {
+fn a_value_is_read_again_at_its_expiry() {
     let mut watched = Watched::new(key(), &[("k", 1)]);
     watched.store.expires_ms = Some(2_000);
     assert_eq!(watched.events_within(1_999), ["k=1", "ready"]);

@@ -8,7 +8,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use quorate_causal::DotView as _;
-use quorate_crdt::{DeadlineRule, NewDeadline};
+use quorate_crdt::{ExpiryRule, NewExpiry};
 use quorate_protocol::{
     KEYS_WITH_TOMBSTONES_MAX, KeyChange, Lifetime, Merge, Refusal, TTL_MAX, VnodeId,
 };
@@ -155,13 +155,13 @@ impl NodeContext {
         })
     }
 
-    /// The deadline that a write sets. This follows from the lifetime in the request, or else from
-    /// the bucket's `ttl`. `None` if there is neither.
-    pub(crate) fn new_deadline(
+    /// The expiry time that a write sets. This follows from the lifetime in the request, or else
+    /// from the bucket's `ttl`. `None` if there is neither.
+    pub(crate) fn new_expiry(
         &self,
         target: &Target,
         lifetime: Option<Lifetime>,
-    ) -> Result<Option<NewDeadline>, Refusal> {
+    ) -> Result<Option<NewExpiry>, Refusal> {
         // Operations on a typed value change a part of it. So only the first one begins a new
         // value, and each put does.
         let default = target
@@ -173,25 +173,25 @@ impl NodeContext {
             });
         let lifetime = lifetime.or(default);
         let rule = match lifetime {
-            Some(Lifetime::MsIfNew(_)) => DeadlineRule::IfNew,
-            Some(Lifetime::MsAtLeast(_)) => DeadlineRule::AtLeast,
-            _ => DeadlineRule::Set,
+            Some(Lifetime::MsIfNew(_)) => ExpiryRule::IfNew,
+            Some(Lifetime::MsAtLeast(_)) => ExpiryRule::AtLeast,
+            _ => ExpiryRule::Set,
         };
-        let new = |at_ms| NewDeadline { at_ms, rule };
+        let new = |at_ms| NewExpiry { at_ms, rule };
         if let Some(Lifetime::Until(at)) = lifetime
-            && target.policy.values.allows_any_deadline
+            && target.policy.values.allows_any_expiry
         {
             self.check_clock()?;
             return Ok(Some(new(Some(at))));
         }
         lifetime
-            .map(|given| self.deadline_ms(given).map(new))
+            .map(|given| self.expiry_ms(given).map(new))
             .transpose()
     }
 
     /// When a value with this lifetime expires, in milliseconds since the Unix epoch. `None` if it
     /// does not expire.
-    pub(crate) fn deadline_ms(&self, lifetime: Lifetime) -> Result<Option<u64>, Refusal> {
+    pub(crate) fn expiry_ms(&self, lifetime: Lifetime) -> Result<Option<u64>, Refusal> {
         if lifetime == Lifetime::Unlimited {
             return Ok(None);
         }
@@ -208,12 +208,13 @@ impl NodeContext {
         };
         if expires_ms <= now_ms {
             return Err(Refusal::Impossible(
-                "the value has expired already: its deadline is past".to_owned(),
+                "the value has expired already: its expiry time is past".to_owned(),
             ));
         }
         if expires_ms > most {
             return Err(Refusal::Impossible(
-                "the value's deadline is more than 10 years away: store it without one".to_owned(),
+                "the value's expiry time is more than 10 years away: store it without one"
+                    .to_owned(),
             ));
         }
         Ok(Some(expires_ms))

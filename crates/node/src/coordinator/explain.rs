@@ -7,7 +7,9 @@
 use std::time::Duration;
 
 use quorate_causal::{Digest, Dot, DotSet, Record};
-use quorate_protocol::{ExplainedReplica, ExplainedStep, Explanation, ReplicaReply, deadline_text};
+use quorate_protocol::{
+    ExplainedReplica, ExplainedStep, Explanation, ReplicaReply, timestamp_text,
+};
 use quorate_ring::NodeId;
 
 use crate::coordinator::read::state::Ask;
@@ -174,7 +176,7 @@ impl ExplainLog {
         };
         let hidden = record.live().iter().filter(|s| s.is_expired(now_ms));
         for sibling in hidden.take(DOTS_MAX) {
-            let end = deadline_text(sibling.expiry.at_ms().unwrap_or_default());
+            let end = timestamp_text(sibling.expiry.at_ms().unwrap_or_default());
             let dot = sibling.range.dot;
             self.explanation.siblings.push(format!(
                 "{dot} is not shown: it expired at {end}; replicas delete it an hour later, when \

@@ -1,4 +1,4 @@
-//! Coordinates writes: puts, deletes, changes and new deadlines.
+//! Coordinates writes: puts, deletes, changes and new expiry times.
 //!
 //! - `plan` decides what a write does to each of its keys.
 //! - `prepare` reads the keys first, if the write depends on their values.

@@ -4,7 +4,8 @@
 //! A cache would fill the disks of the others in that time. So each replica visits the expired
 //! values that wait, in passes, and asks all replicas that it reaches to confirm them. These must
 //! be a majority in each region. One replica must not decide alone, because it may have missed an
-//! `EXPIRE`. Then the replica deletes its own copy of the data, and keeps the dots and deadlines.
+//! `EXPIRE`. Then the replica deletes its own copy of the data, and keeps the dots and expiry
+//! times.
 //!
 //! *Invariant:* this loses no extension that a majority of a region has acknowledged. An extension
 //! that only unreachable replicas know comes back with their data.

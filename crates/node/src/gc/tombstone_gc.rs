@@ -10,7 +10,7 @@
 //! from one replica. If it asked another replica after the purge, it would return this value.
 //!
 //! Expired values are deleted in the same way. In the first pass, every replica confirms that the
-//! value has expired there, too. If a replica knows a later deadline, an exchange spreads it.
+//! value has expired there, too. If a replica knows a later expiry time, an exchange spreads it.
 //!
 //! The other primaries do the same less often. They are needed only for tombstones that the first
 //! one does not have. So they only mark a key at first, and have its tombstones confirmed if it is
@@ -359,8 +359,8 @@ fn purge(cx: &mut NodeContext, replicas: &[NodeId], vnode: VnodeId, keys: Vec<Ke
 }
 
 /// Sends the records of unexpired values to a replica that has asked to confirm them as expired.
-/// That replica lacks a later deadline, or it has deleted the data while the clocks were wrong. In
-/// the second case it has the same digest, so no exchange would bring the data back.
+/// That replica lacks a later expiry time, or it has deleted the data while the clocks were wrong.
+/// In the second case it has the same digest, so no exchange would bring the data back.
 pub(crate) fn send_unexpired(
     cx: &mut NodeContext,
     to: NodeId,

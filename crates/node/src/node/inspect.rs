@@ -311,7 +311,8 @@ impl Node {
         (space != ExpiredSpace::default()).then_some(space)
     }
 
-    /// The bucket that has grown most by keys without a deadline, if its clients expect eviction.
+    /// The bucket that has grown most by keys without an expiry time, if its clients expect
+    /// eviction.
     pub(crate) fn undated_keys(&self) -> Option<UndatedKeys> {
         let grown = self.cx.replica.undated.iter();
         let kind = |bucket: &BucketId| self.cx.buckets.rules_of(*bucket).properties();

@@ -233,13 +233,13 @@ pub(crate) enum Slice {
     Last(Batch, Vec<(Bytes, usize)>),
 }
 
-/// Deletes a stored record, its deadline rows, and its leaves in the Merkle trees of these replica
-/// sets. `record` is its encoded form, or empty if it cannot be read. The deadline rows of an
-/// unreadable record are deleted when the deadlines have passed.
+/// Deletes a stored record, its expiry index rows, and its leaves in the Merkle trees of these
+/// replica sets. `record` is its encoded form, or empty if it cannot be read. The expiry index rows
+/// of an unreadable record are deleted when the expiry times have passed.
 pub(crate) fn delete_record(at: &[u8], record: &[u8], sets: &[ReplicaSetId], batch: &mut Batch) {
     batch.delete(Family::Records, Bytes::copy_from_slice(at));
-    for deadline in Record::deadlines_of(record).unwrap_or_default() {
-        batch.delete(Family::Deadlines, keys::deadline(deadline, at));
+    for expiry in Record::expiries_of(record).unwrap_or_default() {
+        batch.delete(Family::Expiries, keys::expiry(expiry, at));
     }
     let Some((partition, bucket, key)) = keys::of_record(at) else {
         return;

@@ -43,9 +43,9 @@ pub(crate) struct Waiting {
 /// An estimate of the values that have expired too lately for the garbage collection.
 #[derive(Debug, Default)]
 pub(crate) struct LatelyExpired {
-    /// The next row in the index of deadlines.
+    /// The next row in the expiry index.
     from: Vec<u8>,
-    /// The size of the values in bytes, by the minute of their deadlines.
+    /// The size of the values in bytes, by the minute of their expiry times.
     bytes: BTreeMap<u64, u64>,
 }
 
@@ -56,9 +56,10 @@ impl LatelyExpired {
     }
 }
 
-/// The storage key of the record that a row of deadlines names, if it is in one of these buckets.
+/// The storage key of the record that a row of the expiry index names, if it is in one of these
+/// buckets.
 fn record_in<'a>(row: &'a [u8], buckets: &BTreeSet<BucketId>) -> Option<&'a [u8]> {
-    let at = keys::record_of_deadline(row)?;
+    let at = keys::record_of_expiry(row)?;
     let (_, bucket, _) = keys::of_record(at)?;
     buckets.contains(&bucket).then_some(at)
 }
@@ -145,7 +146,7 @@ impl<W> Replica<W> {
         let from = self.lately_expired.from.clone().max(first.to_vec());
         let bounds = (from, Some((now_ms + within_ms).to_be_bytes().to_vec()));
         warming::range(
-            Family::Deadlines,
+            Family::Expiries,
             bounds,
             MEASURED_ROWS_MAX,
             move |row, _, more| {
@@ -189,24 +190,24 @@ impl<W> Replica<W> {
         };
         // This is only an estimate, so it skips what cannot be read.
         let (storage, from) = (&self.storage, &lately.from);
-        let _ = storage.visit(Family::Deadlines, from, Some(&to), &mut visitor);
+        let _ = storage.visit(Family::Expiries, from, Some(&to), &mut visitor);
         let has_more = next.is_some();
         lately.from = next.unwrap_or(to.to_vec());
         let (mut sampled, mut bytes, mut units) = (0, 0, 0);
         for row in rows.iter().take(MEASURED_RECORDS_MAX) {
-            let Some((deadline, at)) = row.split_first_chunk().filter(|_| units < UNITS_AT_ONCE)
+            let Some((expiry, at)) = row.split_first_chunk().filter(|_| units < UNITS_AT_ONCE)
             else {
                 break;
             };
             let record = self.stored_record(at).ok().flatten().unwrap_or_default();
-            let deadline = Some(u64::from_be_bytes(*deadline));
-            let ended = record.ends().filter(|(_, end_ms)| *end_ms == deadline);
+            let expiry = Some(u64::from_be_bytes(*expiry));
+            let ended = record.ends().filter(|(_, end_ms)| *end_ms == expiry);
             bytes += ended.map(|(s, _)| s.payload.len() as u64).sum::<u64>();
             units += cost_of(&record);
             sampled += 1;
         }
-        for deadline in rows.iter().filter_map(|row| row.first_chunk()) {
-            let minute = u64::from_be_bytes(*deadline) / MINUTE_MS;
+        for expiry in rows.iter().filter_map(|row| row.first_chunk()) {
+            let minute = u64::from_be_bytes(*expiry) / MINUTE_MS;
             *self.lately_expired.bytes.entry(minute).or_default() += bytes / sampled.max(1);
         }
         has_more

@@ -1,15 +1,15 @@
-//! Expiry: when values with a deadline are hidden, and when they are deleted (rule R16).
+//! Expiry: when values with an expiry time are hidden, and when they are deleted (rule R16).
 //!
-//! A deadline is a time of day, so it depends on clocks. All clocks of a cluster are assumed to be
-//! within [`TTL_SKEW_MAX`](quorate_protocol::TTL_SKEW_MAX) of each other. A coordinator hides a
-//! value from its deadline on, by its own clock. When every clock has passed the deadline, no
+//! An expiry time is a time of day, so it depends on clocks. All clocks of a cluster are assumed to
+//! be within [`TTL_SKEW_MAX`](quorate_protocol::TTL_SKEW_MAX) of each other. A coordinator hides a
+//! value from its expiry time on, by its own clock. When every clock has passed the expiry time, no
 //! client can extend it any more. But another region may have extended it while it was cut off. So
 //! a replica keeps the expired value until all primaries have confirmed that it has expired there
 //! too. This is the work of [tombstone garbage collection](crate::gc::tombstone_gc).
 //!
-//! An index lists the stored records that have deadlines, in the order of the deadlines. So the
-//! expired values are found without a look at any other record. The *sweep* passes them on to the
-//! garbage collection.
+//! An index lists the stored records that have expiry times, in the order of the expiry times. So
+//! the expired values are found without a look at any other record. The *sweep* passes them on to
+//! the garbage collection.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -34,14 +34,14 @@ pub(crate) const SLICE_EVERY_US: u64 = 5_000;
 /// less would not justify another write.
 pub(crate) const DATA_BYTES_MIN: usize = 256;
 
-/// The deadlines of a record's values, in ascending order without duplicates. Most records have
+/// The expiry times of a record's values, in ascending order without duplicates. Most records have
 /// none, and then this costs nothing.
-pub(crate) fn deadlines(record: &Record) -> Vec<u64> {
+pub(crate) fn expiries(record: &Record) -> Vec<u64> {
     let live = record.live().iter();
-    let mut deadlines: Vec<u64> = live.filter_map(|s| s.expiry.at_ms()).collect();
-    deadlines.sort_unstable();
-    deadlines.dedup();
-    deadlines
+    let mut expiries: Vec<u64> = live.filter_map(|s| s.expiry.at_ms()).collect();
+    expiries.sort_unstable();
+    expiries.dedup();
+    expiries
 }
 
 /// The dots of the values that have expired at time `at_ms` and can be garbage-collected. There are
@@ -61,8 +61,8 @@ pub(crate) fn expired(record: &Record, at_ms: u64) -> DotSet {
 /// The record without the data of values that have expired at time `at_ms`. A replica keeps expired
 /// values while another one is unreachable, which can take days. `None` if there is little to gain.
 ///
-/// If another replica knows a later deadline of such a value, it also has the data. Of two copies,
-/// a merge keeps the greater payload, which is the complete one.
+/// If another replica knows a later expiry time of such a value, it also has the data. Of two
+/// copies, a merge keeps the greater payload, which is the complete one.
 fn without_data(record: &Record, at_ms: u64) -> Option<Record> {
     let expired: DotSet = record.expired(at_ms).map(|range| range.dot).collect();
     let mut live = record.live().to_vec();
@@ -81,7 +81,7 @@ fn without_data(record: &Record, at_ms: u64) -> Option<Record> {
     is_smaller.then(|| Record::from_parts(live, record.tombstones().clone()))
 }
 
-/// How far the sweep has gone through the index of deadlines.
+/// How far the sweep has gone through the expiry index.
 #[derive(Debug, Default)]
 pub(crate) struct Sweep {
     /// No row before this one is left, except rows whose records could not be read. The sweep
@@ -92,10 +92,10 @@ pub(crate) struct Sweep {
 }
 
 impl Sweep {
-    /// Notes that a record with these deadlines was stored. If the clock was set back, they may lie
-    /// before the position of the sweep. The sweep then goes back to them.
-    pub(crate) fn noticed(&mut self, deadlines: &[u64]) {
-        if let Some(first) = deadlines.iter().min()
+    /// Notes that a record with these expiry times was stored. If the clock was set back, they may
+    /// lie before the position of the sweep. The sweep then goes back to them.
+    pub(crate) fn noticed(&mut self, expiries: &[u64]) {
+        if let Some(first) = expiries.iter().min()
             && first.to_be_bytes()[..] < self.from[..]
         {
             self.from = first.to_be_bytes().to_vec();
@@ -108,8 +108,8 @@ impl<W> Replica<W> {
     pub(crate) fn wanted_to_sweep(&self, units: usize, within_ms: u64) -> Wanted {
         let to = self.wall_clock.expired_up_to_ms.saturating_add(within_ms);
         let bounds = (self.sweep.from.clone(), Some(to.to_be_bytes().to_vec()));
-        warming::range(Family::Deadlines, bounds, units, |row, _, more| {
-            more.extend(keys::record_of_deadline(row).map(|at| (Family::Records, at.to_vec())));
+        warming::range(Family::Expiries, bounds, units, |row, _, more| {
+            more.extend(keys::record_of_expiry(row).map(|at| (Family::Records, at.to_vec())));
             SEEK_UNITS
         })
     }
@@ -138,13 +138,13 @@ impl<W> Replica<W> {
         };
         let visited = self
             .storage()
-            .visit(Family::Deadlines, from, Some(&to), &mut visitor);
+            .visit(Family::Expiries, from, Some(&to), &mut visitor);
         let corrupt = match corruption::skip_corrupt(visited, from) {
             Ok(corrupt) => corrupt,
             // The first row is corrupt, and storage does not know its key.
             Err(StorageError::Corrupt { .. }) => {
                 let to = expired_up_to_ms.saturating_add(1);
-                let Some(next) = self.first_readable_deadline(to) else {
+                let Some(next) = self.first_readable_expiry(to) else {
                     return false;
                 };
                 self.sweep.from = next.to_be_bytes().to_vec();
@@ -171,7 +171,7 @@ impl<W> Replica<W> {
                 (next, more) = (row.to_vec(), true);
                 break;
             }
-            let (Some(at), Ok(set)) = (keys::record_of_deadline(row), set[..].try_into()) else {
+            let (Some(at), Ok(set)) = (keys::record_of_expiry(row), set[..].try_into()) else {
                 continue;
             };
             let at = row.slice_ref(at);
@@ -203,7 +203,7 @@ impl<W> Replica<W> {
                 seen.insert(at);
             }
             // Delete the row even if its value was removed in another way.
-            batch.delete(Family::Deadlines, row.clone());
+            batch.delete(Family::Expiries, row.clone());
         }
         self.sweep.from = next;
         if !batch.is_empty() {
@@ -215,7 +215,7 @@ impl<W> Replica<W> {
     /// Finds the end of the corrupt rows at the position of the sweep, by a binary search. Returns
     /// the first time in milliseconds from which rows can be read, and at most `to`. `None` if the
     /// index cannot be read now.
-    fn first_readable_deadline(&self, to: u64) -> Option<u64> {
+    fn first_readable_expiry(&self, to: u64) -> Option<u64> {
         let from = self.sweep.from.first_chunk();
         let (mut corrupt, mut readable) = (from.map_or(0, |ms| u64::from_be_bytes(*ms)), to);
         while readable - corrupt > 1 {
@@ -224,7 +224,7 @@ impl<W> Replica<W> {
             let mut first = |_: &[u8], _: &[u8]| ControlFlow::Break(());
             match self
                 .storage()
-                .visit(Family::Deadlines, &from, Some(&to), &mut first)
+                .visit(Family::Expiries, &from, Some(&to), &mut first)
             {
                 Ok(()) => readable = middle,
                 Err(StorageError::Corrupt { .. }) => corrupt = middle,

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_causal::{Actor, Deadline, Dot, DotSet, DotView as _, Record, Sibling, Union};
+use quorate_causal::{Actor, Dot, DotSet, DotView as _, ExpiryTime, Record, Sibling, Union};
 use quorate_protocol::{
     BucketId, DotStatus, DotStatusRequest, DotStatuses, KeyRecord, KeyTombstones, Read, Refusal,
     ReplicaReply, VnodeId,
@@ -375,8 +375,8 @@ impl<W> Replica<W> {
 
     /// Returns the dots that this replica confirms: their values have expired here too, or were
     /// here and are gone. It does not confirm a value that it has never seen, because a copy may
-    /// still arrive. It does not confirm the deadline of a typed value before the last item that
-    /// expires with it. Without the deadline, the item might return.
+    /// still arrive. It does not confirm the expiry time of a typed value before the last item that
+    /// expires with it. Without the expiry time, the item might return.
     fn confirm_expired(
         &mut self,
         vnode: VnodeId,
@@ -388,12 +388,10 @@ impl<W> Replica<W> {
         let expired = expiry::expired(record, self.wall_clock.expired_up_to_ms);
         confirmed.join(&removed.intersection(&expired));
         let live = record.live().iter();
-        let kept = live.filter(|s| !s.is_deadline() && !removed.contains(s.range.dot));
-        let used: BTreeSet<Deadline> = kept.map(Sibling::value_name).collect();
-        let still_used = record
-            .deadlines()
-            .filter(|s| used.contains(&s.value_name()));
-        confirmed.subtract(&still_used.map(|deadline| deadline.range.dot).collect());
+        let kept = live.filter(|s| !s.is_expiry() && !removed.contains(s.range.dot));
+        let used: BTreeSet<ExpiryTime> = kept.map(Sibling::value_name).collect();
+        let still_used = record.expiries().filter(|s| used.contains(&s.value_name()));
+        confirmed.subtract(&still_used.map(|expiry| expiry.range.dot).collect());
         Ok(confirmed)
     }
 
@@ -711,7 +709,7 @@ impl<W> Replica<W> {
                 batch.delete(Family::Tombstones, row.clone());
                 // The clock may have been set back since the sweep has passed the value on. So the
                 // sweep must visit it again.
-                self.put_deadlines(vnode, bucket, key, &expiry::deadlines(&record), &mut batch);
+                self.put_expiries(vnode, bucket, key, &expiry::expiries(&record), &mut batch);
                 self.commit_numbered(batch, DurabilityLevel::Written);
                 continue;
             }

@@ -2,8 +2,8 @@
 //! slices.
 //!
 //! Each record with a live value has a leaf. It is stored as a small entry, sorted by the position
-//! of the key. The entry contains the digest of the record's live dots and their deadlines, and is
-//! written in one batch with the record. The sums above the leaves are kept in memory (`sums`).
+//! of the key. The entry contains the digest of the record's live dots and their expiry times, and
+//! is written in one batch with the record. The sums above the leaves are kept in memory (`sums`).
 //! Tombstones are not part of the tree (rule R14).
 
 use std::ops::ControlFlow;
@@ -18,7 +18,7 @@ use quorate_protocol::{
 use quorate_storage::{Batch, Family, StorageError, Wanted};
 
 use crate::keys;
-use crate::replica::expiry::deadlines;
+use crate::replica::expiry::expiries;
 use crate::replica::sums::{LeafChange, Sums};
 use crate::replica::units::{SEEK_UNITS, refused};
 use crate::replica::{Replica, unreadable, warming};
@@ -29,22 +29,22 @@ pub(crate) struct Shape {
     /// The digest of the record's live dots. `None` if it has no live dots.
     digest: Option<Digest>,
     has_tombstones: bool,
-    /// The deadlines of its values, in ascending order.
-    deadlines: Vec<u64>,
+    /// The expiry times of its values, in ascending order.
+    expiries: Vec<u64>,
     /// Whether it has a value that never expires.
     is_undated: bool,
 }
 
 impl Shape {
     pub(crate) fn of(record: &Record) -> Shape {
-        let deadlines = deadlines(record);
+        let expiries = expiries(record);
         let mut live = record.live().iter();
         let is_value = |s: &Sibling| !quorate_crdt::is_removal(&s.payload);
         Shape {
             digest: (!record.live().is_empty()).then(|| quorate_crdt::compared_digest(record)),
             has_tombstones: !record.tombstones().is_empty(),
-            is_undated: deadlines.is_empty() && live.any(is_value),
-            deadlines,
+            is_undated: expiries.is_empty() && live.any(is_value),
+            expiries,
         }
     }
 
@@ -68,14 +68,14 @@ impl<W> Replica<W> {
     ) {
         let at = keys::record(id, bucket, key);
         let after = Shape::of(record);
-        let is_in = |all: &[u64], deadline: &u64| all.binary_search(deadline).is_ok();
-        let gone = before.deadlines.iter();
-        for gone in gone.filter(|d| !is_in(&after.deadlines, d)) {
-            batch.delete(Family::Deadlines, keys::deadline(*gone, &at));
+        let is_in = |all: &[u64], expiry: &u64| all.binary_search(expiry).is_ok();
+        let gone = before.expiries.iter();
+        for gone in gone.filter(|d| !is_in(&after.expiries, d)) {
+            batch.delete(Family::Expiries, keys::expiry(*gone, &at));
         }
-        let new = after.deadlines.iter().copied();
-        let new: Vec<u64> = new.filter(|d| !is_in(&before.deadlines, d)).collect();
-        self.put_deadlines(id, bucket, key, &new, batch);
+        let new = after.expiries.iter().copied();
+        let new: Vec<u64> = new.filter(|d| !is_in(&before.expiries, d)).collect();
+        self.put_expiries(id, bucket, key, &new, batch);
         let more = i64::from(after.is_undated) - i64::from(before.is_undated);
         if more != 0 {
             *self.undated.entry(bucket).or_default() += more;
@@ -105,7 +105,7 @@ impl<W> Replica<W> {
         if before.has_tombstones != after.has_tombstones {
             let row = keys::tombstones(id, bucket, key);
             // The garbage collection may also need the row for a value that has expired.
-            if after.has_tombstones || !after.deadlines.is_empty() {
+            if after.has_tombstones || !after.expiries.is_empty() {
                 self.vnodes_with_tombstones.insert(id);
                 batch.put(Family::Tombstones, row, Bytes::new());
             } else {
@@ -114,26 +114,26 @@ impl<W> Replica<W> {
         }
     }
 
-    /// Adds deadlines of a record to the index.
-    pub(crate) fn put_deadlines(
+    /// Adds expiry times of a record to the index.
+    pub(crate) fn put_expiries(
         &mut self,
         id: VnodeId,
         bucket: BucketId,
         key: &[u8],
-        deadlines: &[u64],
+        expiries: &[u64],
         batch: &mut Batch,
     ) {
-        for deadline in deadlines {
-            let row = keys::deadline(*deadline, &keys::record(id, bucket, key));
-            batch.put(Family::Deadlines, row, id.set.0.to_be_bytes().to_vec());
+        for expiry in expiries {
+            let row = keys::expiry(*expiry, &keys::record(id, bucket, key));
+            batch.put(Family::Expiries, row, id.set.0.to_be_bytes().to_vec());
         }
-        self.sweep.noticed(deadlines);
+        self.sweep.noticed(expiries);
     }
 
     /// Like [`Replica::put_record`], for a record whose entries in the Merkle tree and the
     /// tombstone index may be lost or wrong. This writes both again. `known` is the readable part
-    /// of the previous record. The sweep deletes the deadline rows of unreadable values when the
-    /// deadlines have passed.
+    /// of the previous record. The sweep deletes the index rows of unreadable values when the
+    /// expiry times have passed.
     ///
     /// # Errors
     /// A refusal, if the entry in the tree cannot be read at the moment. Then nothing has changed.
@@ -151,7 +151,7 @@ impl<W> Replica<W> {
         let before = Shape {
             digest: after.digest,
             has_tombstones: !after.has_tombstones,
-            deadlines: deadlines(known),
+            expiries: expiries(known),
             is_undated: after.is_undated,
         };
         self.put_record(id, bucket, key, &before, record, batch);

@@ -93,17 +93,17 @@ fn a_corrupt_record_does_not_hold_up_an_exchange() {
 }
 
 #[test]
-fn a_corrupt_deadline_does_not_stop_the_sweep() {
-    sweep_with_a_corrupt_deadline(false);
+fn a_corrupt_expiry_does_not_stop_the_sweep() {
+    sweep_with_a_corrupt_expiry(false);
 }
 
 #[test]
-fn a_corrupt_block_of_deadlines_does_not_stop_the_sweep() {
-    sweep_with_a_corrupt_deadline(true);
+fn a_corrupt_block_of_expiries_does_not_stop_the_sweep() {
+    sweep_with_a_corrupt_expiry(true);
 }
 
 /// `is_block`: whether storage does not know which row is corrupt.
-fn sweep_with_a_corrupt_deadline(is_block: bool) {
+fn sweep_with_a_corrupt_expiry(is_block: bool) {
     let mut c = Cluster::collecting(3);
     for key in ["a", "b", "c"] {
         c.store(0, lasting_ttl(put(key, "v")).with(w(3)));
@@ -111,7 +111,7 @@ fn sweep_with_a_corrupt_deadline(is_block: bool) {
     }
     // If one sweep finds an expired value, all replicas delete it.
     for at in 0..3 {
-        c.corrupt(at, Family::Deadlines, "a");
+        c.corrupt(at, Family::Expiries, "a");
         if is_block {
             c.disks[at].hide_corrupt_keys();
         }
@@ -125,8 +125,8 @@ fn sweep_with_a_corrupt_deadline(is_block: bool) {
         for key in ["b", "c"] {
             assert!(c.has_nothing(at, key), "{key}");
         }
-        c.disks[at].heal(Family::Deadlines);
-        assert_eq!(c.rows(at, Family::Deadlines), 1);
+        c.disks[at].heal(Family::Expiries);
+        assert_eq!(c.rows(at, Family::Expiries), 1);
     }
 }
 

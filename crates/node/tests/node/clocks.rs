@@ -51,7 +51,7 @@ fn a_node_with_a_wrong_clock_refuses_lww_writes() {
 }
 
 #[test]
-fn a_wrong_clock_sets_no_deadlines_and_expires_nothing_early() {
+fn a_wrong_clock_sets_no_expiries_and_expires_nothing_early() {
     let mut c = with_compared_clocks(3, BucketKind::Register);
     c.store(2, lasting_ttl(put(KEY, "a minute")));
     c.set_clock(2, YEAR_MS);

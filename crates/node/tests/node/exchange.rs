@@ -258,7 +258,7 @@ fn large_records_are_sent_in_several_answers() {
 }
 
 #[test]
-fn a_value_keeps_its_deadline_through_an_exchange() {
+fn a_value_keeps_its_expiry_through_an_exchange() {
     let mut c = Cluster::collecting(3);
     let began = c.now_ms();
     c.disconnect(2);
@@ -274,12 +274,12 @@ fn a_value_keeps_its_deadline_through_an_exchange() {
         ends,
         "not from now on"
     );
-    assert_eq!(c.rows(2, Family::Deadlines), 1);
+    assert_eq!(c.rows(2, Family::Expiries), 1);
     c.pass_on_clocks(TTL / 2 + SKEW);
     c.run_for(2 * SECOND);
     for at in 0..3 {
         assert!(c.live(at, "k").is_empty(), "n{at}");
-        assert_eq!(c.rows(at, Family::Deadlines), 0, "n{at}");
+        assert_eq!(c.rows(at, Family::Expiries), 0, "n{at}");
     }
 }
 

@@ -49,7 +49,7 @@ fn has_data(c: &Cluster, at: usize) -> bool {
 }
 
 /// The third replica extends the value while it is cut off, and the others delete its data. Returns
-/// the replicas, and the change with the new deadline.
+/// the replicas, and the change with the new expiry time.
 fn extended_by_an_absent_replica(c: &mut Cluster) -> (Vec<usize>, Record) {
     let replicas = store(c);
     let before = c.record(replicas[2], "k");
@@ -118,8 +118,8 @@ fn a_replica_that_has_missed_an_expire_keeps_the_data() {
     assert_eq!(c.redis(replicas[1], "k", "HLEN"), Reply::Int(2));
 }
 
-/// The new deadline arrives alone, as in a hint. After that, all replicas have the same dots and
-/// deadlines.
+/// The new expiry time arrives alone, as in a hint. After that, all replicas have the same dots and
+/// expiry times.
 fn extended_without_data(c: &mut Cluster) -> Vec<usize> {
     let (replicas, extension) = extended_by_an_absent_replica(c);
     for at in &replicas[..2] {

@@ -136,7 +136,7 @@ fn a_put_that_reads_first_ends_at_its_own_deadline() {
     assert!(c.timeout(late).may_have_written);
 }
 
-/// Such a put reads first, because the new deadline depends on whether there is a value.
+/// Such a put reads first, because the new expiry time depends on whether there is a value.
 #[test]
 fn a_put_with_a_context_keeps_a_sibling_that_its_read_has_found() {
     let mut c = Cluster::of(3);

@@ -141,7 +141,7 @@ fn a_node_whose_clock_is_behind_continues_the_present_value() {
 }
 
 /// A fallback has an element of a set whose life was shortened. The set is removed, and its
-/// deadline stays, so that the element is not shown when it arrives.
+/// expiry time stays, so that the element is not shown when it arrives.
 #[test]
 fn a_late_element_of_a_shortened_value_does_not_return() {
     let mut c = Cluster::expiring(4, BucketKind::Set);
@@ -166,9 +166,9 @@ fn a_late_element_of_a_shortened_value_does_not_return() {
     assert_eq!(c.value(p[0]), set(&["b"]));
 }
 
-/// A client logs in and out again and again. Each session leaves a deadline.
+/// A client logs in and out again and again. Each session leaves an expiry time.
 #[test]
-fn a_record_keeps_a_hundred_deadlines_of_deleted_values() {
+fn a_record_keeps_a_hundred_expiries_of_deleted_values() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.disconnect(2);
     for _ in 0..200 {
@@ -179,8 +179,8 @@ fn a_record_keeps_a_hundred_deadlines_of_deleted_values() {
         });
         c.pass_on_clocks(SECOND);
     }
-    let deadlines = c.record(0, KEY).deadlines().count();
-    assert_eq!(deadlines, 101, "{:?}", c.record(0, KEY));
+    let expiries = c.record(0, KEY).expiries().count();
+    assert_eq!(expiries, 101, "{:?}", c.record(0, KEY));
 }
 
 /// All primaries are down, so a fallback makes all changes.
@@ -208,10 +208,10 @@ fn the_hint_for_a_value_that_is_often_extended_does_not_grow() {
     }
 }
 
-/// The deadline passes before the other replicas have acknowledged the increment. In the second
+/// The expiry time passes before the other replicas have acknowledged the increment. In the second
 /// case, it has even passed before this node has made the increment, because it had to read first.
 #[test]
-fn an_increment_that_is_under_way_at_the_deadline_returns_the_count() {
+fn an_increment_that_is_under_way_at_the_expiry_returns_the_count() {
     let by = 1;
     for operation in [Operation::Increment(by), bounded(by)] {
         let mut c = Cluster::expiring(3, BucketKind::Counter);

@@ -1,5 +1,5 @@
-//! Values with a deadline: they are hidden at the deadline, deleted later, and never return (rule
-//! R16). `deadlines` tests changes of a deadline, and the other kinds of values.
+//! Values with an expiry time: they are hidden at the expiry time, deleted later, and never return
+//! (rule R16). `expiry` tests changes of an expiry time, and the other kinds of values.
 
 use quorate_node::{BucketDefaults, Limits};
 use quorate_protocol::{BucketAction, Condition, Lifetime, Refusal};
@@ -29,7 +29,7 @@ fn an_expired_value_is_hidden_first_and_deleted_later() {
     c.run_for(SKEW / 2);
     for at in 0..3 {
         assert_eq!(c.record(at, "k").live().len(), 1, "hidden, and there yet");
-        assert_eq!(c.rows(at, Family::Deadlines), 1);
+        assert_eq!(c.rows(at, Family::Expiries), 1);
     }
 
     c.pass_on_clocks(SKEW);
@@ -38,12 +38,12 @@ fn an_expired_value_is_hidden_first_and_deleted_later() {
     for at in 0..3 {
         assert_eq!(c.counted(at, "ExpiredDropped"), 1);
         assert!(c.has_nothing(at, "k"), "without a trace");
-        assert_eq!(c.rows(at, Family::Deadlines), 0);
+        assert_eq!(c.rows(at, Family::Expiries), 0);
     }
 }
 
-/// One replica may know a later deadline than the others. A replica deletes only the data of large
-/// values early, because a node can be away for days.
+/// One replica may know a later expiry time than the others. A replica deletes only the data of
+/// large values early, because a node can be away for days.
 #[test]
 fn an_expired_value_is_kept_while_one_primary_is_down() {
     let mut c = Cluster::collecting(3);
@@ -93,7 +93,7 @@ fn an_expired_value_is_kept_while_clocks_differ_and_deleted_later() {
     c.disconnect(1);
     c.pass_on_clocks(TTL + SKEW);
     c.run_for(2 * SECOND);
-    assert_eq!(c.rows(0, Family::Deadlines), 0);
+    assert_eq!(c.rows(0, Family::Expiries), 0);
     let a_year_ago = c.now_ms() - 365 * 86_400_000;
     c.set_clock_to(1, a_year_ago);
     c.reconnect(1);
@@ -101,7 +101,7 @@ fn an_expired_value_is_kept_while_clocks_differ_and_deleted_later() {
     for at in 0..2 {
         assert_eq!(c.record(at, "k").live().len(), 1, "n{at}");
         assert_eq!(
-            c.rows(at, Family::Deadlines),
+            c.rows(at, Family::Expiries),
             1,
             "the sweep will find it again"
         );
@@ -149,7 +149,7 @@ fn a_late_write_of_an_expired_value_is_hidden_and_deleted() {
     c.run_for(5 * SECOND);
     for at in 0..3 {
         assert!(c.has_nothing(at, "k"), "n{at}");
-        assert_eq!(c.rows(at, Family::Deadlines), 0);
+        assert_eq!(c.rows(at, Family::Expiries), 0);
     }
 }
 
@@ -204,7 +204,7 @@ fn a_put_over_an_expired_value_removes_it() {
             let record = c.record(at, "k");
             assert_eq!(record.live().len(), 1, "n{at}: {record:?}");
             assert!(!record.tombstones().is_empty());
-            assert_eq!(c.rows(at, Family::Deadlines), 0, "its row went with it");
+            assert_eq!(c.rows(at, Family::Expiries), 0, "its row went with it");
         }
         // Even a node whose clock is behind does not show the old value again.
         c.set_clock_to(2, NOON);
@@ -230,7 +230,7 @@ fn a_value_expires_despite_a_restart() {
     c.run_for(5 * SECOND);
     for at in 0..3 {
         assert!(c.has_nothing(at, "k"), "n{at}");
-        assert_eq!(c.rows(at, Family::Deadlines), 0);
+        assert_eq!(c.rows(at, Family::Expiries), 0);
     }
     assert_eq!(c.read(0, get("stays").with(r(3))), ["v"]);
 }
@@ -274,7 +274,7 @@ fn the_context_of_an_answer_covers_only_visible_values() {
     // A delete without a context removes all values.
     c.store(0, delete("k").with(w(3)));
     assert!(c.record(0, "k").live().is_empty());
-    assert_eq!(c.rows(0, Family::Deadlines), 0);
+    assert_eq!(c.rows(0, Family::Expiries), 0);
 }
 
 #[test]
@@ -308,7 +308,7 @@ fn puts_without_a_ttl_get_that_of_the_bucket() {
     for impossible in [Lifetime::Ms(999), Lifetime::Until(NOON + 30_000)] {
         assert_matches!(c.refused(0, set(impossible)), Refusal::Impossible(_));
     }
-    // Existing values keep their deadlines.
+    // Existing values keep their expiry times.
     c.call(0, set(Lifetime::Unlimited));
     c.store(0, put("later", "v"));
     assert_eq!(expires(&mut c, "later"), None);
@@ -325,39 +325,39 @@ fn expired_values_are_found_in_slices_despite_clock_jumps() {
     let mut c = Cluster::with(&["here"; 3], BucketDefaults::default(), limits);
     c.set_clock_to(0, NOON);
     for i in 0..9u64 {
-        // Some keys have two values with different deadlines.
+        // Some keys have two values with different expiry times.
         let key = format!("key-{}", i % 6);
         c.store_record(0, &key, &expiring_record(i + 1, "v", NOON + 1_000 + i));
     }
     c.set_clock_to(0, NOON + 30_000);
     c.settle();
-    assert_eq!(c.rows(0, Family::Deadlines), 7, "two rows a slice");
+    assert_eq!(c.rows(0, Family::Expiries), 7, "two rows a slice");
     assert!(!c.nodes[0].is_idle());
     c.run_in_steps(50 * MS, 5 * MS);
     assert!(c.nodes[0].is_idle());
-    assert_eq!(c.rows(0, Family::Deadlines), 0);
+    assert_eq!(c.rows(0, Family::Expiries), 0);
     let to_delete = |c: &Cluster| c.disks[0].keys(Family::Tombstones).len();
     assert_eq!(to_delete(&c), 6);
 
-    // The clock is an hour behind when a value is stored. So its deadline is earlier than the
+    // The clock is an hour behind when a value is stored. So its expiry time is earlier than the
     // position that the sweep has already reached.
     c.set_clock_to(0, NOON - 3_600_000);
     c.store_record(0, "early", &expiring_record(20, "v", NOON - 3_500_000));
-    assert_eq!(c.rows(0, Family::Deadlines), 1);
+    assert_eq!(c.rows(0, Family::Expiries), 1);
     c.set_clock_to(0, NOON + 31_000);
     c.settle();
-    assert_eq!(c.rows(0, Family::Deadlines), 0);
+    assert_eq!(c.rows(0, Family::Expiries), 0);
     assert_eq!(to_delete(&c), 7);
 }
 
 #[test]
-fn a_dropped_bucket_leaves_no_rows_in_the_deadline_index() {
+fn a_dropped_bucket_leaves_no_rows_in_the_expiry_index() {
     let mut c = keeping().comparing_tables();
     c.store(0, lasting_ttl(put("k", "v")).with(w(3)));
     c.call(0, drop_bucket());
     c.run_in_steps(100 * MS, MS);
     for at in 0..3 {
-        assert_eq!(c.rows(at, Family::Deadlines), 0, "n{at}");
+        assert_eq!(c.rows(at, Family::Expiries), 0, "n{at}");
     }
 }
 

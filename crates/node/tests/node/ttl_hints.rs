@@ -1,4 +1,4 @@
-//! Values that expire while a fallback holds them as hints. A hint contains the deadline.
+//! Values that expire while a fallback holds them as hints. A hint contains the expiry time.
 
 use quorate_node::Limits;
 use quorate_storage::Family;
@@ -32,12 +32,12 @@ fn an_expired_hint_is_handed_off_and_its_value_is_deleted() {
     assert_eq!(c.all_hints(), 0);
     for at in p {
         assert!(c.has_nothing(at, KEY), "neither it nor what it replaced");
-        assert_eq!(c.rows(at, Family::Deadlines), 0, "n{at}");
+        assert_eq!(c.rows(at, Family::Expiries), 0, "n{at}");
     }
 }
 
 #[test]
-fn a_hint_keeps_the_deadline_of_its_value() {
+fn a_hint_keeps_the_expiry_of_its_value() {
     let (mut c, p, f) = with_roles(with_few_siblings(4));
     c.disconnect(p[2]);
     let given = c.now_ms() + TTL.as_millis() as u64;
@@ -50,13 +50,13 @@ fn a_hint_keeps_the_deadline_of_its_value() {
     for at in &p {
         let ends = c.record(*at, KEY).live()[0].expiry.at_ms();
         assert_eq!(ends, Some(given), "n{at}");
-        assert_eq!(c.rows(*at, Family::Deadlines), 1, "n{at}");
+        assert_eq!(c.rows(*at, Family::Expiries), 1, "n{at}");
     }
     c.pass_on_clocks(TTL / 2 + SKEW);
     c.run_for(2 * SECOND);
     for at in p {
         assert!(c.has_nothing(at, KEY), "n{at}");
-        assert_eq!(c.rows(at, Family::Deadlines), 0, "n{at}");
+        assert_eq!(c.rows(at, Family::Expiries), 0, "n{at}");
     }
 }
 

@@ -16,14 +16,14 @@ pub(crate) fn notes(status: &ClusterStatus) -> Vec<String> {
     let lately = most(|space| space.lately_bytes).map(|(name, space)| {
         format!(
             "{name} keeps about {} MiB of Redis values that have expired lately. Their space \
-             returns about 70 minutes after their deadlines.",
+             returns about 70 minutes after their expiry.",
             space.lately_bytes >> 20
         )
     });
     let blocked = most(|space| space.blocked_bytes).map(|(name, space)| {
         format!(
             "{name} keeps {} MiB of expired Redis values until it reaches {}, which may know later \
-             deadlines.",
+             expiry times.",
             space.blocked_bytes >> 20,
             space.waits_for.join(" and ")
         )

@@ -1,4 +1,4 @@
-//! Commands for keys of any type, and for their deadlines.
+//! Commands for keys of any type, and for their expiry times.
 
 use crate::Effect::{Reads, ReadsNamed, Removes, Replaces};
 use crate::Run::{EachKey, OneKey, Port};
@@ -13,14 +13,14 @@ pub(crate) const ROWS: &[Command] = &[
     row("exists",      -2, ReadsNamed, EachKey(exists, Join::Sum)),
     row("touch",       -2, ReadsNamed, EachKey(exists, Join::Sum)),
     row("type",         2, ReadsNamed, OneKey(type_name)),
-    row("ttl",          2, ReadsNamed, OneKey(|d, _, _| ttl(d, DeadlineFormat::IN_S))),
-    row("pttl",         2, ReadsNamed, OneKey(|d, _, _| ttl(d, DeadlineFormat::IN_MS))),
-    row("expiretime",   2, ReadsNamed, OneKey(|d, _, _| ttl(d, DeadlineFormat::AT_S))),
-    row("pexpiretime",  2, ReadsNamed, OneKey(|d, _, _| ttl(d, DeadlineFormat::AT_MS))),
-    row("expire",      -3, Removes,    OneKey(|d, a, _| expire(d, a, DeadlineFormat::IN_S))),
-    row("pexpire",     -3, Removes,    OneKey(|d, a, _| expire(d, a, DeadlineFormat::IN_MS))),
-    row("expireat",    -3, Removes,    OneKey(|d, a, _| expire(d, a, DeadlineFormat::AT_S))),
-    row("pexpireat",   -3, Removes,    OneKey(|d, a, _| expire(d, a, DeadlineFormat::AT_MS))),
+    row("ttl",          2, ReadsNamed, OneKey(|d, _, _| ttl(d, ExpiryFormat::IN_S))),
+    row("pttl",         2, ReadsNamed, OneKey(|d, _, _| ttl(d, ExpiryFormat::IN_MS))),
+    row("expiretime",   2, ReadsNamed, OneKey(|d, _, _| ttl(d, ExpiryFormat::AT_S))),
+    row("pexpiretime",  2, ReadsNamed, OneKey(|d, _, _| ttl(d, ExpiryFormat::AT_MS))),
+    row("expire",      -3, Removes,    OneKey(|d, a, _| expire(d, a, ExpiryFormat::IN_S))),
+    row("pexpire",     -3, Removes,    OneKey(|d, a, _| expire(d, a, ExpiryFormat::IN_MS))),
+    row("expireat",    -3, Removes,    OneKey(|d, a, _| expire(d, a, ExpiryFormat::AT_S))),
+    row("pexpireat",   -3, Removes,    OneKey(|d, a, _| expire(d, a, ExpiryFormat::AT_MS))),
     row("persist",      2, Removes,    OneKey(persist)),
     row("scan",        -2, Reads,      Port(PortCommand::Scan)),
     row("keys",         2, Reads,      Port(PortCommand::Keys)),
@@ -41,22 +41,22 @@ pub(crate) static IF_VERSION: Command = row("ifversion", 4, Reads, OneKey(exists
 /// have filled it.
 const RESTORE_ITEMS_FACTOR: usize = 4;
 
-/// How a command writes a deadline.
+/// How a command writes an expiry time.
 #[derive(Clone, Copy)]
-pub(crate) struct DeadlineFormat {
+pub(crate) struct ExpiryFormat {
     unit_ms: i64,
     /// Whether it counts from now, and not from the Unix epoch.
     is_relative: bool,
 }
 
-impl DeadlineFormat {
-    pub(crate) const IN_S: DeadlineFormat = DeadlineFormat::of(1_000, true);
-    pub(crate) const IN_MS: DeadlineFormat = DeadlineFormat::of(1, true);
-    pub(crate) const AT_S: DeadlineFormat = DeadlineFormat::of(1_000, false);
-    pub(crate) const AT_MS: DeadlineFormat = DeadlineFormat::of(1, false);
+impl ExpiryFormat {
+    pub(crate) const IN_S: ExpiryFormat = ExpiryFormat::of(1_000, true);
+    pub(crate) const IN_MS: ExpiryFormat = ExpiryFormat::of(1, true);
+    pub(crate) const AT_S: ExpiryFormat = ExpiryFormat::of(1_000, false);
+    pub(crate) const AT_MS: ExpiryFormat = ExpiryFormat::of(1, false);
 
-    const fn of(unit_ms: i64, is_relative: bool) -> DeadlineFormat {
-        DeadlineFormat {
+    const fn of(unit_ms: i64, is_relative: bool) -> ExpiryFormat {
+        ExpiryFormat {
             unit_ms,
             is_relative,
         }
@@ -66,7 +66,7 @@ impl DeadlineFormat {
         if self.is_relative { draft.now_ms } else { 0 }
     }
 
-    /// Takes a deadline of at least `min` units from the arguments. Returns it in milliseconds
+    /// Takes an expiry time of at least `min` units from the arguments. Returns it in milliseconds
     /// since the Unix epoch.
     pub(crate) fn take(
         self,
@@ -100,7 +100,7 @@ fn type_name(draft: &mut Draft, _: Arguments<'_>, _: &mut Budget) -> Result<Repl
     Ok(Reply::Simple(name.to_owned()))
 }
 
-fn ttl(draft: &Draft, time: DeadlineFormat) -> Result<Reply, Error> {
+fn ttl(draft: &Draft, time: ExpiryFormat) -> Result<Reply, Error> {
     Ok(Reply::Int(match (&draft.value, draft.expires_ms) {
         (None, _) => -2,
         (_, None) => -1,
@@ -116,7 +116,7 @@ fn ttl(draft: &Draft, time: DeadlineFormat) -> Result<Reply, Error> {
 fn expire(
     draft: &mut Draft,
     mut arguments: Arguments<'_>,
-    time: DeadlineFormat,
+    time: ExpiryFormat,
 ) -> Result<Reply, Error> {
     let new = time.take(draft, &mut arguments, i64::MIN)?;
     let [mut nx, mut xx, mut gt, mut lt] = [false; 4];
@@ -140,7 +140,7 @@ fn expire(
         let why = "GT and LT options at the same time are not compatible";
         return Err(Error::invalid(why));
     }
-    // A value without a deadline ends later than any other.
+    // A value without an expiry time ends later than any other.
     let is_allowed = match draft.expires_ms {
         None => !xx && !gt,
         Some(present) => !nx && (!gt || new > present) && (!lt || new < present),
@@ -172,7 +172,7 @@ fn restore(
     let value = RedisValue::decode(encoded.clone()).map_err(unreadable)?;
     let end_ms = match arguments.rest() {
         [] => draft.default_end(),
-        // A negative number stands for no deadline.
+        // A negative number stands for no expiry time.
         _ => u64::try_from(arguments.integer()?).ok(),
     };
     draft.renew(value, end_ms);

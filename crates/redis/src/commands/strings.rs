@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::keys::DeadlineFormat;
+use super::keys::ExpiryFormat;
 use crate::Effect::{Adds, Counts, ReadsNamed, Removes, Replaces};
 use crate::Run::{EachKey, OneKey};
 use crate::table::row;
@@ -32,8 +32,8 @@ pub(crate) const ROWS: &[Command] = &[
     row("incrbyfloat",  3, Counts,             OneKey(incrbyfloat)),
 ];
 
-const IN_S: DeadlineFormat = DeadlineFormat::IN_S;
-const IN_MS: DeadlineFormat = DeadlineFormat::IN_MS;
+const IN_S: ExpiryFormat = ExpiryFormat::IN_S;
+const IN_MS: ExpiryFormat = ExpiryFormat::IN_MS;
 
 /// Beyond this size, Redis refuses a string, too. Clients then get its error.
 const REDIS_STRING_BYTES_MAX: usize = 512 << 20;
@@ -54,13 +54,13 @@ fn store(draft: &mut Draft, text: &Bytes, expires_ms: Option<u64>) -> Result<(),
     Ok(())
 }
 
-/// Takes the deadline that follows the option `EX`, `PX`, `EXAT` or `PXAT`.
+/// Takes the expiry time that follows the option `EX`, `PX`, `EXAT` or `PXAT`.
 fn end_after(option: &str, draft: &Draft, arguments: &mut Arguments<'_>) -> Result<u64, Error> {
     let time = match option {
         "ex" => IN_S,
         "px" => IN_MS,
-        "exat" => DeadlineFormat::AT_S,
-        "pxat" => DeadlineFormat::AT_MS,
+        "exat" => ExpiryFormat::AT_S,
+        "pxat" => ExpiryFormat::AT_MS,
         _ => return Err(Error::SYNTAX),
     };
     time.take(draft, arguments, 1)
@@ -121,7 +121,7 @@ fn getex(
 
 /// Whether the options of a `SET` do not depend on the present value.
 fn is_plain(arguments: &[Bytes]) -> bool {
-    // The only option with an argument is the deadline.
+    // The only option with an argument is the expiry time.
     matches!(arguments, [_]) || matches!(arguments, [_, _, time] if number(time).is_some())
 }
 
@@ -165,7 +165,7 @@ fn set(
 fn setex(
     draft: &mut Draft,
     mut arguments: Arguments<'_>,
-    time: DeadlineFormat,
+    time: ExpiryFormat,
 ) -> Result<Reply, Error> {
     let end = time.take(draft, &mut arguments, 1)?;
     store(draft, arguments.word()?, Some(end))?;

@@ -36,7 +36,7 @@ impl World {
                 .dots
                 .entry(sibling.range.dot)
                 .or_insert_with(|| named.clone());
-            // Clients may change the deadline, and the data of an expired value may be gone.
+            // Clients may change the expiry time, and the data of an expired value may be gone.
             let is_rest = |rest: &Bytes, of: &Bytes| {
                 rest.len() == 1
                     || quorate_crdt::redis::has_no_data(rest)

@@ -1,8 +1,8 @@
-//! Clocks: the time of day that nodes get, and checks of deadlines.
+//! Clocks: the time of day that nodes get, and checks of expiry times.
 //!
 //! Clocks differ by no more than the allowed skew, except for clocks that jump by an hour or a
-//! year. After any clock has jumped, the deadlines of values are not checked while faults happen.
-//! But all other checks are made, and at rest expired values must be gone.
+//! year. After any clock has jumped, the expiry times of values are not checked while faults
+//! happen. But all other checks are made, and at rest expired values must be gone.
 
 use super::requests::plain;
 use super::*;
@@ -40,7 +40,7 @@ impl World {
         }
     }
 
-    /// Whether a deadline may have passed according to any clock.
+    /// Whether an expiry time may have passed according to any clock.
     pub(super) fn may_have_expired(&self, expires_ms: u64) -> bool {
         let now_ms = EPOCH_MS + self.now / 1_000;
         !self.clocks_jumped.is_empty() || expires_ms <= now_ms + SKEW_US / 1_000
@@ -62,7 +62,7 @@ impl World {
         }
     }
 
-    /// Whether this deadline had passed according to every clock `late_ms` ago. Also false if a
+    /// Whether this expiry time had passed according to every clock `late_ms` ago. Also false if a
     /// clock may be wrong.
     pub(super) fn is_long_over(&self, expires_ms: Option<u64>, late_ms: u64) -> bool {
         let now_ms = EPOCH_MS + self.now / 1_000;
@@ -84,16 +84,16 @@ impl World {
         written_at.map_or(0, |at| (self.now - at) / 1_000 + 1)
     }
 
-    /// Checks the deadlines in an answer to a client. If the request was forwarded, another node
+    /// Checks the expiry times in an answer to a client. If the request was forwarded, another node
     /// made the answer, and the answer may have taken long to arrive.
-    pub(super) fn check_client_deadlines(&mut self, answered: &NodeAnswer) {
+    pub(super) fn check_client_expiries(&mut self, answered: &NodeAnswer) {
         let late_ms = self.faults.late_ms() + self.age_ms(answered.written_at);
-        self.check_deadlines(answered.node, &answered.answer, late_ms);
+        self.check_expiries(answered.node, &answered.answer, late_ms);
     }
 
     /// Checks that no answer shows a value that has expired according to every clock. `late_ms` is
     /// the maximum age of the answer.
-    pub(super) fn check_deadlines(&mut self, i: usize, answer: &Answer, late_ms: u64) {
+    pub(super) fn check_expiries(&mut self, i: usize, answer: &Answer, late_ms: u64) {
         let inner = plain(answer);
         let Answer::Keys(keys) = inner.as_ref().unwrap_or(answer) else {
             return;
@@ -108,8 +108,8 @@ impl World {
             let Ok(value) = text.parse::<u64>() else {
                 continue;
             };
-            let deadlines = self.deadlines.entry(value).or_default();
-            deadlines.insert(shown.expires_ms);
+            let expiries = self.expiries.entry(value).or_default();
+            expiries.insert(shown.expires_ms);
             if self.is_long_over(shown.expires_ms, late_ms) {
                 self.violations.push(format!(
                     "node {i} showed value {value} at {now_ms}, but it expired at {:?}",
@@ -119,8 +119,8 @@ impl World {
         }
     }
 
-    /// Checks that each deadline matches the TTL that the client asked for, within the allowed
-    /// clock skew. Then finds out when each value may be gone. Keys whose deadlines clients have
+    /// Checks that each expiry time matches the TTL that the client asked for, within the allowed
+    /// clock skew. Then finds out when each value may be gone. Keys whose expiry times clients have
     /// changed are left out of the check.
     pub(super) fn check_lifetimes(&mut self) {
         let changes = self.history.iter().filter(|op| op.expire.is_some());
@@ -129,37 +129,37 @@ impl World {
             if changes.iter().any(|change| change.key == op.key) {
                 continue;
             }
-            let Some(deadlines) = self.deadlines.get(&op.id) else {
+            let Some(expiries) = self.expiries.get(&op.id) else {
                 continue;
             };
-            if deadlines.len() > 1 {
+            if expiries.len() > 1 {
                 self.violations.push(format!(
-                    "value {} was shown with different deadlines: {deadlines:?}",
+                    "value {} was shown with different expiry times: {expiries:?}",
                     op.id
                 ));
             }
-            let deadline = deadlines.first().copied().flatten();
-            let deadline_us = deadline.map(|ms| ms.saturating_sub(EPOCH_MS) * 1_000);
-            let is_right = match (deadline_us, op.ttl_us) {
+            let expiry = expiries.first().copied().flatten();
+            let expiry_us = expiry.map(|ms| ms.saturating_sub(EPOCH_MS) * 1_000);
+            let is_right = match (expiry_us, op.ttl_us) {
                 (None, None) => true,
                 (Some(_), Some(_)) if !self.clocks_jumped.is_empty() => true,
-                (Some(deadline), Some(ttl)) => {
+                (Some(expiry), Some(ttl)) => {
                     let latest = match op.outcome {
                         Outcome::Ok => op.end,
                         _ => u64::MAX / 2,
                     };
-                    op.start + ttl <= deadline + SKEW_US && deadline <= latest + ttl + SKEW_US
+                    op.start + ttl <= expiry + SKEW_US && expiry <= latest + ttl + SKEW_US
                 }
                 _ => false,
             };
             if !is_right {
                 self.violations.push(format!(
-                    "put {} had a TTL of {:?} us from {}, but its deadline is {deadline_us:?}",
+                    "put {} had a TTL of {:?} us from {}, but its expiry time is {expiry_us:?}",
                     op.id, op.ttl_us, op.start
                 ));
             }
         }
-        // If a disk has lost data, it may have lost the last deadline.
+        // If a disk has lost data, it may have lost the last expiry time.
         let is_kept = self.keeps_all_data();
         for put in self.history.iter_mut().filter(|op| op.kind == Kind::Put) {
             let ends = ends_after(put, &changes, is_kept);
@@ -171,7 +171,7 @@ impl World {
 }
 
 /// When the value of a put may be gone and when it must be hidden, as in [`Operation::ends`], if
-/// clients have made these changes of deadlines. `is_kept` says whether no disk lost data.
+/// clients have made these changes of expiry times. `is_kept` says whether no disk lost data.
 fn ends_after(put: &Operation, changes: &[Operation], is_kept: bool) -> Option<(u64, u64)> {
     let (mut absent, mut hidden) = put.ends.unwrap_or((u64::MAX, u64::MAX));
     let is_later = |change: &Operation| change.outcome != Outcome::Ok || change.end > put.start;

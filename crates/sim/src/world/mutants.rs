@@ -254,7 +254,7 @@ impl World {
             Mutant::LoseTombstones => edit_records(merge, |_, removed| *removed = DotSet::new()),
             Mutant::ExtendTtl | Mutant::LoseTtl => edit_records(merge, |live, _| {
                 for sibling in live {
-                    let later = sibling.expiry.at_ms().map(|deadline| deadline + 60_000);
+                    let later = sibling.expiry.at_ms().map(|expiry| expiry + 60_000);
                     sibling.expiry = Expiry::first(later.filter(|_| mutant == Mutant::ExtendTtl));
                 }
             }),

@@ -163,7 +163,7 @@ impl World {
                     written_at,
                 };
                 if caller >= OWN_CALLERS {
-                    self.check_client_deadlines(&answered);
+                    self.check_client_expiries(&answered);
                     self.own_answers.insert(caller, answered.answer);
                 } else {
                     self.with_workload(caller, |of, world| of.on_answer(world, answered));

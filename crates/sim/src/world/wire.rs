@@ -49,7 +49,7 @@ impl World {
             }
             Message::Answer(id, answer) => {
                 let since = self.forwarded_writes.remove(&(to, *id));
-                self.check_deadlines(from, answer, self.age_ms(since));
+                self.check_expiries(from, answer, self.age_ms(since));
             }
             _ => {}
         }

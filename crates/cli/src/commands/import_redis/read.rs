@@ -215,9 +215,9 @@ impl Reader<'_> {
         Ok(fitting)
     }
 
-    /// Reads each value in one transaction with its deadline.
+    /// Reads each value in one transaction with its expiry time.
     fn ask_values(&mut self, keys: &[Key]) -> Result<(), Failure> {
-        let (deadline, since_ms) = match self.has_absolute_times {
+        let (expiry, since_ms) = match self.has_absolute_times {
             true => ("PEXPIRETIME", 0),
             false => ("PTTL", now_ms()),
         };
@@ -225,11 +225,11 @@ impl Reader<'_> {
             let (name, arguments) = key.of_type.read;
             let mut read = on_key(name, &key.name);
             read.arg(arguments);
-            [cmd("MULTI"), read, on_key(deadline, &key.name), cmd("EXEC")]
+            [cmd("MULTI"), read, on_key(expiry, &key.name), cmd("EXEC")]
         }))?;
-        // Clients may have given the first field a deadline since the import began.
+        // Clients may have given the first field an expiry time since the import began.
         let database = self.source.databases()?.remove(&self.database);
-        let checks_fields = database.is_some_and(|database| database.has_fields_with_deadlines);
+        let checks_fields = database.is_some_and(|database| database.has_fields_with_expiries);
         for (key, answers) in keys.iter().zip(answers.chunks_mut(4)) {
             for queued in &mut answers[..3] {
                 self.source.parse::<()>(std::mem::take(queued))?;
@@ -272,10 +272,10 @@ impl Reader<'_> {
             let mut ask = on_key("HPTTL", &key.name);
             ask.arg(("FIELDS", fields.len()));
             ask.arg(Vec::from_iter(fields.keys().map(|field| &field[..])));
-            // -1 stands for a field without a deadline, and -2 for one that was just deleted.
+            // -1 stands for a field without an expiry time, and -2 for one that was just deleted.
             let left_ms: Vec<i64> = self.source.ask(&ask)?;
             if left_ms.iter().any(|ms| *ms >= 0) {
-                let why = "its fields have deadlines, and in Quorate only a whole key has one";
+                let why = "its fields have expiry times, and in Quorate only a whole key has one";
                 return Ok(Work::LeaveOut(why.to_owned()));
             }
         }

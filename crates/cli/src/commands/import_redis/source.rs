@@ -36,7 +36,7 @@ pub(super) struct TlsArgs {
 #[derive(Clone, Copy)]
 pub(super) struct Database {
     pub(super) keys: u64,
-    pub(super) has_fields_with_deadlines: bool,
+    pub(super) has_fields_with_expiries: bool,
 }
 
 /// A running Redis or Valkey.
@@ -162,7 +162,7 @@ impl Source {
                 let hashes = count(text, "subexpiry") + count(text, "keys_with_volatile_items");
                 let database = Database {
                     keys: count(text, "keys"),
-                    has_fields_with_deadlines: hashes > 0,
+                    has_fields_with_expiries: hashes > 0,
                 };
                 databases.insert(number, database);
             }

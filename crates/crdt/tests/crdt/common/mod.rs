@@ -138,7 +138,7 @@ impl Write {
                 operations: vec![self.operation.clone()],
                 id: self.id,
                 again: self.again,
-                deadline: None,
+                expiry: None,
             }),
             seen: self.seen.clone(),
         }

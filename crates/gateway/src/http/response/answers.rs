@@ -11,7 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use quorate_protocol::{
-    Answer, Explanation, FoundValue, KeyAnswer, KeyContent, Value, deadline_text,
+    Answer, Explanation, FoundValue, KeyAnswer, KeyContent, Value, timestamp_text,
 };
 use serde::Serialize;
 
@@ -230,7 +230,7 @@ fn put_content_range(response: &mut Response, range: &str, size: usize) {
 /// Adds the time at which a value expires, if it does.
 pub(crate) fn put_expires(headers: &mut HeaderMap, expires_ms: Option<u64>) {
     // The text has only digits, letters and punctuation.
-    let text = expires_ms.map(|ms| HeaderValue::from_str(&deadline_text(ms)));
+    let text = expires_ms.map(|ms| HeaderValue::from_str(&timestamp_text(ms)));
     if let Some(Ok(text)) = text {
         headers.insert(EXPIRES, text);
     }

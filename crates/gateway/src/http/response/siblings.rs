@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::stream;
-use quorate_protocol::{Explanation, FoundValue, Value, deadline_text};
+use quorate_protocol::{Explanation, FoundValue, Value, timestamp_text};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
 use super::answers::{describe_value, put_expires};
@@ -168,7 +168,7 @@ pub(crate) fn json(
         text.push_str(&to_json(&dot));
         if let Some(ms) = expires_ms {
             text.push_str(r#","expires":"#);
-            text.push_str(&to_json(&deadline_text(ms)));
+            text.push_str(&to_json(&timestamp_text(ms)));
         }
         text.push('}');
     }

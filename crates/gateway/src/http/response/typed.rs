@@ -8,7 +8,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use quorate_crdt::Value;
 use quorate_crdt::json::Request as Document;
-use quorate_protocol::{Change, Explanation, Lifetime, TypedValue, deadline_text};
+use quorate_protocol::{Change, Explanation, Lifetime, TypedValue, timestamp_text};
 use serde_json::{Value as Json, json};
 
 use super::{answers, explain};
@@ -105,7 +105,7 @@ pub(crate) fn show(typed: &TypedValue) -> Result<Json, Problem> {
         "context": headers::encode_context(&typed.context),
     });
     if let Some(expires_ms) = typed.expires_ms {
-        document["expires"] = deadline_text(expires_ms).into();
+        document["expires"] = timestamp_text(expires_ms).into();
     }
     Ok(document)
 }

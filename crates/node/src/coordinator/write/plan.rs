@@ -111,7 +111,7 @@ impl Exclusive {
     /// `None` if the write is not exclusive. `kind` is that of its bucket.
     pub(crate) fn of(kind: KindProperties, write: &Write, operations: &Decoded) -> Option<Self> {
         let mut conditions = write.keys.iter().filter_map(|key| key.condition.as_ref());
-        // A delete and a new deadline have no operations.
+        // A delete and a new expiry time have no operations.
         let is_exclusive = kind.is_exclusive
             || conditions.any(|condition| *condition != Condition::Present)
             || operations.iter().flatten().any(Operation::is_exclusive);
@@ -338,7 +338,7 @@ fn action_of(
             let new = values.iter().map(|new| {
                 Ok(NewValue {
                     payload: encode_value(&new.value),
-                    deadline: cx.new_deadline(target, new.lifetime)?.unwrap_or_default(),
+                    expiry: cx.new_expiry(target, new.lifetime)?.unwrap_or_default(),
                 })
             });
             To::Put(new.collect::<Result<_, Refusal>>()?)
@@ -349,17 +349,17 @@ fn action_of(
                 operations,
                 id: id.map_err(|e| Refusal::Malformed(e.to_string()))?,
                 again: change.again,
-                deadline: cx.new_deadline(target, change.lifetime)?,
+                expiry: cx.new_expiry(target, change.lifetime)?,
             })
         }
         Action::Expire(Lifetime::MsIfNew(_)) => {
             return Err(Refusal::Malformed(
-                "only a write can set a deadline for a new value".to_owned(),
+                "only a write can set an expiry time for a new value".to_owned(),
             ));
         }
         Action::Expire(lifetime) => {
-            let deadline = cx.new_deadline(target, Some(lifetime))?;
-            To::Expire(deadline.unwrap_or_default())
+            let expiry = cx.new_expiry(target, Some(lifetime))?;
+            To::Expire(expiry.unwrap_or_default())
         }
     };
     match target.policy.rules().check(&action) {

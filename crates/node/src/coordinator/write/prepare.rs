@@ -1,8 +1,8 @@
 //! Reads the keys of a write first, if the write depends on their values. Most writes skip this.
 //!
 //! These writes need it: deletes without a context (rule R17), changes that remove something
-//! without a context, counters with a bound, writes with a condition, and deadlines that depend on
-//! the present one. A put without a context also reads its key if this node's replica may be
+//! without a context, counters with a bound, writes with a condition, and expiry times that depend
+//! on the present one. A put without a context also reads its key if this node's replica may be
 //! behind, but it goes on without the result if the read takes too long.
 //!
 //! Other clients may write between the read and the write. So this node's own replica checks the

@@ -52,8 +52,9 @@ fn calls_for_hint(refusal: &Refusal) -> bool {
 }
 
 impl Coordinator {
-    /// Whether a fallback may coordinate a request. It does not change deadlines: if all primaries
-    /// delete the value meanwhile, because the old deadline has passed, they would reject the hint.
+    /// Whether a fallback may coordinate a request. It does not change expiry times: if all
+    /// primaries delete the value meanwhile, because the old expiry time has passed, they would
+    /// reject the hint.
     pub(crate) fn is_sloppy(request: &Request, policy: &Policy) -> bool {
         if let Request::Write(write) = request
             && write

@@ -116,7 +116,7 @@ pub(crate) struct KeyState {
     pub(crate) target: Target,
     pub(crate) key: Bytes,
     pub(crate) is_delete: bool,
-    /// Whether the write only changes the deadline of the value.
+    /// Whether the write only changes the expiry time of the value.
     pub(crate) is_expire: bool,
     /// What this node's own replica has made of the write. `None` until then.
     pub(crate) made: Option<MadeChange>,

@@ -34,7 +34,7 @@ pub(crate) fn record_with(live: &[(Dot, &str)], removed: &[Dot]) -> Record {
     Record::from_parts(live.collect(), removed)
 }
 
-/// A record of one value with a deadline.
+/// A record of one value with an expiry time.
 pub(crate) fn expiring_record(counter: u64, value: &str, expires: u64) -> Record {
     let sibling = Sibling {
         range: DotRange::single(foreign(counter)),

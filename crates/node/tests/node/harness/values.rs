@@ -1,4 +1,4 @@
-//! Requests about counters, sets, maps, deadlines and Redis values. Requests without an argument
+//! Requests about counters, sets, maps, expiry times and Redis values. Requests without an argument
 //! for the key use [`KEY`].
 
 use std::time::Duration;
@@ -64,7 +64,7 @@ pub(crate) fn set(elements: &[&str]) -> Option<Value> {
     Some(Value::Set(elements.collect()))
 }
 
-// ---- Deadlines ----
+// ---- Expiry times ----
 
 pub(crate) fn lasting(request: Request, lifetime: Lifetime) -> Request {
     request.with_keys(|key| match &mut key.action {
@@ -91,8 +91,8 @@ pub(crate) fn touch(time: Duration) -> Request {
     expire(Lifetime::MsAtLeast(ms(time)))
 }
 
-/// The deadline of the value in an answer. The outer `None` says that there is no value.
-pub(crate) fn deadline_in(answer: &Answer) -> Option<Option<u64>> {
+/// The expiry time of the value in an answer. The outer `None` says that there is no value.
+pub(crate) fn expiry_in(answer: &Answer) -> Option<Option<u64>> {
     match answer.clone().of_key() {
         Ok(KeyAnswer::Found(KeyContent::Values { siblings, .. })) => Some(siblings[0].expires_ms),
         Ok(KeyAnswer::Found(KeyContent::Typed(typed))) => Some(typed.expires_ms),
@@ -153,8 +153,8 @@ impl Cluster {
 
     /// What [`ends`] says about a read from this many replicas.
     #[track_caller]
-    pub(crate) fn deadline(&mut self, at: usize, replicas: u8) -> Option<Option<u64>> {
-        deadline_in(&self.call(at, get(KEY).with(r(replicas))))
+    pub(crate) fn expiry(&mut self, at: usize, replicas: u8) -> Option<Option<u64>> {
+        expiry_in(&self.call(at, get(KEY).with(r(replicas))))
     }
 
     /// Runs a Redis command, and returns its reply.

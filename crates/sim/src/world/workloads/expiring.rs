@@ -5,7 +5,7 @@
 //!
 //! - It increments counters that live for a second, like rate limiters. A counter must never show
 //!   an increment that is older than that.
-//! - It changes and deletes sets, other counters and `lww` values, and changes their deadlines.
+//! - It changes and deletes sets, other counters and `lww` values, and changes their expiry times.
 //!   What was written to stay, or was extended to years, must still be there at the end. Everything
 //!   else must be gone.
 
@@ -41,7 +41,7 @@ pub(crate) fn is_long(seed: u64) -> bool {
 struct Op {
     kind: BucketKind,
     /// The element or the text that it writes, or the id of an increment. `None` if it changes the
-    /// deadline or deletes the value.
+    /// expiry time or deletes the value.
     adds: Option<String>,
     /// Whether it deletes the value.
     deletes: bool,
@@ -171,7 +171,7 @@ impl Expiring {
     }
 
     /// Checks the answers to the increments of a limiter. When the first increment sets the
-    /// deadline, and when a node compares it with its own clock, the clock may be wrong.
+    /// expiry time, and when a node compares it with its own clock, the clock may be wrong.
     fn check_limiter(&self, key: &str, found: &mut Vec<String>) {
         for sent in self.log.on(key) {
             let Some(Value::Counter(count)) = sent.op.shown else {

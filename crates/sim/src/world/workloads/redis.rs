@@ -10,7 +10,7 @@
 //!   are cut off, they may add to the deleted session. This is gone, too. So is what a
 //!   node adds that has missed the delete, because fallbacks took part in either request.
 //! - `text`: the last `SET` or `DEL` wins.
-//! - `limit`: a rate limiter. Everything in it ends with its deadline.
+//! - `limit`: a rate limiter. Everything in it ends with its expiry time.
 //! - `script`: the same by scripts. Each reads the value, and writes on condition that it is
 //!   unchanged. There is only one at a time.
 //! - `cache`: a large hash that is written once, and expires soon. A client may extend it to years,
@@ -354,7 +354,7 @@ impl RedisClients {
             _ => {}
         }
         if effect == Effect::Extend {
-            // The primaries may delete a value before a hint with its deadline arrives.
+            // The primaries may delete a value before a hint with its expiry time arrives.
             options.sloppy = Some(false);
             let alone = Some(Quorum::Count(1));
             (options.r, options.w) = (alone, alone);

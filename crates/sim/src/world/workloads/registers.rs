@@ -62,7 +62,7 @@ impl Workload for Registers {
     }
 
     fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {
-        world.check_client_deadlines(&answered);
+        world.check_client_expiries(&answered);
         let (client, id) = self.operation_of(answered.caller);
         let answer = world.open_explanation(client, id, answered.answer);
         let Some((answer, told)) = answer.and_then(|a| world.open_session(client, id, a)) else {

@@ -20,7 +20,7 @@ pub(super) fn comparable(mut content: KeyContent) -> KeyContent {
 struct Writes {
     /// The dots in the context. Their ranges also cover counters of other keys.
     ranges: DotSet,
-    /// The earliest deadline.
+    /// The earliest expiry time.
     expires_ms: Option<u64>,
 }
 
@@ -54,9 +54,9 @@ impl Writes {
     }
 }
 
-/// Whether it is certain that no client has changed a deadline of this key. A session does not
-/// remember deadlines. So replicas that have missed an extension may hide a value for a moment.
-fn has_fixed_deadlines(world: &World, bucket: &str, key: &str) -> bool {
+/// Whether it is certain that no client has changed an expiry time of this key. A session does not
+/// remember expiry times. So replicas that have missed an extension may hide a value for a moment.
+fn has_fixed_expiries(world: &World, bucket: &str, key: &str) -> bool {
     let busy = world
         .clients
         .iter()
@@ -106,7 +106,7 @@ impl Client {
         let may_have_expired = before
             .expires_ms
             .is_some_and(|ms| world.may_have_expired(ms));
-        if !may_have_expired && has_fixed_deadlines(world, bucket, key) {
+        if !may_have_expired && has_fixed_expiries(world, bucket, key) {
             let removed = before
                 .dots()
                 .filter(|dot| !heard.shown.ranges.contains(*dot));

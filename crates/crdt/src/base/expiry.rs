@@ -1,34 +1,34 @@
-//! The deadlines that writes set.
+//! The expiry times that writes set.
 
 use quorate_causal::Expiry;
 
-/// The deadline that a write sets.
+/// The expiry time that a write sets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct NewDeadline {
+pub struct NewExpiry {
     /// In milliseconds since the Unix epoch. `None` if the value does not expire.
     pub at_ms: Option<u64>,
-    /// What becomes of the deadline that the value has.
-    pub rule: DeadlineRule,
+    /// What becomes of the expiry time that the value has.
+    pub rule: ExpiryRule,
 }
 
-/// Whether a [`NewDeadline`] replaces the present one.
+/// Whether a [`NewExpiry`] replaces the present one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum DeadlineRule {
+pub enum ExpiryRule {
     /// It always does.
     #[default]
     Set,
-    /// A value that exists keeps its deadline.
+    /// A value that exists keeps its expiry time.
     IfNew,
-    /// A value that expires later, or never, keeps its deadline.
+    /// A value that expires later, or never, keeps its expiry time.
     AtLeast,
 }
 
-/// The time of a deadline, where a value that does not expire has the latest.
+/// The time of an expiry time, where a value that does not expire has the latest.
 fn end(at_ms: Option<u64>) -> u64 {
     at_ms.unwrap_or(u64::MAX)
 }
 
-/// Whether a deadline has passed at the time `at_ms`.
+/// Whether an expiry time has passed at the time `at_ms`.
 pub(crate) fn is_over(end_ms: Option<u64>, at_ms: u64) -> bool {
     end_ms.is_some_and(|end_ms| end_ms <= at_ms)
 }
@@ -38,22 +38,22 @@ pub(crate) fn latest_end(ends: impl Iterator<Item = Option<u64>>) -> Option<u64>
     ends.reduce(|a, b| Some(a?.max(b?))).flatten()
 }
 
-impl NewDeadline {
-    /// Whether the result depends on the present deadline of the value.
+impl NewExpiry {
+    /// Whether the result depends on the present expiry time of the value.
     pub(crate) fn needs_present(self) -> bool {
-        self.rule != DeadlineRule::Set
+        self.rule != ExpiryRule::Set
     }
 
-    /// Whether a value that expires at this time keeps its deadline.
+    /// Whether a value that expires at this time keeps its expiry time.
     pub(crate) fn keeps(self, present_ms: Option<u64>) -> bool {
         match self.rule {
-            DeadlineRule::Set => false,
-            DeadlineRule::IfNew => true,
-            DeadlineRule::AtLeast => end(present_ms) >= end(self.at_ms),
+            ExpiryRule::Set => false,
+            ExpiryRule::IfNew => true,
+            ExpiryRule::AtLeast => end(present_ms) >= end(self.at_ms),
         }
     }
 
-    /// The deadline of a new value that replaces values which expire at these times. Values that
+    /// The expiry time of a new value that replaces values which expire at these times. Values that
     /// have expired already do not count.
     pub(crate) fn of_new_value(self, replaced: impl Iterator<Item = Option<u64>>) -> Expiry {
         let latest = replaced.max_by_key(|at_ms| end(*at_ms));

@@ -1,5 +1,5 @@
-//! Changes of a deadline, and the deadlines of every kind of value (rule R16). `ttl` tests how
-//! ordinary values expire.
+//! Changes of an expiry time, and the expiry times of every kind of value (rule R16). `ttl` tests
+//! how ordinary values expire.
 
 use std::time::Duration;
 
@@ -29,31 +29,31 @@ fn write(kind: BucketKind) -> Request {
 }
 
 #[test]
-fn clients_can_change_the_deadline_of_every_kind_of_value() {
+fn clients_can_change_the_expiry_of_every_kind_of_value() {
     for kind in KINDS {
         let mut c = Cluster::expiring(3, kind);
         let began = c.now_ms();
         let after = |time: Duration| Some(Some(began + ms(time)));
         assert_eq!(c.call(0, touch(TTL)), absent(), "{kind}");
         c.call(0, lasting_ttl(write(kind)).with(w(3)));
-        assert_eq!(c.deadline(1, 3), after(TTL), "{kind}");
+        assert_eq!(c.expiry(1, 3), after(TTL), "{kind}");
 
         c.change(1, touch(3 * TTL));
-        assert_eq!(c.deadline(2, 3), after(3 * TTL), "{kind}");
+        assert_eq!(c.expiry(2, 3), after(3 * TTL), "{kind}");
         let touched = c.call(2, touch(2 * TTL).with(with_body()));
-        assert_eq!(deadline_in(&touched), after(3 * TTL), "{kind}");
+        assert_eq!(expiry_in(&touched), after(3 * TTL), "{kind}");
         let touched = c.call(2, touch(4 * TTL).with(with_body()));
-        assert_eq!(deadline_in(&touched), after(4 * TTL), "{kind}");
+        assert_eq!(expiry_in(&touched), after(4 * TTL), "{kind}");
 
         c.change(0, expire(Lifetime::Unlimited));
-        assert_eq!(c.deadline(1, 3), Some(None), "{kind}");
+        assert_eq!(c.expiry(1, 3), Some(None), "{kind}");
         c.change(1, touch(TTL));
-        assert_eq!(c.deadline(1, 3), Some(None), "{kind}");
+        assert_eq!(c.expiry(1, 3), Some(None), "{kind}");
         c.change(1, expire(Lifetime::Ms(ms(TTL))));
-        assert_eq!(c.deadline(2, 3), after(TTL), "{kind}");
+        assert_eq!(c.expiry(2, 3), after(TTL), "{kind}");
 
         c.pass_on_clocks(TTL);
-        assert_eq!(c.deadline(0, 3), None, "{kind}");
+        assert_eq!(c.expiry(0, 3), None, "{kind}");
         assert_eq!(c.call(0, expire(Lifetime::Unlimited)), absent(), "{kind}");
         c.pass_on_clocks(SKEW);
         c.run_for(3 * SECOND);
@@ -63,24 +63,24 @@ fn clients_can_change_the_deadline_of_every_kind_of_value() {
 }
 
 #[test]
-fn a_write_can_extend_a_deadline_without_shortening_it() {
+fn a_write_can_extend_an_expiry_without_shortening_it() {
     for kind in KINDS {
         let mut c = Cluster::expiring(3, kind);
         let began = c.now_ms();
         let at_least = |time| lasting(write(kind), Lifetime::MsAtLeast(ms(time))).with(w(3));
         for (asked, kept) in [(2 * TTL, 2 * TTL), (TTL, 2 * TTL), (3 * TTL, 3 * TTL)] {
             c.call(0, at_least(asked));
-            let found = c.deadline(1, 3);
+            let found = c.expiry(1, 3);
             assert_eq!(found, Some(Some(began + ms(kept))), "{kind}");
         }
         c.change(0, expire(Lifetime::Unlimited));
         c.call(0, at_least(TTL));
-        assert_eq!(c.deadline(1, 3), Some(None), "{kind}");
+        assert_eq!(c.expiry(1, 3), Some(None), "{kind}");
     }
 }
 
-/// n2 is cut off and extends a value. The others pass the old deadline by hours. `both_extend` says
-/// whether a client also extends it there, but for a shorter time.
+/// n2 is cut off and extends a value. The others pass the old expiry time by hours. `both_extend`
+/// says whether a client also extends it there, but for a shorter time.
 fn extend_on_a_disconnected_node(kind: BucketKind, both_extend: bool) {
     let mut c = Cluster::expiring(3, kind);
     c.call(0, lasting_ttl(write(kind)).with(w(3)));
@@ -92,20 +92,20 @@ fn extend_on_a_disconnected_node(kind: BucketKind, both_extend: bool) {
     }
     c.pass_on_clocks(3 * HOUR);
     c.run_for(5 * SECOND);
-    assert_eq!(c.deadline(0, 2), None, "{kind}");
+    assert_eq!(c.expiry(0, 2), None, "{kind}");
     c.reconnect(2);
     // The garbage collection comes before the exchanges.
     c.run_without(2 * SECOND, is_exchange);
     assert!((0..3).all(|at| !c.has_nothing(at, KEY)), "{kind}");
     c.run_for(5 * SECOND);
     for at in 0..3 {
-        let found = c.deadline(at, 1);
+        let found = c.expiry(at, 1);
         assert_eq!(found, Some(Some(extended)), "{kind}");
         assert_eq!(c.record(at, KEY), c.record(2, KEY), "{kind}");
     }
     c.pass_on_clocks(2 * HOUR + SKEW);
     c.run_for(5 * SECOND);
-    assert_eq!(c.deadline(0, 3), None, "{kind}");
+    assert_eq!(c.expiry(0, 3), None, "{kind}");
     assert_eq!(c.is_gone(KEY), kind != BucketKind::Lww, "{kind}");
 }
 
@@ -136,7 +136,7 @@ fn a_shortening_counts_before_a_concurrent_extension() {
         c.run_for(5 * SECOND);
         c.pass_on_clocks(SECOND);
         for at in 0..3 {
-            assert_eq!(c.deadline(at, 1), None, "{kind}");
+            assert_eq!(c.expiry(at, 1), None, "{kind}");
         }
         c.pass_on_clocks(SKEW);
         c.run_for(5 * SECOND);
@@ -144,10 +144,10 @@ fn a_shortening_counts_before_a_concurrent_extension() {
     }
 }
 
-/// The clock of n2 is a little behind, so its deadline is earlier than that of n0. This must not
+/// The clock of n2 is a little behind, so its expiry time is earlier than that of n0. This must not
 /// count as a shortening, or the extension through n1 would be lost.
 #[test]
-fn a_slightly_earlier_deadline_is_no_shortening() {
+fn a_slightly_earlier_expiry_is_no_shortening() {
     for kind in KINDS {
         let mut c = Cluster::expiring(3, kind);
         c.call(0, lasting_ttl(write(kind)).with(w(3)));
@@ -159,14 +159,14 @@ fn a_slightly_earlier_deadline_is_no_shortening() {
         c.change(2, expire(Lifetime::Ms(ms(TTL))));
         c.reconnect(1);
         c.run_for(5 * SECOND);
-        let found = c.deadline(0, 3);
+        let found = c.expiry(0, 3);
         assert_eq!(found, Some(Some(extended)), "{kind}");
     }
 }
 
-/// A replica that was down still has the later deadline.
+/// A replica that was down still has the later expiry time.
 #[test]
-fn a_value_whose_deadline_was_shortened_does_not_return() {
+fn a_value_whose_expiry_was_shortened_does_not_return() {
     for kind in KINDS {
         let mut c = Cluster::expiring(3, kind);
         c.call(0, write(kind).with(w(3)));
@@ -174,17 +174,17 @@ fn a_value_whose_deadline_was_shortened_does_not_return() {
         c.change(0, expire(Lifetime::Ms(1_000)));
         c.pass_on_clocks(HOUR);
         c.run_for(5 * SECOND);
-        assert_eq!(c.deadline(2, 1), Some(None), "{kind}");
+        assert_eq!(c.expiry(2, 1), Some(None), "{kind}");
         c.reconnect(2);
-        assert_eq!(c.deadline(2, 2), None, "{kind}");
+        assert_eq!(c.expiry(2, 2), None, "{kind}");
         c.run_for(5 * SECOND);
-        assert_eq!(c.deadline(2, 1), None, "{kind}");
+        assert_eq!(c.expiry(2, 1), None, "{kind}");
         assert_eq!(c.is_gone(KEY), kind != BucketKind::Lww, "{kind}");
     }
 }
 
 #[test]
-fn the_next_write_after_the_deadline_begins_a_new_value() {
+fn the_next_write_after_the_expiry_begins_a_new_value() {
     // First the old value is only hidden, and then it is deleted.
     for wait in [TTL, TTL + SKEW] {
         let mut c = Cluster::expiring(3, BucketKind::Counter);
@@ -194,7 +194,7 @@ fn the_next_write_after_the_deadline_begins_a_new_value() {
         assert_eq!(c.is_gone(KEY), wait > TTL);
         c.change(1, increment(1));
         assert_eq!(c.value(2), Some(Value::Counter(1)));
-        assert_eq!(c.deadline(2, 3), Some(None));
+        assert_eq!(c.expiry(2, 3), Some(None));
 
         let mut c = Cluster::expiring(3, BucketKind::Set);
         c.change(0, lasting_ttl(elements(&["a"], &[])).with(w(3)));
@@ -202,7 +202,7 @@ fn the_next_write_after_the_deadline_begins_a_new_value() {
         c.run_for(3 * SECOND);
         c.change(1, elements(&["b"], &[]));
         assert_eq!(c.value(2), set(&["b"]));
-        assert_eq!(c.deadline(2, 3), Some(None));
+        assert_eq!(c.expiry(2, 3), Some(None));
     }
 }
 
@@ -226,7 +226,7 @@ fn a_counter_with_a_ttl_if_new_limits_a_rate() {
 
 /// Replicas remember for a while which operations the deleted counter has counted.
 #[test]
-fn a_new_counter_does_not_get_the_deadline_of_a_deleted_one() {
+fn a_new_counter_does_not_get_the_expiry_of_a_deleted_one() {
     for old in [Lifetime::Unlimited, Lifetime::Ms(ms(20 * HOUR))] {
         let mut c = Cluster::expiring(3, BucketKind::Counter);
         c.change(0, lasting(increment_with_id(5, "a", false), old));
@@ -237,7 +237,7 @@ fn a_new_counter_does_not_get_the_deadline_of_a_deleted_one() {
             c.change(0, lasting(increment_with_id(1, id, false), if_new));
         }
         assert_eq!(c.value(1), Some(Value::Counter(2)));
-        assert_eq!(c.deadline(1, 3), Some(Some(end)));
+        assert_eq!(c.expiry(1, 3), Some(Some(end)));
         c.pass_on_clocks(TTL);
         assert_eq!(c.value(1), None);
     }
@@ -253,11 +253,11 @@ fn an_expired_lww_value_hides_older_ones() {
     c.store(0, lasting_ttl(put(KEY, "newer")));
     c.pass_on_clocks(HOUR);
     c.run_for(5 * SECOND);
-    assert_eq!(c.deadline(2, 1), Some(None));
+    assert_eq!(c.expiry(2, 1), Some(None));
     c.reconnect(2);
     c.run_for(10 * SECOND);
     for at in 0..3 {
-        assert_eq!(c.deadline(at, 1), None);
+        assert_eq!(c.expiry(at, 1), None);
         assert_eq!(c.record(at, KEY).live().len(), 1);
     }
     c.pass_on_clocks(24 * HOUR);
@@ -289,19 +289,19 @@ fn a_late_hint_does_not_restore_an_expired_counter() {
 }
 
 #[test]
-fn the_deadline_of_an_emptied_set_does_not_apply_to_new_elements() {
+fn the_expiry_of_an_emptied_set_does_not_apply_to_new_elements() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.change(0, lasting_ttl(elements(&["a"], &[])));
     c.change(1, elements(&[], &["a"]));
     c.change(2, elements(&["b"], &[]));
     c.change(2, elements(&["c"], &[]));
-    assert_eq!(c.deadline(0, 3), Some(None));
+    assert_eq!(c.expiry(0, 3), Some(None));
     c.pass_on_clocks(TTL + SKEW);
     c.run_for(3 * SECOND);
     assert_eq!(c.value(0), set(&["b", "c"]));
 }
 
-/// n2 was cut off and has incremented the counter before its deadline. The other replicas do not
+/// n2 was cut off and has incremented the counter before its expiry time. The other replicas do not
 /// know this part of the value when they delete theirs.
 #[test]
 fn an_expired_value_is_deleted_with_parts_that_one_replica_has() {
@@ -312,12 +312,12 @@ fn an_expired_value_is_deleted_with_parts_that_one_replica_has() {
     c.pass_on_clocks(TTL + SKEW);
     c.reconnect(2);
     c.run_without(5 * SECOND, is_exchange);
-    assert_eq!(c.deadline(2, 1), None);
+    assert_eq!(c.expiry(2, 1), None);
     c.run_for(10 * SECOND);
     assert!(c.is_gone(KEY));
 }
 
-/// n2 was cut off and has added an element before the deadline. Meanwhile a new set was begun.
+/// n2 was cut off and has added an element before the expiry time. Meanwhile a new set was begun.
 #[test]
 fn a_new_set_gets_no_elements_of_the_expired_one() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
@@ -333,7 +333,7 @@ fn a_new_set_gets_no_elements_of_the_expired_one() {
 
 /// A client logs out and in again. Meanwhile another node, which is cut off, changes the session.
 #[test]
-fn an_element_that_survives_a_delete_keeps_the_deadline() {
+fn an_element_that_survives_a_delete_keeps_the_expiry() {
     for is_extended in [false, true] {
         let mut c = Cluster::expiring(3, BucketKind::Set);
         c.change(0, lasting_ttl(elements(&["old"], &[])).with(w(3)));
@@ -355,7 +355,7 @@ fn an_element_that_survives_a_delete_keeps_the_deadline() {
 }
 
 /// An increment replaces the earlier ones of its node by their total. A part of the deleted counter
-/// has survived, because n2 was cut off. It has a deadline, and the new counter has none.
+/// has survived, because n2 was cut off. It has an expiry time, and the new counter has none.
 #[test]
 fn an_increment_does_not_restore_an_expired_part_of_a_counter() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
@@ -373,10 +373,10 @@ fn an_increment_does_not_restore_an_expired_part_of_a_counter() {
     assert_eq!(c.value(2), Some(Value::Counter(11)));
 }
 
-/// Two nodes begin a counter at the same time. The part with the earlier first deadline is
+/// Two nodes begin a counter at the same time. The part with the earlier first expiry time is
 /// extended. The next increment replaces this part by a new total.
 #[test]
-fn an_increment_keeps_the_latest_deadline() {
+fn an_increment_keeps_the_latest_expiry() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
     c.disconnect(2);
     c.change(0, lasting_ttl(increment(1)));
@@ -392,7 +392,7 @@ fn an_increment_keeps_the_latest_deadline() {
 }
 
 #[test]
-fn an_emptied_set_without_a_deadline_leaves_nothing_behind() {
+fn an_emptied_set_without_an_expiry_leaves_nothing_behind() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.change(0, lasting_ttl(elements(&["a"], &[])));
     c.change(0, expire(Lifetime::Unlimited));
@@ -402,9 +402,9 @@ fn an_emptied_set_without_a_deadline_leaves_nothing_behind() {
 }
 
 /// A fallback is cut off with a hint. If it extended the value, the extension would be lost: the
-/// primaries delete the value after its old deadline, and then reject the hint.
+/// primaries delete the value after its old expiry time, and then reject the hint.
 #[test]
-fn a_fallback_does_not_change_deadlines() {
+fn a_fallback_does_not_change_expiries() {
     let mut c = Cluster::collecting(4);
     let (p, fallback) = (c.replicas(KEY), c.fallbacks(KEY)[0]);
     c.disconnect(p[2]);
@@ -414,10 +414,10 @@ fn a_fallback_does_not_change_deadlines() {
     assert_matches!(refused, Refusal::Unavailable { .. });
 }
 
-/// A fallback may change a typed value, and then sets a new deadline. The primaries delete the old
-/// value meanwhile. They must not reject the new part when the hint arrives.
+/// A fallback may change a typed value, and then sets a new expiry time. The primaries delete the
+/// old value meanwhile. They must not reject the new part when the hint arrives.
 #[test]
-fn a_typed_write_through_a_fallback_outlives_the_old_deadline() {
+fn a_typed_write_through_a_fallback_outlives_the_old_expiry() {
     for ends in [true, false] {
         let mut c = Cluster::expiring(4, BucketKind::Set);
         let (p, fallback) = (c.replicas(KEY), c.fallbacks(KEY)[0]);
@@ -441,13 +441,13 @@ fn a_typed_write_through_a_fallback_outlives_the_old_deadline() {
         c.reconnect(fallback);
         c.run_for(5 * SECOND);
         assert_eq!(c.value(p[0]), set(&["b"]));
-        let found = c.deadline(p[0], 3);
+        let found = c.expiry(p[0], 3);
         assert_eq!(found, Some(extended));
     }
 }
 
-/// One node extends a set while n2 is cut off. Then the old deadline passes, and a node that does
-/// not know the new one changes the set. For this node, the set has expired.
+/// One node extends a set while n2 is cut off. Then the old expiry time passes, and a node that
+/// does not know the new one changes the set. For this node, the set has expired.
 #[test]
 fn a_write_through_a_stale_replica_keeps_what_was_extended() {
     let writes = [
@@ -535,7 +535,7 @@ fn clients_can_write_while_replicas_delete_an_expired_value() {
 }
 
 #[test]
-fn a_deadline_is_stored_only_if_there_is_a_value_and_a_time() {
+fn an_expiry_is_stored_only_if_there_is_a_value_and_a_time() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.change(0, lasting_ttl(elements(&[], &["a"])));
     c.change(0, lasting_ttl(change(&Operation::Delete)));
@@ -551,7 +551,7 @@ fn a_deadline_is_stored_only_if_there_is_a_value_and_a_time() {
 
 /// n2 coordinates the put, and has missed the value that the put replaces.
 #[test]
-fn a_put_keeps_a_deadline_that_its_coordinator_missed() {
+fn a_put_keeps_an_expiry_that_its_coordinator_missed() {
     let if_new = Lifetime::MsIfNew(ms(TTL));
     let at_least = Lifetime::MsAtLeast(ms(TTL));
     for (lifetime, has_context) in [(if_new, false), (if_new, true), (at_least, false)] {
@@ -568,12 +568,12 @@ fn a_put_keeps_a_deadline_that_its_coordinator_missed() {
         assert!(c.is_written(stored));
         c.run_for(5 * SECOND);
         assert_eq!(c.live(0, KEY), ["second"]);
-        let found = c.deadline(0, 3);
+        let found = c.expiry(0, 3);
         assert_eq!(found, Some(None));
     }
 }
 
-/// n2 does not know the new deadline yet, and says that there is no value. The session must not
+/// n2 does not know the new expiry time yet, and says that there is no value. The session must not
 /// take this for a delete.
 #[test]
 fn a_session_still_sees_a_value_that_it_has_extended() {
@@ -586,7 +586,7 @@ fn a_session_still_sees_a_value_that_it_has_extended() {
     };
     in_session(&mut c, 0, lasting_ttl(put(KEY, "v")).with(w(3)));
     c.disconnect(2);
-    // The first change leaves the deadline as it is. Its answer belongs to the session too.
+    // The first change leaves the expiry time as it is. Its answer belongs to the session too.
     for time in [SECOND, HOUR] {
         assert_eq!(in_session(&mut c, 0, touch(time)), changed());
     }

@@ -1,19 +1,19 @@
-//! The [deadline](crate::base::shared_deadline) of a counter, set or map.
+//! The [expiry time](crate::base::shared_expiry) of a counter, set or map.
 
 use std::collections::BTreeSet;
 
-use quorate_causal::{Deadline, DotSet, Expiry, Record, Sibling};
+use quorate_causal::{DotSet, Expiry, ExpiryTime, Record, Sibling};
 
-use crate::base::deadline::{NewDeadline, is_over};
+use crate::base::expiry::{NewExpiry, is_over};
 use crate::base::field::Kind;
 use crate::base::seen::Seen;
-use crate::base::shared_deadline::{SharedDeadline, forget_oldest};
+use crate::base::shared_expiry::{SharedExpiry, forget_oldest};
 use crate::base::write::{Change, Limits, NextDot, Operations, Refusal, WriteInputs};
 use crate::typed::change::change_items;
 use crate::typed::item::{is_removal, is_shown};
 use crate::typed::shown::{items, unexpired, value_of};
 
-/// A change of a typed value that has a deadline, or gets one. What has expired here does not
+/// A change of a typed value that has an expiry time, or gets one. What has expired here does not
 /// belong to the value any more. The change also removes [`outdated`] parts of the record.
 pub(crate) fn change_dated(
     kind: Kind,
@@ -22,12 +22,12 @@ pub(crate) fn change_dated(
     inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Record, Refusal> {
-    let (now_ms, deadline) = (inputs.now_ms, operations.deadline);
+    let (now_ms, new_expiry) = (inputs.now_ms, operations.expiry);
     let mut all = inputs.own.clone();
     all.merge(inputs.read);
     let shown = unexpired(&all, now_ms);
     let items = items(&shown);
-    // If nodes have created the value at the same time, its items have different deadlines.
+    // If nodes have created the value at the same time, its items have different expiry times.
     let latest = items.iter().max_by_key(|(item, end)| {
         let is_dated = item.expiry.has_any();
         (end.unwrap_or(u64::MAX), is_dated, item.value_name())
@@ -37,12 +37,12 @@ pub(crate) fn change_dated(
     let name = match latest {
         Some((latest, _)) => latest.value_name(),
         None => {
-            let first = deadline.and_then(|deadline| deadline.at_ms);
-            Deadline::new(first.map(|first| unused(first, &all, now_ms)))
+            let first = new_expiry.and_then(|new| new.at_ms);
+            ExpiryTime::new(first.map(|first| unused(first, &all, now_ms)))
         }
     };
     let expiry = Expiry::of_item(name);
-    // An increment adds to the total of its node. But if this total has another deadline, the
+    // An increment adds to the total of its node. But if this total has another expiry time, the
     // increment begins a new one. Otherwise, a counter that is always in use would never expire.
     let mut continued = inputs.own.live().to_vec();
     continued.retain(|item| {
@@ -56,7 +56,7 @@ pub(crate) fn change_dated(
         ..inputs
     };
     // A write that begins a new value removes what had expired before the last one began.
-    let last_began = all.deadlines().map(|deadline| deadline.expiry.since_ms());
+    let last_began = all.expiries().map(|sibling| sibling.expiry.since_ms());
     let up_to_ms = last_began.max().filter(|_| items.is_empty()).unwrap_or(0);
     // The clock of the node that began it may be ahead.
     let up_to_ms = up_to_ms.min(now_ms);
@@ -85,20 +85,20 @@ pub(crate) fn change_dated(
         }
     }
     removed.join(change.tombstones());
-    let deadlines = match latest {
+    let expiries = match latest {
         Some(_) => {
             let items = items.iter().map(|(item, _)| *item);
             let items: Vec<&Sibling> = items.chain(live.iter().filter(adds)).collect();
-            deadlines_of(&items, &all, deadline, inputs, next_dot)
+            expiries_of(&items, &all, new_expiry, inputs, next_dot)
         }
         None => {
-            let new = SharedDeadline::new(name, []);
+            let new = SharedExpiry::new(name, []);
             let begun = expiry.has_any().then(|| new.store(name, inputs, next_dot));
             Record::from_parts(begun.into_iter().collect(), DotSet::new())
         }
     };
     let mut change = Record::from_parts(live, removed);
-    change.merge(&deadlines);
+    change.merge(&expiries);
     Ok(change)
 }
 
@@ -106,13 +106,13 @@ pub(crate) fn change_dated(
 /// expired parts leave for the present value. Without such removals, the record of a rate limiter
 /// would grow with each period. `all` is the record of the key.
 ///
-/// This removes items that had expired at the time `up_to_ms`. A deadline is removed after its last
-/// item, unless it was shortened: then a late item would return without it, until the first
-/// deadline of its value. Such deadlines stay until then, but only the newest ones.
+/// This removes items that had expired at the time `up_to_ms`. An expiry time is removed after its
+/// last item, unless it was shortened: then a late item would return without it, until the first
+/// expiry time of its value. Such expiry times stay until then, but only the newest ones.
 fn outdated(all: &Record, mut limits: Limits, up_to_ms: u64, now_ms: u64) -> (DotSet, Limits) {
     let mut removed = DotSet::new();
     let (mut used, mut unused) = (BTreeSet::new(), Vec::new());
-    for (item, end) in all.ends().filter(|(s, _)| !s.is_deadline()) {
+    for (item, end) in all.ends().filter(|(s, _)| !s.is_expiry()) {
         if is_over(end, up_to_ms) {
             removed.insert_range(item.range);
             continue;
@@ -123,73 +123,73 @@ fn outdated(all: &Record, mut limits: Limits, up_to_ms: u64, now_ms: u64) -> (Do
             limits.bytes_max = limits.bytes_max.saturating_sub(item.payload.len());
         }
     }
-    for (deadline, end) in all.ends().filter(|(s, _)| s.is_deadline()) {
-        let name = deadline.value_name();
+    for (expiry, end) in all.ends().filter(|(s, _)| s.is_expiry()) {
+        let name = expiry.value_name();
         if used.contains(&name) {
             continue;
         }
         if is_over(name.at_ms(), now_ms) && is_over(end, up_to_ms) {
-            removed.insert_range(deadline.range);
+            removed.insert_range(expiry.range);
         } else {
-            unused.push(deadline);
+            unused.push(expiry);
         }
     }
-    forget_oldest(unused, |deadline| deadline.expiry.since_ms(), &mut removed);
+    forget_oldest(unused, |sibling| sibling.expiry.since_ms(), &mut removed);
     (removed, limits)
 }
 
-/// A first deadline that no other value of the key has, at `first` or slightly later. Otherwise an
-/// expired value could return with the deadline of the new one. `first` may have passed while this
-/// node was reading.
+/// A first expiry time that no other value of the key has, at `first` or slightly later. Otherwise
+/// an expired value could return with the expiry time of the new one. `first` may have passed while
+/// this node was reading.
 fn unused(first: u64, all: &Record, now_ms: u64) -> u64 {
     let mut firsts = first.max(now_ms + 1)..;
-    let unused = firsts.find(|first| !is_used(all, Deadline::new(Some(*first))));
+    let unused = firsts.find(|first| !is_used(all, ExpiryTime::new(Some(*first))));
     unused.expect("a record has fewer values")
 }
 
 /// Whether a record has a part of the typed value with this name.
-fn is_used(all: &Record, name: Deadline) -> bool {
+fn is_used(all: &Record, name: ExpiryTime) -> bool {
     all.live().iter().any(|s| s.value_name() == name)
 }
 
-/// The deadlines of the typed values to which these items belong. `all` is the record of the key.
-/// If a client sets a `deadline`, the result also contains the items that had none.
-fn deadlines_of(
+/// The expiry times of the typed values to which these items belong. `all` is the record of the
+/// key. If a client sets an `expiry`, the result also contains the items that had none.
+fn expiries_of(
     items: &[&Sibling],
     all: &Record,
-    deadline: Option<NewDeadline>,
+    expiry: Option<NewExpiry>,
     inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
 ) -> Record {
-    // Leave out the deadlines of earlier values. Otherwise these would come back.
+    // Leave out the expiry times of earlier values. Otherwise these would come back.
     let shown = unexpired(all, inputs.now_ms);
     let (mut live, mut removed) = (Vec::new(), DotSet::new());
     let dated = items.iter().filter(|item| item.expiry.has_any());
-    let names: BTreeSet<Deadline> = dated.map(|item| item.value_name()).collect();
+    let names: BTreeSet<ExpiryTime> = dated.map(|item| item.value_name()).collect();
     for name in names {
-        let stored = shown.deadlines().filter(|s| s.value_name() == name);
-        let shared = SharedDeadline::new(name, stored);
+        let stored = shown.expiries().filter(|s| s.value_name() == name);
+        let shared = SharedExpiry::new(name, stored);
         let present = shared.present().unwrap_or(name);
-        let new = deadline.filter(|new| !new.keeps(present.at_ms()));
-        let deadline = new.map_or(present, |new| present.changed(new.at_ms));
-        // The items expire at their first deadline even if none is stored.
-        if deadline == name && (inputs.is_fallback || shared.present().is_none()) {
+        let new = expiry.filter(|new| !new.keeps(present.at_ms()));
+        let time = new.map_or(present, |new| present.changed(new.at_ms));
+        // The items expire at their first expiry time even if none is stored.
+        if time == name && (inputs.is_fallback || shared.present().is_none()) {
             continue;
         }
-        let new = shared.store(deadline, inputs, next_dot);
+        let new = shared.store(time, inputs, next_dot);
         if inputs.is_fallback {
             shared.remove_earlier(new.range.dot, &mut removed);
         }
         live.push(new);
     }
     let is_undated = |item: &&Sibling| !item.expiry.has_any();
-    if let Some(new) = deadline.filter(|new| !new.keeps(None))
+    if let Some(new) = expiry.filter(|new| !new.keeps(None))
         && let Some(at_ms) = new.at_ms
         && items.iter().any(is_undated)
     {
-        let name = Deadline::name_of_undated(|name| is_used(all, name));
-        let deadline = Deadline::default().changed(Some(at_ms));
-        live.push(SharedDeadline::new(name, []).store(deadline, inputs, next_dot));
+        let name = ExpiryTime::name_of_undated(|name| is_used(all, name));
+        let time = ExpiryTime::default().changed(Some(at_ms));
+        live.push(SharedExpiry::new(name, []).store(time, inputs, next_dot));
         // A replica that receives a total also needs the receipts of the operations in it.
         let parts = shown.live().iter().chain(items.iter().copied());
         let parts = parts.filter(is_undated);
@@ -202,11 +202,11 @@ fn deadlines_of(
     Record::from_parts(live, removed)
 }
 
-/// The change that a new deadline makes, and nothing else. Empty if there is no value, for example
-/// because it was deleted since the read.
+/// The change that a new expiry time makes, and nothing else. Empty if there is no value, for
+/// example because it was deleted since the read.
 pub(crate) fn expire(
     kind: Kind,
-    deadline: NewDeadline,
+    expiry: NewExpiry,
     inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, Refusal> {
@@ -217,7 +217,7 @@ pub(crate) fn expire(
         return Ok(Change::default());
     }
     let items: Vec<&Sibling> = items(&shown).into_iter().map(|(item, _)| item).collect();
-    let mut change = deadlines_of(&items, &all, Some(deadline), inputs, next_dot);
+    let mut change = expiries_of(&items, &all, Some(expiry), inputs, next_dot);
     let is_known = |item: &Sibling| inputs.own.find(item.range.dot).is_some();
     if !shown.live().iter().all(is_known) {
         // The answer to the client shows what this vnode has after the write.

@@ -1,5 +1,5 @@
-//! The items of a counter, set or map share a deadline (rule R16). These scenarios create, change
-//! and delete such values on several nodes at the same time.
+//! The items of a counter, set or map share an expiry time (rule R16). These scenarios create,
+//! change and delete such values on several nodes at the same time.
 
 use quorate_crdt::Value;
 use quorate_node::Limits;
@@ -7,9 +7,9 @@ use quorate_protocol::{BucketKind, Lifetime};
 
 use crate::harness::*;
 
-/// n2 has missed the elements, and learns only their deadline.
+/// n2 has missed the elements, and learns only their expiry time.
 #[test]
-fn a_write_through_a_replica_that_has_only_the_deadline_keeps_the_elements() {
+fn a_write_through_a_replica_that_has_only_the_expiry_keeps_the_elements() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.disconnect(2);
     c.change(0, lasting_ttl(elements(&["a"], &[])));
@@ -23,7 +23,7 @@ fn a_write_through_a_replica_that_has_only_the_deadline_keeps_the_elements() {
 
 /// n2 has missed the elements, and cannot repair itself now. It finds them on n0.
 #[test]
-fn a_change_of_a_deadline_is_confirmed_by_a_node_without_the_value() {
+fn a_change_of_an_expiry_is_confirmed_by_a_node_without_the_value() {
     let limits = Limits {
         repairs_max: 0,
         ..Limits::default()
@@ -37,9 +37,9 @@ fn a_change_of_a_deadline_is_confirmed_by_a_node_without_the_value() {
     }
 }
 
-/// Two nodes begin a set at the same time. Only one of them sets a deadline.
+/// Two nodes begin a set at the same time. Only one of them sets an expiry time.
 #[test]
-fn a_deadline_does_not_apply_to_concurrent_elements_without_one() {
+fn an_expiry_does_not_apply_to_concurrent_elements_without_one() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.disconnect(2);
     c.change(0, elements(&["a"], &[]));
@@ -53,9 +53,9 @@ fn a_deadline_does_not_apply_to_concurrent_elements_without_one() {
     assert_eq!(c.value(0), set(&["a"]));
 }
 
-/// Two regions set the first deadline at the same time, and one of them extends it.
+/// Two regions set the first expiry time at the same time, and one of them extends it.
 #[test]
-fn of_two_first_deadlines_the_extended_one_stays() {
+fn of_two_first_expiries_the_extended_one_stays() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.change(0, elements(&["a"], &[]).with(w(3)));
     c.disconnect(2);
@@ -64,14 +64,14 @@ fn of_two_first_deadlines_the_extended_one_stays() {
     c.change(2, expire(Lifetime::Ms(ms(2 * HOUR))).with(alone()));
     c.reconnect(2);
     c.run_for(5 * SECOND);
-    let end = c.deadline(0, 3).flatten();
+    let end = c.expiry(0, 3).flatten();
     assert!(end > Some(c.now_ms() + ms(4 * HOUR)));
 }
 
-/// Two regions set the first deadline at the same time. Both deadlines belong to the same set, so
-/// it lives on after the earlier one, and is deleted with both.
+/// Two regions set the first expiry time at the same time. Both expiry times belong to the same
+/// set, so it lives on after the earlier one, and is deleted with both.
 #[test]
-fn of_two_first_deadlines_the_later_one_counts() {
+fn of_two_first_expiries_the_later_one_counts() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.change(0, elements(&["a"], &[]).with(w(3)));
     c.disconnect(2);
@@ -87,10 +87,10 @@ fn of_two_first_deadlines_the_later_one_counts() {
     assert!(c.is_gone(KEY));
 }
 
-/// n2 has missed an element of the value. If it made the others delete the deadline, the element
+/// n2 has missed an element of the value. If it made the others delete the expiry time, the element
 /// would stay for good.
 #[test]
-fn a_deadline_is_deleted_together_with_all_elements() {
+fn an_expiry_is_deleted_together_with_all_elements() {
     for missed_by_one in [true, false] {
         let mut c = Cluster::expiring(3, BucketKind::Set);
         c.change(0, elements(&["a"], &[]).with(w(3)));
@@ -148,7 +148,7 @@ fn the_parts_of_a_counter_that_is_always_in_use_are_deleted() {
 
 /// Both sets end at the same time.
 #[test]
-fn an_expired_set_does_not_return_with_the_deadline_of_the_next_one() {
+fn an_expired_set_does_not_return_with_the_expiry_of_the_next_one() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     let until = Lifetime::Until(c.now_ms() + ms(5 * HOUR));
     c.change(0, lasting(elements(&["a"], &[]), until));
@@ -158,9 +158,9 @@ fn an_expired_set_does_not_return_with_the_deadline_of_the_next_one() {
     assert_eq!(c.value(0), set(&["b"]));
 }
 
-/// Only n0 has counted the operation when it changes the deadline.
+/// Only n0 has counted the operation when it changes the expiry time.
 #[test]
-fn a_retry_after_a_change_of_the_deadline_is_not_counted() {
+fn a_retry_after_a_change_of_the_expiry_is_not_counted() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
     c.disconnect(2);
     c.change(0, increment_with_id(1, "x", false));
@@ -187,7 +187,7 @@ fn a_new_counter_expires_although_parts_of_a_deleted_one_are_left() {
     let count = lasting(increment(1), Lifetime::MsIfNew(ms(TTL)));
     c.change(0, count.clone());
     c.change(0, count);
-    let end = c.deadline(0, 3).flatten();
+    let end = c.expiry(0, 3).flatten();
     assert!(end.is_some());
     c.pass_on_clocks(TTL);
     assert_eq!(c.value(0), None);
@@ -195,7 +195,7 @@ fn a_new_counter_expires_although_parts_of_a_deleted_one_are_left() {
 
 /// n2 extends a set that the others delete meanwhile.
 #[test]
-fn a_new_set_does_not_get_the_deadline_of_a_deleted_one() {
+fn a_new_set_does_not_get_the_expiry_of_a_deleted_one() {
     let mut c = Cluster::expiring(3, BucketKind::Set);
     c.change(0, elements(&["a"], &[]).with(w(3)));
     c.change(0, expire(Lifetime::Ms(ms(HOUR))).with(w(3)));
@@ -212,7 +212,7 @@ fn a_new_set_does_not_get_the_deadline_of_a_deleted_one() {
 }
 
 /// n2 has added to a counter that the others have deleted. Only what it has added then survives,
-/// also after the deadline of the next counter.
+/// also after the expiry time of the next counter.
 #[test]
 fn a_removal_does_not_expire() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
@@ -231,7 +231,7 @@ fn a_removal_does_not_expire() {
 
 /// A rate limiter needs the count of its own increment, however long the other replicas take.
 #[test]
-fn a_write_that_is_confirmed_after_the_deadline_shows_the_value_that_it_has_made() {
+fn a_write_that_is_confirmed_after_the_expiry_shows_the_value_that_it_has_made() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
     let count = lasting(increment(1), Lifetime::Ms(1_000));
     let write = c.ask(0, count.with(with_body()));

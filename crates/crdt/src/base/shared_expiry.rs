@@ -1,43 +1,43 @@
-//! The deadline that all items of a value share. It is a sibling without a payload
-//! ([`Sibling::is_deadline`]).
+//! The expiry time that all items of a value share. It is a sibling without a payload
+//! ([`Sibling::is_expiry`]).
 
 use std::cmp::Reverse;
 
 use bytes::Bytes;
-use quorate_causal::{Deadline, Dot, DotSet, Expiry, Sibling};
+use quorate_causal::{Dot, DotSet, Expiry, ExpiryTime, Sibling};
 
 use crate::base::room::Room;
 use crate::base::write::{NextDot, WriteInputs};
 
-/// What a record stores of the deadline of one value. If nodes have set it at the same time, there
-/// are several siblings, and the greatest deadline counts.
-pub(crate) struct SharedDeadline<'a> {
+/// What a record stores of the expiry time of one value. If nodes have set it at the same time,
+/// there are several siblings, and the greatest expiry time counts.
+pub(crate) struct SharedExpiry<'a> {
     /// The name of the value, which each of its items repeats.
-    name: Deadline,
+    name: ExpiryTime,
     stored: Vec<&'a Sibling>,
 }
 
-impl<'a> SharedDeadline<'a> {
-    pub(crate) fn new(name: Deadline, stored: impl IntoIterator<Item = &'a Sibling>) -> Self {
+impl<'a> SharedExpiry<'a> {
+    pub(crate) fn new(name: ExpiryTime, stored: impl IntoIterator<Item = &'a Sibling>) -> Self {
         let stored = stored.into_iter().collect();
-        SharedDeadline { name, stored }
+        SharedExpiry { name, stored }
     }
 
     fn greatest(&self) -> Option<&'a Sibling> {
         let stored = self.stored.iter().copied();
-        stored.max_by_key(|sibling| sibling.expiry.deadline())
+        stored.max_by_key(|sibling| sibling.expiry.time())
     }
 
-    /// The deadline that counts. `None` if none is stored.
-    pub(crate) fn present(&self) -> Option<Deadline> {
-        self.greatest().map(|sibling| sibling.expiry.deadline())
+    /// The expiry time that counts. `None` if none is stored.
+    pub(crate) fn present(&self) -> Option<ExpiryTime> {
+        self.greatest().map(|sibling| sibling.expiry.time())
     }
 
-    /// The sibling that stores this deadline. A replica changes the present sibling. A fallback
+    /// The sibling that stores this expiry time. A replica changes the present sibling. A fallback
     /// adds a new one, because the primaries may delete the present one before they get the hint.
     pub(crate) fn store(
         &self,
-        new: Deadline,
+        new: ExpiryTime,
         inputs: WriteInputs<'_>,
         next_dot: NextDot<'_>,
     ) -> Sibling {
@@ -61,16 +61,16 @@ impl<'a> SharedDeadline<'a> {
     }
 }
 
-/// Of these deadlines without items, removes the oldest ones, for which a record has no room.
+/// Of these expiry times without items, removes the oldest ones, for which a record has no room.
 /// `began` tells when a value began.
 pub(crate) fn forget_oldest<T: Ord>(
     mut unused: Vec<&Sibling>,
     began: impl Fn(&Sibling) -> T,
     removed: &mut DotSet,
 ) {
-    unused.sort_by_key(|deadline| Reverse(began(deadline)));
-    let mut room = Room::DEADLINES;
-    for deadline in unused.iter().filter(|_| !room.take(0)) {
-        removed.insert_range(deadline.range);
+    unused.sort_by_key(|sibling| Reverse(began(sibling)));
+    let mut room = Room::EXPIRIES;
+    for sibling in unused.iter().filter(|_| !room.take(0)) {
+        removed.insert_range(sibling.range);
     }
 }
