@@ -45,7 +45,7 @@ fn crdt() {
     );
     let base = &[
         "wire",
-        "expiry field format op_id room stamp totals",
+        "expiry field format op_id room timestamp totals",
         "operation seen",
         "value write",
         "difference properties shared_expiry",

@@ -12,7 +12,7 @@ pub(crate) mod room;
 pub(crate) mod rules;
 pub(crate) mod seen;
 pub(crate) mod shared_expiry;
-pub(crate) mod stamp;
+pub(crate) mod timestamp;
 pub(crate) mod totals;
 pub(crate) mod value;
 pub(crate) mod whole;

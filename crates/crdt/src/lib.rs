@@ -110,7 +110,7 @@ pub use base::properties::KindProperties;
 pub use base::room::DEFERRED_KEPT_MS;
 pub use base::rules::{Rules, Shown, ShownValue, WholeValue};
 pub use base::seen::Seen;
-pub use base::stamp::{DRIFT_MAX_MS, Stamp};
+pub use base::timestamp::{DRIFT_MAX_MS, Timestamp};
 pub use base::value::Value;
 pub use base::write::{
     Action, Change, Limits, NewValue, NextDot, Operations, Refusal, Write, WriteInputs,

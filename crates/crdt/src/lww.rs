@@ -1,10 +1,10 @@
 //! Whole values where the last writer wins: buckets of kind `lww`.
 //!
 //! Each write replaces all values that its coordinator has, like a put with their context. Of two
-//! concurrent writes, the one with the later [`Stamp`] is shown. A delete is a write without a
+//! concurrent writes, the one with the later [`Timestamp`] is shown. A delete is a write without a
 //! value, and is ordered in the same way (rule R10). The caller encodes the value.
 //!
-//! A payload has `PREFIX`, the stamp, and then 0 for a delete, or 1 and the value.
+//! A payload has `PREFIX`, the timestamp, and then 0 for a delete, or 1 and the value.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, Dot, DotRange, DotSet, Expiry, Reader, Record, Sibling};
@@ -14,7 +14,7 @@ use crate::base::properties::KindProperties;
 use crate::base::room::DEFERRED_KEPT_MS;
 use crate::base::rules::{Rules, Shown, ShownValue, WholeValue};
 use crate::base::seen::Seen;
-use crate::base::stamp::Stamp;
+use crate::base::timestamp::Timestamp;
 use crate::base::whole;
 use crate::base::write::{Action, Change, NewValue, NextDot, Refusal, Write, WriteInputs};
 
@@ -70,7 +70,9 @@ impl Rules for Lww {
 
     fn context(&self, record: &Record) -> Result<Seen, DecodeError> {
         Ok(Seen {
-            latest: latest(record)?.map(|last| last.stamp).unwrap_or_default(),
+            latest: latest(record)?
+                .map(|last| last.timestamp)
+                .unwrap_or_default(),
             ..Seen::of(record.live())
         })
     }
@@ -83,7 +85,7 @@ impl Rules for Lww {
         cleanup(record, true, now_ms).unwrap_or_default()
     }
 
-    fn stamp_ahead(&self, change: &Bytes, now_ms: u64) -> Option<Stamp> {
+    fn timestamp_ahead(&self, change: &Bytes, now_ms: u64) -> Option<Timestamp> {
         ahead(&Record::decode(change).ok()?, now_ms).ok()?
     }
 }
@@ -94,8 +96,8 @@ impl Format for Lww {
     }
 
     fn without_data(&self, payload: &[u8]) -> Option<Bytes> {
-        let (stamp, value) = decode(payload).ok()?;
-        value.map(|_| encode(stamp, None))
+        let (timestamp, value) = decode(payload).ok()?;
+        value.map(|_| encode(timestamp, None))
     }
 
     fn lacks_data(&self, value: &Sibling) -> bool {
@@ -114,7 +116,7 @@ pub struct Latest {
     /// The dot of its write.
     pub dot: Dot,
     /// When it was written.
-    pub stamp: Stamp,
+    pub timestamp: Timestamp,
     /// The value that was passed to [`change`]. `None` if the last write was a delete, or
     /// if the value has expired and its data was deleted.
     pub value: Option<Bytes>,
@@ -129,13 +131,13 @@ pub struct Latest {
 pub fn latest(record: &Record) -> Result<Option<Latest>, DecodeError> {
     let mut latest: Option<Latest> = None;
     for sibling in record.live() {
-        let (stamp, value) = decode(&sibling.payload)?;
+        let (timestamp, value) = decode(&sibling.payload)?;
         let dot = sibling.range.dot;
-        let is_later = |last: &Latest| (stamp, dot) > (last.stamp, last.dot);
+        let is_later = |last: &Latest| (timestamp, dot) > (last.timestamp, last.dot);
         if latest.as_ref().is_none_or(is_later) {
             latest = Some(Latest {
                 dot,
-                stamp,
+                timestamp,
                 value: value.map(|value| sibling.payload.slice_ref(value)),
                 expiry: sibling.expiry,
             });
@@ -201,9 +203,9 @@ pub fn change(
     now_ms: u64,
     next_dot: impl FnOnce() -> DotRange,
 ) -> Result<Record, DecodeError> {
-    let last = latest(own)?.map(|last| last.stamp).unwrap_or_default();
+    let last = latest(own)?.map(|last| last.timestamp).unwrap_or_default();
     let read = seen.map(|seen| seen.latest).unwrap_or_default();
-    let stamp = Stamp::after(last.max(read), now_ms);
+    let timestamp = Timestamp::after(last.max(read), now_ms);
     let mut removed = seen.map(|seen| seen.dots.clone()).unwrap_or_default();
     for sibling in own.live() {
         removed.insert_range(sibling.range);
@@ -211,7 +213,7 @@ pub fn change(
     let (value, expiry) = value.unzip();
     let written = Sibling {
         range: next_dot(),
-        payload: encode(stamp, value),
+        payload: encode(timestamp, value),
         expiry: expiry.unwrap_or_default(),
     };
     Ok(Record::from_parts(vec![written], removed))
@@ -228,7 +230,7 @@ pub fn cleanup(record: &Record, agreed: bool, now_ms: u64) -> Result<Record, Dec
     let Some(last) = latest(record)? else {
         return Ok(Record::new());
     };
-    let deleted_ms = last.value.is_none().then_some(last.stamp.ms);
+    let deleted_ms = last.value.is_none().then_some(last.timestamp.ms);
     let ended_ms = last.expiry.at_ms().or(deleted_ms);
     let is_over =
         agreed && ended_ms.is_some_and(|ms| ms.saturating_add(DEFERRED_KEPT_MS) <= now_ms);
@@ -246,38 +248,38 @@ pub fn cleanup(record: &Record, agreed: bool, now_ms: u64) -> Result<Record, Dec
     }
 }
 
-/// A stamp in the record that is further ahead of this clock than a correct clock could be, if
+/// A timestamp in the record that is further ahead of this clock than a correct clock could be, if
 /// there is one. A replica refuses such a write from its coordinator, because the clock of the
 /// coordinator must have jumped. Records that other replicas already hold are merged anyway.
 ///
 /// # Errors
 /// If the record does not belong to such a bucket.
-pub fn ahead(record: &Record, now_ms: u64) -> Result<Option<Stamp>, DecodeError> {
+pub fn ahead(record: &Record, now_ms: u64) -> Result<Option<Timestamp>, DecodeError> {
     for sibling in record.live() {
-        let (stamp, _) = decode(&sibling.payload)?;
-        if stamp.is_ahead(now_ms) {
-            return Ok(Some(stamp));
+        let (timestamp, _) = decode(&sibling.payload)?;
+        if timestamp.is_ahead(now_ms) {
+            return Ok(Some(timestamp));
         }
     }
     Ok(None)
 }
 
 /// The payload of a write. `value` is `None` for a delete.
-fn encode(stamp: Stamp, value: Option<&[u8]>) -> Bytes {
+fn encode(timestamp: Timestamp, value: Option<&[u8]>) -> Bytes {
     let mut out = BytesMut::from(&PREFIX[..]);
-    stamp.put(&mut out);
+    timestamp.put(&mut out);
     out.put_u8(value.is_some().into());
     out.put_slice(value.unwrap_or_default());
     out.freeze()
 }
 
-fn decode(payload: &[u8]) -> Result<(Stamp, Option<&[u8]>), DecodeError> {
+fn decode(payload: &[u8]) -> Result<(Timestamp, Option<&[u8]>), DecodeError> {
     let other = DecodeError::NotCanonical("a value of another kind in a bucket of kind lww");
     let mut reader = Reader::new(payload.strip_prefix(&PREFIX).ok_or(other)?);
-    let stamp = Stamp::read(&mut reader)?;
+    let timestamp = Timestamp::read(&mut reader)?;
     match reader.bytes(reader.remaining() as u64)? {
-        [0] => Ok((stamp, None)),
-        [1, value @ ..] => Ok((stamp, Some(value))),
+        [0] => Ok((timestamp, None)),
+        [1, value @ ..] => Ok((timestamp, Some(value))),
         _ => Err(DecodeError::NotCanonical("an invalid value marker")),
     }
 }

@@ -55,7 +55,7 @@ use crate::base::properties::KindProperties;
 use crate::base::room::DEFERRED_KEPT_MS;
 use crate::base::rules::{Rules, Shown, ShownValue};
 use crate::base::seen::Seen;
-use crate::base::stamp::{DRIFT_MAX_MS, Stamp};
+use crate::base::timestamp::{DRIFT_MAX_MS, Timestamp};
 use crate::base::value::Value;
 use crate::base::write::{Action, Change, NextDot, Refusal, Write, WriteInputs};
 use epoch::began_ms;
@@ -171,7 +171,7 @@ impl Rules for Redis {
         Record::from_parts(Vec::new(), needless(record, now_ms).unwrap_or_default())
     }
 
-    fn stamp_ahead(&self, change: &Bytes, now_ms: u64) -> Option<Stamp> {
+    fn timestamp_ahead(&self, change: &Bytes, now_ms: u64) -> Option<Timestamp> {
         let change = Record::decode(change).ok()?;
         let latest = state::start_of(State::of(&change, 0).ok()?.latest);
         latest.is_ahead(now_ms).then_some(latest)
@@ -296,7 +296,7 @@ fn needless(record: &Record, now_ms: u64) -> Result<DotSet, DecodeError> {
         let floor = stored.item.floor;
         let is_needed = match stored.item.content {
             RedisContent::Mark => !is_old(began_ms(floor)) && floor > floor_of_others,
-            RedisContent::Field(stamp, _, None) => !is_old(stamp.ms) || !ends_together,
+            RedisContent::Field(timestamp, _, None) => !is_old(timestamp.ms) || !ends_together,
             _ => stored.is_visible || !ends_together,
         };
         // Garbage collection finds only items whose expiry time is in the record.

@@ -180,7 +180,7 @@ pub(crate) fn stream(vnode: VnodeId) -> Vec<u8> {
 
 /// The row that says that the stored sums of Merkle trees are valid. It exists only between a
 /// planned stop and the next start.
-pub(crate) const SUMS_STAMP: &[u8] = b"sums-stamp";
+pub(crate) const SUMS_NONCE: &[u8] = b"sums-stamp";
 
 /// The prefix of the rows that store the sums of Merkle trees.
 pub(crate) const SUMS: &[u8] = b"sums/";

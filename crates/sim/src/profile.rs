@@ -237,7 +237,7 @@ pub enum Mutant {
     /// The repair of a corrupt record overwrites later writes to its key (against rule R18).
     OverwriteCorrupt,
     /// Each node gets reports that all other clocks agree with its own. So a node whose clock is
-    /// wrong stamps values with its own time of day (against rule R10).
+    /// wrong takes timestamps from its own time of day (against rule R10).
     TrustOwnClock,
     /// Every replica coordinates the writes that it gets, even if they exclude others, and waits
     /// for no other replica.

@@ -164,9 +164,9 @@ fn latest(event: &Event) -> u64 {
 /// Facts about a seed that influence which write wins.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Timing {
-    /// The number of nodes whose clocks jumped. If it is only one, that node notices, and stamps no
-    /// writes. If several clocks jumped, their nodes may have considered each other's clocks right.
-    /// Then nothing is checked about stamps.
+    /// The number of nodes whose clocks jumped. If it is only one, that node notices, and
+    /// timestamps no writes. If several clocks jumped, their nodes may have considered each other's
+    /// clocks right. Then nothing is checked about timestamps.
     pub clocks_jumped: usize,
     /// Maximum time in microseconds until a request reaches its coordinator.
     pub late_us: u64,
@@ -176,10 +176,10 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// The latest time at which a coordinator with a correct clock may have stamped a write. The
-    /// stamp alone decides which write wins, even if a write reaches the other replicas late. So a
-    /// write of unknown outcome does not win over later writes.
-    fn stamped(self, write: &Event) -> u64 {
+    /// The latest time at which a coordinator with a correct clock may have timestamped a write.
+    /// The timestamp alone decides which write wins, even if a write reaches the other replicas
+    /// late. So a write of unknown outcome does not win over later writes.
+    fn timestamp_max(self, write: &Event) -> u64 {
         match write.outcome {
             Outcome::Unknown => write.end.saturating_add(self.late_us),
             Outcome::Ok | Outcome::Fail => write.end,
@@ -474,7 +474,7 @@ impl Judged<'_> {
                         })
                 };
                 let later = writes().filter(sure).find(|write| {
-                    write.start > timing.stamped(own).saturating_add(skew_us)
+                    write.start > timing.timestamp_max(own).saturating_add(skew_us)
                         && !may_be_removed(write)
                 });
                 if let Some(later) = later {
@@ -591,7 +591,7 @@ mod tests {
         assert_eq!(judge(&both, &shown("w1"), timing), Vec::<String>::new());
         assert!(judge(&both, &shown("w0"), timing)[0].contains("wrote later"));
         assert!(judge(&both, &BTreeMap::new(), timing)[0].contains("no value is there"));
-        // A write of unknown outcome may arrive late, and gets its stamp when it arrives.
+        // A write of unknown outcome may arrive late, and gets its timestamp when it arrives.
         both[0].outcome = Outcome::Unknown;
         assert!(judge(&both, &shown("w0"), timing)[0].contains("wrote later"));
         timing.late_us = late;

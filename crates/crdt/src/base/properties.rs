@@ -47,7 +47,7 @@ impl KindProperties {
         }
     }
 
-    /// Whether every write needs the time of day, for its stamp or for what it has to remember.
+    /// Whether every write needs the time of day, for its timestamp or for what it has to remember.
     #[must_use]
     pub fn needs_time(self) -> bool {
         self.has_items || self.is_ordered_by_time
@@ -78,8 +78,8 @@ impl KindProperties {
         self.has_items || matches!(action, Action::Expire(_))
     }
 
-    /// Whether a write stores a time of day: an expiry time, or a stamp that decides which write
-    /// wins.
+    /// Whether a write stores a time of day: an expiry time, or a timestamp that decides which
+    /// write wins.
     #[must_use]
     pub fn stores_time(self, write: &Write) -> bool {
         self.is_ordered_by_time || write.names_time()

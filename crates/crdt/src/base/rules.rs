@@ -11,7 +11,7 @@ use crate::base::expiry::NewExpiry;
 use crate::base::op_id::OpId;
 use crate::base::properties::KindProperties;
 use crate::base::seen::Seen;
-use crate::base::stamp::Stamp;
+use crate::base::timestamp::Timestamp;
 use crate::base::value::Value;
 use crate::base::write::{Action, Change, NextDot, Refusal, Write, WriteInputs};
 
@@ -97,9 +97,9 @@ pub trait Rules: Debug + Sync {
         Record::new()
     }
 
-    /// A stamp in an encoded change that is further ahead of this clock than a correct clock could
-    /// be. The clock of the coordinator must have jumped.
-    fn stamp_ahead(&self, _change: &Bytes, _now_ms: u64) -> Option<Stamp> {
+    /// A timestamp in an encoded change that is further ahead of this clock than a correct clock
+    /// could be. The clock of the coordinator must have jumped.
+    fn timestamp_ahead(&self, _change: &Bytes, _now_ms: u64) -> Option<Timestamp> {
         None
     }
 

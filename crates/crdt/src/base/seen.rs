@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, Dot, DotSet, Reader, Sibling};
 
-use crate::base::stamp::Stamp;
+use crate::base::timestamp::Timestamp;
 use crate::base::totals::Sums;
 use crate::base::wire::{decoded, encoded};
 
@@ -16,8 +16,8 @@ pub struct Seen {
     /// The dot ranges of the values or items that were read. Counters are in `sums` instead.
     pub(crate) dots: DotSet,
     pub(crate) sums: Sums,
-    /// The latest stamp that was read.
-    pub(crate) latest: Stamp,
+    /// The latest timestamp that was read.
+    pub(crate) latest: Timestamp,
 }
 
 /// The format version of [`Seen::encode`].
@@ -44,9 +44,9 @@ impl Seen {
         dots.into()
     }
 
-    /// The latest stamp that was read.
+    /// The latest timestamp that was read.
     #[must_use]
-    pub fn latest(&self) -> Stamp {
+    pub fn latest(&self) -> Timestamp {
         self.latest
     }
 
@@ -91,7 +91,7 @@ impl Seen {
         Ok(Seen {
             dots: reader.dots()?,
             sums: Sums::read(reader)?,
-            latest: Stamp::read(reader)?,
+            latest: Timestamp::read(reader)?,
         })
     }
 }

@@ -91,8 +91,8 @@ pub struct WriteInputs<'a> {
     /// A random number, for kinds that have commands. It distinguishes what several nodes begin in
     /// the same millisecond.
     pub random: u16,
-    /// The lower bound of a new stamp, in milliseconds since the Unix epoch, so that the stamp is
-    /// later than everything the client has seen. 0 for no bound.
+    /// The lower bound of a new timestamp, in milliseconds since the Unix epoch, so that the
+    /// timestamp is later than everything the client has seen. 0 for no bound.
     pub not_before_ms: u64,
     /// The limits for the value.
     pub limits: Limits,
@@ -335,7 +335,7 @@ impl Write {
         }
     }
 
-    /// Whether the write sets an expiry time, or assigns a text that gets a stamp.
+    /// Whether the write sets an expiry time, or assigns a text that gets a timestamp.
     pub(crate) fn names_time(&self) -> bool {
         match &self.action {
             Action::Put(values) => values.iter().any(|new| new.expiry.at_ms.is_some()),

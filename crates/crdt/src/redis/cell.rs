@@ -6,7 +6,7 @@ use quorate_causal::{Dot, Sibling};
 use quorate_redis::{Decimal, Score};
 
 use super::item::{Added, Amount, score_in};
-use crate::base::stamp::Stamp;
+use crate::base::timestamp::Timestamp;
 use crate::base::totals::{Sum, Sums};
 
 #[derive(Default)]
@@ -17,7 +17,7 @@ pub(super) struct Cell<'a> {
 
 #[derive(Clone, Copy)]
 pub(super) struct Assigned<'a> {
-    pub(super) stamp: Stamp,
+    pub(super) timestamp: Timestamp,
     pub(super) sibling: &'a Sibling,
     /// `None` if a field was removed.
     pub(super) text: Option<&'a [u8]>,
@@ -47,7 +47,7 @@ impl<'a> Cell<'a> {
     /// Notes a text, unless a later one is known. A removal has deleted the texts that it has seen,
     /// so it loses against every text that is left.
     pub(super) fn assign(&mut self, new: Assigned<'a>) {
-        let order = |one: &Assigned<'_>| (one.text.is_some(), one.stamp, one.sibling.range.dot);
+        let order = |one: &Assigned<'_>| (one.text.is_some(), one.timestamp, one.sibling.range.dot);
         if self.assigned.is_none_or(|old| order(&old) < order(&new)) {
             self.assigned = Some(new);
         }
@@ -63,9 +63,11 @@ impl<'a> Cell<'a> {
 
     /// What was added to the latest text, in the order of the actors.
     pub(super) fn totals(&self) -> impl DoubleEndedIterator<Item = StoredTotal<'a>> {
-        let stamp = self.assigned.map_or(Stamp::default(), |one| one.stamp);
+        let timestamp = self
+            .assigned
+            .map_or(Timestamp::default(), |one| one.timestamp);
         let sums = self.totals.iter().map(|(_, latest)| latest.sum);
-        sums.filter(move |one| one.added.base >= stamp)
+        sums.filter(move |one| one.added.base >= timestamp)
     }
 
     /// The dots of the items that make up what clients see.

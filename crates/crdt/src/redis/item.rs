@@ -10,7 +10,7 @@ use quorate_causal::{DecodeError, ExpiryTime, Reader, Sibling, put_varint};
 use quorate_redis::{Decimal, Score};
 
 use super::epoch::began_ms;
-use crate::base::stamp::Stamp;
+use crate::base::timestamp::Timestamp;
 use crate::base::wire::{put_signed, put_wide, signed, wide};
 
 /// The format of payloads. The items of counters, sets and maps have format 1.
@@ -54,7 +54,7 @@ pub(super) enum RedisContent<'a> {
     String(&'a [u8]),
     /// A field of a hash with its text, or a member of a sorted set with the bytes of its score.
     /// `None` if it was removed while nodes were adding to it.
-    Field(Stamp, Name<'a>, Option<&'a [u8]>),
+    Field(Timestamp, Name<'a>, Option<&'a [u8]>),
     /// An element of a set.
     Element(&'a [u8]),
     /// An element of a list, with its position.
@@ -75,9 +75,9 @@ pub(super) struct Name<'a> {
 pub(super) struct Added<'a> {
     /// `None` for a string.
     pub(super) field: Option<Name<'a>>,
-    /// The stamp of the text to which the actor has added. A text with a later one replaces the
+    /// The timestamp of the text to which the actor has added. A text with a later one replaces the
     /// total.
-    pub(super) base: Stamp,
+    pub(super) base: Timestamp,
     /// The counter of the dot that began the total.
     pub(super) began: u64,
     pub(super) amount: Amount,
@@ -207,8 +207,8 @@ impl<'a> Item<'a> {
         match self.content {
             RedisContent::Mark | RedisContent::NoData => {}
             RedisContent::String(bytes) | RedisContent::Element(bytes) => out.put_slice(bytes),
-            RedisContent::Field(stamp, name, text) => {
-                self.put_stamp(&mut out, stamp);
+            RedisContent::Field(timestamp, name, text) => {
+                self.put_timestamp(&mut out, timestamp);
                 put_varint(&mut out, name.bytes.len() as u64);
                 out.put_slice(name.bytes);
                 out.put_slice(text.unwrap_or_default());
@@ -221,7 +221,7 @@ impl<'a> Item<'a> {
                 let field = added.field.map(|name| name.bytes);
                 put_varint(&mut out, field.map_or(0, |name| name.len() as u64 + 1));
                 out.put_slice(field.unwrap_or_default());
-                self.put_stamp(&mut out, added.base);
+                self.put_timestamp(&mut out, added.base);
                 put_varint(&mut out, added.began);
                 added.amount.put(&mut out);
             }
@@ -229,10 +229,10 @@ impl<'a> Item<'a> {
         out.freeze()
     }
 
-    /// Most stamps are slightly later than their epoch.
-    fn put_stamp(&self, out: &mut BytesMut, stamp: Stamp) {
-        put_signed(out, stamp.ms.wrapping_sub(began_ms(self.epoch)) as i64);
-        put_varint(out, stamp.tick);
+    /// Most timestamps are slightly later than their epoch.
+    fn put_timestamp(&self, out: &mut BytesMut, timestamp: Timestamp) {
+        put_signed(out, timestamp.ms.wrapping_sub(began_ms(self.epoch)) as i64);
+        put_varint(out, timestamp.tick);
     }
 
     pub(super) fn of(sibling: &'a Sibling) -> Result<Self, DecodeError> {
@@ -252,10 +252,10 @@ impl<'a> Item<'a> {
             lifetime => Some(began_ms(epoch).saturating_add(lifetime - 1)),
         };
         let rest = |reader: &mut Reader<'a>| reader.bytes(reader.remaining() as u64);
-        let stamp = |reader: &mut Reader<'a>| {
+        let timestamp = |reader: &mut Reader<'a>| {
             let ms = began_ms(epoch).wrapping_add(signed(reader)? as u64);
             let tick = reader.varint()?;
-            Ok::<_, DecodeError>(Stamp { ms, tick })
+            Ok::<_, DecodeError>(Timestamp { ms, tick })
         };
         let is_member = matches!(what, MEMBER | NO_MEMBER | TOTAL_OF_SCORE);
         let name = |bytes| Name { is_member, bytes };
@@ -264,7 +264,7 @@ impl<'a> Item<'a> {
             NO_DATA => RedisContent::NoData,
             STRING => RedisContent::String(rest(&mut reader)?),
             FIELD | NO_FIELD | MEMBER | NO_MEMBER => {
-                let stamp = stamp(&mut reader)?;
+                let timestamp = timestamp(&mut reader)?;
                 let len = reader.varint()?;
                 let name = name(reader.bytes(len)?);
                 let text = match what {
@@ -274,7 +274,7 @@ impl<'a> Item<'a> {
                 if what == MEMBER && text.and_then(score_in).is_none() {
                     return Err(NO_SCORE);
                 }
-                RedisContent::Field(stamp, name, text)
+                RedisContent::Field(timestamp, name, text)
             }
             ELEMENT => RedisContent::Element(rest(&mut reader)?),
             LIST_ELEMENT => RedisContent::ListElement(signed(&mut reader)?, rest(&mut reader)?),
@@ -286,7 +286,7 @@ impl<'a> Item<'a> {
                 };
                 RedisContent::Total(Added {
                     field,
-                    base: stamp(&mut reader)?,
+                    base: timestamp(&mut reader)?,
                     began: reader.varint()?,
                     amount: Amount::read(what, &mut reader)?,
                 })
@@ -326,7 +326,7 @@ mod tests {
 
     #[test]
     fn items_round_trip() {
-        let stamp = Stamp { ms: 99, tick: 3 };
+        let timestamp = Timestamp { ms: 99, tick: 3 };
         let [field, member] = [false, true].map(|is_member| Name {
             is_member,
             bytes: b"",
@@ -334,7 +334,7 @@ mod tests {
         let (sum, result) = (Score::parse(b"inf").unwrap(), Score::default());
         let total = Added {
             field: Some(field),
-            base: stamp,
+            base: timestamp,
             began: 1,
             amount: Amount::Decimal((-5).into()),
         };
@@ -342,10 +342,10 @@ mod tests {
             RedisContent::Mark,
             RedisContent::NoData,
             RedisContent::String(b"text"),
-            RedisContent::Field(stamp, field, Some(b"text")),
-            RedisContent::Field(stamp, field, None),
-            RedisContent::Field(stamp, member, Some(&score_bytes(sum))),
-            RedisContent::Field(stamp, member, None),
+            RedisContent::Field(timestamp, field, Some(b"text")),
+            RedisContent::Field(timestamp, field, None),
+            RedisContent::Field(timestamp, member, Some(&score_bytes(sum))),
+            RedisContent::Field(timestamp, member, None),
             RedisContent::ListElement(-3, b"text"),
             RedisContent::Total(Added {
                 field: Some(member),

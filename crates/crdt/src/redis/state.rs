@@ -20,7 +20,7 @@ use super::epoch::began_ms;
 use super::item::{Item, Name, RedisContent, epoch_of};
 use crate::base::expiry::{is_over, latest_end};
 use crate::base::seen::Seen;
-use crate::base::stamp::Stamp;
+use crate::base::timestamp::Timestamp;
 
 /// The items of a record, with what is known about their epochs.
 pub(super) struct State<'a> {
@@ -163,9 +163,9 @@ impl<'a> State<'a> {
         for stored in self.items.iter().filter(|stored| stored.is_current()) {
             let (sibling, epoch) = (stored.sibling, stored.item.epoch);
             let field = stored.item.content.field();
-            let (stamp, text) = match stored.item.content {
+            let (timestamp, text) = match stored.item.content {
                 RedisContent::String(text) => (start_of(epoch), Some(text)),
-                RedisContent::Field(stamp, _, text) => (stamp, text),
+                RedisContent::Field(timestamp, _, text) => (timestamp, text),
                 RedisContent::Total(added) => {
                     let sum = StoredTotal {
                         sibling,
@@ -178,7 +178,7 @@ impl<'a> State<'a> {
                 _ => continue,
             };
             let new = Assigned {
-                stamp,
+                timestamp,
                 sibling,
                 text,
             };
@@ -253,13 +253,13 @@ impl<'a> State<'a> {
     }
 
     /// The latest time at which a field was set.
-    pub(super) fn stamp(&self) -> Stamp {
-        let stamps = self.items.iter().map(|stored| match stored.item.content {
-            RedisContent::Field(stamp, ..) => stamp,
+    pub(super) fn timestamp(&self) -> Timestamp {
+        let timestamps = self.items.iter().map(|stored| match stored.item.content {
+            RedisContent::Field(timestamp, ..) => timestamp,
             RedisContent::Total(added) => added.base,
-            _ => Stamp::default(),
+            _ => Timestamp::default(),
         });
-        stamps.max().unwrap_or_default()
+        timestamps.max().unwrap_or_default()
     }
 
     /// All expiry times that are stored for an epoch.
@@ -289,12 +289,12 @@ impl<'a> State<'a> {
         latest_end(self.visible().map(|stored| stored.end_ms))
     }
 
-    /// The context of an answer that shows the record. In place of the latest stamp, it has the
+    /// The context of an answer that shows the record. In place of the latest timestamp, it has the
     /// expiry time of the value, so that a changed expiry time is a change, too.
     pub(super) fn seen(&self) -> Seen {
         let ms = self.end_ms().unwrap_or(0);
         Seen {
-            latest: Stamp { ms, tick: 0 },
+            latest: Timestamp { ms, tick: 0 },
             ..Seen::of(self.visible().map(|stored| stored.sibling))
         }
     }
@@ -424,9 +424,9 @@ impl StoredItem<'_> {
     }
 }
 
-/// The earliest stamp of an epoch.
-pub(super) fn start_of(epoch: u64) -> Stamp {
-    Stamp {
+/// The earliest timestamp of an epoch.
+pub(super) fn start_of(epoch: u64) -> Timestamp {
+    Timestamp {
         ms: began_ms(epoch),
         tick: 0,
     }

@@ -13,7 +13,7 @@ use super::item::{Added, Amount, Item, Name, RedisContent, name_of, score_bytes}
 use super::state::{State, start_of};
 use crate::base::room::Room;
 use crate::base::shared_expiry::{SharedExpiry, forget_oldest};
-use crate::base::stamp::Stamp;
+use crate::base::timestamp::Timestamp;
 use crate::base::write::{NextDot, WriteInputs};
 
 pub(super) struct Writer<'a, 'n> {
@@ -26,7 +26,7 @@ pub(super) struct Writer<'a, 'n> {
     floor: u64,
     /// Whether the epoch is new.
     is_new: bool,
-    stamp: Stamp,
+    timestamp: Timestamp,
     live: Vec<Sibling>,
     removed: DotSet,
     /// The room that is left for removed fields.
@@ -63,7 +63,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             epoch,
             floor,
             is_new: epoch == next,
-            stamp: Stamp::after(state.stamp().max(start_of(epoch)), now_ms),
+            timestamp: Timestamp::after(state.timestamp().max(start_of(epoch)), now_ms),
             live: Vec::new(),
             removed: DotSet::new(),
             room: Room::REMOVED_FIELDS,
@@ -112,12 +112,14 @@ impl<'a, 'n> Writer<'a, 'n> {
     fn forget_removed_fields(&mut self) {
         let items = self.state.items.iter();
         let fields = items.filter_map(|stored| match stored.item.content {
-            RedisContent::Field(stamp, name, None) => Some((stamp, name, stored.sibling.range)),
+            RedisContent::Field(timestamp, name, None) => {
+                Some((timestamp, name, stored.sibling.range))
+            }
             _ => None,
         });
         let fields = fields.filter(|(.., range)| !self.removed.contains(range.dot));
         let mut fields: Vec<_> = fields.collect();
-        fields.sort_by_key(|(stamp, _, range)| Reverse((*stamp, range.dot)));
+        fields.sort_by_key(|(timestamp, _, range)| Reverse((*timestamp, range.dot)));
         let mut forgotten = BTreeSet::new();
         for (_, name, range) in fields {
             if !self.room.take(name.bytes.len()) {
@@ -162,7 +164,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             is_member: false,
             bytes,
         };
-        self.put(RedisContent::Field(self.stamp, name, Some(text)));
+        self.put(RedisContent::Field(self.timestamp, name, Some(text)));
     }
 
     fn put_member(&mut self, bytes: &[u8], score: Score) {
@@ -171,7 +173,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             bytes,
         };
         self.put(RedisContent::Field(
-            self.stamp,
+            self.timestamp,
             name,
             Some(&score_bytes(score)),
         ));
@@ -218,7 +220,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         // Another node may be adding to these fields.
         for name in had_totals {
             if self.room.take(name.bytes.len()) {
-                self.put(RedisContent::Field(self.stamp, name, None));
+                self.put(RedisContent::Field(self.timestamp, name, None));
             }
         }
         if let (Some(origins), Some(RedisValue::List(elements))) =
@@ -320,7 +322,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         let range = (self.next_dot)();
         let cell = self.state.cell(field);
         let text = cell.and_then(|cell| cell.assigned);
-        let base = text.map_or(Stamp::default(), |text| text.stamp);
+        let base = text.map_or(Timestamp::default(), |text| text.timestamp);
         let mut added = Added {
             field,
             base: base.max(start_of(self.epoch)),

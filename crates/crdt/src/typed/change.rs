@@ -10,7 +10,7 @@ use crate::base::op_id::{OpId, REMEMBERED_AGAIN_MS, REMEMBERED_MS, RETRY_MS};
 use crate::base::operation::{Bound, DEPTH_MAX, Operation};
 use crate::base::room::DEFERRED_KEPT_MS;
 use crate::base::seen::Seen;
-use crate::base::stamp::Stamp;
+use crate::base::timestamp::Timestamp;
 use crate::base::totals::Total;
 use crate::base::write::{Limits, NextDot, Operations, Refusal, WriteInputs};
 use crate::typed::item::{self, Deferred, Place, Receipt, Receipts, TypedContent};
@@ -114,11 +114,11 @@ pub(crate) fn change_items(
     if !plan.texts.is_empty() {
         let read = seen.map(|seen| seen.latest);
         let latest = view.latest().max(read.unwrap_or_default());
-        let stamp = Stamp::after(latest, now_ms.max(inputs.not_before_ms));
+        let timestamp = Timestamp::after(latest, now_ms.max(inputs.not_before_ms));
         for (place, text) in &plan.texts {
             live.push(item(
                 next_dot(),
-                place.payload(&TypedContent::Text(stamp, text)),
+                place.payload(&TypedContent::Text(timestamp, text)),
             ));
         }
     }

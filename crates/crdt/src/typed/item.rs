@@ -12,7 +12,7 @@ use quorate_causal::{DecodeError, Reader, put_varint};
 use crate::base::field::{Field, Kind};
 use crate::base::operation::DEPTH_MAX;
 use crate::base::seen::Seen;
-use crate::base::stamp::Stamp;
+use crate::base::timestamp::Timestamp;
 use crate::base::totals::Total;
 use crate::base::wire::{as_text, put_signed, put_text, signed, text};
 
@@ -37,7 +37,7 @@ pub(crate) enum TypedContent<'a> {
     /// A flag that is set.
     Flag,
     /// The text of a register in a map.
-    Text(Stamp, &'a str),
+    Text(Timestamp, &'a str),
     /// The sum of one actor's increments.
     Total(Total),
     /// The operations that one actor has counted.
@@ -115,8 +115,8 @@ impl Place {
         match content {
             TypedContent::Element(element) => self.with(ELEMENT, |out| put_text(out, element)),
             TypedContent::Flag => self.with(FLAG, |_| {}),
-            TypedContent::Text(stamp, text) => self.with(TEXT, |out| {
-                stamp.put(out);
+            TypedContent::Text(timestamp, text) => self.with(TEXT, |out| {
+                timestamp.put(out);
                 out.put_slice(text.as_bytes());
             }),
             TypedContent::Total(total) => self.with(TOTAL, |out| total.put(out)),
@@ -157,7 +157,7 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
     let content = match what {
         ELEMENT => TypedContent::Element(text(&mut reader)?),
         FLAG => TypedContent::Flag,
-        TEXT => TypedContent::Text(Stamp::read(&mut reader)?, as_text(rest(&mut reader)?)?),
+        TEXT => TypedContent::Text(Timestamp::read(&mut reader)?, as_text(rest(&mut reader)?)?),
         TOTAL => TypedContent::Total(Total::read(&mut reader)?),
         RECEIPTS => TypedContent::Receipts(Receipts::read(&mut reader)?),
         DEFERRED => TypedContent::Deferred(Box::new(Deferred::read(&mut reader)?)),

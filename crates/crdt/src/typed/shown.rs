@@ -8,7 +8,7 @@ use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
 use crate::base::expiry::latest_end;
 use crate::base::field::{Field, Kind};
 use crate::base::seen::Seen;
-use crate::base::stamp::Stamp;
+use crate::base::timestamp::Timestamp;
 use crate::base::value::Value;
 use crate::typed::item::{TypedContent, fields, is_shown};
 use crate::typed::obsolete::obsolete;
@@ -25,7 +25,7 @@ pub fn value_of(kind: Kind, record: &Record) -> Result<Option<Value>, DecodeErro
     let removals = view.removals();
     let mut value = None;
     let mut sets: BTreeMap<&[u8], Vec<&str>> = BTreeMap::new();
-    let mut registers: BTreeMap<&[u8], (Stamp, Dot, &str)> = BTreeMap::new();
+    let mut registers: BTreeMap<&[u8], (Timestamp, Dot, &str)> = BTreeMap::new();
     for (sibling, item) in &view.items {
         let is_shown = || !removals.take(sibling);
         match &item.content {
@@ -35,8 +35,8 @@ pub fn value_of(kind: Kind, record: &Record) -> Result<Option<Value>, DecodeErro
             TypedContent::Flag if is_shown() => {
                 at(&mut value, kind, item.place, Kind::Flag)?;
             }
-            TypedContent::Text(stamp, text) if is_shown() => {
-                let written = (*stamp, sibling.range.dot, *text);
+            TypedContent::Text(timestamp, text) if is_shown() => {
+                let written = (*timestamp, sibling.range.dot, *text);
                 let latest = registers.entry(item.place).or_insert(written);
                 *latest = written.max(*latest);
             }
@@ -115,8 +115,8 @@ pub fn context(record: &Record) -> Result<Seen, DecodeError> {
                 continue;
             }
             _ if removals.take(sibling) => continue,
-            TypedContent::Text(stamp, _) => {
-                seen.latest = seen.latest.max(*stamp);
+            TypedContent::Text(timestamp, _) => {
+                seen.latest = seen.latest.max(*timestamp);
             }
             TypedContent::Element(_) | TypedContent::Flag => {}
         }

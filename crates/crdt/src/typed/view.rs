@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
 
-use crate::base::stamp::Stamp;
+use crate::base::timestamp::Timestamp;
 use crate::typed::counter::Counter;
 use crate::typed::item::{Deferred, Item, TypedContent, parse};
 use crate::typed::targets::covers;
@@ -51,16 +51,16 @@ impl<'a> View<'a> {
         Removals { all, dots }
     }
 
-    /// The latest stamp of any register in a map.
-    pub(crate) fn latest(&self) -> Stamp {
-        let stamps = self
+    /// The latest timestamp of any register in a map.
+    pub(crate) fn latest(&self) -> Timestamp {
+        let timestamps = self
             .items
             .iter()
             .filter_map(|(_, item)| match item.content {
-                TypedContent::Text(stamp, _) => Some(stamp),
+                TypedContent::Text(timestamp, _) => Some(timestamp),
                 _ => None,
             });
-        stamps.max().unwrap_or_default()
+        timestamps.max().unwrap_or_default()
     }
 
     fn count(&self) -> Result<BTreeMap<&'a [u8], Counter>, DecodeError> {

@@ -26,7 +26,7 @@ enum Adds {
     Count(i64, (u128, Event), Option<u128>),
     Element(&'static str),
     Flag,
-    /// Later events have later stamps.
+    /// Later events have later timestamps.
     Text(String),
 }
 

@@ -5,13 +5,13 @@
 use crdts::{CmRDT, CvRDT, LWWReg, Orswot, PNCounter};
 use proptest::prelude::*;
 use quorate_causal::{Dot, DotRange, Expiry, Record};
-use quorate_crdt::{DRIFT_MAX_MS, Kind, Operation, Stamp, Value, lww};
+use quorate_crdt::{DRIFT_MAX_MS, Kind, Operation, Timestamp, Value, lww};
 
 use crate::common::{self, Replica, START_MS, add, plain, remove};
 
 const ELEMENTS: [&str; 4] = ["a", "b", "c", "d"];
 
-type Register = LWWReg<Option<String>, (Stamp, Option<Dot>)>;
+type Register = LWWReg<Option<String>, (Timestamp, Option<Dot>)>;
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -142,8 +142,8 @@ proptest! {
                     .unwrap();
 
                 ours[r].merge(&change);
-                let stamp = Stamp::after(theirs[r].marker.0, now_ms);
-                theirs[r].update(value, (stamp, Some(dot)));
+                let timestamp = Timestamp::after(theirs[r].marker.0, now_ms);
+                theirs[r].update(value, (timestamp, Some(dot)));
             }
             let latest = lww::latest(&ours[r]).unwrap();
             let value = latest.and_then(|latest| latest.value);

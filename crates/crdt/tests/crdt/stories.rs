@@ -433,7 +433,7 @@ fn a_restored_earlier_total_continues_under_a_new_actor() {
 /// R10. The clock of the first writer is two years ahead. The next write that has seen its value
 /// replaces it, with a correct time.
 #[test]
-fn the_next_write_corrects_the_stamp_of_a_clock_that_jumped() {
+fn the_next_write_corrects_the_timestamp_of_a_clock_that_jumped() {
     let mut last_counter = 0;
     let mut write = |record: &mut Record, value: Option<&[u8]>, now_ms| {
         last_counter += 1;
@@ -464,7 +464,7 @@ fn the_next_write_corrects_the_stamp_of_a_clock_that_jumped() {
     assert_eq!(lww::ahead(&right, START_MS), Ok(None));
     let latest = lww::latest(&record).unwrap().unwrap();
     assert_eq!(
-        (latest.value.as_deref(), latest.stamp.ms),
+        (latest.value.as_deref(), latest.timestamp.ms),
         (Some(&b"right"[..]), START_MS)
     );
 

@@ -406,14 +406,14 @@ impl Node {
         }
         let now_ms = self.cx.replica.wall_clock.now_ms;
         let mut changes = merge.changes.iter();
-        let stamp = changes.find_map(|change| {
+        let timestamp = changes.find_map(|change| {
             let rules = self.cx.buckets.rules_of(change.bucket);
-            rules.stamp_ahead(&change.record, now_ms)
+            rules.timestamp_ahead(&change.record, now_ms)
         })?;
         Some(Refusal::ClockOff(format!(
             "{}'s clock is {} ahead of that of {}",
             self.cx.name_of(from),
-            span_text((stamp.ms - now_ms) / 1000),
+            span_text((timestamp.ms - now_ms) / 1000),
             self.cx.name_of(self.cx.config.me)
         )))
     }

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{Context, DecodeError, Dot, DotRange, DotSet, Reader, Record, put_varint};
-use quorate_crdt::{Rules, Seen, Stamp};
+use quorate_crdt::{Rules, Seen, Timestamp};
 use quorate_protocol::Refusal;
 
 /// The first byte of an encoded session. Contexts are authenticated in the same way, but none
@@ -61,7 +61,7 @@ impl Session {
     /// The session of a client that has seen this record and nothing else.
     fn of(rules: &'static dyn Rules, record: &Record) -> Self {
         let (replaces, latest) = match rules.properties().has_siblings {
-            true => (record.context().ranges().to_vec(), Stamp::default()),
+            true => (record.context().ranges().to_vec(), Timestamp::default()),
             // If the record is malformed, the client is not shown anything from it either.
             false => (
                 Vec::new(),
@@ -149,7 +149,7 @@ impl Session {
     /// session has seen. 0 if the latest timestamp that it has seen is far ahead of `now_ms`,
     /// because then some clock was wrong.
     pub(crate) fn not_before_ms(&self, now_ms: u64) -> u64 {
-        let latest = Stamp {
+        let latest = Timestamp {
             ms: self.latest_ms,
             tick: 0,
         };

@@ -6,7 +6,7 @@
 //!
 //! At a planned stop, the node stores the sums, so that it need not read all leaves after its
 //! start. *Invariant:* stored sums are used only if no commit has followed them. They carry a
-//! random stamp, which the last commit before the stop stores, and the first commit after the start
+//! random nonce, which the last commit before the stop stores, and the first commit after the start
 //! deletes. Version 0.1 would not delete it, so only level 2 stores sums.
 
 use std::ops::ControlFlow;
@@ -250,7 +250,7 @@ impl<W> Replica<W> {
         if self.level < LARGE_NODES || self.disk_failure().is_some() || self.is_full() {
             return;
         }
-        let stamp: [u8; 16] = self.rng.random();
+        let nonce: [u8; 16] = self.rng.random();
         for id in vnodes {
             // Sums that are being computed again may be wrong.
             let state = self.vnodes.get(id).map(|vnode| &vnode.sums);
@@ -262,7 +262,7 @@ impl<W> Replica<W> {
                 continue;
             };
             let row = [
-                &stamp,
+                &nonce,
                 &sums.own_keys.to_be_bytes()[..],
                 &sums.tree.encode(),
             ]
@@ -272,25 +272,25 @@ impl<W> Replica<W> {
             self.commit_unchecked(batch, DurabilityLevel::Written);
         }
         let mut batch = Batch::new();
-        batch.put(Family::Meta, keys::SUMS_STAMP, stamp.to_vec());
+        batch.put(Family::Meta, keys::SUMS_NONCE, nonce.to_vec());
         self.commit_unchecked(batch, DurabilityLevel::Written);
     }
 
     /// Loads the sums that were stored for these vnodes, if they are valid. Call this before any
     /// other commit. Sums that cannot be read are computed from the leaves later.
     pub(crate) fn load_stored_sums(&mut self, vnodes: &[VnodeId]) {
-        let stamp = self.storage.get(Family::Meta, keys::SUMS_STAMP);
-        if self.level < LARGE_NODES || matches!(stamp, Ok(None)) {
+        let nonce = self.storage.get(Family::Meta, keys::SUMS_NONCE);
+        if self.level < LARGE_NODES || matches!(nonce, Ok(None)) {
             return;
         }
         let mut batch = Batch::new();
-        batch.delete(Family::Meta, keys::SUMS_STAMP);
+        batch.delete(Family::Meta, keys::SUMS_NONCE);
         self.commit_unchecked(batch, DurabilityLevel::Written);
-        let Ok(Some(stamp)) = stamp else { return };
+        let Ok(Some(nonce)) = nonce else { return };
         for id in vnodes {
             let row = self.storage.get(Family::Meta, &keys::sums(*id));
             let sums = row.ok().flatten().and_then(|row| {
-                let (own_keys, tree) = row.strip_prefix(&stamp[..])?.split_first_chunk()?;
+                let (own_keys, tree) = row.strip_prefix(&nonce[..])?.split_first_chunk()?;
                 Some(Sums {
                     tree: Tree::decode(tree)?,
                     own_keys: u64::from_be_bytes(*own_keys),

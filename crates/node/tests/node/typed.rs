@@ -172,7 +172,7 @@ fn the_last_of_concurrent_writes_wins() {
 }
 
 #[test]
-fn replicas_refuse_a_write_with_a_stamp_in_the_future() {
+fn replicas_refuse_a_write_with_a_timestamp_in_the_future() {
     let mut c = Cluster::typed(3, BucketKind::Lww);
     c.set_clock(0, 2 * 3_600_000);
     assert_matches!(c.call(0, put(KEY, "of tomorrow")), Answer::QuorumTimeout(_));

@@ -46,11 +46,11 @@ impl World {
         !self.clocks_jumped.is_empty() || expires_ms <= now_ms + SKEW_US / 1_000
     }
 
-    /// Checks that no replica refuses a write because of its stamp. If one did, the write's
+    /// Checks that no replica refuses a write because of its timestamp. If one did, the write's
     /// coordinator would still keep the write, which would replace later acknowledged writes. This
     /// is not checked if several clocks jumped, because their nodes may have considered each
     /// other's clocks right.
-    pub(super) fn check_stamps(&mut self, from: usize, to: usize, message: &Message) {
+    pub(super) fn check_timestamps(&mut self, from: usize, to: usize, message: &Message) {
         let refuses = matches!(
             message,
             Message::Reply(_, ReplicaReply::Refused(Refusal::ClockOff(_)))

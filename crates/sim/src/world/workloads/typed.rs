@@ -44,7 +44,7 @@ pub(super) struct TypedClients {
     think_us: u64,
     /// Whether fallbacks may take part.
     sloppy: bool,
-    /// Whether only one node's clock jumps in this seed. Then the stamps of the other nodes are
+    /// Whether only one node's clock jumps in this seed. Then the timestamps of the other nodes are
     /// correct.
     one_clock_jumps: bool,
     /// The buckets that have been created, by kind.
