@@ -22,8 +22,8 @@
 //!   the last. Elements with the same position are in the order of their dots.
 //!
 //! An epoch is the time when it began, and later than all epochs that its writer knew. Each item
-//! repeats which epochs were gone when it was written (its *floor*). So no record needs a trace of
-//! a deleted value once there is a new one.
+//! repeats which epochs were gone when it was written (its *low-water mark*). So no record needs a
+//! trace of a deleted value once there is a new one.
 
 mod cell;
 mod epoch;
@@ -291,11 +291,13 @@ fn needless(record: &Record, now_ms: u64) -> Result<DotSet, DecodeError> {
     let others = state.items.iter().map(|stored| stored.item);
     let others = others.filter(|item| item.content != RedisContent::Mark);
     let ends_together = state.ends_together();
-    let floor_of_others = others.map(|item| item.floor).max().unwrap_or(0);
+    let highest_of_others = others.map(|item| item.low_water_mark).max().unwrap_or(0);
     for stored in &state.items {
-        let floor = stored.item.floor;
+        let low_water_mark = stored.item.low_water_mark;
         let is_needed = match stored.item.content {
-            RedisContent::Mark => !is_old(began_ms(floor)) && floor > floor_of_others,
+            RedisContent::Mark => {
+                !is_old(began_ms(low_water_mark)) && low_water_mark > highest_of_others
+            }
             RedisContent::Field(timestamp, _, None) => !is_old(timestamp.ms) || !ends_together,
             _ => stored.is_visible || !ends_together,
         };

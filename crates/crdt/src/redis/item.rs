@@ -2,8 +2,8 @@
 //!
 //! Each item belongs to an *epoch* of its key, a number. The epoch is not in the payload but in the
 //! expiry of the sibling, where it names the value ([`ExpiryTime::numbered`]). So all items of an
-//! epoch share its expiry time. The payload has a format (1 byte), the type (1 byte), the *floor*,
-//! and the content.
+//! epoch share its expiry time. The payload has a format (1 byte), the type (1 byte), the
+//! *low-water mark*, and the content.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, ExpiryTime, Reader, Sibling, put_varint};
@@ -36,7 +36,7 @@ pub(super) struct Item<'a> {
     pub(super) epoch: u64,
     /// Everything in earlier epochs than this one is gone. The writer of the item knew that. 0 if
     /// it knew of nothing that is gone.
-    pub(super) floor: u64,
+    pub(super) low_water_mark: u64,
     /// When the value ended, as far as the writer of the item knew, in milliseconds since the Unix
     /// epoch. It counts if the expiry time of the epoch is not in the record any more, because the
     /// item has arrived late.
@@ -46,7 +46,7 @@ pub(super) struct Item<'a> {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RedisContent<'a> {
-    /// Nothing but the floor, for example after a delete.
+    /// Nothing but the low-water mark, for example after a delete.
     Mark,
     /// What is left of an expired item whose data was deleted.
     NoData,
@@ -194,12 +194,12 @@ impl<'a> Item<'a> {
             RedisContent::ListElement(..) => LIST_ELEMENT,
             RedisContent::Total(added) => added.amount.item_type(),
         });
-        // Most floors are 0 or the epoch itself, and take one byte.
+        // Most low-water marks are 0 or the epoch itself, and take one byte.
         put_varint(
             &mut out,
-            match self.floor {
+            match self.low_water_mark {
                 0 => 0,
-                floor => self.epoch - floor + 1,
+                low_water_mark => self.epoch - low_water_mark + 1,
             },
         );
         let lifetime = |end_ms: u64| end_ms.saturating_sub(began_ms(self.epoch)) + 1;
@@ -243,7 +243,7 @@ impl<'a> Item<'a> {
             format => return Err(DecodeError::Format(format)),
         }
         let what = reader.byte()?;
-        let floor = match reader.varint()? {
+        let low_water_mark = match reader.varint()? {
             0 => 0,
             above => (epoch + 1).checked_sub(above).ok_or(MALFORMED)?,
         };
@@ -296,7 +296,7 @@ impl<'a> Item<'a> {
         match reader.is_empty() {
             true => Ok(Item {
                 epoch,
-                floor,
+                low_water_mark,
                 end_ms,
                 content,
             }),
@@ -364,10 +364,10 @@ mod tests {
                 ..total
             }),
         ] {
-            for (floor, end_ms) in [(0, None), (1, Some(0)), (100, Some(1 << 40))] {
+            for (low_water_mark, end_ms) in [(0, None), (1, Some(0)), (100, Some(1 << 40))] {
                 let item = Item {
                     epoch: 100,
-                    floor,
+                    low_water_mark,
                     end_ms,
                     content,
                 };

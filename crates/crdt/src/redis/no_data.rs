@@ -1,10 +1,10 @@
 //! Expired values whose data was deleted, although not all replicas could confirm their expiry
 //! time.
 //!
-//! Each item of such a value keeps its dot, its floor, and the expiry time that was confirmed.
-//! Clients see nothing of an epoch that has such an item, and their writes begin a new epoch. A
-//! replica that was unreachable may know a later expiry time. It also has the data then, and a
-//! merge with its record restores the value.
+//! Each item of such a value keeps its dot, its low-water mark, and the expiry time that was
+//! confirmed. Clients see nothing of an epoch that has such an item, and their writes begin a new
+//! epoch. A replica that was unreachable may know a later expiry time. It also has the data then,
+//! and a merge with its record restores the value.
 
 use quorate_causal::{DotSet, Record};
 

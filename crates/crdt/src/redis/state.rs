@@ -29,7 +29,7 @@ pub(super) struct State<'a> {
     /// Expiry times, with their epochs, and when these end.
     expiries: Vec<(u64, &'a Sibling, Option<u64>)>,
     /// Everything in earlier epochs is gone.
-    pub(super) floor: u64,
+    pub(super) low_water_mark: u64,
     /// This epoch had ended when the latest one began. All earlier ones without an expiry time have
     /// ended, too: a node may have added to one of them before it heard of its expiry time.
     last_ended: u64,
@@ -76,7 +76,7 @@ impl<'a> State<'a> {
         let mut state = State {
             items: Vec::with_capacity(record.live().len()),
             expiries: Vec::new(),
-            floor: 0,
+            low_water_mark: 0,
             last_ended: 0,
             latest: 0,
             cells: BTreeMap::new(),
@@ -95,7 +95,7 @@ impl<'a> State<'a> {
                 true => end_ms,
                 false => item.end_ms,
             };
-            state.floor = state.floor.max(item.floor);
+            state.low_water_mark = state.low_water_mark.max(item.low_water_mark);
             state.items.push(StoredItem {
                 sibling,
                 item,
@@ -154,7 +154,7 @@ impl<'a> State<'a> {
         for stored in &mut self.items {
             let epoch = stored.item.epoch;
             let mut expiries = self.expiries.iter();
-            stored.is_hidden = epoch < self.floor
+            stored.is_hidden = epoch < self.low_water_mark
                 || (epoch < self.last_ended && !expiries.any(|(of, ..)| *of == epoch));
         }
     }
@@ -226,7 +226,7 @@ impl<'a> State<'a> {
         let items = self.items.iter().filter(|stored| stored.is_hidden);
         let items = items.map(|stored| stored.sibling.range);
         let expiries = self.expiries.iter();
-        let expiries = expiries.filter(|(epoch, ..)| *epoch < self.floor);
+        let expiries = expiries.filter(|(epoch, ..)| *epoch < self.low_water_mark);
         let expiries = expiries.map(|(_, sibling, _)| sibling.range);
         dots_in(items.chain(expiries))
     }

@@ -21,9 +21,9 @@ pub(super) struct Writer<'a, 'n> {
     draft: &'a Draft,
     inputs: WriteInputs<'a>,
     next_dot: NextDot<'n>,
-    /// The epoch of new items, and their floor.
+    /// The epoch of new items, and their low-water mark.
     epoch: u64,
-    floor: u64,
+    low_water_mark: u64,
     /// Whether the epoch is new.
     is_new: bool,
     timestamp: Timestamp,
@@ -49,11 +49,11 @@ impl<'a, 'n> Writer<'a, 'n> {
             false => state.latest,
         };
         let next = epoch::after(latest, now_ms, inputs.random);
-        let (epoch, floor) = match state.epoch_of_changes() {
+        let (epoch, low_water_mark) = match state.epoch_of_changes() {
             _ if is_renewed => (next, next),
-            Some(present) if !draft.changes().has_begun => (present, state.floor),
+            Some(present) if !draft.changes().has_begun => (present, state.low_water_mark),
             // There is no value, or its last part was removed.
-            _ => (next, state.floor),
+            _ => (next, state.low_water_mark),
         };
         Writer {
             state,
@@ -61,7 +61,7 @@ impl<'a, 'n> Writer<'a, 'n> {
             inputs,
             next_dot,
             epoch,
-            floor,
+            low_water_mark,
             is_new: epoch == next,
             timestamp: Timestamp::after(state.timestamp().max(start_of(epoch)), now_ms),
             live: Vec::new(),
@@ -100,7 +100,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         }
         self.removed.join(&self.state.hidden());
         self.removed.join(&self.state.ended(self.inputs.now_ms));
-        // The new items have the floor of the marks.
+        // The new items have the low-water mark of the delete markers.
         let marks = self.state.marks();
         marks.for_each(|mark| _ = self.removed.insert_range(mark.range));
         self.forget_removed_fields();
@@ -148,7 +148,7 @@ impl<'a, 'n> Writer<'a, 'n> {
     fn put_at(&mut self, range: DotRange, content: RedisContent<'_>) {
         let item = Item {
             epoch: self.epoch,
-            floor: self.floor,
+            low_water_mark: self.low_water_mark,
             end_ms: self.draft.expires_ms(),
             content,
         };
@@ -232,10 +232,11 @@ impl<'a, 'n> Writer<'a, 'n> {
         let added = elements.filter(|(_, is_added)| **is_added);
         added.for_each(|(element, _)| self.put(RedisContent::Element(element)));
         let mut kept = self.state.current();
-        let has_floor = kept.any(|stored| {
-            stored.item.floor >= self.floor && !self.removed.contains(stored.sibling.range.dot)
+        let has_low_water_mark = kept.any(|stored| {
+            stored.item.low_water_mark >= self.low_water_mark
+                && !self.removed.contains(stored.sibling.range.dot)
         });
-        if self.floor > 0 && self.live.is_empty() && !has_floor {
+        if self.low_water_mark > 0 && self.live.is_empty() && !has_low_water_mark {
             self.put(RedisContent::Mark);
         }
     }
