@@ -80,7 +80,7 @@ fn gateway() {
         "backend listener min_rate shares tls",
         "access limits",
         "connections quotas",
-        "news",
+        "notify",
     ];
     assert_layers("gateway", &["shared"], shared);
     let http = &[

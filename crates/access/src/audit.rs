@@ -46,7 +46,7 @@ fn changes(request: &Request) -> Vec<AuditedChange<'_>> {
         Request::SetThrottle(_) => "set the bootstrap throttle",
         Request::Get(_)
         | Request::List(_)
-        | Request::News(_)
+        | Request::Notify(_)
         | Request::Describe
         | Request::Buckets
         | Request::Status

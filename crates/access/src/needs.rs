@@ -1,6 +1,6 @@
 //! What each request needs.
 
-use quorate_protocol::{BucketAction, CLUSTER_BUCKET, NewsAction, RESERVED_PREFIX, Request};
+use quorate_protocol::{BucketAction, CLUSTER_BUCKET, NotifyAction, RESERVED_PREFIX, Request};
 
 use crate::ACCESS_KEY;
 use crate::role::Role;
@@ -40,8 +40,10 @@ pub(crate) fn needs(request: &Request) -> Vec<Need<'_>> {
         Request::Get(get) if get.options.turn.is_some() => &[Role::Write],
         Request::Get(_) | Request::List(_) => &[Role::Read],
         Request::Write(_) => &[Role::Write],
-        Request::News(news) if matches!(news.action, NewsAction::Append(..)) => &[Role::Write],
-        Request::News(_) => &[Role::Read],
+        Request::Notify(notify) if matches!(notify.action, NotifyAction::Append(..)) => {
+            &[Role::Write]
+        }
+        Request::Notify(_) => &[Role::Read],
         Request::Bucket(bucket) if bucket.action == BucketAction::Show => {
             &[Role::Read, Role::Write, Role::Buckets]
         }

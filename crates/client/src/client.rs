@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_crdt::Grouping;
-use quorate_news::Watches;
+use quorate_notify::Watches;
 use quorate_protocol::{
     Answer, BucketDescription, Header, Refusal, Request, TIMEOUT_DEFAULT, Trace,
 };

@@ -3,7 +3,7 @@
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use quorate_news::{Cluster, Event, Target, WatchError, Watches};
+use quorate_notify::{Cluster, Event, Target, WatchError, Watches};
 use quorate_protocol::KeyContent;
 
 use crate::bucket::Bucket;
@@ -24,7 +24,7 @@ pub enum WatchEvent {
 
 /// Follows a key or a prefix. See [`Bucket::watch`]. Dropping it ends the watch.
 #[derive(Debug)]
-pub struct Watch(quorate_news::Watch);
+pub struct Watch(quorate_notify::Watch);
 
 impl Watch {
     /// Waits for the next event. Failures of nodes and links only delay it. No event is lost if the
@@ -46,7 +46,7 @@ impl Watch {
 /// The keys of a prefix in memory. See [`Bucket::mirror`]. It is cheap to clone, and follows the
 /// cluster until the last clone is dropped.
 #[derive(Clone, Debug)]
-pub struct Mirror(Arc<quorate_news::Watch>);
+pub struct Mirror(Arc<quorate_notify::Watch>);
 
 impl Mirror {
     /// What a key holds. The key includes the prefix. `None` if it has no value, or has another

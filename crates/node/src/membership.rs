@@ -62,7 +62,7 @@ pub(crate) struct Membership {
     awaiting_cleanup: Option<LiveLayouts>,
     /// Whether `awaiting_disk` contains something that only this node knows: its own progress, or a
     /// throttle that it has set. The node must tell the others.
-    has_own_news: bool,
+    has_own_update: bool,
     /// The nodes that are fenced for the latest layout, as far as this node knows.
     fenced: BTreeSet<NodeId>,
     /// The requests for bucket tables without a reply, and the node that each was sent to.
@@ -106,8 +106,8 @@ impl Membership {
     }
 
     /// Whether the other nodes must be told of the layouts that this node uses from now on.
-    pub(crate) fn take_own_news(&mut self) -> bool {
-        std::mem::take(&mut self.has_own_news)
+    pub(crate) fn take_own_update(&mut self) -> bool {
+        std::mem::take(&mut self.has_own_update)
     }
 
     /// Forgets the promise of the vote, because the next layout is chosen.
@@ -134,7 +134,7 @@ impl Membership {
         bytes_per_second: Option<u64>,
     ) -> BootstrapThrottle {
         let throttled = self.latest_layouts(cx).with_throttle(bytes_per_second);
-        self.has_own_news = true;
+        self.has_own_update = true;
         self.merge_layouts(cx, &throttled);
         throttled.throttle
     }
@@ -218,7 +218,7 @@ impl Membership {
         let layouts = &cx.layouts;
         if let Some(layouts) = layouts.with_own_progress(me, has_just_bootstrapped, has_handed_over)
         {
-            self.has_own_news = true;
+            self.has_own_update = true;
             self.merge_layouts(cx, &layouts);
         }
     }

@@ -11,7 +11,7 @@ use crate::codec;
 use crate::regions::Named;
 use crate::{
     BootstrapThrottle, BucketDescription, BucketEntry, ClusterStatus, Explanation, KeyContent,
-    KnownLayouts, Listing, News, QuorumTimeout, RegionReplicas, Repaired, Value,
+    KnownLayouts, Listing, Notifications, QuorumTimeout, RegionReplicas, Repaired, Value,
 };
 
 /// One live value in an answer.
@@ -98,9 +98,10 @@ pub enum Answer {
     /// The answer to a request within a session. It contains any other answer except a refusal, a
     /// [`QuorumTimeout`] or an explained answer.
     InSession(#[cfg_attr(test, proptest(strategy = "in_session()"))] Box<InSession>),
-    /// The news of a node.
-    News(News),
-    /// The item is in the news of the node. So many ports listen to the messages of its bucket.
+    /// The notifications of a node.
+    #[serde(rename = "News")]
+    Notifications(Notifications),
+    /// The item is in the backlog of the node. So many ports listen to the messages of its bucket.
     Appended(u32),
 }
 
@@ -268,7 +269,7 @@ impl Answer {
             Answer::Throttle(_) => "Throttle",
             Answer::Explained(_) => "Explained",
             Answer::InSession(_) => "InSession",
-            Answer::News(_) => "News",
+            Answer::Notifications(_) => "Notifications",
             Answer::Appended(_) => "Appended",
             Answer::Refused(_) => "Refused",
             Answer::QuorumTimeout(_) => "QuorumTimeout",

@@ -19,8 +19,8 @@ mod lifetime;
 mod listing;
 mod maintenance;
 mod message;
-mod news;
 mod node_set;
+mod notify;
 #[cfg(feature = "openapi")]
 mod openapi;
 mod overview;
@@ -75,10 +75,11 @@ pub use message::{
     BucketsRequest, DecodeError, Header, KeyChange, LeadId, Merge, Message, PROTOCOL_VERSION, Read,
     ReplicaReply, ReplicaRequest, Route, decode_value, encode_value,
 };
-pub use news::{
-    News, NewsAction, NewsItem, NewsRequest, PULL_BUCKETS_MAX, Position, Pull, Subscriptions, Topic,
-};
 pub use node_set::{NodeSet, node_set};
+pub use notify::{
+    LongPoll, Notification, Notifications, NotifyAction, NotifyRequest, POLL_BUCKETS_MAX, Position,
+    Subscriptions, Topic,
+};
 #[cfg(feature = "openapi")]
 pub use openapi::OptionalQuorum;
 pub use overview::{NodeOverview, NodeState, Overview, ReportedStatus};

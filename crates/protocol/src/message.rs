@@ -356,7 +356,7 @@ messages! {
     10 (id, header, apply) => Message::Request(id, header, Request::Apply(apply));
     11 (id, header) => Message::Request(id, header, Request::Layouts);
     12 (id, header, throttle) => Message::Request(id, header, Request::SetThrottle(throttle));
-    32 (id, header, news) => Message::Request(id, header, Request::News(news));
+    32 (id, header, notify) => Message::Request(id, header, Request::Notify(notify));
 
     // 13 and 14 are messages about certificates: see `kind`.
     15 (id, answer) => Message::Answer(id, answer);

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
-use crate::{ApplyLayout, BucketAction, BucketRequest, List, NewsRequest, Repair, Write};
+use crate::{ApplyLayout, BucketAction, BucketRequest, List, NotifyRequest, Repair, Write};
 
 /// The longest bucket name, in bytes.
 pub const BUCKET_BYTES_MAX: usize = 128;
@@ -270,8 +270,8 @@ pub enum Request {
     /// Set the bootstrap throttle, in bytes per second, as in
     /// [`BootstrapThrottle`](crate::BootstrapThrottle).
     SetThrottle(Option<u64>),
-    /// Pull the news of one node, or add to it. The driver answers this, and not the core.
-    News(NewsRequest),
+    /// Poll the notifications of one node, or add to it. The driver answers this, and not the core.
+    Notify(NotifyRequest),
 }
 
 /// Reads a key.
@@ -327,7 +327,7 @@ impl Request {
             | Request::Bucket(BucketRequest { bucket, .. }) => {
                 (std::slice::from_ref(bucket), &[][..])
             }
-            Request::News(news) => (news.buckets(), &[][..]),
+            Request::Notify(notify) => (notify.buckets(), &[][..]),
             _ => (&[][..], &[][..]),
         };
         let buckets = named.iter().chain(keys.iter().map(|key| &key.bucket));
@@ -349,7 +349,7 @@ impl Request {
             Request::Layouts => "layouts",
             Request::SetThrottle(_) => "set_throttle",
             Request::Apply(_) => "apply",
-            Request::News(_) => "news",
+            Request::Notify(_) => "notify",
         }
     }
 
@@ -358,7 +358,7 @@ impl Request {
     pub fn is_write(&self) -> bool {
         match self {
             Request::Write(_) | Request::Apply(_) => true,
-            Request::News(news) => news.publishes(),
+            Request::Notify(notify) => notify.publishes(),
             Request::Bucket(request) => !matches!(request.action, BucketAction::Show),
             Request::Get(_)
             | Request::Describe

@@ -10,8 +10,8 @@ mod disaster;
 mod disks;
 pub(crate) mod growth;
 mod mutants;
-mod news;
 mod nodes;
+mod notify;
 mod regions;
 mod requests;
 mod restarts;
@@ -26,11 +26,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_causal::{ContextKey, Dot, DotSet, Expiry, Record};
-use quorate_news::Rings;
 use quorate_node::{
     BucketDefaults, Caller, Config, Event, HostStats, Input, LEVELS, Levels, Limits, Node, Output,
     Overwrite, RequestLogConfig, Time, newest_level,
 };
+use quorate_notify::Backlogs;
 use quorate_protocol::{
     Answer, ApplyLayout, BucketId, DotStatus, Get, Header, InSession, KeyAnswer, KeyContent, List,
     MaintenanceReply, MaintenanceRequest, Message, Options, Quorum, Refusal, Repair, ReplicaReply,
@@ -165,8 +165,8 @@ enum Happening {
 struct Slot {
     /// The running process, if there is one.
     node: Option<Node>,
-    /// The news of this process. Answers go to caller ids.
-    rings: Rings<u64>,
+    /// The notifications of this process. Answers go to caller ids.
+    backlogs: Backlogs<u64>,
     disk: MemoryDisk,
     /// The levels that its version of Quorate knows.
     levels: Levels,
@@ -432,7 +432,7 @@ impl World {
             let offset_ms = world.rng.random_range(-most..=most);
             world.slots.push(Slot {
                 node: None,
-                rings: news::new_rings(i, 0),
+                backlogs: notify::new_backlogs(i, 0),
                 disk: MemoryDisk::new(),
                 levels: World::first_levels(profile),
                 epoch: 0,

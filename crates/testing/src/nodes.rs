@@ -6,10 +6,10 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant, SystemTime};
 
 use quorate_causal::ContextKey;
-use quorate_news::{NEWS_BYTES_DEFAULT, Rings};
 use quorate_node::{
     BucketDefaults, Caller, Config, HostStats, Input, LEVELS, Limits, Node, Output, Time,
 };
+use quorate_notify::{BACKLOG_BYTES_DEFAULT, Backlogs};
 use quorate_protocol::{Answer, Header, Request};
 use quorate_ring::{Layout, NodeId};
 use quorate_storage::CommitEvent;
@@ -36,28 +36,31 @@ struct Slot {
     disk: MemoryDisk,
     /// `None` while the node is stopped.
     node: Option<Node>,
-    rings: Rings<Caller>,
+    backlogs: Backlogs<Caller>,
 }
 
 impl Slot {
-    /// Passes the changed keys among the outputs to the rings, and adds the answers of the rings.
-    fn exchange_news(&mut self, now: Duration, outputs: &mut Vec<Output>) {
+    /// Passes the changed keys among the outputs to the backlogs, and adds the answers of the
+    /// backlogs.
+    fn exchange_notifications(&mut self, now: Duration, outputs: &mut Vec<Output>) {
         let Some(node) = &mut self.node else {
             return;
         };
         for output in &*outputs {
             if let Output::Changed(bucket, key) = output {
-                self.rings.changed(now, bucket, key.clone());
+                self.backlogs.changed(now, bucket, key.clone());
             }
         }
         let version = node.described_layout().version();
-        let answers = self.rings.answers(now, version, |b| node.generation_of(b));
+        let answers = self
+            .backlogs
+            .answers(now, version, |b| node.generation_of(b));
         outputs.extend(
             answers
                 .into_iter()
                 .map(|(caller, answer)| Output::Answer(caller, answer)),
         );
-        if let Some(buckets) = self.rings.take_listened() {
+        if let Some(buckets) = self.backlogs.take_listened() {
             node.listen_to(buckets);
         }
     }
@@ -82,13 +85,13 @@ impl Nodes {
     pub(crate) fn new(layout: &Layout) -> Self {
         let slot = |id: NodeId| {
             let disk = MemoryDisk::new();
-            let rings = Rings::new(0, 0);
+            let backlogs = Backlogs::new(0, 0);
             (
                 id,
                 Slot {
                     disk,
                     node: None,
-                    rings,
+                    backlogs,
                 },
             )
         };
@@ -231,7 +234,7 @@ impl Nodes {
             seed,
         );
         slot.node = Some(node.expect("the layout and the disk are valid"));
-        slot.rings = Rings::new(rand::random(), NEWS_BYTES_DEFAULT);
+        slot.backlogs = Backlogs::new(rand::random(), BACKLOG_BYTES_DEFAULT);
         self.send_host_stats(id);
         if !self.isolated.contains(&id) {
             self.connect(id);
@@ -322,12 +325,12 @@ impl Nodes {
                 };
                 let uptime = self.origin.elapsed();
                 match input {
-                    Input::Request(caller, _, Request::News(news)) => {
-                        slot.rings.ask(uptime, caller, news.action);
+                    Input::Request(caller, _, Request::Notify(notify)) => {
+                        slot.backlogs.ask(uptime, caller, notify.action);
                     }
                     input => node.handle(now, input, &mut outputs),
                 }
-                slot.exchange_news(uptime, &mut outputs);
+                slot.exchange_notifications(uptime, &mut outputs);
                 for output in outputs.drain(..) {
                     match output {
                         Output::Send(to, message) if self.are_connected(id, to) => {

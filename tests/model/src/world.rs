@@ -333,8 +333,8 @@ impl World {
     /// removed value without having the value that replaces it, and a read here would show neither.
     fn remove(&mut self, at: usize, by: usize, dots: Dots, rules: Rules) -> bool {
         let replica = &self.replicas[at];
-        let are_news = dots & (replica.record.live | !replica.ignores(rules)) != 0;
-        if !are_news || rules.has(Defect::RemovalComesAlone) {
+        let are_new = dots & (replica.record.live | !replica.ignores(rules)) != 0;
+        if !are_new || rules.has(Defect::RemovalComesAlone) {
             // This merge makes a running missing-value check void, even if it changes nothing.
             self.merge(
                 at,

@@ -7,7 +7,9 @@ use std::thread;
 use std::time::Duration;
 
 use quorate_client::{Client, ClientConfig, Entry, Found, Mirror, Watch, WatchEvent};
-use quorate_protocol::{Answer, Header, NewsAction, NewsRequest, Position, Pull, Request, Topic};
+use quorate_protocol::{
+    Answer, Header, LongPoll, NotifyAction, NotifyRequest, Position, Request, Topic,
+};
 use quorate_tests::{Cluster, START_MAX, http, wait_until};
 use serde_json::{Value as Json, json};
 use tokio::runtime::Runtime;
@@ -193,15 +195,15 @@ pub(crate) fn mirror(runtime: &Runtime, client: &Client, bucket: &str, prefix: &
 }
 
 /// Asks a node for the changes of these buckets, as a port does.
-pub(crate) async fn pull(
+pub(crate) async fn poll(
     client: &Client,
     node: usize,
     buckets: &[&str],
     position: Option<Position>,
 ) -> Answer {
-    let request = NewsRequest {
+    let request = NotifyRequest {
         node: client.layout().nodes()[node - 1].id,
-        action: NewsAction::Pull(Pull {
+        action: NotifyAction::LongPoll(LongPoll {
             listener: 1,
             topic: Topic::Changes,
             buckets: buckets.iter().map(ToString::to_string).collect(),
@@ -209,6 +211,6 @@ pub(crate) async fn pull(
             age_ms: 0,
         }),
     };
-    let answer = client.forward(Header::default(), Request::News(request));
+    let answer = client.forward(Header::default(), Request::Notify(request));
     tokio::time::timeout(SOON, answer).await.expect("in time")
 }

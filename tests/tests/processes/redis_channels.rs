@@ -113,7 +113,7 @@ fn a_subscription_stops_reading_if_its_client_leaves_or_loses_its_token() {
             "leaves" => drop(client),
             _ => drop(cluster.ok(&["access", "revoke", name])),
         }
-        for gauge in ["quorate_redis_connections", "quorate_news_pulls"] {
+        for gauge in ["quorate_redis_connections", "quorate_notify_long_polls"] {
             assert!(
                 wait_until(BOUND, || cluster.metric(1, gauge) == Some(0)),
                 "{name}: {gauge}"

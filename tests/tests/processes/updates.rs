@@ -18,7 +18,7 @@ use quorate_tests::judgement::{BOUND, SaveOnPanic, StopOnDrop, at_rest, judge};
 use quorate_tests::{Cluster, quorate, run, wait_until};
 use serde_json::json;
 
-use crate::followers::{Follower, connect, pull, read_strictly};
+use crate::followers::{Follower, connect, poll, read_strictly};
 
 const NODES: u16 = 3;
 const CLIENTS: usize = 4;
@@ -54,8 +54,9 @@ fn server(cluster: &Cluster, number: u16, version: Version) -> Command {
         }
         (Version::New, _) => new,
         (Version::Old, None) => {
-            // Version 0.1 has no news.
-            new.env(AS_OLD.0, AS_OLD.1).env("QUORATE_NEWS_BYTES", "0");
+            // Version 0.1 has no notifications.
+            new.env(AS_OLD.0, AS_OLD.1)
+                .env("QUORATE_NOTIFY_BACKLOG_BYTES", "0");
             new
         }
     }
@@ -112,7 +113,7 @@ fn a_cluster_is_updated_node_by_node_and_back() {
     // Old nodes refuse to be listened to. A watch begins anyway, and lasts through the update.
     let (runtime, watcher) = connect(cluster.client_config());
     for node in 1..=usize::from(NODES) {
-        let answer = runtime.block_on(pull(&watcher, node, &[BUCKET], None));
+        let answer = runtime.block_on(poll(&watcher, node, &[BUCKET], None));
         assert!(
             matches!(answer, Answer::Refused(Refusal::Impossible(_))),
             "{answer:?}"

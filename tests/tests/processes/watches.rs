@@ -10,7 +10,7 @@ use quorate_tests::{Cluster, Process, RedisClient, wait_until};
 use serde_json::{Value as Json, json};
 
 use crate::common::{start_gateway, start_redis};
-use crate::followers::{Follower, SOON, connect, mirror, mirrored, prefix_url, pull};
+use crate::followers::{Follower, SOON, connect, mirror, mirrored, poll, prefix_url};
 
 /// The status and the detail of a problem document.
 fn problem(text: &str) -> (u64, String) {
@@ -142,7 +142,7 @@ fn a_stream_needs_a_token_that_may_read_its_bucket() {
 }
 
 #[test]
-fn a_client_gets_news_only_of_buckets_that_it_may_read() {
+fn a_client_gets_notifications_only_of_buckets_that_it_may_read() {
     let cluster = Cluster::start(1);
     let dir = cluster.dir().join("reader");
     let issue = ["certificates", "issue", "reader", dir.to_str().unwrap()];
@@ -151,7 +151,7 @@ fn a_client_gets_news_only_of_buckets_that_it_may_read() {
     let list = ["list", "carts", "--config", config.to_str().unwrap()];
     assert!(wait_until(SOON, || cluster.cli(&list).code == Some(0)));
     let (runtime, reader) = connect(&config);
-    let refused = runtime.block_on(pull(&reader, 1, &["users"], None));
+    let refused = runtime.block_on(poll(&reader, 1, &["users"], None));
     assert!(
         matches!(refused, Answer::Refused(Refusal::NotAllowed(_))),
         "{refused:?}"
@@ -171,8 +171,10 @@ fn a_client_gets_news_only_of_buckets_that_it_may_read() {
         for (bucket, _) in &followers {
             cluster.ok(&["put", bucket, "ada", "milk"]);
         }
-        match runtime.block_on(pull(&reader, 1, &["users", "carts"], position)) {
-            Answer::News(news) => (position, items) = (Some(news.position), news.items),
+        match runtime.block_on(poll(&reader, 1, &["users", "carts"], position)) {
+            Answer::Notifications(notifications) => {
+                (position, items) = (Some(notifications.position), notifications.items)
+            }
             other => panic!("{other:?}"),
         }
         !items.is_empty()

@@ -16,8 +16,8 @@ impl Client {
     ///
     /// The timeout, the trace and the session in `header` are those of the other client.
     pub async fn forward(&self, header: Header, request: Request) -> Answer {
-        if let Request::News(news) = &request {
-            return self.ask_node(news.node, request).await;
+        if let Request::Notify(notify) = &request {
+            return self.ask_node(notify.node, request).await;
         }
         let timeout = Duration::from_millis(header.timeout_ms.into());
         let timeout = (!timeout.is_zero()).then_some(timeout);

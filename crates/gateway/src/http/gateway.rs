@@ -8,7 +8,7 @@ use axum::http::header::{CONTENT_ENCODING, EXPECT};
 use axum::http::request::Parts;
 use axum::response::Response;
 use bytes::Bytes;
-use quorate_news::{Target, Watch, Watches};
+use quorate_notify::{Target, Watch, Watches};
 use quorate_protocol::{Answer, Explanation, Header, KeyAnswer, KeyContent, Request};
 
 use super::problem::{Problem, ProblemKind};
@@ -19,7 +19,7 @@ use super::response::{degraded, explain};
 use crate::shared::access::{RestrictedBackend, Sender};
 use crate::shared::backend::Backend;
 use crate::shared::limits::Limits;
-use crate::shared::news::{Account, Accounts, cluster_of};
+use crate::shared::notify::{Account, Accounts, cluster_of};
 use crate::shared::quotas::Quotas;
 use crate::shared::shares::{Client, Share, Shares};
 

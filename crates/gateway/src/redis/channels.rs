@@ -1,7 +1,7 @@
 //! The feed of a port, `PUBLISH` and `PUBSUB`.
 //!
-//! While a port has subscribers, it pulls the messages of all databases from all nodes. One task
-//! passes them to the backlogs of the tenants. It also answers the questions of `PUBSUB`, which
+//! While a port has subscribers, it polls the messages of all databases from all nodes. One task
+//! passes them to the queues of the tenants. It also answers the questions of `PUBSUB`, which
 //! travel like messages.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_news::{Cluster, Feed, Report, Throttle, Watches};
-use quorate_protocol::{Answer, NewsAction, NewsItem, Refusal, Subscriptions, Topic};
+use quorate_notify::{Cluster, Feed, Report, Throttle, Watches};
+use quorate_protocol::{Answer, Notification, NotifyAction, Refusal, Subscriptions, Topic};
 use quorate_redis::{Arguments, Budget, DATABASES, Error, Reply};
 use quorate_ring::NodeId;
 use tokio::sync::{Semaphore, mpsc};
@@ -26,7 +26,7 @@ use super::keyspace::database_in;
 use super::store::{Caller, random};
 use super::tenants::{Counts, Tenants};
 use crate::shared::limits::Limits;
-use crate::shared::news::Accounts;
+use crate::shared::notify::Accounts;
 
 /// The longest name of a channel, in bytes. The channel of the longest key fits.
 const NAME_BYTES_MAX: usize = 2 << 10;
@@ -52,7 +52,7 @@ pub(super) struct Channels {
     cluster: Arc<Cluster>,
     pub(super) watches: Arc<Watches>,
     pub(super) accounts: Accounts,
-    /// Lock order: this lock comes before that of a queue.
+    /// Lock order: this lock comes before that of a subscriber's queue.
     table: Mutex<Table>,
     askers: Semaphore,
     /// Limits the time for answering questions.
@@ -136,7 +136,7 @@ async fn answer(port: Arc<Port>, node: NodeId, database: u16, id: u64, about: Su
         .count(database, &about, &mut budget);
     channels.answering.charge(budget.steps_spent());
     let counts = counts.unwrap_or_else(|_| vec![TOO_MANY]);
-    let append = NewsAction::Append(bucket_of(database), NewsItem::Counts { id, counts });
+    let append = NotifyAction::Append(bucket_of(database), Notification::Counts { id, counts });
     channels.cluster.ask_node(node, append).await;
 }
 
@@ -157,18 +157,18 @@ async fn pass_on(port: Weak<Port>, mut reports: mpsc::Receiver<Report>) {
                     while answers.try_join_next().is_some() {}
                     let mut steps = item.bytes();
                     match item {
-                        NewsItem::Message { channel, payload } => {
+                        Notification::Message { channel, payload } => {
                             steps += channels.table().tenants.enqueue(database, channel, payload);
                         }
-                        NewsItem::Question { id, about } if answers.len() < ANSWERS_MAX => {
+                        Notification::Question { id, about } if answers.len() < ANSWERS_MAX => {
                             answers.spawn(answer(Arc::clone(&port), node, database, id, about));
                         }
-                        NewsItem::Counts { id, counts } => {
+                        Notification::Counts { id, counts } => {
                             // The asker may have stopped waiting.
                             let table = channels.table();
                             let _ = table.questions.get(&id).map(|asker| asker.send(counts));
                         }
-                        NewsItem::Question { .. } | NewsItem::Changed(_) => {}
+                        Notification::Question { .. } | Notification::Changed(_) => {}
                     }
                     pace.spend(steps).await;
                 }
@@ -224,7 +224,10 @@ impl Caller {
         }
         pace.spend(payload.len()).await;
         let payload = Bytes::copy_from_slice(payload);
-        let (bucket, message) = (bucket_of(database), NewsItem::Message { channel, payload });
+        let (bucket, message) = (
+            bucket_of(database),
+            Notification::Message { channel, payload },
+        );
         match channels.cluster.publish(node, &bucket, &message).await {
             Ok(()) => Ok(Reply::count(receivers)),
             Err(Answer::Refused(why)) if why == Refusal::NO_NODE => Err(no_node()),
@@ -305,7 +308,7 @@ impl Caller {
             channels.table().questions.retain(|_, to| !to.is_closed());
             channels.table().questions.insert(id, sender);
             let question =
-                NewsAction::Append(bucket_of(database), NewsItem::Question { id, about });
+                NotifyAction::Append(bucket_of(database), Notification::Question { id, about });
             let ports = match channels.cluster.ask_node(node, question).await {
                 Answer::Appended(ports) => ports,
                 // The certificate of a gateway may allow only some databases.

@@ -23,7 +23,7 @@ use super::subscriber::Subscriber;
 use super::transaction::{Transaction, needs_earlier_commands, script_keys};
 use super::watch::Watch;
 use super::{Outcome, Port, info_text};
-use crate::shared::news::TOKEN_CHECK_INTERVAL;
+use crate::shared::notify::TOKEN_CHECK_INTERVAL;
 use crate::shared::shares::Client;
 
 /// The first words of the lines of an HTTP request.
@@ -126,14 +126,15 @@ impl Connection {
             let is_idle = inbox.is_empty();
             let has_token = self.session.caller.credential.is_some();
             let needs_token = self.session.needs_token();
-            let news = self.session.subscriber().map(|own| own.has_news.notified());
-            let news = OptionFuture::from(news.map(|news| timeout(TOKEN_CHECK_INTERVAL, news)));
+            let wakeup = self.session.subscriber().map(|own| own.wakeup.notified());
+            let wakeup =
+                OptionFuture::from(wakeup.map(|wakeup| timeout(TOKEN_CHECK_INTERVAL, wakeup)));
             self.is_over = self.is_over
                 || tokio::select! {
                     biased;
                     more = inbox.wait() => !more?,
                     _ = closing.wait_for(|closes| *closes), if is_idle => true,
-                    Some(_) = news => false,
+                    Some(_) = wakeup => false,
                     () = tokio::time::sleep(port.limits.idle_max), if needs_token || has_token => {
                         needs_token || self.session.check_token().is_err()
                     }

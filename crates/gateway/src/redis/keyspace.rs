@@ -1,6 +1,6 @@
 //! The names of keyspace channels, such as `__keyspace@0__:cart`, and patterns for them.
 
-use quorate_news::Target;
+use quorate_notify::Target;
 use quorate_redis::{Budget, DATABASES, Error, Pattern};
 
 use super::store::name_of;

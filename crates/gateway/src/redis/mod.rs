@@ -70,7 +70,7 @@ use crate::shared::connections::{DRAIN_TIME_MAX, HANDSHAKE_MAX, OpenConnection, 
 use crate::shared::limits::Limits;
 use crate::shared::listener::Listener;
 use crate::shared::min_rate::MinRateStream;
-use crate::shared::news::cluster_of;
+use crate::shared::notify::cluster_of;
 use crate::shared::quotas::Quotas;
 use crate::shared::shares::{Client, Shares};
 use crate::shared::tls::Tls;

@@ -16,7 +16,7 @@ use super::Port;
 use super::budget::Memory;
 use super::databases::bucket_of;
 use super::store::Caller;
-use crate::shared::news::Account;
+use crate::shared::notify::Account;
 use crate::shared::shares::{Client, Share};
 
 /// A subscriber is too slow if so many bytes wait behind the ones that are being sent.
@@ -40,7 +40,7 @@ pub(super) struct Subscriber {
     queue: Mutex<Queue>,
     pub(super) memory: Memory,
     /// Wakes the connection after a push, and when it must close.
-    pub(super) has_news: Notify,
+    pub(super) wakeup: Notify,
     pub(super) must_close: Notify,
 }
 
@@ -76,7 +76,7 @@ impl Subscriber {
             queue: Mutex::default(),
             memory: Memory::new(account.share(), OWN_BYTES),
             account,
-            has_news: Notify::new(),
+            wakeup: Notify::new(),
             must_close: Notify::new(),
         }
     }
@@ -117,7 +117,7 @@ impl Subscriber {
         }
         queue.taken_bytes += bytes;
         queue.pushes.push(push);
-        self.has_news.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Closes the connection. Operators see this as a refused `SUBSCRIBE` of this kind.
@@ -128,7 +128,7 @@ impl Subscriber {
                 .count("subscribe", &Reply::Error(kind(why.into())));
         }
         self.must_close.notify_one();
-        self.has_news.notify_one();
+        self.wakeup.notify_one();
     }
 }
 

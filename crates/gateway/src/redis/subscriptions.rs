@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use quorate_crdt::redis::from_text;
-use quorate_news::{Event, Target, Watch};
+use quorate_notify::{Event, Target, Watch};
 use quorate_protocol::Refusal;
 use quorate_redis::{Budget, DATABASES, Error, Pattern, Reply};
 use tokio::runtime::Handle;
@@ -24,7 +24,7 @@ use super::store::Caller;
 use super::subscriber::{Paid, Subscriber, Subscription};
 use super::tenants::{FIRST_PATTERN, Key, TENANT_STEPS};
 use crate::shared::access::RestrictedBackend;
-use crate::shared::news::ReadinessCheck;
+use crate::shared::notify::ReadinessCheck;
 use crate::shared::shares::Payer;
 
 /// The maximum number of subscriptions of a connection.

@@ -1,8 +1,8 @@
 //! The subscriptions of a port, with fair queuing of their messages.
 //!
 //! A *tenant* is a credential, or the address of clients without one. Each tenant has its own
-//! backlog of messages, and one task that matches them and passes them to its subscribers. So a
-//! tenant with expensive subscriptions delays only its own messages. If the backlogs have no more
+//! queue of messages, and one task that matches them and passes them to its subscribers. So a
+//! tenant with expensive subscriptions delays only its own messages. If the queues have no more
 //! room, the longest one is dropped, and its subscribers are closed.
 
 use std::collections::btree_map::Range;
@@ -25,7 +25,7 @@ use crate::shared::shares::{Payer, Share, Shares};
 pub(super) const TENANT_STEPS: usize = 1 << 19;
 /// The steps for passing a message to one tenant or subscriber.
 const SEND_STEPS: usize = 4 * Budget::STEPS_PER_ITEM;
-/// The memory for a message without its channel and payload, and for its place in one backlog.
+/// The memory for a message without its channel and payload, and for its place in one queue.
 const MESSAGE_BYTES: usize = 256;
 const PLACE_BYTES: usize = 16;
 
@@ -41,7 +41,7 @@ pub(super) struct Tenants {
     all: HashMap<Payer, Tenant>,
     /// The tenants that subscribe to each channel. `None` stands for any pattern.
     index: BTreeSet<(Option<Bytes>, Payer)>,
-    /// The memory for all backlogs. A message counts once, because they share it.
+    /// The memory for all queues. A message counts once, because they share it.
     memory: Arc<Shares>,
 }
 
@@ -49,9 +49,9 @@ struct Tenant {
     subscriptions: BTreeMap<Key, Subscription>,
     /// A bit for each database that any of its subscribers may read, or could read before.
     readable: u16,
-    backlog: VecDeque<Arc<Message>>,
-    backlog_bytes: usize,
-    has_backlog: Arc<Notify>,
+    queue: VecDeque<Arc<Message>>,
+    queue_bytes: usize,
+    has_messages: Arc<Notify>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -70,14 +70,14 @@ fn indexed((is_pattern, name, _): &Key) -> Option<Bytes> {
 
 impl Tenant {
     fn start(subscriber: &Subscriber) -> Tenant {
-        let (port, has_backlog) = (Arc::downgrade(&subscriber.port), Arc::new(Notify::new()));
-        let task = deliver(port, subscriber.account.payer.clone(), has_backlog.clone());
+        let (port, has_messages) = (Arc::downgrade(&subscriber.port), Arc::new(Notify::new()));
+        let task = deliver(port, subscriber.account.payer.clone(), has_messages.clone());
         Tenant {
             subscriptions: BTreeMap::new(),
             readable: 0,
-            backlog: VecDeque::new(),
-            backlog_bytes: 0,
-            has_backlog,
+            queue: VecDeque::new(),
+            queue_bytes: 0,
+            has_messages,
             _task: AbortOnDropHandle::new(tokio::spawn(task)),
         }
     }
@@ -108,13 +108,13 @@ impl Tenant {
         (found, steps)
     }
 
-    /// Delivers the oldest message of the backlog, and returns the steps for that.
+    /// Delivers the oldest message of the queue, and returns the steps for that.
     fn deliver_next(&mut self) -> Option<usize> {
-        let Some(message) = self.backlog.pop_front() else {
-            self.backlog.shrink_to_fit();
+        let Some(message) = self.queue.pop_front() else {
+            self.queue.shrink_to_fit();
             return None;
         };
-        self.backlog_bytes -= message.bytes;
+        self.queue_bytes -= message.bytes;
         let (receivers, steps) = self.receivers(message.database, &message.channel);
         let paid = Paid::new();
         for one in receivers {
@@ -123,8 +123,8 @@ impl Tenant {
         Some(steps + message.bytes)
     }
 
-    fn drop_backlog(&mut self) {
-        (self.backlog, self.backlog_bytes, self.readable) = (VecDeque::new(), 0, 0);
+    fn drop_queue(&mut self) {
+        (self.queue, self.queue_bytes, self.readable) = (VecDeque::new(), 0, 0);
         for one in self.subscriptions.values() {
             let why = "the subscriptions of its client need too much work for so many messages";
             one.subscriber.close(Error::NoRoom, why);
@@ -133,14 +133,14 @@ impl Tenant {
 }
 
 /// The task of a tenant.
-async fn deliver(port: Weak<Port>, payer: Payer, has_backlog: Arc<Notify>) {
+async fn deliver(port: Weak<Port>, payer: Payer, has_messages: Arc<Notify>) {
     let deliver_next = || {
         let port = port.upgrade()?;
         let mut table = port.channels.table();
         table.tenants.all.get_mut(&payer)?.deliver_next()
     };
     loop {
-        has_backlog.notified().await;
+        has_messages.notified().await;
         let mut pace = Pace::default();
         while let Some(steps) = deliver_next() {
             pace.spend(steps).await;
@@ -149,11 +149,11 @@ async fn deliver(port: Weak<Port>, payer: Payer, has_backlog: Arc<Notify>) {
 }
 
 impl Tenants {
-    pub(super) fn new(backlog_bytes_max: usize) -> Tenants {
+    pub(super) fn new(queue_bytes_max: usize) -> Tenants {
         Tenants {
             all: HashMap::new(),
             index: BTreeSet::new(),
-            memory: Shares::new(backlog_bytes_max, 100, 0),
+            memory: Shares::new(queue_bytes_max, 100, 0),
         }
     }
 
@@ -220,7 +220,7 @@ impl Tenants {
         found.map_or((0, 0), |(receivers, steps)| (receivers.len(), steps))
     }
 
-    /// Adds a message to the backlogs. Returns the steps for that.
+    /// Adds a message to the queues. Returns the steps for that.
     pub(super) fn enqueue(&mut self, database: u16, channel: Bytes, payload: Bytes) -> usize {
         let payers = self.candidates(database, &channel);
         // A client with a certificate can append any channel to the messages of its database.
@@ -231,10 +231,10 @@ impl Tenants {
         let mut memory = self.memory.share(None);
         // A message that is larger than all the memory passes while no other one waits.
         while !memory.grow(bytes + payers.len() * PLACE_BYTES)
-            && let Some(longest) = self.all.values_mut().max_by_key(|one| one.backlog_bytes)
-            && longest.backlog_bytes > 0
+            && let Some(longest) = self.all.values_mut().max_by_key(|one| one.queue_bytes)
+            && longest.queue_bytes > 0
         {
-            longest.drop_backlog();
+            longest.drop_queue();
         }
         let message = Arc::new(Message {
             database,
@@ -245,9 +245,9 @@ impl Tenants {
         });
         for payer in &payers {
             if let Some(tenant) = self.all.get_mut(payer) {
-                tenant.backlog.push_back(Arc::clone(&message));
-                tenant.backlog_bytes += bytes;
-                tenant.has_backlog.notify_one();
+                tenant.queue.push_back(Arc::clone(&message));
+                tenant.queue_bytes += bytes;
+                tenant.has_messages.notify_one();
             }
         }
         payers.len() * SEND_STEPS

@@ -11,7 +11,7 @@ pub(crate) mod connections;
 pub(crate) mod limits;
 pub(crate) mod listener;
 pub(crate) mod min_rate;
-pub(crate) mod news;
+pub(crate) mod notify;
 pub(crate) mod quotas;
 pub(crate) mod shares;
 pub(crate) mod tls;

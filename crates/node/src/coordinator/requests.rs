@@ -261,7 +261,7 @@ impl Coordinator {
             | Request::Describe
             | Request::Layouts
             | Request::SetThrottle(_)
-            | Request::News(_)
+            | Request::Notify(_)
             | Request::Status
             | Request::Apply(_) => {
                 unreachable!("the request names a key, or was answered before")

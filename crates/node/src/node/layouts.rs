@@ -110,7 +110,7 @@ impl Node {
         // If the oldest live layout is newer than all layouts that this node knew, it has missed a
         // whole layout change. Its vnodes may lack data that has moved.
         let missed_a_change = is.current().version() > was.version();
-        let has_own_news = self.membership.take_own_news();
+        let has_own_update = self.membership.take_own_update();
         if reads_switch {
             self.cx.emit(Event::LayoutComplete);
         }
@@ -120,7 +120,7 @@ impl Node {
         if !has_begun && !has_ended && !reads_switch {
             // Pass on only what this node was the first to know. Other nodes do the same. If a node
             // misses something, its next `CommitReport` shows that.
-            if has_own_news {
+            if has_own_update {
                 self.cx.tell_all_layouts();
             }
             if has_new_throttle {

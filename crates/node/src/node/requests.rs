@@ -38,8 +38,8 @@ impl Node {
                 self.cx.answer(reply_to, Answer::Throttle(throttle));
                 Ok(())
             }
-            Request::News(_) => {
-                let why = "the driver of this node keeps no news";
+            Request::Notify(_) => {
+                let why = "the driver of this node keeps no notifications";
                 Err(Refusal::Impossible(why.to_owned()))
             }
             Request::Apply(_) => self.begin_apply(reply_to, &header, &request),

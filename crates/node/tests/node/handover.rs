@@ -6,16 +6,16 @@ use crate::harness::*;
 
 /// Applies a layout without one replica of the key, which does not hear yet that all others have
 /// copied their data. Returns this replica and the rest of the nodes.
-fn leave_without_news(c: &mut Cluster) -> (usize, Vec<usize>) {
+fn leave_uninformed(c: &mut Cluster) -> (usize, Vec<usize>) {
     let leaving = c.replicas(KEY)[0];
     let rest: Vec<usize> = (0..6).filter(|n| *n != leaving).collect();
     c.apply(rest[0], layout_of(2, rest.iter().copied(), &[]));
-    c.run_without(20 * SECOND, |e| is_news_for(leaving, e));
+    c.run_without(20 * SECOND, |e| is_layout_update_for(leaving, e));
     assert_eq!(c.versions(leaving), (1, Some(2)));
     (leaving, rest)
 }
 
-fn is_news_for(node: usize, e: &Envelope) -> bool {
+fn is_layout_update_for(node: usize, e: &Envelope) -> bool {
     let is_layout = matches!(
         e.message,
         Message::Replica(_, _, ReplicaRequest::Layout(_))
@@ -32,10 +32,12 @@ fn a_write_that_only_a_leaving_replica_has_is_not_lost() {
     let mut c = Cluster::with_room(5, 1, calm());
     c.store(0, put(KEY, "old").with(w(3)));
     let seen = c.call(0, get(KEY)).context();
-    let (leaving, rest) = leave_without_news(&mut c);
+    let (leaving, rest) = leave_uninformed(&mut c);
     let is_of_write = |e: &Envelope| e.as_merge().is_some_and(|m| m.changes[0].key == KEY);
     c.ask(leaving, put(KEY, "new").having_seen(&seen).with(w(3)));
-    c.run_without(20 * SECOND, |e| is_news_for(leaving, e) || is_of_write(e));
+    c.run_without(20 * SECOND, |e| {
+        is_layout_update_for(leaving, e) || is_of_write(e)
+    });
     assert_eq!(c.live(leaving, KEY), ["new"]);
     c.wire.retain(|e| !is_of_write(e));
     c.run_for(20 * SECOND);
@@ -49,7 +51,7 @@ fn a_write_that_only_a_leaving_replica_has_is_not_lost() {
 #[test]
 fn a_tombstone_that_only_a_leaving_replica_has_is_not_lost() {
     let mut c = Cluster::with_room(5, 1, calm());
-    let (leaving, _) = leave_without_news(&mut c);
+    let (leaving, _) = leave_uninformed(&mut c);
     let (old, new) = (foreign(1), foreign(3));
     let newest = c.nodes[leaving].layouts().newest().clone();
     c.layout = newest;

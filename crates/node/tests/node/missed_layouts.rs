@@ -55,7 +55,7 @@ fn a_vnode_that_left_and_returns_is_incomplete() {
     let mut c = Cluster::with_room(3, 1, calm());
     // Node 2 does not hear that node 0 has handed over its data. So it does not know that layout 1
     // is retired.
-    let is_news = |e: &Envelope| {
+    let is_layout_update = |e: &Envelope| {
         let is_over_in = |known: &LiveLayouts| {
             let changes = known.changes.iter();
             is_over(known.current.version(), changes.map(|c| &c.handed_over))
@@ -81,7 +81,7 @@ fn a_vnode_that_left_and_returns_is_incomplete() {
     };
     for (version, members) in [(2, [0, 1, 3]), (3, [0, 1, 2])] {
         c.ask(0, layout_of(version, members, &[]));
-        c.quietly(|c| c.run_without(30 * SECOND, is_news));
+        c.quietly(|c| c.run_without(30 * SECOND, is_layout_update));
     }
     assert_eq!(c.versions(0), (2, Some(3)));
     assert_eq!(c.versions(2), (1, Some(2)));

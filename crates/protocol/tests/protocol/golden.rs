@@ -175,11 +175,11 @@ macro_rules! variants {
 // it has golden bytes.
 variants! {
     Message: Request Answer Replica Reply Abandon;
-    Request: Write Get Describe List Bucket Buckets Status Repair Apply Layouts SetThrottle News;
+    Request: Write Get Describe List Bucket Buckets Status Repair Apply Layouts SetThrottle Notify;
     Action: Put Delete Change Expire;
     BucketAction: Show Create Update Set Drop Clear;
     Answer: Keys Described QuorumTimeout Refused Listed Bucket Buckets Status Explained Repaired
-        Applied Layouts Throttle InSession News Appended;
+        Applied Layouts Throttle InSession Notifications Appended;
     KeyAnswer: Written Found Absent Replies;
     Refusal: Malformed BadContext TooLarge Impossible TooManySiblings Unavailable Overloaded
         Draining DiskFailed WrongLayout Corrupt NotAllowed SiblingsTooLarge ConditionFailed Conflict

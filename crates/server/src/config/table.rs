@@ -183,8 +183,8 @@ settings! {
     http_response_bytes_max -> Option<usize> = size_or_auto(0), Shared, default "auto",
         "memory for HTTP responses that clients have not read yet; auto: follows from the memory, \
          up to 256 MiB";
-    news_bytes: usize = size(0, 1 << 32), Shared, default "33554432",
-        "memory for the latest messages and changed keys, which watchers and subscribers pull; a \
+    notify_backlog_bytes: usize = size(0, 1 << 32), Shared, default "33554432",
+        "memory for the latest messages and changed keys, which watchers and subscribers poll; a \
          message may have a third of it; 0: no messages, and watches work by their timers";
     http_client_percent -> usize = size(1, 100), Shared, default "50",
         "the percentage of http_connections_max, http_body_bytes_max, http_response_bytes_max and \

@@ -640,7 +640,7 @@ async fn serve(
         local_info,
         http: config.http.clone(),
         slow_request: config.slow_request,
-        news_bytes: config.news_bytes,
+        notify_backlog_bytes: config.notify_backlog_bytes,
         silence_max: tuning.max_idle + tuning.keep_alive,
         marker,
         failed: Some(failed),

@@ -96,15 +96,15 @@ fn watchers_of_one_key_share_their_reads_and_leave_nothing_behind() {
         cluster.put(1, "b/keys/k", &value);
         streams.iter_mut().for_each(|s| drop(s.until(&value)));
     }
-    // Each of three replicas notifies. Each first pull and a slow machine may add some checks.
+    // Each of three replicas notifies. Each first poll and a slow machine may add some checks.
     assert!((5..50).contains(&reads()), "{}", reads());
     assert_eq!(metric(&cluster, 0, "quorate_http_watches "), 100);
     drop(streams);
     until("the nodes to have no listeners", || {
         let gauges = [
             "quorate_http_watches ",
-            "quorate_news_pulls ",
-            "quorate_news_bytes ",
+            "quorate_notify_long_polls ",
+            "quorate_notify_backlog_bytes ",
         ];
         (0..3).all(|at| gauges.iter().all(|name| metric(&cluster, at, name) == 0))
     });

@@ -48,7 +48,7 @@ impl World {
         slot.node = Some(node);
         slot.unclean = false;
         slot.epoch += 1;
-        slot.rings = news::new_rings(i, slot.epoch);
+        slot.backlogs = notify::new_backlogs(i, slot.epoch);
         slot.syncing = false;
         slot.disk_failed = false;
         slot.wakes.clear();
@@ -130,7 +130,7 @@ impl World {
         for output in out {
             self.output(i, output);
         }
-        self.answer_news(i);
+        self.answer_notify_requests(i);
         self.after_input(i);
     }
 
@@ -173,7 +173,7 @@ impl World {
             Output::Overwrite(overwrite) => self.on_overwrite(&overwrite),
             Output::Changed(bucket, key) => {
                 let now = self.elapsed();
-                self.slots[i].rings.changed(now, &bucket, key);
+                self.slots[i].backlogs.changed(now, &bucket, key);
             }
             // The simulator does not ask for these.
             Output::OwnReplica(_) | Output::SlowRequest(_) => {}

@@ -143,10 +143,10 @@ impl World {
 
     /// Gives a request to a node.
     pub(super) fn ask_node(&mut self, i: usize, caller: Caller, header: Header, request: Request) {
-        if let Request::News(news) = request {
+        if let Request::Notify(notify) = request {
             let now = self.elapsed();
-            self.slots[i].rings.ask(now, caller.0, news.action);
-            return self.answer_news(i);
+            self.slots[i].backlogs.ask(now, caller.0, notify.action);
+            return self.answer_notify_requests(i);
         }
         let asked = OpenRequest {
             epoch: self.slots[i].epoch,

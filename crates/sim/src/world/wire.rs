@@ -127,7 +127,7 @@ impl World {
         if self.profile.updates {
             self.check_versions();
         }
-        (0..self.slots.len()).for_each(|i| self.answer_news(i));
+        (0..self.slots.len()).for_each(|i| self.answer_notify_requests(i));
         let epochs: Vec<Option<u64>> = (0..self.slots.len())
             .map(|i| self.running_epoch(i).filter(|_| !self.slots[i].paused))
             .collect();

@@ -246,7 +246,7 @@ impl Rocks {
     /// Lets [`Storage::warm`] read rows on up to 32 threads. Without this call, it does nothing.
     ///
     /// `on_warmed` is called on one of these threads whenever a ticket is done. It should pass the
-    /// news on and return, and must not panic.
+    /// event on and return, and must not panic.
     pub fn enable_warming(&mut self, on_warmed: Box<dyn Fn() + Send + Sync>) {
         let (db, times) = (Arc::clone(&self.db), Arc::clone(&self.times));
         self.readers = Some(Readers::new(db, times, self.counters(), on_warmed));

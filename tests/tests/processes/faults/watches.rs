@@ -199,7 +199,7 @@ fn watches_end_right(settings: &str) -> i64 {
     assert_eq!(ends(), ends_before, "no client has connected again");
     let recorded = |number| {
         cluster
-            .metric(number, "quorate_news_changes_total")
+            .metric(number, "quorate_notify_changes_total")
             .unwrap()
     };
     (1..=NODES).map(recorded).sum()
@@ -213,5 +213,5 @@ fn watches_and_mirrors_end_like_a_strict_read() {
 /// This test waits for a minute, and needs almost no CPU in that time.
 #[test]
 fn watches_and_mirrors_end_like_a_strict_read_without_notifications() {
-    assert_eq!(watches_end_right("news_bytes = 0"), 0);
+    assert_eq!(watches_end_right("notify_backlog_bytes = 0"), 0);
 }

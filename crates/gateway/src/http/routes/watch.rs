@@ -22,7 +22,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use quorate_news::{Event, Snapshot, Target, Watch, WatchError, Watcher};
+use quorate_notify::{Event, Snapshot, Target, Watch, WatchError, Watcher};
 use quorate_protocol::{BUCKET_BYTES_MAX, KEY_BYTES_MAX, Refusal};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
@@ -36,7 +36,7 @@ use crate::http::request::params;
 use crate::http::response::answers::EVENT_STREAM;
 use crate::http::response::memory::ResponseMemory;
 use crate::shared::connections::OpenWatch;
-use crate::shared::news::{Account, ReadinessCheck, TOKEN_CHECK_INTERVAL};
+use crate::shared::notify::{Account, ReadinessCheck, TOKEN_CHECK_INTERVAL};
 use crate::shared::shares::Share;
 
 /// How long the response waits for the first event. A problem within this time gets an HTTP status.

@@ -353,7 +353,7 @@ impl State {
             | Request::Describe
             | Request::Layouts
             | Request::SetThrottle(_)
-            | Request::News(_)
+            | Request::Notify(_)
             | Request::Apply(_) => Err(Refusal::Malformed("not over HTTP".to_owned())),
         }
     }

@@ -57,7 +57,7 @@ impl Cluster {
             Request::Status => "status".to_owned(),
             Request::Apply(apply) => format!("layout {}", apply.version),
             Request::Layouts => "layouts".to_owned(),
-            Request::News(news) => format!("{news:?}"),
+            Request::Notify(notify) => format!("{notify:?}"),
             Request::SetThrottle(bytes_per_second) => format!("set throttle {bytes_per_second:?}"),
             Request::Repair(repair) => format!("repair partition {}", repair.partition),
         }
@@ -125,7 +125,7 @@ impl Cluster {
             }
             Answer::Bucket(bucket) => format!("{bucket:?}"),
             Answer::Layouts(told) => format!("{told:?}"),
-            Answer::News(_) | Answer::Appended(_) => answer.name().to_owned(),
+            Answer::Notifications(_) | Answer::Appended(_) => answer.name().to_owned(),
             Answer::Throttle(throttle) => format!("{throttle:?}"),
             Answer::Buckets(buckets) => format!("{buckets:?}"),
             Answer::Status(status) => {

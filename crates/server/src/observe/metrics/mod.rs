@@ -15,8 +15,8 @@ mod gossip;
 mod http;
 mod labels;
 mod maintenance;
-mod news;
 mod node;
+mod notify;
 mod process;
 mod redis;
 mod regions;
@@ -58,8 +58,8 @@ pub(crate) struct Metrics {
     pub(crate) backups: node::Backups,
     pub(crate) partitions: node::Partitions,
     pub(crate) health: node::Health,
-    pub(crate) news: news::News,
-    pub(crate) news_refusals: news::Refusals,
+    pub(crate) notify: notify::Notifications,
+    pub(crate) notify_refusals: notify::Refusals,
     /// The series of `work` for each value of their labels.
     requests: [[Counter; OUTCOMES.len()]; OPERATIONS.len()],
     durations: Vec<Seconds>,
@@ -109,8 +109,8 @@ impl Metrics {
             backups: node::Backups::register(&mut registry),
             partitions: node::Partitions::register(&mut registry),
             health: node::Health::register(&mut registry),
-            news: news::News::register(&mut registry),
-            news_refusals: news::Refusals::register(&mut registry),
+            notify: notify::Notifications::register(&mut registry),
+            notify_refusals: notify::Refusals::register(&mut registry),
             hints_of: Mutex::default(),
             region_pairs: Mutex::default(),
             samples: Mutex::default(),

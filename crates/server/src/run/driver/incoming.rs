@@ -71,14 +71,14 @@ impl Driver {
             }
             (
                 Direction::Accepted(Identity::Node(_)),
-                Message::Request(request, _, Request::News(news)),
+                Message::Request(request, _, Request::Notify(notify)),
             ) => {
                 let answer_to = AnswerTo::Client {
                     connection: id,
                     request,
-                    writes: news.publishes(),
+                    writes: notify.publishes(),
                 };
-                self.on_news_request(answer_to, news);
+                self.on_notify_request(answer_to, notify);
             }
             (
                 Direction::Accepted(Identity::Node(node)),

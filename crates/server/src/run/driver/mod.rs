@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_gossip::Member;
-use quorate_news::Rings;
 use quorate_node::{Caller, Input, Node, Output, RequestLogConfig, SmallMap, Time, unknown_level};
+use quorate_notify::Backlogs;
 use quorate_protocol::Message;
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::{CommitEvent, Storage};
@@ -42,7 +42,7 @@ mod connections;
 mod health;
 mod incoming;
 mod new_layouts;
-mod news;
+mod notify;
 mod outgoing;
 mod processes;
 mod requests;
@@ -53,7 +53,7 @@ mod warnings;
 
 use connections::Connections;
 use health::HealthLog;
-use news::{Puller, Relayed};
+use notify::{Poller, Relayed};
 use processes::Processes;
 use requests::{AnswerTo, LargeBatches, PendingRequests};
 use traffic::Traffic;
@@ -100,8 +100,8 @@ pub(crate) struct DriverConfig {
     pub(crate) http: HttpConfig,
     /// Requests that take longer than this are logged.
     pub(crate) slow_request: Option<Duration>,
-    /// The memory for the news of this node, in bytes.
-    pub(crate) news_bytes: usize,
+    /// The memory for the notifications of this node, in bytes.
+    pub(crate) notify_backlog_bytes: usize,
     /// After this time without packets from this node, every peer considers the connection lost.
     pub(crate) silence_max: Duration,
     /// Records in the data directory whether the node was shut down cleanly.
@@ -147,10 +147,10 @@ pub(crate) struct Driver {
     is_roster_stale: bool,
     pending: PendingRequests,
     large_batches: LargeBatches,
-    /// The news of this node.
-    rings: Rings<(Caller, Option<Puller>)>,
-    /// How many pulls of each QUIC client the rings hold, including abandoned ones.
-    client_pulls: HashMap<Puller, usize>,
+    /// The notifications of this node.
+    backlogs: Backlogs<(Caller, Option<Poller>)>,
+    /// How many long polls of each QUIC client the backlogs hold, including abandoned ones.
+    client_polls: HashMap<Poller, usize>,
     relayed: Relayed,
     outputs: Vec<Output>,
     /// Inputs for the core that result from messages that could not be sent.
@@ -158,7 +158,7 @@ pub(crate) struct Driver {
     warnings: PeerWarnings,
     processes: Processes,
     traffic: Traffic,
-    /// Whether the node was asked to stop. It first lets its listeners pull the last messages.
+    /// Whether the node was asked to stop. It first lets its listeners poll the last messages.
     is_stopping: bool,
     /// Set once the node drains: when it stops even if requests are pending.
     stop_deadline: Option<Instant>,
@@ -189,8 +189,8 @@ impl Driver {
             overwrites: false,
         });
         let mut driver = Driver {
-            rings: Rings::new(rand::random(), config.news_bytes),
-            client_pulls: HashMap::new(),
+            backlogs: Backlogs::new(rand::random(), config.notify_backlog_bytes),
+            client_polls: HashMap::new(),
             relayed: Relayed::default(),
             is_stopping: false,
             node,
@@ -317,11 +317,12 @@ impl Driver {
             }
             self.refresh_stale_roster();
             self.release_deferred();
-            self.answer_news();
+            self.answer_notify_requests();
             if !self.outputs.is_empty() || !self.follow_ups.is_empty() {
                 self.flush();
-            } else if self.is_stopping && self.stop_deadline.is_none() && self.rings.is_drained() {
-                // From here on, QUIC clients cannot pull.
+            } else if self.is_stopping && self.stop_deadline.is_none() && self.backlogs.is_drained()
+            {
+                // From here on, QUIC clients cannot poll.
                 self.drain();
             } else {
                 break;
@@ -436,7 +437,7 @@ impl Driver {
             Event::HostSample(sample) => {
                 self.end_abandoned_requests();
                 self.relayed.end(None);
-                self.metrics.news.update(&self.rings.stats());
+                self.metrics.notify.update(&self.backlogs.stats());
                 self.on_host_sample(&sample);
             }
             Event::Opened(id, direction, sender) => self.on_connection(id, direction, sender),

@@ -180,8 +180,8 @@ impl Driver {
         request: Request,
         since: Instant,
     ) {
-        if let Request::News(news) = request {
-            return self.on_news_request(answer_to, news);
+        if let Request::Notify(notify) = request {
+            return self.on_notify_request(answer_to, notify);
         }
         let is_half_full = self.pending.len() >= self.config.http.limits.requests_max / 2;
         if is_half_full && self.swept.elapsed() >= SWEEP_INTERVAL {

@@ -16,7 +16,7 @@
 mod client;
 mod port;
 
-use quorate_news::{Event, Target};
+use quorate_notify::{Event, Target};
 
 use self::client::{Client, Values, comparable};
 use self::port::Port;

@@ -31,13 +31,13 @@ const POSITION: Position = Position {
     is_end: false,
 };
 
-fn of_node(action: NewsAction) -> Request {
+fn of_node(action: NotifyAction) -> Request {
     let node = quorate_ring::NodeId(7);
-    Request::News(NewsRequest { node, action })
+    Request::Notify(NotifyRequest { node, action })
 }
 
-fn pull() -> Pull {
-    Pull {
+fn poll() -> LongPoll {
+    LongPoll {
         listener: 9,
         topic: Topic::Messages,
         buckets: vec![text("b"), text("c")],
@@ -47,16 +47,16 @@ fn pull() -> Pull {
 }
 
 /// An item of each form.
-fn news_items() -> Vec<NewsItem> {
+fn notifications() -> Vec<Notification> {
     let (channel, payload) = (Bytes::from_static(b"news"), context());
-    let question = |about| NewsItem::Question { id: 1, about };
+    let question = |about| Notification::Question { id: 1, about };
     vec![
-        NewsItem::Changed(text("k")),
-        NewsItem::Message { channel, payload },
+        Notification::Changed(text("k")),
+        Notification::Message { channel, payload },
         question(Subscriptions::Named(vec![context()])),
         question(Subscriptions::Matching(context())),
         question(Subscriptions::Patterns),
-        NewsItem::Counts {
+        Notification::Counts {
             id: 1,
             counts: vec![(context(), 2)],
         },
@@ -285,10 +285,10 @@ fn other_requests() -> Vec<(&'static str, Request)> {
         ("apply", Request::Apply(Box::new(layouts::some_apply()))),
         ("layouts", Request::Layouts),
         ("set-throttle", Request::SetThrottle(Some(1 << 20))),
-        ("pull", of_node(NewsAction::Pull(pull()))),
+        ("pull", of_node(NotifyAction::LongPoll(poll()))),
         (
             "append",
-            of_node(NewsAction::Append(text("b"), news_items().remove(1))),
+            of_node(NotifyAction::Append(text("b"), notifications().remove(1))),
         ),
     ]
 }
@@ -484,8 +484,8 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
         ),
         (
             "news",
-            Answer::News(News {
-                items: vec![(text("b"), news_items())],
+            Answer::Notifications(Notifications {
+                items: vec![(text("b"), notifications())],
                 gaps: vec![text("c")],
                 position: POSITION,
                 layout_version: 2,

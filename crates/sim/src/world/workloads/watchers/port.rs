@@ -1,22 +1,22 @@
-//! A port with one watch. It runs the real [`Watcher`] and [`Cursor`]. It pulls from the nodes as
-//! `quorate_news::Feed` does, which cannot run here because it needs tokio.
+//! A port with one watch. It runs the real [`Watcher`] and [`Cursor`]. It polls the nodes as
+//! `quorate_notify::Feed` does, which cannot run here because it needs tokio.
 
-use quorate_news::{Cursor, Event, Ticket, WatchError, Watcher};
-use quorate_protocol::{NewsAction, NewsItem, NewsRequest, Position, Pull, Topic};
+use quorate_notify::{Cursor, Event, Ticket, WatchError, Watcher};
+use quorate_protocol::{LongPoll, Notification, NotifyAction, NotifyRequest, Position, Topic};
 
 use super::*;
 use crate::types::KINDS;
 
 /// How long the port waits for an answer, in microseconds.
 const PATIENCE_US: u64 = 4_000_000;
-/// The pauses after a pull that has failed, and after one that has brought changes, in
+/// The pauses after a long poll that has failed, and after one that has brought changes, in
 /// microseconds.
 const RETRY_US: u64 = 100_000;
 const CHANGES_PAUSE_US: u64 = 8_000;
 
 enum Purpose {
     Watcher(Ticket),
-    Pull,
+    LongPoll,
     Probe,
 }
 
@@ -29,14 +29,14 @@ struct Pending {
     until: u64,
 }
 
-/// What the port knows of the news of one node.
+/// What the port knows of the notifications of one node.
 #[derive(Default)]
 struct Source {
     position: Option<Position>,
     /// The layout and the generations in the last answer. `None` after a failure.
     view: Option<(u64, u64)>,
-    /// When to send the next pull. `u64::MAX` while one is under way.
-    pull_at: u64,
+    /// When to send the next poll. `u64::MAX` while one is under way.
+    poll_at: u64,
 }
 
 pub(super) struct Port {
@@ -47,7 +47,7 @@ pub(super) struct Port {
     beside: usize,
     /// Whether the port is so near to the nodes that its requests overtake their messages.
     is_near: bool,
-    /// Whether the port pulls notifications at all.
+    /// Whether the port polls notifications at all.
     pub(super) listens: bool,
     /// Whether a notification follows each event.
     has_echoes: bool,
@@ -55,7 +55,7 @@ pub(super) struct Port {
     cursor: Cursor,
     /// For each key that had an event, whether the watcher has kept its session since.
     kept_sessions: BTreeMap<String, bool>,
-    /// The nodes from which the port reads and pulls.
+    /// The nodes from which the port reads and long polls.
     sources: BTreeMap<usize, Source>,
     pending: BTreeMap<u64, Pending>,
     next_caller: u64,
@@ -133,7 +133,7 @@ impl Port {
         let nodes = world.slots.iter().filter_map(|slot| slot.node.as_ref());
         let layouts = nodes.map(Node::described_layout);
         let layout = layouts.max_by_key(|layout| layout.version());
-        // The port pulls from other regions only if its own has no replicas.
+        // The port polls from other regions only if its own has no replicas.
         let is_restricted = KINDS
             .iter()
             .any(|kind| typed::bucket_of(*kind) == self.bucket);
@@ -165,16 +165,16 @@ impl Port {
             .map_or(u64::MAX, |at| at.as_micros() as u64);
         let mut due = Vec::new();
         for (node, source) in self.sources.iter_mut().filter(|_| self.listens) {
-            if source.pull_at <= world.now {
-                source.pull_at = u64::MAX;
+            if source.poll_at <= world.now {
+                source.poll_at = u64::MAX;
                 due.push((*node, source.position));
             }
-            next_at = next_at.min(source.pull_at);
+            next_at = next_at.min(source.poll_at);
         }
         for (node, position) in due {
-            let request = Request::News(NewsRequest {
+            let request = Request::Notify(NotifyRequest {
                 node: NodeId(node as u64),
-                action: NewsAction::Pull(Pull {
+                action: NotifyAction::LongPoll(LongPoll {
                     listener: self.number as u64,
                     topic: Topic::Changes,
                     buckets: vec![self.bucket.clone()],
@@ -182,7 +182,7 @@ impl Port {
                     age_ms: 0,
                 }),
             });
-            self.send(world, node, Purpose::Pull, Header::default(), request);
+            self.send(world, node, Purpose::LongPoll, Header::default(), request);
         }
         // The tick plans the later ones.
         let is_planned = (world.now + 1..=next_at).contains(&self.wake_at);
@@ -261,7 +261,7 @@ impl Port {
         let answer = answer.unwrap_or(Answer::Refused(Refusal::NO_NODE));
         match purpose {
             Purpose::Probe => return Ok(Some(answer)),
-            Purpose::Pull => self.on_news(world, node, answer),
+            Purpose::LongPoll => self.on_poll_answer(world, node, answer),
             Purpose::Watcher(ticket) => {
                 let (now, clock_ms) = (world.elapsed(), world.clock_ms(self.beside));
                 self.watcher.on_answer(now, clock_ms, ticket, answer)?;
@@ -270,23 +270,24 @@ impl Port {
         Ok(None)
     }
 
-    fn on_news(&mut self, world: &World, node: usize, answer: Answer) {
+    fn on_poll_answer(&mut self, world: &World, node: usize, answer: Answer) {
         let Some(source) = self.sources.get_mut(&node) else {
             return;
         };
         let (now, before) = (world.elapsed(), source.view.take());
-        source.pull_at = world.now + RETRY_US;
-        if let Answer::News(news) = answer {
-            let position = source.position.replace(news.position);
-            if !news.position.is_end || !position.is_some_and(|position| position.is_end) {
-                source.view = Some((news.layout_version, news.generations));
-                source.pull_at = world.now + CHANGES_PAUSE_US * u64::from(!news.items.is_empty());
+        source.poll_at = world.now + RETRY_US;
+        if let Answer::Notifications(notifications) = answer {
+            let position = source.position.replace(notifications.position);
+            if !notifications.position.is_end || !position.is_some_and(|position| position.is_end) {
+                source.view = Some((notifications.layout_version, notifications.generations));
+                source.poll_at =
+                    world.now + CHANGES_PAUSE_US * u64::from(!notifications.items.is_empty());
             }
-            if !news.gaps.is_empty() {
+            if !notifications.gaps.is_empty() {
                 self.watcher.on_gap(now);
             }
-            for item in news.items.into_iter().flat_map(|(_, items)| items) {
-                if let NewsItem::Changed(key) = item {
+            for item in notifications.items.into_iter().flat_map(|(_, items)| items) {
+                if let Notification::Changed(key) = item {
                     self.watcher.notify(now, &key);
                 }
             }

@@ -1,22 +1,22 @@
 //! Watches of keys, and messages between clients.
 //!
-//! Each node keeps its latest *news* in memory: the keys that have changed there, and the messages
-//! that clients have published. A *port* is the HTTP port or Redis port of a node or gateway, or
-//! the Rust client. While a port has watchers or subscribers, it keeps a request open at each node.
-//! Nothing is stored, and nodes do not know what a port is interested in.
+//! Each node keeps its latest *notifications* in memory: the keys that have changed there, and the
+//! messages that clients have published. A *port* is the HTTP port or Redis port of a node or
+//! gateway, or the Rust client. While a port has watchers or subscribers, it keeps a request open
+//! at each node. Nothing is stored, and nodes do not know what a port is interested in.
 //!
 //! | type | runs in | purpose |
 //! |---|---|---|
-//! | [`Rings`] | each node | Keeps the news, and answers pulls. |
+//! | [`Backlogs`] | each node | Keeps the notifications, and answers long polls. |
 //! | [`Cluster`] | each port | Finds the nodes, and publishes messages. |
-//! | [`Feed`] | each port | Pulls from all nodes. |
+//! | [`Feed`] | each port | Polls all nodes. |
 //! | [`Watcher`] | each port | Decides when to read a key or to list a prefix. |
 //! | [`Cursor`] | each port | Decides what one client of a watcher gets next. |
 //! | [`Watches`] | each port | Runs one watcher for all clients of the same key or prefix. |
 //! | [`Throttle`] | each port | Limits the time and the requests of one credential. |
 //!
-//! `Rings`, `Watcher` and `Cursor` are state machines without I/O, which the simulator runs. Their
-//! times are durations since any fixed moment. The other types need a tokio runtime.
+//! `Backlogs`, `Watcher` and `Cursor` are state machines without I/O, which the simulator runs.
+//! Their times are durations since any fixed moment. The other types need a tokio runtime.
 //!
 //! *Invariant:* a notification only causes a read. So a watcher that loses notifications is late,
 //! but never wrong.
@@ -24,11 +24,11 @@
 //! *Invariant:* a failed request changes nothing that a watcher shows. Only a get that has found no
 //! value removes a key.
 
+mod backlogs;
 mod cluster;
 mod cursor;
 mod feed;
 mod reads;
-mod rings;
 mod target;
 mod throttle;
 mod watcher;
@@ -36,10 +36,10 @@ mod watches;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub use backlogs::{BACKLOG_BYTES_DEFAULT, BacklogStats, Backlogs};
 pub use cluster::Cluster;
 pub use cursor::{Cursor, Event};
 pub use feed::{Feed, Report};
-pub use rings::{NEWS_BYTES_DEFAULT, RingStats, Rings};
 pub use target::{Target, WATCH_KEYS_MAX, WatchError};
 pub use throttle::Throttle;
 pub use watcher::{Snapshot, Ticket, Watcher};

@@ -1,30 +1,32 @@
-//! The rings of one node.
+//! The backlogs of one node.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_news::Rings;
-use quorate_protocol::{Answer, News, NewsAction, NewsItem, Position, Pull, Refusal, Topic};
+use quorate_notify::Backlogs;
+use quorate_protocol::{
+    Answer, LongPoll, Notification, Notifications, NotifyAction, Position, Refusal, Topic,
+};
 
 const MEMORY: usize = 1 << 20;
 
 /// A node with a clock. Waiters are names.
 struct Node {
-    rings: Rings<&'static str>,
+    backlogs: Backlogs<&'static str>,
     now: Duration,
 }
 
 /// A port that listens.
-struct Port(Pull);
+struct Port(LongPoll);
 
 impl Node {
     fn new(run: u64) -> Node {
-        let (rings, now) = (Rings::new(run, MEMORY), Duration::ZERO);
-        Node { rings, now }
+        let (backlogs, now) = (Backlogs::new(run, MEMORY), Duration::ZERO);
+        Node { backlogs, now }
     }
 
     fn answers(&mut self) -> Vec<(&'static str, Answer)> {
-        self.rings.answers(self.now, 1, |_| 0)
+        self.backlogs.answers(self.now, 1, |_| 0)
     }
 
     fn wait(&mut self, seconds: u64) -> Vec<(&'static str, Answer)> {
@@ -35,8 +37,11 @@ impl Node {
     fn send(&mut self, bucket: &str, text: &str) {
         let payload = Bytes::from(text.to_owned());
         let channel = Bytes::new();
-        let append = NewsAction::Append(bucket.to_owned(), NewsItem::Message { channel, payload });
-        self.rings.ask(self.now, "publisher", append);
+        let append = NotifyAction::Append(
+            bucket.to_owned(),
+            Notification::Message { channel, payload },
+        );
+        self.backlogs.ask(self.now, "publisher", append);
     }
 
     fn publish(&mut self, bucket: &str, text: &str) -> Answer {
@@ -47,7 +52,7 @@ impl Node {
 
 impl Port {
     fn new(topic: Topic, buckets: &[&str]) -> Port {
-        Port(Pull {
+        Port(LongPoll {
             listener: 1,
             topic,
             buckets: buckets.iter().map(|&name| name.to_owned()).collect(),
@@ -57,40 +62,40 @@ impl Port {
     }
 
     fn ask(&self, node: &mut Node) {
-        let pull = NewsAction::Pull(self.0.clone());
-        node.rings.ask(node.now, "port", pull);
+        let poll = NotifyAction::LongPoll(self.0.clone());
+        node.backlogs.ask(node.now, "port", poll);
     }
 
-    fn take(&mut self, mut answers: Vec<(&str, Answer)>) -> News {
-        let ("port", Answer::News(news)) = answers.remove(0) else {
-            panic!("no news");
+    fn take(&mut self, mut answers: Vec<(&str, Answer)>) -> Notifications {
+        let ("port", Answer::Notifications(notifications)) = answers.remove(0) else {
+            panic!("no notifications");
         };
-        self.0.position = Some(news.position);
-        news
+        self.0.position = Some(notifications.position);
+        notifications
     }
 
-    /// Pulls news that the node has already.
-    fn pull(&mut self, node: &mut Node) -> News {
+    /// Polls notifications that the node has already.
+    fn poll(&mut self, node: &mut Node) -> Notifications {
         self.ask(node);
         self.take(node.answers())
     }
 }
 
-fn texts(news: &News) -> Vec<String> {
-    let text = |bucket: &str, item: &NewsItem| match item {
-        NewsItem::Changed(key) => format!("{bucket}/{key}"),
-        NewsItem::Message { payload, .. } => format!("{bucket}:{}", payload.escape_ascii()),
+fn texts(notifications: &Notifications) -> Vec<String> {
+    let text = |bucket: &str, item: &Notification| match item {
+        Notification::Changed(key) => format!("{bucket}/{key}"),
+        Notification::Message { payload, .. } => format!("{bucket}:{}", payload.escape_ascii()),
         other => panic!("{other:?}"),
     };
-    let runs = news.items.iter();
+    let runs = notifications.items.iter();
     let texts = runs.flat_map(|(bucket, items)| items.iter().map(move |item| text(bucket, item)));
     texts.collect()
 }
 
 #[test]
-fn a_pull_waits_for_news_of_its_buckets_or_for_a_second() {
+fn a_poll_waits_for_notifications_of_its_buckets_or_for_a_second() {
     let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
-    assert!(port.pull(&mut node).gaps.is_empty());
+    assert!(port.poll(&mut node).gaps.is_empty());
     port.ask(&mut node);
     assert_eq!(node.publish("other", "x"), Answer::Appended(0));
     assert!(node.answers().is_empty());
@@ -106,23 +111,23 @@ fn a_pull_waits_for_news_of_its_buckets_or_for_a_second() {
 #[test]
 fn messages_of_several_buckets_keep_their_order() {
     let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["b", "a"]));
-    port.pull(&mut node);
+    port.poll(&mut node);
     for (bucket, text) in [("a", "1"), ("b", "2"), ("c", "3"), ("a", "4"), ("a", "5")] {
         node.publish(bucket, text);
     }
-    assert_eq!(texts(&port.pull(&mut node)), ["a:1", "b:2", "a:4", "a:5"]);
+    assert_eq!(texts(&port.poll(&mut node)), ["a:1", "b:2", "a:4", "a:5"]);
 }
 
 #[test]
 fn a_large_backlog_comes_in_several_answers_and_each_message_once() {
     let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
-    node.rings = Rings::new(1, 8 * MEMORY);
-    port.pull(&mut node);
+    node.backlogs = Backlogs::new(1, 8 * MEMORY);
+    port.poll(&mut node);
     let sent: Vec<String> = (0..30).map(|n| format!("{n:0>50000}").repeat(2)).collect();
     for text in &sent {
         node.publish("a", text);
     }
-    let answers = [(); 3].map(|()| texts(&port.pull(&mut node)));
+    let answers = [(); 3].map(|()| texts(&port.poll(&mut node)));
     assert_eq!(answers.each_ref().map(Vec::len), [11, 11, 8]);
     let sent: Vec<String> = sent.iter().map(|text| format!("a:{text}")).collect();
     assert!(answers.concat() == sent);
@@ -131,16 +136,16 @@ fn a_large_backlog_comes_in_several_answers_and_each_message_once() {
 #[test]
 fn a_busy_bucket_has_a_gap_and_a_quiet_one_has_none() {
     let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["busy", "quiet"]));
-    port.pull(&mut node);
+    port.poll(&mut node);
     node.publish("quiet", "kept");
     for _ in 0..1_000 {
         node.publish("busy", &"x".repeat(10_000));
-        assert!(node.rings.stats().bytes <= MEMORY);
+        assert!(node.backlogs.stats().bytes <= MEMORY);
     }
-    let news = port.pull(&mut node);
-    assert_eq!(news.gaps, ["busy"]);
-    assert_eq!(texts(&news)[0], "quiet:kept");
-    assert_eq!(node.rings.stats().gaps, 1);
+    let notifications = port.poll(&mut node);
+    assert_eq!(notifications.gaps, ["busy"]);
+    assert_eq!(texts(&notifications)[0], "quiet:kept");
+    assert_eq!(node.backlogs.stats().gaps, 1);
     let too_large = node.publish("busy", &"x".repeat(MEMORY / 2));
     assert!(matches!(
         too_large,
@@ -151,19 +156,19 @@ fn a_busy_bucket_has_a_gap_and_a_quiet_one_has_none() {
 #[test]
 fn a_port_that_was_cut_off_gets_the_messages_of_a_minute() {
     let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
-    port.pull(&mut node);
+    port.poll(&mut node);
     node.publish("a", "in time");
     node.wait(59);
-    let news = port.pull(&mut node);
+    let notifications = port.poll(&mut node);
     assert_eq!(
-        (texts(&news), news.gaps.len()),
+        (texts(&notifications), notifications.gaps.len()),
         (vec!["a:in time".to_owned()], 0)
     );
 
     node.publish("a", "too late");
     node.wait(61);
-    assert_eq!(node.rings.stats().bytes, 0);
-    assert_eq!(port.pull(&mut node).gaps, ["a"]);
+    assert_eq!(node.backlogs.stats().bytes, 0);
+    assert_eq!(port.poll(&mut node).gaps, ["a"]);
 }
 
 #[test]
@@ -174,64 +179,64 @@ fn a_port_that_finds_a_node_late_gets_the_messages_since_it_began_to_listen() {
     node.publish("a", "after");
     node.wait(2);
     port.0.age_ms = 5_000;
-    assert_eq!(texts(&port.pull(&mut node)), ["a:after"]);
+    assert_eq!(texts(&port.poll(&mut node)), ["a:after"]);
 }
 
 #[test]
 fn a_planned_restart_is_no_gap_and_a_crash_is_one() {
     let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
-    port.pull(&mut node);
+    port.poll(&mut node);
     node.publish("a", "last");
-    node.rings.set_closed(true);
+    node.backlogs.set_closed(true);
     node.send("a", "refused");
     assert!(
         node.answers().is_empty(),
         "the publisher could overtake its last message"
     );
-    assert!(!node.rings.is_drained());
-    assert_eq!(texts(&port.pull(&mut node)), ["a:last"]);
-    assert!(!node.rings.is_drained(), "the answer may be lost");
+    assert!(!node.backlogs.is_drained());
+    assert_eq!(texts(&port.poll(&mut node)), ["a:last"]);
+    assert!(!node.backlogs.is_drained(), "the answer may be lost");
     port.ask(&mut node);
     let mut answers = node.answers();
     assert_eq!(
         answers.remove(1),
         ("publisher", Answer::Refused(Refusal::Draining))
     );
-    assert!(texts(&port.take(answers)).is_empty() && node.rings.is_drained());
+    assert!(texts(&port.take(answers)).is_empty() && node.backlogs.is_drained());
 
     let mut node = Node::new(2);
     node.publish("a", "first");
-    let news = port.pull(&mut node);
+    let notifications = port.poll(&mut node);
     assert_eq!(
-        (texts(&news), news.gaps.len()),
+        (texts(&notifications), notifications.gaps.len()),
         (vec!["a:first".to_owned()], 0)
     );
-    assert_eq!(port.pull(&mut Node::new(3)).gaps, ["a"]);
+    assert_eq!(port.poll(&mut Node::new(3)).gaps, ["a"]);
 }
 
 #[test]
 fn a_listener_that_never_confirms_delays_a_stop_by_three_seconds() {
     let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
-    port.pull(&mut node);
-    node.rings.set_closed(true);
+    port.poll(&mut node);
+    node.backlogs.set_closed(true);
     for _ in 0..3 {
-        assert!(!node.rings.is_drained());
+        assert!(!node.backlogs.is_drained());
         port.ask(&mut node);
         node.wait(1);
     }
-    assert!(node.rings.is_drained());
-    assert!(port.pull(&mut node).gaps.is_empty());
+    assert!(node.backlogs.is_drained());
+    assert!(port.poll(&mut node).gaps.is_empty());
 }
 
 #[test]
-fn the_answers_of_one_turn_are_bounded_however_many_pulls_wait() {
-    let first_turn = |pulls| {
+fn the_answers_of_one_turn_are_bounded_however_many_polls_wait() {
+    let first_turn = |polls| {
         let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
-        port.pull(&mut node);
+        port.poll(&mut node);
         node.publish("a", &"x".repeat(MEMORY / 4));
-        (0..pulls).for_each(|_| port.ask(&mut node));
+        (0..polls).for_each(|_| port.ask(&mut node));
         let turns: Vec<usize> = (0..100).map(|_| node.answers().len()).collect();
-        assert_eq!(turns.iter().sum::<usize>(), pulls);
+        assert_eq!(turns.iter().sum::<usize>(), polls);
         turns[0]
     };
     assert_eq!(first_turn(100), first_turn(1_600));
@@ -240,28 +245,31 @@ fn the_answers_of_one_turn_are_bounded_however_many_pulls_wait() {
 #[test]
 fn changes_are_recorded_only_while_a_port_listens() {
     let (mut node, mut port) = (Node::new(1), Port::new(Topic::Changes, &["a"]));
-    let listened = |node: &mut Node| node.rings.take_listened().map(|all| all.count());
+    let listened = |node: &mut Node| node.backlogs.take_listened().map(|all| all.count());
     assert_eq!(listened(&mut node), None);
     assert_eq!(
-        port.pull(&mut node).gaps,
+        port.poll(&mut node).gaps,
         ["a"],
         "earlier changes are unknown"
     );
     assert_eq!(listened(&mut node), Some(1));
-    node.rings.changed(node.now, "a", "k".to_owned());
-    let news = port.pull(&mut node);
-    assert_eq!((texts(&news), news.gaps.len()), (vec!["a/k".to_owned()], 0));
+    node.backlogs.changed(node.now, "a", "k".to_owned());
+    let notifications = port.poll(&mut node);
+    assert_eq!(
+        (texts(&notifications), notifications.gaps.len()),
+        (vec!["a/k".to_owned()], 0)
+    );
 
     node.wait(4);
     assert_eq!(
-        (listened(&mut node), node.rings.stats().bytes),
+        (listened(&mut node), node.backlogs.stats().bytes),
         (Some(0), 0)
     );
-    assert_eq!(port.pull(&mut node).gaps, ["a"]);
+    assert_eq!(port.poll(&mut node).gaps, ["a"]);
 }
 
 #[test]
-fn hostile_pulls_are_refused_or_harmless() {
+fn hostile_polls_are_refused_or_harmless() {
     let mut node = Node::new(1);
     let refusal = |node: &mut Node, port: Port| {
         port.ask(node);

@@ -1,4 +1,4 @@
-//! The news of this node, and the way of its ports to the news of other nodes.
+//! The notifications of this node, and the way of its ports to the notifications of other nodes.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_node::Output;
 use quorate_protocol::{
-    Answer, Get, Header, Message, NewsAction, NewsRequest, Options, PULL_BUCKETS_MAX, Refusal,
+    Answer, Get, Header, Message, NotifyAction, NotifyRequest, Options, POLL_BUCKETS_MAX, Refusal,
     Request, RequestId, Topic,
 };
 use quorate_ring::NodeId;
@@ -16,12 +16,12 @@ use super::Driver;
 use super::requests::AnswerTo;
 use crate::run::event::ConnectionId;
 
-/// How many pulls of each topic the rings hold for one QUIC client. A client has one for each
-/// watched bucket.
-const CLIENT_PULLS_MAX: usize = 512;
+/// How many long polls of each topic the backlogs hold for one QUIC client. A client has one for
+/// each watched bucket.
+const CLIENT_POLLS_MAX: usize = 512;
 
-/// A QUIC client, and the topic of its pull.
-pub(super) type Puller = (ConnectionId, Topic);
+/// A QUIC client, and the topic of its long poll.
+pub(super) type Poller = (ConnectionId, Topic);
 
 /// The requests that this node has passed to other nodes for its ports.
 #[derive(Default)]
@@ -65,13 +65,13 @@ impl Driver {
     }
 
     /// Handles a request of a port: of this node, of another node, or of a QUIC client.
-    pub(super) fn on_news_request(&mut self, answer_to: AnswerTo, request: NewsRequest) {
+    pub(super) fn on_notify_request(&mut self, answer_to: AnswerTo, request: NotifyRequest) {
         let node = request.node;
         let answer_to = match (answer_to, self.connections.dialled(node)) {
             (AnswerTo::Http { answer_to, .. }, Some(connection)) => {
                 let id = self.relayed.insert(node, answer_to);
                 let frame =
-                    Message::Request(id, Header::default(), Request::News(request)).encode();
+                    Message::Request(id, Header::default(), Request::Notify(request)).encode();
                 if let Err(refusal) = self.send_frame(connection, frame) {
                     self.relayed
                         .take_answer(Message::Answer(id, Answer::Refused(refusal)));
@@ -81,38 +81,38 @@ impl Driver {
             (answer_to, _) => answer_to,
         };
         let client = match (&answer_to, &request.action) {
-            (AnswerTo::Client { connection, .. }, NewsAction::Pull(pull))
+            (AnswerTo::Client { connection, .. }, NotifyAction::LongPoll(poll))
                 if self.connections.is_client(*connection) =>
             {
-                Some((*connection, pull.topic))
+                Some((*connection, poll.topic))
             }
             _ => None,
         };
         let caller = self.add_uncounted(answer_to);
-        let count = client.and_then(|client| self.client_pulls.get(&client));
+        let count = client.and_then(|client| self.client_polls.get(&client));
         let refusal = if node != self.config.id {
             Refusal::NO_NODE
-        } else if count.is_some_and(|count| *count >= CLIENT_PULLS_MAX) {
-            self.metrics.news_refusals.news_refused.inc();
+        } else if count.is_some_and(|count| *count >= CLIENT_POLLS_MAX) {
+            self.metrics.notify_refusals.notify_refused.inc();
             Refusal::Overloaded
         } else {
             if let Some(client) = client {
-                *self.client_pulls.entry(client).or_default() += 1;
+                *self.client_polls.entry(client).or_default() += 1;
             }
             return self
-                .rings
+                .backlogs
                 .ask(self.uptime(), (caller, client), request.action);
         };
         self.outputs
             .push(Output::Answer(caller, Answer::Refused(refusal)));
     }
 
-    /// Removes the buckets from a pull that this QUIC client may not read. If it may read none,
-    /// all of them stay, and the check of the request refuses it.
+    /// Removes the buckets from a long poll that this QUIC client may not read. If it may read
+    /// none, all of them stay, and the check of the request refuses it.
     pub(super) fn keep_readable(&self, client: &str, request: &mut Request) {
-        if let Request::News(NewsRequest { action, .. }) = request
-            && let NewsAction::Pull(pull) = action
-            && pull.buckets.len() <= PULL_BUCKETS_MAX
+        if let Request::Notify(NotifyRequest { action, .. }) = request
+            && let NotifyAction::LongPoll(poll) = action
+            && poll.buckets.len() <= POLL_BUCKETS_MAX
         {
             let may_read = |bucket: &String| {
                 let get = Request::Get(Get::new(bucket, "", Options::default()));
@@ -120,39 +120,39 @@ impl Driver {
                 let admitted = access.admit_client(client, &mut Header::default(), &get);
                 admitted.is_ok()
             };
-            if pull.buckets.iter().any(may_read) {
-                pull.buckets.retain(may_read);
+            if poll.buckets.iter().any(may_read) {
+                poll.buckets.retain(may_read);
             }
         }
     }
 
     pub(super) fn on_changed(&mut self, bucket: &str, key: String) {
-        self.rings.changed(self.uptime(), bucket, key);
+        self.backlogs.changed(self.uptime(), bucket, key);
     }
 
-    /// Queues the answers of the rings, and tells the core which buckets have listeners.
-    pub(super) fn answer_news(&mut self) {
+    /// Queues the answers of the backlogs, and tells the core which buckets have listeners.
+    pub(super) fn answer_notify_requests(&mut self) {
         let (now, node) = (self.uptime(), &mut self.node);
         let layout = node.described_layout();
-        // Ports pull only from the nodes of this layout.
+        // Ports poll only from the nodes of this layout.
         let is_unheard = layout.node(self.config.id).is_none();
-        self.rings.set_closed(self.is_stopping || is_unheard);
+        self.backlogs.set_closed(self.is_stopping || is_unheard);
         let answers = self
-            .rings
+            .backlogs
             .answers(now, layout.version(), |b| node.generation_of(b));
         for ((caller, client), answer) in answers {
             if answer == Answer::Refused(Refusal::Overloaded) {
-                self.metrics.news_refusals.news_refused.inc();
+                self.metrics.notify_refusals.notify_refused.inc();
             }
             self.outputs.push(Output::Answer(caller, answer));
-            if let Some(Entry::Occupied(mut count)) = client.map(|id| self.client_pulls.entry(id)) {
+            if let Some(Entry::Occupied(mut count)) = client.map(|id| self.client_polls.entry(id)) {
                 *count.get_mut() -= 1;
                 if *count.get() == 0 {
                     count.remove();
                 }
             }
         }
-        if let Some(buckets) = self.rings.take_listened() {
+        if let Some(buckets) = self.backlogs.take_listened() {
             node.listen_to(buckets);
         }
     }

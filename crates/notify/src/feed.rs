@@ -1,4 +1,5 @@
-//! Pulls one topic of some buckets from all nodes. Each node has a task that keeps one pull open.
+//! Polls one topic of some buckets from all nodes. Each node has a task that keeps one long poll
+//! open.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -7,8 +8,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_protocol::{
-    Answer, BucketAction, BucketRequest, Header, NewsAction, NewsItem, Pull, Refusal, Request,
-    Topic,
+    Answer, BucketAction, BucketRequest, Header, LongPoll, Notification, NotifyAction, Refusal,
+    Request, Topic,
 };
 use quorate_ring::NodeId;
 use tokio::sync::{mpsc, watch};
@@ -16,24 +17,24 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::Task;
+use crate::backlogs::POLL_WAIT;
 use crate::cluster::{Cluster, Nodes};
-use crate::rings::PULL_WAIT;
 
 /// How often the feed looks whether the list of nodes has changed.
 const NODES_INTERVAL: Duration = Duration::from_millis(500);
 /// For how long after its start a feed waits for a position in other regions.
 const FAR_PATIENCE: Duration = Duration::from_secs(2);
-/// The pause after a failed pull.
+/// The pause after a failed poll.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// The pause after a pull that has brought changes. It bounds the cost of a listener: a busy node
-/// sends the changes of this time in one answer.
+/// The pause after a long poll that has brought changes. It bounds the cost of a listener: a busy
+/// node sends the changes of this time in one answer.
 const CHANGES_PAUSE: Duration = Duration::from_millis(8);
 
 /// What a feed has learned.
 #[derive(Debug)]
 pub enum Report {
     /// The next items of a bucket at a node.
-    Items(NodeId, String, Vec<NewsItem>),
+    Items(NodeId, String, Vec<Notification>),
     /// Items of this bucket may be lost.
     Gap(String),
     /// A node has become unreachable, or has another layout or generation of a bucket.
@@ -43,30 +44,30 @@ pub enum Report {
 /// The version of a node's layout, and the sum of its generations of the buckets.
 type View = (u64, u64);
 
-/// A node that the feed pulls from.
+/// A node that the feed polls from.
 #[derive(Clone, Copy, Debug, Default)]
 struct Source {
     /// Whether the latest list has the node.
     is_wanted: bool,
     /// Whether the node is in the region of the port, or holds a bucket that this region lacks.
     is_near: bool,
-    /// Whether the last pull has succeeded. `None` during the first one.
+    /// Whether the last poll has succeeded. `None` during the first one.
     is_up: Option<bool>,
-    /// When the last pull that has succeeded was sent.
+    /// When the last poll that has succeeded was sent.
     heard_at: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct Shared {
     cluster: Arc<Cluster>,
-    /// The first pull.
-    pull: Pull,
+    /// The first poll.
+    poll: LongPoll,
     began: Instant,
     sources: watch::Sender<BTreeMap<NodeId, Source>>,
     reports: mpsc::Sender<Report>,
 }
 
-/// Listens to the news of the cluster until it is dropped.
+/// Listens to the notifications of the cluster until it is dropped.
 #[derive(Debug)]
 pub struct Feed {
     sources: watch::Receiver<BTreeMap<NodeId, Source>>,
@@ -75,7 +76,7 @@ pub struct Feed {
 }
 
 impl Feed {
-    /// Begins to listen. The feed pulls only as fast as the caller takes its reports.
+    /// Begins to listen. The feed polls only as fast as the caller takes its reports.
     #[must_use]
     pub fn start(
         cluster: Arc<Cluster>,
@@ -84,7 +85,7 @@ impl Feed {
     ) -> (Feed, mpsc::Receiver<Report>) {
         let (reports, receiver) = mpsc::channel(1);
         let (sources, known) = watch::channel(BTreeMap::new());
-        let pull = Pull {
+        let poll = LongPoll {
             listener: RandomState::new().hash_one(()),
             topic,
             buckets,
@@ -93,7 +94,7 @@ impl Feed {
         };
         let shared = Shared {
             cluster,
-            pull,
+            poll,
             began: Instant::now(),
             sources,
             reports,
@@ -108,7 +109,7 @@ impl Feed {
 
     /// Waits until the feed has a position at all reachable nodes of its region. A new feed also
     /// waits a little for other regions. Otherwise it would miss what they publish while its first
-    /// pull is under way.
+    /// poll is under way.
     pub async fn positioned(&self) {
         let mut sources = self.sources.clone();
         let has_all = |all: &BTreeMap<NodeId, Source>, only_near: bool| {
@@ -120,7 +121,7 @@ impl Feed {
         let _ = sources.wait_for(|all| has_all(all, true)).await;
     }
 
-    /// The nodes whose last pull has succeeded. The nodes of this region come first.
+    /// The nodes whose last poll has succeeded. The nodes of this region come first.
     #[must_use]
     pub fn reachable(&self) -> Vec<NodeId> {
         let sources = self.sources.borrow();
@@ -130,7 +131,7 @@ impl Feed {
         up.into_iter().map(|(node, _)| *node).collect()
     }
 
-    /// The time up to which all nodes of this region have sent their news.
+    /// The time up to which all nodes of this region have sent their notifications.
     pub(crate) fn heard_at(&self) -> Option<Instant> {
         let sources = self.sources.borrow();
         let near = sources.values().filter(|source| source.is_near);
@@ -141,7 +142,7 @@ impl Feed {
 impl Shared {
     /// Starts a task for each node of the layout.
     async fn follow_nodes(self: Arc<Self>) {
-        let mut pullers = JoinSet::new();
+        let mut pollers = JoinSet::new();
         let mut last: Option<Arc<Nodes>> = None;
         loop {
             let nodes = self.cluster.nodes().await;
@@ -152,7 +153,7 @@ impl Shared {
                     sources.values_mut().for_each(|s| s.is_wanted = false);
                     for (node, is_near) in wanted {
                         let source = sources.entry(node).or_insert_with(|| {
-                            pullers.spawn(Arc::clone(&self).pull_from(node));
+                            pollers.spawn(Arc::clone(&self).poll_node(node));
                             Source::default()
                         });
                         (source.is_wanted, source.is_near) = (true, is_near);
@@ -160,15 +161,15 @@ impl Shared {
                 });
                 last = Some(nodes);
             }
-            while pullers.try_join_next().is_some() {}
+            while pollers.try_join_next().is_some() {}
             sleep(NODES_INTERVAL).await;
         }
     }
 
-    /// The nodes to pull from, and whether they are near. Messages come from everywhere. Changes
+    /// The nodes to poll from, and whether they are near. Messages come from everywhere. Changes
     /// come from this region, if it has replicas of the bucket.
     async fn wanted(&self, nodes: &Nodes) -> Vec<(NodeId, bool)> {
-        let (Topic::Changes, [bucket]) = (self.pull.topic, &self.pull.buckets[..]) else {
+        let (Topic::Changes, [bucket]) = (self.poll.topic, &self.poll.buckets[..]) else {
             return nodes.all.clone();
         };
         let (bucket, action) = (bucket.clone(), BucketAction::Show);
@@ -184,13 +185,13 @@ impl Shared {
         wanted.map(|(node, _)| (*node, true)).collect()
     }
 
-    async fn pull_from(self: Arc<Self>, node: NodeId) {
-        let mut pull = self.pull.clone();
+    async fn poll_node(self: Arc<Self>, node: NodeId) {
+        let mut poll = self.poll.clone();
         let mut last = None;
         loop {
             let sent_at = Instant::now();
-            pull.age_ms = self.began.elapsed().as_millis() as u64;
-            let (view, pause) = self.pull_once(node, &mut pull).await;
+            poll.age_ms = self.began.elapsed().as_millis() as u64;
+            let (view, pause) = self.poll_once(node, &mut poll).await;
             if last.is_some() && view != last {
                 self.report(Report::ClusterChanged).await;
             }
@@ -202,7 +203,7 @@ impl Shared {
                 source.is_up = Some(is_up);
                 source.heard_at = is_up.then_some(sent_at).or(source.heard_at);
                 // A node that has left the layout may still have messages.
-                is_over = !source.is_wanted && (!is_up || pull.topic == Topic::Changes);
+                is_over = !source.is_wanted && (!is_up || poll.topic == Topic::Changes);
                 if is_over {
                     sources.remove(&node);
                 }
@@ -214,38 +215,42 @@ impl Shared {
                 sleep(pause).await;
             }
         }
-        if pull.position.is_some_and(|position| !position.is_end) {
-            for bucket in pull.buckets {
+        if poll.position.is_some_and(|position| !position.is_end) {
+            for bucket in poll.buckets {
                 self.report(Report::Gap(bucket)).await;
             }
         }
     }
 
-    /// Sends a pull, reports its answer, and advances its position. Returns the node's view, unless
-    /// the node is down or closed, and the pause before the next pull.
-    async fn pull_once(&self, node: NodeId, pull: &mut Pull) -> (Option<View>, Option<Duration>) {
-        let action = NewsAction::Pull(pull.clone());
-        let news = match self.cluster.ask_node(node, action).await {
-            Answer::News(news) => news,
+    /// Sends a long poll, reports its answer, and advances its position. Returns the node's view,
+    /// unless the node is down or closed, and the pause before the next poll.
+    async fn poll_once(
+        &self,
+        node: NodeId,
+        poll: &mut LongPoll,
+    ) -> (Option<View>, Option<Duration>) {
+        let action = NotifyAction::LongPoll(poll.clone());
+        let notifications = match self.cluster.ask_node(node, action).await {
+            Answer::Notifications(notifications) => notifications,
             // The node is of version 0.1, or will refuse again for another reason.
-            Answer::Refused(why) if why != Refusal::NO_NODE => return (None, Some(PULL_WAIT)),
+            Answer::Refused(why) if why != Refusal::NO_NODE => return (None, Some(POLL_WAIT)),
             _ => return (None, Some(RETRY_PAUSE)),
         };
         let version = &self.cluster.layout_version;
-        version.fetch_max(news.layout_version, Ordering::Relaxed);
-        let before = pull.position.replace(news.position);
-        let has_changes = pull.topic == Topic::Changes && !news.items.is_empty();
-        for bucket in news.gaps {
+        version.fetch_max(notifications.layout_version, Ordering::Relaxed);
+        let before = poll.position.replace(notifications.position);
+        let has_changes = poll.topic == Topic::Changes && !notifications.items.is_empty();
+        for bucket in notifications.gaps {
             self.report(Report::Gap(bucket)).await;
         }
-        for (bucket, items) in news.items {
+        for (bucket, items) in notifications.items {
             self.report(Report::Items(node, bucket, items)).await;
         }
-        // This pull has confirmed the end of the node's messages.
-        if news.position.is_end && before.is_some_and(|before| before.is_end) {
+        // This poll has confirmed the end of the node's messages.
+        if notifications.position.is_end && before.is_some_and(|before| before.is_end) {
             return (None, Some(RETRY_PAUSE));
         }
-        let view = (news.layout_version, news.generations);
+        let view = (notifications.layout_version, notifications.generations);
         (Some(view), has_changes.then_some(CHANGES_PAUSE))
     }
 

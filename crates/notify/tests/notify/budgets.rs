@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_news::{Budget, Cluster, Event, Target, Throttle, Watch, WatchError, Watches};
+use quorate_notify::{Budget, Cluster, Event, Target, Throttle, Watch, WatchError, Watches};
 use quorate_protocol::{
     Answer, FoundValue, Header, InSession, KeyAnswer, KeyContent, Refusal, Request, Value,
 };

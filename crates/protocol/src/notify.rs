@@ -1,4 +1,4 @@
-//! News: what each node keeps in memory for watchers and subscribers, and how ports pull it.
+//! Messages for change notifications and pub/sub: long polls of the backlogs of a node.
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
@@ -7,32 +7,33 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 
-/// The maximum number of buckets in one [`Pull`].
-pub const PULL_BUCKETS_MAX: usize = 16;
+/// The maximum number of buckets in one [`LongPoll`].
+pub const POLL_BUCKETS_MAX: usize = 16;
 
-/// A request for the news of one node.
+/// A request for the notifications of one node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct NewsRequest {
+pub struct NotifyRequest {
     /// The node that has to answer.
     #[cfg_attr(test, proptest(strategy = "node()"))]
     pub node: NodeId,
     /// What it has to do.
-    pub action: NewsAction,
+    pub action: NotifyAction,
 }
 
-/// What a [`NewsRequest`] asks for.
+/// What a [`NotifyRequest`] asks for.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub enum NewsAction {
-    /// Return news as soon as there is any.
-    Pull(Pull),
+pub enum NotifyAction {
+    /// Return notifications as soon as there are any.
+    #[serde(rename = "Pull")]
+    LongPoll(LongPoll),
     /// Add an item to the [`Topic::Messages`] of this bucket.
-    Append(String, NewsItem),
+    Append(String, Notification),
 }
 
-/// The two kinds of news. Each bucket has a ring for each of them, so that a port gets only what
-/// it needs, and lost changes close no subscriber.
+/// The two kinds of notifications. Each bucket has a backlog for each of them, so that a port gets
+/// only what it needs, and lost changes close no subscriber.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Topic {
@@ -42,26 +43,27 @@ pub enum Topic {
     Messages,
 }
 
-/// Asks for the news after a position. The node answers after about a second if there is none.
+/// Asks for the notifications after a position. The node answers after about a second if there are
+/// none.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct Pull {
-    /// A random number that is the same in all pulls of one listener.
+pub struct LongPoll {
+    /// A random number that is the same in all polls of one listener.
     pub listener: u64,
-    /// The kind of news.
+    /// The kind of notifications.
     pub topic: Topic,
-    /// The buckets, at most [`PULL_BUCKETS_MAX`]. A node leaves out buckets that the caller may not
+    /// The buckets, at most [`POLL_BUCKETS_MAX`]. A node leaves out buckets that the caller may not
     /// read.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub buckets: Vec<String>,
-    /// The position of the last answer. `None` in the first pull.
+    /// The position of the last answer. `None` in the first poll.
     pub position: Option<Position>,
     /// For how many milliseconds the caller has been listening. Without a position in the present
     /// run of the node, it gets the messages of this time.
     pub age_ms: u64,
 }
 
-/// How far a listener has got in the news of one node.
+/// How far a listener has got in the notifications of one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct Position {
@@ -70,14 +72,14 @@ pub struct Position {
     /// The number of the first item that the listener has not got.
     pub next: u64,
     /// Whether the node takes no more messages, and the listener has got all of them. The listener
-    /// confirms this with its next pull.
+    /// confirms this with its next poll.
     pub is_end: bool,
 }
 
-/// One entry of a ring.
+/// One entry of a backlog.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub enum NewsItem {
+pub enum Notification {
     /// This key has changed on the node.
     Changed(String),
     /// A message for the subscribers of a channel.
@@ -89,14 +91,14 @@ pub enum NewsItem {
         #[cfg_attr(test, proptest(strategy = "bytes()"))]
         payload: Bytes,
     },
-    /// A port asks all ports about their subscribers. Each appends its [`NewsItem::Counts`].
+    /// A port asks all ports about their subscribers. Each appends its [`Notification::Counts`].
     Question {
         /// A random number.
         id: u64,
         /// What the port wants to know.
         about: Subscriptions,
     },
-    /// The reply of one port to a [`NewsItem::Question`].
+    /// The reply of one port to a [`Notification::Question`].
     Counts {
         /// The number of the question.
         id: u64,
@@ -109,7 +111,7 @@ pub enum NewsItem {
     },
 }
 
-/// The subscriptions that a [`NewsItem::Question`] asks about.
+/// The subscriptions that a [`Notification::Question`] asks about.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Subscriptions {
@@ -121,38 +123,38 @@ pub enum Subscriptions {
     Patterns,
 }
 
-impl NewsItem {
+impl Notification {
     /// The approximate memory that the item needs, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let size = |name: &Bytes| 64 + name.len();
         128 + match self {
-            NewsItem::Changed(key) => key.len(),
-            NewsItem::Message { channel, payload } => channel.len() + payload.len(),
-            NewsItem::Question { about, .. } => match about {
+            Notification::Changed(key) => key.len(),
+            Notification::Message { channel, payload } => channel.len() + payload.len(),
+            Notification::Question { about, .. } => match about {
                 Subscriptions::Named(channels) => channels.iter().map(size).sum(),
                 Subscriptions::Matching(pattern) => pattern.len(),
                 Subscriptions::Patterns => 0,
             },
-            NewsItem::Counts { counts, .. } => counts.iter().map(|(name, _)| size(name)).sum(),
+            Notification::Counts { counts, .. } => counts.iter().map(|(name, _)| size(name)).sum(),
         }
     }
 }
 
-/// The answer to a [`Pull`].
+/// The answer to a [`LongPoll`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct News {
+pub struct Notifications {
     /// The items in their order. Neighbours of the same bucket are together, behind its name.
     #[cfg_attr(
         test,
         proptest(strategy = "few_of((proptest::prelude::any::<String>(), few()))")
     )]
-    pub items: Vec<(String, Vec<NewsItem>)>,
+    pub items: Vec<(String, Vec<Notification>)>,
     /// The buckets of which the listener may have missed items.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub gaps: Vec<String>,
-    /// The position for the next pull.
+    /// The position for the next poll.
     pub position: Position,
     /// The version of the layout that the node describes to clients.
     pub layout_version: u64,
@@ -160,19 +162,22 @@ pub struct News {
     pub generations: u64,
 }
 
-impl NewsRequest {
+impl NotifyRequest {
     /// The buckets of the request.
     #[must_use]
     pub fn buckets(&self) -> &[String] {
         match &self.action {
-            NewsAction::Pull(pull) => &pull.buckets,
-            NewsAction::Append(bucket, _) => std::slice::from_ref(bucket),
+            NotifyAction::LongPoll(poll) => &poll.buckets,
+            NotifyAction::Append(bucket, _) => std::slice::from_ref(bucket),
         }
     }
 
     /// Whether the request publishes a message.
     #[must_use]
     pub fn publishes(&self) -> bool {
-        matches!(self.action, NewsAction::Append(_, NewsItem::Message { .. }))
+        matches!(
+            self.action,
+            NotifyAction::Append(_, Notification::Message { .. })
+        )
     }
 }

@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_protocol::{
-    Answer, Header, NewsAction, NewsItem, NewsRequest, QuorumTimeout, Refusal, Request,
+    Answer, Header, Notification, NotifyAction, NotifyRequest, QuorumTimeout, Refusal, Request,
 };
 use quorate_ring::{Layout, NodeId};
 use tokio::time::{Instant, timeout};
 
-/// The time for a request for news. A pull waits for a second of it.
-const NEWS_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time for a request for notifications. A long poll waits for a second of it.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long the list of nodes is used. The shorter time applies if a node has a newer layout.
 const NODES_AGE_MAX: Duration = Duration::from_secs(10);
 const NODES_AGE_MIN: Duration = Duration::from_millis(200);
@@ -45,8 +45,8 @@ impl fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    /// `ask` sends a request. It must pass a [`Request::News`] to the node that the request names,
-    /// and all other requests to a near node.
+    /// `ask` sends a request. It must pass a [`Request::Notify`] to the node that the request
+    /// names, and all other requests to a near node.
     pub fn new<F>(ask: impl Fn(Header, Request) -> F + Send + Sync + 'static) -> Arc<Cluster>
     where
         F: Future<Output = Answer> + Send + 'static,
@@ -62,12 +62,12 @@ impl Cluster {
         (self.ask)(header, request)
     }
 
-    /// Asks one node for news, or gives it an item. This takes at most four seconds.
-    pub async fn ask_node(&self, node: NodeId, action: NewsAction) -> Answer {
-        let request = Request::News(NewsRequest { node, action });
+    /// Asks one node for notifications, or gives it an item. This takes at most four seconds.
+    pub async fn ask_node(&self, node: NodeId, action: NotifyAction) -> Answer {
+        let request = Request::Notify(NotifyRequest { node, action });
         let unknown = Answer::QuorumTimeout(QuorumTimeout::unanswered(true, request.is_write()));
         let asking = self.ask(Header::default(), request);
-        timeout(NEWS_TIMEOUT, asking).await.unwrap_or(unknown)
+        timeout(REQUEST_TIMEOUT, asking).await.unwrap_or(unknown)
     }
 
     /// Publishes a message at the nearest node that takes it. `node` is where the publisher's last
@@ -79,9 +79,9 @@ impl Cluster {
         &self,
         node: &mut Option<NodeId>,
         bucket: &str,
-        message: &NewsItem,
+        message: &Notification,
     ) -> Result<(), Answer> {
-        let append = || NewsAction::Append(bucket.to_owned(), message.clone());
+        let append = || NotifyAction::Append(bucket.to_owned(), message.clone());
         if let Some(last) = *node {
             match self.ask_node(last, append()).await {
                 Answer::Appended(_) => return Ok(()),

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use quorate_news::{Budget, Cluster, Throttle};
+use quorate_notify::{Budget, Cluster, Throttle};
 use tokio::time::Instant;
 
 use super::access::RestrictedBackend;
@@ -21,7 +21,7 @@ pub(crate) const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const UNREADY_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The cluster behind a backend. Its requests serve all clients of the port, so no token limits
-/// them. The port checks the token of each client that gets news.
+/// them. The port checks the token of each client that gets notifications.
 pub(crate) fn cluster_of(backend: &Arc<dyn Backend>) -> Arc<Cluster> {
     let backend = Arc::clone(backend);
     Cluster::new(move |header, request| {

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use quorate_protocol::{Answer, Get, Header, NewsItem, Options, Refusal, Request, Topic};
+use quorate_protocol::{Answer, Get, Header, Notification, Options, Refusal, Request, Topic};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -337,7 +337,7 @@ impl Watches {
             let keys: Vec<Option<&str>> = match &report {
                 Report::Items(_, _, items) => {
                     let keys = items.iter().filter_map(|item| match item {
-                        NewsItem::Changed(key) => Some(key.as_str()),
+                        Notification::Changed(key) => Some(key.as_str()),
                         _ => None,
                     });
                     keys.map(Some).collect()

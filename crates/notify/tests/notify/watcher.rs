@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_news::{Cursor, Event, Target, Ticket, WATCH_KEYS_MAX, WatchError, Watcher};
+use quorate_notify::{Cursor, Event, Target, Ticket, WATCH_KEYS_MAX, WatchError, Watcher};
 use quorate_protocol::{
     Answer, FoundValue, Header, InSession, KeyAnswer, KeyContent, Listing, Refusal, Request, Value,
 };

@@ -1,0 +1,442 @@
+//! The notifications of one node, and the long polls that wait for it.
+//!
+//! All items of a node are numbered in one sequence. So one position serves for several backlogs,
+//! and their items keep their order.
+//!
+//! *Invariant:* a listener gets each item after its position once, or learns of a gap.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::iter::Peekable;
+use std::time::Duration;
+
+use quorate_protocol::{
+    Answer, BUCKET_BYTES_MAX, LongPoll, Notification, Notifications, NotifyAction,
+    POLL_BUCKETS_MAX, Position, Refusal, Topic,
+};
+
+/// The default memory for the notifications of a node, in bytes.
+pub const BACKLOG_BYTES_DEFAULT: usize = 32 << 20;
+
+/// How long a long poll waits for notifications. An empty answer tells the port that it has missed
+/// nothing.
+pub(crate) const POLL_WAIT: Duration = Duration::from_secs(1);
+/// A port counts as a listener for this long after it has sent a long poll.
+const LISTENER_TIME: Duration = Duration::from_secs(3);
+/// How long a message is kept. A port that cannot reach the node for longer has a gap.
+const MESSAGE_AGE_MAX: Duration = Duration::from_secs(60);
+/// How often old items, listeners and long polls are looked for.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
+/// An answer ends once its items have this size, in bytes: for changes, and for messages.
+const ANSWER_BYTES: [usize; 2] = [128 << 10, 1 << 20];
+/// [`Backlogs::answers`] answers no further poll once its answers have this size, in bytes.
+const TURN_BYTES: usize = 8 << 20;
+/// The largest item that is not a message, in bytes.
+const COUNTS_BYTES_MAX: usize = 1 << 20;
+/// The maximum number of listeners that a backlog knows. Further ones get its items nevertheless.
+const LISTENERS_MAX: usize = 1024;
+/// The maximum number of backlogs of each topic.
+const BACKLOGS_MAX: usize = 4096;
+
+/// The number of an item, and when it was added.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Mark {
+    number: u64,
+    at: Duration,
+}
+
+/// The latest items of one topic of one bucket.
+#[derive(Debug, Default)]
+struct Backlog {
+    items: VecDeque<(Mark, Notification)>,
+    bytes: usize,
+    /// The latest item that the backlog has dropped, or may have missed.
+    lost: Option<Mark>,
+    /// The listeners, each with the time at which it stops counting.
+    listeners: BTreeMap<u64, Duration>,
+}
+
+impl Backlog {
+    /// Drops the oldest items while the condition holds. Returns their size in bytes.
+    fn drop_while(&mut self, is_dropped: impl Fn(&Backlog, Mark) -> bool) -> usize {
+        let before = self.bytes;
+        while let Some((mark, item)) = self.items.front()
+            && is_dropped(self, *mark)
+        {
+            self.lost = Some(*mark);
+            self.bytes -= item.bytes();
+            self.items.pop_front();
+        }
+        self.items.shrink_to(2 * self.items.len());
+        before - self.bytes
+    }
+}
+
+/// What the backlogs of a node hold and have done, for metrics.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BacklogStats {
+    /// The size of all items, in bytes.
+    pub bytes: usize,
+    /// The long polls that wait for notifications.
+    pub waiting: usize,
+    /// How many changes of keys were recorded.
+    pub changes: u64,
+    /// How many messages were published.
+    pub messages: u64,
+    /// How often a listener was told that it has missed messages.
+    pub gaps: u64,
+}
+
+/// The backlogs of one node. `W` says where an answer goes.
+///
+/// The driver passes on requests and changed keys. After each turn, and a few times a second, it
+/// calls [`Backlogs::answers`] and [`Backlogs::take_listened`].
+#[derive(Debug)]
+pub struct Backlogs<W> {
+    run: u64,
+    bytes_max: usize,
+    /// The number of the next item.
+    next: u64,
+    /// The backlogs of each [`Topic`], by the names of their buckets.
+    backlogs: [BTreeMap<String, Backlog>; 2],
+    /// The latest lost message of all backlogs that were removed.
+    forgotten: Option<Mark>,
+    /// The long polls that wait, each with its time of arrival.
+    polls: Vec<(W, LongPoll, Duration)>,
+    /// Publishers that are sent to another node once the listeners have all earlier messages.
+    late_publishers: Vec<W>,
+    answers: Vec<(W, Answer)>,
+    /// Whether a long poll that waits may have an answer.
+    may_answer: bool,
+    has_new_listened: bool,
+    is_closed: bool,
+    sweep_at: Duration,
+    stats: BacklogStats,
+}
+
+impl<W> Backlogs<W> {
+    /// Creates empty backlogs. `run` must be a fresh random number at every start of the node.
+    /// `bytes_max` is the memory for all items. With 0, the node refuses all requests.
+    #[must_use]
+    pub fn new(run: u64, bytes_max: usize) -> Self {
+        Backlogs {
+            run,
+            bytes_max,
+            next: 0,
+            backlogs: Default::default(),
+            forgotten: None,
+            polls: Vec::new(),
+            late_publishers: Vec::new(),
+            answers: Vec::new(),
+            may_answer: false,
+            has_new_listened: false,
+            is_closed: false,
+            sweep_at: Duration::ZERO,
+            stats: BacklogStats::default(),
+        }
+    }
+
+    /// Takes a request. [`Backlogs::answers`] returns its answer, now or later.
+    pub fn ask(&mut self, now: Duration, waiter: W, action: NotifyAction) {
+        let answer = match action {
+            NotifyAction::LongPoll(poll) => match self.listen(now, &poll) {
+                Ok(()) => return self.polls.push((waiter, poll, now)),
+                Err(refusal) => Answer::Refused(refusal),
+            },
+            // The next message of this publisher must not overtake its earlier ones.
+            NotifyAction::Append(..) if self.is_closed => return self.late_publishers.push(waiter),
+            NotifyAction::Append(bucket, item) => self
+                .append(now, &bucket, item)
+                .map_or_else(Answer::Refused, Answer::Appended),
+        };
+        self.answers.push((waiter, answer));
+    }
+
+    /// Records that a key has changed on this node.
+    pub fn changed(&mut self, now: Duration, bucket: &str, key: String) {
+        self.stats.changes += 1;
+        self.push(now, Topic::Changes, bucket, Notification::Changed(key));
+    }
+
+    /// Sets whether the node takes no messages, because it stops or has left the layout.
+    pub fn set_closed(&mut self, is_closed: bool) {
+        self.may_answer |= is_closed != self.is_closed;
+        self.is_closed = is_closed;
+    }
+
+    /// Whether the backlogs are closed, and every listener has confirmed that it has all messages
+    /// or has timed out. This takes at most three seconds.
+    #[must_use]
+    pub fn is_drained(&self) -> bool {
+        let mut backlogs = self.backlogs[Topic::Messages as usize].values();
+        self.is_closed && backlogs.all(|backlog| backlog.listeners.is_empty())
+    }
+
+    /// The buckets whose changes are needed, if they are others than at the last call.
+    pub fn take_listened(&mut self) -> Option<impl Iterator<Item = &str>> {
+        let buckets = self.backlogs[Topic::Changes as usize].keys();
+        std::mem::take(&mut self.has_new_listened).then(|| buckets.map(String::as_str))
+    }
+
+    /// The figures for metrics.
+    #[must_use]
+    pub fn stats(&self) -> BacklogStats {
+        BacklogStats {
+            waiting: self.polls.len(),
+            ..self.stats
+        }
+    }
+
+    /// The answers that are due, or the first of them if they are large. `layout_version` and
+    /// `generation_of` say what the node knows.
+    pub fn answers(
+        &mut self,
+        now: Duration,
+        layout_version: u64,
+        generation_of: impl Fn(&str) -> u32,
+    ) -> Vec<(W, Answer)> {
+        if now >= self.sweep_at {
+            self.sweep(now);
+        }
+        if std::mem::take(&mut self.may_answer) {
+            let mut bytes = 0;
+            for (waiter, poll, at) in std::mem::take(&mut self.polls) {
+                let is_due = now >= at + POLL_WAIT || self.has_answer(&poll);
+                if !is_due || bytes >= TURN_BYTES {
+                    self.may_answer |= is_due;
+                    self.polls.push((waiter, poll, at));
+                    continue;
+                }
+                let generations = poll.buckets.iter().map(|b| u64::from(generation_of(b)));
+                let notifications =
+                    self.notifications(&poll, at, (layout_version, generations.sum()));
+                let items = notifications.items.iter().flat_map(|(_, items)| items);
+                bytes += items.map(Notification::bytes).sum::<usize>();
+                self.stats.gaps +=
+                    u64::from(poll.topic == Topic::Messages && !notifications.gaps.is_empty());
+                self.answers
+                    .push((waiter, Answer::Notifications(notifications)));
+            }
+        }
+        if self.is_drained() || !self.is_closed {
+            let refuse = |waiter| (waiter, Answer::Refused(Refusal::Draining));
+            self.answers
+                .extend(self.late_publishers.drain(..).map(refuse));
+        }
+        std::mem::take(&mut self.answers)
+    }
+
+    /// The backlog of a bucket, which is created if necessary.
+    fn backlog(
+        &mut self,
+        now: Duration,
+        topic: Topic,
+        bucket: &str,
+    ) -> Result<&mut Backlog, Refusal> {
+        if self.bytes_max == 0 {
+            let why =
+                "this node keeps no notifications, because its setting notify_backlog_bytes is 0";
+            return Err(Refusal::Impossible(why.to_owned()));
+        }
+        if bucket.len() > BUCKET_BYTES_MAX {
+            let why = format!("the name of a bucket has at most {BUCKET_BYTES_MAX} bytes");
+            return Err(Refusal::Malformed(why));
+        }
+        let backlogs = &mut self.backlogs[topic as usize];
+        if !backlogs.contains_key(bucket) && backlogs.len() < BACKLOGS_MAX {
+            let backlog = backlogs.entry(bucket.to_owned()).or_default();
+            backlog.lost = self.forgotten;
+            if topic == Topic::Changes {
+                // One number stands for all changes that were not recorded.
+                let number = self.next;
+                self.next += 1;
+                backlog.lost = Some(Mark { number, at: now });
+                self.has_new_listened = true;
+            }
+        }
+        backlogs.get_mut(bucket).ok_or(Refusal::Overloaded)
+    }
+
+    fn listen(&mut self, now: Duration, poll: &LongPoll) -> Result<(), Refusal> {
+        if poll.buckets.len() > POLL_BUCKETS_MAX {
+            let why = format!("a poll has at most {POLL_BUCKETS_MAX} buckets");
+            return Err(Refusal::Malformed(why));
+        }
+        let is_closed = self.is_closed;
+        let has_all = poll.position.is_some_and(|p| p.run == self.run && p.is_end);
+        for bucket in &poll.buckets {
+            let listeners = &mut self.backlog(now, poll.topic, bucket)?.listeners;
+            let has_room =
+                listeners.len() < LISTENERS_MAX || listeners.contains_key(&poll.listener);
+            if !is_closed && has_room {
+                listeners.insert(poll.listener, now + LISTENER_TIME);
+            } else if has_all {
+                listeners.remove(&poll.listener);
+            }
+        }
+        self.may_answer |= self.has_answer(poll);
+        Ok(())
+    }
+
+    /// Adds an item for a port. Returns the number of listeners.
+    fn append(&mut self, now: Duration, bucket: &str, item: Notification) -> Result<u32, Refusal> {
+        let listeners = self.backlog(now, Topic::Messages, bucket)?.listeners.len();
+        // An item must fit into the half that a full backlog keeps.
+        let limit = match item {
+            Notification::Changed(_) => {
+                let why = "only the node itself reports changes";
+                return Err(Refusal::Malformed(why.to_owned()));
+            }
+            Notification::Message { .. } => self.bytes_max / 3,
+            _ => COUNTS_BYTES_MAX.min(self.bytes_max / 3),
+        };
+        let (size, limit) = (item.bytes() as u64, limit as u64);
+        if size > limit {
+            return Err(Refusal::TooLarge { size, limit });
+        }
+        self.stats.messages += u64::from(matches!(item, Notification::Message { .. }));
+        self.push(now, Topic::Messages, bucket, item);
+        Ok(listeners as u32)
+    }
+
+    fn push(&mut self, now: Duration, topic: Topic, bucket: &str, item: Notification) {
+        // The largest backlog makes room, so that a busy bucket causes no gap in a quiet one.
+        while self.stats.bytes + item.bytes() > self.bytes_max {
+            let backlogs = self.backlogs.iter_mut().flat_map(BTreeMap::values_mut);
+            let Some(largest) = backlogs.filter(|r| r.bytes > 0).max_by_key(|r| r.bytes) else {
+                break;
+            };
+            let half = largest.bytes / 2;
+            self.stats.bytes -= largest.drop_while(|backlog, _| backlog.bytes > half);
+        }
+        if let Some(backlog) = self.backlogs[topic as usize].get_mut(bucket) {
+            let number = self.next;
+            self.next += 1;
+            backlog.bytes += item.bytes();
+            self.stats.bytes += item.bytes();
+            backlog.items.push_back((Mark { number, at: now }, item));
+            self.may_answer = true;
+        }
+    }
+
+    /// Drops old items and listeners, and the backlogs that are not needed any more.
+    fn sweep(&mut self, now: Duration) {
+        self.sweep_at = now + SWEEP_INTERVAL;
+        self.may_answer = true;
+        let ages = [
+            (Topic::Changes, LISTENER_TIME),
+            (Topic::Messages, MESSAGE_AGE_MAX),
+        ];
+        for (topic, age_max) in ages {
+            self.backlogs[topic as usize].retain(|_, backlog| {
+                backlog.listeners.retain(|_, until| *until > now);
+                let is_needed = topic == Topic::Messages || !backlog.listeners.is_empty();
+                self.stats.bytes -=
+                    backlog.drop_while(|_, mark| !is_needed || mark.at + age_max < now);
+                let stays = !backlog.items.is_empty() || !backlog.listeners.is_empty();
+                match topic {
+                    Topic::Changes => self.has_new_listened |= !stays,
+                    Topic::Messages if !stays => self.forgotten = self.forgotten.max(backlog.lost),
+                    Topic::Messages => {}
+                }
+                stays
+            });
+        }
+    }
+
+    /// The number of the first item that a long poll asks for, if its position is of this run.
+    fn start_of(&self, poll: &LongPoll) -> Option<u64> {
+        let position = poll.position.filter(|position| position.run == self.run);
+        position.map(|position| position.next)
+    }
+
+    fn has_answer(&self, poll: &LongPoll) -> bool {
+        let Some(start) = self.start_of(poll).filter(|_| !self.is_closed) else {
+            return true;
+        };
+        let backlogs = &self.backlogs[poll.topic as usize];
+        let mut backlogs = poll
+            .buckets
+            .iter()
+            .filter_map(|bucket| backlogs.get(bucket));
+        backlogs.any(|backlog| {
+            let latest = backlog.items.back().map(|(mark, _)| *mark).or(backlog.lost);
+            latest.is_some_and(|mark| mark.number >= start)
+        })
+    }
+
+    /// The answer to a long poll that has arrived at this time.
+    fn notifications(
+        &self,
+        poll: &LongPoll,
+        at: Duration,
+        (layout_version, generations): (u64, u64),
+    ) -> Notifications {
+        let start = self.start_of(poll);
+        let since = at.saturating_sub(Duration::from_millis(poll.age_ms));
+        let is_wanted = |mark: Mark| start.map_or(mark.at >= since, |start| mark.number >= start);
+        // The listener has not got the end of an earlier run, so the node has crashed.
+        let has_crashed = start.is_none() && poll.position.is_some_and(|p| !p.is_end);
+
+        let (mut gaps, mut queues) = (Vec::new(), Vec::new());
+        for bucket in &poll.buckets {
+            let backlog = self.backlogs[poll.topic as usize].get(bucket);
+            let has_lost = backlog
+                .map_or(self.forgotten, |backlog| backlog.lost)
+                .is_some_and(is_wanted);
+            let has_gap = match poll.topic {
+                Topic::Changes => has_lost || start.is_none() || backlog.is_none(),
+                Topic::Messages => has_lost || has_crashed,
+            };
+            if has_gap {
+                gaps.push(bucket.clone());
+            }
+            // After a gap, a watcher reads everything again.
+            if let Some(backlog) = backlog.filter(|_| !has_gap || poll.topic == Topic::Messages) {
+                let first = backlog.items.partition_point(|(mark, _)| !is_wanted(*mark));
+                queues.push((&bucket[..], backlog.items.range(first..).peekable()));
+            }
+        }
+        let (items, rest) = merge(queues, ANSWER_BYTES[poll.topic as usize]);
+        let position = Position {
+            run: self.run,
+            next: rest.unwrap_or(self.next),
+            is_end: self.is_closed && rest.is_none(),
+        };
+        Notifications {
+            items,
+            gaps,
+            position,
+            layout_version,
+            generations,
+        }
+    }
+}
+
+/// Takes the items of several buckets in the order of their numbers, until they have this size in
+/// bytes. Also returns the number of the first item that is left.
+fn merge<'a>(
+    mut queues: Vec<(
+        &str,
+        Peekable<impl Iterator<Item = &'a (Mark, Notification)>>,
+    )>,
+    bytes_max: usize,
+) -> (Vec<(String, Vec<Notification>)>, Option<u64>) {
+    let mut items: Vec<(String, Vec<Notification>)> = Vec::new();
+    let mut bytes = 0;
+    loop {
+        let heads = queues.iter_mut();
+        let heads = heads.filter_map(|(bucket, queue)| Some((*queue.peek()?, *bucket, queue)));
+        let Some(((mark, item), bucket, queue)) = heads.min_by_key(|((mark, _), ..)| *mark) else {
+            return (items, None);
+        };
+        if bytes >= bytes_max {
+            return (items, Some(mark.number));
+        }
+        queue.next();
+        bytes += item.bytes();
+        match items.last_mut().filter(|(last, _)| last == bucket) {
+            Some((_, run)) => run.push(item.clone()),
+            None => items.push((bucket.to_owned(), vec![item.clone()])),
+        }
+    }
+}
