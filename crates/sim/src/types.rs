@@ -191,8 +191,8 @@ impl Timing {
 /// violations.
 #[must_use]
 pub fn judge(events: &[Event], at_rest: &BTreeMap<String, Names>, timing: Timing) -> Vec<String> {
-    // If a clock jumped, its node may delete the receipt of an increment too early. The increment
-    // then counts twice if it is sent again.
+    // If a clock jumped, its node may delete the idempotency record of an increment too early. The
+    // increment then counts twice if it is sent again.
     let jumped = timing.clocks_jumped > 0;
     let mut objects: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for event in events {
@@ -381,8 +381,8 @@ impl Judged<'_> {
             self.removals(Some(name)).any(|(removal, seen)| {
                 // If an increment was sent again, two coordinators may have counted it. A removal
                 // may have seen only one of these copies. The other copy then shows until some
-                // replica knows both. Also, if a clock jumped, its node may delete receipts too
-                // early.
+                // replica knows both. Also, if a clock jumped, its node may delete idempotency
+                // records too early.
                 let may_show = is_counter(object)
                     && added.attempts > 1
                     && (self.jumped || (!is_at_rest && seen.is_some()));

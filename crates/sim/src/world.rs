@@ -64,8 +64,8 @@ const IMPATIENCE: u64 = 20;
 const SETTLE_US: u64 = 6_000_000;
 /// Maximum time after healing until the replicas have converged. It is enough for anti-entropy to
 /// compare everything twice. It is also enough to garbage-collect all tombstones, including those
-/// that the first primary of a partition does not have. The receipts of a counter expire one after
-/// the other, and each of them leaves a tombstone.
+/// that the first primary of a partition does not have. The idempotency records of a counter expire
+/// one after the other, and each of them leaves a tombstone.
 const CONVERGE_US: u64 = 90_000_000;
 /// How long the cluster runs after that, to check that the replicas stay equal. This covers two
 /// anti-entropy intervals and some garbage collection of tombstones.

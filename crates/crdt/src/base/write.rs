@@ -129,7 +129,7 @@ pub struct Limits {
     /// See [`Limits::siblings_max`].
     pub siblings_bytes_max: usize,
     /// Maximum number of items of a counter, set or map: elements, values of fields, and internal
-    /// items such as receipts. Each change reads and writes the whole value.
+    /// items such as idempotency records. Each change reads and writes the whole value.
     pub items_max: usize,
     /// Maximum size of all these items in bytes.
     pub bytes_max: usize,

@@ -13,7 +13,9 @@ use crate::base::seen::Seen;
 use crate::base::timestamp::Timestamp;
 use crate::base::totals::Total;
 use crate::base::write::{Limits, NextDot, Operations, Refusal, WriteInputs};
-use crate::typed::item::{self, Deferred, Place, Receipt, Receipts, TypedContent};
+use crate::typed::item::{
+    self, Deferred, IdempotencyRecord, IdempotencyRecords, Place, TypedContent,
+};
 use crate::typed::obsolete::oldest_removals;
 use crate::typed::targets::{covers, normalized};
 use crate::typed::view::View;
@@ -128,17 +130,18 @@ pub(crate) fn change_items(
         let total = mine.total.plus((*by).into());
         live.push(item(range, place.payload(&TypedContent::Total(total))));
         removed.join(&mine.replaced);
-        let receipts = mine.receipts(&view, inputs.own, place);
+        let entries = mine.idempotency_records(&view, inputs.own, place);
         let Some(id) = operations.id else {
-            // A replica that receives a total also needs the receipts of the operations in it.
-            live.extend(receipts.into_iter().map(|(sibling, _)| sibling.clone()));
+            // A replica that receives a total also needs the idempotency records of the operations
+            // in it.
+            live.extend(entries.into_iter().map(|(sibling, _)| sibling.clone()));
             continue;
         };
         let remembered_ms = match operations.again {
             true => REMEMBERED_AGAIN_MS,
             false => REMEMBERED_MS,
         };
-        let next = Receipt {
+        let next = IdempotencyRecord {
             id: id.key,
             at: range.dot.counter,
             change: *by,
@@ -146,25 +149,25 @@ pub(crate) fn change_items(
         };
         let counter = view.counters.get(place.bytes());
         let remembered = counter.map(|counter| counter.remembered(false, now_ms));
-        let is_remembered = |r: &&Receipt| {
+        let is_remembered = |r: &&IdempotencyRecord| {
             remembered
                 .as_ref()
                 .is_some_and(|all| all.has(mine.actor, r))
         };
         let mut counted = Vec::new();
-        for (sibling, receipts) in receipts {
+        for (sibling, entries) in entries {
             removed.insert_range(sibling.range);
-            counted.extend(receipts.counted.iter().filter(is_remembered));
+            counted.extend(entries.counted.iter().filter(is_remembered));
         }
         counted.push(next);
-        counted.sort_by_key(|receipt| receipt.at);
-        counted.dedup_by_key(|receipt| receipt.at);
+        counted.sort_by_key(|entry| entry.at);
+        counted.dedup_by_key(|entry| entry.at);
         let began = total.began;
-        let receipts = TypedContent::Receipts(Receipts { began, counted });
-        live.push(item(next_dot(), place.payload(&receipts)));
+        let entries = TypedContent::Idempotency(IdempotencyRecords { began, counted });
+        live.push(item(next_dot(), place.payload(&entries)));
     }
     if let Some(deferred) = deferred {
-        // A replica that learns of the removal of a total also needs the receipts of the
+        // A replica that learns of the removal of a total also needs the idempotency records of the
         // operations in it. Otherwise, if another actor has counted the same operation, that
         // copy would be shown.
         let began_with = |dot: Dot, counter| Dot { counter, ..dot };
@@ -186,8 +189,8 @@ pub(crate) fn change_items(
             let dot = sibling.range.dot;
             let is_needed = match &item.content {
                 TypedContent::Total(_) => true,
-                TypedContent::Receipts(receipts) => {
-                    needed_totals.contains(&began_with(dot, receipts.began))
+                TypedContent::Idempotency(entries) => {
+                    needed_totals.contains(&began_with(dot, entries.began))
                 }
                 _ => false,
             };
@@ -241,33 +244,33 @@ impl OwnTotal {
         mine
     }
 
-    /// The receipts of this total.
-    fn receipts<'v>(
+    /// The idempotency records of this total.
+    fn idempotency_records<'v>(
         &self,
         view: &'v View<'_>,
         own: &Record,
         place: &Place,
-    ) -> Vec<(&'v Sibling, &'v Receipts)> {
+    ) -> Vec<(&'v Sibling, &'v IdempotencyRecords)> {
         let items = view.items.iter();
-        let receipts = items.filter_map(|(sibling, item)| match &item.content {
-            TypedContent::Receipts(receipts)
-                if receipts.began == self.total.began
+        let entries = items.filter_map(|(sibling, item)| match &item.content {
+            TypedContent::Idempotency(entries)
+                if entries.began == self.total.began
                     && sibling.range.dot.actor == self.actor
                     && own.find(sibling.range.dot).is_some()
                     && item.place == place.bytes() =>
             {
-                Some((*sibling, receipts))
+                Some((*sibling, entries))
             }
             _ => None,
         });
-        receipts.collect()
+        entries.collect()
     }
 }
 
-/// Whether any receipt contains the operation.
+/// Whether any idempotency record contains the operation.
 pub(crate) fn was_counted(view: &View<'_>, id: OpId) -> bool {
     view.items.iter().any(|(_, item)| match &item.content {
-        TypedContent::Receipts(receipts) => receipts.counted.iter().any(|r| r.id == id.key),
+        TypedContent::Idempotency(entries) => entries.counted.iter().any(|r| r.id == id.key),
         _ => false,
     })
 }
@@ -443,7 +446,7 @@ impl<'o> Plan<'o> {
         for (sibling, item) in &view.items {
             let dot = sibling.range.dot;
             let was_seen = match &item.content {
-                TypedContent::Receipts(_) | TypedContent::Deferred(_) => continue,
+                TypedContent::Idempotency(_) | TypedContent::Deferred(_) => continue,
                 TypedContent::Total(total) => {
                     let (began, sum) = total.sum_at(dot)?;
                     let read = match seen {

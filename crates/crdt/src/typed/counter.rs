@@ -5,14 +5,14 @@
 //! kept.
 //!
 //! If a client retries an operation at another node, two actors may both count it. Each of them
-//! keeps a receipt of the operation, so that the value includes it only once.
+//! keeps an idempotency record of the operation, so that the value includes it only once.
 
 use std::collections::BTreeSet;
 
 use quorate_causal::{Actor, Dot};
 
 use crate::base::totals::{Sum, Sums};
-use crate::typed::item::{Receipt, Receipts};
+use crate::typed::item::{IdempotencyRecord, IdempotencyRecords};
 
 #[derive(Default, Debug)]
 pub(crate) struct Counter {
@@ -20,7 +20,7 @@ pub(crate) struct Counter {
     pub(crate) totals: Sums,
     /// The part of each total that was removed.
     pub(crate) removed: Sums,
-    pub(crate) receipts: Vec<(Actor, Receipts)>,
+    pub(crate) idempotency_records: Vec<(Actor, IdempotencyRecords)>,
 }
 
 /// Whether the shown value includes an operation.
@@ -77,14 +77,17 @@ impl Counter {
         excess
     }
 
-    /// The operations with more than one receipt. For each receipt, in order: its dot, the amount,
-    /// and whether the shown value includes it.
+    /// The operations with more than one idempotency record. For each idempotency record, in order:
+    /// its dot, the amount, and whether the shown value includes it.
     fn counted_by_several(&self) -> Vec<Vec<(Dot, i64, Counted)>> {
-        if self.receipts.len() < 2 {
+        if self.idempotency_records.len() < 2 {
             return Vec::new();
         }
-        let each = self.receipts.iter().flat_map(|(_, r)| &r.counted);
-        let mut ids: Vec<u64> = each.map(|receipt| receipt.id).collect();
+        let each = self
+            .idempotency_records
+            .iter()
+            .flat_map(|(_, r)| &r.counted);
+        let mut ids: Vec<u64> = each.map(|entry| entry.id).collect();
         ids.sort_unstable();
         let again: BTreeSet<u64> = ids
             .windows(2)
@@ -95,18 +98,18 @@ impl Counter {
             return Vec::new(); // Almost always.
         }
         let mut all: Vec<(u64, Dot, i64, u64)> = Vec::new();
-        for (actor, receipts) in &self.receipts {
+        for (actor, entries) in &self.idempotency_records {
             let actor = *actor;
-            let counted = receipts.counted.iter().filter(|r| again.contains(&r.id));
-            all.extend(counted.map(|receipt| {
-                let counter = receipt.at;
+            let counted = entries.counted.iter().filter(|r| again.contains(&r.id));
+            all.extend(counted.map(|entry| {
+                let counter = entry.at;
                 let dot = Dot { actor, counter };
-                (receipt.id, dot, receipt.change, receipts.began)
+                (entry.id, dot, entry.change, entries.began)
             }));
         }
         all.sort_unstable();
-        // After an actor has rewritten its total, its old receipts may still exist on another
-        // replica. One dot can therefore appear twice. It counts once.
+        // After an actor has rewritten its total, its old idempotency records may still exist on
+        // another replica. One dot can therefore appear twice. It counts once.
         all.dedup_by_key(|(id, dot, ..)| (*id, *dot));
         let same = all.chunk_by(|a, b| a.0 == b.0).filter(|c| c.len() > 1);
         let several = same.map(|copies| {
@@ -159,8 +162,8 @@ pub(crate) struct Remembered {
 }
 
 impl Remembered {
-    pub(crate) fn has(&self, actor: Actor, receipt: &Receipt) -> bool {
-        let counter = receipt.at;
-        receipt.until_ms > self.now_ms || self.again.contains(&Dot { actor, counter })
+    pub(crate) fn has(&self, actor: Actor, entry: &IdempotencyRecord) -> bool {
+        let counter = entry.at;
+        entry.until_ms > self.now_ms || self.again.contains(&Dot { actor, counter })
     }
 }

@@ -190,7 +190,8 @@ fn expiries_of(
         let name = ExpiryTime::name_of_undated(|name| is_used(all, name));
         let time = ExpiryTime::default().changed(Some(at_ms));
         live.push(SharedExpiry::new(name, []).store(time, inputs, next_dot));
-        // A replica that receives a total also needs the receipts of the operations in it.
+        // A replica that receives a total also needs the idempotency records of the operations in
+        // it.
         let parts = shown.live().iter().chain(items.iter().copied());
         let parts = parts.filter(is_undated);
         let parts = parts.filter(|item| !is_removal(&item.payload));

@@ -25,7 +25,7 @@ const ELEMENT: u8 = 16;
 const FLAG: u8 = 17;
 const TEXT: u8 = 18;
 const TOTAL: u8 = 19;
-const RECEIPTS: u8 = 20;
+const IDEMPOTENCY_RECORDS: u8 = 20;
 const DEFERRED: u8 = 21;
 // 22 is taken by the values of kind `lww`, whose payloads have the same format.
 
@@ -41,7 +41,7 @@ pub(crate) enum TypedContent<'a> {
     /// The sum of one actor's increments.
     Total(Total),
     /// The operations that one actor has counted.
-    Receipts(Receipts),
+    Idempotency(IdempotencyRecords),
     /// A removal of items that may still arrive.
     Deferred(Box<Deferred>),
 }
@@ -49,14 +49,14 @@ pub(crate) enum TypedContent<'a> {
 /// The operations with an id that are included in one total of one actor, in ascending order of
 /// their dots.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Receipts {
+pub(crate) struct IdempotencyRecords {
     /// The counter of the dot that began the total.
     pub(crate) began: u64,
-    pub(crate) counted: Vec<Receipt>,
+    pub(crate) counted: Vec<IdempotencyRecord>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Receipt {
+pub(crate) struct IdempotencyRecord {
     /// The key of the operation's id.
     pub(crate) id: u64,
     /// The counter of the dot under which the operation was counted.
@@ -120,7 +120,9 @@ impl Place {
                 out.put_slice(text.as_bytes());
             }),
             TypedContent::Total(total) => self.with(TOTAL, |out| total.put(out)),
-            TypedContent::Receipts(receipts) => self.with(RECEIPTS, |out| receipts.put(out)),
+            TypedContent::Idempotency(entries) => {
+                self.with(IDEMPOTENCY_RECORDS, |out| entries.put(out))
+            }
             TypedContent::Deferred(deferred) => self.with(DEFERRED, |out| deferred.put(out)),
         }
     }
@@ -159,7 +161,7 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
         FLAG => TypedContent::Flag,
         TEXT => TypedContent::Text(Timestamp::read(&mut reader)?, as_text(rest(&mut reader)?)?),
         TOTAL => TypedContent::Total(Total::read(&mut reader)?),
-        RECEIPTS => TypedContent::Receipts(Receipts::read(&mut reader)?),
+        IDEMPOTENCY_RECORDS => TypedContent::Idempotency(IdempotencyRecords::read(&mut reader)?),
         DEFERRED => TypedContent::Deferred(Box::new(Deferred::read(&mut reader)?)),
         _ => return Err(DecodeError::NotCanonical("an item of unknown type")),
     };
@@ -174,15 +176,15 @@ pub(crate) fn is_removal(payload: &[u8]) -> bool {
     parse(payload).is_ok_and(|item| matches!(item.content, TypedContent::Deferred(_)))
 }
 
-/// Whether a payload is a part of the value that clients see. Receipts of counted operations are
-/// not, and may outlive the counter.
+/// Whether a payload is a part of the value that clients see. Idempotency records of counted
+/// operations are not, and may outlive the counter.
 pub(crate) fn is_shown(payload: &[u8]) -> bool {
     parse(payload).is_ok_and(|item| match item.content {
         TypedContent::Element(_)
         | TypedContent::Flag
         | TypedContent::Text(..)
         | TypedContent::Total(_) => true,
-        TypedContent::Receipts(_) | TypedContent::Deferred(_) => false,
+        TypedContent::Idempotency(_) | TypedContent::Deferred(_) => false,
     })
 }
 
@@ -220,46 +222,48 @@ fn rest<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
     reader.bytes(reader.remaining() as u64)
 }
 
-impl Receipts {
-    /// Stores each receipt as its difference from the previous one, so that consecutive ids take
-    /// one byte.
+impl IdempotencyRecords {
+    /// Stores each idempotency record as its difference from the previous one, so that consecutive
+    /// ids take one byte.
     fn put(&self, out: &mut BytesMut) {
         put_varint(out, self.began);
         put_varint(out, self.counted.len() as u64);
         let (mut id, mut at, mut until_ms) = (0u64, self.began, 0u64);
-        for receipt in &self.counted {
-            put_signed(out, receipt.id.wrapping_sub(id) as i64);
-            put_varint(out, receipt.at - at);
-            put_signed(out, receipt.change);
-            put_signed(out, receipt.until_ms.wrapping_sub(until_ms) as i64);
-            (id, at, until_ms) = (receipt.id, receipt.at, receipt.until_ms);
+        for entry in &self.counted {
+            put_signed(out, entry.id.wrapping_sub(id) as i64);
+            put_varint(out, entry.at - at);
+            put_signed(out, entry.change);
+            put_signed(out, entry.until_ms.wrapping_sub(until_ms) as i64);
+            (id, at, until_ms) = (entry.id, entry.at, entry.until_ms);
         }
     }
 
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let began = reader.varint()?;
         let count = reader.count(4)?;
-        let mut counted: Vec<Receipt> = Vec::with_capacity(count);
+        let mut counted: Vec<IdempotencyRecord> = Vec::with_capacity(count);
         let (mut id, mut at, mut until_ms) = (0u64, began, 0u64);
         for i in 0..count {
             id = id.wrapping_add(signed(reader)? as u64);
             let further = reader.varint()?;
             if i > 0 && further == 0 {
-                return Err(DecodeError::NotCanonical("receipts out of order"));
+                return Err(DecodeError::NotCanonical(
+                    "idempotency records out of order",
+                ));
             }
             at = at
                 .checked_add(further)
                 .ok_or(DecodeError::NotCanonical("a counter above 64 bits"))?;
             let change = signed(reader)?;
             until_ms = until_ms.wrapping_add(signed(reader)? as u64);
-            counted.push(Receipt {
+            counted.push(IdempotencyRecord {
                 id,
                 at,
                 change,
                 until_ms,
             });
         }
-        Ok(Receipts { began, counted })
+        Ok(IdempotencyRecords { began, counted })
     }
 }
 

@@ -14,11 +14,11 @@ use crate::typed::view::View;
 /// The dots of the items that are no longer needed, because a deferred removal has removed them.
 /// The caller sends them to the other replicas as a removal.
 ///
-/// With `agreed`, the result also contains the deferred removals themselves, and the receipts of
-/// operations that need not be remembered any more. Set it only if all primaries of all live
-/// layouts durably hold exactly the live dots of this record. Otherwise another primary may still
-/// have an item that a deferred removal has to remove, or may have counted one of these operations
-/// too.
+/// With `agreed`, the result also contains the deferred removals themselves, and the idempotency
+/// records of operations that need not be remembered any more. Set it only if all primaries of all
+/// live layouts durably hold exactly the live dots of this record. Otherwise another primary may
+/// still have an item that a deferred removal has to remove, or may have counted one of these
+/// operations too.
 ///
 /// # Errors
 /// If the record is not one of a typed value.
@@ -36,10 +36,10 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
                 let (began, sum) = total.sum_at(dot)?;
                 view.counters[item.place].is_removed(began, sum.through)
             }
-            TypedContent::Receipts(receipts) => {
+            TypedContent::Idempotency(entries) => {
                 let remembered = &remembered[item.place];
-                let mut counted = receipts.counted.iter();
-                agreed && !counted.any(|receipt| remembered.has(dot.actor, receipt))
+                let mut counted = entries.counted.iter();
+                agreed && !counted.any(|entry| remembered.has(dot.actor, entry))
             }
             TypedContent::Deferred(removal) => {
                 agreed

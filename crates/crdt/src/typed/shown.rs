@@ -106,7 +106,7 @@ pub fn context(record: &Record) -> Result<Seen, DecodeError> {
     for (sibling, item) in &view.items {
         match &item.content {
             // These items are not visible to the client.
-            TypedContent::Receipts(_) | TypedContent::Deferred(_) => continue,
+            TypedContent::Idempotency(_) | TypedContent::Deferred(_) => continue,
             TypedContent::Total(total) => {
                 let (began, sum) = total.sum_at(sibling.range.dot)?;
                 if !view.counters[item.place].is_removed(began, sum.through) {

@@ -75,11 +75,13 @@ impl<'a> View<'a> {
                     counter.totals.note(began, sum);
                     (counter, began)
                 }
-                TypedContent::Receipts(receipts) => {
+                TypedContent::Idempotency(entries) => {
                     let counter = counters.entry(item.place).or_default();
-                    counter.receipts.push((dot.actor, receipts.clone()));
+                    counter
+                        .idempotency_records
+                        .push((dot.actor, entries.clone()));
                     let began = Dot {
-                        counter: receipts.began,
+                        counter: entries.began,
                         ..dot
                     };
                     (counter, began)

@@ -1,9 +1,9 @@
 //! Compares random histories of three replicas at every step with a model. The model knows all
 //! events, and which replica has heard of which event.
 //!
-//! The model has no dots, sums or receipts. An event may add something at a place, and may
-//! permanently remove other events. A replica shows the events that it has heard of, except those
-//! that it knows to be removed. Events of one actor on one counter are heard in order.
+//! The model has no dots, sums or idempotency records. An event may add something at a place, and
+//! may permanently remove other events. A replica shows the events that it has heard of, except
+//! those that it knows to be removed. Events of one actor on one counter are heard in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -511,8 +511,8 @@ impl World {
             }
             removes.extend(&said);
         }
-        // A counter stores a total, which includes what the actor counted before. Its receipts
-        // stay.
+        // A counter stores a total, which includes what the actor counted before. Its idempotency
+        // records stay.
         let is_count = matches!(adds, Adds::Count(..));
         let new_dots = change.live().iter().map(|s| s.range.dot);
         let new_dots = new_dots.filter(|dot| !there.contains(*dot));

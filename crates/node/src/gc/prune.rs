@@ -1,6 +1,6 @@
 //! Pruning: removes items from `lww` and typed values that no replica needs any more. These are
-//! deferred removals whose time is over, receipts of operations that need not be remembered, and
-//! writes that lost to a later one.
+//! deferred removals whose time is over, idempotency records of operations that need not be
+//! remembered, and writes that lost to a later one.
 //!
 //! The first primary of a key finds such items during a scrub, or after tombstone garbage
 //! collection. It asks all other primaries for their records. If all of them hold exactly what it

@@ -29,8 +29,8 @@ impl World {
             // A node that lost data cannot list keys until it has recovered.
             listed = self.list_all(Quorum::All);
         }
-        // Receipts of increments may have expired meanwhile. They leave tombstones, which are
-        // garbage-collected.
+        // Idempotency records of increments may have expired meanwhile. They leave tombstones,
+        // which are garbage-collected.
         self.converge();
         // Compare the replicas before any read has repaired them.
         self.compare_registers();
@@ -49,8 +49,8 @@ impl World {
             }
         }
         self.compare_registers();
-        // The replicas of other keys may differ for a moment, because they remove expired receipts
-        // at different times.
+        // The replicas of other keys may differ for a moment, because they remove expired
+        // idempotency records at different times.
         self.run_until(CONVERGE_US, HOST_STATS_US, |world| {
             world.all_differences().is_empty()
         });
