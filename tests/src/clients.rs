@@ -87,7 +87,7 @@ impl Recorder {
 
 /// What a client saw in an answer: a context, and the values that the context covers.
 #[derive(Clone, Debug)]
-struct Seen {
+struct Observation {
     context: String,
     values: Vec<u64>,
 }
@@ -170,7 +170,7 @@ pub struct Client<'a> {
     nodes: Vec<String>,
     agent: Agent,
     process: usize,
-    contexts: BTreeMap<String, Vec<Seen>>,
+    contexts: BTreeMap<String, Vec<Observation>>,
     session: Option<Session<String>>,
 }
 
@@ -265,7 +265,7 @@ impl<'a> Client<'a> {
         }
     }
 
-    fn recall(&self, key: &str, rng: &mut ChaCha8Rng) -> Option<Seen> {
+    fn recall(&self, key: &str, rng: &mut ChaCha8Rng) -> Option<Observation> {
         let known = self.contexts.get(key)?;
         match rng.random_bool(0.2) {
             true => known.choose(rng).cloned(),
@@ -273,7 +273,7 @@ impl<'a> Client<'a> {
         }
     }
 
-    fn remember(&mut self, key: &str, seen: Seen) {
+    fn remember(&mut self, key: &str, seen: Observation) {
         let known = self.contexts.entry(key.to_owned()).or_default();
         known.push(seen);
         if known.len() > CONTEXTS_KEPT {
@@ -324,7 +324,7 @@ impl<'a> Client<'a> {
         &mut self,
         node: usize,
         key: &str,
-        seen: Option<Seen>,
+        seen: Option<Observation>,
         condition: Option<Condition>,
         quorums: Quorums,
     ) -> Operation {
@@ -354,7 +354,7 @@ impl<'a> Client<'a> {
         if let Ok(answer) = &answer
             && answer.status() == StatusCode::NO_CONTENT
         {
-            let own = Seen {
+            let own = Observation {
                 context: context(answer).expect("the answer to a put has a context"),
                 values: vec![op.id],
             };
@@ -369,7 +369,7 @@ impl<'a> Client<'a> {
         &mut self,
         node: usize,
         key: &str,
-        seen: Option<Seen>,
+        seen: Option<Observation>,
         quorums: Quorums,
     ) -> Operation {
         let mut op = self.begin(node, key, Kind::Delete, quorums);
@@ -474,7 +474,7 @@ fn problem(answer: &mut Response<Body>) -> Json {
 }
 
 /// The result of a get; `None` if the get failed or the answer was cut off.
-fn read_values(mut answer: Response<Body>) -> Option<Seen> {
+fn read_values(mut answer: Response<Body>) -> Option<Observation> {
     let number = |text: &str| -> u64 {
         let number = text.parse();
         number.unwrap_or_else(|_| panic!("{text:?} is a value that no client wrote"))
@@ -482,7 +482,7 @@ fn read_values(mut answer: Response<Body>) -> Option<Seen> {
     match answer.status().as_u16() {
         200 => {
             let body = answer.body_mut().read_to_string().ok()?;
-            Some(Seen {
+            Some(Observation {
                 context: context(&answer).expect("a value comes with a context"),
                 values: vec![number(&body)],
             })
@@ -493,12 +493,12 @@ fn read_values(mut answer: Response<Body>) -> Option<Seen> {
             let siblings = document["siblings"].as_array().expect("a list of siblings");
             let value =
                 |sibling: &Json| number(sibling["value"].as_str().expect("values are numbers"));
-            Some(Seen {
+            Some(Observation {
                 context: document["context"].as_str().expect("a context").to_owned(),
                 values: siblings.iter().map(value).collect(),
             })
         }
-        404 => Some(Seen {
+        404 => Some(Observation {
             context: String::new(),
             values: Vec::new(),
         }),

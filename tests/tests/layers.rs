@@ -46,7 +46,7 @@ fn crdt() {
     let base = &[
         "wire",
         "expiry field format op_id room timestamp totals",
-        "operation seen",
+        "context operation",
         "value write",
         "difference properties shared_expiry",
         "rules",

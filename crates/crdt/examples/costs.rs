@@ -62,7 +62,7 @@ fn write(operation: Operation, id: Option<OpId>) -> Write {
     };
     Write {
         action: Action::Change(change),
-        seen: None,
+        context: None,
     }
 }
 
@@ -104,7 +104,7 @@ fn line(what: &str, kind: ValueKind, vnode: &mut Vnode, next: &Write) {
     let show = time(|| {
         let record = Record::decode(&stored).unwrap();
         let shown = kind.rules().show(&record, 0).unwrap();
-        shown.map(|shown| (shown.content, shown.seen.encode()))
+        shown.map(|shown| (shown.content, shown.context.encode()))
     });
     println!(
         "| {what} | {} | {} | {coordinate:.0} | {merge:.0} | {digest:.0} | {show:.0} |",

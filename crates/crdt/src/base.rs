@@ -1,6 +1,7 @@
 //! What the kinds share: the trait that they implement, writes and values as clients know them,
 //! contexts, expiry times and totals.
 
+pub(crate) mod context;
 pub(crate) mod difference;
 pub(crate) mod expiry;
 pub(crate) mod field;
@@ -10,7 +11,6 @@ pub(crate) mod operation;
 pub(crate) mod properties;
 pub(crate) mod room;
 pub(crate) mod rules;
-pub(crate) mod seen;
 pub(crate) mod shared_expiry;
 pub(crate) mod timestamp;
 pub(crate) mod totals;

@@ -27,7 +27,7 @@
 //! for element in ["milk", "eggs"] {
 //!     let add = Operation::Change { add: vec![element.to_owned()], remove: vec![] };
 //!     let operations = Operations { operations: vec![add], ..Operations::default() };
-//!     let write = Write { action: Action::Change(operations), seen: None };
+//!     let write = Write { action: Action::Change(operations), context: None };
 //!     let inputs = WriteInputs {
 //!         own: &here,
 //!         read: &Record::new(),
@@ -63,7 +63,7 @@
 //! passes them in [`WriteInputs::read`]. The change then includes the tombstones of these records.
 //! Otherwise a removal could be acknowledged although only one replica has it. An empty change
 //! means that the write had no effect. The context of a client never removes anything by itself
-//! (rule R7), so `change` takes it as [`Seen`].
+//! (rule R7), so `change` takes it as a [`CausalContext`].
 //!
 //! *Reads.* The coordinator merges whole records, and then asks [`Rules::show`] what the client
 //! sees. The context of the answer is sealed by `ContextKey::seal`.
@@ -98,6 +98,7 @@ pub mod typed;
 use bytes::Bytes;
 use quorate_causal::{Digest, DotSet, Record, Sibling};
 
+pub use base::context::CausalContext;
 pub use base::difference::TooFar;
 pub use base::expiry::{ExpiryRule, NewExpiry};
 pub use base::field::{Field, FieldError, Kind, NAME_BYTES_MAX};
@@ -109,7 +110,6 @@ pub use base::operation::{Bound, DEPTH_MAX, NAMED_MAX, Operation};
 pub use base::properties::KindProperties;
 pub use base::room::DEFERRED_KEPT_MS;
 pub use base::rules::{Rules, Shown, ShownValue, WholeValue};
-pub use base::seen::Seen;
 pub use base::timestamp::{DRIFT_MAX_MS, Timestamp};
 pub use base::value::Value;
 pub use base::write::{

@@ -9,11 +9,11 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, Dot, DotRange, DotSet, Expiry, Reader, Record, Sibling};
 
+use crate::base::context::CausalContext;
 use crate::base::format::Format;
 use crate::base::properties::KindProperties;
 use crate::base::room::DEFERRED_KEPT_MS;
 use crate::base::rules::{Rules, Shown, ShownValue, WholeValue};
-use crate::base::seen::Seen;
 use crate::base::timestamp::Timestamp;
 use crate::base::whole;
 use crate::base::write::{Action, Change, NewValue, NextDot, Refusal, Write, WriteInputs};
@@ -45,10 +45,10 @@ impl Rules for Lww {
     ) -> Result<Change, Refusal> {
         match &write.action {
             Action::Put(values) => match &values[..] {
-                [only] => put(Some(only), write.seen.as_ref(), inputs, next_dot),
+                [only] => put(Some(only), write.context.as_ref(), inputs, next_dot),
                 _ => Err(Refusal::NotOneValue(values.len())),
             },
-            Action::Delete => put(None, write.seen.as_ref(), inputs, next_dot),
+            Action::Delete => put(None, write.context.as_ref(), inputs, next_dot),
             Action::Expire(new) => whole::expire(self, *new, inputs),
             Action::Change(_) => panic!("operations in a bucket of kind lww"),
         }
@@ -60,7 +60,7 @@ impl Rules for Lww {
         };
         Ok(Some(Shown {
             content: ShownValue::Whole(vec![value]),
-            seen: self.context(record)?,
+            context: self.context(record)?,
         }))
     }
 
@@ -68,12 +68,12 @@ impl Rules for Lww {
         Ok(Vec::from_iter(shown(record, now_ms)?.map(|one| one.dot)))
     }
 
-    fn context(&self, record: &Record) -> Result<Seen, DecodeError> {
-        Ok(Seen {
+    fn context(&self, record: &Record) -> Result<CausalContext, DecodeError> {
+        Ok(CausalContext {
             latest: latest(record)?
                 .map(|last| last.timestamp)
                 .unwrap_or_default(),
-            ..Seen::of(record.live())
+            ..CausalContext::of(record.live())
         })
     }
 
@@ -165,7 +165,7 @@ fn shown(record: &Record, now_ms: u64) -> Result<Option<WholeValue>, DecodeError
 /// only one replica has them so far.
 fn put(
     new: Option<&NewValue>,
-    seen: Option<&Seen>,
+    context: Option<&CausalContext>,
     inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, Refusal> {
@@ -179,7 +179,7 @@ fn put(
         }
     };
     let now_ms = inputs.now_ms.max(inputs.not_before_ms);
-    let mut record = change(value, &all, seen, now_ms, next_dot)?;
+    let mut record = change(value, &all, context, now_ms, next_dot)?;
     if !inputs.read.tombstones().is_empty() {
         record.merge(&Record::from_parts(
             Vec::new(),
@@ -191,7 +191,7 @@ fn put(
 
 /// The change that a put makes, or a delete if `value` is `None`. The vnode that creates the dot
 /// merges this change, and so do the other replicas. `own` is the record of that vnode, merged with
-/// the records that the coordinator has read, if any. `seen` is what the client has read, if it
+/// the records that the coordinator has read, if any. `context` is what the client has read, if it
 /// sent a context.
 ///
 /// # Errors
@@ -199,14 +199,16 @@ fn put(
 pub fn change(
     value: Option<(&[u8], Expiry)>,
     own: &Record,
-    seen: Option<&Seen>,
+    context: Option<&CausalContext>,
     now_ms: u64,
     next_dot: impl FnOnce() -> DotRange,
 ) -> Result<Record, DecodeError> {
     let last = latest(own)?.map(|last| last.timestamp).unwrap_or_default();
-    let read = seen.map(|seen| seen.latest).unwrap_or_default();
+    let read = context.map(|context| context.latest).unwrap_or_default();
     let timestamp = Timestamp::after(last.max(read), now_ms);
-    let mut removed = seen.map(|seen| seen.dots.clone()).unwrap_or_default();
+    let mut removed = context
+        .map(|context| context.dots.clone())
+        .unwrap_or_default();
     for sibling in own.live() {
         removed.insert_range(sibling.range);
     }

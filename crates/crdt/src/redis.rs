@@ -48,13 +48,13 @@ pub(crate) use key_name::bytes_of;
 pub use key_name::{from_text, to_text};
 pub use quorate_redis::{KeyCommand, RedisValue, Reply, Score};
 
+use crate::base::context::CausalContext;
 use crate::base::expiry::{ExpiryRule, NewExpiry};
 use crate::base::format::Format;
 use crate::base::operation::Operation;
 use crate::base::properties::KindProperties;
 use crate::base::room::DEFERRED_KEPT_MS;
 use crate::base::rules::{Rules, Shown, ShownValue};
-use crate::base::seen::Seen;
 use crate::base::timestamp::{DRIFT_MAX_MS, Timestamp};
 use crate::base::value::Value;
 use crate::base::write::{Action, Change, NextDot, Refusal, Write, WriteInputs};
@@ -124,7 +124,7 @@ impl Rules for Redis {
         let state = State::of(record, now_ms)?;
         Ok(state.value().map(|value| Shown {
             content: ShownValue::Typed(Value::Redis(value), state.end_ms()),
-            seen: state.seen(),
+            context: state.context(),
         }))
     }
 
@@ -132,16 +132,21 @@ impl Rules for Redis {
         Ok(State::of(record, now_ms)?.dots())
     }
 
-    fn context(&self, record: &Record) -> Result<Seen, DecodeError> {
-        Ok(State::of(record, 0)?.seen())
+    fn context(&self, record: &Record) -> Result<CausalContext, DecodeError> {
+        Ok(State::of(record, 0)?.context())
     }
 
     fn has_value(&self, record: &Record, now_ms: u64) -> Result<bool, DecodeError> {
         Ok(State::of(record, now_ms)?.has_value())
     }
 
-    fn is_unchanged(&self, record: &Record, seen: &Seen, now_ms: u64) -> Result<bool, DecodeError> {
-        Ok(State::of(record, now_ms)?.seen() == *seen)
+    fn is_unchanged(
+        &self,
+        record: &Record,
+        context: &CausalContext,
+        now_ms: u64,
+    ) -> Result<bool, DecodeError> {
+        Ok(State::of(record, now_ms)?.context() == *context)
     }
 
     /// The write always runs, because only its command knows whether it changes the expiry time.

@@ -5,10 +5,10 @@
 use bytes::Bytes;
 use quorate_causal::{DecodeError, Digest, Dot, DotSet, NO_DATA, Record, Sibling};
 
+use crate::base::context::CausalContext;
 use crate::base::format::Format;
 use crate::base::properties::KindProperties;
 use crate::base::rules::{Rules, Shown, ShownValue, WholeValue};
-use crate::base::seen::Seen;
 use crate::base::whole;
 use crate::base::write::{Action, Change, Limits, NewValue, NextDot, Refusal, Write, WriteInputs};
 
@@ -39,8 +39,8 @@ impl Rules for Register {
         next_dot: NextDot<'_>,
     ) -> Result<Change, Refusal> {
         match &write.action {
-            Action::Put(values) => put(values, write.seen.as_ref(), inputs, next_dot),
-            Action::Delete => put(&[], write.seen.as_ref(), inputs, next_dot),
+            Action::Put(values) => put(values, write.context.as_ref(), inputs, next_dot),
+            Action::Delete => put(&[], write.context.as_ref(), inputs, next_dot),
             Action::Expire(new) => whole::expire(self, *new, inputs),
             Action::Change(_) => panic!("operations in a bucket of kind register"),
         }
@@ -56,7 +56,7 @@ impl Rules for Register {
         let values: Vec<WholeValue> = values.collect();
         Ok((!values.is_empty()).then(|| Shown {
             content: ShownValue::Whole(values),
-            seen: Seen::of(live),
+            context: CausalContext::of(live),
         }))
     }
 
@@ -64,8 +64,8 @@ impl Rules for Register {
         Ok(unexpired(record, now_ms).map(|s| s.range.dot).collect())
     }
 
-    fn context(&self, record: &Record) -> Result<Seen, DecodeError> {
-        Ok(Seen::of(record.live()))
+    fn context(&self, record: &Record) -> Result<CausalContext, DecodeError> {
+        Ok(CausalContext::of(record.live()))
     }
 
     fn has_value(&self, record: &Record, now_ms: u64) -> Result<bool, DecodeError> {
@@ -102,16 +102,18 @@ fn unexpired(record: &Record, now_ms: u64) -> impl Iterator<Item = &Sibling> + C
 /// they were lost with that replica, a deleted value would come back beside the new one.
 fn put(
     values: &[NewValue],
-    seen: Option<&Seen>,
+    context: Option<&CausalContext>,
     inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, Refusal> {
     let WriteInputs {
         own, read, now_ms, ..
     } = inputs;
-    let mut removed = seen.map(|seen| seen.dots.clone()).unwrap_or_default();
+    let mut removed = context
+        .map(|context| context.dots.clone())
+        .unwrap_or_default();
     let mut overwritten = Vec::new();
-    if seen.is_none() || inputs.is_conditional {
+    if context.is_none() || inputs.is_conditional {
         for sibling in read.live() {
             removed.insert_range(sibling.range);
         }
@@ -121,14 +123,14 @@ fn put(
         // A put without a context replaces the values that this vnode has now, in the same step in
         // which it gets its dot. If it also removed values that arrive later, two concurrent puts
         // could remove each other.
-        if seen.is_none() {
+        if context.is_none() {
             overwritten.extend(read.live().iter().cloned());
             overwritten.extend(own.live().iter().cloned());
         }
         // Every put removes the values that have expired here. No client is shown them any more, so
         // no client could resolve them, and a key with frequent puts would exceed its limits.
         for sibling in own.live() {
-            if seen.is_none() || sibling.is_expired(now_ms) {
+            if context.is_none() || sibling.is_expired(now_ms) {
                 removed.insert_range(sibling.range);
             }
         }

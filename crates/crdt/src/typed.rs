@@ -18,6 +18,7 @@ pub(crate) use item::FORMAT;
 pub use obsolete::obsolete;
 pub use shown::{context, value_of};
 
+use crate::base::context::CausalContext;
 use crate::base::expiry::NewExpiry;
 use crate::base::field::Kind;
 use crate::base::format::Format;
@@ -25,7 +26,6 @@ use crate::base::op_id::OpId;
 use crate::base::operation::Operation;
 use crate::base::properties::KindProperties;
 use crate::base::rules::{Rules, Shown, ShownValue};
-use crate::base::seen::Seen;
 use crate::base::write::{Action, Change, NextDot, Operations, Refusal, Write, WriteInputs};
 use change::change_items;
 use shown::{end, items, unexpired};
@@ -68,15 +68,15 @@ impl Rules for Typed {
         inputs: WriteInputs<'_>,
         next_dot: NextDot<'_>,
     ) -> Result<Change, Refusal> {
-        let (kind, seen) = (self.0, write.seen.as_ref());
+        let (kind, context) = (self.0, write.context.as_ref());
         match &write.action {
-            Action::Change(operations) => apply(kind, operations, seen, inputs, next_dot),
+            Action::Change(operations) => apply(kind, operations, context, inputs, next_dot),
             Action::Delete => {
                 let operations = Operations {
                     operations: vec![Operation::Delete],
                     ..Operations::default()
                 };
-                apply(kind, &operations, seen, inputs, next_dot)
+                apply(kind, &operations, context, inputs, next_dot)
             }
             Action::Expire(new) => expiry::expire(kind, *new, inputs, next_dot),
             Action::Put(_) => panic!("a put in a bucket of kind {kind}"),
@@ -90,7 +90,7 @@ impl Rules for Typed {
         };
         Ok(Some(Shown {
             content: ShownValue::Typed(value, end(&record)),
-            seen: context(&record)?,
+            context: context(&record)?,
         }))
     }
 
@@ -103,7 +103,7 @@ impl Rules for Typed {
         Ok(items.iter().map(|(item, _)| item.range.dot).collect())
     }
 
-    fn context(&self, record: &Record) -> Result<Seen, DecodeError> {
+    fn context(&self, record: &Record) -> Result<CausalContext, DecodeError> {
         context(record)
     }
 
@@ -111,8 +111,15 @@ impl Rules for Typed {
         Ok(value_of(self.0, &unexpired(record, now_ms))?.is_some())
     }
 
-    fn is_unchanged(&self, record: &Record, seen: &Seen, now_ms: u64) -> Result<bool, DecodeError> {
-        Ok(context(&unexpired(record, now_ms))?.has_same_items(seen))
+    fn is_unchanged(
+        &self,
+        record: &Record,
+        context: &CausalContext,
+        now_ms: u64,
+    ) -> Result<bool, DecodeError> {
+        Ok(self
+            .context(&unexpired(record, now_ms))?
+            .has_same_items(context))
     }
 
     fn keeps_expiry(
@@ -157,15 +164,15 @@ impl Format for Items {
 fn apply(
     kind: Kind,
     operations: &Operations,
-    seen: Option<&Seen>,
+    context: Option<&CausalContext>,
     inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Change, Refusal> {
     let mut live = inputs.own.live().iter().chain(inputs.read.live());
     let has_expiry = operations.expiry.is_some() || live.any(|s| s.expiry.has_any());
     let change = match has_expiry {
-        true => expiry::change_dated(kind, operations, seen, inputs, next_dot),
-        false => change_items(kind, operations, inputs, seen, inputs.limits, next_dot),
+        true => expiry::change_dated(kind, operations, context, inputs, next_dot),
+        false => change_items(kind, operations, inputs, context, inputs.limits, next_dot),
     }?;
     if !inputs.was_read {
         return Ok(change.into());

@@ -42,7 +42,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::{DecodeError, Digest, Dot, DotSet, DotView, Record, Sibling, Union};
-use quorate_crdt::Seen;
+use quorate_crdt::CausalContext;
 use quorate_protocol::{BucketId, Merge, Read, Refusal, ReplicaReply, VnodeId};
 use quorate_ring::NodeId;
 use quorate_storage::{
@@ -103,7 +103,7 @@ pub(crate) struct Written {
     pub(crate) delta: Bytes,
     /// The context that names exactly the values that a put has stored (rule R8). Empty for all
     /// other writes.
-    pub(crate) stored: Seen,
+    pub(crate) stored: CausalContext,
     /// The values that the write has replaced although its client did not name them.
     pub(crate) overwritten: Vec<Sibling>,
     /// The record afterwards.

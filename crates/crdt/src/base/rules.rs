@@ -7,10 +7,10 @@ use bytes::Bytes;
 use quorate_causal::{DecodeError, Digest, Dot, Record};
 use quorate_redis::{KeyCommand, Reply};
 
+use crate::base::context::CausalContext;
 use crate::base::expiry::NewExpiry;
 use crate::base::op_id::OpId;
 use crate::base::properties::KindProperties;
-use crate::base::seen::Seen;
 use crate::base::timestamp::Timestamp;
 use crate::base::value::Value;
 use crate::base::write::{Action, Change, NextDot, Refusal, Write, WriteInputs};
@@ -47,18 +47,23 @@ pub trait Rules: Debug + Sync {
     fn shown_dots(&self, record: &Record, now_ms: u64) -> Result<Vec<Dot>, DecodeError>;
 
     /// The context of an answer that shows everything in this record.
-    fn context(&self, record: &Record) -> Result<Seen, DecodeError>;
+    fn context(&self, record: &Record) -> Result<CausalContext, DecodeError>;
 
     /// Whether a record shows any value.
     fn has_value(&self, record: &Record, now_ms: u64) -> Result<bool, DecodeError> {
         Ok(!self.shown_dots(record, now_ms)?.is_empty())
     }
 
-    /// Whether the value is still the one that a client has `seen`. The default is for whole
+    /// Whether the value is still the one that a client's `context` names. The default is for whole
     /// values: it ignores that a sibling was removed. A value of many items must compare them all.
-    fn is_unchanged(&self, record: &Record, seen: &Seen, now_ms: u64) -> Result<bool, DecodeError> {
+    fn is_unchanged(
+        &self,
+        record: &Record,
+        context: &CausalContext,
+        now_ms: u64,
+    ) -> Result<bool, DecodeError> {
         let shown = self.shown_dots(record, now_ms)?;
-        Ok(shown.iter().all(|dot| seen.has(*dot)))
+        Ok(shown.iter().all(|dot| context.has(*dot)))
     }
 
     /// Whether a new expiry time changes nothing, because the value keeps its present one. The
@@ -141,8 +146,11 @@ impl dyn Rules {
     ) -> Result<bool, DecodeError> {
         Ok(match &write.action {
             Action::Delete => {
-                let has_seen = write.seen.as_ref().is_some_and(|seen| !seen.is_empty());
-                read.is_empty() && !has_seen && !self.properties().is_ordered_by_time
+                let has_context = write
+                    .context
+                    .as_ref()
+                    .is_some_and(|context| !context.is_empty());
+                read.is_empty() && !has_context && !self.properties().is_ordered_by_time
             }
             Action::Expire(_) if !self.has_value(read, now_ms)? => true,
             Action::Expire(new) => are_equal && self.keeps_expiry(read, *new, now_ms)?,
@@ -157,7 +165,7 @@ pub struct Shown {
     /// The value, or several concurrent ones.
     pub content: ShownValue,
     /// The context of the answer: exactly what `content` shows (rule R8).
-    pub seen: Seen,
+    pub context: CausalContext,
 }
 
 /// The content of a [`Shown`].

@@ -11,11 +11,11 @@ use quorate_causal::{DecodeError, DotRange, DotView, Record, Sibling};
 use quorate_redis::{KeyCommand, Reply};
 use thiserror::Error;
 
+use crate::base::context::CausalContext;
 use crate::base::expiry::NewExpiry;
 use crate::base::field::{FieldError, Kind};
 use crate::base::op_id::{OpId, RETRY_MS};
 use crate::base::operation::{Bound, DEPTH_MAX, Operation};
-use crate::base::seen::Seen;
 
 /// What a client's write does to one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -25,7 +25,7 @@ pub struct Write {
     /// What the client has read, if it sent a context. The write removes only that. Without a
     /// context, a put replaces what the vnode has, and all other removals remove what a read quorum
     /// has returned (rule R17).
-    pub seen: Option<Seen>,
+    pub context: Option<CausalContext>,
 }
 
 /// The action of a [`Write`].
@@ -298,10 +298,10 @@ impl Write {
             Action::Put(values) => values.iter().any(|new| new.expiry.needs_present()),
             // A client that has seen nothing deletes nothing, and the read shows whether there is
             // anything to do.
-            Action::Delete => self.seen.as_ref().is_none_or(Seen::is_empty),
+            Action::Delete => self.context.as_ref().is_none_or(CausalContext::is_empty),
             Action::Change(change) => {
                 let mut operations = change.operations.iter();
-                operations.any(|operation| operation.needs_read(self.seen.is_some()))
+                operations.any(|operation| operation.needs_read(self.context.is_some()))
             }
             Action::Expire(_) => true,
         }
@@ -314,7 +314,7 @@ impl Write {
     pub fn needs_value(&self, is_present: bool) -> bool {
         match &self.action {
             Action::Put(_) => false,
-            Action::Delete => self.seen.is_none(),
+            Action::Delete => self.context.is_none(),
             Action::Change(change) => {
                 let commands = change.operations.iter().filter_map(|one| match one {
                     Operation::Redis(command) => Some(command),

@@ -18,8 +18,8 @@ use quorate_redis::RedisValue;
 use super::cell::{Assigned, Cell, StoredTotal};
 use super::epoch::began_ms;
 use super::item::{Item, Name, RedisContent, epoch_of};
+use crate::base::context::CausalContext;
 use crate::base::expiry::{is_over, latest_end};
-use crate::base::seen::Seen;
 use crate::base::timestamp::Timestamp;
 
 /// The items of a record, with what is known about their epochs.
@@ -291,11 +291,11 @@ impl<'a> State<'a> {
 
     /// The context of an answer that shows the record. In place of the latest timestamp, it has the
     /// expiry time of the value, so that a changed expiry time is a change, too.
-    pub(super) fn seen(&self) -> Seen {
+    pub(super) fn context(&self) -> CausalContext {
         let ms = self.end_ms().unwrap_or(0);
-        Seen {
+        CausalContext {
             latest: Timestamp { ms, tick: 0 },
-            ..Seen::of(self.visible().map(|stored| stored.sibling))
+            ..CausalContext::of(self.visible().map(|stored| stored.sibling))
         }
     }
 

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_causal::{Actor, Dot, DotRange, DotSet, Expiry, Record, Sibling};
 
+use crate::base::context::CausalContext;
 use crate::base::field::{Field, Kind};
 use crate::base::op_id::{OpId, REMEMBERED_AGAIN_MS, REMEMBERED_MS, RETRY_MS};
 use crate::base::operation::{Bound, DEPTH_MAX, Operation};
 use crate::base::room::DEFERRED_KEPT_MS;
-use crate::base::seen::Seen;
 use crate::base::timestamp::Timestamp;
 use crate::base::totals::Total;
 use crate::base::write::{Limits, NextDot, Operations, Refusal, WriteInputs};
@@ -51,12 +51,12 @@ impl<'a> WriteInputs<'a> {
     }
 
     /// Whether a client has seen items that have not arrived here yet.
-    fn lacks_some(self, seen: &Seen) -> bool {
-        let mut totals = seen.sums.iter().map(|(began, sum)| Dot {
+    fn lacks_some(self, context: &CausalContext) -> bool {
+        let mut totals = context.sums.iter().map(|(began, sum)| Dot {
             counter: sum.through,
             ..began
         });
-        !self.has_seen_all(&seen.dots) || totals.any(|dot| !self.has_seen(dot))
+        !self.has_seen_all(&context.dots) || totals.any(|dot| !self.has_seen(dot))
     }
 }
 
@@ -69,7 +69,7 @@ pub(crate) fn change_items(
     kind: Kind,
     operations: &Operations,
     inputs: WriteInputs<'_>,
-    seen: Option<&Seen>,
+    context: Option<&CausalContext>,
     limits: Limits,
     next_dot: NextDot<'_>,
 ) -> Result<Record, Refusal> {
@@ -95,10 +95,10 @@ pub(crate) fn change_items(
     }
     let mut removed = DotSet::new();
     plan.replace(&view, &mut removed);
-    let deferred = plan.remove(inputs, seen, &mut removed)?;
+    let deferred = plan.remove(inputs, context, &mut removed)?;
     if deferred.is_some() {
-        removed.join(&oldest_removals(&all, &view, |seen| {
-            inputs.lacks_some(seen)
+        removed.join(&oldest_removals(&all, &view, |context| {
+            inputs.lacks_some(context)
         })?);
     }
     plan.check(&view, &removed, operations.id.is_some(), limits)?;
@@ -114,7 +114,7 @@ pub(crate) fn change_items(
         live.push(item(next_dot(), payload));
     }
     if !plan.texts.is_empty() {
-        let read = seen.map(|seen| seen.latest);
+        let read = context.map(|context| context.latest);
         let latest = view.latest().max(read.unwrap_or_default());
         let timestamp = Timestamp::after(latest, now_ms.max(inputs.not_before_ms));
         for (place, text) in &plan.texts {
@@ -172,7 +172,7 @@ pub(crate) fn change_items(
         // copy would be shown.
         let began_with = |dot: Dot, counter| Dot { counter, ..dot };
         let mut needed_totals: BTreeSet<Dot> =
-            deferred.seen.sums.iter().map(|(dot, _)| dot).collect();
+            deferred.context.sums.iter().map(|(dot, _)| dot).collect();
         let stays = |sibling: &Sibling| {
             covers(&deferred.targets, &sibling.payload) && !removed.contains(sibling.range.dot)
         };
@@ -430,7 +430,7 @@ impl<'o> Plan<'o> {
     fn remove(
         &mut self,
         inputs: WriteInputs<'_>,
-        seen: Option<&Seen>,
+        context: Option<&CausalContext>,
         removed: &mut DotSet,
     ) -> Result<Option<Deferred>, Refusal> {
         let now_ms = inputs.now_ms;
@@ -438,8 +438,8 @@ impl<'o> Plan<'o> {
             return Ok(None);
         }
         let targets = normalized(std::mem::take(&mut self.removed));
-        let mut deferred_seen = Seen::default();
-        let mut unmatched = seen.cloned().unwrap_or_default();
+        let mut deferred_context = CausalContext::default();
+        let mut unmatched = context.cloned().unwrap_or_default();
         // This includes items that are live in one record and removed in the other, because further
         // replicas may not know of that removal either.
         let view = View::of_siblings(inputs.shown())?;
@@ -449,16 +449,16 @@ impl<'o> Plan<'o> {
                 TypedContent::Idempotency(_) | TypedContent::Deferred(_) => continue,
                 TypedContent::Total(total) => {
                     let (began, sum) = total.sum_at(dot)?;
-                    let read = match seen {
+                    let read = match context {
                         Some(_) => unmatched.sums.remove(began),
                         None => Some(sum),
                     };
                     if let Some(read) = read.filter(|_| covers(&targets, &sibling.payload)) {
-                        deferred_seen.sums.note(began, read);
+                        deferred_context.sums.note(began, read);
                     }
                     read.is_some_and(|read| read.through >= sum.through)
                 }
-                _ => seen.is_none_or(|seen| seen.dots.contains(dot)),
+                _ => context.is_none_or(|context| context.dots.contains(dot)),
             };
             if was_seen && covers(&targets, &sibling.payload) {
                 removed.insert_range(sibling.range);
@@ -466,20 +466,20 @@ impl<'o> Plan<'o> {
         }
         // Usually a deferred removal is kept until all replicas have it. It is kept longer if the
         // items that it removes may still come from a node that is no replica.
-        let mut is_lasting = !deferred_seen.sums.is_empty();
+        let mut is_lasting = !deferred_context.sums.is_empty();
         for (began, sum) in unmatched.sums.iter() {
             let counter = sum.through;
             is_lasting |= !inputs.has_seen(Dot { counter, ..began });
-            deferred_seen.sums.note(began, sum);
+            deferred_context.sums.note(began, sum);
         }
         if !unmatched.dots.is_empty() {
             let mut live = DotSet::new();
             inputs.shown().for_each(|s| _ = live.insert_range(s.range));
             unmatched.dots.subtract(&live);
         }
-        deferred_seen.dots = unmatched.dots;
-        is_lasting |= !inputs.has_seen_all(&deferred_seen.dots);
-        if deferred_seen.is_empty() {
+        deferred_context.dots = unmatched.dots;
+        is_lasting |= !inputs.has_seen_all(&deferred_context.dots);
+        if deferred_context.is_empty() {
             return Ok(None);
         }
         let mut until_ms = if is_lasting {
@@ -495,9 +495,9 @@ impl<'o> Plan<'o> {
             let is_small = sibling.payload.len() < JOINED_BYTES_MAX;
             if deferred.targets == targets && !is_old(deferred) && is_small {
                 removed.insert_range(sibling.range);
-                deferred_seen.dots.join(&deferred.seen.dots);
-                for (began, sum) in deferred.seen.sums.iter() {
-                    deferred_seen.sums.note(began, sum);
+                deferred_context.dots.join(&deferred.context.dots);
+                for (began, sum) in deferred.context.sums.iter() {
+                    deferred_context.sums.note(began, sum);
                 }
                 until_ms = until_ms.max(deferred.until_ms);
             }
@@ -505,7 +505,7 @@ impl<'o> Plan<'o> {
         Ok(Some(Deferred {
             until_ms,
             targets,
-            seen: deferred_seen,
+            context: deferred_context,
         }))
     }
 

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use quorate_causal::{DotSet, Expiry, ExpiryTime, Record, Sibling};
 
+use crate::base::context::CausalContext;
 use crate::base::expiry::{NewExpiry, is_over};
 use crate::base::field::Kind;
-use crate::base::seen::Seen;
 use crate::base::shared_expiry::{SharedExpiry, forget_oldest};
 use crate::base::write::{Change, Limits, NextDot, Operations, Refusal, WriteInputs};
 use crate::typed::change::change_items;
@@ -18,7 +18,7 @@ use crate::typed::shown::{items, unexpired, value_of};
 pub(crate) fn change_dated(
     kind: Kind,
     operations: &Operations,
-    seen: Option<&Seen>,
+    context: Option<&CausalContext>,
     inputs: WriteInputs<'_>,
     next_dot: NextDot<'_>,
 ) -> Result<Record, Refusal> {
@@ -61,7 +61,7 @@ pub(crate) fn change_dated(
     // The clock of the node that began it may be ahead.
     let up_to_ms = up_to_ms.min(now_ms);
     let (mut removed, limits) = outdated(&all, inputs.limits, up_to_ms, now_ms);
-    let mut change = change_items(kind, operations, own, seen, limits, next_dot);
+    let mut change = change_items(kind, operations, own, context, limits, next_dot);
     let has_no_room = |why: &Refusal| {
         matches!(
             why,
@@ -71,7 +71,7 @@ pub(crate) fn change_dated(
     if limits != inputs.limits && change.as_ref().is_err_and(has_no_room) {
         // Remove everything that has expired.
         removed = outdated(&all, inputs.limits, now_ms, now_ms).0;
-        change = change_items(kind, operations, own, seen, inputs.limits, next_dot);
+        change = change_items(kind, operations, own, context, inputs.limits, next_dot);
     }
     let change = change?;
     let adds = |item: &&Sibling| !is_removal(&item.payload);

@@ -9,9 +9,9 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, Reader, put_varint};
 
+use crate::base::context::CausalContext;
 use crate::base::field::{Field, Kind};
 use crate::base::operation::DEPTH_MAX;
-use crate::base::seen::Seen;
 use crate::base::timestamp::Timestamp;
 use crate::base::totals::Total;
 use crate::base::wire::{as_text, put_signed, put_text, signed, text};
@@ -74,7 +74,7 @@ pub(crate) struct Deferred {
     pub(crate) until_ms: u64,
     /// The payload prefixes, ascending. None begins with another.
     pub(crate) targets: Vec<Bytes>,
-    pub(crate) seen: Seen,
+    pub(crate) context: CausalContext,
 }
 
 #[derive(Clone, PartialEq, Debug)]
@@ -275,7 +275,7 @@ impl Deferred {
             put_varint(out, target.len() as u64);
             out.put_slice(target);
         }
-        self.seen.put(out);
+        self.context.put(out);
     }
 
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
@@ -291,11 +291,11 @@ impl Deferred {
             }
             targets.push(Bytes::copy_from_slice(target));
         }
-        let seen = Seen::read(reader)?;
+        let context = CausalContext::read(reader)?;
         Ok(Deferred {
             until_ms,
             targets,
-            seen,
+            context,
         })
     }
 }

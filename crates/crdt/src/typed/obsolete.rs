@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use quorate_causal::{DecodeError, DotSet, Record};
 
+use crate::base::context::CausalContext;
 use crate::base::room::Room;
-use crate::base::seen::Seen;
 use crate::typed::counter::{Counter, Remembered};
 use crate::typed::item::{Deferred, TypedContent};
 use crate::typed::view::View;
@@ -65,14 +65,14 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
 pub(crate) fn oldest_removals(
     record: &Record,
     view: &View<'_>,
-    awaits_items: impl Fn(&Seen) -> bool,
+    awaits_items: impl Fn(&CausalContext) -> bool,
 ) -> Result<DotSet, DecodeError> {
     let mut removals = view.deferred();
     removals.sort_by_key(|(sibling, removal)| Reverse((removal.until_ms, sibling.range.dot)));
     let (mut room, mut oldest) = (Room::DEFERRED_REMOVALS, DotSet::new());
     for (sibling, removal) in removals {
         let is_needed = || {
-            awaits_items(&removal.seen) || view.counters.values().any(|c| is_reduced(c, removal))
+            awaits_items(&removal.context) || view.counters.values().any(|c| is_reduced(c, removal))
         };
         if !room.take(sibling.payload.len()) && !is_needed() {
             oldest.insert_range(sibling.range);
@@ -88,7 +88,7 @@ pub(crate) fn oldest_removals(
 fn is_reduced(counter: &Counter, removal: &Deferred) -> bool {
     let mut totals = counter.totals.iter();
     totals.any(|(began, total)| {
-        let removed = removal.seen.sums.get(began);
+        let removed = removal.context.sums.get(began);
         removed.is_some() && !counter.is_removed(began, total.through)
     })
 }

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
 
+use crate::base::context::CausalContext;
 use crate::base::expiry::latest_end;
 use crate::base::field::{Field, Kind};
-use crate::base::seen::Seen;
 use crate::base::timestamp::Timestamp;
 use crate::base::value::Value;
 use crate::typed::item::{TypedContent, fields, is_shown};
@@ -99,10 +99,10 @@ fn at<'v>(
 ///
 /// # Errors
 /// If the record does not belong to a counter, set or map.
-pub fn context(record: &Record) -> Result<Seen, DecodeError> {
+pub fn context(record: &Record) -> Result<CausalContext, DecodeError> {
     let view = View::of(record)?;
     let removals = view.removals();
-    let mut seen = Seen::default();
+    let mut context = CausalContext::default();
     for (sibling, item) in &view.items {
         match &item.content {
             // These items are not visible to the client.
@@ -110,19 +110,19 @@ pub fn context(record: &Record) -> Result<Seen, DecodeError> {
             TypedContent::Total(total) => {
                 let (began, sum) = total.sum_at(sibling.range.dot)?;
                 if !view.counters[item.place].is_removed(began, sum.through) {
-                    seen.sums.note(began, sum);
+                    context.sums.note(began, sum);
                 }
                 continue;
             }
             _ if removals.take(sibling) => continue,
             TypedContent::Text(timestamp, _) => {
-                seen.latest = seen.latest.max(*timestamp);
+                context.latest = context.latest.max(*timestamp);
             }
             TypedContent::Element(_) | TypedContent::Flag => {}
         }
-        seen.dots.insert_range(sibling.range);
+        context.dots.insert_range(sibling.range);
     }
-    Ok(seen)
+    Ok(context)
 }
 
 /// The items of a typed value that clients see, and when each of them expires, in milliseconds

@@ -47,7 +47,7 @@ impl<'a> View<'a> {
     pub(crate) fn removals(&self) -> Removals<'_> {
         let all: Vec<&Deferred> = self.deferred().into_iter().map(|(_, r)| r).collect();
         let mut dots = DotSet::new();
-        all.iter().for_each(|r| _ = dots.join(&r.seen.dots));
+        all.iter().for_each(|r| _ = dots.join(&r.context.dots));
         Removals { all, dots }
     }
 
@@ -89,7 +89,7 @@ impl<'a> View<'a> {
                 _ => continue,
             };
             for (_, deferred) in &deferred {
-                if let Some(sum) = deferred.seen.sums.get(began)
+                if let Some(sum) = deferred.context.sums.get(began)
                     && covers(&deferred.targets, &sibling.payload)
                 {
                     counter.removed.note(began, sum);
@@ -114,7 +114,7 @@ impl Removals<'_> {
     pub(crate) fn take(&self, sibling: &Sibling) -> bool {
         let dot = sibling.range.dot;
         let takes =
-            |r: &&Deferred| r.seen.dots.contains(dot) && covers(&r.targets, &sibling.payload);
+            |r: &&Deferred| r.context.dots.contains(dot) && covers(&r.targets, &sibling.payload);
         self.dots.contains(dot) && self.all.iter().any(takes)
     }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_causal::{Actor, Dot, DotRange, DotSet, Expiry, Record, Sibling};
 use quorate_crdt::typed::{self, obsolete, value_of};
-use quorate_crdt::{Bound, Kind, NAMED_MAX, OpId, Operation, Seen, Value, lww};
+use quorate_crdt::{Bound, CausalContext, Kind, NAMED_MAX, OpId, Operation, Value, lww};
 
 use crate::common::{Replica, START_MS, Write, at, inputs, named, plain};
 
@@ -109,7 +109,7 @@ fn read_all(record: &Record) {
         }
     }
     if let Ok(seen) = typed::context(record) {
-        assert_eq!(Seen::decode(&seen.encode()), Ok(seen));
+        assert_eq!(CausalContext::decode(&seen.encode()), Ok(seen));
     }
     let _ = obsolete(record, true, START_MS);
     let _ = lww::cleanup(record, true, START_MS);
@@ -217,7 +217,7 @@ proptest! {
         if let Ok(read) = Operation::decode(&operation) {
             prop_assert_eq!(read.encode(), operation);
         }
-        if let Ok(read) = Seen::decode(&seen) {
+        if let Ok(read) = CausalContext::decode(&seen) {
             prop_assert_eq!(read.encode(), seen);
         }
     }
@@ -229,7 +229,7 @@ fn announced_lengths_are_not_allocated() {
     for code in 0..=30u8 {
         let huge = [&[1, code][..], &[0xff; 8], &[0x7f]].concat();
         let _ = Operation::decode(&huge);
-        let _ = Seen::decode(&huge);
+        let _ = CausalContext::decode(&huge);
         let _ = Value::decode(&huge);
         read_all(&record_of(vec![huge]));
     }

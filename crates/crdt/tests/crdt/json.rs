@@ -234,7 +234,7 @@ proptest! {
                 prop_assert_eq!(shown, Some(wanted));
                 continue;
             };
-            let write = Write { seen: Some(replica.shown()), ..plain(operation) };
+            let write = Write { context: Some(replica.shown()), ..plain(operation) };
             replica.write(Kind::Map, &write, &Record::new(), START_MS).unwrap();
             prop_assert_eq!(replica.value(Kind::Map), Some(wanted));
         }

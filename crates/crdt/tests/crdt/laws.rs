@@ -180,7 +180,10 @@ fn write_of(line: &str, now_ms: u64) -> Write {
         ("remove", name) => elements(vec![], vec![name.to_owned()]),
         _ => change(command(line)),
     };
-    Write { action, seen: None }
+    Write {
+        action,
+        context: None,
+    }
 }
 
 /// Three replicas of one key. Each step checks the laws.

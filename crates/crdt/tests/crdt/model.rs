@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 use quorate_causal::{DotSet, Record};
 use quorate_crdt::typed::obsolete;
-use quorate_crdt::{DEFERRED_KEPT_MS, Field, Kind, OpId, Operation, Seen, Value};
+use quorate_crdt::{CausalContext, DEFERRED_KEPT_MS, Field, Kind, OpId, Operation, Value};
 
 use crate::common::{self, Replica, START_MS, at, plain};
 
@@ -145,7 +145,7 @@ enum Step {
         /// Another replica that is read first.
         read: Option<usize>,
         /// An earlier read, whose context is sent.
-        seen: Option<Index>,
+        context: Option<Index>,
         id: Id,
         to: [bool; 3],
     },
@@ -194,19 +194,19 @@ fn step() -> impl Strategy<Value = Step> {
         2 => any::<Index>().prop_map(Id::Again),
     ];
     let read = prop::option::weighted(0.3, 0..3usize);
-    let seen = prop::option::weighted(0.3, any::<Index>());
+    let context = prop::option::weighted(0.3, any::<Index>());
     let write = (
         0..3usize,
         what,
         any::<Index>(),
         read,
-        seen,
+        context,
         id,
         any::<[bool; 3]>(),
     );
     prop_oneof![
-        12 => write.prop_map(|(by, what, place, read, seen, id, to)| {
-            Step::Write { by, what, place, read, seen, id, to }
+        12 => write.prop_map(|(by, what, place, read, context, id, to)| {
+            Step::Write { by, what, place, read, context, id, to }
         }),
 
         3 => (0..3usize, 0..3usize).prop_map(|(a, b)| Step::Exchange(a, b)),
@@ -224,7 +224,7 @@ struct World {
     replicas: Vec<Replica>,
     heard: Vec<Events>,
     sent: Vec<(Record, Events)>,
-    read: Vec<(Seen, Events)>,
+    read: Vec<(CausalContext, Events)>,
     ids: Vec<(u128, Index, i8)>,
     now_ms: u64,
     actors: u128,
@@ -254,10 +254,10 @@ impl World {
                 what,
                 place,
                 read,
-                seen,
+                context,
                 id,
                 to,
-            } => self.write(by, what, place, read, seen, id, to),
+            } => self.write(by, what, place, read, context, id, to),
             Step::Exchange(a, b) => {
                 let (one, other) = (
                     self.replicas[a].record.clone(),
@@ -277,7 +277,7 @@ impl World {
             Step::Late(..) => {}
             Step::Read(by) => {
                 let shown = self.replicas[by].shown();
-                assert_eq!(Seen::decode(&shown.encode()).as_ref(), Ok(&shown));
+                assert_eq!(CausalContext::decode(&shown.encode()).as_ref(), Ok(&shown));
                 let mut live = self.model.live(&self.heard[by]);
                 // The context of a counter contains sums, which include all earlier events.
                 for event in live.clone() {
@@ -300,7 +300,7 @@ impl World {
         what: Edit,
         place: Index,
         read: Option<usize>,
-        seen: Option<Index>,
+        context: Option<Index>,
         id: Id,
         to: [bool; 3],
     ) {
@@ -380,11 +380,11 @@ impl World {
             }
             _ => at(&reached, inner),
         };
-        let seen = seen.filter(|_| !self.read.is_empty());
-        let (seen, was_read) = seen.map(|i| i.get(&self.read).clone()).unzip();
+        let context = context.filter(|_| !self.read.is_empty());
+        let (context, was_read) = context.map(|i| i.get(&self.read).clone()).unzip();
         let write = common::Write {
             id: named.map(|id| OpId::of(&id.to_string()).unwrap()),
-            seen,
+            context,
             ..plain(operation)
         };
         let other = read

@@ -47,7 +47,7 @@ impl Region {
                 operations: operations.collect(),
                 ..Operations::default()
             }),
-            seen: None,
+            context: None,
         };
         let now_ms = START_MS + self.ahead_ms + at_ms;
         let nothing = Record::new();

@@ -22,7 +22,7 @@ fn removed_elements_do_not_return_at_a_replica_that_lacked_them() {
     }
     for group in 0..3 {
         let mut remove = change(Vec::new(), names(group));
-        remove.seen = Some(first.shown());
+        remove.context = Some(first.shown());
         behind
             .write(Kind::Set, &remove, &Record::new(), START_MS)
             .unwrap();

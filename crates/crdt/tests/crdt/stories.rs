@@ -37,9 +37,16 @@ fn write(by: &mut Replica, kind: Kind, write: &Write) -> Record {
 fn a_context_does_not_remove_later_increments() {
     let [mut a, mut b, _] = three();
     b.merge(&write(&mut a, Kind::Counter, &count(5)));
-    let seen = Some(a.shown());
+    let context = Some(a.shown());
     a.merge(&write(&mut b, Kind::Counter, &count(3)));
-    write(&mut a, Kind::Counter, &Write { seen, ..count(1) });
+    write(
+        &mut a,
+        Kind::Counter,
+        &Write {
+            context,
+            ..count(1)
+        },
+    );
     assert_eq!(total(&a), 9);
 }
 
@@ -137,9 +144,9 @@ fn a_removed_operation_is_removed_in_all_its_copies() {
     let increment = named(Operation::Increment(5), "order 17");
     c.merge(&write(&mut a, Kind::Counter, &increment));
     write(&mut b, Kind::Counter, &increment);
-    let seen = Some(c.shown());
+    let context = Some(c.shown());
     let delete = Write {
-        seen,
+        context,
         ..plain(Operation::Delete)
     };
     let removal = write(&mut c, Kind::Counter, &delete);
@@ -230,12 +237,12 @@ fn a_set_keeps_a_concurrent_add_of_a_removed_element() {
     );
 
     // C has heard of nothing. It is asked to remove what the client has seen at A.
-    let seen = Some(a.shown());
+    let context = Some(a.shown());
     let gone = write(
         &mut c,
         Kind::Set,
         &Write {
-            seen,
+            context,
             ..remove("milk")
         },
     );

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_crdt::{Reply, Seen, Shown, ShownValue, WholeValue};
+use quorate_crdt::{CausalContext, Reply, Shown, ShownValue, WholeValue};
 use quorate_protocol::{
     Answer, FoundValue, KeyAnswer, KeyContent, Refusal, TypedValue, decode_value,
 };
@@ -28,10 +28,10 @@ impl Coordinator {
         now_ms: u64,
     ) -> Result<KeyAnswer, Refusal> {
         let shown = target.policy.rules().show(record, now_ms);
-        let Some(Shown { content, seen }) = shown.map_err(corrupt)? else {
+        let Some(Shown { content, context }) = shown.map_err(corrupt)? else {
             return Ok(KeyAnswer::Absent);
         };
-        let context = self.seal(cx, target, &seen);
+        let context = self.seal(cx, target, &context);
         Ok(KeyAnswer::Found(match content {
             ShownValue::Whole(values) => {
                 let found = |value: WholeValue| {
@@ -153,8 +153,8 @@ impl Coordinator {
     }
 
     /// Encodes and authenticates a context for clients.
-    fn seal(&self, cx: &NodeContext, target: &Target, seen: &Seen) -> Bytes {
+    fn seal(&self, cx: &NodeContext, target: &Target, context: &CausalContext) -> Bytes {
         let (bucket, key) = (target.id.0, target.key.as_bytes());
-        cx.config.secret.seal(bucket, key, &seen.encode())
+        cx.config.secret.seal(bucket, key, &context.encode())
     }
 }

@@ -25,11 +25,11 @@ pub(crate) struct ExplainLog {
     began: Time,
     explanation: Explanation,
     /// For each replica of `explanation`, in the same order: its node, and what it has returned.
-    seen: Vec<Seen>,
+    observations: Vec<Observation>,
 }
 
 #[derive(Clone, Debug)]
-struct Seen {
+struct Observation {
     node: NodeId,
     record: Option<Record>,
     digest: Option<Digest>,
@@ -40,7 +40,7 @@ impl ExplainLog {
     /// known beforehand. Its replicas are those of `nodes`, in the same order.
     pub(crate) fn new(began: Time, explanation: Explanation, nodes: &[NodeId]) -> Self {
         assert_eq!(explanation.replicas.len(), nodes.len());
-        let seen = nodes.iter().map(|&node| Seen {
+        let observations = nodes.iter().map(|&node| Observation {
             node,
             record: None,
             digest: None,
@@ -48,7 +48,7 @@ impl ExplainLog {
         ExplainLog {
             began,
             explanation,
-            seen: seen.collect(),
+            observations: observations.collect(),
         }
     }
 
@@ -77,8 +77,8 @@ impl ExplainLog {
             ReplicaReply::Merged { synced: false } => self.note(now, from, "taken"),
             ReplicaReply::Digest(digest) => {
                 self.note(now, from, "digest");
-                if let Some(seen) = self.seen(from) {
-                    seen.digest = Some(Digest(*digest));
+                if let Some(observed) = self.observation(from) {
+                    observed.digest = Some(Digest(*digest));
                 }
             }
             ReplicaReply::Record(bytes) | ReplicaReply::Incomplete { record: bytes, .. } => {
@@ -90,8 +90,8 @@ impl ExplainLog {
                     return self.note(now, from, "refused: its record cannot be decoded");
                 };
                 self.note_record(now, from, "record", &record);
-                if let Some(seen) = self.seen(from) {
-                    seen.record = Some(record);
+                if let Some(observed) = self.observation(from) {
+                    observed.record = Some(record);
                 }
             }
             ReplicaReply::Refused(refusal) => {
@@ -109,12 +109,12 @@ impl ExplainLog {
 
     /// From now on, `node` is a fallback for a primary.
     pub(crate) fn add_fallback(&mut self, node: NodeId, name: &str, region: &str, primary: &str) {
-        if self.seen(node).is_none() {
+        if self.observation(node).is_none() {
             self.explanation.replicas.push(ExplainedReplica {
                 fallback_for: Some(primary.to_owned()),
                 ..replica(name, region)
             });
-            self.seen.push(Seen {
+            self.observations.push(Observation {
                 node,
                 record: None,
                 digest: None,
@@ -134,7 +134,7 @@ impl ExplainLog {
 
     /// A replica gets the write through another replica, the relay.
     pub(crate) fn sent_through(&mut self, now: Time, to: NodeId, relay: NodeId, delta: &Record) {
-        let relay = self.seen.iter().position(|s| s.node == relay);
+        let relay = self.observations.iter().position(|s| s.node == relay);
         let relay = relay.map_or("another", |at| &self.explanation.replicas[at].node);
         let what = format!("sent the write through {relay}");
         self.note_record(now, to, &what, delta);
@@ -147,7 +147,7 @@ impl ExplainLog {
 
     /// A node became unreachable. The log mentions this only if the node still owes an answer.
     pub(crate) fn lost(&mut self, now: Time, node: NodeId) {
-        let at = self.seen.iter().position(|s| s.node == node);
+        let at = self.observations.iter().position(|s| s.node == node);
         let replica = at.map(|at| &self.explanation.replicas[at]);
         let last = replica.and_then(|r| r.steps.last());
         if last.is_some_and(|step| is_question(&step.what)) {
@@ -188,13 +188,13 @@ impl ExplainLog {
     /// Explains why each value is live. `digest` is the digest of everything that the read found.
     fn why(&self, record: &Record, digest: Digest) -> Vec<String> {
         let showing: Vec<(&str, Option<&Record>)> = self
-            .seen
+            .observations
             .iter()
             .zip(&self.explanation.replicas)
-            .filter_map(|(seen, replica)| match &seen.record {
+            .filter_map(|(observed, replica)| match &observed.record {
                 Some(shown) => Some((replica.node.as_str(), Some(shown))),
                 // A replica with an equal digest has all the values.
-                None if seen.digest == Some(digest) => Some((replica.node.as_str(), None)),
+                None if observed.digest == Some(digest) => Some((replica.node.as_str(), None)),
                 None => None,
             })
             .collect();
@@ -212,8 +212,8 @@ impl ExplainLog {
 
     /// Ends the log, and returns the explanation of a request that is answered now.
     pub(crate) fn finish(mut self, now: Time, up: impl Fn(NodeId) -> bool) -> Explanation {
-        for (seen, replica) in self.seen.iter().zip(&mut self.explanation.replicas) {
-            replica.up = up(seen.node);
+        for (observed, replica) in self.observations.iter().zip(&mut self.explanation.replicas) {
+            replica.up = up(observed.node);
         }
         self.explanation.elapsed_us = self.micros(now);
         self.explanation
@@ -223,8 +223,8 @@ impl ExplainLog {
         now.since(self.began).as_micros() as u64
     }
 
-    fn seen(&mut self, node: NodeId) -> Option<&mut Seen> {
-        self.seen.iter_mut().find(|s| s.node == node)
+    fn observation(&mut self, node: NodeId) -> Option<&mut Observation> {
+        self.observations.iter_mut().find(|s| s.node == node)
     }
 
     fn note(&mut self, now: Time, node: NodeId, what: &str) {
@@ -250,7 +250,7 @@ impl ExplainLog {
         tombstone_intervals: u32,
     ) {
         let at_us = self.micros(now);
-        if let Some(at) = self.seen.iter().position(|s| s.node == node) {
+        if let Some(at) = self.observations.iter().position(|s| s.node == node) {
             let step = ExplainedStep {
                 at_us,
                 what: what.to_owned(),

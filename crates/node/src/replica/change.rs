@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::{Dot, DotSet, DotView, Record, Union};
-use quorate_crdt::{Action, Budget, Change, Limits, Reply, Rules, Seen, WriteInputs};
+use quorate_crdt::{Action, Budget, CausalContext, Change, Limits, Reply, Rules, WriteInputs};
 use quorate_protocol::{BucketId, Condition, Refusal, SIBLINGS_BYTES_FACTOR, VnodeId};
 use rand::Rng as _;
 
@@ -55,7 +55,7 @@ impl Written {
     pub(super) fn new(plan: &KeyPlan, change: Change, record: Record) -> Self {
         let stored = match plan.write.action {
             Action::Put(_) => plan.rules.context(&change.record).unwrap_or_default(),
-            _ => Seen::default(),
+            _ => CausalContext::default(),
         };
         Written {
             delta: change.record.encode(),

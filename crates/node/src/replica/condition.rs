@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use quorate_causal::{Dot, Record};
-use quorate_crdt::{Rules, Seen};
+use quorate_crdt::{CausalContext, Rules};
 use quorate_protocol::{Condition, Refusal};
 
 use crate::replica::change::KeyPlan;
@@ -46,13 +46,13 @@ impl KeyPlan {
             condition,
             self.rules,
             &all,
-            self.write.seen.as_ref(),
+            self.write.context.as_ref(),
             now_ms,
         )
     }
 }
 
-/// Checks a condition. `record` is everything that is known of the key, `seen` is the context of
+/// Checks a condition. `record` is everything that is known of the key, `context` is the context of
 /// the write, and `now_ms` is the time of day.
 ///
 /// # Errors
@@ -61,15 +61,15 @@ fn check(
     condition: &Condition,
     rules: &'static dyn Rules,
     record: &Record,
-    seen: Option<&Seen>,
+    context: Option<&CausalContext>,
     now_ms: u64,
 ) -> Result<(), Refusal> {
     if *condition != Condition::Unchanged {
         let live = rules.shown_dots(record, now_ms).map_err(corrupt)?;
         return holds(condition, &live).map_err(Refusal::ConditionFailed);
     }
-    let nothing = Seen::default();
-    let is_unchanged = rules.is_unchanged(record, seen.unwrap_or(&nothing), now_ms);
+    let nothing = CausalContext::default();
+    let is_unchanged = rules.is_unchanged(record, context.unwrap_or(&nothing), now_ms);
     match is_unchanged.map_err(corrupt)? {
         true => Ok(()),
         false => Err(Refusal::ConditionFailed(

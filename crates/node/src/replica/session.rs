@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{Context, DecodeError, Dot, DotRange, DotSet, Reader, Record, put_varint};
-use quorate_crdt::{Rules, Seen, Timestamp};
+use quorate_crdt::{CausalContext, Rules, Timestamp};
 use quorate_protocol::Refusal;
 
 /// The first byte of an encoded session. Contexts are authenticated in the same way, but none
@@ -140,7 +140,7 @@ impl Session {
 
     /// The context of a write in this session that has none itself. `None` if the session has had
     /// no answer for the key yet, or if concurrent values do not become siblings.
-    pub(crate) fn context(&self, rules: &'static dyn Rules) -> Option<Seen> {
+    pub(crate) fn context(&self, rules: &'static dyn Rules) -> Option<CausalContext> {
         let replaces = || Context::new(self.replaces.iter().copied()).removed();
         (self.knows_key && rules.properties().has_siblings).then(|| replaces().into())
     }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
 use quorate_causal::{Actor, Context, ContextKey, Dot, DotRange, DotSet, Record, Sibling};
-use quorate_crdt::{Operation, Seen, Value};
+use quorate_crdt::{CausalContext, Operation, Value};
 use quorate_gossip::{Gossip, Identity, Input, Output};
 use quorate_protocol::{
     CertificateMessage, LiveLayouts, Message, PastLayout, Promise, Trace, decode_value,
@@ -174,7 +174,7 @@ fn typed_values() {
     fuzz(&known, |bytes| {
         same(bytes, Value::decode, Value::encode);
         same(bytes, Operation::decode, Operation::encode);
-        same(bytes, Seen::decode, Seen::encode);
+        same(bytes, CausalContext::decode, CausalContext::encode);
     });
 }
 

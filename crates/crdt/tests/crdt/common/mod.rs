@@ -8,8 +8,8 @@ use std::sync::LazyLock;
 use quorate_causal::{Actor, Dot, DotRange, DotSet, Record};
 use quorate_crdt::typed::{self, value_of};
 use quorate_crdt::{
-    Action, Change, Kind, Limits, OpId, Operation, Operations, Refusal, Seen, Value, ValueKind,
-    WriteInputs,
+    Action, CausalContext, Change, Kind, Limits, OpId, Operation, Operations, Refusal, Value,
+    ValueKind, WriteInputs,
 };
 
 pub const START_MS: u64 = 1_800_000_000_000;
@@ -96,7 +96,7 @@ impl Replica {
         value_of(kind, &self.record).unwrap()
     }
 
-    pub fn shown(&self) -> Seen {
+    pub fn shown(&self) -> CausalContext {
         typed::context(&self.record).unwrap()
     }
 }
@@ -115,7 +115,7 @@ pub struct Write {
     pub operation: Operation,
     pub id: Option<OpId>,
     pub again: bool,
-    pub seen: Option<Seen>,
+    pub context: Option<CausalContext>,
 }
 
 impl Write {
@@ -140,7 +140,7 @@ impl Write {
                 again: self.again,
                 expiry: None,
             }),
-            seen: self.seen.clone(),
+            context: self.context.clone(),
         }
     }
 }
@@ -168,7 +168,7 @@ pub fn plain(operation: Operation) -> Write {
         operation,
         id: None,
         again: false,
-        seen: None,
+        context: None,
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_crdt::{
-    Grouping, KindProperties, NAMED_MAX, NewValue, OpId, Operation, Operations, Seen,
+    CausalContext, Grouping, KindProperties, NAMED_MAX, NewValue, OpId, Operation, Operations,
 };
 use quorate_protocol::{
     Action, Condition, Get, KeyWrite, Lifetime, Options, Refusal, Write, encode_value,
@@ -140,15 +140,15 @@ impl PlannedKey {
             ..
         } = asked;
         let action = action_of(cx, &target, action, operations)?;
-        let seen = match seen(cx, &target, context.as_deref())? {
+        let context = match open_context(cx, &target, context.as_deref())? {
             // A put without a context replaces what its session has seen. All other writes read
             // first.
             None if matches!(action, quorate_crdt::Action::Put(_)) => {
                 session.and_then(|session| session.context(rules))
             }
-            seen => seen,
+            given => given,
         };
-        let write = quorate_crdt::Write { action, seen };
+        let write = quorate_crdt::Write { action, context };
         if kind.needs_time() && cx.replica.wall_clock.now_ms == 0 {
             // This happens only right after the start.
             return Err(Refusal::Overloaded);
@@ -165,7 +165,7 @@ impl PlannedKey {
             Some(_) => true,
         };
         let overwrites = matches!(write.action, quorate_crdt::Action::Put(_))
-            && write.seen.is_none()
+            && write.context.is_none()
             && kind.has_siblings;
         let (depends_on_value, is_behind) = match &write.action {
             quorate_crdt::Action::Change(change) => {
@@ -373,17 +373,21 @@ fn action_of(
 
 /// Verifies and decodes the context that a client sent for this key. An empty one says that the
 /// client has seen no value.
-fn seen(cx: &NodeContext, target: &Target, sealed: Option<&[u8]>) -> Result<Option<Seen>, Refusal> {
+fn open_context(
+    cx: &NodeContext,
+    target: &Target,
+    sealed: Option<&[u8]>,
+) -> Result<Option<CausalContext>, Refusal> {
     let sealed = match sealed {
         None => return Ok(None),
-        Some([]) => return Ok(Some(Seen::default())),
+        Some([]) => return Ok(Some(CausalContext::default())),
         Some(sealed) => sealed,
     };
     let secret = &cx.config.secret;
     let body = secret.open(target.id.0, target.key.as_bytes(), sealed);
     let body = body.map_err(|e| Refusal::BadContext(e.to_string()))?;
-    let seen = Seen::decode(body).map(Some);
-    seen.map_err(|e| Refusal::BadContext(format!("cannot decode the context: {e}")))
+    let context = CausalContext::decode(body).map(Some);
+    context.map_err(|e| Refusal::BadContext(format!("cannot decode the context: {e}")))
 }
 
 /// Refuses a write to several keys unless they are different and belong to one group.

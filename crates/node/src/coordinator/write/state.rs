@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_crdt::{Action, Seen};
+use quorate_crdt::{Action, CausalContext};
 use quorate_protocol::{Answer, KeyChange, Options, QuorumCause, QuorumTimeout};
 use quorate_ring::NodeId;
 
@@ -128,7 +128,7 @@ pub(crate) struct MadeChange {
     /// The change, encoded, for nodes that are asked later.
     pub(crate) delta: Bytes,
     /// The context that names exactly the values that a put has stored (rule R8).
-    pub(crate) stored: Seen,
+    pub(crate) stored: CausalContext,
     /// The record afterwards, if the answer depends on it.
     pub(crate) record: Option<Record>,
     /// The encoded replies to the Redis commands of the write. Empty if it has none.

@@ -7,12 +7,12 @@ use crate::base::timestamp::Timestamp;
 use crate::base::totals::Sums;
 use crate::base::wire::{decoded, encoded};
 
-/// What a client has read of a key: the context of the answer.
+/// The causal context of an answer: what a client has read of a key.
 ///
 /// For whole values and most items, the context contains their dots. For a counter it contains the
 /// sum that was read. A removal then subtracts this sum, and keeps what others have added since.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Seen {
+pub struct CausalContext {
     /// The dot ranges of the values or items that were read. Counters are in `sums` instead.
     pub(crate) dots: DotSet,
     pub(crate) sums: Sums,
@@ -20,20 +20,20 @@ pub struct Seen {
     pub(crate) latest: Timestamp,
 }
 
-/// The format version of [`Seen::encode`].
+/// The format version of [`CausalContext::encode`].
 const FORMAT: u8 = 1;
 
-impl From<DotSet> for Seen {
+impl From<DotSet> for CausalContext {
     /// The context that names these dots, with their ranges.
     fn from(dots: DotSet) -> Self {
-        Seen {
+        CausalContext {
             dots,
-            ..Seen::default()
+            ..CausalContext::default()
         }
     }
 }
 
-impl Seen {
+impl CausalContext {
     /// The context that names the dots of these values.
     #[must_use]
     pub fn of<'a>(values: impl IntoIterator<Item = &'a Sibling>) -> Self {
@@ -57,7 +57,7 @@ impl Seen {
     }
 
     /// Whether another answer has shown exactly the same items, with the same sums.
-    pub(crate) fn has_same_items(&self, other: &Seen) -> bool {
+    pub(crate) fn has_same_items(&self, other: &CausalContext) -> bool {
         (&self.dots, &self.sums) == (&other.dots, &other.sums)
     }
 
@@ -73,12 +73,12 @@ impl Seen {
         encoded(FORMAT, |out| self.put(out))
     }
 
-    /// Decodes the output of [`Seen::encode`].
+    /// Decodes the output of [`CausalContext::encode`].
     ///
     /// # Errors
-    /// If the bytes are not the output of [`Seen::encode`].
+    /// If the bytes are not the output of [`CausalContext::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        decoded(FORMAT, bytes, Seen::read)
+        decoded(FORMAT, bytes, CausalContext::read)
     }
 
     pub(crate) fn put(&self, out: &mut BytesMut) {
@@ -88,7 +88,7 @@ impl Seen {
     }
 
     pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Ok(Seen {
+        Ok(CausalContext {
             dots: reader.dots()?,
             sums: Sums::read(reader)?,
             latest: Timestamp::read(reader)?,
