@@ -294,13 +294,13 @@ fn needless(record: &Record, now_ms: u64) -> Result<DotSet, DecodeError> {
     let mut removed = state.hidden();
     let is_old = |ms: u64| ms.saturating_add(DEFERRED_KEPT_MS) <= now_ms;
     let others = state.items.iter().map(|stored| stored.item);
-    let others = others.filter(|item| item.content != RedisContent::Mark);
+    let others = others.filter(|item| item.content != RedisContent::DeleteMarker);
     let ends_together = state.ends_together();
     let highest_of_others = others.map(|item| item.low_water_mark).max().unwrap_or(0);
     for stored in &state.items {
         let low_water_mark = stored.item.low_water_mark;
         let is_needed = match stored.item.content {
-            RedisContent::Mark => {
+            RedisContent::DeleteMarker => {
                 !is_old(began_ms(low_water_mark)) && low_water_mark > highest_of_others
             }
             RedisContent::Field(timestamp, _, None) => !is_old(timestamp.ms) || !ends_together,

@@ -83,8 +83,8 @@ pub struct WriteInputs<'a> {
     /// time before they get the hint. So a fallback adds a new expiry time, and does not change an
     /// old one.
     pub is_fallback: bool,
-    /// Whether a Redis `DEL` stores its mark even if the key has no value here. Another region may
-    /// have an earlier value that is still on its way.
+    /// Whether a Redis `DEL` stores its delete marker even if the key has no value here. Another
+    /// region may have an earlier value that is still on its way.
     pub marks_absent: bool,
     /// The time of day, in milliseconds since the Unix epoch.
     pub now_ms: u64,

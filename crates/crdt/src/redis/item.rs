@@ -18,7 +18,7 @@ pub(crate) const FORMAT: u8 = 2;
 
 /// Less than all other types, so that a merge with a complete copy of the item restores its data.
 const NO_DATA: u8 = 0;
-const MARK: u8 = 1;
+const DELETE_MARKER: u8 = 1;
 const STRING: u8 = 2;
 const FIELD: u8 = 3;
 const NO_FIELD: u8 = 4;
@@ -47,7 +47,7 @@ pub(super) struct Item<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RedisContent<'a> {
     /// Nothing but the low-water mark, for example after a delete.
-    Mark,
+    DeleteMarker,
     /// What is left of an expired item whose data was deleted.
     NoData,
     /// The value of a string.
@@ -175,7 +175,7 @@ pub fn has_no_data(payload: &[u8]) -> bool {
 
 /// Whether a payload only says what is gone.
 pub(crate) fn is_removal(payload: &[u8]) -> bool {
-    matches!(payload, [FORMAT, MARK | NO_FIELD | NO_MEMBER, ..])
+    matches!(payload, [FORMAT, DELETE_MARKER | NO_FIELD | NO_MEMBER, ..])
 }
 
 impl<'a> Item<'a> {
@@ -183,7 +183,7 @@ impl<'a> Item<'a> {
         let mut out = BytesMut::new();
         out.put_u8(FORMAT);
         out.put_u8(match self.content {
-            RedisContent::Mark => MARK,
+            RedisContent::DeleteMarker => DELETE_MARKER,
             RedisContent::NoData => NO_DATA,
             RedisContent::String(_) => STRING,
             RedisContent::Field(_, name, Some(_)) if name.is_member => MEMBER,
@@ -205,7 +205,7 @@ impl<'a> Item<'a> {
         let lifetime = |end_ms: u64| end_ms.saturating_sub(began_ms(self.epoch)) + 1;
         put_varint(&mut out, self.end_ms.map_or(0, lifetime));
         match self.content {
-            RedisContent::Mark | RedisContent::NoData => {}
+            RedisContent::DeleteMarker | RedisContent::NoData => {}
             RedisContent::String(bytes) | RedisContent::Element(bytes) => out.put_slice(bytes),
             RedisContent::Field(timestamp, name, text) => {
                 self.put_timestamp(&mut out, timestamp);
@@ -260,7 +260,7 @@ impl<'a> Item<'a> {
         let is_member = matches!(what, MEMBER | NO_MEMBER | TOTAL_OF_SCORE);
         let name = |bytes| Name { is_member, bytes };
         let content = match what {
-            MARK => RedisContent::Mark,
+            DELETE_MARKER => RedisContent::DeleteMarker,
             NO_DATA => RedisContent::NoData,
             STRING => RedisContent::String(rest(&mut reader)?),
             FIELD | NO_FIELD | MEMBER | NO_MEMBER => {
@@ -339,7 +339,7 @@ mod tests {
             amount: Amount::Decimal((-5).into()),
         };
         for content in [
-            RedisContent::Mark,
+            RedisContent::DeleteMarker,
             RedisContent::NoData,
             RedisContent::String(b"text"),
             RedisContent::Field(timestamp, field, Some(b"text")),

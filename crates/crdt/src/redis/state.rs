@@ -6,8 +6,8 @@
 //!   expiry time, and a later one had ended before the latest one began,
 //! - *expired* if the expiry time of its epoch has passed, or if the epoch has lost data,
 //! - *current* otherwise,
-//! - *visible* if it is current, has content, and is not replaced by another current item. Marks
-//!   and removed fields have no content.
+//! - *visible* if it is current, has content, and is not replaced by another current item. Delete
+//!   markers and removed fields have no content.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,11 +61,11 @@ impl<'a> RedisContent<'a> {
         }
     }
 
-    /// Whether the item has content, which marks and removed fields lack.
+    /// Whether the item has content, which delete markers and removed fields lack.
     pub(super) fn is_data(&self) -> bool {
         !matches!(
             self,
-            RedisContent::Mark | RedisContent::NoData | RedisContent::Field(_, _, None)
+            RedisContent::DeleteMarker | RedisContent::NoData | RedisContent::Field(_, _, None)
         )
     }
 }
@@ -190,14 +190,14 @@ impl<'a> State<'a> {
         self.items.iter().filter(|stored| stored.is_current())
     }
 
-    pub(super) fn marks(&self) -> impl Iterator<Item = &'a Sibling> {
-        let marks = self.items.iter();
-        let marks = marks.filter(|stored| stored.item.content == RedisContent::Mark);
-        marks.map(|stored| stored.sibling)
+    pub(super) fn delete_markers(&self) -> impl Iterator<Item = &'a Sibling> {
+        let markers = self.items.iter();
+        let markers = markers.filter(|stored| stored.item.content == RedisContent::DeleteMarker);
+        markers.map(|stored| stored.sibling)
     }
 
     pub(super) fn has_marks(&self) -> bool {
-        self.marks().next().is_some()
+        self.delete_markers().next().is_some()
     }
 
     fn visible(&self) -> impl Iterator<Item = &StoredItem<'a>> {
@@ -218,7 +218,7 @@ impl<'a> State<'a> {
     /// Whether there is nothing that a `DEL` could remove. An expired value counts, because another
     /// replica may have extended it.
     pub(super) fn is_blank(&self) -> bool {
-        self.expiries.is_empty() && self.marks().count() == self.items.len()
+        self.expiries.is_empty() && self.delete_markers().count() == self.items.len()
     }
 
     /// The items that later epochs hide, with the expiry times that nothing needs any more.
@@ -304,7 +304,7 @@ impl<'a> State<'a> {
     pub(super) fn ends_together(&self) -> bool {
         let items = self
             .current()
-            .filter(|stored| stored.item.content != RedisContent::Mark);
+            .filter(|stored| stored.item.content != RedisContent::DeleteMarker);
         let mut ends = items.map(|stored| stored.end_ms);
         let first = ends.next();
         ends.all(|end| Some(end) == first) && self.without_data().next().is_none()

@@ -84,7 +84,7 @@ impl<'a, 'n> Writer<'a, 'n> {
         }
         // The commands have undone their own addition. `WATCH` still needs a new dot.
         if has_added && self.live.is_empty() && self.removed.is_empty() {
-            self.put(RedisContent::Mark);
+            self.put(RedisContent::DeleteMarker);
         }
         if !self.live.is_empty() {
             self.remove_hidden();
@@ -101,8 +101,8 @@ impl<'a, 'n> Writer<'a, 'n> {
         self.removed.join(&self.state.hidden());
         self.removed.join(&self.state.ended(self.inputs.now_ms));
         // The new items have the low-water mark of the delete markers.
-        let marks = self.state.marks();
-        marks.for_each(|mark| _ = self.removed.insert_range(mark.range));
+        let markers = self.state.delete_markers();
+        markers.for_each(|marker| _ = self.removed.insert_range(marker.range));
         self.forget_removed_fields();
         let unused = self.state.unused_expiries().collect();
         forget_oldest(unused, Sibling::value_name, &mut self.removed);
@@ -181,7 +181,7 @@ impl<'a, 'n> Writer<'a, 'n> {
 
     fn write_all(&mut self) {
         match self.draft.value() {
-            None => self.put(RedisContent::Mark),
+            None => self.put(RedisContent::DeleteMarker),
             Some(RedisValue::String(text)) => self.put(RedisContent::String(text)),
             Some(RedisValue::Hash(fields)) => {
                 for (name, text) in fields {
@@ -237,7 +237,7 @@ impl<'a, 'n> Writer<'a, 'n> {
                 && !self.removed.contains(stored.sibling.range.dot)
         });
         if self.low_water_mark > 0 && self.live.is_empty() && !has_low_water_mark {
-            self.put(RedisContent::Mark);
+            self.put(RedisContent::DeleteMarker);
         }
     }
 

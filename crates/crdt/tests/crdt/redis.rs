@@ -156,7 +156,7 @@ fn the_later_one_of_set_and_del_wins() {
 #[test]
 fn a_delete_wins_over_an_earlier_value_that_its_region_has_not_seen() {
     let mut regions = clocks().into_iter().next().unwrap();
-    // The second delete finds the mark of the first one.
+    // The second delete finds the delete marker of the first one.
     for at_ms in [0, 100] {
         regions[0].run(at_ms, "SET stale");
         assert_eq!(regions[1].reply(at_ms + 1, "DEL"), Reply::Int(0));
@@ -442,7 +442,7 @@ fn members_merge_like_fields() {
     // A removed member does not return with all that was added to it.
     let at_once = ["ZINCRBY 1 a", "ZREM a"];
     check_merge("ZINCRBY 5 a; ZADD 1 b", at_once, "ZRANGE 0 -1", "b");
-    // The mark that prevents this does not remove a score that it has not seen.
+    // The delete marker that prevents this does not remove a score that it has not seen.
     for at_once in [["ZADD 7 a", "ZREM a"], ["ZREM a", "ZADD 7 a"]] {
         check_merge("ZINCRBY 5 a; ZADD 1 b", at_once, "ZSCORE a", "7");
     }
