@@ -1,4 +1,4 @@
-// Uses the port through node-redis and ioredis, with both versions of the protocol.
+// Uses the frontend through node-redis and ioredis, with both versions of the protocol.
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { test } from "node:test";

@@ -13,7 +13,7 @@ from valkey_server import Valkey
 
 @pytest.fixture(scope="session")
 def url():
-    """The address of the port, without the number of a database."""
+    """The address of the frontend, without the number of a database."""
     return os.environ["REDIS_URL"].rstrip("/")
 
 

@@ -33,7 +33,7 @@ test("rate-limit-redis returns, undoes and resets hits", async () => {
   assert.equal(totalHits, 1);
   assert.ok(resetTime.getTime() > Date.now() + 50_000);
   await store.resetKey("ada");
-  // The port may have lost the scripts, for example when it started again.
+  // The frontend may have lost the scripts, for example when it started again.
   await client.scriptFlush();
   assert.equal((await store.increment("ada")).totalHits, 1);
 });

@@ -9,7 +9,7 @@ from werkzeug.middleware.proxy_fix import ProxyFix
 
 app = Flask(__name__)
 app.wsgi_app = ProxyFix(app.wsgi_app)
-# The other strategies need more than the port has: "moving-window" needs lists, and
+# The other strategies need more than the frontend has: "moving-window" needs lists, and
 # "sliding-window-counter" needs scripts over two keys.
 limiter = Limiter(
     get_remote_address,

@@ -47,7 +47,7 @@ test("Socket.IO reaches the sockets of another server", { timeout: 180_000 }, as
   ada.server.to("lobby").emit("greeting", "hello");
   assert.deepEqual(await Promise.all(greetings), ["hello", "hello"]);
 
-  // The adapter waits for as many servers as PUBSUB NUMSUB counts. On a busy machine, a port may
+  // The adapter waits for as many servers as PUBSUB NUMSUB counts. Under load, a frontend may
   // answer too late.
   let names = [];
   for (let tries = 0; tries < 10 && names.length < 2; tries++) {

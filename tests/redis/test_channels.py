@@ -146,7 +146,7 @@ def test_replies_are_those_of_valkey(nodes, start_valkey, connect, version):
             client.close()
 
     expected = list(converse(start_valkey().port))
-    # `PUBSUB` leaves out a port that a busy machine has stalled for two seconds.
+    # `PUBSUB` leaves out a frontend that a busy machine has stalled for two seconds.
     if list(converse(nodes.redis_ports[0])) != expected:
         assert list(converse(nodes.redis_ports[0])) == expected
 
@@ -166,7 +166,7 @@ def exchange_messages(connect, ports, channel):
     everybody = [channel.encode(), len(ports)]
     for publisher in publishers:
         assert [publisher.read() for _ in range(100)] == [1] * 100
-        # On a busy machine, a port may answer too late.
+        # On a busy machine, a frontend may answer too late.
         eventually(lambda: publisher.call("PUBSUB", "NUMSUB", channel) == everybody, 60)
 
 
@@ -221,7 +221,7 @@ def test_the_keyspace_reports_set_and_del(nodes, connect, name):
     expect("old", b"set", one, many)
     writer.call("PEXPIRE", f"{name}:old", 500)
     for subscriber in [one, many]:
-        # The new expiry time is a change, too, unless the key has expired before the port reads it.
+        # The new expiry time is a change, too, unless the key has expired before the node reads it.
         events = [payload(subscriber)]
         assert events == ["del"] or events + [payload(subscriber)] == ["set", "del"]
 

@@ -1,4 +1,4 @@
-"""Uses the port through Django's own cache, through django-redis, and through sessions."""
+"""Uses the frontend through Django's own cache, through django-redis, and through sessions."""
 
 from importlib import import_module
 

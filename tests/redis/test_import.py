@@ -215,7 +215,7 @@ def test_a_check_needs_no_cluster_and_does_not_list_its_own_commands(start_valke
     assert "key 'wide' in database 0" in printed and "command XADD (calls: 1)" in printed
 
 
-def test_a_check_lists_the_commands_that_the_port_refuses(nodes, start_valkey):
+def test_a_check_lists_the_commands_that_the_frontend_refuses(nodes, start_valkey):
     valkey = start_valkey()
     lines = """CLIENT GETNAME, CLIENT ID, CLIENT INFO, CLIENT LIST, CLIENT NO-EVICT off,
         CLIENT NO-TOUCH off, CLIENT SETINFO lib-name a, CLIENT SETNAME a, CLIENT UNPAUSE,

@@ -1,4 +1,4 @@
-"""Uses the port through libraries that need lists, sorted sets, or scripts with several keys."""
+"""Uses the frontend through libraries that need lists, sorted sets, or multi-key scripts."""
 
 import asyncio
 import queue

@@ -1,4 +1,4 @@
-"""Uses the port through redis-py, with both versions of the protocol."""
+"""Uses the frontend through redis-py, with both versions of the protocol."""
 
 import time
 

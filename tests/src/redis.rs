@@ -4,7 +4,7 @@ use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// A connection to the port for Redis clients. Methods without `try_` panic if it fails.
+/// A connection to the Redis frontend. Methods without `try_` panic if it fails.
 #[derive(Debug)]
 pub struct RedisClient(BufReader<TcpStream>);
 
@@ -54,7 +54,7 @@ impl RedisClient {
         })
     }
 
-    /// Reads until the port closes the connection.
+    /// Reads until the frontend closes the connection.
     pub fn wait_for_close(&mut self) {
         if let Err(error) = std::io::copy(&mut self.0, &mut std::io::sink()) {
             assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
@@ -83,7 +83,7 @@ impl RedisClient {
         let mut line = String::new();
         self.0.read_line(&mut line)?;
         if !line.ends_with("\r\n") {
-            return Err(io::Error::other("the port has closed"));
+            return Err(io::Error::other("the frontend has closed"));
         }
         line.truncate(line.len() - 2);
         match (&line[..1], line[1..].parse::<usize>()) {

@@ -102,7 +102,7 @@ fn server() {
     assert_layers("server", &[], layers);
     let run = &[
         "access event start_error",
-        "backend data_dir host_sample peers ports",
+        "backend data_dir frontends host_sample peers",
         "backups supervision",
         "driver",
         "node standalone_gateway",

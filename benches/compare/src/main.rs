@@ -1,4 +1,4 @@
-//! Puts load on etcd, Redis, or Quorate's ports for HTTP and for Redis clients (`resp`), and
+//! Puts load on etcd, Redis, or Quorate's HTTP and Redis (`resp`) frontends, and
 //! measures the CPU time of their processes. Kvrocks gets the load of Redis.
 //! `scripts/compare` runs this program, and `quorate bench` for Quorate's own protocol.
 //!
@@ -52,7 +52,7 @@ enum Client {
     Etcd(http2::SendRequest<Full<Bytes>>),
     /// Each client has its own connection, here and below.
     Redis(TcpStream),
-    /// Quorate's port for Redis clients.
+    /// Quorate's Redis frontend.
     Resp(TcpStream),
     /// Quorate's HTTP API.
     Http(http1::SendRequest<Full<Bytes>>),

@@ -1,5 +1,5 @@
-//! The HTTP API: turns HTTP requests into store requests, and answers into responses. Also the port
-//! for Redis clients ([`serve_redis`]).
+//! The HTTP API: turns HTTP requests into store requests, and answers into responses. Also the
+//! Redis frontend ([`serve_redis`]).
 //!
 //! [`router`] turns HTTP requests into [`quorate_protocol::Request`]s, hands them to a [`Backend`],
 //! and turns its [`quorate_protocol::Answer`]s into HTTP responses. It decides nothing about data:

@@ -17,12 +17,12 @@ use quorate_protocol::{
 /// The default memory for the notifications of a node, in bytes.
 pub const BACKLOG_BYTES_DEFAULT: usize = 32 << 20;
 
-/// How long a long poll waits for notifications. An empty answer tells the port that it has missed
-/// nothing.
+/// How long a long poll waits for notifications. An empty answer tells the listener that it has
+/// missed nothing.
 pub(crate) const POLL_WAIT: Duration = Duration::from_secs(1);
-/// A port counts as a listener for this long after it has sent a long poll.
+/// A listener stays registered for this long after it has sent a long poll.
 const LISTENER_TIME: Duration = Duration::from_secs(3);
-/// How long a message is kept. A port that cannot reach the node for longer has a gap.
+/// How long a message is kept. A listener that cannot reach the node for longer has a gap.
 const MESSAGE_AGE_MAX: Duration = Duration::from_secs(60);
 /// How often old items, listeners and long polls are looked for.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
@@ -258,7 +258,7 @@ impl<W> Backlogs<W> {
 
     fn listen(&mut self, now: Duration, poll: &LongPoll) -> Result<(), Refusal> {
         if poll.buckets.len() > POLL_BUCKETS_MAX {
-            let why = format!("a poll has at most {POLL_BUCKETS_MAX} buckets");
+            let why = format!("a long poll has at most {POLL_BUCKETS_MAX} buckets");
             return Err(Refusal::Malformed(why));
         }
         let is_closed = self.is_closed;
@@ -277,7 +277,7 @@ impl<W> Backlogs<W> {
         Ok(())
     }
 
-    /// Adds an item for a port. Returns the number of listeners.
+    /// Adds an item that a frontend has sent. Returns the number of listeners.
     fn append(&mut self, now: Duration, bucket: &str, item: Notification) -> Result<u32, Refusal> {
         let listeners = self.backlog(now, Topic::Messages, bucket)?.listeners.len();
         // An item must fit into the half that a full backlog keeps.

@@ -1,4 +1,4 @@
-//! The cluster as a port sees it: its nodes, and the way to each of them.
+//! The cluster as a listener sees it: its nodes, and the way to each of them.
 
 use std::fmt;
 use std::pin::Pin;
@@ -24,13 +24,13 @@ type Asking = Pin<Box<dyn Future<Output = Answer> + Send>>;
 #[derive(Debug)]
 pub(crate) struct Nodes {
     version: u64,
-    /// The region of the port.
+    /// The region of the listener.
     pub(crate) region: String,
-    /// The nodes, the nearest first. The flag says whether a node is in the region of the port.
+    /// The nodes, the nearest first. The flag says whether a node is in the region of the listener.
     pub(crate) all: Vec<(NodeId, bool)>,
 }
 
-/// Sends the requests of a port.
+/// Sends the requests of a listener.
 pub struct Cluster {
     ask: Box<dyn Fn(Header, Request) -> Asking + Send + Sync>,
     nodes: tokio::sync::Mutex<Option<(Arc<Nodes>, Instant)>>,

@@ -44,12 +44,12 @@ pub enum Report {
 /// The version of a node's layout, and the sum of its generations of the buckets.
 type View = (u64, u64);
 
-/// A node that the feed polls from.
+/// A node that the feed polls.
 #[derive(Clone, Copy, Debug, Default)]
 struct Source {
     /// Whether the latest list has the node.
     is_wanted: bool,
-    /// Whether the node is in the region of the port, or holds a bucket that this region lacks.
+    /// Whether the node is in the region of the listener, or holds a bucket that this region lacks.
     is_near: bool,
     /// Whether the last poll has succeeded. `None` during the first one.
     is_up: Option<bool>,
@@ -166,7 +166,7 @@ impl Shared {
         }
     }
 
-    /// The nodes to poll from, and whether they are near. Messages come from everywhere. Changes
+    /// The nodes to poll, and whether they are near. Messages come from everywhere. Changes
     /// come from this region, if it has replicas of the bucket.
     async fn wanted(&self, nodes: &Nodes) -> Vec<(NodeId, bool)> {
         let (Topic::Changes, [bucket]) = (self.poll.topic, &self.poll.buckets[..]) else {

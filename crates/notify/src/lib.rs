@@ -1,19 +1,19 @@
 //! Watches of keys, and messages between clients.
 //!
 //! Each node keeps its latest *notifications* in memory: the keys that have changed there, and the
-//! messages that clients have published. A *port* is the HTTP port or Redis port of a node or
-//! gateway, or the Rust client. While a port has watchers or subscribers, it keeps a request open
-//! at each node. Nothing is stored, and nodes do not know what a port is interested in.
+//! messages that clients have published. A *listener* is the HTTP or Redis frontend of a node or
+//! gateway, or the Rust client. While a listener has watchers or subscribers, it keeps a request
+//! open at each node. Nothing is stored, and nodes do not know what a listener is interested in.
 //!
 //! | type | runs in | purpose |
 //! |---|---|---|
 //! | [`Backlogs`] | each node | Keeps the notifications, and answers long polls. |
-//! | [`Cluster`] | each port | Finds the nodes, and publishes messages. |
-//! | [`Feed`] | each port | Polls all nodes. |
-//! | [`Watcher`] | each port | Decides when to read a key or to list a prefix. |
-//! | [`Cursor`] | each port | Decides what one client of a watcher gets next. |
-//! | [`Watches`] | each port | Runs one watcher for all clients of the same key or prefix. |
-//! | [`Throttle`] | each port | Limits the time and the requests of one credential. |
+//! | [`Cluster`] | each listener | Finds the nodes, and publishes messages. |
+//! | [`Feed`] | each listener | Polls all nodes. |
+//! | [`Watcher`] | each listener | Decides when to read a key or to list a prefix. |
+//! | [`Cursor`] | each listener | Decides what one client of a watcher gets next. |
+//! | [`Watches`] | each listener | Runs one watcher for all clients of the same key or prefix. |
+//! | [`Throttle`] | each listener | Limits the time and the requests of one credential. |
 //!
 //! `Backlogs`, `Watcher` and `Cursor` are state machines without I/O, which the simulator runs.
 //! Their times are durations since any fixed moment. The other types need a tokio runtime.

@@ -10,7 +10,7 @@ const SLICE_STEPS: usize = 256 << 10;
 const REQUESTS_MAX: usize = 16;
 
 /// Gives a group of tasks one time slice in each round of the scheduler, however many they are.
-/// A port shares its thread with the node.
+/// A frontend shares its thread with the node.
 #[derive(Debug)]
 pub struct Throttle {
     /// The steps since the group last yielded.

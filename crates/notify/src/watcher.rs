@@ -48,7 +48,7 @@ const READ_BYTES: usize = 2048;
 pub struct Snapshot {
     /// What the key holds.
     pub content: KeyContent,
-    /// The content in the format of the port. The first client encodes it for all others.
+    /// The content in the format of the frontend. The first client encodes it for all others.
     pub encoded: OnceCell<Bytes>,
 }
 

@@ -1,5 +1,5 @@
-//! Runs the watchers of a port. Each watched bucket has a feed. Each watched key or prefix has one
-//! watcher with one task, however many clients watch it.
+//! Runs the watchers of a listener. Each watched bucket has a feed. Each watched key or prefix has
+//! one watcher with one task, however many clients watch it.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -23,7 +23,8 @@ use crate::throttle::Throttle;
 use crate::watcher::{SESSION_PATIENCE, Watcher};
 use crate::{Task, lock};
 
-/// How many requests the watchers of a port have under way. After a gap, all of them want to read.
+/// How many requests the watchers of a listener have under way. After a gap, all of them want to
+/// read.
 const REQUESTS_MAX: usize = 64;
 /// The memory for a watch, in bytes.
 const WATCH_BYTES: usize = 2048;
@@ -56,7 +57,7 @@ pub trait Budget: Debug + Send + Sync {
 
 impl Budget for () {}
 
-/// The watches of a port.
+/// The watches of a listener.
 #[derive(Debug)]
 pub struct Watches {
     reader: Arc<Reader>,
@@ -251,7 +252,8 @@ impl Shared {
 }
 
 impl Watches {
-    /// Creates the watches of a port. They do nothing until the first call of [`Watches::watch`].
+    /// Creates the watches of a listener. They do nothing until the first call of
+    /// [`Watches::watch`].
     #[must_use]
     pub fn new(cluster: Arc<Cluster>) -> Arc<Watches> {
         let reader = Reader {
@@ -439,7 +441,7 @@ impl Watch {
         Some(reader.now().saturating_sub(current_at))
     }
 
-    /// Begins the watch again, with the [`Watcher::sessions`] of another port. It then shows no
+    /// Begins the watch again, with the [`Watcher::sessions`] of another listener. It then shows no
     /// older state of these keys. It ignores sessions that no node accepts within five seconds.
     pub async fn resume(&mut self, sessions: Vec<(String, Bytes)>) {
         let reader = &self.watches.reader;

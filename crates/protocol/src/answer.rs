@@ -101,7 +101,7 @@ pub enum Answer {
     /// The notifications of a node.
     #[serde(rename = "News")]
     Notifications(Notifications),
-    /// The item is in the backlog of the node. So many ports listen to the messages of its bucket.
+    /// The item is in the backlog of the node. The messages of its bucket have so many listeners.
     Appended(u32),
 }
 

@@ -266,7 +266,7 @@ pub struct Traffic {
     /// decides what is slow.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub slow: Vec<SlowReport>,
-    /// What Redis clients do. Absent if the node has no port for them. Their requests to the store
+    /// What Redis clients do. Absent if the node has no Redis frontend. Their requests to the store
     /// also count in the other numbers.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub redis: Option<crate::RedisTraffic>,

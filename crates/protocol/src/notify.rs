@@ -32,14 +32,14 @@ pub enum NotifyAction {
     Append(String, Notification),
 }
 
-/// The two kinds of notifications. Each bucket has a backlog for each of them, so that a port gets
-/// only what it needs, and lost changes close no subscriber.
+/// The two kinds of notifications. Each bucket has a backlog for each of them, so that a listener
+/// gets only what it needs, and lost changes close no subscriber.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub enum Topic {
-    /// The keys that have changed on the node. The node records them only while a port listens.
+    /// The keys that have changed on the node. The node records them only while it has a listener.
     Changes,
-    /// The items that ports have appended.
+    /// The items that frontends have appended.
     Messages,
 }
 
@@ -91,14 +91,15 @@ pub enum Notification {
         #[cfg_attr(test, proptest(strategy = "bytes()"))]
         payload: Bytes,
     },
-    /// A port asks all ports about their subscribers. Each appends its [`Notification::Counts`].
+    /// A frontend asks all frontends about their subscribers. Each appends its
+    /// [`Notification::Counts`].
     Question {
         /// A random number.
         id: u64,
-        /// What the port wants to know.
+        /// What the frontend wants to know.
         about: Subscriptions,
     },
-    /// The reply of one port to a [`Notification::Question`].
+    /// The reply of one frontend to a [`Notification::Question`].
     Counts {
         /// The number of the question.
         id: u64,

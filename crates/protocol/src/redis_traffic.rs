@@ -1,4 +1,4 @@
-//! What a node reports about its port for Redis clients.
+//! What a node reports about its Redis frontend.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -48,8 +48,8 @@ pub struct RedisRefusal {
 /// because any client can cause it, and an update waits until there are no concerns.
 pub(crate) fn refusals(nodes: &[NodeOverview]) -> Option<String> {
     let reported = nodes.iter().filter_map(|node| node.reported.as_ref());
-    let ports = reported.filter_map(|reported| reported.traffic.redis.as_ref());
-    let refusals: Vec<&RedisRefusal> = ports.flat_map(|port| &port.refusals).collect();
+    let frontends = reported.filter_map(|reported| reported.traffic.redis.as_ref());
+    let refusals: Vec<&RedisRefusal> = frontends.flat_map(|frontend| &frontend.refusals).collect();
     let ago_s = refusals.iter().map(|refusal| refusal.ago_s).min()?;
     let mut counts: BTreeMap<(&str, &str), u64> = BTreeMap::new();
     for refusal in refusals {

@@ -270,7 +270,8 @@ pub enum Request {
     /// Set the bootstrap throttle, in bytes per second, as in
     /// [`BootstrapThrottle`](crate::BootstrapThrottle).
     SetThrottle(Option<u64>),
-    /// Poll the notifications of one node, or add to it. The driver answers this, and not the core.
+    /// Poll the notifications of one node, or append one. The driver answers this, and not the
+    /// core.
     Notify(NotifyRequest),
 }
 

@@ -8,7 +8,7 @@ use crate::table::OnValue;
 use crate::{Command, Effect, Join, RedisValue, Run, number};
 
 /// What a command does to one key: its row of the table, and its arguments without the key. This is
-/// what the port sends to a replica. The arguments are checked when it runs.
+/// what the frontend sends to a replica. The arguments are checked when it runs.
 #[derive(Clone, Debug)]
 pub struct KeyCommand {
     command: &'static Command,

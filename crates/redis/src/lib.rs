@@ -2,7 +2,7 @@
 //! memory. This crate knows nothing of replication, sockets or clocks.
 //!
 //! A command is one row of the table ([`Command`]) and one function. Both are in the file of its
-//! type in `commands/`. The port, scripts, `COMMAND`, metrics and replicas all use this table.
+//! type in `commands/`. The frontend, scripts, `COMMAND`, metrics and replicas all use this table.
 //!
 //! ```
 //! use bytes::Bytes;
@@ -51,7 +51,7 @@ pub use numbers::{Decimal, Score, double_text};
 pub use pattern::Pattern;
 pub use reply::Reply;
 pub use subcommands::refusal_of;
-pub use table::{Command, Effect, Join, Outcome, PortCommand, Run, Span};
+pub use table::{Command, Effect, FrontendCommand, Join, Outcome, Run, Span};
 pub use tag::tag_of;
 pub use value::RedisValue;
 pub use wire::reader::{CommandReader, Limits, ProtocolError, WORD_BYTES};

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::{Budget, Error};
 
-/// The answer to one command. The port writes it in the version of the protocol that its client
+/// The answer to one command. The frontend writes it in the version of the protocol that its client
 /// speaks.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Reply {

@@ -82,12 +82,12 @@ pub enum Run {
     OneKey(OnValue),
     /// All arguments are keys, or pairs of a key and a word. The function runs on each value.
     EachKey(OnValue, Join),
-    /// The function needs the values of all keys together. The port reads them.
+    /// The function needs the values of all keys together. The frontend reads them.
     Together(OnValues, Span),
     /// The function needs nothing but the arguments.
     Alone(fn(Arguments<'_>, &mut Budget) -> Result<Reply, Error>),
-    /// The port carries it out, because it needs the connection, the clock, or many keys.
-    Port(PortCommand),
+    /// The frontend carries it out, because it needs the connection, the clock, or many keys.
+    Frontend(FrontendCommand),
 }
 
 /// Which keys a command can use together.
@@ -112,10 +112,10 @@ pub enum Join {
     Pairs,
 }
 
-/// A command that the port carries out. Most variants have the name of their command.
+/// A command that the frontend carries out. Most variants have the name of their command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[expect(missing_docs, reason = "the names are those of the commands")]
-pub enum PortCommand {
+pub enum FrontendCommand {
     Auth,
     Client,
     DbSize,
@@ -230,8 +230,10 @@ impl Command {
             Run::OneKey(_) => [1, 1, 1],
             Run::EachKey(_, Join::Pairs) | Run::Together(_, Span::PairsOfOneTag) => [1, -1, 2],
             Run::Together(..) if self.arity > 0 => [1, i64::from(self.arity) - 1, 1],
-            Run::EachKey(..) | Run::Together(..) | Run::Port(PortCommand::Watch) => [1, -1, 1],
-            Run::Alone(_) | Run::Port(_) => [0, 0, 0],
+            Run::EachKey(..) | Run::Together(..) | Run::Frontend(FrontendCommand::Watch) => {
+                [1, -1, 1]
+            }
+            Run::Alone(_) | Run::Frontend(_) => [0, 0, 0],
         }
     }
 
@@ -270,7 +272,7 @@ impl Command {
             Run::OneKey(_) => (arguments, arguments.len().max(1)),
             Run::EachKey(_, Join::Pairs) => (arguments, 2),
             Run::EachKey(..) => (arguments, 1),
-            Run::Together(..) | Run::Alone(_) | Run::Port(_) => (&[][..], 1),
+            Run::Together(..) | Run::Alone(_) | Run::Frontend(_) => (&[][..], 1),
         };
         let parts = arguments.chunks(words_per_key);
         parts.map(move |part| (&part[0], KeyCommand::of(self, part[1..].to_vec())))

@@ -1,4 +1,4 @@
-//! The protocol between Redis clients and the port (RESP).
+//! The protocol between Redis clients and the frontend (RESP).
 
 mod line;
 pub(crate) mod reader;

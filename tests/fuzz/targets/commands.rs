@@ -99,7 +99,7 @@ fn run(mut input: Unstructured<'_>) -> Result<()> {
         if let Run::Alone(function) = command.run {
             let arguments = Arguments::new(command.name, &words[1..]);
             let reply = Reply::from(function(arguments, &mut Budget::new(bytes)));
-            // The port counts these replies afterwards, so they must be small.
+            // The frontend counts these replies afterwards, so they must be small.
             assert!(reply.size() <= 128 << 10, "{words:?}");
         }
         for (_, on_key) in command.on_keys(&words[1..]) {

@@ -122,7 +122,7 @@ fn primaries_with_value(url: &str) -> Option<Vec<u16>> {
     replicas.iter().map(number).collect()
 }
 
-/// Gives each node a port for Redis clients, before it starts. Returns their addresses.
+/// Gives each node a Redis frontend, before it starts. Returns their addresses.
 fn listen_for_redis(cluster: &Cluster, nodes: u16) -> Vec<String> {
     let listen = |number| {
         let (config, address) = (cluster.node_config(number), free_address());

@@ -194,7 +194,7 @@ pub(crate) fn mirror(runtime: &Runtime, client: &Client, bucket: &str, prefix: &
     runtime.block_on(mirror).expect("in time").unwrap()
 }
 
-/// Asks a node for the changes of these buckets, as a port does.
+/// Asks a node for the changes of these buckets, as a listener does.
 pub(crate) async fn poll(
     client: &Client,
     node: usize,

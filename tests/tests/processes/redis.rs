@@ -1,4 +1,4 @@
-//! Redis clients, while a node hangs. `scripts/checks/redis` has the other tests of their port.
+//! Redis clients, while a node hangs. `scripts/checks/redis` has the other tests of their frontend.
 
 use quorate_tests::{Cluster, RedisClient};
 use rustix::process::Signal;

@@ -15,8 +15,8 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::common::start_redis;
 
-/// The memory of a port for the replies of one address, and what a node needs besides. Each request
-/// here once took more than 1,000 MiB.
+/// The memory of a frontend for the replies of one address, and what a node needs besides. Each
+/// request here once took more than 1,000 MiB.
 const GROWTH_MIB_MAX: u64 = 500;
 
 /// The most memory that the first node has had, in MiB.

@@ -65,13 +65,13 @@ fn a_gateway_counts_its_own_redis_clients() {
 }
 
 #[test]
-fn each_port_logs_its_refused_connections_once_with_the_setting() {
+fn each_frontend_logs_its_refused_connections_once_with_the_setting() {
     let (mut cluster, addresses) = start_redis(1, &["--http-connections-max", "20"]);
     let redis = addresses[0].clone();
     for address in [redis, cluster.address(1)] {
         let connect = |_| TcpStream::connect(&address).unwrap();
         let mut clients: Vec<TcpStream> = (0..50).map(connect).collect();
-        // The port has handled all others before it refuses the last one.
+        // The frontend has handled all others before it refuses the last one.
         let last = clients.pop().unwrap();
         last.set_read_timeout(Some(START_MAX)).unwrap();
         assert_ne!(std::io::read_to_string(last).unwrap(), "");

@@ -125,7 +125,7 @@ fn a_stream_needs_a_token_that_may_read_its_bucket() {
     cluster.ok(&["put", "carts", "ada", "milk"]);
     let followers = [cluster.address(1), gateway].map(|address| {
         let follow = |bucket, token| Follower::over_http(prefix_url(&address, bucket, ""), token);
-        // The port has learned of the token when a stream has begun.
+        // The frontend has learned of the token when a stream has begun.
         let follower = follow("carts", token);
         follower.expect(&json!({"ada": ["milk"]}));
         assert_eq!(problem(&follow("users", token).end(SOON)).0, 403);
@@ -186,7 +186,7 @@ fn a_client_gets_notifications_only_of_buckets_that_it_may_read() {
 }
 
 #[test]
-fn a_stream_reports_a_drop_and_is_closed_when_its_port_stops() {
+fn a_stream_reports_a_drop_and_is_closed_when_its_frontend_stops() {
     let mut cluster = Cluster::start(1);
     let (mut gateway, address) = start_gateway(&cluster, &["read"], &[]);
     cluster.ok(&["put", "carts", "ada", "milk"]);

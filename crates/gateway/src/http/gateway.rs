@@ -39,7 +39,7 @@ pub(crate) struct Gateway {
     accounts: Arc<Accounts>,
 }
 
-/// Tells a response without an end that its port closes. It is an extension of the request.
+/// Tells a response without an end that its frontend closes. It is an extension of the request.
 #[derive(Clone)]
 pub(crate) struct Closing(pub(crate) tokio::sync::watch::Receiver<bool>);
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use quorate_redis::{Command, Error, PortCommand, Reply, Run, tag_of};
+use quorate_redis::{Command, Error, FrontendCommand, Reply, Run, tag_of};
 use quorate_ring::NodeId;
 use tokio::time::Instant;
 
@@ -21,7 +21,7 @@ use super::job::{Call, Job, Step};
 use super::store::{Caller, Store, TIMEOUT, check_key, random};
 use super::transaction::script_keys;
 use super::watch::Watch;
-use super::{Port, between_tags, rounds};
+use super::{Frontend, between_tags, rounds};
 use crate::shared::shares::Client;
 
 /// A batch takes no further command if it has so many, or if they have so many bytes.
@@ -39,7 +39,7 @@ const SCRIPT_BYTES: usize = 4 << 10;
 
 /// Commands whose replies the client awaits in this order.
 pub(super) struct Batch {
-    port: Arc<Port>,
+    frontend: Arc<Frontend>,
     slots: Vec<Slot>,
     /// What has not run yet.
     waiting: Option<WaitingTasks>,
@@ -114,7 +114,7 @@ fn bytes_of(command: &'static Command, arguments: &[Bytes]) -> usize {
     match command.run {
         // If the command is refused, each of its keys may become a task.
         Run::Together(..) => SCRIPT_BYTES + command.keys(arguments).len() * COMMAND_BYTES,
-        Run::Port(PortCommand::Eval | PortCommand::EvalSha) => {
+        Run::Frontend(FrontendCommand::Eval | FrontendCommand::EvalSha) => {
             SCRIPT_BYTES + script_keys(arguments).unwrap_or_default().len() * COMMAND_BYTES
         }
         _ => command.on_keys(arguments).len() * COMMAND_BYTES,
@@ -131,15 +131,15 @@ pub(super) fn common_tag<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Optio
 }
 
 impl Batch {
-    pub(super) fn new(port: &Arc<Port>, client: Client) -> Batch {
+    pub(super) fn new(frontend: &Arc<Frontend>, client: Client) -> Batch {
         Batch {
-            port: Arc::clone(port),
+            frontend: Arc::clone(frontend),
             slots: Vec::new(),
             waiting: None,
             transaction: None,
             bytes: 0,
             is_full: false,
-            memory: Memory::new(port.replies.share(Some(client)), OWN_BYTES),
+            memory: Memory::new(frontend.replies.share(Some(client)), OWN_BYTES),
             pace: Pace::default(),
         }
     }
@@ -428,7 +428,7 @@ impl Batch {
         };
         let (mut running, mut deadline) = (FuturesUnordered::new(), Instant::now() + TIMEOUT);
         let mut padding_bytes = 0;
-        // A tag begins only when it has a permit. So the port has no more tags under way than
+        // A tag begins only when it has a permit. So the frontend has no more tags under way than
         // permits. The tags wait together, and their time begins anew whenever one of them ends.
         for (tag, tasks) in tags {
             // Backpressure for small commands that create large values.
@@ -488,7 +488,7 @@ impl Batch {
                 }
             };
             if let Some(name) = name {
-                self.port.count(name, &reply);
+                self.frontend.count(name, &reply);
             }
             replies.push(reply);
             self.pace.spend(Reply::BYTES).await;

@@ -31,7 +31,7 @@ pub(super) fn no_room() -> Error {
 }
 
 /// The memory of a connection, or of a batch. A little is its own, so that small commands work
-/// while other clients use all they can. The rest is a share of the port's memory. Clones count
+/// while other clients use all they can. The rest is a share of the frontend's memory. Clones count
 /// together, and the last one releases the share.
 #[derive(Clone)]
 pub(super) struct Memory(Arc<Mutex<Taken>>);
@@ -92,8 +92,8 @@ impl Taken {
     }
 }
 
-/// The bytes that the commands of one write may create without carrying them. The port counts them
-/// as if the client had sent them, because all replicas receive and store them.
+/// The bytes that the commands of one write may create without carrying them. The frontend counts
+/// them as if the client had sent them, because all replicas receive and store them.
 #[derive(Default)]
 pub(super) struct Padding {
     by_key: BTreeMap<Bytes, usize>,
@@ -116,8 +116,8 @@ impl Padding {
     }
 }
 
-/// Divides long work into slices. The port shares its thread with all other clients, and with the
-/// node itself.
+/// Divides long work into slices. The frontend shares its thread with all other clients, and with
+/// the node itself.
 #[derive(Default)]
 pub(super) struct Pace {
     bytes: usize,

@@ -1,7 +1,7 @@
-//! The feed of a port, `PUBLISH` and `PUBSUB`.
+//! The feed of a frontend, `PUBLISH` and `PUBSUB`.
 //!
-//! While a port has subscribers, it polls the messages of all databases from all nodes. One task
-//! passes them to the queues of the tenants. It also answers the questions of `PUBSUB`, which
+//! While a frontend has subscribers, it polls the messages of all databases from all nodes. One
+//! task passes them to the queues of the tenants. It also answers the questions of `PUBSUB`, which
 //! travel like messages.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -18,7 +18,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::Port;
+use super::Frontend;
 use super::budget::{Pace, size_of};
 use super::databases::bucket_of;
 use super::errors::error_of_refusal;
@@ -34,20 +34,20 @@ const NAME_BYTES_MAX: usize = 2 << 10;
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 /// The feed outlives the last subscription by this time, because Celery subscribes for each task.
 const LINGER_TIME: Duration = Duration::from_secs(60);
-/// How long `PUBSUB` waits for other ports. A port that has stopped still counts for 3 s.
+/// How long `PUBSUB` waits for other frontends. A frontend that has stopped still counts for 3 s.
 const COUNTS_TIME: Duration = Duration::from_secs(2);
-/// The maximum size of a question, and of the answer of one port, in bytes. Both take room from
+/// The maximum size of a question, and of the answer of one frontend, in bytes. Both take room from
 /// messages.
 const QUESTION_BYTES_MAX: usize = 64 << 10;
 const COUNTS_BYTES_MAX: usize = 1 << 20;
-/// How many `PUBSUB` commands a port runs at the same time, and how many answers it has under way
-/// for each database. One credential can run half of these commands.
+/// How many `PUBSUB` commands a frontend runs at the same time, and how many answers it has under
+/// way for each database. One credential can run half of these commands.
 const QUESTIONS_MAX: usize = 32;
 const ANSWERS_MAX: usize = 64;
-/// A port sends this instead of its counts if they exceed its budget.
+/// A frontend sends this instead of its counts if they exceed its budget.
 const TOO_MANY: (Bytes, u32) = (Bytes::new(), u32::MAX);
 
-/// The channels of a port.
+/// The channels of a frontend.
 pub(super) struct Channels {
     cluster: Arc<Cluster>,
     pub(super) watches: Arc<Watches>,
@@ -63,7 +63,7 @@ pub(super) struct Table {
     pub(super) tenants: Tenants,
     /// The feed, and when it was last needed.
     feed: Option<(Arc<Feed>, Instant)>,
-    /// Where the answers to the questions of this port go.
+    /// Where the answers to the questions of this frontend go.
     questions: HashMap<u64, mpsc::UnboundedSender<Counts>>,
 }
 
@@ -102,7 +102,7 @@ impl Channels {
     }
 }
 
-impl Port {
+impl Frontend {
     /// Starts the feed if necessary, and waits for its position. Returns the nodes in reach.
     pub(super) async fn feed(self: &Arc<Self>) -> Result<Vec<NodeId>, Error> {
         let start = || {
@@ -127,8 +127,14 @@ fn database_of(bucket: &str) -> Option<u16> {
 }
 
 /// Answers a question of `PUBSUB` at the node that has passed it on.
-async fn answer(port: Arc<Port>, node: NodeId, database: u16, id: u64, about: Subscriptions) {
-    let (channels, mut budget) = (&port.channels, Budget::new(COUNTS_BYTES_MAX));
+async fn answer(
+    frontend: Arc<Frontend>,
+    node: NodeId,
+    database: u16,
+    id: u64,
+    about: Subscriptions,
+) {
+    let (channels, mut budget) = (&frontend.channels, Budget::new(COUNTS_BYTES_MAX));
     channels.answering.admit(0).await;
     let counts = channels
         .table()
@@ -140,13 +146,13 @@ async fn answer(port: Arc<Port>, node: NodeId, database: u16, id: u64, about: Su
     channels.cluster.ask_node(node, append).await;
 }
 
-/// Handles the reports of a feed, until the feed or the port is dropped.
-async fn pass_on(port: Weak<Port>, mut reports: mpsc::Receiver<Report>) {
+/// Handles the reports of a feed, until the feed or the frontend is dropped.
+async fn pass_on(frontend: Weak<Frontend>, mut reports: mpsc::Receiver<Report>) {
     let (mut pace, mut answers) = (Pace::default(), HashMap::<u16, JoinSet<()>>::new());
     while let Some(report) = timeout(PATIENCE, reports.recv()).await.transpose()
-        && let Some(port) = port.upgrade()
+        && let Some(frontend) = frontend.upgrade()
     {
-        let channels = &port.channels;
+        let channels = &frontend.channels;
         match report {
             Ok(Report::Items(node, bucket, items)) => {
                 let Some(database) = database_of(&bucket) else {
@@ -161,7 +167,7 @@ async fn pass_on(port: Weak<Port>, mut reports: mpsc::Receiver<Report>) {
                             steps += channels.table().tenants.enqueue(database, channel, payload);
                         }
                         Notification::Question { id, about } if answers.len() < ANSWERS_MAX => {
-                            answers.spawn(answer(Arc::clone(&port), node, database, id, about));
+                            answers.spawn(answer(Arc::clone(&frontend), node, database, id, about));
                         }
                         Notification::Counts { id, counts } => {
                             // The asker may have stopped waiting.
@@ -195,7 +201,7 @@ async fn pass_on(port: Weak<Port>, mut reports: mpsc::Receiver<Report>) {
 
 impl Caller {
     /// `PUBLISH`. `node` is where the last message of the connection went. Returns the number of
-    /// receivers at this port.
+    /// receivers at this frontend.
     pub(super) async fn publish(
         &self,
         node: &mut Option<NodeId>,
@@ -203,7 +209,7 @@ impl Caller {
         pace: &mut Pace,
     ) -> Result<Reply, Error> {
         self.check_writes()?;
-        let (channels, channel) = (&self.port.channels, channel_of(channel)?);
+        let (channels, channel) = (&self.frontend.channels, channel_of(channel)?);
         let database = database_in(&channel).unwrap_or(self.database);
         if database != self.database {
             let mut there = self.clone();
@@ -282,9 +288,9 @@ impl Caller {
             questions.extend((0..DATABASES).map(|database| (database, about.clone())));
         }
         questions.retain(|(database, _)| self.backend.check_reads(&bucket_of(*database)).is_ok());
-        let throttle = self.port.channels.accounts.of(&self.backend).throttle;
+        let throttle = self.frontend.channels.accounts.of(&self.backend).throttle;
         let _own_permit = throttle.request().await;
-        let _permit = self.port.channels.askers.acquire().await;
+        let _permit = self.frontend.channels.askers.acquire().await;
         let asking = Vec::from_iter(questions.iter().map(|(n, about)| self.ask_ports(*n, about)));
         let mut sums = BTreeMap::new();
         for counts in join_all(asking).await {
@@ -295,28 +301,28 @@ impl Caller {
         Ok(sums)
     }
 
-    /// Asks all ports of the cluster, including this one, and adds up their counts.
+    /// Asks all frontends of the cluster, including this one, and adds up their counts.
     async fn ask_ports(
         &self,
         database: u16,
         about: &Subscriptions,
     ) -> Result<BTreeMap<Bytes, usize>, Error> {
-        let (channels, mut sums) = (&self.port.channels, BTreeMap::new());
-        for node in self.port.feed().await? {
+        let (channels, mut sums) = (&self.frontend.channels, BTreeMap::new());
+        for node in self.frontend.feed().await? {
             let (id, about) = (random(), about.clone());
             let (sender, mut answers) = mpsc::unbounded_channel();
             channels.table().questions.retain(|_, to| !to.is_closed());
             channels.table().questions.insert(id, sender);
             let question =
                 NotifyAction::Append(bucket_of(database), Notification::Question { id, about });
-            let ports = match channels.cluster.ask_node(node, question).await {
-                Answer::Appended(ports) => ports,
+            let frontends = match channels.cluster.ask_node(node, question).await {
+                Answer::Appended(frontends) => frontends,
                 // The certificate of a gateway may allow only some databases.
                 Answer::Refused(Refusal::NotAllowed(_)) if database != self.database => 0,
                 _ => continue,
             };
             let until = Instant::now() + COUNTS_TIME;
-            for _ in 0..ports {
+            for _ in 0..frontends {
                 let counts = timeout_at(until, answers.recv()).await.ok().flatten();
                 if counts == Some(vec![TOO_MANY]) {
                     return Err(Error::OverBudget);

@@ -215,7 +215,7 @@ impl Store {
     fn count_hits(&self, mut replies: Vec<Reply>, reads: usize) -> Vec<Reply> {
         if replies.len() > reads {
             let is_hit = replies.pop() == Some(Reply::Int(1));
-            (0..reads).for_each(|_| self.caller.port.stats.read_key(is_hit));
+            (0..reads).for_each(|_| self.caller.frontend.stats.read_key(is_hit));
         }
         replies
     }

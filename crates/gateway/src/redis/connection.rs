@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use quorate_redis::{
-    Arguments, Budget, Command, Error, PortCommand, Reply, ReplyWriter, Run, shown,
+    Arguments, Budget, Command, Error, FrontendCommand, Reply, ReplyWriter, Run, shown,
 };
 use quorate_ring::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -22,7 +22,7 @@ use super::store::Caller;
 use super::subscriber::Subscriber;
 use super::transaction::{Transaction, needs_earlier_commands, script_keys};
 use super::watch::Watch;
-use super::{Outcome, Port, info_text};
+use super::{Frontend, Outcome, info_text};
 use crate::shared::notify::TOKEN_CHECK_INTERVAL;
 use crate::shared::shares::Client;
 
@@ -35,7 +35,7 @@ const HALF_CLOSED_TIME: Duration = Duration::from_millis(500);
 
 /// A connection of a Redis client.
 pub(super) struct Connection {
-    port: Arc<Port>,
+    frontend: Arc<Frontend>,
     session: Session,
     client: Client,
     address: SocketAddr,
@@ -48,20 +48,20 @@ pub(super) struct Connection {
 
 /// Whether a client without a token may send a command, although it needs one.
 fn is_open(command: &Command) -> bool {
-    use PortCommand::{Auth, Hello, Quit, Reset};
-    matches!(command.run, Run::Port(Auth | Hello | Quit | Reset))
+    use FrontendCommand::{Auth, Hello, Quit, Reset};
+    matches!(command.run, Run::Frontend(Auth | Hello | Quit | Reset))
 }
 
 /// Whether a client that [only listens](Session::only_listens) may send a command.
 fn is_for_listeners(command: &Command) -> bool {
-    use PortCommand::{Ping, Quit, Reset, Subscribe};
-    matches!(command.run, Run::Port(Ping | Quit | Reset | Subscribe))
+    use FrontendCommand::{Ping, Quit, Reset, Subscribe};
+    matches!(command.run, Run::Frontend(Ping | Quit | Reset | Subscribe))
 }
 
 /// Whether the reply to a command is sent alone. It may have another version than those before.
 fn ends_batch(command: &Command) -> bool {
-    use PortCommand::{Hello, Reset, Subscribe};
-    matches!(command.run, Run::Port(Hello | Reset | Subscribe))
+    use FrontendCommand::{Hello, Reset, Subscribe};
+    matches!(command.run, Run::Frontend(Hello | Reset | Subscribe))
 }
 
 /// Waits until a client has left, or has lost its token.
@@ -73,10 +73,10 @@ async fn gone(caller: Arc<Caller>, inbox: &mut Inbox<impl AsyncRead + Unpin>) {
 }
 
 impl Connection {
-    pub(super) fn new(port: Arc<Port>, client: Client, address: SocketAddr) -> Connection {
+    pub(super) fn new(frontend: Arc<Frontend>, client: Client, address: SocketAddr) -> Connection {
         Connection {
-            session: Session::new(&port, client),
-            port,
+            session: Session::new(&frontend, client),
+            frontend,
             client,
             address,
             transaction: None,
@@ -85,15 +85,15 @@ impl Connection {
         }
     }
 
-    /// Serves the client until it leaves, or until the port closes and all replies are sent.
+    /// Serves the client until it leaves, or until the frontend closes and all replies are sent.
     pub(super) async fn serve<S: AsyncRead + AsyncWrite>(
         mut self,
         stream: S,
         mut closing: tokio::sync::watch::Receiver<bool>,
     ) -> io::Result<()> {
-        let port = Arc::clone(&self.port);
+        let frontend = Arc::clone(&self.frontend);
         let (from, mut to) = tokio::io::split(stream);
-        let mut inbox = Inbox::new(from, Arc::clone(&port), self.client);
+        let mut inbox = Inbox::new(from, Arc::clone(&frontend), self.client);
         while !self.is_over {
             self.session.check_subscriptions();
             if let Some(subscriber) = self.session.subscriber() {
@@ -104,7 +104,7 @@ impl Connection {
                     _ = closing.wait_for(|closes| *closes) => return Ok(()),
                 }
             }
-            let mut batch = Batch::new(&port, self.client);
+            let mut batch = Batch::new(&frontend, self.client);
             self.take_commands(&mut inbox, &mut batch).await;
             if !batch.is_empty() || batch.is_full {
                 let is_large = batch.is_large();
@@ -117,13 +117,13 @@ impl Connection {
                 inbox.taken_bytes = self.transaction.as_ref().map_or(0, Transaction::bytes)
                     + self.session.caller.watch.as_deref().map_or(0, Watch::bytes);
                 inbox.reserve_memory();
-                port.stats.sent(sent);
+                frontend.stats.sent(sent);
                 self.session.caller.charge_bytes(sent);
                 // Commands that were not read yet have not run.
                 self.is_over |= *closing.borrow();
                 continue;
             }
-            let is_idle = inbox.is_empty();
+            let (is_idle, idle_max) = (inbox.is_empty(), frontend.limits.idle_max);
             let has_token = self.session.caller.credential.is_some();
             let needs_token = self.session.needs_token();
             let wakeup = self.session.subscriber().map(|own| own.wakeup.notified());
@@ -135,7 +135,7 @@ impl Connection {
                     more = inbox.wait() => !more?,
                     _ = closing.wait_for(|closes| *closes), if is_idle => true,
                     Some(_) = wakeup => false,
-                    () = tokio::time::sleep(port.limits.idle_max), if needs_token || has_token => {
+                    () = tokio::time::sleep(idle_max), if needs_token || has_token => {
                         needs_token || self.session.check_token().is_err()
                     }
                 };
@@ -169,7 +169,7 @@ impl Connection {
             sent = sending => sent?,
         };
         subscriber.memory.release(queue.taken_bytes);
-        self.port.stats.sent(sent);
+        self.frontend.stats.sent(sent);
         session.caller.charge_bytes(sent);
         Ok(())
     }
@@ -196,15 +196,14 @@ impl Connection {
                     return batch.reply(Some("unknown"), Reply::Error(error)).await;
                 }
             };
-            // A web page can send requests to this port. Their bodies may contain commands.
+            // A web page can send requests to this TCP port. Their bodies may contain commands.
             if BROWSER
                 .iter()
                 .any(|word| words[0].eq_ignore_ascii_case(word))
             {
-                let why =
-                    "a web browser or another HTTP client has used the port for Redis clients";
-                self.port.stats.count("http", Outcome::Denied);
-                self.port
+                let why = "a web browser or another HTTP client has used the Redis frontend";
+                self.frontend.stats.count("http", Outcome::Denied);
+                self.frontend
                     .stats
                     .log_first_refusal("http", Outcome::Denied, &why);
                 self.is_over = true;
@@ -225,7 +224,7 @@ impl Connection {
             batch.is_full |= ends_batch;
             inbox.taken_bytes += bytes;
             let (limits, run) = (inbox.limits(), command.as_ref().map(|command| &command.run));
-            if matches!(run, Ok(Run::Port(PortCommand::Subscribe))) {
+            if matches!(run, Ok(Run::Frontend(FrontendCommand::Subscribe))) {
                 // A subscription may read many keys. This work ends with its client.
                 let gone = Box::pin(gone(Arc::clone(caller), inbox));
                 tokio::select! {
@@ -262,7 +261,7 @@ impl Connection {
         if name == "unknown" {
             // The error shows arguments, which do not belong in the log.
             let why = format!("Redis has no command '{}'", shown(&words[0]).escape_debug());
-            self.port
+            self.frontend
                 .stats
                 .log_first_refusal(name, Outcome::Unsupported, &why);
         }
@@ -285,7 +284,7 @@ impl Connection {
             };
         }
         match command {
-            Ok(command) if matches!(command.run, Run::Port(PortCommand::Exec)) => {
+            Ok(command) if matches!(command.run, Run::Frontend(FrontendCommand::Exec)) => {
                 if let Err(error) = self.execute(batch).await {
                     batch.reply(Some(name), Reply::Error(error)).await;
                 }
@@ -340,7 +339,7 @@ impl Connection {
         let reply = match command.run {
             Run::OneKey(_) | Run::EachKey(..) => return batch.add(caller, command, words).await,
             Run::Alone(function) => {
-                let mut budget = Budget::for_values(self.port.limits.value_bytes_max);
+                let mut budget = Budget::for_values(self.frontend.limits.value_bytes_max);
                 let steps = budget.steps();
                 let reply = function(arguments, &mut budget);
                 // A step takes about as long as a byte.
@@ -351,7 +350,7 @@ impl Connection {
                 Ok(()) => return,
                 Err(error) => Err(error),
             },
-            Run::Port(PortCommand::Eval | PortCommand::EvalSha) => {
+            Run::Frontend(FrontendCommand::Eval | FrontendCommand::EvalSha) => {
                 match caller.script_call(command, arguments) {
                     Ok(call) => return Box::pin(batch.add_script(caller, command, call)).await,
                     Err(error) if error.is_limit() => {
@@ -362,15 +361,15 @@ impl Connection {
                     Err(error) => Err(error),
                 }
             }
-            Run::Port(PortCommand::Publish) => return batch.add_message(caller, words),
-            Run::Port(PortCommand::Subscribe) => {
+            Run::Frontend(FrontendCommand::Publish) => return batch.add_message(caller, words),
+            Run::Frontend(FrontendCommand::Subscribe) => {
                 match Box::pin(self.session.subscribe(command.name, words)).await {
                     // The confirmations wait in the queue of the subscriber.
-                    Ok(()) => return self.port.stats.count(command.name, Outcome::Ok),
+                    Ok(()) => return self.frontend.stats.count(command.name, Outcome::Ok),
                     Err(error) => Err(error),
                 }
             }
-            Run::Port(other) => Box::pin(self.run_here(other, arguments, batch)).await,
+            Run::Frontend(other) => Box::pin(self.run_here(other, arguments, batch)).await,
         };
         batch.reply(Some(command.name), reply.into()).await;
     }
@@ -378,11 +377,11 @@ impl Connection {
     /// Carries out a command on the connection, on the server, or on a whole database.
     async fn run_here(
         &mut self,
-        command: PortCommand,
+        command: FrontendCommand,
         mut arguments: Arguments<'_>,
         batch: &mut Batch,
     ) -> Result<Reply, Error> {
-        use PortCommand as P;
+        use FrontendCommand as P;
         if needs_earlier_commands(command) {
             // It sees the effect of all commands before it.
             batch.run().await;
@@ -405,8 +404,13 @@ impl Connection {
             }
             P::Script => caller.script(arguments).await,
             P::Info => {
-                let (port, sections) = (&self.port, arguments.rest());
-                let text = info_text::info(&port.stats, &caller.backend, port.number, sections);
+                let (frontend, sections) = (&self.frontend, arguments.rest());
+                let text = info_text::info(
+                    &frontend.stats,
+                    &caller.backend,
+                    frontend.tcp_port,
+                    sections,
+                );
                 Ok(Reply::bulk(text.await))
             }
             P::Time => Ok(session::time()),

@@ -14,13 +14,13 @@ use super::store::Store;
 
 /// How long a request waits until all nodes know a new bucket.
 pub(super) const BUCKET_MAX: Duration = Duration::from_secs(3);
-/// The pause before the port asks again whether a bucket exists.
+/// The pause before the frontend asks again whether a bucket exists.
 pub(super) const BUCKET_PAUSE: Duration = Duration::from_millis(100);
 
 /// Scripts see a new `ttl` of their bucket after this time.
 const TTL_AGE_MAX: Duration = Duration::from_secs(1);
 
-/// What a port knows about the buckets.
+/// What a frontend knows about the buckets.
 #[derive(Default)]
 pub(super) struct Databases {
     /// For each database, whether its bucket exists and has the kind `redis`.
@@ -31,7 +31,7 @@ pub(super) struct Databases {
     creating: Mutex<()>,
 }
 
-/// A time to live in milliseconds, and when the port asked for it.
+/// A time to live in milliseconds, and when the frontend asked for it.
 type KnownTtl = (Option<u64>, Instant);
 
 /// The name of the bucket for a number of `SELECT`.
@@ -46,7 +46,7 @@ fn request(database: u16, action: BucketAction) -> Request {
 
 impl Store {
     fn is_created(&self) -> &AtomicBool {
-        &self.caller.port.databases.is_created[usize::from(self.caller.database)]
+        &self.caller.frontend.databases.is_created[usize::from(self.caller.database)]
     }
 
     /// The next write checks again whether the bucket exists.
@@ -60,7 +60,7 @@ impl Store {
 
     /// The time to live that the bucket gives to new values, in milliseconds.
     pub(super) async fn ttl_ms(&self) -> Result<Option<u64>, Error> {
-        let known = &self.caller.port.databases.ttls[usize::from(self.caller.database)];
+        let known = &self.caller.frontend.databases.ttls[usize::from(self.caller.database)];
         if let Some((ttl_ms, _)) = known
             .lock()
             .await
@@ -104,7 +104,7 @@ impl Store {
         }
         let not_yet = || Error::Loading(format!("bucket '{bucket}' is being created").into());
         // An application begins with many connections.
-        let creating = self.caller.port.databases.creating.lock();
+        let creating = self.caller.frontend.databases.creating.lock();
         let _turn = tokio::time::timeout(BUCKET_MAX, creating)
             .await
             .map_err(|_| not_yet())?;

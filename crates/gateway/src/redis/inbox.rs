@@ -11,7 +11,7 @@ use quorate_redis::{CommandReader, Error, WORD_BYTES};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
 
-use super::Port;
+use super::Frontend;
 use super::budget::{Memory, Pace, size_of};
 use crate::shared::min_rate::bytes_in;
 use crate::shared::shares::Client;
@@ -33,7 +33,7 @@ const LINGER_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The received bytes, and the commands in them.
 pub(super) struct Inbox<R> {
-    port: Arc<Port>,
+    frontend: Arc<Frontend>,
     from: R,
     /// Where the next bytes arrive.
     buffer: BytesMut,
@@ -54,11 +54,11 @@ pub(super) struct Inbox<R> {
 }
 
 impl<R: AsyncRead + Unpin> Inbox<R> {
-    pub(super) fn new(from: R, port: Arc<Port>, client: Client) -> Self {
+    pub(super) fn new(from: R, frontend: Arc<Frontend>, client: Client) -> Self {
         Inbox {
-            memory: Memory::new(port.received.share(Some(client)), OWN_BYTES),
-            needs_token: port.rules.requires_token,
-            port,
+            memory: Memory::new(frontend.received.share(Some(client)), OWN_BYTES),
+            needs_token: frontend.rules.requires_token,
+            frontend,
             from,
             buffer: BytesMut::new(),
             received: VecDeque::new(),
@@ -76,7 +76,7 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         match self.needs_token {
             true => BEFORE_AUTH,
             false => quorate_redis::Limits {
-                bytes_max: COMMAND_BYTES_MAX.max(2 * self.port.limits.value_bytes_max),
+                bytes_max: COMMAND_BYTES_MAX.max(2 * self.frontend.limits.value_bytes_max),
                 ..quorate_redis::Limits::default()
             },
         }
@@ -164,7 +164,7 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         if count > 0 {
             self.received.push_back(self.buffer.split().freeze());
             self.received_bytes += WORD_BYTES + count;
-            self.port.stats.received(count);
+            self.frontend.stats.received(count);
         }
         Ok(count)
     }
@@ -177,11 +177,11 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         if self.is_empty() {
             return Ok(self.read().await? > 0);
         }
-        let window = self.port.limits.rate_window;
+        let window = self.frontend.limits.rate_window;
         let (until, so_far) = self.progress.unwrap_or((Instant::now() + window, 0));
         let read = tokio::time::timeout_at(until, self.read()).await;
         let count = read.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-        let is_fast = so_far + count >= bytes_in(window, self.port.limits.bytes_per_second_min);
+        let is_fast = so_far + count >= bytes_in(window, self.frontend.limits.bytes_per_second_min);
         self.progress = (!is_fast).then_some((until, so_far + count));
         Ok(count > 0)
     }

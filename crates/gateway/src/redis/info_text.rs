@@ -29,16 +29,16 @@ const NAMES_MAX: usize = 32;
 const PAGE_KEYS: u32 = 5_000;
 /// The time for one page. Some clients wait for `INFO` before they send any other command.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(1);
-/// After a page, the port pauses for so many times the duration of this page. So it counts keys for
-/// at most 5 % of the time, however many clients ask.
+/// After a page, the frontend pauses for so many times the duration of this page. So it counts keys
+/// for at most 5 % of the time, however many clients ask.
 const PAUSE_FACTOR: u32 = 19;
 /// A count that began longer ago is neither shown nor continued.
 const COUNT_AGE_MAX: Duration = Duration::from_secs(3_600);
 
 /// The reply to `INFO` with these names of sections.
 ///
-/// Every client gets the totals of the port. `Commandstats` needs the role `metrics`, and a line of
-/// `Keyspace` needs the role `read` for its bucket.
+/// Every client gets the totals of the frontend. `Commandstats` needs the role `metrics`, and a
+/// line of `Keyspace` needs the role `read` for its bucket.
 pub(super) async fn info(
     stats: &RedisStats,
     backend: &RestrictedBackend,
@@ -147,7 +147,7 @@ fn totals(stats: &RedisStats) -> String {
 }
 
 /// As in Redis, `calls` includes the failed commands, and not the commands that were rejected
-/// before they ran. The port does not measure the duration of commands.
+/// before they ran. The frontend does not measure the duration of commands.
 fn commands(stats: &RedisStats) -> String {
     let mut lines = String::new();
     for counts in stats.commands().chunk_by(|a, b| a.name == b.name) {
@@ -216,7 +216,7 @@ async fn keyspace(
 /// The number of keys in each database.
 ///
 /// No node knows this number, because replicas keep expired and deleted keys for a while. So the
-/// port lists the keys. Each `INFO` continues the listing by at most one page.
+/// frontend lists the keys. Each `INFO` continues the listing by at most one page.
 #[derive(Debug, Default)]
 pub(super) struct KeyCounts([Mutex<KeyCount>; DATABASES as usize]);
 

@@ -2,15 +2,15 @@
 //! that needs several keys together, or a transaction with one of these or with `WATCH`.
 //!
 //! A script runs in a child process (`quorate_script`), and sends each of its commands here.
-//! *Invariant:* the port trusts nothing that a child sends. Each command goes through the table,
-//! the roles of the caller, and the limits of a request.
+//! *Invariant:* the frontend trusts nothing that a child sends. Each command goes through the
+//! table, the roles of the caller, and the limits of a request.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_redis::{Command, Error, KeyCommand, PortCommand, Reply, Run};
+use quorate_redis::{Command, Error, FrontendCommand, KeyCommand, Reply, Run};
 use quorate_script::{Failure, Host, Runner, Script};
 use tokio::time::{Instant, timeout_at};
 
@@ -198,7 +198,7 @@ impl Job {
         let runner = match runner {
             Some(runner) => runner,
             None => {
-                let (pool, owner) = (&self.caller.port.scripts.pool, self.caller.owner());
+                let (pool, owner) = (&self.caller.frontend.scripts.pool, self.caller.owner());
                 let new = timeout_at(self.deadline, pool.runner(&owner)).await;
                 let new = new.map_err(|_| JobError::Failed(too_late()))?;
                 runner.insert(new.map_err(failed)?)
@@ -264,7 +264,7 @@ impl Host for ScriptHost<'_, '_> {
                     let reply = Reply::Error(error);
                     if is_refused && name != "unknown" {
                         self.unsupported = reply.error().cloned();
-                        self.caller.port.count(name, &reply);
+                        self.caller.frontend.count(name, &reply);
                     }
                     reply
                 }
@@ -278,7 +278,7 @@ impl ScriptHost<'_, '_> {
     fn check(&self, words: &[Bytes]) -> Result<&'static Command, Error> {
         self.stop.clone().map_or(Ok(()), Err)?;
         let command = Command::of(words)?;
-        if matches!(command.run, Run::Port(how) if how != PortCommand::Time)
+        if matches!(command.run, Run::Frontend(how) if how != FrontendCommand::Time)
             || matches!(command.run, Run::Alone(_))
         {
             let why = format!(
@@ -303,7 +303,7 @@ impl ScriptHost<'_, '_> {
         match command.run {
             Run::OneKey(_) | Run::EachKey(..) => self.copies.run_each(command, words).await,
             Run::Together(..) => self.copies.run_together(command, words).await,
-            Run::Port(_) | Run::Alone(_) => Ok(time()),
+            Run::Frontend(_) | Run::Alone(_) => Ok(time()),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The port for Redis clients.
+//! The Redis frontend.
 //!
 //! A number of `SELECT` stands for a bucket of kind `redis`. `quorate_redis` has the table of
 //! commands. A command on a key travels to the node that coordinates the key, which runs it and
@@ -22,12 +22,12 @@
 //! | task | A step, with the place of its reply in the batch. |
 //! | unit | The steps of one command or transaction on one tag. They are stored together. |
 //! | part | A step of a plain unit, which the first replica runs. |
-//! | job | A unit that the port runs on copies. |
+//! | job | A unit that the frontend runs on copies. |
 //!
 //! *Invariant:* a command that is not in the table is refused, and changes nothing.
 //!
-//! *Invariant:* the port takes memory before a client makes it keep something, and lets other tasks
-//! run after each slice of work.
+//! *Invariant:* the frontend takes memory before a client makes it keep something, and lets other
+//! tasks run after each slice of work.
 
 mod batch;
 mod between_tags;
@@ -88,11 +88,12 @@ const KEEPALIVE_AFTER: Duration = Duration::from_secs(300);
 /// The reply to a connection beyond the limit.
 const TOO_MANY: &str = "-ERR max number of clients reached\r\n";
 
-/// How many requests of a port the store handles at the same time. With more, it would refuse some.
+/// How many requests of a frontend the store handles at the same time. With more, it would refuse
+/// some.
 const REQUESTS_MAX: usize = 1_024;
 
-/// What all connections of a port share.
-struct Port {
+/// What all connections of a frontend share.
+struct Frontend {
     backend: Arc<dyn Backend>,
     restricted: RestrictedBackend,
     rules: AccessRules,
@@ -109,12 +110,11 @@ struct Port {
     scans: Scans,
     scripts: Scripts,
     stats: Arc<RedisStats>,
-    /// The TCP port.
-    number: u16,
+    tcp_port: u16,
     next_client: AtomicI64,
 }
 
-impl Port {
+impl Frontend {
     /// Counts a command that has got this reply. Logs the first refusal of each kind.
     fn count(&self, name: &'static str, reply: &Reply) {
         let outcome = reply.error().map_or(Outcome::Ok, errors::outcome_of);
@@ -141,7 +141,7 @@ pub async fn serve_redis<F>(
     F: Future<Output = ()> + Send + 'static,
 {
     let listener = listener.into();
-    let port = Arc::new(Port {
+    let frontend = Arc::new(Frontend {
         restricted: RestrictedBackend::new(Arc::clone(&backend), limits.requests()),
         channels: Channels::new(cluster_of(&backend), &limits),
         backend,
@@ -157,19 +157,19 @@ pub async fn serve_redis<F>(
         scans: Scans::default(),
         scripts: Scripts::new(quorate_script::Settings::default()),
         stats,
-        number: listener.local_addr().map_or(0, |address| address.port()),
+        tcp_port: listener.local_addr().map_or(0, |address| address.port()),
         next_client: AtomicI64::new(1),
     });
     let (closes, closing) = tokio::sync::watch::channel(false);
     let connect = |stream, client, place| {
-        let (port, tls, closing) = (Arc::clone(&port), tls.clone(), closing.clone());
-        tokio::spawn(serve_one(port, stream, tls, client, place, closing));
+        let (frontend, tls, closing) = (Arc::clone(&frontend), tls.clone(), closing.clone());
+        tokio::spawn(serve_one(frontend, stream, tls, client, place, closing));
     };
     let too_many = tls.is_none().then_some(TOO_MANY);
     accept(
         listener,
-        &port.limits,
-        port.stats.connections(),
+        &frontend.limits,
+        frontend.stats.connections(),
         too_many,
         shutdown,
         connect,
@@ -187,7 +187,7 @@ pub async fn serve_redis<F>(
 }
 
 async fn serve_one(
-    port: Arc<Port>,
+    frontend: Arc<Frontend>,
     stream: TcpStream,
     tls: Option<Arc<Tls>>,
     client: Client,
@@ -202,9 +202,9 @@ async fn serve_one(
     if let Err(error) = SockRef::from(&stream).set_tcp_keepalive(&keepalive) {
         tracing::debug!(%error, "TCP keep-alive could not be set");
     }
-    let limits = &port.limits;
+    let limits = &frontend.limits;
     let stream = MinRateStream::new(stream, limits.rate_window, limits.bytes_per_second_min);
-    let connection = Connection::new(port, client, address);
+    let connection = Connection::new(frontend, client, address);
     let served = match tls {
         None => connection.serve(stream, closing).await,
         Some(tls) => match tokio::time::timeout(HANDSHAKE_MAX, tls.accept(stream)).await {

@@ -16,7 +16,7 @@ use quorate_script::Owner;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::Port;
+use super::Frontend;
 use super::copies::{AHEAD_MAX, Commit, Copies};
 use super::job::{Job, JobError, Replies, SLICE_MAX, too_late};
 use super::store::REPEAT_PAUSE;
@@ -66,11 +66,11 @@ pub(super) async fn run(tag: Option<Bytes>, jobs: Vec<Job>) -> Vec<Ended> {
     });
     let (mut jobs, answers): (VecDeque<_>, Vec<_>) = waiting.unzip();
     if let Some(tag) = tag {
-        let mut queues = caller.port.scripts.queues.lock();
+        let mut queues = caller.frontend.scripts.queues.lock();
         match queues.entry((caller.owner(), tag)) {
             Entry::Occupied(mut queue) => queue.get_mut().append(&mut jobs),
             Entry::Vacant(place) => {
-                tokio::spawn(serve_tag(Arc::clone(&caller.port), place.key().clone()));
+                tokio::spawn(serve_tag(Arc::clone(&caller.frontend), place.key().clone()));
                 place.insert(jobs);
             }
         }
@@ -82,16 +82,16 @@ pub(super) async fn run(tag: Option<Bytes>, jobs: Vec<Job>) -> Vec<Ended> {
     }
     let mut all = Vec::with_capacity(answers.len());
     for ended in answers {
-        let why = "the outcome is unknown: the port stops";
+        let why = "the outcome is unknown: the frontend stops";
         all.push(ended.await.unwrap_or(Err(Error::Unconfirmed(why.into()))));
     }
     all
 }
 
 /// Runs rounds on a tag until no job waits for it.
-async fn serve_tag(port: Arc<Port>, id: (Owner, Bytes)) {
+async fn serve_tag(frontend: Arc<Frontend>, id: (Owner, Bytes)) {
     let mut rounds = Rounds::new(Some(id.1.clone()), VecDeque::new());
-    while port.scripts.queues.refill(&id, &mut rounds.jobs) {
+    while frontend.scripts.queues.refill(&id, &mut rounds.jobs) {
         rounds.next().await;
     }
 }

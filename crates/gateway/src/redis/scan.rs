@@ -1,9 +1,9 @@
 //! `SCAN`, `KEYS` and `DBSIZE`.
 //!
 //! A scan lists one partition after the other. Its cursor names a partition. Within a large
-//! partition, it also has a hash of the last key that was listed. The port remembers the keys of
-//! its latest cursors. Any other port can continue the scan, too: it searches the partition for the
-//! key with this hash. If that key was deleted, it begins the partition again.
+//! partition, it also has a hash of the last key that was listed. The frontend remembers the keys
+//! of its latest cursors. Any other frontend can continue the scan, too: it searches the partition
+//! for the key with this hash. If that key was deleted, it begins the partition again.
 //!
 //! *Invariant:* a key that exists during the whole scan is returned, at least once.
 
@@ -28,10 +28,10 @@ const BITS: u32 = 52;
 const PAGE_KEYS: u32 = 1_000;
 /// A call of `SCAN` lists at most so many partitions.
 const PARTITIONS_MAX: usize = 32;
-/// How many cursors a port remembers.
+/// How many cursors a frontend remembers.
 const CURSORS_MAX: usize = 256;
 
-/// What a port knows for scans.
+/// What a frontend knows for scans.
 #[derive(Default)]
 pub(super) struct Scans {
     /// The number of partitions, which never changes.
@@ -136,7 +136,7 @@ impl Caller {
             found.extend(page.keys);
             if let Some(last) = page.next {
                 let next = number * width + self.hash_of(&last, width);
-                let mut cursors = self.port.scans.cursors();
+                let mut cursors = self.frontend.scans.cursors();
                 cursors.truncate(CURSORS_MAX - 1);
                 cursors.push_front(((self.database, next), last));
                 return Ok((found, next));
@@ -161,7 +161,7 @@ impl Caller {
         width: u64,
     ) -> Result<Option<String>, Error> {
         let mut found = {
-            let cursors = self.port.scans.cursors();
+            let cursors = self.frontend.scans.cursors();
             let known = cursors
                 .iter()
                 .find(|(of, _)| *of == (self.database, cursor));
@@ -268,7 +268,7 @@ impl Caller {
             },
             answer => Err(error_of(answer, false)),
         };
-        self.port
+        self.frontend
             .scans
             .partitions
             .get_or_try_init(ask)

@@ -1,10 +1,10 @@
-//! `EVAL`, `EVALSHA` and `SCRIPT`: which scripts a port knows, and who may run them.
+//! `EVAL`, `EVALSHA` and `SCRIPT`: which scripts a frontend knows, and who may run them.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use quorate_redis::{Arguments, Command, Error, PortCommand, Reply, Run, shown};
+use quorate_redis::{Arguments, Command, Error, FrontendCommand, Reply, Run, shown};
 use quorate_script::{Failure, Owner, Pool, Script, Settings};
 
 use super::job::{Call, too_late};
@@ -13,12 +13,12 @@ use super::store::{Caller, TIMEOUT, check_key};
 
 /// The maximum size of a script, in bytes.
 const TEXT_BYTES_MAX: usize = 1 << 20;
-/// How many scripts a port remembers for each credential, and their maximum size together in bytes.
-/// Clients send a script again if the port does not know it.
+/// How many scripts a frontend remembers for each credential, and their maximum size together in
+/// bytes. Clients send a script again if the frontend does not know it.
 const KNOWN_MAX: usize = 10_000;
 const KNOWN_BYTES_MAX: usize = 8 << 20;
 
-/// The scripts of a port.
+/// The scripts of a frontend.
 pub(super) struct Scripts {
     /// By the names of the credentials. Only valid ones get here, so their number is limited.
     known: Mutex<HashMap<Option<Arc<str>>, KnownScripts>>,
@@ -79,7 +79,7 @@ impl Caller {
 
     fn known<T>(&self, look: impl FnOnce(&mut KnownScripts) -> T) -> T {
         // Nothing panics under this lock.
-        let all = self.port.scripts.known.lock();
+        let all = self.frontend.scripts.known.lock();
         let mut all: MutexGuard<'_, _> = all.unwrap_or_else(PoisonError::into_inner);
         look(all.entry(self.credential.clone()).or_default())
     }
@@ -107,7 +107,7 @@ impl Caller {
 
     /// Checks that the caller may use scripts.
     fn check_scripts(&self) -> Result<(), Error> {
-        if self.port.rules.refuses_scripts {
+        if self.frontend.rules.refuses_scripts {
             let why = "scripts are turned off on this node: see the setting redis_scripts";
             return Err(Error::Unsupported(why.into()));
         }
@@ -128,7 +128,7 @@ impl Caller {
             .split_at_checked(usize::try_from(keys).map_err(negative)?);
         let too_many = Error::invalid("Number of keys can't be greater than number of args");
         let (keys, arguments) = parts.ok_or(too_many)?;
-        let script = match matches!(command.run, Run::Port(PortCommand::EvalSha)) {
+        let script = match matches!(command.run, Run::Frontend(FrontendCommand::EvalSha)) {
             true => self.find(text).ok_or(Error::Other(
                 "NOSCRIPT No matching script. Please use EVAL.".into(),
             ))?,
@@ -151,7 +151,7 @@ impl Caller {
             ("load", [text]) => {
                 let (script, owner) = (script_of(text)?, self.owner());
                 let compiling = async {
-                    self.port
+                    self.frontend
                         .scripts
                         .pool
                         .runner(&owner)

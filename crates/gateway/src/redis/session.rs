@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_access::{Denied, TOKEN_PREFIX};
 use quorate_redis::{Arguments, DATABASES, Error, REDIS_VERSION, Reply, Version};
 
-use super::Port;
+use super::Frontend;
 use super::store::Caller;
 use super::subscriber::Subscriber;
 use super::subscriptions::Subscriptions;
@@ -41,11 +41,11 @@ pub(super) fn time() -> Reply {
 }
 
 impl Session {
-    pub(super) fn new(port: &Arc<Port>, client: Client) -> Session {
+    pub(super) fn new(frontend: &Arc<Frontend>, client: Client) -> Session {
         Session {
-            caller: Arc::new(Caller::new(port, client)),
+            caller: Arc::new(Caller::new(frontend, client)),
             version: Version::default(),
-            id: port.next_client.fetch_add(1, Ordering::Relaxed),
+            id: frontend.next_client.fetch_add(1, Ordering::Relaxed),
             client,
             name: Bytes::new(),
             subscriptions: None,
@@ -54,7 +54,7 @@ impl Session {
 
     /// Whether the client must send a token before anything else.
     pub(super) fn needs_token(&self) -> bool {
-        self.caller.credential.is_none() && self.caller.port.rules.requires_token
+        self.caller.credential.is_none() && self.caller.frontend.rules.requires_token
     }
 
     /// Checks that the client's token, if it has sent one, was not revoked and has not expired.
@@ -120,17 +120,17 @@ impl Session {
             [user, token] => (&user[..], token),
             _ => return Err(Error::wrong_number("auth")),
         };
-        let port = Arc::clone(&self.caller.port);
+        let frontend = Arc::clone(&self.caller.frontend);
         let token = String::from_utf8_lossy(&token[..token.len().min(TEXT_BYTES_MAX)]);
         // For an unknown token, the node reads the credentials again, which takes time.
         let sender = match token.starts_with(TOKEN_PREFIX) {
-            true => Sender::of(&*port.backend, &token).await,
+            true => Sender::of(&*frontend.backend, &token).await,
             false => Err(Denied::Unknown),
         };
         match sender {
             Ok(sender) => self.set_sender(Some(sender)),
             // As in Redis without a password, the user `default` can send anything.
-            Err(_) if user == b"default" && !port.rules.requires_token => {}
+            Err(_) if user == b"default" && !frontend.rules.requires_token => {}
             Err(why @ Denied::NotLoaded) => return Err(Error::Loading(why.to_string().into())),
             Err(why) => {
                 let why = format!(

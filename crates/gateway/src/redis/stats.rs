@@ -1,4 +1,4 @@
-//! What the port counts. Metrics, `INFO` and `quorate status` show it.
+//! What the frontend counts. Metrics, `INFO` and `quorate status` show it.
 //!
 //! Many libraries hide errors from their application, so these numbers are often the only sign that
 //! a command is refused.
@@ -79,7 +79,7 @@ pub struct CommandCount {
     pub name: &'static str,
     /// How they have ended.
     pub outcome: Outcome,
-    /// Their number since the start of the port.
+    /// Their number since the start of the frontend.
     pub count: u64,
 }
 
@@ -92,7 +92,7 @@ struct Tally {
 /// For each name, a tally for each of [`Outcome::ALL`].
 type Tallies = HashMap<&'static str, [Tally; Outcome::ALL.len()]>;
 
-/// Statistics of the port for Redis clients, since its start.
+/// Statistics of the Redis frontend, since its start.
 ///
 /// *Invariant:* clients cannot enlarge them, because names are constants of the program.
 #[derive(Debug)]

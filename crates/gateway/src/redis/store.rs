@@ -1,4 +1,4 @@
-//! The way from the port to the store, and its requests.
+//! The way from the frontend to the store, and its requests.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Arc, LazyLock};
@@ -15,7 +15,7 @@ use quorate_redis::{Draft, Error, KeyCommand, Reply, ValueLimits};
 use tokio::sync::{Mutex, OwnedSemaphorePermit};
 use tokio::time::Instant;
 
-use super::Port;
+use super::Frontend;
 use super::budget::Memory;
 use super::databases::{BUCKET_MAX, BUCKET_PAUSE, bucket_of};
 use super::errors::{error_of, error_of_refusal, is_lost};
@@ -28,18 +28,18 @@ use crate::shared::shares::Client;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(4);
 /// The pause before a request is repeated.
 pub(super) const REPEAT_PAUSE: Duration = Duration::from_millis(5);
-/// The memory for an answer that belongs to each permit, in bytes. For a larger answer, the port
-/// takes memory first, and asks again.
+/// The memory for an answer that belongs to each permit, in bytes. For a larger answer, the
+/// frontend takes memory first, and asks again.
 const ANSWER_BYTES: u32 = 256 << 10;
 
 /// A command that changes nothing.
 pub(super) static EXISTS: LazyLock<KeyCommand> =
     LazyLock::new(|| KeyCommand::parse("EXISTS").expect("the table has this command"));
 
-/// A client of the port, with its token and its database.
+/// A client of the frontend, with its token and its database.
 #[derive(Clone)]
 pub(super) struct Caller {
-    pub(super) port: Arc<Port>,
+    pub(super) frontend: Arc<Frontend>,
     pub(super) backend: RestrictedBackend,
     /// The name of the client's credential.
     pub(super) credential: Option<Arc<str>>,
@@ -140,10 +140,10 @@ pub(super) fn decoded(replies: &Bytes) -> Result<Vec<Reply>, Error> {
 }
 
 impl Caller {
-    pub(super) fn new(port: &Arc<Port>, client: Client) -> Caller {
+    pub(super) fn new(frontend: &Arc<Frontend>, client: Client) -> Caller {
         Caller {
-            port: Arc::clone(port),
-            backend: port.restricted.of(None, Some(client)),
+            frontend: Arc::clone(frontend),
+            backend: frontend.restricted.of(None, Some(client)),
             credential: None,
             database: 0,
             watch: None,
@@ -158,7 +158,7 @@ impl Caller {
 
     /// The limit of a value, in bytes.
     pub(super) fn bytes_max(&self) -> usize {
-        self.port.limits.value_bytes_max
+        self.frontend.limits.value_bytes_max
     }
 
     /// Checks that the token allows reading the database.
@@ -182,19 +182,19 @@ impl Caller {
     /// Charges one request to the rate of the credential. Returns false if it must wait.
     pub(super) fn admit(&self) -> bool {
         let credential = self.credential.as_ref();
-        credential.is_none_or(|name| self.port.quotas.admit(name).is_ok())
+        credential.is_none_or(|name| self.frontend.quotas.admit(name).is_ok())
     }
 
     /// Charges one request, once the rate of the credential allows it.
     pub(super) async fn wait_for_quota(&self) {
         if let Some(name) = &self.credential {
-            self.port.quotas.wait(name).await;
+            self.frontend.quotas.wait(name).await;
         }
     }
 
     pub(super) fn charge_bytes(&self, count: usize) {
         if let Some(name) = &self.credential {
-            self.port.quotas.charge_bytes(name, count);
+            self.frontend.quotas.charge_bytes(name, count);
         }
     }
 
@@ -205,7 +205,7 @@ impl Caller {
 
     /// Like [`Caller::enter`], but waits only until this time.
     pub(super) async fn enter_before(self: &Arc<Self>, deadline: Instant) -> Result<Store, Error> {
-        let permits = || Arc::clone(&self.port.permits);
+        let permits = || Arc::clone(&self.frontend.permits);
         let waiting = async {
             let _gate = self.gate.lock().await;
             permits().acquire_owned().await.ok()
@@ -269,7 +269,7 @@ impl Store {
     }
 
     /// Sends a request whose answer may be large. The store refuses it if the answer needs more
-    /// memory than the port has taken. `request` builds it with these options.
+    /// memory than the frontend has taken. `request` builds it with these options.
     pub(super) async fn call_with_room(
         backend: &RestrictedBackend,
         mut options: Options,

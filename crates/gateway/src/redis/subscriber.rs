@@ -12,7 +12,7 @@ use quorate_redis::{Budget, DATABASES, Error, Pattern, Reply};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use super::Port;
+use super::Frontend;
 use super::budget::Memory;
 use super::databases::bucket_of;
 use super::store::Caller;
@@ -31,7 +31,7 @@ pub(super) type Paid = OnceCell<Option<Arc<Share>>>;
 
 /// A connection, as the senders of messages see it.
 pub(super) struct Subscriber {
-    pub(super) port: Arc<Port>,
+    pub(super) frontend: Arc<Frontend>,
     client: Client,
     /// The account of the token with which the connection has begun to subscribe.
     pub(super) account: Account,
@@ -68,9 +68,9 @@ pub(super) struct Subscription {
 
 impl Subscriber {
     pub(super) fn new(caller: &Caller, client: Client) -> Subscriber {
-        let account = caller.port.channels.accounts.of(&caller.backend);
+        let account = caller.frontend.channels.accounts.of(&caller.backend);
         Subscriber {
-            port: Arc::clone(&caller.port),
+            frontend: Arc::clone(&caller.frontend),
             client,
             readable: AtomicU16::new(0),
             queue: Mutex::default(),
@@ -87,7 +87,7 @@ impl Subscriber {
             (0..DATABASES).filter(|n| caller.backend.check_reads(&bucket_of(*n)).is_ok());
         let bits = readable.map(|database| 1 << database).sum();
         self.readable.store(bits, Ordering::Relaxed);
-        self.port.channels.table().tenants.on_authorized(self);
+        self.frontend.channels.table().tenants.on_authorized(self);
     }
 
     /// Stops all messages. Returns false if they were stopped before.
@@ -124,7 +124,7 @@ impl Subscriber {
     pub(super) fn close(&self, kind: fn(Cow<'static, str>) -> Error, why: &str) {
         if self.mute() {
             let why = format!("a subscriber at {} was closed: {why}", self.client);
-            self.port
+            self.frontend
                 .count("subscribe", &Reply::Error(kind(why.into())));
         }
         self.must_close.notify_one();

@@ -41,7 +41,7 @@ pub(super) struct Subscriptions {
     pub(super) subscriber: Arc<Subscriber>,
     /// It differs from the connection's id, because subscriptions outlast `RESET` for a moment.
     id: i64,
-    /// Its keys in the table of the port, each with its number of watches.
+    /// Its keys in the table of the frontend, each with its number of watches.
     keys: BTreeMap<Key, usize>,
     /// The sum of these numbers.
     watches: usize,
@@ -93,7 +93,7 @@ async fn report(subscriber: Arc<Subscriber>, key: Key, database: u16, mut watch:
         admit(&subscriber, 0).await;
         let channel = Bytes::from([keyspace_of(database), from_text(&changed).into()].concat());
         let mut budget = Budget::of_steps(TENANT_STEPS);
-        let table = subscriber.port.channels.table();
+        let table = subscriber.frontend.channels.table();
         if let Some(subscription) = table.tenants.get(&account.payer, &key)
             && subscription.wants(database, &channel, &mut budget)
         {
@@ -106,7 +106,10 @@ async fn report(subscriber: Arc<Subscriber>, key: Key, database: u16, mut watch:
 impl Subscriptions {
     pub(super) fn new(subscriber: Subscriber) -> Subscriptions {
         Subscriptions {
-            id: subscriber.port.next_client.fetch_add(1, Ordering::Relaxed),
+            id: subscriber
+                .frontend
+                .next_client
+                .fetch_add(1, Ordering::Relaxed),
             subscriber: Arc::new(subscriber),
             keys: BTreeMap::new(),
             watches: 0,
@@ -165,7 +168,7 @@ impl Subscriptions {
             let count = pending.as_ref().map_or(0, |(_, watches)| watches.len());
             admit(&self.subscriber, count).await;
             // No message can come before the confirmation, because senders need this lock.
-            let mut table = caller.port.channels.table();
+            let mut table = caller.frontend.channels.table();
             if let Some((mut subscription, watches)) = pending {
                 let key = (is_pattern, subscription.name.clone(), self.id);
                 for (database, watch) in watches {
@@ -230,7 +233,7 @@ impl Subscriptions {
         for (target, names) in wanted {
             self.watch(caller, target, &names).await?;
         }
-        caller.port.feed().await.map(drop)
+        caller.frontend.feed().await.map(drop)
     }
 
     /// Begins the watches of pending names in their databases. They have the same target, and
@@ -245,13 +248,13 @@ impl Subscriptions {
         ready.map_err(|why| Error::Loading(why.into()))?;
         self.watch_tokens
             .insert(caller.backend.payer(), caller.backend.clone());
-        let (subscriber, port) = (&self.subscriber, &caller.port);
-        let budget = || subscriber.account.budget(&caller.backend, &port.quotas);
+        let (subscriber, frontend) = (&self.subscriber, &caller.frontend);
+        let budget = || subscriber.account.budget(&caller.backend, &frontend.quotas);
         for (name, databases) in names {
             admit(subscriber, databases.len()).await;
             let (_, watches) = self.pending.get_mut(name).expect("the name is pending");
             for database in databases {
-                let (all, bucket) = (&port.channels.watches, bucket_of(*database));
+                let (all, bucket) = (&frontend.channels.watches, bucket_of(*database));
                 let mut watch = all.watch(&bucket, target.clone(), budget);
                 let reserved = watch.reserve();
                 reserved.map_err(|error| Error::NoRoom(error.to_string().into()))?;
@@ -293,7 +296,7 @@ impl Subscriptions {
 }
 
 fn unsubscribe(subscriber: &Subscriber, key: &Key) {
-    let mut table = subscriber.port.channels.table();
+    let mut table = subscriber.frontend.channels.table();
     table.tenants.remove(&subscriber.account.payer, key);
 }
 

@@ -1,4 +1,4 @@
-//! The subscriptions of a port, with fair queuing of their messages.
+//! The subscriptions of a frontend, with fair queuing of their messages.
 //!
 //! A *tenant* is a credential, or the address of clients without one. Each tenant has its own
 //! queue of messages, and one task that matches them and passes them to its subscribers. So a
@@ -15,7 +15,7 @@ use quorate_redis::{Budget, Error, Pattern, Reply};
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::Port;
+use super::Frontend;
 use super::budget::Pace;
 use super::keyspace::database_in;
 use super::subscriber::{Paid, Subscriber, Subscription};
@@ -36,7 +36,7 @@ pub(super) const FIRST_PATTERN: Key = (true, Bytes::new(), 0);
 /// Channels or patterns, each with its number of subscribers.
 pub(super) type Counts = Vec<(Bytes, u32)>;
 
-/// All subscriptions of a port.
+/// All subscriptions of a frontend.
 pub(super) struct Tenants {
     all: HashMap<Payer, Tenant>,
     /// The tenants that subscribe to each channel. `None` stands for any pattern.
@@ -70,8 +70,15 @@ fn indexed((is_pattern, name, _): &Key) -> Option<Bytes> {
 
 impl Tenant {
     fn start(subscriber: &Subscriber) -> Tenant {
-        let (port, has_messages) = (Arc::downgrade(&subscriber.port), Arc::new(Notify::new()));
-        let task = deliver(port, subscriber.account.payer.clone(), has_messages.clone());
+        let (frontend, has_messages) = (
+            Arc::downgrade(&subscriber.frontend),
+            Arc::new(Notify::new()),
+        );
+        let task = deliver(
+            frontend,
+            subscriber.account.payer.clone(),
+            has_messages.clone(),
+        );
         Tenant {
             subscriptions: BTreeMap::new(),
             readable: 0,
@@ -133,10 +140,10 @@ impl Tenant {
 }
 
 /// The task of a tenant.
-async fn deliver(port: Weak<Port>, payer: Payer, has_messages: Arc<Notify>) {
+async fn deliver(frontend: Weak<Frontend>, payer: Payer, has_messages: Arc<Notify>) {
     let deliver_next = || {
-        let port = port.upgrade()?;
-        let mut table = port.channels.table();
+        let frontend = frontend.upgrade()?;
+        let mut table = frontend.channels.table();
         table.tenants.all.get_mut(&payer)?.deliver_next()
     };
     loop {

@@ -1,7 +1,7 @@
 //! The commands between `MULTI` and `EXEC`.
 
 use bytes::Bytes;
-use quorate_redis::{Command, Error, Limits, PortCommand, Run, number};
+use quorate_redis::{Command, Error, FrontendCommand, Limits, Run, number};
 
 use super::batch::common_tag;
 use super::budget::size_of;
@@ -18,8 +18,8 @@ pub(super) struct Transaction {
 }
 
 /// Whether a command runs only after all commands before it.
-pub(super) fn needs_earlier_commands(command: PortCommand) -> bool {
-    use PortCommand::{DbSize, FlushAll, FlushDb, Keys, PubSub, Scan, Wait, Watch};
+pub(super) fn needs_earlier_commands(command: FrontendCommand) -> bool {
+    use FrontendCommand::{DbSize, FlushAll, FlushDb, Keys, PubSub, Scan, Wait, Watch};
     matches!(
         command,
         Scan | Keys | DbSize | FlushDb | FlushAll | Wait | Watch | PubSub
@@ -35,13 +35,15 @@ pub(super) fn script_keys(arguments: &[Bytes]) -> Option<&[Bytes]> {
 /// Whether a command can wait until the watched keys are checked. The others run alone, or change
 /// the connection.
 fn can_wait(command: &Command, arguments: &[Bytes]) -> bool {
-    use PortCommand::{Eval, EvalSha, Info, Ping, Publish, Time, Unwatch};
+    use FrontendCommand::{Eval, EvalSha, Info, Ping, Publish, Time, Unwatch};
     match command.run {
         Run::OneKey(_) | Run::EachKey(..) | Run::Alone(_) => true,
         Run::Together(..) => common_tag(command.keys(arguments)).is_some(),
         // A wrong number of keys gets its own error later.
-        Run::Port(Eval | EvalSha) => script_keys(arguments).is_none_or(|k| common_tag(k).is_some()),
-        Run::Port(other) => matches!(other, Ping | Time | Info | Unwatch | Publish),
+        Run::Frontend(Eval | EvalSha) => {
+            script_keys(arguments).is_none_or(|k| common_tag(k).is_some())
+        }
+        Run::Frontend(other) => matches!(other, Ping | Time | Info | Unwatch | Publish),
     }
 }
 
@@ -55,8 +57,8 @@ impl Transaction {
 
     /// Whether a command waits for `EXEC`. The others end the transaction.
     pub(super) fn takes(command: &Command) -> bool {
-        use PortCommand::{Discard, Exec, Quit, Reset};
-        !matches!(command.run, Run::Port(Exec | Discard | Quit | Reset))
+        use FrontendCommand::{Discard, Exec, Quit, Reset};
+        !matches!(command.run, Run::Frontend(Exec | Discard | Quit | Reset))
     }
 
     /// The memory of the commands, in bytes.
@@ -74,11 +76,11 @@ impl Transaction {
         words: Vec<Bytes>,
         limits: Limits,
     ) -> Result<(), Error> {
-        use PortCommand::{Auth, Hello, Multi, Subscribe, Watch};
+        use FrontendCommand::{Auth, Hello, Multi, Subscribe, Watch};
         let (count, bytes) = (self.words + words.len(), self.bytes + size_of(&words));
         let checked = command.and_then(|command| match command.run {
-            Run::Port(Multi) => Err(Error::invalid("MULTI calls can not be nested")),
-            Run::Port(Auth | Hello | Subscribe | Watch) => {
+            Run::Frontend(Multi) => Err(Error::invalid("MULTI calls can not be nested")),
+            Run::Frontend(Auth | Hello | Subscribe | Watch) => {
                 let why = format!(
                     "{} is not allowed in transactions",
                     command.name.to_uppercase()

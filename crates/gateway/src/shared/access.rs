@@ -1,4 +1,4 @@
-//! Who may use a port, and what the token of a client allows.
+//! Who may use a frontend, and what the token of a client allows.
 
 use std::sync::Arc;
 

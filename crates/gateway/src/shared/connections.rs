@@ -1,4 +1,4 @@
-//! Accepts the connections of a port, and limits their number.
+//! Accepts the connections of a frontend, and limits their number.
 
 use std::future::Future;
 use std::io::{Read as _, Write as _};
@@ -23,7 +23,7 @@ pub const DRAIN_TIME_MAX: Duration = Duration::from_secs(10);
 /// the system's queue, so without a pause the next attempt would fail at once.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// A port logs at most one refused connection in this time.
+/// A frontend logs at most one refused connection in this time.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long a client may take for the TLS handshake.
@@ -119,7 +119,7 @@ impl Drop for OpenWatch {
     }
 }
 
-/// The place of an open connection. A port has a limited number of them.
+/// The place of an open connection. A frontend has a limited number of them.
 pub(crate) struct OpenConnection {
     _slot: Share,
     pub(crate) stats: Arc<ConnectionStats>,
@@ -134,8 +134,8 @@ impl Drop for OpenConnection {
 /// Accepts connections until `shutdown` completes. `connect` serves each of them in a task of its
 /// own.
 ///
-/// A client gets the text `too_many` if the port, or the client, has too many connections. It is
-/// `None` if clients expect TLS, because they could not read it. After an error of `accept` (too
+/// A client gets the text `too_many` if the frontend, or the client, has too many connections. It
+/// is `None` if clients expect TLS, because they could not read it. After an error of `accept` (too
 /// many open files), it pauses and tries again.
 pub(crate) async fn accept(
     listener: impl Into<Listener>,
@@ -188,7 +188,7 @@ pub(crate) async fn accept(
 }
 
 /// Logs a refused connection, with the setting that has caused it. `is_full` says whether the limit
-/// of the whole port was reached, and not only that of the client.
+/// of the whole frontend was reached, and not only that of the client.
 fn log_refusal(listener: &Listener, client: Client, limits: &Limits, is_full: bool) {
     let why = match is_full {
         true => "the port has too many: see http_connections_max and the limit of open files",

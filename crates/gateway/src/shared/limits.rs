@@ -1,4 +1,4 @@
-//! The limits of a port.
+//! The limits of a frontend.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The sockets of one port.
+//! The sockets of one frontend.
 
 use std::future::poll_fn;
 use std::io;
@@ -7,7 +7,7 @@ use std::task::Poll;
 
 use tokio::net::{TcpListener, TcpStream};
 
-/// One or several listening sockets that act as one port, with the same limits.
+/// One or several listening sockets that serve one frontend, with the same limits.
 #[derive(Debug)]
 pub struct Listener {
     /// At least one.

@@ -2,7 +2,7 @@
 //!
 //! - `backend` is the way to the store, and `access` lets only allowed requests take it.
 //! - `listener`, `connections`, `tls` and `min_rate` accept connections and watch them.
-//! - `limits` has the limits of a port. `shares` divides them between addresses, and `quotas`
+//! - `limits` has the limits of a frontend. `shares` divides them between addresses, and `quotas`
 //!   between credentials.
 
 pub(crate) mod access;

@@ -1,4 +1,4 @@
-//! Connects the watches and subscriptions of a port to its backend and to its budgets.
+//! Connects the watches and subscriptions of a frontend to its backend and to its budgets.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -20,8 +20,8 @@ pub(crate) const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// make all clients reconnect.
 const UNREADY_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// The cluster behind a backend. Its requests serve all clients of the port, so no token limits
-/// them. The port checks the token of each client that gets notifications.
+/// The cluster behind a backend. Its requests serve all clients of the frontend, so no token limits
+/// them. The frontend checks the token of each client that gets notifications.
 pub(crate) fn cluster_of(backend: &Arc<dyn Backend>) -> Arc<Cluster> {
     let backend = Arc::clone(backend);
     Cluster::new(move |header, request| {
@@ -49,8 +49,8 @@ impl ReadinessCheck {
     }
 }
 
-/// The memory and the time for the watches and subscriptions of a port. The memory is separate from
-/// that for responses, because they last and must not crowd out responses.
+/// The memory and the time for the watches and subscriptions of a frontend. The memory is separate
+/// from that for responses, because they last and must not crowd out responses.
 pub(crate) struct Accounts {
     memory: Arc<Shares>,
     cache_memory: Arc<Shares>,

@@ -1,4 +1,4 @@
-//! Tests of the HTTP API and the port for Redis clients, with a store in memory. Only
+//! Tests of the HTTP API and the Redis frontend, with a store in memory. Only
 //! `connections`, `compression`, `listing` and `redis` use sockets.
 
 mod access;

@@ -1,4 +1,4 @@
-//! The port for Redis clients: tokens, versions of the protocol, and malformed requests.
+//! The Redis frontend: tokens, versions of the protocol, and malformed requests.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,19 +17,19 @@ use crate::common::Store;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-struct Port {
+struct Frontend {
     store: Store,
     address: SocketAddr,
     stop: oneshot::Sender<()>,
     ended: JoinHandle<()>,
 }
 
-impl Port {
-    async fn start(requires_token: bool) -> Port {
-        Port::with_limits(requires_token, Limits::default()).await
+impl Frontend {
+    async fn start(requires_token: bool) -> Frontend {
+        Frontend::with_limits(requires_token, Limits::default()).await
     }
 
-    async fn with_limits(requires_token: bool, limits: Limits) -> Port {
+    async fn with_limits(requires_token: bool, limits: Limits) -> Frontend {
         let store = Store::default();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -44,7 +44,7 @@ impl Port {
         let backend = Arc::new(store.clone());
         let stats = Arc::new(RedisStats::default());
         let serving = serve_redis(listener, None, backend, limits, rules, stats, stops);
-        Port {
+        Frontend {
             store,
             address,
             stop,
@@ -52,7 +52,7 @@ impl Port {
         }
     }
 
-    /// Sends these bytes, and returns all replies until the port closes the connection.
+    /// Sends these bytes, and returns all replies until the frontend closes the connection.
     async fn ask(&self, commands: &str) -> String {
         let mut stream = TcpStream::connect(self.address).await.unwrap();
         stream.write_all(commands.as_bytes()).await.unwrap();
@@ -64,32 +64,34 @@ async fn read_to_end(stream: &mut TcpStream) -> String {
     let mut replies = String::new();
     let read = tokio::time::timeout(TIMEOUT, stream.read_to_string(&mut replies)).await;
     let _ = read
-        .expect("the port did not close the connection")
+        .expect("the frontend did not close the connection")
         .unwrap();
     replies
 }
 
 #[tokio::test]
 async fn clients_need_a_token_with_the_right_role() {
-    let port = Port::start(true).await;
-    let refused = port.ask("PING\r\nGET a\r\nAUTH wrong\r\nQUIT\r\n").await;
+    let frontend = Frontend::start(true).await;
+    let refused = frontend
+        .ask("PING\r\nGET a\r\nAUTH wrong\r\nQUIT\r\n")
+        .await;
     let lines: Vec<&str> = refused.lines().collect();
     assert_eq!(lines[..2], ["-NOAUTH Authentication required."; 2]);
     assert!(lines[2].starts_with("-WRONGPASS "), "{refused}");
 
-    let reader = port
+    let reader = frontend
         .store
         .token("reader", grant(&[Role::Read], Some("redis-0")));
     let commands =
         format!("AUTH {reader}\r\nGET a\r\nSELECT 1\r\nGET a\r\nRESET\r\nGET a\r\nQUIT\r\n");
-    let replies = port.ask(&commands).await;
+    let replies = frontend.ask(&commands).await;
     let lines: Vec<&str> = replies.lines().collect();
     assert_eq!(lines[..3], ["+OK", "$-1", "+OK"], "{replies}");
     assert!(lines[3].starts_with("-NOPERM "), "{replies}");
     assert_eq!(lines[4..6], ["+RESET", "-NOAUTH Authentication required."]);
 
     let hello = format!("HELLO 3 AUTH default {reader}\r\nGET a\r\nQUIT\r\n");
-    let replies = port.ask(&hello).await;
+    let replies = frontend.ask(&hello).await;
     assert!(replies.starts_with("%7\r\n"), "{replies}");
     assert!(replies.ends_with("_\r\n+OK\r\n"), "{replies}");
 }
@@ -99,54 +101,54 @@ async fn a_set_with_an_unknown_outcome_is_not_sent_again() {
     use quorate_gateway::Backend as _;
     use quorate_protocol::{Answer, BucketAction, BucketRequest, Header, QuorumTimeout};
 
-    let port = Port::start(false).await;
+    let frontend = Frontend::start(false).await;
     let (bucket, action) = ("redis-0".to_owned(), BucketAction::Show);
     let show = Request::Bucket(BucketRequest { bucket, action });
-    let Answer::Bucket(mut bucket) = port.store.call(Header::default(), show).await else {
+    let Answer::Bucket(mut bucket) = frontend.store.call(Header::default(), show).await else {
         panic!("the store shows every bucket");
     };
     (bucket.created, bucket.kind) = (true, "redis".to_owned());
-    port.store.script(Answer::Bucket(bucket));
+    frontend.store.script(Answer::Bucket(bucket));
     let lost = Answer::QuorumTimeout(QuorumTimeout::unanswered(false, true));
-    port.store.script_after(2, lost);
+    frontend.store.script_after(2, lost);
 
-    let replies = port.ask("SET k old\r\nQUIT\r\n").await;
+    let replies = frontend.ask("SET k old\r\nQUIT\r\n").await;
     assert!(
         replies.starts_with("-ERR the outcome is unknown"),
         "{replies}"
     );
-    let calls = port.store.calls();
+    let calls = frontend.store.calls();
     assert_eq!(calls.iter().filter(|(_, sent)| sent.is_write()).count(), 1);
 }
 
 #[tokio::test]
 async fn strangers_cannot_send_much() {
-    let port = Port::start(true).await;
-    let replies = port.ask("*2\r\n$4\r\nAUTH\r\n$1000000\r\n").await;
+    let frontend = Frontend::start(true).await;
+    let replies = frontend.ask("*2\r\n$4\r\nAUTH\r\n$1000000\r\n").await;
     assert!(replies.starts_with("-ERR Protocol error"), "{replies}");
 }
 
 #[tokio::test]
 async fn a_malformed_request_ends_only_its_connection() {
-    let port = Port::start(false).await;
+    let frontend = Frontend::start(false).await;
     for wrong in ["*1\r\n$-5\r\n", "*x\r\n", "*1\r\n:5\r\n", "*99999999\r\n"] {
-        let replies = port.ask(&format!("PING\r\n{wrong}")).await;
+        let replies = frontend.ask(&format!("PING\r\n{wrong}")).await;
         let error = replies.strip_prefix("+PONG\r\n-ERR Protocol error");
         assert!(error.is_some(), "{wrong:?}: {replies}");
     }
-    assert_eq!(port.ask("PING\r\nQUIT\r\n").await, "+PONG\r\n+OK\r\n");
+    assert_eq!(frontend.ask("PING\r\nQUIT\r\n").await, "+PONG\r\n+OK\r\n");
 }
 
 #[tokio::test]
-async fn idle_connections_close_when_the_port_stops() {
-    let port = Port::start(false).await;
-    let mut idle = TcpStream::connect(port.address).await.unwrap();
+async fn idle_connections_close_when_the_frontend_stops() {
+    let frontend = Frontend::start(false).await;
+    let mut idle = TcpStream::connect(frontend.address).await.unwrap();
     idle.write_all(b"PING\r\n").await.unwrap();
     let mut pong = [0; 7];
     let _ = idle.read_exact(&mut pong).await.unwrap();
-    port.stop.send(()).unwrap();
+    frontend.stop.send(()).unwrap();
     assert_eq!(read_to_end(&mut idle).await, "");
-    tokio::time::timeout(TIMEOUT, port.ended)
+    tokio::time::timeout(TIMEOUT, frontend.ended)
         .await
         .unwrap()
         .unwrap();
@@ -154,11 +156,11 @@ async fn idle_connections_close_when_the_port_stops() {
 
 #[tokio::test]
 async fn a_new_token_applies_to_keys_that_were_used_before_it() {
-    let port = Port::start(true).await;
-    let reader = port.store.token("reader", grant(&[Role::Read], None));
-    let other = port.store.token("other", grant(&[Role::Metrics], None));
+    let frontend = Frontend::start(true).await;
+    let reader = frontend.store.token("reader", grant(&[Role::Read], None));
+    let other = frontend.store.token("other", grant(&[Role::Metrics], None));
     let commands = format!("AUTH {reader}\r\nGET p\r\nAUTH {other}\r\nGET p\r\nQUIT\r\n");
-    let replies = port.ask(&commands).await;
+    let replies = frontend.ask(&commands).await;
     assert!(
         replies.starts_with("+OK\r\n$-1\r\n+OK\r\n-NOPERM "),
         "{replies}"
@@ -167,28 +169,28 @@ async fn a_new_token_applies_to_keys_that_were_used_before_it() {
 
 #[tokio::test]
 async fn flushall_empties_nothing_unless_the_token_allows_all_of_it() {
-    let port = Port::start(true).await;
-    let token = port
+    let frontend = Frontend::start(true).await;
+    let token = frontend
         .store
         .token("one", grant(&[Role::Buckets], Some("redis-0")));
-    let replies = port
+    let replies = frontend
         .ask(&format!("AUTH {token}\r\nFLUSHALL\r\nQUIT\r\n"))
         .await;
     assert!(replies.starts_with("+OK\r\n-NOPERM "), "{replies}");
-    assert_eq!(port.store.calls(), []);
+    assert_eq!(frontend.store.calls(), []);
 }
 
 #[tokio::test]
 async fn a_revoked_token_loses_its_connection() {
-    let port = Port::start(true).await;
-    let token = port.store.token("shop", grant(&[Role::Write], None));
-    let mut stream = TcpStream::connect(port.address).await.unwrap();
+    let frontend = Frontend::start(true).await;
+    let token = frontend.store.token("shop", grant(&[Role::Write], None));
+    let mut stream = TcpStream::connect(frontend.address).await.unwrap();
     stream
         .write_all(format!("AUTH {token}\r\n").as_bytes())
         .await
         .unwrap();
     stream.read_exact(&mut [0; 5]).await.unwrap();
-    port.store.revoke("shop");
+    frontend.store.revoke("shop");
     stream.write_all(b"SCRIPT FLUSH\r\nPING\r\n").await.unwrap();
     let replies = read_to_end(&mut stream).await;
     assert!(
@@ -199,22 +201,25 @@ async fn a_revoked_token_loses_its_connection() {
 
 #[tokio::test]
 async fn scripts_need_a_role_and_belong_to_their_credential() {
-    let port = Port::start(true).await;
-    let metrics = port.store.token("metrics", grant(&[Role::Metrics], None));
-    let replies = port
+    let frontend = Frontend::start(true).await;
+    let metrics = frontend
+        .store
+        .token("metrics", grant(&[Role::Metrics], None));
+    let replies = frontend
         .ask(&format!("AUTH {metrics}\r\nEVAL 'return 1' 0\r\nQUIT\r\n"))
         .await;
     assert!(replies.starts_with("+OK\r\n-NOPERM "), "{replies}");
 
-    let [shop, other] = ["shop", "other"].map(|n| port.store.token(n, grant(&[Role::Read], None)));
-    // The port remembers this script, although it refuses two keys.
+    let [shop, other] =
+        ["shop", "other"].map(|n| frontend.store.token(n, grant(&[Role::Read], None)));
+    // The frontend remembers this script, although it refuses two keys.
     let load = "EVAL 'return 1' 2 a b";
     let exists = "SCRIPT EXISTS e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
     let commands = format!(
         "AUTH {shop}\r\n{load}\r\nAUTH {other}\r\n{exists}\r\nSCRIPT FLUSH\r\n\
          AUTH {shop}\r\n{exists}\r\nQUIT\r\n"
     );
-    let replies = port.ask(&commands).await;
+    let replies = frontend.ask(&commands).await;
     assert!(
         replies.ends_with("*1\r\n:0\r\n+OK\r\n+OK\r\n*1\r\n:1\r\n+OK\r\n"),
         "{replies}"
@@ -224,9 +229,9 @@ async fn scripts_need_a_role_and_belong_to_their_credential() {
 #[tokio::test]
 async fn ping_fails_while_the_store_is_not_ready_also_without_a_token() {
     for requires_token in [false, true] {
-        let port = Port::start(requires_token).await;
-        port.store.unready("no other node is in reach");
-        let replies = port.ask("PING\r\nQUIT\r\n").await;
+        let frontend = Frontend::start(requires_token).await;
+        frontend.store.unready("no other node is in reach");
+        let replies = frontend.ask("PING\r\nQUIT\r\n").await;
         assert!(
             replies.contains(" no other node is in reach\r\n"),
             "{replies}"
@@ -240,30 +245,30 @@ async fn each_key_of_a_command_counts_for_the_rate() {
         requests_per_second_max: 10,
         ..Limits::default()
     };
-    let port = Port::with_limits(true, limits).await;
-    let token = port.store.token("shop", grant(&[Role::Read], None));
+    let frontend = Frontend::with_limits(true, limits).await;
+    let token = frontend.store.token("shop", grant(&[Role::Read], None));
     let keys: String = (0..5_000).map(|number| format!(" {number}")).collect();
-    let mut stream = TcpStream::connect(port.address).await.unwrap();
+    let mut stream = TcpStream::connect(frontend.address).await.unwrap();
     stream
         .write_all(format!("AUTH {token}\r\nMGET{keys}\r\n").as_bytes())
         .await
         .unwrap();
     let began = std::time::Instant::now();
-    while port.store.calls().len() < 12 {
+    while frontend.store.calls().len() < 12 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let allowed = 11.0 + 10.0 * began.elapsed().as_secs_f64();
-    assert!(port.store.calls().len() as f64 <= allowed + 1.0);
+    assert!(frontend.store.calls().len() as f64 <= allowed + 1.0);
 }
 
-/// Such a client once made the port keep 120 MiB, and then work for 5 s.
+/// Such a client once made the frontend keep 120 MiB, and then work for 5 s.
 #[tokio::test]
 async fn a_stranger_that_reads_no_replies_can_send_little() {
-    let port = Port::start(true).await;
+    let frontend = Frontend::start(true).await;
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(4_096).unwrap();
     socket.set_send_buffer_size(4_096).unwrap();
-    let mut stream = socket.connect(port.address).await.unwrap();
+    let mut stream = socket.connect(frontend.address).await.unwrap();
     let (lines, mut sent) = ("x\n".repeat(1 << 15), 0);
     let pause = Duration::from_millis(500);
     while let Ok(written) = tokio::time::timeout(pause, stream.write_all(lines.as_bytes())).await {
@@ -274,16 +279,16 @@ async fn a_stranger_that_reads_no_replies_can_send_little() {
     }
 }
 
-/// The test and the port share a thread. So the test counts how often the port lets it run.
+/// The test and the frontend share a thread. So the test counts how often the frontend lets it run.
 #[tokio::test]
 async fn long_work_is_done_in_slices() {
-    let port = Port::start(false).await;
+    let frontend = Frontend::start(false).await;
     let commands = format!(
         "MULTI\r\n{}EXEC\r\nQUIT\r\n",
         "CONFIG GET *a*b*c*d\r\n".repeat(900)
     );
     let commands = commands.replace("GET", &format!("GET{}", " ?*x".repeat(10)));
-    let (asking, mut turns) = (port.ask(&commands), 0);
+    let (asking, mut turns) = (frontend.ask(&commands), 0);
     let counting = async {
         loop {
             tokio::task::yield_now().await;
@@ -299,13 +304,15 @@ async fn long_work_is_done_in_slices() {
 
 #[tokio::test]
 async fn a_key_that_is_too_long_is_refused_with_its_own_length() {
-    let port = Port::start(false).await;
+    let frontend = Frontend::start(false).await;
     let get = |bytes: usize| format!("GET \"{}\"\r\n", "\\xff".repeat(bytes));
-    let replies = port.ask(&format!("{}{}QUIT\r\n", get(511), get(512))).await;
+    let replies = frontend
+        .ask(&format!("{}{}QUIT\r\n", get(511), get(512)))
+        .await;
     assert!(
         replies.starts_with("$-1\r\n-ERR the key has 512 bytes"),
         "{replies}"
     );
     assert!(replies.contains("or 511 if it is not UTF-8"), "{replies}");
-    assert!(matches!(port.store.calls()[..], [(_, Request::Get(_))]));
+    assert!(matches!(frontend.store.calls()[..], [(_, Request::Get(_))]));
 }

@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::access::grant;
 use crate::common::Store;
 
-/// Starts a port. Each of its databases has three keys.
+/// Starts a frontend. Each of its databases has three keys.
 async fn start(stats: Arc<RedisStats>) -> (Store, SocketAddr) {
     let store = Store::default();
     store.script(Answer::Listed(Listing {
@@ -71,7 +71,7 @@ async fn info_has_the_fields_that_tools_read() {
 #[tokio::test]
 async fn info_shows_only_what_the_token_allows() {
     let (store, address) = start(Arc::default()).await;
-    // The port remembers the numbers of keys from now on.
+    // The frontend remembers the numbers of keys from now on.
     assert!(ask(address, "INFO").await.contains("db0:keys=3"));
     let reader = store.token("reader", grant(&[Role::Read], Some("redis-1")));
     let info = ask(address, &format!("AUTH {reader}\r\nINFO all")).await;

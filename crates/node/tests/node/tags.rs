@@ -64,7 +64,7 @@ fn a_write_that_only_reads_is_sent_to_no_other_node() {
     );
 }
 
-/// A script has run its commands already. But the port may have had other limits than the node.
+/// A script has run its commands already. But the frontend may have had other limits than the node.
 #[test]
 fn a_command_that_fails_in_a_write_with_conditions_refuses_all_keys() {
     let mut c = Cluster::for_redis(&["here"; 3]);

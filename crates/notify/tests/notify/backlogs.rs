@@ -16,8 +16,8 @@ struct Node {
     now: Duration,
 }
 
-/// A port that listens.
-struct Port(LongPoll);
+/// A listener, with its next long poll.
+struct Listener(LongPoll);
 
 impl Node {
     fn new(run: u64) -> Node {
@@ -50,9 +50,9 @@ impl Node {
     }
 }
 
-impl Port {
-    fn new(topic: Topic, buckets: &[&str]) -> Port {
-        Port(LongPoll {
+impl Listener {
+    fn new(topic: Topic, buckets: &[&str]) -> Listener {
+        Listener(LongPoll {
             listener: 1,
             topic,
             buckets: buckets.iter().map(|&name| name.to_owned()).collect(),
@@ -63,11 +63,11 @@ impl Port {
 
     fn ask(&self, node: &mut Node) {
         let poll = NotifyAction::LongPoll(self.0.clone());
-        node.backlogs.ask(node.now, "port", poll);
+        node.backlogs.ask(node.now, "listener", poll);
     }
 
     fn take(&mut self, mut answers: Vec<(&str, Answer)>) -> Notifications {
-        let ("port", Answer::Notifications(notifications)) = answers.remove(0) else {
+        let ("listener", Answer::Notifications(notifications)) = answers.remove(0) else {
             panic!("no notifications");
         };
         self.0.position = Some(notifications.position);
@@ -94,40 +94,43 @@ fn texts(notifications: &Notifications) -> Vec<String> {
 
 #[test]
 fn a_poll_waits_for_notifications_of_its_buckets_or_for_a_second() {
-    let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
-    assert!(port.poll(&mut node).gaps.is_empty());
-    port.ask(&mut node);
+    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
+    assert!(listener.poll(&mut node).gaps.is_empty());
+    listener.ask(&mut node);
     assert_eq!(node.publish("other", "x"), Answer::Appended(0));
     assert!(node.answers().is_empty());
-    assert!(texts(&port.take(node.wait(1))).is_empty());
+    assert!(texts(&listener.take(node.wait(1))).is_empty());
 
-    port.ask(&mut node);
+    listener.ask(&mut node);
     node.send("a", "hello");
     let mut answers = node.answers();
     assert_eq!(answers.remove(0), ("publisher", Answer::Appended(1)));
-    assert_eq!(texts(&port.take(answers)), ["a:hello"]);
+    assert_eq!(texts(&listener.take(answers)), ["a:hello"]);
 }
 
 #[test]
 fn messages_of_several_buckets_keep_their_order() {
-    let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["b", "a"]));
-    port.poll(&mut node);
+    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["b", "a"]));
+    listener.poll(&mut node);
     for (bucket, text) in [("a", "1"), ("b", "2"), ("c", "3"), ("a", "4"), ("a", "5")] {
         node.publish(bucket, text);
     }
-    assert_eq!(texts(&port.poll(&mut node)), ["a:1", "b:2", "a:4", "a:5"]);
+    assert_eq!(
+        texts(&listener.poll(&mut node)),
+        ["a:1", "b:2", "a:4", "a:5"]
+    );
 }
 
 #[test]
 fn a_large_backlog_comes_in_several_answers_and_each_message_once() {
-    let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
+    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
     node.backlogs = Backlogs::new(1, 8 * MEMORY);
-    port.poll(&mut node);
+    listener.poll(&mut node);
     let sent: Vec<String> = (0..30).map(|n| format!("{n:0>50000}").repeat(2)).collect();
     for text in &sent {
         node.publish("a", text);
     }
-    let answers = [(); 3].map(|()| texts(&port.poll(&mut node)));
+    let answers = [(); 3].map(|()| texts(&listener.poll(&mut node)));
     assert_eq!(answers.each_ref().map(Vec::len), [11, 11, 8]);
     let sent: Vec<String> = sent.iter().map(|text| format!("a:{text}")).collect();
     assert!(answers.concat() == sent);
@@ -135,14 +138,17 @@ fn a_large_backlog_comes_in_several_answers_and_each_message_once() {
 
 #[test]
 fn a_busy_bucket_has_a_gap_and_a_quiet_one_has_none() {
-    let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["busy", "quiet"]));
-    port.poll(&mut node);
+    let (mut node, mut listener) = (
+        Node::new(1),
+        Listener::new(Topic::Messages, &["busy", "quiet"]),
+    );
+    listener.poll(&mut node);
     node.publish("quiet", "kept");
     for _ in 0..1_000 {
         node.publish("busy", &"x".repeat(10_000));
         assert!(node.backlogs.stats().bytes <= MEMORY);
     }
-    let notifications = port.poll(&mut node);
+    let notifications = listener.poll(&mut node);
     assert_eq!(notifications.gaps, ["busy"]);
     assert_eq!(texts(&notifications)[0], "quiet:kept");
     assert_eq!(node.backlogs.stats().gaps, 1);
@@ -154,12 +160,12 @@ fn a_busy_bucket_has_a_gap_and_a_quiet_one_has_none() {
 }
 
 #[test]
-fn a_port_that_was_cut_off_gets_the_messages_of_a_minute() {
-    let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
-    port.poll(&mut node);
+fn a_listener_that_was_cut_off_gets_the_messages_of_a_minute() {
+    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
+    listener.poll(&mut node);
     node.publish("a", "in time");
     node.wait(59);
-    let notifications = port.poll(&mut node);
+    let notifications = listener.poll(&mut node);
     assert_eq!(
         (texts(&notifications), notifications.gaps.len()),
         (vec!["a:in time".to_owned()], 0)
@@ -168,24 +174,24 @@ fn a_port_that_was_cut_off_gets_the_messages_of_a_minute() {
     node.publish("a", "too late");
     node.wait(61);
     assert_eq!(node.backlogs.stats().bytes, 0);
-    assert_eq!(port.poll(&mut node).gaps, ["a"]);
+    assert_eq!(listener.poll(&mut node).gaps, ["a"]);
 }
 
 #[test]
-fn a_port_that_finds_a_node_late_gets_the_messages_since_it_began_to_listen() {
-    let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
+fn a_listener_that_finds_a_node_late_gets_the_messages_since_it_began_to_listen() {
+    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
     node.publish("a", "before");
     node.wait(10);
     node.publish("a", "after");
     node.wait(2);
-    port.0.age_ms = 5_000;
-    assert_eq!(texts(&port.poll(&mut node)), ["a:after"]);
+    listener.0.age_ms = 5_000;
+    assert_eq!(texts(&listener.poll(&mut node)), ["a:after"]);
 }
 
 #[test]
 fn a_planned_restart_is_no_gap_and_a_crash_is_one() {
-    let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
-    port.poll(&mut node);
+    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
+    listener.poll(&mut node);
     node.publish("a", "last");
     node.backlogs.set_closed(true);
     node.send("a", "refused");
@@ -194,47 +200,47 @@ fn a_planned_restart_is_no_gap_and_a_crash_is_one() {
         "the publisher could overtake its last message"
     );
     assert!(!node.backlogs.is_drained());
-    assert_eq!(texts(&port.poll(&mut node)), ["a:last"]);
+    assert_eq!(texts(&listener.poll(&mut node)), ["a:last"]);
     assert!(!node.backlogs.is_drained(), "the answer may be lost");
-    port.ask(&mut node);
+    listener.ask(&mut node);
     let mut answers = node.answers();
     assert_eq!(
         answers.remove(1),
         ("publisher", Answer::Refused(Refusal::Draining))
     );
-    assert!(texts(&port.take(answers)).is_empty() && node.backlogs.is_drained());
+    assert!(texts(&listener.take(answers)).is_empty() && node.backlogs.is_drained());
 
     let mut node = Node::new(2);
     node.publish("a", "first");
-    let notifications = port.poll(&mut node);
+    let notifications = listener.poll(&mut node);
     assert_eq!(
         (texts(&notifications), notifications.gaps.len()),
         (vec!["a:first".to_owned()], 0)
     );
-    assert_eq!(port.poll(&mut Node::new(3)).gaps, ["a"]);
+    assert_eq!(listener.poll(&mut Node::new(3)).gaps, ["a"]);
 }
 
 #[test]
 fn a_listener_that_never_confirms_delays_a_stop_by_three_seconds() {
-    let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
-    port.poll(&mut node);
+    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
+    listener.poll(&mut node);
     node.backlogs.set_closed(true);
     for _ in 0..3 {
         assert!(!node.backlogs.is_drained());
-        port.ask(&mut node);
+        listener.ask(&mut node);
         node.wait(1);
     }
     assert!(node.backlogs.is_drained());
-    assert!(port.poll(&mut node).gaps.is_empty());
+    assert!(listener.poll(&mut node).gaps.is_empty());
 }
 
 #[test]
 fn the_answers_of_one_turn_are_bounded_however_many_polls_wait() {
     let first_turn = |polls| {
-        let (mut node, mut port) = (Node::new(1), Port::new(Topic::Messages, &["a"]));
-        port.poll(&mut node);
+        let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
+        listener.poll(&mut node);
         node.publish("a", &"x".repeat(MEMORY / 4));
-        (0..polls).for_each(|_| port.ask(&mut node));
+        (0..polls).for_each(|_| listener.ask(&mut node));
         let turns: Vec<usize> = (0..100).map(|_| node.answers().len()).collect();
         assert_eq!(turns.iter().sum::<usize>(), polls);
         turns[0]
@@ -243,18 +249,18 @@ fn the_answers_of_one_turn_are_bounded_however_many_polls_wait() {
 }
 
 #[test]
-fn changes_are_recorded_only_while_a_port_listens() {
-    let (mut node, mut port) = (Node::new(1), Port::new(Topic::Changes, &["a"]));
+fn changes_are_recorded_only_while_there_is_a_listener() {
+    let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Changes, &["a"]));
     let listened = |node: &mut Node| node.backlogs.take_listened().map(|all| all.count());
     assert_eq!(listened(&mut node), None);
     assert_eq!(
-        port.poll(&mut node).gaps,
+        listener.poll(&mut node).gaps,
         ["a"],
         "earlier changes are unknown"
     );
     assert_eq!(listened(&mut node), Some(1));
     node.backlogs.changed(node.now, "a", "k".to_owned());
-    let notifications = port.poll(&mut node);
+    let notifications = listener.poll(&mut node);
     assert_eq!(
         (texts(&notifications), notifications.gaps.len()),
         (vec!["a/k".to_owned()], 0)
@@ -265,28 +271,31 @@ fn changes_are_recorded_only_while_a_port_listens() {
         (listened(&mut node), node.backlogs.stats().bytes),
         (Some(0), 0)
     );
-    assert_eq!(port.poll(&mut node).gaps, ["a"]);
+    assert_eq!(listener.poll(&mut node).gaps, ["a"]);
 }
 
 #[test]
 fn hostile_polls_are_refused_or_harmless() {
     let mut node = Node::new(1);
-    let refusal = |node: &mut Node, port: Port| {
-        port.ask(node);
+    let refusal = |node: &mut Node, listener: Listener| {
+        listener.ask(node);
         matches!(node.answers()[..], [(_, Answer::Refused(_))])
     };
-    assert!(refusal(&mut node, Port::new(Topic::Changes, &["a"; 17])));
     assert!(refusal(
         &mut node,
-        Port::new(Topic::Changes, &[&"a".repeat(129)])
+        Listener::new(Topic::Changes, &["a"; 17])
+    ));
+    assert!(refusal(
+        &mut node,
+        Listener::new(Topic::Changes, &[&"a".repeat(129)])
     ));
     let names = (0..5_000).map(|number| number.to_string());
-    let refused = names.filter(|name| refusal(&mut node, Port::new(Topic::Changes, &[name])));
+    let refused = names.filter(|name| refusal(&mut node, Listener::new(Topic::Changes, &[name])));
     assert_eq!(refused.count(), 5_000 - 4_096);
 
-    let mut port = Port::new(Topic::Messages, &["a"]);
+    let mut listener = Listener::new(Topic::Messages, &["a"]);
     let (run, next, is_end) = (1, u64::MAX, true);
-    (port.0.position, port.0.age_ms) = (Some(Position { run, next, is_end }), u64::MAX);
-    port.ask(&mut node);
-    assert!(texts(&port.take(node.wait(1))).is_empty());
+    (listener.0.position, listener.0.age_ms) = (Some(Position { run, next, is_end }), u64::MAX);
+    listener.ask(&mut node);
+    assert!(texts(&listener.take(node.wait(1))).is_empty());
 }

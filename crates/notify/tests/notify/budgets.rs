@@ -50,7 +50,7 @@ impl Client {
     }
 }
 
-/// The watches of a port whose cluster answers only gets, always with the same value.
+/// The watches of a listener whose cluster answers only gets, always with the same value.
 fn watches() -> Arc<Watches> {
     Watches::new(Cluster::new(async |header: Header, request| {
         let value = FoundValue {

@@ -1,10 +1,10 @@
 //! Commands for keys of any type, and for their expiry times.
 
 use crate::Effect::{Reads, ReadsNamed, Removes, Replaces};
-use crate::Run::{EachKey, OneKey, Port};
+use crate::Run::{EachKey, Frontend, OneKey};
 use crate::draft::check_limit;
 use crate::table::row;
-use crate::{Arguments, Budget, Command, Draft, Error, Join, PortCommand, RedisValue, Reply};
+use crate::{Arguments, Budget, Command, Draft, Error, FrontendCommand, Join, RedisValue, Reply};
 
 #[rustfmt::skip]
 pub(crate) const ROWS: &[Command] = &[
@@ -22,11 +22,11 @@ pub(crate) const ROWS: &[Command] = &[
     row("expireat",    -3, Removes,    OneKey(|d, a, _| expire(d, a, ExpiryFormat::AT_S))),
     row("pexpireat",   -3, Removes,    OneKey(|d, a, _| expire(d, a, ExpiryFormat::AT_MS))),
     row("persist",      2, Removes,    OneKey(persist)),
-    row("scan",        -2, Reads,      Port(PortCommand::Scan)),
-    row("keys",         2, Reads,      Port(PortCommand::Keys)),
-    row("dbsize",       1, Reads,      Port(PortCommand::DbSize)),
-    row("flushdb",     -1, Removes,    Port(PortCommand::FlushDb)),
-    row("flushall",    -1, Removes,    Port(PortCommand::FlushAll)),
+    row("scan",        -2, Reads,      Frontend(FrontendCommand::Scan)),
+    row("keys",         2, Reads,      Frontend(FrontendCommand::Keys)),
+    row("dbsize",       1, Reads,      Frontend(FrontendCommand::DbSize)),
+    row("flushdb",     -1, Removes,    Frontend(FrontendCommand::FlushDb)),
+    row("flushall",    -1, Removes,    Frontend(FrontendCommand::FlushAll)),
 ];
 
 /// Replaces a whole value. This row is not in the table, so clients and scripts cannot reach it.

@@ -1,4 +1,4 @@
-//! The children of one port, and who gets one next.
+//! The children of one frontend, and who gets one next.
 
 mod process;
 mod turns;
@@ -56,7 +56,7 @@ impl Default for Settings {
 /// same owner.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Owner {
-    /// The name of the client's credential. `None` if the port needs none.
+    /// The name of the client's credential. `None` if the frontend needs none.
     pub credential: Option<Arc<str>>,
     /// The bucket that the scripts use.
     pub bucket: Arc<str>,

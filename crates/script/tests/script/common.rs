@@ -33,7 +33,7 @@ pub(crate) fn bulk(text: &str) -> Reply {
     Reply::Bulk(Bytes::from(text.to_owned()))
 }
 
-/// A port with a command for each type of reply.
+/// A frontend with a command for each type of reply.
 pub(crate) fn answer(words: Vec<Bytes>) -> Reply {
     let rest = || words[1..].iter().cloned().map(Reply::Bulk).collect();
     match &words[0][..] {

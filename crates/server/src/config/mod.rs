@@ -9,8 +9,8 @@
 //! Relative paths in the file are relative to the file's directory. All other relative paths are
 //! relative to the current directory.
 //!
-//! A new setting is one row in `table.rs`. If it belongs to the ports or to backups, `http.rs` or
-//! `backups.rs` also puts it into its group.
+//! A new setting is one row in `table.rs`. If it belongs to the frontends or to backups, `http.rs`
+//! or `backups.rs` also puts it into its group.
 
 mod backups;
 mod check;

@@ -2,7 +2,7 @@
 //!
 //! - `node` starts and stops one node, `nodes` several, and `standalone_gateway` a gateway alone.
 //! - `driver` is the event loop, and `event` its queue.
-//! - `peers`, `ports` with `backend`, and `host_sample` fill the queue.
+//! - `peers`, `frontends` with `backend`, and `host_sample` fill the queue.
 //! - `data_dir` opens the storage. `access` keeps the credentials, and `backups` makes backups.
 
 mod access;
@@ -11,11 +11,11 @@ mod backups;
 mod data_dir;
 mod driver;
 mod event;
+mod frontends;
 mod host_sample;
 pub(crate) mod node;
 pub(crate) mod nodes;
 mod peers;
-mod ports;
 pub(crate) mod standalone_gateway;
 pub(crate) mod start_error;
 mod supervision;

@@ -28,10 +28,10 @@ use super::data_dir::reopening::{self, Backoff};
 use super::data_dir::shutdown_marker::{LossCause, ShutdownMarker};
 use super::driver::{Driver, DriverConfig};
 use super::event::{Event, Events};
+use super::frontends::{self, Listeners};
 use super::host_sample;
 use super::peers::gossip::{self, GossipTransport, LocalInfo};
 use super::peers::links::{self, Redials};
-use super::ports::{self, Listeners};
 use super::start_error::StartError;
 use super::supervision::{propagate_panics, supervise};
 use crate::config::{Checked, Network, NodeConfig};
@@ -39,7 +39,7 @@ use crate::host::addresses::bindable;
 use crate::host::machine;
 use crate::host::open_files::{self, OpenFiles};
 use crate::levels::levels;
-use crate::observe::metrics::{Metrics, PortStats};
+use crate::observe::metrics::{FrontendStats, Metrics};
 use crate::observe::telemetry;
 
 /// How long this node waits for its peers to receive the last answers, after all requests are done.
@@ -507,7 +507,7 @@ async fn serve(
     let network = checked.network(node.layouts().all());
     let tuning = tuning(checked, network);
     let own = &checked.own;
-    let traffic = PortStats::default();
+    let traffic = FrontendStats::default();
     let metrics = Arc::new(Metrics::new(own, &counters, &traffic));
     let (tracer, exporter) = telemetry::start(checked, &metrics);
     let redials = Redials::default();
@@ -624,9 +624,10 @@ async fn serve(
     tasks.spawn(access_reader.run(ask));
     let (close_http, closes) = watch::channel(false);
     let tls = checked.tls.clone();
-    let mut gateway = ports::spawn(http, &config.http, tls, Arc::new(backend), &traffic, closes);
+    let mut gateway =
+        frontends::spawn(http, &config.http, tls, Arc::new(backend), &traffic, closes);
     let check_https = Arc::new(Notify::new());
-    tasks.spawn(ports::keep_certificate_current(
+    tasks.spawn(frontends::keep_certificate_current(
         own.name.clone(),
         checked.tls.clone(),
         Arc::clone(&check_https),

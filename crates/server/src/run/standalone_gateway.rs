@@ -17,11 +17,11 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use super::access::{Access, AccessReader};
 use super::backend::Readiness;
-use super::ports::{self, Listeners};
+use super::frontends::{self, Listeners};
 use super::start_error::StartError;
 use crate::config::HttpConfig;
 use crate::host::open_files::{self, OpenFiles};
-use crate::observe::metrics::{GatewayMetrics, PortStats};
+use crate::observe::metrics::{FrontendStats, GatewayMetrics};
 
 /// How often the gateway checks whether a node is ready.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -61,7 +61,7 @@ impl StandaloneGateway {
         let redis = listeners.redis_addr();
         let redis = redis.map_err(|error| StartError::Internal(error.to_string()))?;
         let (access_reader, access) = Access::new(None);
-        let traffic = PortStats::default();
+        let traffic = FrontendStats::default();
         let (closes, closing) = watch::channel(false);
         let cluster = RemoteCluster {
             closing: closing.clone(),
@@ -75,8 +75,12 @@ impl StandaloneGateway {
         let (name, certificate) = ("gateway".to_owned(), tls.clone());
         let check = Arc::clone(&check_certificate);
         let mut tasks = JoinSet::new();
-        tasks.spawn(ports::keep_certificate_current(name, certificate, check));
-        let serving = ports::spawn(
+        tasks.spawn(frontends::keep_certificate_current(
+            name,
+            certificate,
+            check,
+        ));
+        let serving = frontends::spawn(
             listeners,
             &config,
             tls,

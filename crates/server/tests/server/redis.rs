@@ -1,4 +1,4 @@
-//! Redis clients at the port of a real cluster.
+//! Redis clients at the frontend of a real cluster.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;

@@ -223,7 +223,7 @@ struct Events {
 }
 
 impl Events {
-    /// Waits for the next part of the response. `None` if the port closes.
+    /// Waits for the next part of the response. `None` if the frontend closes.
     async fn next_chunk(&mut self) -> Option<Result<Vec<Bytes>, Problem>> {
         let mut closing = self.closing.clone();
         let closes = async {

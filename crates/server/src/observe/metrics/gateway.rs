@@ -2,11 +2,11 @@
 
 use prometheus_client::registry::Registry;
 
-use super::http::{Http, PortStats};
+use super::http::{FrontendStats, Http};
 use super::table::{new_registry, text_of};
 use super::{process, redis};
 
-/// The metrics of the HTTP API, of the port for Redis clients, and of the process.
+/// The metrics of the HTTP API, of the Redis frontend, and of the process.
 #[derive(Debug)]
 pub(crate) struct GatewayMetrics {
     registry: Registry,
@@ -14,10 +14,10 @@ pub(crate) struct GatewayMetrics {
 }
 
 impl GatewayMetrics {
-    pub(crate) fn new(ports: &PortStats) -> GatewayMetrics {
+    pub(crate) fn new(frontends: &FrontendStats) -> GatewayMetrics {
         let mut registry = new_registry();
-        let http = Http::register(&mut registry, &ports.http);
-        redis::register(&mut registry, &ports.redis);
+        let http = Http::register(&mut registry, &frontends.http);
+        redis::register(&mut registry, &frontends.redis);
         process::register(&mut registry);
         GatewayMetrics { registry, http }
     }

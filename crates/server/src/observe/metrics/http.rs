@@ -8,9 +8,9 @@ use quorate_gateway::{ConnectionStats, RedisStats};
 
 use super::table::{Labelled, by_label, metrics, scraped};
 
-/// What the ports for HTTP and for Redis clients count.
+/// What the HTTP and Redis frontends count.
 #[derive(Debug, Default)]
-pub(crate) struct PortStats {
+pub(crate) struct FrontendStats {
     pub(crate) http: Arc<ConnectionStats>,
     pub(crate) redis: Arc<RedisStats>,
 }

@@ -37,7 +37,7 @@ use quorate_ring::NodeSpec;
 use quorate_storage::rocks::Counters;
 
 pub(crate) use gateway::GatewayMetrics;
-pub(crate) use http::PortStats;
+pub(crate) use http::FrontendStats;
 use labels::{OPERATIONS, OUTCOMES, REASONS, REPLICA_REQUESTS};
 pub(crate) use labels::{Operation, reason_name};
 pub(crate) use node::Measurements;
@@ -76,7 +76,7 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    pub(crate) fn new(own: &NodeSpec, storage: &Arc<Counters>, ports: &PortStats) -> Self {
+    pub(crate) fn new(own: &NodeSpec, storage: &Arc<Counters>, frontends: &FrontendStats) -> Self {
         let mut registry = table::new_registry();
         let info = Info::new(vec![
             ("id", own.id.0.to_string()),
@@ -105,7 +105,7 @@ impl Metrics {
             regions: regions::Regions::register(&mut registry),
             spans: node::Spans::register(&mut registry),
             delays: node::Delays::register(&mut registry),
-            http: http::Http::register(&mut registry, &ports.http),
+            http: http::Http::register(&mut registry, &frontends.http),
             backups: node::Backups::register(&mut registry),
             partitions: node::Partitions::register(&mut registry),
             health: node::Health::register(&mut registry),
@@ -114,11 +114,11 @@ impl Metrics {
             hints_of: Mutex::default(),
             region_pairs: Mutex::default(),
             samples: Mutex::default(),
-            redis: Arc::clone(&ports.redis),
+            redis: Arc::clone(&frontends.redis),
             redis_samples: Mutex::default(),
             registry: {
                 process::register_storage(&mut registry, storage);
-                redis::register(&mut registry, &ports.redis);
+                redis::register(&mut registry, &frontends.redis);
                 process::register(&mut registry);
                 registry
             },

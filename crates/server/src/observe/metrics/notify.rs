@@ -14,7 +14,7 @@ metrics! {
         notify_changes: Counter = stats.changes, "Changes of keys that were recorded for watchers";
         notify_messages: Counter = stats.messages, "Messages that were published at this node";
         notify_gaps: Counter = stats.gaps,
-            "Times that a port was told that it has missed messages, and closed its subscribers";
+            "Long polls that reported lost pub/sub messages, which closes subscribers";
     }
 }
 

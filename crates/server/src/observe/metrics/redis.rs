@@ -1,4 +1,4 @@
-//! The metrics of the port for Redis clients, and its part of the node's status.
+//! The metrics of the Redis frontend, and its part of the node's status.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -60,7 +60,7 @@ impl EncodeMetric for Commands {
     }
 }
 
-/// What the port had counted in earlier seconds.
+/// What the frontend had counted in earlier seconds.
 #[derive(Debug, Default)]
 pub(super) struct Samples {
     /// The number of samples so far.

@@ -1,4 +1,4 @@
-//! The notifications of this node, and the way of its ports to the notifications of other nodes.
+//! Serves long polls from this node's backlogs, and proxies those of its frontends to other nodes.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -23,7 +23,7 @@ const CLIENT_POLLS_MAX: usize = 512;
 /// A QUIC client, and the topic of its long poll.
 pub(super) type Poller = (ConnectionId, Topic);
 
-/// The requests that this node has passed to other nodes for its ports.
+/// The requests that this node has passed to other nodes for its frontends.
 #[derive(Default)]
 pub(super) struct Relayed {
     requests: HashMap<RequestId, (NodeId, oneshot::Sender<Answer>)>,
@@ -39,12 +39,12 @@ impl Relayed {
         id
     }
 
-    /// Passes an answer to the port that waits for it. Returns all other messages.
+    /// Passes an answer to the frontend that waits for it. Returns all other messages.
     pub(super) fn take_answer(&mut self, message: Message) -> Option<Message> {
         match message {
             Message::Answer(id, answer) if id.0 >= u64::MAX - self.count => {
                 let (_, answer_to) = self.requests.remove(&id)?;
-                // The port may have stopped waiting.
+                // The frontend may have stopped waiting.
                 let _ = answer_to.send(answer);
                 None
             }
@@ -64,7 +64,7 @@ impl Driver {
         self.origin.elapsed()
     }
 
-    /// Handles a request of a port: of this node, of another node, or of a QUIC client.
+    /// Handles a request of a listener: of this node, of another node, or of a QUIC client.
     pub(super) fn on_notify_request(&mut self, answer_to: AnswerTo, request: NotifyRequest) {
         let node = request.node;
         let answer_to = match (answer_to, self.connections.dialled(node)) {
@@ -134,7 +134,7 @@ impl Driver {
     pub(super) fn answer_notify_requests(&mut self) {
         let (now, node) = (self.uptime(), &mut self.node);
         let layout = node.described_layout();
-        // Ports poll only from the nodes of this layout.
+        // Listeners poll only the nodes of this layout.
         let is_unheard = layout.node(self.config.id).is_none();
         self.backlogs.set_closed(self.is_stopping || is_unheard);
         let answers = self

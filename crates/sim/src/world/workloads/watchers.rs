@@ -1,10 +1,10 @@
 //! Clients that watch the keys and prefixes of the other workloads.
 //!
-//! A quarter of the seeds have them. Each client has a [`Port`], which runs the production code of
-//! a watch. These rules are checked:
+//! A quarter of the seeds have them. Each client has a [`Listener`], which runs the production code
+//! of a watch. These rules are checked:
 //!
-//! - At rest, a client has what a read of all replicas returns. This also holds if its port gets no
-//!   notifications, or if the client has been slow.
+//! - At rest, a client has what a read of all replicas returns. This also holds if its listener
+//!   gets no notifications, or if the client has been slow.
 //! - While nodes are healthy, a client never gets a value again that it has seen removed. The rule
 //!   also holds during faults, until the watcher gives up the session of the key, or a disk loses
 //!   data. It is checked for the registers and the typed clients, but not for counters, and not for
@@ -14,30 +14,30 @@
 //!   row agree about a key, the client must agree with them, or have got an event in between.
 
 mod client;
-mod port;
+mod listener;
 
 use quorate_notify::{Event, Target};
 
 use self::client::{Client, Values, comparable};
-use self::port::Port;
+use self::listener::Listener;
 use super::*;
 
 /// The lowest caller id of these requests. The bits from [`PORT_SHIFT`] on have the number of the
-/// port.
+/// listener.
 const CALLERS: u64 = 3 << CALLER_BITS;
 const PORT_SHIFT: u32 = 32;
 const PORTS: usize = 6;
-/// How often ports look for lost requests and for new nodes, in microseconds.
+/// How often listeners look for lost requests and for new nodes, in microseconds.
 const TICK_US: u64 = 500_000;
 /// How long a change may take to reach a client, in microseconds. It allows for the skew of clocks
 /// when a value expires, and is far below the 30 s after which a watcher reads by itself.
 const DELAY_US_MAX: u64 = 4_000_000;
 
-/// One client and its port.
+/// One client and its listener.
 struct Watch {
     bucket: String,
     target: Target,
-    port: Port,
+    listener: Listener,
     client: Client,
     is_ready: bool,
     /// Whether the client often takes no events for a long time.
@@ -88,11 +88,11 @@ impl Watchers {
             1 => Target::Prefix(key[..rng.random_range(1..=key.len())].to_owned()),
             _ => Target::Prefix(String::new()),
         };
-        let port = Port::new(world, self.watches.len(), (&bucket, &target), rng);
+        let listener = Listener::new(world, self.watches.len(), (&bucket, &target), rng);
         self.watches.push(Watch {
             bucket,
             target,
-            port,
+            listener,
             client: Client::default(),
             is_ready: false,
             is_slow: rng.random_bool(0.15),
@@ -110,13 +110,13 @@ impl Watchers {
         for watch in &mut self.watches {
             let has_one_key = matches!(watch.target, Target::Key(_));
             if has_one_key && !world.healing && self.rng.random_bool(0.05) {
-                watch.port.reconnect(world, &watch.target);
+                watch.listener.reconnect(world, &watch.target);
             }
             if watch.is_slow && !world.healing && self.rng.random_bool(0.5) {
                 let busy_until = world.now + self.rng.random_range(0..15_000_000);
                 watch.busy_until = watch.busy_until.max(busy_until);
             }
-            watch.port.tick(world);
+            watch.listener.tick(world);
             watch.probe(world);
             watch.act(world);
         }
@@ -124,17 +124,17 @@ impl Watchers {
 }
 
 impl Watch {
-    /// Lets the client take its events, and the port send its requests.
+    /// Lets the client take its events, and the listener send its requests.
     fn act(&mut self, world: &mut World) {
         while world.now >= self.busy_until
-            && let Some(event) = self.port.next_event(world.elapsed())
+            && let Some(event) = self.listener.next_event(world.elapsed())
         {
             let Event::Key(key, content) = event else {
                 self.is_ready = true;
                 continue;
             };
             let content = content.as_ref().map(|shown| &shown.content);
-            let is_protected = self.port.has_kept_session(&key) && world.keeps_all_data();
+            let is_protected = self.listener.has_kept_session(&key) && world.keeps_all_data();
             if let Some(dot) = self.client.take(world, (&self.bucket, &key), content)
                 && (are_healthy(world) || is_protected)
             {
@@ -144,11 +144,11 @@ impl Watch {
                 );
             }
         }
-        self.port.send_due(world);
+        self.listener.send_due(world);
     }
 
     fn probe(&mut self, world: &mut World) {
-        let is_prompt = self.port.listens && !self.is_slow && are_healthy(world);
+        let is_prompt = self.listener.listens && !self.is_slow && are_healthy(world);
         if is_prompt && world.now >= self.probe_at {
             self.probe_at = u64::MAX;
             let (Target::Key(prefix) | Target::Prefix(prefix)) = &self.target;
@@ -160,7 +160,7 @@ impl Watch {
                 options: reading(Quorum::All),
                 ..List::default()
             };
-            self.port.send_probe(world, Request::List(list));
+            self.listener.send_probe(world, Request::List(list));
         }
     }
 
@@ -204,7 +204,7 @@ impl Watch {
         if !self.is_ready {
             self.report(world, "it never became ready");
         }
-        let name = match self.port.listens {
+        let name = match self.listener.listens {
             true => "watch: with notifications",
             false => "watch: by the timer",
         };
@@ -224,7 +224,7 @@ impl Watch {
     }
 }
 
-fn port_of(caller: u64) -> usize {
+fn listener_of(caller: u64) -> usize {
     ((caller - CALLERS) >> PORT_SHIFT) as usize
 }
 
@@ -237,8 +237,8 @@ impl Workload for Watchers {
         world.plan(START_US, Happening::Begin(CALLERS, PORTS));
     }
 
-    fn begin(&mut self, world: &mut World, port: usize) {
-        match self.watches.get_mut(port) {
+    fn begin(&mut self, world: &mut World, listener: usize) {
+        match self.watches.get_mut(listener) {
             _ if self.is_over => {}
             Some(watch) => watch.act(world),
             None => self.tick(world),
@@ -246,16 +246,16 @@ impl Workload for Watchers {
     }
 
     fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {
-        let port = &mut self.watches[port_of(answered.caller)].port;
-        port.carry(world, answered);
+        let listener = &mut self.watches[listener_of(answered.caller)].listener;
+        listener.carry(world, answered);
     }
 
     fn on_return(&mut self, world: &mut World, caller: u64, answer: Option<Answer>) {
         if self.is_over {
             return;
         }
-        let watch = &mut self.watches[port_of(caller)];
-        match watch.port.on_return(world, caller, answer) {
+        let watch = &mut self.watches[listener_of(caller)];
+        match watch.listener.on_return(world, caller, answer) {
             Ok(Some(probed)) => watch.on_probe(world, probed),
             Ok(None) => {}
             Err(error) => {

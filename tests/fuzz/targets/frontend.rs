@@ -1,6 +1,6 @@
-//! Sends commands and any bytes through the real port to three real nodes in memory.
+//! Sends commands and any bytes through the real frontend to three real nodes in memory.
 //!
-//! - Neither the port nor a node panics, and the connection ends after its last byte.
+//! - Neither the frontend nor a node panics, and the connection ends after its last byte.
 //! - After any commands, `RESET` leads back to a connection that works.
 //!
 //! The nodes keep their data between inputs, so a finding may need earlier inputs to repeat.
@@ -101,7 +101,8 @@ fn command(input: &mut Unstructured<'_>, out: &mut Vec<u8>) -> Result<()> {
 async fn ask(bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(PORT.1).await.unwrap();
     let mut replies = Vec::new();
-    // After a malformed request, the port may close the connection before it has read everything.
+    // After a malformed request, the frontend may close the connection before it has read
+    // everything.
     let _ = stream.write_all(bytes).await;
     let _ = stream.shutdown().await;
     let _ = stream.read_to_end(&mut replies).await;

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use super::start_error::StartError;
 use crate::config::HttpConfig;
 use crate::host::addresses::bindable;
-use crate::observe::metrics::PortStats;
+use crate::observe::metrics::FrontendStats;
 
 /// How often the node checks whether the files of its HTTPS certificate were replaced.
 const CHECK_EVERY: Duration = Duration::from_secs(60);
@@ -84,7 +84,7 @@ pub(crate) fn spawn(
     config: &HttpConfig,
     tls: Option<Arc<Tls>>,
     backend: Arc<dyn Backend>,
-    stats: &PortStats,
+    stats: &FrontendStats,
     closes: watch::Receiver<bool>,
 ) -> JoinHandle<()> {
     let Listeners {

@@ -1,4 +1,4 @@
-//! A port with one watch. It runs the real [`Watcher`] and [`Cursor`]. It polls the nodes as
+//! A listener with one watch. It runs the real [`Watcher`] and [`Cursor`]. It polls the nodes as
 //! `quorate_notify::Feed` does, which cannot run here because it needs tokio.
 
 use quorate_notify::{Cursor, Event, Ticket, WatchError, Watcher};
@@ -7,7 +7,7 @@ use quorate_protocol::{LongPoll, Notification, NotifyAction, NotifyRequest, Posi
 use super::*;
 use crate::types::KINDS;
 
-/// How long the port waits for an answer, in microseconds.
+/// How long the listener waits for an answer, in microseconds.
 const PATIENCE_US: u64 = 4_000_000;
 /// The pauses after a long poll that has failed, and after one that has brought changes, in
 /// microseconds.
@@ -29,7 +29,7 @@ struct Pending {
     until: u64,
 }
 
-/// What the port knows of the notifications of one node.
+/// What the listener knows of the notifications of one node.
 #[derive(Default)]
 struct Source {
     position: Option<Position>,
@@ -39,15 +39,15 @@ struct Source {
     poll_at: u64,
 }
 
-pub(super) struct Port {
+pub(super) struct Listener {
     rng: ChaCha12Rng,
     number: usize,
     bucket: String,
-    /// The port has the region, the links and the clock of this node. It outlives its crashes.
+    /// The listener has the region, the links and the clock of this node. It outlives its crashes.
     beside: usize,
-    /// Whether the port is so near to the nodes that its requests overtake their messages.
+    /// Whether the listener is so near to the nodes that its requests overtake their messages.
     is_near: bool,
-    /// Whether the port polls notifications at all.
+    /// Whether the listener polls notifications at all.
     pub(super) listens: bool,
     /// Whether a notification follows each event.
     has_echoes: bool,
@@ -55,7 +55,7 @@ pub(super) struct Port {
     cursor: Cursor,
     /// For each key that had an event, whether the watcher has kept its session since.
     kept_sessions: BTreeMap<String, bool>,
-    /// The nodes from which the port reads and long polls.
+    /// The nodes that the listener reads from and polls.
     sources: BTreeMap<usize, Source>,
     pending: BTreeMap<u64, Pending>,
     next_caller: u64,
@@ -63,16 +63,16 @@ pub(super) struct Port {
     wake_at: u64,
 }
 
-impl Port {
+impl Listener {
     pub(super) fn new(
         world: &World,
         number: usize,
         (bucket, target): (&str, &Target),
         rng: &mut ChaCha12Rng,
-    ) -> Port {
+    ) -> Listener {
         let mut watcher = Watcher::new(bucket.to_owned(), target.clone());
         let listens = rng.random_bool(0.8);
-        Port {
+        Listener {
             rng: ChaCha12Rng::from_rng(rng),
             number,
             bucket: bucket.to_owned(),
@@ -133,7 +133,7 @@ impl Port {
         let nodes = world.slots.iter().filter_map(|slot| slot.node.as_ref());
         let layouts = nodes.map(Node::described_layout);
         let layout = layouts.max_by_key(|layout| layout.version());
-        // The port polls from other regions only if its own has no replicas.
+        // The listener polls other regions only if its own has no replicas.
         let is_restricted = KINDS
             .iter()
             .any(|kind| typed::bucket_of(*kind) == self.bucket);
@@ -192,7 +192,7 @@ impl Port {
         }
     }
 
-    /// Sends a request whose answer [`Port::on_return`] returns.
+    /// Sends a request whose answer [`Listener::on_return`] returns.
     pub(super) fn send_probe(&mut self, world: &mut World, request: Request) {
         let node = self.some_node();
         self.send(world, node, Purpose::Probe, Header::default(), request);
@@ -230,7 +230,7 @@ impl Port {
         }
     }
 
-    /// Brings an answer from its node to the port.
+    /// Brings an answer from its node to the listener.
     pub(super) fn carry(&mut self, world: &mut World, answered: NodeAnswer) {
         if let Some(delay) = self.delay(world, answered.node, self.beside) {
             world.plan(
