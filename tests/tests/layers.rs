@@ -21,6 +21,24 @@ fn node() {
     assert_layers("node", &[], layers);
 }
 
+/// These modules share the request table of one `Coordinator`, whose types are the lowest layer.
+/// The test sees imports, but not calls of the coordinator's methods.
+#[test]
+fn coordinator() {
+    let layers = &[
+        "Accepted BucketCheck Coordinator RequestKind RequestState Subrequest Timer",
+        "accept request_log session terms waiting",
+        "leads read",
+        "explain turns",
+        "list write",
+        "answers forward",
+        "layout_change",
+        "admin",
+        "replies routing steps",
+    ];
+    assert_layers("node", &["coordinator"], layers);
+}
+
 #[test]
 fn node_names_kinds_only_where_it_maps_them_and_in_its_levels() {
     let names_kind = |file: &Path| {
@@ -121,7 +139,7 @@ fn every_way_to_write_an_import_is_found() {
 }
 
 /// Checks the modules of a crate, or those in one of its folders. A name that the crate's root or
-/// the folder exports again is above all layers.
+/// the folder exports again is above all layers, unless a layer names it.
 fn assert_layers(name: &str, folder: &[&str], layers: Layers) {
     let layer_of = |module: &str| {
         let mut all = layers.iter();
@@ -147,7 +165,8 @@ fn assert_layers(name: &str, folder: &[&str], layers: Layers) {
         }
         found.push(module);
     }
-    for module in layers.iter().flat_map(|layer| layer.split(' ')) {
+    let members = layers.iter().flat_map(|layer| layer.split(' '));
+    for module in members.filter(|name| name.starts_with(char::is_lowercase)) {
         assert!(found.iter().any(|one| one == module), "`{module}` is gone");
     }
     assert!(wrong.is_empty(), "{wrong:#?}");

@@ -29,8 +29,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use quorate_protocol::{
-    Answer, BucketsRequest, Header, Message, Refusal, ReplicaReply, ReplicaRequest, Request,
-    RequestId, Superseded, VnodeId,
+    Answer, BucketsRequest, Header, Message, Refusal, ReplicaReply, ReplicaRequest, RequestId,
+    Superseded, VnodeId,
 };
 use quorate_ring::{NodeId, ReplicaSetId};
 use quorate_storage::DurableUpTo;
@@ -161,9 +161,8 @@ pub(crate) enum Local {
     Ask(RequestId, ReplicaRequest),
     /// To the replica: a client's write, for which it creates the dots.
     Write(RequestId, VnodeWrite),
-    /// To the coordinator: a client's request that other nodes were asked to coordinate, and that
-    /// this node must coordinate itself.
-    Request(ReplyTo, Box<(Header, Request)>),
+    /// To the coordinator: the wait of this request has ended.
+    Resume(RequestId),
     /// To the coordinator: the reply to a request.
     Reply(RequestId, ReplicaReply),
     /// To the coordinator: the write is made, and can be sent to the other replicas.

@@ -5,8 +5,9 @@
 //! these folders sends nothing. [`Coordinator`] tells it what has arrived, and it says which node
 //! to ask next and whether the request is done. The other files serve all requests:
 //!
-//! - `accept` and `requests` check a request and begin it. `steps` and `replies` continue and end
-//!   it. `answers` has the answers about keys.
+//! - `accept` admits a request, `routing` chooses its coordinator, and `terms` has its quorums.
+//! - `waiting` has the stages before its coordination, such as `leads` and `turns`.
+//! - `steps` and `replies` continue and end it. `answers` has the answers about keys.
 //! - `layout_change` adapts the requests under way to new layouts.
 //! - `session`, `explain` and `request_log` have what only some requests need.
 //!
@@ -22,13 +23,17 @@ pub(crate) mod answers;
 pub(crate) mod explain;
 pub(crate) mod forward;
 pub(crate) mod layout_change;
+pub(crate) mod leads;
 pub(crate) mod list;
 pub(crate) mod read;
 pub(crate) mod replies;
 pub(crate) mod request_log;
-pub(crate) mod requests;
+pub(crate) mod routing;
 pub(crate) mod session;
 pub(crate) mod steps;
+pub(crate) mod terms;
+pub(crate) mod turns;
+pub(crate) mod waiting;
 pub(crate) mod write;
 
 use std::cell::OnceCell;
@@ -48,15 +53,15 @@ use crate::coordinator::admin::status::StatusState;
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::state::ForwardState;
 use crate::coordinator::forward::stopping::Stops;
+use crate::coordinator::leads::Leads;
 use crate::coordinator::list::state::ListState;
 use crate::coordinator::read::hedging::Hedging;
 use crate::coordinator::read::read_repair::Repairs;
 use crate::coordinator::read::state::ReadState;
-use crate::coordinator::write::leads::Leads;
+use crate::coordinator::turns::Turns;
+use crate::coordinator::waiting::Waiting;
 use crate::coordinator::write::prepare::{KeyRead, PrepareState};
 use crate::coordinator::write::state::WriteState;
-use crate::coordinator::write::turns::Turns;
-use crate::coordinator::write::waiting::WaitingWrite;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -106,6 +111,26 @@ impl Coordinator {
             ended_subrequests: VecDeque::new(),
             layout_json: OnceCell::new(),
         }
+    }
+
+    /// Adds a request to those under way, and sets the timer for its deadline.
+    pub(crate) fn start(
+        &mut self,
+        cx: &mut NodeContext,
+        accepted: Accepted,
+        kind: RequestKind,
+    ) -> RequestId {
+        let id = cx.fresh_id();
+        self.timers.insert((accepted.deadline, id, Timer::Deadline));
+        self.leads.begun(id, &accepted, &kind);
+        let state = RequestState {
+            accepted,
+            kind,
+            heard: Vec::new(),
+        };
+        self.bytes_in_flight += state.kind.bytes();
+        self.requests.insert(id, state);
+        id
     }
 
     /// The number of requests under way.
@@ -179,6 +204,7 @@ states! {
     Change(ChangeState): change_state, change_state_mut;
     List(ListState): list_state, list_state_mut;
     Repair(RepairState): repair_state, repair_state_mut;
+    Waiting(Waiting): waiting, waiting_mut;
     Prepare(PrepareState): prepare_state, prepare_state_mut;
 }
 
@@ -195,7 +221,7 @@ pub(crate) struct Accepted {
     pub(crate) trace: Option<Trace>,
     /// See [`Header::limited_to`](quorate_protocol::Header::limited_to).
     pub(crate) limited_to: Vec<String>,
-    /// The lead that the request needs, if it is an exclusive write or a read for one.
+    /// The lead under which the request runs, if it is an exclusive write or a read for one.
     pub(crate) lead: Option<LeadId>,
     /// How long the request has waited for this node's disk. `None` if it was not parked.
     pub(crate) disk_wait: Option<Duration>,
@@ -215,8 +241,8 @@ pub(crate) enum RequestKind {
     Forward(ForwardState),
     Change(ChangeState),
     List(Box<ListState>),
-    /// A write that waits for the disk or for the lead.
-    Waiting(Box<WaitingWrite>),
+    /// A request whose coordination has not begun.
+    Waiting(Box<Waiting>),
     /// A write that reads some of its keys first.
     Prepare(Box<PrepareState>),
     Status(StatusState),
@@ -253,7 +279,7 @@ impl RequestKind {
             RequestKind::Write(write) => write.bytes,
             RequestKind::Forward(forward) => forward.request.bytes(),
             RequestKind::Read(read) => read.purpose.bytes(),
-            RequestKind::Waiting(write) => write.request.bytes(),
+            RequestKind::Waiting(waiting) => waiting.request.bytes(),
             RequestKind::Prepare(state) => state.writing.bytes,
             RequestKind::Change(_)
             | RequestKind::List(_)

@@ -271,7 +271,7 @@ mod tests {
     use crate::cluster::layouts::specs;
     use crate::cluster::quorum::QuorumState;
     use crate::config::BucketDefaults;
-    use crate::coordinator::accept::Terms;
+    use crate::coordinator::terms::Terms;
 
     /// Five nodes, of which two were declared dead and are replaced by two others.
     fn changing() -> Layouts {

@@ -1,23 +1,89 @@
-//! Checks a request before anything is done for it, and computes its quorums.
+//! Validation and admission control. A request passes them once, before anything is done for it.
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_protocol::{
     Action, BUCKET_BYTES_MAX, BucketAction, Header, KEY_BYTES_MAX, LIST_KEYS_MAX, List,
-    META_PAIRS_MAX, Options, PUT_VALUES_MAX, Quorum, RESERVED_PREFIX, Refusal, Request, Superseded,
-    Value, WRITE_KEYS_MAX, Write,
+    META_PAIRS_MAX, PUT_VALUES_MAX, RESERVED_PREFIX, Refusal, Request, Superseded, Value,
+    WRITE_KEYS_MAX, Write,
 };
-use quorate_ring::Partition;
 
-use crate::cluster::placement::Placement;
-use crate::cluster::quorum::{QuorumSpec, ReplicaNode};
-use crate::cluster::target::Target;
-use crate::config::{BucketDefaults, Limits};
-use crate::coordinator::read::state::ReadTerms;
-use crate::coordinator::write::state::WriteTerms;
-use crate::replica::session::Session;
+use crate::config::Limits;
+use crate::context::{NodeContext, ReplyTo};
+use crate::coordinator::{Accepted, Coordinator};
+
+/// How many requests may be under way beyond the limit for clients. They are for the status, and
+/// for reads of the cluster's own data. So an overloaded node still reports its status, and still
+/// notices that the credentials of a client were revoked. But such requests cannot flood it.
+pub(crate) const RESERVED_REQUESTS: usize = 16;
+
+impl Coordinator {
+    /// Checks a request, and computes its deadline.
+    pub(crate) fn admit(
+        &self,
+        cx: &NodeContext,
+        reply_to: ReplyTo,
+        header: &Header,
+        request: &Request,
+    ) -> Result<Accepted, Refusal> {
+        if self.is_draining() {
+            return Err(Refusal::Draining);
+        }
+        let timeout = self.check(cx, header, request)?;
+        Ok(Accepted {
+            reply_to,
+            began: cx.now,
+            deadline: cx.now.after(timeout),
+            explain_log: None,
+            trace: header.trace,
+            limited_to: header.limited_to.clone(),
+            lead: None,
+            disk_wait: None,
+        })
+    }
+
+    /// Checks names, sizes and limits of a request. Returns its timeout.
+    pub(crate) fn check(
+        &self,
+        cx: &NodeContext,
+        header: &Header,
+        request: &Request,
+    ) -> Result<Duration, Refusal> {
+        // A client that knows no layout yet sends version 0. All other clients have chosen this
+        // node by a layout, which must still be live. The version in a forwarded request does not
+        // matter, because this node checks itself whether it is a replica.
+        let is_known = header.layout_version == 0 || cx.layouts.is_live(header.layout_version);
+        if !is_known && !header.forwarded {
+            return Err(Refusal::WrongLayout {
+                version: cx.layouts.version(),
+            });
+        }
+        let limits = &cx.config.limits;
+        match request {
+            Request::Write(write) => self::write(write, limits)?,
+            Request::Get(get) => {
+                names(&get.bucket, &get.key)?;
+                size(request.bytes(), limits)?;
+            }
+            _ => {}
+        }
+        reserved(header, request)?;
+        let timeout = timeout(header, limits)?;
+        let is_own = |bucket: &str| Superseded::bucket_of(bucket).starts_with(RESERVED_PREFIX);
+        let is_own_read = !request.is_write() && request.buckets().any(is_own);
+        let is_overloaded = if is_own_read {
+            self.requests.len() >= limits.requests_max + RESERVED_REQUESTS
+        } else {
+            let read_bytes = cx.replica.storage().read_bytes_in_use();
+            self.requests.len() >= limits.requests_max
+                || self.bytes_in_flight + read_bytes >= limits.requests_bytes_max
+        };
+        match is_overloaded {
+            true => Err(Refusal::Overloaded),
+            false => Ok(timeout),
+        }
+    }
+}
 
 /// Checks the name of a bucket.
 pub(crate) fn bucket_name(bucket: &str) -> Result<(), Refusal> {
@@ -210,169 +276,4 @@ pub(crate) fn timeout(header: &Header, limits: &Limits) -> Result<Duration, Refu
             Ok(asked)
         }
     }
-}
-
-/// What determines the quorums of a request.
-pub(crate) struct Terms<'a> {
-    pub(crate) placement: &'a Placement,
-    pub(crate) partition: Partition,
-    pub(crate) defaults: &'a BucketDefaults,
-    pub(crate) options: &'a Options,
-    /// What the client's session has seen of the key, if the request belongs to a session.
-    pub(crate) session: Option<&'a Arc<Session>>,
-}
-
-impl<'a> Terms<'a> {
-    /// The terms of a request about this key.
-    pub(crate) fn new(
-        target: &'a Target,
-        options: &'a Options,
-        session: Option<&'a Arc<Session>>,
-    ) -> Self {
-        Terms {
-            placement: &target.policy.placement,
-            partition: target.vnode.partition,
-            defaults: &target.policy.defaults,
-            options,
-            session,
-        }
-    }
-
-    /// The quorum for one parameter of the request, among these replicas.
-    fn one(
-        &self,
-        replicas: &[ReplicaNode],
-        name: &str,
-        (asked, default): (Option<Quorum>, Quorum),
-        may_be_zero: bool,
-    ) -> Result<QuorumSpec, Refusal> {
-        let quorum = quorum(replicas, asked, default);
-        QuorumSpec::new(name, quorum, replicas, self.placement.region(), may_be_zero)
-    }
-
-    /// The quorum for a parameter of a read, among the replicas that answer reads.
-    fn reading(
-        &self,
-        name: &str,
-        asked: (Option<Quorum>, Quorum),
-        may_be_zero: bool,
-    ) -> Result<QuorumSpec, Refusal> {
-        let replicas = self.placement.readers_with_dead(self.partition);
-        self.one(replicas, name, asked, may_be_zero)
-    }
-
-    /// The quorum for a parameter of a write. It consists of one quorum in each live layout.
-    fn writing(
-        &self,
-        name: &str,
-        asked: (Option<Quorum>, Quorum),
-        may_be_zero: bool,
-    ) -> Result<QuorumSpec, Refusal> {
-        let mut all = QuorumSpec::default();
-        for replicas in self.placement.writers(self.partition) {
-            all = all.and(self.one(replicas, name, asked, may_be_zero)?);
-        }
-        Ok(all)
-    }
-
-    /// Describes the quorums for an explanation, for example `w=2 of 3`. A quorum that can never be
-    /// met is left out, because the request is refused anyway.
-    pub(crate) fn words(&self, reads: bool, writes: bool) -> Vec<String> {
-        let (options, defaults) = (self.options, self.defaults);
-        let all = [
-            (reads, false, "r", options.r, defaults.r),
-            (reads, false, "pr", options.pr, defaults.pr),
-            (writes, true, "w", options.w, defaults.w),
-            (writes, true, "pw", options.pw, defaults.pw),
-            (writes, true, "dw", options.dw, defaults.dw),
-        ];
-        let asked = all.into_iter().filter(|(applies, ..)| *applies);
-        asked
-            .filter_map(|(_, writes, name, asked, default)| {
-                let needed = match writes {
-                    true => self.writing(name, (asked, default), true).ok()?,
-                    false => self.reading(name, (asked, default), true).ok()?,
-                };
-                let replicas = self.placement.readers_with_dead(self.partition);
-                needed.words(name, quorum(replicas, asked, default), replicas)
-            })
-            .collect()
-    }
-
-    /// The quorums and options of a read.
-    pub(crate) fn read(&self) -> Result<ReadTerms, Refusal> {
-        Ok(ReadTerms {
-            r: self.reading("r", (self.options.r, self.defaults.r), false)?,
-            pr: self.reading("pr", (self.options.pr, self.defaults.pr), true)?,
-            sloppy: self.sloppy(),
-            options: *self.options,
-            session: self.session.cloned(),
-        })
-    }
-
-    /// The quorum of a read, if only primaries may answer it.
-    pub(crate) fn strict_read(&self) -> Result<QuorumSpec, Refusal> {
-        self.read().map(|terms| terms.r.and(terms.pr))
-    }
-
-    fn sloppy(&self) -> bool {
-        self.options.sloppy.unwrap_or(self.defaults.sloppy)
-    }
-
-    /// The quorums and options of a write.
-    pub(crate) fn write(&self) -> Result<WriteTerms, Refusal> {
-        let w = self.writing("w", (self.options.w, self.defaults.w), false)?;
-        let pw = self.writing("pw", (self.options.pw, self.defaults.pw), true)?;
-        let dw = self.writing("dw", (self.options.dw, self.defaults.dw), true)?;
-        Ok(WriteTerms {
-            w,
-            pw,
-            sloppy: self.sloppy(),
-            durable: dw.needed() > 0,
-            dw,
-            return_body: self.options.return_body,
-            options: *self.options,
-            session: self.session.cloned(),
-        })
-    }
-}
-
-/// The quorum that the request asks for, or else the default.
-fn quorum(replicas: &[ReplicaNode], asked: Option<Quorum>, default: Quorum) -> Quorum {
-    // If a key has fewer replicas than the default asks for, all of them are enough. Otherwise a
-    // cluster of two nodes could refuse all requests.
-    match (asked, default) {
-        (Some(asked), _) => asked,
-        (None, Quorum::Count(count)) => Quorum::Count(count.min(replicas.len() as u8)),
-        (None, default) => default,
-    }
-}
-
-/// The quorums and options of a write to these keys. Their buckets may have different defaults, and
-/// the write meets all of them.
-pub(crate) fn write_terms<'a>(
-    targets: impl Iterator<Item = &'a Target>,
-    options: &Options,
-    session: Option<&Arc<Session>>,
-) -> Result<WriteTerms, Refusal> {
-    let mut buckets = BTreeSet::new();
-    let mut all: Option<WriteTerms> = None;
-    for target in targets {
-        if !buckets.insert(target.id) {
-            continue;
-        }
-        let terms = Terms::new(target, options, session).write()?;
-        all = Some(match all {
-            None => terms,
-            Some(all) => WriteTerms {
-                w: all.w.and(terms.w),
-                pw: all.pw.and(terms.pw),
-                dw: all.dw.and(terms.dw),
-                sloppy: all.sloppy && terms.sloppy,
-                durable: all.durable || terms.durable,
-                ..all
-            },
-        });
-    }
-    Ok(all.expect("a write has keys"))
 }

@@ -8,11 +8,14 @@ use std::time::Duration;
 
 use quorate_causal::{Digest, Dot, DotSet, Record};
 use quorate_protocol::{
-    ExplainedReplica, ExplainedStep, Explanation, ReplicaReply, timestamp_text,
+    ExplainedReplica, ExplainedStep, Explanation, ReplicaReply, Request, timestamp_text,
 };
 use quorate_ring::NodeId;
 
+use crate::cluster::target::Target;
+use crate::context::NodeContext;
 use crate::coordinator::read::state::Ask;
+use crate::coordinator::terms::Terms;
 use crate::time::Time;
 
 /// The maximum number of dots in one step, and of siblings in an explanation. Merges may leave more
@@ -36,6 +39,37 @@ struct Observation {
 }
 
 impl ExplainLog {
+    /// Begins the explanation of a request for which nothing was done yet.
+    pub(crate) fn of_request(
+        cx: &NodeContext,
+        began: Time,
+        target: &Target,
+        request: &Request,
+    ) -> ExplainLog {
+        let partition = target.vnode.partition;
+        let replicas = target.policy.placement.primaries(partition);
+        let name = |node: NodeId| cx.layouts.node(node).map_or("", |n| n.name.as_str());
+        let region = |node: NodeId| cx.layouts.node(node).map_or("", |n| n.region.as_str());
+        let options = request.options().copied().unwrap_or_default();
+        let terms = Terms::new(target, &options, None);
+        let nodes: Vec<NodeId> = replicas.iter().map(|s| s.node).collect();
+        let replicas = nodes.iter();
+        let explanation = Explanation {
+            coordinator: name(cx.config.me).to_owned(),
+            layout_version: cx.layouts.version(),
+            partition: target.vnode.partition.0,
+            generation: request
+                .target()
+                .map_or(0, |(bucket, _)| cx.buckets.entry(bucket).generation),
+            needed: terms.words(!request.is_write(), request.is_write()),
+            replicas: replicas
+                .map(|&node| replica(name(node), region(node)))
+                .collect(),
+            ..Explanation::default()
+        };
+        ExplainLog::new(began, explanation, &nodes)
+    }
+
     /// Starts the log of a request for which nothing was done yet. `explanation` contains what is
     /// known beforehand. Its replicas are those of `nodes`, in the same order.
     pub(crate) fn new(began: Time, explanation: Explanation, nodes: &[NodeId]) -> Self {

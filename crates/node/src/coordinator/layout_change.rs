@@ -15,8 +15,8 @@ use crate::api::Event;
 use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::QuorumFailure;
 use crate::context::{Local, NodeContext, remaining_ms};
-use crate::coordinator::accept::{Terms, write_terms};
 use crate::coordinator::forward::candidates::current_candidates;
+use crate::coordinator::terms::{Terms, write_terms};
 use crate::coordinator::write::prepare::KeyRead;
 use crate::coordinator::{BucketCheck, Coordinator, RequestKind, Subrequest, Timer};
 

@@ -120,9 +120,9 @@ fn about(kind: &RequestKind) -> Option<(&'static str, &str, &str)> {
             let (bucket, key) = forward.request.target()?;
             Some((forward.request.name(), bucket, key))
         }
-        RequestKind::Waiting(write) => {
-            let (bucket, key) = write.request.target()?;
-            Some((write.request.name(), bucket, key))
+        RequestKind::Waiting(waiting) => {
+            let (bucket, key) = waiting.request.target()?;
+            Some((waiting.request.name(), bucket, key))
         }
         RequestKind::Prepare(state) => {
             let target = state.writing.target();

@@ -25,11 +25,12 @@ use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::{QuorumFailure, QuorumState};
 use crate::cluster::target::Target;
 use crate::context::{Local, NodeContext, ReplyTo};
-use crate::coordinator::read::state::{Ask, ReadTerms};
-use crate::coordinator::requests::allow_fallbacks;
+use crate::coordinator::read::begin::allow_fallbacks;
+use crate::coordinator::read::state::Ask;
+use crate::coordinator::terms::ReadTerms;
+use crate::coordinator::waiting::Waiting;
 use crate::coordinator::write::prepare::{Found, KeyRead};
 use crate::coordinator::write::sloppy::explain_fallback;
-use crate::coordinator::write::waiting::WaitingWrite;
 use crate::coordinator::{
     Accepted, BucketCheck, Coordinator, RequestKind, RequestState, Subrequest, Timer,
 };
@@ -379,7 +380,6 @@ impl Coordinator {
     /// Ends the reads and writes whose clients are gone, without an answer. Other nodes that
     /// coordinate them end them too. Changes of buckets and of the cluster go on.
     pub(crate) fn abandon(&mut self, cx: &mut NodeContext, is_gone: impl Fn(ReplyTo) -> bool) {
-        self.turns.abandon(&is_gone);
         let may_end = |state: &RequestState| match &state.kind {
             RequestKind::Write(_)
             | RequestKind::Forward(_)
@@ -435,9 +435,7 @@ impl Coordinator {
                 let answer = write.without_quorum(QuorumFailure::TimedOut);
                 self.finish(cx, id, answer);
             }
-            (Timer::Deadline, RequestKind::Waiting(_)) => {
-                self.finish(cx, id, WaitingWrite::timeout())
-            }
+            (Timer::Deadline, RequestKind::Waiting(_)) => self.finish(cx, id, Waiting::timeout()),
             // Its reads have the same deadline, and say which replicas have not answered.
             (Timer::Deadline, RequestKind::Prepare(_)) => {}
             (Timer::Deadline, RequestKind::Read(read)) => {

@@ -291,10 +291,7 @@ impl Node {
                     }
                     Err(refusal) => self.cx.enqueue(Local::WriteRefused(id, refusal)),
                 },
-                Local::Request(reply_to, request) => {
-                    let (header, request) = *request;
-                    self.begin(reply_to, header, request);
-                }
+                Local::Resume(id) => self.coordinator.resume(&mut self.cx, id),
                 Local::Reply(id, reply) => self.on_reply(self.cx.config.me, id, reply),
                 Local::Written(id, written) => {
                     self.coordinator.on_written(&mut self.cx, id, written)

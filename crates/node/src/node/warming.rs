@@ -2,7 +2,7 @@
 //! Decision 42 gives the reasons.
 //!
 //! - Requests to the replica are parked here, and writes of clients in
-//!   `coordinator::write::waiting`. `context::parked` keeps both, and their order.
+//!   `coordinator::waiting`. `context::parked` keeps both, and their order.
 //! - Background work and listings run in steps. Before each step, they ask their
 //!   [`Warming`](crate::replica::warming::Warming).
 

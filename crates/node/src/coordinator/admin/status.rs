@@ -14,7 +14,7 @@ use quorate_protocol::{
 use quorate_ring::NodeId;
 
 use crate::context::{NodeContext, ReplyTo};
-use crate::coordinator::requests::RESERVED_REQUESTS;
+use crate::coordinator::accept::RESERVED_REQUESTS;
 use crate::coordinator::{Accepted, Coordinator, RequestKind, accept};
 use crate::small_map::SmallMap;
 

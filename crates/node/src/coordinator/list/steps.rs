@@ -15,10 +15,10 @@ use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::{QuorumFailure, QuorumState};
 use crate::context::jobs::Job;
 use crate::context::{Local, NodeContext, Waiter};
-use crate::coordinator::accept::Terms;
 use crate::coordinator::list::state::{
     ListQuery, ListState, ListedKey, NodeScan, Page, PageRepair,
 };
+use crate::coordinator::terms::Terms;
 use crate::coordinator::{Accepted, Coordinator, RequestKind, Timer, accept};
 use crate::keys;
 use crate::replica::decode;

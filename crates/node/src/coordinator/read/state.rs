@@ -11,14 +11,14 @@ use std::sync::Arc;
 
 use quorate_causal::{Digest, DotSet, Record};
 use quorate_crdt::{KeyCommand, lacks_data};
-use quorate_protocol::{Answer, Options, QuorumCause, QuorumTimeout, Refusal, RequestId};
+use quorate_protocol::{Answer, QuorumCause, QuorumTimeout, Refusal, RequestId};
 use quorate_ring::NodeId;
 
 use crate::cluster::fallbacks::{Fallbacks, choose};
-use crate::cluster::quorum::{QuorumFailure, QuorumSpec, QuorumState, ReplicaNode, Shortage};
+use crate::cluster::quorum::{QuorumFailure, QuorumState, ReplicaNode, Shortage};
 use crate::cluster::target::Target;
 use crate::coordinator::Timer;
-use crate::replica::session::Session;
+use crate::coordinator::terms::ReadTerms;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -43,30 +43,6 @@ struct AskedReplica {
     hinted_dots: DotSet,
     /// How often it was asked again because of a hint.
     repeats: u32,
-}
-
-/// The quorums and options of a read.
-#[derive(Clone, Debug)]
-pub(crate) struct ReadTerms {
-    /// How many must answer.
-    pub(crate) r: QuorumSpec,
-    /// How many of these must be primaries.
-    pub(crate) pr: QuorumSpec,
-    /// Whether fallbacks may take the place of primaries, except for `pr`.
-    pub(crate) sloppy: bool,
-    /// The options of the client's request. After a layout change, the quorums are computed from
-    /// them again.
-    pub(crate) options: Options,
-    /// What the client's session has seen of the key, if the request belongs to a session.
-    pub(crate) session: Option<Arc<Session>>,
-}
-
-impl ReadTerms {
-    /// Whether a replica that may have lost acknowledged writes must refuse this read. A read with
-    /// `r=1` and without a session may miss writes anyway, so any replica may answer it.
-    pub(crate) fn is_strict(&self) -> bool {
-        self.r.needed() > 1 || self.pr.needed() > 0 || self.session.is_some()
-    }
 }
 
 /// What the record is read for.

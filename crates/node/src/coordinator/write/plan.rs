@@ -13,9 +13,8 @@ use quorate_protocol::{
 
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
-use crate::coordinator::accept::{Terms, write_terms};
 use crate::coordinator::read::state::Purpose;
-use crate::coordinator::write::state::WriteTerms;
+use crate::coordinator::terms::{Terms, WriteTerms, write_terms};
 use crate::coordinator::{Accepted, Coordinator};
 use crate::replica::change::KeyPlan;
 use crate::replica::session::Session;

@@ -15,9 +15,9 @@ use quorate_causal::Record;
 use quorate_protocol::{Answer, KeyAnswer, Refusal, RequestId};
 
 use crate::context::NodeContext;
-use crate::coordinator::accept::Terms;
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::read::state::Purpose;
+use crate::coordinator::terms::Terms;
 use crate::coordinator::write::plan::{FirstRead, PlannedKey, Writing};
 use crate::coordinator::{Accepted, Coordinator, RequestKind};
 use crate::replica::corrupt;

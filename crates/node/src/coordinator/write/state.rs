@@ -1,53 +1,21 @@
 //! The state of one write, and its replicas.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_crdt::{Action, CausalContext};
-use quorate_protocol::{Answer, KeyChange, Options, QuorumCause, QuorumTimeout};
+use quorate_protocol::{Answer, KeyChange, QuorumCause, QuorumTimeout};
 use quorate_ring::NodeId;
 
 use crate::cluster::fallbacks::Fallbacks;
-use crate::cluster::quorum::{QuorumFailure, QuorumSpec, QuorumState, Shortage};
+use crate::cluster::quorum::{QuorumFailure, QuorumState, Shortage};
 use crate::cluster::target::Target;
+use crate::coordinator::terms::WriteTerms;
 use crate::coordinator::write::plan::{PlannedKey, Writing};
 use crate::replica::Written;
-use crate::replica::session::Session;
 use crate::small_map::SmallMap;
 use crate::time::Time;
-
-/// The quorums and options of a write.
-#[derive(Clone, Debug)]
-pub(crate) struct WriteTerms {
-    /// How many replicas must have the write. If `sloppy` is true, fallbacks may take the place of
-    /// primaries.
-    pub(crate) w: QuorumSpec,
-    /// How many primaries must have the write.
-    pub(crate) pw: QuorumSpec,
-    /// Whether fallbacks may take the place of primaries, except for `pw`.
-    pub(crate) sloppy: bool,
-    /// How many replicas must have synced the write to disk.
-    pub(crate) dw: QuorumSpec,
-    /// Whether acknowledgements must wait for a sync.
-    pub(crate) durable: bool,
-    /// Whether the answer contains the values of the key.
-    pub(crate) return_body: bool,
-    /// The options of the client's request. After a layout change, the quorums are computed from
-    /// them again.
-    pub(crate) options: Options,
-    /// What the client's session has seen of the key. `None` if the write is not part of a session.
-    pub(crate) session: Option<Arc<Session>>,
-}
-
-impl WriteTerms {
-    /// Whether an acknowledgement from this replica can help to meet the terms.
-    pub(crate) fn needs_answer_of(&self, node: NodeId) -> bool {
-        let all = [&self.w, &self.pw, &self.dw];
-        all.iter().any(|needed| needed.counts(node))
-    }
-}
 
 /// What a node has done with a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,8 +1,7 @@
-//! Writes that wait before they begin: first for the disk (`context::parked`), and then for the
-//! lead (`leads`).
+//! The stages of an admitted request before its coordination begins.
 //!
-//! *Invariant:* nothing was done for a write that waits. Afterwards it is routed again, because the
-//! layouts or the nodes that are up may have changed.
+//! *Invariant:* a waiting request has had no effect. It counts against the limits of the node, and
+//! ends with its deadline or its client. The queue of each stage holds only its id.
 
 use std::time::Duration;
 
@@ -10,22 +9,47 @@ use quorate_protocol::{Answer, Header, LeadId, QuorumTimeout, Refusal, Request, 
 
 use crate::api::Event;
 use crate::cluster::target::Target;
+use crate::context::NodeContext;
 use crate::context::parked::{Wait, Work};
-use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::{Accepted, Coordinator, RequestKind};
 use crate::replica::warming::hint_rows;
 use crate::time::Time;
 
-/// A write that waits.
-pub(crate) struct WaitingWrite {
-    /// The lead for which it waits. `None` if it waits for the disk.
-    pub(crate) lead: Option<LeadId>,
+/// The stages in the order in which a request passes them. Most requests wait in none.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Stage {
+    /// Validation and admission control (`accept`).
+    Admission,
+    /// Other nodes are asked to coordinate (`forward`). The request returns if they refuse.
+    Forwarding,
+    /// A write waits until its rows are in memory (`context::parked`).
+    Prefetch,
+    /// An exclusive write waits for this lead (`leads`).
+    Ownership(LeadId),
+    /// An exclusive request waits for the end of another client's turn (`turns`).
+    Reservation,
+}
+
+impl Stage {
+    /// Whether a request goes to [`Stage::Prefetch`] after this stage, like a new one. It does so
+    /// after a turn too, because the rows and the owner may have changed meanwhile.
+    pub(crate) fn starts_over(self) -> bool {
+        match self {
+            Stage::Admission | Stage::Forwarding | Stage::Reservation => true,
+            Stage::Prefetch | Stage::Ownership(_) => false,
+        }
+    }
+}
+
+/// A request that waits in a stage.
+pub(crate) struct Waiting {
+    pub(crate) stage: Stage,
     pub(crate) header: Header,
     pub(crate) request: Request,
 }
 
-impl WaitingWrite {
-    /// The answer if the write still waits at its deadline.
+impl Waiting {
+    /// The answer if the request still waits at its deadline.
     pub(crate) fn timeout() -> Answer {
         Answer::QuorumTimeout(QuorumTimeout {
             needed: 1,
@@ -57,6 +81,22 @@ pub(crate) fn wait_for_disk(cx: &NodeContext, target: &Target, request: &Request
 }
 
 impl Coordinator {
+    /// Lets a request wait in a stage. Returns the id for [`Coordinator::resume`].
+    pub(crate) fn wait(
+        &mut self,
+        cx: &mut NodeContext,
+        accepted: Accepted,
+        (header, request): (Header, Request),
+        stage: Stage,
+    ) -> RequestId {
+        let waiting = Waiting {
+            stage,
+            header,
+            request,
+        };
+        self.start(cx, accepted, RequestKind::Waiting(Box::new(waiting)))
+    }
+
     /// Parks a write until its rows are warm.
     pub(crate) fn park_write(
         &mut self,
@@ -68,43 +108,9 @@ impl Coordinator {
         cx.check_room_to_park()
             .inspect_err(|_| cx.emit(Event::ParkedRefused))?;
         let (bytes, deadline) = (request.bytes(), accepted.deadline);
-        let write = WaitingWrite {
-            lead: None,
-            header,
-            request,
-        };
-        let id = self.start(cx, accepted, RequestKind::Waiting(Box::new(write)));
+        let id = self.wait(cx, accepted, (header, request), Stage::Prefetch);
         cx.park(Work::Write(id), wait, bytes, deadline);
         Ok(())
-    }
-
-    /// Routes a write that has waited. Another node may be its coordinator by now.
-    pub(crate) fn resume(&mut self, cx: &mut NodeContext, id: RequestId) {
-        let Some(state) = self.remove_request(cx, id) else {
-            return;
-        };
-        let (mut accepted, RequestKind::Waiting(write)) = (state.accepted, state.kind) else {
-            return;
-        };
-        let reply_to = accepted.reply_to;
-        accepted.lead = write.lead;
-        if let Err(refusal) = self.route(cx, accepted, write.header, write.request) {
-            Self::refuse(cx, reply_to, refusal);
-        }
-    }
-
-    /// Passes the parked writes on to other replicas, because the disk hangs. If another node has
-    /// forwarded a write, that node chooses the next coordinator.
-    pub(crate) fn pass_on_parked_writes(&mut self, cx: &mut NodeContext) {
-        for id in cx.parked.take_writes() {
-            match self.requests.get(&id).map(|state| state.accepted.reply_to) {
-                Some(ReplyTo::Node(..)) => {
-                    let refusal = Refusal::ReadFailed("reads of the disk hang".to_owned());
-                    self.finish(cx, id, Answer::Refused(refusal));
-                }
-                _ => self.resume(cx, id),
-            }
-        }
     }
 
     /// A request has waited this long for this node's disk.

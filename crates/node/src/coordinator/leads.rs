@@ -26,6 +26,7 @@ use crate::api::Event;
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::context::peers::CONNECT_TIME_MAX;
+use crate::coordinator::waiting::Stage;
 use crate::coordinator::{Accepted, Coordinator, RequestKind};
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -89,10 +90,12 @@ pub(crate) fn lead_of(target: &Target) -> LeadId {
 
 /// The lead for which a request waits.
 fn awaited_by(kind: &RequestKind) -> Option<LeadId> {
-    match kind {
-        RequestKind::Waiting(write) => write.lead,
-        _ => None,
+    if let RequestKind::Waiting(write) = kind
+        && let Stage::Ownership(id) = write.stage
+    {
+        return Some(id);
     }
+    None
 }
 
 /// The other replicas that may coordinate the same exclusive writes.

@@ -1,0 +1,128 @@
+//! Request forwarding with failover: tries one candidate for the coordinator after the other.
+
+use quorate_protocol::{Answer, Header, Message, Refusal, RequestId};
+
+use crate::api::Event;
+use crate::cluster::quorum::QuorumFailure;
+use crate::context::{Local, NodeContext, remaining_ms};
+use crate::coordinator::explain::ExplainLog;
+use crate::coordinator::forward::candidates::current_candidates;
+use crate::coordinator::forward::state::ForwardState;
+use crate::coordinator::waiting::Stage;
+use crate::coordinator::{Accepted, Coordinator, RequestKind};
+
+impl Coordinator {
+    /// Forwards a request to the first of these nodes that accepts it.
+    pub(crate) fn forward(
+        &mut self,
+        cx: &mut NodeContext,
+        mut accepted: Accepted,
+        mut state: ForwardState,
+    ) -> Result<(), Refusal> {
+        let request = &state.request;
+        if let Some((bucket, key)) = request.target().filter(|_| request.explains()) {
+            // This explanation is needed only if no other node answers. An answer from another node
+            // contains its own explanation.
+            let target = cx.target(bucket, key);
+            accepted.explain_log = Some(Box::new(ExplainLog::of_request(
+                cx,
+                accepted.began,
+                &target,
+                request,
+            )));
+        }
+        cx.emit(Event::Forwarded);
+        state.header.layout_version = cx.layouts.version();
+        state.header.forwarded = true;
+        let is_read = !request.is_write();
+        let id = self.start(cx, accepted, RequestKind::Forward(state));
+        if is_read {
+            self.hedging.deposit(&cx.config.limits);
+        }
+        self.send_to_next_coordinator(cx, id);
+        Ok(())
+    }
+
+    /// Sends a forwarded request to its next candidate. Returns whether there was one.
+    pub(crate) fn send_to_next_coordinator(&mut self, cx: &mut NodeContext, id: RequestId) -> bool {
+        let now = cx.now;
+        let Some(state) = self.requests.get_mut(&id) else {
+            return false;
+        };
+        let RequestKind::Forward(forward) = &mut state.kind else {
+            return false;
+        };
+        while let Some(node) = forward.next(|forward| current_candidates(cx, forward)) {
+            if node == cx.config.me {
+                self.coordinate_forwarded(cx, id);
+                return true;
+            }
+            let peer = cx.peers.get_mut(&node);
+            if let Some(peer) = peer.filter(|peer| peer.up && peer.stopping_until <= now) {
+                forward.sent_at = now;
+                peer.stats.asked(now, id, forward.rpc_kind());
+                let header = Header {
+                    timeout_ms: remaining_ms(now, state.accepted.deadline),
+                    ..forward.header.clone()
+                };
+                let message = Message::Request(id, header, forward.request.clone());
+                cx.send(node, message);
+                if let Some(log) = &mut state.accepted.explain_log {
+                    log.passed_on(now, node);
+                }
+                self.set_forward_timer(cx, id);
+                return true;
+            }
+            forward.skipped(node);
+        }
+        self.on_no_candidate(cx, id);
+        false
+    }
+
+    /// No candidate is left for a forwarded request. It waits for a newer layout or for a lost
+    /// node, if that may help. Otherwise it fails.
+    fn on_no_candidate(&mut self, cx: &mut NodeContext, id: RequestId) {
+        let Some(forward) = self.forward_state_mut(id) else {
+            return;
+        };
+        let refusal = forward.refusal.take().map(|answer| *answer);
+        let is_wrong_layout = matches!(refusal, Some(Answer::Refused(Refusal::WrongLayout { .. })));
+        // In the other layout, there may be candidates that are in reach.
+        if let Some(node) = forward.has_other_layout
+            && (is_wrong_layout || cx.is_up(node))
+        {
+            forward.wrong_layout = true;
+            return cx.on_wrong_layout(node);
+        }
+        if let Some(answer) = refusal {
+            return self.finish(cx, id, answer);
+        }
+        if forward.may_wait_for_reconnect() {
+            let answer = forward.without_quorum(QuorumFailure::Unreachable);
+            if !self.awaits_reconnect(cx, id) {
+                self.finish(cx, id, answer);
+            }
+            return;
+        }
+        let key = forward.request.target();
+        let key = key.map(|(bucket, key)| (bucket.to_owned(), key.to_owned()));
+        let target = key.map(|(bucket, key)| cx.target(&bucket, &key));
+        let replicas = target.map_or_else(Vec::new, |target| cx.primaries(target.vnode));
+        let refusal = cx.no_replica_in_reach(replicas.into_iter());
+        self.finish(cx, id, Answer::Refused(refusal));
+    }
+
+    /// The better candidates have refused a request or were lost, and this node is the next one. So
+    /// it coordinates the request itself.
+    fn coordinate_forwarded(&mut self, cx: &mut NodeContext, id: RequestId) {
+        let Some(state) = self.remove_request(cx, id) else {
+            return;
+        };
+        let RequestKind::Forward(forward) = state.kind else {
+            return;
+        };
+        let request = (forward.header, forward.request);
+        let id = self.wait(cx, state.accepted, request, Stage::Forwarding);
+        cx.enqueue(Local::Resume(id));
+    }
+}

@@ -1,0 +1,314 @@
+//! Request routing: refuses, forwards or coordinates each request of a client.
+//!
+//! A request is admitted once. It may then wait in each [`Stage`]. After every wait, it is routed
+//! again by the current layouts, bucket generation, ownership and state of the replica.
+
+use std::sync::Arc;
+
+use quorate_protocol::{Answer, Header, Refusal, Request, RequestId};
+use quorate_ring::NodeId;
+
+use crate::api::Event;
+use crate::cluster::target::Target;
+use crate::context::{NodeContext, ReplyTo};
+use crate::coordinator::explain::ExplainLog;
+use crate::coordinator::forward::candidates::candidates;
+use crate::coordinator::forward::state::ForwardState;
+use crate::coordinator::leads::lead_of;
+use crate::coordinator::terms::Terms;
+use crate::coordinator::turns::Access;
+use crate::coordinator::waiting::{Stage, Waiting, wait_for_disk};
+use crate::coordinator::write::plan::{Decoded, Exclusive, decode_operations, purpose_of};
+use crate::coordinator::{Accepted, Coordinator, RequestKind};
+use crate::replica::session::Session;
+
+/// The node that coordinates a request.
+enum Destination {
+    /// This node, which is a replica.
+    Replica,
+    /// This node, because it reaches no replica.
+    Fallback,
+    /// The first of these nodes that accepts the request.
+    Forward(Vec<NodeId>),
+}
+
+impl Coordinator {
+    /// Begins a request of a client, or one that another node has forwarded.
+    pub(crate) fn accept(
+        &mut self,
+        cx: &mut NodeContext,
+        reply_to: ReplyTo,
+        header: Header,
+        request: Request,
+    ) -> Result<(), Refusal> {
+        if let Request::Layouts = request {
+            let told = cx.known_layouts()?;
+            cx.answer(reply_to, Answer::Layouts(Box::new(told)));
+            return Ok(());
+        }
+        let accepted = self.admit(cx, reply_to, &header, &request)?;
+        self.route(cx, accepted, (header, request), Stage::Admission)
+    }
+
+    /// Answers a request that could not begin.
+    pub(crate) fn refuse(cx: &mut NodeContext, reply_to: ReplyTo, refusal: Refusal) {
+        match refusal {
+            Refusal::Unavailable { .. } => cx.emit(Event::Unavailable),
+            Refusal::DiskFull { .. } => cx.emit(Event::DiskFull),
+            _ => {}
+        }
+        cx.answer(reply_to, Answer::Refused(refusal));
+    }
+
+    /// Routes a request whose wait has ended. Another node may be its coordinator by now.
+    pub(crate) fn resume(&mut self, cx: &mut NodeContext, id: RequestId) {
+        if self.deadline_of(id).is_some_and(|at| at <= cx.now) {
+            return self.finish(cx, id, Waiting::timeout());
+        }
+        let Some(state) = self.remove_request(cx, id) else {
+            return;
+        };
+        let (mut accepted, RequestKind::Waiting(waiting)) = (state.accepted, state.kind) else {
+            unreachable!("only a waiting request is resumed");
+        };
+        let Waiting {
+            stage,
+            header,
+            request,
+        } = *waiting;
+        if stage.starts_over() {
+            (accepted.began, accepted.disk_wait) = (cx.now, None);
+        }
+        let reply_to = accepted.reply_to;
+        if let Err(refusal) = self.route(cx, accepted, (header, request), stage) {
+            Self::refuse(cx, reply_to, refusal);
+        }
+    }
+
+    /// Passes the parked writes on to other replicas, because the disk hangs. If another node has
+    /// forwarded a write, that node chooses the next coordinator.
+    pub(crate) fn pass_on_parked_writes(&mut self, cx: &mut NodeContext) {
+        for id in cx.parked.take_writes() {
+            match self.requests.get(&id).map(|state| state.accepted.reply_to) {
+                Some(ReplyTo::Node(..)) => {
+                    let refusal = Refusal::ReadFailed("reads of the disk hang".to_owned());
+                    self.finish(cx, id, Answer::Refused(refusal));
+                }
+                _ => {
+                    // The prefetch has not ended. The write waits again if it must stay here.
+                    if let Some(write) = self.waiting_mut(id) {
+                        write.stage = Stage::Admission;
+                    }
+                    self.resume(cx, id);
+                }
+            }
+        }
+    }
+
+    /// Takes a request that has `passed` a stage to the next one in which it must wait. Coordinates
+    /// the request if none is left.
+    fn route(
+        &mut self,
+        cx: &mut NodeContext,
+        mut accepted: Accepted,
+        (header, request): (Header, Request),
+        passed: Stage,
+    ) -> Result<(), Refusal> {
+        let Some((bucket, key)) = request.target() else {
+            return self.serve(cx, accepted, request);
+        };
+        let target = cx.target(bucket, key);
+        let (operations, exclusive) = decode(&request, &target)?;
+        let session = match &header.session {
+            Some(told) => Some(Arc::new(self.session(cx, &target, told)?)),
+            None => None,
+        };
+
+        let sender = (accepted.reply_to, &header);
+        let is_replica = match destination(cx, sender, &request, exclusive, &target)? {
+            Destination::Replica => true,
+            Destination::Fallback => false,
+            Destination::Forward(candidates) => {
+                let forward = ForwardState::new(header, request, exclusive, candidates);
+                return self.forward(cx, accepted, forward);
+            }
+        };
+
+        if passed.starts_over()
+            && let Some(wait) = wait_for_disk(cx, &target, &request)
+        {
+            return self.park_write(cx, accepted, (header, request), wait);
+        }
+        if !is_replica {
+            cx.emit(Event::FallbackCoordinated);
+        }
+        let Some(exclusive) = exclusive.filter(|_| is_replica) else {
+            return self.coordinate(cx, accepted, target, session, (request, operations));
+        };
+
+        let lead = request.is_write().then(|| lead_of(&target));
+        if let Some(lead) = lead
+            && passed != Stage::Ownership(lead)
+            && !self.leads.may_begin_at_once(lead)
+        {
+            check_may_own(cx, &target, exclusive)?;
+            self.wait(cx, accepted, (header, request), Stage::Ownership(lead));
+            return Ok(());
+        }
+
+        let access = self.reserve(cx, &target, &request, accepted.deadline);
+        if access == Access::Blocked {
+            self.wait_for_turn(cx, accepted, (header, request), &target);
+            return Ok(());
+        }
+
+        accepted.lead = lead;
+        let begun = self.coordinate(cx, accepted, target, session, (request, operations));
+        if let Access::Releases(turn) = access {
+            self.end_turn(cx, turn);
+        }
+        begun
+    }
+
+    /// Begins a request that names no key.
+    fn serve(
+        &mut self,
+        cx: &mut NodeContext,
+        accepted: Accepted,
+        request: Request,
+    ) -> Result<(), Refusal> {
+        match request {
+            Request::Bucket(request) => self.on_bucket_request(cx, accepted, request),
+            Request::Buckets => {
+                let buckets = Answer::Buckets(cx.buckets.in_use());
+                cx.answer(accepted.reply_to, buckets);
+                Ok(())
+            }
+            Request::List(list) => self.begin_list(cx, accepted, list, None),
+            Request::Repair(repair) => self.begin_repair(cx, accepted, repair),
+            Request::Write(_)
+            | Request::Get(_)
+            | Request::Describe
+            | Request::Layouts
+            | Request::SetThrottle(_)
+            | Request::Notify(_)
+            | Request::Status
+            | Request::Apply(_) => {
+                unreachable!("the request names a key, or was answered before")
+            }
+        }
+    }
+
+    /// Coordinates a request, with an explanation if its client asked for one. The operations of a
+    /// write are decoded already.
+    fn coordinate(
+        &mut self,
+        cx: &mut NodeContext,
+        mut accepted: Accepted,
+        target: Target,
+        session: Option<Arc<Session>>,
+        decoded: (Request, Decoded),
+    ) -> Result<(), Refusal> {
+        let (request, operations) = decoded;
+        let explains = request.explains();
+        if explains {
+            let mut log = ExplainLog::of_request(cx, accepted.began, &target, &request);
+            if let Some(waited) = accepted.disk_wait {
+                log.waited_for_disk(cx.now, cx.config.me, waited);
+            }
+            accepted.explain_log = Some(Box::new(log));
+        }
+        let on_refusal = explains.then(|| accepted.clone());
+        let begun = match request {
+            Request::Get(get) => {
+                let needed = Terms::new(&target, &get.options, session.as_ref()).read();
+                needed.and_then(|needed| {
+                    let purpose = purpose_of(&get, &target)?;
+                    self.read(cx, accepted, target, needed, purpose).map(drop)
+                })
+            }
+            Request::Write(write) => {
+                self.begin_write(cx, accepted, target, session, (write, operations))
+            }
+            other => unreachable!("{} is not about a key", other.name()),
+        };
+        match (begun, on_refusal) {
+            (Err(refusal), Some(accepted)) => {
+                if matches!(refusal, Refusal::Unavailable { .. }) {
+                    cx.emit(Event::Unavailable);
+                }
+                self.send_answer(cx, accepted, Answer::Refused(refusal));
+                Ok(())
+            }
+            (begun, _) => begun,
+        }
+    }
+}
+
+/// Chooses the coordinator of a request for a key.
+fn destination(
+    cx: &NodeContext,
+    (reply_to, header): (ReplyTo, &Header),
+    request: &Request,
+    exclusive: Option<Exclusive>,
+    target: &Target,
+) -> Result<Destination, Refusal> {
+    let (me, policy) = (cx.config.me, &target.policy);
+    // Only replicas that answer reads coordinate. During a layout change, the others may lack
+    // values, or may soon delete values that only they have.
+    let replicas = policy.placement.readers(target.vnode.partition);
+    let nodes = || replicas.iter().map(|replica| replica.node);
+    if header.forwarded {
+        // The sender has chosen this node. Further forwarding could cause a routing loop.
+        if nodes().any(|node| node == me) {
+            return Ok(Destination::Replica);
+        }
+        // The sender must choose again by the current layouts. For its own client, this node is
+        // that sender.
+        if !matches!(reply_to, ReplyTo::Client(_)) {
+            let version = cx.layouts.version();
+            return Err(Refusal::WrongLayout { version });
+        }
+    }
+    let candidates = candidates(cx, request, exclusive, target);
+    match candidates.first() {
+        Some(first) if *first == me => Ok(Destination::Replica),
+        Some(_) => Ok(Destination::Forward(candidates)),
+        // This node has just started. A replica that it does not reach yet may have the lead.
+        None if exclusive.is_some() && nodes().any(|node| cx.may_connect_soon(node)) => {
+            Err(cx.no_replica_in_reach(nodes()))
+        }
+        None if Coordinator::is_sloppy(request, policy) && policy.placement.may_store() => {
+            Ok(Destination::Fallback)
+        }
+        None => Err(cx.no_replica_in_reach(nodes())),
+    }
+}
+
+/// Decodes the operations of a request, and finds out whether it is exclusive.
+fn decode(request: &Request, target: &Target) -> Result<(Decoded, Option<Exclusive>), Refusal> {
+    Ok(match request {
+        Request::Write(write) => {
+            let operations = decode_operations(write)?;
+            let exclusive = Exclusive::of(target.policy.values, write, &operations);
+            (operations, exclusive)
+        }
+        // It goes to the node that will make the write, which may add data.
+        Request::Get(get) if get.options.before_write == Some(true) => {
+            (Decoded::new(), Some(Exclusive { adds: true }))
+        }
+        _ => (Decoded::new(), None),
+    })
+}
+
+/// Refuses a write that this node would refuse as the owner. Otherwise the write would move the
+/// ownership for nothing.
+fn check_may_own(cx: &NodeContext, target: &Target, write: Exclusive) -> Result<(), Refusal> {
+    if cx.replica.is_full() && write.adds {
+        cx.replica.check_room()?;
+    }
+    if target.policy.values.needs_clock_to_lead() {
+        cx.check_clock()?;
+    }
+    Ok(())
+}

@@ -1,0 +1,233 @@
+//! Resolves the quorums of a request (R, PR, W, PW, DW) from its options and its bucket's defaults.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use quorate_protocol::{Options, Quorum, Refusal};
+use quorate_ring::{NodeId, Partition};
+
+use crate::cluster::placement::Placement;
+use crate::cluster::quorum::{QuorumSpec, ReplicaNode};
+use crate::cluster::target::Target;
+use crate::config::BucketDefaults;
+use crate::replica::session::Session;
+
+/// The quorums and options of a read.
+#[derive(Clone, Debug)]
+pub(crate) struct ReadTerms {
+    /// How many must answer.
+    pub(crate) r: QuorumSpec,
+    /// How many of these must be primaries.
+    pub(crate) pr: QuorumSpec,
+    /// Whether fallbacks may take the place of primaries, except for `pr`.
+    pub(crate) sloppy: bool,
+    /// The options of the client's request. After a layout change, the quorums are computed from
+    /// them again.
+    pub(crate) options: Options,
+    /// What the client's session has seen of the key, if the request belongs to a session.
+    pub(crate) session: Option<Arc<Session>>,
+}
+
+impl ReadTerms {
+    /// Whether a replica that may have lost acknowledged writes must refuse this read. A read with
+    /// `r=1` and without a session may miss writes anyway, so any replica may answer it.
+    pub(crate) fn is_strict(&self) -> bool {
+        self.r.needed() > 1 || self.pr.needed() > 0 || self.session.is_some()
+    }
+}
+
+/// The quorums and options of a write.
+#[derive(Clone, Debug)]
+pub(crate) struct WriteTerms {
+    /// How many replicas must have the write. If `sloppy` is true, fallbacks may take the place of
+    /// primaries.
+    pub(crate) w: QuorumSpec,
+    /// How many primaries must have the write.
+    pub(crate) pw: QuorumSpec,
+    /// Whether fallbacks may take the place of primaries, except for `pw`.
+    pub(crate) sloppy: bool,
+    /// How many replicas must have synced the write to disk.
+    pub(crate) dw: QuorumSpec,
+    /// Whether acknowledgements must wait for a sync.
+    pub(crate) durable: bool,
+    /// Whether the answer contains the values of the key.
+    pub(crate) return_body: bool,
+    /// The options of the client's request. After a layout change, the quorums are computed from
+    /// them again.
+    pub(crate) options: Options,
+    /// What the client's session has seen of the key. `None` if the write is not part of a session.
+    pub(crate) session: Option<Arc<Session>>,
+}
+
+impl WriteTerms {
+    /// Whether an acknowledgement from this replica can help to meet the terms.
+    pub(crate) fn needs_answer_of(&self, node: NodeId) -> bool {
+        let all = [&self.w, &self.pw, &self.dw];
+        all.iter().any(|needed| needed.counts(node))
+    }
+}
+
+/// What determines the quorums of a request.
+pub(crate) struct Terms<'a> {
+    pub(crate) placement: &'a Placement,
+    pub(crate) partition: Partition,
+    pub(crate) defaults: &'a BucketDefaults,
+    pub(crate) options: &'a Options,
+    /// What the client's session has seen of the key, if the request belongs to a session.
+    pub(crate) session: Option<&'a Arc<Session>>,
+}
+
+impl<'a> Terms<'a> {
+    /// The terms of a request about this key.
+    pub(crate) fn new(
+        target: &'a Target,
+        options: &'a Options,
+        session: Option<&'a Arc<Session>>,
+    ) -> Self {
+        Terms {
+            placement: &target.policy.placement,
+            partition: target.vnode.partition,
+            defaults: &target.policy.defaults,
+            options,
+            session,
+        }
+    }
+
+    /// The quorum for one parameter of the request, among these replicas.
+    fn one(
+        &self,
+        replicas: &[ReplicaNode],
+        name: &str,
+        (asked, default): (Option<Quorum>, Quorum),
+        may_be_zero: bool,
+    ) -> Result<QuorumSpec, Refusal> {
+        let quorum = quorum(replicas, asked, default);
+        QuorumSpec::new(name, quorum, replicas, self.placement.region(), may_be_zero)
+    }
+
+    /// The quorum for a parameter of a read, among the replicas that answer reads.
+    fn reading(
+        &self,
+        name: &str,
+        asked: (Option<Quorum>, Quorum),
+        may_be_zero: bool,
+    ) -> Result<QuorumSpec, Refusal> {
+        let replicas = self.placement.readers_with_dead(self.partition);
+        self.one(replicas, name, asked, may_be_zero)
+    }
+
+    /// The quorum for a parameter of a write. It consists of one quorum in each live layout.
+    fn writing(
+        &self,
+        name: &str,
+        asked: (Option<Quorum>, Quorum),
+        may_be_zero: bool,
+    ) -> Result<QuorumSpec, Refusal> {
+        let mut all = QuorumSpec::default();
+        for replicas in self.placement.writers(self.partition) {
+            all = all.and(self.one(replicas, name, asked, may_be_zero)?);
+        }
+        Ok(all)
+    }
+
+    /// Describes the quorums for an explanation, for example `w=2 of 3`. A quorum that can never be
+    /// met is left out, because the request is refused anyway.
+    pub(crate) fn words(&self, reads: bool, writes: bool) -> Vec<String> {
+        let (options, defaults) = (self.options, self.defaults);
+        let all = [
+            (reads, false, "r", options.r, defaults.r),
+            (reads, false, "pr", options.pr, defaults.pr),
+            (writes, true, "w", options.w, defaults.w),
+            (writes, true, "pw", options.pw, defaults.pw),
+            (writes, true, "dw", options.dw, defaults.dw),
+        ];
+        let asked = all.into_iter().filter(|(applies, ..)| *applies);
+        asked
+            .filter_map(|(_, writes, name, asked, default)| {
+                let needed = match writes {
+                    true => self.writing(name, (asked, default), true).ok()?,
+                    false => self.reading(name, (asked, default), true).ok()?,
+                };
+                let replicas = self.placement.readers_with_dead(self.partition);
+                needed.words(name, quorum(replicas, asked, default), replicas)
+            })
+            .collect()
+    }
+
+    /// The quorums and options of a read.
+    pub(crate) fn read(&self) -> Result<ReadTerms, Refusal> {
+        Ok(ReadTerms {
+            r: self.reading("r", (self.options.r, self.defaults.r), false)?,
+            pr: self.reading("pr", (self.options.pr, self.defaults.pr), true)?,
+            sloppy: self.sloppy(),
+            options: *self.options,
+            session: self.session.cloned(),
+        })
+    }
+
+    /// The quorum of a read, if only primaries may answer it.
+    pub(crate) fn strict_read(&self) -> Result<QuorumSpec, Refusal> {
+        self.read().map(|terms| terms.r.and(terms.pr))
+    }
+
+    fn sloppy(&self) -> bool {
+        self.options.sloppy.unwrap_or(self.defaults.sloppy)
+    }
+
+    /// The quorums and options of a write.
+    pub(crate) fn write(&self) -> Result<WriteTerms, Refusal> {
+        let w = self.writing("w", (self.options.w, self.defaults.w), false)?;
+        let pw = self.writing("pw", (self.options.pw, self.defaults.pw), true)?;
+        let dw = self.writing("dw", (self.options.dw, self.defaults.dw), true)?;
+        Ok(WriteTerms {
+            w,
+            pw,
+            sloppy: self.sloppy(),
+            durable: dw.needed() > 0,
+            dw,
+            return_body: self.options.return_body,
+            options: *self.options,
+            session: self.session.cloned(),
+        })
+    }
+}
+
+/// The quorum that the request asks for, or else the default.
+fn quorum(replicas: &[ReplicaNode], asked: Option<Quorum>, default: Quorum) -> Quorum {
+    // If a key has fewer replicas than the default asks for, all of them are enough. Otherwise a
+    // cluster of two nodes could refuse all requests.
+    match (asked, default) {
+        (Some(asked), _) => asked,
+        (None, Quorum::Count(count)) => Quorum::Count(count.min(replicas.len() as u8)),
+        (None, default) => default,
+    }
+}
+
+/// The quorums and options of a write to these keys. Their buckets may have different defaults, and
+/// the write meets all of them.
+pub(crate) fn write_terms<'a>(
+    targets: impl Iterator<Item = &'a Target>,
+    options: &Options,
+    session: Option<&Arc<Session>>,
+) -> Result<WriteTerms, Refusal> {
+    let mut buckets = BTreeSet::new();
+    let mut all: Option<WriteTerms> = None;
+    for target in targets {
+        if !buckets.insert(target.id) {
+            continue;
+        }
+        let terms = Terms::new(target, options, session).write()?;
+        all = Some(match all {
+            None => terms,
+            Some(all) => WriteTerms {
+                w: all.w.and(terms.w),
+                pw: all.pw.and(terms.pw),
+                dw: all.dw.and(terms.dw),
+                sloppy: all.sloppy && terms.sloppy,
+                durable: all.durable || terms.durable,
+                ..all
+            },
+        });
+    }
+    Ok(all.expect("a write has keys"))
+}
