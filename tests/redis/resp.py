@@ -38,13 +38,13 @@ class NoArray(Typed, tuple):
     """RESP2 has a second kind of nil, for commands that return an array otherwise."""
 
 
-def to_bytes(word):
-    return word if isinstance(word, bytes) else str(word).encode()
+def to_bytes(argument):
+    return argument if isinstance(argument, bytes) else str(argument).encode()
 
 
-def encode(*words):
-    words = [to_bytes(word) for word in words]
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in words)
+def encode(*argv):
+    argv = [to_bytes(argument) for argument in argv]
+    return b"*%d\r\n" % len(argv) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in argv)
 
 
 class Client:
@@ -99,5 +99,5 @@ class Client:
         assert not errors, f"{len(errors)} commands have failed: {errors[0]}"
         return replies
 
-    def call(self, *words):
-        return self.pipeline([encode(*words)])[0]
+    def call(self, *argv):
+        return self.pipeline([encode(*argv)])[0]

@@ -57,9 +57,9 @@ def two_regions(regions):
     return [int(nodes[0]["redis"].rsplit(":", 1)[1]) for nodes in regions.values()]
 
 
-def ask(client, *words):
+def ask(client, *argv):
     """Returns the reply, also if it is an error."""
-    return client.exchange([encode(*words)])[0]
+    return client.exchange([encode(*argv)])[0]
 
 
 def payload(subscriber):
@@ -139,9 +139,9 @@ def test_replies_are_those_of_valkey(nodes, start_valkey, connect, version):
     def converse(port):
         clients = {name: connect(port, f"HELLO {version}") for name in "abp"}
         eventually(lambda: clients["p"].call("PUBSUB", "CHANNELS") == [], 60)
-        for sender, readers, *words in map(str.split, CONVERSATION.strip().splitlines()):
-            clients[sender].socket.sendall(encode(*words))
-            yield words, [repr(clients[name].read()) for name in readers]
+        for sender, readers, *argv in map(str.split, CONVERSATION.strip().splitlines()):
+            clients[sender].socket.sendall(encode(*argv))
+            yield argv, [repr(clients[name].read()) for name in readers]
         for client in clients.values():
             client.close()
 

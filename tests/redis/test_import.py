@@ -226,14 +226,14 @@ def test_a_check_lists_the_commands_that_the_frontend_refuses(nodes, start_valke
         PUBSUB NUMPAT, PUBSUB SHARDCHANNELS, publish a b, spublish a b, subscribe a"""
     source, target = [redis.Connection(port=port) for port in [valkey.port, nodes.redis_ports[0]]]
     refused = set()
-    for words in map(str.split, lines.split(",")):
-        source.send_command(*words)
+    for argv in map(str.split, lines.split(",")):
+        source.send_command(*argv)
         source.read_response(push_request=True)
-        target.send_command(*words)
+        target.send_command(*argv)
         try:
             target.read_response(push_request=True)
         except redis.ResponseError:
-            refused.add(" ".join(words[: 2 if words[0].isupper() else 1]).upper())
+            refused.add(" ".join(argv[: 2 if argv[0].isupper() else 1]).upper())
     listed = run(None, valkey.url, "--check", "-o", "json", code=1)["refused_commands"]
     assert {entry["command"] for entry in listed} == refused
     assert len(refused) == 13

@@ -30,17 +30,24 @@ impl RedisClient {
     ///
     /// # Errors
     /// If the connection fails or times out. It must not be used again.
-    pub fn try_ask(&mut self, words: &[impl AsRef<[u8]>]) -> io::Result<String> {
-        self.0.get_mut().write_all(&RedisClient::encoded(words))?;
+    pub fn try_ask(&mut self, argv: &[impl AsRef<[u8]>]) -> io::Result<String> {
+        self.0.get_mut().write_all(&RedisClient::encoded(argv))?;
         self.try_reply()
     }
 
     /// A command, as it is sent.
     #[must_use]
-    pub fn encoded(words: &[impl AsRef<[u8]>]) -> Vec<u8> {
-        let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
-        for word in words.iter().map(AsRef::as_ref) {
-            bytes.extend([format!("${}\r\n", word.len()).as_bytes(), word, b"\r\n"].concat());
+    pub fn encoded(argv: &[impl AsRef<[u8]>]) -> Vec<u8> {
+        let mut bytes = format!("*{}\r\n", argv.len()).into_bytes();
+        for argument in argv.iter().map(AsRef::as_ref) {
+            bytes.extend(
+                [
+                    format!("${}\r\n", argument.len()).as_bytes(),
+                    argument,
+                    b"\r\n",
+                ]
+                .concat(),
+            );
         }
         bytes
     }
@@ -62,8 +69,8 @@ impl RedisClient {
     }
 
     /// Sends a command, and returns its reply.
-    pub fn ask(&mut self, words: &[impl AsRef<[u8]>]) -> String {
-        self.send(&RedisClient::encoded(words))
+    pub fn ask(&mut self, argv: &[impl AsRef<[u8]>]) -> String {
+        self.send(&RedisClient::encoded(argv))
     }
 
     /// Sends an encoded command, and returns its reply.

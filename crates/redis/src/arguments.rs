@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::Error;
 
-/// The longest part of a word that is compared with options, or shown in an error, in bytes.
+/// The longest part of an argument that is compared with options, or shown in an error, in bytes.
 const SHOWN_BYTES_MAX: usize = 64;
 
 /// Reads a number as Redis does: without a plus sign, spaces and leading zeros.
@@ -15,10 +15,10 @@ pub fn number(text: &[u8]) -> Option<i64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// The beginning of a word, as text. A client can send words of many megabytes.
+/// The beginning of an argument, as text. A client can send arguments of many megabytes.
 #[must_use]
-pub fn shown(word: &[u8]) -> String {
-    String::from_utf8_lossy(&word[..word.len().min(SHOWN_BYTES_MAX)]).into_owned()
+pub fn shown(argument: &[u8]) -> String {
+    String::from_utf8_lossy(&argument[..argument.len().min(SHOWN_BYTES_MAX)]).into_owned()
 }
 
 /// The arguments of a command that were not read yet.
@@ -65,7 +65,7 @@ impl<'a> Arguments<'a> {
     ///
     /// # Errors
     /// If there is none.
-    pub fn word(&mut self) -> Result<&'a Bytes, Error> {
+    pub fn bytes(&mut self) -> Result<&'a Bytes, Error> {
         self.rest.split_off_first().ok_or(Error::SYNTAX)
     }
 
@@ -74,12 +74,12 @@ impl<'a> Arguments<'a> {
     /// # Errors
     /// If there is none, or if it is no number of 64 bits.
     pub fn integer(&mut self) -> Result<i64, Error> {
-        number(self.word()?).ok_or(Error::NOT_INTEGER)
+        number(self.bytes()?).ok_or(Error::NOT_INTEGER)
     }
 
     /// Takes the next argument as an option or a subcommand, in small letters.
     pub fn option(&mut self) -> Option<String> {
-        Some(shown(self.word().ok()?).to_ascii_lowercase())
+        Some(shown(self.bytes().ok()?).to_ascii_lowercase())
     }
 
     /// Whether this option follows. Nothing else may be left.
@@ -101,7 +101,7 @@ impl<'a> Arguments<'a> {
 
     /// Takes the next argument as a number of at least 0. Anything else gets this sentence.
     pub(crate) fn natural(&mut self, otherwise: &'static str) -> Result<usize, Error> {
-        let natural = number(self.word()?).and_then(|number| usize::try_from(number).ok());
+        let natural = number(self.bytes()?).and_then(|number| usize::try_from(number).ok());
         natural.ok_or(Error::invalid(otherwise))
     }
 
@@ -127,7 +127,7 @@ impl<'a> Arguments<'a> {
     /// # Errors
     /// If there is none, or if it is no number.
     pub fn cursor(&mut self) -> Result<u64, Error> {
-        let cursor = shown(self.word()?).parse();
+        let cursor = shown(self.bytes()?).parse();
         cursor.map_err(|_| Error::invalid("invalid cursor"))
     }
 

@@ -58,9 +58,9 @@ impl KeyCommand {
     /// is no such command on a key.
     #[must_use]
     pub fn parse(line: &str) -> Option<KeyCommand> {
-        let mut words = line.split(' ').map(str::as_bytes);
-        let name = words.next()?;
-        KeyCommand::new(name, words.map(Bytes::copy_from_slice).collect())
+        let mut argv = line.split(' ').map(str::as_bytes);
+        let name = argv.next()?;
+        KeyCommand::new(name, argv.map(Bytes::copy_from_slice).collect())
     }
 
     /// Replaces the whole value, for example by one from a backup. Clients and scripts cannot send
@@ -127,7 +127,7 @@ impl KeyCommand {
             .arguments
             .first()
             .filter(|_| self.command.name == "setrange");
-        let offset = offset.and_then(|word| usize::try_from(number(word)?).ok());
+        let offset = offset.and_then(|argument| usize::try_from(number(argument)?).ok());
         offset.filter(|bytes| *bytes < bytes_max).unwrap_or(0)
     }
 

@@ -8,9 +8,9 @@
 //! use bytes::Bytes;
 //! use quorate_redis::{Budget, Command, Draft, Reply};
 //!
-//! let words = ["INCRBY", "visits", "5"].map(Bytes::from);
-//! let command = Command::of(&words)?;
-//! let (key, on_key) = command.on_keys(&words[1..]).next().unwrap();
+//! let argv = ["INCRBY", "visits", "5"].map(Bytes::from);
+//! let command = Command::of(&argv)?;
+//! let (key, on_key) = command.on_keys(&argv[1..]).next().unwrap();
 //! assert_eq!(key, "visits");
 //!
 //! // The key has no value yet.
@@ -54,5 +54,5 @@ pub use subcommands::refusal_of;
 pub use table::{Command, Effect, FrontendCommand, Join, Outcome, Run, Span};
 pub use tag::tag_of;
 pub use value::RedisValue;
-pub use wire::reader::{CommandReader, Limits, ProtocolError, WORD_BYTES};
+pub use wire::reader::{ARGUMENT_BYTES, CommandReader, Limits, ProtocolError};
 pub use wire::writer::{ReplyWriter, Version};

@@ -108,7 +108,9 @@ pub(crate) fn error(name: &[u8], arguments: &[Bytes]) -> Error {
         Some((_, why)) => format!(": {why}"),
         None => {
             let first = arguments.iter().take(8);
-            let first: String = first.map(|word| format!("'{}' ", shown(word))).collect();
+            let first: String = first
+                .map(|argument| format!("'{}' ", shown(argument)))
+                .collect();
             format!(", with args beginning with: {first}")
         }
     };

@@ -34,7 +34,7 @@ const NAME_BYTES_MAX: usize = 24;
 pub struct Command {
     /// In small letters.
     pub name: &'static str,
-    /// The number of words, with the name and the keys. Negative for a minimum.
+    /// The arity: the number of arguments, with the name and the keys. Negative for a minimum.
     pub arity: i8,
     /// What the command may do to data.
     pub effect: Effect,
@@ -80,7 +80,7 @@ type OnValues = fn(&[&Draft], &[Bytes], &mut Budget) -> Result<Outcome, Error>;
 pub enum Run {
     /// The first argument is the key. The function runs on its value.
     OneKey(OnValue),
-    /// All arguments are keys, or pairs of a key and a word. The function runs on each value.
+    /// All arguments are keys, or pairs of a key and a value. The function runs on each value.
     EachKey(OnValue, Join),
     /// The function needs the values of all keys together. The frontend reads them.
     Together(OnValues, Span),
@@ -97,7 +97,7 @@ pub enum Span {
     AnyTags,
     /// All arguments are keys of one tag.
     OneTag,
-    /// The arguments are pairs of a key and a word, and the keys have one tag.
+    /// The arguments are pairs of a key and a value, and the keys have one tag.
     PairsOfOneTag,
 }
 
@@ -194,24 +194,24 @@ impl Command {
         known.or_else(refused).unwrap_or("unknown")
     }
 
-    /// The command that a client or a script has sent. Its name is the first word.
+    /// The command that a client or a script has sent. Its name is `argv[0]`.
     ///
     /// # Errors
-    /// If Quorate has no such command, or if it has too few or too many words.
-    pub fn of(words: &[Bytes]) -> Result<&'static Command, Error> {
-        let (name, arguments) = words.split_first().ok_or(Error::SYNTAX)?;
+    /// If Quorate has no such command, or if it has too few or too many arguments.
+    pub fn of(argv: &[Bytes]) -> Result<&'static Command, Error> {
+        let (name, arguments) = argv.split_first().ok_or(Error::SYNTAX)?;
         let command = Command::named(name).ok_or_else(|| refused::error(name, arguments))?;
         let has_pairs = command.key_positions()[2] == 2;
-        match command.allows(words.len()) && !(has_pairs && arguments.len() % 2 == 1) {
+        match command.allows(argv.len()) && !(has_pairs && arguments.len() % 2 == 1) {
             true => Ok(command),
             false => Err(Error::wrong_number(command.name)),
         }
     }
 
-    /// Whether the command may have so many words.
-    pub(crate) fn allows(&self, words: usize) -> bool {
+    /// Whether the command accepts this number of arguments, including its name.
+    pub(crate) fn allows(&self, argc: usize) -> bool {
         let arity = usize::from(self.arity.unsigned_abs());
-        words == arity || (self.arity < 0 && words > arity)
+        argc == arity || (self.arity < 0 && argc > arity)
     }
 
     /// Whether the command may change data.
@@ -223,7 +223,7 @@ impl Command {
         )
     }
 
-    /// The positions of the first and the last key among the words, and the step between keys, as
+    /// The positions of the first and the last key in `argv`, and the step between keys, as
     /// `COMMAND` shows them.
     pub(crate) fn key_positions(&self) -> [i64; 3] {
         match self.run {
@@ -268,13 +268,13 @@ impl Command {
         &'static self,
         arguments: &'a [Bytes],
     ) -> impl ExactSizeIterator<Item = (&'a Bytes, KeyCommand)> {
-        let (arguments, words_per_key) = match self.run {
+        let (arguments, arguments_per_key) = match self.run {
             Run::OneKey(_) => (arguments, arguments.len().max(1)),
             Run::EachKey(_, Join::Pairs) => (arguments, 2),
             Run::EachKey(..) => (arguments, 1),
             Run::Together(..) | Run::Alone(_) | Run::Frontend(_) => (&[][..], 1),
         };
-        let parts = arguments.chunks(words_per_key);
+        let parts = arguments.chunks(arguments_per_key);
         parts.map(move |part| (&part[0], KeyCommand::of(self, part[1..].to_vec())))
     }
 

@@ -1,5 +1,5 @@
 //! The protocol between Redis clients and the frontend (RESP).
 
-mod line;
+mod inline;
 pub(crate) mod reader;
 pub(crate) mod writer;

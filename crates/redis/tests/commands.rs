@@ -19,9 +19,9 @@ const LIMITS: ValueLimits = ValueLimits {
     ttl_ms: None,
 };
 
-fn words(line: &str) -> Vec<Bytes> {
-    let words = line.split(' ').map(str::as_bytes);
-    words.map(Bytes::copy_from_slice).collect()
+fn split(line: &str) -> Vec<Bytes> {
+    let argv = line.split(' ').map(str::as_bytes);
+    argv.map(Bytes::copy_from_slice).collect()
 }
 
 fn empty() -> Draft {
@@ -69,7 +69,7 @@ fn what_is_refused_has_a_reason() {
             "ERR wrong number of arguments for 'mset' command",
         ),
     ] {
-        let error = Command::of(&words(line)).unwrap_err().to_string();
+        let error = Command::of(&split(line)).unwrap_err().to_string();
         assert!(error.starts_with(expected), "{error}");
     }
 }
@@ -236,9 +236,9 @@ fn a_command_on_several_keys_says_if_some_were_written() {
 fn any_command() -> impl Strategy<Value = Vec<Bytes>> {
     let rows = Command::all().filter(|row| matches!(row.run, Run::OneKey(_) | Run::EachKey(..)));
     let names: Vec<Bytes> = rows.map(|row| Bytes::from(row.name)).collect();
-    let mut arguments = words("a b 0 1 -1 60 9223372036854775807 -9223372036854775808 * NX XX");
-    arguments.extend(words("GET EX PXAT KEEPTTL PERSIST GT MATCH COUNT NOVALUES"));
-    arguments.extend(words(
+    let mut arguments = split("a b 0 1 -1 60 9223372036854775807 -9223372036854775808 * NX XX");
+    arguments.extend(split("GET EX PXAT KEEPTTL PERSIST GT MATCH COUNT NOVALUES"));
+    arguments.extend(split(
         "0.5 inf -inf (1 [a - + INCR REV BYSCORE LIMIT WITHSCORES RANK",
     ));
     arguments.push("a".repeat(400_000).into());
@@ -255,9 +255,9 @@ proptest! {
     #[test]
     fn every_command_keeps_the_promises_of_its_row(lines in vec(any_command(), 1..40)) {
         let mut draft = empty();
-        for words in &lines {
-            let Ok(row) = Command::of(words) else { continue };
-            let (_, command) = row.on_keys(&words[1..]).next().unwrap();
+        for argv in &lines {
+            let Ok(row) = Command::of(argv) else { continue };
+            let (_, command) = row.on_keys(&argv[1..]).next().unwrap();
             let (before, mut left) = (draft.clone(), budget());
             let reply = draft.run(&command, &mut left);
             let state = |d: &Draft| (d.value().cloned(), d.expires_ms(), d.changes().clone());

@@ -6,11 +6,11 @@ use quorate_redis::{CommandReader, Limits, ProtocolError};
 use resp_rs::resp2::{Frame, frame_to_bytes};
 
 /// A command as another implementation writes it.
-fn encoded(words: &[Vec<u8>]) -> Bytes {
-    let words = words
+fn encoded(argv: &[Vec<u8>]) -> Bytes {
+    let argv = argv
         .iter()
-        .map(|word| Frame::BulkString(Some(Bytes::copy_from_slice(word))));
-    frame_to_bytes(&Frame::Array(Some(words.collect())))
+        .map(|argument| Frame::BulkString(Some(Bytes::copy_from_slice(argument))));
+    frame_to_bytes(&Frame::Array(Some(argv.collect())))
 }
 
 proptest! {
@@ -22,12 +22,12 @@ proptest! {
         ),
         piece in 1usize..40,
     ) {
-        let sent: Vec<u8> = commands.iter().flat_map(|words| encoded(words)).collect();
+        let sent: Vec<u8> = commands.iter().flat_map(|argv| encoded(argv)).collect();
         let mut reader = CommandReader::default();
         let mut read = Vec::new();
         for mut received in sent.chunks(piece) {
-            while let Some(words) = reader.read(&mut received, &Limits::default()).unwrap() {
-                read.push(words.iter().map(|word| word.to_vec()).collect::<Vec<_>>());
+            while let Some(argv) = reader.read(&mut received, &Limits::default()).unwrap() {
+                read.push(argv.iter().map(|argument| argument.to_vec()).collect::<Vec<_>>());
             }
         }
         prop_assert_eq!(read, commands);
@@ -44,7 +44,7 @@ proptest! {
 #[test]
 fn a_client_cannot_announce_more_than_the_limits() {
     let limits = Limits {
-        words_max: 3,
+        arguments_max: 3,
         bytes_max: 10,
     };
     for (sent, error) in [
@@ -66,7 +66,7 @@ fn a_client_cannot_announce_more_than_the_limits() {
 }
 
 #[test]
-fn an_announced_word_takes_no_memory_before_it_arrives() {
+fn an_announced_argument_takes_no_memory_before_it_arrives() {
     let mut reader = CommandReader::default();
     let read = reader.read(&mut &b"*1\r\n$8000000\r\nabc"[..], &Limits::default());
     assert_eq!(read, Ok(None));
@@ -75,7 +75,7 @@ fn an_announced_word_takes_no_memory_before_it_arrives() {
 
 /// The caller can count empty lines, and stop between them.
 #[test]
-fn an_empty_line_is_a_command_without_words() {
+fn an_empty_line_is_a_command_without_arguments() {
     let (mut reader, mut received) = (CommandReader::default(), &b"\n*0\r\n \r\n"[..]);
     for left in [7, 3, 0] {
         let read = reader.read(&mut received, &Limits::default());

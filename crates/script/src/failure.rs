@@ -27,7 +27,7 @@ pub enum Failure {
     /// The script has reached [`Settings::memory_bytes_max`](crate::Settings::memory_bytes_max).
     #[error("the script needs more memory than it may use: nothing was changed")]
     Memory,
-    /// The text, the keys and arguments, or the words of one `redis.call` are too large.
+    /// The text, the keys and arguments, or the arguments of one `redis.call` are too large.
     #[error("the script or its arguments or commands are too large: nothing was changed")]
     CallTooLarge,
     /// What the script returns is too large, or nested too deep.

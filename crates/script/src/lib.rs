@@ -18,7 +18,7 @@
 //! let owner = Owner { credential: None, bucket: "redis-0".into() };
 //! let script = Script::new(Bytes::from("return redis.call('GET', KEYS[1]) + 1"))?;
 //! let mut runner = pool.runner(&owner).await?;
-//! let reply = runner.run(&script, &["k".into()], &[], &mut |_words| Reply::Int(41)).await?;
+//! let reply = runner.run(&script, &["k".into()], &[], &mut |_argv| Reply::Int(41)).await?;
 //! assert_eq!(reply, Reply::Int(42));
 //! # Ok(())
 //! # }

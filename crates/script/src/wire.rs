@@ -18,8 +18,8 @@ use crate::Failure;
 
 /// The size of the length before a frame, in bytes.
 pub(crate) const HEADER: usize = 4;
-/// The maximum number of words or replies in a frame of a child. It bounds the parent's work for
-/// a frame to a few milliseconds. The largest hash has a fifth of it.
+/// The maximum number of arguments or replies in a frame of a child. It bounds the parent's work
+/// for a frame to a few milliseconds. The largest hash has a fifth of it.
 pub const ELEMENTS_MAX: usize = 100_000;
 /// How deep the reply of a script may be nested.
 pub(crate) const DEPTH_MAX: usize = 32;
@@ -98,9 +98,9 @@ impl Writer {
         self.0.put_slice(bytes);
     }
 
-    pub(crate) fn words(&mut self, words: &[Bytes]) {
-        self.count(words.len());
-        words.iter().for_each(|word| self.bytes(word));
+    pub(crate) fn arguments(&mut self, arguments: &[Bytes]) {
+        self.count(arguments.len());
+        arguments.iter().for_each(|argument| self.bytes(argument));
     }
 
     pub(crate) fn string(&mut self, tag: u8, bytes: &[u8]) {
@@ -191,7 +191,7 @@ impl Reader {
         Ok(all)
     }
 
-    pub(crate) fn words(&mut self) -> Result<Vec<Bytes>, Failure> {
+    pub(crate) fn arguments(&mut self) -> Result<Vec<Bytes>, Failure> {
         self.list(Failure::CallTooLarge, Reader::bytes)
     }
 
@@ -246,7 +246,7 @@ fn error_of(text: String) -> Error {
 pub enum FromChild {
     /// The child waits for a script.
     Ready,
-    /// The script calls a command. There is at least one word.
+    /// The script calls a command. There is at least one argument.
     Call(Vec<Bytes>),
     /// The script has ended with this reply.
     Done(Reply),
@@ -266,9 +266,9 @@ impl FromChild {
         };
         let message = match reader.byte()? {
             kind::READY => FromChild::Ready,
-            kind::CALL => match reader.words()? {
-                words if words.is_empty() => return Err(Failure::Crashed),
-                words => FromChild::Call(words),
+            kind::CALL => match reader.arguments()? {
+                argv if argv.is_empty() => return Err(Failure::Crashed),
+                argv => FromChild::Call(argv),
             },
             kind::DONE => FromChild::Done(reader.reply(0)?),
             kind::CANNOT_CONFINE => return Err(Failure::CannotConfine(reader.line()?)),

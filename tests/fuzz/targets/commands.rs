@@ -14,7 +14,7 @@ use quorate_redis::{
     Arguments, Budget, Command, Draft, KeyCommand, RedisValue, Reply, Run, ValueLimits,
 };
 
-const WORDS: &str = "a b c 0 1 -1 2 60 -0 01 +1 1.5 * [a-c]? \\ [^ NX XX GT LT GET EX PX EXAT PXAT \
+const ARGS: &str = "a b c 0 1 -1 2 60 -0 01 +1 1.5 * [a-c]? \\ [^ NX XX GT LT GET EX PX EXAT PXAT \
     KEEPTTL PERSIST MATCH COUNT NOVALUES INFO DOCS GETKEYS SET 1800000000 1800000000001 \
     9007199254740992 9223372036854775 9223372036854775807 -9223372036854775808 \
     inf -inf 1e19 -1e-17 1e308 (1 [a - + CH INCR REV BYSCORE BYLEX LIMIT WITHSCORES WITHSCORE \
@@ -27,10 +27,10 @@ const LIMITS: ValueLimits = ValueLimits {
 /// What a reply may have beyond its budget, in bytes: a list, a cursor, a number or an error.
 const UNCOUNTED_BYTES: usize = 2_000;
 
-fn word(input: &mut Unstructured<'_>) -> Result<Bytes> {
+fn arg(input: &mut Unstructured<'_>) -> Result<Bytes> {
     if input.ratio(3, 4)? {
         return Ok(Bytes::from(
-            input.choose_iter(WORDS.split(' ').collect::<Vec<_>>())?,
+            input.choose_iter(ARGS.split(' ').collect::<Vec<_>>())?,
         ));
     }
     let len = input.arbitrary::<u8>()?;
@@ -82,27 +82,27 @@ fn run(mut input: Unstructured<'_>) -> Result<()> {
         let bytes = *input.choose(&[100_000, 100_000, 300, 0])?;
         if input.ratio(1, 16)? {
             // A client can also send an encoded command over QUIC.
-            let any = word(&mut input)?;
+            let any = arg(&mut input)?;
             let _ = Reply::decode(&any);
             if let Ok(command) = KeyCommand::decode(any, 100) {
                 check(&mut draft, &command, bytes);
             }
             continue;
         }
-        let mut words = vec![Bytes::from(input.choose(&all)?.name)];
+        let mut argv = vec![Bytes::from(input.choose(&all)?.name)];
         for _ in 0..input.int_in_range(0..=9)? {
-            words.push(word(&mut input)?);
+            argv.push(arg(&mut input)?);
         }
-        let Ok(command) = Command::of(&words) else {
+        let Ok(command) = Command::of(&argv) else {
             continue;
         };
         if let Run::Alone(function) = command.run {
-            let arguments = Arguments::new(command.name, &words[1..]);
+            let arguments = Arguments::new(command.name, &argv[1..]);
             let reply = Reply::from(function(arguments, &mut Budget::new(bytes)));
             // The frontend counts these replies afterwards, so they must be small.
-            assert!(reply.size() <= 128 << 10, "{words:?}");
+            assert!(reply.size() <= 128 << 10, "{argv:?}");
         }
-        for (_, on_key) in command.on_keys(&words[1..]) {
+        for (_, on_key) in command.on_keys(&argv[1..]) {
             check(&mut draft, &on_key.with_seed(input.len() as u64), bytes);
         }
     }

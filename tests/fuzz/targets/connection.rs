@@ -9,7 +9,7 @@
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use quorate_redis::{
-    Command, CommandReader, Limits, ProtocolError, Reply, ReplyWriter, Version, WORD_BYTES,
+    ARGUMENT_BYTES, Command, CommandReader, Limits, ProtocolError, Reply, ReplyWriter, Version,
 };
 
 type Commands = Vec<Vec<Bytes>>;
@@ -20,7 +20,7 @@ fn read(bytes: &[u8], piece_bytes: usize, limits: &Limits) -> (Commands, Option<
         arrived += piece.len();
         loop {
             match reader.read(&mut piece, limits) {
-                Ok(Some(words)) => commands.push(words),
+                Ok(Some(argv)) => commands.push(argv),
                 Ok(None) => break,
                 Err(error) => return (commands, Some(error)),
             }
@@ -28,7 +28,7 @@ fn read(bytes: &[u8], piece_bytes: usize, limits: &Limits) -> (Commands, Option<
         assert!(piece.is_empty());
         // A buffer that grows has up to twice the size of its content.
         let texts = 2 * arrived.min(limits.bytes_max) + 64;
-        assert!(reader.bytes() <= texts + arrived.min(limits.words_max) * WORD_BYTES);
+        assert!(reader.bytes() <= texts + arrived.min(limits.arguments_max) * ARGUMENT_BYTES);
     }
     (commands, None)
 }
@@ -39,24 +39,24 @@ fuzz_target!(|input: &[u8]| {
     };
     let limits = match usize::from(*size) {
         size @ 1..128 => Limits {
-            words_max: size / 8 + 1,
+            arguments_max: size / 8 + 1,
             bytes_max: size,
         },
         _ => Limits::default(),
     };
     let whole = read(bytes, usize::MAX, &limits);
     assert_eq!(read(bytes, usize::from(*piece_bytes) + 1, &limits), whole);
-    for words in whole.0 {
-        assert!(words.len() <= limits.words_max);
-        assert!(words.iter().map(Bytes::len).sum::<usize>() <= limits.bytes_max);
-        if let Err(error) = Command::of(&words) {
+    for argv in whole.0 {
+        assert!(argv.len() <= limits.arguments_max);
+        assert!(argv.iter().map(Bytes::len).sum::<usize>() <= limits.bytes_max);
+        if let Err(error) = Command::of(&argv) {
             assert!(error.to_string().len() < 2_000);
         }
-        let list = Reply::Array(words.iter().cloned().map(Reply::Bulk).collect());
+        let list = Reply::Array(argv.iter().cloned().map(Reply::Bulk).collect());
         let written: Vec<Bytes> = ReplyWriter::new(vec![list], Version::Two, false).collect();
         assert_eq!(
             read(&written.concat(), usize::MAX, &limits),
-            (vec![words], None)
+            (vec![argv], None)
         );
     }
 });

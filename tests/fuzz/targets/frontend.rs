@@ -22,7 +22,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 
 const KEYS: &str = "a a b c";
-const WORDS: &str = "a b c 0 1 -1 2 3 60 * [a-c]? NX XX GT GET EX PX KEEPTTL MATCH COUNT TYPE hash \
+const ARGS: &str = "a b c 0 1 -1 2 3 60 * [a-c]? NX XX GT GET EX PX KEEPTTL MATCH COUNT TYPE hash \
     SETNAME INFO LOAD EXISTS FLUSH 9007199254740992 9223372036854775807 -9223372036854775808";
 const SCRIPTS: [&str; 3] = [
     "return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))",
@@ -78,9 +78,9 @@ fn one_of<'a>(list: &'static str, input: &mut Unstructured<'a>) -> Result<&'a [u
 fn command(input: &mut Unstructured<'_>, out: &mut Vec<u8>) -> Result<()> {
     let names = Command::all().map(|command| command.name.as_bytes());
     let name = input.choose_iter(names.filter(|name| name != b"quit").collect::<Vec<_>>())?;
-    let mut words = match input.int_in_range(0..=7)? {
+    let mut argv = match input.int_in_range(0..=7)? {
         0 => vec![name],
-        1 => vec![name, one_of(WORDS, input)?],
+        1 => vec![name, one_of(ARGS, input)?],
         2 => {
             let script = input.choose(&SCRIPTS)?.as_bytes();
             vec![b"eval", script, b"1", one_of(KEYS, input)?, name]
@@ -88,11 +88,11 @@ fn command(input: &mut Unstructured<'_>, out: &mut Vec<u8>) -> Result<()> {
         _ => vec![name, one_of(KEYS, input)?],
     };
     for _ in 0..*input.choose(&[0, 0, 1, 1, 2, 2, 3, 4])? {
-        words.push(one_of(WORDS, input)?);
+        argv.push(one_of(ARGS, input)?);
     }
-    out.extend(format!("*{}\r\n", words.len()).bytes());
-    for word in words {
-        out.extend([format!("${}\r\n", word.len()).as_bytes(), word, b"\r\n"].concat());
+    out.extend(format!("*{}\r\n", argv.len()).bytes());
+    for arg in argv {
+        out.extend([format!("${}\r\n", arg.len()).as_bytes(), arg, b"\r\n"].concat());
     }
     Ok(())
 }

@@ -98,10 +98,10 @@ fn check(reply: &Reply, depth: usize) -> usize {
 
 async fn run(script: &Script) -> std::result::Result<Reply, Failure> {
     let (mut draft, mut budget) = (Draft::new(None, None, 1), Budget::new(1 << 20));
-    let mut call = |words: Vec<Bytes>| {
-        let on_keys = Command::of(&words).map(|command| {
+    let mut call = |argv: Vec<Bytes>| {
+        let on_keys = Command::of(&argv).map(|command| {
             let replies = command
-                .on_keys(&words[1..])
+                .on_keys(&argv[1..])
                 .map(|(_, one)| draft.run(&one, &mut budget));
             command.join(replies.collect())
         });

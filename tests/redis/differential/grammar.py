@@ -5,8 +5,8 @@ from random import Random
 
 from resp import to_bytes
 
-# In a syntax, `[a]` is optional, `(a|b)` is a choice, and `a+` is repeated. Words in small letters
-# stand for a key of this type, or for a word from `Words`. All other words stand for themselves.
+# In a syntax, `[a]` is optional, `(a|b)` is a choice, and `a+` is repeated. Lowercase words
+# stand for a key of this type, or for an argument from `Generator`. All other words are literals.
 SYNTAX = {
     "get getdel strlen incr decr": "string",
     "getrange substr": "string index index",
@@ -127,7 +127,7 @@ def parse(syntax):
     return stack.pop()
 
 
-class Words:
+class Generator:
     """The source of all random words. Few different ones exist, so that commands meet."""
 
     def __init__(self, seed):

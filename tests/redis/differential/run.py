@@ -5,7 +5,7 @@ from collections import Counter, deque
 
 from resp import Client, encode
 
-from .grammar import FILLING, NEED_ONE_TAG, SYNTAX, TAGS, TYPES, Words, keys_of
+from .grammar import FILLING, NEED_ONE_TAG, SYNTAX, TAGS, TYPES, Generator, keys_of
 from .steps import (
     CANDIDATES,
     FRACTIONS,
@@ -80,8 +80,8 @@ class Link:
 
 class Run:
     def __init__(self, ports, valkey_port, seed):
-        self.words = Words(seed)
-        self.pick, self.chance = self.words.pick, self.words.chance
+        self.generator = Generator(seed)
+        self.pick, self.chance = self.generator.pick, self.generator.chance
         self.links = [Link(port, valkey_port, protocol) for port in ports for protocol in (2, 3)]
         self.history = deque(maxlen=5000)
         self.count = 0
@@ -97,7 +97,7 @@ class Run:
         """Sends at least so many commands. Raises the first `Difference`."""
         for link in self.links:
             texts = [*Script.TEXTS.values(), *PROGRAMS]
-            self.send_words(link, *(["script", "LOAD", text] for text in texts))
+            self.send_commands(link, *(["script", "LOAD", text] for text in texts))
         while self.count < count:
             end = min(count, self.count + COMMANDS_BETWEEN_COMPARISONS)
             while self.count < end:
@@ -105,7 +105,7 @@ class Run:
             self.compare_data()
             print(f"{self.count} of {count} commands", flush=True)
         for name in ["flushdb", "flushall"]:
-            self.send_words(self.links[0], ["select", 0], [name])
+            self.send_commands(self.links[0], ["select", 0], [name])
             self.compare_data()
         untried = sorted(self.table - set(self.successes))
         assert not untried, f"these commands have never succeeded: {untried}"
@@ -113,7 +113,7 @@ class Run:
     def send(self, link, *groups):
         """Sends pipelines and transactions at once, first to Quorate and then to Valkey."""
         requests = [group.requests() for group in groups]
-        self.history.extend((link, words) for part in requests for words in part)
+        self.history.extend((link, argv) for part in requests for argv in part)
         ours = exchange(link.ours, requests)
         theirs = exchange(link.theirs, [group.mirror(part) for group, part in zip(groups, ours)])
         for group, our_part, their_part in zip(groups, ours, theirs):
@@ -122,19 +122,19 @@ class Run:
             self.count += len(commands)
             self.successes.update(command.name for command in commands if command.has_succeeded)
 
-    def send_words(self, link, *commands):
-        self.send(link, Pipeline([Command(words) for words in commands]))
+    def send_commands(self, link, *commands):
+        self.send(link, Pipeline([Command(argv) for argv in commands]))
 
     def command(self, tag=None, without=(), may_garble=True):
         while (name := self.pick(self.names)) in without:
             pass
         if name in NEED_ONE_TAG or self.chance(0.5):
             tag = tag or self.pick(TAGS)
-        words = [name, *self.words.expand(SYNTAX[name], tag)]
+        argv = [name, *self.generator.expand(SYNTAX[name], tag)]
         # If a value is missing, Valkey queues `MSET` after `MULTI`, and Quorate refuses it at once.
         if may_garble and name not in ("mset", "msetnx") and self.chance(0.04):
-            return Command(self.words.garble(words), is_garbled=True)
-        return Command(words)
+            return Command(self.generator.garble(argv), is_garbled=True)
+        return Command(argv)
 
     def script(self, tag):
         tag = tag or self.pick(TAGS)
@@ -142,7 +142,7 @@ class Run:
         if self.chance(0.3):
             text, syntax = self.pick(list(PROGRAMS.items()))
             script = digest(text) if name == "evalsha" else text
-            return Command([name, script, *self.words.expand(syntax, tag)])
+            return Command([name, script, *self.generator.expand(syntax, tag)])
         (_, call), text = self.pick(list(Script.TEXTS.items()))
         without = BEYOND_A_TAG | MAY_EXCEED_A_LIMIT | {"ping", "echo"}
         if call == "call":
@@ -153,7 +153,7 @@ class Run:
             without = without | self.writers if self.chance(0.8) else without
         count = self.pick([1, 2, 4, 8])
         steps = [self.command(tag, without, may_garble=call == "pcall") for _ in range(count)]
-        return Script(name, text, self.words.key("key", tag), steps)
+        return Script(name, text, self.generator.key("key", tag), steps)
 
     def step(self, tag=None, without=()):
         return self.script(tag) if self.chance(0.05) else self.command(tag, without)
@@ -175,16 +175,16 @@ class Run:
 
     def watch(self):
         """A second connection may change the watched keys before the transaction."""
-        link, other = self.words.random.sample(self.links, 2)
+        link, other = self.generator.random.sample(self.links, 2)
         tag = self.pick(TAGS)
-        keys = self.words.expand("key+", tag)
-        self.send_words(link, ["select", 0], ["watch", *keys])
+        keys = self.generator.expand("key+", tag)
+        self.send_commands(link, ["select", 0], ["watch", *keys])
         before = snapshot(link.theirs, keys)
         steps = [self.step(tag, without={"select"}) for _ in range(self.pick([0, 2, 6]))]
         meanwhile = Pipeline([Command(["select", 0]), *steps])
         self.send(other, meanwhile)
         writes = [command for command in meanwhile.commands() if command.name in self.writers]
-        is_written = any(key in command.words for command in writes for key in keys)
+        is_written = any(key in command.argv for command in writes for key in keys)
         # If writes leave a value as it was, each server may count them or not.
         is_open = is_written and snapshot(link.theirs, keys) == before
         first = [Command(["unwatch"])] if self.chance(0.1) or is_open else []
@@ -192,8 +192,8 @@ class Run:
 
     def expiry(self):
         """Lets a value reach its expiry time."""
-        link, key = self.pick(self.links), self.words.key("key", None)
-        self.send_words(link, ["pexpire", key, 1])
+        link, key = self.pick(self.links), self.generator.key("key", None)
+        self.send_commands(link, ["pexpire", key, 1])
         # Both servers use the clock of this machine, in whole milliseconds.
         end = time.time() + 0.002
         while time.time() < end:
@@ -204,25 +204,25 @@ class Run:
     def compare_data(self):
         link, count = self.pick(self.links), self.count
         for database in reversed(DATABASES):
-            self.send_words(link, ["select", database], ["keys", "*"])
+            self.send_commands(link, ["select", database], ["keys", "*"])
             expect_equal(["scan"], scan(link.ours), scan(link.theirs))
             self.successes["scan"] += 1
-            self.send_words(link, *reads_of(link.theirs, KEYS))
+            self.send_commands(link, *reads_of(link.theirs, KEYS))
         self.count = count
 
     def explain(self, difference: Difference):
         """The difference, after the last commands that have used its keys."""
         related = [
-            f"{link.name}: {show(words)}"
-            for link, words in self.history
-            if not difference.keys or difference.keys.intersection(words)
+            f"{link.name}: {show(argv)}"
+            for link, argv in self.history
+            if not difference.keys or difference.keys.intersection(argv)
         ]
         return "\n".join([*related[-30:], "", f"After {self.count} commands: {difference}"])
 
 
 def exchange(client, parts):
     """Sends lists of commands at once. Returns a list of replies for each."""
-    replies = iter(client.exchange([encode(*words) for part in parts for words in part]))
+    replies = iter(client.exchange([encode(*argv) for part in parts for argv in part]))
     return [[next(replies) for _ in part] for part in parts]
 
 
@@ -234,7 +234,7 @@ def reads_of(valkey, keys):
 
 
 def snapshot(valkey, keys):
-    replies = valkey.pipeline([encode(*words) for words in reads_of(valkey, keys)])
+    replies = valkey.pipeline([encode(*argv) for argv in reads_of(valkey, keys)])
     return [items(reply, 1) for reply in replies]
 
 

@@ -16,7 +16,7 @@ from .grammar import ABSOLUTE_MS, Key
 # How much later Valkey may run a command than Quorate.
 DELAY_MS_MAX = 120_000
 
-# The replies of these commands have no order. The number is that of the words in an item.
+# The replies of these commands have no order. The number is that of the elements in an item.
 UNORDERED = {"hgetall": 2, "hscan": 2, "zscan": 2, "hkeys": 1, "hvals": 1, "keys": 1}
 UNORDERED |= dict.fromkeys(["smembers", "sscan", "sunion", "sinter", "sdiff"], 1)
 # The unit of each command that returns an expiry time, in milliseconds.
@@ -32,27 +32,27 @@ FRACTIONS = {"incrbyfloat", "hincrbyfloat"}
 
 
 class Difference(Exception):
-    def __init__(self, words, ours, theirs):
-        super().__init__(f"{show(words)}\n  Quorate: {ours!r}\n  Valkey:  {theirs!r}")
-        self.keys = {word for word in words if isinstance(word, Key)}
+    def __init__(self, argv, ours, theirs):
+        super().__init__(f"{show(argv)}\n  Quorate: {ours!r}\n  Valkey:  {theirs!r}")
+        self.keys = {arg for arg in argv if isinstance(arg, Key)}
 
 
-def show(words):
+def show(argv):
     """A command as `redis-cli` reads it."""
-    texts = (repr(bytes(word))[2:-1] if isinstance(word, bytes) else str(word) for word in words)
+    texts = (repr(bytes(arg))[2:-1] if isinstance(arg, bytes) else str(arg) for arg in argv)
     return " ".join(text if re.fullmatch(r"[^\s\\'\"]+", text) else f'"{text}"' for text in texts)
 
 
-def expect_equal(words, ours, theirs):
+def expect_equal(argv, ours, theirs):
     if repr(ours) != repr(theirs):
-        raise Difference(words, ours, theirs)
+        raise Difference(argv, ours, theirs)
 
 
 def flat(reply):
     """All strings and numbers in a reply."""
     if not isinstance(reply, list):
         return [] if reply is None else [reply]
-    return [word for part in reply for word in flat(part)]
+    return [element for part in reply for element in flat(part)]
 
 
 def shape(reply):
@@ -70,14 +70,14 @@ def with_shortest_scores(reply):
 
 
 def items(reply, width):
-    words = flat(reply)
-    return sorted(repr(words[at : at + width]) for at in range(0, len(words), width))
+    elements = flat(reply)
+    return sorted(repr(elements[at : at + width]) for at in range(0, len(elements), width))
 
 
 class Command:
-    def __init__(self, words, is_garbled=False):
-        self.words = words
-        self.name = words[0]
+    def __init__(self, argv, is_garbled=False):
+        self.argv = argv
+        self.name = argv[0]
         self.is_garbled = is_garbled
         self.has_succeeded = False
 
@@ -85,16 +85,16 @@ class Command:
         return [self]
 
     def mirror(self, ours):
-        if len(self.words) < 2 or not (self.name in CANDIDATES or self.name in FRACTIONS):
-            return [self.words]
-        name, key, *rest = self.words
+        if len(self.argv) < 2 or not (self.name in CANDIDATES or self.name in FRACTIONS):
+            return [self.argv]
+        name, key, *rest = self.argv
         # The first command reads what was there before.
         if name in FRACTIONS:
             first = [["get", key] if name == "incrbyfloat" else ["hget", key, (rest or [""])[0]]]
         else:
             first = [[CANDIDATES[name][0], key, *CANDIDATES[name][1:]]]
             if name != "spop":
-                return [*first, self.words]
+                return [*first, self.argv]
         # Valkey runs the command on a copy. The key itself gets the result of Quorate.
         first += [["del", "spare"], ["copy", key, "spare"]]
         if flat(ours) and not isinstance(ours, Error):
@@ -116,7 +116,7 @@ class Command:
         if self.name.startswith(("z", "eval")):
             parts = [with_shortest_scores(part) for part in parts]
         if repr(parts[0]) != repr(parts[1]) and not self.may_differ(*parts):
-            raise Difference(self.words, ours, theirs)
+            raise Difference(self.argv, ours, theirs)
 
     def may_differ(self, ours, theirs, before):
         if self.name in FRACTIONS and re.search(r"below 1e20|E-\d{4}", f"{ours} {before}"):
@@ -131,11 +131,11 @@ class Command:
             return False
         if 2**63 - 1 in flat(ours):
             # Lua rounds this number up. Valkey then overflows when a script returns it.
-            return flat(ours) == [2**63 - 1 if word == -(2**63) else word for word in flat(theirs)]
+            return flat(ours) == [2**63 - 1 if part == -(2**63) else part for part in flat(theirs)]
         if self.name in UNORDERED:
             if self.name.endswith("scan"):
                 ours, theirs = ours[1] if ours[0] == theirs[0] else None, theirs[1]
-            width = 1 if self.words[-1] in (b"NOVALUES", b"NOSCORES") else UNORDERED[self.name]
+            width = 1 if self.argv[-1] in (b"NOVALUES", b"NOSCORES") else UNORDERED[self.name]
             return items(ours, width) == items(theirs, width)
         if self.name in EXPIRIES:
             unit_ms = EXPIRIES[self.name]
@@ -150,12 +150,12 @@ class Command:
         return False
 
     def is_a_choice(self, ours, candidates):
-        has_values = len(self.words) == 4
+        has_values = len(self.argv) == 4
         candidates = flat(candidates)
         if self.name in ("hrandfield", "zrandmember") and not has_values:
             candidates = candidates[::2]
         chosen, candidates = items(ours, 1 + has_values), items(candidates, 1 + has_values)
-        may_repeat = len(self.words) > 2 and int(self.words[2]) < 0
+        may_repeat = len(self.argv) > 2 and int(self.argv[2]) < 0
         return set(chosen) <= set(candidates) and (may_repeat or len(set(chosen)) == len(chosen))
 
 
@@ -179,7 +179,7 @@ class Group:
         if not isinstance(replies, list) or len(replies) != len(self.steps):
             replies = [None] * len(self.steps)
         self.mirrored = [step.mirror(reply) for step, reply in zip(self.steps, replies)]
-        return [words for commands in self.mirrored for words in commands]
+        return [argv for commands in self.mirrored for argv in commands]
 
     def check_each(self, ours, theirs):
         theirs = iter(theirs)
@@ -207,11 +207,11 @@ class Script(Group):
         """Only `key` is declared. The others have the same tag."""
         super().__init__(steps)
         self.head = [name, digest(text) if "sha" in name else text, 1, key]
-        self.words = self.running([step.words for step in steps])
-        self.whole = Command(self.words)
+        self.argv = self.running([step.argv for step in steps])
+        self.whole = Command(self.argv)
 
     def running(self, commands):
-        return self.head + [word for words in commands for word in [len(words), *words]]
+        return self.head + [arg for argv in commands for arg in [len(argv), *argv]]
 
     def commands(self):
         return [self.whole, *self.steps]
@@ -240,7 +240,7 @@ class Pipeline(Group):
     """Commands and scripts that are sent together. Unlike a step, it has many replies."""
 
     def requests(self):
-        return [step.words for step in self.steps]
+        return [step.argv for step in self.steps]
 
     mirror = Group.mirror_each
     check = Group.check_each
@@ -257,10 +257,10 @@ class Transaction(Group):
         return [self.begin, *super().commands(), self.end]
 
     def requests(self):
-        return [self.begin.words, *(step.words for step in self.steps), self.end.words]
+        return [self.begin.argv, *(step.argv for step in self.steps), self.end.argv]
 
     def mirror(self, ours):
-        return [self.begin.words, *self.mirror_each(ours[-1]), self.end.words]
+        return [self.begin.argv, *self.mirror_each(ours[-1]), self.end.argv]
 
     def check(self, ours, theirs):
         self.begin.check(ours[0], theirs[:1])
@@ -268,7 +268,7 @@ class Transaction(Group):
         for step, reply, commands in zip(self.steps, ours[1:], self.mirrored):
             is_queued = all([isinstance(next(rest), Status) for _ in commands])
             if is_queued != (repr(reply) == repr(Status(b"QUEUED"))):
-                raise Difference(step.words, reply, "queued" if is_queued else "an error")
+                raise Difference(step.argv, reply, "queued" if is_queued else "an error")
         if isinstance(ours[-1], list) and isinstance(theirs[-1], list):
             self.end.has_succeeded = True
             self.check_each(ours[-1], theirs[-1])

@@ -20,8 +20,8 @@ fn login<const N: usize>(cluster: &Cluster, at: &str, name: &str, db: u16) -> [R
 }
 
 fn psubscribe_command(count: usize, pattern: impl Fn(usize) -> String) -> Vec<u8> {
-    let words = ["PSUBSCRIBE".to_owned()].into_iter();
-    RedisClient::encoded(&Vec::from_iter(words.chain((0..count).map(pattern))))
+    let argv = ["PSUBSCRIBE".to_owned()].into_iter();
+    RedisClient::encoded(&Vec::from_iter(argv.chain((0..count).map(pattern))))
 }
 
 /// Subscribes to so many patterns with one command.
@@ -148,7 +148,7 @@ fn names_and_events_stay_within_their_database() {
     owner.ask(&["SUBSCRIBE", "room"]);
     owner.ask(&["PSUBSCRIBE", "room*"]);
     let count = |count| format!("*2 {secret} :{count}");
-    for (words, hidden, shown) in [
+    for (argv, hidden, shown) in [
         (
             &["PUBSUB", "CHANNELS"][..],
             "*0".into(),
@@ -157,8 +157,8 @@ fn names_and_events_stay_within_their_database() {
         (&["PUBSUB", "NUMPAT"], ":0".into(), ":1".into()),
         (&["PUBSUB", "NUMSUB", secret], count(0), count(1)),
     ] {
-        assert_eq!(stranger.ask(words), hidden);
-        assert!(wait_until(BOUND, || admin.ask(words) == shown), "{words:?}");
+        assert_eq!(stranger.ask(argv), hidden);
+        assert!(wait_until(BOUND, || admin.ask(argv) == shown), "{argv:?}");
     }
     assert!(
         stranger
@@ -173,7 +173,7 @@ fn names_and_events_stay_within_their_database() {
 fn a_pattern_for_keys_delivers_or_is_refused() {
     let (_cluster, addresses) = start_redis(1, &[]);
     let mut writer = RedisClient::connect(&addresses[0]);
-    let ask = |words: [&str; 2]| RedisClient::connect(&addresses[0]).ask(&words);
+    let ask = |argv: [&str; 2]| RedisClient::connect(&addresses[0]).ask(&argv);
     for pattern in [
         "__keyspace@16__:*",
         "__keyspace@0_:a*",

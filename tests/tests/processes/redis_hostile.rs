@@ -34,7 +34,7 @@ pub(crate) fn peak_mib(cluster: &mut Cluster) -> u64 {
         >> 10
 }
 
-/// A command whose last word is repeated.
+/// A command whose last argument is repeated.
 fn repeated<'a>(first: &[&'a str], last: &'a str, times: usize) -> Vec<&'a str> {
     [first, &vec![last; times]].concat()
 }
@@ -71,7 +71,7 @@ fn replies_are_counted_before_they_are_built() {
 }
 
 #[test]
-fn a_transaction_keeps_only_its_words_and_has_a_limit() {
+fn a_transaction_keeps_only_its_arguments_and_has_a_limit() {
     let (mut cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
     let before = peak_mib(&mut cluster);

@@ -7,7 +7,7 @@ use quorate_tests::judgement::StopOnDrop;
 
 use crate::common::start_redis;
 
-/// Sends commands together, and returns the last reply. Spaces divide their words.
+/// Sends commands together, and returns the last reply. Spaces divide their arguments.
 pub(crate) fn pipeline(client: &mut RedisClient, lines: &[&str]) -> String {
     let mut replies = client.exchange((lines.join("\r\n") + "\r\n").as_bytes(), lines.len());
     replies.pop().unwrap()

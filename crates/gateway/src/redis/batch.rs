@@ -192,7 +192,7 @@ impl Batch {
         }
         let bytes = commands
             .iter()
-            .map(|(command, words)| bytes_of(command, &words[1..]));
+            .map(|(command, argv)| bytes_of(command, &argv[1..]));
         self.memory.take(bytes.sum())?;
         let first_slot = self.slots.len();
         self.transaction = Some(OpenTransaction { first_slot, watch });
@@ -228,9 +228,10 @@ impl Batch {
     }
 
     /// Adds a `PUBLISH`.
-    pub(super) fn add_message(&mut self, caller: &Arc<Caller>, words: &[Bytes]) {
-        let words = [words[0].clone(), words[1].clone()];
-        self.slots.push(Slot::Message(Arc::clone(caller), words));
+    pub(super) fn add_message(&mut self, caller: &Arc<Caller>, arguments: &[Bytes]) {
+        let arguments = [arguments[0].clone(), arguments[1].clone()];
+        self.slots
+            .push(Slot::Message(Arc::clone(caller), arguments));
     }
 
     /// Runs the tasks of the watched tag. Fails with the reply for `EXEC`.
@@ -478,8 +479,8 @@ impl Batch {
             let (name, reply) = match slot {
                 Slot::Ready(name, reply) => (name, reply),
                 Slot::OnKeys(command, replies) => (Some(command.name), command.join(replies)),
-                Slot::Message(caller, words) => {
-                    let publishing = Box::pin(caller.publish(node, &words, &mut self.pace));
+                Slot::Message(caller, arguments) => {
+                    let publishing = Box::pin(caller.publish(node, &arguments, &mut self.pace));
                     (Some("publish"), publishing.await.into())
                 }
                 Slot::Last(count) => {

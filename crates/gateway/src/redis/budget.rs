@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use quorate_redis::{Error, KeyCommand, WORD_BYTES};
+use quorate_redis::{ARGUMENT_BYTES, Error, KeyCommand};
 
 use crate::shared::shares::Share;
 
@@ -14,12 +14,12 @@ const SLICE_BYTES: usize = 256 << 10;
 /// Errors and replies up to this size need no memory of their own, in bytes.
 pub(super) const SMALL_REPLY_BYTES: usize = 256;
 
-/// The memory of the words of a command and of a small reply, in bytes.
-pub(super) fn size_of(words: &[Bytes]) -> usize {
+/// The memory of the arguments of a command and of a small reply, in bytes.
+pub(super) fn size_of(argv: &[Bytes]) -> usize {
     SMALL_REPLY_BYTES
-        + words
+        + argv
             .iter()
-            .map(|word| WORD_BYTES + word.len())
+            .map(|argument| ARGUMENT_BYTES + argument.len())
             .sum::<usize>()
 }
 

@@ -67,7 +67,7 @@ pub(super) struct Table {
     questions: HashMap<u64, mpsc::UnboundedSender<Counts>>,
 }
 
-/// A copy of the name of a channel. The word of a command may be a part of a large buffer.
+/// A copy of the name of a channel. An argument of a command may be a part of a large buffer.
 pub(super) fn channel_of(name: &[u8]) -> Result<Bytes, Error> {
     if name.len() > NAME_BYTES_MAX {
         let why = format!("a channel or a pattern may have {NAME_BYTES_MAX} bytes");
@@ -248,13 +248,13 @@ impl Caller {
     pub(super) async fn pubsub(&self, mut arguments: Arguments<'_>) -> Result<Reply, Error> {
         self.check_reads()?;
         let subcommand = arguments.option().unwrap_or_default();
-        let words = arguments.rest();
-        if size_of(words) > QUESTION_BYTES_MAX {
+        let args = arguments.rest();
+        if size_of(args) > QUESTION_BYTES_MAX {
             return Err(Error::OverBudget);
         }
-        let names = words.iter().map(|word| channel_of(word));
+        let names = args.iter().map(|argument| channel_of(argument));
         let mut names = names.collect::<Result<BTreeSet<_>, _>>()?.into_iter();
-        let about = match (&subcommand[..], words.len()) {
+        let about = match (&subcommand[..], args.len()) {
             ("numsub", _) => Subscriptions::Named(names.collect()),
             ("channels", 0 | 1) => Subscriptions::Matching(names.next().unwrap_or("*".into())),
             ("numpat", 0) => Subscriptions::Patterns,
@@ -262,7 +262,7 @@ impl Caller {
         };
         let counts = self.ask_databases(&about).await?;
         let count = |name| Reply::count(counts.get(name).copied().unwrap_or(0));
-        let pairs = words.iter().map(|w| [Reply::Bulk(w.clone()), count(w)]);
+        let pairs = args.iter().map(|w| [Reply::Bulk(w.clone()), count(w)]);
         Ok(match about {
             Subscriptions::Named(_) => Reply::Array(pairs.flatten().collect()),
             Subscriptions::Matching(_) => {

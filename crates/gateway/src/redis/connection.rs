@@ -182,15 +182,15 @@ impl Connection {
     ) {
         while batch.has_room(inbox.needs_token) && !self.is_over {
             let next = match inbox.next().await {
-                Ok(Some(words)) if batch.is_empty() => self.session.check_token().map(|()| words),
-                Ok(Some(words)) => Ok(words),
+                Ok(Some(argv)) if batch.is_empty() => self.session.check_token().map(|()| argv),
+                Ok(Some(argv)) => Ok(argv),
                 Ok(None) => return,
                 // The batch releases its memory when it has run.
                 Err(Error::NoRoom(_)) if !batch.is_empty() => return,
                 Err(error) => Err(error),
             };
-            let words = match next {
-                Ok(words) => words,
+            let argv = match next {
+                Ok(argv) => argv,
                 Err(error) => {
                     self.is_over = true;
                     return batch.reply(Some("unknown"), Reply::Error(error)).await;
@@ -199,7 +199,7 @@ impl Connection {
             // A web page can send requests to this TCP port. Their bodies may contain commands.
             if BROWSER
                 .iter()
-                .any(|word| words[0].eq_ignore_ascii_case(word))
+                .any(|argument| argv[0].eq_ignore_ascii_case(argument))
             {
                 let why = "a web browser or another HTTP client has used the Redis frontend";
                 self.frontend.stats.count("http", Outcome::Denied);
@@ -209,16 +209,16 @@ impl Connection {
                 self.is_over = true;
                 return;
             }
-            let command = Command::of(&words);
+            let command = Command::of(&argv);
             let ends_batch = command.as_ref().is_ok_and(|command| ends_batch(command));
             let caller = &self.session.caller;
             if batch.is_empty() {
                 caller.wait_for_quota().await;
             } else if ends_batch || !caller.admit() {
                 // The commands before it must not wait.
-                return inbox.put_back(words);
+                return inbox.put_back(argv);
             }
-            let bytes = size_of(&words);
+            let bytes = size_of(&argv);
             caller.charge_bytes(bytes);
             batch.bytes += bytes;
             batch.is_full |= ends_batch;
@@ -229,11 +229,11 @@ impl Connection {
                 let gone = Box::pin(gone(Arc::clone(caller), inbox));
                 tokio::select! {
                     biased;
-                    () = Box::pin(self.take(command, words, limits, batch)) => {}
+                    () = Box::pin(self.take(command, argv, limits, batch)) => {}
                     () = gone => self.is_over = true,
                 }
             } else {
-                self.take(command, words, limits, batch).await;
+                self.take(command, argv, limits, batch).await;
             }
             inbox.needs_token = self.session.needs_token();
         }
@@ -243,13 +243,13 @@ impl Connection {
     async fn take(
         &mut self,
         command: Result<&'static Command, Error>,
-        words: Vec<Bytes>,
+        argv: Vec<Bytes>,
         limits: quorate_redis::Limits,
         batch: &mut Batch,
     ) {
         let name = match &command {
             Ok(command) => command.name,
-            Err(_) => Command::label(&words[0]),
+            Err(_) => Command::label(&argv[0]),
         };
         if self.session.needs_token() && !command.as_ref().is_ok_and(|command| is_open(command)) {
             // A load balancer has no token, and must still see whether the node works.
@@ -260,7 +260,7 @@ impl Connection {
         }
         if name == "unknown" {
             // The error shows arguments, which do not belong in the log.
-            let why = format!("Redis has no command '{}'", shown(&words[0]).escape_debug());
+            let why = format!("Redis has no command '{}'", shown(&argv[0]).escape_debug());
             self.frontend
                 .stats
                 .log_first_refusal(name, Outcome::Unsupported, &why);
@@ -278,7 +278,7 @@ impl Connection {
                 .as_ref()
                 .map_or(true, |command| Transaction::takes(command))
         {
-            return match transaction.add(command, words, limits) {
+            return match transaction.add(command, argv, limits) {
                 Ok(()) => batch.reply(None, Reply::Simple("QUEUED".to_owned())).await,
                 Err(error) => batch.reply(Some(name), Reply::Error(error)).await,
             };
@@ -289,7 +289,7 @@ impl Connection {
                     batch.reply(Some(name), Reply::Error(error)).await;
                 }
             }
-            Ok(command) => self.run(command, &words[1..], batch).await,
+            Ok(command) => self.run(command, &argv[1..], batch).await,
             Err(error) => batch.reply(Some(name), Reply::Error(error)).await,
         }
     }
@@ -303,8 +303,8 @@ impl Connection {
             (_, None) => "of previous errors.",
             (watch, Some(commands)) => {
                 batch.begin_transaction(&commands, watch).await?;
-                for (command, words) in commands {
-                    self.run(command, &words[1..], batch).await;
+                for (command, argv) in commands {
+                    self.run(command, &argv[1..], batch).await;
                 }
                 batch.end_transaction(&self.session.caller).await;
                 return Ok(());
@@ -333,11 +333,11 @@ impl Connection {
     }
 
     /// Runs a command, or adds it to the batch.
-    async fn run(&mut self, command: &'static Command, words: &[Bytes], batch: &mut Batch) {
-        let (caller, arguments) = (&self.session.caller, Arguments::new(command.name, words));
-        batch.spend(size_of(words)).await;
+    async fn run(&mut self, command: &'static Command, args: &[Bytes], batch: &mut Batch) {
+        let (caller, arguments) = (&self.session.caller, Arguments::new(command.name, args));
+        batch.spend(size_of(args)).await;
         let reply = match command.run {
-            Run::OneKey(_) | Run::EachKey(..) => return batch.add(caller, command, words).await,
+            Run::OneKey(_) | Run::EachKey(..) => return batch.add(caller, command, args).await,
             Run::Alone(function) => {
                 let mut budget = Budget::for_values(self.frontend.limits.value_bytes_max);
                 let steps = budget.steps();
@@ -346,7 +346,7 @@ impl Connection {
                 batch.spend(steps - budget.steps()).await;
                 reply
             }
-            Run::Together(..) => match Box::pin(batch.add_together(caller, command, words)).await {
+            Run::Together(..) => match Box::pin(batch.add_together(caller, command, args)).await {
                 Ok(()) => return,
                 Err(error) => Err(error),
             },
@@ -354,16 +354,16 @@ impl Connection {
                 match caller.script_call(command, arguments) {
                     Ok(call) => return Box::pin(batch.add_script(caller, command, call)).await,
                     Err(error) if error.is_limit() => {
-                        let keys = Vec::from_iter(script_keys(words).unwrap_or_default());
+                        let keys = Vec::from_iter(script_keys(args).unwrap_or_default());
                         Box::pin(batch.refuse_tags(caller, &keys, &error)).await;
                         Err(error)
                     }
                     Err(error) => Err(error),
                 }
             }
-            Run::Frontend(FrontendCommand::Publish) => return batch.add_message(caller, words),
+            Run::Frontend(FrontendCommand::Publish) => return batch.add_message(caller, args),
             Run::Frontend(FrontendCommand::Subscribe) => {
-                match Box::pin(self.session.subscribe(command.name, words)).await {
+                match Box::pin(self.session.subscribe(command.name, args)).await {
                     // The confirmations wait in the queue of the subscriber.
                     Ok(()) => return self.frontend.stats.count(command.name, Outcome::Ok),
                     Err(error) => Err(error),
@@ -391,7 +391,7 @@ impl Connection {
         let session = &mut self.session;
         match command {
             P::Scan => caller.scan(arguments, &batch.memory).await,
-            P::Keys => caller.keys(arguments.word()?, &batch.memory).await,
+            P::Keys => caller.keys(arguments.bytes()?, &batch.memory).await,
             P::DbSize => caller.count_keys().await.map(Reply::count),
             P::Watch => self.watch(arguments.rest(), batch).await,
             P::FlushDb | P::FlushAll => {

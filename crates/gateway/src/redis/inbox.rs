@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures_util::FutureExt as _;
-use quorate_redis::{CommandReader, Error, WORD_BYTES};
+use quorate_redis::{ARGUMENT_BYTES, CommandReader, Error};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
 
@@ -24,7 +24,7 @@ const AHEAD_BYTES_MAX: usize = 64 << 20;
 const COMMAND_BYTES_MAX: usize = 64 << 20;
 /// The limits for clients that have not sent a token yet, but must.
 const BEFORE_AUTH: quorate_redis::Limits = quorate_redis::Limits {
-    words_max: 10,
+    arguments_max: 10,
     bytes_max: 2 << 10,
 };
 /// How long a closed connection still reads. Otherwise the system would reset it, and the client
@@ -82,14 +82,14 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         }
     }
 
-    /// Takes the next command, if it has arrived. It has at least one word.
+    /// Takes the next command, if it has arrived. It has at least one argument.
     ///
     /// # Errors
     /// After [`Error::NoRoom`], the caller may release memory, and call again. Any other error is
     /// the last reply of the connection.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Bytes>>, Error> {
-        if let Some(words) = self.next.take() {
-            return Ok(Some(words));
+        if let Some(argv) = self.next.take() {
+            return Ok(Some(argv));
         }
         loop {
             if !self.reserve_memory() {
@@ -100,14 +100,14 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
             if self.received.is_empty() && !matches!(self.read().now_or_never(), Some(Ok(1..))) {
                 return Ok(None);
             }
-            let (words, count) = self.parse()?;
+            let (argv, count) = self.parse()?;
             self.pace
-                .spend(count + words.as_deref().map_or(0, size_of))
+                .spend(count + argv.as_deref().map_or(0, size_of))
                 .await;
-            if let Some(words) = words {
+            if let Some(argv) = argv {
                 self.progress = None;
-                if !words.is_empty() {
-                    return Ok(Some(words));
+                if !argv.is_empty() {
+                    return Ok(Some(argv));
                 }
             }
         }
@@ -118,21 +118,21 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         let limits = self.limits();
         let first = &mut self.received[0];
         let mut rest = &first[..];
-        let words = self.reader.read(&mut rest, &limits);
-        let words = words.map_err(|error| Error::Invalid(error.to_string().into()))?;
+        let argv = self.reader.read(&mut rest, &limits);
+        let argv = argv.map_err(|error| Error::Invalid(error.to_string().into()))?;
         let count = first.len() - rest.len();
         first.advance(count);
         self.received_bytes -= count;
         if first.is_empty() {
             self.received.pop_front();
-            self.received_bytes -= WORD_BYTES;
+            self.received_bytes -= ARGUMENT_BYTES;
         }
-        Ok((words, count))
+        Ok((argv, count))
     }
 
     /// The next call of [`Inbox::next`] returns this command.
-    pub(super) fn put_back(&mut self, words: Vec<Bytes>) {
-        self.next = Some(words);
+    pub(super) fn put_back(&mut self, argv: Vec<Bytes>) {
+        self.next = Some(argv);
     }
 
     /// Counts the bytes that are in memory. Returns false if there is no room for them.
@@ -163,7 +163,7 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         let count = self.from.read_buf(&mut self.buffer).await?;
         if count > 0 {
             self.received.push_back(self.buffer.split().freeze());
-            self.received_bytes += WORD_BYTES + count;
+            self.received_bytes += ARGUMENT_BYTES + count;
             self.frontend.stats.received(count);
         }
         Ok(count)

@@ -182,7 +182,9 @@ impl Job {
         }
         match step {
             Step::OnKey(key, command) => Ok(copies.run(key, command.clone()).await?),
-            Step::Together(command, words) => Ok(copies.run_together(command, words).await?),
+            Step::Together(command, arguments) => {
+                Ok(copies.run_together(command, arguments).await?)
+            }
             Step::Script(call) => self.run_script(call, copies, runner).await,
             Step::Refused(error) => Err(JobError::Failed(Error::clone(error))),
         }
@@ -250,16 +252,16 @@ struct ScriptHost<'a, 'c> {
 }
 
 impl Host for ScriptHost<'_, '_> {
-    fn call(&mut self, words: Vec<Bytes>) -> Pin<Box<dyn Future<Output = Reply> + Send + '_>> {
+    fn call(&mut self, argv: Vec<Bytes>) -> Pin<Box<dyn Future<Output = Reply> + Send + '_>> {
         Box::pin(async move {
-            match self.check(&words) {
-                Ok(command) => match self.run(command, &words[1..]).await {
+            match self.check(&argv) {
+                Ok(command) => match self.run(command, &argv[1..]).await {
                     Ok(reply) => reply,
                     Err(Stop(error)) => Reply::Error(self.stop.insert(error).clone()),
                 },
                 Err(error) => {
                     // Commands that work are counted with their script.
-                    let name = words.first().map_or("unknown", |name| Command::label(name));
+                    let name = argv.first().map_or("unknown", |name| Command::label(name));
                     let is_refused = matches!(error, Error::Unsupported(_)) && self.stop.is_none();
                     let reply = Reply::Error(error);
                     if is_refused && name != "unknown" {
@@ -275,9 +277,9 @@ impl Host for ScriptHost<'_, '_> {
 
 impl ScriptHost<'_, '_> {
     /// Checks that the script may call this command.
-    fn check(&self, words: &[Bytes]) -> Result<&'static Command, Error> {
+    fn check(&self, argv: &[Bytes]) -> Result<&'static Command, Error> {
         self.stop.clone().map_or(Ok(()), Err)?;
-        let command = Command::of(words)?;
+        let command = Command::of(argv)?;
         if matches!(command.run, Run::Frontend(how) if how != FrontendCommand::Time)
             || matches!(command.run, Run::Alone(_))
         {
@@ -296,13 +298,13 @@ impl ScriptHost<'_, '_> {
         }
     }
 
-    async fn run(&mut self, command: &'static Command, words: &[Bytes]) -> Result<Reply, Stop> {
-        if let Err(error) = self.copies.check_tag(&command.keys(words)) {
+    async fn run(&mut self, command: &'static Command, arguments: &[Bytes]) -> Result<Reply, Stop> {
+        if let Err(error) = self.copies.check_tag(&command.keys(arguments)) {
             return Ok(Reply::Error(self.unsupported.insert(error).clone()));
         }
         match command.run {
-            Run::OneKey(_) | Run::EachKey(..) => self.copies.run_each(command, words).await,
-            Run::Together(..) => self.copies.run_together(command, words).await,
+            Run::OneKey(_) | Run::EachKey(..) => self.copies.run_each(command, arguments).await,
+            Run::Together(..) => self.copies.run_together(command, arguments).await,
             Run::Frontend(_) | Run::Alone(_) => Ok(time()),
         }
     }

@@ -32,7 +32,7 @@ pub(super) fn keys_of(name: &[u8], is_pattern: bool) -> Result<Option<(Vec<u16>,
     let (head, key) = name.split_at(colon.map_or(name.len(), |at| at + 1));
     let start = literal_start(name);
     let may_match = is_pattern && (COMMON.starts_with(start) || start.starts_with(COMMON));
-    let has = |word: &[u8]| may_match && head.windows(word.len()).any(|part| part == word);
+    let has = |text: &[u8]| may_match && head.windows(text.len()).any(|part| part == text);
     if !name.starts_with(COMMON) && !has(b"keyspace") && !has(b"keyevent@") {
         return Ok(None);
     }

@@ -69,7 +69,7 @@ impl Caller {
         let (mut pattern, mut count, mut type_name) = (None, 10, None);
         while let Some(option) = arguments.option() {
             match &option[..] {
-                "match" => pattern = Some(arguments.word()?),
+                "match" => pattern = Some(arguments.bytes()?),
                 "count" => count = arguments.count()?.min(PAGE_KEYS as usize),
                 "type" => type_name = Some(arguments.option().ok_or(Error::SYNTAX)?),
                 _ => return Err(Error::SYNTAX),

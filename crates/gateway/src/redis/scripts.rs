@@ -121,7 +121,7 @@ impl Caller {
         mut arguments: Arguments<'_>,
     ) -> Result<Call, Error> {
         self.check_scripts()?;
-        let (text, keys) = (arguments.word()?, arguments.integer()?);
+        let (text, keys) = (arguments.bytes()?, arguments.integer()?);
         let negative = |_| Error::invalid("Number of keys can't be negative");
         let parts = arguments
             .rest()

@@ -160,10 +160,10 @@ impl Session {
         while let Some(option) = arguments.option() {
             let wrong =
                 |_| Error::Invalid(format!("Syntax error in HELLO option '{option}'").into());
-            let mut word = || arguments.word().cloned().map_err(wrong);
+            let mut argument = || arguments.bytes().cloned().map_err(wrong);
             match &option[..] {
-                "auth" => login = Some([word()?, word()?]),
-                "setname" => name = Some(word()?),
+                "auth" => login = Some([argument()?, argument()?]),
+                "setname" => name = Some(argument()?),
                 _ => return Err(wrong(Error::SYNTAX)),
             }
         }

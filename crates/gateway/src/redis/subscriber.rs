@@ -108,9 +108,9 @@ impl Subscriber {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a list of words. `paid_bytes` of it have their memory already.
-    pub(super) fn push(&self, words: Vec<Reply>, paid_bytes: usize) {
-        let (push, mut queue) = (Reply::Array(words), self.queue());
+    /// Adds a list of elements. `paid_bytes` of it have their memory already.
+    pub(super) fn push(&self, elements: Vec<Reply>, paid_bytes: usize) {
+        let (push, mut queue) = (Reply::Array(elements), self.queue());
         let bytes = push.size() - paid_bytes;
         if self.memory.take(bytes).is_err() {
             return self.close(Error::NoRoom, "its client has no memory left");
@@ -172,7 +172,7 @@ impl Subscription {
             Some(_) => &[Bytes::from("pmessage"), self.name.clone()][..],
             None => &[Bytes::from("message")],
         };
-        let words = head.iter().chain([channel, payload]).cloned();
-        subscriber.push(words.map(Reply::Bulk).collect(), paid_bytes);
+        let elements = head.iter().chain([channel, payload]).cloned();
+        subscriber.push(elements.map(Reply::Bulk).collect(), paid_bytes);
     }
 }

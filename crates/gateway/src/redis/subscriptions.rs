@@ -139,8 +139,8 @@ impl Subscriptions {
     }
 
     fn confirm(&self, command: &'static str, name: Reply) {
-        let words = vec![Reply::bulk(command), name, Reply::count(self.keys.len())];
-        self.subscriber.push(words, 0);
+        let elements = vec![Reply::bulk(command), name, Reply::count(self.keys.len())];
+        self.subscriber.push(elements, 0);
     }
 
     /// `SUBSCRIBE` or `PSUBSCRIBE`. After an error, the connection has none of the new names.

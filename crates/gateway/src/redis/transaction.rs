@@ -10,7 +10,7 @@ use super::budget::size_of;
 #[derive(Default)]
 pub(super) struct Transaction {
     commands: Vec<(&'static Command, Vec<Bytes>)>,
-    words: usize,
+    arguments: usize,
     bytes: usize,
     has_failed: bool,
     /// Whether it follows a `WATCH`.
@@ -73,11 +73,11 @@ impl Transaction {
     pub(super) fn add(
         &mut self,
         command: Result<&'static Command, Error>,
-        words: Vec<Bytes>,
+        argv: Vec<Bytes>,
         limits: Limits,
     ) -> Result<(), Error> {
         use FrontendCommand::{Auth, Hello, Multi, Subscribe, Watch};
-        let (count, bytes) = (self.words + words.len(), self.bytes + size_of(&words));
+        let (count, bytes) = (self.arguments + argv.len(), self.bytes + size_of(&argv));
         let checked = command.and_then(|command| match command.run {
             Run::Frontend(Multi) => Err(Error::invalid("MULTI calls can not be nested")),
             Run::Frontend(Auth | Hello | Subscribe | Watch) => {
@@ -87,7 +87,7 @@ impl Transaction {
                 );
                 Err(Error::Invalid(why.into()))
             }
-            _ if self.has_watch && !can_wait(command, &words[1..]) => {
+            _ if self.has_watch && !can_wait(command, &argv[1..]) => {
                 let why = format!(
                     "after WATCH, a transaction cannot contain this {}, because it does not belong \
                      to one tag: send it before WATCH or after EXEC",
@@ -95,7 +95,7 @@ impl Transaction {
                 );
                 Err(Error::Unsupported(why.into()))
             }
-            _ if count > limits.words_max || bytes > limits.bytes_max => Err(Error::TooLarge(
+            _ if count > limits.arguments_max || bytes > limits.bytes_max => Err(Error::TooLarge(
                 "the transaction is too large: send several".into(),
             )),
             _ => Ok(command),
@@ -103,13 +103,13 @@ impl Transaction {
         self.has_failed |= checked.is_err();
         let command = checked?;
         if !self.has_failed {
-            (self.words, self.bytes) = (count, bytes);
-            self.commands.push((command, words));
+            (self.arguments, self.bytes) = (count, bytes);
+            self.commands.push((command, argv));
         }
         Ok(())
     }
 
-    /// The commands with their words. `None` if one of them was refused.
+    /// The commands with their arguments. `None` if one of them was refused.
     pub(super) fn finish(self) -> Option<Vec<(&'static Command, Vec<Bytes>)>> {
         (!self.has_failed).then_some(self.commands)
     }

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use quorate_protocol::{Answer, KeyAnswer, Refusal, WRITE_KEYS_MAX};
-use quorate_redis::{Changes, Error, KeyCommand, Reply, WORD_BYTES, shown, tag_of};
+use quorate_redis::{ARGUMENT_BYTES, Changes, Error, KeyCommand, Reply, shown, tag_of};
 use tokio::time::Instant;
 
 use super::budget::Memory;
@@ -109,11 +109,14 @@ impl Watch {
 
     /// Its memory, in bytes.
     pub(super) fn bytes(&self) -> usize {
-        let words = self
+        let strings = self
             .keys()
             .chain(self.vectors.keys())
             .chain(self.vectors.values());
-        self.tag.len() + words.map(|word| WORD_BYTES + word.len()).sum::<usize>()
+        self.tag.len()
+            + strings
+                .map(|string| ARGUMENT_BYTES + string.len())
+                .sum::<usize>()
     }
 
     /// For each key, the command that refuses a write if the version vector has grown.

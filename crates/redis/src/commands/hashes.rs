@@ -83,7 +83,7 @@ fn hget(
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    Reply::part(fields_of(draft)?.get(arguments.word()?), budget)
+    Reply::part(fields_of(draft)?.get(arguments.bytes()?), budget)
 }
 
 fn hmget(draft: &mut Draft, arguments: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Error> {
@@ -97,7 +97,7 @@ fn hexists(
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    let name = arguments.word()?;
+    let name = arguments.bytes()?;
     Ok(Reply::flag(fields_of(draft)?.contains_key(name)))
 }
 
@@ -106,7 +106,7 @@ fn hstrlen(
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    let text = fields_of(draft)?.get(arguments.word()?);
+    let text = fields_of(draft)?.get(arguments.bytes()?);
     Ok(Reply::count(text.map_or(0, Bytes::len)))
 }
 
@@ -146,7 +146,7 @@ fn text(text: &Bytes) -> Reply {
 }
 
 fn hsetnx(draft: &mut Draft, arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
-    match fields_of(draft)?.contains_key(arguments.clone().word()?) {
+    match fields_of(draft)?.contains_key(arguments.clone().bytes()?) {
         true => Ok(Reply::Int(0)),
         false => assign(draft, &arguments).map(Reply::count),
     }
@@ -157,7 +157,7 @@ fn hincrby(
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    let (name, by) = (arguments.word()?, arguments.integer()?);
+    let (name, by) = (arguments.bytes()?, arguments.integer()?);
     let text = fields_of(draft)?.get(name);
     let before = text.map_or(Some(0), |text| number(text));
     let before = before.ok_or(Error::invalid("hash value is not an integer"))?;
@@ -181,7 +181,7 @@ fn hincrbyfloat(
             }
         }
     };
-    let (name, by) = (arguments.word()?, Decimal::parse(arguments.word()?));
+    let (name, by) = (arguments.bytes()?, Decimal::parse(arguments.bytes()?));
     let by = by.map_err(reworded(Decimal::INFINITE, "value is NaN or Infinity"))?;
     let text = fields_of(draft)?.get(name);
     let before = text.map_or(Ok(Decimal(0)), |text| Decimal::parse(text));

@@ -120,14 +120,14 @@ fn expire(
 ) -> Result<Reply, Error> {
     let new = time.take(draft, &mut arguments, i64::MIN)?;
     let [mut nx, mut xx, mut gt, mut lt] = [false; 4];
-    while let Ok(word) = arguments.clone().word() {
+    while let Ok(argument) = arguments.clone().bytes() {
         match arguments.option().as_deref() {
             Some("nx") => nx = true,
             Some("xx") => xx = true,
             Some("gt") => gt = true,
             Some("lt") => lt = true,
             _ => {
-                let why = format!("Unsupported option {}", crate::shown(word));
+                let why = format!("Unsupported option {}", crate::shown(argument));
                 return Err(Error::Invalid(why.into()));
             }
         }
@@ -163,7 +163,7 @@ fn restore(
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let encoded = arguments.word()?;
+    let encoded = arguments.bytes()?;
     let unreadable = |_| Error::invalid("the value to restore cannot be read");
     let items = RedisValue::items_in(encoded.clone()).map_err(unreadable)?;
     let items_max = draft.limits.items_max.saturating_mul(RESTORE_ITEMS_FACTOR);

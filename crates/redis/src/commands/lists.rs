@@ -127,7 +127,7 @@ fn lpos(
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let wanted = arguments.word()?;
+    let wanted = arguments.bytes()?;
     let (mut rank, mut count, mut compared_max) = (1, None, 0);
     while let Some(option) = arguments.option() {
         match &option[..] {
@@ -219,7 +219,7 @@ fn lrem(
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let (count, unwanted) = (arguments.signed_count()?, arguments.word()?);
+    let (count, unwanted) = (arguments.signed_count()?, arguments.bytes()?);
     let elements = elements_of(draft)?;
     draft.spend_on_search(budget)?;
     let found = End::of(count).indexes(elements.len());

@@ -18,7 +18,7 @@ pub(super) fn scan<'a, V>(
         && let Some(option) = options.option()
     {
         match (&option[..], options.name()) {
-            ("match", _) => pattern = Some(Pattern::new(options.word()?, budget)?),
+            ("match", _) => pattern = Some(Pattern::new(options.bytes()?, budget)?),
             ("count", _) => _ = options.count()?,
             ("novalues", "hscan") | ("noscores", "zscan") => reply_of = None,
             ("novalues", _) => {

@@ -33,7 +33,7 @@ pub(crate) const ROWS: &[Command] = &[
     row("ping",        -1, Effect::None,  Frontend(P::Ping)),
     row("time",         1, Effect::None,  Frontend(P::Time)),
     row("info",        -1, Effect::None,  Frontend(P::Info)),
-    row("echo",         2, Effect::None,  Alone(|mut a, b| Reply::part(Some(a.word()?), b))),
+    row("echo",         2, Effect::None,  Alone(|mut a, b| Reply::part(Some(a.bytes()?), b))),
     row("command",     -1, Effect::None,  Alone(command)),
     row("config",      -2, Effect::None,  Alone(config)),
     row("function",    -2, Effect::None,  Alone(function)),
@@ -107,8 +107,8 @@ fn config(mut arguments: Arguments<'_>, budget: &mut Budget) -> Result<Reply, Er
                 .iter()
                 .zip(is_asked)
                 .filter(|(_, is_asked)| *is_asked);
-            let words = asked.flat_map(|((name, value), _)| [*name, *value]);
-            Ok(Reply::Map(words.map(Reply::bulk).collect()))
+            let elements = asked.flat_map(|((name, value), _)| [*name, *value]);
+            Ok(Reply::Map(elements.map(Reply::bulk).collect()))
         }
         ("set", count @ 2..) if count % 2 == 0 => {
             while let (Some(name), Some(value)) = (arguments.option(), arguments.option()) {
@@ -168,7 +168,7 @@ fn command(mut arguments: Arguments<'_>, budget: &mut Budget) -> Result<Reply, E
 
 /// Quorate has no functions, so there is nothing to delete.
 fn function(mut arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
-    match arguments.word()? {
+    match arguments.bytes()? {
         subcommand if subcommand.eq_ignore_ascii_case(b"flush") => Ok(Reply::ok()),
         subcommand => Err(Error::unknown_subcommand("FUNCTION", &shown(subcommand))),
     }

@@ -39,7 +39,9 @@ fn sismember(
     mut arguments: Arguments<'_>,
     _: &mut Budget,
 ) -> Result<Reply, Error> {
-    Ok(Reply::flag(elements_of(draft)?.contains(arguments.word()?)))
+    Ok(Reply::flag(
+        elements_of(draft)?.contains(arguments.bytes()?),
+    ))
 }
 
 fn smismember(

@@ -59,7 +59,7 @@ fn double(score: Score) -> Reply {
 }
 
 fn zscore(draft: &mut Draft, mut arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
-    let score = members_of(draft)?.get(arguments.word()?);
+    let score = members_of(draft)?.get(arguments.bytes()?);
     Ok(score.copied().map_or(Reply::Nil, double))
 }
 
@@ -84,7 +84,7 @@ fn zcount(
     budget: &mut Budget,
     by: By,
 ) -> Result<Reply, Error> {
-    let range = Range::new(by, arguments.word()?, arguments.word()?)?;
+    let range = Range::new(by, arguments.bytes()?, arguments.bytes()?)?;
     let found = range.candidates(members_of(draft)?, budget)?;
     Ok(Reply::count(found.count()))
 }
@@ -98,7 +98,7 @@ fn zrank(
     if arguments.rest().len() > 2 {
         return Err(Error::wrong_number(arguments.name()));
     }
-    let (name, has_score) = (arguments.word()?, arguments.last_option("withscore")?);
+    let (name, has_score) = (arguments.bytes()?, arguments.last_option("withscore")?);
     let members = members_of(draft)?;
     let Some(&score) = members.get(name) else {
         return Ok(if has_score {
@@ -139,7 +139,7 @@ fn zrange(
     mut by: Option<By>,
     mut is_reversed: Option<bool>,
 ) -> Result<Reply, Error> {
-    let (from, to) = (arguments.word()?, arguments.word()?);
+    let (from, to) = (arguments.bytes()?, arguments.bytes()?);
     let (mut has_scores, mut offset, mut count) = (false, 0, -1);
     while let Some(option) = arguments.option() {
         match &option[..] {
@@ -342,7 +342,7 @@ fn zremrange(
     budget: &mut Budget,
     by: By,
 ) -> Result<Reply, Error> {
-    let range = Range::new(by, arguments.word()?, arguments.word()?)?;
+    let range = Range::new(by, arguments.bytes()?, arguments.bytes()?)?;
     let names = names_of(&range.select(members_of(draft)?, UP, budget)?);
     remove(draft, &names)
 }

@@ -130,7 +130,7 @@ fn set(
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let text = arguments.word()?;
+    let text = arguments.bytes()?;
     let (mut end, mut must_exist, mut returns_old) = (None, None, false);
     while let Some(option) = arguments.option() {
         let contradicts = match &option[..] {
@@ -168,14 +168,14 @@ fn setex(
     time: ExpiryFormat,
 ) -> Result<Reply, Error> {
     let end = time.take(draft, &mut arguments, 1)?;
-    store(draft, arguments.word()?, Some(end))?;
+    store(draft, arguments.bytes()?, Some(end))?;
     Ok(Reply::ok())
 }
 
 fn setnx(draft: &mut Draft, mut arguments: Arguments<'_>, _: &mut Budget) -> Result<Reply, Error> {
     let is_new = draft.value.is_none();
     if is_new {
-        store(draft, arguments.word()?, draft.default_end())?;
+        store(draft, arguments.bytes()?, draft.default_end())?;
     }
     Ok(Reply::flag(is_new))
 }
@@ -186,7 +186,7 @@ fn getset(
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
     let before = Reply::part(text_of(draft)?, budget)?;
-    store(draft, arguments.word()?, draft.default_end())?;
+    store(draft, arguments.bytes()?, draft.default_end())?;
     Ok(before)
 }
 
@@ -195,7 +195,7 @@ fn append(
     mut arguments: Arguments<'_>,
     budget: &mut Budget,
 ) -> Result<Reply, Error> {
-    let more = arguments.word()?;
+    let more = arguments.bytes()?;
     let text = text_of(draft)?;
     let len = text.map_or(0, Bytes::len) + more.len();
     if text.is_none() || !more.is_empty() {
@@ -217,7 +217,7 @@ fn setrange(
     let start = usize::try_from(arguments.integer()?);
     let start = start.or(Err(Error::invalid("offset is out of range")))?;
     let (part, text) = (
-        arguments.word()?,
+        arguments.bytes()?,
         text_of(draft)?.cloned().unwrap_or_default(),
     );
     if part.is_empty() {
@@ -257,7 +257,7 @@ fn incrbyfloat(
     _: &mut Budget,
 ) -> Result<Reply, Error> {
     let before = text_of(draft)?.map_or(Ok(Decimal(0)), |text| Decimal::parse(text));
-    let by = Decimal::parse(arguments.word()?);
+    let by = Decimal::parse(arguments.bytes()?);
     if [&before, &by].contains(&&Err(Error::NOT_FLOAT)) {
         return Err(Error::NOT_FLOAT);
     }

@@ -1,15 +1,15 @@
 //! Reads commands from the bytes of a connection.
 //!
-//! A command is a list of words: its name and its arguments. All versions of the protocol write it
-//! in the same way. People with a terminal may also type it as a line.
+//! A command is an array of bulk strings in RESP2 and RESP3, or an inline command. As in Redis's
+//! `argv`, the name counts as the first argument.
 
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::line;
+use super::inline;
 
-/// The memory that each word takes besides its text, in bytes.
-pub const WORD_BYTES: usize = 64;
+/// The memory that each argument takes besides its text, in bytes.
+pub const ARGUMENT_BYTES: usize = 64;
 
 /// The longest line that is a command, and the longest one that is a number, in bytes.
 const LINE_BYTES_MAX: usize = 64 << 10;
@@ -18,17 +18,17 @@ const NUMBER_BYTES_MAX: usize = 32;
 /// The limits of one command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// The maximum number of words.
-    pub words_max: usize,
-    /// The maximum size of all words together, in bytes.
+    /// The maximum number of arguments.
+    pub arguments_max: usize,
+    /// The maximum size of all arguments together, in bytes.
     pub bytes_max: usize,
 }
 
 impl Default for Limits {
-    /// 262,144 words, and 8 MiB.
+    /// 262,144 arguments, and 8 MiB.
     fn default() -> Self {
         Limits {
-            words_max: 1 << 18,
+            arguments_max: 1 << 18,
             bytes_max: 8 << 20,
         }
     }
@@ -38,22 +38,22 @@ impl Default for Limits {
 /// where the next command begins. The texts are those of Redis.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum ProtocolError {
-    /// The number of words is no number, or above the limit.
+    /// The number of arguments is no number, or above the limit.
     #[error("Protocol error: invalid multibulk length")]
     Count,
-    /// The length of a word is no number, or above the limit.
+    /// The length of an argument is no number, or above the limit.
     #[error("Protocol error: invalid bulk length")]
     Length,
-    /// Something else than a word.
+    /// Something other than a bulk string.
     #[error("Protocol error: expected '$', got '{0}'")]
     NoWord(char),
     /// A length takes more than a few digits.
     #[error("Protocol error: too big mbulk count string")]
     LongNumber,
-    /// A typed line is too long.
+    /// An inline command is too long.
     #[error("Protocol error: too big inline request")]
     LongLine,
-    /// A quote in a typed line does not end.
+    /// A quote in an inline command does not end.
     #[error("Protocol error: unbalanced quotes in request")]
     Quotes,
 }
@@ -72,23 +72,23 @@ pub enum ProtocolError {
 /// ```
 ///
 /// *Invariant:* the reader looks at each byte once, and allocates memory only for bytes that have
-/// arrived. Each word has memory of its own, so a word that is kept holds nothing else.
+/// arrived. Each argument has memory of its own, so an argument that is kept holds nothing else.
 #[derive(Debug, Default)]
 pub struct CommandReader {
-    words: Vec<Bytes>,
-    /// The size of `words`, in bytes.
+    argv: Vec<Bytes>,
+    /// The size of `argv`, in bytes.
     bytes: usize,
-    /// How many words are missing.
+    /// How many arguments are missing.
     missing: usize,
-    /// The length of the next word, if it is known.
+    /// The length of the next argument, if it is known.
     length: Option<usize>,
-    /// What has arrived of the next line or word.
+    /// What has arrived of the next line or argument.
     unfinished: Vec<u8>,
 }
 
 impl CommandReader {
-    /// Takes the next command from the received bytes. It has no words if the client has sent an
-    /// empty line. `None` if all bytes are taken, and the command is not complete yet.
+    /// Takes the next command from the received bytes. It has no arguments if the client has sent
+    /// an empty line. `None` if all bytes are taken, and the command is not complete yet.
     ///
     /// # Errors
     /// A [`ProtocolError`]. The connection must be closed after it.
@@ -99,9 +99,9 @@ impl CommandReader {
     ) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         while let Some(first) = self.unfinished.first().or(received.first()).copied() {
             let is_taken = match (self.length, self.missing, first) {
-                (Some(length), ..) => self.take_word(received, length),
+                (Some(length), ..) => self.take_argument(received, length),
                 (None, 0, b'*') => self.take_count(received, limits)?,
-                (None, 0, _) => return self.take_typed(received, limits),
+                (None, 0, _) => return self.take_inline(received, limits),
                 (None, _, b'$') => self.take_length(received, limits)?,
                 (None, _, other) => return Err(ProtocolError::NoWord(char::from(other))),
             };
@@ -110,7 +110,7 @@ impl CommandReader {
             }
             if self.missing == 0 {
                 self.bytes = 0;
-                return Ok(Some(std::mem::take(&mut self.words)));
+                return Ok(Some(std::mem::take(&mut self.argv)));
             }
         }
         Ok(None)
@@ -119,7 +119,7 @@ impl CommandReader {
     /// The memory of an unfinished command, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.bytes + self.words.len() * WORD_BYTES + self.unfinished.capacity()
+        self.bytes + self.argv.len() * ARGUMENT_BYTES + self.unfinished.capacity()
     }
 
     /// Whether a part of a command has arrived.
@@ -133,10 +133,10 @@ impl CommandReader {
             return Ok(false);
         };
         self.missing = usize::try_from(count).unwrap_or(0);
-        if self.missing > limits.words_max {
+        if self.missing > limits.arguments_max {
             return Err(ProtocolError::Count);
         }
-        self.words.reserve(self.missing.min(8));
+        self.argv.reserve(self.missing.min(8));
         Ok(true)
     }
 
@@ -156,27 +156,27 @@ impl CommandReader {
         Ok(true)
     }
 
-    /// Takes a word, and the two bytes of the line break after it.
-    fn take_word(&mut self, received: &mut &[u8], length: usize) -> bool {
-        let word = &mut self.unfinished;
-        let (arrived, rest) = received.split_at(received.len().min(length + 2 - word.len()));
+    /// Takes an argument, and the two bytes of the line break after it.
+    fn take_argument(&mut self, received: &mut &[u8], length: usize) -> bool {
+        let argument = &mut self.unfinished;
+        let (arrived, rest) = received.split_at(received.len().min(length + 2 - argument.len()));
         *received = rest;
-        if word.len() + arrived.len() > word.capacity() {
-            let capacity = (2 * (word.len() + arrived.len())).min(length + 2);
-            word.reserve_exact(capacity - word.len());
+        if argument.len() + arrived.len() > argument.capacity() {
+            let capacity = (2 * (argument.len() + arrived.len())).min(length + 2);
+            argument.reserve_exact(capacity - argument.len());
         }
-        word.extend_from_slice(arrived);
-        if word.len() < length + 2 {
+        argument.extend_from_slice(arrived);
+        if argument.len() < length + 2 {
             return false;
         }
-        self.words
-            .push(Bytes::from(std::mem::take(word)).slice(..length));
+        self.argv
+            .push(Bytes::from(std::mem::take(argument)).slice(..length));
         (self.length, self.bytes, self.missing) = (None, self.bytes + length, self.missing - 1);
         true
     }
 
     /// Takes a command that is a line.
-    fn take_typed(
+    fn take_inline(
         &mut self,
         received: &mut &[u8],
         limits: &Limits,
@@ -185,10 +185,10 @@ impl CommandReader {
             limits.bytes_max.min(LINE_BYTES_MAX),
             ProtocolError::LongLine,
         );
-        self.take_line(received, too_long, |line| match line::words(line) {
+        self.take_line(received, too_long, |line| match inline::split(line) {
             None => Err(ProtocolError::Quotes),
-            Some(words) if words.len() > limits.words_max => Err(ProtocolError::LongLine),
-            Some(words) => Ok(words),
+            Some(argv) if argv.len() > limits.arguments_max => Err(ProtocolError::LongLine),
+            Some(argv) => Ok(argv),
         })
     }
 

@@ -63,18 +63,18 @@ fn number_text(number: f64) -> String {
 
 /// The frame for the arguments of `redis.call`. `None` if one is neither a string nor a number.
 pub(super) fn call_frame(
-    words: &Table,
+    argv: &Table,
     count: usize,
     bytes_max: usize,
 ) -> Result<Option<Writer>, Failure> {
     let mut frame = Writer::new(kind::CALL);
     frame.count(count);
     for index in 1..=count {
-        match words.raw_get(index)? {
-            Value::String(word) if frame.len() + word.as_bytes().len() > bytes_max => {
+        match argv.raw_get(index)? {
+            Value::String(argument) if frame.len() + argument.as_bytes().len() > bytes_max => {
                 return Err(Failure::CallTooLarge);
             }
-            Value::String(word) => frame.bytes(&word.as_bytes()),
+            Value::String(argument) => frame.bytes(&argument.as_bytes()),
             Value::Integer(number) => frame.bytes(number.to_string().as_bytes()),
             Value::Number(number) => frame.bytes(number_text(number).as_bytes()),
             _ => return Ok(None),

@@ -53,8 +53,8 @@ impl Interpreter {
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH;
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         lua.set_memory_limit(limits.memory)?;
-        let call = lua.create_function(move |lua, (words, count, is_resp3)| {
-            Ok(call(lua, limits, &words, count, is_resp3).unwrap_or_else(|why| fail(&why)))
+        let call = lua.create_function(move |lua, (argv, count, is_resp3)| {
+            Ok(call(lua, limits, &argv, count, is_resp3).unwrap_or_else(|why| fail(&why)))
         })?;
         let digest = |_: &Lua, text: LuaString| Ok(crate::script::digest(&text.as_bytes()));
         let digest = lua.create_function(digest)?;
@@ -103,10 +103,10 @@ impl Interpreter {
         }
     }
 
-    fn list(&self, words: Vec<Bytes>) -> mlua::Result<Table> {
-        let list = self.lua.create_table_with_capacity(words.len(), 0)?;
-        for (index, word) in words.into_iter().enumerate() {
-            list.raw_seti(index + 1, self.lua.create_string(word)?)?;
+    fn list(&self, arguments: Vec<Bytes>) -> mlua::Result<Table> {
+        let list = self.lua.create_table_with_capacity(arguments.len(), 0)?;
+        for (index, argument) in arguments.into_iter().enumerate() {
+            list.raw_seti(index + 1, self.lua.create_string(argument)?)?;
         }
         Ok(list)
     }
@@ -126,12 +126,12 @@ impl Interpreter {
     }
 }
 
-/// `redis.pcall`: asks the parent. The words come in a table, because Rust can refer to only a few
-/// thousand values of Lua at a time.
+/// `redis.pcall`: asks the parent. The arguments come in a table, because Rust can refer to only a
+/// few thousand values of Lua at a time.
 fn call(
     lua: &Lua,
     limits: Limits,
-    words: &Table,
+    argv: &Table,
     count: usize,
     is_resp3: bool,
 ) -> Result<Value, Failure> {
@@ -139,7 +139,7 @@ fn call(
         let why = "ERR Please specify at least one argument for this redis.call()";
         return Ok(convert::field(lua, "err", why)?);
     }
-    let Some(frame) = convert::call_frame(words, count, limits.call)? else {
+    let Some(frame) = convert::call_frame(argv, count, limits.call)? else {
         let why = "ERR Lua redis lib command arguments must be strings or integers";
         return Ok(convert::field(lua, "err", why)?);
     };

@@ -103,7 +103,9 @@ fn serve(limits: Limits) -> Result<std::convert::Infallible, Failure> {
                     Err(failure) => return Err(failure),
                 }
             }
-            kind::RUN => interpreter.run(request.count()?, request.words()?, request.words()?)?,
+            kind::RUN => {
+                interpreter.run(request.count()?, request.arguments()?, request.arguments()?)?
+            }
             _ => return Err(Failure::Crashed),
         };
         send(answer);

@@ -151,17 +151,17 @@ impl Pool {
     }
 }
 
-/// Answers each `redis.call` and `redis.pcall` of a script. A function from words to a reply is a
-/// host, too.
+/// Answers each `redis.call` and `redis.pcall` of a script. A function from arguments to a reply is
+/// a host, too.
 pub trait Host: Send {
-    /// Gets at least one word, and must check the words as if the client had sent them. The time
-    /// of the script goes on meanwhile.
-    fn call(&mut self, words: Vec<Bytes>) -> Pin<Box<dyn Future<Output = Reply> + Send + '_>>;
+    /// Gets at least one argument, and must check the arguments as if the client had sent them. The
+    /// time of the script goes on meanwhile.
+    fn call(&mut self, argv: Vec<Bytes>) -> Pin<Box<dyn Future<Output = Reply> + Send + '_>>;
 }
 
 impl<F: FnMut(Vec<Bytes>) -> Reply + Send> Host for F {
-    fn call(&mut self, words: Vec<Bytes>) -> Pin<Box<dyn Future<Output = Reply> + Send + '_>> {
-        Box::pin(std::future::ready(self(words)))
+    fn call(&mut self, argv: Vec<Bytes>) -> Pin<Box<dyn Future<Output = Reply> + Send + '_>> {
+        Box::pin(std::future::ready(self(argv)))
     }
 }
 

@@ -215,16 +215,16 @@ impl Link {
         let Some(call) = call else {
             return Ok(Reply::Nil);
         };
-        let words = || call.keys.iter().chain(call.arguments);
+        let strings = || call.keys.iter().chain(call.arguments);
         if call.keys.len() + call.arguments.len() > ELEMENTS_MAX
-            || words().map(Bytes::len).sum::<usize>() > settings.call_bytes_max
+            || strings().map(Bytes::len).sum::<usize>() > settings.call_bytes_max
         {
             return Err(Failure::CallTooLarge);
         }
         let mut frame = Writer::new(kind::RUN);
         frame.count(number);
-        frame.words(call.keys);
-        frame.words(call.arguments);
+        frame.arguments(call.keys);
+        frame.arguments(call.arguments);
         loop {
             self.send(frame).await?;
             match self.receive(settings).await? {
@@ -236,9 +236,9 @@ impl Link {
                 FromChild::Call(_) if Instant::now() >= deadline => {
                     return Err(Failure::Time(settings.time_max));
                 }
-                FromChild::Call(words) => {
+                FromChild::Call(argv) => {
                     frame = Writer::new(kind::ANSWER);
-                    frame.reply(&call.host.call(words).await);
+                    frame.reply(&call.host.call(argv).await);
                 }
                 FromChild::Ready => return Err(Failure::Crashed),
             }

@@ -34,15 +34,15 @@ pub(crate) fn bulk(text: &str) -> Reply {
 }
 
 /// A frontend with a command for each type of reply.
-pub(crate) fn answer(words: Vec<Bytes>) -> Reply {
-    let rest = || words[1..].iter().cloned().map(Reply::Bulk).collect();
-    match &words[0][..] {
+pub(crate) fn answer(argv: Vec<Bytes>) -> Reply {
+    let rest = || argv[1..].iter().cloned().map(Reply::Bulk).collect();
+    match &argv[0][..] {
         b"list" => Reply::Array(rest()),
         b"map" => Reply::Map(rest()),
         b"pairs" => Reply::Pairs(rest()),
         b"set" => Reply::Set(rest()),
         b"many" => Reply::Array(vec![bulk("x"); 20_000]),
-        b"count" => Reply::Int(words.len() as i64 - 1),
+        b"count" => Reply::Int(argv.len() as i64 - 1),
         b"double" => Reply::Double(1.5),
         b"true" => Reply::Bool(true),
         b"ok" => Reply::ok(),

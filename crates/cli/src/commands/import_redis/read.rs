@@ -36,7 +36,7 @@ struct Type {
     length: &'static str,
     /// The command that returns all of the value, and its arguments after the key.
     read: (&'static str, &'static [&'static str]),
-    /// Turns the words of that answer into a value.
+    /// Turns the elements of that answer into a value.
     build: fn(Vec<Bytes>) -> Option<RedisValue>,
 }
 
@@ -45,33 +45,33 @@ const TYPES: &[Type] = &[
         name: "string",
         length: "STRLEN",
         read: ("GET", &[]),
-        build: |mut words| words.pop().map(RedisValue::String),
+        build: |mut elements| elements.pop().map(RedisValue::String),
     },
     Type {
         name: "hash",
         length: "HLEN",
         read: ("HGETALL", &[]),
-        build: |words| Some(RedisValue::Hash(pairs(words).collect())),
+        build: |elements| Some(RedisValue::Hash(pairs(elements).collect())),
     },
     Type {
         name: "set",
         length: "SCARD",
         read: ("SMEMBERS", &[]),
-        build: |words| Some(RedisValue::Set(words.into_iter().collect())),
+        build: |elements| Some(RedisValue::Set(elements.into_iter().collect())),
     },
     Type {
         name: "list",
         length: "LLEN",
         read: ("LRANGE", &["0", "-1"]),
-        build: |words| Some(RedisValue::List(words.into())),
+        build: |elements| Some(RedisValue::List(elements.into())),
     },
     Type {
         name: "zset",
         length: "ZCARD",
         read: ("ZRANGE", &["0", "-1", "WITHSCORES"]),
-        build: |words| {
+        build: |elements| {
             let score = |text: Bytes| Score::new(str::from_utf8(&text).ok()?.parse().ok()?);
-            let members = pairs(words).map(|(member, text)| Some((member, score(text)?)));
+            let members = pairs(elements).map(|(member, text)| Some((member, score(text)?)));
             members.collect::<Option<_>>().map(RedisValue::SortedSet)
         },
     },
@@ -237,7 +237,7 @@ impl Reader<'_> {
             let results = answers[3].as_sequence().unwrap_or_default();
             let work = match results {
                 [_, Answer::Int(-2)] => Work::Gone,
-                [content, Answer::Int(ms)] => match words(content).and_then(key.of_type.build) {
+                [content, Answer::Int(ms)] => match elements(content).and_then(key.of_type.build) {
                     Some(value) => {
                         let expires_ms = u64::try_from(*ms).ok().map(|ms| since_ms + ms);
                         self.work_for(key, (value, expires_ms), checks_fields)?
@@ -313,18 +313,18 @@ fn number(answer: &Answer) -> Option<usize> {
 }
 
 /// The text, or the texts of a list. `None` for an error.
-fn words(answer: &Answer) -> Option<Vec<Bytes>> {
-    let word = |answer: &Answer| match answer {
-        Answer::BulkString(word) => Some(Bytes::copy_from_slice(word)),
+fn elements(answer: &Answer) -> Option<Vec<Bytes>> {
+    let element = |answer: &Answer| match answer {
+        Answer::BulkString(element) => Some(Bytes::copy_from_slice(element)),
         _ => None,
     };
     match answer {
-        Answer::Array(all) => all.iter().map(word).collect(),
-        one => Some(vec![word(one)?]),
+        Answer::Array(all) => all.iter().map(element).collect(),
+        one => Some(vec![element(one)?]),
     }
 }
 
-fn pairs(words: Vec<Bytes>) -> impl Iterator<Item = (Bytes, Bytes)> {
-    let mut words = words.into_iter();
-    std::iter::from_fn(move || words.next().zip(words.next()))
+fn pairs(elements: Vec<Bytes>) -> impl Iterator<Item = (Bytes, Bytes)> {
+    let mut elements = elements.into_iter();
+    std::iter::from_fn(move || elements.next().zip(elements.next()))
 }

@@ -1,42 +1,42 @@
-//! Splits a typed line into words, as `redis-cli` does.
+//! Splits an inline command into arguments, as `redis-cli` does.
 
 use bytes::Bytes;
 
-/// The words of a line. They are separated by spaces. A word in double quotes may have escapes such
-/// as `\n` and `\x0a`, and in single quotes only `\'`. `None` if a quote does not end, or if no
-/// space follows it.
-pub(super) fn words(line: &[u8]) -> Option<Vec<Bytes>> {
-    let (mut rest, mut words) = (line, Vec::new());
+/// The arguments of a line. They are separated by spaces. An argument in double quotes may have
+/// escapes such as `\n` and `\x0a`, and in single quotes only `\'`. `None` if a quote does not end,
+/// or if no space follows it.
+pub(super) fn split(line: &[u8]) -> Option<Vec<Bytes>> {
+    let (mut rest, mut argv) = (line, Vec::new());
     loop {
         while let [first, others @ ..] = rest
             && first.is_ascii_whitespace()
         {
             rest = others;
         }
-        let word;
-        (word, rest) = match rest {
-            [] => return Some(words),
+        let argument;
+        (argument, rest) = match rest {
+            [] => return Some(argv),
             [b'"', others @ ..] => quoted(others, b'"')?,
             [b'\'', others @ ..] => quoted(others, b'\'')?,
             _ => {
                 let end = rest.iter().position(u8::is_ascii_whitespace);
-                let (word, others) = rest.split_at(end.unwrap_or(rest.len()));
-                (word.to_vec(), others)
+                let (argument, others) = rest.split_at(end.unwrap_or(rest.len()));
+                (argument.to_vec(), others)
             }
         };
-        words.push(word.into());
+        argv.push(argument.into());
     }
 }
 
 fn quoted(mut rest: &[u8], quote: u8) -> Option<(Vec<u8>, &[u8])> {
-    let mut word = Vec::new();
+    let mut argument = Vec::new();
     loop {
         let byte;
         (byte, rest) = match rest {
             [] => return None,
             [end, others @ ..] if *end == quote => {
                 let is_end = others.first().is_none_or(u8::is_ascii_whitespace);
-                return is_end.then_some((word, others));
+                return is_end.then_some((argument, others));
             }
             [b'\\', b'\'', others @ ..] if quote == b'\'' => (b'\'', others),
             [b'\\', b'x', high, low, others @ ..]
@@ -58,16 +58,16 @@ fn quoted(mut rest: &[u8], quote: u8) -> Option<(Vec<u8>, &[u8])> {
             }
             [byte, others @ ..] => (*byte, others),
         };
-        word.push(byte);
+        argument.push(byte);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::words;
+    use super::split;
 
     #[test]
-    fn a_line_is_split_into_words() {
+    fn an_inline_command_is_split_into_arguments() {
         for (line, expected) in [
             ("", vec![]),
             ("  PING ", vec!["PING"]),
@@ -75,10 +75,10 @@ mod tests {
             (r#"SET k "\x41\n\"" "#, vec!["SET", "k", "A\n\""]),
             ("GET a\"b", vec!["GET", "a\"b"]),
         ] {
-            assert_eq!(words(line.as_bytes()).unwrap(), expected, "{line}");
+            assert_eq!(split(line.as_bytes()).unwrap(), expected, "{line}");
         }
         for line in [r#"SET "a"#, r#"SET "a"b"#, "'"] {
-            assert!(words(line.as_bytes()).is_none(), "{line}");
+            assert!(split(line.as_bytes()).is_none(), "{line}");
         }
     }
 }
