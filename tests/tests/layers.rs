@@ -28,7 +28,7 @@ fn coordinator() {
     let layers = &[
         "Accepted BucketCheck Coordinator RequestKind RequestState Subrequest Timer",
         "accept request_log session terms waiting",
-        "leads read",
+        "ownership read",
         "explain turns",
         "list write",
         "answers forward",

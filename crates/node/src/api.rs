@@ -88,8 +88,8 @@ pub enum Event {
     Forwarded,
     /// A forwarded request was retried at another node.
     ForwardedAgain,
-    /// This node took the lead: it coordinates the exclusive writes of a vnode from now on.
-    LeadTaken,
+    /// This node took ownership: it coordinates the exclusive writes of a vnode from now on.
+    OwnershipAcquired,
     /// Replicas returned different values for one read.
     DigestMismatch,
     /// A stale replica was sent the data that it lacked.

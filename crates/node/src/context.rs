@@ -94,7 +94,7 @@ pub(crate) struct NodeContext {
     /// of the two is on this node.
     pub(crate) last_equal_at: SmallMap<(VnodeId, NodeId), Time>,
     /// When each vnode of this node may last have missed writes. It refused or dropped one, or it
-    /// took the lead for exclusive writes.
+    /// took ownership of exclusive writes.
     pub(crate) missed_writes_at: SmallMap<VnodeId, Time>,
     /// The maintenance requests without a reply.
     pending_requests: BTreeMap<RequestId, PendingRequest>,

@@ -6,7 +6,7 @@
 //! to ask next and whether the request is done. The other files serve all requests:
 //!
 //! - `accept` admits a request, `routing` chooses its coordinator, and `terms` has its quorums.
-//! - `waiting` has the stages before its coordination, such as `leads` and `turns`.
+//! - `waiting` has the stages before its coordination, such as `ownership` and `turns`.
 //! - `steps` and `replies` continue and end it. `answers` has the answers about keys.
 //! - `layout_change` adapts the requests under way to new layouts.
 //! - `session`, `explain` and `request_log` have what only some requests need.
@@ -23,8 +23,8 @@ pub(crate) mod answers;
 pub(crate) mod explain;
 pub(crate) mod forward;
 pub(crate) mod layout_change;
-pub(crate) mod leads;
 pub(crate) mod list;
+pub(crate) mod ownership;
 pub(crate) mod read;
 pub(crate) mod replies;
 pub(crate) mod request_log;
@@ -41,7 +41,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::{Answer, BucketRequest, LeadId, RequestId, Trace};
+use quorate_protocol::{Answer, BucketRequest, OwnershipId, RequestId, Trace};
 use quorate_ring::NodeId;
 
 use crate::api::RequestLogConfig;
@@ -53,8 +53,8 @@ use crate::coordinator::admin::status::StatusState;
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::state::ForwardState;
 use crate::coordinator::forward::stopping::Stops;
-use crate::coordinator::leads::Leads;
 use crate::coordinator::list::state::ListState;
+use crate::coordinator::ownership::Ownerships;
 use crate::coordinator::read::hedging::Hedging;
 use crate::coordinator::read::read_repair::Repairs;
 use crate::coordinator::read::state::ReadState;
@@ -85,7 +85,7 @@ pub(crate) struct Coordinator {
     turns: Turns,
     /// The number of hints that fallbacks were asked to store, and that they have not acknowledged.
     hint_writes: usize,
-    pub(crate) leads: Leads,
+    pub(crate) ownerships: Ownerships,
     pub(crate) stops: Stops,
     request_log: RequestLogConfig,
     /// The subrequests that have ended. For each of them, the queue of local messages has a
@@ -105,7 +105,7 @@ impl Coordinator {
             repairs: Repairs::default(),
             turns: Turns::default(),
             hint_writes: 0,
-            leads: Leads::default(),
+            ownerships: Ownerships::default(),
             stops: Stops::default(),
             request_log: RequestLogConfig::default(),
             ended_subrequests: VecDeque::new(),
@@ -122,7 +122,7 @@ impl Coordinator {
     ) -> RequestId {
         let id = cx.fresh_id();
         self.timers.insert((accepted.deadline, id, Timer::Deadline));
-        self.leads.begun(id, &accepted, &kind);
+        self.ownerships.begun(id, &accepted, &kind);
         let state = RequestState {
             accepted,
             kind,
@@ -151,7 +151,7 @@ impl Coordinator {
     /// When the next timer of a request is due.
     pub(crate) fn wake_at(&self) -> Option<Time> {
         let timer = self.timers.first().map(|(at, ..)| *at);
-        timer.into_iter().chain(self.leads.wake_at()).min()
+        timer.into_iter().chain(self.ownerships.wake_at()).min()
     }
 
     /// The layout as JSON.
@@ -221,8 +221,8 @@ pub(crate) struct Accepted {
     pub(crate) trace: Option<Trace>,
     /// See [`Header::limited_to`](quorate_protocol::Header::limited_to).
     pub(crate) limited_to: Vec<String>,
-    /// The lead under which the request runs, if it is an exclusive write or a read for one.
-    pub(crate) lead: Option<LeadId>,
+    /// The ownership under which the request runs, if it is an exclusive write or a read for one.
+    pub(crate) ownership: Option<OwnershipId>,
     /// How long the request has waited for this node's disk. `None` if it was not parked.
     pub(crate) disk_wait: Option<Duration>,
 }

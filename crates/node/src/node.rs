@@ -225,7 +225,9 @@ impl Node {
                 if self.cx.reachable.insert(node) && (is_stranger || is_old) {
                     self.cx.tell_layouts(node);
                 }
-                self.coordinator.leads.on_connection_changed(&self.cx, node);
+                self.coordinator
+                    .ownerships
+                    .on_connection_changed(&self.cx, node);
                 self.coordinator.stops.tell(&mut self.cx, node);
                 if let Some(peer) = self.cx.peers.get_mut(&node) {
                     peer.up = true;
@@ -290,7 +292,7 @@ impl Node {
                 self.on_sweep();
             }
         }
-        self.on_leads();
+        self.on_ownership();
         self.coordinator.confirm_stops(&mut self.cx);
         self.report_expired();
         self.report_corruption();

@@ -74,7 +74,7 @@ pub enum ReplicaRequest {
     Layout(Box<LayoutRequest>),
     /// Let the sender coordinate these exclusive writes. Reply when your own ones have ended, and
     /// ask the sender before you begin the next one.
-    Lead(LeadId),
+    Ownership(OwnershipId),
     /// The sender is about to stop. Forward no more requests to it, and reply when it has answered
     /// the earlier ones.
     Stopping,
@@ -83,10 +83,10 @@ pub enum ReplicaRequest {
 /// Names the exclusive writes that only one replica at a time coordinates.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
-pub struct LeadId {
+pub struct OwnershipId {
     /// The vnode of their keys.
     pub vnode: VnodeId,
-    /// Whether their buckets have `local_conditions`. Then each region has a lead of its own.
+    /// Whether their buckets have `local_conditions`. Then each region has its own owner.
     pub is_local: bool,
 }
 
@@ -246,7 +246,7 @@ pub enum ReplicaReply {
         #[serde(with = "crate::ids::node_numbers")]
         Vec<NodeId>,
     ),
-    /// The reply to [`ReplicaRequest::Lead`] and to [`ReplicaRequest::Stopping`].
+    /// The reply to [`ReplicaRequest::Ownership`] and to [`ReplicaRequest::Stopping`].
     Done,
 }
 
@@ -369,7 +369,7 @@ messages! {
     21 (id, header) => Message::Replica(id, header, ReplicaRequest::Status);
     22 (id, header, asked) => Message::Replica(id, header, ReplicaRequest::Maintenance(asked));
     23 (id, header, layout) => Message::Replica(id, header, ReplicaRequest::Layout(layout));
-    24 (id, header, lead) => Message::Replica(id, header, ReplicaRequest::Lead(lead));
+    24 (id, header, owned) => Message::Replica(id, header, ReplicaRequest::Ownership(owned));
     25 (id, header) => Message::Replica(id, header, ReplicaRequest::Stopping);
 
     31 (id, reply) => Message::Reply(id, reply);

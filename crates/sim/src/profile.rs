@@ -243,7 +243,7 @@ pub enum Mutant {
     /// for no other replica.
     CoordinateAnywhere,
     /// A replica that becomes the first one does not wait for the writes of the one before.
-    IgnoreLeads,
+    IgnoreOwnership,
     /// A node does not tell the others that it is about to stop.
     StopSilently,
     /// A put without a context removes the values that each replica has when the put arrives, and
@@ -285,7 +285,9 @@ impl Mutant {
         match self {
             Mutant::OverwriteCorrupt | Mutant::ForgetCommits => Profile::LOSSES,
             Mutant::ForgetLevel => Profile::UPDATES,
-            Mutant::IgnoreLeads | Mutant::StopSilently | Mutant::TrustOldSums => Profile::HANDOVERS,
+            Mutant::IgnoreOwnership | Mutant::StopSilently | Mutant::TrustOldSums => {
+                Profile::HANDOVERS
+            }
             Mutant::TearScript | Mutant::IgnoreWatch => Profile::HANDOVERS,
             Mutant::NotifyOnlyFirst | Mutant::ResendAnyWrite => Profile::CALM,
             Mutant::LoseMarks => Profile::REGIONS,

@@ -97,7 +97,7 @@ fn seeds_with_changes_of_the_layout_hold() {
 
 #[test]
 fn seeds_with_handovers_hold() {
-    let sometimes = ["restart", "LayoutComplete", "LeadTaken"];
+    let sometimes = ["restart", "LayoutComplete", "OwnershipAcquired"];
     // In seeds 42 and 95, a replica that is being bootstrapped refuses a write at first. In seed
     // 142, a node stops being a replica while it tries other coordinators. In seed 1256, the
     // only coordinator that is left in the old layout is about to stop.
@@ -184,7 +184,7 @@ test_mutants! {
         OverwriteCorrupt
         TrustOwnClock
         CoordinateAnywhere
-        IgnoreLeads
+        IgnoreOwnership
         StopSilently
         OverwriteEverywhere
         ForgetLevel

@@ -25,7 +25,7 @@ impl NodeContext {
 
     /// Whether this node's replica of a vnode may lack writes that the others in its region have.
     /// That is so after a start, after this node was cut off, and after it refused writes because
-    /// its disk was too slow or too full. It is also so when it takes the lead for exclusive
+    /// its disk was too slow or too full. It is also so when it takes ownership of exclusive
     /// writes. It ends with the next complete exchange with each of the others that are up.
     /// Replicas in other regions do not count, because they are compared less often, and most reads
     /// do not ask them either.
@@ -288,7 +288,7 @@ impl NodeContext {
         let (asked, mine) = (header.layout_version, self.layouts.version());
         match request {
             ReplicaRequest::Status | ReplicaRequest::Layout(_) | ReplicaRequest::Buckets(_) => true,
-            ReplicaRequest::Lead(_) | ReplicaRequest::Stopping => true,
+            ReplicaRequest::Ownership(_) | ReplicaRequest::Stopping => true,
             ReplicaRequest::Maintenance(maintenance) => match **maintenance {
                 quorate_protocol::MaintenanceRequest::CommitReport(_) => true,
                 _ => asked == mine,

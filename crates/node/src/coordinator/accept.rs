@@ -37,7 +37,7 @@ impl Coordinator {
             explain_log: None,
             trace: header.trace,
             limited_to: header.limited_to.clone(),
-            lead: None,
+            ownership: None,
             disk_wait: None,
         })
     }

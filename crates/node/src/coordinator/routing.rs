@@ -14,7 +14,7 @@ use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::candidates::candidates;
 use crate::coordinator::forward::state::ForwardState;
-use crate::coordinator::leads::lead_of;
+use crate::coordinator::ownership::ownership_of;
 use crate::coordinator::terms::Terms;
 use crate::coordinator::turns::Access;
 use crate::coordinator::waiting::{Stage, Waiting, wait_for_disk};
@@ -146,13 +146,13 @@ impl Coordinator {
             return self.coordinate(cx, accepted, target, session, (request, operations));
         };
 
-        let lead = request.is_write().then(|| lead_of(&target));
-        if let Some(lead) = lead
-            && passed != Stage::Ownership(lead)
-            && !self.leads.may_begin_at_once(lead)
+        let ownership = request.is_write().then(|| ownership_of(&target));
+        if let Some(ownership) = ownership
+            && passed != Stage::Ownership(ownership)
+            && !self.ownerships.may_begin_at_once(ownership)
         {
             check_may_own(cx, &target, exclusive)?;
-            self.wait(cx, accepted, (header, request), Stage::Ownership(lead));
+            self.wait(cx, accepted, (header, request), Stage::Ownership(ownership));
             return Ok(());
         }
 
@@ -162,7 +162,7 @@ impl Coordinator {
             return Ok(());
         }
 
-        accepted.lead = lead;
+        accepted.ownership = ownership;
         let begun = self.coordinate(cx, accepted, target, session, (request, operations));
         if let Access::Releases(turn) = access {
             self.end_turn(cx, turn);
@@ -274,7 +274,7 @@ fn destination(
     match candidates.first() {
         Some(first) if *first == me => Ok(Destination::Replica),
         Some(_) => Ok(Destination::Forward(candidates)),
-        // This node has just started. A replica that it does not reach yet may have the lead.
+        // This node has just started. A replica that it does not reach yet may be the owner.
         None if exclusive.is_some() && nodes().any(|node| cx.may_connect_soon(node)) => {
             Err(cx.no_replica_in_reach(nodes()))
         }
@@ -307,7 +307,7 @@ fn check_may_own(cx: &NodeContext, target: &Target, write: Exclusive) -> Result<
     if cx.replica.is_full() && write.adds {
         cx.replica.check_room()?;
     }
-    if target.policy.values.needs_clock_to_lead() {
+    if target.policy.values.needs_clock_to_own() {
         cx.check_clock()?;
     }
     Ok(())

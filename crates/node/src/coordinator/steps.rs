@@ -288,10 +288,10 @@ impl Coordinator {
             self.follow_ups.retain(|_, (of, _)| *of != id);
         }
         self.bytes_in_flight -= state.kind.bytes();
-        self.leads.ended(id, &state.accepted, &state.kind);
+        self.ownerships.ended(id, &state.accepted, &state.kind);
         if let RequestKind::Write(write) = &state.kind {
             self.hint_writes -= write.hints_outstanding();
-            if state.accepted.lead.is_some() {
+            if state.accepted.ownership.is_some() {
                 let until = state.accepted.began.after(PRIMARIES_TIME_MAX);
                 self.timers.remove(&(until, id, Timer::Escalation));
             }

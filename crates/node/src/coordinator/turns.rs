@@ -15,7 +15,7 @@ use quorate_protocol::{BucketId, Header, Request, RequestId};
 
 use crate::cluster::target::Target;
 use crate::context::{Local, NodeContext};
-use crate::coordinator::leads::lead_of;
+use crate::coordinator::ownership::ownership_of;
 use crate::coordinator::waiting::Stage;
 use crate::coordinator::{Accepted, Coordinator, Timer};
 use crate::time::Time;
@@ -82,12 +82,12 @@ impl Coordinator {
                 _ => Access::Granted,
             };
         }
-        // Writes that wait for the lead may already have waited for a turn. A new one would hold
+        // Writes that wait for ownership may already have waited for a turn. A new one would hold
         // them back again.
         if let Some(number) = number
             && !request.is_write()
             && self.turns.len() < TURNS_MAX
-            && !self.leads.is_awaited(lead_of(target))
+            && !self.ownerships.is_awaited(ownership_of(target))
         {
             let timer = (cx.now.after(TURN_MAX), cx.fresh_id());
             self.timers.insert((timer.0, timer.1, Timer::Turn));

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{Answer, Header, LeadId, QuorumTimeout, Refusal, Request, RequestId};
+use quorate_protocol::{Answer, Header, OwnershipId, QuorumTimeout, Refusal, Request, RequestId};
 
 use crate::api::Event;
 use crate::cluster::target::Target;
@@ -24,8 +24,8 @@ pub(crate) enum Stage {
     Forwarding,
     /// A write waits until its rows are in memory (`context::parked`).
     Prefetch,
-    /// An exclusive write waits for this lead (`leads`).
-    Ownership(LeadId),
+    /// An exclusive write waits for this ownership (`ownership`).
+    Ownership(OwnershipId),
     /// An exclusive request waits for the end of another client's turn (`turns`).
     Reservation,
 }

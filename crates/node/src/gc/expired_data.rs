@@ -213,13 +213,13 @@ fn confirmers(cx: &NodeContext, vnode: VnodeId) -> Option<BTreeSet<NodeId>> {
     let mut nodes = BTreeSet::new();
     for of_layout in replicas(cx, vnode) {
         // For each region: how many more replicas are present than absent.
-        let mut leads: BTreeMap<u16, i32> = BTreeMap::new();
+        let mut margins: BTreeMap<u16, i32> = BTreeMap::new();
         for replica in of_layout {
             let is_present = is_present(cx, replica);
-            *leads.entry(replica.region).or_default() += if is_present { 1 } else { -1 };
+            *margins.entry(replica.region).or_default() += if is_present { 1 } else { -1 };
             nodes.extend(is_present.then_some(replica.node));
         }
-        if leads.values().any(|lead| *lead <= 0) {
+        if margins.values().any(|margin| *margin <= 0) {
             return None;
         }
     }

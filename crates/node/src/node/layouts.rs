@@ -146,7 +146,7 @@ impl Node {
             self.membership.forget_promise();
         }
         self.coordinator.forget_description();
-        self.coordinator.leads.on_layouts_changed();
+        self.coordinator.ownerships.on_layouts_changed();
         self.cx.buckets.update_placements(&self.cx.layouts);
         self.cx.add_new_peers();
         if missed_a_change {

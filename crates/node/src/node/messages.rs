@@ -216,11 +216,11 @@ impl Node {
             }
             ReplicaRequest::Maintenance(asked) => self.on_maintenance_asked(waiter, *asked),
             ReplicaRequest::Layout(asked) => self.on_layout_asked(waiter, *asked),
-            ReplicaRequest::Lead(lead) => {
+            ReplicaRequest::Ownership(ownership) => {
                 if let Waiter::Peer(from, id) = waiter {
                     self.coordinator
-                        .leads
-                        .on_asked(&mut self.cx, from, (id, lead));
+                        .ownerships
+                        .on_asked(&mut self.cx, from, (id, ownership));
                 }
             }
             ReplicaRequest::Stopping => {
@@ -322,9 +322,9 @@ impl Node {
             self.membership.on_table_compared(from, id);
             return self.handle_parked();
         }
-        // Version 0.1 refuses the messages about leads and stops, because it cannot read them.
+        // Version 0.1 refuses the messages about ownership and stops, because it cannot read them.
         if let ReplicaReply::Done | ReplicaReply::Refused(Refusal::Impossible(_)) = reply {
-            self.coordinator.leads.on_reply(from, id);
+            self.coordinator.ownerships.on_reply(from, id);
             self.coordinator.stops.on_reply(from, id);
         }
         if let ReplicaReply::Layout(reply) = reply {
@@ -350,7 +350,9 @@ impl Node {
         if let Some(peer) = self.cx.peers.get_mut(&node) {
             peer.is_known = true;
         }
-        self.coordinator.leads.on_connection_changed(&self.cx, node);
+        self.coordinator
+            .ownerships
+            .on_connection_changed(&self.cx, node);
         self.coordinator.stops.on_down(node);
         // A proposer can be waiting for a node that is not a peer, because no live layout contains
         // it yet.

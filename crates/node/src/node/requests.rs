@@ -52,10 +52,10 @@ impl Node {
         }
     }
 
-    /// Grants and takes the lead for exclusive writes. With a new lead, writes read their keys
+    /// Grants and takes ownership of exclusive writes. At a new owner, writes read their keys
     /// first, until this node has compared its replica with the others.
-    pub(crate) fn on_leads(&mut self) {
-        while let Some(new) = self.coordinator.advance_leads(&mut self.cx) {
+    pub(crate) fn on_ownership(&mut self) {
+        while let Some(new) = self.coordinator.advance_ownership(&mut self.cx) {
             for vnode in new {
                 self.anti_entropy
                     .compare_with_neighbours(&mut self.cx, vnode);

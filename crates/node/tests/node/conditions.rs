@@ -112,7 +112,7 @@ fn a_conditional_put_carries_the_removals_that_it_has_read() {
         let create = c.ask(coordinator, if_absent(put("k", "new")));
         let other = 1 - coordinator;
         while c.answer_to(create).is_none() {
-            c.grant_leads();
+            c.grant_ownership();
             c.wire.retain(|e| !e.involves(2));
             if c.wire.is_empty() {
                 c.sync(coordinator);

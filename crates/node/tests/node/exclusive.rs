@@ -110,7 +110,7 @@ fn a_condition_is_still_checked_after_a_layout_change() {
     let replicas = c.replicas("k");
     let (first, second) = (replicas[0], replicas[1]);
     let create = c.ask(first, put("k", "mine").on_condition(Condition::Absent));
-    c.grant_leads();
+    c.grant_ownership();
     for other in &replicas[1..] {
         if c.wire.iter().any(|e| e.goes(first, *other)) {
             c.deliver(first, *other);

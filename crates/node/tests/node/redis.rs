@@ -75,7 +75,7 @@ fn a_lock_outlives_the_replica_that_has_granted_it() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     let replicas = c.primaries("lock");
     let [first, second, third] = replicas;
-    // The first replica takes the lead, and compares its data with the others.
+    // The first replica takes ownership, and compares its data with the others.
     c.redis(first, "lock", "GETDEL");
     c.run_for(SECOND);
     let before = c.record(second, "lock");

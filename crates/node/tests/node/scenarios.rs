@@ -462,7 +462,7 @@ fn a_conditional_write_survives_lost_replicas_while_it_reads() {
     let replicas = c.replicas("k");
     let first = replicas[0];
     let write = c.ask(first, put("k", "v").on_condition(Condition::Absent));
-    c.grant_leads();
+    c.grant_ownership();
     for other in &replicas[1..] {
         c.lose(first, *other);
         c.down(first, *other);

@@ -204,7 +204,10 @@ fn a_node_whose_reads_hang_withdraws_and_comes_back() {
     c.log.clear();
     assert_eq!(c.redis(third, "n", "INCR"), Reply::Int(7));
     assert_eq!(
-        (c.counted(first, "LeadTaken"), c.nodes[first].ready()),
+        (
+            c.counted(first, "OwnershipAcquired"),
+            c.nodes[first].ready()
+        ),
         (1, Ok(()))
     );
 }

@@ -185,7 +185,7 @@ variants! {
         Draining DiskFailed WrongLayout Corrupt NotAllowed SiblingsTooLarge ConditionFailed Conflict
         NotFound BucketChanged DiskFull HintsFull SessionNotSatisfied ReadFailed ClockOff
         Recovering;
-    ReplicaRequest: Merge Read Scan Bucket Buckets Status Maintenance Layout Lead Stopping;
+    ReplicaRequest: Merge Read Scan Bucket Buckets Status Maintenance Layout Ownership Stopping;
     LayoutRequest: Tell Prepare Accept Name;
     MaintenanceRequest: CommitReport Root Parts Tombstones Reconcile DotStatuses ConfirmTombstones
         PurgeTombstones Repair Roots Stream;

@@ -178,7 +178,10 @@ impl World {
         match (mutant, request) {
             (Mutant::IgnoreBucketDrops, ReplicaRequest::Bucket(_))
             | (Mutant::AckWithoutMerge, ReplicaRequest::Merge(_)) => Some(MERGED),
-            (Mutant::CoordinateAnywhere | Mutant::IgnoreLeads, ReplicaRequest::Lead(_))
+            (
+                Mutant::CoordinateAnywhere | Mutant::IgnoreOwnership,
+                ReplicaRequest::Ownership(_),
+            )
             | (Mutant::StopSilently, ReplicaRequest::Stopping) => Some(ReplicaReply::Done),
             (Mutant::SkipHintFlush, ReplicaRequest::Merge(merge)) => {
                 // A hint that is handed off comes from a node that is not a replica, and its

@@ -80,7 +80,7 @@ impl Coordinator {
             .map(|(node, _)| *node)
             .collect();
         let accepted = Accepted {
-            lead: None,
+            ownership: None,
             disk_wait: None,
             reply_to,
             began: now,

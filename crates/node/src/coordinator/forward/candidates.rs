@@ -24,7 +24,7 @@ use crate::coordinator::write::plan::Exclusive;
 /// - While its disk hangs, this node is the last choice for all requests.
 /// - This node is the last choice for writes that it would refuse, because its disk is nearly full
 ///   or too slow, or because its clock is wrong. But it passes on only the exclusive writes that it
-///   would refuse from any sender. Otherwise, the lead would change all the time.
+///   would refuse from any sender. Otherwise, the owner would change all the time.
 pub(crate) fn candidates(
     cx: &NodeContext,
     request: &Request,
@@ -39,7 +39,7 @@ pub(crate) fn candidates(
         // With a slow disk, a node refuses only some writes. With a nearly full one, it refuses all
         // that add data. With a wrong clock, it refuses all writes that store the time.
         let has_no_time =
-            target.policy.values.needs_clock_to_lead() && cx.clock_state() != ClockState::Right;
+            target.policy.values.needs_clock_to_own() && cx.clock_state() != ClockState::Right;
         let always_refuses = (cx.replica.is_full() && exclusive.adds) || has_no_time;
         let comes_last = always_refuses || !cx.replica.is_complete(target.vnode);
         let is_up = |replica: &&ReplicaNode| replica.node == me || cx.is_up(replica.node);

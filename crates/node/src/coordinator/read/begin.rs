@@ -28,8 +28,8 @@ impl Coordinator {
         // This node comes first, because reading its own record costs no message.
         let mut candidates = vec![cx.config.me];
         candidates.extend(cx.ranked(replicas, RpcKind::Read));
-        // A fallback lacks the writes of the replica that had the lead before.
-        let needs_primaries = accepted.lead.is_some() && cx.check_reachable(&needed.r).is_ok();
+        // A fallback lacks the writes of the replica that was the owner before.
+        let needs_primaries = accepted.ownership.is_some() && cx.check_reachable(&needed.r).is_ok();
         let sloppy = needed.sloppy && !needs_primaries;
         let mut state = ReadState::new(target, needed, candidates, purpose);
         if sloppy {

@@ -65,7 +65,7 @@ impl Coordinator {
             }
         }
         let mut state = WriteState::new(&writing, terms);
-        state.prefers_primaries = accepted.lead.is_some();
+        state.prefers_primaries = accepted.ownership.is_some();
         state.is_local_read = is_local_read;
         let terms = &state.terms;
         let write = VnodeWrite {

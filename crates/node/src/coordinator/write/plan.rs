@@ -97,7 +97,7 @@ pub(crate) fn purpose_of(get: &Get, target: &Target) -> Result<Purpose, Refusal>
 ///
 /// Only the replica that makes a write can check and write in one step. So all nodes send the
 /// exclusive writes of a key to the same coordinator: the first node of its preference list that is
-/// up. If nodes disagree about which one that is, only one has the lead (`leads`). Only
+/// up. If nodes disagree about which one that is, only one is the owner (`ownership`). Only
 /// coordinators that cannot reach each other may accept conflicting writes. To prevent that,
 /// Quorate would need consensus.
 #[derive(Clone, Copy, Debug)]
@@ -175,7 +175,7 @@ impl PlannedKey {
                         || (write.only_reads() && misses_replica_of_region(cx, &target)));
                 (!is_blind || condition.is_some(), is_behind)
             }
-            // Another replica may have had the lead, and stored a value that this one lacks.
+            // Another replica may have been the owner, and stored a value that this one lacks.
             _ if condition == Some(Condition::Unchanged) => {
                 (false, cx.may_lack_exclusive_writes(&target))
             }

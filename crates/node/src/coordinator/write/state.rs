@@ -316,7 +316,7 @@ impl WriteState {
         let has = |n: NodeId| self.has_acknowledged(n);
         let failed = |n: NodeId| self.has_failed(n);
         let w = self.fallbacks.quorum_state(&self.terms.w, has, failed);
-        // The replica that takes the lead next reads from primaries. So fallbacks count for an
+        // The replica that takes ownership next reads from primaries. So fallbacks count for an
         // exclusive write only if the primaries cannot meet its quorum.
         let w = match self.prefers_primaries {
             true if self.terms.w.quorum_state(has, failed) == QuorumState::Pending => {

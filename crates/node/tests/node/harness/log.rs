@@ -217,8 +217,8 @@ impl Cluster {
             Message::Replica(id, _, ReplicaRequest::Buckets(_)) => {
                 format!("{} your buckets?", self.id(*id))
             }
-            Message::Replica(id, _, ReplicaRequest::Lead(_)) => {
-                format!("{} may I lead?", self.id(*id))
+            Message::Replica(id, _, ReplicaRequest::Ownership(_)) => {
+                format!("{} may I own it?", self.id(*id))
             }
             Message::Replica(id, _, ReplicaRequest::Stopping) => {
                 format!("{} may I stop?", self.id(*id))

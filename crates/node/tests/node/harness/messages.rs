@@ -63,10 +63,10 @@ pub(crate) fn is_forwarded(e: &Envelope) -> bool {
     matches!(e.message, Message::Request(..))
 }
 
-pub(crate) fn is_lead(envelope: &Envelope) -> bool {
+pub(crate) fn is_ownership_request(envelope: &Envelope) -> bool {
     matches!(
         envelope.message,
-        Message::Replica(_, _, ReplicaRequest::Lead(_))
+        Message::Replica(_, _, ReplicaRequest::Ownership(_))
     )
 }
 

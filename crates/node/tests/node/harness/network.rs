@@ -155,10 +155,10 @@ impl Cluster {
         }
     }
 
-    /// Delivers only the messages about leads. So a waiting exclusive write begins.
-    pub(crate) fn grant_leads(&mut self) {
+    /// Delivers only the messages about ownership. So a waiting exclusive write begins.
+    pub(crate) fn grant_ownership(&mut self) {
         let is_grant = |e: &Envelope| matches!(e.message, Message::Reply(_, ReplicaReply::Done));
-        self.deliver_all(|e| is_lead(e) || is_grant(e));
+        self.deliver_all(|e| is_ownership_request(e) || is_grant(e));
     }
 
     /// Delivers messages in the order in which they were sent, and syncs disks, until nothing is

@@ -13,7 +13,7 @@ by_variant! {
         "Requests that were forwarded to a replica of their key";
     ForwardedAgain => "forwarded_again",
         "Times that a forwarded request was retried at another node";
-    LeadTaken => "leads_taken",
+    OwnershipAcquired => "write_ownerships_acquired",
         "Times that this node began to coordinate the conditional writes and Redis commands of a \
          partition";
     DigestMismatch => "digest_mismatches",

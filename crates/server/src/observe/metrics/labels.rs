@@ -56,7 +56,7 @@ by_variant! {
     Status => "status";
     Maintenance => "maintenance";
     Layout => "layout";
-    Lead => "lead";
+    Ownership => "ownership";
     Stopping => "stopping";
 }
 

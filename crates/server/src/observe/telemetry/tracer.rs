@@ -314,7 +314,7 @@ fn request_name(request: &ReplicaRequest) -> &'static str {
         ReplicaRequest::Bucket(_) => "join a bucket",
         ReplicaRequest::Buckets(_) => "tell the buckets",
         ReplicaRequest::Status => "tell the status",
-        ReplicaRequest::Lead(_) => "grant the lead",
+        ReplicaRequest::Ownership(_) => "grant ownership",
         ReplicaRequest::Stopping => "confirm a stop",
         ReplicaRequest::Maintenance(maintenance) => maintenance.name(),
         ReplicaRequest::Layout(layout) => layout.name(),

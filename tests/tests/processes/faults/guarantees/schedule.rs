@@ -30,7 +30,7 @@ const TIMEOUTS_MS: [u64; 14] = [
     700,    // A request waits for a reconnect.
     800,    // The idle timeout.
     1_000,  // An exclusive write waits for primaries.
-    2_000,  // The permission for a lead, handoff, and read repair.
+    2_000,  // The permission for write ownership, handoff, and read repair.
     3_000,  // The Redis frontend retries.
     4_000,  // A Redis command.
     5_000,  // Any other request.

@@ -83,7 +83,7 @@ pub(crate) fn requests() -> Vec<(&'static str, ReplicaRequest)> {
         ("status", ReplicaRequest::Status),
         (
             "lead",
-            ReplicaRequest::Lead(LeadId {
+            ReplicaRequest::Ownership(OwnershipId {
                 vnode,
                 is_local: true,
             }),

@@ -1,5 +1,5 @@
-//! The *lead*: of the replicas of a vnode that reach each other, only one at a time coordinates
-//! exclusive writes. Decision 39 gives the reasons.
+//! Write ownership, by distributed mutual exclusion: of the replicas of a vnode that reach each
+//! other, only one at a time coordinates exclusive writes. Decision 39 gives the reasons.
 //!
 //! All nodes send these writes to the first replica (`candidates`). But for a moment, they disagree
 //! about which replica that is: when it stops or comes back, and when the layout changes. So a
@@ -19,7 +19,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_protocol::{Header, LeadId, Message, ReplicaReply, ReplicaRequest, RequestId, VnodeId};
+use quorate_protocol::{
+    Header, Message, OwnershipId, ReplicaReply, ReplicaRequest, RequestId, VnodeId,
+};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
@@ -38,19 +40,19 @@ const ASK_AGAIN: Duration = Duration::from_millis(250);
 /// write reads its keys first, until the permission arrives.
 const PERMISSION_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// The leads of this node.
+/// The ownerships of this node.
 #[derive(Default)]
-pub(crate) struct Leads {
-    all: BTreeMap<LeadId, Lead>,
-    /// The leads in which something has happened since they were last advanced.
-    due: BTreeSet<LeadId>,
+pub(crate) struct Ownerships {
+    all: BTreeMap<OwnershipId, Ownership>,
+    /// The ownerships in which something has happened since they were last advanced.
+    due: BTreeSet<OwnershipId>,
     /// The replicas that have asked while this node was not connected to them, and when.
     unconnected: SmallMap<NodeId, Time>,
     ask_again_at: Option<Time>,
 }
 
 #[derive(Default)]
-struct Lead {
+struct Ownership {
     /// Whether this node has had all permissions, without a break, since it last began a write.
     is_held: bool,
     /// The replicas whose permission this node has.
@@ -71,7 +73,7 @@ struct Asker {
     has_waited_one_round: bool,
 }
 
-impl Lead {
+impl Ownership {
     /// Gives up the permission of a replica. A reply that is on its way does not count either.
     fn forget(&mut self, node: NodeId) {
         self.is_held = false;
@@ -80,16 +82,16 @@ impl Lead {
     }
 }
 
-/// The lead that the exclusive writes of a key need.
-pub(crate) fn lead_of(target: &Target) -> LeadId {
-    LeadId {
+/// The ownership that the exclusive writes of a key need.
+pub(crate) fn ownership_of(target: &Target) -> OwnershipId {
+    OwnershipId {
         vnode: target.vnode,
         is_local: target.policy.local_conditions,
     }
 }
 
-/// The lead for which a request waits.
-fn awaited_by(kind: &RequestKind) -> Option<LeadId> {
+/// The ownership for which a request waits.
+fn awaited_by(kind: &RequestKind) -> Option<OwnershipId> {
     if let RequestKind::Waiting(write) = kind
         && let Stage::Ownership(id) = write.stage
     {
@@ -99,26 +101,29 @@ fn awaited_by(kind: &RequestKind) -> Option<LeadId> {
 }
 
 /// The other replicas that may coordinate the same exclusive writes.
-fn rivals(cx: &NodeContext, id: LeadId) -> Vec<NodeId> {
+fn rivals(cx: &NodeContext, id: OwnershipId) -> Vec<NodeId> {
     let mut nodes = cx.primaries(id.vnode);
     nodes.retain(|node| *node != cx.config.me && (!id.is_local || cx.is_in_own_region(*node)));
     nodes
 }
 
-impl Leads {
+impl Ownerships {
     /// Whether an exclusive write may begin at once.
-    pub(crate) fn may_begin_at_once(&self, id: LeadId) -> bool {
-        let lead = self.all.get(&id);
-        lead.is_some_and(|lead| lead.is_held && lead.askers.is_empty() && lead.waiting.is_empty())
+    pub(crate) fn may_begin_at_once(&self, id: OwnershipId) -> bool {
+        let ownership = self.all.get(&id);
+        ownership.is_some_and(|ownership| {
+            ownership.is_held && ownership.askers.is_empty() && ownership.waiting.is_empty()
+        })
     }
 
-    /// Whether writes wait for this lead.
-    pub(crate) fn is_awaited(&self, id: LeadId) -> bool {
-        let lead = self.all.get(&id);
-        lead.is_some_and(|lead| !lead.waiting.is_empty())
+    /// Whether writes wait for this ownership.
+    pub(crate) fn is_awaited(&self, id: OwnershipId) -> bool {
+        let ownership = self.all.get(&id);
+        ownership.is_some_and(|ownership| !ownership.waiting.is_empty())
     }
 
-    /// When [`Coordinator::advance_leads`] has something to do, unless a message arrives before.
+    /// When [`Coordinator::advance_ownership`] has something to do, unless a message arrives
+    /// before.
     pub(crate) fn wake_at(&self) -> Option<Time> {
         self.ask_again_at
     }
@@ -128,24 +133,24 @@ impl Leads {
         if let Some(id) = awaited_by(kind) {
             self.all.entry(id).or_default().waiting.insert(request);
             self.due.insert(id);
-        } else if let Some(id) = accepted.lead {
+        } else if let Some(id) = accepted.ownership {
             self.all.entry(id).or_default().running += 1;
         }
     }
 
     /// Notes that a request has ended.
     pub(crate) fn ended(&mut self, request: RequestId, accepted: &Accepted, kind: &RequestKind) {
-        let (id, is_waiting) = match (awaited_by(kind), accepted.lead) {
+        let (id, is_waiting) = match (awaited_by(kind), accepted.ownership) {
             (Some(id), _) => (id, true),
             (_, Some(id)) => (id, false),
             (_, None) => return,
         };
-        let lead = self.all.get_mut(&id).expect("the request has begun");
+        let ownership = self.all.get_mut(&id).expect("the request has begun");
         match is_waiting {
-            true => _ = lead.waiting.remove(&request),
-            false => lead.running -= 1,
+            true => _ = ownership.waiting.remove(&request),
+            false => ownership.running -= 1,
         }
-        if !lead.askers.is_empty() {
+        if !ownership.askers.is_empty() {
             self.due.insert(id);
         }
     }
@@ -155,35 +160,38 @@ impl Leads {
         &mut self,
         cx: &mut NodeContext,
         from: NodeId,
-        ask: (RequestId, LeadId),
+        ask: (RequestId, OwnershipId),
     ) {
         let (request, id) = ask;
         if !cx.is_up(from) {
             self.unconnected.insert(from, cx.now);
         }
-        let Some(lead) = self.all.get_mut(&id) else {
+        let Some(ownership) = self.all.get_mut(&id) else {
             return cx.send(from, Message::Reply(request, ReplicaReply::Done));
         };
         let asker = Asker {
             id: request,
-            has_waited_one_round: lead
+            has_waited_one_round: ownership
                 .askers
                 .get(&from)
                 .is_some_and(|a| a.has_waited_one_round),
         };
-        lead.askers.insert(from, asker);
+        ownership.askers.insert(from, asker);
         self.due.insert(id);
     }
 
     /// Takes a reply as a permission, if this node has asked for one with this message. A refusal
-    /// counts too: it comes from version 0.1, which knows no leads.
+    /// counts too: it comes from version 0.1, which knows no write ownership.
     pub(crate) fn on_reply(&mut self, from: NodeId, request: RequestId) {
         let mut all = self.all.iter_mut();
-        if let Some((id, lead)) =
-            all.find(|(_, lead)| lead.asked.get(&from).is_some_and(|(id, _)| *id == request))
-        {
-            lead.asked.remove(&from);
-            lead.permissions.insert(from);
+        if let Some((id, ownership)) = all.find(|(_, ownership)| {
+            ownership
+                .asked
+                .get(&from)
+                .is_some_and(|(id, _)| *id == request)
+        }) {
+            ownership.asked.remove(&from);
+            ownership.permissions.insert(from);
             self.due.insert(*id);
         }
     }
@@ -192,58 +200,58 @@ impl Leads {
     /// goes on without the permission of the other.
     pub(crate) fn on_connection_changed(&mut self, cx: &NodeContext, node: NodeId) {
         self.unconnected.remove(&node);
-        for (id, lead) in self
+        for (id, ownership) in self
             .all
             .iter_mut()
             .filter(|(id, _)| rivals(cx, **id).contains(&node))
         {
-            lead.forget(node);
+            ownership.forget(node);
             self.due.insert(*id);
         }
     }
 
     /// The layouts have changed. Nodes that were no replicas for a while have not been asked.
     pub(crate) fn on_layouts_changed(&mut self) {
-        for (id, lead) in &mut self.all {
-            lead.is_held = false;
-            lead.permissions.clear();
-            lead.asked.clear();
+        for (id, ownership) in &mut self.all {
+            ownership.is_held = false;
+            ownership.permissions.clear();
+            ownership.asked.clear();
             self.due.insert(*id);
         }
     }
 
     /// Grants the permissions that are due, and asks for the missing ones. If this node has the
-    /// lead, returns the writes that begin now, and whether another replica may have had the lead
-    /// before.
-    fn advance(&mut self, cx: &mut NodeContext, id: LeadId) -> Option<(Vec<RequestId>, bool)> {
+    /// ownership, returns the writes that begin now, and whether another replica may have been the
+    /// owner before.
+    fn advance(&mut self, cx: &mut NodeContext, id: OwnershipId) -> Option<(Vec<RequestId>, bool)> {
         let (me, now) = (cx.config.me, cx.now);
-        let lead = self.all.get_mut(&id)?;
-        if lead.running == 0 {
+        let ownership = self.all.get_mut(&id)?;
+        if ownership.running == 0 {
             let goes_first = |(node, asker): &(&NodeId, &Asker)| {
-                lead.waiting.is_empty() || **node < me || asker.has_waited_one_round
+                ownership.waiting.is_empty() || **node < me || asker.has_waited_one_round
             };
-            let first = lead.askers.iter().filter(goes_first);
+            let first = ownership.askers.iter().filter(goes_first);
             let first: Vec<_> = first.map(|(node, asker)| (*node, asker.id)).collect();
             for (node, request) in first {
-                lead.askers.remove(&node);
-                lead.forget(node);
+                ownership.askers.remove(&node);
+                ownership.forget(node);
                 cx.send(node, Message::Reply(request, ReplicaReply::Done));
             }
         }
-        if lead.waiting.is_empty() {
+        if ownership.waiting.is_empty() {
             return None;
         }
-        let mut may_begin = lead
+        let mut may_begin = ownership
             .askers
             .values()
             .all(|asker| !asker.has_waited_one_round);
         for node in rivals(cx, id) {
-            if lead.permissions.contains(&node) {
+            if ownership.permissions.contains(&node) {
                 continue;
             }
             if cx.is_up(node) {
-                let ask = || (cx.call(node, ReplicaRequest::Lead(id)), now);
-                let (_, asked_at) = *lead.asked.entry(node).or_insert_with(ask);
+                let ask = || (cx.call(node, ReplicaRequest::Ownership(id)), now);
+                let (_, asked_at) = *ownership.asked.entry(node).or_insert_with(ask);
                 may_begin &= now.since(asked_at) >= PERMISSION_TIME_MAX;
             } else {
                 let asked_at = self.unconnected.get(&node);
@@ -255,14 +263,14 @@ impl Leads {
             self.ask_again_at.get_or_insert(now.after(ASK_AGAIN));
             return None;
         }
-        for (_, asker) in lead.askers.iter_mut() {
+        for (_, asker) in ownership.askers.iter_mut() {
             asker.has_waited_one_round = true;
         }
-        let is_new = !std::mem::replace(&mut lead.is_held, lead.asked.is_empty());
-        if !lead.is_held {
+        let is_new = !std::mem::replace(&mut ownership.is_held, ownership.asked.is_empty());
+        if !ownership.is_held {
             self.ask_again_at.get_or_insert(now.after(ASK_AGAIN));
         }
-        Some((lead.waiting.iter().copied().collect(), is_new))
+        Some((ownership.waiting.iter().copied().collect(), is_new))
     }
 
     /// Repeats the questions that have no reply yet, if it is time.
@@ -270,14 +278,15 @@ impl Leads {
         if self.ask_again_at.take_if(|at| *at <= cx.now).is_none() {
             return;
         }
-        for (id, lead) in self
+        for (id, ownership) in self
             .all
             .iter()
-            .filter(|(_, lead)| !lead.waiting.is_empty() || !lead.asked.is_empty())
+            .filter(|(_, ownership)| !ownership.waiting.is_empty() || !ownership.asked.is_empty())
         {
             self.due.insert(*id);
-            for (node, (request, _)) in lead.asked.iter() {
-                let ask = Message::Replica(*request, Header::default(), ReplicaRequest::Lead(*id));
+            for (node, (request, _)) in ownership.asked.iter() {
+                let ask =
+                    Message::Replica(*request, Header::default(), ReplicaRequest::Ownership(*id));
                 cx.send(*node, ask);
             }
         }
@@ -285,21 +294,21 @@ impl Leads {
 }
 
 impl Coordinator {
-    /// Advances the leads in which something has happened, and begins the writes that have the
-    /// lead. `None` if there was nothing to do. Otherwise returns the vnodes whose lead is new.
-    /// This node's replica of them may lack the latest writes.
-    pub(crate) fn advance_leads(&mut self, cx: &mut NodeContext) -> Option<Vec<VnodeId>> {
-        self.leads.ask_again(cx);
-        if self.leads.due.is_empty() {
+    /// Advances the ownerships in which something has happened, and begins the writes that have the
+    /// ownership. `None` if there was nothing to do. Otherwise returns the vnodes whose ownership
+    /// is new. This node's replica of them may lack the latest writes.
+    pub(crate) fn advance_ownership(&mut self, cx: &mut NodeContext) -> Option<Vec<VnodeId>> {
+        self.ownerships.ask_again(cx);
+        if self.ownerships.due.is_empty() {
             return None;
         }
         let mut new = Vec::new();
-        for id in std::mem::take(&mut self.leads.due) {
-            let Some((writes, is_new)) = self.leads.advance(cx, id) else {
+        for id in std::mem::take(&mut self.ownerships.due) {
+            let Some((writes, is_new)) = self.ownerships.advance(cx, id) else {
                 continue;
             };
             if is_new {
-                cx.emit(Event::LeadTaken);
+                cx.emit(Event::OwnershipAcquired);
                 cx.missed_writes_at.insert(id.vnode, cx.now);
                 new.push(id.vnode);
             }

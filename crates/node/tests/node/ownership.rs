@@ -1,4 +1,4 @@
-//! The first replica of a key changes, and exclusive writes stay exact: one replica has the lead,
+//! The first replica of a key changes, and exclusive writes stay exact: one replica is the owner,
 //! and a node tells the others before it stops.
 
 use quorate_causal::Record;
@@ -37,7 +37,7 @@ fn number(c: &Cluster, caller: Caller) -> i64 {
 }
 
 #[test]
-fn the_first_replica_neither_asks_nor_reads_once_it_has_the_lead() {
+fn the_first_replica_neither_asks_nor_reads_once_it_has_ownership() {
     let (mut c, [first, ..]) = counting();
     c.ask(first, run("n", "INCR"));
 
@@ -68,7 +68,7 @@ fn replicas_that_all_coordinate_return_each_number_once() {
 
 /// Its own replica would be enough for this condition, if it had all writes.
 #[test]
-fn a_replica_that_gets_the_lead_back_reads_what_it_has_missed() {
+fn a_replica_that_gets_ownership_back_reads_what_it_has_missed() {
     let mut c = Cluster::at_rest(3, calm());
     let [first, second, _] = c.primaries("k");
     let create = |value| put("k", value).on_condition(Condition::Unchanged);
@@ -81,9 +81,10 @@ fn a_replica_that_gets_the_lead_back_reads_what_it_has_missed() {
     assert_matches!(c.refused(first, create("b")), Refusal::ConditionFailed(_));
 }
 
-/// The write has to get the lead back after the turn. The next turn must not overtake it meanwhile.
+/// The write has to get ownership back after the turn. The next turn must not overtake it
+/// meanwhile.
 #[test]
-fn a_write_waits_for_only_one_turn_although_the_lead_changes() {
+fn a_write_waits_for_only_one_turn_although_ownership_changes() {
     let (mut c, [first, second, _]) = counting();
     for turn in [7, 8] {
         c.ask(first, get("n").with(in_turn(turn)));
@@ -97,7 +98,7 @@ fn a_write_waits_for_only_one_turn_although_the_lead_changes() {
 /// The first replica is back, and has dialled the second one. The second one has not dialled it
 /// yet.
 #[test]
-fn a_replica_waits_for_its_connection_to_the_one_that_has_the_lead() {
+fn a_replica_waits_for_its_connection_to_the_one_that_has_ownership() {
     let (mut c, [first, second, _]) = counting();
     c.down(second, first);
     assert_eq!(c.redis(second, "n", "INCR"), Reply::Int(2));
@@ -127,7 +128,7 @@ fn a_lost_question_is_repeated_and_a_lost_replica_is_not_waited_for() {
 }
 
 #[test]
-fn a_write_that_waits_for_the_lead_in_vain_stores_nothing() {
+fn a_write_that_waits_for_ownership_in_vain_stores_nothing() {
     let (mut c, [_, second, _]) = counting();
     let header = Header {
         forwarded: true,
@@ -135,7 +136,7 @@ fn a_write_that_waits_for_the_lead_in_vain_stores_nothing() {
         ..Header::default()
     };
     let caller = c.ask_as(second, header, run("n", "INCR"));
-    c.run_without(2 * SECOND, is_lead);
+    c.run_without(2 * SECOND, is_ownership_request);
     let missed = c.timeout(caller);
     assert!(missed.timed_out && !missed.may_have_written);
     c.settle();
@@ -165,7 +166,7 @@ fn a_node_stops_only_after_it_has_answered_all_forwarded_requests() {
 
 /// Version 0.1 cannot read these messages, and refuses them.
 #[test]
-fn nodes_of_the_first_release_delay_neither_leads_nor_stops() {
+fn nodes_of_the_first_release_delay_neither_ownership_nor_stops() {
     let (mut c, [_, second, _]) = counting();
     let caller = ask_as_first(&mut c, second, run("n", "INCR"));
     c.input(second, Input::Drain);
@@ -226,22 +227,22 @@ fn a_replica_that_never_grants_its_permission_stops_no_writes() {
     let (mut c, [_, second, _]) = counting();
     for expected in [2, 3] {
         let caller = ask_as_first(&mut c, second, run("n", "INCR"));
-        c.run_without(3 * SECOND, is_lead);
+        c.run_without(3 * SECOND, is_ownership_request);
         assert_eq!(number(&c, caller), expected);
     }
 }
 
 #[test]
-fn a_replica_with_a_full_disk_does_not_take_the_lead_only_to_refuse() {
+fn a_replica_with_a_full_disk_does_not_take_ownership_only_to_refuse() {
     let (mut c, [_, second, _]) = counting();
     c.free_bytes(second, 0);
     let caller = ask_as_first(&mut c, second, run("n", "INCR"));
     assert_matches!(c.refusal(caller), Refusal::DiskFull { .. });
-    assert!(!c.wire.iter().any(is_lead));
+    assert!(!c.wire.iter().any(is_ownership_request));
 }
 
 #[test]
-fn a_connection_to_a_node_that_is_no_replica_does_not_concern_the_lead() {
+fn a_connection_to_a_node_that_is_no_replica_does_not_concern_ownership() {
     let mut c = Cluster::for_redis(&["here"; 4]);
     let replicas = c.replicas("n");
     let other = (0..4).find(|at| !replicas.contains(at)).unwrap();
