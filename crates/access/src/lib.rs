@@ -1,4 +1,4 @@
-//! Access control: which client may send which request.
+//! Role-based access control (RBAC, Ferraiolo and Kuhn, 1992) for the requests of clients.
 //!
 //! A client has a *credential*: a bearer token for HTTP, or a client certificate for QUIC. A
 //! credential has [roles](Role), and may be limited to some buckets. All credentials of a cluster

@@ -1,4 +1,5 @@
-//! Backups of a cluster, in object storage or in a directory.
+//! Incremental, encrypted logical backups, stored as sorted runs like an LSM tree (O'Neil et al.,
+//! 1996), in object storage or in a directory.
 //!
 //! [`create`] reads all buckets through a client, with strict quorums, while requests go on. It
 //! stores one merged copy of each key. [`restore`] writes a backup into a cluster of any size.

@@ -1,5 +1,5 @@
-//! Causality tracking for the values of a key: dots, sets of dots, causal contexts, and the merge
-//! of the records that two replicas hold.
+//! Vector clocks, as a variant of dotted version vectors (Preguiça et al., 2010): dots, causal
+//! contexts, and the merge of the records that two replicas hold.
 //!
 //! A *dot* identifies one write. A [`Record`] is the state that a replica holds for one key: its
 //! live values, each with its dot, and the dots of removed values (its tombstones). A client reads

@@ -1,11 +1,10 @@
-//! Cluster membership by gossip: which nodes there are, where to reach them, and which are down.
+//! SWIM gossip (Das, Gupta and Motivala, 2002): cluster membership and failure detection.
 //!
-//! Members watch each other by SWIM (Das, Gupta, Motivala, 2002). In each period a node probes one
-//! other member. If that member does not answer, the node asks some other members to probe it too.
-//! If they get no answer either, the member is *suspected*, and all members are told. Unless the
-//! member refutes the suspicion in time, it is declared *down*. Updates are piggybacked on the
-//! probes. The `foca` crate implements this protocol. This crate adds what foca leaves to its
-//! users:
+//! In each protocol period, a node probes one other member. If that member does not answer, the
+//! node asks some other members to probe it too. If they get no answer either, the member is
+//! *suspected*, and all members are told. Unless the member refutes the suspicion in time, it is
+//! declared *down*. Updates are piggybacked on the probes. The `foca` crate implements this
+//! protocol. This crate adds what foca leaves to its users:
 //!
 //! - A node whose process was paused does not suspect others only because it has not read their
 //!   answers yet: see [`Gossip::handle`].

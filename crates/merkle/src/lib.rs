@@ -1,5 +1,5 @@
-//! Hash sums over the keys of a partition. Two replicas compare them to find the keys that differ
-//! without sending each other everything.
+//! Merkle trees (Merkle, 1987) for anti-entropy, as in section 4.7 of the Dynamo paper. Two
+//! replicas compare them to find the keys that differ without sending each other everything.
 //!
 //! Every key has a *position*, 64 bits of a hash. The position and the digest of the key's live
 //! values give its *leaf*, 128 bits of another hash. The sum of a range of positions is the sum of

@@ -1,4 +1,5 @@
-//! All decisions of a replica and a coordinator, without network, threads or clocks.
+//! Dynamo's coordinator and replica as a sans-I/O state machine, in the style of `quinn-proto`: no
+//! network, threads or clocks.
 //!
 //! A [`Node`] is a state machine. [`Node::handle`] takes one [`Input`] at a [`Time`] and appends
 //! [`Output`]s. The *driver* executes the outputs, and reports the results as inputs. The driver is

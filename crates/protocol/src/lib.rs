@@ -1,4 +1,4 @@
-//! The wire protocol: the messages between nodes and clients, and their encoding.
+//! The wire protocol: RPC messages between nodes and clients, encoded as MessagePack.
 //!
 //! Clients send a [`Request`] and get an [`Answer`], over QUIC or through the HTTP gateway. A
 //! coordinator sends a [`ReplicaRequest`] to its replicas and gets a [`ReplicaReply`] from each.

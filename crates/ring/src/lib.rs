@@ -1,4 +1,6 @@
-//! Placement: maps keys to partitions and partitions to nodes, in versioned layouts.
+//! Consistent hashing with virtual nodes, as in the third strategy of the Dynamo paper (section
+//! 6.2). Maps keys to fixed partitions, and partitions to nodes. A *layout* is one version of the
+//! ring.
 //!
 //! The hash ring is divided into Q equal *partitions*. A [`Layout`] says which nodes hold each
 //! partition. For every region it has an ordered list of distinct nodes, which are spread over the

@@ -1,4 +1,4 @@
-//! Runs the Lua scripts of Redis clients in confined child processes.
+//! A process sandbox (Linux seccomp) for the Lua scripts of Redis's `EVAL`.
 //!
 //! Lua 5.1 is C code that was not written for hostile input, and the process of a node has the
 //! node's keys. So a script runs in a child, which can only compute and use its two pipes. The

@@ -1,4 +1,5 @@
-//! Runs a node as a process: sockets, threads, clocks and files around the node's state machine.
+//! The I/O driver of a node: a single-threaded event loop on `tokio`, with the sockets, clocks and
+//! files around the sans-I/O core.
 //!
 //! [`init()`] creates a cluster's files. [`NodeConfig`] reads the configuration of one node.
 //! [`RunningNode`] runs the node, and [`RunningNodes`] runs several in one process, to use all

@@ -1,5 +1,5 @@
-//! Simulates the links between the nodes of a cluster on one machine: delay, loss, cuts, rates, and
-//! byte counters.
+//! Network emulation for a cluster on one machine, like Linux's `netem`: delay, packet loss,
+//! partitions, bandwidth limits, and byte counters.
 //!
 //! The shaper is a UDP relay in user space. It needs no privileges and affects no other process.
 //! Each node listens on a private port. The shaper listens on the node's public port (the front).

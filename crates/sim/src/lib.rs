@@ -1,5 +1,5 @@
-//! Simulates a whole cluster of production nodes with faults, and checks its behaviour. Everything
-//! is drawn from one seed.
+//! Deterministic simulation testing (Zhou et al., 2021): runs a cluster of production nodes with
+//! fault injection, and checks its history. Everything is drawn from one seed.
 //!
 //! [`run_seed`] builds a cluster of [`quorate_node::Node`]s on memory disks and lets clients work.
 //! Meanwhile messages are lost, delayed, duplicated and reordered, and links are cut. Nodes crash,

@@ -1,5 +1,5 @@
-//! Durable, ordered key-value storage on one node: the [`Storage`] trait, a RocksDB engine, and a
-//! deterministic in-memory engine.
+//! The storage engine: an LSM tree (RocksDB) with group commit, and a deterministic in-memory
+//! engine, both behind the [`Storage`] trait.
 //!
 //! A replica makes all its decisions on one thread. That thread must never wait for a disk. Reads
 //! are therefore synchronous, and writes are asynchronous: [`Storage::commit`] takes a [`Batch`]

@@ -1,4 +1,4 @@
-//! A cluster inside a test: production nodes in memory, without sockets or files.
+//! An embedded cluster for tests: production nodes in memory, without sockets or files.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]

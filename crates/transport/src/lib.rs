@@ -1,5 +1,5 @@
-//! QUIC connections between nodes and clients: identities in certificates, and many framed messages
-//! on one connection.
+//! QUIC (RFC 9000) with mutual TLS between nodes and clients: identities in certificates, and
+//! framed messages multiplexed on one connection.
 //!
 //! This crate transfers opaque frames between two authenticated parties. It does not interpret the
 //! frames. Their first bytes and the request ids belong to the protocol crate.

@@ -1,4 +1,4 @@
-//! Renews the certificates of running nodes.
+//! Online rotation of X.509 certificates, by certificate signing requests (RFC 2986).
 //!
 //! Every renewal has the same steps. The node creates a key and a signing request. The owner of the
 //! CA's key signs it. The node writes the certificate to its files and uses it in its running
