@@ -29,7 +29,7 @@ fn coordinator() {
         "Accepted BucketCheck Coordinator RequestKind RequestState Subrequest Timer",
         "accept request_log session terms waiting",
         "ownership read",
-        "explain turns",
+        "explain reservations",
         "list write",
         "answers forward",
         "layout_change",

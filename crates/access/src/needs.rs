@@ -36,8 +36,8 @@ pub(crate) fn needs(request: &Request) -> Vec<Need<'_>> {
         Request::Get(get) if (&*get.bucket, &*get.key) == (CLUSTER_BUCKET, ACCESS_KEY) => {
             return vec![of_cluster(&[Role::Operator, Role::Metrics])];
         }
-        // A turn delays the writes of others.
-        Request::Get(get) if get.options.turn.is_some() => &[Role::Write],
+        // A reservation delays the writes of others.
+        Request::Get(get) if get.options.reservation.is_some() => &[Role::Write],
         Request::Get(_) | Request::List(_) => &[Role::Read],
         Request::Write(_) => &[Role::Write],
         Request::Notify(notify) if matches!(notify.action, NotifyAction::Append(..)) => {

@@ -383,7 +383,7 @@ async fn random_backups_follow_simple_rules() {
 }
 
 /// How long it may take until there is a backup, after one is due and all faults are over: the
-/// turns of two nodes, an interrupted backup, and the pauses after failures.
+/// staggered schedules of two nodes, an interrupted backup, and the pauses after failures.
 const LATE_MS: u64 = 20 * 60_000;
 
 #[tokio::test]
@@ -425,8 +425,8 @@ async fn a_schedule_makes_a_backup_whenever_one_is_due() {
             }
             let (repository, _) = &model.machines[node];
             let schedule = &mut schedules[node];
-            let turn = Duration::from_secs(30) * node as u32;
-            let next = schedule.look(repository, &cluster, turn).await.unwrap();
+            let stagger = Duration::from_secs(30) * node as u32;
+            let next = schedule.look(repository, &cluster, stagger).await.unwrap();
             let pause = match next {
                 Next::Due(pause) | Next::UnderWay(pause) => pause,
                 Next::BackUp => {

@@ -89,8 +89,8 @@ impl Schedule {
         Some(seen.age_at(repository.shared_clock().elapsed()))
     }
 
-    /// Looks at the backups of a cluster, and decides what to do. `turn` is how much later than the
-    /// first node this one begins.
+    /// Looks at the backups of a cluster, and decides what to do. `stagger` is how much later than
+    /// the first node this one begins.
     ///
     /// # Errors
     /// If the storage fails.
@@ -98,7 +98,7 @@ impl Schedule {
         &mut self,
         repository: &Repository,
         cluster: &str,
-        turn: Duration,
+        stagger: Duration,
     ) -> Result<Next, Error> {
         let latest = Manifest::latest(repository, cluster).await?;
         let now = repository.shared_clock().elapsed();
@@ -107,7 +107,7 @@ impl Schedule {
             .seen
             .as_ref()
             .map_or(Duration::ZERO, |seen| seen.age_at(now));
-        if let Some(wait) = (self.interval + turn).checked_sub(age)
+        if let Some(wait) = (self.interval + stagger).checked_sub(age)
             && !wait.is_zero()
         {
             return Ok(Next::Due(wait));

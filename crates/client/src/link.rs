@@ -393,7 +393,7 @@ impl Link {
 
     async fn dial_once(&self, transport: &Transport) -> Result<Arc<NodeConnection>, Unsent> {
         let asked = Instant::now();
-        let _turn = self.dialling.lock().await;
+        let _guard = self.dialling.lock().await;
         if let Some(open) = self.current() {
             return Ok(open);
         }

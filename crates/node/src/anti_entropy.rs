@@ -34,7 +34,7 @@ use crate::anti_entropy::demand::Demand;
 use crate::anti_entropy::exchange::{Exchange, Step};
 use crate::anti_entropy::roots::Roots;
 use crate::context::NodeContext;
-use crate::context::jobs::in_turn;
+use crate::context::jobs::round_robin;
 use crate::context::pending_requests::Purpose;
 use crate::context::reconcile::RETURNED_AT_ONCE;
 use crate::keys;
@@ -84,8 +84,8 @@ pub(crate) struct AntiEntropy {
     last_retry: Option<(VnodeId, NodeId)>,
     retry_at: Time,
     /// The node whose roots were compared last, and when to compare with the next one.
-    last_turn: Option<NodeId>,
-    turn_at: Time,
+    last_peer: Option<NodeId>,
+    next_peer_at: Time,
     /// The catch-up with other regions, after connections to them were lost.
     catch_up: Option<CatchUp>,
     /// The average size of the records that this node lacked and received lately. `None` before the
@@ -221,7 +221,7 @@ impl AntiEntropy {
             let retries = retry.into_iter().chain(self.roots.retry_at());
             let soon = self.next_check_at.into_iter().chain(retries);
             let soon = soon.chain(self.catch_up.as_ref().map(CatchUp::next_at));
-            let next = soon.fold(self.turn_at, Time::min);
+            let next = soon.fold(self.next_peer_at, Time::min);
             let overspent = self.paid_until.0;
             next.max(Time(
                 overspent.saturating_sub(BEGIN_EARLIER.as_micros() as u64),
@@ -319,7 +319,7 @@ impl AntiEntropy {
             return;
         }
         // Comparisons are small, so they do not wait for the budget.
-        self.take_turn(cx);
+        self.compare_with_next_peer(cx);
         self.catch_up_with_regions(cx);
         self.compare_roots(cx);
         // A client waits for a requested exchange. So it begins before the exchanges that wait for
@@ -421,25 +421,25 @@ impl AntiEntropy {
         let count = self.urgent.len();
         let first = cx.rng.random_range(0..count);
         let urgent = &self.urgent;
-        let in_turn = urgent.keys().skip(first).chain(urgent.keys().take(first));
-        self.startable(cx, in_turn).next()
+        let round_robin = urgent.keys().skip(first).chain(urgent.keys().take(first));
+        self.startable(cx, round_robin).next()
     }
 
     /// Schedules the comparison of everything that this node shares with the next other node, if it
     /// is time.
-    pub(crate) fn take_turn(&mut self, cx: &mut NodeContext) {
+    pub(crate) fn compare_with_next_peer(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
-        if self.turn_at > now {
+        if self.next_peer_at > now {
             return;
         }
         let mut up = cx.up_peers();
         self.pause(cx, up.len());
         // Skip the regions with which this node is about to catch up. The catch-up compares them.
         up.retain(|node| !self.is_catching_up_with(cx, *node));
-        let last = self.last_turn;
+        let last = self.last_peer;
         let behind = up.iter().find(|node| last.is_none_or(|last| **node > last));
         if let Some(next) = behind.or(up.first()).copied() {
-            self.last_turn = Some(next);
+            self.last_peer = Some(next);
             self.compare_soon(cx, |_, peer| peer == next);
         }
     }
@@ -454,7 +454,7 @@ impl AntiEntropy {
         let retries = self.retries.iter().copied();
         let retries: BTreeSet<_> = retries.filter(|(_, peer)| cx.is_up(*peer)).collect();
         let startable = self.startable(cx, retries.iter()).collect();
-        let next = in_turn(&startable, self.last_retry.as_ref())
+        let next = round_robin(&startable, self.last_retry.as_ref())
             .next()
             .copied();
         self.retries = retries;
@@ -463,15 +463,15 @@ impl AntiEntropy {
         next
     }
 
-    /// Sets when to compare with the next node, so that each node has one turn per interval. Part
-    /// of the pause is random, so that the nodes do not synchronise.
+    /// Sets when to compare with the next node, so that each node is compared once per interval.
+    /// Part of the pause is random, so that the nodes do not synchronise.
     fn pause(&mut self, cx: &mut NodeContext, peers: usize) {
         let now = cx.now;
         let interval = cx.config.limits.anti_entropy_interval;
         let share = interval.as_micros() as u64 / peers.max(1) as u64;
         let random = cx.rng.random_range(0..=share);
         let pause = Duration::from_micros(share / 2 + random);
-        self.turn_at = now.after(pause);
+        self.next_peer_at = now.after(pause);
     }
 
     /// Sends the next request in the exchange of a vnode, and counts its cost.

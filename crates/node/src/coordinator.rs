@@ -6,7 +6,7 @@
 //! to ask next and whether the request is done. The other files serve all requests:
 //!
 //! - `accept` admits a request, `routing` chooses its coordinator, and `terms` has its quorums.
-//! - `waiting` has the stages before its coordination, such as `ownership` and `turns`.
+//! - `waiting` has the stages before its coordination, such as `ownership` and `reservations`.
 //! - `steps` and `replies` continue and end it. `answers` has the answers about keys.
 //! - `layout_change` adapts the requests under way to new layouts.
 //! - `session`, `explain` and `request_log` have what only some requests need.
@@ -28,11 +28,11 @@ pub(crate) mod ownership;
 pub(crate) mod read;
 pub(crate) mod replies;
 pub(crate) mod request_log;
+pub(crate) mod reservations;
 pub(crate) mod routing;
 pub(crate) mod session;
 pub(crate) mod steps;
 pub(crate) mod terms;
-pub(crate) mod turns;
 pub(crate) mod waiting;
 pub(crate) mod write;
 
@@ -58,7 +58,7 @@ use crate::coordinator::ownership::Ownerships;
 use crate::coordinator::read::hedging::Hedging;
 use crate::coordinator::read::read_repair::Repairs;
 use crate::coordinator::read::state::ReadState;
-use crate::coordinator::turns::Turns;
+use crate::coordinator::reservations::Reservations;
 use crate::coordinator::waiting::Waiting;
 use crate::coordinator::write::prepare::{KeyRead, PrepareState};
 use crate::coordinator::write::state::WriteState;
@@ -82,7 +82,7 @@ pub(crate) struct Coordinator {
     timers: BTreeSet<(Time, RequestId, Timer)>,
     hedging: Hedging,
     repairs: Repairs,
-    turns: Turns,
+    reservations: Reservations,
     /// The number of hints that fallbacks were asked to store, and that they have not acknowledged.
     hint_writes: usize,
     pub(crate) ownerships: Ownerships,
@@ -103,7 +103,7 @@ impl Coordinator {
             timers: BTreeSet::new(),
             hedging,
             repairs: Repairs::default(),
-            turns: Turns::default(),
+            reservations: Reservations::default(),
             hint_writes: 0,
             ownerships: Ownerships::default(),
             stops: Stops::default(),
@@ -267,8 +267,8 @@ pub(crate) enum Timer {
     Resend,
     /// A read repair has waited long enough, and can be sent.
     Repair,
-    /// The write that would end a turn has not arrived in time.
-    Turn,
+    /// The write that would end a reservation has not arrived in time.
+    Reservation,
 }
 
 impl RequestKind {

@@ -29,7 +29,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// An answer ends once its items have this size, in bytes: for changes, and for messages.
 const ANSWER_BYTES: [usize; 2] = [128 << 10, 1 << 20];
 /// [`Backlogs::answers`] answers no further poll once its answers have this size, in bytes.
-const TURN_BYTES: usize = 8 << 20;
+const ITERATION_BYTES: usize = 8 << 20;
 /// The largest item that is not a message, in bytes.
 const COUNTS_BYTES_MAX: usize = 1 << 20;
 /// The maximum number of listeners that a backlog knows. Further ones get its items nevertheless.
@@ -88,8 +88,8 @@ pub struct BacklogStats {
 
 /// The backlogs of one node. `W` says where an answer goes.
 ///
-/// The driver passes on requests and changed keys. After each turn, and a few times a second, it
-/// calls [`Backlogs::answers`] and [`Backlogs::take_listened`].
+/// The driver passes on requests and changed keys. After each iteration, and a few times a second,
+/// it calls [`Backlogs::answers`] and [`Backlogs::take_listened`].
 #[derive(Debug)]
 pub struct Backlogs<W> {
     run: u64,
@@ -201,7 +201,7 @@ impl<W> Backlogs<W> {
             let mut bytes = 0;
             for (waiter, poll, at) in std::mem::take(&mut self.polls) {
                 let is_due = now >= at + POLL_WAIT || self.has_answer(&poll);
-                if !is_due || bytes >= TURN_BYTES {
+                if !is_due || bytes >= ITERATION_BYTES {
                     self.may_answer |= is_due;
                     self.polls.push((waiter, poll, at));
                     continue;

@@ -204,7 +204,7 @@ pub struct Options {
     /// A random number that joins a read with `before_write` and the write after it. Between the
     /// two, the coordinator holds back other exclusive requests for the key, for a short time. A
     /// client asks for this after its condition has failed, so that it succeeds on a busy key.
-    pub turn: Option<u32>,
+    pub reservation: Option<u32>,
     /// In a bucket of kind `redis`: the memory that the client has for the answer, in bytes. If the
     /// answer needs more, the request is refused with [`TooLarge`](crate::Refusal::TooLarge), which
     /// says how much. `None` for no limit.

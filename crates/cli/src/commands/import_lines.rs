@@ -203,8 +203,8 @@ async fn store_all(
                 let place = (entry.bucket.clone(), entry.key.clone());
                 let fits = storing.is_empty() || bytes + line.text.len() <= BYTES_IN_FLIGHT_MAX;
                 let is_bucket = matches!(entry.content, LineContent::Properties(_));
-                let is_turn = storing.is_empty() || !(is_bucket || is_creating);
-                storing.len() < IN_FLIGHT_MAX && fits && is_turn && busy.insert(place)
+                let may_begin = storing.is_empty() || !(is_bucket || is_creating);
+                storing.len() < IN_FLIGHT_MAX && fits && may_begin && busy.insert(place)
             });
             let Some((line, entry)) = free else {
                 break;

@@ -75,7 +75,7 @@ async fn rename(
             }
             Ok(())
         };
-        // The commit ends the turn, also after an error.
+        // The commit ends the reservation, also after an error.
         match (moving.await, source.commit().await) {
             (Err(Stop(error)), _) | (_, Err(error) | Ok(Commit::TooLarge(error))) => break error,
             (_, Ok(Commit::Done)) => return Ok(Reply::ok()),

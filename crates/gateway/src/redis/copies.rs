@@ -38,8 +38,8 @@ pub(super) struct Copies<'a> {
     grown_bytes: usize,
     /// `None` until the first key decides it.
     tag: Option<Bytes>,
-    /// The number of the turn that the reads take.
-    turn: Option<u32>,
+    /// The number of the reservation that the reads take.
+    reservation: Option<u32>,
     /// The result of each read.
     read: BTreeMap<Bytes, Result<Snapshot, Error>>,
     /// The keys that commands have used.
@@ -70,19 +70,21 @@ pub(super) enum Commit {
 }
 
 impl<'a> Copies<'a> {
-    /// With `takes_turn`, other clients of the tag wait from the first read until the commit.
+    /// With `takes_reservation`, other clients of the tag wait from the first read until the
+    /// commit.
     pub(super) fn new(
         caller: &'a Arc<Caller>,
         memory: &'a Memory,
         tag: Option<Bytes>,
-        takes_turn: bool,
+        takes_reservation: bool,
     ) -> Self {
         Copies {
             caller,
             memory,
             grown_bytes: 0,
             tag,
-            turn: (takes_turn && caller.check_writes().is_ok()).then(|| random() as u32),
+            reservation: (takes_reservation && caller.check_writes().is_ok())
+                .then(|| random() as u32),
             read: BTreeMap::new(),
             used: BTreeSet::new(),
             first_of_job: None,
@@ -160,9 +162,9 @@ impl<'a> Copies<'a> {
                 new.insert((*key).clone());
             }
         }
-        let (caller, turn, memory) = (self.caller, self.turn, self.memory);
+        let (caller, reservation, memory) = (self.caller, self.reservation, self.memory);
         let reads = new.into_iter().map(|key| async move {
-            let read = async { caller.enter().await?.read(&key, turn, memory).await };
+            let read = async { caller.enter().await?.read(&key, reservation, memory).await };
             let snapshot = read.await;
             (key, snapshot)
         });
@@ -312,14 +314,14 @@ impl<'a> Copies<'a> {
     }
 
     /// Stores the changes, if no key that was used has changed. Without changes, it checks only
-    /// that the keys of each job had their values at one moment. It also ends the turn.
+    /// that the keys of each job had their values at one moment. It also ends the reservation.
     ///
     /// # Errors
     /// If the request has failed. The error says whether it may have stored the changes.
     pub(super) async fn commit(self) -> Result<Commit, Error> {
         let has_writes = self.has_writes();
         if self.writes.is_empty() && !self.has_combined {
-            self.end_turn().await;
+            self.end_reservation().await;
             return Ok(Commit::Done);
         }
         let _gate = match self.padding.bytes() {
@@ -346,8 +348,8 @@ impl<'a> Copies<'a> {
         });
         let (keys, memory) = (keys.collect::<Result<_, Error>>()?, self.memory);
         let answer = match has_writes {
-            true => store.write(keys, self.turn, memory).await,
-            false => store.read_together(keys, self.turn, memory).await,
+            true => store.write(keys, self.reservation, memory).await,
+            false => store.read_together(keys, self.reservation, memory).await,
         };
         match answer? {
             Answer::Keys(_) => Ok(Commit::Done),
@@ -364,14 +366,14 @@ impl<'a> Copies<'a> {
         }
     }
 
-    /// Ends the turn without a change. If this fails, the turn soon ends by itself.
-    async fn end_turn(&self) {
-        if let (Some(_), Some(key)) = (self.turn, self.read.keys().next())
+    /// Ends the reservation without a change. If this fails, the reservation soon ends by itself.
+    async fn end_reservation(&self) {
+        if let (Some(_), Some(key)) = (self.reservation, self.read.keys().next())
             && let Ok(store) = self.caller.enter().await
             && let Ok(nothing) = store.key_write(key, [&*EXISTS])
         {
             let _ = store
-                .read_together(vec![nothing], self.turn, self.memory)
+                .read_together(vec![nothing], self.reservation, self.memory)
                 .await;
         }
     }

@@ -105,7 +105,7 @@ impl Store {
         let not_yet = || Error::Loading(format!("bucket '{bucket}' is being created").into());
         // An application begins with many connections.
         let creating = self.caller.frontend.databases.creating.lock();
-        let _turn = tokio::time::timeout(BUCKET_MAX, creating)
+        let _guard = tokio::time::timeout(BUCKET_MAX, creating)
             .await
             .map_err(|_| not_yet())?;
         let create = BucketAction::Create(PropertyChanges {

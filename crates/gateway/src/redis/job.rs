@@ -22,7 +22,7 @@ use super::store::{Caller, TIMEOUT};
 use super::watch::Watch;
 
 /// After this time, a round begins no further job, and a job returns its child between two steps.
-/// So a round fits into a turn, and other credentials get a child.
+/// So a round fits into a reservation, and other credentials get a child.
 pub(super) const SLICE_MAX: Duration = Duration::from_millis(50);
 
 /// What a command does to the keys of one tag. It has one reply.

@@ -4,7 +4,7 @@
 //! once, after all of its jobs have arrived. They run one after the other on the copies. Then one
 //! write stores what all of them have changed, on condition that the keys are unchanged. Only then
 //! do they get their replies. If a key has changed, the next round runs them again, and takes a
-//! turn at the first replica, so that other clients wait.
+//! reservation at the first replica, so that other clients wait.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -100,7 +100,7 @@ async fn serve_tag(frontend: Arc<Frontend>, id: (Owner, Bytes)) {
 struct Rounds {
     tag: Option<Bytes>,
     jobs: VecDeque<WaitingJob>,
-    takes_turn: bool,
+    takes_reservation: bool,
     /// The next round runs at most so many jobs.
     jobs_max: usize,
 }
@@ -110,7 +110,7 @@ impl Rounds {
         Rounds {
             tag,
             jobs,
-            takes_turn: false,
+            takes_reservation: false,
             jobs_max: JOBS_MAX,
         }
     }
@@ -124,7 +124,12 @@ impl Rounds {
             return;
         };
         let caller = Arc::clone(&first.caller);
-        let mut copies = Copies::new(&caller, &first.memory, self.tag.clone(), self.takes_turn);
+        let mut copies = Copies::new(
+            &caller,
+            &first.memory,
+            self.tag.clone(),
+            self.takes_reservation,
+        );
         let ended = self.run_jobs(&mut copies).await;
         let (count, reads, has_writes) = (ended.len(), copies.reads(), copies.has_writes());
         let commit = copies.commit().await;
@@ -143,12 +148,14 @@ impl Rounds {
         }
         match commit {
             Ok(Commit::Done) => {
-                self.takes_turn &= has_writes;
+                self.takes_reservation &= has_writes;
                 self.jobs_max = JOBS_MAX.min(2 * self.jobs_max);
                 self.answer(ended);
             }
-            Ok(Commit::KeyChanged) if self.takes_turn => tokio::time::sleep(REPEAT_PAUSE).await,
-            Ok(Commit::KeyChanged) => self.takes_turn = true,
+            Ok(Commit::KeyChanged) if self.takes_reservation => {
+                tokio::time::sleep(REPEAT_PAUSE).await
+            }
+            Ok(Commit::KeyChanged) => self.takes_reservation = true,
             Ok(Commit::TooLarge(_)) if count > 1 => self.jobs_max = count / 2,
             Ok(Commit::TooLarge(error)) | Err(error) => self.answer(vec![Err(error); count]),
         }

@@ -306,12 +306,13 @@ impl Store {
         Ok(KeyWrite::new(self.caller.bucket(), name_of(key)?, change))
     }
 
-    /// Reads the value of a key where it will be written. With a `turn`, other clients of the tag
-    /// wait until a write with the same number. The caller must release [`Snapshot::bytes`].
+    /// Reads the value of a key where it will be written. With a `reservation`, other clients of
+    /// the tag wait until a write with the same number. The caller must release
+    /// [`Snapshot::bytes`].
     pub(super) async fn read(
         &self,
         key: &[u8],
-        turn: Option<u32>,
+        reservation: Option<u32>,
         memory: &Memory,
     ) -> Result<Snapshot, Error> {
         let (caller, name) = (&self.caller, name_of(key)?);
@@ -322,7 +323,7 @@ impl Store {
         };
         let options = Options {
             before_write: Some(true),
-            turn,
+            reservation,
             ..Options::default()
         };
         let get = |options| Request::Get(Get::new(caller.bucket(), &name, options));
@@ -344,22 +345,22 @@ impl Store {
     pub(super) async fn read_together(
         &self,
         keys: Vec<KeyWrite>,
-        turn: Option<u32>,
+        reservation: Option<u32>,
         memory: &Memory,
     ) -> Result<Answer, Error> {
         self.caller.check_reads()?;
         let backend = self.caller.backend.with_sender(None);
-        Store::send_write(&backend, &write_of(keys, turn), memory).await
+        Store::send_write(&backend, &write_of(keys, reservation), memory).await
     }
 
     /// Sends a write, and creates the bucket first if it does not exist.
     pub(super) async fn write(
         &self,
         keys: Vec<KeyWrite>,
-        turn: Option<u32>,
+        reservation: Option<u32>,
         memory: &Memory,
     ) -> Result<Answer, Error> {
-        let (write, until) = (write_of(keys, turn), Instant::now() + BUCKET_MAX);
+        let (write, until) = (write_of(keys, reservation), Instant::now() + BUCKET_MAX);
         loop {
             self.create_bucket().await?;
             let answer = Store::send_write(&self.caller.backend, &write, memory).await?;
@@ -396,9 +397,9 @@ impl Store {
     }
 }
 
-fn write_of(keys: Vec<KeyWrite>, turn: Option<u32>) -> Write {
+fn write_of(keys: Vec<KeyWrite>, reservation: Option<u32>) -> Write {
     let options = Options {
-        turn,
+        reservation,
         ..Options::default()
     };
     Write { keys, options }

@@ -288,18 +288,18 @@ async fn long_work_is_done_in_slices() {
         "CONFIG GET *a*b*c*d\r\n".repeat(900)
     );
     let commands = commands.replace("GET", &format!("GET{}", " ?*x".repeat(10)));
-    let (asking, mut turns) = (frontend.ask(&commands), 0);
+    let (asking, mut iterations) = (frontend.ask(&commands), 0);
     let counting = async {
         loop {
             tokio::task::yield_now().await;
-            turns += 1;
+            iterations += 1;
         }
     };
     tokio::select! {
         _ = asking => {}
         () = counting => {}
     }
-    assert!(turns > 30, "{turns}");
+    assert!(iterations > 30, "{iterations}");
 }
 
 #[tokio::test]

@@ -284,7 +284,7 @@ impl Jobs {
 
 /// All items, beginning with the first one after `last`. Work that may fail for some items takes
 /// them in this order, so that these items do not hold up the others.
-pub(crate) fn in_turn<'a, T: Ord>(
+pub(crate) fn round_robin<'a, T: Ord>(
     all: &'a BTreeSet<T>,
     last: Option<&'a T>,
 ) -> impl Iterator<Item = &'a T> {

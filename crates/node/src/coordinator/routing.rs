@@ -15,8 +15,8 @@ use crate::coordinator::explain::ExplainLog;
 use crate::coordinator::forward::candidates::candidates;
 use crate::coordinator::forward::state::ForwardState;
 use crate::coordinator::ownership::ownership_of;
+use crate::coordinator::reservations::Access;
 use crate::coordinator::terms::Terms;
-use crate::coordinator::turns::Access;
 use crate::coordinator::waiting::{Stage, Waiting, wait_for_disk};
 use crate::coordinator::write::plan::{Decoded, Exclusive, decode_operations, purpose_of};
 use crate::coordinator::{Accepted, Coordinator, RequestKind};
@@ -158,14 +158,14 @@ impl Coordinator {
 
         let access = self.reserve(cx, &target, &request, accepted.deadline);
         if access == Access::Blocked {
-            self.wait_for_turn(cx, accepted, (header, request), &target);
+            self.wait_for_reservation(cx, accepted, (header, request), &target);
             return Ok(());
         }
 
         accepted.ownership = ownership;
         let begun = self.coordinate(cx, accepted, target, session, (request, operations));
-        if let Access::Releases(turn) = access {
-            self.end_turn(cx, turn);
+        if let Access::Releases(reservation) = access {
+            self.end_reservation(cx, reservation);
         }
         begun
     }

@@ -424,8 +424,8 @@ impl Coordinator {
         if timer == Timer::Repair {
             return self.send_waiting_repair(cx, id);
         }
-        if timer == Timer::Turn {
-            return self.end_turn(cx, id);
+        if timer == Timer::Reservation {
+            return self.end_reservation(cx, id);
         }
         let Some(state) = self.requests.get_mut(&id) else {
             return;
@@ -494,7 +494,7 @@ impl Coordinator {
                 | Timer::Resend
                 | Timer::Reconnect
                 | Timer::Repair
-                | Timer::Turn,
+                | Timer::Reservation,
                 _,
             ) => {}
         }

@@ -26,13 +26,13 @@ pub(crate) enum Stage {
     Prefetch,
     /// An exclusive write waits for this ownership (`ownership`).
     Ownership(OwnershipId),
-    /// An exclusive request waits for the end of another client's turn (`turns`).
+    /// An exclusive request waits for the end of another client's reservation (`reservations`).
     Reservation,
 }
 
 impl Stage {
     /// Whether a request goes to [`Stage::Prefetch`] after this stage, like a new one. It does so
-    /// after a turn too, because the rows and the owner may have changed meanwhile.
+    /// after a reservation too, because the rows and the owner may have changed meanwhile.
     pub(crate) fn starts_over(self) -> bool {
         match self {
             Stage::Admission | Stage::Forwarding | Stage::Reservation => true,

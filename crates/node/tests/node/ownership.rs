@@ -81,13 +81,13 @@ fn a_replica_that_gets_ownership_back_reads_what_it_has_missed() {
     assert_matches!(c.refused(first, create("b")), Refusal::ConditionFailed(_));
 }
 
-/// The write has to get ownership back after the turn. The next turn must not overtake it
-/// meanwhile.
+/// The write has to get ownership back after the reservation. The next reservation must not
+/// overtake it meanwhile.
 #[test]
-fn a_write_waits_for_only_one_turn_although_ownership_changes() {
+fn a_write_waits_for_only_one_reservation_although_ownership_changes() {
     let (mut c, [first, second, _]) = counting();
-    for turn in [7, 8] {
-        c.ask(first, get("n").with(in_turn(turn)));
+    for reservation in [7, 8] {
+        c.ask(first, get("n").with(reserving(reservation)));
     }
     let increment = c.ask(first, run("n", "INCR"));
     ask_as_first(&mut c, second, run("n", "INCR"));

@@ -211,39 +211,55 @@ fn the_commands_of_a_script_run_as_a_whole_and_have_one_reply() {
 
 /// Beside clients that `INCR` a key, a script hardly ever finished.
 #[test]
-fn other_clients_wait_between_the_read_and_the_write_of_a_turn() {
+fn other_clients_wait_between_the_read_and_the_write_of_a_reservation() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     c.redis(0, "n", "INCR");
-    let read = c.call(0, get("n").with(in_turn(7))).typed();
-    let next_turn = c.ask(2, get("n").with(in_turn(8)));
+    let read = c.call(0, get("n").with(reserving(7))).typed();
+    let next_reservation = c.ask(2, get("n").with(reserving(8)));
     c.settle();
-    // It does not wait for the next turn, too. Such queues made writes time out.
+    // It does not wait for the next reservation, too. Such queues made writes time out.
     let increment = c.ask(1, run("n", "INCR"));
     c.settle();
     assert_eq!(
-        (c.answer_to(increment), c.answer_to(next_turn)),
+        (c.answer_to(increment), c.answer_to(next_reservation)),
         (None, None)
     );
     assert_eq!(c.redis(1, "other", "INCR"), Reply::Int(1));
     assert_matches!(c.call(1, get("n")), Answer::Keys(_));
 
     let write = run("n", "INCRBY 10").having_seen(&read.context);
-    let write = write.on_condition(Condition::Unchanged).with(in_turn(7));
+    let write = write.on_condition(Condition::Unchanged).with(reserving(7));
     assert_eq!(c.call(0, write), replies(&[Reply::ok()]));
     assert_eq!(c.answer_to(increment), Some(&replies(&[Reply::Int(12)])));
-    assert_matches!(c.answer(next_turn), Answer::Keys(_));
+    assert_matches!(c.answer(next_reservation), Answer::Keys(_));
 }
 
 #[test]
-fn a_turn_ends_by_itself_and_the_condition_is_still_checked() {
+fn a_request_that_waits_for_a_reservation_is_admitted_once() {
+    let mut limits = calm();
+    limits.requests_max = 2;
+    let mut c = Cluster::for_redis_with(&["here"; 3], limits);
+    let [owner, ..] = c.primaries("n");
+    c.redis(owner, "n", "INCR");
+    c.call(owner, get("n").with(reserving(7)));
+    let waiting = [2, 3].map(|count| (c.ask(owner, run("n", "INCR")), count));
+    assert_eq!(c.refused_at_once(owner, get("other")), Refusal::Overloaded);
+    c.run_for(300 * MS);
+    for (caller, count) in waiting {
+        assert_eq!(c.answer_to(caller), Some(&replies(&[Reply::Int(count)])));
+    }
+}
+
+#[test]
+fn a_reservation_ends_by_itself_and_the_condition_is_still_checked() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     c.redis(0, "n", "INCR");
-    let read = c.call(0, get("n").with(in_turn(7))).typed();
+    let read = c.call(0, get("n").with(reserving(7))).typed();
     let increment = c.ask(1, run("n", "INCR"));
     c.run_for(300 * MS);
     assert_eq!(c.answer_to(increment), Some(&replies(&[Reply::Int(2)])));
     let write = run("n", "INCR").having_seen(&read.context);
-    let write = write.on_condition(Condition::Unchanged).with(in_turn(7));
+    let write = write.on_condition(Condition::Unchanged).with(reserving(7));
     assert_matches!(c.refused(0, write), Refusal::ConditionFailed(_));
 }
 

@@ -78,7 +78,7 @@ fn fallbacks_alone_refuse_locks_and_pops() {
         for line in lines.split(',') {
             assert_unavailable(&c.refused(at, run(KEY, line)), 1, 0);
         }
-        assert_unavailable(&c.refused(at, get(KEY).with(in_turn(7))), 1, 0);
+        assert_unavailable(&c.refused(at, get(KEY).with(reserving(7))), 1, 0);
         c.run_for(SECOND);
     }
 }

@@ -235,17 +235,17 @@ fn a_listener_that_never_confirms_delays_a_stop_by_three_seconds() {
 }
 
 #[test]
-fn the_answers_of_one_turn_are_bounded_however_many_polls_wait() {
-    let first_turn = |polls| {
+fn the_answers_of_one_iteration_are_bounded_however_many_polls_wait() {
+    let first_iteration = |polls| {
         let (mut node, mut listener) = (Node::new(1), Listener::new(Topic::Messages, &["a"]));
         listener.poll(&mut node);
         node.publish("a", &"x".repeat(MEMORY / 4));
         (0..polls).for_each(|_| listener.ask(&mut node));
-        let turns: Vec<usize> = (0..100).map(|_| node.answers().len()).collect();
-        assert_eq!(turns.iter().sum::<usize>(), polls);
-        turns[0]
+        let iterations: Vec<usize> = (0..100).map(|_| node.answers().len()).collect();
+        assert_eq!(iterations.iter().sum::<usize>(), polls);
+        iterations[0]
     };
-    assert_eq!(first_turn(100), first_turn(1_600));
+    assert_eq!(first_iteration(100), first_iteration(1_600));
 }
 
 #[test]

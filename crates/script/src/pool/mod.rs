@@ -1,7 +1,7 @@
 //! The children of one frontend, and who gets one next.
 
+mod fair_queue;
 mod process;
-mod turns;
 
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -12,8 +12,8 @@ use bytes::Bytes;
 use quorate_redis::Reply;
 use tokio::sync::SemaphorePermit;
 
+use self::fair_queue::FairQueue;
 use self::process::{Call, Process};
-use self::turns::Turns;
 use crate::{Failure, Script};
 
 /// The limits of a [`Pool`].
@@ -66,7 +66,7 @@ pub struct Owner {
 /// when the pool is dropped.
 pub struct Pool {
     settings: Settings,
-    turns: Turns,
+    queue: FairQueue,
     children: Arc<Children>,
 }
 
@@ -96,7 +96,7 @@ impl Pool {
     #[must_use]
     pub fn new(settings: Settings) -> Pool {
         Pool {
-            turns: Turns::new(settings.children_max),
+            queue: FairQueue::new(settings.children_max),
             children: Arc::default(),
             settings,
         }
@@ -108,7 +108,7 @@ impl Pool {
         Arc::strong_count(&self.children.census) - 1
     }
 
-    /// Waits for a turn, and takes a child. The credentials that wait are served in turn. The
+    /// Waits for a permit, and takes a child. The credentials that wait are served round-robin. The
     /// future can be dropped at any time.
     ///
     /// # Errors
@@ -123,7 +123,7 @@ impl Pool {
         Ok(runner)
     }
 
-    /// An idle child of this owner, or a new one. The caller has a turn.
+    /// An idle child of this owner, or a new one. The caller has a permit.
     async fn process(&self, owner: &Owner) -> Result<Box<Process>, Failure> {
         let counted = {
             let mut idle = self.children.idle();
@@ -166,17 +166,18 @@ impl<F: FnMut(Vec<Bytes>) -> Reply + Send> Host for F {
 }
 
 /// Runs the scripts of one owner, one after the other. It holds a child until it is dropped, so
-/// drop it after some milliseconds. If a failure ends the child, the next script waits for a turn.
+/// drop it after some milliseconds. If a failure ends the child, the next script waits for a
+/// permit.
 pub struct Runner<'a> {
     pool: &'a Pool,
     owner: Owner,
     held: Option<BorrowedChild<'a>>,
 }
 
-/// The child is dropped before the turn, so that there are never more children than turns.
+/// The child is dropped before the permit, so that there are never more children than permits.
 struct BorrowedChild<'a> {
     process: Box<Process>,
-    turn: SemaphorePermit<'a>,
+    permit: SemaphorePermit<'a>,
 }
 
 impl<'a> Runner<'a> {
@@ -219,11 +220,11 @@ impl<'a> Runner<'a> {
 
     async fn ask(&mut self, script: &Script, call: Option<Call<'_>>) -> Result<Reply, Failure> {
         let Pool {
-            settings, turns, ..
+            settings, queue, ..
         } = self.pool;
         // The child belongs to this future until it has answered.
         let mut held = self.take().await?;
-        let result = held.process.ask(script, call, settings, turns).await;
+        let result = held.process.ask(script, call, settings, queue).await;
         if held.process.is_waiting() {
             self.held = Some(held);
         }
@@ -234,21 +235,21 @@ impl<'a> Runner<'a> {
         if let Some(held) = self.held.take() {
             return Ok(held);
         }
-        let turn = self.pool.turns.next(&self.owner.credential).await;
+        let permit = self.pool.queue.next(&self.owner.credential).await;
         let process = self.pool.process(&self.owner).await?;
-        Ok(BorrowedChild { process, turn })
+        Ok(BorrowedChild { process, permit })
     }
 }
 
 impl Drop for Runner<'_> {
     fn drop(&mut self) {
-        if let Some(BorrowedChild { process, turn }) = self.held.take() {
+        if let Some(BorrowedChild { process, permit }) = self.held.take() {
             self.pool.children.idle().push(IdleChild {
                 owner: self.owner.clone(),
                 process,
                 since: Instant::now(),
             });
-            drop(turn);
+            drop(permit);
         }
     }
 }

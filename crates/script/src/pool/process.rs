@@ -18,7 +18,7 @@ use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
-use super::turns::Turns;
+use super::fair_queue::FairQueue;
 use crate::wire::{ELEMENTS_MAX, FromChild, HEADER, Writer, kind};
 use crate::{Failure, Script, Settings, child, system};
 
@@ -147,7 +147,7 @@ impl Process {
     }
 
     /// Whether the child can take a request. It cannot if it has not answered the last one, has
-    /// ended, or has spoken out of turn.
+    /// ended, or has sent an unexpected frame.
     pub(super) fn is_waiting(&self) -> bool {
         let is_silent = |error: io::Error| error.kind() == ErrorKind::WouldBlock;
         self.link.is_between_requests && self.link.output.try_read(&mut [0]).is_err_and(is_silent)
@@ -159,7 +159,7 @@ impl Process {
         script: &Script,
         call: Option<Call<'_>>,
         settings: &Settings,
-        turns: &Turns,
+        queue: &FairQueue,
     ) -> Result<Reply, Failure> {
         let deadline = Instant::now() + settings.time_max;
         let mut asked = pin!(self.link.ask(script, call, settings, deadline));
@@ -179,8 +179,8 @@ impl Process {
                 && let Some(cpu) = system::cpu_time(self.id)
                 && cpu > *cpu_at_first_tick.get_or_insert(cpu) + SLOW
             {
-                may_be_slow = turns.allow_slow();
-                if may_be_slow.is_none() && turns.is_awaited() {
+                may_be_slow = queue.allow_slow();
+                if may_be_slow.is_none() && queue.is_awaited() {
                     return Err(Failure::Displaced);
                 }
             }

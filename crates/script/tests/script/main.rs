@@ -5,7 +5,7 @@
 mod children;
 mod cjson;
 mod common;
+mod fair_queue;
 mod hostile_children;
 mod hostile_scripts;
 mod lua;
-mod turns;

@@ -19,7 +19,7 @@ use super::backend::LocalNode;
 use crate::config::BackupConfig;
 
 /// How much later each next node of the layout begins.
-const TURN: Duration = Duration::from_secs(30);
+const STAGGER: Duration = Duration::from_secs(30);
 
 /// How often a node looks for newer backups at most, and how long it waits after a failure.
 const LOOK_EVERY_MAX: Duration = Duration::from_secs(300);
@@ -156,7 +156,7 @@ async fn back_up_on_schedule(
     }
 }
 
-/// Makes a backup if it is this node's turn. Returns how long to wait before the next look.
+/// Makes a backup if one is due on this node. Returns how long to wait before the next look.
 async fn back_up_if_due(
     config: &BackupConfig,
     schedule: &mut Schedule,
@@ -168,8 +168,8 @@ async fn back_up_if_due(
     let layout = client.layout();
     let cluster = layout.cluster().to_string();
     let nodes = layout.nodes().iter();
-    let turn = nodes.filter(|node| node.id < me).count() as u32;
-    let next = schedule.look(&repository, &cluster, TURN * turn).await?;
+    let rank = nodes.filter(|node| node.id < me).count() as u32;
+    let next = schedule.look(&repository, &cluster, STAGGER * rank).await?;
     report.show(schedule, &repository);
     match next {
         Next::Due(pause) => {

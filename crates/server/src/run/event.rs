@@ -13,8 +13,9 @@ use quorate_transport::{CloseReason, Identity, Sender};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-/// The maximum number of HTTP requests in the queue. The driver empties the queue in each turn, so
-/// the queue is this long only if the driver is far behind. Further requests are refused at once.
+/// The maximum number of HTTP requests in the queue. The driver empties the queue in each
+/// iteration, so the queue is this long only if the driver is far behind. Further requests are
+/// refused at once.
 const HTTP_WAITING_MAX: usize = 4096;
 
 /// Identifies a connection within one run of a node.

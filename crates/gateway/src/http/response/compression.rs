@@ -36,7 +36,7 @@ const ENCODER_BYTES: usize = 3 << 19;
 
 /// A task needs the permit to compress a slice. There is only one permit, so compression uses at
 /// most one processor core.
-static TURN: Semaphore = Semaphore::const_new(1);
+static PERMIT: Semaphore = Semaphore::const_new(1);
 
 /// Compresses a response if that is worth it and the client accepts it. `asked` are the headers of
 /// the request.
@@ -132,9 +132,9 @@ fn compressed(
             return Ok(None);
         };
         let slice = slices.next().await.transpose()?;
-        let turn = TURN.acquire().await.map_err(axum::Error::new)?;
+        let permit = PERMIT.acquire().await.map_err(axum::Error::new)?;
         let encoded = tokio::task::spawn_blocking(move || encoder.encode(slice)).await;
-        drop(turn);
+        drop(permit);
         let encoded = encoded.map_err(axum::Error::new)?;
         let (data, encoder) = encoded.map_err(axum::Error::new)?;
         Ok(Some((Bytes::from(data), (slices, encoder))))

@@ -66,7 +66,7 @@ impl Coordinator {
 
     /// Whether the node shuts down, and no request depends on it any more.
     pub(crate) fn is_drained(&self) -> bool {
-        let has_answered = self.requests.is_empty() && self.turns.is_empty();
+        let has_answered = self.requests.is_empty() && self.reservations.is_empty();
         self.is_draining() && self.stops.unconfirmed.is_empty() && has_answered
     }
 

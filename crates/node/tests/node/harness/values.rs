@@ -121,11 +121,11 @@ pub(crate) fn run_all(key: &str, lines: &[&str]) -> Request {
     write_key(key, Action::Change(change))
 }
 
-/// The options of a script's requests during its turn at a key.
-pub(crate) fn in_turn(number: u32) -> Options {
+/// The options of a script's requests during its reservation of a key.
+pub(crate) fn reserving(number: u32) -> Options {
     Options {
         before_write: Some(true),
-        turn: Some(number),
+        reservation: Some(number),
         ..Options::default()
     }
 }

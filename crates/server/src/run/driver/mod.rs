@@ -1,9 +1,9 @@
 //! The event loop of a node. It passes events to the core (`quorate-node`) and executes the core's
 //! outputs. It is one loop on one thread.
 //!
-//! *Invariant:* the loop handles all waiting events, up to `EVENTS_PER_TURN_MAX`, before it sends
-//! anything. The frames of many requests therefore leave in one write, and no request needs a task
-//! of its own. Only large batches wait for a turn of their own ([`LargeBatches`]).
+//! *Invariant:* the loop handles all waiting events, up to `EVENTS_PER_ITERATION_MAX`, before it
+//! sends anything. The frames of many requests therefore leave in one write, and no request needs a
+//! task of its own. Only large batches wait for an iteration of their own ([`LargeBatches`]).
 //!
 //! *Invariant:* the core learns of a lost connection after all messages that arrived on it, and
 //! before all messages that arrive on the next connection to the same node. The only exception is a
@@ -62,11 +62,11 @@ use warnings::PeerWarnings;
 /// The maximum number of events that are handled before anything is sent. It is enough for a burst
 /// from all clients at once. It is bounded so that an endless stream of events does not delay the
 /// first answers.
-const EVENTS_PER_TURN_MAX: usize = 1024;
+const EVENTS_PER_ITERATION_MAX: usize = 1024;
 
-/// A turn begins no further event after this time. Each request has a budget, but those of many
-/// requests add up, and the connections of the node need the thread, too.
-const TURN_TIME_MAX: Duration = Duration::from_millis(20);
+/// An iteration begins no further event after this time. Each request has a budget, but those of
+/// many requests add up, and the connections of the node need the thread, too.
+const ITERATION_TIME_MAX: Duration = Duration::from_millis(20);
 
 /// How long pending requests may take after the node was asked to stop.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
@@ -171,8 +171,8 @@ pub(crate) struct Driver {
     woken: Instant,
     /// When the requests of HTTP clients that are gone were last ended.
     swept: Instant,
-    /// Whether storage has finished tickets in this turn. The core is told once, because it then
-    /// looks at all parked requests.
+    /// Whether storage has finished tickets in this iteration. The core is told once, because it
+    /// then looks at all parked requests.
     has_warmed: bool,
 }
 
@@ -234,11 +234,11 @@ impl Driver {
         on_stop: impl FnOnce(),
     ) {
         let mut on_stop = Some(on_stop);
-        let mut batch = Vec::with_capacity(EVENTS_PER_TURN_MAX);
-        // The events that the last turn had no time for.
+        let mut batch = Vec::with_capacity(EVENTS_PER_ITERATION_MAX);
+        // The events that the last iteration had no time for.
         let mut unhandled = VecDeque::new();
         let mut timer = std::pin::pin!(sleep_until(tokio::time::Instant::now() + HEARTBEAT));
-        let mut last_turn = Instant::now();
+        let mut last_iteration = Instant::now();
         self.update_readiness();
         while !self.is_done() {
             self.set_timer(timer.as_mut());
@@ -247,7 +247,7 @@ impl Driver {
             let has_work = !self.large_batches.is_empty() || !needs_events;
             let is_timer_due = tokio::select! {
                 biased;
-                count = events.recv_many(&mut batch, EVENTS_PER_TURN_MAX), if needs_events => {
+                count = events.recv_many(&mut batch, EVENTS_PER_ITERATION_MAX), if needs_events => {
                     // The gateway and the links hold senders of this channel while the driver runs.
                     assert!(count > 0, "the event queue is closed while the node runs");
                     false
@@ -261,17 +261,17 @@ impl Driver {
             if is_timer_due {
                 self.wake();
             }
-            let stopped = last_turn.elapsed();
-            last_turn += stopped;
+            let stopped = last_iteration.elapsed();
+            last_iteration += stopped;
             if stopped > self.config.silence_max + HEARTBEAT {
                 self.on_process_stall(stopped);
             }
-            let defers_maintenance =
-                batch.len() == EVENTS_PER_TURN_MAX && self.woken.elapsed() < MAINTENANCE_DELAY_MAX;
+            let defers_maintenance = batch.len() == EVENTS_PER_ITERATION_MAX
+                && self.woken.elapsed() < MAINTENANCE_DELAY_MAX;
             unhandled.extend(batch.drain(..));
             while let Some(event) = unhandled.pop_front() {
                 self.on_event(event);
-                if began.elapsed() > TURN_TIME_MAX {
+                if began.elapsed() > ITERATION_TIME_MAX {
                     break;
                 }
             }

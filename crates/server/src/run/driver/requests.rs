@@ -61,8 +61,9 @@ struct NewRequest {
     is_http: bool,
 }
 
-/// Large batches that wait for their turn. The driver begins one after each turn of its loop. If it
-/// began all of them in one turn, the answers to all other clients would wait for all of them.
+/// Large batches that are queued. The driver begins one after each iteration of its event loop. If
+/// it began all of them in one iteration, the answers to all other clients would wait for all of
+/// them.
 #[derive(Default)]
 pub(super) struct LargeBatches(VecDeque<NewRequest>);
 

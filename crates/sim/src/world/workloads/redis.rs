@@ -3,7 +3,7 @@
 //! A third of the seeds have this workload. Each key has one purpose, which its name begins with:
 //!
 //! - `sum`: everything that is added to a number counts once. Some clients add by a script. Most
-//!   scripts take a turn, and some never end it.
+//!   scripts take a reservation, and some never end it.
 //! - `session`: a hash whose fields are written once. What was added before the session was deleted
 //!   must be gone, and what was added after it must be there. With several regions, one of them
 //!   deletes the session and no longer writes to it, so the others hear only of the delete. If they
@@ -342,8 +342,8 @@ impl RedisClients {
         let (key, effect, mut operations) = self.next(world.now, region);
         let mut options = Options::default();
         if effect == Effect::Read {
-            let turn = self.log.sent.len() as u32;
-            options.turn = self.rng.random_bool(0.7).then_some(turn);
+            let reservation = self.log.sent.len() as u32;
+            options.reservation = self.rng.random_bool(0.7).then_some(reservation);
             options.before_write = Some(true);
             let get = Get::new(BUCKET_NAME, key.clone(), options);
             return (key, effect, Request::Get(get));
@@ -412,7 +412,7 @@ impl RedisClients {
             ..write(key, &operations)
         };
         let options = Options {
-            turn: Some(read as u32),
+            reservation: Some(read as u32),
             ..Options::default()
         };
         let next = (key.clone(), Effect::Add(1), write_one(write, options));

@@ -44,7 +44,7 @@ enum Task {
 struct Op {
     task: Task,
     node: usize,
-    turn: Option<u32>,
+    reservation: Option<u32>,
     /// The numbers and contexts of the first keys, from the earlier requests of the task.
     read: Vec<(i64, Bytes)>,
 }
@@ -143,7 +143,7 @@ impl Transfers {
     /// Sends the next request of a task.
     fn send(&mut self, world: &mut World, tag: String, op: Op) {
         let mut options = Options {
-            turn: op.turn,
+            reservation: op.reservation,
             ..Options::default()
         };
         let requests = if op.task == Task::CreateBucket {
@@ -215,11 +215,11 @@ impl Workload for Transfers {
                 [500, 2_000, 5_000, 400_000][rng.random_range(0..4)],
             ),
         };
-        let takes_turn = matches!(task, Script | ReadingScript) && rng.random_bool(0.3);
+        let takes_reservation = matches!(task, Script | ReadingScript) && rng.random_bool(0.3);
         let op = Op {
             task,
             node: rng.random_range(0..world.slots.len()),
-            turn: takes_turn.then(|| rng.random()),
+            reservation: takes_reservation.then(|| rng.random()),
             read: Vec::new(),
         };
         world.plan(gap_us, Happening::Begin(CALLERS, client));

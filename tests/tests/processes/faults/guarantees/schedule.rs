@@ -23,7 +23,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(800);
 /// The timeouts on the path of a request, in milliseconds.
 const TIMEOUTS_MS: [u64; 14] = [
     100,    // A read asks all replicas.
-    250,    // The turn of a script ends.
+    250,    // The reservation of a script ends.
     400,    // The latest hedge.
     500,    // A node's queue, and the optional read before a write.
     600,    // A probe of gossip.

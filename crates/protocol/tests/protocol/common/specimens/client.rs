@@ -78,7 +78,7 @@ fn options() -> Options {
         return_body: true,
         explain: true,
         before_write: None,
-        turn: None,
+        reservation: None,
         answer_bytes_max: None,
     }
 }
@@ -243,7 +243,7 @@ fn other_requests() -> Vec<(&'static str, Request)> {
                     "redis-0",
                     "ann",
                     Options {
-                        turn: Some(7),
+                        reservation: Some(7),
                         answer_bytes_max: Some(1_000),
                         ..Options::default()
                     },

@@ -9,17 +9,17 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 type Credential = Option<Arc<str>>;
 type Gate = tokio::sync::Mutex<()>;
 
-/// A limited number of turns. Tokio's locks serve in the order of arrival. Each credential has a
-/// gate that lets one of its requests wait for a turn, so the credentials alternate.
-pub(super) struct Turns {
+/// A limited number of permits. Tokio's locks serve in the order of arrival. Each credential has a
+/// gate that lets one of its requests wait for a permit, so the credentials alternate.
+pub(super) struct FairQueue {
     free: Semaphore,
-    /// Half of the turns may be used by slow scripts while others wait.
+    /// Half of the permits may be used by slow scripts while others wait.
     slow: Semaphore,
     gates: Mutex<HashMap<Credential, Weak<Gate>>>,
     waiting: AtomicUsize,
 }
 
-/// Counts a request as waiting, until it has its turn or gives up.
+/// Counts a request as waiting, until it has its permit or gives up.
 struct Waiting<'a>(&'a AtomicUsize);
 
 impl Drop for Waiting<'_> {
@@ -28,9 +28,9 @@ impl Drop for Waiting<'_> {
     }
 }
 
-impl Turns {
-    pub(super) fn new(count: usize) -> Turns {
-        Turns {
+impl FairQueue {
+    pub(super) fn new(count: usize) -> FairQueue {
+        FairQueue {
             free: Semaphore::new(count.max(1)),
             slow: Semaphore::new((count / 2).max(1)),
             gates: Mutex::default(),
@@ -38,7 +38,7 @@ impl Turns {
         }
     }
 
-    /// Whether a request waits for a turn.
+    /// Whether a request waits for a permit.
     pub(super) fn is_awaited(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
     }

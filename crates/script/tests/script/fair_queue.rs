@@ -17,7 +17,7 @@ fn pool(children_max: usize) -> Pool {
 }
 
 #[tokio::test]
-async fn credentials_are_served_in_turn() {
+async fn credentials_are_served_round_robin() {
     let (pool, order) = (pool(1), RefCell::new(String::new()));
     let busy = pool.runner(&owner("a")).await.unwrap();
     let requests = ["a", "a", "a", "a", "b", "b", "c"].map(async |name| {
@@ -29,7 +29,7 @@ async fn credentials_are_served_in_turn() {
 }
 
 #[tokio::test]
-async fn a_request_that_gives_up_loses_no_turn() {
+async fn a_request_that_gives_up_loses_no_permit() {
     let (pool, owner) = (pool(1), owner("a"));
     let busy = pool.runner(&owner).await.unwrap();
     let waiting = tokio::time::timeout(Duration::from_millis(1), pool.runner(&owner));

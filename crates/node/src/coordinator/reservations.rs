@@ -1,12 +1,12 @@
 //! Lets a client read a busy key and write it, while other clients wait.
 //!
 //! A script reads its key, and then writes on condition that the key is unchanged. If other clients
-//! write the key all the time, the condition never holds. So the next attempt takes a *turn*
-//! ([`Options::turn`](quorate_protocol::Options::turn)): between its read and its write, the
-//! coordinator holds back all other exclusive requests for the group of the key.
+//! write the key all the time, the condition never holds. So the next attempt takes a *reservation*
+//! ([`Options::reservation`](quorate_protocol::Options::reservation)): between its read and its
+//! write, the coordinator holds back all other exclusive requests for the group of the key.
 //!
-//! *Invariant:* a turn is only a hint. The condition of the write is checked as always. A request
-//! that is held back has not begun, and is like one that the network has delayed.
+//! *Invariant:* a reservation is only a hint. The condition of the write is checked as always. A
+//! request that is held back has not begun, and is like one that the network has delayed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,25 +20,25 @@ use crate::coordinator::waiting::Stage;
 use crate::coordinator::{Accepted, Coordinator, Timer};
 use crate::time::Time;
 
-/// The longest turn. It is enough for a read, for scripts of 50 ms, and for the way back. If a
-/// client is lost during its turn, the other clients of the key wait so long.
-const TURN_MAX: Duration = Duration::from_millis(250);
+/// The longest reservation. It is enough for a read, for scripts of 50 ms, and for the way back. If
+/// a client is lost during its reservation, the other clients of the key wait so long.
+const RESERVATION_MAX: Duration = Duration::from_millis(250);
 
-/// The maximum number of turns, and of the requests that wait for one turn. Further requests go on
-/// without a turn, and without waiting.
-const TURNS_MAX: usize = 256;
+/// The maximum number of reservations, and of the requests that wait for one reservation. Further
+/// requests go on without a reservation, and without waiting.
+const RESERVATIONS_MAX: usize = 256;
 const WAITING_MAX: usize = 512;
 
 /// A bucket, and a group of its keys.
 type Group = (BucketId, Vec<u8>);
 
-/// The turns that this node has granted.
-pub(crate) type Turns = BTreeMap<Group, Turn>;
+/// The reservations that this node has granted.
+pub(crate) type Reservations = BTreeMap<Group, Reservation>;
 
-pub(crate) struct Turn {
+pub(crate) struct Reservation {
     /// The number that the client has chosen.
     number: u32,
-    /// When the turn ends at the latest, and the id of that timer.
+    /// When the reservation ends at the latest, and the id of that timer.
     timer: (Time, RequestId),
     /// The blocked requests, in the order of arrival. Some may have ended since.
     waiting: Vec<RequestId>,
@@ -48,7 +48,7 @@ pub(crate) struct Turn {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
     Granted,
-    /// It may begin, and then releases the turn with this timer.
+    /// It may begin, and then releases the reservation with this timer.
     Releases(RequestId),
     /// Another client has reserved the group.
     Blocked,
@@ -69,40 +69,40 @@ impl Coordinator {
         request: &Request,
         deadline: Time,
     ) -> Access {
-        let number = request.options().and_then(|options| options.turn);
-        if number.is_none() && self.turns.is_empty() {
+        let number = request.options().and_then(|options| options.reservation);
+        if number.is_none() && self.reservations.is_empty() {
             return Access::Granted;
         }
         let group = group_of(target);
-        if let Some(held) = self.turns.get(&group) {
-            let has_time = deadline > held.timer.0.after(TURN_MAX);
+        if let Some(held) = self.reservations.get(&group) {
+            let has_time = deadline > held.timer.0.after(RESERVATION_MAX);
             return match number == Some(held.number) {
                 true if request.is_write() => Access::Releases(held.timer.1),
                 false if has_time && held.waiting.len() < WAITING_MAX => Access::Blocked,
                 _ => Access::Granted,
             };
         }
-        // Writes that wait for ownership may already have waited for a turn. A new one would hold
-        // them back again.
+        // Writes that wait for ownership may already have waited for a reservation. A new one would
+        // hold them back again.
         if let Some(number) = number
             && !request.is_write()
-            && self.turns.len() < TURNS_MAX
+            && self.reservations.len() < RESERVATIONS_MAX
             && !self.ownerships.is_awaited(ownership_of(target))
         {
-            let timer = (cx.now.after(TURN_MAX), cx.fresh_id());
-            self.timers.insert((timer.0, timer.1, Timer::Turn));
-            let turn = Turn {
+            let timer = (cx.now.after(RESERVATION_MAX), cx.fresh_id());
+            self.timers.insert((timer.0, timer.1, Timer::Reservation));
+            let reservation = Reservation {
                 number,
                 timer,
                 waiting: Vec::new(),
             };
-            self.turns.insert(group, turn);
+            self.reservations.insert(group, reservation);
         }
         Access::Granted
     }
 
     /// Queues a request that is [`Access::Blocked`].
-    pub(crate) fn wait_for_turn(
+    pub(crate) fn wait_for_reservation(
         &mut self,
         cx: &mut NodeContext,
         accepted: Accepted,
@@ -110,19 +110,19 @@ impl Coordinator {
         target: &Target,
     ) {
         let id = self.wait(cx, accepted, request, Stage::Reservation);
-        let held = self.turns.get_mut(&group_of(target));
+        let held = self.reservations.get_mut(&group_of(target));
         held.expect("the request is blocked").waiting.push(id);
     }
 
-    /// Ends the turn with this timer. The writes that have waited for it begin before the next
-    /// turn. So they wait for only one turn, however many clients ask for one.
-    pub(crate) fn end_turn(&mut self, cx: &mut NodeContext, id: RequestId) {
-        let mut all = self.turns.iter();
+    /// Ends the reservation with this timer. The writes that have waited for it begin before the
+    /// next reservation. So they wait for only one reservation, however many clients ask for one.
+    pub(crate) fn end_reservation(&mut self, cx: &mut NodeContext, id: RequestId) {
+        let mut all = self.reservations.iter();
         let group = all.find_map(|(group, held)| (held.timer.1 == id).then(|| group.clone()));
-        let Some(mut ended) = group.and_then(|group| self.turns.remove(&group)) else {
+        let Some(mut ended) = group.and_then(|group| self.reservations.remove(&group)) else {
             return;
         };
-        self.timers.remove(&(ended.timer.0, id, Timer::Turn));
+        self.timers.remove(&(ended.timer.0, id, Timer::Reservation));
         let is_read = |id: &RequestId| self.waiting(*id).is_some_and(|w| !w.request.is_write());
         ended.waiting.sort_by_key(is_read);
         for id in ended.waiting {
