@@ -34,9 +34,9 @@ pub enum Input {
     Durable(DurableUpTo),
     /// A write or sync failed. Nothing after it may be acknowledged.
     DiskFailed(String),
-    /// Storage has finished a ticket of [`Storage::warm`](quorate_storage::Storage::warm). One such
-    /// input is enough for several tickets.
-    Warmed,
+    /// Storage has finished a ticket of [`Storage::prefetch`](quorate_storage::Storage::prefetch).
+    /// One such input is enough for several tickets.
+    Prefetched,
     /// Another node is reachable.
     Up(NodeId),
     /// Another node is not reachable any more. Requests that were sent to it and not answered are

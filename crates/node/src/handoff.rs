@@ -20,7 +20,7 @@ use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::jobs::SLICE_EVERY;
 use crate::replica::hints::{Hint, HintKey, wanted_hints};
-use crate::replica::warming::Warming;
+use crate::replica::prefetch::Prefetch;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -82,7 +82,7 @@ pub(crate) struct Handoff {
     last: Option<NodeId>,
     /// When the budget allows the next slice.
     next: Time,
-    warming: Warming<NodeId>,
+    prefetch: Prefetch<NodeId>,
 }
 
 impl Handoff {
@@ -114,7 +114,7 @@ impl Handoff {
             self.take(id);
         }
         self.targets.remove(&target);
-        self.warming = Warming::default();
+        self.prefetch = Prefetch::default();
     }
 }
 
@@ -122,7 +122,7 @@ impl Handoff {
     /// When the next hint can be sent, or the next answer counts as lost.
     pub(crate) fn handoff_at(&self, cx: &NodeContext) -> Option<Time> {
         let expiry = self.sent.values().map(|sent| sent.until).min();
-        if cx.replica.disk_failure().is_some() || self.warming.is_waiting() {
+        if cx.replica.disk_failure().is_some() || self.prefetch.is_waiting() {
             return expiry;
         }
         let targets = cx.replica.held().keys();
@@ -155,7 +155,7 @@ impl Handoff {
             .get(&target)
             .and_then(|progress| progress.from.as_deref());
         let wanted = || vec![wanted_hints(target, from, SLICE_COUNT, SLICE_BYTES)];
-        if !self.warming.may_run(cx.replica.storage(), target, wanted) {
+        if !self.prefetch.may_run(cx.replica.storage(), target, wanted) {
             return;
         }
         self.last = Some(target);

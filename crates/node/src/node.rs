@@ -13,7 +13,7 @@
 //! - `layouts` handles messages about layouts, and switches to new ones.
 //! - `maintenance` starts the background work, and handles its messages.
 //! - `slices` runs the next slice of a long job.
-//! - `warming` lets work wait until its rows are in memory.
+//! - `prefetch` lets work wait until its rows are in memory.
 //! - `progress` estimates how long the background work will take.
 //! - `inspect` shows the state of the node to the driver and to tests.
 
@@ -21,10 +21,10 @@ mod inspect;
 mod layouts;
 mod maintenance;
 mod messages;
+mod prefetch;
 mod progress;
 mod requests;
 mod slices;
-mod warming;
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ use crate::repair::corrupt_records::RecordRepairs;
 use crate::repair::missing::MissingValueChecks;
 use crate::repair::scrub::Scrub;
 use crate::replica::Replica;
-use crate::replica::warming::Warming;
+use crate::replica::prefetch::Prefetch;
 use crate::schema::Schema;
 use crate::time::Time;
 
@@ -69,7 +69,7 @@ pub struct Node {
     pub(crate) handoff: Handoff,
     /// When to continue deleting expired values, if there are more.
     pub(crate) sweep_at: Option<Time>,
-    pub(crate) sweep_warming: Warming,
+    pub(crate) sweep_prefetch: Prefetch,
     pub(crate) anti_entropy: AntiEntropy,
     pub(crate) checks: MissingValueChecks,
     pub(crate) record_repairs: RecordRepairs,
@@ -131,7 +131,7 @@ impl Node {
             schema: Schema::default(),
             handoff: Handoff::default(),
             sweep_at: None,
-            sweep_warming: Warming::default(),
+            sweep_prefetch: Prefetch::default(),
             membership: Membership::new(promised),
             anti_entropy: AntiEntropy::default(),
             checks: MissingValueChecks::default(),
@@ -212,9 +212,9 @@ impl Node {
                     self.cx.reply(waiter, refused);
                 }
             }
-            Input::Warmed => {
+            Input::Prefetched => {
                 self.continue_parked();
-                self.anti_entropy.on_warmed(&mut self.cx);
+                self.anti_entropy.on_prefetched(&mut self.cx);
             }
             Input::Up(node) => {
                 // Exchange layouts with a node that is in no layout known here, because one of the
@@ -327,7 +327,7 @@ impl Node {
         let timer = self.coordinator.wake_at();
         let waited = timer.into_iter().chain(self.cx.jobs.wake_at());
         let waited = waited
-            .chain(self.sweep_at.filter(|_| !self.sweep_warming.is_waiting()))
+            .chain(self.sweep_at.filter(|_| !self.sweep_prefetch.is_waiting()))
             .chain(self.cx.parked.expires_at())
             .chain(self.handoff.handoff_at(&self.cx));
         let waited = waited

@@ -22,6 +22,7 @@ pub(crate) mod expiry;
 pub(crate) mod healing;
 pub(crate) mod hints;
 pub(crate) mod notifications;
+pub(crate) mod prefetch;
 pub(crate) mod rebuild;
 pub(crate) mod residual_tombstones;
 pub(crate) mod rollback;
@@ -34,7 +35,6 @@ pub(crate) mod sums;
 pub(crate) mod trees;
 pub(crate) mod units;
 pub(crate) mod vnode;
-pub(crate) mod warming;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

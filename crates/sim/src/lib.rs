@@ -24,8 +24,9 @@
 //! either one read fails, or one read and all later ones. If a node cannot read while it starts, it
 //! is started again.
 //!
-//! In three seeds of ten, disks are slow. Rows are cold until a node has warmed them, and warming
-//! finishes late and out of order. In half of these seeds, disks also hang for up to four seconds.
+//! In three seeds of ten, disks are slow. Rows are cold until a node has prefetched them, and
+//! prefetch finishes late and out of order. In half of these seeds, disks also hang for up to four
+//! seconds.
 //!
 //! In some profiles, operators change the layout ([`Profile::CHANGES`]), sometimes two at the same
 //! time. They also declare nodes dead that are still running, before a change or during one.

@@ -117,7 +117,7 @@ enum Happening {
         seq: CommitSeq,
     },
     /// A node's disk has read the rows of a ticket.
-    Warmed {
+    Prefetched {
         node: usize,
         epoch: u64,
         ticket: u64,
@@ -585,7 +585,7 @@ impl World {
             Happening::Deliver { to, .. } => Some(*to),
             Happening::Ask { node, .. } | Happening::Leave(node, ..) => Some(*node),
             Happening::DiskDone { node, .. }
-            | Happening::Warmed { node, .. }
+            | Happening::Prefetched { node, .. }
             | Happening::Wake { node, .. }
             | Happening::Drained(restarts::Stop { node, .. })
             | Happening::DiskHasRoom { node, .. } => Some(*node),
@@ -631,11 +631,11 @@ impl World {
                 self.with_workload(caller, |of, world| of.on_return(world, caller, answer));
             }
             Happening::DiskDone { node, epoch, seq } => self.disk_done(node, epoch, seq),
-            Happening::Warmed {
+            Happening::Prefetched {
                 node,
                 epoch,
                 ticket,
-            } => self.warmed(node, epoch, ticket),
+            } => self.prefetched(node, epoch, ticket),
             Happening::Wake { node, epoch } => {
                 if self.running_epoch(node) == Some(epoch) {
                     let slot = &mut self.slots[node];

@@ -34,7 +34,8 @@
 //! ```
 //!
 //! A synchronous read waits if its row is not in memory. So the caller first names the rows that it
-//! is about to read ([`Storage::warm`]), and does other work until other threads have read them.
+//! is about to read ([`Storage::prefetch`]), and does other work until other threads have read
+//! them.
 //!
 //! # What every engine guarantees
 //!
@@ -59,9 +60,9 @@ mod batch;
 mod error;
 mod level;
 pub mod memory;
+mod prefetch;
 #[cfg(feature = "rocksdb")]
 pub mod rocks;
-mod warming;
 
 use std::ops::ControlFlow;
 
@@ -70,7 +71,7 @@ use bytes::Bytes;
 pub use batch::{Batch, Op};
 pub use error::StorageError;
 pub use level::Level;
-pub use warming::{Guide, Priority, Row, Ticket, Wanted, WantedRange};
+pub use prefetch::{Guide, Priority, Row, Ticket, Wanted, WantedRange};
 
 /// A column family: a set of entries with its own order and tuning. A batch may span several
 /// families.
@@ -265,7 +266,7 @@ pub trait Storage {
     }
 
     /// Whether reads that miss the engine's cache take long at present. If not, they come from the
-    /// cache of the operating system, and cost less than [`Storage::warm`] would.
+    /// cache of the operating system, and cost less than [`Storage::prefetch`] would.
     fn is_slow(&self) -> bool;
 
     /// Begins to read this data into memory, without waiting for it. Returns `None` if all of it is
@@ -275,7 +276,7 @@ pub trait Storage {
     /// This is only a hint. The engine may stop early if the rows are large, and may drop them from
     /// memory at any time.
     #[must_use = "dropping the ticket cancels the reads"]
-    fn warm(&self, wanted: Vec<Wanted>, priority: Priority) -> Option<Ticket>;
+    fn prefetch(&self, wanted: Vec<Wanted>, priority: Priority) -> Option<Ticket>;
 
     /// Takes a batch and returns its sequence number. It never waits for the disk:
     /// [`Storage::submit`] starts the write. A batch without operations is valid and gets a

@@ -587,8 +587,8 @@ impl Storage for MemoryStorage {
         self.state().cache.is_some()
     }
 
-    fn warm(&self, wanted: Vec<Wanted>, _: Priority) -> Option<Ticket> {
-        self.state().cache()?.warm(wanted)
+    fn prefetch(&self, wanted: Vec<Wanted>, _: Priority) -> Option<Ticket> {
+        self.state().cache()?.prefetch(wanted)
     }
 
     fn mark_level(&mut self, level: Level) -> Result<(), StorageError> {

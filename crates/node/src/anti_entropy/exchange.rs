@@ -34,8 +34,8 @@ use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
 use crate::replica::encoded;
+use crate::replica::prefetch::{self, Prefetch};
 use crate::replica::trees::Differing;
-use crate::replica::warming::{self, Warming};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -103,8 +103,8 @@ pub(crate) struct Exchange {
     pub(crate) stream: Option<Stream>,
     /// Whether the exchange has asked for a stream. It does so only once.
     pub(crate) has_tried_stream: bool,
-    /// Whether the rows of the next step are warm.
-    pub(crate) warming: Warming,
+    /// Whether the rows of the next step are cached.
+    pub(crate) prefetch: Prefetch,
 }
 
 #[derive(Debug)]
@@ -116,10 +116,10 @@ pub(crate) enum Step {
     /// The exchange waits for the byte budget before it sends records. No request is under way.
     AwaitsBudget,
     /// The exchange waits for the disk before its next step. No request is under way.
-    Warming,
+    Prefetch,
     /// The exchange waits for the disk before it handles a page of tombstones. The second field is
     /// the position of the next page.
-    WarmingTombstones(Vec<KeyTombstones>, Option<Bytes>),
+    PrefetchTombstones(Vec<KeyTombstones>, Option<Bytes>),
     /// The other replica merges these records into its own, and returns the results.
     Reconcile(Vec<KeyRecord>),
     /// This replica merges the results. For each key: the record that was sent, and the record that
@@ -162,7 +162,7 @@ impl Exchange {
             learnt: false,
             stream: None,
             has_tried_stream: false,
-            warming: Warming::default(),
+            prefetch: Prefetch::default(),
         }
     }
 
@@ -318,20 +318,20 @@ impl AntiEntropy {
             return;
         }
         if !exchange.keys.is_empty() && !self.can_pay(now, peer) {
-            // Rows that are warm now may be evicted before the budget allows the step.
-            (exchange.step, exchange.warming) = (Step::AwaitsBudget, Warming::default());
+            // Rows that are cached now may be evicted before the budget allows the step.
+            (exchange.step, exchange.prefetch) = (Step::AwaitsBudget, Prefetch::default());
             return self.keep(exchange);
         }
         let next = exchange.keys.iter().take(MAINTENANCE_KEYS_MAX);
         let wanted = || {
-            warming::wanted(
+            prefetch::wanted(
                 cx.replica
                     .rows_of(vnode, next.map(|(bucket, key)| (*bucket, &key[..]))),
             )
         };
-        if !exchange.keys.is_empty() && !exchange.warming.may_run(cx.replica.storage(), (), wanted)
+        if !exchange.keys.is_empty() && !exchange.prefetch.may_run(cx.replica.storage(), (), wanted)
         {
-            exchange.step = Step::Warming;
+            exchange.step = Step::Prefetch;
             return self.keep(exchange);
         }
         let mut records = Vec::new();
@@ -416,18 +416,18 @@ impl AntiEntropy {
         self.ask_in_exchange(cx, vnode, peer, asked);
     }
 
-    /// Continues the exchanges whose rows are warm now.
-    pub(crate) fn on_warmed(&mut self, cx: &mut NodeContext) {
+    /// Continues the exchanges whose rows are cached now.
+    pub(crate) fn on_prefetched(&mut self, cx: &mut NodeContext) {
         let ready = self.under_way.values().filter(|exchange| {
-            matches!(exchange.step, Step::Warming | Step::WarmingTombstones(..))
-                && !exchange.warming.is_waiting()
+            matches!(exchange.step, Step::Prefetch | Step::PrefetchTombstones(..))
+                && !exchange.prefetch.is_waiting()
         });
         for vnode in Vec::from_iter(ready.map(|exchange| exchange.vnode)) {
             let Some(mut exchange) = self.under_way.remove(&vnode) else {
                 continue;
             };
             match std::mem::replace(&mut exchange.step, Step::Root) {
-                Step::WarmingTombstones(tombstones, next) => {
+                Step::PrefetchTombstones(tombstones, next) => {
                     self.on_tombstones(cx, exchange, tombstones, next)
                 }
                 _ => self.take_next_step(cx, exchange),
@@ -449,9 +449,9 @@ impl AntiEntropy {
                 .iter()
                 .map(|entry| (entry.bucket, &entry.key[..])),
         );
-        let wanted = || warming::wanted(cx.replica.rows_of(vnode, keys));
-        if !exchange.warming.may_run(cx.replica.storage(), (), wanted) {
-            exchange.step = Step::WarmingTombstones(tombstones, next);
+        let wanted = || prefetch::wanted(cx.replica.rows_of(vnode, keys));
+        if !exchange.prefetch.may_run(cx.replica.storage(), (), wanted) {
+            exchange.step = Step::PrefetchTombstones(tombstones, next);
             return self.keep(exchange);
         }
         if !self.take_tombstones(cx, &mut exchange, tombstones) {

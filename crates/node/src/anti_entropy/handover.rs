@@ -20,7 +20,7 @@ use quorate_ring::Partition;
 use crate::anti_entropy::AntiEntropy;
 use crate::anti_entropy::exchange::{Exchange, Step};
 use crate::context::NodeContext;
-use crate::replica::warming;
+use crate::replica::prefetch;
 use crate::small_map::SmallMap;
 
 /// The maximum number of keys whose tombstones are sent in one message. The other replica merges
@@ -74,9 +74,9 @@ impl AntiEntropy {
     pub(crate) fn finish_exchange(&mut self, cx: &mut NodeContext, mut exchange: Exchange) {
         let (vnode, peer) = (exchange.vnode, exchange.peer);
         while let Some(from) = exchange.unsent_tombstones.take() {
-            let wanted = || vec![warming::tombstones(vnode, Some(&from), TOMBSTONES_AT_ONCE)];
-            if !exchange.warming.may_run(cx.replica.storage(), (), wanted) {
-                (exchange.unsent_tombstones, exchange.step) = (Some(from), Step::Warming);
+            let wanted = || vec![prefetch::tombstones(vnode, Some(&from), TOMBSTONES_AT_ONCE)];
+            if !exchange.prefetch.may_run(cx.replica.storage(), (), wanted) {
+                (exchange.unsent_tombstones, exchange.step) = (Some(from), Step::Prefetch);
                 return self.keep(exchange);
             }
             let found = cx

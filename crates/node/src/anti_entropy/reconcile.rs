@@ -15,7 +15,7 @@ use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::context::reconcile::KEY_UNITS;
 use crate::replica::units::cost;
-use crate::replica::{Source, decode, warming};
+use crate::replica::{Source, decode, prefetch};
 use crate::time::Time;
 
 impl AntiEntropy {
@@ -54,7 +54,7 @@ impl AntiEntropy {
             }
             _ => Vec::new(),
         };
-        warming::wanted(rows)
+        prefetch::wanted(rows)
     }
 
     /// Continues for about `units` units. Returns whether there are more. At the end, the exchange

@@ -27,9 +27,9 @@ use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::levels::LARGE_NODES;
 use crate::replica::disk_order::{PAGE_BYTES_MAX, read_page};
+use crate::replica::prefetch::Keys;
 use crate::replica::units::{cost, refused};
 use crate::replica::unreadable;
-use crate::replica::warming::Keys;
 use crate::time::Time;
 
 /// The cost of merging a streamed key, in units. The bytes of its record cost extra.

@@ -17,11 +17,11 @@ use crate::context::reconcile::ReconcileJob;
 use crate::context::records::TombstoneCount;
 use crate::context::{NodeContext, Waiter};
 use crate::replica::bucket_purge::{BucketPurgeJob, CleanupJob};
+use crate::replica::prefetch::Prefetch;
 use crate::replica::rebuild::RebuildJob;
 use crate::replica::roots::RootsJob;
 use crate::replica::scan::ScanJob;
 use crate::replica::trees::PartsJob;
-use crate::replica::warming::Warming;
 use crate::time::Time;
 
 /// The minimum time from the start of one slice to the start of the next, while requests arrive. A
@@ -102,7 +102,7 @@ pub(crate) struct QueuedJob {
     pub(crate) deadline: Time,
     pub(crate) job: Job,
     /// Whether the next slice waits for the disk.
-    pub(crate) warming: Warming,
+    pub(crate) prefetch: Prefetch,
 }
 
 impl QueuedJob {
@@ -111,7 +111,7 @@ impl QueuedJob {
             waiter,
             deadline,
             job,
-            warming: Warming::default(),
+            prefetch: Prefetch::default(),
         }
     }
 
@@ -147,7 +147,7 @@ impl Jobs {
         let mut ready = self
             .queue
             .iter()
-            .filter(|queued| !queued.warming.is_waiting())
+            .filter(|queued| !queued.prefetch.is_waiting())
             .peekable();
         ready.peek()?;
         let is_all_maintenance = ready.all(|queued| queued.job.is_maintenance());
@@ -199,7 +199,7 @@ impl Jobs {
         let may_maintain = now >= self.next_maintenance;
         let mut queue = self.queue.iter();
         let at = queue.position(|queued| {
-            !queued.warming.is_waiting() && (may_maintain || !queued.job.is_maintenance())
+            !queued.prefetch.is_waiting() && (may_maintain || !queued.job.is_maintenance())
         })?;
         let queued = self.queue.remove(at)?;
         let pause = |is_busy, busy| now.after(if is_busy { busy } else { idle });

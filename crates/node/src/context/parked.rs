@@ -1,10 +1,10 @@
-//! Requests that are *parked* until their rows are warm. `node::warming` parks and resumes them.
+//! Requests that are *parked* until their rows are cached. `node::prefetch` parks and resumes them.
 //!
 //! *Invariant:* parked work has not begun. It is like a message that the network has delayed, and
 //! passes all checks when it is resumed.
 //!
 //! *Invariant:* reads and writes of one key are resumed in the order of their arrival. So a request
-//! is also parked if its rows are warm, but an earlier request for one of them is parked.
+//! is also parked if its rows are cached, but an earlier request for one of them is parked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,12 +13,12 @@ use quorate_protocol::{Header, Refusal, ReplicaRequest, RequestId};
 use quorate_storage::{Priority, Row, Ticket, Wanted};
 
 use crate::context::{NodeContext, Waiter};
-use crate::replica::warming;
+use crate::replica::prefetch;
 use crate::time::Time;
 
-/// A request with more keys is warmed even if the disk does not count as slow. If its keys were
+/// A request with more keys is prefetched even if the disk does not count as slow. If its keys were
 /// cold after all, it would stop the node for too long.
-const UNWARMED_KEYS_MAX: usize = 64;
+const KEYS_WITHOUT_PREFETCH_MAX: usize = 64;
 
 /// The memory that one row of a parked request takes besides its key, in bytes.
 const ROW_BYTES: usize = 128;
@@ -54,7 +54,7 @@ struct Entry {
 #[derive(Debug)]
 pub(crate) struct Resumed {
     pub(crate) work: Work,
-    /// How long it has waited. `None` if its deadline has come before its rows were warm.
+    /// How long it has waited. `None` if its deadline has come before its rows were prefetch.
     pub(crate) waited: Option<Duration>,
 }
 
@@ -137,13 +137,14 @@ impl NodeContext {
         rows: impl FnOnce() -> Vec<Row>,
     ) -> Option<Wait> {
         let storage = self.replica.storage();
-        let is_warmed = storage.is_slow() || keys > UNWARMED_KEYS_MAX;
-        if !is_warmed && self.parked.entries.is_empty() {
+        let is_prefetched = storage.is_slow() || keys > KEYS_WITHOUT_PREFETCH_MAX;
+        if !is_prefetched && self.parked.entries.is_empty() {
             return None;
         }
         let rows = rows();
-        let warm = || storage.warm(warming::wanted(rows.iter().cloned()), Priority::Request);
-        let ticket = is_warmed.then(warm).flatten();
+        let prefetch =
+            || storage.prefetch(prefetch::wanted(rows.iter().cloned()), Priority::Request);
+        let ticket = is_prefetched.then(prefetch).flatten();
         let is_behind = || rows.iter().any(|row| self.parked.by_row.contains_key(row));
         (ticket.is_some() || is_behind()).then_some(Wait { ticket, rows })
     }
@@ -154,7 +155,7 @@ impl NodeContext {
         let storage = self.replica.storage();
         let ticket = storage
             .is_slow()
-            .then(|| storage.warm(wanted(), Priority::Background))??;
+            .then(|| storage.prefetch(wanted(), Priority::Background))??;
         Some(Wait {
             ticket: Some(ticket),
             rows: Vec::new(),

@@ -7,7 +7,7 @@ use quorate_storage::Wanted;
 
 use crate::context::NodeContext;
 use crate::replica::units::{cost, refused};
-use crate::replica::{Source, encoded, warming};
+use crate::replica::{Source, encoded, prefetch};
 
 /// The cost of reading, merging and writing a key, in units. The bytes of its records cost extra.
 pub(crate) const KEY_UNITS: usize = 30;
@@ -44,7 +44,7 @@ impl ReconcileJob {
         let keys = next
             .take(units.div_ceil(KEY_UNITS))
             .map(|theirs| (theirs.bucket, &theirs.key[..]));
-        warming::wanted(cx.replica.rows_to_reconcile(self.vnode(), keys))
+        prefetch::wanted(cx.replica.rows_to_reconcile(self.vnode(), keys))
     }
 
     pub(crate) fn new(asked: Reconcile) -> Self {

@@ -21,7 +21,7 @@ use crate::context::jobs::Job;
 use crate::keys;
 use crate::replica::rebuild::RebuildJob;
 use crate::replica::vnode::LoadedDots;
-use crate::replica::{Due, VnodeWrite, Written, decode, warming};
+use crate::replica::{Due, VnodeWrite, Written, decode, prefetch};
 use crate::time::Time;
 
 /// How often a node with a slow disk counts its keys with tombstones.
@@ -45,7 +45,7 @@ impl TombstoneCount {
     }
 
     /// The rows of the next vnode, and how many of them to count. `None` at the end.
-    fn next_rows(&self) -> Option<(warming::Bounds, usize)> {
+    fn next_rows(&self) -> Option<(prefetch::Bounds, usize)> {
         let left = (KEYS_WITH_TOMBSTONES_MAX - self.keys) as usize;
         let from = keys::vnode_prefix(*self.rest.last().filter(|_| left > 0)?);
         let to = keys::end_of(&from);
@@ -55,7 +55,7 @@ impl TombstoneCount {
     /// What the next [`TombstoneCount::count_next`] reads.
     pub(crate) fn wanted(&self) -> Option<Wanted> {
         let (bounds, count) = self.next_rows()?;
-        Some(warming::first_rows(Family::Tombstones, bounds, count))
+        Some(prefetch::first_rows(Family::Tombstones, bounds, count))
     }
 
     /// Counts the keys of the next vnode. Returns the result at the end.

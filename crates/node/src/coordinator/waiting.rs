@@ -12,7 +12,7 @@ use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::context::parked::{Wait, Work};
 use crate::coordinator::{Accepted, Coordinator, RequestKind};
-use crate::replica::warming::hint_rows;
+use crate::replica::prefetch::hint_rows;
 use crate::time::Time;
 
 /// The stages in the order in which a request passes them. Most requests wait in none.
@@ -97,7 +97,7 @@ impl Coordinator {
         self.start(cx, accepted, RequestKind::Waiting(Box::new(waiting)))
     }
 
-    /// Parks a write until its rows are warm.
+    /// Parks a write until its rows are cached.
     pub(crate) fn park_write(
         &mut self,
         cx: &mut NodeContext,

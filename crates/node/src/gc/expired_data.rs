@@ -25,7 +25,7 @@ use crate::cluster::quorum::ReplicaNode;
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
 use crate::replica::expired_data::{KEYS_AT_ONCE, Waiting};
-use crate::replica::warming::{self, Warming};
+use crate::replica::prefetch::{self, Prefetch};
 use crate::time::Time;
 
 /// The share of the disk that a visit of one key counts for, in bytes, besides its value. It is
@@ -45,7 +45,7 @@ pub(crate) struct ExpiredData {
     left_bytes: u64,
     /// The same for each vnode that a pass has finished.
     left: BTreeMap<VnodeId, u64>,
-    warming: Warming,
+    prefetch: Prefetch,
 }
 
 /// The expired values that replicas are confirming.
@@ -63,7 +63,7 @@ impl ExpiredData {
     /// When [`ExpiredData::on_due`] has something to do.
     pub(crate) fn due_at(&self, cx: &NodeContext) -> Option<Time> {
         let may_have_work = !cx.replica.vnodes_with_tombstones.is_empty();
-        (self.round.is_none() && may_have_work && !self.warming.is_waiting()).then_some(self.due)
+        (self.round.is_none() && may_have_work && !self.prefetch.is_waiting()).then_some(self.due)
     }
 
     /// How many bytes of expired values wait for unreachable replicas, and these replicas.
@@ -85,8 +85,8 @@ impl ExpiredData {
         let Some((vnode, from)) = self.position.clone() else {
             return self.next_vnode(cx, None);
         };
-        let wanted = || vec![warming::tombstones(vnode, from.as_deref(), KEYS_AT_ONCE)];
-        if !self.warming.may_run(cx.replica.storage(), (), wanted) {
+        let wanted = || vec![prefetch::tombstones(vnode, from.as_deref(), KEYS_AT_ONCE)];
+        if !self.prefetch.may_run(cx.replica.storage(), (), wanted) {
             return;
         }
         let buckets = &cx.buckets;

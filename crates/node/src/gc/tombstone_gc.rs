@@ -31,7 +31,7 @@ use rand::Rng;
 use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
-use crate::replica::warming::{self, Warming};
+use crate::replica::prefetch::{self, Prefetch};
 use crate::time::Time;
 
 /// The maximum number of keys in one round. While a replica confirms or purges them, requests have
@@ -86,7 +86,7 @@ pub(crate) struct TombstoneGc {
     next: Time,
     /// Whether requests arrived since the last round.
     requested: bool,
-    warming: Warming<VnodeId>,
+    prefetch: Prefetch<VnodeId>,
 }
 
 impl TombstoneGc {
@@ -102,7 +102,7 @@ impl TombstoneGc {
             true => self.next.max(self.due),
             false => self.next,
         };
-        (!self.warming.is_waiting()).then_some(at)
+        (!self.prefetch.is_waiting()).then_some(at)
     }
 
     /// The time between two passes of a vnode.
@@ -154,18 +154,18 @@ impl TombstoneGc {
         let may_ask = cx.is_replica(vnode) && !cx.has_dead(vnode);
         if !may_ask || !primaries.iter().all(|node| cx.is_up(*node)) {
             pass.due = now.after(TombstoneGc::interval(cx, vnode));
-            // Rows that are warm now will be evicted by then.
-            self.warming = Warming::default();
+            // Rows that are cached now will be evicted by then.
+            self.prefetch = Prefetch::default();
             return;
         }
         let wanted = || {
-            vec![warming::tombstones(
+            vec![prefetch::tombstones(
                 vnode,
                 pass.from.as_deref(),
                 KEYS_AT_ONCE,
             )]
         };
-        if !self.warming.may_run(cx.replica.storage(), vnode, wanted) {
+        if !self.prefetch.may_run(cx.replica.storage(), vnode, wanted) {
             return;
         }
         let starts = primaries.iter();

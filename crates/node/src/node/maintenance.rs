@@ -326,8 +326,8 @@ pub(crate) const COMMIT_REPORT_EVERY: Duration = Duration::from_secs(1);
 /// each report.
 const WITHDRAWN_FOR: Duration = Duration::from_millis(2_500);
 
-/// The sweep warms the rows that will be due within this time, because it runs a little later.
-const SWEEP_WARMS_AHEAD_MS: u64 = 1_000;
+/// The sweep prefetches the rows that will be due within this time, because it runs a little later.
+const SWEEP_PREFETCHES_AHEAD_MS: u64 = 1_000;
 
 impl Node {
     /// A node has become unreachable. If it is in another region, it may have been a relay, and
@@ -359,17 +359,17 @@ impl Node {
         let kept_ms = (limits.ttl_skew_max + 2 * limits.tombstone_gc_interval).as_millis() as u64;
         let wanted = || {
             let mut wanted =
-                vec![replica.wanted_to_sweep(limits.slice_units, SWEEP_WARMS_AHEAD_MS)];
+                vec![replica.wanted_to_sweep(limits.slice_units, SWEEP_PREFETCHES_AHEAD_MS)];
             if !buckets.is_empty() {
                 wanted.push(replica.wanted_to_measure(
                     kept_ms,
-                    SWEEP_WARMS_AHEAD_MS,
+                    SWEEP_PREFETCHES_AHEAD_MS,
                     buckets.clone(),
                 ));
             }
             wanted
         };
-        if !self.sweep_warming.may_run(replica.storage(), (), wanted) {
+        if !self.sweep_prefetch.may_run(replica.storage(), (), wanted) {
             self.sweep_at = Some(now);
             return;
         }

@@ -2,9 +2,9 @@
 //! nodes or from this node's own coordinator.
 //!
 //! `on_peer_request` checks whether a request is for this node, and fits the layouts that it knows.
-//! `on_replica_request` carries it out once its rows are warm (`warming`). `on_local` does the same
-//! for the messages that this node sends to itself. `on_reply` passes each reply to the component
-//! that waits for it.
+//! `on_replica_request` carries it out once its rows are cached (`prefetch`). `on_local` does the
+//! same for the messages that this node sends to itself. `on_reply` passes each reply to the
+//! component that waits for it.
 //!
 //! This module also tells every component that a node became unreachable (`lose_peer`).
 
@@ -21,7 +21,7 @@ use crate::cluster::clocks::ClockState;
 use crate::context::{Local, ReplyTo, Waiter};
 use crate::coordinator::accept;
 use crate::node::Node;
-use crate::node::warming::Arrival;
+use crate::node::prefetch::Arrival;
 
 impl Node {
     /// Handles a message from another node.

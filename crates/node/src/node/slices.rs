@@ -50,7 +50,7 @@ impl Node {
         };
         let wanted = || self.wanted_by_job(&mut queued.job);
         if !queued
-            .warming
+            .prefetch
             .may_run_for(priority, self.cx.replica.storage(), (), wanted)
         {
             // It has not had its turn yet.

@@ -25,11 +25,11 @@ use crate::context::jobs::Job;
 use crate::keys;
 use crate::keys::KeyAt;
 use crate::replica::disk_order::read_page;
+use crate::replica::prefetch;
 use crate::replica::sizes::PartitionSize;
 use crate::replica::sums::{LeafChange, RunningSums, Sums};
 use crate::replica::trees::Shape;
 use crate::replica::units::{SEEK_UNITS, cost_of, value_bytes};
-use crate::replica::warming;
 use crate::time::Time;
 
 /// Reading a record for the scrub costs this many times as much as listing it, because the record
@@ -156,7 +156,7 @@ impl Scrub {
         Some(match step {
             Step::Records => {
                 let running = cx.replica.vnodes.get(&vnode)?.record_sums.as_ref()?;
-                warming::page(
+                prefetch::page(
                     vnode.partition,
                     running.next.as_deref()?,
                     units / RECORD_FACTOR,
@@ -166,7 +166,7 @@ impl Scrub {
             Step::Lookups { ranges, from } => {
                 let (first, end) = keys::leaves_in(vnode, *ranges.last()?);
                 let bounds = (from.clone().unwrap_or(first), end);
-                warming::range(Family::Trees, bounds, units, move |row, _, more| {
+                prefetch::range(Family::Trees, bounds, units, move |row, _, more| {
                     if let Some((_, bucket, key)) = keys::of_leaf(row) {
                         more.push((Family::Records, keys::record(vnode, bucket, key)));
                     }

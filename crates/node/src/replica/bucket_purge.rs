@@ -20,7 +20,7 @@ use crate::replica::hints::HintKey;
 use crate::replica::sums::LeafChange;
 use crate::replica::trees::Shape;
 use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS, cost};
-use crate::replica::{Replica, corruption, warming};
+use crate::replica::{Replica, corruption, prefetch};
 
 /// The records of all generations of one bucket before a certain one.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ impl BucketPurgeJob {
     ) -> Wanted {
         let Some(partition) = self.rest.last().copied() else {
             let bounds = (self.from_hint.clone(), None);
-            return warming::range(Family::Hints, bounds, units, |_, record, _| cost(record));
+            return prefetch::range(Family::Hints, bounds, units, |_, record, _| cost(record));
         };
         let vnodes = sets.iter().map(|&set| VnodeId { partition, set });
         let mut with_tombstones: Vec<VnodeId> = vnodes.clone().collect();
@@ -75,7 +75,7 @@ impl BucketPurgeJob {
         let with_leaves = vnodes.filter(|vnode| sets.len() > 1 && replica.may_have_leaves(*vnode));
         let with_leaves: Vec<VnodeId> = with_leaves.collect();
         let (from, to) = self.bounds(partition);
-        warming::range(
+        prefetch::range(
             Family::Records,
             (from, Some(to)),
             units,
@@ -84,7 +84,11 @@ impl BucketPurgeJob {
                     let index_row =
                         |id: &VnodeId| (Family::Tombstones, keys::tombstones(*id, bucket, key));
                     more.extend(with_tombstones.iter().map(index_row));
-                    more.extend(with_leaves.iter().map(|id| warming::leaf(*id, bucket, key)));
+                    more.extend(
+                        with_leaves
+                            .iter()
+                            .map(|id| prefetch::leaf(*id, bucket, key)),
+                    );
                 }
                 REMOVAL_UNITS + cost(record)
             },
@@ -279,10 +283,10 @@ impl CleanupJob {
     /// What the next slice reads.
     pub(crate) fn wanted(&self, units: usize) -> Vec<Wanted> {
         if let Some(from) = &self.records {
-            return vec![warming::records(self.vnode.partition, from, units)];
+            return vec![prefetch::records(self.vnode.partition, from, units)];
         }
         let wanted = |Rows { family, from, to }: &Rows| {
-            warming::first_rows(
+            prefetch::first_rows(
                 *family,
                 (from.clone(), to.clone()),
                 units.div_ceil(REMOVAL_UNITS),

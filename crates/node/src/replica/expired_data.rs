@@ -14,7 +14,7 @@ use crate::keys;
 use crate::replica::expiry::{DATA_BYTES_MIN, expired};
 use crate::replica::trees::Shape;
 use crate::replica::units::cost_of;
-use crate::replica::{Replica, unreadable, warming};
+use crate::replica::{Replica, prefetch, unreadable};
 
 /// The maximum number of keys in one round, and the most units of work for their records.
 pub(crate) const KEYS_AT_ONCE: usize = 64;
@@ -145,7 +145,7 @@ impl<W> Replica<W> {
         let first = now_ms.saturating_sub(kept_ms).to_be_bytes();
         let from = self.lately_expired.from.clone().max(first.to_vec());
         let bounds = (from, Some((now_ms + within_ms).to_be_bytes().to_vec()));
-        warming::range(
+        prefetch::range(
             Family::Expiries,
             bounds,
             MEASURED_ROWS_MAX,

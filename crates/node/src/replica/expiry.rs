@@ -23,7 +23,7 @@ use quorate_storage::{Batch, DurabilityLevel, Family, StorageError, Wanted};
 use crate::keys;
 use crate::replica::trees::Shape;
 use crate::replica::units::{SEEK_UNITS, cost_of};
-use crate::replica::{Replica, corruption, warming};
+use crate::replica::{Replica, corruption, prefetch};
 
 /// The minimum time between two slices of the sweep, in microseconds. With 64 records in a slice,
 /// the sweep handles about ten thousand records a second. It then takes about a tenth of the
@@ -108,7 +108,7 @@ impl<W> Replica<W> {
     pub(crate) fn wanted_to_sweep(&self, units: usize, within_ms: u64) -> Wanted {
         let to = self.wall_clock.expired_up_to_ms.saturating_add(within_ms);
         let bounds = (self.sweep.from.clone(), Some(to.to_be_bytes().to_vec()));
-        warming::range(Family::Expiries, bounds, units, |row, _, more| {
+        prefetch::range(Family::Expiries, bounds, units, |row, _, more| {
             more.extend(keys::record_of_expiry(row).map(|at| (Family::Records, at.to_vec())));
             SEEK_UNITS
         })

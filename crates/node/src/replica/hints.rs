@@ -22,8 +22,8 @@ use crate::keys;
 use crate::replica::corruption;
 use crate::replica::dot_generator::Role;
 use crate::replica::dots::VnodeDots;
+use crate::replica::prefetch;
 use crate::replica::vnode::LoadedDots;
-use crate::replica::warming;
 use crate::small_map::SmallMap;
 
 /// The number and size of the hints for one target.
@@ -82,7 +82,7 @@ pub(crate) fn wanted_hints(
     let prefix = keys::hints_of(target);
     let bounds = (from.unwrap_or(&prefix).to_vec(), keys::end_of(&prefix));
     let mut size = 0;
-    warming::range(Family::Hints, bounds, count, move |row, record, _| {
+    prefetch::range(Family::Hints, bounds, count, move |row, record, _| {
         size += row.len() + record.len();
         if size < bytes { 1 } else { count }
     })

@@ -21,7 +21,7 @@ use crate::keys;
 use crate::replica::dots::VnodeDots;
 use crate::replica::units::cost;
 use crate::replica::vnode::LoadedDots;
-use crate::replica::{Replica, corruption, warming};
+use crate::replica::{Replica, corruption, prefetch};
 
 /// How far the rebuild of one vnode's clock has come.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl RebuildJob {
 
     /// What the next [`RebuildJob::read`] reads.
     pub(crate) fn wanted(&self, units: usize) -> Wanted {
-        warming::records(self.vnode.partition, &self.from, units)
+        prefetch::records(self.vnode.partition, &self.from, units)
     }
 
     /// Continues for about `units` units. Returns whether there are more records.

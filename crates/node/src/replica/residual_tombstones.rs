@@ -35,7 +35,7 @@ use crate::keys;
 use crate::keys::KeyAt;
 use crate::replica::corruption::parse_key_at;
 use crate::replica::vnode::Vnode;
-use crate::replica::{Replica, unreadable, warming};
+use crate::replica::{Replica, prefetch, unreadable};
 
 /// The maximum number of keys that are trimmed at a time.
 const TRIM_AT_ONCE: usize = 128;
@@ -253,7 +253,7 @@ impl<W> Replica<W> {
     pub(crate) fn wanted_to_trim(&self) -> Wanted {
         let all = keys::RESIDUAL_TOMBSTONES;
         let from = self.trimmed.clone().unwrap_or_else(|| all.to_vec());
-        warming::first_rows(Family::Meta, (from, keys::end_of(all)), TRIM_AT_ONCE)
+        prefetch::first_rows(Family::Meta, (from, keys::end_of(all)), TRIM_AT_ONCE)
     }
 
     /// Deletes the residual tombstones whose counters this replica has seen since, and those of
@@ -300,7 +300,7 @@ impl<W> Replica<W> {
     ) -> Vec<Wanted> {
         let prefix = [keys::RESIDUAL_TOMBSTONES, &keys::vnode_prefix(vnode)].concat();
         let residual = |from: &[u8]| {
-            warming::first_rows(Family::Meta, (from.to_vec(), keys::end_of(&prefix)), count)
+            prefetch::first_rows(Family::Meta, (from.to_vec(), keys::end_of(&prefix)), count)
         };
         match from {
             Some(from) if from.starts_with(&prefix) => vec![residual(from)],
@@ -308,7 +308,7 @@ impl<W> Replica<W> {
                 let residual = self.residual(vnode).map(|_| residual(&prefix));
                 residual
                     .into_iter()
-                    .chain([warming::tombstones(vnode, from, count)])
+                    .chain([prefetch::tombstones(vnode, from, count)])
                     .collect()
             }
         }

@@ -4,7 +4,7 @@ use quorate_protocol::{MaintenanceReply, ReplicaReply, VnodeId};
 use quorate_storage::{Family, Wanted};
 
 use crate::keys;
-use crate::replica::{Replica, warming};
+use crate::replica::{Replica, prefetch};
 use crate::time::Time;
 
 /// Loads the Merkle trees of some vnodes, and returns their root hashes.
@@ -42,7 +42,7 @@ impl RootsJob {
             .map(|vnode| {
                 let prefix = keys::vnode_prefix(*vnode);
                 let end = keys::end_of(&prefix);
-                warming::first_rows(Family::Vnodes, (prefix, end), units)
+                prefetch::first_rows(Family::Vnodes, (prefix, end), units)
             });
         clocks
             .chain(leaves.filter(|_| now < self.load_until))

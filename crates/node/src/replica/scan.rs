@@ -56,8 +56,8 @@ pub(crate) const NO_VALUE: u64 = 0;
 /// The blocks that scans for up to this number of keys read stay in the cache of the database.
 const HOT_KEYS_MAX: usize = 1_000;
 
-/// How many partitions are warmed for the first slice.
-const WARMED_FIRST: usize = 8;
+/// How many partitions are prefetched for the first slice.
+const PREFETCHED_FIRST: usize = 8;
 
 /// The keys that a listing covers, and their order.
 #[derive(Clone, Debug)]
@@ -186,12 +186,12 @@ pub(crate) struct ScanJob {
     bytes: usize,
     /// `found` is complete up to this key. `None` if no partition was cut off so far.
     horizon: Option<Bytes>,
-    /// How many further partitions the next slice may begin, because they were warmed. `None` if
-    /// nothing was warmed for it.
-    warmed: Option<usize>,
-    /// How many partitions to warm for the next slice. It is twice as many as the last slice has
-    /// begun, because a slice ends after few partitions if their records are large.
-    to_warm: usize,
+    /// How many further partitions the next slice may begin, because they were prefetched. `None`
+    /// if nothing was prefetched for it.
+    prefetched: Option<usize>,
+    /// How many partitions to prefetch for the next slice. It is twice as many as the last slice
+    /// has begun, because a slice ends after few partitions if their records are large.
+    to_prefetch: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -291,8 +291,8 @@ impl ScanJob {
             found: Vec::new(),
             bytes: 0,
             horizon: None,
-            warmed: None,
-            to_warm: WARMED_FIRST,
+            prefetched: None,
+            to_prefetch: PREFETCHED_FIRST,
         })
     }
 
@@ -310,10 +310,10 @@ impl ScanJob {
     ) -> Option<ReplicaReply> {
         self.end_if_changed(replica);
         let mut units = units.max(SEEK_UNITS + 1);
-        let (warmed, rest_before) = (self.warmed.take(), self.rest.len());
+        let (prefetched, rest_before) = (self.prefetched.take(), self.rest.len());
         while units > SEEK_UNITS {
             let begun = rest_before - self.rest.len();
-            if self.reading.is_none() && !self.rest.is_empty() && warmed == Some(begun) {
+            if self.reading.is_none() && !self.rest.is_empty() && prefetched == Some(begun) {
                 break;
             }
             let Some(mut cursor) = self.next_cursor() else {
@@ -323,8 +323,8 @@ impl ScanJob {
             match self.read(replica, &mut cursor, &mut units) {
                 Ok(true) => {
                     self.reading = Some(cursor);
-                    // The scan may go on beyond an empty range, and so beyond the warm rows.
-                    if warmed.is_some() {
+                    // The scan may go on beyond an empty range, and so beyond the cached rows.
+                    if prefetched.is_some() {
                         break;
                     }
                 }
@@ -334,14 +334,14 @@ impl ScanJob {
                 Err(refusal) => return Some(refused(refusal)),
             }
         }
-        self.to_warm = 2 * (rest_before - self.rest.len()).max(1);
+        self.to_prefetch = 2 * (rest_before - self.rest.len()).max(1);
         None
     }
 
     /// What the next slice reads. That slice begins no other partitions.
     pub(crate) fn wanted<W>(&mut self, replica: &Replica<W>, units: usize) -> Vec<Wanted> {
-        let count = self.to_warm.min(units.div_ceil(SEEK_UNITS));
-        self.warmed = Some(count);
+        let count = self.to_prefetch.min(units.div_ceil(SEEK_UNITS));
+        self.prefetched = Some(count);
         let next = self.rest.iter().rev().take(count);
         let next: Vec<Cursor> = next.map(|partition| self.cursor_of(*partition)).collect();
         let (rules, now_ms, mut wanted) = (self.rules, replica.wall_clock.now_ms, Vec::new());

@@ -20,7 +20,7 @@ use rand::Rng as _;
 
 use crate::keys;
 use crate::levels::LARGE_NODES;
-use crate::replica::{Replica, warming};
+use crate::replica::{Replica, prefetch};
 
 /// A part of a tree gets detailed sums if its leaves fill this many slices. By default these are
 /// 2,048 keys, so the sums take at most 16 bits for each key.
@@ -189,7 +189,7 @@ impl<W> Replica<W> {
             .and_then(|vnode| vnode.sums.loading.as_ref());
         let end = keys::end_of(&prefix);
         let from = loading.and_then(|loading| loading.next.clone());
-        warming::first_rows(Family::Trees, (from.unwrap_or(prefix), end), units)
+        prefetch::first_rows(Family::Trees, (from.unwrap_or(prefix), end), units)
     }
 
     /// What the next [`Replica::load_root`] reads, if anything.

@@ -21,7 +21,7 @@ use crate::keys;
 use crate::replica::expiry::expiries;
 use crate::replica::sums::{LeafChange, Sums};
 use crate::replica::units::{SEEK_UNITS, refused};
-use crate::replica::{Replica, unreadable, warming};
+use crate::replica::{Replica, prefetch, unreadable};
 
 /// The properties of a record that determine its entries in the other families.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -334,7 +334,7 @@ impl PartsJob {
             let (first, to) = keys::leaves_in(self.vnode, *range);
             let bounds = (from.take().unwrap_or(first), to);
             let is_read = replica.sums_in_memory(self.vnode, *range).is_none();
-            is_read.then(|| warming::first_rows(Family::Trees, bounds, units))
+            is_read.then(|| prefetch::first_rows(Family::Trees, bounds, units))
         });
         wanted.collect()
     }

@@ -56,7 +56,7 @@ pub(crate) enum Event {
     /// The storage's committer reports progress or a failure.
     Commit(CommitEvent),
     /// The storage has read rows for which the core waits.
-    Warmed,
+    Prefetched,
     /// The gateway received an HTTP request.
     Http(Box<HttpRequest>),
     /// A connection was opened.

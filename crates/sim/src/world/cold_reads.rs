@@ -1,5 +1,6 @@
-//! Slow disks: rows are cold until they are warmed, and warming finishes late and out of order. No
-//! input may read more than a few cold rows, because a real node would wait for each of them.
+//! Slow disks: rows are cold until they are prefetched, and prefetch finishes late and out of
+//! order. No input may read more than a few cold rows, because a real node would wait for each of
+//! them.
 
 use super::*;
 use crate::faults::ACCIDENT_US_MAX;
@@ -7,15 +8,15 @@ use crate::faults::ACCIDENT_US_MAX;
 /// The most cold reads for one input. Some rows cannot be named beforehand.
 const COLD_READS_MAX: u64 = 8;
 
-/// When a node continues its work, it may read a row again without warming it, if it has read the
-/// row within this time. In microseconds.
+/// When a node continues its work, it may read a row again without prefetching it, if it has read
+/// the row within this time. In microseconds.
 const RECENT_US: u64 = 10_000_000;
 
 /// The slow disks of a seed.
 pub(super) struct ColdReads {
     /// They have their own random numbers, so that seeds without slow disks do not change.
     rng: ChaCha12Rng,
-    /// The longest time that warming takes, in microseconds, unless the disk hangs.
+    /// The longest time that prefetch takes, in microseconds, unless the disk hangs.
     read_us_max: u64,
     /// The chance that a node's cache is emptied before an input.
     eviction: f64,
@@ -63,7 +64,7 @@ impl World {
         let disk = &self.slots[i].disk;
         if let Some(cold) = &mut self.cold_reads {
             disk.make_slow();
-            // New work must warm all its rows. It begins with a request, or with a timer.
+            // New work must prefetch all its rows. It begins with a request, or with a timer.
             let is_new_work = matches!(
                 input,
                 Input::Request(..)
@@ -114,7 +115,7 @@ impl World {
         for (delay, ticket) in planned {
             self.plan(
                 delay,
-                Happening::Warmed {
+                Happening::Prefetched {
                     node: i,
                     epoch,
                     ticket,
@@ -123,12 +124,12 @@ impl World {
         }
     }
 
-    pub(super) fn warmed(&mut self, i: usize, epoch: u64, ticket: u64) {
+    pub(super) fn prefetched(&mut self, i: usize, epoch: u64, ticket: u64) {
         if self.running_epoch(i) == Some(epoch) {
             self.slots[i].disk.finish_ticket(ticket);
-            self.note(b"warmed", i, ticket);
+            self.note(b"prefetched", i, ticket);
             *self.accidents.entry("cold rows").or_default() += 1;
-            self.input(i, Input::Warmed);
+            self.input(i, Input::Prefetched);
         }
     }
 
@@ -141,7 +142,7 @@ impl World {
         until.is_some_and(|until| *until > self.now)
     }
 
-    /// Checks that no input has read many rows without warming them.
+    /// Checks that no input has read many rows without prefetching them.
     pub(super) fn check_cold_reads(&mut self) {
         if let Some((count, node, at)) = self.cold_reads.as_ref().map(|cold| cold.most)
             && count > COLD_READS_MAX

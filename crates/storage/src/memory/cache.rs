@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 
 use super::{Cell, Image, MemoryDisk};
-use crate::warming::TicketHandle;
+use crate::prefetch::TicketHandle;
 use crate::{Family, Row, RowRange, Ticket, Wanted};
 
 /// A scan reads the disk once for this many bytes.
@@ -16,11 +16,11 @@ pub(super) struct Cache {
     /// The rows that were read or written since the last eviction. A key also stands for the block
     /// in which a seek to it ends.
     cached: BTreeSet<Row>,
-    /// The rows that were warmed and not read since. They are not evicted. Otherwise a correct node
-    /// would have cold reads too.
+    /// The rows that were prefetched and not read since. They are not evicted. Otherwise a correct
+    /// node would have cold reads too.
     announced: BTreeSet<Row>,
     /// The rows that were evicted since the last [`MemoryDisk::age`], and those before. They must
-    /// be warmed again.
+    /// be prefetched again.
     evicted: [BTreeSet<Row>; 2],
     /// The tickets that are not done, by their numbers.
     pending: BTreeMap<u64, (TicketHandle, Vec<Wanted>)>,
@@ -62,7 +62,7 @@ impl Cache {
         }
     }
 
-    pub(super) fn warm(&mut self, wanted: Vec<Wanted>) -> Option<Ticket> {
+    pub(super) fn prefetch(&mut self, wanted: Vec<Wanted>) -> Option<Ticket> {
         let is_in_memory = |one: &Wanted| match one {
             Wanted::Row(row) => self.cached.contains(row) || self.announced.contains(row),
             Wanted::Range(_) => false,
@@ -116,13 +116,13 @@ impl Cache {
 
 impl MemoryDisk {
     /// From now on, [`Storage::is_slow`](crate::Storage::is_slow) is true, and rows are *cold*
-    /// until they are warmed, read or written.
+    /// until they are prefetched, read or written.
     pub fn make_slow(&self) {
         self.state.borrow_mut().cache.get_or_insert_default();
     }
 
-    /// Makes all rows cold for [`Storage::warm`](crate::Storage::warm) again. A row stays warm if
-    /// it was warmed and not read since.
+    /// Makes all rows cold for [`Storage::prefetch`](crate::Storage::prefetch) again. A row stays
+    /// cached if it was prefetched and not read since.
     pub fn evict(&self) {
         if let Some(mut cache) = self.state.borrow().cache() {
             let cached = std::mem::take(&mut cache.cached);
@@ -163,7 +163,7 @@ impl MemoryDisk {
         numbers.unwrap_or_default()
     }
 
-    /// Warms the rows of a ticket. Does nothing if it is not pending.
+    /// Prefetches the rows of a ticket. Does nothing if it is not pending.
     pub fn finish_ticket(&self, number: u64) {
         let state = self.state.borrow();
         if let Some(mut cache) = state.cache()

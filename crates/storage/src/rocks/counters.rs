@@ -83,8 +83,8 @@ pub struct Counters {
     pub unsynced_us: Distribution,
     /// The duration of each write with its sync, and of each sync alone, in microseconds.
     pub synced_us: Distribution,
-    /// How long requests have waited until their rows were warmed, in microseconds. Requests whose
-    /// rows were in memory do not count.
+    /// How long requests have waited until their rows were prefetched, in microseconds. Requests
+    /// whose rows were in memory do not count.
     pub read_wait_us: Distribution,
 }
 

@@ -18,7 +18,7 @@
 //! looks at the overlay first therefore sees all of them.
 //!
 //! While the disk is slow, other threads read rows into the cache before the core needs them
-//! ([`Rocks::enable_warming`]).
+//! ([`Rocks::enable_prefetch`]).
 //!
 //! Only one process can use a data directory at a time. [`OpenError`] lists the reasons why a
 //! directory is refused, and what to do about each.
@@ -114,7 +114,7 @@ pub struct Rocks {
     counters: Arc<Counters>,
     reads: ReadMemory,
     times: Arc<ReadTimes>,
-    /// `None` until warming is enabled.
+    /// `None` until prefetch is enabled.
     readers: Option<Readers>,
     db: Arc<DB>,
     /// The last field, so that the lock is released only after the database is closed.
@@ -243,13 +243,14 @@ impl Rocks {
         })
     }
 
-    /// Lets [`Storage::warm`] read rows on up to 32 threads. Without this call, it does nothing.
+    /// Lets [`Storage::prefetch`] read rows on up to 32 threads. Without this call, it does
+    /// nothing.
     ///
-    /// `on_warmed` is called on one of these threads whenever a ticket is done. It should pass the
-    /// event on and return, and must not panic.
-    pub fn enable_warming(&mut self, on_warmed: Box<dyn Fn() + Send + Sync>) {
+    /// `on_prefetched` is called on one of these threads whenever a ticket is done. It should pass
+    /// the event on and return, and must not panic.
+    pub fn enable_prefetch(&mut self, on_prefetched: Box<dyn Fn() + Send + Sync>) {
         let (db, times) = (Arc::clone(&self.db), Arc::clone(&self.times));
-        self.readers = Some(Readers::new(db, times, self.counters(), on_warmed));
+        self.readers = Some(Readers::new(db, times, self.counters(), on_prefetched));
     }
 
     /// Waits until everything committed is written and synced, and closes the database. Dropping it
@@ -354,7 +355,7 @@ fn seek<'a>(
     range: RowRange<'_>,
 ) -> DBRawIterator<'a> {
     let mut options = ReadOptions::default();
-    // The core repeats scans of these families, often without warming.
+    // The core repeats scans of these families, often without prefetch.
     options.fill_cache(range.is_hot || matches!(family, Family::Meta | Family::Vnodes));
     if let Some(to) = range.to {
         options.set_iterate_upper_bound(to);
@@ -473,7 +474,7 @@ impl Storage for Rocks {
         self.times.is_slow()
     }
 
-    fn warm(&self, mut wanted: Vec<Wanted>, priority: Priority) -> Option<Ticket> {
+    fn prefetch(&self, mut wanted: Vec<Wanted>, priority: Priority) -> Option<Ticket> {
         let readers = self.readers.as_ref()?;
         // Ranges are not probed, because that would cost as much as reading them.
         wanted.retain(|one| match one {
@@ -482,7 +483,7 @@ impl Storage for Rocks {
             }
             Wanted::Range(_) => true,
         });
-        readers.warm(wanted, priority)
+        readers.prefetch(wanted, priority)
     }
 
     fn commit(&mut self, batch: Batch, level: DurabilityLevel) -> CommitSeq {
@@ -687,7 +688,7 @@ fn size_of(batches: &[Queued]) -> usize {
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "for metrics, and to decide on warming: no result of a read depends on it"
+    reason = "for metrics, and to decide on prefetch: no result of a read depends on it"
 )]
 fn stopwatch() -> Instant {
     Instant::now()

@@ -1,10 +1,10 @@
 //! Measures how long reads of files take, and decides whether the disk is slow or hangs.
 //!
 //! RocksDB cannot tell whether a block is in the page cache of the operating system. Such a block
-//! takes some microseconds, which is less than a change of threads. So the core warms its rows only
-//! while the mean time of these reads is long.
+//! takes some microseconds, which is less than a change of threads. So the core prefetches its rows
+//! only while the mean time of these reads is long.
 //!
-//! *Invariant:* the mean includes all reads that miss RocksDB's cache, on any thread. Warming
+//! *Invariant:* the mean includes all reads that miss RocksDB's cache, on any thread. Prefetch
 //! only moves them to other threads. So it does not change the mean that has turned it on.
 
 use std::sync::Arc;

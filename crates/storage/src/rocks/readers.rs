@@ -16,7 +16,7 @@ use rocksdb::{DB, ReadOptions, ReadTier};
 
 use super::read_times::{HANG, ReadTimes};
 use super::{Counters, column, lookup, seek, stopwatch};
-use crate::warming::TicketHandle;
+use crate::prefetch::TicketHandle;
 use crate::{Family, Priority, Row, Ticket, Wanted};
 
 /// The most readers of one database. With 1 ms for a read, they do as many reads as a node can use.
@@ -34,7 +34,7 @@ const BACKGROUND_BYTES_MAX: usize = 4 << 20;
 const REQUEST_CACHE_SHARE: u64 = 2;
 
 /// Called on a reader's thread when a ticket is done.
-pub(super) type OnWarmed = Box<dyn Fn() + Send + Sync>;
+pub(super) type OnPrefetched = Box<dyn Fn() + Send + Sync>;
 
 struct Task {
     ticket: TicketHandle,
@@ -167,7 +167,7 @@ struct Shared {
     db: Arc<DB>,
     times: Arc<ReadTimes>,
     counters: Arc<Counters>,
-    on_warmed: OnWarmed,
+    on_prefetched: OnPrefetched,
 }
 
 impl Shared {
@@ -223,7 +223,7 @@ impl Shared {
                     self.counters.read_wait_us.count_us(task.began.elapsed());
                 }
                 task.ticket.finish();
-                (self.on_warmed)();
+                (self.on_prefetched)();
                 state = self.state();
             }
         }
@@ -282,7 +282,7 @@ impl Readers {
         db: Arc<DB>,
         times: Arc<ReadTimes>,
         counters: Arc<Counters>,
-        on_warmed: OnWarmed,
+        on_prefetched: OnPrefetched,
     ) -> Self {
         let mut cache_only = ReadOptions::default();
         cache_only.set_read_tier(ReadTier::BlockCache);
@@ -298,7 +298,7 @@ impl Readers {
             db,
             times,
             counters,
-            on_warmed,
+            on_prefetched,
         });
         Readers { shared, cache_only }
     }
@@ -313,7 +313,7 @@ impl Readers {
     }
 
     /// Queues reads. Returns `None` if there are none, or if no reader can be started.
-    pub(super) fn warm(&self, wanted: Vec<Wanted>, priority: Priority) -> Option<Ticket> {
+    pub(super) fn prefetch(&self, wanted: Vec<Wanted>, priority: Priority) -> Option<Ticket> {
         if wanted.is_empty() {
             return None;
         }

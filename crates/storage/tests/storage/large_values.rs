@@ -265,9 +265,10 @@ fn a_compaction_moves_large_values_out_of_data_blocks() {
     whole(&rocks);
 }
 
-/// A probe must not take a row for warm that is only in a file, whether or not that is a blob file.
+/// A probe must not take a row for cached that is only in a file, whether or not that is a blob
+/// file.
 #[test]
-fn small_and_large_values_are_cold_until_they_are_warmed() {
+fn small_and_large_values_are_cold_until_they_are_prefetched() {
     let dir = tempdir().unwrap();
     let mut rocks = open(dir.path());
     let mut batch = Batch::new();
@@ -276,17 +277,17 @@ fn small_and_large_values_are_cold_until_they_are_warmed() {
     }
     rocks.commit(batch, DurabilityLevel::Written);
     let mut rocks = reopened(rocks, dir.path());
-    let (tell, warmed) = std::sync::mpsc::channel();
-    rocks.enable_warming(Box::new(move || _ = tell.send(())));
+    let (tell, prefetched) = std::sync::mpsc::channel();
+    rocks.enable_prefetch(Box::new(move || _ = tell.send(())));
     for key in ["a-small", "b-large"] {
-        let warm = || {
-            rocks.warm(
+        let prefetch = || {
+            rocks.prefetch(
                 vec![Wanted::Row((Family::Records, key.into()))],
                 Priority::Request,
             )
         };
-        let ticket = warm().expect("the row is cold");
-        warmed.recv_timeout(TIMEOUT).unwrap();
-        assert!(ticket.is_done() && warm().is_none(), "{key}");
+        let ticket = prefetch().expect("the row is cold");
+        prefetched.recv_timeout(TIMEOUT).unwrap();
+        assert!(ticket.is_done() && prefetch().is_none(), "{key}");
     }
 }

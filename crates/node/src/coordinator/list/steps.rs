@@ -335,7 +335,7 @@ impl Coordinator {
     ) {
         let begun = self.scan_job(cx, scan).and_then(|mut job| {
             // A page of one group is little work, so begin at once, unless its rows must be
-            // warmed. Other scans are queued.
+            // prefetched. Other scans are queued.
             let units = cx.config.limits.slice_units;
             if job.is_single()
                 && !cx.replica.storage().is_slow()

@@ -56,7 +56,7 @@ pub(crate) struct Cluster {
     pub(crate) committed_bytes_max: u64,
     /// The same for its reads of cold rows, if its disk is slow.
     pub(crate) cold_reads_max: u64,
-    /// The nodes whose disks warm no rows while the cluster settles.
+    /// The nodes whose disks prefetch no rows while the cluster settles.
     pub(crate) hanging: BTreeSet<usize>,
     /// The levels that each node knows, from its next start on.
     pub(crate) levels: Vec<Levels>,

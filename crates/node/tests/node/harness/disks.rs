@@ -143,21 +143,23 @@ impl Cluster {
     }
 
     /// Finishes the tickets of all disks that do not hang. Returns whether there were any.
-    pub(crate) fn warm_all(&mut self) -> bool {
-        let mut has_warmed = false;
+    pub(crate) fn prefetch_all(&mut self) -> bool {
+        let mut has_prefetched = false;
         for at in 0..self.disks.len() {
             let tickets = self.disks[at].pending_tickets();
             if !self.hanging.contains(&at) && !tickets.is_empty() {
-                tickets.into_iter().for_each(|ticket| self.warm(at, ticket));
-                has_warmed = true;
+                tickets
+                    .into_iter()
+                    .for_each(|ticket| self.prefetch(at, ticket));
+                has_prefetched = true;
             }
         }
-        has_warmed
+        has_prefetched
     }
 
-    pub(crate) fn warm(&mut self, at: usize, ticket: u64) {
+    pub(crate) fn prefetch(&mut self, at: usize, ticket: u64) {
         self.disks[at].finish_ticket(ticket);
-        self.input(at, Input::Warmed);
+        self.input(at, Input::Prefetched);
     }
 }
 

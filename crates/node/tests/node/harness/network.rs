@@ -169,7 +169,7 @@ impl Cluster {
                 self.deliver_nth(0);
                 continue;
             }
-            if !self.sync_one() && !self.warm_all() {
+            if !self.sync_one() && !self.prefetch_all() {
                 return;
             }
         }
@@ -181,7 +181,7 @@ impl Cluster {
             self.deliver_all(|e| !stays(e));
             let disks = 0..self.disks.len();
             let behind: Vec<usize> = disks.filter(|at| self.is_unsynced(*at)).collect();
-            if behind.is_empty() && !self.warm_all() {
+            if behind.is_empty() && !self.prefetch_all() {
                 return;
             }
             for at in behind {

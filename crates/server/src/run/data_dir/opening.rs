@@ -25,7 +25,7 @@ pub(crate) fn open_storage(
 ) -> Result<(Rocks, ShutdownMarker, Layout), StartError> {
     let (mut storage, marker, first) = open_writable_or_read_only(checked, events, queue)?;
     let events = events.clone();
-    storage.enable_warming(Box::new(move || _ = events.push(Event::Warmed)));
+    storage.enable_prefetch(Box::new(move || _ = events.push(Event::Prefetched)));
     Ok((storage, marker, first))
 }
 

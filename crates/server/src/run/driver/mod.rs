@@ -173,7 +173,7 @@ pub(crate) struct Driver {
     swept: Instant,
     /// Whether storage has finished tickets in this iteration. The core is told once, because it
     /// then looks at all parked requests.
-    has_warmed: bool,
+    has_prefetched: bool,
 }
 
 impl Driver {
@@ -218,7 +218,7 @@ impl Driver {
             health: HealthLog::default(),
             woken: Instant::now(),
             swept: Instant::now(),
-            has_warmed: false,
+            has_prefetched: false,
         };
         driver.refresh_roster();
         driver.metrics.hints(driver.peers.values(), &[]);
@@ -275,8 +275,8 @@ impl Driver {
                     break;
                 }
             }
-            if std::mem::take(&mut self.has_warmed) {
-                self.input(Input::Warmed);
+            if std::mem::take(&mut self.has_prefetched) {
+                self.input(Input::Prefetched);
             }
             // While events arrive without a pause, the `select!` above never wakes the core, so
             // wake it here. Timeouts of requests do not depend on this: the core checks them with
@@ -428,7 +428,7 @@ impl Driver {
             Event::Commit(CommitEvent::DiskFailed(reason)) => {
                 self.on_commit(Input::DiskFailed(reason))
             }
-            Event::Warmed => self.has_warmed = true,
+            Event::Prefetched => self.has_prefetched = true,
             Event::Members(members) => {
                 self.gossip_members = members;
                 self.is_roster_stale = true;

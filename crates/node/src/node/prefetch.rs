@@ -4,7 +4,7 @@
 //! - Requests to the replica are parked here, and writes of clients in
 //!   `coordinator::waiting`. `context::parked` keeps both, and their order.
 //! - Background work and listings run in steps. Before each step, they ask their
-//!   [`Warming`](crate::replica::warming::Warming).
+//!   [`Prefetch`](crate::replica::prefetch::Prefetch).
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use crate::context::parked::{Resumed, Wait, Work};
 use crate::context::replicas::about;
 use crate::coordinator::accept;
 use crate::node::Node;
-use crate::replica::warming::{self, hint_rows};
+use crate::replica::prefetch::{self, hint_rows};
 use crate::time::Time;
 
 /// Whether a request has already been parked. It is parked only once.
@@ -107,10 +107,10 @@ impl Node {
                     .keys
                     .iter()
                     .map(|entry| (entry.bucket, &entry.key[..]));
-                warming::wanted(replica.rows_of(asked.vnode, keys))
+                prefetch::wanted(replica.rows_of(asked.vnode, keys))
             }
             MaintenanceRequest::DotStatuses(asked) => {
-                warming::wanted(replica.rows_of(asked.vnode, [(asked.bucket, &asked.key[..])]))
+                prefetch::wanted(replica.rows_of(asked.vnode, [(asked.bucket, &asked.key[..])]))
             }
             MaintenanceRequest::Tombstones(asked) => {
                 replica.wanted_tombstones(asked.vnode, asked.from.as_deref(), MAINTENANCE_KEYS_MAX)
@@ -136,7 +136,7 @@ impl Node {
             Job::Roots(roots) => roots.wanted(cx.now, replica, units),
             Job::Parts(parts) => parts.wanted(replica, units),
             Job::Reconcile(reconcile) => reconcile.wanted(cx, units),
-            Job::Stream(asked) => vec![warming::page(asked.vnode.partition, &asked.from, units)],
+            Job::Stream(asked) => vec![prefetch::page(asked.vnode.partition, &asked.from, units)],
             Job::Merge(vnode) => self.anti_entropy.wanted_to_merge(cx, *vnode, units),
             Job::Scrub => Vec::from_iter(self.scrub.wanted(cx)),
             Job::LoadSums(vnodes) => {
@@ -152,7 +152,7 @@ impl Node {
         }
     }
 
-    /// Resumes the parked requests whose rows are warm, and refuses those whose time is over.
+    /// Resumes the parked requests whose rows are cached, and refuses those whose time is over.
     pub(crate) fn continue_parked(&mut self) {
         let mut after = 0;
         while let Some(Resumed { work, waited }) = self.cx.parked.take_next(self.cx.now, &mut after)

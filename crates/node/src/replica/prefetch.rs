@@ -1,7 +1,7 @@
-//! Names the rows that a piece of work will read, so that storage can warm them first. Decision 42
-//! gives the reasons.
+//! Names the rows that a piece of work will read, so that storage can prefetch them first. Decision
+//! 42 gives the reasons.
 //!
-//! *Invariant:* warming is only a hint. If work reads other rows than it has named, it only makes
+//! *Invariant:* prefetch is only a hint. If work reads other rows than it has named, it only makes
 //! the node wait for the disk.
 
 use std::ops::ControlFlow;
@@ -16,26 +16,26 @@ use crate::replica::Replica;
 use crate::replica::disk_order::PAGE_BYTES_MAX;
 use crate::replica::units::cost;
 
-/// Lets work that runs in steps wait until the rows of its next step are warm. `K` tells the steps
-/// apart, if another one may be the next by then.
+/// Lets work that runs in steps wait until the rows of its next step are cached. `K` tells the
+/// steps apart, if another one may be the next by then.
 #[derive(Debug)]
-pub(crate) struct Warming<K = ()>(Option<(K, Ticket)>);
+pub(crate) struct Prefetch<K = ()>(Option<(K, Ticket)>);
 
-impl<K> Default for Warming<K> {
+impl<K> Default for Prefetch<K> {
     fn default() -> Self {
-        Warming(None)
+        Prefetch(None)
     }
 }
 
-impl<K: PartialEq> Warming<K> {
+impl<K: PartialEq> Prefetch<K> {
     /// Whether the work waits for the disk. It must not ask to be woken then.
     pub(crate) fn is_waiting(&self) -> bool {
         self.0.as_ref().is_some_and(|(_, ticket)| !ticket.is_done())
     }
 
-    /// Whether a step of background work may run now. If not, this begins to warm its rows. Ask
-    /// again after [`Input::Warmed`](crate::Input::Warmed). `wanted` is called only if the disk is
-    /// slow.
+    /// Whether a step of background work may run now. If not, this begins to prefetch its rows. Ask
+    /// again after [`Input::Prefetched`](crate::Input::Prefetched). `wanted` is called only if the
+    /// disk is slow.
     pub(crate) fn may_run(
         &mut self,
         storage: &dyn Storage,
@@ -45,7 +45,7 @@ impl<K: PartialEq> Warming<K> {
         self.may_run_for(Priority::Background, storage, step, wanted)
     }
 
-    /// Like [`Warming::may_run`], with this priority.
+    /// Like [`Prefetch::may_run`], with this priority.
     pub(crate) fn may_run_for(
         &mut self,
         priority: Priority,
@@ -57,10 +57,15 @@ impl<K: PartialEq> Warming<K> {
             return false;
         }
         // A step waits only once, even if its rows have been evicted again.
-        if self.0.take().is_some_and(|(warmed, _)| warmed == step) || !storage.is_slow() {
+        if self
+            .0
+            .take()
+            .is_some_and(|(prefetched, _)| prefetched == step)
+            || !storage.is_slow()
+        {
             return true;
         }
-        let ticket = storage.warm(wanted(), priority);
+        let ticket = storage.prefetch(wanted(), priority);
         self.0 = ticket.map(|ticket| (step, ticket));
         self.0.is_none()
     }

@@ -1,5 +1,5 @@
 //! A read from the disk delays only its own request. The disks are slow here: a row is cold until
-//! the node has warmed it.
+//! the node has prefetched it.
 
 use quorate_crdt::redis::Reply;
 use quorate_node::{HostStats, Limits};
@@ -13,7 +13,7 @@ const KEYS: usize = 600;
 
 /// No input has made a node wait for more than a few reads.
 #[track_caller]
-fn assert_warmed(c: &Cluster) {
+fn assert_prefetched(c: &Cluster) {
     assert!(c.cold_reads_max <= 3, "{} cold reads", c.cold_reads_max);
 }
 
@@ -62,7 +62,7 @@ fn requests_for_one_key_keep_their_order() {
     c.ask(0, put("cold", "first"));
     c.ask(0, put("cold", "second"));
     let tickets = c.disks[0].pending_tickets();
-    c.warm(0, tickets[1]);
+    c.prefetch(0, tickets[1]);
     // The row is in memory now, but the get must not overtake the puts.
     let read = c.ask(0, get("cold").with(r(1)));
     assert!(c.wire.is_empty() && c.answer_to(read).is_none());
@@ -230,7 +230,7 @@ fn the_status_does_not_wait_for_the_disk() {
 }
 
 #[test]
-fn batches_and_listings_warm_their_rows() {
+fn batches_and_listings_prefetch_their_rows() {
     let mut c = Cluster::with_partitions(&["here"; 3], 64, calm());
     c.run_for(2 * SECOND);
     c.call_and_wait(0, group_by("/"));
@@ -253,11 +253,11 @@ fn batches_and_listings_warm_their_rows() {
         c.run_for(SECOND / 2);
         assert_matches!(c.answer_to(caller), Some(Answer::Listed(page)) if !page.keys.is_empty());
     }
-    assert_warmed(&c);
+    assert_prefetched(&c);
 }
 
 #[test]
-fn copies_and_exchanges_warm_their_rows() {
+fn copies_and_exchanges_prefetch_their_rows() {
     let mut filled = Filled::new(KEYS, calm());
     filled.c.disconnect(1);
     (0..KEYS).for_each(|i| filled.put(i, &[0, 2]));
@@ -271,11 +271,11 @@ fn copies_and_exchanges_warm_their_rows() {
         c.counted(2, "Recovered") == 8
     });
     filled.assert_equal();
-    assert_warmed(&filled.c);
+    assert_prefetched(&filled.c);
 }
 
 #[test]
-fn the_scrub_and_garbage_collection_warm_their_rows() {
+fn the_scrub_and_garbage_collection_prefetch_their_rows() {
     let limits = Limits {
         scrub_interval: SECOND,
         ..with_gc()
@@ -290,11 +290,11 @@ fn the_scrub_and_garbage_collection_warm_their_rows() {
         c.make_cold();
         c.counted(1, "VnodeScrubbed") > 16 && c.disks[0].keys(Family::Tombstones).is_empty()
     });
-    assert_warmed(&filled.c);
+    assert_prefetched(&filled.c);
 }
 
 #[test]
-fn drops_and_layout_changes_warm_their_rows() {
+fn drops_and_layout_changes_prefetch_their_rows() {
     for request in [drop_bucket(), layout_of(2, [0, 1, 3], &[])] {
         let c = Cluster::with_room(3, 1, calm());
         let mut filled = Filled::of(c, KEYS);
@@ -305,24 +305,24 @@ fn drops_and_layout_changes_warm_their_rows() {
             c.make_cold();
             c.disks[2].keys(Family::Trees).is_empty()
         });
-        assert_warmed(&filled.c);
+        assert_prefetched(&filled.c);
     }
 }
 
 /// Seed 15 of `regions`: the first comparison of roots loaded the clocks of all new vnodes.
 #[test]
-fn a_new_replica_set_warms_its_clocks() {
+fn a_new_replica_set_prefetches_its_clocks() {
     let mut c = Cluster::with_partitions(&["here"; 3], 64, calm());
     c.run_for(2 * SECOND);
     c.make_cold();
     let properties = properties(|p| p.n = Some(2));
     c.call_and_wait(0, bucket("pairs", BucketAction::Set(properties)));
     c.run_for(10 * SECOND);
-    assert_warmed(&c);
+    assert_prefetched(&c);
 }
 
 #[test]
-fn handoff_and_expiry_warm_their_rows() {
+fn handoff_and_expiry_prefetch_their_rows() {
     let mut c = Cluster::collecting(4);
     let value = "v".repeat(1_000);
     c.disconnect(3);
@@ -343,5 +343,5 @@ fn handoff_and_expiry_warm_their_rows() {
             .iter()
             .all(|disk| disk.keys(Family::Records).is_empty())
     );
-    assert_warmed(&c);
+    assert_prefetched(&c);
 }

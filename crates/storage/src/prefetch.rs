@@ -1,8 +1,8 @@
-//! Warming: reading rows ahead on other threads, so that they are in memory when the core reads
+//! Prefetch: reading rows ahead on other threads, so that they are in memory when the core reads
 //! them.
 //!
-//! *Invariant:* warming is only a hint. It returns no data, and reports no errors. The caller reads
-//! the rows afterwards as usual, and gets their present state.
+//! *Invariant:* prefetch is only a hint. It returns no data, and reports no errors. The caller
+//! reads the rows afterwards as usual, and gets their present state.
 
 use std::fmt;
 use std::ops::ControlFlow;
@@ -15,8 +15,8 @@ use crate::{Family, RowRange};
 pub type Row = (Family, Vec<u8>);
 
 /// Gets the key and the value of each row of a range, and returns whether the next row is needed.
-/// It may add other rows to warm, such as the record that the row of an index names. It adds them
-/// to one list, which all its calls share.
+/// It may add other rows to prefetch, such as the record that the row of an index names. It adds
+/// them to one list, which all its calls share.
 pub type Guide = dyn FnMut(&[u8], &[u8], &mut Vec<Row>) -> ControlFlow<()> + Send;
 
 /// Data that the caller is about to read.
@@ -70,7 +70,7 @@ pub enum Priority {
     Background,
 }
 
-/// Says whether some rows were warmed. Dropping it cancels the reads that have not begun.
+/// Says whether some rows were prefetched. Dropping it cancels the reads that have not begun.
 #[derive(Debug)]
 pub struct Ticket(Arc<AtomicBool>);
 
