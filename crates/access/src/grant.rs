@@ -1,4 +1,4 @@
-//! What a credential allows, and for which buckets.
+//! Grants: the roles of a credential, and the buckets to which they apply.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -2,7 +2,7 @@
 //!
 //! A client has a *credential*: a bearer token for HTTP, or a client certificate for QUIC. A
 //! credential has [roles](Role), and may be limited to some buckets. All credentials of a cluster
-//! are in one [`AccessTable`]. The cluster stores this table under a key of its own bucket
+//! are in one [`AccessTable`]. The cluster stores this table under a key of its system bucket
 //! ([`ACCESS_KEY`]), so it is replicated like any other value.
 //!
 //! This crate has no I/O, except for the [audit log](audit()). `server` reads the table every few

@@ -1,4 +1,4 @@
-//! What each request needs.
+//! Authorization rules: the permission that each request requires.
 
 use quorate_protocol::{BucketAction, CLUSTER_BUCKET, NotifyAction, RESERVED_PREFIX, Request};
 

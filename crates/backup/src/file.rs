@@ -1,7 +1,7 @@
-//! Data files: the values of a part of a run, and after them the list of its keys.
+//! Data files, similar to SSTables: the values of a part of a sorted run, followed by a key index.
 //!
-//! The values are in blocks of about 1 MiB. Each block belongs to one bucket. The list of keys is
-//! the last block. To compare a backup with the cluster, only the lists need to be read.
+//! The values are in blocks of about 1 MiB. Each block belongs to one bucket. The index is the last
+//! block. A comparison with the cluster reads only the indexes.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

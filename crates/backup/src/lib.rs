@@ -19,8 +19,8 @@
 //! as `0000000007-2030-01-31T12-00-00.000Z`. The number gives the order. The time is for people: no
 //! decision depends on it, because a clock may have been wrong.
 //!
-//! Anyone who can write to the place may leave files there. So a manifest counts only if it can be
-//! decrypted with the key, and its encryption depends on its path.
+//! Anyone who can write to the repository may leave files there. So a manifest counts only if it
+//! can be decrypted with the key, and its encryption depends on its path.
 //!
 //! A backup consists of *runs*, as an LSM tree does. The first run has all keys. Each later run has
 //! the keys that were changed or deleted since the one before. A new backup adds a run, and shares

@@ -1,4 +1,4 @@
-//! Manifests: what a backup consists of.
+//! Manifests: the buckets and data files of a backup.
 
 use std::collections::BTreeMap;
 

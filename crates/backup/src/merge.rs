@@ -1,4 +1,4 @@
-//! Combines the runs of a backup: for each key, the latest run that has it counts.
+//! Merges the sorted runs of an incremental backup. For each key, the newest run wins.
 
 use crate::error::Error;
 use crate::file::{Entry, FileReader};

@@ -1,4 +1,4 @@
-//! Compares backups with simple rules, while clocks jump, storage fails, and others leave files.
+//! Model-based tests of backups, with clock jumps, storage failures and foreign files.
 //!
 //! - The latest backup has what was there when it was made. An interrupted one that was continued
 //!   may have earlier values.

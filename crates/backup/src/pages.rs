@@ -1,4 +1,4 @@
-//! Reads a bucket page by page, with values.
+//! Paginated scan of a bucket, with values.
 
 use std::time::Duration;
 

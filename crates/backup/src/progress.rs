@@ -1,4 +1,4 @@
-//! What a running backup or restore has done so far.
+//! Progress counters of a backup or restore.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

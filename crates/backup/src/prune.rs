@@ -1,4 +1,4 @@
-//! Deletes old backups.
+//! Retention: deletes old backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! The place where backups are stored.
+//! The backup repository: object storage or a directory.
 
 use std::fmt;
 use std::ops::Range;

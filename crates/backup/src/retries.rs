@@ -1,4 +1,4 @@
-//! Repeats the requests of long runs.
+//! Retries for the requests of long operations, such as backups and restores.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
-//! Backups on schedule: what a node remembers about them, and when it makes the next one.
+//! The backup scheduler: decides when a node makes the next backup.
 //!
-//! The nodes need no agreement. Each looks at the place of the backups, and begins one if the
-//! latest is old and no other is under way. A backup counts only if the node can decrypt its
-//! manifest. Its age comes from the time of day only when the node sees the first one. From then
-//! on, the node measures itself how long ago new backups appeared, so wrong clocks do not matter.
+//! The nodes need no consensus. Each polls the repository, and begins a backup if the latest is old
+//! and no other is under way. A backup counts only if the node can decrypt its manifest. Its age
+//! comes from the wall clock only when the node sees the first one. From then on, the node measures
+//! itself how long ago new backups appeared, so wrong clocks do not matter.
 
 use std::time::Duration;
 

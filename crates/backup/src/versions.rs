@@ -1,4 +1,4 @@
-//! Tests with the backups of later versions, and of other keys.
+//! Tests of forward compatibility, and of backups with other encryption keys.
 
 use std::sync::Arc;
 use std::time::Duration;

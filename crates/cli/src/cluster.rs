@@ -1,4 +1,4 @@
-//! Finds the cluster that a command talks to.
+//! Cluster discovery for commands.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! Prints the explanation of a request, for `--explain`.
+//! Prints the query trace of a request, for `--explain`.
 
 use quorate_client::Error;
 use quorate_protocol::Explanation;

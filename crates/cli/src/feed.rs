@@ -1,5 +1,6 @@
-//! Feeds files to a command that processes each of them. One thread reads the files in order, and
-//! they are processed concurrently. The number of files in memory and their total size are bounded.
+//! A bounded producer-consumer pipeline for commands that process many files. One thread reads the
+//! files in order, and they are processed concurrently. The number of files in memory and their
+//! total size are bounded.
 
 use std::fs::File;
 use std::future::Future;

@@ -1,4 +1,4 @@
-//! Keys and their values as lines of JSON. An import restores exactly what was exported.
+//! The NDJSON format of exports. An import restores exactly what was exported.
 //!
 //! ```text
 //! {"bucket":"b","key":"k","value":"text","content_type":"text/plain","meta":{"by":"me"}}

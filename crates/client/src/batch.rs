@@ -1,4 +1,4 @@
-//! Batches: several writes to one group, which succeed or fail together.
+//! Atomic batches: several writes to one key group, that is, to keys with the same partition key.
 
 use bytes::Bytes;
 use quorate_protocol::{Action, Answer, KeyWrite, Request, Write};

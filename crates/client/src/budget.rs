@@ -1,4 +1,4 @@
-//! Limits how many requests are hedged or retried.
+//! The retry budget: a token bucket that limits hedged requests and retries.
 //!
 //! Sending a request twice helps while few requests need it. If all of them need it, the cluster is
 //! overloaded, and twice as many requests make that worse. So each request adds a fraction of one

@@ -1,4 +1,4 @@
-//! Requests that return an explanation of how they were carried out.
+//! Query tracing: requests that return the steps of their execution.
 
 use std::fmt;
 

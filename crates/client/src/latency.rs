@@ -1,4 +1,4 @@
-//! Measures how quickly a node answers, and whether it answers now.
+//! Latency-aware routing: estimates the response time of each node, and detects stalled nodes.
 //!
 //! Nodes do the same for each other (`cluster/latency.rs` in the crate `quorate-node`). The client
 //! keeps a smoothed mean and a smoothed mean deviation of the response times (Jacobson 1988, RFC

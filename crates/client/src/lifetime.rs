@@ -1,4 +1,4 @@
-//! How long a value lives.
+//! The time to live (TTL) of a value.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Reading a range of keys: only the keys, or also their values.
+//! Range scans, with or without values.
 
 use std::collections::VecDeque;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Ids for operations. A counter uses them to recognise an operation that is sent again.
+//! Idempotency keys for operations. A counter uses them to deduplicate retries.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};

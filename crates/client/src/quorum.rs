@@ -1,4 +1,4 @@
-//! Quorums, and the forms in which a program can write them.
+//! Consistency levels: quorums, and conversions to them.
 
 /// How many replicas must take part in a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,5 +1,5 @@
-//! Decides which region a request goes to first. No I/O and no clock: the driver reports what it
-//! measured.
+//! Region failover: chooses the region (data centre) that a request goes to first. No I/O and no
+//! clock: the driver reports what it measured.
 //!
 //! Regions are kept in order of preference: the configured region first, then the others by round
 //! trip. A region is *away* when several of its nodes in a row did not answer. Requests then go to

@@ -1,5 +1,5 @@
-//! What the builders of all requests have in common: a program sets the options, and then awaits
-//! the request.
+//! The common parts of all request builders. A program sets the options, and then awaits the
+//! request.
 
 use std::future::Future;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! Sends a request to one node after the other until one has answered.
+//! Failover, retries and hedged reads (speculative retries).
 //!
 //! The client hedges reads. If a node does not answer a read in the expected time, the client also
 //! sends the read to a second node of the same region, and takes the first answer. `latency`

@@ -1,5 +1,5 @@
-//! Decides which node gets a request, and what follows from the outcome. No I/O and no clock: the
-//! driver reports the events.
+//! Token-aware routing: chooses the node for a request, and the next step after each outcome. No
+//! I/O and no clock: the driver reports the events.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Sessions: later requests see at least what earlier ones have read and written.
+//! Session guarantees: read your writes, and monotonic reads.
 
 use std::collections::BTreeMap;
 use std::fmt;

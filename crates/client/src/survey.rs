@@ -1,4 +1,5 @@
-//! Measures the round trip to each region, and notices when a region that was away answers again.
+//! Health checks of regions: measures their round-trip times, and detects when an unreachable
+//! region recovers.
 //!
 //! A client keeps a connection to each region. The connection gives the round trip, and requests
 //! can use it at once when the preferred region does not answer. The client surveys regions only

@@ -1,4 +1,5 @@
-//! Watches and mirrors of keys.
+//! Watches, which stream the changes of keys, and mirrors, which are local caches that a watch
+//! updates.
 
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;

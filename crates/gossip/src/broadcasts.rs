@@ -1,5 +1,5 @@
-//! Spreads the version of the latest layout. Each member passes it on when it receives it for the
-//! first time.
+//! Epidemic broadcast of the version of the latest ring layout. Each member passes it on when it
+//! receives it for the first time.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

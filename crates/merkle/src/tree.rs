@@ -1,4 +1,4 @@
-//! The sums that stay in memory.
+//! The upper levels of a Merkle tree, in memory. Each inner node is the sum of its leaf hashes.
 
 use crate::{Range, Sum};
 

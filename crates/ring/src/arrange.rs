@@ -1,4 +1,4 @@
-//! Orders the replicas in the list of each partition of one region.
+//! Orders the preference list of each partition of one region.
 //!
 //! A bucket with fewer copies than the lists hold uses a prefix of each list. So the order of a
 //! list decides placement too. The order has two goals:

@@ -1,4 +1,4 @@
-//! Computes which partitions each node of one region holds.
+//! Replica placement by minimum-cost flow: computes which partitions each node of one region holds.
 //!
 //! This is a flow problem. Each unit of flow is one replica. It goes from a source to a partition,
 //! then to one of the partition's zones, then to a node, and from there to a sink. Each zone gets

@@ -1,4 +1,4 @@
-//! The replicas that move between two layouts.
+//! The rebalance plan: the replicas that move between two ring layouts.
 
 use crate::error::LayoutError;
 use crate::ids::{NodeId, Partition};

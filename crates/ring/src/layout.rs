@@ -1,4 +1,5 @@
-//! A layout: how it is created, changed and validated.
+//! A layout is one version of the ring, which maps partitions to nodes. This module creates,
+//! changes and validates layouts.
 
 use crate::error::LayoutError;
 use crate::form::Form;

@@ -1,4 +1,4 @@
-//! What data is lost when nodes are lost for good.
+//! Computes the data loss after permanent node failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,4 +1,5 @@
-//! Assigns the replicas of one region to nodes, of which several may share a machine.
+//! Host anti-affinity: assigns the replicas of one region to nodes, of which several may share a
+//! machine.
 //!
 //! Two copies of a partition must never share a machine. So replicas are first assigned to
 //! machines. A machine counts as one node with the weight of all its nodes. Then the partitions of

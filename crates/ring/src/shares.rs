@@ -1,4 +1,5 @@
-//! Computes how many replicas each node of a region gets.
+//! Weighted, zone-aware balancing: computes how many replicas each node of a region gets. A zone is
+//! what Cassandra calls a rack.
 //!
 //! # The zone rule
 //!

@@ -1,4 +1,4 @@
-//! An operator's description of a cluster, from which layouts are computed.
+//! The cluster topology as an operator specifies it. Ring layouts are computed from it.
 
 use crate::error::{LayoutError, excerpt};
 use crate::ids::NodeId;

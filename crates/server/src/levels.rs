@@ -1,4 +1,4 @@
-//! The levels that this program knows.
+//! The feature levels that this binary supports. They gate new formats during a rolling upgrade.
 
 use quorate_node::{LEVELS, Levels};
 

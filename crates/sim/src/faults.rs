@@ -1,4 +1,4 @@
-//! Which faults happen in a seed, and how often.
+//! The fault model of a seed: kinds of faults, and their rates.
 
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;

@@ -1,4 +1,5 @@
-//! Checks the history of a run: what clients asked for, and which answers they got.
+//! The history checker, in the style of Jepsen: verifies the requests and answers of all clients
+//! against the consistency model.
 //!
 //! The oracle knows nothing about the inside of the nodes. Its rules follow. *At rest* means after
 //! the run: all faults have ended, and the replicas have converged.

@@ -1,4 +1,4 @@
-//! Batches: operations that become durable together.
+//! Atomic write batches.
 
 use bytes::Bytes;
 

@@ -1,5 +1,5 @@
-//! The queues for frames that are not urgent. No request waits for such frames, so all other frames
-//! are sent first.
+//! Priority queues for background frames. No request waits for such frames, so all other frames are
+//! sent first.
 //!
 //! Each [`Priority`] has its own queue. Frames leave it in batches. Each batch has its own stream
 //! with a low priority, and only a few batches are in flight at once.

@@ -1,4 +1,4 @@
-//! Frames on a stream: a length, followed by that many bytes.
+//! Length-prefixed framing on a stream.
 //!
 //! ```text
 //!   small frames, on the shared stream:   "QRTE" max_frame:u32  ( length:u32 body )*

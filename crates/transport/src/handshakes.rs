@@ -1,13 +1,13 @@
-//! Decides which handshakes continue when more peers dial than the limit allows.
+//! Admission control for handshakes, against denial of service.
 //!
-//! A peer can start handshakes and never finish them. Each holds a place until its timeout. When no
-//! place is free, a new peer therefore takes the place of another handshake: the oldest one from
-//! the address that has the most in progress. An active handshake ends within a few round trips, so
-//! this mostly ends stalled ones.
+//! A peer can start handshakes and never finish them. Each holds a slot until its timeout. When no
+//! slot is free, a new peer therefore evicts another handshake: the oldest one from the address
+//! that has the most in progress. An active handshake ends within a few round trips, so this mostly
+//! ends stalled ones.
 //!
-//! An address that starts many handshakes takes no place from an address with fewer. So a few
+//! An address that starts many handshakes takes no slot from an address with fewer. So a few
 //! addresses cannot keep out all others. A node that this endpoint dials itself never loses its
-//! place to another peer. It is refused only if all places belong to such nodes or to authenticated
+//! slot to another peer. It is refused only if all slots belong to such nodes or to authenticated
 //! peers.
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! `quorate admit`
+//! `quorate admit`: creates the certificate and configuration of a new node.
 
 use std::path::PathBuf;
 

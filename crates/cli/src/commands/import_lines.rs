@@ -1,4 +1,4 @@
-//! `quorate import` for lines of JSON.
+//! `quorate import` for NDJSON.
 
 use std::collections::BTreeSet;
 use std::fs::File;

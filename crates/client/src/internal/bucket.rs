@@ -1,4 +1,4 @@
-//! Requests for a bucket in the form of the protocol.
+//! Raw protocol requests for a bucket.
 
 use bytes::Bytes;
 use quorate_crdt::Operation;

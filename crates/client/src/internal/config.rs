@@ -1,4 +1,4 @@
-//! What the command line needs of a client's configuration.
+//! Access to the client's configuration for the command line.
 
 use quorate_transport::{Credentials, CredentialsError};
 

@@ -1,4 +1,4 @@
-//! How programs find the cluster that `quorate dev` runs on this machine.
+//! Discovery of the local `quorate dev` cluster through a lock file.
 //!
 //! `dev` writes a small file to a path that every program of the same user knows. It holds a lock
 //! on the file while it runs. The lock shows that the cluster is running, because the operating

@@ -1,4 +1,4 @@
-//! What only Quorate's own programs use: the command line, gateways, backups and tests.
+//! The internal API for Quorate's own programs: the command line, gateways, backups and tests.
 //!
 //! Any release may change or remove it. The types of the internal crates appear only here, and in
 //! fields and methods that the documentation hides.

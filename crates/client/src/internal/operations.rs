@@ -1,5 +1,4 @@
-//! Requests that only operators and Quorate's own programs need: any request of the protocol, and
-//! those for the status, the layout and repairs.
+//! The admin API: raw protocol requests, cluster status, ring layout and repairs.
 
 use std::sync::Arc;
 use std::time::Duration;

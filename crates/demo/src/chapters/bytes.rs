@@ -1,4 +1,4 @@
-//! The bytes that cross between regions for each put.
+//! Cross-region traffic for each put.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! A region is cut off and joins the others again.
+//! A network partition isolates a region, and then heals.
 
 use std::time::Instant;
 

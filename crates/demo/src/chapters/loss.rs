@@ -1,5 +1,5 @@
-//! All processes of a region are killed. Its clients switch to another region, and the region
-//! recovers.
+//! Region failover: all processes of a region are killed. Its clients switch to another region, and
+//! the region recovers.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! A bucket that may only be stored in `eu`, while a node there is down.
+//! Data residency: a bucket stays in `eu`, even while a node there is down.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! One write, and the time at which it appears in each region.
+//! Replication lag: the time at which one write appears in each region.
 
 use std::time::Instant;
 

@@ -1,4 +1,4 @@
-//! What the table of settings says about a key.
+//! The metadata of one configuration key.
 
 /// A key of the configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,4 +1,4 @@
-//! How much disk space must stay free.
+//! The disk reserve: the minimum of free space.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Which addresses belong to this machine.
+//! Detects local IP addresses.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 

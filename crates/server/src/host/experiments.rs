@@ -1,4 +1,4 @@
-//! The way from a node to the development cluster that runs it in the same process.
+//! Fault injection: a node's handle to the development cluster that runs it in the same process.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

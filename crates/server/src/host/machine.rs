@@ -1,4 +1,4 @@
-//! What the machine or the container offers, and how many nodes share it.
+//! The resources of the machine or container, and the number of nodes that share them.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,4 +1,4 @@
-//! What the nodes of one process know about each other.
+//! The shared state of the nodes in one process.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,4 +1,4 @@
-//! The limit of open files, and its division among the nodes of this process.
+//! The file descriptor limit, and its division among the nodes of this process.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

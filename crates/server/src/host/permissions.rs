@@ -1,4 +1,4 @@
-//! Checks who has access to a node's data directory.
+//! Checks the file permissions of a node's data directory.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Shows what a node does: metrics, traces, and the log of slow requests.
+//! Observability: metrics, traces, and the slow log.
 
 pub(crate) mod metrics;
 pub(crate) mod slow;

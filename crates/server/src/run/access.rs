@@ -1,11 +1,11 @@
-//! The credentials that this node last read, and the checks of requests against them.
+//! Authentication and authorization of requests, against this node's cache of the credentials.
 //!
-//! The cluster stores the credentials under a key of its own bucket. Each node reads that key every
-//! few seconds, and at once if a client uses an unknown credential, which may be new. It also saves
-//! the value in the data directory. If a read fails, the node keeps the credentials that it knows.
-//! So clients can still use a node that is cut off from the others, even if it restarts. But after
-//! a start, a node first tries to read the current credentials, because some of the saved ones may
-//! have been revoked while it was down.
+//! The cluster stores the credentials under a key of its system bucket. Each node reads that key
+//! every few seconds, and at once if a client uses an unknown credential, which may be new. It also
+//! saves the value in the data directory. If a read fails, the node keeps the credentials that it
+//! knows. So clients can still use a node that is cut off from the others, even if it restarts. But
+//! after a start, a node first tries to read the current credentials, because some of the saved
+//! ones may have been revoked while it was down.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;

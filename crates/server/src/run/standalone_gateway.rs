@@ -1,4 +1,4 @@
-//! A gateway without a node: it serves the HTTP API for a cluster that it reaches over QUIC.
+//! A stateless gateway: it serves the HTTP API for a cluster that it reaches over QUIC.
 //!
 //! It stores nothing, so any number of them can run behind a load balancer. The client crate routes
 //! each request to a replica of its key, and asks another node if that one fails.

@@ -1,4 +1,4 @@
-//! Why a node did not start.
+//! Startup errors of a node.
 
 use crate::config::ConfigError;
 use quorate_storage::StorageError;

@@ -1,4 +1,4 @@
-//! Watches the tasks of a node: if one of them panics, the node ends.
+//! Task supervision: the node stops if one of its tasks panics.
 
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinSet;

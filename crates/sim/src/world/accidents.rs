@@ -1,4 +1,4 @@
-//! Accidents: what fails, and when.
+//! Fault injection: chooses the faults, and their times.
 
 use super::*;
 use crate::faults::ACCIDENT_US_MAX;

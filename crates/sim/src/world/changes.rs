@@ -1,4 +1,4 @@
-//! Operators who change the layout while clients work and accidents happen.
+//! Topology changes: operators rebalance the cluster under load and faults.
 
 use std::collections::BTreeMap;
 

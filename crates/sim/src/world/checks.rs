@@ -1,4 +1,4 @@
-//! Checks of messages, answers and disks while the cluster runs.
+//! Invariant checks of messages, answers and disks while the cluster runs.
 
 use quorate_causal::Reader;
 use quorate_protocol::ExplainedReplica;

@@ -2,7 +2,7 @@
 //!
 //! Clocks differ by no more than the allowed skew, except for clocks that jump by an hour or a
 //! year. After any clock has jumped, the expiry times of values are not checked while faults
-//! happen. But all other checks are made, and at rest expired values must be gone.
+//! happen. But all other checks are made, and after convergence expired values must be gone.
 
 use super::requests::plain;
 use super::*;

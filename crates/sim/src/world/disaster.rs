@@ -1,5 +1,5 @@
-//! Several nodes are lost for good, often so many that no majority is left. An operator then forces
-//! a layout without them.
+//! Disaster recovery: several nodes fail permanently, often so many that no majority is left. An
+//! operator then forces a layout without them.
 
 use super::*;
 

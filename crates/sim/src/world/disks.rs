@@ -1,4 +1,4 @@
-//! Disks: how long syncs take, which syncs fail, and which reads fail.
+//! The disk model: fsync latency, and failures of syncs and reads.
 
 use super::*;
 

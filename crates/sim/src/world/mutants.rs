@@ -1,5 +1,5 @@
-//! Deliberate defects. They change requests, answers, messages and disks, but not the code of the
-//! nodes.
+//! Mutation testing: deliberate defects that the checks must detect. They change requests, answers,
+//! messages and disks, but not the code of the nodes.
 
 use quorate_causal::Sibling;
 use quorate_protocol::{Action, KeyWrite, LayoutReply, LayoutRequest, LiveLayouts, Merge};

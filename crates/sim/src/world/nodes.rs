@@ -1,4 +1,4 @@
-//! The nodes: how they start, and what happens with their inputs and outputs.
+//! The simulator's driver: starts nodes, delivers their inputs, and executes their outputs.
 
 use super::*;
 

@@ -1,5 +1,4 @@
-//! Several regions: nodes in different regions are far from each other, and some data must not
-//! leave its region.
+//! Multi-region clusters: WAN latency and data residency.
 
 use quorate_protocol::{BucketId, BucketKind};
 

@@ -1,5 +1,5 @@
-//! Planned stops. In the profile `handovers`, an operator restarts one node after the other. No
-//! command of a Redis client at another node may fail meanwhile.
+//! Rolling restarts with graceful shutdown. In the profile `handovers`, an operator restarts one
+//! node after the other. No command of a Redis client at another node may fail meanwhile.
 
 use super::*;
 

@@ -1,6 +1,6 @@
-//! Sales at the end of a run, when the cluster is healthy again. Six clients buy the same item at
-//! the same time, each through a random node. Each item must be sold once. Then they all order what
-//! is in the same cart. It must be ordered once.
+//! Compare-and-set races at the end of a run, when the cluster is healthy again. Six clients buy
+//! the same item at the same time, each through a random node. Each item must be sold once. Then
+//! they all order what is in the same cart. It must be ordered once.
 
 use quorate_crdt::{Bound, Operation};
 use quorate_protocol::{

@@ -1,5 +1,5 @@
-//! Operators who update the nodes from version 0.1 to this one, and back, while clients work and
-//! accidents happen. At the end, all nodes run the new version, and the level of the cluster rises.
+//! Rolling upgrades from version 0.1 to this one, and downgrades, under load and faults. At the
+//! end, all nodes run the new version, and the cluster's feature level rises.
 //!
 //! The new level allows buckets of kind `redis`. An operator tries again and again to create one. A
 //! node of the old version must never have such a bucket in its table, because the real old version

@@ -1,4 +1,4 @@
-//! Messages between nodes: how long they take, which are lost or duplicated, and their delivery.
+//! The network model: latency, loss, duplication and delivery of messages.
 
 use super::*;
 

@@ -1,13 +1,14 @@
-//! The committer: the one thread that writes and syncs. It takes all waiting batches, writes them
-//! at once, syncs once, and reports once.
+//! Group commit. The *committer* is the one thread that writes and syncs. It takes all waiting
+//! batches, writes them at once, syncs once, and reports once.
 //!
 //! A sync costs the same for one batch as for a hundred, and more batches arrive while it runs. So
 //! each database has one thread that syncs, and the thread that answers requests never does.
 //!
-//! Under load, the committer also *gathers*: after a synced write of six or more batches, it waits
-//! a moment before it takes the next ones. Otherwise, clients whose puts were just answered send
-//! their next ones while a small write is already under way, and these puts wait for two syncs. A
-//! single client never waits, because its writes have one batch each.
+//! Under load, the committer also *gathers*, like `commit_delay` in PostgreSQL: after a synced
+//! write of six or more batches, it waits a moment before it takes the next ones. Otherwise,
+//! clients whose puts were just answered send their next ones while a small write is already under
+//! way, and these puts wait for two syncs. A single client never waits, because its writes have one
+//! batch each.
 //!
 //! The first failure ends the thread, so nothing is written, synced or reported after that. A
 //! failed engine therefore never retries.

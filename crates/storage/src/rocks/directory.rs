@@ -1,4 +1,4 @@
-//! The data directory: which process holds it, and whether this build can read it.
+//! The data directory: its lock file and its format version.
 //!
 //! ```text
 //!   DIR/LOCK         locked (flock) by the process that uses the directory; contains its id

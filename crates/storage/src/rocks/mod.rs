@@ -1,4 +1,5 @@
-//! The RocksDB engine with one committer. Every node uses it, except in the simulator.
+//! The RocksDB engine, with one thread for group commit, the *committer*. Every node uses it,
+//! except in the simulator.
 //!
 //! ```text
 //!   core's thread                              committer's thread

@@ -1,6 +1,6 @@
-//! The overlay: operations that are committed but not yet known to be written. It is kept beside
-//! the database so that the core reads its own writes. Only the core's thread uses it, so reads
-//! take no lock.
+//! The overlay: a write buffer with the operations that are committed but not yet known to be
+//! written. It is kept beside the database so that the core reads its own writes. Only the core's
+//! thread uses it, so reads take no lock.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;

@@ -1,4 +1,4 @@
-//! Counts the memory of the entries that were read and are still in use.
+//! Memory accounting for the entries that were read and are still in use.
 //!
 //! A caller keeps slices of an entry for as long as it needs them. A node, for example, sends them
 //! to its clients without a copy. So this count covers an entry from the read until the client has

@@ -1,4 +1,4 @@
-//! Frees the disk space of deleted and replaced values.
+//! Space reclamation: compaction and blob garbage collection for deleted and overwritten values.
 //!
 //! RocksDB frees the space of a value in two steps. A compaction drops the reference to it, and the
 //! value becomes garbage in its blob file. A blob file is deleted when it has only garbage.

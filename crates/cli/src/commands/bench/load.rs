@@ -1,5 +1,5 @@
-//! Decides when each request starts: in a closed loop when another is answered, and in an open loop
-//! on a schedule.
+//! The load generator. In a closed loop, a request starts when another is answered. In an open
+//! loop, requests start on a schedule.
 
 use std::fmt;
 use std::thread;

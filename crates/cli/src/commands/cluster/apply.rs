@@ -1,4 +1,4 @@
-//! `quorate cluster apply`
+//! `quorate cluster apply`: commits the staged topology changes, which starts a rebalance.
 
 use serde_json::json;
 

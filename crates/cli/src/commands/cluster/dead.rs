@@ -1,4 +1,5 @@
-//! `quorate cluster dead`: replaces the change in progress by one without the dead nodes.
+//! `quorate cluster dead`: replaces the rebalance in progress by one without the permanently failed
+//! nodes.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! `quorate cluster`: stages changes of the cluster's nodes, plans and applies them, and shows
-//! their progress.
+//! `quorate cluster`: stages, plans and applies topology changes, and shows the progress of the
+//! rebalance.
 
 mod add;
 mod apply;

@@ -1,4 +1,4 @@
-//! `quorate cluster progress`: shows how far a layout change is.
+//! `quorate cluster progress`: shows the progress of a rebalance.
 
 use std::io::IsTerminal;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Staged changes. They are stored in the cluster itself, in its reserved bucket, so that every
-//! operator sees the same ones.
+//! Staged topology changes. They are stored in the cluster itself, in its reserved bucket, so that
+//! every operator sees the same ones.
 //!
 //! There is one key for each node, so operators who stage changes of different nodes do not
 //! conflict. A later change of the same node replaces the earlier one, or adds to it if both change

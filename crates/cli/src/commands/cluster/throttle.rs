@@ -1,4 +1,4 @@
-//! `quorate cluster pause` and `resume`: limit how fast nodes are bootstrapped.
+//! `quorate cluster pause` and `resume`: throttle a rebalance.
 
 use std::time::Duration;
 

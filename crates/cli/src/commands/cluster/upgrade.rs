@@ -1,4 +1,4 @@
-//! `quorate cluster upgrade`
+//! `quorate cluster upgrade`: finalizes a rolling upgrade by raising the cluster's feature level.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Reads the keys of a database, and finds out which of them do not fit.
+//! Scans a Redis database, and finds the keys that Quorate cannot store.
 //!
 //! Each step is one pipeline for all keys of a page. The first steps ask only for types and sizes,
 //! so that a value that is much too large is not transferred.

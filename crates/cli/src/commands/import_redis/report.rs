@@ -1,4 +1,4 @@
-//! What an import from Redis prints.
+//! The report of an import from Redis.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

@@ -1,4 +1,4 @@
-//! The requests of the last seconds, for the status of the node.
+//! Request statistics over a sliding window, for the status of the node.
 
 use std::collections::VecDeque;
 

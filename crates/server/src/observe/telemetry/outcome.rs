@@ -1,4 +1,4 @@
-//! How a span ended.
+//! The status of a finished span.
 
 use quorate_node::words_of;
 use quorate_protocol::{Answer, Refusal, ReplicaReply};

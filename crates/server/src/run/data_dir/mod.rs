@@ -1,4 +1,4 @@
-//! Opens a node's data directory, and checks whose it is and what it has lost.
+//! Opens a node's data directory, verifies its identity, and detects data loss.
 
 mod identity;
 pub(crate) mod opening;

@@ -1,4 +1,4 @@
-//! Opens the data directory of a node, and checks what it has lost.
+//! Opens the data directory of a node, and detects data loss.
 
 use quorate_node::newest_level;
 use quorate_ring::Layout;

@@ -1,4 +1,4 @@
-//! Detects whether a data directory may have lost writes that were acknowledged.
+//! The clean-shutdown marker: detects whether a data directory may have lost acknowledged writes.
 //!
 //! With durability "os" a write is acknowledged when the operating system has it. Such a write
 //! survives a crash of the process, but maybe not a crash of the machine. The file `DIR/LAST_OPEN`

@@ -1,4 +1,4 @@
-//! Detects two processes that run with the files of one node.
+//! Detects duplicate node identities: two processes that run with the files of one node.
 //!
 //! A copy of a node's files includes the node's certificate, so both processes connect to the
 //! others as the same node. Answers then go to either process, and their reports about their stores

@@ -1,4 +1,4 @@
-//! The nodes that this node connects with, and whether it is ready.
+//! The peer list and the readiness of this node.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Limits how often the driver logs the same warning about a peer.
+//! Log throttling for repeated warnings about a peer.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

@@ -1,5 +1,5 @@
-//! Connections between nodes. A node dials every other node of the live layouts and keeps that
-//! connection open. It also accepts connections from others.
+//! Connections between nodes. A node dials every other node of the ring layouts in use, and keeps
+//! that connection open. It also accepts connections from others.
 //!
 //! A node sends requests on the connections that it dialled, and the answers come back on the same
 //! connection. Two nodes therefore have two connections, and need not agree on which of them to

@@ -1,4 +1,4 @@
-//! Finds the other nodes, and keeps connections to them.
+//! Peer discovery and connection management.
 
 pub(crate) mod gossip;
 pub(crate) mod links;

@@ -1,4 +1,4 @@
-//! Redis clients that use lists, sorted sets and fractions.
+//! Redis clients that use lists, sorted sets and floats.
 //!
 //! A quarter of the seeds have this workload. Each key has one purpose, which its name begins with:
 //!

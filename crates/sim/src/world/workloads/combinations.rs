@@ -1,8 +1,8 @@
-//! A client that combines the options of requests and of buckets at random.
+//! A fuzzing client, which combines the options of requests and of buckets at random.
 //!
 //! A quarter of the seeds have this client. It sends requests without waiting for the answers. It
 //! does not know which values the answers must show. So only general rules are checked: the rules
-//! in [`requests`](crate::world::requests), and that replicas are equal at rest.
+//! in [`requests`](crate::world::requests), and that replicas converge.
 
 use quorate_crdt::{Bound, Operation};
 use quorate_protocol::{

@@ -1,7 +1,7 @@
 //! A client whose puts race with creations of their buckets, with different kinds and placements.
 //!
-//! It drops nothing, and puts each key once. So at rest, every acknowledged put must be in its
-//! bucket, or in a superseded generation that the status names.
+//! It drops nothing, and puts each key once. After convergence, every acknowledged put must be in
+//! its bucket, or in an earlier incarnation of it (a superseded generation) that the status names.
 
 use quorate_protocol::{Action, NewValue, Superseded, Value};
 

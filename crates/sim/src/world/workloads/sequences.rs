@@ -1,5 +1,5 @@
-//! Clients that send two writes to a key of their own, one after the other. They retry by the
-//! policy of the gateway and the Rust client ([`Write::retry`]).
+//! Retry safety. Clients that send two writes to a key of their own, one after the other. They
+//! retry by the policy of the gateway and the Rust client ([`Write::retry`]).
 //!
 //! A quarter of the seeds have this workload. If both writes were acknowledged, the key must end
 //! with the result of running them once and in order.

@@ -1,10 +1,10 @@
-//! Redis clients that move amounts between two keys of a tag.
+//! The bank test. Redis clients that move amounts between two keys of a tag.
 //!
 //! A third of the seeds have this workload. The clients send the same requests as the Redis
 //! frontend. Each transfer subtracts from the key `from`, adds to the key `to`, and counts itself
 //! in the key `count`. So:
 //!
-//! - At rest, the two amounts add up to 0, unless a disk has lost data.
+//! - After convergence, the two amounts add up to 0, unless a disk has lost data.
 //! - In one healthy region, they also do so for each client that reads them together.
 //! - In each healthy region, only one transfer with a condition succeeds for each count.
 

@@ -3,8 +3,8 @@
 //! A quarter of the seeds have them. Each client has a [`Listener`], which runs the production code
 //! of a watch. These rules are checked:
 //!
-//! - At rest, a client has what a read of all replicas returns. This also holds if its listener
-//!   gets no notifications, or if the client has been slow.
+//! - After convergence, a client has what a read of all replicas returns. This also holds if its
+//!   listener gets no notifications, or if the client has been slow.
 //! - While nodes are healthy, a client never gets a value again that it has seen removed. The rule
 //!   also holds during faults, until the watcher gives up the session of the key, or a disk loses
 //!   data. It is checked for the registers and the typed clients, but not for counters, and not for

@@ -1,4 +1,4 @@
-//! What the client of a watch has got.
+//! The state that the client of a watch has received.
 
 use super::*;
 use crate::types::KINDS;
