@@ -1,4 +1,4 @@
-//! Measures typed values through the client crate, with three server processes on this machine.
+//! Measures CRDTs through the client crate, with three server processes on this machine.
 //!
 //! ```text
 //! cargo build --release && cargo bench -p quorate-benches --bench client

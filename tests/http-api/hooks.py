@@ -6,15 +6,15 @@ Otherwise, nodes would refuse most of them for the same few reasons, without exe
 import requests
 import schemathesis
 
-# The buckets for typed values, and their kinds.
-TYPED_BUCKETS = {"counters": "counter", "sets": "set", "maps": "map"}
+# The buckets for CRDTs, and their kinds.
+CRDT_BUCKETS = {"counters": "counter", "sets": "set", "maps": "map"}
 
 CONDITIONS = {"If-Match", "If-None-Match"}
 
 
 @schemathesis.hook
 def after_load_schema(context, schema):
-    for name, kind in TYPED_BUCKETS.items():
+    for name, kind in CRDT_BUCKETS.items():
         url = f"{schema.get_base_url()}/v1/buckets/{name}"
         requests.put(url, json={"kind": kind}).raise_for_status()
 

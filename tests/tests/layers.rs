@@ -44,7 +44,7 @@ fn node_names_kinds_only_where_it_maps_them_and_in_its_levels() {
     let names_kind = |file: &Path| {
         let code = code_in(&fs::read_to_string(file).expect("the file is readable"));
         let code = code.replace("BucketKind::default", "");
-        let words = "ValueKind BucketKind:: crdt::Kind crdt::typed Redis redis Lww lww";
+        let words = "ValueKind BucketKind:: crdt::Kind crdt::datatypes Redis redis Lww lww";
         words.split(' ').any(|word| code.contains(word))
     };
     let mut all = modules(&sources_of("node"), &[]);
@@ -59,7 +59,7 @@ fn crdt() {
     assert_layers(
         "crdt",
         &[],
-        &["base", "lww redis register typed", "grouping json"],
+        &["base", "datatypes lww redis register", "grouping json"],
     );
     let base = &[
         "wire",
@@ -71,7 +71,7 @@ fn crdt() {
         "whole",
     ];
     assert_layers("crdt", &["base"], base);
-    let typed = &[
+    let datatypes = &[
         "targets",
         "item",
         "counter",
@@ -80,7 +80,7 @@ fn crdt() {
         "change shown",
         "expiry",
     ];
-    assert_layers("crdt", &["typed"], typed);
+    assert_layers("crdt", &["datatypes"], datatypes);
     let redis = &[
         "epoch key_name version",
         "item",

@@ -95,6 +95,5 @@ pub use retries::Retries;
 pub use schedule::{Next, Schedule};
 pub use verify::{Damage, Verified, verify};
 pub use write::{
-    StoredContent, StoredTyped, StoredValue, change_typed, create_bucket, has_exactly,
-    replace_values,
+    StoredContent, StoredCrdt, StoredValue, change_crdt, create_bucket, has_exactly, replace_values,
 };

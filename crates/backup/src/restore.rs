@@ -15,7 +15,7 @@ use crate::rate_limit::RateLimit;
 use crate::repository::Repository;
 use crate::retries::Retries;
 use crate::verify::Damage;
-use crate::write::{StoredContent, change_typed, create_bucket, restored};
+use crate::write::{StoredContent, change_crdt, create_bucket, restored};
 
 /// The maximum number of keys that are written at the same time.
 const IN_FLIGHT_MAX: usize = 1024;
@@ -216,7 +216,7 @@ async fn write(
     continues: bool,
 ) -> Result<Outcome, Error> {
     let (mut content, mut retries) = (content, Retries::default());
-    let mut reads_first = continues || matches!(content, StoredContent::Typed(_));
+    let mut reads_first = continues || matches!(content, StoredContent::Crdt(_));
     loop {
         if !drop_expired(&mut content, clock.now_ms()) {
             return Ok(Outcome::Expired);
@@ -263,9 +263,9 @@ async fn write_once(
             let restore = target.restore(key, restored(values));
             restore.context(None).await.map(|_| Outcome::Written)
         }
-        StoredContent::Typed(stored) => {
+        StoredContent::Crdt(stored) => {
             let at = (bucket, key);
-            match change_typed(client, at, stored, Options::default(), None).await {
+            match change_crdt(client, at, stored, Options::default(), None).await {
                 Ok(changed) => changed.map(|_| Outcome::Written),
                 Err(why) => Ok(Outcome::Refused(format!("'{key}' of '{bucket}': {why}"))),
             }
@@ -281,7 +281,7 @@ fn drop_expired(content: &mut StoredContent, until_ms: u64) -> bool {
             values.retain(|stored| remains(stored.expires_ms));
             !values.is_empty()
         }
-        StoredContent::Typed(stored) => remains(stored.expires_ms),
+        StoredContent::Crdt(stored) => remains(stored.expires_ms),
     }
 }
 

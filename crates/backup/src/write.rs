@@ -21,7 +21,8 @@ pub enum StoredContent {
     /// Plain values, at least one.
     Values(Vec<StoredValue>),
     /// A counter, set or map.
-    Typed(StoredTyped),
+    #[serde(rename = "Typed")] // The name in stored backups.
+    Crdt(StoredCrdt),
 }
 
 /// A value and its expiry.
@@ -36,9 +37,9 @@ pub struct StoredValue {
 
 /// A counter, set or map, and its expiry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct StoredTyped {
+pub struct StoredCrdt {
     /// The value.
-    #[serde(serialize_with = "encode_typed", deserialize_with = "decode_typed")]
+    #[serde(serialize_with = "encode_crdt", deserialize_with = "decode_crdt")]
     pub value: TypedValue,
     /// When the value expires, in milliseconds since the Unix epoch. `None` if it does not expire.
     pub expires_ms: Option<u64>,
@@ -68,11 +69,11 @@ fn decode_plain<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Value, D::
     decode_value(&encoded).map_err(serde::de::Error::custom)
 }
 
-fn encode_typed<S: Serializer>(value: &TypedValue, serializer: S) -> Result<S::Ok, S::Error> {
+fn encode_crdt<S: Serializer>(value: &TypedValue, serializer: S) -> Result<S::Ok, S::Error> {
     value.encode().serialize(serializer)
 }
 
-fn decode_typed<'de, D: Deserializer<'de>>(deserializer: D) -> Result<TypedValue, D::Error> {
+fn decode_crdt<'de, D: Deserializer<'de>>(deserializer: D) -> Result<TypedValue, D::Error> {
     let encoded = bytes::Bytes::deserialize(deserializer)?;
     TypedValue::decode(&encoded).map_err(serde::de::Error::custom)
 }
@@ -83,8 +84,8 @@ impl From<Entry> for StoredContent {
             internal::Content::Values(siblings) => {
                 StoredContent::Values(siblings.into_iter().map(StoredValue::from).collect())
             }
-            internal::Content::Typed { value, expires_ms } => {
-                StoredContent::Typed(StoredTyped { value, expires_ms })
+            internal::Content::Crdt { value, expires_ms } => {
+                StoredContent::Crdt(StoredCrdt { value, expires_ms })
             }
         }
     }
@@ -97,9 +98,9 @@ impl StoredContent {
             KeyContent::Values { siblings, .. } => {
                 StoredContent::Values(siblings.into_iter().map(StoredValue::from).collect())
             }
-            KeyContent::Typed(typed) => StoredContent::Typed(StoredTyped {
-                value: TypedValue::decode(&typed.value).ok()?,
-                expires_ms: typed.expires_ms,
+            KeyContent::Crdt(crdt) => StoredContent::Crdt(StoredCrdt {
+                value: TypedValue::decode(&crdt.value).ok()?,
+                expires_ms: crdt.expires_ms,
             }),
         })
     }
@@ -109,7 +110,7 @@ impl StoredContent {
     pub fn siblings(&self) -> usize {
         match self {
             StoredContent::Values(values) => values.len(),
-            StoredContent::Typed(_) => 1,
+            StoredContent::Crdt(_) => 1,
         }
     }
 
@@ -118,7 +119,7 @@ impl StoredContent {
     pub fn bytes(&self) -> usize {
         match self {
             StoredContent::Values(values) => values.iter().map(|v| v.value.data.len()).sum(),
-            StoredContent::Typed(stored) => stored.value.encode().len(),
+            StoredContent::Crdt(stored) => stored.value.encode().len(),
         }
     }
 }
@@ -195,10 +196,10 @@ pub async fn replace_values(
 ///
 /// # Errors
 /// The outer error says why the value cannot be stored at all. The inner one is that of the client.
-pub async fn change_typed(
+pub async fn change_crdt(
     client: &Client,
     (bucket, key): (&str, &str),
-    StoredTyped { value, expires_ms }: &StoredTyped,
+    StoredCrdt { value, expires_ms }: &StoredCrdt,
     options: Options,
     timeout: Option<Duration>,
 ) -> Result<Result<bool, Error>, String> {

@@ -8,8 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use quorate_access::{ACCESS_KEY, AccessTable, Grant, Role};
 use quorate_backup::{
     Backups, CreateOptions, Created, Error, Key, Manifest, Progress, PruneOptions, Pruned,
-    Repository, RestoreOptions, Restored, StoredTyped, change_typed, create, prune, restore,
-    verify,
+    Repository, RestoreOptions, Restored, StoredCrdt, change_crdt, create, prune, restore, verify,
 };
 use quorate_client::{Client, Kind, Quorum};
 use quorate_crdt::Value as TypedValue;
@@ -217,13 +216,13 @@ async fn an_import_of_a_set_also_sets_its_expiry() {
     let client = cluster.client();
     let tags = client.bucket("tags").kind(Kind::Set).ensure();
     let tags = tags.await.unwrap();
-    let mut stored = StoredTyped {
+    let mut stored = StoredCrdt {
         value: TypedValue::Set(["sea".to_owned()].into()),
         expires_ms: None,
     };
-    let import = async |stored: &StoredTyped| {
+    let import = async |stored: &StoredCrdt| {
         let options = Options::default();
-        let changed = change_typed(&client, ("tags", "photo"), stored, options, None).await;
+        let changed = change_crdt(&client, ("tags", "photo"), stored, options, None).await;
         changed.unwrap().unwrap()
     };
     let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;

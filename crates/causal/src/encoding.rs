@@ -16,7 +16,7 @@
 //! If any value has an expiry time, the record uses another format. In that format each payload
 //! length is followed by the expiry time: how often it was shortened, and its end plus 1, or 0 if
 //! the value does not expire. Records without expiry times therefore do not pay for them. For the
-//! expiry time of a typed value, the name of the value follows in the same form, and the time when
+//! expiry time of a CRDT, the name of the value follows in the same form, and the time when
 //! the expiry time was first set.
 //!
 //! A record with many values and no expiry times, such as a set, uses a third format, which writes

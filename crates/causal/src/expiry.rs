@@ -77,7 +77,7 @@ impl ExpiryTime {
         (self.end_ms == NEVER && self.shortened > 0).then_some(self.shortened)
     }
 
-    /// The name of a typed value that had no expiry time and gets one now, if none of its key's
+    /// The name of a CRDT that had no expiry time and gets one now, if none of its key's
     /// values is in `used`. See [`Sibling::value_name`](crate::Sibling::value_name).
     #[must_use]
     pub fn name_of_undated(used: impl Fn(ExpiryTime) -> bool) -> Self {
@@ -91,9 +91,9 @@ impl ExpiryTime {
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Expiry {
     pub(crate) time: ExpiryTime,
-    /// For the expiry time of a typed value: the name of the value.
+    /// For the expiry time of a CRDT: the name of the value.
     pub(crate) name: ExpiryTime,
-    /// For the expiry time of a typed value: when it was first set, in milliseconds since the Unix
+    /// For the expiry time of a CRDT: when it was first set, in milliseconds since the Unix
     /// epoch. 0 for everything else.
     pub(crate) since_ms: u64,
 }
@@ -106,7 +106,7 @@ impl Expiry {
         Expiry::of_item(ExpiryTime::new(at_ms))
     }
 
-    /// The expiry of an item that belongs to the typed value with this name.
+    /// The expiry of an item that belongs to the CRDT with this name.
     #[must_use]
     pub fn of_item(name: ExpiryTime) -> Self {
         Expiry {
@@ -115,7 +115,7 @@ impl Expiry {
         }
     }
 
-    /// The expiry time of the typed value with this name, which was first set at the time
+    /// The expiry time of the CRDT with this name, which was first set at the time
     /// `since_ms`. Only for a sibling [that stores it](crate::Sibling::is_expiry).
     #[must_use]
     pub fn of_value(name: ExpiryTime, time: ExpiryTime, since_ms: u64) -> Self {
@@ -126,13 +126,13 @@ impl Expiry {
         }
     }
 
-    /// When the expiry time of a typed value was first set, in milliseconds since the Unix epoch.
+    /// When the expiry time of a CRDT was first set, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn since_ms(&self) -> u64 {
         self.since_ms
     }
 
-    /// The expiry time. For an item of a typed value, the expiry time of the whole value counts
+    /// The expiry time. For an item of a CRDT, the expiry time of the whole value counts
     /// instead, if the record contains it.
     #[must_use]
     pub fn time(&self) -> ExpiryTime {
@@ -147,7 +147,7 @@ impl Expiry {
     }
 
     /// See [`Sibling::value_name`](crate::Sibling::value_name). `is_expiry` says whether this
-    /// belongs to a sibling that stores the expiry time of a typed value.
+    /// belongs to a sibling that stores the expiry time of a CRDT.
     pub(crate) fn value_name(&self, is_expiry: bool) -> ExpiryTime {
         match is_expiry {
             true => self.name,
@@ -183,7 +183,7 @@ impl Expiry {
     }
 }
 
-/// The expiry times of the typed values in one record. With this index, one pass over the record
+/// The expiry times of the CRDTs in one record. With this index, one pass over the record
 /// finds when each item expires.
 pub(crate) struct Expiries {
     /// By the names of the values. If nodes have stored one several times, the greatest counts.

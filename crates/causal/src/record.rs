@@ -30,7 +30,7 @@ impl Sibling {
         self.payload.is_empty()
     }
 
-    /// The name of the typed value to which this sibling belongs: its first expiry time. So an item
+    /// The name of the CRDT to which this sibling belongs: its first expiry time. So an item
     /// that arrives late does not become a part of a newer value of the key.
     ///
     /// If the value began without an expiry time, its items get a new name when a client sets one.
@@ -47,7 +47,7 @@ impl Sibling {
     }
 
     /// Whether the value has expired at time `at_ms`, in milliseconds since the Unix epoch. Pass 0
-    /// if the time is unknown: then no expiry time has passed. For an item of a typed value, use
+    /// if the time is unknown: then no expiry time has passed. For an item of a CRDT, use
     /// [`Record::expired`], because the expiry time of the whole record counts.
     #[must_use]
     pub fn is_expired(&self, at_ms: u64) -> bool {

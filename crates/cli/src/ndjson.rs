@@ -23,7 +23,7 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use quorate_backup::{StoredTyped, StoredValue};
+use quorate_backup::{StoredCrdt, StoredValue};
 use quorate_crdt::{Kind, Value as TypedValue};
 use quorate_protocol::{
     BucketDescription, KEY_BYTES_MAX, PropertyChanges, SIBLINGS_BYTES_FACTOR, VALUE_BYTES_MAX,
@@ -55,7 +55,7 @@ pub(crate) enum LineContent {
     /// Plain values, at least one.
     Values(Vec<StoredValue>),
     /// A counter, set or map.
-    Typed(StoredTyped),
+    Crdt(StoredCrdt),
     /// The properties of a bucket, by name.
     Properties(Properties),
 }
@@ -64,7 +64,7 @@ impl From<quorate_backup::StoredContent> for LineContent {
     fn from(content: quorate_backup::StoredContent) -> Self {
         match content {
             quorate_backup::StoredContent::Values(values) => LineContent::Values(values),
-            quorate_backup::StoredContent::Typed(stored) => LineContent::Typed(stored),
+            quorate_backup::StoredContent::Crdt(stored) => LineContent::Crdt(stored),
         }
     }
 }
@@ -82,13 +82,13 @@ struct WrittenLine<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     siblings: Option<Vec<WrittenValue<'a>>>,
     #[serde(flatten)]
-    typed: Option<WrittenTyped>,
+    crdt: Option<WrittenCrdt>,
     #[serde(skip_serializing_if = "Option::is_none")]
     properties: Option<BTreeMap<&'a str, Json>>,
 }
 
 #[derive(Serialize)]
-struct WrittenTyped {
+struct WrittenCrdt {
     r#type: &'static str,
     value: Json,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -178,12 +178,12 @@ impl Entry {
             key: (!self.key.is_empty()).then_some(&self.key),
             only: None,
             siblings: None,
-            typed: None,
+            crdt: None,
             properties: None,
         };
         match &self.content {
-            LineContent::Typed(StoredTyped { value, expires_ms }) => {
-                written.typed = Some(WrittenTyped {
+            LineContent::Crdt(StoredCrdt { value, expires_ms }) => {
+                written.crdt = Some(WrittenCrdt {
                     r#type: value.kind_name(),
                     value: value.to_json(),
                     expires: expires_ms.map(timestamp_text),
@@ -261,7 +261,7 @@ impl Entry {
                 key.len()
             ));
         }
-        let (value, typed) = match (r#type, value) {
+        let (value, crdt) = match (r#type, value) {
             (None, None) => (None, None),
             (None, Some(Json::String(text))) => (Some(text), None),
             (None, Some(_)) => {
@@ -269,7 +269,7 @@ impl Entry {
                     "\"value\" is not text: expected a string, or a \"type\" beside it".to_owned(),
                 );
             }
-            (Some(kind), value) => (None, Some(read_typed(&kind, value.as_ref())?)),
+            (Some(kind), value) => (None, Some(read_crdt(&kind, value.as_ref())?)),
         };
         let mut only = ReadValue {
             value,
@@ -278,7 +278,7 @@ impl Entry {
             meta,
             expires,
         };
-        if let Some(value) = typed {
+        if let Some(value) = crdt {
             let expires_ms = read_expires(only.expires.take())?;
             if siblings.is_some() || !only.is_nothing() {
                 return Err(format!(
@@ -286,7 +286,7 @@ impl Entry {
                     value.kind_name()
                 ));
             }
-            let content = LineContent::Typed(StoredTyped { value, expires_ms });
+            let content = LineContent::Crdt(StoredCrdt { value, expires_ms });
             return Ok(Entry {
                 bucket,
                 key,
@@ -324,7 +324,7 @@ fn unknown(why: &str) -> String {
     )
 }
 
-fn read_typed(kind: &str, value: Option<&Json>) -> Result<TypedValue, String> {
+fn read_crdt(kind: &str, value: Option<&Json>) -> Result<TypedValue, String> {
     let value = || value.ok_or_else(|| format!("there is no \"value\" of the {kind} in it"));
     let read = match Kind::of_name(kind) {
         Some(kind @ (Kind::Counter | Kind::Set | Kind::Map)) => {
@@ -597,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn parsing_a_written_typed_value_returns_the_same_value() {
+    fn parsing_a_written_crdt_returns_the_same_value() {
         for text in [
             r#"{"bucket":"b","key":"k","type":"counter","value":-42}"#,
             r#"{"bucket":"b","key":"k","type":"counter","value":"9223372036854775808"}"#,
@@ -660,12 +660,12 @@ mod tests {
         assert!(!is_same(&both, &[&a]));
         assert!(!is_same(&both, &[&a, &a]));
         assert!(!is_same(&both, &[&a, &b, &b]));
-        let typed = Value {
+        let with_content_type = Value {
             content_type: Some("x".to_owned()),
             ..a.clone()
         };
         let permanent = [without_expiry(a.clone())];
-        assert!(!is_same(&permanent, &[&typed]));
+        assert!(!is_same(&permanent, &[&with_content_type]));
         let mut ending = permanent.clone();
         ending[0].expires_ms = Some(1);
         assert!(!is_same(&ending, &[&a]), "one ends and the other does not");

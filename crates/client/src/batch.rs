@@ -4,11 +4,11 @@ use bytes::Bytes;
 use quorate_protocol::{Action, Answer, KeyWrite, Request, Write};
 
 use crate::bucket::Bucket;
+use crate::crdt::ChangeRequest;
 use crate::error::Error;
 use crate::explain::Explained;
 use crate::listing::Entry;
 use crate::requests::{Draft, awaited, unexpected};
-use crate::typed::ChangeRequest;
 use crate::writes::{DeleteRequest, PutRequest, write_options};
 
 /// Several writes to one group under construction: await it to send them. Either all of them

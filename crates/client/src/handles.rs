@@ -9,8 +9,8 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use crate::bucket::Bucket;
+use crate::crdt::{ChangeRequest, Counted};
 use crate::error::Error;
-use crate::typed::{ChangeRequest, Counted};
 
 impl Bucket {
     /// A handle for a key in a bucket of kind [`Counter`](crate::Kind::Counter).

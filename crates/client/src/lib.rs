@@ -129,7 +129,7 @@
 // `routing` decides which node gets a request and what follows from an outcome. `regions` decides
 // which region comes first. Both do no I/O. `survey` measures the round trips to the regions.
 // `link` keeps one connection per node, `retry` sends a request to one node after the other, and
-// `client` drives them. `reads`, `writes`, `typed`, `json`, `listing` and `batch` build the
+// `client` drives them. `reads`, `writes`, `crdt`, `json`, `listing` and `batch` build the
 // requests, for which `bucket` and `handles` are the entry points. `internal` has what only
 // Quorate's own programs use.
 
@@ -140,6 +140,7 @@ mod budget;
 mod client;
 mod client_metrics;
 mod config;
+mod crdt;
 mod error;
 mod explain;
 mod handles;
@@ -160,7 +161,6 @@ mod retry;
 mod routing;
 mod session;
 mod survey;
-mod typed;
 mod unsent;
 mod watch;
 mod writes;
@@ -171,6 +171,7 @@ pub use bucket_properties::{BucketDescription, BucketSetup, Kind};
 pub use bytes::Bytes;
 pub use client::Client;
 pub use config::{ClientConfig, ConfigError, Pem};
+pub use crdt::{ChangeRequest, Changed, Counted};
 pub use error::Error;
 pub use explain::{ExplainRequest, Explained, Explanation};
 pub use handles::{Counter, Flag, Map, Register, Set};
@@ -181,6 +182,5 @@ pub use quorum::{IntoQuorum, Quorum};
 pub use reads::{Found, GetRequest, ShowRequest, Shown, Sibling, Value};
 pub use refusal::Refusal;
 pub use session::{Session, SessionError};
-pub use typed::{ChangeRequest, Changed, Counted};
 pub use watch::{Mirror, Watch, WatchEvent};
 pub use writes::{DeleteRequest, ExpireRequest, PutRequest};

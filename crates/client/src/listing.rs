@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use crate::bucket::Bucket;
 use crate::error::Error;
 use crate::json::parse;
-use crate::reads::{Found, Sibling, Value, typed_as_json};
+use crate::reads::{Found, Sibling, Value, crdt_as_json};
 use crate::requests::{Draft, Pending, options, unexpected};
 
 /// How often a page is requested while its errors are temporary, and the first pause between two
@@ -58,7 +58,7 @@ pub enum Content {
     /// One value, or several concurrent ones.
     Values(Vec<Sibling>),
     /// A counter, set or map.
-    Typed {
+    Crdt {
         /// The value.
         value: TypedValue,
         /// When it expires, in milliseconds since the Unix epoch. `None` if it does not expire.
@@ -73,10 +73,10 @@ impl Entry {
                 let siblings = siblings.into_iter().map(Sibling::from);
                 (Content::Values(siblings.collect()), context)
             }
-            KeyContent::Typed(typed) => match TypedValue::decode(&typed.value) {
+            KeyContent::Crdt(crdt) => match TypedValue::decode(&crdt.value) {
                 Ok(value) => {
-                    let expires_ms = typed.expires_ms;
-                    (Content::Typed { value, expires_ms }, typed.context)
+                    let expires_ms = crdt.expires_ms;
+                    (Content::Crdt { value, expires_ms }, crdt.context)
                 }
                 Err(error) => {
                     let reason = error.to_string();
@@ -103,7 +103,7 @@ impl Entry {
                 let found = Found::new(&self.key, siblings.clone(), self.context.clone());
                 found.one().cloned()
             }
-            Content::Typed { .. } => Err(Error::Unreadable {
+            Content::Crdt { .. } => Err(Error::Unreadable {
                 key: self.key.clone(),
                 reason: "it is a counter, a set or a map: read it with `json`".to_owned(),
             }),
@@ -120,7 +120,7 @@ impl Entry {
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
         match &self.content {
             Content::Values(_) => parse(&self.key, &self.one()?),
-            Content::Typed { value, .. } => typed_as_json(&self.key, value),
+            Content::Crdt { value, .. } => crdt_as_json(&self.key, value),
         }
     }
 }

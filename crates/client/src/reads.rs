@@ -106,7 +106,7 @@ impl TryFrom<Entry> for Found {
     fn try_from(entry: Entry) -> Result<Self, Error> {
         match entry.content {
             Content::Values(siblings) => Ok(Found::new(&entry.key, siblings, entry.context)),
-            Content::Typed { .. } => Err(Error::Unreadable {
+            Content::Crdt { .. } => Err(Error::Unreadable {
                 key: entry.key,
                 reason: "it is a counter, a set or a map: read it with `show`, or with `get` of \
                          the handles `counter`, `set` and `map`"
@@ -136,15 +136,12 @@ impl Shown {
     ///
     /// [`Error::Unreadable`] if the type cannot hold the value.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        typed_as_json(&self.key, &self.value)
+        crdt_as_json(&self.key, &self.value)
     }
 }
 
 /// Converts a counter, set or map into a type of the program.
-pub(crate) fn typed_as_json<T: DeserializeOwned>(
-    key: &str,
-    value: &TypedValue,
-) -> Result<T, Error> {
+pub(crate) fn crdt_as_json<T: DeserializeOwned>(key: &str, value: &TypedValue) -> Result<T, Error> {
     serde_json::from_value(value.to_json()).map_err(|error| Error::Unreadable {
         key: key.to_owned(),
         reason: error.to_string(),
@@ -156,7 +153,7 @@ impl TryFrom<Entry> for Shown {
 
     fn try_from(entry: Entry) -> Result<Self, Error> {
         match entry.content {
-            Content::Typed { value, expires_ms } => Ok(Shown {
+            Content::Crdt { value, expires_ms } => Ok(Shown {
                 key: entry.key,
                 value,
                 context: entry.context,

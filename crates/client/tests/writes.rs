@@ -88,14 +88,14 @@ fn written() -> Answer {
 }
 
 fn found(kind: BucketKind, value: &TypedValue) -> Answer {
-    let typed = Encoded {
+    let crdt = Encoded {
         kind,
         value: value.encode(),
         context: "context".into(),
         expires_ms: Some(5),
         read_ms: None,
     };
-    KeyAnswer::Found(KeyContent::Typed(typed)).into()
+    KeyAnswer::Found(KeyContent::Crdt(crdt)).into()
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Measures the cost of typed values by their size: `cargo run --release -p quorate-crdt --example
+//! Measures the cost of CRDTs by their size: `cargo run --release -p quorate-crdt --example
 //! costs`.
 //!
 //! A node reads a whole value, changes it and writes it whole, but sends only the change to the

@@ -21,7 +21,7 @@ pub struct JsonError {
     pub problem: String,
 }
 
-/// The body of a request for a typed value.
+/// The body of a request for a CRDT.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Request {
     /// What to do.

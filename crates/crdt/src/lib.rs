@@ -7,7 +7,7 @@
 //!
 //! - `register`: whole values. If they are concurrent, they stay as siblings.
 //! - [`lww`]: whole values, of which the last writer wins.
-//! - [`typed`]: counters, sets and maps.
+//! - [`datatypes`]: counters, sets and maps.
 //! - [`redis`]: strings, hashes, sets, sorted sets and lists, which Redis commands change.
 //!
 //! ```
@@ -49,7 +49,7 @@
 //!
 //! let shown = rules.show(&here, now_ms).unwrap().unwrap();
 //! let both = Value::Set(["eggs", "milk"].map(String::from).into());
-//! assert_eq!(shown.content, ShownValue::Typed(both, None));
+//! assert_eq!(shown.content, ShownValue::Crdt(both, None));
 //! ```
 //!
 //! # How a node uses this crate
@@ -80,20 +80,20 @@
 //! contain an earlier total than the actor's last one. The vnode must therefore create its next
 //! dots under a new actor id.
 //!
-//! *Expiry times.* A whole value has its own expiry time. A typed value has one for all its items:
+//! *Expiry times.* A whole value has its own expiry time. A CRDT has one for all its items:
 //! a sibling without a payload.
 //!
 //! The crate is pure: it uses no clock, no randomness, and no input or output. Decision 23 explains
 //! why values are stored in this way.
 
 mod base;
+pub mod datatypes;
 mod grouping;
 #[cfg(feature = "json")]
 pub mod json;
 pub mod lww;
 pub mod redis;
 mod register;
-pub mod typed;
 
 use bytes::Bytes;
 use quorate_causal::{Digest, DotSet, Record, Sibling};
@@ -143,9 +143,9 @@ impl ValueKind {
         match self {
             ValueKind::Register => &register::Register,
             ValueKind::Lww => &lww::Lww,
-            ValueKind::Counter => &typed::Typed(Kind::Counter),
-            ValueKind::Set => &typed::Typed(Kind::Set),
-            ValueKind::Map => &typed::Typed(Kind::Map),
+            ValueKind::Counter => &datatypes::DataType(Kind::Counter),
+            ValueKind::Set => &datatypes::DataType(Kind::Set),
+            ValueKind::Map => &datatypes::DataType(Kind::Map),
             ValueKind::Redis => &redis::Redis,
         }
     }
@@ -155,9 +155,9 @@ impl ValueKind {
 /// because it also stores and compares the records of buckets that it does not know yet.
 fn format_of(payload: &[u8]) -> &'static dyn Format {
     match payload {
-        // This prefix begins with the format of typed items, so it must come first.
+        // This prefix begins with the format of CRDT items, so it must come first.
         _ if payload.starts_with(&lww::PREFIX) => &lww::Lww,
-        [typed::FORMAT, ..] => &typed::Items,
+        [datatypes::FORMAT, ..] => &datatypes::Items,
         [redis::FORMAT, ..] => &redis::Redis,
         _ => &register::Register,
     }

@@ -18,7 +18,7 @@ use crate::base::timestamp::Timestamp;
 use crate::base::whole;
 use crate::base::write::{Action, Change, NewValue, NextDot, Refusal, Write, WriteInputs};
 
-/// The first bytes of each payload: the format of typed items, and a type that none of them has.
+/// The first bytes of each payload: the format of CRDT items, and a type that none of them has.
 pub(crate) const PREFIX: [u8; 2] = [1, 22];
 
 /// The rules of the kind `lww`.

@@ -194,7 +194,7 @@ pub enum Event {
     CorruptionRepaired,
     /// A Merkle tree was compared with its records.
     VnodeScrubbed,
-    /// Obsolete data was pruned from a typed value or an `lww` value.
+    /// Obsolete data was pruned from a CRDT or an `lww` value.
     ValuePruned,
     /// All replicas confirmed the tombstones of some keys.
     TombstonesConfirmed,

@@ -2,7 +2,7 @@
 //!
 //! - `tombstone_gc` purges tombstones and expired values, after every replica has confirmed them.
 //! - `expired_data` deletes the data of expired Redis values while a replica is unreachable.
-//! - `prune` removes obsolete items from `lww` and typed values.
+//! - `prune` removes obsolete items from `lww` values and CRDTs.
 //!
 //! Only deletions on which several primaries of a key must agree belong here. A node deletes other
 //! data by itself: the data of dropped buckets (`replica::bucket_purge`), and vnodes that it no

@@ -21,7 +21,7 @@
 //! - `replica`: the data of this node: records, vnodes, Merkle trees and hints.
 //! - `context`: the state that the following folders share, and helpers for it.
 //! - `handoff`: sends hints to their targets.
-//! - `gc`: garbage-collects tombstones, and prunes typed values.
+//! - `gc`: garbage-collects tombstones, and prunes CRDTs.
 //! - `repair`: checks missing values, and repairs corrupt records.
 //! - `anti_entropy`: finds and merges the differences between replicas.
 //! - `membership`: chooses new layouts, and bootstraps nodes.

@@ -30,10 +30,10 @@ pub(crate) fn found_in_session(answer: Answer) -> Option<(Option<KeyContent>, By
 
 /// Whether two reads have found the same writes.
 pub(crate) fn is_same(one: Option<&KeyContent>, other: Option<&KeyContent>) -> bool {
-    use KeyContent::{Typed, Values};
+    use KeyContent::{Crdt, Values};
     match (one, other) {
         (Some(Values { siblings, .. }), Some(Values { siblings: b, .. })) => siblings == b,
-        (Some(Typed(a)), Some(Typed(b))) => {
+        (Some(Crdt(a)), Some(Crdt(b))) => {
             (&a.value, &a.context, a.expires_ms) == (&b.value, &b.context, b.expires_ms)
         }
         (one, other) => one.is_none() && other.is_none(),
@@ -47,7 +47,7 @@ pub(crate) fn expires_in(content: &KeyContent, clock_ms: u64) -> Option<Duration
         KeyContent::Values { siblings, .. } => {
             (siblings.iter().filter_map(|s| s.expires_ms).min()?, None)
         }
-        KeyContent::Typed(typed) => (typed.expires_ms?, typed.read_ms),
+        KeyContent::Crdt(crdt) => (crdt.expires_ms?, crdt.read_ms),
     };
     let left_ms = expiry_ms.abs_diff(read_ms.unwrap_or(clock_ms));
     Some(Duration::from_millis(left_ms) + PAUSE_MIN)

@@ -91,7 +91,7 @@ impl BucketKind {
 
     /// Whether clients change its values by operations instead of puts.
     #[must_use]
-    pub fn is_typed(self) -> bool {
+    pub fn is_crdt(self) -> bool {
         matches!(
             self,
             BucketKind::Counter | BucketKind::Set | BucketKind::Map | BucketKind::Redis

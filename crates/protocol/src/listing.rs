@@ -82,7 +82,8 @@ pub enum KeyContent {
         context: Bytes,
     },
     /// A counter, set or map.
-    Typed(TypedValue),
+    #[serde(rename = "Typed")] // The name on the wire.
+    Crdt(TypedValue),
 }
 
 /// A counter, set or map.
@@ -110,7 +111,7 @@ impl KeyContent {
     pub fn context(&self) -> &Bytes {
         match self {
             KeyContent::Values { context, .. } => context,
-            KeyContent::Typed(typed) => &typed.context,
+            KeyContent::Crdt(crdt) => &crdt.context,
         }
     }
 
@@ -122,7 +123,7 @@ impl KeyContent {
                 let sizes = siblings.iter().map(|s| s.value.data.len() + 64);
                 sizes.sum::<usize>() + context.len()
             }
-            KeyContent::Typed(typed) => typed.value.len() + typed.context.len(),
+            KeyContent::Crdt(crdt) => crdt.value.len() + crdt.context.len(),
         }
     }
 }

@@ -34,7 +34,7 @@
 //! operator forces a layout of the remaining nodes. With [`Profile::UPDATES`], they also replace
 //! the version of nodes by a later one and back.
 //!
-//! In half of the seeds, there are also clients that work on counters, sets and other typed values.
+//! In half of the seeds, there are also clients that work on counters, sets and other CRDTs.
 //! [`types`] checks the results.
 //!
 //! In a third of the seeds, a client works on counters, sets and `lww` values that expire. No

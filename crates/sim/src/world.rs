@@ -43,7 +43,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, RngCore, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
-use self::workloads::{Need, NodeAnswer, Workload, expiring, of_kind, reading, set_bucket, typed};
+use self::workloads::{Need, NodeAnswer, Workload, crdt, expiring, of_kind, reading, set_bucket};
 use crate::clients::{BUCKET, Client, Mix, SKEW_US, TIMEOUT_MS_MAX, TTL_MS_MAX};
 use crate::faults::{Accident, Faults};
 use crate::history::{Kind, Operation};

@@ -7,7 +7,7 @@ use quorate_client::{Bytes, Entry, Found, GetRequest, Shown};
 use quorate_protocol::{Explanation, FoundValue, timestamp_text};
 use serde::Serialize;
 
-use crate::commands::typed;
+use crate::commands::crdt;
 use crate::failure::Failure;
 use crate::options::{TouchArgs, WriteArgs};
 use crate::output::{self, Format};
@@ -90,7 +90,7 @@ impl Get {
                     ));
                 }
                 (Ok(shown), None) => {
-                    return typed::print(format, &self.at, Some(&shown), explanation.as_ref());
+                    return crdt::print(format, &self.at, Some(&shown), explanation.as_ref());
                 }
                 (Err(_), _) => {
                     let found = Found::try_from(entry).map_err(Failure::new)?;

@@ -8,7 +8,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
-use quorate_backup::{Retries, change_typed, create_bucket, replace_values};
+use quorate_backup::{Retries, change_crdt, create_bucket, replace_values};
 use quorate_client::internal::refusal;
 use quorate_client::{Client, Error};
 use quorate_protocol::{Options, Quorum, Refusal};
@@ -286,7 +286,7 @@ async fn store(
     timeout: TimeoutArgs,
 ) -> ProcessedLine {
     let mut retries = Retries::default();
-    let is_typed = matches!(entry.content, LineContent::Typed(_));
+    let is_crdt = matches!(entry.content, LineContent::Crdt(_));
     let outcome = loop {
         let now = now_ms();
         let has_expired = |expires_ms: Option<u64>| expires_ms.is_some_and(|end| end <= now);
@@ -309,7 +309,7 @@ async fn store(
                     Err(error) => Err(error),
                 }
             }
-            LineContent::Typed(_)
+            LineContent::Crdt(_)
                 if !matches!(
                     options.w,
                     None | Some(Quorum::Majority | Quorum::Each | Quorum::All)
@@ -321,12 +321,12 @@ async fn store(
                         .to_owned(),
                 );
             }
-            LineContent::Typed(stored) if has_expired(stored.expires_ms) => {
+            LineContent::Crdt(stored) if has_expired(stored.expires_ms) => {
                 break LineOutcome::Expired;
             }
-            LineContent::Typed(stored) => {
+            LineContent::Crdt(stored) => {
                 let at = (&*entry.bucket, &*entry.key);
-                match change_typed(&client, at, stored, options, timeout.timeout).await {
+                match change_crdt(&client, at, stored, options, timeout.timeout).await {
                     Ok(changed) => changed,
                     Err(why) => break LineOutcome::Bad(why),
                 }
@@ -336,13 +336,13 @@ async fn store(
             Ok(true) => break LineOutcome::Stored,
             Ok(false) => break LineOutcome::Unchanged,
             // The key has a value of another kind.
-            Err(error @ Error::Unreadable { .. }) if is_typed => {
+            Err(error @ Error::Unreadable { .. }) if is_crdt => {
                 break LineOutcome::Bad(error.to_string());
             }
             Err(error) => match refusal(&error) {
                 // The change is too large for one value, or the value has another kind than its
                 // bucket.
-                Some(refusal @ (Refusal::Conflict(_) | Refusal::Impossible(_))) if is_typed => {
+                Some(refusal @ (Refusal::Conflict(_) | Refusal::Impossible(_))) if is_crdt => {
                     break LineOutcome::Bad(refusal.to_string());
                 }
                 Some(Refusal::SiblingsTooLarge { size, limit }) => {

@@ -143,7 +143,7 @@ pub(super) fn lines(bucket: &str, entry: quorate_client::Entry, format: Format) 
             };
             values.iter().map(text).collect()
         }
-        ndjson::LineContent::Typed(stored) => line(&stored.value.to_json().to_string()),
+        ndjson::LineContent::Crdt(stored) => line(&stored.value.to_json().to_string()),
         ndjson::LineContent::Properties(_) => String::new(),
     }
 }

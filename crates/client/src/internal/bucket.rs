@@ -8,10 +8,10 @@ use quorate_protocol::{
 };
 
 use crate::bucket::Bucket;
+use crate::crdt::{ChangeRequest, Changed};
 use crate::error::Error;
 use crate::explain::Explained;
 use crate::requests::{Draft, awaited, unexpected};
-use crate::typed::{ChangeRequest, Changed};
 use crate::writes::{conditions, stored, write_options};
 
 /// A restore under construction: await it to send it. The result is a context that covers only the

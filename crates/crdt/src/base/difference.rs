@@ -1,4 +1,4 @@
-//! Computes the operation that turns one typed value into another.
+//! Computes the operation that turns one CRDT value into another.
 
 use std::collections::{BTreeMap, BTreeSet};
 

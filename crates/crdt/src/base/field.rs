@@ -1,4 +1,4 @@
-//! Kinds of typed values, and the fields of a map.
+//! Kinds of CRDTs, and the fields of a map.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,7 +8,7 @@ use thiserror::Error;
 /// Maximum length of a field's name in bytes, without its suffix.
 pub const NAME_BYTES_MAX: usize = 1024;
 
-/// The kind of a typed value. A bucket has one of the first three kinds. The fields of a map can
+/// The kind of a CRDT. A bucket has one of the first three kinds. The fields of a map can
 /// have any of them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Kind {

@@ -1,4 +1,4 @@
-//! The operations that clients send for typed values.
+//! The operations that clients send for CRDTs.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ pub const NAMED_MAX: usize = 20_000;
 pub(crate) const NAMES_TOO_MANY: &str =
     "it names more than 20000 elements and fields: send several operations";
 
-/// An operation on a typed value. Additions need no context.
+/// An operation on a CRDT. Additions need no context.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Operation {
     /// Adds a number to a counter. A negative number counts down.

@@ -173,8 +173,8 @@ pub struct Shown {
 pub enum ShownValue {
     /// At least one value, in ascending order of the dots.
     Whole(Vec<WholeValue>),
-    /// A typed value, and when it expires, in milliseconds since the Unix epoch.
-    Typed(Value, Option<u64>),
+    /// A CRDT, and when it expires, in milliseconds since the Unix epoch.
+    Crdt(Value, Option<u64>),
 }
 
 /// A whole value.

@@ -16,7 +16,7 @@ const FORMAT: u8 = 1;
 /// Stands for the value of a Redis client, in place of the code of a [`Kind`].
 const REDIS: u8 = 6;
 
-/// A typed value.
+/// The value of a CRDT.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Value {
     /// The total of a counter, exact. Coordinators keep it within 64 bits, but concurrent

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_causal::{Actor, Dot, DotRange, DotSet, Expiry, Record, Sibling};
-use quorate_crdt::typed::{self, obsolete, value_of};
+use quorate_crdt::datatypes::{self, obsolete, value_of};
 use quorate_crdt::{Bound, CausalContext, Kind, NAMED_MAX, OpId, Operation, Value, lww};
 
 use crate::common::{Replica, START_MS, Write, at, inputs, named, plain};
@@ -108,7 +108,7 @@ fn read_all(record: &Record) {
             assert_eq!(Value::decode(&value.encode()), Ok(value));
         }
     }
-    if let Ok(seen) = typed::context(record) {
+    if let Ok(seen) = datatypes::context(record) {
         assert_eq!(CausalContext::decode(&seen.encode()), Ok(seen));
     }
     let _ = obsolete(record, true, START_MS);
@@ -273,7 +273,7 @@ fn an_operation_with_too_many_names_is_refused() {
     }
 }
 
-/// The codes of typed values must not take the one that marks a Redis value.
+/// The codes of CRDTs must not take the one that marks a Redis value.
 #[test]
 fn a_redis_value_keeps_its_code() {
     let value = Value::Redis(quorate_redis::RedisValue::String("text".into()));

@@ -1,4 +1,4 @@
-//! Tests of typed values: models, laws, scenarios and encodings.
+//! Tests of CRDTs: models, laws, scenarios and encodings.
 
 mod common;
 mod encoding;

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 use proptest::sample::Index;
 use quorate_causal::{DotSet, Record};
-use quorate_crdt::typed::obsolete;
+use quorate_crdt::datatypes::obsolete;
 use quorate_crdt::{CausalContext, DEFERRED_KEPT_MS, Field, Kind, OpId, Operation, Value};
 
 use crate::common::{self, Replica, START_MS, at, plain};

@@ -1,6 +1,6 @@
 //! Changes may arrive in any order, and more than once. Replicas that have received the same
 //! changes show the same value, and store the same bytes. The tests of `quorate-causal` prove that
-//! records merge in this way. These tests check that typed values need nothing more.
+//! records merge in this way. These tests check that CRDTs need nothing more.
 
 use proptest::prelude::*;
 use quorate_causal::Record;

@@ -69,7 +69,7 @@ impl Region {
             .show(&self.replica.record, now_ms)
             .unwrap();
         shown.map(|shown| match shown.content {
-            ShownValue::Typed(Value::Redis(value), end) => (value, end),
+            ShownValue::Crdt(Value::Redis(value), end) => (value, end),
             other => panic!("{other:?}"),
         })
     }

@@ -2,7 +2,7 @@
 //! scenarios use.
 
 use quorate_causal::Record;
-use quorate_crdt::typed::obsolete;
+use quorate_crdt::datatypes::obsolete;
 use quorate_crdt::{
     Bound, DEFERRED_KEPT_MS, Kind, Limits, OpId, Operation, REMEMBERED_AGAIN_MS, REMEMBERED_MS,
     RETRY_MS, Refusal, Value, WriteInputs, lww,

@@ -212,7 +212,7 @@ fn value_bytes(answer: &Answer) -> usize {
         KeyAnswer::Found(KeyContent::Values { siblings, .. }) => {
             siblings.iter().map(|found| found.value.data.len()).sum()
         }
-        KeyAnswer::Found(KeyContent::Typed(typed)) => typed.value.len(),
+        KeyAnswer::Found(KeyContent::Crdt(crdt)) => crdt.value.len(),
         KeyAnswer::Written { .. } | KeyAnswer::Absent => 0,
         KeyAnswer::Replies(replies) => replies.len(),
     });

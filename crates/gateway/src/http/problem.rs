@@ -292,7 +292,7 @@ impl From<QuorumTimeout> for Problem {
 }
 
 impl Problem {
-    /// The problem for an operation on a typed value that missed its quorum. The operation may have
+    /// The problem for an operation on a CRDT that missed its quorum. The operation may have
     /// happened.
     pub(crate) fn of_change(timeout: QuorumTimeout) -> Self {
         let advice = "It may still take effect later. If it only increments and has no ttl, send \

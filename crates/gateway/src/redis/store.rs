@@ -226,21 +226,21 @@ impl Caller {
 
 impl Snapshot {
     fn of(found: Option<TypedValue>, limits: ValueLimits) -> Result<Snapshot, Error> {
-        let Some(typed) = found else {
+        let Some(crdt) = found else {
             return Ok(Snapshot {
                 draft: Draft::new(None, None, now_ms()).with_limits(limits),
                 context: Bytes::new(),
                 bytes: 0,
             });
         };
-        let Ok(Value::Redis(value)) = Value::decode(&typed.value) else {
+        let Ok(Value::Redis(value)) = Value::decode(&crdt.value) else {
             return Err(Error::Unavailable("the value cannot be read".into()));
         };
-        let bytes = typed.value.len() + typed.context.len() + value.items() * Reply::BYTES;
-        let read_ms = typed.read_ms.unwrap_or_else(now_ms);
+        let bytes = crdt.value.len() + crdt.context.len() + value.items() * Reply::BYTES;
+        let read_ms = crdt.read_ms.unwrap_or_else(now_ms);
         Ok(Snapshot {
-            draft: Draft::new(Some(value), typed.expires_ms, read_ms).with_limits(limits),
-            context: typed.context,
+            draft: Draft::new(Some(value), crdt.expires_ms, read_ms).with_limits(limits),
+            context: crdt.context,
             bytes,
         })
     }
@@ -329,8 +329,8 @@ impl Store {
         let get = |options| Request::Get(Get::new(caller.bucket(), &name, options));
         let answer = Store::call_with_room(&caller.backend, options, memory, get);
         let found = match answer.await?.of_key() {
-            Ok(KeyAnswer::Found(KeyContent::Typed(typed))) if typed.kind == BucketKind::Redis => {
-                Some(typed)
+            Ok(KeyAnswer::Found(KeyContent::Crdt(crdt))) if crdt.kind == BucketKind::Redis => {
+                Some(crdt)
             }
             Ok(KeyAnswer::Absent) => None,
             Ok(_) => return Err(self.other_kind()),

@@ -162,7 +162,7 @@ impl NodeContext {
         target: &Target,
         lifetime: Option<Lifetime>,
     ) -> Result<Option<NewExpiry>, Refusal> {
-        // Operations on a typed value change a part of it. So only the first one begins a new
+        // Operations on a CRDT change a part of it. So only the first one begins a new
         // value, and each put does.
         let default = target
             .policy
@@ -225,7 +225,7 @@ impl NodeContext {
     /// a moment when this node gets more partitions.
     ///
     /// A key whose value has expired, or whose bucket was dropped, counts until its record is
-    /// deleted. In buckets with `lww` or typed values, a deleted key counts until the stored delete
+    /// deleted. In buckets with `lww` values or CRDTs, a deleted key counts until the stored delete
     /// is pruned.
     pub(crate) fn keys_held(&self) -> Option<u64> {
         let own = self.own_vnodes().into_iter();

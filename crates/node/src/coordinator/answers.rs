@@ -47,7 +47,7 @@ impl Coordinator {
                     context,
                 }
             }
-            ShownValue::Typed(value, expires_ms) => KeyContent::Typed(TypedValue {
+            ShownValue::Crdt(value, expires_ms) => KeyContent::Crdt(TypedValue {
                 kind: target.policy.kind,
                 value: cx.replica.storage().count_as_read(value.encode()),
                 context,

@@ -1,4 +1,4 @@
-//! Pruning: removes items from `lww` and typed values that no replica needs any more. These are
+//! Pruning: removes items from `lww` values and CRDTs that no replica needs any more. These are
 //! deferred removals whose time is over, idempotency records of operations that need not be
 //! remembered, and writes that lost to a later one.
 //!

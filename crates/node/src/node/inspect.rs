@@ -272,7 +272,7 @@ impl Node {
     /// was dropped, and when this node gets more partitions.
     ///
     /// A key whose value has expired counts until its record is deleted. In buckets with `lww` or
-    /// typed values, a deleted key counts until the stored delete is pruned.
+    /// CRDTs, a deleted key counts until the stored delete is pruned.
     #[must_use]
     pub fn keys_held(&self) -> Option<u64> {
         self.cx.keys_held()

@@ -295,7 +295,7 @@ impl Node {
                     .cx
                     .replica
                     .purge_tombstones(asked.vnode, &asked.keys, &over);
-                // A typed value keeps some obsolete data until all replicas have its removals.
+                // A CRDT keeps some obsolete data until all replicas have its removals.
                 for entry in &asked.keys {
                     self.pruner
                         .note_key(&mut self.cx, asked.vnode, entry.bucket, &entry.key);

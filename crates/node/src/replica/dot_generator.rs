@@ -26,7 +26,7 @@ pub(crate) struct DotGenerator {
     last_counter: u64,
     /// The last counter of each recently written key.
     recent: Recent,
-    /// The role in which this actor has added to the total of a typed value, if it has.
+    /// The role in which this actor has added to the total of a CRDT, if it has.
     counted_as: Option<Role>,
     /// Whether this node may have only an earlier total of this actor, and not its latest one.
     has_old_total: bool,
@@ -63,7 +63,7 @@ impl DotGenerator {
         }
     }
 
-    /// Call this before adding to a total in a typed value. An actor may add only to its latest
+    /// Call this before adding to a total in a CRDT. An actor may add only to its latest
     /// total (decision 23). If this node may have only an earlier total, this function makes the
     /// vnode take a new actor id. Otherwise, everything that was counted after the earlier total
     /// would be lost.

@@ -375,7 +375,7 @@ impl<W> Replica<W> {
 
     /// Returns the dots that this replica confirms: their values have expired here too, or were
     /// here and are gone. It does not confirm a value that it has never seen, because a copy may
-    /// still arrive. It does not confirm the expiry time of a typed value before the last item that
+    /// still arrive. It does not confirm the expiry time of a CRDT before the last item that
     /// expires with it. Without the expiry time, the item might return.
     fn confirm_expired(
         &mut self,

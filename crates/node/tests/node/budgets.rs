@@ -67,7 +67,7 @@ fn a_batch_of_many_large_sets_is_refused_before_it_reads_all_of_them() {
 /// Merges can make a set larger than a batch may be.
 #[test]
 fn a_single_key_is_deleted_whatever_its_size() {
-    let mut c = Cluster::typed(3, BucketKind::Set);
+    let mut c = Cluster::of_kind(3, BucketKind::Set);
     fill(&mut c, 0);
     let first = c.record(0, &key(0));
     for actor in 1..4 {
@@ -102,10 +102,10 @@ fn a_page_of_large_sets_ends_early() {
                 let page = page(&mut c, prefix, true, after);
                 assert!(page.keys.len() <= 4, "{:?}", page.keys);
                 for content in &page.contents {
-                    let KeyContent::Typed(typed) = content else {
+                    let KeyContent::Crdt(crdt) = content else {
                         panic!("{content:?}");
                     };
-                    let value = Value::decode(&typed.value);
+                    let value = Value::decode(&crdt.value);
                     assert_matches!(value, Ok(Value::Set(set)) if set.len() == ELEMENTS);
                 }
                 keys.extend(page.keys);

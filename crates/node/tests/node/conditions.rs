@@ -280,7 +280,7 @@ fn if_unchanged_replaces_only_what_the_client_has_read() {
 
 /// A counter, set or map is compared with what a quorum has. n2 has missed the second change.
 #[test]
-fn if_unchanged_compares_a_typed_value_with_what_the_client_has_read() {
+fn if_unchanged_compares_a_crdt_with_what_the_client_has_read() {
     type ChangeBy = fn(i64) -> Request;
     let kinds: [(BucketKind, ChangeBy); 3] = [
         (BucketKind::Counter, increment),
@@ -290,8 +290,8 @@ fn if_unchanged_compares_a_typed_value_with_what_the_client_has_read() {
         }),
     ];
     for (kind, change) in kinds {
-        let mut c = Cluster::typed(3, kind);
-        let read = |c: &mut Cluster, at| c.call(at, get(KEY)).typed().context;
+        let mut c = Cluster::of_kind(3, kind);
+        let read = |c: &mut Cluster, at| c.call(at, get(KEY)).crdt().context;
         let unchanged = |request: Request, seen| {
             let request = request.having_seen(seen);
             request.on_condition(Condition::Unchanged)
@@ -316,9 +316,9 @@ fn if_unchanged_compares_a_typed_value_with_what_the_client_has_read() {
 /// The first answer to the increment was lost. Its condition was true then.
 #[test]
 fn a_retry_of_a_counted_increment_succeeds_in_spite_of_its_condition() {
-    let mut c = Cluster::typed(3, BucketKind::Counter);
+    let mut c = Cluster::of_kind(3, BucketKind::Counter);
     c.change(0, increment(1));
-    let read = c.call(1, get(KEY)).typed();
+    let read = c.call(1, get(KEY)).crdt();
     let add = |again| {
         increment_with_id(2, "sale 1", again)
             .having_seen(&read.context)
@@ -334,7 +334,7 @@ fn a_retry_of_a_counted_increment_succeeds_in_spite_of_its_condition() {
 /// value for good.
 #[test]
 fn a_stale_coordinator_of_an_lww_bucket_finds_out_that_a_value_has_changed() {
-    let mut c = Cluster::typed(3, BucketKind::Lww);
+    let mut c = Cluster::of_kind(3, BucketKind::Lww);
     let first = c.replicas(KEY)[0];
     c.store(first, put(KEY, "one").with(w(3)));
     let seen = c.call(first, get(KEY)).context();

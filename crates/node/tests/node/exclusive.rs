@@ -142,7 +142,7 @@ fn take(id: Option<&str>, again: bool) -> Request {
 #[test]
 fn the_last_item_is_taken_once() {
     for nodes in [3, 5] {
-        let mut c = Cluster::typed(nodes, BucketKind::Counter);
+        let mut c = Cluster::of_kind(nodes, BucketKind::Counter);
         c.change(0, increment(2));
         assert_eq!(c.winners(|_| take(None, false)), 2);
         assert_eq!(c.winners(|_| take(None, false)), 0);
@@ -153,7 +153,7 @@ fn the_last_item_is_taken_once() {
 /// A counter inside a map has the same bound, and the other fields do not change without it.
 #[test]
 fn a_bound_holds_inside_a_map() {
-    let mut c = Cluster::typed(3, BucketKind::Map);
+    let mut c = Cluster::of_kind(3, BucketKind::Map);
     let order = |by| {
         let buyer = Operation::Assign("ada".to_owned());
         change(&fields([
@@ -170,7 +170,7 @@ fn a_bound_holds_inside_a_map() {
 /// The client does not know whether the first attempt counted. It did, and took the last item.
 #[test]
 fn a_retry_of_the_last_sale_counts_once_and_succeeds() {
-    let mut c = Cluster::typed(3, BucketKind::Counter);
+    let mut c = Cluster::of_kind(3, BucketKind::Counter);
     c.change(0, increment(1));
     c.change(0, take(Some("order 17"), false));
     for at in 0..3 {

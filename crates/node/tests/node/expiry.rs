@@ -211,8 +211,8 @@ fn a_counter_with_a_ttl_if_new_limits_a_rate() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
     let count = |c: &mut Cluster, at: usize| {
         let request = lasting(increment(1), Lifetime::MsIfNew(ms(TTL)));
-        let typed = c.call(at, request.with(with_body())).typed();
-        (Value::decode(&typed.value).unwrap(), typed.expires_ms)
+        let crdt = c.call(at, request.with(with_body())).crdt();
+        (Value::decode(&crdt.value).unwrap(), crdt.expires_ms)
     };
     for _ in 0..2 {
         let end = c.now_ms() + ms(TTL);
@@ -414,10 +414,10 @@ fn a_fallback_does_not_change_expiries() {
     assert_matches!(refused, Refusal::Unavailable { .. });
 }
 
-/// A fallback may change a typed value, and then sets a new expiry time. The primaries delete the
+/// A fallback may change a CRDT, and then sets a new expiry time. The primaries delete the
 /// old value meanwhile. They must not reject the new part when the hint arrives.
 #[test]
-fn a_typed_write_through_a_fallback_outlives_the_old_expiry() {
+fn a_crdt_write_through_a_fallback_outlives_the_old_expiry() {
     for ends in [true, false] {
         let mut c = Cluster::expiring(4, BucketKind::Set);
         let (p, fallback) = (c.replicas(KEY), c.fallbacks(KEY)[0]);
@@ -540,7 +540,7 @@ fn an_expiry_is_stored_only_if_there_is_a_value_and_a_time() {
     c.change(0, lasting_ttl(elements(&[], &["a"])));
     c.change(0, lasting_ttl(change(&Operation::Delete)));
     assert!(c.is_gone(KEY));
-    for kind in KINDS.into_iter().filter(|kind| kind.is_typed()) {
+    for kind in KINDS.into_iter().filter(|kind| kind.is_crdt()) {
         let mut c = Cluster::expiring(3, kind);
         c.change(0, write(kind));
         let before = c.record(0, KEY);

@@ -182,7 +182,7 @@ fn if_one_condition_fails_nothing_of_a_batch_is_stored() {
     }
 }
 
-/// The change of a typed value, for another key than the one of `typed`.
+/// The change of a CRDT, for another key than the one of `crdt`.
 fn at_key(key: &str, request: Request) -> Request {
     request.with_keys(|write| key.clone_into(&mut write.key))
 }
@@ -198,7 +198,7 @@ fn changes_of_counters_succeed_or_fail_together() {
     let take = |key: &str| at_key(key, change(&bounded(-1)));
     let add = |key: &str, by| at_key(key, increment(by));
     let count = |c: &mut Cluster, key: &str| {
-        let shown = c.call(1, get(key)).typed();
+        let shown = c.call(1, get(key)).crdt();
         let ends = shown.expires_ms.is_some();
         (Value::decode(&shown.value).expect("a value"), ends)
     };

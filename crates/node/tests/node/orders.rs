@@ -40,7 +40,7 @@ fn add(cart: &str, item: &str) -> Request {
 }
 
 fn cart(c: &mut Cluster, at: usize) -> TypedValue {
-    c.call(at, get(CART).in_bucket(CARTS)).typed()
+    c.call(at, get(CART).in_bucket(CARTS)).crdt()
 }
 
 /// Deletes the cart if it still is what the client has read, and creates the order.

@@ -221,7 +221,7 @@ fn an_increment_that_is_under_way_at_the_expiry_returns_the_count() {
         let caller = c.ask(at, count.with(with_body));
         c.pass_on_clocks(2 * SECOND);
         c.settle();
-        let typed = c.answer(caller).typed();
-        assert_eq!(Value::decode(&typed.value).unwrap(), Value::Counter(1));
+        let crdt = c.answer(caller).crdt();
+        assert_eq!(Value::decode(&crdt.value).unwrap(), Value::Counter(1));
     }
 }

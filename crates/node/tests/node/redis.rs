@@ -31,7 +31,7 @@ fn a_script_reads_where_it_writes() {
         before_write: Some(true),
         ..Options::default()
     };
-    let read = c.call(second, get("limit").with(before_write)).typed();
+    let read = c.call(second, get("limit").with(before_write)).crdt();
     assert!(read.expires_ms > read.read_ms, "{read:?}");
     let write = run("limit", "INCR").having_seen(&read.context);
     let answer = c.call(second, write.on_condition(Condition::Unchanged));
@@ -201,7 +201,7 @@ fn the_commands_of_a_script_run_as_a_whole_and_have_one_reply() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     c.redis(0, "k", &format!("SET {}", "x".repeat(100_000)));
     let mut script = |lines: &[&str]| {
-        let write = run_all("k", lines).having_seen(&c.call(0, get("k")).typed().context);
+        let write = run_all("k", lines).having_seen(&c.call(0, get("k")).crdt().context);
         c.call(0, write.on_condition(Condition::Unchanged))
     };
     assert_eq!(script(&["GETEX PERSIST"; 1_000]), replies(&[Reply::ok()]));
@@ -214,7 +214,7 @@ fn the_commands_of_a_script_run_as_a_whole_and_have_one_reply() {
 fn other_clients_wait_between_the_read_and_the_write_of_a_reservation() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     c.redis(0, "n", "INCR");
-    let read = c.call(0, get("n").with(reserving(7))).typed();
+    let read = c.call(0, get("n").with(reserving(7))).crdt();
     let next_reservation = c.ask(2, get("n").with(reserving(8)));
     c.settle();
     // It does not wait for the next reservation, too. Such queues made writes time out.
@@ -254,7 +254,7 @@ fn a_request_that_waits_for_a_reservation_is_admitted_once() {
 fn a_reservation_ends_by_itself_and_the_condition_is_still_checked() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     c.redis(0, "n", "INCR");
-    let read = c.call(0, get("n").with(reserving(7))).typed();
+    let read = c.call(0, get("n").with(reserving(7))).crdt();
     let increment = c.ask(1, run("n", "INCR"));
     c.run_for(300 * MS);
     assert_eq!(c.answer_to(increment), Some(&replies(&[Reply::Int(2)])));

@@ -94,8 +94,8 @@ fn a_bucket_can_be_created_while_another_region_is_unreachable() {
     let created = c.call(0, bucket("plain", BucketAction::Create(limited)));
     assert_matches!(created, Answer::Bucket(_));
     // Clients in the other region may use this name for plain values meanwhile.
-    let typed = with_kind(BucketKind::Set);
-    let refused = c.refused(0, bucket("typed", BucketAction::Create(typed)));
+    let of_sets = with_kind(BucketKind::Set);
+    let refused = c.refused(0, bucket("sets", BucketAction::Create(of_sets)));
     assert_matches!(refused, Refusal::Unavailable { .. });
     assert_eq!(c.nodes[3].buckets().len(), 1, "only that of all tests");
     for eu in 0..3 {

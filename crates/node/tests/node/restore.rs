@@ -93,7 +93,7 @@ fn invalid_restores_are_refused_and_change_nothing() {
 
 #[test]
 fn an_lww_key_accepts_only_one_restored_value() {
-    let mut c = Cluster::typed(3, BucketKind::Lww);
+    let mut c = Cluster::of_kind(3, BucketKind::Lww);
     let two = c.ask(0, restore(&["a", "b"]));
     let one = c.ask(0, restore(&["a"]));
     c.settle();

@@ -135,7 +135,7 @@ fn a_delete_removes_values_that_its_session_has_not_seen() {
 /// 8896280 and 8898470.
 #[test]
 fn an_lww_write_is_later_than_all_that_its_session_has_seen() {
-    let mut c = Cluster::typed(3, BucketKind::Lww);
+    let mut c = Cluster::of_kind(3, BucketKind::Lww);
     let mut session = Session::default();
     let first = session.call(&mut c, 0, put("k", "first"));
     assert!(first.is_written());

@@ -58,7 +58,7 @@ fn fallbacks_alone_decide_no_condition_and_delete_nothing() {
 
 #[test]
 fn fallbacks_alone_count_but_check_no_bound() {
-    let mut c = Cluster::typed(5, BucketKind::Counter);
+    let mut c = Cluster::of_kind(5, BucketKind::Counter);
     let at = lose_primaries(&mut c, increment(5));
     c.change(at, increment(1));
     assert_unavailable(&c.refused(at, change(&bounded(-1))), 1, 0);
@@ -146,7 +146,7 @@ fn a_restored_replica_shows_no_removed_element() {
     let add = |element| elements(&[element], &[]).with(with_body());
     // It must coordinate a forwarded write itself.
     assert_eq!(call_during_recovery(&mut c, at, true, add("c")), changed());
-    let shown = call_during_recovery(&mut c, at, false, add("d")).typed();
+    let shown = call_during_recovery(&mut c, at, false, add("d")).crdt();
     assert_eq!(Value::decode(&shown.value).ok(), set(&["b", "c", "d"]));
 }
 

@@ -159,7 +159,7 @@ fn contexts() {
 }
 
 #[test]
-fn typed_values() {
+fn crdts() {
     let elements: BTreeSet<String> = ["a".to_owned(), "b".to_owned()].into();
     let change = Operation::Change {
         add: vec!["a".to_owned()],

@@ -9,7 +9,7 @@ use crate::types::KINDS;
 
 /// The regions of a cluster that has more than one. The nodes are distributed over them evenly.
 const REGIONS: [&str; 3] = ["eu", "us", "ap"];
-/// The region to which the buckets with typed values are restricted, if there is more than one.
+/// The region to which the buckets with CRDTs are restricted, if there is more than one.
 pub(super) const HOME: &str = REGIONS[0];
 
 /// The region of a node.
@@ -66,8 +66,8 @@ impl World {
         nodes.into_iter().map(first).collect::<BTreeSet<_>>().len()
     }
 
-    /// Whether a node may hold data of buckets with typed values.
-    pub(super) fn may_hold_typed(&self, node: usize) -> bool {
+    /// Whether a node may hold data of buckets with CRDTs.
+    pub(super) fn may_hold_crdt(&self, node: usize) -> bool {
         let regions = self.profile.regions;
         regions == 1 || region_of(node, regions) == HOME
     }
@@ -99,7 +99,7 @@ impl World {
     pub(super) fn check_residency(&mut self, to: usize, message: &Message) {
         // If a disk lost data, its node may have lost the bucket table, and with it the
         // restriction.
-        if self.may_hold_typed(to) || !self.lost_disks.is_empty() {
+        if self.may_hold_crdt(to) || !self.lost_disks.is_empty() {
             return;
         }
         let of = |records: &[KeyRecord]| records.iter().map(|r| r.bucket).collect();
@@ -120,7 +120,7 @@ impl World {
         let kinds = KINDS.into_iter();
         let kinds = kinds.filter(|kind| *kind != BucketKind::Register);
         let restricted: Vec<BucketId> = kinds
-            .map(|kind| BucketId::new(&typed::bucket_of(kind), 0))
+            .map(|kind| BucketId::new(&crdt::bucket_of(kind), 0))
             .collect();
         if buckets
             .iter()

@@ -45,14 +45,14 @@ fn leaves_a_value(change: &Change) -> bool {
 /// Whether the content is of the kind of its bucket. The names of buckets with counters, sets and
 /// maps end with their kind. The bucket of the collections has the kind `redis`.
 fn has_right_kind(bucket: &str, content: &KeyContent) -> bool {
-    let mut kinds = BucketKind::ALL.into_iter().filter(|kind| kind.is_typed());
+    let mut kinds = BucketKind::ALL.into_iter().filter(|kind| kind.is_crdt());
     let kind = match bucket.ends_with("collections") {
         true => Some(BucketKind::Redis),
         false => kinds.find(|kind| bucket.ends_with(kind.name())),
     };
     match content {
         KeyContent::Values { .. } => kind.is_none(),
-        KeyContent::Typed(typed) => kind == Some(typed.kind),
+        KeyContent::Crdt(crdt) => kind == Some(crdt.kind),
     }
 }
 

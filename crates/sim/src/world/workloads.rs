@@ -6,26 +6,26 @@
 
 mod collections;
 mod combinations;
+pub(super) mod crdt;
 mod creations;
 pub(super) mod expiring;
 mod redis;
 mod registers;
 mod sequences;
 mod transfers;
-pub(super) mod typed;
 mod watchers;
 
 use quorate_protocol::{BucketAction, BucketKind, BucketRequest, KeyWrite, PropertyChanges, Write};
 
 use self::collections::Collections;
 use self::combinations::Combinations;
+use self::crdt::CrdtClients;
 use self::creations::Creations;
 use self::expiring::Expiring;
 use self::redis::RedisClients;
 use self::registers::Registers;
 use self::sequences::Sequences;
 use self::transfers::Transfers;
-use self::typed::TypedClients;
 use self::watchers::Watchers;
 use super::*;
 use crate::history::Outcome;
@@ -106,7 +106,7 @@ pub(super) fn draw(
     let transfers = Transfers::draw(seed, is_calm).filter(|_| !profile.updates);
     let all = [
         Some(boxed(Registers::new(mix))),
-        TypedClients::draw(seed).map(boxed),
+        CrdtClients::draw(seed).map(boxed),
         Expiring::draw(seed).map(boxed),
         redis.map(boxed),
         transfers.map(boxed),

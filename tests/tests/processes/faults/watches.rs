@@ -53,8 +53,8 @@ fn change(origin: &str, kind: &str, key: &str, number: u32, query: &str) -> bool
 }
 
 fn delete(origin: &str, kind: &str, key: &str, query: &str) -> bool {
-    let is_typed = !KINDS[..2].contains(&kind);
-    let route = if is_typed { "crdt" } else { "keys" };
+    let is_crdt = !KINDS[..2].contains(&kind);
+    let route = if is_crdt { "crdt" } else { "keys" };
     let answer = http().delete(format!("{origin}/v1/buckets/{kind}/{route}/{key}?{query}"));
     answer
         .call()

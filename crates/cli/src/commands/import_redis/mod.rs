@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use quorate_backup::{Retries, StoredTyped, change_typed, create_bucket};
+use quorate_backup::{Retries, StoredCrdt, change_crdt, create_bucket};
 use quorate_client::{Client, Refusal};
 use quorate_crdt::redis::from_text;
 use quorate_protocol::{BucketAction, BucketKind, Options, Quorum};
@@ -69,7 +69,7 @@ type Job = (String, Work);
 
 enum Work {
     /// Store this value, which has so many bytes.
-    Store(StoredTyped, usize),
+    Store(StoredCrdt, usize),
     Delete,
     /// The key has expired or was deleted since the scan found it.
     Gone,
@@ -211,7 +211,7 @@ impl Target {
     async fn write(
         &self,
         (bucket, key): (&str, &str),
-        stored: Option<&StoredTyped>,
+        stored: Option<&StoredCrdt>,
         bytes: usize,
     ) -> Result<Outcome, Failure> {
         let (client, options, timeout) = (&self.client, self.options, self.timeout);
@@ -219,7 +219,7 @@ impl Target {
         loop {
             let error = match stored {
                 Some(stored) => {
-                    match change_typed(client, (bucket, key), stored, options, timeout).await {
+                    match change_crdt(client, (bucket, key), stored, options, timeout).await {
                         Ok(Ok(true)) => return Ok(Outcome::Stored(bytes)),
                         Ok(Ok(false)) => return Ok(Outcome::Unchanged(bytes)),
                         Ok(Err(error)) => error,

@@ -4,7 +4,7 @@
 //! so that a value that is much too large is not transferred.
 
 use bytes::Bytes;
-use quorate_backup::StoredTyped;
+use quorate_backup::StoredCrdt;
 use quorate_crdt::redis::to_text;
 use quorate_crdt::{Limits, Operation, Value as TypedValue};
 use quorate_protocol::KEY_BYTES_MAX;
@@ -280,7 +280,7 @@ impl Reader<'_> {
             }
         }
         let value = TypedValue::Redis(value);
-        Ok(Work::Store(StoredTyped { value, expires_ms }, stored.len()))
+        Ok(Work::Store(StoredCrdt { value, expires_ms }, stored.len()))
     }
 }
 

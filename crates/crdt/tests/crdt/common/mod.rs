@@ -6,7 +6,7 @@
 use std::sync::LazyLock;
 
 use quorate_causal::{Actor, Dot, DotRange, DotSet, Record};
-use quorate_crdt::typed::{self, value_of};
+use quorate_crdt::datatypes::{self, value_of};
 use quorate_crdt::{
     Action, CausalContext, Change, Kind, Limits, OpId, Operation, Operations, Refusal, Value,
     ValueKind, WriteInputs,
@@ -97,7 +97,7 @@ impl Replica {
     }
 
     pub fn shown(&self) -> CausalContext {
-        typed::context(&self.record).unwrap()
+        datatypes::context(&self.record).unwrap()
     }
 }
 
@@ -109,7 +109,7 @@ fn bucket_of(kind: Kind) -> ValueKind {
     }
 }
 
-/// One operation on a typed value, as a client sends it.
+/// One operation on a CRDT, as a client sends it.
 #[derive(Clone, Debug)]
 pub struct Write {
     pub operation: Operation,

@@ -15,8 +15,8 @@ use quorate_protocol::{
 };
 use serde::Serialize;
 
+use super::crdt;
 use super::siblings::Document;
-use super::typed;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::accept;
 use crate::http::request::headers::{META_PREFIX, encode_context};
@@ -99,8 +99,8 @@ pub(crate) fn respond(
     let (mut response, context) = match answer {
         KeyAnswer::Absent | KeyAnswer::Replies(_) => return Ok(empty(status)),
         KeyAnswer::Written { context } => (empty(status), context),
-        KeyAnswer::Found(KeyContent::Typed(typed)) => {
-            return typed::respond(operation, parts, &typed, explanation);
+        KeyAnswer::Found(KeyContent::Crdt(crdt)) => {
+            return crdt::respond(operation, parts, &crdt, explanation);
         }
         KeyAnswer::Found(KeyContent::Values { siblings, context }) => {
             match <[_; 1]>::try_from(siblings) {

@@ -1,11 +1,11 @@
-//! Builds responses from the answers of the store. `typed` also reads the operations to which
+//! Builds responses from the answers of the store. `crdt` also reads the operations to which
 //! its responses belong.
 
 pub(crate) mod answers;
 pub(crate) mod compression;
+pub(crate) mod crdt;
 pub(crate) mod degraded;
 pub(crate) mod explain;
 pub(crate) mod exposition;
 pub(crate) mod memory;
 pub(crate) mod siblings;
-pub(crate) mod typed;

@@ -15,7 +15,7 @@ use crate::http::problem::Problem;
 use crate::http::request::key_path::{KeyPath, KeyRoute, Target};
 use crate::http::request::params::{self, Operation, ParamError, Params};
 use crate::http::request::{conditions, headers, json_body};
-use crate::http::response::{answers, typed};
+use crate::http::response::{answers, crdt};
 
 /// Serves the routes for keys.
 pub(crate) async fn on_key(
@@ -57,7 +57,7 @@ pub(crate) async fn on_key(
             let (document, share) = gateway.read(parts, body).await?;
             _share = Some(share);
             headers::require_json(&parts.headers)?;
-            let parse = move |document: &[u8]| typed::parse(document, lifetime);
+            let parse = move |document: &[u8]| crdt::parse(document, lifetime);
             let (change, seen) = json_body::parse(document, parse).await?;
             context = seen;
             Some(Action::Change(change))
@@ -98,7 +98,7 @@ pub(crate) async fn on_key(
 /// the time to live was changed nevertheless.
 fn check_route(path: KeyPath<'_>, answer: &KeyAnswer, is_touch: bool) -> Result<(), Problem> {
     let kind = match (path.route, answer) {
-        (KeyRoute::Keys, KeyAnswer::Found(KeyContent::Typed(typed))) => Some(typed.kind),
+        (KeyRoute::Keys, KeyAnswer::Found(KeyContent::Crdt(crdt))) => Some(crdt.kind),
         (KeyRoute::Crdt, KeyAnswer::Found(KeyContent::Values { .. })) => None,
         _ => return Ok(()),
     };

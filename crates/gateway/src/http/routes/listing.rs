@@ -38,9 +38,9 @@ use crate::http::request::key_path::bounded;
 use crate::http::request::params::{self, Operation, ParamError, Params};
 use crate::http::request::{accept, cursor, headers, trace};
 use crate::http::response::answers::{JSON, NDJSON};
+use crate::http::response::crdt;
 use crate::http::response::memory::{Reserved, ResponseMemory};
 use crate::http::response::siblings::{self, Document};
-use crate::http::response::typed;
 use crate::shared::access::RestrictedBackend;
 
 /// How many times the gateway requests a page before it aborts the stream, and the first pause
@@ -216,8 +216,8 @@ pub(super) fn item(key: String, content: KeyContent) -> Result<Document, Problem
             let opening = format!("{{\"key\":{},", to_json(&key));
             Ok(siblings::json(&opening, siblings, &context, None))
         }
-        KeyContent::Typed(typed) => {
-            let mut document = typed::show(&typed)?;
+        KeyContent::Crdt(crdt) => {
+            let mut document = crdt::show(&crdt)?;
             document["key"] = key.into();
             Ok(Document::of_json(document.to_string()))
         }

@@ -214,7 +214,7 @@ pub(crate) fn counter(total: i128) -> TypedValue {
 
 /// The answer to a get of this value.
 pub(crate) fn found(value: TypedValue) -> Answer {
-    KeyAnswer::Found(KeyContent::Typed(value)).into()
+    KeyAnswer::Found(KeyContent::Crdt(value)).into()
 }
 
 /// The partition that cannot be repaired.

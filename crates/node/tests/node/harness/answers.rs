@@ -62,7 +62,7 @@ pub(crate) trait Parts {
     /// The context in the answer about one key.
     fn context(&self) -> Bytes;
     /// The counter, set or map.
-    fn typed(&self) -> TypedValue;
+    fn crdt(&self) -> TypedValue;
     fn listing(&self) -> Listing;
     fn bucket(&self) -> BucketDescription;
     fn status(&self) -> ClusterStatus;
@@ -146,8 +146,8 @@ impl Parts for Answer {
     }
 
     #[track_caller]
-    fn typed(&self) -> TypedValue {
-        part!(self.clone().of_key(), Ok(KeyAnswer::Found(KeyContent::Typed(typed))) => typed)
+    fn crdt(&self) -> TypedValue {
+        part!(self.clone().of_key(), Ok(KeyAnswer::Found(KeyContent::Crdt(crdt))) => crdt)
     }
 
     #[track_caller]

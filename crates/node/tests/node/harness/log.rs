@@ -103,8 +103,8 @@ impl Cluster {
                 let context = self.sealed(key, context);
                 format!("found {}, context {context}", values.join(" and "))
             }
-            KeyAnswer::Found(KeyContent::Typed(typed)) => {
-                format!("found {:?}", quorate_crdt::Value::decode(&typed.value))
+            KeyAnswer::Found(KeyContent::Crdt(crdt)) => {
+                format!("found {:?}", quorate_crdt::Value::decode(&crdt.value))
             }
             KeyAnswer::Absent => "absent".to_owned(),
             KeyAnswer::Replies(replies) => {

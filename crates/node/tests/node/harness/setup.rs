@@ -88,7 +88,7 @@ impl Cluster {
     }
 
     /// Like [`Cluster::of`], with a bucket of this kind.
-    pub(crate) fn typed(nodes: usize, kind: BucketKind) -> Self {
+    pub(crate) fn of_kind(nodes: usize, kind: BucketKind) -> Self {
         let mut c = Cluster::of(nodes);
         c.create_with_kind(kind);
         c

@@ -95,7 +95,7 @@ pub(crate) fn touch(time: Duration) -> Request {
 pub(crate) fn expiry_in(answer: &Answer) -> Option<Option<u64>> {
     match answer.clone().of_key() {
         Ok(KeyAnswer::Found(KeyContent::Values { siblings, .. })) => Some(siblings[0].expires_ms),
-        Ok(KeyAnswer::Found(KeyContent::Typed(typed))) => Some(typed.expires_ms),
+        Ok(KeyAnswer::Found(KeyContent::Crdt(crdt))) => Some(crdt.expires_ms),
         Ok(KeyAnswer::Absent) => None,
         other => panic!("{other:?}"),
     }
@@ -148,7 +148,7 @@ impl Cluster {
     #[track_caller]
     pub(crate) fn value(&mut self, at: usize) -> Option<Value> {
         let answer = self.call(at, get(KEY));
-        (answer != absent()).then(|| Value::decode(&answer.typed().value).expect("a value"))
+        (answer != absent()).then(|| Value::decode(&answer.crdt().value).expect("a value"))
     }
 
     /// What [`ends`] says about a read from this many replicas.

@@ -146,7 +146,7 @@ impl Combinations {
         match self.rng.random_range(0..10) {
             0 => Action::Delete,
             1 => Action::Expire(lifetime.unwrap_or(Lifetime::Ms(2_000))),
-            _ if kind.is_typed() => {
+            _ if kind.is_crdt() => {
                 let many = [1, 1, 2, 3][self.rng.random_range(0..4)];
                 Action::Change(Change {
                     operations: (0..many).map(|_| self.operation(kind).encode()).collect(),

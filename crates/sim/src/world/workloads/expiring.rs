@@ -73,7 +73,7 @@ fn shown(answer: &Answer) -> Option<(Value, Option<u64>)> {
         return None;
     };
     match content {
-        KeyContent::Typed(typed) => Some((Value::decode(&typed.value).ok()?, typed.expires_ms)),
+        KeyContent::Crdt(crdt) => Some((Value::decode(&crdt.value).ok()?, crdt.expires_ms)),
         KeyContent::Values { siblings, .. } => {
             let found = siblings.first()?;
             let text = String::from_utf8_lossy(&found.value.data).into_owned();

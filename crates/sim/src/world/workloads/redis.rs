@@ -391,10 +391,10 @@ impl RedisClients {
     fn go_on_with_script(&mut self, world: &mut World, read: usize, found: KeyAnswer) {
         let Sent { key, op, start, .. } = &self.log.sent[read];
         let (value_end, context) = match found {
-            KeyAnswer::Found(KeyContent::Typed(typed)) => {
-                let left = typed.expires_ms.zip(typed.read_ms);
+            KeyAnswer::Found(KeyContent::Crdt(crdt)) => {
+                let left = crdt.expires_ms.zip(crdt.read_ms);
                 let left = left.map(|(end, read)| end.saturating_sub(read) * 1_000);
-                (left.map(|left| start + left), typed.context)
+                (left.map(|left| start + left), crdt.context)
             }
             _ => (None, Bytes::new()),
         };
@@ -429,7 +429,7 @@ pub(super) fn is_healthy(world: &World) -> bool {
 fn value_at_rest(world: &mut World, key: &str) -> Result<Option<RedisValue>, String> {
     match world.read_at_rest(BUCKET_NAME, key).map(Answer::of_key) {
         Some(Ok(KeyAnswer::Absent)) => Ok(None),
-        Some(Ok(KeyAnswer::Found(KeyContent::Typed(typed)))) => match Value::decode(&typed.value) {
+        Some(Ok(KeyAnswer::Found(KeyContent::Crdt(crdt)))) => match Value::decode(&crdt.value) {
             Ok(Value::Redis(value)) => Ok(Some(value)),
             other => Err(format!("key {key}: at rest it has {other:?}")),
         },

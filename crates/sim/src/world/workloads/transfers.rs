@@ -83,8 +83,8 @@ fn number_in(text: &[u8]) -> Option<i64> {
 fn number_of(answer: KeyAnswer) -> Option<(i64, Bytes)> {
     match answer {
         KeyAnswer::Absent => Some((0, Bytes::new())),
-        KeyAnswer::Found(KeyContent::Typed(typed)) => match Value::decode(&typed.value) {
-            Ok(Value::Redis(RedisValue::String(text))) => Some((number_in(&text)?, typed.context)),
+        KeyAnswer::Found(KeyContent::Crdt(crdt)) => match Value::decode(&crdt.value) {
+            Ok(Value::Redis(RedisValue::String(text))) => Some((number_in(&text)?, crdt.context)),
             _ => None,
         },
         _ => None,

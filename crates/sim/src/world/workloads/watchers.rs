@@ -7,7 +7,7 @@
 //!   listener gets no notifications, or if the client has been slow.
 //! - While nodes are healthy, a client never gets a value again that it has seen removed. The rule
 //!   also holds during faults, until the watcher gives up the session of the key, or a disk loses
-//!   data. It is checked for the registers and the typed clients, but not for counters, and not for
+//!   data. It is checked for the registers and the CRDT clients, but not for counters, and not for
 //!   values that may have expired.
 //! - While nodes are healthy, a client that gets notifications has each change within
 //!   [`DELAY_US_MAX`]. A *probe* lists the values of all replicas this often. If two probes in a

@@ -25,7 +25,7 @@ pub(crate) enum Operation {
     Delete,
     /// `GET` and `HEAD` of a bucket's keys.
     List,
-    /// `POST` of an operation on a typed value.
+    /// `POST` of an operation on a CRDT.
     Change,
     /// `PUT` of a new time to live for a value.
     Expire,

@@ -14,7 +14,7 @@ use serde_json::{Map, Value as Json};
 use crate::http::problem::Problem;
 use crate::http::request::params::{self, Operation, ParamError};
 use crate::http::request::{conditions, headers, key_path};
-use crate::http::response::typed;
+use crate::http::response::crdt;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -119,7 +119,7 @@ fn delete(sent: SentDelete) -> Result<KeyWrite, Problem> {
 
 fn change(sent: SentChange) -> Result<KeyWrite, Problem> {
     let lifetime = lifetime(sent.ttl, sent.ttl_if_new)?;
-    let (change, context) = typed::change(&Json::Object(sent.change), lifetime)?;
+    let (change, context) = crdt::change(&Json::Object(sent.change), lifetime)?;
     let write = KeyWrite {
         context,
         ..KeyWrite::new(sent.bucket, sent.key, Action::Change(change))

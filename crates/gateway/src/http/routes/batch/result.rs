@@ -9,7 +9,7 @@ use crate::http::problem::Problem;
 use crate::http::request::headers;
 use crate::http::request::params::Operation;
 use crate::http::response::siblings::{self, Document};
-use crate::http::response::{answers, explain, typed};
+use crate::http::response::{answers, crdt, explain};
 use crate::http::tags::NO_VALUE;
 
 /// The place of a result in the response, and what came with the answer.
@@ -39,9 +39,7 @@ impl ResultWriter {
                 let opening = self.opening(status) + ",";
                 (status, siblings::json(&opening, siblings, &context, None))
             }
-            KeyAnswer::Found(KeyContent::Typed(typed)) => {
-                self.members(status, &typed::show(&typed)?)
-            }
+            KeyAnswer::Found(KeyContent::Crdt(crdt)) => self.members(status, &crdt::show(&crdt)?),
         })
     }
 

@@ -370,7 +370,7 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
     let written = KeyAnswer::Written {
         context: context.clone(),
     };
-    let found_typed = KeyAnswer::Found(KeyContent::Typed(TypedValue {
+    let found_crdt = KeyAnswer::Found(KeyContent::Crdt(TypedValue {
         kind: BucketKind::Counter,
         value: Bytes::from_static(&[1, 1, 10]),
         context: context.clone(),
@@ -394,10 +394,10 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
             })
             .into(),
         ),
-        ("found-typed", found_typed.clone().into()),
+        ("found-typed", found_crdt.clone().into()),
         (
             "found-typed-that-expires",
-            KeyAnswer::Found(KeyContent::Typed(TypedValue {
+            KeyAnswer::Found(KeyContent::Crdt(TypedValue {
                 kind: BucketKind::Redis,
                 value: Bytes::from_static(&[1]),
                 context: context.clone(),
@@ -411,7 +411,7 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
             "replies",
             KeyAnswer::Replies(Bytes::from_static(&[1, 0])).into(),
         ),
-        ("keys", Answer::Keys(vec![KeyAnswer::Absent, found_typed])),
+        ("keys", Answer::Keys(vec![KeyAnswer::Absent, found_crdt])),
         (
             "described",
             Answer::Described(Description {
@@ -446,7 +446,7 @@ pub(crate) fn answers() -> Vec<(&'static str, Answer)> {
                         }],
                         context: Bytes::from_static(&[2]),
                     },
-                    KeyContent::Typed(TypedValue {
+                    KeyContent::Crdt(TypedValue {
                         kind: BucketKind::Set,
                         value: Bytes::from_static(&[3]),
                         context: Bytes::new(),

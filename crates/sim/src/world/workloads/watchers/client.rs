@@ -10,7 +10,7 @@ pub(super) type Values = BTreeMap<String, KeyContent>;
 pub(super) fn comparable(mut content: KeyContent) -> KeyContent {
     match &mut content {
         KeyContent::Values { context, .. } => context.clear(),
-        KeyContent::Typed(typed) => (typed.context, typed.read_ms) = (Bytes::new(), None),
+        KeyContent::Crdt(crdt) => (crdt.context, crdt.read_ms) = (Bytes::new(), None),
     }
     content
 }
@@ -40,7 +40,7 @@ impl Writes {
                 KeyContent::Values { siblings, .. } => {
                     siblings.iter().filter_map(|s| s.expires_ms).min()
                 }
-                KeyContent::Typed(typed) => typed.expires_ms,
+                KeyContent::Crdt(crdt) => crdt.expires_ms,
             },
         }
     }
@@ -64,7 +64,7 @@ fn has_fixed_expiries(world: &World, bucket: &str, key: &str) -> bool {
     let mut operations = world.history.iter().chain(busy);
     match bucket {
         BUCKET => !operations.any(|op| op.expire.is_some() && op.key == key),
-        _ => KINDS.iter().any(|kind| typed::bucket_of(*kind) == bucket),
+        _ => KINDS.iter().any(|kind| crdt::bucket_of(*kind) == bucket),
     }
 }
 

@@ -136,8 +136,8 @@ impl Listener {
         // The listener polls other regions only if its own has no replicas.
         let is_restricted = KINDS
             .iter()
-            .any(|kind| typed::bucket_of(*kind) == self.bucket);
-        let is_elsewhere = is_restricted && !world.may_hold_typed(self.beside);
+            .any(|kind| crdt::bucket_of(*kind) == self.bucket);
+        let is_elsewhere = is_restricted && !world.may_hold_crdt(self.beside);
         let members = layout.unwrap_or(&world.settled_layout).nodes().iter();
         let members = members.map(|node| node.id.0 as usize);
         let wanted = members.filter(|node| is_elsewhere || !world.is_far(self.beside, *node));

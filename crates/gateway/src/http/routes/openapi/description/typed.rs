@@ -1,4 +1,6 @@
 //! Counters, sets and maps.
+//!
+//! The name of this module is the OpenAPI tag of the CRDT routes. Generated clients depend on it.
 
 use quorate_protocol::Explanation;
 use utoipa::ToSchema;

@@ -180,7 +180,7 @@ fn a_new_counter_expires_although_parts_of_a_deleted_one_are_left() {
     let mut c = Cluster::expiring(3, BucketKind::Counter);
     c.disconnect(2);
     c.change(0, increment(5));
-    let shown = c.call(0, get(KEY)).typed();
+    let shown = c.call(0, get(KEY)).crdt();
     c.reconnect(2);
     let delete = delete(KEY).having_seen(&shown.context);
     c.change(2, delete.with(w(3)));
@@ -238,7 +238,7 @@ fn a_write_that_is_confirmed_after_the_expiry_shows_the_value_that_it_has_made()
     c.pass_on_clocks(1_100 * MS);
     assert_eq!(c.answer_to(write), None);
     c.settle();
-    let shown = c.answer(write).typed();
+    let shown = c.answer(write).crdt();
     assert!(shown.read_ms < shown.expires_ms && shown.expires_ms < Some(c.now_ms()));
     assert_eq!(c.value(0), None);
 }

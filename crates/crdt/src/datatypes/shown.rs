@@ -10,9 +10,9 @@ use crate::base::expiry::latest_end;
 use crate::base::field::{Field, Kind};
 use crate::base::timestamp::Timestamp;
 use crate::base::value::Value;
-use crate::typed::item::{TypedContent, fields, is_shown};
-use crate::typed::obsolete::obsolete;
-use crate::typed::view::View;
+use crate::datatypes::item::{ItemContent, fields, is_shown};
+use crate::datatypes::obsolete::obsolete;
+use crate::datatypes::view::View;
 
 /// The value that a record shows in a bucket of this kind. `None` if nothing was written, or if
 /// everything was removed. An empty set or map is therefore absent. A counter that was counted
@@ -29,13 +29,13 @@ pub fn value_of(kind: Kind, record: &Record) -> Result<Option<Value>, DecodeErro
     for (sibling, item) in &view.items {
         let is_shown = || !removals.take(sibling);
         match &item.content {
-            TypedContent::Element(element) if is_shown() => {
+            ItemContent::Element(element) if is_shown() => {
                 sets.entry(item.place).or_default().push(*element);
             }
-            TypedContent::Flag if is_shown() => {
+            ItemContent::Flag if is_shown() => {
                 at(&mut value, kind, item.place, Kind::Flag)?;
             }
-            TypedContent::Text(timestamp, text) if is_shown() => {
+            ItemContent::Text(timestamp, text) if is_shown() => {
                 let written = (*timestamp, sibling.range.dot, *text);
                 let latest = registers.entry(item.place).or_insert(written);
                 *latest = written.max(*latest);
@@ -106,8 +106,8 @@ pub fn context(record: &Record) -> Result<CausalContext, DecodeError> {
     for (sibling, item) in &view.items {
         match &item.content {
             // These items are not visible to the client.
-            TypedContent::Idempotency(_) | TypedContent::Deferred(_) => continue,
-            TypedContent::Total(total) => {
+            ItemContent::Idempotency(_) | ItemContent::Deferred(_) => continue,
+            ItemContent::Total(total) => {
                 let (began, sum) = total.sum_at(sibling.range.dot)?;
                 if !view.counters[item.place].is_removed(began, sum.through) {
                     context.sums.note(began, sum);
@@ -115,17 +115,17 @@ pub fn context(record: &Record) -> Result<CausalContext, DecodeError> {
                 continue;
             }
             _ if removals.take(sibling) => continue,
-            TypedContent::Text(timestamp, _) => {
+            ItemContent::Text(timestamp, _) => {
                 context.latest = context.latest.max(*timestamp);
             }
-            TypedContent::Element(_) | TypedContent::Flag => {}
+            ItemContent::Element(_) | ItemContent::Flag => {}
         }
         context.dots.insert_range(sibling.range);
     }
     Ok(context)
 }
 
-/// The items of a typed value that clients see, and when each of them expires, in milliseconds
+/// The items of a CRDT that clients see, and when each of them expires, in milliseconds
 /// since the Unix epoch. `None` for an item that does not expire. Usually, all have the same
 /// expiry time.
 pub(crate) fn items(record: &Record) -> Vec<(&Sibling, Option<u64>)> {
@@ -137,7 +137,7 @@ pub(crate) fn items(record: &Record) -> Vec<(&Sibling, Option<u64>)> {
     items.collect()
 }
 
-/// When a typed value expires, in milliseconds since the Unix epoch. `None` if it does not.
+/// When a CRDT expires, in milliseconds since the Unix epoch. `None` if it does not.
 pub(crate) fn end(record: &Record) -> Option<u64> {
     let mut live = record.live().iter();
     let ends = || items(record).into_iter().map(|(_, end)| end);
@@ -145,7 +145,7 @@ pub(crate) fn end(record: &Record) -> Option<u64> {
         .then(|| latest_end(ends()))?
 }
 
-/// The part of a typed value's record that has not expired at the time `now_ms`.
+/// The part of a CRDT's record that has not expired at the time `now_ms`.
 pub(crate) fn unexpired(record: &Record, now_ms: u64) -> Cow<'_, Record> {
     let expired: DotSet = record.expired(now_ms).map(|range| range.dot).collect();
     let mut shown = Cow::Borrowed(record);

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
 
 use crate::base::timestamp::Timestamp;
-use crate::typed::counter::Counter;
-use crate::typed::item::{Deferred, Item, TypedContent, parse};
-use crate::typed::targets::covers;
+use crate::datatypes::counter::Counter;
+use crate::datatypes::item::{Deferred, Item, ItemContent, parse};
+use crate::datatypes::targets::covers;
 
 pub(crate) struct View<'a> {
     pub(crate) items: Vec<(&'a Sibling, Item<'a>)>,
@@ -37,7 +37,7 @@ impl<'a> View<'a> {
     pub(crate) fn deferred(&self) -> Vec<(&'a Sibling, &Deferred)> {
         let items = self.items.iter();
         let deferred = items.filter_map(|(sibling, item)| match &item.content {
-            TypedContent::Deferred(deferred) => Some((*sibling, &**deferred)),
+            ItemContent::Deferred(deferred) => Some((*sibling, &**deferred)),
             _ => None,
         });
         deferred.collect()
@@ -57,7 +57,7 @@ impl<'a> View<'a> {
             .items
             .iter()
             .filter_map(|(_, item)| match item.content {
-                TypedContent::Text(timestamp, _) => Some(timestamp),
+                ItemContent::Text(timestamp, _) => Some(timestamp),
                 _ => None,
             });
         timestamps.max().unwrap_or_default()
@@ -69,13 +69,13 @@ impl<'a> View<'a> {
         for (sibling, item) in &self.items {
             let dot = sibling.range.dot;
             let (counter, began) = match &item.content {
-                TypedContent::Total(total) => {
+                ItemContent::Total(total) => {
                     let (began, sum) = total.sum_at(dot)?;
                     let counter = counters.entry(item.place).or_default();
                     counter.totals.note(began, sum);
                     (counter, began)
                 }
-                TypedContent::Idempotency(entries) => {
+                ItemContent::Idempotency(entries) => {
                     let counter = counters.entry(item.place).or_default();
                     counter
                         .idempotency_records

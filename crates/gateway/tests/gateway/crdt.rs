@@ -190,9 +190,9 @@ async fn a_get_on_the_route_of_another_kind_is_refused() {
         .says("/v1/buckets/hits/keys/KEY")
         .problem(422, "impossible");
     http.store.script(five(None));
-    let typed = http.get("/v1/buckets/hits/keys/home").await;
-    let typed = typed.problem(422, "impossible");
-    let detail = typed["detail"].as_str().unwrap();
+    let crdt = http.get("/v1/buckets/hits/keys/home").await;
+    let crdt = crdt.problem(422, "impossible");
+    let detail = crdt["detail"].as_str().unwrap();
     assert!(detail.contains("has kind counter"), "{detail}");
     assert!(detail.contains("/v1/buckets/hits/crdt/KEY"), "{detail}");
 }

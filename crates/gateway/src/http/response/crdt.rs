@@ -58,10 +58,10 @@ pub(crate) fn change(
 pub(crate) fn respond(
     operation: Operation,
     parts: &Parts,
-    typed: &TypedValue,
+    crdt: &TypedValue,
     explanation: Option<&Explanation>,
 ) -> Result<Response, Problem> {
-    let tag = format!("\"{}\"", headers::encode_context(&typed.context));
+    let tag = format!("\"{}\"", headers::encode_context(&crdt.context));
     let known = match operation {
         Operation::Get => selection::known(&parts.headers, &tag)?,
         _ => None,
@@ -74,7 +74,7 @@ pub(crate) fn respond(
     {
         out.insert(ETAG, tag);
     }
-    answers::put_expires(out, typed.expires_ms);
+    answers::put_expires(out, crdt.expires_ms);
     if known.is_some() {
         // The document may be sent compressed.
         out.insert(VARY, HeaderValue::from_static("accept-encoding"));
@@ -82,7 +82,7 @@ pub(crate) fn respond(
         return Ok(response);
     }
     out.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    let mut document = show(typed)?;
+    let mut document = show(crdt)?;
     if let Some(explanation) = explanation {
         document["explain"] = explain::member(explanation);
     }
@@ -91,20 +91,20 @@ pub(crate) fn respond(
 }
 
 /// A value as a JSON document.
-pub(crate) fn show(typed: &TypedValue) -> Result<Json, Problem> {
-    let value = Value::decode(&typed.value).map_err(|error| {
-        tracing::error!(%error, "a typed value cannot be decoded");
+pub(crate) fn show(crdt: &TypedValue) -> Result<Json, Problem> {
+    let value = Value::decode(&crdt.value).map_err(|error| {
+        tracing::error!(%error, "a CRDT cannot be decoded");
         Problem::new(
             ProblemKind::Internal,
             "The value cannot be read. This is a defect.",
         )
     })?;
     let mut document = json!({
-        "type": typed.kind.name(),
+        "type": crdt.kind.name(),
         "value": value.to_json(),
-        "context": headers::encode_context(&typed.context),
+        "context": headers::encode_context(&crdt.context),
     });
-    if let Some(expires_ms) = typed.expires_ms {
+    if let Some(expires_ms) = crdt.expires_ms {
         document["expires"] = timestamp_text(expires_ms).into();
     }
     Ok(document)

@@ -4,7 +4,7 @@ use quorate_tests::Cluster;
 use serde_json::json;
 
 #[test]
-fn typed_values_are_changed_and_shown() {
+fn crdts_are_changed_and_shown() {
     let cluster = Cluster::start(3);
     cluster.await_all();
     let cli = |arguments: &[&str]| cluster.cli(arguments);
@@ -78,7 +78,7 @@ fn typed_values_are_changed_and_shown() {
 
 /// An import sets each counter to the exported value. So it can be repeated.
 #[test]
-fn typed_buckets_are_exported_and_imported() {
+fn crdt_buckets_are_exported_and_imported() {
     let cluster = Cluster::start(3);
     let cli = |args: &[&str]| cluster.cli(args);
     let kinds = ["counter", "set", "map"];

@@ -14,7 +14,7 @@ fn stored(c: &Cluster, at: usize) -> Record {
 
 #[test]
 fn increments_at_all_nodes_add_up() {
-    let mut c = Cluster::typed(3, BucketKind::Counter);
+    let mut c = Cluster::of_kind(3, BucketKind::Counter);
     assert_eq!(c.value(0), None);
     for (at, by) in [(0, 5), (1, 7), (2, -2), (0, 1), (1, 1)] {
         c.change(at, increment(by));
@@ -28,7 +28,7 @@ fn increments_at_all_nodes_add_up() {
 
 #[test]
 fn increments_on_disconnected_nodes_add_up_later() {
-    let mut c = Cluster::typed(3, BucketKind::Counter);
+    let mut c = Cluster::of_kind(3, BucketKind::Counter);
     let alone = w(1).sloppy(false);
     for at in 0..3 {
         c.close_links(at);
@@ -39,13 +39,13 @@ fn increments_on_disconnected_nodes_add_up_later() {
     for at in 0..3 {
         c.open_links(at);
     }
-    let shown = c.call(0, get(KEY).with(r(Quorum::All))).typed();
+    let shown = c.call(0, get(KEY).with(r(Quorum::All))).crdt();
     assert_eq!(Value::decode(&shown.value), Ok(Value::Counter(33)));
 }
 
 #[test]
 fn a_retried_increment_counts_once_at_any_coordinator() {
-    let mut c = Cluster::typed(3, BucketKind::Counter);
+    let mut c = Cluster::of_kind(3, BucketKind::Counter);
     for at in [0, 1, 1, 2, 0] {
         c.change(at, increment_with_id(5, "order 17", at > 0));
     }
@@ -55,7 +55,7 @@ fn a_retried_increment_counts_once_at_any_coordinator() {
 
 #[test]
 fn several_operations_with_one_id_count_once() {
-    let mut c = Cluster::typed(3, BucketKind::Map);
+    let mut c = Cluster::of_kind(3, BucketKind::Map);
     let field = |name: &str| name.parse().expect("a field");
     let count = |name, by| fields([(name, Operation::Increment(by))]);
     let order = [
@@ -80,12 +80,12 @@ fn several_operations_with_one_id_count_once() {
 
 #[test]
 fn elements_stay_until_they_are_removed() {
-    let mut c = Cluster::typed(3, BucketKind::Set);
+    let mut c = Cluster::of_kind(3, BucketKind::Set);
     c.change(0, elements(&["milk", "eggs"], &[]));
     c.change(1, elements(&["tea"], &["milk"]));
     assert_eq!(c.value(2), set(&["eggs", "tea"]));
     // A removal with a context only removes what the client has seen.
-    let seen = c.call(0, get(KEY)).typed();
+    let seen = c.call(0, get(KEY)).crdt();
     c.change(1, elements(&["eggs"], &[]));
     c.change(
         2,
@@ -99,7 +99,7 @@ fn elements_stay_until_they_are_removed() {
 
 #[test]
 fn a_map_has_fields_of_every_kind() {
-    let mut c = Cluster::typed(3, BucketKind::Map);
+    let mut c = Cluster::of_kind(3, BucketKind::Map);
     for (at, name, hits) in [(0, "ann", 1), (1, "ada", 2)] {
         let name = ("name_register", Operation::Assign(name.to_owned()));
         let hits = ("hits_counter", Operation::Increment(hits));
@@ -115,7 +115,7 @@ fn a_map_has_fields_of_every_kind() {
 
 #[test]
 fn requests_must_match_the_kind_of_the_bucket() {
-    let mut c = Cluster::typed(3, BucketKind::Counter);
+    let mut c = Cluster::of_kind(3, BucketKind::Counter);
     let mut why = |request| c.call(0, request).why(Refusal::Impossible);
     let put_in_counters = why(put(KEY, "v"));
     assert_says(&put_in_counters, "kind counter");
@@ -145,7 +145,7 @@ fn a_bucket_with_keys_does_not_change_its_kind() {
 
 #[test]
 fn the_last_of_concurrent_writes_wins() {
-    let mut c = Cluster::typed(3, BucketKind::Lww);
+    let mut c = Cluster::of_kind(3, BucketKind::Lww);
     let alone = w(1).sloppy(false);
     c.set_clock(0, 500);
     for at in 0..3 {
@@ -173,7 +173,7 @@ fn the_last_of_concurrent_writes_wins() {
 
 #[test]
 fn replicas_refuse_a_write_with_a_timestamp_in_the_future() {
-    let mut c = Cluster::typed(3, BucketKind::Lww);
+    let mut c = Cluster::of_kind(3, BucketKind::Lww);
     c.set_clock(0, 2 * 3_600_000);
     assert_matches!(c.call(0, put(KEY, "of tomorrow")), Answer::QuorumTimeout(_));
     assert!(stored(&c, 1).is_empty());
@@ -182,7 +182,7 @@ fn replicas_refuse_a_write_with_a_timestamp_in_the_future() {
 
 #[test]
 fn a_fallback_increments_a_counter_while_primaries_are_down() {
-    let mut c = Cluster::typed(4, BucketKind::Counter);
+    let mut c = Cluster::of_kind(4, BucketKind::Counter);
     c.change(0, increment(1));
     let primaries: Vec<usize> = (0..4).filter(|at| !stored(&c, *at).is_empty()).collect();
     let fallback = (0..4).find(|at| !primaries.contains(at)).unwrap();
@@ -258,7 +258,7 @@ fn expired_op_ids_are_pruned_and_the_total_stays() {
 
 #[test]
 fn the_removal_of_a_missing_element_still_reaches_w_replicas() {
-    let mut c = Cluster::typed(3, BucketKind::Set);
+    let mut c = Cluster::of_kind(3, BucketKind::Set);
 
     c.close_links(1);
     c.change(0, elements(&["a"], &[]).with(w(2).sloppy(false)));
@@ -284,7 +284,7 @@ fn elements_removed_with_one_context_leave_nothing_behind() {
     let all: Vec<String> = (0..12).map(|i| format!("e{i}")).collect();
     let texts: Vec<&str> = all.iter().map(String::as_str).collect();
     c.change(0, elements(&texts, &[]));
-    let shown = c.call(1, get(KEY)).typed();
+    let shown = c.call(1, get(KEY)).crdt();
     for (i, element) in texts.iter().enumerate() {
         let removal = elements(&[], &[element]).having_seen(&shown.context);
         c.change(i % 3, removal);
@@ -299,7 +299,7 @@ fn elements_removed_with_one_context_leave_nothing_behind() {
 #[test]
 fn deletes_succeed_on_full_disks() {
     for kind in [BucketKind::Lww, BucketKind::Counter] {
-        let mut c = Cluster::typed(3, kind);
+        let mut c = Cluster::of_kind(3, kind);
         let write = match kind {
             BucketKind::Lww => put(KEY, "a value"),
             _ => increment(5),

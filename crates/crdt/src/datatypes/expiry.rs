@@ -9,11 +9,11 @@ use crate::base::expiry::{NewExpiry, is_over};
 use crate::base::field::Kind;
 use crate::base::shared_expiry::{SharedExpiry, forget_oldest};
 use crate::base::write::{Change, Limits, NextDot, Operations, Refusal, WriteInputs};
-use crate::typed::change::change_items;
-use crate::typed::item::{is_removal, is_shown};
-use crate::typed::shown::{items, unexpired, value_of};
+use crate::datatypes::change::change_items;
+use crate::datatypes::item::{is_removal, is_shown};
+use crate::datatypes::shown::{items, unexpired, value_of};
 
-/// A change of a typed value that has an expiry time, or gets one. What has expired here does not
+/// A change of a CRDT that has an expiry time, or gets one. What has expired here does not
 /// belong to the value any more. The change also removes [`outdated`] parts of the record.
 pub(crate) fn change_dated(
     kind: Kind,
@@ -102,7 +102,7 @@ pub(crate) fn change_dated(
     Ok(change)
 }
 
-/// The expired parts of a typed value's record that a write removes, and the limits that the other
+/// The expired parts of a CRDT's record that a write removes, and the limits that the other
 /// expired parts leave for the present value. Without such removals, the record of a rate limiter
 /// would grow with each period. `all` is the record of the key.
 ///
@@ -147,12 +147,12 @@ fn unused(first: u64, all: &Record, now_ms: u64) -> u64 {
     unused.expect("a record has fewer values")
 }
 
-/// Whether a record has a part of the typed value with this name.
+/// Whether a record has a part of the CRDT with this name.
 fn is_used(all: &Record, name: ExpiryTime) -> bool {
     all.live().iter().any(|s| s.value_name() == name)
 }
 
-/// The expiry times of the typed values to which these items belong. `all` is the record of the
+/// The expiry times of the CRDTs to which these items belong. `all` is the record of the
 /// key. If a client sets an `expiry`, the result also contains the items that had none.
 fn expiries_of(
     items: &[&Sibling],

@@ -31,11 +31,11 @@ use change::change_items;
 use shown::{end, items, unexpired};
 use view::View;
 
-/// The rules of typed values of this kind.
+/// The rules of CRDTs of this kind.
 #[derive(Debug)]
-pub(crate) struct Typed(pub(crate) Kind);
+pub(crate) struct DataType(pub(crate) Kind);
 
-impl Rules for Typed {
+impl Rules for DataType {
     fn properties(&self) -> KindProperties {
         KindProperties {
             has_items: true,
@@ -89,7 +89,7 @@ impl Rules for Typed {
             return Ok(None);
         };
         Ok(Some(Shown {
-            content: ShownValue::Typed(value, end(&record)),
+            content: ShownValue::Crdt(value, end(&record)),
             context: context(&record)?,
         }))
     }
@@ -151,7 +151,7 @@ impl Rules for Typed {
     }
 }
 
-/// The format of the items of all typed values.
+/// The format of the items of all CRDTs.
 pub(crate) struct Items;
 
 impl Format for Items {

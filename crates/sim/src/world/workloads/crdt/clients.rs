@@ -1,4 +1,4 @@
-//! The requests of the typed clients, and how these clients handle the answers.
+//! The requests of the CRDT clients, and how these clients handle the answers.
 
 use super::*;
 
@@ -35,9 +35,9 @@ fn change(id: u64, operations: &[Operation]) -> Action {
     })
 }
 
-impl TypedClients {
+impl CrdtClients {
     /// Draws a client's next operation. Returns the operation and its request.
-    pub(super) fn next(&mut self, client: usize, now: u64) -> (TypedEvent, Request) {
+    pub(super) fn next(&mut self, client: usize, now: u64) -> (CrdtEvent, Request) {
         let kind = *self
             .created
             .choose(&mut self.rng)
@@ -68,7 +68,7 @@ impl TypedClients {
                 (object, effect, Some(action))
             }
         };
-        let mut done = TypedEvent {
+        let mut done = CrdtEvent {
             id,
             object,
             effect,

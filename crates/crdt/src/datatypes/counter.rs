@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use quorate_causal::{Actor, Dot};
 
 use crate::base::totals::{Sum, Sums};
-use crate::typed::item::{IdempotencyRecord, IdempotencyRecords};
+use crate::datatypes::item::{IdempotencyRecord, IdempotencyRecords};
 
 #[derive(Default, Debug)]
 pub(crate) struct Counter {

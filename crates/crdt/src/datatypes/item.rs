@@ -31,7 +31,7 @@ const DEFERRED: u8 = 21;
 
 /// The content of an item.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) enum TypedContent<'a> {
+pub(crate) enum ItemContent<'a> {
     /// An element of a set.
     Element(&'a str),
     /// A flag that is set.
@@ -81,7 +81,7 @@ pub(crate) struct Deferred {
 pub(crate) struct Item<'a> {
     /// Includes the format byte.
     pub(crate) place: &'a [u8],
-    pub(crate) content: TypedContent<'a>,
+    pub(crate) content: ItemContent<'a>,
 }
 
 /// The place of items, as the first bytes of their payloads.
@@ -111,19 +111,19 @@ impl Place {
     }
 
     /// The payload of an item at this place.
-    pub(crate) fn payload(&self, content: &TypedContent<'_>) -> Bytes {
+    pub(crate) fn payload(&self, content: &ItemContent<'_>) -> Bytes {
         match content {
-            TypedContent::Element(element) => self.with(ELEMENT, |out| put_text(out, element)),
-            TypedContent::Flag => self.with(FLAG, |_| {}),
-            TypedContent::Text(timestamp, text) => self.with(TEXT, |out| {
+            ItemContent::Element(element) => self.with(ELEMENT, |out| put_text(out, element)),
+            ItemContent::Flag => self.with(FLAG, |_| {}),
+            ItemContent::Text(timestamp, text) => self.with(TEXT, |out| {
                 timestamp.put(out);
                 out.put_slice(text.as_bytes());
             }),
-            TypedContent::Total(total) => self.with(TOTAL, |out| total.put(out)),
-            TypedContent::Idempotency(entries) => {
+            ItemContent::Total(total) => self.with(TOTAL, |out| total.put(out)),
+            ItemContent::Idempotency(entries) => {
                 self.with(IDEMPOTENCY_RECORDS, |out| entries.put(out))
             }
-            TypedContent::Deferred(deferred) => self.with(DEFERRED, |out| deferred.put(out)),
+            ItemContent::Deferred(deferred) => self.with(DEFERRED, |out| deferred.put(out)),
         }
     }
 
@@ -157,12 +157,12 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
         field_name(&mut reader)?;
     };
     let content = match what {
-        ELEMENT => TypedContent::Element(text(&mut reader)?),
-        FLAG => TypedContent::Flag,
-        TEXT => TypedContent::Text(Timestamp::read(&mut reader)?, as_text(rest(&mut reader)?)?),
-        TOTAL => TypedContent::Total(Total::read(&mut reader)?),
-        IDEMPOTENCY_RECORDS => TypedContent::Idempotency(IdempotencyRecords::read(&mut reader)?),
-        DEFERRED => TypedContent::Deferred(Box::new(Deferred::read(&mut reader)?)),
+        ELEMENT => ItemContent::Element(text(&mut reader)?),
+        FLAG => ItemContent::Flag,
+        TEXT => ItemContent::Text(Timestamp::read(&mut reader)?, as_text(rest(&mut reader)?)?),
+        TOTAL => ItemContent::Total(Total::read(&mut reader)?),
+        IDEMPOTENCY_RECORDS => ItemContent::Idempotency(IdempotencyRecords::read(&mut reader)?),
+        DEFERRED => ItemContent::Deferred(Box::new(Deferred::read(&mut reader)?)),
         _ => return Err(DecodeError::NotCanonical("an item of unknown type")),
     };
     match reader.is_empty() {
@@ -173,18 +173,18 @@ pub(crate) fn parse(payload: &[u8]) -> Result<Item<'_>, DecodeError> {
 
 /// Whether a payload only removes other items.
 pub(crate) fn is_removal(payload: &[u8]) -> bool {
-    parse(payload).is_ok_and(|item| matches!(item.content, TypedContent::Deferred(_)))
+    parse(payload).is_ok_and(|item| matches!(item.content, ItemContent::Deferred(_)))
 }
 
 /// Whether a payload is a part of the value that clients see. Idempotency records of counted
 /// operations are not, and may outlive the counter.
 pub(crate) fn is_shown(payload: &[u8]) -> bool {
     parse(payload).is_ok_and(|item| match item.content {
-        TypedContent::Element(_)
-        | TypedContent::Flag
-        | TypedContent::Text(..)
-        | TypedContent::Total(_) => true,
-        TypedContent::Idempotency(_) | TypedContent::Deferred(_) => false,
+        ItemContent::Element(_)
+        | ItemContent::Flag
+        | ItemContent::Text(..)
+        | ItemContent::Total(_) => true,
+        ItemContent::Idempotency(_) | ItemContent::Deferred(_) => false,
     })
 }
 

@@ -1,6 +1,6 @@
-//! The typed clients: clients of counters, sets, maps and last-writer-wins buckets.
+//! The CRDT clients: clients of counters, sets, maps and last-writer-wins buckets.
 //!
-//! Half of the seeds have typed clients. Each of them does one operation at a time.
+//! Half of the seeds have CRDT clients. Each of them does one operation at a time.
 
 mod clients;
 
@@ -14,10 +14,10 @@ use super::*;
 use crate::history::Outcome;
 use crate::sessions::Session;
 use crate::types::{
-    Effect, Event as TypedEvent, KINDS, Names, SLOTS, Snapshot, Timing, amount, flatten, judge,
+    Effect, Event as CrdtEvent, KINDS, Names, SLOTS, Snapshot, Timing, amount, flatten, judge,
 };
 
-/// The lowest caller id of the typed clients' requests.
+/// The lowest caller id of the CRDT clients' requests.
 const CALLERS: u64 = 1 << 47;
 
 /// A request that waits for its answer. A client that retries an operation sends a new request.
@@ -30,14 +30,14 @@ struct PendingRequest {
 #[derive(Default)]
 struct Client {
     /// The operation under way.
-    busy: Option<TypedEvent>,
+    busy: Option<CrdtEvent>,
     /// The latest reads: the key, the context and the result of each.
     reads: Vec<(String, Bytes, Rc<Snapshot>)>,
     session: Option<Session<Bytes>>,
 }
 
-/// The typed clients, and their operations.
-pub(super) struct TypedClients {
+/// The CRDT clients, and their operations.
+pub(super) struct CrdtClients {
     rng: ChaCha12Rng,
     clients: Vec<Client>,
     /// The mean pause between two operations of a client, in microseconds.
@@ -59,7 +59,7 @@ pub(super) struct TypedClients {
     /// limited number of increments of one counter. After that, the clients use a new key.
     key_number: BTreeMap<BucketKind, u32>,
     /// The finished operations.
-    done: Vec<TypedEvent>,
+    done: Vec<CrdtEvent>,
 }
 
 pub(crate) fn bucket_of(kind: BucketKind) -> String {
@@ -76,12 +76,12 @@ impl Client {
     }
 }
 
-impl TypedClients {
-    /// Creates the typed clients, if the seed has any.
+impl CrdtClients {
+    /// Creates the CRDT clients, if the seed has any.
     pub(super) fn draw(seed: u64) -> Option<Self> {
         let mut rng = stream(seed, 1);
         let clients = rng.random_range(1..=3);
-        rng.random_bool(0.5).then(|| TypedClients {
+        rng.random_bool(0.5).then(|| CrdtClients {
             clients: (0..clients).map(Client::new).collect(),
             think_us: rng.random_range(10_000..300_000),
             sloppy: rng.random_bool(0.5),
@@ -242,8 +242,8 @@ fn show(key: &str, answer: Option<Answer>, into: &mut BTreeMap<String, Names>) -
         return None;
     };
     match &content {
-        KeyContent::Typed(typed) => {
-            let value = Value::decode(&typed.value).ok()?;
+        KeyContent::Crdt(crdt) => {
+            let value = Value::decode(&crdt.value).ok()?;
             flatten(key, &value, into);
         }
         KeyContent::Values { siblings, .. } => {
@@ -257,7 +257,7 @@ fn show(key: &str, answer: Option<Answer>, into: &mut BTreeMap<String, Names>) -
     Some(content.context().clone())
 }
 
-impl Workload for TypedClients {
+impl Workload for CrdtClients {
     fn callers(&self) -> u64 {
         CALLERS
     }
@@ -335,12 +335,12 @@ impl Workload for TypedClients {
         self.close(world);
         for done in &self.done {
             let name = match (&done.effect, done.outcome) {
-                (_, Outcome::Fail) => "typed: refused",
-                (_, Outcome::Unknown) => "typed: unknown",
-                (Effect::Read(_), _) => "typed: read",
-                (Effect::Add(_), _) => "typed: added",
-                (Effect::Remove(_, None), _) => "typed: removed without context",
-                (Effect::Remove(_, Some(_)), _) => "typed: removed",
+                (_, Outcome::Fail) => "CRDT: refused",
+                (_, Outcome::Unknown) => "CRDT: unknown",
+                (Effect::Read(_), _) => "CRDT: read",
+                (Effect::Add(_), _) => "CRDT: added",
+                (Effect::Remove(_, None), _) => "CRDT: removed without context",
+                (Effect::Remove(_, Some(_)), _) => "CRDT: removed",
             };
             *world.accidents.entry(name).or_default() += 1;
         }

@@ -1,4 +1,4 @@
-//! Finds the items of a typed value that are no longer needed.
+//! Finds the items of a CRDT that are no longer needed.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -7,9 +7,9 @@ use quorate_causal::{DecodeError, DotSet, Record};
 
 use crate::base::context::CausalContext;
 use crate::base::room::Room;
-use crate::typed::counter::{Counter, Remembered};
-use crate::typed::item::{Deferred, TypedContent};
-use crate::typed::view::View;
+use crate::datatypes::counter::{Counter, Remembered};
+use crate::datatypes::item::{Deferred, ItemContent};
+use crate::datatypes::view::View;
 
 /// The dots of the items that are no longer needed, because a deferred removal has removed them.
 /// The caller sends them to the other replicas as a removal.
@@ -21,7 +21,7 @@ use crate::typed::view::View;
 /// operations too.
 ///
 /// # Errors
-/// If the record is not one of a typed value.
+/// If the record is not one of a CRDT.
 pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, DecodeError> {
     let view = View::of(record)?;
     let removals = view.removals();
@@ -32,16 +32,16 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
     for (sibling, item) in &view.items {
         let dot = sibling.range.dot;
         let is_obsolete = match &item.content {
-            TypedContent::Total(total) => {
+            ItemContent::Total(total) => {
                 let (began, sum) = total.sum_at(dot)?;
                 view.counters[item.place].is_removed(began, sum.through)
             }
-            TypedContent::Idempotency(entries) => {
+            ItemContent::Idempotency(entries) => {
                 let remembered = &remembered[item.place];
                 let mut counted = entries.counted.iter();
                 agreed && !counted.any(|entry| remembered.has(dot.actor, entry))
             }
-            TypedContent::Deferred(removal) => {
+            ItemContent::Deferred(removal) => {
                 agreed
                     && removal.until_ms <= now_ms
                     && !view.counters.values().any(|c| is_reduced(c, removal))
@@ -61,7 +61,7 @@ pub fn obsolete(record: &Record, agreed: bool, now_ms: u64) -> Result<DotSet, De
 /// has seen.
 ///
 /// # Errors
-/// If the record is not one of a typed value.
+/// If the record is not one of a CRDT.
 pub(crate) fn oldest_removals(
     record: &Record,
     view: &View<'_>,

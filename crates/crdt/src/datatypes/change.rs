@@ -13,12 +13,12 @@ use crate::base::room::DEFERRED_KEPT_MS;
 use crate::base::timestamp::Timestamp;
 use crate::base::totals::Total;
 use crate::base::write::{Limits, NextDot, Operations, Refusal, WriteInputs};
-use crate::typed::item::{
-    self, Deferred, IdempotencyRecord, IdempotencyRecords, Place, TypedContent,
+use crate::datatypes::item::{
+    self, Deferred, IdempotencyRecord, IdempotencyRecords, ItemContent, Place,
 };
-use crate::typed::obsolete::oldest_removals;
-use crate::typed::targets::{covers, normalized};
-use crate::typed::view::View;
+use crate::datatypes::obsolete::oldest_removals;
+use crate::datatypes::targets::{covers, normalized};
+use crate::datatypes::view::View;
 
 /// Deferred removals with the same targets are merged if they expire within this time of each
 /// other, in milliseconds: an hour.
@@ -120,7 +120,7 @@ pub(crate) fn change_items(
         for (place, text) in &plan.texts {
             live.push(item(
                 next_dot(),
-                place.payload(&TypedContent::Text(timestamp, text)),
+                place.payload(&ItemContent::Text(timestamp, text)),
             ));
         }
     }
@@ -128,7 +128,7 @@ pub(crate) fn change_items(
         let range = next_dot();
         let mine = OwnTotal::of(&view, inputs.own, place, range);
         let total = mine.total.plus((*by).into());
-        live.push(item(range, place.payload(&TypedContent::Total(total))));
+        live.push(item(range, place.payload(&ItemContent::Total(total))));
         removed.join(&mine.replaced);
         let entries = mine.idempotency_records(&view, inputs.own, place);
         let Some(id) = operations.id else {
@@ -163,7 +163,7 @@ pub(crate) fn change_items(
         counted.sort_by_key(|entry| entry.at);
         counted.dedup_by_key(|entry| entry.at);
         let began = total.began;
-        let entries = TypedContent::Idempotency(IdempotencyRecords { began, counted });
+        let entries = ItemContent::Idempotency(IdempotencyRecords { began, counted });
         live.push(item(next_dot(), place.payload(&entries)));
     }
     if let Some(deferred) = deferred {
@@ -181,15 +181,15 @@ pub(crate) fn change_items(
             there
                 .clone()
                 .filter_map(|(sibling, item)| match &item.content {
-                    TypedContent::Total(total) => Some(total.first_dot(sibling.range.dot)),
+                    ItemContent::Total(total) => Some(total.first_dot(sibling.range.dot)),
                     _ => None,
                 }),
         );
         for (sibling, item) in there {
             let dot = sibling.range.dot;
             let is_needed = match &item.content {
-                TypedContent::Total(_) => true,
-                TypedContent::Idempotency(entries) => {
+                ItemContent::Total(_) => true,
+                ItemContent::Idempotency(entries) => {
                     needed_totals.contains(&began_with(dot, entries.began))
                 }
                 _ => false,
@@ -198,7 +198,7 @@ pub(crate) fn change_items(
                 live.push((*sibling).clone());
             }
         }
-        let deferred = TypedContent::Deferred(Box::new(deferred));
+        let deferred = ItemContent::Deferred(Box::new(deferred));
         live.push(item(next_dot(), Place::root().payload(&deferred)));
     }
     Ok(Record::from_parts(live, removed))
@@ -228,7 +228,7 @@ impl OwnTotal {
         // same dot.
         for (sibling, item) in &view.items {
             let dot = sibling.range.dot;
-            if let TypedContent::Total(total) = item.content
+            if let ItemContent::Total(total) = item.content
                 && dot.actor == actor
                 && own.find(dot).is_some()
                 && item.place == place.bytes()
@@ -253,7 +253,7 @@ impl OwnTotal {
     ) -> Vec<(&'v Sibling, &'v IdempotencyRecords)> {
         let items = view.items.iter();
         let entries = items.filter_map(|(sibling, item)| match &item.content {
-            TypedContent::Idempotency(entries)
+            ItemContent::Idempotency(entries)
                 if entries.began == self.total.began
                     && sibling.range.dot.actor == self.actor
                     && own.find(sibling.range.dot).is_some()
@@ -270,7 +270,7 @@ impl OwnTotal {
 /// Whether any idempotency record contains the operation.
 pub(crate) fn was_counted(view: &View<'_>, id: OpId) -> bool {
     view.items.iter().any(|(_, item)| match &item.content {
-        TypedContent::Idempotency(entries) => entries.counted.iter().any(|r| r.id == id.key),
+        ItemContent::Idempotency(entries) => entries.counted.iter().any(|r| r.id == id.key),
         _ => false,
     })
 }
@@ -320,7 +320,7 @@ impl<'o> Plan<'o> {
                 if let Some(both) = remove.iter().find(|element| added.contains(element)) {
                     return Err(Refusal::Contradiction(both.clone()));
                 }
-                let element = |text: &String| place.payload(&TypedContent::Element(text));
+                let element = |text: &String| place.payload(&ItemContent::Element(text));
                 self.payloads.extend(add.iter().map(element));
                 self.replaced.extend(add.iter().map(element));
                 self.removed.extend(remove.iter().map(element));
@@ -350,7 +350,7 @@ impl<'o> Plan<'o> {
                 self.replaced.push(place.texts());
             }
             (Operation::Flag(is_set), Kind::Flag) => {
-                let payload = place.payload(&TypedContent::Flag);
+                let payload = place.payload(&ItemContent::Flag);
                 if *is_set {
                     self.payloads.insert(payload.clone());
                     self.replaced.push(payload);
@@ -401,7 +401,7 @@ impl<'o> Plan<'o> {
         if let Some(payload) = self.payloads.iter().find(|p| covers(&removed, p)) {
             let item = item::parse(payload)?;
             return Err(Refusal::Contradiction(match item.content {
-                TypedContent::Element(element) => element.to_owned(),
+                ItemContent::Element(element) => element.to_owned(),
                 _ => item::named(item.place)?,
             }));
         }
@@ -446,8 +446,8 @@ impl<'o> Plan<'o> {
         for (sibling, item) in &view.items {
             let dot = sibling.range.dot;
             let was_seen = match &item.content {
-                TypedContent::Idempotency(_) | TypedContent::Deferred(_) => continue,
-                TypedContent::Total(total) => {
+                ItemContent::Idempotency(_) | ItemContent::Deferred(_) => continue,
+                ItemContent::Total(total) => {
                     let (began, sum) = total.sum_at(dot)?;
                     let read = match context {
                         Some(_) => unmatched.sums.remove(began),
