@@ -17,24 +17,23 @@ by_variant! {
         "Times that this node began to coordinate the conditional writes and Redis commands of a \
          partition";
     DigestMismatch => "digest_mismatches",
-        "Reads for which replicas returned different values";
+        "Reads with a digest mismatch between replicas";
     ReadRepair => "read_repairs",
-        "Times that a stale replica was sent missing data after a read";
+        "Read repairs sent to stale replicas";
     RepairDropped => "read_repairs_dropped",
         "Read repairs that were not sent, because too many repairs or bytes were in flight";
     HedgeSent => "hedges_sent",
-        "Reads that asked one more node because a replica was slow";
+        "Hedged reads (speculative retries) sent because a replica was slow";
     HedgeWon => "hedges_won",
-        "Hedges that were answered before the slow replica";
+        "Hedged reads that were answered before the slow replica";
     HedgeRefused => "hedges_refused",
         "Reads that were not hedged, because the hedging budget was used up";
     Probed => "probes",
-        "Requests that were sent to a replica only to measure its latency";
+        "Latency probes that the dynamic snitch sent to replicas";
     ReadEscalated => "reads_escalated",
         "Reads that asked all replicas because the first ones were slow";
     ReadForSession => "reads_for_sessions",
-        "Reads that asked all replicas because the first ones lacked data that the client's \
-         session had seen";
+        "Reads that escalated to all replicas to meet session guarantees";
     AskedAfterReturn => "asked_after_return",
         "Reads that lost their replicas, and continued with one that reconnected";
     Siblings => "sibling_puts",
@@ -47,14 +46,14 @@ by_variant! {
     DiskFull => "disk_full_refusals",
         "Values refused because this node's disk is nearly full";
     DiskBehind => "disk_backlog_refusals",
-        "Writes refused because too many bytes wait for this node's disk";
+        "Writes refused by backpressure, because the write queue of this node's disk was full";
     ParkedRefused => "disk_read_refusals",
-        "Requests that ended because they waited too long for reads of this node's disk, or \
-         because too many others did";
+        "Requests that were shed because their disk reads took too long, or the prefetch queue was \
+         full";
     ChangeAgain => "bucket_changes_again",
         "Bucket changes that conflicted with another change, and were proposed again on top of it";
     BucketLearnt => "buckets_learnt",
-        "Bucket changes that this node had missed, and learned from another node's bucket table";
+        "Bucket changes that this node had missed, and learned by schema synchronization";
     BucketChanged => "requests_in_changed_buckets",
         "Requests that reached a replica with a newer generation of their bucket";
     ConditionHeld => "conditions_held",
@@ -68,7 +67,7 @@ by_variant! {
     ExpiredDataDeleted => "expired_data_deleted",
         "Expired Redis values whose data this node deleted while another replica was unreachable";
     Explained => "explained",
-        "Answers that included an explanation of the request";
+        "Answers that included a query trace (explain)";
     ListMismatch => "list_mismatches",
         "Keys that were read during a listing because replicas disagreed on whether they exist";
     ListReplicaLost => "list_replicas_lost",
@@ -85,7 +84,7 @@ by_variant! {
         "Hints that a fallback refused to store for this node's requests, because its limit for \
          the target node was reached";
     HandedOff => "hints_handed_off",
-        "Hints that their target nodes have on disk, and that were deleted here";
+        "Hints that hinted handoff delivered durably, and then deleted here";
     HandoffAgain => "hints_changed_in_handoff",
         "Hints that changed during their handoff, and are sent again";
     HandoffRefused => "hint_handoffs_refused",
@@ -99,26 +98,26 @@ by_variant! {
     ListEscalated => "lists_escalated",
         "Listings that asked more replicas because the first ones were slow";
     LayoutBegun => "layout_changes",
-        "Layout changes that this node learned of";
+        "Rebalances and other changes of the ring layout that this node learned of";
     LayoutComplete => "layout_changes_bootstrapped",
-        "Layout changes that reached the state in which every node has its data, so that reads use \
-         the newer layout";
+        "Rebalances in which all nodes finished their bootstrap, so that reads use the new ring \
+         layout";
     LayoutRetired => "layout_changes_done",
-        "Completed layout changes, after which the previous layout is no longer used";
+        "Finished rebalances, after which the previous ring layout is no longer used";
     LayoutOvertaken => "layout_changes_overtaken",
-        "Layouts that replaced another layout whose change was not complete";
+        "Ring layouts that superseded an unfinished rebalance";
     LayoutsUnsound => "layouts_unsound",
         "Layouts received from other nodes that contradict those of this node; caused by a bug or \
          by another cluster";
     LevelUnknown => "level_unknown",
-        "Messages about a level of the cluster that this node does not know";
+        "Messages about a feature level that this node's version does not support";
     WrongLayout => "wrong_layout",
         "Requests of this node that another node refused because the two nodes knew different \
          layouts";
     ReadMoved => "layout_reads_moved",
         "Reads that were restarted because reads moved to another layout";
     VnodeDropped => "partitions_dropped",
-        "Partitions that no longer belong to this node, and whose data it has deleted";
+        "Partitions that cleanup deleted from this node after a rebalance";
     HintRerouted => "hints_rerouted",
         "Hints that were sent to another node than their target, because the target is no longer a \
          replica";
@@ -132,9 +131,9 @@ by_variant! {
     ExchangeBroken => "exchanges_broken",
         "Anti-entropy exchanges that were interrupted, and are repeated later";
     KeyReconciled => "exchange_differing_keys",
-        "Keys for which the two replicas of an exchange had different data";
+        "Keys that anti-entropy found out of sync between two replicas";
     PageStreamed => "stream_pages",
-        "Pages of records that this node got as a stream, because it lacked most of a partition";
+        "Pages of records that were streamed to this node, because it lacked most of a partition";
     LossFound => "losses_found",
         "Times that this node learned that it had lost acknowledged data";
     Recovered => "partitions_recovered",
@@ -153,9 +152,9 @@ by_variant! {
     CorruptionRepaired => "corrupt_records_repaired",
         "Corrupt records that were repaired from other replicas";
     VnodeScrubbed => "partitions_scrubbed",
-        "Times that all records of a partition were read and checked for corruption";
+        "Completed scrubs, each of which checks all records of a partition for corruption";
     ValuePruned => "crdt_values_pruned",
-        "Counters, sets, maps and last-writer-wins values from which obsolete data was pruned";
+        "CRDTs whose obsolete metadata was garbage-collected";
     TombstonesConfirmed => "tombstone_gc_rounds",
         "Rounds of tombstone garbage collection in which all replicas confirmed tombstones";
     TombstoneGcBroken => "tombstone_gc_rounds_broken",

@@ -37,11 +37,10 @@ metrics! {
         gossip_sent_bytes: Counter = counts.bytes_sent, "Bytes of gossip sent";
         gossip_received_bytes: Counter = counts.bytes_received, "Bytes of gossip received";
         gossip_suspicions: Counter = counts.suspicions,
-            "Probes of other nodes that failed, both directly and through third nodes";
+            "SWIM suspicions: both the direct and the indirect probes of a node failed";
         gossip_rejoins: Counter = counts.rejoins,
             "Times that this node was declared down while it was running, and rejoined";
         gossip_stalls: Counter = counts.stalls,
-            "Times that this process was suspended for so long that it gave all other nodes more \
-             time to answer";
+            "Local process pauses after which the failure detector extended its timeouts";
     }
 }

@@ -11,24 +11,24 @@ metrics! {
     /// The metrics of maintenance.
     Maintenance(status: &MaintenanceStatus, with_tombstones: usize) {
         exchange_rounds: Counter = status.exchange_rounds,
-            "Requests that exchanges sent to other nodes";
+            "Anti-entropy requests sent to other nodes";
         exchange_bytes: Counter = status.exchange_bytes,
-            "Bytes of the requests of exchanges and of their answers";
+            "Bytes of anti-entropy requests and their answers";
         bootstrap_partitions: Gauge = status.bootstrap_partitions,
-            "During a layout change: partitions that this node holds in the newer layout";
+            "During a rebalance: partitions that this node holds in the new ring layout";
         bootstrap_partitions_done: Gauge = status.bootstrap_partitions_done,
-            "During a layout change: partitions that this node has received completely from their \
-             previous replicas";
+            "During a rebalance: partitions that this node has bootstrapped from their previous \
+             replicas";
         partitions_to_drop: Gauge = status.to_drop,
-            "Partitions that no longer belong to this node, and whose data it has yet to delete";
+            "Partitions that wait for cleanup on this node after a rebalance";
         partitions_recovering: Gauge = status.recovering,
             "Partitions that answer no reads until their lost data is recovered from other \
              replicas";
         verified: Gauge = !status.unverified,
-            "1 once enough other nodes have reported whether this node lost data; until then it \
+            "1 once enough peers have answered the rollback check at startup; until then this node \
              answers no reads that count replicas";
         missing_value_checks_active: Gauge = status.missing_value_checks_active,
-            "Keys with a missing-value check in progress";
+            "Keys for which the replicas are voting on whether a missing value was deleted or lost";
         corrupt_records: Gauge = status.corrupt_keys, "Corrupt records that are not repaired yet";
         partitions_with_tombstones: Gauge = with_tombstones,
             "Partitions with tombstones that wait for garbage collection";

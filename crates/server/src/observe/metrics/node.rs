@@ -18,24 +18,23 @@ metrics! {
         requests: Labelled<Counter, 2>,
             "Answered requests of this node's own clients, by operation and outcome";
         request_duration_seconds: Labelled<Seconds>,
-            "Time from accepting a request of an own client to its answer, by operation";
+            "Latency of the requests of this node's clients, by operation";
         busy_duration_seconds: Seconds,
-            "Time that the node's event loop was busy without a pause; new events waited for that \
-             long";
+            "Event loop lag: time that the loop was busy without a pause, while new events waited";
         hints_pending: ByPeer, "Hints stored for other nodes, by target node";
         hints_pending_bytes: ByPeer, "Bytes of hints stored for other nodes, by target node";
         refused: Labelled<Counter>,
-            "Refused requests of own clients, by reason; nothing was done for them";
+            "Refused requests of this node's clients, by reason; they had no effect";
         replica_requests: Labelled<Counter>,
             "Requests from other nodes to this node as a replica, by kind";
         requests_in_flight: Gauge, "Requests that this node currently coordinates or has forwarded";
-        put_bytes: Counter, "Bytes of the values that own clients wrote";
-        get_bytes: Counter, "Bytes of the values that own clients read";
-        reads_with_siblings: Counter, "Answers to own clients that contained siblings";
+        put_bytes: Counter, "Bytes of the values that this node's clients wrote";
+        get_bytes: Counter, "Bytes of the values that this node's clients read";
+        reads_with_siblings: Counter, "Answers to this node's clients that contained siblings";
         quic_received_bytes: Counter, "Bytes of messages received from nodes and native clients";
         quic_sent_bytes: Counter, "Bytes of messages sent to nodes and native clients";
         background_dropped: Counter,
-            "Background messages that were dropped because 16 MiB were queued for their node; \
+            "Background messages that were shed because 16 MiB were queued for their node; \
              anti-entropy delivers their data later";
         background_dropped_bytes: Counter, "Bytes of dropped background messages";
     }
@@ -57,8 +56,7 @@ metrics! {
         slow_requests: Counter,
             "Requests that took longer than slow_request, whether logged or not";
         replica_requests_overdue: Counter,
-            "Requests from other nodes that had timed out before their turn came, and were not \
-             executed";
+            "Requests from other nodes that were shed, because they timed out in the queue";
     }
 }
 
@@ -79,7 +77,7 @@ metrics! {
         partition_max_bytes: Gauge = largest.bytes,
             "Size of this node's largest partition when it was last scrubbed";
         partition_average_bytes: Gauge = largest.average_bytes,
-            "Average size of the partitions with the same replica set";
+            "Average size of the partitions with the same replication factor and regions";
         group_max_bytes: Gauge = largest.group.as_ref().map_or(0, |group| group.bytes),
             "Size of the largest group of keys in the largest partition";
     }
@@ -105,13 +103,13 @@ metrics! {
         uptime_seconds: Gauge = now.host.uptime_s,
             "Time since this node started";
         layout_version: Gauge = now.layout_version,
-            "Version of the latest layout that this node knows";
+            "Version of the latest ring layout that this node knows";
         certificate_end_timestamp_seconds: Gauge = now.host.certificate.until_s,
             "When this node's certificate expires, since the Unix epoch";
         certificate_renewal_timestamp_seconds: Gauge = now.host.certificate.renew_s,
             "When this node's certificate is due for renewal, since the Unix epoch";
         peers: Gauge = now.peers,
-            "Other nodes in the live layouts";
+            "Other nodes in the ring, including joining and leaving ones";
         peers_up: Gauge = now.peers_up,
             "Other nodes that this node is connected to";
         node_connections: Gauge = now.node_connections,
@@ -128,19 +126,18 @@ metrics! {
         disk_reserve_bytes: Gauge = now.host.disk_reserve_bytes,
             "Bytes that must stay free on the disk; with less, new values are refused";
         disk_backlog_bytes: Gauge = now.node.disk_backlog_bytes(),
-            "Bytes of writes that wait for this node's disk; beyond 64 to 128 MiB, writes are \
-             refused";
+            "Bytes in the write queue of this node's disk; backpressure begins at 64 to 128 MiB";
         storage_write_buffer_bytes: Gauge = now.storage.write_buffer_bytes,
-            "Memory for writes that are on disk only in the write-ahead log";
+            "Memory of the memtables";
         storage_block_cache_bytes: Gauge = now.storage.block_cache_bytes,
-            "Memory for cached blocks";
+            "Memory of the block cache";
         storage_reads_slow: Gauge = now.node.storage().is_slow(),
-            "1 while reads of the disk are slow, so that other threads do them";
+            "1 while disk reads are slow, so that prefetch is on";
         storage_reads_hang: Gauge = now.storage.reads_hang,
             "1 while reads of the disk hang, so that this node leaves requests to the other \
              replicas";
         requests_parked: Gauge = now.node.parked(),
-            "Requests that wait for reads of the disk";
+            "Requests that wait for a prefetch from disk";
         failed_neighbours: Gauge = now.host.failed_neighbours.len(),
             "Nodes of the same process that cannot run; `quorate status` says why";
     }

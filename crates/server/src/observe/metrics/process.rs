@@ -16,12 +16,11 @@ pub(super) fn register_storage(registry: &mut Registry, storage: &Arc<Counters>)
         storage_syncs: Counter = storage.syncs.load(Relaxed),
             "Synced writes, and syncs without a write";
         storage_block_reads: Counter = storage.block_reads.load(Relaxed),
-            "Blocks that lookups read from files, because they were not in the block cache; each \
-             large value counts as one";
+            "Block cache misses of lookups; each large value counts as one";
     });
     registry.register(
         "storage_batches_per_write",
-        "Batches per write",
+        "Batches per group commit",
         StorageHistogram(storage.clone(), |c| &c.batches_per_write, 1.0),
     );
     registry.register(

@@ -31,8 +31,8 @@ pub(super) fn register(registry: &mut Registry, stats: &Arc<RedisStats>) {
         redis_received_bytes: Counter = stats.received_bytes(),
             "Bytes that Redis clients have sent";
         redis_sent_bytes: Counter = stats.sent_bytes(), "Bytes of replies to Redis clients";
-        redis_hits: Counter = stats.hits(), "Reads of Redis clients that found a value";
-        redis_misses: Counter = stats.misses(), "Reads of Redis clients that found no value";
+        redis_hits: Counter = stats.hits(), "Keyspace hits of Redis reads";
+        redis_misses: Counter = stats.misses(), "Keyspace misses of Redis reads";
         redis_connections: Gauge = stats.connections().open(), "Open connections of Redis clients";
     });
 }

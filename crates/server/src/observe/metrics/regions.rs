@@ -23,9 +23,8 @@ metrics! {
         region_round_trip_seconds: SecondsByPair,
             "Round trip to the nearest node of the other region; -1 if unknown";
         region_replication_lag_seconds: SecondsByPair,
-            "How much older the other region's data is than this node's. Usually the time in which \
-             99 % of recent writes arrived there; after an interruption, the time since its start, \
-             until the replicas were compared";
+            "Replication lag to the other region. Usually the 99th percentile of recent writes; \
+             after an outage, the time since its start, until anti-entropy has caught up";
         region_sent_bytes: Family<Pair, Counter>,
             "Bytes sent to nodes of the other region, in UDP packets";
     }
