@@ -1,5 +1,6 @@
-//! Causal contexts: the dots that a client has read. A keyed hash lets the nodes detect if the
-//! client has altered them.
+//! Causal contexts: the ids of the writes that a client has read, like Dynamo's opaque context.
+//!
+//! A MAC (keyed BLAKE3) authenticates each context, so that a client cannot alter it.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use thiserror::Error;

@@ -1,4 +1,5 @@
-//! Dots: the identifiers of writes.
+//! Dots: the unique ids of writes in dotted version vectors. A dot is a pair of a counter and an
+//! actor, the identity under which a replica writes.
 
 use std::fmt;
 

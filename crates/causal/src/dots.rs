@@ -1,4 +1,4 @@
-//! Sets of dots, stored as intervals of counters for each actor.
+//! Version vectors with gaps: sets of write ids (dots), as intervals of counters for each actor.
 
 use std::collections::BTreeMap;
 use std::fmt;

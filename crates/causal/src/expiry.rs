@@ -1,4 +1,7 @@
-//! When a value expires, and how replicas merge changes of that time.
+//! Expiry times (TTL) as a max-register CRDT, so that concurrent changes converge.
+//!
+//! The register is a pair: how often the TTL was shortened, and when the value expires. The greater
+//! pair wins.
 
 use std::collections::BTreeMap;
 

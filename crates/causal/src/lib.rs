@@ -1,5 +1,8 @@
-//! Vector clocks, as a variant of dotted version vectors (Preguiça et al., 2010): dots, causal
-//! contexts, and the merge of the records that two replicas hold.
+//! Vector clocks, as a variant of dotted version vectors (Preguiça et al., 2010).
+//!
+//! They track causality among the writes to a key, as in section 4.4 of the Dynamo paper. A classic
+//! vector clock has one counter for each actor. Here each actor has intervals of counters, because
+//! replicas receive writes out of order. So a causal context is an exact set of writes.
 //!
 //! A *dot* identifies one write. A [`Record`] is the state that a replica holds for one key: its
 //! live values, each with its dot, and the dots of removed values (its tombstones). A client reads

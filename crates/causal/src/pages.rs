@@ -1,4 +1,5 @@
-//! A large set of dots, in pages.
+//! A paged version vector with gaps. Its pages split like the leaves of a B-tree, so that a replica
+//! persists only the dirty ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 

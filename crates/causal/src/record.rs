@@ -1,4 +1,6 @@
-//! The record: the state that a replica holds for one key, and how two replicas' records merge.
+//! The record of a key: a multi-value register, with concurrent values (siblings) and tombstones.
+//!
+//! It is a state-based CRDT: its merge is commutative, associative and idempotent.
 
 use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! Questions about a set of dots, for sets that are too large to copy.
+//! Read-only views of version vectors: membership and range queries, and unions without a copy.
 
 use std::cmp::Reverse;
 use std::fmt;

@@ -1,5 +1,5 @@
-//! What the kinds share: the trait that they implement, writes and values as clients know them,
-//! contexts, expiry times and totals.
+//! The parts that all CRDTs share: their trait, operations, values, causal contexts, timestamps,
+//! expiry times and counter shards.
 
 pub(crate) mod context;
 pub(crate) mod difference;

@@ -1,7 +1,8 @@
-//! Counters, sets and maps: buckets of the kinds `counter`, `set` and `map`.
+//! PN-counters, observed-remove sets (OR-sets) and observed-remove maps, like Riak's data types:
+//! buckets of the kinds `counter`, `set` and `map`. An addition wins over a concurrent removal.
 //!
-//! Each live value of such a record is a small *item*: an element of a set, a flag, the text of a
-//! register in a map, or the sum that one actor has added to a counter. Decision 23 explains why.
+//! A record consists of small *items*, like the cells of a Cassandra collection. An item is a set
+//! element, a flag, a register in a map, or a counter shard. Decision 23 explains why.
 
 mod change;
 mod counter;

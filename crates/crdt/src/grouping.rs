@@ -1,4 +1,4 @@
-//! Which keys of a bucket are stored together.
+//! Partition keys: a key prefix or a Redis hash tag colocates several keys in one partition.
 
 use std::borrow::Cow;
 use std::sync::Arc;

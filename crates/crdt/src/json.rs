@@ -1,4 +1,4 @@
-//! Operations and values as JSON, for the HTTP interface.
+//! The JSON encoding of CRDT operations and values, for the HTTP API.
 
 use std::collections::BTreeMap;
 

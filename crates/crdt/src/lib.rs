@@ -1,13 +1,13 @@
-//! What clients' writes do to the record of a key, and what clients see of a record, for every kind
-//! of value.
+//! Delta-state CRDTs (Almeida, Shoker and Baquero, 2018): registers, counters, sets, maps and the
+//! data types of Redis.
 //!
-//! All values are stored as a [`Record`]: live values under dots, and
+//! All values are stored as a [`Record`]: live values, each with the id of its write (a *dot*), and
 //! tombstones. The code that merges records therefore handles all kinds alike. The [`Rules`] of a
 //! [`ValueKind`] know the rest. Each kind has its own module, and imports only from `base`:
 //!
-//! - `register`: whole values. If they are concurrent, they stay as siblings.
-//! - [`lww`]: whole values, of which the last writer wins.
-//! - [`datatypes`]: counters, sets and maps.
+//! - `register`: multi-value registers. Concurrent values stay as siblings.
+//! - [`lww`]: last-writer-wins registers.
+//! - [`datatypes`]: PN-counters, and observed-remove sets and maps.
 //! - [`redis`]: strings, hashes, sets, sorted sets and lists, which Redis commands change.
 //!
 //! ```
@@ -55,7 +55,7 @@
 //! # How a node uses this crate
 //!
 //! *Writes.* The vnode that creates the dots executes a [`Write`]: [`Rules::change`] takes what
-//! that vnode holds, and returns a record. The vnode merges this record and sends it to the other
+//! that vnode holds, and returns a delta. The vnode merges this delta and sends it to the other
 //! replicas. `change` calls the closure `next_dot` once for each new live value, after all checks
 //! that could refuse the write.
 //!
@@ -66,7 +66,7 @@
 //! (rule R7), so `change` takes it as a [`CausalContext`].
 //!
 //! *Reads.* The coordinator merges whole records, and then asks [`Rules::show`] what the client
-//! sees. The context of the answer is sealed by `ContextKey::seal`.
+//! sees. The context of the answer is authenticated by `ContextKey::seal`.
 //!
 //! *Merges, hints, read repair, anti-entropy, tombstone garbage collection and missing-value
 //! checks* are the same for all kinds. They must not depend on how many live values a record has.
@@ -80,8 +80,8 @@
 //! contain an earlier total than the actor's last one. The vnode must therefore create its next
 //! dots under a new actor id.
 //!
-//! *Expiry times.* A whole value has its own expiry time. A CRDT has one for all its items:
-//! a sibling without a payload.
+//! *Expiry times.* Each value of a register has its own. A counter, set or map has one for all its
+//! items: a sibling without a payload.
 //!
 //! The crate is pure: it uses no clock, no randomness, and no input or output. Decision 23 explains
 //! why values are stored in this way.

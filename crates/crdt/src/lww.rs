@@ -1,4 +1,4 @@
-//! Whole values where the last writer wins: buckets of kind `lww`.
+//! Last-writer-wins (LWW) registers, like Cassandra's cells: buckets of kind `lww`.
 //!
 //! Each write replaces all values that its coordinator has, like a put with their context. Of two
 //! concurrent writes, the one with the later [`Timestamp`] is shown. A delete is a write without a

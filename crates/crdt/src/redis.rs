@@ -1,14 +1,15 @@
-//! Values that Redis clients use: buckets of kind `redis`.
+//! The data types of Redis as CRDTs, for active-active replication: buckets of kind `redis`.
 //!
-//! A key has a string, a hash, a set, a sorted set or a list. Its record consists of small items,
-//! as for counters, sets and maps. Clients change it by commands, which `quorate_redis` runs on the
-//! value in memory.
+//! A key has a string, a hash, a set, a sorted set or a list. Its record consists of small *items*,
+//! like the cells of a Cassandra collection. Clients change it by commands, which `quorate_redis`
+//! runs on the value in memory.
 //!
 //! These rules decide what clients see:
 //!
-//! - Each item belongs to an *epoch*, a number. `SET` and `DEL` begin an epoch, and hide everything
-//!   in earlier ones. So what a region adds to a value that was deleted elsewhere stays hidden,
-//!   whatever the clocks say. Of two epochs that began at the same time, the later one counts.
+//! - Each item belongs to an *epoch*, an incarnation of its key. `SET` and `DEL` begin an epoch,
+//!   and hide everything in earlier ones. So what a region adds to a value that was deleted
+//!   elsewhere stays hidden, whatever the clocks say. Of two epochs that began at the same time,
+//!   the later one counts.
 //! - An expiry time belongs to an epoch, and so ends everything in it, also items that arrive
 //!   later.
 //! - The first write after an expiry time begins an epoch too, but does not hide the last one.
@@ -16,8 +17,8 @@
 //! - Once an epoch has ended and a later one has begun, all earlier ones without an expiry time
 //!   have ended, too. A node may have added to one of them before it heard of the expiry time.
 //! - Two regions may create a value at the same time. They begin two epochs, and both count.
-//! - Within a hash, a text replaces all earlier texts of its field, and what was added to them.
-//!   A member of a sorted set is such a field, and its score is the text.
+//! - Within a hash, the last writer of a field wins, also over increments of earlier values.
+//!   A member of a sorted set is such a field, and its score is the value.
 //! - An element of a list keeps its position, a number. A push takes one before the first or after
 //!   the last. Elements with the same position are in the order of their dots.
 //!

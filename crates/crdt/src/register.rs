@@ -1,4 +1,5 @@
-//! Whole values that become siblings if they are concurrent: buckets of kind `register`.
+//! Multi-value registers, as in Dynamo: buckets of kind `register`. Concurrent values stay as
+//! siblings.
 //!
 //! A put removes exactly the values that its client has read, and adds its own (rule R8).
 

@@ -1,4 +1,4 @@
-//! The answers to the requests of clients.
+//! The responses of the client protocol: results and errors.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Arbitrary messages, and the properties that all of them have.
+//! Property-based tests of messages, and their `proptest` strategies.
 //!
 //! Each type of a message derives `Arbitrary`. A field names one of these strategies if its type
 //! comes from another crate, or if it is a list. By default, a list would have up to 100 elements.

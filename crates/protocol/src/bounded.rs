@@ -1,4 +1,5 @@
-//! A limit on the number of values in one request, checked before the request is decoded.
+//! Protection against memory amplification: limits the number of values in a request before it is
+//! decoded.
 //!
 //! A list element takes one byte on the wire but up to a hundred bytes in memory, and each element
 //! costs time to decode. If only the length of a frame were limited, a client could exhaust the

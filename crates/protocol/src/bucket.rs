@@ -1,4 +1,5 @@
-//! Buckets, as nodes store them and as clients see them.
+//! The schema: buckets and their properties. Like a Cassandra keyspace, a bucket is a namespace
+//! with its own replication settings.
 //!
 //! Every node has the whole bucket table, with every bucket that was ever created, written to or
 //! dropped. Nodes merge their tables entry by entry: the greater generation wins, then the greater

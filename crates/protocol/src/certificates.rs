@@ -1,4 +1,4 @@
-//! Messages about certificates, between a node and the owner of the CA's private key.
+//! Certificate renewal by signing requests (CSR), between a node and the owner of the CA's key.
 //!
 //! ```text
 //!   owner of the CA's key                a node

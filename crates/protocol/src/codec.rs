@@ -1,4 +1,4 @@
-//! Encodes and decodes values as MessagePack, with `rmp-serde`.
+//! MessagePack encoding with schema evolution, for rolling upgrades. It builds on `rmp-serde`.
 //!
 //! A structure is an array of its fields, in order. A later version may add optional fields at the
 //! end. `rmp-serde` expects the same fields on both sides, so two adapters wrap it:

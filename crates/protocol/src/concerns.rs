@@ -1,4 +1,4 @@
-//! The current problems of a cluster's nodes.
+//! Health checks: derives warnings for operators from the status of the nodes.
 
 pub(crate) mod backups;
 pub(crate) mod expired;

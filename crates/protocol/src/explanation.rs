@@ -1,4 +1,5 @@
-//! The explanation of a request, and the status of nodes.
+//! Diagnostics: request traces (`explain`), like Cassandra's query tracing, and node status
+//! reports.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Identifiers that messages use.
+//! The ids of buckets, virtual nodes (vnodes) and requests.
 
 use std::fmt;
 

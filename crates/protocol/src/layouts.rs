@@ -1,5 +1,5 @@
-//! Messages between nodes about layouts: which layouts exist, how far a layout change has come, and
-//! which layout is chosen next.
+//! Messages for topology changes. A *layout* is one version of the map from partitions to nodes.
+//! Nodes choose the next layout by Paxos, and exchange the progress of the rebalance.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! The wire protocol: RPC messages between nodes and clients, encoded as MessagePack.
+//! The wire protocol: RPC messages in MessagePack, for Dynamo's quorum replication (DeCandia et
+//! al., 2007).
 //!
 //! Clients send a [`Request`] and get an [`Answer`], over QUIC or through the HTTP gateway. A
 //! coordinator sends a [`ReplicaRequest`] to its replicas and gets a [`ReplicaReply`] from each.

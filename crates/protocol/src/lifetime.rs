@@ -1,4 +1,4 @@
-//! The time to live of values, as users write it and in numbers.
+//! Time to live (TTL): its limits, and the text formats of durations and timestamps.
 
 use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};

@@ -1,5 +1,5 @@
-//! Listing the keys of a bucket: the request of a client, and the scans that its coordinator sends
-//! to other nodes.
+//! Paginated key listings by scatter-gather: the client's request, and the range scans that its
+//! coordinator sends to replicas.
 
 use bytes::Bytes;
 use quorate_ring::{Partition, ReplicaSetId};

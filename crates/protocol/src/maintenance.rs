@@ -1,5 +1,5 @@
-//! Background maintenance between replicas: rollback detection, anti-entropy exchanges,
-//! missing-value checks and tombstone garbage collection.
+//! Messages for background maintenance: Merkle-tree anti-entropy, tombstone garbage collection,
+//! detection of rolled-back disks, and votes on whether a missing value was deleted or lost.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

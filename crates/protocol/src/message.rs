@@ -1,4 +1,4 @@
-//! The messages between nodes and clients, and their encoding.
+//! The RPC envelope of all messages between nodes and clients, and its encoding.
 //!
 //! The body of a frame is one message: its kind (1 byte), then its fields as MessagePack arrays.
 //! The TLS handshake negotiates the protocol version.

@@ -1,4 +1,4 @@
-//! Sets of nodes that only grow. In a message, such a set is a list.
+//! Grow-only sets (G-Set CRDTs) of nodes. A message encodes such a set as a list.
 
 use crdts::GSet;
 use quorate_ring::NodeId;

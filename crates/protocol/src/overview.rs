@@ -1,5 +1,5 @@
-//! The overview of a cluster: its layout, the status of its nodes, and the current problems as
-//! text. `quorate status` prints it, and `GET /v1/cluster` returns it.
+//! Cluster status, like `nodetool status`: the topology, the state of each node, and health
+//! warnings. `quorate status` prints it, and `GET /v1/cluster` returns it.
 
 use quorate_ring::{Layout, NodeId};
 use serde::{Deserialize, Serialize};

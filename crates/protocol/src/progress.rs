@@ -1,4 +1,4 @@
-//! The progress of a layout change, for the command line and the gateway.
+//! The progress of a rebalance, for the command line and the gateway.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

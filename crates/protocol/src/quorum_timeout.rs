@@ -1,4 +1,4 @@
-//! The answer to a request that has missed its quorum.
+//! The error of a request that missed its quorum, like Cassandra's read and write timeouts.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
-//! The regions of a cluster: the state of each region, and the replication lag between each pair of
-//! them.
+//! Multi-region status: the state of each region (a data centre in Cassandra), and the replication
+//! lag between each pair of them.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Anti-entropy exchanges on demand, and the results of exchanges.
+//! Anti-entropy repair on demand, like `nodetool repair`: its requests and results.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! The requests that clients send to any node.
+//! The requests of the client protocol, with tunable consistency. Any node accepts them.
 
 use std::fmt;
 use std::time::Duration;

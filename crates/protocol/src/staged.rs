@@ -1,4 +1,4 @@
-//! Staged changes of the layout, and what they would do.
+//! Staged topology changes and their rebalance plan, like `riak-admin cluster plan`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Superseded generations: those that the creation of a bucket has ended, and no drop.
+//! Superseded bucket generations. A *generation* is one incarnation of a bucket's name, like a
+//! table id in Cassandra. It is superseded if an explicit creation ended it, and not a drop.
 //!
 //! A write that races with the creation can be acknowledged in such a generation. So nodes keep
 //! its records, and operators can export them under a reserved name (decision 9).

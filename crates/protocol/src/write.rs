@@ -1,4 +1,4 @@
-//! Writes: the one request that changes keys.
+//! Mutations: one request type for puts, deletes, CRDT operations, TTL changes and atomic batches.
 //!
 //! A write has one or more keys, and an [`Action`] for each. A put is a write with one key. The
 //! operations on counters, sets and maps are bytes that `quorate_crdt` encodes. So code that only

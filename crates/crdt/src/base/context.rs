@@ -1,4 +1,4 @@
-//! Contexts: what a client has read of a key, so that its next write removes exactly that.
+//! Causal contexts for observed-remove semantics: a write removes exactly what its client has read.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, Dot, DotSet, Reader, Sibling};

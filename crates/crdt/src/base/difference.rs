@@ -1,4 +1,4 @@
-//! Computes the operation that turns one CRDT value into another.
+//! The diff of two CRDT values: the operation that turns one into the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! The expiry times that writes set.
+//! The expiry time (TTL) that a write sets: always, only for a new value, or only as an extension.
 
 use quorate_causal::Expiry;
 

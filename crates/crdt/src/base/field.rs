@@ -1,4 +1,4 @@
-//! Kinds of CRDTs, and the fields of a map.
+//! The data types of CRDTs, and the fields of a map. As in Riak, a field is a name and a type.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,5 @@
-//! What a replica must know about payloads, whatever their bucket is.
+//! Hooks for garbage collection that need no schema: they recognise delete markers, and strip the
+//! data from expired values.
 
 use bytes::Bytes;
 use quorate_causal::{DotSet, Record, Sibling};

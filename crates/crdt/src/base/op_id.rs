@@ -1,4 +1,4 @@
-//! Ids of operations, by which a retried operation is recognised.
+//! Idempotency keys: the ids by which a counter deduplicates retried increments.
 
 use thiserror::Error;
 

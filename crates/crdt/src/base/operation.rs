@@ -1,4 +1,4 @@
-//! The operations that clients send for CRDTs.
+//! The update operations that clients send for counters, sets and maps, and their encoding.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The properties of a kind of value. A node asks for these, and never for the kind itself.
+//! The capability flags of a data type. A node branches on these flags, and never on the type.
 
 use crate::base::write::{Action, Write};
 

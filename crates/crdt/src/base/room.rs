@@ -1,7 +1,7 @@
-//! Bounds the items that clients do not see.
+//! Size limits for CRDT metadata, such as deferred removals and the delete markers of hash fields.
 //!
-//! Some items only say what to do with changes that may still arrive. Each write reads and writes
-//! all of them. So a write keeps only the newest ones, as many as fit into a [`Room`].
+//! This metadata only resolves conflicts with updates that may still arrive. Each write reads and
+//! rewrites all of it. So a write keeps only the newest entries that fit into a [`Room`].
 
 /// How long a removal is kept at least, in milliseconds: a day. This applies if a node
 /// that is not a replica, such as a fallback, may still send the removed item. If it sends the item

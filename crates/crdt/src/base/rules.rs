@@ -1,5 +1,6 @@
-//! What a kind of value does. A node treats all records alike, and asks the [`Rules`] of a bucket's
-//! kind for the rest.
+//! The interface of a CRDT: its delta mutator, its query and its garbage collection.
+//!
+//! A node replicates all records alike, and calls the [`Rules`] of the bucket's type for the rest.
 
 use std::fmt::Debug;
 

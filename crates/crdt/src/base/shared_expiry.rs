@@ -1,5 +1,5 @@
-//! The expiry time that all items of a value share. It is a sibling without a payload
-//! ([`Sibling::is_expiry`]).
+//! One expiry time for a whole collection, like the TTL of a Redis key. The record stores it as an
+//! entry without a payload ([`Sibling::is_expiry`]).
 
 use std::cmp::Reverse;
 

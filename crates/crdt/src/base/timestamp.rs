@@ -1,4 +1,4 @@
-//! Timestamps of writes, for values where the last writer wins.
+//! Hybrid logical clock timestamps (Kulkarni et al., 2014), which order last-writer-wins values.
 
 use bytes::BytesMut;
 use quorate_causal::{DecodeError, Reader, put_varint};

@@ -1,8 +1,8 @@
-//! The totals of actors. Counters and the numbers of Redis clients consist of them.
+//! Counter shards, as in Cassandra's counters. Counters and Redis numbers consist of them.
 //!
-//! Each actor stores one running *total* of its own increments. Only this actor replaces it, with
-//! its next total. Of two versions of a total, the one with the later dot therefore includes the
-//! other (rule R7). An actor begins a new total if its last one was lost or removed.
+//! Each writing replica (actor) stores one running *total* of its own increments. Only this actor
+//! replaces it. Of two versions of a total, the later one therefore includes the other (rule R7).
+//! An actor begins a new total if its last one was lost or removed.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The value that a client sees.
+//! The materialized value of a CRDT, without its metadata: the result of a read.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! What the kinds share whose values are put as a whole. Each such value has its own expiry time.
+//! Code that multi-value and last-writer-wins registers share. A put replaces their values as a
+//! whole, and each value has its own expiry time.
 
 use quorate_causal::Record;
 

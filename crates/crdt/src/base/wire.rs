@@ -1,4 +1,4 @@
-//! Encodings of numbers and texts, in addition to those of `quorate-causal`.
+//! Encodings of signed varints and strings, in addition to those of `quorate-causal`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{DecodeError, Reader, put_varint};

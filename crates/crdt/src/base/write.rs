@@ -1,8 +1,7 @@
-//! The writes of clients, and the change that each of them makes to the record of its key.
+//! The inputs and outputs of delta mutators: a client's write, and the delta that it produces.
 //!
-//! A change is a record, too: it has values with new dots, and tombstones for what they replace.
-//! The vnode that creates the dots merges it, and so do the other replicas. From then on, the kind
-//! of the value does not matter.
+//! A delta ([`Change`]) is a record too: it has the new values, and tombstones for those that they
+//! replace. One replica computes it. All replicas merge it, without regard to the data type.
 
 use std::borrow::Cow;
 

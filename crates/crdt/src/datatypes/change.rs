@@ -1,4 +1,4 @@
-//! Computes the change that operations make to the items of a counter, set or map.
+//! The delta mutator of counters, sets and maps: turns operations into a delta for replication.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
-//! Computes the value of a counter.
+//! A PN-counter with observed resets and idempotent increments.
 //!
-//! The value is the sum of the [totals](crate::base::totals) of all actors. A removal subtracts,
-//! from each total, the sum that the client had read. Increments that the client had not read are
-//! kept.
+//! The value is the sum of the [shards](crate::base::totals) (*totals*) of all writing replicas
+//! (actors). A removal subtracts, from each total, the sum that the client had read. Increments
+//! that the client had not read are kept.
 //!
 //! If a client retries an operation at another node, two actors may both count it. Each of them
 //! keeps an idempotency record of the operation, so that the value includes it only once.

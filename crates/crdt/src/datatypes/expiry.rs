@@ -1,4 +1,5 @@
-//! The [expiry time](crate::base::shared_expiry) of a counter, set or map.
+//! Writes to a counter, set or map with a TTL. All its elements share [one expiry
+//! time](crate::base::shared_expiry).
 
 use std::collections::BTreeSet;
 

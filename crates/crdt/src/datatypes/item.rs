@@ -1,4 +1,5 @@
-//! The encoding of *items*. Each live value of a record is one item under its own dot.
+//! The storage format of counters, sets and maps. Each element, counter shard or piece of metadata
+//! is one *item* of the record, with its own write id (dot).
 //!
 //! A payload consists of a format (1 byte), the *place*, the item's type (1 byte), and the content
 //! of the item. The place is the path of fields that leads to the item, from the outermost. Each

@@ -1,4 +1,5 @@
-//! Finds the items of a CRDT that are no longer needed.
+//! Garbage collection within a CRDT: finds removed elements, and deferred removals and idempotency
+//! records that are no longer needed.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

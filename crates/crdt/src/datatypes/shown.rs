@@ -1,4 +1,4 @@
-//! What clients see of the items in a record.
+//! The query side of counters, sets and maps: materializes the value and its causal context.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Prefixes of payloads: the items that an operation removes or replaces.
+//! Prefix sets: the paths within a CRDT that an operation removes or replaces.
 
 use bytes::Bytes;
 

@@ -1,4 +1,5 @@
-//! Decodes a record into items, and finds out which of them are removed.
+//! A decoded view of a counter, set or map. It applies *deferred removals*, which may reach a
+//! replica before the additions that they remove.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! A string, a field of a hash, or a member of a sorted set: its latest text, and what actors have
-//! added to it. The text of a member is its score.
+//! A cell: a last-writer-wins register, plus counter shards for the increments since its last
+//! write. It holds a string, a field of a hash, or the score of a member of a sorted set.
 
 use bytes::Bytes;
 use quorate_causal::{Dot, Sibling};

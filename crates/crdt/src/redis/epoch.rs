@@ -1,4 +1,5 @@
-//! The numbers of epochs.
+//! Epochs: the incarnation numbers of a Redis key. `SET`, `DEL` and the creation of a value each
+//! begin a new one.
 //!
 //! An epoch is the time in milliseconds when it began, followed by a fraction. Each epoch of a key
 //! adds a random step to the fraction. So two regions that begin a value at the same time do not

@@ -1,4 +1,5 @@
-//! The encoding of the items of a `redis` value.
+//! The storage format of a Redis value: one *item* for each field, element, counter shard or delete
+//! marker.
 //!
 //! Each item belongs to an *epoch* of its key, a number. The epoch is not in the payload but in the
 //! expiry of the sibling, where it names the value ([`ExpiryTime::numbered`]). So all items of an

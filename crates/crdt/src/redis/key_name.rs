@@ -1,4 +1,4 @@
-//! Bytes as text, for places that hold only text: the names of keys, and JSON.
+//! Hex escaping of binary-safe Redis strings, for places that need UTF-8: key names and JSON.
 
 use std::borrow::Cow;
 

@@ -1,5 +1,5 @@
-//! Expired values whose data was deleted, although not all replicas could confirm their expiry
-//! time.
+//! Early space reclamation: drops the data of an expired Redis value and keeps its metadata, before
+//! all replicas have confirmed the expiry.
 //!
 //! Each item of such a value keeps its dot, its low-water mark, and the expiry time that was
 //! confirmed. Clients see nothing of an epoch that has such an item, and their writes begin a new

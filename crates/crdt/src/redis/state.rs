@@ -1,4 +1,5 @@
-//! What clients see of the items in a record.
+//! Conflict resolution on read: materializes a Redis value from its stored fields and elements
+//! (*items*). Each item belongs to one incarnation of the key, its *epoch*.
 //!
 //! An item is
 //!

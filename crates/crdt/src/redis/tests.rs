@@ -1,5 +1,5 @@
-//! A record with epochs and garbage collection must answer like a value in memory. What pruning
-//! removes must make no difference to clients, now or later.
+//! Model-based tests: a stored Redis CRDT must answer like a value in memory. Garbage collection
+//! must make no difference to clients, now or later.
 
 use proptest::collection::vec;
 use proptest::prelude::*;

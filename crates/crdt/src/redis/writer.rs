@@ -1,4 +1,4 @@
-//! Turns what commands have changed into a record.
+//! The delta mutator of Redis values: turns the effects of commands into a delta for replication.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};

@@ -1,4 +1,4 @@
-//! What the nodes report about scheduled backups.
+//! Health checks of scheduled backups.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The notes about disk space that expired Redis values still take.
+//! Health checks of the disk space that expired Redis values still take.
 
 use crate::{ClusterStatus, ExpiredSpace};
 
