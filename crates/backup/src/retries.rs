@@ -1,22 +1,18 @@
 //! Retries for the requests of long operations, such as backups and restores.
 
-use std::time::Duration;
-
 use quorate_client::{Client, Error, Refusal};
-use quorate_protocol::{BucketAction, BucketKind};
+use quorate_protocol::{Backoff, BucketAction, BucketKind};
 
 /// How often a request is tried before it counts as failed. The pauses add up to about half a
 /// minute, which is longer than a node needs to restart.
 pub(crate) const ATTEMPTS_MAX: u32 = 20;
-/// The first pause. Each next one is twice as long, up to [`PAUSE_MAX`].
-const PAUSE_FIRST: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const BACKOFF: Backoff = Backoff::from_millis(100, 2_000);
 
 /// The retries of one request in a run that must not end because a node does.
 #[derive(Debug)]
 pub struct Retries {
     attempts_left: u32,
-    pause: Duration,
+    retries: u32,
 }
 
 impl Default for Retries {
@@ -30,7 +26,7 @@ impl Retries {
     pub(crate) fn new(attempts: u32) -> Retries {
         Retries {
             attempts_left: attempts.max(1),
-            pause: PAUSE_FIRST,
+            retries: 0,
         }
     }
 
@@ -45,8 +41,7 @@ impl Retries {
         if self.attempts_left == 0 || !(is_outdated || error.is_retryable()) {
             return false;
         }
-        tokio::time::sleep(self.pause).await;
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
+        tokio::time::sleep(BACKOFF.next(&mut self.retries)).await;
         true
     }
 

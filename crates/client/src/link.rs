@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use quorate_protocol::{Answer, Header, Message, Refusal, Request, RequestId, value_bytes_max};
+use quorate_protocol::{
+    Answer, Backoff, Header, Message, Refusal, Request, RequestId, value_bytes_max,
+};
 use quorate_ring::{Layout, NodeId};
 use quorate_transport::{Connection, Endpoint, Expected, Receiver, SendError, Sender, resolve};
 use rand::RngExt;
@@ -18,8 +20,7 @@ use crate::unsent::Unsent;
 /// For this long after a failed dial, the client prefers other nodes. The pause doubles with each
 /// further failure up to the maximum. With a shorter maximum, every request of a busy client would
 /// dial a dead node. With a longer one, the client would notice too late that a node is back.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
 
 /// The requests that wait for an answer, by id. `None` once the connection is closed.
 type PendingAnswers = Arc<Mutex<Option<HashMap<u64, oneshot::Sender<Answer>>>>>;
@@ -408,9 +409,8 @@ impl Link {
             Err(reason) => {
                 let now = Instant::now();
                 let mut state = self.state();
-                let pause = (BACKOFF_MIN * (1 << state.failures.min(5))).min(BACKOFF_MAX);
+                let pause = BACKOFF.next(&mut state.failures);
                 let pause = pause.mul_f64(rand::rng().random_range(0.5..=1.0));
-                state.failures += 1;
                 state.failed = Some((now, now + pause, reason.clone()));
                 Err(reason)
             }

@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_crdt::Value as TypedValue;
-use quorate_protocol::{Answer, KeyContent, LIST_KEYS_DEFAULT, List, Listing, Options, Request};
+use quorate_protocol::{
+    Answer, Backoff, KeyContent, LIST_KEYS_DEFAULT, List, Listing, Options, Request,
+};
 use serde::de::DeserializeOwned;
 
 use crate::bucket::Bucket;
@@ -19,7 +20,7 @@ use crate::requests::{Draft, Pending, options, unexpected};
 /// attempts. The pause doubles each time. The attempts take some seconds together, and by then the
 /// cluster has noticed a lost node.
 const ATTEMPTS_MAX: u32 = 7;
-const PAUSE_FIRST: Duration = Duration::from_millis(50);
+const BACKOFF: Backoff = Backoff::from_millis(50, 1_600);
 
 /// A range of keys, in the order of their bytes: call [`Range::next`] for one after the other, or
 /// await it for all of them.
@@ -308,19 +309,16 @@ impl<T> Range<T> {
         let mut draft = self.0.clone();
         let keys_left = u32::try_from(self.1.keys_left).unwrap_or(u32::MAX);
         draft.request.limit = draft.request.limit.min(keys_left);
-        let mut attempts_left = ATTEMPTS_MAX;
-        let mut pause = PAUSE_FIRST;
+        let mut retries = 0;
         loop {
-            attempts_left -= 1;
             match draft.clone().send(Request::List).await.result {
                 Ok(Answer::Listed(listing)) => return Ok(listing),
                 Ok(other) => return Err(unexpected(&other, false)),
-                Err(error) if attempts_left > 0 && error.is_retryable() => {
-                    tokio::time::sleep(pause).await;
+                Err(error) if retries + 1 < ATTEMPTS_MAX && error.is_retryable() => {
+                    tokio::time::sleep(BACKOFF.next(&mut retries)).await;
                 }
                 Err(error) => return Err(error),
             }
-            pause *= 2;
         }
     }
 }

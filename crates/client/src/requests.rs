@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use quorate_crdt::Operation;
-use quorate_protocol::{Action, Answer, KeyAnswer, KeyWrite, Lifetime, Request, Write};
+use quorate_protocol::{Action, Answer, Backoff, KeyAnswer, KeyWrite, Lifetime, Request, Write};
 use tokio::time::Instant;
 
 use crate::client::{Client, deadline};
@@ -16,7 +16,7 @@ use crate::explain::Explained;
 /// The minimum pause before a request of unknown outcome is sent again. The node that was asked may
 /// have gone down, and the other nodes need a moment to notice. The actual pause is random, up to
 /// twice as long, and doubles each time.
-const RESEND_AFTER: Duration = Duration::from_millis(100);
+const BACKOFF: Backoff = Backoff::from_millis(100, 60_000);
 
 pub(crate) type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
@@ -103,10 +103,12 @@ impl Draft<Write> {
             return first;
         }
         self.request = retry;
-        let mut pause = RESEND_AFTER;
-        while Instant::now() + 2 * pause < deadline && self.client.try_spend_retry() {
+        let mut retries = 0;
+        while Instant::now() + 2 * BACKOFF.delay(retries) < deadline
+            && self.client.try_spend_retry()
+        {
+            let pause = BACKOFF.next(&mut retries);
             tokio::time::sleep(pause.mul_f64(1.0 + rand::random::<f64>())).await;
-            pause *= 2;
             self.timeout = Some(deadline.saturating_duration_since(Instant::now()));
             let next = self.clone().send_once().await;
             match &next.result {

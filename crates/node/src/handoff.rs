@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::{Merge, Refusal, ReplicaReply, ReplicaRequest, RequestId};
+use quorate_protocol::{Backoff, Merge, Refusal, ReplicaReply, ReplicaRequest, RequestId};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
@@ -39,8 +39,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// The pause before all remaining hints of a target are tried once more.
 const PASS_EVERY: Duration = Duration::from_millis(200);
 /// The pause after a target refused a hint. It doubles with each refusal, up to the maximum.
-const BACKOFF_MIN: Duration = Duration::from_millis(250);
-const BACKOFF_MAX: Duration = Duration::from_secs(4);
+const BACKOFF: Backoff = Backoff::from_millis(250, 4_000);
 
 /// A hint that was sent and is not acknowledged yet.
 #[derive(Debug)]
@@ -59,8 +58,8 @@ struct Progress {
     /// The row from which to continue. `None` to start with the first row.
     from: Option<Vec<u8>>,
     not_before: Time,
-    /// The last pause after a refusal. Zero if the target has not refused since its last success.
-    backoff: Duration,
+    /// The number of pauses after refusals since the target's last success.
+    retries: u32,
     /// Whether any hint since the first row had to go to another node than its target.
     rerouted: bool,
 }
@@ -183,7 +182,7 @@ impl Handoff {
                 }
             }
             // The disk cannot be read just now.
-            Err(_) => progress.not_before = now.after(BACKOFF_MAX),
+            Err(_) => progress.not_before = now.after(BACKOFF.max),
         }
         self.targets.insert(target, progress);
         let rate = cx.config.limits.background_bytes_per_second.max(1);
@@ -308,7 +307,7 @@ impl Handoff {
         match reply {
             ReplicaReply::Merged { synced: true } => {
                 if let Some(progress) = self.targets.get_mut(&target) {
-                    progress.backoff = Duration::ZERO;
+                    progress.retries = 0;
                 }
                 match cx.replica.drop_hint(&hint.row, Some(&hint.record)) {
                     Ok(true) => cx.emit(Event::HandedOff),
@@ -327,8 +326,7 @@ impl Handoff {
                 cx.emit(Event::HandoffRefused);
                 let progress = self.targets.entry(target).or_default();
                 if progress.not_before <= now.after(PASS_EVERY) {
-                    progress.backoff = (progress.backoff * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
-                    progress.not_before = now.after(progress.backoff);
+                    progress.not_before = now.after(BACKOFF.next(&mut progress.retries));
                 }
             }
         }

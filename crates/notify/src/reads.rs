@@ -3,17 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::{Answer, KeyAnswer, KeyContent};
+use quorate_protocol::{Answer, Backoff, KeyAnswer, KeyContent};
 
-/// The first pause after a failed request. It doubles up to six times.
-const PAUSE_MIN: Duration = Duration::from_millis(25);
-
-/// Counts a failure, and returns the pause after it.
-pub(crate) fn pause(failures: &mut u32) -> Duration {
-    let pause = PAUSE_MIN * (1 << *failures);
-    *failures = (*failures + 1).min(6);
-    pause
-}
+/// The pauses after failed requests.
+pub(crate) const BACKOFF: Backoff = Backoff::from_millis(25, 1_600);
 
 /// What a read in a session has found, and the session afterwards. `None` if the read has failed.
 pub(crate) fn found_in_session(answer: Answer) -> Option<(Option<KeyContent>, Bytes)> {
@@ -50,5 +43,5 @@ pub(crate) fn expires_in(content: &KeyContent, clock_ms: u64) -> Option<Duration
         KeyContent::Crdt(crdt) => (crdt.expires_ms?, crdt.read_ms),
     };
     let left_ms = expiry_ms.abs_diff(read_ms.unwrap_or(clock_ms));
-    Some(Duration::from_millis(left_ms) + PAUSE_MIN)
+    Some(Duration::from_millis(left_ms) + BACKOFF.min)
 }

@@ -21,7 +21,7 @@ use quorate_protocol::{
 };
 use tokio::sync::OnceCell;
 
-use crate::reads::{expires_in, found_in_session, is_same, pause};
+use crate::reads::{BACKOFF, expires_in, found_in_session, is_same};
 use crate::target::{Target, WATCH_KEYS_MAX, WatchError};
 
 /// The time between two checks of a key, and of a prefix.
@@ -327,7 +327,7 @@ impl Watcher {
             key.differs_since.get_or_insert(now);
         }
         let Some((content, session)) = found_in_session(answer) else {
-            let retry_at = now + pause(&mut key.failures);
+            let retry_at = now + BACKOFF.next(&mut key.failures);
             return self.flag(name, read.flag.unwrap_or(Since::Time(now)), retry_at);
         };
         key.failures = 0;
@@ -426,7 +426,7 @@ impl Watcher {
                 (page.collect(), listing.next)
             }
             _ => {
-                check.page_at = Some(now + pause(&mut check.failures));
+                check.page_at = Some(now + BACKOFF.next(&mut check.failures));
                 self.check = Some(check);
                 return;
             }

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::cluster::Cluster;
 use crate::cursor::{Cursor, Event};
 use crate::feed::{Feed, Report};
-use crate::reads::{found_in_session, pause};
+use crate::reads::{BACKOFF, found_in_session};
 use crate::target::{Target, WatchError};
 use crate::throttle::Throttle;
 use crate::watcher::{SESSION_PATIENCE, Watcher};
@@ -125,7 +125,7 @@ impl Reader {
                     return None;
                 }
                 answer @ Answer::InSession(_) => return Some(found_in_session(answer)?.1),
-                _ => sleep(pause(&mut failures)).await,
+                _ => sleep(BACKOFF.next(&mut failures)).await,
             }
         }
     }
@@ -202,7 +202,7 @@ impl Shared {
         let (client, throttle) = loop {
             match self.admit() {
                 Some(admitted) => break admitted,
-                None => sleep(pause(&mut failures)).await,
+                None => sleep(BACKOFF.next(&mut failures)).await,
             }
         };
         let _own_permit = match &throttle {

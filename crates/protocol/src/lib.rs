@@ -8,6 +8,7 @@
 mod answer;
 #[cfg(test)]
 mod arbitrary;
+mod backoff;
 mod bounded;
 mod bucket;
 mod certificates;
@@ -38,6 +39,7 @@ mod trace;
 mod write;
 
 pub use answer::{Answer, Description, Explained, FoundValue, InSession, KeyAnswer, Refusal};
+pub use backoff::Backoff;
 pub use bounded::{REQUEST_VALUES_MAX, request_bytes_max, value_bytes_max};
 pub use bucket::{
     BUCKETS_MAX, BucketAction, BucketDescription, BucketDocument, BucketEntry, BucketKind,

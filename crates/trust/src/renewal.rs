@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use quorate_protocol::CertificateTimes;
+use quorate_protocol::{Backoff, CertificateTimes};
 use quorate_ring::{NodeId, NodeSpec};
 use rand::Rng;
 use tokio::sync::watch;
@@ -19,8 +19,7 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(3_600);
 
 /// The minimum and maximum pause before a failed renewal is retried. The pause doubles after each
 /// failure.
-const RETRY_MIN: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(600);
+const BACKOFF: Backoff = Backoff::from_millis(1_000, 600_000);
 
 /// The number of successive failures after which a warning is logged.
 const WARN_AFTER_FAILURES: u32 = 4;
@@ -46,7 +45,7 @@ impl RenewalSchedule {
     /// of the certificate's validity.
     pub(crate) fn after(&mut self, is_done: bool) -> Duration {
         self.failures = if is_done { 0 } else { self.failures + 1 };
-        (RETRY_MIN * (1 << self.failures.saturating_sub(1).min(16))).min(RETRY_MAX)
+        BACKOFF.delay(self.failures.saturating_sub(1))
     }
 
     /// The time until the certificate should be renewed, but at most [`CHECK_INTERVAL_MAX`]. 0 if

@@ -24,7 +24,7 @@ use super::access::{self, Access};
 use super::backend::{LocalNode, Readiness};
 use super::backups::{self, BackupReport};
 use super::data_dir::opening::{log_loss, open_storage};
-use super::data_dir::reopening::{self, Backoff};
+use super::data_dir::reopening::{self, ReopenBackoff};
 use super::data_dir::shutdown_marker::{LossCause, ShutdownMarker};
 use super::driver::{Driver, DriverConfig};
 use super::event::{Event, Events};
@@ -226,7 +226,7 @@ fn run(
     report: &StartReporter,
 ) -> Result<(), StartError> {
     let neighbours = config.neighbours.clone();
-    let mut backoff = Backoff::new();
+    let mut backoff = ReopenBackoff::new();
     let mut started = None;
     let mut checked = None;
     let mut is_first = true;
@@ -313,7 +313,7 @@ fn run_once(
     events: &Events,
     queue: &mut UnboundedReceiver<Event>,
     (report, started): (&StartReporter, &mut Option<Addresses>),
-    backoff: Backoff,
+    backoff: ReopenBackoff,
 ) -> Result<bool, StartError> {
     let internal = |error: &dyn std::fmt::Display| StartError::Internal(error.to_string());
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -473,7 +473,7 @@ struct Core {
     counters: Arc<Counters>,
     marker: ShutdownMarker,
     /// The pause before the database is reopened.
-    backoff: Backoff,
+    backoff: ReopenBackoff,
 }
 
 struct Sockets {

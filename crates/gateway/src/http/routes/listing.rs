@@ -18,7 +18,6 @@
 //! complete one.
 
 use std::io;
-use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, VARY};
@@ -27,8 +26,8 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use quorate_protocol::{
-    Answer, BUCKET_BYTES_MAX, Header, KEY_BYTES_MAX, KeyContent, LIST_KEYS_DEFAULT, LIST_KEYS_MAX,
-    List, Listing, Request,
+    Answer, BUCKET_BYTES_MAX, Backoff, Header, KEY_BYTES_MAX, KeyContent, LIST_KEYS_DEFAULT,
+    LIST_KEYS_MAX, List, Listing, Request,
 };
 use serde::Serialize;
 
@@ -47,7 +46,7 @@ use crate::shared::access::RestrictedBackend;
 /// between two attempts. The pause doubles each time. All attempts together take long enough for a
 /// short overload or the loss of a node.
 const ATTEMPTS_MAX: u32 = 5;
-const PAUSE_FIRST: Duration = Duration::from_millis(50);
+const BACKOFF: Backoff = Backoff::from_millis(50, 400);
 
 /// The memory of a stream: one page with the longest keys. A page with larger values reserves more.
 const PAGE_BYTES_MAX: usize = LIST_KEYS_DEFAULT as usize * KEY_BYTES_MAX;
@@ -163,13 +162,13 @@ impl ListingRequest {
 
     /// Like [`ListingRequest::next`], but retries after temporary errors.
     async fn next_with_retries(&mut self, backend: &RestrictedBackend) -> Result<Listing, Problem> {
-        let mut pause = PAUSE_FIRST;
-        for _ in 1..ATTEMPTS_MAX {
+        for retries in 0..ATTEMPTS_MAX - 1 {
             match self.next(backend, LIST_KEYS_DEFAULT).await {
-                Err(problem) if problem.is_transient() => tokio::time::sleep(pause).await,
+                Err(problem) if problem.is_transient() => {
+                    tokio::time::sleep(BACKOFF.delay(retries)).await
+                }
                 result => return result,
             }
-            pause *= 2;
         }
         self.next(backend, LIST_KEYS_DEFAULT).await
     }

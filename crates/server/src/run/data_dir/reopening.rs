@@ -14,6 +14,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use quorate_protocol::Backoff;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::oneshot;
 
@@ -25,8 +26,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum and maximum pause before the database is reopened. The pause doubles each time that
 /// the database soon fails again. The node is unavailable for about a second while it reopens the
 /// database, so this must not happen too often.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const BACKOFF: Backoff = Backoff::from_millis(1_000, 60_000);
 
 /// After the database has worked for this long, the next pause is the minimum again.
 const STABLE_AFTER: Duration = Duration::from_secs(600);
@@ -43,33 +43,37 @@ const PROBE_FILES: usize = 64;
 
 /// The pause before the database is reopened.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Backoff {
-    next: Duration,
+pub(crate) struct ReopenBackoff {
+    retries: u32,
     opened: Instant,
 }
 
-impl Backoff {
+impl ReopenBackoff {
     /// The pause for a database that is opened for the first time now.
-    pub(crate) fn new() -> Backoff {
-        Backoff {
-            next: PAUSE_MIN,
+    pub(crate) fn new() -> ReopenBackoff {
+        ReopenBackoff {
+            retries: 0,
             opened: Instant::now(),
         }
     }
 
     /// The length of the pause after a failure.
     pub(crate) fn delay(&self) -> Duration {
+        BACKOFF.delay(self.recent_retries())
+    }
+
+    fn recent_retries(&self) -> u32 {
         match self.opened.elapsed() > STABLE_AFTER {
-            true => PAUSE_MIN,
-            false => self.next,
+            true => 0,
+            false => self.retries,
         }
     }
 
     /// Returns the pause after the next failure, for a database that is reopened now. It is twice
     /// as long as this pause, up to the maximum.
-    pub(crate) fn next_backoff(&self) -> Backoff {
-        Backoff {
-            next: (self.delay() * 2).min(PAUSE_MAX),
+    pub(crate) fn next_backoff(&self) -> ReopenBackoff {
+        ReopenBackoff {
+            retries: self.recent_retries() + 1,
             opened: Instant::now(),
         }
     }
@@ -80,7 +84,7 @@ impl Backoff {
 pub(crate) async fn watch(
     dir: PathBuf,
     write_buffer_bytes: usize,
-    backoff: Backoff,
+    backoff: ReopenBackoff,
     failed: oneshot::Receiver<()>,
     events: Events,
 ) {
@@ -151,7 +155,7 @@ mod tests {
 
     #[test]
     fn the_pause_doubles_up_to_a_maximum_while_the_database_keeps_failing() {
-        let mut backoff = Backoff::new();
+        let mut backoff = ReopenBackoff::new();
         let mut lengths = Vec::new();
         for _ in 0..8 {
             lengths.push(backoff.delay().as_secs());

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use quorate_node::SmallMap;
+use quorate_protocol::Backoff;
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_transport::{
     Acceptor, Connection, DialError, Endpoint, Expected, Identity, Receiver, ResolveError, Sender,
@@ -28,8 +29,7 @@ use crate::run::event::{ConnectionId, Direction, Event, Events};
 /// The minimum and maximum pause between attempts to dial. The pause doubles after each attempt.
 /// With a shorter minimum, a dead node would cost its peers a CPU core. With a longer maximum, the
 /// peers would notice a returned node only after seconds.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
 
 /// A node that is unreachable for this long is logged. Earlier warnings would be noise, because no
 /// node is reachable when a cluster starts.
@@ -113,7 +113,7 @@ async fn keep_dialled(
     (redials, transport): (Redials, GossipTransport),
 ) {
     let redial = &*redials.of(peer.id);
-    let mut pause = PAUSE_MIN;
+    let mut retries = 0;
     let mut away_since = Instant::now();
     let mut logged = None;
     // A dial is restarted at most once. Otherwise two distant nodes could interrupt each other's
@@ -150,8 +150,8 @@ async fn keep_dialled(
                 read(&events, &transport, id, sender, receiver).await;
                 away_since = Instant::now();
                 // A connection that breaks at once must not reset the pause.
-                if began.elapsed() > PAUSE_MAX {
-                    pause = PAUSE_MIN;
+                if began.elapsed() > BACKOFF.max {
+                    retries = 0;
                 }
             }
             Err(reason) => {
@@ -167,17 +167,16 @@ async fn keep_dialled(
         // lockstep.
         let spread = rand::rng().random_range(0.5..=1.0);
         tokio::select! {
-            () = tokio::time::sleep(pause.mul_f64(spread)) => {}
+            () = tokio::time::sleep(BACKOFF.next(&mut retries).mul_f64(spread)) => {}
             () = redial.notified() => {}
         }
-        pause = (pause * 2).min(PAUSE_MAX);
     }
 }
 
 /// Waits until the peer dials this node. Ignores the first moments of this node's own dial: if both
 /// nodes dial at the same time, both dials usually succeed within these moments.
 async fn late_redial(redial: &Notify) {
-    tokio::time::sleep(PAUSE_MIN * 2).await;
+    tokio::time::sleep(BACKOFF.min * 2).await;
     redial.notified().await;
 }
 
