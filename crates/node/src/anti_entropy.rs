@@ -1,4 +1,5 @@
-//! Anti-entropy: finds the differences between the replicas of a vnode, and merges them.
+//! Anti-entropy with Merkle trees (Dynamo, section 4.7). In an *exchange*, which Cassandra calls a
+//! repair session, two replicas of a vnode find their differences and merge them.
 //!
 //! This file decides which replicas exchange, and when. Exchanges that a client requested come
 //! first (`demand`), then vnodes that differ, then exchanges that were interrupted. `exchange` has

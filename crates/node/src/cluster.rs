@@ -1,4 +1,4 @@
-//! What a node knows of its cluster: the live layouts, the bucket table, and the latencies and wall
+//! Cluster metadata: the ring layouts in use, the schema (bucket table), and the latencies and wall
 //! clocks of the other nodes. Also the rules that follow from this: which nodes hold a key, and
 //! when a quorum is reached.
 //!

@@ -1,4 +1,4 @@
-//! Removes what records keep about deleted and replaced values, once no replica needs it any more.
+//! Garbage collection of tombstones, expired values and CRDT metadata.
 //!
 //! - `tombstone_gc` purges tombstones and expired values, after every replica has confirmed them.
 //! - `expired_data` deletes the data of expired Redis values while a replica is unreachable.

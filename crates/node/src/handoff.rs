@@ -1,4 +1,4 @@
-//! Hinted handoff: sends hints to their targets.
+//! Hinted handoff (Dynamo, section 4.6): replays hints to their target nodes.
 //!
 //! While a target is reachable, its hints are sent to it as ordinary merges that must be synced.
 //! They are sent a few at a time, and within a budget of bytes per second. Handoff runs only on

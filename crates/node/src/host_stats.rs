@@ -1,5 +1,5 @@
-//! What the driver must tell the core about the machine, because the core reads no clock and no
-//! file system.
+//! Host statistics. The driver supplies them, because the sans-I/O core reads no clock and no file
+//! system.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,8 @@
-//! The keys of all rows in storage.
+//! The key encoding of all rows in storage.
 //!
 //! The keys of records consist of partition, bucket id and key. So a partition is one range to
-//! scan, transfer or delete. The keys of clock rows consist of partition, replica set, actor and
-//! page. So a write rewrites only one small row. The leaves of Merkle trees and the rows of the
+//! scan, transfer or delete. The keys of vector clock rows consist of partition, replica set, actor
+//! and page. So a write rewrites only one small row. The leaves of Merkle trees and the rows of the
 //! tombstone index also begin with partition and replica set.
 
 use bytes::Bytes;

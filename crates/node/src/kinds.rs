@@ -1,4 +1,5 @@
-//! Maps the kinds of buckets to their rules. The rest of the node only asks the rules.
+//! Maps the kind (data type) of a bucket to the rules of its CRDT. The rest of the node only asks
+//! the rules.
 
 use quorate_crdt::{Rules, ValueKind};
 use quorate_protocol::BucketKind;

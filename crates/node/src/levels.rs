@@ -1,7 +1,7 @@
-//! What each level of the cluster adds. A node reads everything up to the newest level that its
-//! version knows, and writes only what the level of its cluster allows. The level is part of the
-//! layout, see [`quorate_ring::Layout::level`]. No version drops a level, because nodes do not
-//! rewrite old rows.
+//! Feature levels, which gate new formats during a rolling upgrade. A node reads everything up to
+//! the newest level that its version knows, and writes only what the level of its cluster allows.
+//! The level is part of the layout, see [`quorate_ring::Layout::level`]. No version drops a level,
+//! because nodes do not rewrite old rows.
 //!
 //! To add something that earlier versions cannot read, add a level to [`LEVELS`], and refuse the
 //! new thing while the cluster has an earlier level.

@@ -9,6 +9,12 @@
 //! only queues a batch. Once the batch is on disk, the driver passes an [`Input::Durable`] to the
 //! node.
 //!
+//! # Terms
+//!
+//! A *layout* is one version of the ring. A *dot* is the unique id of a write: an actor and a
+//! counter. A vnode's *clock* is a vector clock with gaps: the set of all dots that it has stored.
+//! `docs/design/protocol.md` has the rules R1 to R18, and `docs/decisions` has the decisions.
+//!
 //! # Where to find what
 //!
 //! Each mechanism has a folder, and the comment at its top says what belongs there. From bottom to

@@ -1,5 +1,5 @@
-//! Changes of the layout: a new layout is chosen, its nodes copy their data, and the old one
-//! retires.
+//! Rebalancing after a topology change: the nodes choose a new ring layout, copy their data, and
+//! retire the old layout.
 //!
 //! - `paxos` chooses the next layout, by a vote of the nodes.
 //! - This file stores new layouts, and bootstraps this node's vnodes.
@@ -14,8 +14,8 @@
 //! The vnodes of a new layout are bootstrapped from the nodes of the previous layout (rule R4). A
 //! node is *bootstrapped* when two conditions hold:
 //!
-//! - Each vnode that it is to hold has completed an exchange with every replica of the previous
-//!   layout.
+//! - Each vnode that it is to hold has completed an anti-entropy exchange with every replica of the
+//!   previous layout.
 //! - The node has compared bucket tables with every node of the previous layout.
 //!
 //! Each of these steps must begin after both sides were *fenced*: they have the new layout on disk,
@@ -28,12 +28,13 @@
 //! Once all nodes are bootstrapped, each node *hands over* the vnodes that it loses (see
 //! `anti_entropy::handover`). The old layouts retire after that.
 //!
-//! Dead nodes are not sources, and the node does not wait for them. If another layout is chosen
-//! before a change is over, "the previous layout" means all older live layouts.
+//! Nodes that an operator has declared dead are not sources, and the node does not wait for them.
+//! If another layout is chosen before a change is over, "the previous layout" means all older live
+//! layouts.
 //!
 //! A vnode that is new on its node is *bootstrapping* until it has exchanged with all its sources.
 //! Like a vnode that has lost state, it answers no reads and does not vote until then, and it
-//! adopts the dots that its sources have seen.
+//! adopts the vector clocks of its sources.
 
 pub(crate) mod cleanup;
 pub(crate) mod paxos;

@@ -1,5 +1,6 @@
-//! The replica side of a node. It reads and merges records, creates dots, and acknowledges a write
-//! when the disk has it. Coordinators on this node and on other nodes send it the same requests.
+//! The replica side of a node. It reads and merges records, assigns write ids (dots), and
+//! acknowledges a write when the disk has it. Coordinators on this node and on other nodes send it
+//! the same requests.
 //!
 //! What a node can do with its own data alone belongs here. A replica sends no messages, and knows
 //! neither the layouts nor the bucket table. Its callers check whether a request is for this node.

@@ -1,5 +1,6 @@
-//! Keeps this node's bucket table equal to those of the other nodes. It compares tables with each
-//! other node in turn, and parks requests for bucket generations that this node does not know yet.
+//! Schema synchronization: keeps this node's bucket table equal to those of the other nodes. It
+//! compares tables with each other node in turn, and parks requests for incarnations
+//! (*generations*) of buckets that this node does not know yet.
 //!
 //! The table itself is in `cluster::buckets`. `context::buckets` merges entries into it, and
 //! `coordinator::admin::bucket_change` makes the changes that clients request.

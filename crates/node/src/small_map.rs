@@ -1,4 +1,4 @@
-//! A map for few entries.
+//! A map for few entries, as a sorted vector.
 
 use litemap::LiteMap;
 

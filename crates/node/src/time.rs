@@ -1,4 +1,4 @@
-//! Time as an input.
+//! Monotonic time, as an input of the sans-I/O core.
 
 use std::time::Duration;
 

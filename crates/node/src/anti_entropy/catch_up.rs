@@ -1,4 +1,4 @@
-//! Catching up with other regions, after connections to them were lost.
+//! Cross-region anti-entropy after a network partition.
 //!
 //! Links between regions are slow, so the data should cross them once for each region and not once
 //! for each replica. One replica of each partition catches up with one replica in the other region.

@@ -1,5 +1,5 @@
-//! Exchanges on demand. A client requests them for one partition, and learns what differed and what
-//! they cost.
+//! Manual repair, like `nodetool repair`. A client requests anti-entropy exchanges for one
+//! partition, and learns what differed and what they cost.
 //!
 //! `coordinator::admin::partition_repair` chooses one replica for each vnode of the partition. That
 //! replica exchanges with all others, before it makes any other exchange. If an exchange brings new

@@ -1,4 +1,5 @@
-//! Exchanges: two replicas of a vnode compare their Merkle trees and merge the records that differ.
+//! An anti-entropy exchange (repair session): two replicas of a vnode compare their Merkle trees
+//! and merge the records that differ.
 //!
 //! This module contains the steps of one exchange. `anti_entropy` decides which replicas exchange,
 //! and when.
@@ -8,9 +9,9 @@
 //! merges the records of the keys that differ, in both directions.
 //!
 //! A replica that has lost state, or is being bootstrapped, also gets the other replica's
-//! tombstones. At the end, it *adopts* the dots that the other replica had seen when the exchange
-//! began: it rejects delayed copies of their values from then on. This is safe because it has
-//! merged every value that was live there.
+//! tombstones. At the end, it *adopts* the dots (write ids) that the other replica had seen when
+//! the exchange began: it rejects delayed copies of their values from then on. This is safe because
+//! it has merged every value that was live there.
 //!
 //! A replica that has all its data adopts no dots (rule R3). Suppose that it did, and that the
 //! other replica had lost a value without noticing. The other replica has still seen the value's

@@ -1,14 +1,15 @@
-//! Handover: a node gives its data once more to the new replicas, before the old layouts retire.
+//! The last step of a rebalance, the *handover*: a node sends its data once more to the new
+//! replicas, before the old ring layouts go out of use.
 //!
 //! The new replicas copied the data when they were bootstrapped. Later writes go to the replicas of
-//! all live layouts. But a write that was never acknowledged may have reached only an old replica.
-//! A client may have read its value and replaced it. Then the values that this write had replaced
-//! would come back if the old replica deleted its data without a handover.
+//! both the old and the new layouts. But a write that was never acknowledged may have reached only
+//! an old replica. A client may have read its value and replaced it. Then the values that this
+//! write had replaced would come back if the old replica deleted its data without a handover.
 //!
-//! So each node that loses a vnode sends it to all new replicas, once it knows that the change is
-//! complete: the values that differ, and all tombstones. From then on, clients see no write that
-//! only this node has. The node answers no reads of the vnode (rule R4), and forwards requests for
-//! it to the new replicas.
+//! So each node that loses a vnode sends it to all new replicas, once it knows that all nodes are
+//! bootstrapped: the values that differ, and all tombstones. From then on, clients see no write
+//! that only this node has. The node answers no reads of the vnode (rule R4), and forwards requests
+//! for it to the new replicas.
 //!
 //! A handover works in one direction. The node would delete what it received, and its disk may be
 //! full.

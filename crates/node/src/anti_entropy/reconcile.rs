@@ -1,5 +1,6 @@
-//! Merges the records that an exchange has found to differ, in slices. One message brings hundreds
-//! of records. Merging them all at once would delay other requests by several milliseconds.
+//! Merges the records that anti-entropy has found to differ, in time slices. One message brings
+//! hundreds of records. Merging them all at once would delay other requests by several
+//! milliseconds.
 
 use std::collections::VecDeque;
 

@@ -1,16 +1,19 @@
-//! Streams: a vnode that lacks most data gets the records of another replica in the order of that
-//! replica's disk. This needs no Merkle tree, no random read at the sender, and few commits.
+//! Bulk streaming, as in Cassandra's bootstrap: a vnode that lacks most data gets the records of
+//! another replica by a sequential scan. This needs no Merkle tree, no random read at the sender,
+//! and few commits.
 //!
-//! An exchange pauses for a stream. If the roots differ, an incomplete vnode first asks for a
-//! stream. So does any vnode whose exchange brings almost only keys that it lacks. The other
-//! replica agrees if it has more than twice as many keys. Afterwards, the exchange begins anew.
+//! An anti-entropy exchange pauses for a stream. If the roots differ, a bootstrapping or recovering
+//! vnode first asks for a stream. So does any vnode whose exchange brings almost only keys that it
+//! lacks. The other replica agrees if it has more than twice as many keys. Afterwards, the exchange
+//! begins anew.
 //!
-//! *Invariant:* a stream only merges whole records. It adopts no dots, and counts as no exchange
-//! (rules R2 and R4). So it may miss any key: one that is written behind its position, one that is
-//! corrupt, or one that only another sender would have had. The exchanges find these.
+//! *Invariant:* a stream only merges whole records. It does not copy the sender's vector clock, and
+//! counts as no exchange (rules R2 and R4). So it may miss any key: one that is written behind its
+//! position, one that is corrupt, or one that only another sender would have had. The exchanges
+//! find these.
 //!
-//! *Invariant (R6, R11):* a stream contains only the present generations of the buckets of its
-//! replica set. The partition also has buckets that must not leave their regions.
+//! *Invariant (R6, R11):* a stream contains only the present generations of the buckets with the
+//! vnode's replication settings. The partition also has buckets that must not leave their regions.
 
 use std::collections::VecDeque;
 

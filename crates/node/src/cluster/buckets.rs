@@ -1,5 +1,6 @@
-//! The bucket table: which buckets were created, written to or dropped, how entries are merged, and
-//! what that means for a request.
+//! The schema, or *bucket table*: which buckets exist, and with which properties. A *generation* is
+//! one incarnation of a bucket, and each drop begins a new one. A *replica set* is a replication
+//! factor with a list of regions.
 //!
 //! Every node has the whole table. Nodes merge entries into it, and the greater entry wins (see
 //! [`BucketEntry`]). Entries come from changes that this node or another one makes, and from
@@ -9,10 +10,10 @@
 //! properties, and the first write adds its entry. Records contain only a hash of the bucket's
 //! name, so no listing of the buckets, and no backup, could find them without this entry.
 //!
-//! *Invariant:* one generation of a bucket has one replica set, one kind and one separator of
-//! groups. If a bucket is created with others than the defaults, it begins a new generation. So no
-//! bucket id ever stands for records on two replica sets (rule R6), of two kinds, or in partitions
-//! that were chosen by two rules.
+//! *Invariant:* one generation of a bucket has one replica set, one kind and one separator for
+//! partition keys. If a bucket is created with others than the defaults, it begins a new
+//! generation. So no bucket id ever stands for records on two replica sets (rule R6), of two kinds,
+//! or in partitions that were chosen by two rules.
 //!
 //! *Invariant (R11):* a replica that knows a later generation of a bucket refuses requests for an
 //! earlier one, and returns the bucket's entry. A drop is acknowledged only when so many replicas

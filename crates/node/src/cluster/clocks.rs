@@ -1,7 +1,7 @@
-//! The time of day, and whether this node's clock agrees with those of the other nodes.
+//! Clock skew detection: whether this node's wall clock agrees with those of the other nodes.
 //!
-//! The timestamps of `lww` values and of registers in maps are times of day, and so are the expiry
-//! times of values with a ttl. A node whose clock is off must not store any of these. Other
+//! The timestamps of `lww` values and of registers in maps are wall-clock times, and so are the
+//! expiry times of values with a ttl. A node whose clock is off must not store any of these. Other
 //! replicas would refuse a timestamp that is far ahead of their clocks. But the coordinator would
 //! keep its own copy. That copy would spread later, and win over newer writes. So such a node
 //! refuses these writes before anything happens, and clients go on to another node.

@@ -1,4 +1,5 @@
-//! The fallbacks of one request: which node takes the place of which unreachable primary.
+//! The sloppy quorum of one request: which fallback node replaces which unreachable primary
+//! replica.
 
 use quorate_ring::NodeId;
 

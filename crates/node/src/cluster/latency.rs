@@ -1,5 +1,5 @@
-//! Ranks the nodes to ask, by how long they take to answer and by whether they answer at all now.
-//! Cassandra calls this a dynamic snitch.
+//! The dynamic snitch, as in Cassandra: ranks nodes by their latency, and by whether they respond
+//! at all.
 //!
 //! For each node and kind of request (`RpcKind`), this module estimates how long an answer takes.
 //! The estimate is a smoothed mean and a smoothed mean deviation in whole microseconds, as in TCP

@@ -1,10 +1,11 @@
-//! The live layouts, and what this node knows about the progress of a change from one to the next.
+//! The state of a rebalance. A *layout* is one version of the ring. The old and the new layouts are
+//! *live* until the rebalance ends.
 //!
 //! Everything that a node knows about a change stays true. So two nodes merge their knowledge by
 //! union. A node is at one of four stages, which follow from what it knows:
 //!
 //! - It knows only the old layout.
-//! - It knows a new layout, and is *fenced*.
+//! - It knows a new layout, and is *fenced*: it refuses writes that name only the old one.
 //! - It knows that the change is *complete*, because every node of the new layout is
 //!   *bootstrapped*.
 //! - It knows that the old layout is *retired*, because all nodes of both layouts know that the

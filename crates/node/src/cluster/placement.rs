@@ -1,5 +1,5 @@
-//! The replicas of each partition in the live layouts. Every request looks them up, so they are
-//! computed in advance.
+//! The routing table: the preference lists of all partitions, in each ring layout in use. Every
+//! request looks them up, so they are computed in advance.
 
 use std::collections::BTreeSet;
 

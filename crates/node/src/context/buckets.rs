@@ -1,8 +1,8 @@
-//! Merges entries into the bucket table and stores them. The entries come from changes that
-//! coordinators propose, and from the tables and refusals of other nodes.
+//! Merges entries into the schema (bucket table), and stores them. The entries come from changes
+//! that coordinators propose, and from the tables and refusals of other nodes.
 //!
-//! An entry that drops generations of a bucket also starts the deletion of their data.
-//! `cluster::buckets` has the table itself and its invariants.
+//! An entry that drops a bucket also starts the deletion of its data. `cluster::buckets` has the
+//! table itself and its invariants.
 
 use bytes::Bytes;
 use quorate_protocol::{

@@ -1,5 +1,5 @@
-//! Compares this node's wall clock with those of the other nodes. While it is not right, this node
-//! refuses writes that store a time of day. `cluster::clocks` has the rules and the reasons.
+//! Monitors clock skew against the other nodes. While the skew is too large or unknown, this node
+//! refuses writes that store a wall-clock time. `cluster::clocks` has the rules and the reasons.
 
 use quorate_protocol::{Refusal, span_text};
 use quorate_ring::NodeId;

@@ -1,9 +1,10 @@
-//! Which vnodes of this node are *incomplete*: they may lack data (rules R2 and R4).
+//! Tracks the vnodes that are bootstrapping or recovering. They are *incomplete*: they may lack
+//! data (rules R2 and R4).
 //!
 //! All vnodes are incomplete after a loss of state. Vnodes that are new on this node are incomplete
-//! too. An incomplete vnode answers no reads, does not vote on missing values, and confirms no
-//! tombstones. It becomes complete through complete exchanges with enough other replicas, and
-//! adopts the dots that these have seen.
+//! too. An incomplete vnode answers no reads, does not vote on whether a missing value was deleted,
+//! and confirms no tombstones for garbage collection. It becomes complete through full anti-entropy
+//! exchanges with enough other replicas, and adopts their vector clocks.
 //!
 //! `anti_entropy` makes the exchanges, and reports each of them with `count_exchange`.
 

@@ -1,4 +1,4 @@
-//! Jobs: work that is too long to be done while one input is handled. It is done in slices, and
+//! Cooperative scheduling of *jobs*: work that is too long for one input. It is done in slices, and
 //! requests are served in between.
 //!
 //! The node decides everything on one thread. If it scanned many thousand records in one go, every

@@ -1,9 +1,9 @@
-//! Shares layouts with other nodes, and keeps a history of them for operators.
+//! Propagates ring layouts to other nodes, and keeps a history of them for operators.
 //!
 //! Two nodes first send each other only the names of the layouts that they know. They send whole
 //! layouts only if one of them does not know all names. Such an exchange begins, for example, when
-//! a commit report shows that two nodes know different layouts, or when a node refuses a request
-//! because of its layout.
+//! a heartbeat (`CommitReport`) shows that two nodes know different layouts, or when a node refuses
+//! a request because of its layout.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

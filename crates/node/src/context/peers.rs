@@ -1,5 +1,4 @@
-//! What this node knows about the other nodes: which are reachable, in which region they are, and
-//! which to ask first.
+//! The peer table: reachability, region and latency rank of each other node.
 //!
 //! Before a coordinator sends anything, it asks here whether the reachable nodes can meet the
 //! quorum of the request. `cluster::latency` has the estimates by which nodes are ranked.

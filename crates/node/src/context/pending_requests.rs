@@ -1,5 +1,5 @@
-//! Sends maintenance requests to replicas, and remembers the purpose of each until its answer
-//! arrives.
+//! The table of pending background RPCs: sends maintenance requests to replicas, and remembers the
+//! purpose of each until its reply arrives.
 //!
 //! The request may go to this node itself. `node::maintenance` passes the reply to the component
 //! that the [`Purpose`] names. If the node is lost or the time is over, it tells that component

@@ -1,5 +1,5 @@
-//! Merges the records that another replica sends in an exchange, in slices. The replica that began
-//! the exchange merges the returned records in `anti_entropy::reconcile`.
+//! The responder's side of an anti-entropy exchange: merges the received records, in time slices.
+//! The replica that began the exchange merges the returned records in `anti_entropy::reconcile`.
 
 use bytes::Bytes;
 use quorate_protocol::{KeyRecord, MaintenanceReply, Reconcile, Refusal, ReplicaReply, VnodeId};

@@ -1,4 +1,4 @@
-//! What a node knows of the other regions: whether it reaches them, and how far they are behind.
+//! Reachability and replication lag of the other regions.
 //!
 //! Normally, the replication lag of a region is the time that a write takes to get there. This node
 //! measures one write at a time, the *trial*.

@@ -1,5 +1,6 @@
-//! Which nodes are the replicas of a vnode, and whether a request is for this node. That depends on
-//! the vnode, on the generation of the bucket, and on the layouts that both nodes know.
+//! Detects misrouted requests: which nodes replicate a vnode, and whether a request is for this
+//! node. That depends on the vnode, on the generation of the bucket, and on the layouts that both
+//! nodes know.
 //!
 //! `node::messages` checks each request of another node with these functions. Decision 20 gives the
 //! reasons for the rules about layouts.

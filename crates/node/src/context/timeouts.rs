@@ -1,4 +1,4 @@
-//! Timeouts of background requests, which adapt to how long each node takes to answer.
+//! Adaptive timeouts for background requests, based on each node's response times.
 //!
 //! One answer can hold a megabyte of records, or a single value of several megabytes. A slow link
 //! needs many seconds for it. With a fixed timeout, the node would give up, request the same data

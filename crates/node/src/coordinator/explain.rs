@@ -1,4 +1,4 @@
-//! The explanation of one request, for a client that asked for one.
+//! Query tracing, like Cassandra's `TRACING ON`: the *explanation* lists the steps of one request.
 //!
 //! A request has an [`ExplainLog`] only if its client asked for an explanation. Request states such
 //! as `ReadState` do not know the log. Whenever the coordinator tells such a state what happened,

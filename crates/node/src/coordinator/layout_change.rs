@@ -1,5 +1,5 @@
-//! Adapts the requests under way to new layouts. `node::layouts` calls this when the layouts of
-//! this node have changed.
+//! Adapts in-flight requests to a new ring layout during a rebalance. `node::layouts` calls this
+//! when the layouts of this node have changed.
 //!
 //! A write is also sent to the new replicas, and must meet the quorums of the new layouts. A read
 //! or a listing starts again if the replicas of another layout answer reads now. Requests that

@@ -1,4 +1,4 @@
-//! Coordinates listings.
+//! Coordinates listings: paginated range scans over the keys of a bucket.
 //!
 //! - `steps` begins, continues and ends a listing.
 //! - `state` has the state of one listing.

@@ -1,5 +1,5 @@
-//! Reports single requests to the driver: slow requests, and what this node's own replica does for
-//! requests that belong to a trace. The driver chooses what to report. By default, nothing is
+//! Events for the slow log and for tracing: slow requests, and what this node's own replica does
+//! for requests that belong to a trace. The driver chooses what to report. By default, nothing is
 //! reported. The reports do not influence how requests are handled.
 
 use quorate_protocol::{Answer, ReplicaReply, RequestId};

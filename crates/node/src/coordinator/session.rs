@@ -1,5 +1,5 @@
-//! Sessions: a client sends with each request what it has seen of the key, so that it never sees
-//! less later.
+//! Session guarantees (Terry et al., 1994): a client sends its causal history of the key with each
+//! request, so that it never reads an older state.
 //!
 //! Each answer in a session contains an updated description of what the session has seen. It is
 //! authenticated like a context. Nodes store nothing about sessions. The following guarantees hold

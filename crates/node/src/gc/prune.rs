@@ -1,11 +1,11 @@
-//! Pruning: removes items from `lww` values and CRDTs that no replica needs any more. These are
-//! deferred removals whose time is over, idempotency records of operations that need not be
-//! remembered, and writes that lost to a later one.
+//! Garbage collection of CRDT metadata, or *pruning*. It removes items that no replica needs any
+//! more: timed-out removals of values that had not arrived, old idempotency records, and writes
+//! that lost by last-writer-wins.
 //!
 //! The first primary of a key finds such items during a scrub, or after tombstone garbage
 //! collection. It asks all other primaries for their records. If all of them hold exactly what it
-//! holds, it sends the removal to all. If not, exchanges make them equal, and the next scrub finds
-//! the same items.
+//! holds, it sends the removal to all. If not, anti-entropy makes them equal, and the next scrub
+//! finds the same items.
 
 use std::collections::{BTreeMap, BTreeSet};
 

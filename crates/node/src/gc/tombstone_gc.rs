@@ -1,4 +1,5 @@
-//! Garbage collection of tombstones and of expired values (rules R15 and R16).
+//! Two-phase garbage collection of tombstones and of expired values (rules R15 and R16).
+//! Confirmations of all replicas take the place of Cassandra's `gc_grace_seconds`.
 //!
 //! The first primary of a partition visits all tombstones of the partition again and again, in
 //! *passes*. In one pass, it has the tombstones confirmed: every replica confirms that it has them

@@ -1,9 +1,9 @@
-//! Deletes the data of vnodes that this node no longer holds after a layout change. It does so in
-//! slices, and continues after a restart.
+//! Cleanup after a rebalance, like `nodetool cleanup`: deletes the data of vnodes that this node no
+//! longer holds. It does so in slices, and continues after a restart.
 //!
 //! *Invariant:* if a new layout makes this node hold a vnode again, the node accepts that layout
-//! only after it has deleted the old data of the vnode. Otherwise the vnode's old dot clock would
-//! contain the dots of values that other nodes hold now, and this node would reject these values.
+//! only after it has deleted the old data of the vnode. Otherwise the vnode's old vector clock
+//! would cover values that other nodes hold now, and this node would reject these values.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;

@@ -1,5 +1,5 @@
-//! Chooses the next layout. For each version, a majority of the nodes of the previous layout
-//! chooses one layout with single-decree Paxos (Lamport 1998).
+//! Consensus on the next ring layout. For each version, a majority of the nodes of the previous
+//! layout chooses one layout with single-decree Paxos (Lamport 1998).
 //!
 //! A proposer first prepares a round at all these nodes. Then it asks them to accept a layout. This
 //! is the layout that was accepted in the highest earlier round, or its own if there is none. So if
@@ -9,8 +9,9 @@
 //! The previous layout is the latest one that was chosen, even if the change to it is still in
 //! progress.
 //!
-//! If the new layout has a higher level, all nodes of the live layouts must promise, and each of
-//! them says which levels its version knows. So the level rises only if every node can read it.
+//! If the new layout has a higher feature level, all nodes of the live layouts must promise, and
+//! each of them says which levels its version knows. So the level rises only if every node can read
+//! it.
 //!
 //! If so many nodes are dead that no majority is left, all remaining nodes choose. These include
 //! the nodes of older layouts that are still live. At least one of the remaining nodes took part in

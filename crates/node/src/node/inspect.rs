@@ -1,4 +1,4 @@
-//! Shows the state of a node to its driver, to the simulator's checks, and to tests.
+//! Introspection of a node, for its driver, the simulator's checks, and tests.
 //!
 //! Nothing here changes what the node decides. [`Node::set_request_log`] only sets what it reports.
 

@@ -1,6 +1,6 @@
-//! What a node does when it learns of new layouts. `membership` stores them on disk. Once they are
-//! there, `switch_layouts` makes all components use them, tells other nodes, and adapts the
-//! requests under way.
+//! Switches a node to new ring layouts. `membership` stores them on disk. Once they are there,
+//! `switch_layouts` makes all components use them, tells other nodes, and adapts the requests under
+//! way.
 //!
 //! This module also answers messages about layouts, and begins the requests of clients that apply
 //! one. The vote on a layout is in `membership::paxos`.

@@ -1,5 +1,5 @@
 //! Maintenance: the background work of a node, for which no client waits. The node reports its
-//! commit number to other nodes, exchanges data with the other replicas of its vnodes, checks
+//! commit number to other nodes, runs anti-entropy with the other replicas of its vnodes, checks
 //! missing values, repairs corruption, and garbage-collects tombstones.
 //!
 //! Maintenance starts only on timers, so that requests go first. The amount of work in progress is

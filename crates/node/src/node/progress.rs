@@ -1,4 +1,4 @@
-//! How far the long background work has come, and how long it will take, for `quorate status`.
+//! Progress and estimated remaining time of background work, for `quorate status`.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Runs the next slice of a job. `context::jobs` has the queue, and decides when a slice is due.
+//! Runs the next time slice of a cooperatively scheduled job. `context::jobs` has the queue, and
+//! decides when a slice is due.
 //!
 //! Most jobs are carried out by the component that they belong to. The slices of the rebuild of a
 //! clock are here, because their result concerns several components.

@@ -1,4 +1,4 @@
-//! Missing-value checks (rule R3).
+//! Missing-value checks: a vote that distinguishes a delete from data loss (rule R3).
 //!
 //! A check begins when this replica has seen a value and lacks it now, has no tombstone for it, and
 //! another replica still has it. Either the value was deleted and its tombstone was purged, or this

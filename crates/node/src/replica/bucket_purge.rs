@@ -1,5 +1,4 @@
-//! Deletes the records and hints of dropped generations of a bucket, in slices. It continues after
-//! a restart.
+//! Deletes the records and hints of dropped buckets, in time slices. It continues after a restart.
 //!
 //! Clients can no longer see this data. So it only takes up space, and nothing is urgent. The row
 //! that requests the purge stays until everything is deleted.

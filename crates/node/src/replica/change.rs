@@ -1,4 +1,4 @@
-//! Turns a client's write into changes of records, and creates the dots for them.
+//! Turns a client's write into deltas of records (*changes*), and assigns their write ids (dots).
 //!
 //! `quorate_crdt` decides what a write does to the record of its key. This node merges the change
 //! and sends it to the other replicas.

@@ -1,4 +1,4 @@
-//! The conditions of writes, for values of every kind.
+//! Compare-and-set: evaluates the preconditions of writes, for values of every kind.
 //!
 //! The replica that makes a write checks its condition in the same step. It looks at its own record
 //! together with what a read quorum has returned before. An expired value counts as absent.

@@ -1,4 +1,5 @@
-//! Writes that an incomplete vnode coordinates (decision 50).
+//! Hides stale values from the writes that a recovering or bootstrapping vnode coordinates
+//! (decision 50).
 //!
 //! After a rollback, a record may have values that were deleted long ago. So conditions and replies
 //! use only its *confirmed* values: those that the quorum read before the write has found, and

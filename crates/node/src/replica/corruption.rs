@@ -1,5 +1,5 @@
-//! Keys whose record is corrupt or lost on this replica. Until such a key is repaired, this replica
-//! replies to no reads of it, and does not vote on its values (rule R18).
+//! The quarantine for keys whose record is corrupt or lost on this replica. Until such a key is
+//! repaired, this replica replies to no reads of it, and does not vote on its values (rule R18).
 //!
 //! A damaged file may contain millions of keys. So the marks are only on disk. While a replica has
 //! any, each read of a key also looks for its mark.

@@ -1,5 +1,5 @@
-//! Reads the records of a vnode in the order of the disk. On a large node, this is many times
-//! faster than reading them in the order of their leaves.
+//! Sequential scan of the records of a vnode. On a large node, this is many times faster than
+//! random reads in the order of the Merkle leaves.
 
 use std::ops::ControlFlow;
 

@@ -1,4 +1,5 @@
-//! Creates the dots of a vnode (rule R1).
+//! Generates the unique write ids of a vnode, its *dots*: pairs of an actor id and a counter (rule
+//! R1).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! The dots that a vnode has seen, in memory and in their rows.
+//! The vector clock of a vnode, in memory and on disk. It is the exact set of write ids (*dots*)
+//! that the vnode has seen, so it may have holes.
 //!
 //! Keys are copied in another order than their dots were created. So the clock of a new vnode has
 //! about as many holes as keys during the copy. It keeps a hole for each value that was replaced

@@ -5,7 +5,7 @@
 //! A record is shown only when its last commit is written. After the disk has failed, nothing is
 //! acknowledged.
 //!
-//! *Invariant:* the data that waits for the disk is bounded. While it exceeds the limit,
+//! *Invariant:* backpressure bounds the data that waits for the disk. While it exceeds the limit,
 //! [`Replica::check_backlog`] refuses all writes of clients and of other replicas, and jobs and the
 //! deletion of expired values pause. Everything else goes on, because it is small and rare, such as
 //! the bucket table, or waits for the disk itself, such as tombstone garbage collection.

@@ -1,4 +1,4 @@
-//! Ranges of records that have no values.
+//! A negative cache of key ranges without live values, so that scans skip their tombstones.
 //!
 //! A deleted key keeps its record until tombstone garbage collection, and RocksDB keeps a mark for
 //! some time after that. A scan has to pass all of them. So if clients often delete the oldest or

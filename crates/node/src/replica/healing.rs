@@ -1,5 +1,5 @@
-//! What a replica does for the other replicas of a vnode: it returns and merges records, votes on
-//! missing values, and confirms and purges tombstones.
+//! The replica's side of anti-entropy, repair and garbage collection. It returns and merges
+//! records, votes on whether missing values were deleted, and confirms and purges tombstones.
 //!
 //! *Invariant (R15):* a tombstone is purged only once every replica has durably seen the removed
 //! dot and does not have its value. An expired value is deleted only once it has expired on every

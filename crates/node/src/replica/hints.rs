@@ -1,13 +1,13 @@
-//! Hints: writes that this node stores for primaries that are unreachable.
+//! The hint store for hinted handoff: writes that this node keeps for unreachable primary replicas.
 //!
 //! Each hint is a row. The key of the row names the target node, the vnode, the bucket and the key.
 //! Its value is the record to hand over. Two hints for one key are merged like any two records. The
 //! number of hints and their size are stored for each target, in a row that is rewritten in the
 //! same batch. So a restart need not scan all hints.
 //!
-//! *Invariant:* an acknowledged hint is deleted only when its target has it on disk, or when the
-//! generation of its bucket is over. If the target is no longer a replica of the key, another
-//! replica takes its place.
+//! *Invariant:* an acknowledged hint is deleted only when its target has it on disk, or when its
+//! incarnation (generation) of the bucket is discarded. If the target is no longer a replica of the
+//! key, another replica takes its place.
 
 use std::ops::ControlFlow;
 

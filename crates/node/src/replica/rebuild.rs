@@ -1,8 +1,8 @@
-//! Rebuilds the clock of a vnode from its records, in slices, if the clock cannot be read (rules R2
-//! and R18).
+//! Rebuilds the corrupt vector clock of a vnode from its records, in time slices (rules R2 and
+//! R18).
 //!
-//! The clock also contained the dots of values that the vnode no longer has. These dots are lost.
-//! So the vnode recovers afterwards, like any vnode that has lost state.
+//! The clock also contained the dots (write ids) of values that the vnode no longer has. These dots
+//! are lost. So the vnode recovers afterwards, like any vnode that has lost state.
 //!
 //! *Invariant:* the live dots of a vnode's records are in its clock. A vnode without a clock is not
 //! loaded, and its records get no new dots. So the dots that were found in the first records are

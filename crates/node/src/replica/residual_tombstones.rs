@@ -1,4 +1,6 @@
-//! Residual tombstones: the counters of purged tombstones that this replica has not seen.
+//! Residual tombstones keep late writes from resurrecting a value after tombstone garbage
+//! collection. A tombstone names writes by their *dots*, pairs of an actor and a counter. Its
+//! residue is the counters that are not in this replica's vector clock.
 //!
 //! Tombstones are stored as intervals of counters. Only the last counter of an interval is certain
 //! to be a dot of its key. A counter that this replica has never seen may be a dot of another key.
@@ -13,11 +15,11 @@
 //! here.
 //!
 //! A replica that missed some overwrites of a key never sees their dots, because no replica has
-//! these values any more. So it would keep these counters forever. To forget them, it exchanges
-//! with the other replicas ([`Replica::note_equal_to`]). If all of them have seen a dot, and none
-//! of them has a value that this replica lacks, then the value of this dot was removed, whatever
-//! its key is. The replica then adopts the dot. From then on, it rejects a late copy of the value
-//! by its clock.
+//! these values any more. So it would keep these counters forever. To forget them, it runs
+//! anti-entropy with the other replicas ([`Replica::note_equal_to`]). If all of them have seen a
+//! dot, and none of them has a value that this replica lacks, then the value of this dot was
+//! removed, whatever its key is. The replica then *adopts* the dot: it counts it as seen. From then
+//! on, it rejects a late copy of the value by its clock.
 //!
 //! A replica that was away for long may have residual tombstones for most of its keys. So they stay
 //! on disk. Memory has only the union of their counters.

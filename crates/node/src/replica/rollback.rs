@@ -3,7 +3,7 @@
 //! A directory that was restored from a copy looks cleanly closed. But every commit that changes
 //! data has a number, and the other nodes remember the latest number that each node has reported.
 //! If a node starts with fewer commits than another node remembers, it has lost state. All its
-//! vnodes are then incomplete (see `context::completeness`). After a loss, commit numbers continue
+//! vnodes must then recover (see `context::completeness`). After a loss, commit numbers continue
 //! above the highest number that is remembered, so that each loss is found only once.
 //!
 //! Each node reports its number to all others once a second and whenever two nodes connect. After a

@@ -1,5 +1,5 @@
-//! The scan of one replica for a listing. It returns the keys of some partitions, in byte order or
-//! in reverse.
+//! The range scan of one replica for a listing. It returns the keys of some partitions, in byte
+//! order or in reverse.
 //!
 //! Partitions are ranges of a hash, so the keys of a page are spread over all partitions. The scan
 //! does not know in advance how many keys of the page each partition has. So it reads somewhat more

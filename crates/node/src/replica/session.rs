@@ -1,4 +1,4 @@
-//! What a client has seen in its session.
+//! The causal history of a client's session, for session guarantees.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{Context, DecodeError, Dot, DotRange, DotSet, Reader, Record, put_varint};

@@ -1,4 +1,4 @@
-//! The sizes of this node's partitions and of their largest groups, for `quorate status`.
+//! Detects oversized partitions and key groups (Cassandra's wide partitions), for `quorate status`.
 //!
 //! A partition cannot be divided, and neither can a group of keys. So an operator must learn of a
 //! partition that has become much larger than the others. The scrub adds up the sizes, because it

@@ -1,4 +1,5 @@
-//! Merges the records of a stream, many in one commit. `anti_entropy::stream` asks for them.
+//! The receiving side of bulk streaming: merges many records in one commit. `anti_entropy::stream`
+//! asks for them.
 
 use bytes::Bytes;
 use quorate_causal::Record;

@@ -1,13 +1,14 @@
-//! The sums of a vnode's Merkle tree in memory, and the number of its keys.
+//! The inner nodes of a vnode's Merkle tree in memory, and the number of its keys. Each inner node
+//! is the *sum* of its leaf hashes.
 //!
 //! The sums are computed from the leaves, in slices. From then on, they follow every change of a
 //! leaf. They are computed again after each scrub, after a leaf was corrupt, and when the vnode has
-//! grown so much that it needs detailed sums. The old sums stay in use meanwhile.
+//! grown so much that it needs another level of sums. The old sums stay in use meanwhile.
 //!
 //! At a planned stop, the node stores the sums, so that it need not read all leaves after its
 //! start. *Invariant:* stored sums are used only if no commit has followed them. They carry a
 //! random nonce, which the last commit before the stop stores, and the first commit after the start
-//! deletes. Version 0.1 would not delete it, so only level 2 stores sums.
+//! deletes. Version 0.1 would not delete it, so only feature level 2 stores sums.
 
 use std::ops::ControlFlow;
 use std::sync::LazyLock;

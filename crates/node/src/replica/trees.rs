@@ -1,10 +1,10 @@
 //! The leaves of this replica's Merkle trees. Every commit updates them, and they are read in
 //! slices.
 //!
-//! Each record with a live value has a leaf. It is stored as a small entry, sorted by the position
-//! of the key. The entry contains the digest of the record's live dots and their expiry times, and
-//! is written in one batch with the record. The sums above the leaves are kept in memory (`sums`).
-//! Tombstones are not part of the tree (rule R14).
+//! Each record with a live value has a leaf. It is stored as a small entry, sorted by the hash of
+//! the key. The entry contains the digest of the record's live write ids (dots) and their expiry
+//! times, and is written in one batch with the record. The sums above the leaves are kept in memory
+//! (`sums`). Tombstones are not part of the tree (rule R14).
 
 use std::ops::ControlFlow;
 

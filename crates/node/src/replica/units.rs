@@ -1,4 +1,5 @@
-//! The cost of work on records, in units. Long work is done in slices of a limited cost.
+//! The cost model for work on records, in abstract units. Long work is done in slices of a limited
+//! cost.
 
 use quorate_causal::Record;
 use quorate_protocol::{LIST_VALUE_BYTES_MAX, Refusal, ReplicaReply};

@@ -1,4 +1,4 @@
-//! What a client's change does to an entry of the bucket table, and which nodes must know of it.
+//! Schema changes: computes the new entry of a bucket, and the quorum that must store it.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! The generations that a creation has ended, and no drop (decision 9).
+//! Superseded generations: earlier incarnations of a bucket that were not dropped, but replaced by
+//! a creation with other properties (decision 9).
 //!
 //! Replicas refuse clients' reads and writes in such a generation. But it may contain acknowledged
 //! writes, so handoff, anti-entropy, repair and layout changes treat it like any other bucket.

@@ -1,12 +1,12 @@
-//! Coordinates requests that show, create, change or drop a bucket.
+//! Schema changes: coordinates requests that show, create, change or drop a bucket.
 //!
 //! A bucket can be created with another kind or placement than the default only if it has no keys.
 //! So the coordinator lists it first. Then it proposes the new entry to every node, and answers
 //! once enough nodes have it on disk. If a node has a greater entry, the coordinator applies the
 //! change to that entry, and proposes the result.
 //!
-//! `change` has the state of a proposal, and `cluster::buckets` decides what a change does to an
-//! entry.
+//! `bucket_proposal` has the state of a proposal, and `cluster::buckets` decides what a change does
+//! to an entry.
 //!
 //! This module also restarts reads that meet a later generation of their bucket.
 

@@ -1,5 +1,5 @@
-//! Coordinates a repair that a client requests: the replicas of one partition exchange their data.
-//! The answer says what differed, and what the exchanges cost.
+//! Coordinates a manual repair: the replicas of one partition run anti-entropy exchanges. The
+//! answer says what differed, and what the exchanges cost.
 //!
 //! For each vnode of the partition, the coordinator chooses one replica, which makes the exchanges
 //! (`anti_entropy::demand`). It chooses itself if it is a replica. Read repair is something else,

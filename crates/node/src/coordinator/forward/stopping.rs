@@ -1,6 +1,7 @@
-//! Planned stops. If a node stopped while a write is forwarded to it, the outcome of the write
-//! would be unknown. So the node first tells all others, and they forward no more requests to it.
-//! Each of them confirms this when it has the answers to its earlier requests.
+//! Graceful shutdown: drains forwarded requests. If a node stopped while a write is forwarded to
+//! it, the outcome of the write would be unknown. So the node first tells all others, and they
+//! forward no more requests to it. Each of them confirms this when it has the answers to its
+//! earlier requests.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

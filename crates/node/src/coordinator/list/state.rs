@@ -1,4 +1,4 @@
-//! The state of one listing at its coordinator.
+//! The coordinator's state of one listing, a scatter-gather range scan.
 //!
 //! A listing needs the same read quorum as a get, for every partition. The coordinator sends one
 //! *scan* to each node, for all partitions that this node is asked about. The replies have the keys

@@ -1,13 +1,13 @@
-//! Hedged reads: if a replica is overdue, the read asks one more replica.
+//! Hedged reads (speculative retries): if a replica is overdue, the read asks one more replica.
 //!
 //! A replica is *overdue* if it takes longer than nearly all its earlier answers (`latency`). The
 //! read then asks the best of the replicas that can take its place, and uses the first answer. See
 //! Dean and Barroso, "The tail at scale" (2013). A read is hedged only once.
 //!
 //! If the cluster is slow because it is overloaded, hedges would make it even slower. So hedges are
-//! paid from a budget, which holds enough for a small burst. Every read adds a share of one hedge
-//! to the budget. So does every write that waits for a relay, because `relay` spends the same
-//! budget. If the budget is empty, the read waits for its escalation timeout
+//! paid from a budget, a token bucket that holds enough for a small burst. Every read adds a share
+//! of one hedge to the budget. So does every write that waits for a relay, because `relay` spends
+//! the same budget. If the budget is empty, the read waits for its escalation timeout
 //! (`read_escalation_timeout`), and then asks all replicas.
 //!
 //! A replica that was slow gets no more reads, so no node would notice when it is fast again. So a

@@ -1,4 +1,4 @@
-//! Read repair, and its limits.
+//! Read repair, and its throttling.
 //!
 //! After a node was away, many reads find stale records on it. If all of them were repaired at
 //! once, the repairs would keep its disk busy just when the node has to catch up. So there are two
@@ -11,9 +11,10 @@
 //! Repairs beyond either limit are dropped. No client waits for a repair, and a later read or
 //! exchange finds the stale record again.
 //!
-//! In buckets with groups, each repair waits for a second before it is sent. A replica may look
-//! stale only because a batch is still on its way to it. The repair has just the keys that were
-//! read. If it arrived before the batch, other reads would find a part of the batch there.
+//! In buckets with key groups, which allow atomic batches, each repair waits for a second before it
+//! is sent. A replica may look stale only because a batch is still on its way to it. The repair has
+//! just the keys that were read. If it arrived before the batch, other reads would find a part of
+//! the batch there.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Reads that have lost their replicas wait for a moment, because the replicas may reconnect.
+//! A grace period for reads that have lost the connections to their replicas.
 //!
 //! Suppose that a node was stopped for a while, for example by a debugger, or because its virtual
 //! machine moved. Its peers have closed their connections in the meantime, so it loses all of them

@@ -1,5 +1,4 @@
-//! The state of one read: what its coordinator has asked the replicas of the key, and their
-//! answers.
+//! The state machine of one quorum read: the requests for data and digests, and the replies.
 
 mod hedge;
 mod session_guarantees;

@@ -1,6 +1,7 @@
-//! Reads the keys of a write first, if the write depends on their values. Most writes skip this.
+//! Read-before-write: a quorum read of the keys, if the write depends on their values. Most writes
+//! skip this.
 //!
-//! These writes need it: deletes without a context (rule R17), changes that remove something
+//! These writes need it: deletes without a causal context (rule R17), changes that remove something
 //! without a context, counters with a bound, writes with a condition, and expiry times that depend
 //! on the present one. A put without a context also reads its key if this node's replica may be
 //! behind, but it goes on without the result if the read takes too long.

@@ -1,5 +1,5 @@
-//! Writes for other regions. Each write is sent to a region only once, and a replica there passes
-//! it on.
+//! Cross-region write forwarding, as between Cassandra's data centres. Each write is sent to a
+//! region only once, and a replica there passes it on.
 //!
 //! The coordinator sends the write to one replica of the region, the *relay*, and names the other
 //! replicas there. The relay stores the write itself, and sends it to the others. All of them
@@ -12,8 +12,8 @@
 //! hedges, so that a slow link does not get twice the traffic.
 //!
 //! Once the client has its answer, the coordinator no longer watches the relay. If the relay is
-//! lost later, exchanges bring the region what it lacks. They begin about a second after a node
-//! outside the region has noticed the loss.
+//! lost later, anti-entropy exchanges bring the region what it lacks. They begin about a second
+//! after a node outside the region has noticed the loss.
 //!
 //! *Invariant:* a replica treats a relayed write as if it came from the coordinator. It checks the
 //! layout version that the coordinator sent, and asks the coordinator for unknown buckets.

@@ -1,4 +1,4 @@
-//! Fallbacks: nodes that take the place of unreachable primaries in sloppy quorums.
+//! Sloppy quorums (Dynamo, section 4.6): *fallback* nodes replace unreachable primary replicas.
 //!
 //! Suppose that a primary is down, or is lost before it acknowledges a write. The coordinator then
 //! asks the next node of the preference list to store a *hint* for it. Suppose that too few

@@ -1,4 +1,4 @@
-//! The state of one write, and its replicas.
+//! The state machine of one quorum write: its replicas, and their acknowledgements.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Finds the values of hints that a read must ignore (rule R9).
+//! Keeps stale hints from resurrecting deleted values in a sloppy read (rule R9).
 //!
 //! Primaries purge tombstones without waiting for fallbacks. So a fallback may still have a value
 //! that was deleted long ago. If a primary lacks a value of a hint, the read asks this primary for
