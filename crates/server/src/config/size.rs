@@ -1,30 +1,27 @@
 //! Parses sizes with units.
 
-/// Parses `8388608`, `8 MiB`, `512KiB`, `1 GB`.
+/// The library knows more units, but they are ambiguous: `mb` is 2^20 bytes for Redis, and 10^6 for
+/// the library.
+const UNITS: [&str; 11] = [
+    "", "B", "kB", "KB", "MB", "GB", "TB", "KiB", "MiB", "GiB", "TiB",
+];
+
+/// Parses `8388608`, `8 MiB`, `1.5GiB`, `1 GB`. Rounds to whole bytes.
 pub(crate) fn parse(text: &str) -> Result<usize, String> {
-    let fix = "write a whole number of bytes, or a whole number with one of the units KiB, MiB, \
-                GiB, kB, MB, GB, such as \"1536 MiB\"";
+    let fix = "write a whole number of bytes, or a number with one of the units KiB, MiB, GiB, \
+               TiB, kB, MB, GB, TB, such as \"1.5 GiB\"";
     let text = text.trim();
-    let digits = text
-        .bytes()
-        .take_while(|b| b.is_ascii_digit() || *b == b'_')
-        .count();
-    let (number, unit) = text.split_at(digits);
-    let number: usize = number
-        .replace('_', "")
-        .parse()
-        .map_err(|_| fix.to_owned())?;
-    let factor: usize = match unit.trim() {
-        "" | "B" => 1,
-        "kB" | "KB" => 1_000,
-        "MB" => 1_000_000,
-        "GB" => 1_000_000_000,
-        "KiB" => 1 << 10,
-        "MiB" => 1 << 20,
-        "GiB" => 1 << 30,
-        _ => return Err(fix.to_owned()),
-    };
-    number.checked_mul(factor).ok_or_else(|| fix.to_owned())
+    let unit = text.trim_start_matches(|c: char| c.is_ascii_digit() || "._".contains(c));
+    let (number, unit) = (
+        text[..text.len() - unit.len()].replace('_', ""),
+        unit.trim(),
+    );
+    let lacks_unit = unit.is_empty() && number.contains('.');
+    let bytes = parse_size::parse_size(number + unit).ok();
+    bytes
+        .filter(|_| UNITS.contains(&unit) && !lacks_unit)
+        .and_then(|bytes| usize::try_from(bytes).ok())
+        .ok_or_else(|| fix.to_owned())
 }
 
 #[cfg(test)]
@@ -37,12 +34,17 @@ mod tests {
         assert_eq!(parse("8 MiB"), Ok(8 << 20));
         assert_eq!(parse("512KiB"), Ok(512 << 10));
         assert_eq!(parse("1 GB"), Ok(1_000_000_000));
+        assert_eq!(parse("1_000 KB"), Ok(1_000_000));
+        assert_eq!(parse("1.5GiB"), Ok(1536 << 20));
+        assert_eq!(parse("9007199254740993 B"), Ok((1 << 53) + 1));
         for wrong in [
             "",
             "MiB",
             "8 mib",
             "-1",
-            "8.5 MiB",
+            "8.5",
+            "1.2.3 MiB",
+            "1,5 GiB",
             "99999999999999999999",
             "99999999999999 GiB",
         ] {

@@ -189,7 +189,7 @@ fn a_bad_value_says_what_to_write() {
             "1 GiB",
             &["value_bytes_max", "from 1 to"],
         ),
-        ("memory_bytes", "1.5GiB", &["a whole number"]),
+        ("memory_bytes", "1,5GiB", &["1.5 GiB"]),
         ("memory_bytes", "1 MiB", &["must be at least"]),
         ("name", "", &["must not be empty"]),
     ] {
