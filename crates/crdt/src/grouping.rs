@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use quorate_redis::tag_of;
+use quorate_redis::hash_tag_of;
 
 use crate::base::rules::Rules as _;
 use crate::redis::{Redis, bytes_of};
@@ -31,8 +31,8 @@ pub enum Grouping {
     /// The group is the text before the first separator, or the whole key if it has none. So a
     /// group is a range of keys.
     Separator(Arc<str>),
-    /// The group is the [tag](quorate_redis::tag_of) of a Redis key.
-    Tags,
+    /// The group is the [hash tag](quorate_redis::hash_tag_of) of a Redis key.
+    HashTags,
 }
 
 impl Grouping {
@@ -40,7 +40,7 @@ impl Grouping {
     #[must_use]
     pub fn new(kind: &str, group_by: Option<&str>) -> Grouping {
         match group_by {
-            _ if kind == Redis.properties().name => Grouping::Tags,
+            _ if kind == Redis.properties().name => Grouping::HashTags,
             None | Some("") => Grouping::None,
             Some(separator) => Grouping::Separator(separator.into()),
         }
@@ -51,7 +51,7 @@ impl Grouping {
     pub fn separator(&self) -> Option<&str> {
         match self {
             Grouping::Separator(separator) => Some(separator),
-            Grouping::None | Grouping::Tags => None,
+            Grouping::None | Grouping::HashTags => None,
         }
     }
 
@@ -62,7 +62,7 @@ impl Grouping {
         let length = match self {
             Grouping::None => return None,
             Grouping::Separator(separator) => key.find(&**separator)? + separator.len(),
-            Grouping::Tags => {
+            Grouping::HashTags => {
                 let (before, rest) = key.split_once('{')?;
                 let tag_length = rest.find('}').filter(|length| *length > 0)?;
                 before.len() + tag_length + 2
@@ -79,9 +79,9 @@ impl Grouping {
             Grouping::Separator(separator) => {
                 key.as_bytes()[..key.find(&**separator).unwrap_or(key.len())].into()
             }
-            Grouping::Tags => match bytes_of(key) {
-                Cow::Borrowed(bytes) => tag_of(bytes).into(),
-                Cow::Owned(bytes) => tag_of(&bytes).to_vec().into(),
+            Grouping::HashTags => match bytes_of(key) {
+                Cow::Borrowed(bytes) => hash_tag_of(bytes).into(),
+                Cow::Owned(bytes) => hash_tag_of(&bytes).to_vec().into(),
             },
         }
     }
@@ -100,15 +100,15 @@ mod tests {
     use crate::redis::to_text;
 
     #[test]
-    fn a_whole_tag_decides_the_group_of_all_longer_keys() {
-        let start = |key| Grouping::Tags.deciding_start(key);
+    fn a_whole_hash_tag_decides_the_group_of_all_longer_keys() {
+        let start = |key| Grouping::HashTags.deciding_start(key);
         assert_eq!(start("x{a}{b}:1"), Some("x{a}"));
         assert_eq!(start("}{{a}}"), Some("}{{a}"));
         assert_eq!(["a", "{a", "{}{a}"].map(start), [None; 3]);
     }
 
     #[test]
-    fn a_tag_is_found_in_the_bytes_of_a_key() {
+    fn a_hash_tag_is_found_in_the_bytes_of_a_key() {
         for (key, tag) in [
             (&b"a"[..], &b"a"[..]),
             (b"{a}:b", b"a"),
@@ -123,7 +123,7 @@ mod tests {
             (b"{\\x61}", b"\\x61"),
             (b"", b""),
         ] {
-            assert_eq!(*Grouping::Tags.group_of(&to_text(key)), *tag);
+            assert_eq!(*Grouping::HashTags.group_of(&to_text(key)), *tag);
         }
     }
 }

@@ -243,8 +243,8 @@ fn large_partition(nodes: &[NodeOverview]) -> Option<String> {
     let why = match &largest.group {
         None => "Look for very large values".to_owned(),
         Some(group) => format!(
-            "Its largest group or tag is '{}' in bucket '{}', with {} MiB: move some of its keys \
-             to new ones",
+            "Its largest group or hash tag is '{}' in bucket '{}', with {} MiB: move some of its \
+             keys to new ones",
             group.group,
             group.bucket,
             group.bytes >> 20

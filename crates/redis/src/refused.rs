@@ -29,7 +29,7 @@ const REFUSED: &[(&str, &str)] = &[
     (
         "lmove rpoplpush lmpop zmpop zdiff zdiffstore zinter zintercard zinterstore zrangestore \
          zunion zunionstore",
-        "use the commands for one list or sorted set, or a script on the keys of one tag",
+        "use the commands for one list or sorted set, or a script on the keys of one hash tag",
     ),
     (
         "spublish ssubscribe sunsubscribe",
@@ -78,7 +78,7 @@ const REFUSED: &[(&str, &str)] = &[
     ),
     (
         "sintercard smove renamenx copy sort sort_ro",
-        "use a script, which can combine the keys of one tag",
+        "use a script, which can combine the keys of one hash tag",
     ),
     (
         "randomkey",

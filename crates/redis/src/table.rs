@@ -93,12 +93,12 @@ pub enum Run {
 /// Which keys a command can use together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Span {
-    /// All arguments are keys. They may have several [tags](crate::tag_of).
-    AnyTags,
-    /// All arguments are keys of one tag.
-    OneTag,
-    /// The arguments are pairs of a key and a value, and the keys have one tag.
-    PairsOfOneTag,
+    /// All arguments are keys. They may have several [hash tags](crate::hash_tag_of).
+    AnyHashTags,
+    /// All arguments are keys of one hash tag.
+    OneHashTag,
+    /// The arguments are pairs of a key and a value, and the keys have one hash tag.
+    PairsOfOneHashTag,
 }
 
 /// How the replies for several keys become one.
@@ -228,7 +228,7 @@ impl Command {
     pub(crate) fn key_positions(&self) -> [i64; 3] {
         match self.run {
             Run::OneKey(_) => [1, 1, 1],
-            Run::EachKey(_, Join::Pairs) | Run::Together(_, Span::PairsOfOneTag) => [1, -1, 2],
+            Run::EachKey(_, Join::Pairs) | Run::Together(_, Span::PairsOfOneHashTag) => [1, -1, 2],
             Run::Together(..) if self.arity > 0 => [1, i64::from(self.arity) - 1, 1],
             Run::EachKey(..) | Run::Together(..) | Run::Frontend(FrontendCommand::Watch) => {
                 [1, -1, 1]

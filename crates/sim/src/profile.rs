@@ -263,7 +263,7 @@ pub enum Mutant {
     RunTwice,
     /// The gateway sends any write again after an unknown outcome.
     ResendAnyWrite,
-    /// The writes of a script to two keys of a tag are two requests.
+    /// The writes of a script to two keys of a hash tag are two requests.
     TearScript,
     /// `EXEC` has no condition, although its client has sent `WATCH`.
     IgnoreWatch,

@@ -1,9 +1,9 @@
-//! A limit of Quorate refuses a whole script, or all that a transaction does to one tag.
+//! A limit of Quorate refuses a whole script, or all that a transaction does to one hash tag.
 
 use quorate_tests::{Cluster, RedisClient};
 
 use crate::common::start_redis;
-use crate::redis_tags::{ask, pipeline};
+use crate::redis_hash_tags::{ask, pipeline};
 
 /// A node on which the list `{q}todo` has one element, and the list `{q}done` is full.
 fn start() -> (Cluster, RedisClient) {
@@ -47,7 +47,7 @@ fn a_limit_refuses_a_whole_script_also_inside_pcall() {
 }
 
 #[test]
-fn a_limit_refuses_all_that_a_transaction_does_to_its_tag() {
+fn a_limit_refuses_all_that_a_transaction_does_to_its_hash_tag() {
     let (_cluster, mut client) = start();
     let long = "{q}".repeat(400);
     let many = String::from_iter((0..1_000).map(|number| format!(" {{q}}{number}")));

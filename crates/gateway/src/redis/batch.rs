@@ -1,8 +1,8 @@
 //! Runs the commands that a client has sent together.
 //!
-//! Commands and scripts on different tags run at the same time. Those on one tag run in order. What
-//! one command or one transaction does to a tag is a *unit*, and is stored as a whole. A unit with
-//! only plain commands goes to `commands`, and any other one becomes a job.
+//! Commands and scripts on different hash tags run at the same time. Those on one hash tag run in
+//! order. What one command or one transaction does to a hash tag is a *unit*, and is stored as a
+//! whole. A unit with only plain commands goes to `commands`, and any other one becomes a job.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use quorate_redis::{Command, Error, FrontendCommand, Reply, Run, tag_of};
+use quorate_redis::{Command, Error, FrontendCommand, Reply, Run, hash_tag_of};
 use quorate_ring::NodeId;
 use tokio::time::Instant;
 
@@ -21,7 +21,7 @@ use super::job::{Call, Job, Step};
 use super::store::{Caller, Store, TIMEOUT, check_key, random};
 use super::transaction::script_keys;
 use super::watch::Watch;
-use super::{Frontend, between_tags, rounds};
+use super::{Frontend, across_hash_tags, rounds};
 use crate::shared::shares::Client;
 
 /// A batch takes no further command if it has so many, or if they have so many bytes.
@@ -83,9 +83,9 @@ impl Slot {
 /// Tasks of one caller. So after `AUTH` or `SELECT`, no task runs together with an earlier one.
 struct WaitingTasks {
     caller: Arc<Caller>,
-    /// The tags in the order of their first tasks.
-    tags: Vec<(Bytes, Vec<Task>)>,
-    /// The index of each tag in `tags`.
+    /// The hash tags in the order of their first tasks.
+    hash_tags: Vec<(Bytes, Vec<Task>)>,
+    /// The index of each hash tag in `hash_tags`.
     index: HashMap<Bytes, usize>,
     tasks: usize,
 }
@@ -98,7 +98,7 @@ struct Task {
     step: Step,
 }
 
-/// The neighbouring tasks of a tag that belong to one command or transaction.
+/// The neighbouring tasks of a hash tag that belong to one command or transaction.
 struct Unit {
     /// How many they are.
     tasks: usize,
@@ -121,13 +121,13 @@ fn bytes_of(command: &'static Command, arguments: &[Bytes]) -> usize {
     }
 }
 
-/// The tag of these keys. `None` if they have several, or if there are no keys.
-pub(super) fn common_tag<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Option<Bytes> {
+/// The hash tag of these keys. `None` if they have several, or if there are no keys.
+pub(super) fn common_hash_tag<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Option<Bytes> {
     let mut keys = keys.into_iter();
     let first = keys.next()?;
-    let tag = tag_of(first);
-    keys.all(|key| tag_of(key) == tag)
-        .then(|| first.slice_ref(tag))
+    let hash_tag = hash_tag_of(first);
+    keys.all(|key| hash_tag_of(key) == hash_tag)
+        .then(|| first.slice_ref(hash_tag))
 }
 
 impl Batch {
@@ -199,8 +199,8 @@ impl Batch {
         Ok(())
     }
 
-    /// The replies to the commands of the transaction become a list. With a watch, its tag is
-    /// written now. If that fails, the other tags are not written at all.
+    /// The replies to the commands of the transaction become a list. With a watch, its hash tag is
+    /// written now. If that fails, the other hash tags are not written at all.
     pub(super) async fn end_transaction(&mut self, caller: &Arc<Caller>) {
         let Some(OpenTransaction { first_slot, watch }) = self.transaction.take() else {
             return;
@@ -234,11 +234,12 @@ impl Batch {
             .push(Slot::Message(Arc::clone(caller), arguments));
     }
 
-    /// Runs the tasks of the watched tag. Fails with the reply for `EXEC`.
+    /// Runs the tasks of the watched hash tag. Fails with the reply for `EXEC`.
     async fn run_watched(&mut self, caller: &Arc<Caller>, watch: Arc<Watch>) -> Result<(), Reply> {
         let waiting = self.waiting.as_mut();
         let waiting = waiting.filter(|all| all.caller.database == watch.database);
-        let tasks = waiting.and_then(|all| Some(&mut all.tags[*all.index.get(&watch.tag)?].1));
+        let tasks =
+            waiting.and_then(|all| Some(&mut all.hash_tags[*all.index.get(&watch.hash_tag)?].1));
         let tasks = tasks.map(std::mem::take).unwrap_or_default().into_iter();
         let (positions, steps): (Vec<_>, _) = tasks.map(|task| (task.position, task.step)).unzip();
         let mut caller = Arc::clone(caller);
@@ -247,7 +248,7 @@ impl Batch {
             watch: Some(Arc::clone(&watch)),
             ..Job::new(&caller, &self.memory, steps)
         };
-        let ended = rounds::run(Some(watch.tag.clone()), vec![job])
+        let ended = rounds::run(Some(watch.hash_tag.clone()), vec![job])
             .await
             .remove(0);
         let replies = ended.map_err(Reply::Error)?.ok_or(Reply::NilArray)?;
@@ -273,7 +274,7 @@ impl Batch {
         // The keys before a pause do not wait, unless they must be stored with the later ones.
         let may_divide = self.transaction.is_none()
             && parts.len() > 1
-            && common_tag(command.keys(arguments)).is_none();
+            && common_hash_tag(command.keys(arguments)).is_none();
         for (at, (key, part)) in parts.enumerate() {
             if at > 0 && !caller.admit() {
                 if may_divide {
@@ -284,12 +285,12 @@ impl Batch {
             self.bytes += part.padding_bytes(caller.bytes_max());
             let part = part.in_transaction(self.transaction.is_some());
             let step = Step::OnKey(key.clone(), part.with_seed(random()));
-            let tag = key.slice_ref(tag_of(key));
-            self.add_task(caller, tag, (slot, at), step).await;
+            let hash_tag = key.slice_ref(hash_tag_of(key));
+            self.add_task(caller, hash_tag, (slot, at), step).await;
         }
     }
 
-    /// Adds a command that needs its keys together. With several tags, it runs alone.
+    /// Adds a command that needs its keys together. With several hash tags, it runs alone.
     pub(super) async fn add_together(
         &mut self,
         caller: &Arc<Caller>,
@@ -297,9 +298,9 @@ impl Batch {
         arguments: &[Bytes],
     ) -> Result<(), Error> {
         let keys = command.keys(arguments);
-        let Some(tag) = common_tag(keys.iter().copied()) else {
-            if let Err(error) = between_tags::check(command) {
-                self.refuse_tags(caller, &keys, &error).await;
+        let Some(hash_tag) = common_hash_tag(keys.iter().copied()) else {
+            if let Err(error) = across_hash_tags::check(command) {
+                self.refuse_hash_tags(caller, &keys, &error).await;
                 return Err(error);
             }
             self.run().await;
@@ -307,18 +308,18 @@ impl Batch {
             for _ in 1..keys.len().min(TASKS_MAX) {
                 caller.wait_for_quota().await;
             }
-            let reply = between_tags::run(caller, command, arguments, &self.memory).await?;
+            let reply = across_hash_tags::run(caller, command, arguments, &self.memory).await?;
             self.reply(Some(command.name), reply).await;
             return Ok(());
         };
         if let Some(slot) = self.add_slot(caller, command, arguments).await {
             let step = Step::Together(command, arguments.to_vec());
-            self.add_task(caller, tag, (slot, 0), step).await;
+            self.add_task(caller, hash_tag, (slot, 0), step).await;
         }
         Ok(())
     }
 
-    /// Adds a script. Unless its keys name one tag, it runs alone.
+    /// Adds a script. Unless its keys name one hash tag, it runs alone.
     pub(super) async fn add_script(
         &mut self,
         caller: &Arc<Caller>,
@@ -328,9 +329,9 @@ impl Batch {
         let Some(slot) = self.add_slot(caller, command, &[]).await else {
             return;
         };
-        let (tag, step) = (common_tag(&call.keys), Step::Script(Box::new(call)));
-        if let Some(tag) = tag {
-            return self.add_task(caller, tag, (slot, 0), step).await;
+        let (hash_tag, step) = (common_hash_tag(&call.keys), Step::Script(Box::new(call)));
+        if let Some(hash_tag) = hash_tag {
+            return self.add_task(caller, hash_tag, (slot, 0), step).await;
         }
         self.run().await;
         self.is_full = true;
@@ -357,7 +358,7 @@ impl Batch {
             checked = checked.and_then(|()| self.memory.take(bytes_of(command, arguments)));
         }
         if let Err(error) = checked {
-            self.refuse_tags(caller, &keys, &error).await;
+            self.refuse_hash_tags(caller, &keys, &error).await;
             self.reply(Some(command.name), Reply::Error(error)).await;
             return None;
         }
@@ -366,9 +367,9 @@ impl Batch {
         Some(self.slots.len() - 1)
     }
 
-    /// Refuses all that the open transaction does to the tags of these keys, because Quorate cannot
-    /// run the next command. The caller must add the error as the reply to that command.
-    pub(super) async fn refuse_tags(
+    /// Refuses all that the open transaction does to the hash tags of these keys, because Quorate
+    /// cannot run the next command. The caller must add the error as the reply to that command.
+    pub(super) async fn refuse_hash_tags(
         &mut self,
         caller: &Arc<Caller>,
         keys: &[&Bytes],
@@ -379,11 +380,11 @@ impl Batch {
         }
         let (position, error) = ((self.slots.len(), 0), Arc::new(error.clone()));
         for key in keys {
-            let (tag, step) = (
-                key.slice_ref(tag_of(key)),
+            let (hash_tag, step) = (
+                key.slice_ref(hash_tag_of(key)),
                 Step::Refused(Arc::clone(&error)),
             );
-            self.add_task(caller, tag, position, step).await;
+            self.add_task(caller, hash_tag, position, step).await;
         }
     }
 
@@ -391,7 +392,13 @@ impl Batch {
         self.waiting.as_ref().map_or(0, |all| all.tasks)
     }
 
-    async fn add_task(&mut self, caller: &Arc<Caller>, tag: Bytes, position: Position, step: Step) {
+    async fn add_task(
+        &mut self,
+        caller: &Arc<Caller>,
+        hash_tag: Bytes,
+        position: Position,
+        step: Step,
+    ) {
         let transaction = self.transaction.as_ref();
         let unit = transaction.map_or(position.0, |open| open.first_slot);
         let has_watch = transaction.is_some_and(|open| open.watch.is_some());
@@ -402,18 +409,18 @@ impl Batch {
         if !has_watch && self.waiting.as_ref().is_some_and(must_run) {
             self.run().await;
         }
-        let bytes = COMMAND_BYTES + tag.len();
+        let bytes = COMMAND_BYTES + hash_tag.len();
         let waiting = self.waiting.get_or_insert_with(|| WaitingTasks {
             caller: Arc::clone(caller),
-            tags: Vec::new(),
+            hash_tags: Vec::new(),
             index: HashMap::new(),
             tasks: 0,
         });
-        let at = *waiting.index.entry(tag.clone()).or_insert_with(|| {
-            waiting.tags.push((tag, Vec::new()));
-            waiting.tags.len() - 1
+        let at = *waiting.index.entry(hash_tag.clone()).or_insert_with(|| {
+            waiting.hash_tags.push((hash_tag, Vec::new()));
+            waiting.hash_tags.len() - 1
         });
-        waiting.tags[at].1.push(Task {
+        waiting.hash_tags[at].1.push(Task {
             position,
             unit,
             step,
@@ -424,14 +431,18 @@ impl Batch {
 
     /// Runs all commands. Afterwards, all replies are known.
     pub(super) async fn run(&mut self) {
-        let Some(WaitingTasks { caller, tags, .. }) = self.waiting.take() else {
+        let Some(WaitingTasks {
+            caller, hash_tags, ..
+        }) = self.waiting.take()
+        else {
             return;
         };
         let (mut running, mut deadline) = (FuturesUnordered::new(), Instant::now() + TIMEOUT);
         let mut padding_bytes = 0;
-        // A tag begins only when it has a permit. So the frontend has no more tags under way than
-        // permits. The tags wait together, and their time begins anew whenever one of them ends.
-        for (tag, tasks) in tags {
+        // A hash tag begins only when it has a permit. So the frontend has no more hash tags under
+        // way than permits. The hash tags wait together, and their time begins anew whenever one of
+        // them ends.
+        for (hash_tag, tasks) in hash_tags {
             // Backpressure for small commands that create large values.
             if padding_bytes >= BYTES_MAX {
                 while let Some(replies) = running.next().await {
@@ -457,7 +468,9 @@ impl Batch {
                 }
             };
             match store {
-                Ok(store) => running.push(run_tag(&caller, store, tag, tasks, &self.memory)),
+                Ok(store) => {
+                    running.push(run_hash_tag(&caller, store, hash_tag, tasks, &self.memory))
+                }
                 Err(error) => {
                     let refuse = |task: Task| (task.position, Reply::Error(error.clone()));
                     keep(&mut self.slots, tasks.into_iter().map(refuse).collect());
@@ -507,16 +520,16 @@ fn keep(slots: &mut [Slot], replies: Vec<(Position, Reply)>) {
     }
 }
 
-/// Runs the tasks on one tag in order.
-async fn run_tag(
+/// Runs the tasks on one hash tag in order.
+async fn run_hash_tag(
     caller: &Arc<Caller>,
     store: Store,
-    tag: Bytes,
+    hash_tag: Bytes,
     tasks: Vec<Task>,
     memory: &Memory,
 ) -> Vec<(Position, Reply)> {
     let positions: Vec<Position> = tasks.iter().map(|task| task.position).collect();
-    let is_watched = (caller.watch.as_ref()).is_some_and(|watch| watch.covers(caller, &tag));
+    let is_watched = (caller.watch.as_ref()).is_some_and(|watch| watch.covers(caller, &hash_tag));
     let units = tasks.chunk_by(|a, b| a.unit == b.unit).map(|tasks| Unit {
         tasks: tasks.len(),
         is_job: is_watched || !tasks.iter().all(|t| matches!(t.step, Step::OnKey(..))),
@@ -531,7 +544,7 @@ async fn run_tag(
             drop(store);
             let steps = counts.map(|count| tasks.by_ref().take(count).map(|t| t.step).collect());
             let jobs = steps.map(|steps| Job::new(caller, memory, steps)).collect();
-            replies.extend(run_jobs(Some(tag.clone()), jobs).await);
+            replies.extend(run_jobs(Some(hash_tag.clone()), jobs).await);
             continue;
         }
         let parts = tasks.by_ref().take(counts.sum());
@@ -557,15 +570,15 @@ async fn run_tag(
 }
 
 /// Runs jobs that watch nothing. Returns one reply for each of their steps.
-async fn run_jobs(tag: Option<Bytes>, jobs: Vec<Job>) -> Vec<Reply> {
+async fn run_jobs(hash_tag: Option<Bytes>, jobs: Vec<Job>) -> Vec<Reply> {
     if let [job] = &jobs[..]
         && let Some(error) = job.refusal()
     {
-        // One command may refuse very many tags. They must not all wait for a round.
+        // One command may refuse very many hash tags. They must not all wait for a round.
         return vec![Reply::Error(error); job.steps.len()];
     }
     let counts: Vec<usize> = jobs.iter().map(|job| job.steps.len()).collect();
-    let ended = Box::pin(rounds::run(tag, jobs)).await.into_iter();
+    let ended = Box::pin(rounds::run(hash_tag, jobs)).await.into_iter();
     let replies = ended.zip(counts).flat_map(|(ended, count)| match ended {
         Ok(replies) => replies.unwrap_or_default(),
         Err(error) => vec![Reply::Error(error); count],

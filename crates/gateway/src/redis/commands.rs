@@ -1,8 +1,8 @@
 //! Sends plain commands to the store, which runs them. They have no condition.
 //!
-//! Neighbouring commands of one tag become one request. The first replica runs all of them in one
-//! step, also if they only read. Commands that are too much for one request are divided, between
-//! [units](Part::unit) if that is possible.
+//! Neighbouring commands of one hash tag become one request. The first replica runs all of them in
+//! one step, also if they only read. Commands that are too much for one request are divided,
+//! between [units](Part::unit) if that is possible.
 //!
 //! *Invariant:* this module never divides a transaction. A limit refuses all its parts.
 
@@ -61,7 +61,7 @@ fn divide(parts: &[Part]) -> (&[Part], &[Part]) {
 }
 
 impl Store {
-    /// Runs commands on the keys of one tag, in order. Usually, this takes one request.
+    /// Runs commands on the keys of one hash tag, in order. Usually, this takes one request.
     pub(super) async fn run(&self, parts: &[Part], memory: &Memory) -> Vec<Reply> {
         // The last of the pieces is sent next.
         let (mut replies, mut pieces) = (Vec::with_capacity(parts.len()), vec![parts]);

@@ -355,7 +355,7 @@ impl Connection {
                     Ok(call) => return Box::pin(batch.add_script(caller, command, call)).await,
                     Err(error) if error.is_limit() => {
                         let keys = Vec::from_iter(script_keys(args).unwrap_or_default());
-                        Box::pin(batch.refuse_tags(caller, &keys, &error)).await;
+                        Box::pin(batch.refuse_hash_tags(caller, &keys, &error)).await;
                         Err(error)
                     }
                     Err(error) => Err(error),

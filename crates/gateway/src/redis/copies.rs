@@ -11,25 +11,25 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_crdt::redis;
 use quorate_protocol::{Answer, Condition, KeyWrite, Refusal, WRITE_KEYS_MAX};
-use quorate_redis::{Budget, Command, Draft, Error, KeyCommand, Reply, shown, tag_of};
+use quorate_redis::{Budget, Command, Draft, Error, KeyCommand, Reply, hash_tag_of, shown};
 
 use super::budget::{Memory, Pace, Padding};
 use super::errors::{error_of, is_too_large, too_large_together, too_much};
 use super::store::{Caller, EXISTS, RequestSize, Snapshot, random};
 
-/// How the error for a key with a second tag begins.
-pub(super) const SECOND_TAG: &str = "a script can use the keys of one tag";
+/// How the error for a key with a second hash tag begins.
+pub(super) const SECOND_HASH_TAG: &str = "a script can use the keys of one hash tag";
 /// So many keys are read at the same time, before a command needs them.
 pub(super) const AHEAD_MAX: usize = 16;
 
 /// A commit with no more padding does not wait for others, in bytes.
 const PADDING_FREE_BYTES: usize = 4 << 10;
 
-/// The advice for a client that uses several tags together.
-pub(super) const USE_ONE_TAG: &str = "Give the keys a common part in braces, such as the prefix \
-                                      {shop}: in the settings of your library";
+/// The advice for a client that uses several hash tags together.
+pub(super) const USE_ONE_HASH_TAG: &str = "Give the keys a common part in braces, such as the \
+                                           prefix {shop}: in the settings of your library";
 
-/// The copies of some keys of one tag, and what commands have done to them.
+/// The copies of some keys of one hash tag, and what commands have done to them.
 pub(super) struct Copies<'a> {
     caller: &'a Arc<Caller>,
     /// The memory for the copies.
@@ -37,7 +37,7 @@ pub(super) struct Copies<'a> {
     /// What the copies have grown by, in bytes.
     grown_bytes: usize,
     /// `None` until the first key decides it.
-    tag: Option<Bytes>,
+    hash_tag: Option<Bytes>,
     /// The number of the reservation that the reads take.
     reservation: Option<u32>,
     /// The result of each read.
@@ -70,19 +70,19 @@ pub(super) enum Commit {
 }
 
 impl<'a> Copies<'a> {
-    /// With `takes_reservation`, other clients of the tag wait from the first read until the
+    /// With `takes_reservation`, other clients of the hash tag wait from the first read until the
     /// commit.
     pub(super) fn new(
         caller: &'a Arc<Caller>,
         memory: &'a Memory,
-        tag: Option<Bytes>,
+        hash_tag: Option<Bytes>,
         takes_reservation: bool,
     ) -> Self {
         Copies {
             caller,
             memory,
             grown_bytes: 0,
-            tag,
+            hash_tag,
             reservation: (takes_reservation && caller.check_writes().is_ok())
                 .then(|| random() as u32),
             read: BTreeMap::new(),
@@ -171,7 +171,7 @@ impl<'a> Copies<'a> {
         self.read.extend(join_all(reads).await);
     }
 
-    /// Reads keys of any tags.
+    /// Reads keys of any hash tags.
     pub(super) async fn read_all(&mut self, keys: &[&Bytes]) -> Result<(), Stop> {
         for some in keys.chunks(AHEAD_MAX) {
             self.read_ahead(some).await;
@@ -190,28 +190,29 @@ impl<'a> Copies<'a> {
         Ok(())
     }
 
-    /// Checks that the keys have the tag. The first keys that pass decide the tag, if it is open.
-    pub(super) fn check_tag(&mut self, keys: &[&Bytes]) -> Result<(), Error> {
-        let mut tag = self.tag.clone();
+    /// Checks that the keys have the hash tag. The first keys that pass decide the hash tag, if it
+    /// is open.
+    pub(super) fn check_hash_tag(&mut self, keys: &[&Bytes]) -> Result<(), Error> {
+        let mut hash_tag = self.hash_tag.clone();
         for key in keys {
-            let tag = tag.get_or_insert_with(|| key.slice_ref(tag_of(key)));
-            if tag != tag_of(key) {
+            let hash_tag = hash_tag.get_or_insert_with(|| key.slice_ref(hash_tag_of(key)));
+            if hash_tag != hash_tag_of(key) {
                 let why = format!(
-                    "{SECOND_TAG}, and '{}' does not have the tag '{}': \
-                     nothing was changed. {USE_ONE_TAG}",
+                    "{SECOND_HASH_TAG}, and '{}' does not have the hash tag '{}': \
+                     nothing was changed. {USE_ONE_HASH_TAG}",
                     shown(key),
-                    shown(tag)
+                    shown(hash_tag)
                 );
                 return Err(Error::Unsupported(why.into()));
             }
         }
-        self.tag = tag;
+        self.hash_tag = hash_tag;
         Ok(())
     }
 
-    /// Reads keys of the tag. The commit will check them.
+    /// Reads keys of the hash tag. The commit will check them.
     pub(super) async fn use_keys(&mut self, keys: &[&Bytes]) -> Result<(), Stop> {
-        self.check_tag(keys).map_err(Stop)?;
+        self.check_hash_tag(keys).map_err(Stop)?;
         self.read_all(keys).await
     }
 

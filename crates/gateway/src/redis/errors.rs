@@ -47,8 +47,8 @@ pub(super) fn too_large_together(refusal: &Refusal) -> Error {
 
 /// The error for a transaction or a script whose commands do not fit into one request.
 pub(super) fn too_much() -> Error {
-    let why = "the script or the transaction has too many keys, arguments or bytes for one tag, \
-               or needs too much work: nothing was changed. Send several smaller ones";
+    let why = "the script or the transaction has too many keys, arguments or bytes for one hash \
+               tag, or needs too much work: nothing was changed. Send several smaller ones";
     Error::TooLarge(why.into())
 }
 

@@ -15,7 +15,7 @@ use quorate_script::{Failure, Host, Runner, Script};
 use tokio::time::{Instant, timeout_at};
 
 use super::budget::Memory;
-use super::copies::{Copies, SECOND_TAG, Stop};
+use super::copies::{Copies, SECOND_HASH_TAG, Stop};
 use super::scripts::error_of;
 use super::session::time;
 use super::store::{Caller, TIMEOUT};
@@ -25,7 +25,7 @@ use super::watch::Watch;
 /// So a round fits into a reservation, and other credentials get a child.
 pub(super) const SLICE_MAX: Duration = Duration::from_millis(50);
 
-/// What a command does to the keys of one tag. It has one reply.
+/// What a command does to the keys of one hash tag. It has one reply.
 pub(super) enum Step {
     OnKey(Bytes, KeyCommand),
     /// A command with its arguments.
@@ -235,8 +235,8 @@ fn is_uncaught(error: &Error, reply: &Reply) -> bool {
     // The reply of a script has no line breaks.
     let text = error.to_string().replace(['\r', '\n'], " ");
     let end = reply.error().map(Error::to_string);
-    // The script may have caught several errors for a second tag, and raised an earlier one.
-    end.is_some_and(|end| end.contains(&text) || end.contains(SECOND_TAG))
+    // The script may have caught several errors for a second hash tag, and raised an earlier one.
+    end.is_some_and(|end| end.contains(&text) || end.contains(SECOND_HASH_TAG))
 }
 
 /// Runs the commands of one script.
@@ -246,8 +246,8 @@ struct ScriptHost<'a, 'c> {
     copies: &'a mut Copies<'c>,
     /// The error of a [`Stop`]. All further commands get it, too.
     stop: Option<Error>,
-    /// The error of the last command that Redis would have run, such as one on a second tag. The
-    /// script may catch it, as in Redis Cluster. Otherwise, its writes are discarded.
+    /// The error of the last command that Redis would have run, such as one on a second hash tag.
+    /// The script may catch it, as in Redis Cluster. Otherwise, its writes are discarded.
     unsupported: Option<Error>,
 }
 
@@ -299,7 +299,7 @@ impl ScriptHost<'_, '_> {
     }
 
     async fn run(&mut self, command: &'static Command, arguments: &[Bytes]) -> Result<Reply, Stop> {
-        if let Err(error) = self.copies.check_tag(&command.keys(arguments)) {
+        if let Err(error) = self.copies.check_hash_tag(&command.keys(arguments)) {
             return Ok(Reply::Error(self.unsupported.insert(error).clone()));
         }
         match command.run {

@@ -6,21 +6,21 @@
 //!
 //! - `inbox` reads commands, and `connection` decides what to do with each of them. `session`,
 //!   `transaction` and `watch` have what a connection remembers.
-//! - `batch` sorts the commands that a client has sent together by the tags of their keys.
-//!   Different tags are handled at the same time.
-//! - `commands` makes the plain commands of a tag one request, and `store` sends requests.
+//! - `batch` sorts the commands that a client has sent together by the hash tags of their keys.
+//!   Different hash tags are handled at the same time.
+//! - `commands` makes the plain commands of a hash tag one request, and `store` sends requests.
 //! - A `job`, such as a script, runs on `copies` of values, and writes with a condition. `rounds`
-//!   runs the jobs of a tag together, and `scripts` knows the texts of scripts.
-//! - `between_tags`, `databases` and `scan` have the commands that need more than one tag.
+//!   runs the jobs of a hash tag together, and `scripts` knows the texts of scripts.
+//! - `across_hash_tags`, `databases` and `scan` have the commands that need more than one hash tag.
 //! - `channels` passes messages to each `subscriber`, and `subscriptions` says which ones it wants.
 //!   `tenants` keeps them apart by credential, and `keyspace` reads the channels of keys.
 //! - `budget` counts memory and time, and `stats` counts for operators.
 //!
 //! | term | meaning |
 //! |---|---|
-//! | step | What one command does to one key, or to the keys of a tag together. It has one reply. |
+//! | step | What one command does to one key, or to the keys of a hash tag. It has one reply. |
 //! | task | A step, with the place of its reply in the batch. |
-//! | unit | The steps of one command or transaction on one tag. They are stored together. |
+//! | unit | The steps of one command or transaction on one hash tag. They are stored together. |
 //! | part | A step of a plain unit, which the first replica runs. |
 //! | job | A unit that the frontend runs on copies. |
 //!
@@ -29,8 +29,8 @@
 //! *Invariant:* the frontend takes memory before a client makes it keep something, and lets other
 //! tasks run after each slice of work.
 
+mod across_hash_tags;
 mod batch;
-mod between_tags;
 mod budget;
 mod channels;
 mod commands;

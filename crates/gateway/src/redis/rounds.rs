@@ -1,10 +1,10 @@
 //! Runs jobs: scripts, and transactions with a condition.
 //!
-//! The jobs of one credential that wait for the same tag run in *rounds*. A round reads each key
-//! once, after all of its jobs have arrived. They run one after the other on the copies. Then one
-//! write stores what all of them have changed, on condition that the keys are unchanged. Only then
-//! do they get their replies. If a key has changed, the next round runs them again, and takes a
-//! reservation at the first replica, so that other clients wait.
+//! The jobs of one credential that wait for the same hash tag run in *rounds*. A round reads each
+//! key once, after all of its jobs have arrived. They run one after the other on the copies. Then
+//! one write stores what all of them have changed, on condition that the keys are unchanged. Only
+//! then do they get their replies. If a key has changed, the next round runs them again, and takes
+//! a reservation at the first replica, so that other clients wait.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -32,7 +32,8 @@ struct WaitingJob {
     reply_to: oneshot::Sender<Ended>,
 }
 
-/// The jobs that wait for the next round of each tag. A tag is here as long as its task runs.
+/// The jobs that wait for the next round of each hash tag. A hash tag is here as long as its task
+/// runs.
 #[derive(Default)]
 pub(super) struct Queues(Mutex<HashMap<(Owner, Bytes), VecDeque<WaitingJob>>>);
 
@@ -42,8 +43,8 @@ impl Queues {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Moves the jobs that have arrived for a tag behind the jobs that are left from the last
-    /// round. Returns false and forgets the tag if there are none at all.
+    /// Moves the jobs that have arrived for a hash tag behind the jobs that are left from the last
+    /// round. Returns false and forgets the hash tag if there are none at all.
     fn refill(&self, id: &(Owner, Bytes), jobs: &mut VecDeque<WaitingJob>) -> bool {
         let mut queues = self.lock();
         if let Some(queue) = queues.get_mut(id) {
@@ -56,21 +57,24 @@ impl Queues {
     }
 }
 
-/// Runs the jobs of one caller on one tag in order. Without a tag, there is one job, and its first
-/// key decides the tag.
-pub(super) async fn run(tag: Option<Bytes>, jobs: Vec<Job>) -> Vec<Ended> {
+/// Runs the jobs of one caller on one hash tag in order. Without a hash tag, there is one job, and
+/// its first key decides the hash tag.
+pub(super) async fn run(hash_tag: Option<Bytes>, jobs: Vec<Job>) -> Vec<Ended> {
     let caller = Arc::clone(&jobs[0].caller);
     let waiting = jobs.into_iter().map(|job| {
         let (reply_to, ended) = oneshot::channel();
         (WaitingJob { job, reply_to }, ended)
     });
     let (mut jobs, answers): (VecDeque<_>, Vec<_>) = waiting.unzip();
-    if let Some(tag) = tag {
+    if let Some(hash_tag) = hash_tag {
         let mut queues = caller.frontend.scripts.queues.lock();
-        match queues.entry((caller.owner(), tag)) {
+        match queues.entry((caller.owner(), hash_tag)) {
             Entry::Occupied(mut queue) => queue.get_mut().append(&mut jobs),
             Entry::Vacant(place) => {
-                tokio::spawn(serve_tag(Arc::clone(&caller.frontend), place.key().clone()));
+                tokio::spawn(serve_hash_tag(
+                    Arc::clone(&caller.frontend),
+                    place.key().clone(),
+                ));
                 place.insert(jobs);
             }
         }
@@ -88,17 +92,17 @@ pub(super) async fn run(tag: Option<Bytes>, jobs: Vec<Job>) -> Vec<Ended> {
     all
 }
 
-/// Runs rounds on a tag until no job waits for it.
-async fn serve_tag(frontend: Arc<Frontend>, id: (Owner, Bytes)) {
+/// Runs rounds on a hash tag until no job waits for it.
+async fn serve_hash_tag(frontend: Arc<Frontend>, id: (Owner, Bytes)) {
     let mut rounds = Rounds::new(Some(id.1.clone()), VecDeque::new());
     while frontend.scripts.queues.refill(&id, &mut rounds.jobs) {
         rounds.next().await;
     }
 }
 
-/// The rounds on one tag.
+/// The rounds on one hash tag.
 struct Rounds {
-    tag: Option<Bytes>,
+    hash_tag: Option<Bytes>,
     jobs: VecDeque<WaitingJob>,
     takes_reservation: bool,
     /// The next round runs at most so many jobs.
@@ -106,9 +110,9 @@ struct Rounds {
 }
 
 impl Rounds {
-    fn new(tag: Option<Bytes>, jobs: VecDeque<WaitingJob>) -> Rounds {
+    fn new(hash_tag: Option<Bytes>, jobs: VecDeque<WaitingJob>) -> Rounds {
         Rounds {
-            tag,
+            hash_tag,
             jobs,
             takes_reservation: false,
             jobs_max: JOBS_MAX,
@@ -127,7 +131,7 @@ impl Rounds {
         let mut copies = Copies::new(
             &caller,
             &first.memory,
-            self.tag.clone(),
+            self.hash_tag.clone(),
             self.takes_reservation,
         );
         let ended = self.run_jobs(&mut copies).await;
@@ -172,7 +176,7 @@ impl Rounds {
         let until = Instant::now() + SLICE_MAX;
         for (at, job) in jobs.clone().enumerate() {
             let mut named = job.keys().take(AHEAD_MAX);
-            if self.tag.is_some() && named.any(|key| !copies.has_read(key)) {
+            if self.hash_tag.is_some() && named.any(|key| !copies.has_read(key)) {
                 let next = jobs.clone().skip(at).flat_map(Job::keys).take(JOBS_MAX);
                 copies.read_ahead(&Vec::from_iter(next)).await;
             }

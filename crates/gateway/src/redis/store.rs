@@ -307,7 +307,7 @@ impl Store {
     }
 
     /// Reads the value of a key where it will be written. With a `reservation`, other clients of
-    /// the tag wait until a write with the same number. The caller must release
+    /// the hash tag wait until a write with the same number. The caller must release
     /// [`Snapshot::bytes`].
     pub(super) async fn read(
         &self,

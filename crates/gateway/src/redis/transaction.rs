@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_redis::{Command, Error, FrontendCommand, Limits, Run, number};
 
-use super::batch::common_tag;
+use super::batch::common_hash_tag;
 use super::budget::size_of;
 
 /// The commands that wait for `EXEC`. Together, they have the limits of one command.
@@ -38,10 +38,10 @@ fn can_wait(command: &Command, arguments: &[Bytes]) -> bool {
     use FrontendCommand::{Eval, EvalSha, Info, Ping, Publish, Time, Unwatch};
     match command.run {
         Run::OneKey(_) | Run::EachKey(..) | Run::Alone(_) => true,
-        Run::Together(..) => common_tag(command.keys(arguments)).is_some(),
+        Run::Together(..) => common_hash_tag(command.keys(arguments)).is_some(),
         // A wrong number of keys gets its own error later.
         Run::Frontend(Eval | EvalSha) => {
-            script_keys(arguments).is_none_or(|k| common_tag(k).is_some())
+            script_keys(arguments).is_none_or(|k| common_hash_tag(k).is_some())
         }
         Run::Frontend(other) => matches!(other, Ping | Time | Info | Unwatch | Publish),
     }
@@ -90,7 +90,7 @@ impl Transaction {
             _ if self.has_watch && !can_wait(command, &argv[1..]) => {
                 let why = format!(
                     "after WATCH, a transaction cannot contain this {}, because it does not belong \
-                     to one tag: send it before WATCH or after EXEC",
+                     to one hash tag: send it before WATCH or after EXEC",
                     command.name.to_uppercase()
                 );
                 Err(Error::Unsupported(why.into()))

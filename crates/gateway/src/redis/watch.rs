@@ -5,7 +5,7 @@
 //! A version has two parts. The context covers what clients see. The version vector also covers
 //! tombstones, so the replica detects a value that came and went.
 //!
-//! All commands of the client on the watched tag run as jobs, and compare the contexts, too.
+//! All commands of the client on the watched hash tag run as jobs, and compare the contexts, too.
 //! *Invariant:* if `EXEC` succeeds, the client has seen only the watched version of each key.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,11 +15,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use quorate_protocol::{Answer, KeyAnswer, Refusal, WRITE_KEYS_MAX};
-use quorate_redis::{ARGUMENT_BYTES, Changes, Error, KeyCommand, Reply, shown, tag_of};
+use quorate_redis::{ARGUMENT_BYTES, Changes, Error, KeyCommand, Reply, hash_tag_of, shown};
 use tokio::time::Instant;
 
 use super::budget::Memory;
-use super::copies::{AHEAD_MAX, Copies, Stop, USE_ONE_TAG};
+use super::copies::{AHEAD_MAX, Copies, Stop, USE_ONE_HASH_TAG};
 use super::errors::error_of;
 use super::store::{Caller, Snapshot, decoded};
 
@@ -27,7 +27,7 @@ use super::store::{Caller, Snapshot, decoded};
 #[derive(Clone)]
 pub(super) struct Watch {
     pub(super) database: u16,
-    pub(super) tag: Bytes,
+    pub(super) hash_tag: Bytes,
     /// For each key, a digest of its context.
     contexts: BTreeMap<Bytes, u64>,
     /// For each key, its version vector.
@@ -90,11 +90,11 @@ async fn read_vectors(
 }
 
 impl Watch {
-    /// A watch for the tag of this key, still without keys.
+    /// A watch for the hash tag of this key, still without keys.
     pub(super) fn new(database: u16, key: &[u8]) -> Watch {
         Watch {
             database,
-            tag: Bytes::copy_from_slice(tag_of(key)),
+            hash_tag: Bytes::copy_from_slice(hash_tag_of(key)),
             contexts: BTreeMap::new(),
             vectors: BTreeMap::new(),
             since: Instant::now(),
@@ -113,7 +113,7 @@ impl Watch {
             .keys()
             .chain(self.vectors.keys())
             .chain(self.vectors.values());
-        self.tag.len()
+        self.hash_tag.len()
             + strings
                 .map(|string| ARGUMENT_BYTES + string.len())
                 .sum::<usize>()
@@ -135,9 +135,9 @@ impl Watch {
         self.has_changed.fetch_or(differs, Ordering::Relaxed);
     }
 
-    /// Whether the watched keys have this tag, in the database of the caller.
-    pub(super) fn covers(&self, caller: &Caller, tag: &[u8]) -> bool {
-        caller.database == self.database && self.tag == tag
+    /// Whether the watched keys have this hash tag, in the database of the caller.
+    pub(super) fn covers(&self, caller: &Caller, hash_tag: &[u8]) -> bool {
+        caller.database == self.database && self.hash_tag == hash_tag
     }
 
     /// Compares the copies of watched keys with their versions. Returns whether any comparison so
@@ -156,7 +156,7 @@ impl Watch {
     /// Reads the versions of further keys. A key that is watched already keeps its version.
     ///
     /// # Errors
-    /// If a key has another tag, or cannot be read. The caller must set `has_failed`.
+    /// If a key has another hash tag, or cannot be read. The caller must set `has_failed`.
     pub(super) async fn add(
         &mut self,
         caller: &Arc<Caller>,
@@ -167,12 +167,15 @@ impl Watch {
             let why = format!("a connection can watch at most {WRITE_KEYS_MAX} keys");
             return Err(Error::TooLarge(why.into()));
         }
-        if let Some(key) = keys.iter().find(|key| !self.covers(caller, tag_of(key))) {
+        if let Some(key) = keys
+            .iter()
+            .find(|key| !self.covers(caller, hash_tag_of(key)))
+        {
             let why = format!(
-                "WATCH works for the keys of one tag in one database, and '{}' is not stored with \
-                 '{}'. {USE_ONE_TAG}",
+                "WATCH works for the keys of one hash tag in one database, and '{}' is not stored \
+                 with '{}'. {USE_ONE_HASH_TAG}",
                 shown(key),
-                shown(&self.tag)
+                shown(&self.hash_tag)
             );
             return Err(Error::Unsupported(why.into()));
         }

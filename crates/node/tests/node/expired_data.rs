@@ -153,7 +153,7 @@ fn a_read_brings_the_data_of_an_extended_value_back() {
     let read = c.ask(replicas[0], get("k").with(r(3)));
     c.settle_without(is_exchange);
     assert!(c.answer_to(read).is_some_and(|answer| *answer != absent()));
-    // The repair waits, because a write to several keys of the tag may be on its way.
+    // The repair waits, because a write to several keys of the hash tag may be on its way.
     c.pass(SECOND);
     c.settle_without(is_exchange);
     assert!((0..3).all(|at| has_data(&c, at)));

@@ -7,20 +7,20 @@ use bytes::Bytes;
 use super::sets::elements_of;
 use crate::Effect::{Adds, Reads};
 use crate::Run::Together;
-use crate::Span::{AnyTags, OneTag, PairsOfOneTag};
+use crate::Span::{AnyHashTags, OneHashTag, PairsOfOneHashTag};
 use crate::table::{Outcome, row};
 use crate::{Budget, Command, Draft, Error, KeyCommand, RedisValue, Reply};
 
 #[rustfmt::skip]
 pub(crate) const ROWS: &[Command] = &[
-    row("rename",       3, Adds,  Together(rename, AnyTags)),
-    row("msetnx",      -3, Adds,  Together(msetnx, PairsOfOneTag)),
-    row("sunion",      -2, Reads, Together(|d, _, b| show(union(&sets(d, b)?), b), AnyTags)),
-    row("sinter",      -2, Reads, Together(|d, _, b| show(inter(&sets(d, b)?), b), AnyTags)),
-    row("sdiff",       -2, Reads, Together(|d, _, b| show(diff(&sets(d, b)?), b), AnyTags)),
-    row("sunionstore", -3, Adds,  Together(|d, _, b| store(d, union, b), OneTag)),
-    row("sinterstore", -3, Adds,  Together(|d, _, b| store(d, inter, b), OneTag)),
-    row("sdiffstore",  -3, Adds,  Together(|d, _, b| store(d, diff, b), OneTag)),
+    row("rename",       3, Adds,  Together(rename, AnyHashTags)),
+    row("msetnx",      -3, Adds,  Together(msetnx, PairsOfOneHashTag)),
+    row("sunion",      -2, Reads, Together(|d, _, b| show(union(&sets(d, b)?), b), AnyHashTags)),
+    row("sinter",      -2, Reads, Together(|d, _, b| show(inter(&sets(d, b)?), b), AnyHashTags)),
+    row("sdiff",       -2, Reads, Together(|d, _, b| show(diff(&sets(d, b)?), b), AnyHashTags)),
+    row("sunionstore", -3, Adds,  Together(|d, _, b| store(d, union, b), OneHashTag)),
+    row("sinterstore", -3, Adds,  Together(|d, _, b| store(d, inter, b), OneHashTag)),
+    row("sdiffstore",  -3, Adds,  Together(|d, _, b| store(d, diff, b), OneHashTag)),
 ];
 
 fn command(line: &str) -> KeyCommand {

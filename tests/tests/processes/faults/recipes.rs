@@ -12,7 +12,7 @@ const NODES: u16 = 3;
 /// A busy machine can fail any step. The scenario then begins again with other keys.
 const ATTEMPTS: usize = 20;
 
-/// Three transactions. Semicolons separate their commands, and `@` stands for the tag.
+/// Three transactions. Semicolons separate their commands, and `@` stands for the hash tag.
 struct Scenario {
     before: &'static str,
     /// Only the first replica stores this transaction, and its outcome is unknown.

@@ -22,8 +22,8 @@ const NOT_OF_APPLICATIONS: &[&str] = &[
     "sync",
 ];
 
-/// Quorate has these commands, but only for the keys of one tag.
-const FOR_ONE_TAG: &str =
+/// Quorate has these commands, but only for the keys of one hash tag.
+const FOR_ONE_HASH_TAG: &str =
     "eval evalsha eval_ro evalsha_ro watch msetnx sunionstore sinterstore sdiffstore";
 
 /// How many keys the JSON document names, because it is kept in memory. The text names all.
@@ -84,13 +84,14 @@ impl Report {
             return Ok(report);
         };
         commands.retain(|name, _| !NOT_OF_APPLICATIONS.contains(&&**name));
-        let for_one_tag = FOR_ONE_TAG.split(' ');
-        let for_one_tag = Vec::from_iter(for_one_tag.filter(|name| commands.contains_key(*name)));
-        if !for_one_tag.is_empty() {
-            let names = for_one_tag.join(", ").to_uppercase();
+        let for_one_hash_tag = FOR_ONE_HASH_TAG.split(' ');
+        let for_one_hash_tag =
+            Vec::from_iter(for_one_hash_tag.filter(|name| commands.contains_key(*name)));
+        if !for_one_hash_tag.is_empty() {
+            let names = for_one_hash_tag.join(", ").to_uppercase();
             report.print(&format!(
                 "note: clients use {names}. Try your application, because the keys of each such \
-                 call need the same tag in braces"
+                 call need the same hash tag in braces"
             ))?;
         }
         let mut refused = Vec::new();

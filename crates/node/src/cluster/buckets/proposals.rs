@@ -225,10 +225,10 @@ impl Buckets {
         if let Some(ms) = given.ttl_ms {
             ttl::ttl(ms)?;
         }
-        if given.group_by.is_some() && Grouping::new(kind.name(), None) == Grouping::Tags {
+        if given.group_by.is_some() && Grouping::new(kind.name(), None) == Grouping::HashTags {
             return impossible(format!(
-                "a bucket of kind {kind} has no group_by: keys with the same tag in braces are \
-                 stored together"
+                "a bucket of kind {kind} has no group_by: keys with the same hash tag in braces \
+                 are stored together"
             ));
         }
         if let Some(separator) = &given.group_by

@@ -416,7 +416,7 @@ fn check_group(keys: &[PlannedKey]) -> Result<(), Refusal> {
         }
         let what_decides = |target: &Target| {
             let policy = &target.policy;
-            // The name of the bucket is a part of the place of a tag.
+            // The name of the bucket is a part of the place of a hash tag.
             let bucket = policy.grouping.placed_by(&target.bucket, "").0.to_owned();
             let grouping = policy.grouping.clone();
             (target.vnode.set, grouping, bucket, policy.local_conditions)
@@ -431,7 +431,7 @@ fn check_group(keys: &[PlannedKey]) -> Result<(), Refusal> {
         if grouping.group_of(&target.key) != own {
             let part = match grouping.separator() {
                 Some(separator) => format!("the text before the first '{separator}'"),
-                None => "the tag in braces".to_owned(),
+                None => "the hash tag in braces".to_owned(),
             };
             return Err(Refusal::Impossible(format!(
                 "'{}' and '{}' are in different groups, because {part} differs: write them one by \

@@ -1,4 +1,4 @@
-//! The bank test. Redis clients that move amounts between two keys of a tag.
+//! The bank test. Redis clients that move amounts between two keys of a hash tag.
 //!
 //! A third of the seeds have this workload. The clients send the same requests as the Redis
 //! frontend. Each transfer subtracts from the key `from`, adds to the key `to`, and counts itself
@@ -18,7 +18,7 @@ use super::*;
 const CALLERS: u64 = 5 << 44;
 const BUCKET_NAME: &str = "transfers-redis";
 const KEYS: [&str; 3] = ["count", "from", "to"];
-/// How long the clients use a tag, in microseconds.
+/// How long the clients use a hash tag, in microseconds.
 const TAG_US: u64 = 6_000_000;
 /// How long the clients go on after the faults, in microseconds.
 const AFTER_FAULTS_US: u64 = 3_000_000;
@@ -39,7 +39,7 @@ enum Task {
     ReadingScript,
 }
 
-/// One request of a task. The key of its [`Sent`] is the tag.
+/// One request of a task. The key of its [`Sent`] is the hash tag.
 #[derive(Clone, Debug)]
 struct Op {
     task: Task,
@@ -67,7 +67,7 @@ pub(super) struct Transfers {
     /// Whether there are no faults.
     is_calm: bool,
     log: Log<Op>,
-    /// The tags whose amounts did not add up for a client, with these amounts.
+    /// The hash tags whose amounts did not add up for a client, with these amounts.
     torn: Vec<(String, Vec<i64>)>,
 }
 
@@ -252,8 +252,9 @@ impl Workload for Transfers {
     }
 
     fn keys(&self) -> Vec<(String, String)> {
-        let of_tag = |tag: String| KEYS.map(|name| (BUCKET_NAME.to_owned(), key_of(&tag, name)));
-        self.tags().into_iter().flat_map(of_tag).collect()
+        let of_hash_tag =
+            |tag: String| KEYS.map(|name| (BUCKET_NAME.to_owned(), key_of(&tag, name)));
+        self.tags().into_iter().flat_map(of_hash_tag).collect()
     }
 
     fn check(&mut self, world: &mut World) {
@@ -263,7 +264,7 @@ impl Workload for Transfers {
             let regions = world.profile.regions;
             world.violations.extend(self.check_conditions(regions));
             let torn = self.torn.iter().filter(|_| regions == 1);
-            let torn = torn.map(|(tag, all)| format!("tag {tag}: a client has read {all:?}"));
+            let torn = torn.map(|(tag, all)| format!("hash tag {tag}: a client has read {all:?}"));
             world.violations.extend(torn);
         }
         if world.has_lost_track() || !world.keeps_all_data() {
@@ -275,7 +276,7 @@ impl Workload for Transfers {
                 Some(number_of(answer.of_key().ok()?)?.0)
             });
             if !matches!(amounts, [Some(from), Some(to)] if from + to == 0) {
-                let why = format!("tag {tag}: at rest, the amounts are {amounts:?}");
+                let why = format!("hash tag {tag}: at rest, the amounts are {amounts:?}");
                 world.violations.push(why);
             }
         }

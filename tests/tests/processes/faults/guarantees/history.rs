@@ -65,7 +65,7 @@ impl Key {
         }
     }
 
-    /// The source and the destination of transfers. They have the same group and the same tag.
+    /// The source and the destination of transfers. They have the same group and the same hash tag.
     pub(super) fn accounts(&self) -> [Key; 2] {
         ["from", "to"].map(|account| Key {
             name: format!("{{{}}}/{account}", self.name),

@@ -128,7 +128,7 @@ impl Round {
         let written = client.in_parallel(keys.len(), |index, client| {
             let (kind, write) = keys[index];
             let mut key = Key::new(Workload::Replicated, kind, false, "");
-            // The keys of each kind share a group or tag, and therefore their primaries.
+            // The keys of each kind share a group or hash tag, and therefore their primaries.
             key.name = format!("{number}/{{{number}}}{index}");
             let is_written = match write {
                 Op::Pop => {

@@ -1,4 +1,4 @@
-//! Transactions, scripts and `WATCH` on the keys of one tag, with clients at three nodes.
+//! Transactions, scripts and `WATCH` on the keys of one hash tag, with clients at three nodes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -81,7 +81,7 @@ fn no_transfer_is_lost_and_no_reader_sees_half_of_one() {
 }
 
 #[test]
-fn a_changed_watch_lets_exec_write_no_tag_at_all() {
+fn a_changed_watch_lets_exec_write_no_hash_tag_at_all() {
     let (_cluster, addresses) = start_redis(3, &[]);
     let [mut client, mut other] = [0, 1].map(|at| RedisClient::connect(&addresses[at]));
     let elsewhere = ["MULTI", "INCR elsewhere", "EXEC"];
@@ -141,7 +141,7 @@ fn watch_notices_a_value_that_came_and_went() {
 
 /// Symfony's cache does this, because it expects Redis Cluster.
 #[test]
-fn a_script_can_catch_the_error_for_a_second_tag() {
+fn a_script_can_catch_the_error_for_a_second_hash_tag() {
     let (_cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
     ask(&mut client, "SET b kept");
@@ -161,7 +161,7 @@ fn a_script_can_catch_the_error_for_a_second_tag() {
 }
 
 #[test]
-fn what_reaches_a_second_tag_stores_nothing() {
+fn what_reaches_a_second_hash_tag_stores_nothing() {
     let (_cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
     let script = "EVAL \"redis.call('SET', 'a', 1) redis.call('GET', 'b') return 1\" 0";
@@ -175,7 +175,7 @@ fn what_reaches_a_second_tag_stores_nothing() {
 }
 
 #[test]
-fn a_connection_keeps_its_order_within_a_tag() {
+fn a_connection_keeps_its_order_within_a_hash_tag() {
     let (_cluster, addresses) = start_redis(1, &[]);
     let mut client = RedisClient::connect(&addresses[0]);
     let lines = [
@@ -196,7 +196,7 @@ fn a_connection_keeps_its_order_within_a_tag() {
     assert_eq!(pipeline(&mut client, &lines), "*5 :1 :0 *2 2 9 :1 :2");
 }
 
-/// A prefix in braces gives all keys of an application one tag.
+/// A prefix in braces gives all keys of an application one hash tag.
 #[test]
 fn commands_beyond_the_limits_of_a_batch_are_divided() {
     let (_cluster, addresses) = start_redis(1, &[]);

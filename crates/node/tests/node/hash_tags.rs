@@ -1,5 +1,5 @@
-//! Tags in buckets of kind `redis`: the keys of a tag are on the same replicas, and one write can
-//! change or read several of them.
+//! Hash tags in buckets of kind `redis`: the keys of a hash tag are on the same replicas, and one
+//! write can change or read several of them.
 
 use quorate_crdt::Operation;
 use quorate_crdt::redis::{KeyCommand, Reply};
@@ -18,7 +18,7 @@ fn replies(answer: Answer) -> Vec<Reply> {
 }
 
 #[test]
-fn the_keys_of_a_tag_are_on_the_same_replicas() {
+fn the_keys_of_a_hash_tag_are_on_the_same_replicas() {
     let mut c = Cluster::for_redis(&["here"; 5]);
     // The last name stands for the bytes `{ada}` and 255.
     let keys = ["ada", "{ada}:cart", "x:{ada}:{bob}", "\\x7b6164617dff"];
@@ -31,12 +31,17 @@ fn the_keys_of_a_tag_are_on_the_same_replicas() {
         );
     }
     let both = batch(&[run("{ada}:cart", "GETDEL"), run("{bob}:cart", "GETDEL")]);
-    assert!(c.call(0, both).why(Refusal::Impossible).contains("the tag"));
+    assert!(
+        c.call(0, both)
+            .why(Refusal::Impossible)
+            .contains("the hash tag")
+    );
 }
 
-/// A listing of all partitions takes only a few keys of each. A watch of a tag needed many pages.
+/// A listing of all partitions takes only a few keys of each. A watch of a hash tag needed many
+/// pages.
 #[test]
-fn a_listing_within_a_tag_fills_its_page_from_one_partition() {
+fn a_listing_within_a_hash_tag_fills_its_page_from_one_partition() {
     let mut c = Cluster::for_redis(&["here"; 5]);
     for number in 0..100 {
         c.redis(0, &format!("{{ada}}:{number}"), "SET x");
@@ -117,7 +122,7 @@ fn the_keys_of_a_write_share_one_budget() {
 }
 
 #[test]
-fn the_scrub_finds_the_largest_tag() {
+fn the_scrub_finds_the_largest_hash_tag() {
     let limits = Limits {
         scrub_interval: 4 * SECOND,
         ..Limits::default()
@@ -129,7 +134,10 @@ fn the_scrub_finds_the_largest_tag() {
     }
     c.run_for(10 * SECOND);
     let largest = c.nodes[0].largest_partition().expect("it was scrubbed");
-    assert_eq!(largest.group.expect("the bucket has tags").group, "app");
+    assert_eq!(
+        largest.group.expect("the bucket has hash tags").group,
+        "app"
+    );
 }
 
 /// The second replica does not reach the first one, and makes a write with the third one.

@@ -1,4 +1,4 @@
-//! Commands that need keys of several tags together. Each key is read and written alone.
+//! Commands that need keys of several hash tags together. Each key is read and written alone.
 
 use std::sync::Arc;
 
@@ -8,16 +8,18 @@ use tokio::time::Instant;
 
 use super::budget::Memory;
 use super::commands::Part;
-use super::copies::{Commit, Copies, Stop, USE_ONE_TAG};
+use super::copies::{Commit, Copies, Stop, USE_ONE_HASH_TAG};
 use super::store::{Caller, TIMEOUT};
 
-/// Checks that a command may have keys of several tags.
+/// Checks that a command may have keys of several hash tags.
 pub(super) fn check(command: &Command) -> Result<(), Error> {
-    if let Run::Together(_, Span::AnyTags) = command.run {
+    if let Run::Together(_, Span::AnyHashTags) = command.run {
         return Ok(());
     }
     let name = command.name.to_uppercase();
-    let why = format!("{name} works for the keys of one tag: nothing was changed. {USE_ONE_TAG}");
+    let why = format!(
+        "{name} works for the keys of one hash tag: nothing was changed. {USE_ONE_HASH_TAG}"
+    );
     Err(Error::Unsupported(why.into()))
 }
 
@@ -28,7 +30,7 @@ pub(super) async fn run(
     arguments: &[Bytes],
     memory: &Memory,
 ) -> Result<Reply, Error> {
-    // No other command of several tags writes.
+    // No other command of several hash tags writes.
     if command.writes() {
         return rename(caller, command, arguments, memory).await;
     }
