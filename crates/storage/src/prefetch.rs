@@ -1,7 +1,7 @@
 //! Prefetch: reading rows ahead on other threads, so that they are in memory when the core reads
 //! them.
 //!
-//! *Invariant:* prefetch is only a hint. It returns no data, and reports no errors. The caller
+//! *Invariant:* prefetch is only advisory. It returns no data, and reports no errors. The caller
 //! reads the rows afterwards as usual, and gets their present state.
 
 use std::fmt;

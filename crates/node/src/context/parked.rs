@@ -1,4 +1,5 @@
-//! Requests that are *parked* until their rows are cached. `node::prefetch` parks and resumes them.
+//! The wait queue for prefetch: requests are *parked* until their rows are cached. `node::prefetch`
+//! parks and resumes them.
 //!
 //! *Invariant:* parked work has not begun. It is like a message that the network has delayed, and
 //! passes all checks when it is resumed.

@@ -1,11 +1,11 @@
-//! Lets a client read a busy key and write it, while other clients wait.
+//! Reservations: short advisory locks that keep optimistic transactions on a hot key from starving.
 //!
 //! A script reads its key, and then writes on condition that the key is unchanged. If other clients
 //! write the key all the time, the condition never holds. So the next attempt takes a *reservation*
 //! ([`Options::reservation`](quorate_protocol::Options::reservation)): between its read and its
 //! write, the coordinator holds back all other exclusive requests for the group of the key.
 //!
-//! *Invariant:* a reservation is only a hint. The condition of the write is checked as always. A
+//! *Invariant:* a reservation is only advisory. The condition of the write is checked as always. A
 //! request that is held back has not begun, and is like one that the network has delayed.
 
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
-//! Lets work wait until its rows are in memory, so that the node does not wait for the disk.
-//! Decision 42 gives the reasons.
+//! Asynchronous prefetch: suspends work until its rows are cached, so that the event loop does not
+//! block on the disk. Decision 42 gives the reasons.
 //!
 //! - Requests to the replica are parked here, and writes of clients in
 //!   `coordinator::waiting`. `context::parked` keeps both, and their order.

@@ -1,11 +1,11 @@
-//! Expiry: when values with an expiry time are hidden, and when they are deleted (rule R16).
+//! TTL expiry: when expired values are hidden, and when they are deleted (rule R16).
 //!
-//! An expiry time is a time of day, so it depends on clocks. All clocks of a cluster are assumed to
-//! be within [`TTL_SKEW_MAX`](quorate_protocol::TTL_SKEW_MAX) of each other. A coordinator hides a
-//! value from its expiry time on, by its own clock. When every clock has passed the expiry time, no
-//! client can extend it any more. But another region may have extended it while it was cut off. So
-//! a replica keeps the expired value until all primaries have confirmed that it has expired there
-//! too. This is the work of [tombstone garbage collection](crate::gc::tombstone_gc).
+//! An expiry time is a wall-clock time. All clocks of a cluster are assumed to be within
+//! [`TTL_SKEW_MAX`](quorate_protocol::TTL_SKEW_MAX) of each other. A coordinator hides a value from
+//! its expiry time on, by its own clock. When every clock has passed the expiry time, no client can
+//! extend it any more. But another region may have extended it while it was cut off. So a replica
+//! keeps the expired value until all primaries have confirmed that it has expired there too. This
+//! is the work of [tombstone garbage collection](crate::gc::tombstone_gc).
 //!
 //! An index lists the stored records that have expiry times, in the order of the expiry times. So
 //! the expired values are found without a look at any other record. The *sweep* passes them on to

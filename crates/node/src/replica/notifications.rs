@@ -1,4 +1,5 @@
-//! Notes which keys have changed on this node, in the buckets that have listeners.
+//! Keyspace notifications: records which keys have changed on this node, in the buckets that have
+//! listeners.
 //!
 //! Every replica and every fallback notes each change. The first replica does so before a quorum
 //! has the write, so a read that it causes may miss the write. The last one causes a read that

@@ -1,8 +1,7 @@
-//! Names the rows that a piece of work will read, so that storage can prefetch them first. Decision
-//! 42 gives the reasons.
+//! Computes the rows to prefetch for each kind of work. Decision 42 gives the reasons.
 //!
-//! *Invariant:* prefetch is only a hint. If work reads other rows than it has named, it only makes
-//! the node wait for the disk.
+//! *Invariant:* prefetch is only advisory. If work reads other rows than it has named, it only
+//! makes the node wait for the disk.
 
 use std::ops::ControlFlow;
 

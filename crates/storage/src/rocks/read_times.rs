@@ -1,4 +1,4 @@
-//! Measures how long reads of files take, and decides whether the disk is slow or hangs.
+//! Measures disk read latency, and detects a slow or stalled disk.
 //!
 //! RocksDB cannot tell whether a block is in the page cache of the operating system. Such a block
 //! takes some microseconds, which is less than a change of threads. So the core prefetches its rows

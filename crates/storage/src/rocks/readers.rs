@@ -1,8 +1,8 @@
-//! The readers: threads that read rows into RocksDB's cache, so that the core's thread does not
-//! wait for the disk.
+//! The thread pool for prefetch. Its *readers* load rows into RocksDB's block cache, so that the
+//! event loop does not block on the disk.
 //!
-//! A *task* has the rows of one ticket. Several readers work on it at the same time. The tasks of
-//! requests take turns after each row, so that a get does not wait for a large batch. Background
+//! A *task* has the rows of one prefetch. Several readers work on it at the same time. The tasks of
+//! requests run round-robin, row by row, so that a get does not wait for a large batch. Background
 //! tasks are done in their order, so that some of them finish in time on the slowest disk.
 
 use std::collections::{BTreeMap, VecDeque};
