@@ -1,5 +1,5 @@
 //! Clients that try to fill the memory of a node, or to keep it busy. These tests count bytes and
-//! requests. `scripts/measure-redis` measures the time.
+//! requests. `benches/measure-redis` measures the time.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;

@@ -1,18 +1,16 @@
-//! Measures balance, movement and time at the default size: 256 partitions, 3 to 12 nodes, 1 to 3
+//! Measures balance and movement at the default size: 256 partitions, 3 to 12 nodes, 1 to 3
 //! zones.
 //!
-//! These tests do not run by default, because the judge is slow and times of unoptimised code mean
-//! nothing. Run them with `cargo test --release -p quorate-ring --test ring figures -- --ignored
-//! --nocapture`
+//! These tests do not run by default, because the judge is slow. Run them with
+//! `cargo test --release -p quorate-ring --test ring figures -- --ignored --nocapture`
 
-use crate::clusters::{clusters, first, histories, node, nodes};
+use crate::clusters::{first, histories, nodes};
 use crate::judge::Judge;
 use crate::placement::{band, follow};
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use quorate_ring::{Layout, Partition, diff};
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 fn samples<S: Strategy>(strategy: S, count: usize) -> Vec<S::Value> {
     let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
@@ -32,13 +30,6 @@ fn show(what: &str, mut values: Vec<f64>) {
         at(1.0),
         values.len()
     );
-}
-
-#[expect(clippy::disallowed_methods, reason = "this function measures time")]
-fn timed<T>(run: impl FnOnce() -> T) -> (T, Duration) {
-    let start = std::time::Instant::now();
-    let result = run();
-    (result, start.elapsed())
 }
 
 /// The largest excess of a node: its share of the first places, relative to its share of all
@@ -107,40 +98,4 @@ fn long_histories() {
         lead.push(lead_excess(&last));
     }
     show("first places over a node's part, up to 60 changes", lead);
-}
-
-#[test]
-#[ignore = "figures, to be run optimised"]
-fn time() {
-    let (mut made, mut followed, mut preferred) = (vec![], vec![], vec![]);
-    for (zones, mut list) in samples(clusters(), 200) {
-        while list.len() < 12 {
-            list.push((1 + list.len() as u32, list.len() as u8 % zones));
-        }
-        let (layout, took) = timed(|| first(256, 3, nodes(&list)));
-        made.push(took.as_secs_f64() * 1e3);
-        let mut fewer = layout.nodes().to_vec();
-        fewer.remove(list[0].0 as usize % 12);
-        let (smaller, took) = timed(|| layout.next(fewer).unwrap());
-        followed.push(took.as_secs_f64() * 1e3);
-        let (_, took) = timed(|| smaller.next(layout.nodes().to_vec()).unwrap());
-        followed.push(took.as_secs_f64() * 1e3);
-        let set = quorate_ring::ReplicaSet::new(3, None).unwrap();
-        let (_, took) = timed(|| {
-            for p in (0..256).map(Partition) {
-                std::hint::black_box(layout.preference(p, &set));
-            }
-        });
-        preferred.push(took.as_secs_f64() * 1e6 / 256.0);
-    }
-    show("first, 12 nodes, milliseconds", made);
-    show("next, 12 nodes, milliseconds", followed);
-    show("preference, 12 nodes, microseconds", preferred);
-
-    let large = (1..=100).map(|id| node(id, 1 + id as u32 % 7, "eu", &format!("z{}", id % 5)));
-    let large: Vec<_> = large.collect();
-    let (layout, took) = timed(|| first(4096, 3, large.clone()));
-    println!("first, 100 nodes, 4096 partitions: {took:?}");
-    let (_, took) = timed(|| layout.next(large[1..].to_vec()).unwrap());
-    println!("next, 99 of 100 nodes, 4096 partitions: {took:?}");
 }

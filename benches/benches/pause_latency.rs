@@ -2,8 +2,8 @@
 //! one is paused.
 //!
 //! ```text
-//! cargo build -p quorate-cli
-//! cargo run -p quorate-tests --example pause_latency -- [SECONDS] [PER_SECOND]
+//! cargo build --release -p quorate-cli
+//! cargo bench --bench pause_latency -- [SECONDS] [PER_SECOND]
 //! ```
 //!
 //! Requests are sent over HTTP at a fixed rate, alternately to nodes 1 and 3. Half of them are puts
@@ -94,10 +94,13 @@ impl Load<'_> {
 }
 
 fn main() {
-    let mut arguments = env::args().skip(1).map(|text| match text.parse::<u64>() {
-        Ok(number) => number,
-        Err(_) => panic!("{text} is not a number"),
-    });
+    let mut arguments = env::args()
+        .skip(1)
+        .filter(|argument| argument != "--bench")
+        .map(|text| match text.parse::<u64>() {
+            Ok(number) => number,
+            Err(_) => panic!("{text} is not a number"),
+        });
     let seconds = Duration::from_secs(arguments.next().unwrap_or(15));
     let rate = arguments.next().unwrap_or(400);
     let paused = WARM_UP + seconds;

@@ -1,5 +1,5 @@
 //! Measures how long ninety nodes take to connect to each other, to add ten more, and to converge:
-//! `cargo run --release -p quorate-sim --example growth`.
+//! `cargo bench --bench growth`.
 //!
 //! It runs in virtual time, so the figures are the same on every machine. They are in
 //! `docs/reference/figures.md`.

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! cargo build --release -p quorate-cli
-//! cargo run --release -p quorate-tests --example region_catch_up -- cut 60
-//! cargo run --release -p quorate-tests --example region_catch_up -- join 100
+//! cargo bench --bench region_catch_up -- cut 60
+//! cargo bench --bench region_catch_up -- join 100
 //! ```
 //!
 //! There are three regions with three processes each. The links between them have the latency
@@ -27,10 +27,13 @@ const SAMPLED: usize = 24;
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 fn main() {
-    let mut arguments = std::env::args().skip(1);
+    let mut arguments = std::env::args()
+        .skip(1)
+        .filter(|argument| argument != "--bench");
     let what = arguments.next();
     let mut number = || arguments.next().and_then(|amount| amount.parse().ok());
     match (what.as_deref(), number()) {
+        (None, _) => cut(60),
         (Some("cut"), Some(seconds)) => cut(seconds),
         (Some("join"), Some(megabytes)) => join(megabytes, number().unwrap_or(3)),
         _ => panic!("expected `cut SECONDS`, `join MB` or `join MB NODES`"),
