@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::budget::Memory;
 use super::commands::Part;
-use super::copies::{Commit, Copies, Stop, USE_ONE_HASH_TAG};
+use super::read_set::{Commit, ReadSet, Stop, USE_ONE_HASH_TAG};
 use super::store::{Caller, TIMEOUT};
 
 /// Checks that a command may have keys of several hash tags.
@@ -34,15 +34,15 @@ pub(super) async fn run(
     if command.writes() {
         return rename(caller, command, arguments, memory).await;
     }
-    let mut copies = Copies::new(caller, memory, None, false);
+    let mut read_set = ReadSet::new(caller, memory, None, false);
     let keys = command.keys(arguments);
     let combining = async {
-        copies.read_all(&keys).await?;
-        copies.combine(command, arguments, &keys).await
+        read_set.read_all(&keys).await?;
+        read_set.combine(command, arguments, &keys).await
     };
     let (reply, _) = combining.await.map_err(|Stop(error)| error)?;
     if let Some(watch) = &caller.watch {
-        watch.notice_changes(&copies);
+        watch.notice_changes(&read_set);
     }
     Ok(reply)
 }
@@ -57,7 +57,7 @@ async fn rename(
 ) -> Result<Reply, Error> {
     let (until, mut is_copied) = (Instant::now() + TIMEOUT / 2, false);
     let error = loop {
-        let mut source = Copies::new(caller, memory, None, true);
+        let mut source = ReadSet::new(caller, memory, None, true);
         let moving = async {
             source.use_keys(&[&keys[0]]).await?;
             let drafts = [

@@ -102,7 +102,7 @@ struct Task {
 struct Unit {
     /// How many they are.
     tasks: usize,
-    /// Whether they run on copies, and not in the store.
+    /// Whether they run on a read set, and not in the store.
     is_job: bool,
 }
 

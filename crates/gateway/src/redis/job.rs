@@ -1,5 +1,5 @@
-//! A *job* is what runs on [`Copies`], and is stored as a whole or not at all: a script, a command
-//! that needs several keys together, or a transaction with one of these or with `WATCH`.
+//! A *job* is what runs on a [`ReadSet`], and is stored as a whole or not at all: a script, a
+//! command that needs several keys together, or a transaction with one of these or with `WATCH`.
 //!
 //! A script runs in a child process (`quorate_script`), and sends each of its commands here.
 //! *Invariant:* the frontend trusts nothing that a child sends. Each command goes through the
@@ -15,7 +15,7 @@ use quorate_script::{Failure, Host, Runner, Script};
 use tokio::time::{Instant, timeout_at};
 
 use super::budget::Memory;
-use super::copies::{Copies, SECOND_HASH_TAG, Stop};
+use super::read_set::{ReadSet, SECOND_HASH_TAG, Stop};
 use super::scripts::error_of;
 use super::session::time;
 use super::store::{Caller, TIMEOUT};
@@ -59,7 +59,7 @@ pub(super) type Replies = Option<Vec<Reply>>;
 
 /// Why a job has no replies.
 pub(super) enum JobError {
-    /// It may succeed if it runs first on fresh copies.
+    /// It may succeed if it runs first on a fresh read set.
     Stopped(Error),
     /// A script has exceeded its own limits, or the job is late.
     Failed(Error),
@@ -130,18 +130,18 @@ impl Job {
     /// If the writes of the job must be discarded.
     pub(super) async fn run<'a>(
         &'a self,
-        copies: &mut Copies<'_>,
+        read_set: &mut ReadSet<'_>,
         runner: &mut Option<Runner<'a>>,
     ) -> Result<Replies, JobError> {
-        copies.begin_job();
-        let writes_before = copies.writes();
+        read_set.begin_job();
+        let writes_before = read_set.writes();
         if let Some(watch) = &self.watch {
-            copies.use_keys(&Vec::from_iter(watch.keys())).await?;
-            if watch.notice_changes(copies) {
+            read_set.use_keys(&Vec::from_iter(watch.keys())).await?;
+            if watch.notice_changes(read_set) {
                 return Ok(None);
             }
             for (key, condition) in watch.conditions() {
-                copies.require(key, condition)?;
+                read_set.require(key, condition)?;
             }
         }
         let (mut replies, mut since) = (Vec::with_capacity(self.steps.len()), Instant::now());
@@ -149,16 +149,19 @@ impl Job {
             if since.elapsed() > SLICE_MAX {
                 (*runner, since) = (None, Instant::now());
             }
-            let reply = self.run_step(step, copies, runner).await.and_then(|reply| {
-                let taken = self.memory.take(bytes_of(&reply));
-                taken.map(|()| reply).map_err(JobError::Stopped)
-            });
+            let reply = self
+                .run_step(step, read_set, runner)
+                .await
+                .and_then(|reply| {
+                    let taken = self.memory.take(bytes_of(&reply));
+                    taken.map(|()| reply).map_err(JobError::Stopped)
+                });
             replies.push(reply.inspect_err(|_| self.release(&replies))?);
         }
-        let checked = copies.check_sizes_after(writes_before);
+        let checked = read_set.check_sizes_after(writes_before);
         checked.inspect_err(|_| self.release(&replies))?;
         if let Some(watch) = &self.caller.watch {
-            watch.notice_changes(copies);
+            watch.notice_changes(read_set);
         }
         Ok(Some(replies))
     }
@@ -166,7 +169,7 @@ impl Job {
     async fn run_step<'a>(
         &'a self,
         step: &Step,
-        copies: &mut Copies<'_>,
+        read_set: &mut ReadSet<'_>,
         runner: &mut Option<Runner<'a>>,
     ) -> Result<Reply, JobError> {
         if Instant::now() > self.deadline {
@@ -181,11 +184,11 @@ impl Job {
             return Ok(Reply::Error(error));
         }
         match step {
-            Step::OnKey(key, command) => Ok(copies.run(key, command.clone()).await?),
+            Step::OnKey(key, command) => Ok(read_set.run(key, command.clone()).await?),
             Step::Together(command, arguments) => {
-                Ok(copies.run_together(command, arguments).await?)
+                Ok(read_set.run_together(command, arguments).await?)
             }
-            Step::Script(call) => self.run_script(call, copies, runner).await,
+            Step::Script(call) => self.run_script(call, read_set, runner).await,
             Step::Refused(error) => Err(JobError::Failed(Error::clone(error))),
         }
     }
@@ -193,7 +196,7 @@ impl Job {
     async fn run_script<'a>(
         &'a self,
         call: &Call,
-        copies: &mut Copies<'_>,
+        read_set: &mut ReadSet<'_>,
         runner: &mut Option<Runner<'a>>,
     ) -> Result<Reply, JobError> {
         let failed = |failure| JobError::Failed(error_of(&failure));
@@ -206,11 +209,11 @@ impl Job {
                 runner.insert(new.map_err(failed)?)
             }
         };
-        let writes_before = copies.writes();
+        let writes_before = read_set.writes();
         let mut host = ScriptHost {
             caller: &self.caller,
             may_write: call.may_write,
-            copies,
+            read_set,
             stop: None,
             unsupported: None,
         };
@@ -222,7 +225,7 @@ impl Job {
                 None => Ok(reply),
             },
             // As in Redis, the rest of a transaction runs.
-            (Err(why @ Failure::DoesNotCompile(_)), _) if copies.writes() == writes_before => {
+            (Err(why @ Failure::DoesNotCompile(_)), _) if read_set.writes() == writes_before => {
                 Ok(Reply::Error(error_of(&why)))
             }
             (Err(why), _) => Err(failed(why)),
@@ -243,7 +246,7 @@ fn is_uncaught(error: &Error, reply: &Reply) -> bool {
 struct ScriptHost<'a, 'c> {
     caller: &'a Caller,
     may_write: bool,
-    copies: &'a mut Copies<'c>,
+    read_set: &'a mut ReadSet<'c>,
     /// The error of a [`Stop`]. All further commands get it, too.
     stop: Option<Error>,
     /// The error of the last command that Redis would have run, such as one on a second hash tag.
@@ -299,12 +302,12 @@ impl ScriptHost<'_, '_> {
     }
 
     async fn run(&mut self, command: &'static Command, arguments: &[Bytes]) -> Result<Reply, Stop> {
-        if let Err(error) = self.copies.check_hash_tag(&command.keys(arguments)) {
+        if let Err(error) = self.read_set.check_hash_tag(&command.keys(arguments)) {
             return Ok(Reply::Error(self.unsupported.insert(error).clone()));
         }
         match command.run {
-            Run::OneKey(_) | Run::EachKey(..) => self.copies.run_each(command, arguments).await,
-            Run::Together(..) => self.copies.run_together(command, arguments).await,
+            Run::OneKey(_) | Run::EachKey(..) => self.read_set.run_each(command, arguments).await,
+            Run::Together(..) => self.read_set.run_together(command, arguments).await,
             Run::Frontend(_) | Run::Alone(_) => Ok(time()),
         }
     }

@@ -1,7 +1,7 @@
 //! Runs jobs: scripts, and transactions with a condition.
 //!
 //! The jobs of one credential that wait for the same hash tag run in *rounds*. A round reads each
-//! key once, after all of its jobs have arrived. They run one after the other on the copies. Then
+//! key once, after all of its jobs have arrived. They run one after the other on one read set. Then
 //! one write stores what all of them have changed, on condition that the keys are unchanged. Only
 //! then do they get their replies. If a key has changed, the next round runs them again, and takes
 //! a reservation at the first replica, so that other clients wait.
@@ -17,8 +17,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Frontend;
-use super::copies::{AHEAD_MAX, Commit, Copies};
 use super::job::{Job, JobError, Replies, SLICE_MAX, too_late};
+use super::read_set::{AHEAD_MAX, Commit, ReadSet};
 use super::store::REPEAT_PAUSE;
 
 /// A round takes at most so many jobs.
@@ -128,20 +128,20 @@ impl Rounds {
             return;
         };
         let caller = Arc::clone(&first.caller);
-        let mut copies = Copies::new(
+        let mut read_set = ReadSet::new(
             &caller,
             &first.memory,
             self.hash_tag.clone(),
             self.takes_reservation,
         );
-        let ended = self.run_jobs(&mut copies).await;
-        let (count, reads, has_writes) = (ended.len(), copies.reads(), copies.has_writes());
-        let commit = copies.commit().await;
+        let ended = self.run_jobs(&mut read_set).await;
+        let (count, reads, has_writes) = (ended.len(), read_set.reads(), read_set.has_writes());
+        let commit = read_set.commit().await;
         if !matches!(commit, Ok(Commit::Done)) {
             for (one, ended) in self.jobs.iter().zip(&ended) {
                 let replies = ended.as_ref().ok().and_then(Option::as_ref);
                 one.job.release(replies.map_or(&[], Vec::as_slice));
-                // The next round would not see in its copies that a value came and went.
+                // The next round would not see in its read set that a value came and went.
                 if let Some(watch) = &one.job.watch
                     && replies.is_some()
                     && matches!(commit, Ok(Commit::KeyChanged))
@@ -170,18 +170,18 @@ impl Rounds {
     }
 
     /// Runs the first jobs, at least one.
-    async fn run_jobs(&self, copies: &mut Copies<'_>) -> Vec<Ended> {
+    async fn run_jobs(&self, read_set: &mut ReadSet<'_>) -> Vec<Ended> {
         let jobs = self.jobs.iter().take(self.jobs_max).map(|one| &one.job);
         let (mut ended, mut runner) = (Vec::new(), None);
         let until = Instant::now() + SLICE_MAX;
         for (at, job) in jobs.clone().enumerate() {
             let mut named = job.keys().take(AHEAD_MAX);
-            if self.hash_tag.is_some() && named.any(|key| !copies.has_read(key)) {
+            if self.hash_tag.is_some() && named.any(|key| !read_set.has_read(key)) {
                 let next = jobs.clone().skip(at).flat_map(Job::keys).take(JOBS_MAX);
-                copies.read_ahead(&Vec::from_iter(next)).await;
+                read_set.read_ahead(&Vec::from_iter(next)).await;
             }
-            let writes_before = copies.writes();
-            let error = match job.run(copies, &mut runner).await {
+            let writes_before = read_set.writes();
+            let error = match job.run(read_set, &mut runner).await {
                 Ok(replies) => {
                     ended.push(Ok(replies));
                     match Instant::now() > until {
@@ -193,9 +193,9 @@ impl Rounds {
                 Err(JobError::Stopped(_)) if !ended.is_empty() => None,
                 Err(JobError::Stopped(error) | JobError::Failed(error)) => Some(error),
             };
-            // The job fails alone. But the copies have its changes, so the round ends here.
+            // The job fails alone. But the read set has its changes, so the round ends here.
             ended.extend(error.map(Err));
-            copies.discard_writes_after(writes_before);
+            read_set.discard_writes_after(writes_before);
             break;
         }
         ended

@@ -19,8 +19,8 @@ use quorate_redis::{ARGUMENT_BYTES, Changes, Error, KeyCommand, Reply, hash_tag_
 use tokio::time::Instant;
 
 use super::budget::Memory;
-use super::copies::{AHEAD_MAX, Copies, Stop, USE_ONE_HASH_TAG};
 use super::errors::error_of;
+use super::read_set::{AHEAD_MAX, ReadSet, Stop, USE_ONE_HASH_TAG};
 use super::store::{Caller, Snapshot, decoded};
 
 /// What a connection watches.
@@ -41,9 +41,9 @@ pub(super) struct Watch {
     pub(super) has_failed: bool,
 }
 
-fn digest_of(copy: &Snapshot) -> u64 {
+fn digest_of(snapshot: &Snapshot) -> u64 {
     let mut hasher = DefaultHasher::new();
-    hasher.write(&copy.context);
+    hasher.write(&snapshot.context);
     hasher.finish()
 }
 
@@ -140,16 +140,16 @@ impl Watch {
         caller.database == self.database && self.hash_tag == hash_tag
     }
 
-    /// Compares the copies of watched keys with their versions. Returns whether any comparison so
-    /// far has found a change.
-    pub(super) fn notice_changes(&self, copies: &Copies<'_>) -> bool {
-        // A job may have changed a copy.
-        let differs = |(key, copy): (&Bytes, &Snapshot)| {
+    /// Compares the snapshots of watched keys with their versions. Returns whether any comparison
+    /// so far has found a change.
+    pub(super) fn notice_changes(&self, read_set: &ReadSet<'_>) -> bool {
+        // A job may have changed a snapshot.
+        let differs = |(key, snapshot): (&Bytes, &Snapshot)| {
             self.contexts.get(key).is_some_and(|digest| {
-                *digest != digest_of(copy) || *copy.draft.changes() != Changes::default()
+                *digest != digest_of(snapshot) || *snapshot.draft.changes() != Changes::default()
             })
         };
-        let differs = copies.database() == self.database && copies.all().any(differs);
+        let differs = read_set.database() == self.database && read_set.all().any(differs);
         self.has_changed.fetch_or(differs, Ordering::Relaxed) || differs
     }
 
@@ -190,13 +190,13 @@ impl Watch {
                 .or_insert(vector);
         }
         for some in keys.chunks(AHEAD_MAX) {
-            let mut copies = Copies::new(caller, memory, None, false);
-            let read = copies.read_all(&Vec::from_iter(some)).await;
+            let mut read_set = ReadSet::new(caller, memory, None, false);
+            let read = read_set.read_all(&Vec::from_iter(some)).await;
             read.map_err(|Stop(error)| error)?;
-            for (key, copy) in copies.all() {
+            for (key, snapshot) in read_set.all() {
                 // The key may be a part of a large buffer.
                 let key = Bytes::copy_from_slice(key);
-                self.contexts.entry(key).or_insert(digest_of(copy));
+                self.contexts.entry(key).or_insert(digest_of(snapshot));
             }
         }
         Ok(())

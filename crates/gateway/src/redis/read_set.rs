@@ -1,4 +1,4 @@
-//! Runs commands on copies of values, and then stores all of their changes or none.
+//! Runs commands on snapshots of values, and then stores all of their changes or none.
 //!
 //! This is optimistic concurrency control (Kung and Robinson, 1981). A key is read from its first
 //! replica when a command needs it. One write then carries the commands that have changed anything,
@@ -29,12 +29,12 @@ const PADDING_FREE_BYTES: usize = 4 << 10;
 pub(super) const USE_ONE_HASH_TAG: &str = "Give the keys a common part in braces, such as the \
                                            prefix {shop}: in the settings of your library";
 
-/// The copies of some keys of one hash tag, and what commands have done to them.
-pub(super) struct Copies<'a> {
+/// The snapshots of the keys that were read, and the buffered writes to them.
+pub(super) struct ReadSet<'a> {
     caller: &'a Arc<Caller>,
-    /// The memory for the copies.
+    /// The memory for the snapshots.
     memory: &'a Memory,
-    /// What the copies have grown by, in bytes.
+    /// What the snapshots have grown by, in bytes.
     grown_bytes: usize,
     /// `None` until the first key decides it.
     hash_tag: Option<Bytes>,
@@ -48,7 +48,7 @@ pub(super) struct Copies<'a> {
     first_of_job: Option<Bytes>,
     /// Whether a job has used several keys.
     has_combined: bool,
-    /// The commands that have changed a copy, and the conditions of watches.
+    /// The commands that have changed a snapshot, and the conditions of watches.
     writes: Vec<(Bytes, KeyCommand)>,
     size: RequestSize,
     padding: Padding,
@@ -69,7 +69,7 @@ pub(super) enum Commit {
     TooLarge(Error),
 }
 
-impl<'a> Copies<'a> {
+impl<'a> ReadSet<'a> {
     /// With `takes_reservation`, other clients of the hash tag wait from the first read until the
     /// commit.
     pub(super) fn new(
@@ -78,7 +78,7 @@ impl<'a> Copies<'a> {
         hash_tag: Option<Bytes>,
         takes_reservation: bool,
     ) -> Self {
-        Copies {
+        ReadSet {
             caller,
             memory,
             grown_bytes: 0,
@@ -110,7 +110,7 @@ impl<'a> Copies<'a> {
         self.read.contains_key(key)
     }
 
-    /// All keys that were read, with their copies.
+    /// All keys that were read, with their snapshots.
     pub(super) fn all(&self) -> impl Iterator<Item = (&Bytes, &Snapshot)> + Clone {
         let read = self.read.iter();
         read.filter_map(|(key, read)| Some((key, read.as_ref().ok()?)))
@@ -126,7 +126,7 @@ impl<'a> Copies<'a> {
         self.writes.len()
     }
 
-    /// Whether a command has changed a copy.
+    /// Whether a command has changed a snapshot.
     pub(super) fn has_writes(&self) -> bool {
         self.writes.iter().any(|(_, command)| !command.only_reads())
     }
@@ -148,7 +148,7 @@ impl<'a> Copies<'a> {
         Ok(())
     }
 
-    /// Keeps only so many writes. The copies still have the other changes, so no further command
+    /// Keeps only so many writes. The snapshots still have the other changes, so no further command
     /// may run.
     pub(super) fn discard_writes_after(&mut self, count: usize) {
         self.writes.truncate(count);
@@ -216,13 +216,14 @@ impl<'a> Copies<'a> {
         self.read_all(keys).await
     }
 
-    /// The copy of a key that was read.
+    /// The snapshot of a key that was read.
     pub(super) fn snapshot(&self, key: &Bytes) -> Result<&Snapshot, Stop> {
         let read = self.read[key].as_ref();
         read.map_err(|error| Stop(error.clone()))
     }
 
-    /// Runs a command on the copies of its keys, one after the other. Its reads share one budget.
+    /// Runs a command on the snapshots of its keys, one after the other. Its reads share one
+    /// budget.
     pub(super) async fn run_each(
         &mut self,
         command: &'static Command,
@@ -238,7 +239,7 @@ impl<'a> Copies<'a> {
         Ok(command.join(replies))
     }
 
-    /// Runs a command on the copy of its key.
+    /// Runs a command on the snapshot of its key.
     pub(super) async fn run(&mut self, key: &Bytes, command: KeyCommand) -> Result<Reply, Stop> {
         self.use_keys(&[key]).await?;
         let mut budget = Budget::for_values(self.caller.bytes_max());
@@ -380,7 +381,7 @@ impl<'a> Copies<'a> {
     }
 }
 
-impl Drop for Copies<'_> {
+impl Drop for ReadSet<'_> {
     fn drop(&mut self) {
         let read = self.read.values().flatten().map(|read| read.bytes);
         self.memory.release(self.grown_bytes + read.sum::<usize>());
