@@ -115,7 +115,7 @@ fn what_setrange_creates_counts_as_if_it_was_sent() {
     let script = "for i = 1, 2 do redis.call('SETRANGE', '{t}' .. i, 5e6, 'x') end";
     assert!(client.ask(&["EVAL", script, "0"]).starts_with("-ERR"));
 
-    // A batch ends after one large value, so the next command finds that write counted.
+    // A pipeline is cut after one large value, so the next command finds that write counted.
     let pipeline = b"SETRANGE d 8000000 x\r\nINFO commandstats\r\n";
     let info = client.exchange(pipeline, 2).pop().unwrap();
     assert!(info.contains("cmdstat_setrange:calls=7,"), "{info}");

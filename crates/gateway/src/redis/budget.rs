@@ -30,7 +30,7 @@ pub(super) fn no_room() -> Error {
     Error::NoRoom(why.into())
 }
 
-/// The memory of a connection, or of a batch. A little is its own, so that small commands work
+/// The memory of a connection, or of a pipeline. A little is its own, so that small commands work
 /// while other clients use all they can. The rest is a share of the frontend's memory. Clones count
 /// together, and the last one releases the share.
 #[derive(Clone)]

@@ -14,9 +14,9 @@ use quorate_ring::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
-use super::batch::{Batch, prevent_repetition};
 use super::budget::size_of;
 use super::inbox::Inbox;
+use super::pipeline::{Pipeline, prevent_repetition};
 use super::session::{self, Session};
 use super::store::Caller;
 use super::subscriber::Subscriber;
@@ -59,7 +59,7 @@ fn is_for_listeners(command: &Command) -> bool {
 }
 
 /// Whether the reply to a command is sent alone. It may have another version than those before.
-fn ends_batch(command: &Command) -> bool {
+fn ends_pipeline(command: &Command) -> bool {
     use FrontendCommand::{Hello, Reset, Subscribe};
     matches!(command.run, Run::Frontend(Hello | Reset | Subscribe))
 }
@@ -104,12 +104,12 @@ impl Connection {
                     _ = closing.wait_for(|closes| *closes) => return Ok(()),
                 }
             }
-            let mut batch = Batch::new(&frontend, self.client);
-            self.take_commands(&mut inbox, &mut batch).await;
-            if !batch.is_empty() || batch.is_full {
-                let is_large = batch.is_large();
+            let mut pipeline = Pipeline::new(&frontend, self.client);
+            self.take_commands(&mut inbox, &mut pipeline).await;
+            if !pipeline.is_empty() || pipeline.is_full {
+                let is_large = pipeline.is_large();
                 // The memory of the replies is free after they were sent.
-                let (mut replies, _memory) = batch.finish(&mut self.publishes_at).await;
+                let (mut replies, _memory) = pipeline.finish(&mut self.publishes_at).await;
                 prevent_repetition(&mut replies, !is_large && inbox.has_nothing_more());
                 let pieces = ReplyWriter::new(replies, self.session.version, false);
                 let sent = inbox.send(&mut to, pieces).await?;
@@ -178,22 +178,22 @@ impl Connection {
     async fn take_commands<R: AsyncRead + Unpin>(
         &mut self,
         inbox: &mut Inbox<R>,
-        batch: &mut Batch,
+        pipeline: &mut Pipeline,
     ) {
-        while batch.has_room(inbox.needs_token) && !self.is_over {
+        while pipeline.has_room(inbox.needs_token) && !self.is_over {
             let next = match inbox.next().await {
-                Ok(Some(argv)) if batch.is_empty() => self.session.check_token().map(|()| argv),
+                Ok(Some(argv)) if pipeline.is_empty() => self.session.check_token().map(|()| argv),
                 Ok(Some(argv)) => Ok(argv),
                 Ok(None) => return,
-                // The batch releases its memory when it has run.
-                Err(Error::NoRoom(_)) if !batch.is_empty() => return,
+                // The pipeline releases its memory when it has run.
+                Err(Error::NoRoom(_)) if !pipeline.is_empty() => return,
                 Err(error) => Err(error),
             };
             let argv = match next {
                 Ok(argv) => argv,
                 Err(error) => {
                     self.is_over = true;
-                    return batch.reply(Some("unknown"), Reply::Error(error)).await;
+                    return pipeline.reply(Some("unknown"), Reply::Error(error)).await;
                 }
             };
             // A web page can send requests to this TCP port. Their bodies may contain commands.
@@ -210,18 +210,18 @@ impl Connection {
                 return;
             }
             let command = Command::of(&argv);
-            let ends_batch = command.as_ref().is_ok_and(|command| ends_batch(command));
+            let ends_pipeline = command.as_ref().is_ok_and(|command| ends_pipeline(command));
             let caller = &self.session.caller;
-            if batch.is_empty() {
+            if pipeline.is_empty() {
                 caller.wait_for_quota().await;
-            } else if ends_batch || !caller.admit() {
+            } else if ends_pipeline || !caller.admit() {
                 // The commands before it must not wait.
                 return inbox.put_back(argv);
             }
             let bytes = size_of(&argv);
             caller.charge_bytes(bytes);
-            batch.bytes += bytes;
-            batch.is_full |= ends_batch;
+            pipeline.bytes += bytes;
+            pipeline.is_full |= ends_pipeline;
             inbox.taken_bytes += bytes;
             let (limits, run) = (inbox.limits(), command.as_ref().map(|command| &command.run));
             if matches!(run, Ok(Run::Frontend(FrontendCommand::Subscribe))) {
@@ -229,23 +229,23 @@ impl Connection {
                 let gone = Box::pin(gone(Arc::clone(caller), inbox));
                 tokio::select! {
                     biased;
-                    () = Box::pin(self.take(command, argv, limits, batch)) => {}
+                    () = Box::pin(self.take(command, argv, limits, pipeline)) => {}
                     () = gone => self.is_over = true,
                 }
             } else {
-                self.take(command, argv, limits, batch).await;
+                self.take(command, argv, limits, pipeline).await;
             }
             inbox.needs_token = self.session.needs_token();
         }
     }
 
-    /// Takes a command. Most commands only join the batch.
+    /// Takes a command. Most commands only join the pipeline.
     async fn take(
         &mut self,
         command: Result<&'static Command, Error>,
         argv: Vec<Bytes>,
         limits: quorate_redis::Limits,
-        batch: &mut Batch,
+        pipeline: &mut Pipeline,
     ) {
         let name = match &command {
             Ok(command) => command.name,
@@ -256,7 +256,7 @@ impl Connection {
             let not_ready = (name == "ping").then(|| self.session.check_ready().err());
             let no_token = Error::NoAuth("Authentication required.".into());
             let error = not_ready.flatten().unwrap_or(no_token);
-            return batch.reply(Some(name), Reply::Error(error)).await;
+            return pipeline.reply(Some(name), Reply::Error(error)).await;
         }
         if name == "unknown" {
             // The error shows arguments, which do not belong in the log.
@@ -271,7 +271,7 @@ impl Connection {
                  RESET are allowed in this context"
             );
             let error = Reply::Error(Error::Invalid(why.into()));
-            return batch.reply(Some(name), error).await;
+            return pipeline.reply(Some(name), error).await;
         }
         if let Some(transaction) = &mut self.transaction
             && command
@@ -279,34 +279,38 @@ impl Connection {
                 .map_or(true, |command| Transaction::takes(command))
         {
             return match transaction.add(command, argv, limits) {
-                Ok(()) => batch.reply(None, Reply::Simple("QUEUED".to_owned())).await,
-                Err(error) => batch.reply(Some(name), Reply::Error(error)).await,
+                Ok(()) => {
+                    pipeline
+                        .reply(None, Reply::Simple("QUEUED".to_owned()))
+                        .await
+                }
+                Err(error) => pipeline.reply(Some(name), Reply::Error(error)).await,
             };
         }
         match command {
             Ok(command) if matches!(command.run, Run::Frontend(FrontendCommand::Exec)) => {
-                if let Err(error) = self.execute(batch).await {
-                    batch.reply(Some(name), Reply::Error(error)).await;
+                if let Err(error) = self.execute(pipeline).await {
+                    pipeline.reply(Some(name), Reply::Error(error)).await;
                 }
             }
-            Ok(command) => self.run(command, &argv[1..], batch).await,
-            Err(error) => batch.reply(Some(name), Reply::Error(error)).await,
+            Ok(command) => self.run(command, &argv[1..], pipeline).await,
+            Err(error) => pipeline.reply(Some(name), Reply::Error(error)).await,
         }
     }
 
     /// `EXEC`: runs the commands of a transaction.
-    async fn execute(&mut self, batch: &mut Batch) -> Result<(), Error> {
+    async fn execute(&mut self, pipeline: &mut Pipeline) -> Result<(), Error> {
         let transaction = self.transaction.take();
         let transaction = transaction.ok_or(Error::invalid("EXEC without MULTI"))?;
         let why = match (self.unwatch(), transaction.finish()) {
             (Some(watch), _) if watch.has_failed => "WATCH has failed before it",
             (_, None) => "of previous errors.",
             (watch, Some(commands)) => {
-                batch.begin_transaction(&commands, watch).await?;
+                pipeline.begin_transaction(&commands, watch).await?;
                 for (command, argv) in commands {
-                    self.run(command, &argv[1..], batch).await;
+                    self.run(command, &argv[1..], pipeline).await;
                 }
-                batch.end_transaction(&self.session.caller).await;
+                pipeline.end_transaction(&self.session.caller).await;
                 return Ok(());
             }
         };
@@ -315,11 +319,13 @@ impl Connection {
     }
 
     /// `WATCH`.
-    async fn watch(&mut self, keys: &[Bytes], batch: &Batch) -> Result<Reply, Error> {
+    async fn watch(&mut self, keys: &[Bytes], pipeline: &Pipeline) -> Result<Reply, Error> {
         let database = self.session.caller.database;
         let before = self.unwatch().map(Arc::unwrap_or_clone);
         let mut watch = before.unwrap_or_else(|| Watch::new(database, &keys[0]));
-        let added = watch.add(&self.session.caller, keys, &batch.memory).await;
+        let added = watch
+            .add(&self.session.caller, keys, &pipeline.memory)
+            .await;
         watch.has_failed |= added.is_err();
         Arc::make_mut(&mut self.session.caller).watch = Some(Arc::new(watch));
         added.map(|()| Reply::ok())
@@ -332,36 +338,37 @@ impl Connection {
         Arc::make_mut(&mut self.session.caller).watch.take()
     }
 
-    /// Runs a command, or adds it to the batch.
-    async fn run(&mut self, command: &'static Command, args: &[Bytes], batch: &mut Batch) {
+    /// Runs a command, or adds it to the pipeline.
+    async fn run(&mut self, command: &'static Command, args: &[Bytes], pipeline: &mut Pipeline) {
         let (caller, arguments) = (&self.session.caller, Arguments::new(command.name, args));
-        batch.spend(size_of(args)).await;
+        pipeline.spend(size_of(args)).await;
         let reply = match command.run {
-            Run::OneKey(_) | Run::EachKey(..) => return batch.add(caller, command, args).await,
+            Run::OneKey(_) | Run::EachKey(..) => return pipeline.add(caller, command, args).await,
             Run::Alone(function) => {
                 let mut budget = Budget::for_values(self.frontend.limits.value_bytes_max);
                 let steps = budget.steps();
                 let reply = function(arguments, &mut budget);
                 // A step takes about as long as a byte.
-                batch.spend(steps - budget.steps()).await;
+                pipeline.spend(steps - budget.steps()).await;
                 reply
             }
-            Run::Together(..) => match Box::pin(batch.add_together(caller, command, args)).await {
+            Run::Together(..) => match Box::pin(pipeline.add_together(caller, command, args)).await
+            {
                 Ok(()) => return,
                 Err(error) => Err(error),
             },
             Run::Frontend(FrontendCommand::Eval | FrontendCommand::EvalSha) => {
                 match caller.script_call(command, arguments) {
-                    Ok(call) => return Box::pin(batch.add_script(caller, command, call)).await,
+                    Ok(call) => return Box::pin(pipeline.add_script(caller, command, call)).await,
                     Err(error) if error.is_limit() => {
                         let keys = Vec::from_iter(script_keys(args).unwrap_or_default());
-                        Box::pin(batch.refuse_hash_tags(caller, &keys, &error)).await;
+                        Box::pin(pipeline.refuse_hash_tags(caller, &keys, &error)).await;
                         Err(error)
                     }
                     Err(error) => Err(error),
                 }
             }
-            Run::Frontend(FrontendCommand::Publish) => return batch.add_message(caller, args),
+            Run::Frontend(FrontendCommand::Publish) => return pipeline.add_message(caller, args),
             Run::Frontend(FrontendCommand::Subscribe) => {
                 match Box::pin(self.session.subscribe(command.name, args)).await {
                     // The confirmations wait in the queue of the subscriber.
@@ -369,9 +376,9 @@ impl Connection {
                     Err(error) => Err(error),
                 }
             }
-            Run::Frontend(other) => Box::pin(self.run_here(other, arguments, batch)).await,
+            Run::Frontend(other) => Box::pin(self.run_here(other, arguments, pipeline)).await,
         };
-        batch.reply(Some(command.name), reply.into()).await;
+        pipeline.reply(Some(command.name), reply.into()).await;
     }
 
     /// Carries out a command on the connection, on the server, or on a whole database.
@@ -379,21 +386,21 @@ impl Connection {
         &mut self,
         command: FrontendCommand,
         mut arguments: Arguments<'_>,
-        batch: &mut Batch,
+        pipeline: &mut Pipeline,
     ) -> Result<Reply, Error> {
         use FrontendCommand as P;
         if needs_earlier_commands(command) {
             // It sees the effect of all commands before it.
-            batch.run().await;
-            batch.is_full = true;
+            pipeline.run().await;
+            pipeline.is_full = true;
         }
         let caller = Arc::clone(&self.session.caller);
         let session = &mut self.session;
         match command {
-            P::Scan => caller.scan(arguments, &batch.memory).await,
-            P::Keys => caller.keys(arguments.bytes()?, &batch.memory).await,
+            P::Scan => caller.scan(arguments, &pipeline.memory).await,
+            P::Keys => caller.keys(arguments.bytes()?, &pipeline.memory).await,
             P::DbSize => caller.count_keys().await.map(Reply::count),
-            P::Watch => self.watch(arguments.rest(), batch).await,
+            P::Watch => self.watch(arguments.rest(), pipeline).await,
             P::FlushDb | P::FlushAll => {
                 let store = caller.enter().await?;
                 store.flush(arguments, command == P::FlushAll).await

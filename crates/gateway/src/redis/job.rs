@@ -21,8 +21,8 @@ use super::session::time;
 use super::store::{Caller, TIMEOUT};
 use super::watch::Watch;
 
-/// After this time, a round begins no further job, and a job returns its child between two steps.
-/// So a round fits into a reservation, and other credentials get a child.
+/// After this time, a batch begins no further job, and a job returns its child between two steps.
+/// So a batch fits into a reservation, and other credentials get a child.
 pub(super) const SLICE_MAX: Duration = Duration::from_millis(50);
 
 /// What a command does to the keys of one hash tag. It has one reply.
@@ -45,7 +45,7 @@ pub(super) struct Call {
 
 pub(super) struct Job {
     pub(super) caller: Arc<Caller>,
-    /// The memory of the batch that gets the replies.
+    /// The memory of the pipeline that gets the replies.
     pub(super) memory: Memory,
     /// No step begins after this time.
     pub(super) deadline: Instant,

@@ -6,10 +6,10 @@
 //!
 //! - `inbox` reads commands, and `connection` decides what to do with each of them. `session`,
 //!   `transaction` and `watch` have what a connection remembers.
-//! - `batch` sorts the commands that a client has sent together by the hash tags of their keys.
+//! - `pipeline` sorts the commands that a client has sent together by the hash tags of their keys.
 //!   Different hash tags are handled at the same time.
 //! - `commands` makes the plain commands of a hash tag one request, and `store` sends requests.
-//! - A `job`, such as a script, runs on a `read_set`, and writes with a condition. `rounds`
+//! - A `job`, such as a script, runs on a `read_set`, and writes with a condition. `batch`
 //!   runs the jobs of a hash tag together, and `scripts` knows the texts of scripts.
 //! - `across_hash_tags`, `databases` and `scan` have the commands that need more than one hash tag.
 //! - `channels` passes messages to each `subscriber`, and `subscriptions` says which ones it wants.
@@ -19,7 +19,7 @@
 //! | term | meaning |
 //! |---|---|
 //! | step | What one command does to one key, or to the keys of a hash tag. It has one reply. |
-//! | task | A step, with the place of its reply in the batch. |
+//! | task | A step, with the place of its reply in the pipeline. |
 //! | unit | The steps of one command or transaction on one hash tag. They are stored together. |
 //! | part | A step of a plain unit, which the first replica runs. |
 //! | job | A unit that the frontend runs on a read set. |
@@ -41,8 +41,8 @@ mod inbox;
 mod info_text;
 mod job;
 mod keyspace;
+mod pipeline;
 mod read_set;
-mod rounds;
 mod scan;
 mod scripts;
 mod session;

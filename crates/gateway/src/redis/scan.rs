@@ -200,7 +200,7 @@ impl Caller {
             Ok(())
         });
         let visited = visited.await;
-        // The batch counts the reply again.
+        // The pipeline counts the reply again.
         memory.release(taken);
         visited.map(|()| Reply::Array(found))
     }

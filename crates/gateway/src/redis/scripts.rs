@@ -7,8 +7,8 @@ use bytes::Bytes;
 use quorate_redis::{Arguments, Command, Error, FrontendCommand, Reply, Run, shown};
 use quorate_script::{Failure, Owner, Pool, Script, Settings};
 
+use super::batch::Queues;
 use super::job::{Call, too_late};
-use super::rounds::Queues;
 use super::store::{Caller, TIMEOUT, check_key};
 
 /// The maximum size of a script, in bytes.

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use quorate_redis::{Command, Error, FrontendCommand, Limits, Run, number};
 
-use super::batch::common_hash_tag;
 use super::budget::size_of;
+use super::pipeline::common_hash_tag;
 
 /// The commands that wait for `EXEC`. Together, they have the limits of one command.
 #[derive(Default)]

@@ -1,0 +1,626 @@
+//! Runs the commands that a client has sent together.
+//!
+//! Commands and scripts on different hash tags run at the same time. Those on one hash tag run in
+//! order. What one command or one transaction does to a hash tag is a *unit*, and is stored as a
+//! whole. A unit with only plain commands goes to `commands`, and any other one becomes a job.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use quorate_redis::{Command, Error, FrontendCommand, Reply, Run, hash_tag_of};
+use quorate_ring::NodeId;
+use tokio::time::Instant;
+
+use super::budget::{Memory, Pace, SMALL_REPLY_BYTES};
+use super::commands::Part;
+use super::errors::outcome_of;
+use super::job::{Call, Job, Step};
+use super::store::{Caller, Store, TIMEOUT, check_key, random};
+use super::transaction::script_keys;
+use super::watch::Watch;
+use super::{Frontend, across_hash_tags, batch};
+use crate::shared::shares::Client;
+
+/// A pipeline takes no further command if it has so many, or if they have so many bytes.
+const COMMANDS_MAX: usize = 1_000;
+const BYTES_MAX: usize = 1 << 20;
+/// The same for a client that must send a token first.
+const COMMANDS_BEFORE_AUTH_MAX: usize = 8;
+/// So many tasks are collected before they run. Only a command with more keys may be divided.
+const TASKS_MAX: usize = quorate_crdt::NAMED_MAX;
+/// The memory for replies that every pipeline has.
+const OWN_BYTES: usize = 64 << 10;
+/// The memory of a command on a key with a small reply, and that of a job that waits.
+const COMMAND_BYTES: usize = 256;
+const SCRIPT_BYTES: usize = 4 << 10;
+
+/// Commands whose replies the client awaits in this order.
+pub(super) struct Pipeline {
+    frontend: Arc<Frontend>,
+    slots: Vec<Slot>,
+    /// What has not run yet.
+    waiting: Option<WaitingTasks>,
+    /// The transaction whose commands are being added.
+    transaction: Option<OpenTransaction>,
+    /// The size of the commands, in bytes.
+    pub(super) bytes: usize,
+    /// Whether the replies are sent before the next command.
+    pub(super) is_full: bool,
+    /// The memory for the replies.
+    pub(super) memory: Memory,
+    pace: Pace,
+}
+
+struct OpenTransaction {
+    first_slot: usize,
+    /// With a watch, nothing runs until the transaction ends.
+    watch: Option<Arc<Watch>>,
+}
+
+enum Slot {
+    /// The reply, with the name under which its command is counted, if it is.
+    Ready(Option<&'static str>, Reply),
+    /// The replies that have arrived, one for each key of the command.
+    OnKeys(&'static Command, Vec<Reply>),
+    /// A channel and a message. It is published after all commands on keys have run.
+    Message(Arc<Caller>, [Bytes; 2]),
+    /// The last replies, as a list.
+    Last(usize),
+}
+
+impl Slot {
+    /// Whether Quorate has not done what a correct command asked for.
+    fn is_refused(&self) -> bool {
+        let is_refused = |reply: &Reply| reply.error().is_some_and(|e| outcome_of(e).is_refusal());
+        matches!(self, Slot::Ready(_, reply) if is_refused(reply))
+            || matches!(self, Slot::OnKeys(_, replies) if replies.iter().any(is_refused))
+    }
+}
+
+/// Tasks of one caller. So after `AUTH` or `SELECT`, no task runs together with an earlier one.
+struct WaitingTasks {
+    caller: Arc<Caller>,
+    /// The hash tags in the order of their first tasks.
+    hash_tags: Vec<(Bytes, Vec<Task>)>,
+    /// The index of each hash tag in `hash_tags`.
+    index: HashMap<Bytes, usize>,
+    tasks: usize,
+}
+
+/// A step, and where it belongs.
+struct Task {
+    position: Position,
+    /// The first slot of its command, or of its transaction.
+    unit: usize,
+    step: Step,
+}
+
+/// The neighbouring tasks of a hash tag that belong to one command or transaction.
+struct Unit {
+    /// How many they are.
+    tasks: usize,
+    /// Whether they run on a read set, and not in the store.
+    is_job: bool,
+}
+
+/// Where a reply belongs: its slot, and its index among the keys of the command.
+type Position = (usize, usize);
+
+/// The memory of a command that waits, in bytes.
+fn bytes_of(command: &'static Command, arguments: &[Bytes]) -> usize {
+    match command.run {
+        // If the command is refused, each of its keys may become a task.
+        Run::Together(..) => SCRIPT_BYTES + command.keys(arguments).len() * COMMAND_BYTES,
+        Run::Frontend(FrontendCommand::Eval | FrontendCommand::EvalSha) => {
+            SCRIPT_BYTES + script_keys(arguments).unwrap_or_default().len() * COMMAND_BYTES
+        }
+        _ => command.on_keys(arguments).len() * COMMAND_BYTES,
+    }
+}
+
+/// The hash tag of these keys. `None` if they have several, or if there are no keys.
+pub(super) fn common_hash_tag<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Option<Bytes> {
+    let mut keys = keys.into_iter();
+    let first = keys.next()?;
+    let hash_tag = hash_tag_of(first);
+    keys.all(|key| hash_tag_of(key) == hash_tag)
+        .then(|| first.slice_ref(hash_tag))
+}
+
+impl Pipeline {
+    pub(super) fn new(frontend: &Arc<Frontend>, client: Client) -> Pipeline {
+        Pipeline {
+            frontend: Arc::clone(frontend),
+            slots: Vec::new(),
+            waiting: None,
+            transaction: None,
+            bytes: 0,
+            is_full: false,
+            memory: Memory::new(frontend.replies.share(Some(client)), OWN_BYTES),
+            pace: Pace::default(),
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.slots.is_empty()
+    }
+
+    pub(super) fn has_room(&self, needs_token: bool) -> bool {
+        let is_enough = needs_token && self.slots.len() >= COMMANDS_BEFORE_AUTH_MAX;
+        !self.is_full && !self.is_large() && !is_enough
+    }
+
+    /// Whether the client has probably sent further commands, for which this pipeline has no room.
+    pub(super) fn is_large(&self) -> bool {
+        self.slots.len() >= COMMANDS_MAX || self.bytes >= BYTES_MAX
+    }
+
+    /// Adds a reply that is known already. `name` is the name under which its command is counted.
+    pub(super) async fn reply(&mut self, name: Option<&'static str>, reply: Reply) {
+        let bytes = reply.size();
+        let reply = match bytes <= SMALL_REPLY_BYTES {
+            true => reply,
+            false => match (self.memory.take(bytes), reply) {
+                // An error is short, and may say that something was changed.
+                (Ok(()), reply) | (_, reply @ Reply::Error(_)) => reply,
+                (Err(error), _) => Reply::Error(error),
+            },
+        };
+        self.slots.push(Slot::Ready(name, reply));
+        self.pace.spend(bytes).await;
+    }
+
+    /// Counts the work for so many bytes. See [`Pace::spend`].
+    pub(super) async fn spend(&mut self, bytes: usize) {
+        self.pace.spend(bytes).await;
+    }
+
+    /// These commands follow, as a transaction.
+    ///
+    /// # Errors
+    /// If there is no room for all of them.
+    pub(super) async fn begin_transaction(
+        &mut self,
+        commands: &[(&'static Command, Vec<Bytes>)],
+        watch: Option<Arc<Watch>>,
+    ) -> Result<(), Error> {
+        if watch.is_some() || self.tasks() >= TASKS_MAX {
+            self.run().await;
+        }
+        let bytes = commands
+            .iter()
+            .map(|(command, argv)| bytes_of(command, &argv[1..]));
+        self.memory.take(bytes.sum())?;
+        let first_slot = self.slots.len();
+        self.transaction = Some(OpenTransaction { first_slot, watch });
+        Ok(())
+    }
+
+    /// The replies to the commands of the transaction become a list. With a watch, its hash tag is
+    /// written now. If that fails, the other hash tags are not written at all.
+    pub(super) async fn end_transaction(&mut self, caller: &Arc<Caller>) {
+        let Some(OpenTransaction { first_slot, watch }) = self.transaction.take() else {
+            return;
+        };
+        if let Some(watch) = watch
+            && let Err(reply) = Box::pin(self.run_watched(caller, watch)).await
+        {
+            self.waiting = None;
+            self.slots.truncate(first_slot);
+            return self.reply(Some("exec"), reply).await;
+        }
+        let is_message = |slot: &Slot| matches!(slot, Slot::Message(..));
+        if self.slots[first_slot..].iter().any(is_message) {
+            // A message may announce the writes of its transaction.
+            Box::pin(self.run()).await;
+            let slots = &mut self.slots[first_slot..];
+            if slots.iter().any(Slot::is_refused) {
+                let why = "the message was not published, because its transaction has failed";
+                let error = || Reply::Error(Error::Unavailable(why.into()));
+                let messages = slots.iter_mut().filter(|slot| is_message(slot));
+                messages.for_each(|slot| *slot = Slot::Ready(Some("publish"), error()));
+            }
+        }
+        self.slots.push(Slot::Last(self.slots.len() - first_slot));
+    }
+
+    /// Adds a `PUBLISH`.
+    pub(super) fn add_message(&mut self, caller: &Arc<Caller>, arguments: &[Bytes]) {
+        let arguments = [arguments[0].clone(), arguments[1].clone()];
+        self.slots
+            .push(Slot::Message(Arc::clone(caller), arguments));
+    }
+
+    /// Runs the tasks of the watched hash tag. Fails with the reply for `EXEC`.
+    async fn run_watched(&mut self, caller: &Arc<Caller>, watch: Arc<Watch>) -> Result<(), Reply> {
+        let waiting = self.waiting.as_mut();
+        let waiting = waiting.filter(|all| all.caller.database == watch.database);
+        let tasks =
+            waiting.and_then(|all| Some(&mut all.hash_tags[*all.index.get(&watch.hash_tag)?].1));
+        let tasks = tasks.map(std::mem::take).unwrap_or_default().into_iter();
+        let (positions, steps): (Vec<_>, _) = tasks.map(|task| (task.position, task.step)).unzip();
+        let mut caller = Arc::clone(caller);
+        Arc::make_mut(&mut caller).database = watch.database;
+        let job = Job {
+            watch: Some(Arc::clone(&watch)),
+            ..Job::new(&caller, &self.memory, steps)
+        };
+        let ended = batch::run(Some(watch.hash_tag.clone()), vec![job])
+            .await
+            .remove(0);
+        let replies = ended.map_err(Reply::Error)?.ok_or(Reply::NilArray)?;
+        keep(
+            &mut self.slots,
+            positions.into_iter().zip(replies).collect(),
+        );
+        Ok(())
+    }
+
+    /// Adds a command that runs on each of its keys. Each key counts as a request for the caller's
+    /// rate.
+    pub(super) async fn add(
+        &mut self,
+        caller: &Arc<Caller>,
+        command: &'static Command,
+        arguments: &[Bytes],
+    ) {
+        let parts = command.on_keys(arguments);
+        let Some(slot) = self.add_slot(caller, command, arguments).await else {
+            return;
+        };
+        // The keys before a pause do not wait, unless they must be stored with the later ones.
+        let may_divide = self.transaction.is_none()
+            && parts.len() > 1
+            && common_hash_tag(command.keys(arguments)).is_none();
+        for (at, (key, part)) in parts.enumerate() {
+            if at > 0 && !caller.admit() {
+                if may_divide {
+                    self.run().await;
+                }
+                caller.wait_for_quota().await;
+            }
+            self.bytes += part.padding_bytes(caller.bytes_max());
+            let part = part.in_transaction(self.transaction.is_some());
+            let step = Step::OnKey(key.clone(), part.with_seed(random()));
+            let hash_tag = key.slice_ref(hash_tag_of(key));
+            self.add_task(caller, hash_tag, (slot, at), step).await;
+        }
+    }
+
+    /// Adds a command that needs its keys together. With several hash tags, it runs alone.
+    pub(super) async fn add_together(
+        &mut self,
+        caller: &Arc<Caller>,
+        command: &'static Command,
+        arguments: &[Bytes],
+    ) -> Result<(), Error> {
+        let keys = command.keys(arguments);
+        let Some(hash_tag) = common_hash_tag(keys.iter().copied()) else {
+            if let Err(error) = across_hash_tags::check(command) {
+                self.refuse_hash_tags(caller, &keys, &error).await;
+                return Err(error);
+            }
+            self.run().await;
+            self.is_full = true;
+            for _ in 1..keys.len().min(TASKS_MAX) {
+                caller.wait_for_quota().await;
+            }
+            let reply = across_hash_tags::run(caller, command, arguments, &self.memory).await?;
+            self.reply(Some(command.name), reply).await;
+            return Ok(());
+        };
+        if let Some(slot) = self.add_slot(caller, command, arguments).await {
+            let step = Step::Together(command, arguments.to_vec());
+            self.add_task(caller, hash_tag, (slot, 0), step).await;
+        }
+        Ok(())
+    }
+
+    /// Adds a script. Unless its keys name one hash tag, it runs alone.
+    pub(super) async fn add_script(
+        &mut self,
+        caller: &Arc<Caller>,
+        command: &'static Command,
+        call: Call,
+    ) {
+        let Some(slot) = self.add_slot(caller, command, &[]).await else {
+            return;
+        };
+        let (hash_tag, step) = (common_hash_tag(&call.keys), Step::Script(Box::new(call)));
+        if let Some(hash_tag) = hash_tag {
+            return self.add_task(caller, hash_tag, (slot, 0), step).await;
+        }
+        self.run().await;
+        self.is_full = true;
+        let job = Job::new(caller, &self.memory, vec![step]);
+        let replies = run_jobs(None, vec![job]).await;
+        self.slots[slot] = Slot::OnKeys(command, replies);
+    }
+
+    /// Adds the slot for a command. `None` if a key is too long, or if there is no room. The slot
+    /// has that error then.
+    async fn add_slot(
+        &mut self,
+        caller: &Arc<Caller>,
+        command: &'static Command,
+        arguments: &[Bytes],
+    ) -> Option<usize> {
+        let keys = command.keys(arguments);
+        let mut checked = keys.iter().try_for_each(|key| check_key(key));
+        // A transaction has made room for all its commands.
+        if self.transaction.is_none() {
+            if self.tasks() >= TASKS_MAX {
+                self.run().await;
+            }
+            checked = checked.and_then(|()| self.memory.take(bytes_of(command, arguments)));
+        }
+        if let Err(error) = checked {
+            self.refuse_hash_tags(caller, &keys, &error).await;
+            self.reply(Some(command.name), Reply::Error(error)).await;
+            return None;
+        }
+        let replies = vec![Reply::Nil; command.on_keys(arguments).len().max(1)];
+        self.slots.push(Slot::OnKeys(command, replies));
+        Some(self.slots.len() - 1)
+    }
+
+    /// Refuses all that the open transaction does to the hash tags of these keys, because Quorate
+    /// cannot run the next command. The caller must add the error as the reply to that command.
+    pub(super) async fn refuse_hash_tags(
+        &mut self,
+        caller: &Arc<Caller>,
+        keys: &[&Bytes],
+        error: &Error,
+    ) {
+        if self.transaction.is_none() {
+            return;
+        }
+        let (position, error) = ((self.slots.len(), 0), Arc::new(error.clone()));
+        for key in keys {
+            let (hash_tag, step) = (
+                key.slice_ref(hash_tag_of(key)),
+                Step::Refused(Arc::clone(&error)),
+            );
+            self.add_task(caller, hash_tag, position, step).await;
+        }
+    }
+
+    fn tasks(&self) -> usize {
+        self.waiting.as_ref().map_or(0, |all| all.tasks)
+    }
+
+    async fn add_task(
+        &mut self,
+        caller: &Arc<Caller>,
+        hash_tag: Bytes,
+        position: Position,
+        step: Step,
+    ) {
+        let transaction = self.transaction.as_ref();
+        let unit = transaction.map_or(position.0, |open| open.first_slot);
+        let has_watch = transaction.is_some_and(|open| open.watch.is_some());
+        let must_run = |all: &WaitingTasks| {
+            let is_full = transaction.is_none() && all.tasks >= 2 * TASKS_MAX;
+            is_full || !Arc::ptr_eq(&all.caller, caller)
+        };
+        if !has_watch && self.waiting.as_ref().is_some_and(must_run) {
+            self.run().await;
+        }
+        let bytes = COMMAND_BYTES + hash_tag.len();
+        let waiting = self.waiting.get_or_insert_with(|| WaitingTasks {
+            caller: Arc::clone(caller),
+            hash_tags: Vec::new(),
+            index: HashMap::new(),
+            tasks: 0,
+        });
+        let at = *waiting.index.entry(hash_tag.clone()).or_insert_with(|| {
+            waiting.hash_tags.push((hash_tag, Vec::new()));
+            waiting.hash_tags.len() - 1
+        });
+        waiting.hash_tags[at].1.push(Task {
+            position,
+            unit,
+            step,
+        });
+        waiting.tasks += 1;
+        self.pace.spend(bytes).await;
+    }
+
+    /// Runs all commands. Afterwards, all replies are known.
+    pub(super) async fn run(&mut self) {
+        let Some(WaitingTasks {
+            caller, hash_tags, ..
+        }) = self.waiting.take()
+        else {
+            return;
+        };
+        let (mut running, mut deadline) = (FuturesUnordered::new(), Instant::now() + TIMEOUT);
+        let mut padding_bytes = 0;
+        // A hash tag begins only when it has a permit. So the frontend has no more hash tags under
+        // way than permits. The hash tags wait together, and their time begins anew whenever one of
+        // them ends.
+        for (hash_tag, tasks) in hash_tags {
+            // Backpressure for small commands that create large values.
+            if padding_bytes >= BYTES_MAX {
+                while let Some(replies) = running.next().await {
+                    keep(&mut self.slots, replies);
+                }
+                caller.wait_for_quota().await;
+                (padding_bytes, deadline) = (0, Instant::now() + TIMEOUT);
+            }
+            for task in &tasks {
+                if let Step::OnKey(_, command) = &task.step {
+                    padding_bytes += command.padding_bytes(caller.bytes_max());
+                }
+            }
+            let mut entering = std::pin::pin!(caller.enter_before(deadline));
+            let store = loop {
+                tokio::select! {
+                    biased;
+                    store = &mut entering => break store,
+                    Some(replies) = running.next() => {
+                        keep(&mut self.slots, replies);
+                        deadline = Instant::now() + TIMEOUT;
+                    }
+                }
+            };
+            match store {
+                Ok(store) => {
+                    running.push(run_hash_tag(&caller, store, hash_tag, tasks, &self.memory))
+                }
+                Err(error) => {
+                    let refuse = |task: Task| (task.position, Reply::Error(error.clone()));
+                    keep(&mut self.slots, tasks.into_iter().map(refuse).collect());
+                }
+            }
+            self.pace.spend(COMMAND_BYTES).await;
+        }
+        while let Some(replies) = running.next().await {
+            keep(&mut self.slots, replies);
+        }
+    }
+
+    /// Runs all commands, and returns their replies in order, with their memory. `node` is where
+    /// the last message of the connection went.
+    pub(super) async fn finish(mut self, node: &mut Option<NodeId>) -> (Vec<Reply>, Memory) {
+        self.run().await;
+        let mut replies = Vec::with_capacity(self.slots.len());
+        for slot in self.slots {
+            let (name, reply) = match slot {
+                Slot::Ready(name, reply) => (name, reply),
+                Slot::OnKeys(command, replies) => (Some(command.name), command.join(replies)),
+                Slot::Message(caller, arguments) => {
+                    let publishing = Box::pin(caller.publish(node, &arguments, &mut self.pace));
+                    (Some("publish"), publishing.await.into())
+                }
+                Slot::Last(count) => {
+                    let last = replies.split_off(replies.len() - count);
+                    (Some("exec"), Reply::Array(last))
+                }
+            };
+            if let Some(name) = name {
+                self.frontend.count(name, &reply);
+            }
+            replies.push(reply);
+            self.pace.spend(Reply::BYTES).await;
+        }
+        (replies, self.memory)
+    }
+}
+
+/// Puts replies into their slots.
+fn keep(slots: &mut [Slot], replies: Vec<(Position, Reply)>) {
+    for ((slot, at), reply) in replies {
+        if let Slot::OnKeys(_, replies) = &mut slots[slot] {
+            replies[at] = reply;
+        }
+    }
+}
+
+/// Runs the tasks on one hash tag in order.
+async fn run_hash_tag(
+    caller: &Arc<Caller>,
+    store: Store,
+    hash_tag: Bytes,
+    tasks: Vec<Task>,
+    memory: &Memory,
+) -> Vec<(Position, Reply)> {
+    let positions: Vec<Position> = tasks.iter().map(|task| task.position).collect();
+    let is_watched = (caller.watch.as_ref()).is_some_and(|watch| watch.covers(caller, &hash_tag));
+    let units = tasks.chunk_by(|a, b| a.unit == b.unit).map(|tasks| Unit {
+        tasks: tasks.len(),
+        is_job: is_watched || !tasks.iter().all(|t| matches!(t.step, Step::OnKey(..))),
+    });
+    let units: Vec<Unit> = units.collect();
+    let (mut tasks, mut first) = (tasks.into_iter(), Some(store));
+    let mut replies = Vec::with_capacity(positions.len());
+    for neighbours in units.chunk_by(|a, b| a.is_job == b.is_job) {
+        let (counts, store) = (neighbours.iter().map(|unit| unit.tasks), first.take());
+        if neighbours[0].is_job {
+            // A job has no permit while it waits for others.
+            drop(store);
+            let steps = counts.map(|count| tasks.by_ref().take(count).map(|t| t.step).collect());
+            let jobs = steps.map(|steps| Job::new(caller, memory, steps)).collect();
+            replies.extend(run_jobs(Some(hash_tag.clone()), jobs).await);
+            continue;
+        }
+        let parts = tasks.by_ref().take(counts.sum());
+        let parts = parts.filter_map(|task| match task.step {
+            Step::OnKey(key, command) => Some(Part {
+                key,
+                command,
+                unit: task.unit,
+            }),
+            Step::Together(..) | Step::Script(_) | Step::Refused(_) => None,
+        });
+        let parts: Vec<Part> = parts.collect();
+        let store = match store {
+            Some(store) => Ok(store),
+            None => caller.enter().await,
+        };
+        replies.extend(match store {
+            Ok(store) => store.run(&parts, memory).await,
+            Err(error) => vec![Reply::Error(error); parts.len()],
+        });
+    }
+    positions.into_iter().zip(replies).collect()
+}
+
+/// Runs jobs that watch nothing. Returns one reply for each of their steps.
+async fn run_jobs(hash_tag: Option<Bytes>, jobs: Vec<Job>) -> Vec<Reply> {
+    if let [job] = &jobs[..]
+        && let Some(error) = job.refusal()
+    {
+        // One command may refuse very many hash tags. They must not all wait for a batch.
+        return vec![Reply::Error(error); job.steps.len()];
+    }
+    let counts: Vec<usize> = jobs.iter().map(|job| job.steps.len()).collect();
+    let ended = Box::pin(batch::run(hash_tag, jobs)).await.into_iter();
+    let replies = ended.zip(counts).flat_map(|(ended, count)| match ended {
+        Ok(replies) => replies.unwrap_or_default(),
+        Err(error) => vec![Reply::Error(error); count],
+    });
+    replies.collect()
+}
+
+/// Some clients send all commands again if the first reply has the code `LOADING` or `NOREPLICAS`.
+/// That must not happen if another command was carried out. `is_all` says whether the client has
+/// sent no others.
+pub(super) fn prevent_repetition(replies: &mut [Reply], is_all: bool) {
+    let is_repeated = |reply: &Reply| {
+        matches!(
+            reply.error(),
+            Some(Error::Loading(_) | Error::NoReplicas(_))
+        )
+    };
+    if is_all && replies.iter().all(is_repeated) {
+        return;
+    }
+    for reply in replies {
+        if let Reply::Error(Error::Loading(why) | Error::NoReplicas(why)) = reply {
+            *reply = Reply::Error(Error::Unavailable(std::mem::take(why)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pipeline_is_repeated_only_as_a_whole() {
+        let lost = || Reply::Error(Error::NoReplicas("no node is there".into()));
+        let mut failed = vec![lost(), lost()];
+        prevent_repetition(&mut failed, true);
+        assert_eq!(failed, [lost(), lost()]);
+        let mut mixed = vec![lost(), Reply::Int(1)];
+        prevent_repetition(&mut mixed, true);
+        assert_eq!(
+            mixed[0].error().unwrap().to_string(),
+            "ERR no node is there"
+        );
+    }
+}
