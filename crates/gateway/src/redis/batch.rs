@@ -1,10 +1,10 @@
-//! Runs jobs: scripts, and transactions with a condition.
+//! Runs optimistic transactions in batches (group commit).
 //!
-//! The jobs of one credential that wait for the same hash tag run in *batches*. A batch reads each
-//! key once, after all of its jobs have arrived. They run one after the other on one read set. Then
-//! one write stores what all of them have changed, on condition that the keys are unchanged. Only
-//! then do they get their replies. If a key has changed, the next batch runs them again, and takes
-//! a reservation at the first replica, so that other clients wait.
+//! The transactions of one credential that wait for the same hash tag run in *batches*. A batch
+//! reads each key once, after all of its transactions have arrived. They run one after the other on
+//! one read set. Then one write stores what all of them have changed, on condition that the keys
+//! are unchanged. Only then do they get their replies. If a key has changed, the next batch runs
+//! them again, and takes a reservation at the first replica, so that other clients wait.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -17,70 +17,80 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Frontend;
-use super::job::{Job, JobError, Replies, SLICE_MAX, too_late};
 use super::read_set::{AHEAD_MAX, Commit, ReadSet};
 use super::store::REPEAT_PAUSE;
+use super::transaction::{OptimisticTransaction, Replies, SLICE_MAX, TransactionError, too_late};
 
-/// A batch takes at most so many jobs.
-const JOBS_MAX: usize = 1_000;
+/// A batch takes at most so many transactions.
+const TRANSACTIONS_MAX: usize = 1_000;
 
-/// What has become of a job.
+/// What has become of a transaction.
 pub(super) type Ended = Result<Replies, Error>;
 
-struct WaitingJob {
-    job: Job,
+struct WaitingTransaction {
+    transaction: OptimisticTransaction,
     reply_to: oneshot::Sender<Ended>,
 }
 
-/// The jobs that wait for the next batch of each hash tag. A hash tag is here as long as its task
-/// runs.
+/// The transactions that wait for the next batch of each hash tag. A hash tag is here as long as
+/// its task runs.
 #[derive(Default)]
-pub(super) struct Queues(Mutex<HashMap<(Owner, Bytes), VecDeque<WaitingJob>>>);
+pub(super) struct Queues(Mutex<HashMap<(Owner, Bytes), VecDeque<WaitingTransaction>>>);
 
 impl Queues {
-    fn lock(&self) -> MutexGuard<'_, HashMap<(Owner, Bytes), VecDeque<WaitingJob>>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<(Owner, Bytes), VecDeque<WaitingTransaction>>> {
         // Nothing panics under this lock.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Moves the jobs that have arrived for a hash tag behind the jobs that are left from the last
-    /// batch. Returns false and forgets the hash tag if there are none at all.
-    fn refill(&self, id: &(Owner, Bytes), jobs: &mut VecDeque<WaitingJob>) -> bool {
+    /// Moves the transactions that have arrived for a hash tag behind the transactions that are
+    /// left from the last batch. Returns false and forgets the hash tag if there are none at all.
+    fn refill(&self, id: &(Owner, Bytes), transactions: &mut VecDeque<WaitingTransaction>) -> bool {
         let mut queues = self.lock();
         if let Some(queue) = queues.get_mut(id) {
-            jobs.extend(queue.drain(..queue.len().min(JOBS_MAX - jobs.len())));
+            transactions
+                .extend(queue.drain(..queue.len().min(TRANSACTIONS_MAX - transactions.len())));
         }
-        if jobs.is_empty() {
+        if transactions.is_empty() {
             queues.remove(id);
         }
-        !jobs.is_empty()
+        !transactions.is_empty()
     }
 }
 
-/// Runs the jobs of one caller on one hash tag in order. Without a hash tag, there is one job, and
-/// its first key decides the hash tag.
-pub(super) async fn run(hash_tag: Option<Bytes>, jobs: Vec<Job>) -> Vec<Ended> {
-    let caller = Arc::clone(&jobs[0].caller);
-    let waiting = jobs.into_iter().map(|job| {
+/// Runs the transactions of one caller on one hash tag in order. Without a hash tag, there is one
+/// transaction, and its first key decides the hash tag.
+pub(super) async fn run(
+    hash_tag: Option<Bytes>,
+    transactions: Vec<OptimisticTransaction>,
+) -> Vec<Ended> {
+    let caller = Arc::clone(&transactions[0].caller);
+    let waiting = transactions.into_iter().map(|transaction| {
         let (reply_to, ended) = oneshot::channel();
-        (WaitingJob { job, reply_to }, ended)
+        (
+            WaitingTransaction {
+                transaction,
+                reply_to,
+            },
+            ended,
+        )
     });
-    let (mut jobs, answers): (VecDeque<_>, Vec<_>) = waiting.unzip();
+    let (mut transactions, answers): (VecDeque<_>, Vec<_>) = waiting.unzip();
     if let Some(hash_tag) = hash_tag {
         let mut queues = caller.frontend.scripts.queues.lock();
         match queues.entry((caller.owner(), hash_tag)) {
-            Entry::Occupied(mut queue) => queue.get_mut().append(&mut jobs),
+            Entry::Occupied(mut queue) => queue.get_mut().append(&mut transactions),
             Entry::Vacant(place) => {
                 tokio::spawn(serve_hash_tag(
                     Arc::clone(&caller.frontend),
                     place.key().clone(),
                 ));
-                place.insert(jobs);
+                place.insert(transactions);
             }
         }
     } else {
-        let mut batcher = Batcher::new(None, jobs);
-        while !batcher.jobs.is_empty() {
+        let mut batcher = Batcher::new(None, transactions);
+        while !batcher.transactions.is_empty() {
             batcher.next().await;
         }
     }
@@ -92,10 +102,14 @@ pub(super) async fn run(hash_tag: Option<Bytes>, jobs: Vec<Job>) -> Vec<Ended> {
     all
 }
 
-/// Runs batches on a hash tag until no job waits for it.
+/// Runs batches on a hash tag until no transaction waits for it.
 async fn serve_hash_tag(frontend: Arc<Frontend>, id: (Owner, Bytes)) {
     let mut batcher = Batcher::new(Some(id.1.clone()), VecDeque::new());
-    while frontend.scripts.queues.refill(&id, &mut batcher.jobs) {
+    while frontend
+        .scripts
+        .queues
+        .refill(&id, &mut batcher.transactions)
+    {
         batcher.next().await;
     }
 }
@@ -103,28 +117,33 @@ async fn serve_hash_tag(frontend: Arc<Frontend>, id: (Owner, Bytes)) {
 /// Runs the batches of one hash tag.
 struct Batcher {
     hash_tag: Option<Bytes>,
-    jobs: VecDeque<WaitingJob>,
+    transactions: VecDeque<WaitingTransaction>,
     takes_reservation: bool,
-    /// The next batch runs at most so many jobs.
-    jobs_max: usize,
+    /// The next batch runs at most so many transactions.
+    transactions_max: usize,
 }
 
 impl Batcher {
-    fn new(hash_tag: Option<Bytes>, jobs: VecDeque<WaitingJob>) -> Batcher {
+    fn new(hash_tag: Option<Bytes>, transactions: VecDeque<WaitingTransaction>) -> Batcher {
         Batcher {
             hash_tag,
-            jobs,
+            transactions,
             takes_reservation: false,
-            jobs_max: JOBS_MAX,
+            transactions_max: TRANSACTIONS_MAX,
         }
     }
 
-    /// Runs one batch, and answers the jobs that have ended.
+    /// Runs one batch, and answers the transactions that have ended.
     async fn next(&mut self) {
-        let (now, jobs) = (Instant::now(), self.jobs.iter());
-        let late = jobs.take_while(|one| one.job.deadline <= now).count();
+        let (now, transactions) = (Instant::now(), self.transactions.iter());
+        let late = transactions
+            .take_while(|one| one.transaction.deadline <= now)
+            .count();
         self.answer(vec![Err(too_late()); late]);
-        let Some(WaitingJob { job: first, .. }) = self.jobs.front() else {
+        let Some(WaitingTransaction {
+            transaction: first, ..
+        }) = self.transactions.front()
+        else {
             return;
         };
         let caller = Arc::clone(&first.caller);
@@ -134,54 +153,62 @@ impl Batcher {
             self.hash_tag.clone(),
             self.takes_reservation,
         );
-        let ended = self.run_jobs(&mut read_set).await;
+        let ended = self.run_transactions(&mut read_set).await;
         let (count, reads, has_writes) = (ended.len(), read_set.reads(), read_set.has_writes());
         let commit = read_set.commit().await;
         if !matches!(commit, Ok(Commit::Done)) {
-            for (one, ended) in self.jobs.iter().zip(&ended) {
+            for (one, ended) in self.transactions.iter().zip(&ended) {
                 let replies = ended.as_ref().ok().and_then(Option::as_ref);
-                one.job.release(replies.map_or(&[], Vec::as_slice));
+                one.transaction.release(replies.map_or(&[], Vec::as_slice));
                 // The next batch would not see in its read set that a value came and went.
-                if let Some(watch) = &one.job.watch
+                if let Some(watch) = &one.transaction.watch
                     && replies.is_some()
                     && matches!(commit, Ok(Commit::KeyChanged))
                 {
-                    watch.check_versions(&caller, &one.job.memory).await;
+                    watch.check_versions(&caller, &one.transaction.memory).await;
                 }
             }
         }
         match commit {
             Ok(Commit::Done) => {
                 self.takes_reservation &= has_writes;
-                self.jobs_max = JOBS_MAX.min(2 * self.jobs_max);
+                self.transactions_max = TRANSACTIONS_MAX.min(2 * self.transactions_max);
                 self.answer(ended);
             }
             Ok(Commit::KeyChanged) if self.takes_reservation => {
                 tokio::time::sleep(REPEAT_PAUSE).await
             }
             Ok(Commit::KeyChanged) => self.takes_reservation = true,
-            Ok(Commit::TooLarge(_)) if count > 1 => self.jobs_max = count / 2,
+            Ok(Commit::TooLarge(_)) if count > 1 => self.transactions_max = count / 2,
             Ok(Commit::TooLarge(error)) | Err(error) => self.answer(vec![Err(error); count]),
         }
-        // Each key counts for the rate of the credential. Each job has paid for one.
+        // Each key counts for the rate of the credential. Each transaction has paid for one.
         for _ in count..reads {
             caller.wait_for_quota().await;
         }
     }
 
-    /// Runs the first jobs, at least one.
-    async fn run_jobs(&self, read_set: &mut ReadSet<'_>) -> Vec<Ended> {
-        let jobs = self.jobs.iter().take(self.jobs_max).map(|one| &one.job);
+    /// Runs the first transactions, at least one.
+    async fn run_transactions(&self, read_set: &mut ReadSet<'_>) -> Vec<Ended> {
+        let transactions = self
+            .transactions
+            .iter()
+            .take(self.transactions_max)
+            .map(|one| &one.transaction);
         let (mut ended, mut runner) = (Vec::new(), None);
         let until = Instant::now() + SLICE_MAX;
-        for (at, job) in jobs.clone().enumerate() {
-            let mut named = job.keys().take(AHEAD_MAX);
+        for (at, transaction) in transactions.clone().enumerate() {
+            let mut named = transaction.keys().take(AHEAD_MAX);
             if self.hash_tag.is_some() && named.any(|key| !read_set.has_read(key)) {
-                let next = jobs.clone().skip(at).flat_map(Job::keys).take(JOBS_MAX);
+                let next = transactions
+                    .clone()
+                    .skip(at)
+                    .flat_map(OptimisticTransaction::keys)
+                    .take(TRANSACTIONS_MAX);
                 read_set.read_ahead(&Vec::from_iter(next)).await;
             }
             let writes_before = read_set.writes();
-            let error = match job.run(read_set, &mut runner).await {
+            let error = match transaction.run(read_set, &mut runner).await {
                 Ok(replies) => {
                     ended.push(Ok(replies));
                     match Instant::now() > until {
@@ -189,11 +216,14 @@ impl Batcher {
                         false => continue,
                     }
                 }
-                // The jobs before it may have left no room. It runs again, first.
-                Err(JobError::Stopped(_)) if !ended.is_empty() => None,
-                Err(JobError::Stopped(error) | JobError::Failed(error)) => Some(error),
+                // The transactions before it may have left no room. It runs again, first.
+                Err(TransactionError::Stopped(_)) if !ended.is_empty() => None,
+                Err(TransactionError::Stopped(error) | TransactionError::Failed(error)) => {
+                    Some(error)
+                }
             };
-            // The job fails alone. But the read set has its changes, so the batch ends here.
+            // The transaction fails alone. But the read set has its changes, so the batch ends
+            // here.
             ended.extend(error.map(Err));
             read_set.discard_writes_after(writes_before);
             break;
@@ -201,9 +231,9 @@ impl Batcher {
         ended
     }
 
-    /// Answers the first jobs.
+    /// Answers the first transactions.
     fn answer(&mut self, ended: Vec<Ended>) {
-        for (one, ended) in self.jobs.drain(..ended.len()).zip(ended) {
+        for (one, ended) in self.transactions.drain(..ended.len()).zip(ended) {
             // The pipeline waits for it, unless the process ends.
             let _ = one.reply_to.send(ended);
         }

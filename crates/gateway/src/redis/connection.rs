@@ -16,11 +16,11 @@ use tokio::time::timeout;
 
 use super::budget::size_of;
 use super::inbox::Inbox;
+use super::multi::{MultiQueue, needs_earlier_commands, script_keys};
 use super::pipeline::{Pipeline, prevent_repetition};
 use super::session::{self, Session};
 use super::store::Caller;
 use super::subscriber::Subscriber;
-use super::transaction::{Transaction, needs_earlier_commands, script_keys};
 use super::watch::Watch;
 use super::{Frontend, Outcome, info_text};
 use crate::shared::notify::TOKEN_CHECK_INTERVAL;
@@ -40,7 +40,7 @@ pub(super) struct Connection {
     client: Client,
     address: SocketAddr,
     /// The commands after `MULTI`.
-    transaction: Option<Transaction>,
+    multi: Option<MultiQueue>,
     /// The node that has taken the last message of this connection.
     publishes_at: Option<NodeId>,
     is_over: bool,
@@ -79,7 +79,7 @@ impl Connection {
             frontend,
             client,
             address,
-            transaction: None,
+            multi: None,
             publishes_at: None,
             is_over: false,
         }
@@ -114,7 +114,7 @@ impl Connection {
                 let pieces = ReplyWriter::new(replies, self.session.version, false);
                 let sent = inbox.send(&mut to, pieces).await?;
                 // Until now, the memory of the commands has covered their small replies.
-                inbox.taken_bytes = self.transaction.as_ref().map_or(0, Transaction::bytes)
+                inbox.taken_bytes = self.multi.as_ref().map_or(0, MultiQueue::bytes)
                     + self.session.caller.watch.as_deref().map_or(0, Watch::bytes);
                 inbox.reserve_memory();
                 frontend.stats.sent(sent);
@@ -273,12 +273,12 @@ impl Connection {
             let error = Reply::Error(Error::Invalid(why.into()));
             return pipeline.reply(Some(name), error).await;
         }
-        if let Some(transaction) = &mut self.transaction
+        if let Some(multi) = &mut self.multi
             && command
                 .as_ref()
-                .map_or(true, |command| Transaction::takes(command))
+                .map_or(true, |command| MultiQueue::takes(command))
         {
-            return match transaction.add(command, argv, limits) {
+            return match multi.add(command, argv, limits) {
                 Ok(()) => {
                     pipeline
                         .reply(None, Reply::Simple("QUEUED".to_owned()))
@@ -300,17 +300,17 @@ impl Connection {
 
     /// `EXEC`: runs the commands of a transaction.
     async fn execute(&mut self, pipeline: &mut Pipeline) -> Result<(), Error> {
-        let transaction = self.transaction.take();
-        let transaction = transaction.ok_or(Error::invalid("EXEC without MULTI"))?;
-        let why = match (self.unwatch(), transaction.finish()) {
+        let multi = self.multi.take();
+        let multi = multi.ok_or(Error::invalid("EXEC without MULTI"))?;
+        let why = match (self.unwatch(), multi.finish()) {
             (Some(watch), _) if watch.has_failed => "WATCH has failed before it",
             (_, None) => "of previous errors.",
             (watch, Some(commands)) => {
-                pipeline.begin_transaction(&commands, watch).await?;
+                pipeline.begin_multi(&commands, watch).await?;
                 for (command, argv) in commands {
                     self.run(command, &argv[1..], pipeline).await;
                 }
-                pipeline.end_transaction(&self.session.caller).await;
+                pipeline.end_multi(&self.session.caller).await;
                 return Ok(());
             }
         };
@@ -428,19 +428,17 @@ impl Connection {
             P::Client => session.client(arguments, self.address),
             P::PubSub => caller.pubsub(arguments).await,
             P::Multi => {
-                self.transaction = Some(Transaction::new(caller.watch.is_some()));
+                self.multi = Some(MultiQueue::new(caller.watch.is_some()));
                 Ok(Reply::ok())
             }
-            P::Discard if self.transaction.is_none() => {
-                Err(Error::invalid("DISCARD without MULTI"))
-            }
+            P::Discard if self.multi.is_none() => Err(Error::invalid("DISCARD without MULTI")),
             P::Discard | P::Unwatch => {
-                self.transaction = None;
+                self.multi = None;
                 self.unwatch();
                 Ok(Reply::ok())
             }
             P::Reset => {
-                self.transaction = None;
+                self.multi = None;
                 self.unwatch();
                 Ok(self.session.reset())
             }

@@ -5,12 +5,12 @@
 //! returns the reply.
 //!
 //! - `inbox` reads commands, and `connection` decides what to do with each of them. `session`,
-//!   `transaction` and `watch` have what a connection remembers.
+//!   `multi` and `watch` have what a connection remembers.
 //! - `pipeline` sorts the commands that a client has sent together by the hash tags of their keys.
 //!   Different hash tags are handled at the same time.
 //! - `commands` makes the plain commands of a hash tag one request, and `store` sends requests.
-//! - A `job`, such as a script, runs on a `read_set`, and writes with a condition. `batch`
-//!   runs the jobs of a hash tag together, and `scripts` knows the texts of scripts.
+//! - A `transaction`, such as a script, runs on a `read_set`, and writes with a condition. `batch`
+//!   runs the transactions of a hash tag together, and `scripts` knows the texts of scripts.
 //! - `across_hash_tags`, `databases` and `scan` have the commands that need more than one hash tag.
 //! - `channels` passes messages to each `subscriber`, and `subscriptions` says which ones it wants.
 //!   `tenants` keeps them apart by credential, and `keyspace` reads the channels of keys.
@@ -22,7 +22,7 @@
 //! | task | A step, with the place of its reply in the pipeline. |
 //! | unit | The steps of one command or transaction on one hash tag. They are stored together. |
 //! | part | A step of a plain unit, which the first replica runs. |
-//! | job | A unit that the frontend runs on a read set. |
+//! | optimistic transaction | A unit that the frontend runs on a read set. |
 //!
 //! *Invariant:* a command that is not in the table is refused, and changes nothing.
 //!
@@ -39,8 +39,8 @@ mod databases;
 mod errors;
 mod inbox;
 mod info_text;
-mod job;
 mod keyspace;
+mod multi;
 mod pipeline;
 mod read_set;
 mod scan;

@@ -1,8 +1,9 @@
 //! Runs the commands that a client has sent together.
 //!
 //! Commands and scripts on different hash tags run at the same time. Those on one hash tag run in
-//! order. What one command or one transaction does to a hash tag is a *unit*, and is stored as a
-//! whole. A unit with only plain commands goes to `commands`, and any other one becomes a job.
+//! order. What one command or one `MULTI` does to a hash tag is a *unit*, and is stored as a
+//! whole. A unit with only plain commands goes to `commands`, and any other one becomes an
+//! optimistic transaction.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,9 +18,9 @@ use tokio::time::Instant;
 use super::budget::{Memory, Pace, SMALL_REPLY_BYTES};
 use super::commands::Part;
 use super::errors::outcome_of;
-use super::job::{Call, Job, Step};
+use super::multi::script_keys;
 use super::store::{Caller, Store, TIMEOUT, check_key, random};
-use super::transaction::script_keys;
+use super::transaction::{Call, OptimisticTransaction, Step};
 use super::watch::Watch;
 use super::{Frontend, across_hash_tags, batch};
 use crate::shared::shares::Client;
@@ -33,7 +34,8 @@ const COMMANDS_BEFORE_AUTH_MAX: usize = 8;
 const TASKS_MAX: usize = quorate_crdt::NAMED_MAX;
 /// The memory for replies that every pipeline has.
 const OWN_BYTES: usize = 64 << 10;
-/// The memory of a command on a key with a small reply, and that of a job that waits.
+/// The memory of a command on a key with a small reply, and that of an optimistic transaction that
+/// waits.
 const COMMAND_BYTES: usize = 256;
 const SCRIPT_BYTES: usize = 4 << 10;
 
@@ -43,8 +45,8 @@ pub(super) struct Pipeline {
     slots: Vec<Slot>,
     /// What has not run yet.
     waiting: Option<WaitingTasks>,
-    /// The transaction whose commands are being added.
-    transaction: Option<OpenTransaction>,
+    /// The `MULTI` whose commands are being added.
+    multi: Option<OpenMulti>,
     /// The size of the commands, in bytes.
     pub(super) bytes: usize,
     /// Whether the replies are sent before the next command.
@@ -54,9 +56,9 @@ pub(super) struct Pipeline {
     pace: Pace,
 }
 
-struct OpenTransaction {
+struct OpenMulti {
     first_slot: usize,
-    /// With a watch, nothing runs until the transaction ends.
+    /// With a watch, nothing runs until the `MULTI` ends.
     watch: Option<Arc<Watch>>,
 }
 
@@ -93,17 +95,17 @@ struct WaitingTasks {
 /// A step, and where it belongs.
 struct Task {
     position: Position,
-    /// The first slot of its command, or of its transaction.
+    /// The first slot of its command, or of its `MULTI`.
     unit: usize,
     step: Step,
 }
 
-/// The neighbouring tasks of a hash tag that belong to one command or transaction.
+/// The neighbouring tasks of a hash tag that belong to one command or `MULTI`.
 struct Unit {
     /// How many they are.
     tasks: usize,
     /// Whether they run on a read set, and not in the store.
-    is_job: bool,
+    is_optimistic: bool,
 }
 
 /// Where a reply belongs: its slot, and its index among the keys of the command.
@@ -136,7 +138,7 @@ impl Pipeline {
             frontend: Arc::clone(frontend),
             slots: Vec::new(),
             waiting: None,
-            transaction: None,
+            multi: None,
             bytes: 0,
             is_full: false,
             memory: Memory::new(frontend.replies.share(Some(client)), OWN_BYTES),
@@ -178,11 +180,11 @@ impl Pipeline {
         self.pace.spend(bytes).await;
     }
 
-    /// These commands follow, as a transaction.
+    /// These commands follow, as a `MULTI`.
     ///
     /// # Errors
     /// If there is no room for all of them.
-    pub(super) async fn begin_transaction(
+    pub(super) async fn begin_multi(
         &mut self,
         commands: &[(&'static Command, Vec<Bytes>)],
         watch: Option<Arc<Watch>>,
@@ -195,14 +197,14 @@ impl Pipeline {
             .map(|(command, argv)| bytes_of(command, &argv[1..]));
         self.memory.take(bytes.sum())?;
         let first_slot = self.slots.len();
-        self.transaction = Some(OpenTransaction { first_slot, watch });
+        self.multi = Some(OpenMulti { first_slot, watch });
         Ok(())
     }
 
-    /// The replies to the commands of the transaction become a list. With a watch, its hash tag is
+    /// The replies to the commands of the `MULTI` become a list. With a watch, its hash tag is
     /// written now. If that fails, the other hash tags are not written at all.
-    pub(super) async fn end_transaction(&mut self, caller: &Arc<Caller>) {
-        let Some(OpenTransaction { first_slot, watch }) = self.transaction.take() else {
+    pub(super) async fn end_multi(&mut self, caller: &Arc<Caller>) {
+        let Some(OpenMulti { first_slot, watch }) = self.multi.take() else {
             return;
         };
         if let Some(watch) = watch
@@ -214,7 +216,7 @@ impl Pipeline {
         }
         let is_message = |slot: &Slot| matches!(slot, Slot::Message(..));
         if self.slots[first_slot..].iter().any(is_message) {
-            // A message may announce the writes of its transaction.
+            // A message may announce the writes of its `MULTI`.
             Box::pin(self.run()).await;
             let slots = &mut self.slots[first_slot..];
             if slots.iter().any(Slot::is_refused) {
@@ -244,11 +246,11 @@ impl Pipeline {
         let (positions, steps): (Vec<_>, _) = tasks.map(|task| (task.position, task.step)).unzip();
         let mut caller = Arc::clone(caller);
         Arc::make_mut(&mut caller).database = watch.database;
-        let job = Job {
+        let transaction = OptimisticTransaction {
             watch: Some(Arc::clone(&watch)),
-            ..Job::new(&caller, &self.memory, steps)
+            ..OptimisticTransaction::new(&caller, &self.memory, steps)
         };
-        let ended = batch::run(Some(watch.hash_tag.clone()), vec![job])
+        let ended = batch::run(Some(watch.hash_tag.clone()), vec![transaction])
             .await
             .remove(0);
         let replies = ended.map_err(Reply::Error)?.ok_or(Reply::NilArray)?;
@@ -272,7 +274,7 @@ impl Pipeline {
             return;
         };
         // The keys before a pause do not wait, unless they must be stored with the later ones.
-        let may_divide = self.transaction.is_none()
+        let may_divide = self.multi.is_none()
             && parts.len() > 1
             && common_hash_tag(command.keys(arguments)).is_none();
         for (at, (key, part)) in parts.enumerate() {
@@ -283,7 +285,7 @@ impl Pipeline {
                 caller.wait_for_quota().await;
             }
             self.bytes += part.padding_bytes(caller.bytes_max());
-            let part = part.in_transaction(self.transaction.is_some());
+            let part = part.in_transaction(self.multi.is_some());
             let step = Step::OnKey(key.clone(), part.with_seed(random()));
             let hash_tag = key.slice_ref(hash_tag_of(key));
             self.add_task(caller, hash_tag, (slot, at), step).await;
@@ -335,8 +337,8 @@ impl Pipeline {
         }
         self.run().await;
         self.is_full = true;
-        let job = Job::new(caller, &self.memory, vec![step]);
-        let replies = run_jobs(None, vec![job]).await;
+        let transaction = OptimisticTransaction::new(caller, &self.memory, vec![step]);
+        let replies = run_transactions(None, vec![transaction]).await;
         self.slots[slot] = Slot::OnKeys(command, replies);
     }
 
@@ -350,8 +352,8 @@ impl Pipeline {
     ) -> Option<usize> {
         let keys = command.keys(arguments);
         let mut checked = keys.iter().try_for_each(|key| check_key(key));
-        // A transaction has made room for all its commands.
-        if self.transaction.is_none() {
+        // A `MULTI` has made room for all its commands.
+        if self.multi.is_none() {
             if self.tasks() >= TASKS_MAX {
                 self.run().await;
             }
@@ -367,7 +369,7 @@ impl Pipeline {
         Some(self.slots.len() - 1)
     }
 
-    /// Refuses all that the open transaction does to the hash tags of these keys, because Quorate
+    /// Refuses all that the open `MULTI` does to the hash tags of these keys, because Quorate
     /// cannot run the next command. The caller must add the error as the reply to that command.
     pub(super) async fn refuse_hash_tags(
         &mut self,
@@ -375,7 +377,7 @@ impl Pipeline {
         keys: &[&Bytes],
         error: &Error,
     ) {
-        if self.transaction.is_none() {
+        if self.multi.is_none() {
             return;
         }
         let (position, error) = ((self.slots.len(), 0), Arc::new(error.clone()));
@@ -399,11 +401,11 @@ impl Pipeline {
         position: Position,
         step: Step,
     ) {
-        let transaction = self.transaction.as_ref();
-        let unit = transaction.map_or(position.0, |open| open.first_slot);
-        let has_watch = transaction.is_some_and(|open| open.watch.is_some());
+        let multi = self.multi.as_ref();
+        let unit = multi.map_or(position.0, |open| open.first_slot);
+        let has_watch = multi.is_some_and(|open| open.watch.is_some());
         let must_run = |all: &WaitingTasks| {
-            let is_full = transaction.is_none() && all.tasks >= 2 * TASKS_MAX;
+            let is_full = multi.is_none() && all.tasks >= 2 * TASKS_MAX;
             is_full || !Arc::ptr_eq(&all.caller, caller)
         };
         if !has_watch && self.waiting.as_ref().is_some_and(must_run) {
@@ -532,19 +534,21 @@ async fn run_hash_tag(
     let is_watched = (caller.watch.as_ref()).is_some_and(|watch| watch.covers(caller, &hash_tag));
     let units = tasks.chunk_by(|a, b| a.unit == b.unit).map(|tasks| Unit {
         tasks: tasks.len(),
-        is_job: is_watched || !tasks.iter().all(|t| matches!(t.step, Step::OnKey(..))),
+        is_optimistic: is_watched || !tasks.iter().all(|t| matches!(t.step, Step::OnKey(..))),
     });
     let units: Vec<Unit> = units.collect();
     let (mut tasks, mut first) = (tasks.into_iter(), Some(store));
     let mut replies = Vec::with_capacity(positions.len());
-    for neighbours in units.chunk_by(|a, b| a.is_job == b.is_job) {
+    for neighbours in units.chunk_by(|a, b| a.is_optimistic == b.is_optimistic) {
         let (counts, store) = (neighbours.iter().map(|unit| unit.tasks), first.take());
-        if neighbours[0].is_job {
-            // A job has no permit while it waits for others.
+        if neighbours[0].is_optimistic {
+            // An optimistic transaction has no permit while it waits for others.
             drop(store);
             let steps = counts.map(|count| tasks.by_ref().take(count).map(|t| t.step).collect());
-            let jobs = steps.map(|steps| Job::new(caller, memory, steps)).collect();
-            replies.extend(run_jobs(Some(hash_tag.clone()), jobs).await);
+            let transactions = steps
+                .map(|steps| OptimisticTransaction::new(caller, memory, steps))
+                .collect();
+            replies.extend(run_transactions(Some(hash_tag.clone()), transactions).await);
             continue;
         }
         let parts = tasks.by_ref().take(counts.sum());
@@ -569,16 +573,24 @@ async fn run_hash_tag(
     positions.into_iter().zip(replies).collect()
 }
 
-/// Runs jobs that watch nothing. Returns one reply for each of their steps.
-async fn run_jobs(hash_tag: Option<Bytes>, jobs: Vec<Job>) -> Vec<Reply> {
-    if let [job] = &jobs[..]
-        && let Some(error) = job.refusal()
+/// Runs optimistic transactions that watch nothing. Returns one reply for each of their steps.
+async fn run_transactions(
+    hash_tag: Option<Bytes>,
+    transactions: Vec<OptimisticTransaction>,
+) -> Vec<Reply> {
+    if let [transaction] = &transactions[..]
+        && let Some(error) = transaction.refusal()
     {
         // One command may refuse very many hash tags. They must not all wait for a batch.
-        return vec![Reply::Error(error); job.steps.len()];
+        return vec![Reply::Error(error); transaction.steps.len()];
     }
-    let counts: Vec<usize> = jobs.iter().map(|job| job.steps.len()).collect();
-    let ended = Box::pin(batch::run(hash_tag, jobs)).await.into_iter();
+    let counts: Vec<usize> = transactions
+        .iter()
+        .map(|transaction| transaction.steps.len())
+        .collect();
+    let ended = Box::pin(batch::run(hash_tag, transactions))
+        .await
+        .into_iter();
     let replies = ended.zip(counts).flat_map(|(ended, count)| match ended {
         Ok(replies) => replies.unwrap_or_default(),
         Err(error) => vec![Reply::Error(error); count],

@@ -44,9 +44,9 @@ pub(super) struct ReadSet<'a> {
     read: BTreeMap<Bytes, Result<Snapshot, Error>>,
     /// The keys that commands have used.
     used: BTreeSet<Bytes>,
-    /// The first key that the present job has used.
-    first_of_job: Option<Bytes>,
-    /// Whether a job has used several keys.
+    /// The first key that the present transaction has used.
+    first_of_transaction: Option<Bytes>,
+    /// Whether a transaction has used several keys.
     has_combined: bool,
     /// The commands that have changed a snapshot, and the conditions of watches.
     writes: Vec<(Bytes, KeyCommand)>,
@@ -87,7 +87,7 @@ impl<'a> ReadSet<'a> {
                 .then(|| random() as u32),
             read: BTreeMap::new(),
             used: BTreeSet::new(),
-            first_of_job: None,
+            first_of_transaction: None,
             has_combined: false,
             writes: Vec::new(),
             size: RequestSize::default(),
@@ -101,9 +101,9 @@ impl<'a> ReadSet<'a> {
         self.caller.database
     }
 
-    /// The next commands belong to another job.
-    pub(super) fn begin_job(&mut self) {
-        self.first_of_job = None;
+    /// The next commands belong to another transaction.
+    pub(super) fn begin_transaction(&mut self) {
+        self.first_of_transaction = None;
     }
 
     pub(super) fn has_read(&self, key: &Bytes) -> bool {
@@ -182,8 +182,10 @@ impl<'a> ReadSet<'a> {
                     return Err(Stop(Error::TooLarge(why.into())));
                 }
                 self.used.insert((*key).clone());
-                self.has_combined |=
-                    self.first_of_job.get_or_insert_with(|| (*key).clone()) != *key;
+                self.has_combined |= self
+                    .first_of_transaction
+                    .get_or_insert_with(|| (*key).clone())
+                    != *key;
             }
             self.pace.spend(some.len() * Reply::BYTES).await;
         }
@@ -316,7 +318,8 @@ impl<'a> ReadSet<'a> {
     }
 
     /// Stores the changes, if no key that was used has changed. Without changes, it checks only
-    /// that the keys of each job had their values at one moment. It also ends the reservation.
+    /// that the keys of each transaction had their values at one moment. It also ends the
+    /// reservation.
     ///
     /// # Errors
     /// If the request has failed. The error says whether it may have stored the changes.

@@ -8,8 +8,8 @@ use quorate_redis::{Arguments, Command, Error, FrontendCommand, Reply, Run, show
 use quorate_script::{Failure, Owner, Pool, Script, Settings};
 
 use super::batch::Queues;
-use super::job::{Call, too_late};
 use super::store::{Caller, TIMEOUT, check_key};
+use super::transaction::{Call, too_late};
 
 /// The maximum size of a script, in bytes.
 const TEXT_BYTES_MAX: usize = 1 << 20;

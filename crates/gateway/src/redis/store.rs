@@ -49,7 +49,8 @@ pub(super) struct Caller {
     pub(super) watch: Option<Arc<Watch>>,
     /// Only one request of a connection waits for a permit. So connections get permits in turn.
     gate: Arc<Mutex<()>>,
-    /// The jobs of a connection store [padding](super::budget::Padding) one after the other.
+    /// The optimistic transactions of a connection store [padding](super::budget::Padding) one
+    /// after the other.
     pub(super) padding_gate: Arc<Mutex<()>>,
 }
 

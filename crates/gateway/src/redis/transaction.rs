@@ -1,116 +1,319 @@
-//! The commands between `MULTI` and `EXEC`.
+//! An optimistic transaction runs on a [`ReadSet`], and is stored as a whole or not at all: a
+//! script, a command that needs several keys together, or a `MULTI` with one of these or with
+//! `WATCH`.
+//!
+//! A script runs in a child process (`quorate_script`), and sends each of its commands here.
+//! *Invariant:* the frontend trusts nothing that a child sends. Each command goes through the
+//! table, the roles of the caller, and the limits of a request.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_redis::{Command, Error, FrontendCommand, Limits, Run, number};
+use quorate_redis::{Command, Error, FrontendCommand, KeyCommand, Reply, Run};
+use quorate_script::{Failure, Host, Runner, Script};
+use tokio::time::{Instant, timeout_at};
 
-use super::budget::size_of;
-use super::pipeline::common_hash_tag;
+use super::budget::Memory;
+use super::read_set::{ReadSet, SECOND_HASH_TAG, Stop};
+use super::scripts::error_of;
+use super::session::time;
+use super::store::{Caller, TIMEOUT};
+use super::watch::Watch;
 
-/// The commands that wait for `EXEC`. Together, they have the limits of one command.
-#[derive(Default)]
-pub(super) struct Transaction {
-    commands: Vec<(&'static Command, Vec<Bytes>)>,
-    arguments: usize,
-    bytes: usize,
-    has_failed: bool,
-    /// Whether it follows a `WATCH`.
-    has_watch: bool,
+/// After this time, a batch begins no further transaction, and a transaction returns its child
+/// between two steps. So a batch fits into a reservation, and other credentials get a child.
+pub(super) const SLICE_MAX: Duration = Duration::from_millis(50);
+
+/// What a command does to the keys of one hash tag. It has one reply.
+pub(super) enum Step {
+    OnKey(Bytes, KeyCommand),
+    /// A command with its arguments.
+    Together(&'static Command, Vec<Bytes>),
+    Script(Box<Call>),
+    /// A command that Quorate cannot run. It refuses its whole transaction.
+    Refused(Arc<Error>),
 }
 
-/// Whether a command runs only after all commands before it.
-pub(super) fn needs_earlier_commands(command: FrontendCommand) -> bool {
-    use FrontendCommand::{DbSize, FlushAll, FlushDb, Keys, PubSub, Scan, Wait, Watch};
-    matches!(
-        command,
-        Scan | Keys | DbSize | FlushDb | FlushAll | Wait | Watch | PubSub
-    )
+/// A script with what its client passes.
+pub(super) struct Call {
+    pub(super) script: Script,
+    pub(super) may_write: bool,
+    pub(super) keys: Vec<Bytes>,
+    pub(super) arguments: Vec<Bytes>,
 }
 
-/// The keys among the arguments of `EVAL`. `None` if their number is wrong.
-pub(super) fn script_keys(arguments: &[Bytes]) -> Option<&[Bytes]> {
-    let count = usize::try_from(number(arguments.get(1)?)?).ok()?;
-    arguments[2..].get(..count)
+pub(super) struct OptimisticTransaction {
+    pub(super) caller: Arc<Caller>,
+    /// The memory of the pipeline that gets the replies.
+    pub(super) memory: Memory,
+    /// No step begins after this time.
+    pub(super) deadline: Instant,
+    /// The transaction runs only if these keys are unchanged.
+    pub(super) watch: Option<Arc<Watch>>,
+    pub(super) steps: Vec<Step>,
 }
 
-/// Whether a command can wait until the watched keys are checked. The others run alone, or change
-/// the connection.
-fn can_wait(command: &Command, arguments: &[Bytes]) -> bool {
-    use FrontendCommand::{Eval, EvalSha, Info, Ping, Publish, Time, Unwatch};
-    match command.run {
-        Run::OneKey(_) | Run::EachKey(..) | Run::Alone(_) => true,
-        Run::Together(..) => common_hash_tag(command.keys(arguments)).is_some(),
-        // A wrong number of keys gets its own error later.
-        Run::Frontend(Eval | EvalSha) => {
-            script_keys(arguments).is_none_or(|k| common_hash_tag(k).is_some())
+/// The replies of a transaction, one for each step. `None` if a watched key has changed.
+pub(super) type Replies = Option<Vec<Reply>>;
+
+/// Why a transaction has no replies.
+pub(super) enum TransactionError {
+    /// It may succeed if it runs first on a fresh read set.
+    Stopped(Error),
+    /// A script has exceeded its own limits, or the transaction is late.
+    Failed(Error),
+}
+
+impl From<Stop> for TransactionError {
+    fn from(Stop(error): Stop) -> Self {
+        TransactionError::Stopped(error)
+    }
+}
+
+/// The error for a transaction that has waited too long.
+pub(super) fn too_late() -> Error {
+    let why = format!(
+        "the script or the transaction has waited {} s for a process or for its keys, and has \
+         changed nothing",
+        TIMEOUT.as_secs()
+    );
+    Error::Unavailable(why.into())
+}
+
+/// The memory that a reply takes beyond that of its command, in bytes.
+fn bytes_of(reply: &Reply) -> usize {
+    reply.size().saturating_sub(1 << 10)
+}
+
+impl OptimisticTransaction {
+    pub(super) fn new(
+        caller: &Arc<Caller>,
+        memory: &Memory,
+        steps: Vec<Step>,
+    ) -> OptimisticTransaction {
+        OptimisticTransaction {
+            caller: Arc::clone(caller),
+            memory: memory.clone(),
+            deadline: Instant::now() + TIMEOUT,
+            watch: None,
+            steps,
         }
-        Run::Frontend(other) => matches!(other, Ping | Time | Info | Unwatch | Publish),
-    }
-}
-
-impl Transaction {
-    pub(super) fn new(has_watch: bool) -> Transaction {
-        Transaction {
-            has_watch,
-            ..Transaction::default()
-        }
     }
 
-    /// Whether a command waits for `EXEC`. The others end the transaction.
-    pub(super) fn takes(command: &Command) -> bool {
-        use FrontendCommand::{Discard, Exec, Quit, Reset};
-        !matches!(command.run, Run::Frontend(Exec | Discard | Quit | Reset))
+    /// The keys that the transaction names, as far as they are at hand. A script may use others.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let of_steps = self.steps.iter().flat_map(|step| match step {
+            Step::OnKey(key, _) => std::slice::from_ref(key),
+            Step::Together(..) | Step::Refused(_) => &[],
+            Step::Script(call) => &call.keys,
+        });
+        self.watch
+            .iter()
+            .flat_map(|watch| watch.keys())
+            .chain(of_steps)
     }
 
-    /// The memory of the commands, in bytes.
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
+    /// The error of the first [`Step::Refused`].
+    pub(super) fn refusal(&self) -> Option<Error> {
+        self.steps.iter().find_map(|step| match step {
+            Step::Refused(error) => Some(Error::clone(error)),
+            _ => None,
+        })
     }
 
-    /// Adds a command.
+    /// Releases the memory of replies that the client does not get.
+    pub(super) fn release(&self, replies: &[Reply]) {
+        self.memory.release(replies.iter().map(bytes_of).sum());
+    }
+
+    /// Runs the transaction, and takes the memory for its replies. `runner` gets a child process if
+    /// a script needs one.
     ///
     /// # Errors
-    /// If the command is refused. Then `EXEC` fails, too.
-    pub(super) fn add(
-        &mut self,
-        command: Result<&'static Command, Error>,
-        argv: Vec<Bytes>,
-        limits: Limits,
-    ) -> Result<(), Error> {
-        use FrontendCommand::{Auth, Hello, Multi, Subscribe, Watch};
-        let (count, bytes) = (self.arguments + argv.len(), self.bytes + size_of(&argv));
-        let checked = command.and_then(|command| match command.run {
-            Run::Frontend(Multi) => Err(Error::invalid("MULTI calls can not be nested")),
-            Run::Frontend(Auth | Hello | Subscribe | Watch) => {
-                let why = format!(
-                    "{} is not allowed in transactions",
-                    command.name.to_uppercase()
-                );
-                Err(Error::Invalid(why.into()))
+    /// If the writes of the transaction must be discarded.
+    pub(super) async fn run<'a>(
+        &'a self,
+        read_set: &mut ReadSet<'_>,
+        runner: &mut Option<Runner<'a>>,
+    ) -> Result<Replies, TransactionError> {
+        read_set.begin_transaction();
+        let writes_before = read_set.writes();
+        if let Some(watch) = &self.watch {
+            read_set.use_keys(&Vec::from_iter(watch.keys())).await?;
+            if watch.notice_changes(read_set) {
+                return Ok(None);
             }
-            _ if self.has_watch && !can_wait(command, &argv[1..]) => {
-                let why = format!(
-                    "after WATCH, a transaction cannot contain this {}, because it does not belong \
-                     to one hash tag: send it before WATCH or after EXEC",
-                    command.name.to_uppercase()
-                );
-                Err(Error::Unsupported(why.into()))
+            for (key, condition) in watch.conditions() {
+                read_set.require(key, condition)?;
             }
-            _ if count > limits.arguments_max || bytes > limits.bytes_max => Err(Error::TooLarge(
-                "the transaction is too large: send several".into(),
-            )),
-            _ => Ok(command),
-        });
-        self.has_failed |= checked.is_err();
-        let command = checked?;
-        if !self.has_failed {
-            (self.arguments, self.bytes) = (count, bytes);
-            self.commands.push((command, argv));
         }
-        Ok(())
+        let (mut replies, mut since) = (Vec::with_capacity(self.steps.len()), Instant::now());
+        for step in &self.steps {
+            if since.elapsed() > SLICE_MAX {
+                (*runner, since) = (None, Instant::now());
+            }
+            let reply = self
+                .run_step(step, read_set, runner)
+                .await
+                .and_then(|reply| {
+                    let taken = self.memory.take(bytes_of(&reply));
+                    taken.map(|()| reply).map_err(TransactionError::Stopped)
+                });
+            replies.push(reply.inspect_err(|_| self.release(&replies))?);
+        }
+        let checked = read_set.check_sizes_after(writes_before);
+        checked.inspect_err(|_| self.release(&replies))?;
+        if let Some(watch) = &self.caller.watch {
+            watch.notice_changes(read_set);
+        }
+        Ok(Some(replies))
     }
 
-    /// The commands with their arguments. `None` if one of them was refused.
-    pub(super) fn finish(self) -> Option<Vec<(&'static Command, Vec<Bytes>)>> {
-        (!self.has_failed).then_some(self.commands)
+    async fn run_step<'a>(
+        &'a self,
+        step: &Step,
+        read_set: &mut ReadSet<'_>,
+        runner: &mut Option<Runner<'a>>,
+    ) -> Result<Reply, TransactionError> {
+        if Instant::now() > self.deadline {
+            return Err(TransactionError::Failed(too_late()));
+        }
+        let writes = match step {
+            Step::OnKey(_, command) => !command.only_reads(),
+            Step::Together(command, _) => command.writes(),
+            Step::Script(_) | Step::Refused(_) => false,
+        };
+        if writes && let Err(error) = self.caller.check_writes() {
+            return Ok(Reply::Error(error));
+        }
+        match step {
+            Step::OnKey(key, command) => Ok(read_set.run(key, command.clone()).await?),
+            Step::Together(command, arguments) => {
+                Ok(read_set.run_together(command, arguments).await?)
+            }
+            Step::Script(call) => self.run_script(call, read_set, runner).await,
+            Step::Refused(error) => Err(TransactionError::Failed(Error::clone(error))),
+        }
+    }
+
+    async fn run_script<'a>(
+        &'a self,
+        call: &Call,
+        read_set: &mut ReadSet<'_>,
+        runner: &mut Option<Runner<'a>>,
+    ) -> Result<Reply, TransactionError> {
+        let failed = |failure| TransactionError::Failed(error_of(&failure));
+        let runner = match runner {
+            Some(runner) => runner,
+            None => {
+                let (pool, owner) = (&self.caller.frontend.scripts.pool, self.caller.owner());
+                let new = timeout_at(self.deadline, pool.runner(&owner)).await;
+                let new = new.map_err(|_| TransactionError::Failed(too_late()))?;
+                runner.insert(new.map_err(failed)?)
+            }
+        };
+        let writes_before = read_set.writes();
+        let mut host = ScriptHost {
+            caller: &self.caller,
+            may_write: call.may_write,
+            read_set,
+            stop: None,
+            unsupported: None,
+        };
+        let running = runner.run(&call.script, &call.keys, &call.arguments, &mut host);
+        match (running.await, host.stop) {
+            (_, Some(error)) => Err(TransactionError::Stopped(error)),
+            (Ok(reply), _) => match host.unsupported.filter(|error| is_uncaught(error, &reply)) {
+                Some(error) => Err(TransactionError::Failed(error)),
+                None => Ok(reply),
+            },
+            // As in Redis, the rest of a `MULTI` runs.
+            (Err(why @ Failure::DoesNotCompile(_)), _) if read_set.writes() == writes_before => {
+                Ok(Reply::Error(error_of(&why)))
+            }
+            (Err(why), _) => Err(failed(why)),
+        }
+    }
+}
+
+/// Whether a script has ended with this error of a command. It may have added words to the text.
+fn is_uncaught(error: &Error, reply: &Reply) -> bool {
+    // The reply of a script has no line breaks.
+    let text = error.to_string().replace(['\r', '\n'], " ");
+    let end = reply.error().map(Error::to_string);
+    // The script may have caught several errors for a second hash tag, and raised an earlier one.
+    end.is_some_and(|end| end.contains(&text) || end.contains(SECOND_HASH_TAG))
+}
+
+/// Runs the commands of one script.
+struct ScriptHost<'a, 'c> {
+    caller: &'a Caller,
+    may_write: bool,
+    read_set: &'a mut ReadSet<'c>,
+    /// The error of a [`Stop`]. All further commands get it, too.
+    stop: Option<Error>,
+    /// The error of the last command that Redis would have run, such as one on a second hash tag.
+    /// The script may catch it, as in Redis Cluster. Otherwise, its writes are discarded.
+    unsupported: Option<Error>,
+}
+
+impl Host for ScriptHost<'_, '_> {
+    fn call(&mut self, argv: Vec<Bytes>) -> Pin<Box<dyn Future<Output = Reply> + Send + '_>> {
+        Box::pin(async move {
+            match self.check(&argv) {
+                Ok(command) => match self.run(command, &argv[1..]).await {
+                    Ok(reply) => reply,
+                    Err(Stop(error)) => Reply::Error(self.stop.insert(error).clone()),
+                },
+                Err(error) => {
+                    // Commands that work are counted with their script.
+                    let name = argv.first().map_or("unknown", |name| Command::label(name));
+                    let is_refused = matches!(error, Error::Unsupported(_)) && self.stop.is_none();
+                    let reply = Reply::Error(error);
+                    if is_refused && name != "unknown" {
+                        self.unsupported = reply.error().cloned();
+                        self.caller.frontend.count(name, &reply);
+                    }
+                    reply
+                }
+            }
+        })
+    }
+}
+
+impl ScriptHost<'_, '_> {
+    /// Checks that the script may call this command.
+    fn check(&self, argv: &[Bytes]) -> Result<&'static Command, Error> {
+        self.stop.clone().map_or(Ok(()), Err)?;
+        let command = Command::of(argv)?;
+        if matches!(command.run, Run::Frontend(how) if how != FrontendCommand::Time)
+            || matches!(command.run, Run::Alone(_))
+        {
+            let why = format!(
+                "a script cannot call '{}': it can call the commands on keys, and TIME",
+                command.name
+            );
+            return Err(Error::Unsupported(why.into()));
+        }
+        match (command.writes(), self.may_write) {
+            (false, _) => Ok(command),
+            (true, true) => self.caller.check_writes().map(|()| command),
+            (true, false) => Err(Error::invalid(
+                "Write commands are not allowed from read-only scripts.",
+            )),
+        }
+    }
+
+    async fn run(&mut self, command: &'static Command, arguments: &[Bytes]) -> Result<Reply, Stop> {
+        if let Err(error) = self.read_set.check_hash_tag(&command.keys(arguments)) {
+            return Ok(Reply::Error(self.unsupported.insert(error).clone()));
+        }
+        match command.run {
+            Run::OneKey(_) | Run::EachKey(..) => self.read_set.run_each(command, arguments).await,
+            Run::Together(..) => self.read_set.run_together(command, arguments).await,
+            Run::Frontend(_) | Run::Alone(_) => Ok(time()),
+        }
     }
 }

@@ -5,7 +5,8 @@
 //! A version has two parts. The context covers what clients see. The version vector also covers
 //! tombstones, so the replica detects a value that came and went.
 //!
-//! All commands of the client on the watched hash tag run as jobs, and compare the contexts, too.
+//! All commands of the client on the watched hash tag run as optimistic transactions, and compare
+//! the contexts, too.
 //! *Invariant:* if `EXEC` succeeds, the client has seen only the watched version of each key.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +35,7 @@ pub(super) struct Watch {
     vectors: BTreeMap<Bytes, Bytes>,
     /// When the first `WATCH` began.
     since: Instant,
-    /// Whether a job has found another version of a key.
+    /// Whether a transaction has found another version of a key.
     has_changed: Arc<AtomicBool>,
     /// Whether a `WATCH` has failed. Some clients go on with `MULTI`, and would take the
     /// transaction for a success.
@@ -143,7 +144,7 @@ impl Watch {
     /// Compares the snapshots of watched keys with their versions. Returns whether any comparison
     /// so far has found a change.
     pub(super) fn notice_changes(&self, read_set: &ReadSet<'_>) -> bool {
-        // A job may have changed a snapshot.
+        // A transaction may have changed a snapshot.
         let differs = |(key, snapshot): (&Bytes, &Snapshot)| {
             self.contexts.get(key).is_some_and(|digest| {
                 *digest != digest_of(snapshot) || *snapshot.draft.changes() != Changes::default()
