@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 
 /// Returns the path of the `quorate` binary, which lies beside the tests.
 ///
-/// `cargo test --workspace` and `cargo test -p quorate-cli -p quorate-tests` build the binary and
+/// Plain `cargo test` and `cargo test -p quorate-cli -p quorate-tests` build the binary and
 /// the tests from the same sources. This function builds the binary only if it is missing. So
 /// `cargo test -p quorate-tests` alone tests the binary of an earlier build.
 ///

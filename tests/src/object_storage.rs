@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::{Process, free_base_port, http, run, wait_until};
+use crate::{Process, free_base_port, http, wait_until};
 
 /// A running server with an empty bucket. It keeps its objects in memory.
 #[derive(Debug)]
@@ -14,22 +14,19 @@ pub struct ObjectStorage {
 }
 
 impl ObjectStorage {
-    /// Starts the server. If it is not in the directory `tools` yet, this installs it.
-    /// `scripts/test` does so before the tests.
+    /// Starts the server that `scripts/test` has installed in the directory `tools`.
     ///
     /// # Panics
-    /// If it cannot be installed or does not start.
+    /// If it is not installed or does not start.
     #[must_use]
     pub fn start(tools: &Path) -> ObjectStorage {
-        let environment = tools.join("object-storage");
-        let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/lib");
-        let mut install = Command::new(scripts.join("install-object-storage"));
-        let _ = run(install.arg(&environment)).expect(0);
+        let program = tools.join("object-storage/bin/moto_server");
+        assert!(program.exists(), "`scripts/test processes` installs moto");
         let dir = tempfile::tempdir().expect("a temporary directory");
         // The port after the base port is free, too.
         let port = free_base_port(1) + 1;
         let url = format!("http://127.0.0.1:{port}");
-        let mut server = Command::new(environment.join("bin/moto_server"));
+        let mut server = Command::new(program);
         server.args(["--port", &port.to_string()]);
         let server = Process::start(&mut server, dir.path(), "object-storage");
         let bucket = format!("{url}/backups");

@@ -1,4 +1,4 @@
-//! Checks the error for wrong arguments. `scripts/test` runs the demo itself.
+//! Checks the error for wrong arguments. `scripts/test demo` runs the demo itself.
 
 use std::process::Command;
 

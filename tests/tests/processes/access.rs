@@ -112,6 +112,7 @@ fn write_certificate(dir: &Path) {
 }
 
 #[test]
+#[ignore = "needs curl: `scripts/test processes` runs it"]
 fn https_needs_a_token_and_replaces_its_certificate_while_it_runs() {
     let mut cluster = Cluster::init(1);
     let dir = cluster.dir().to_owned();

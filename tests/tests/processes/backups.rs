@@ -76,6 +76,7 @@ fn create(cluster: &Cluster, storage: &ObjectStorage) -> Command {
 }
 
 #[test]
+#[ignore = "needs moto, an S3 server: `scripts/test processes` runs it"]
 fn a_backup_survives_the_loss_of_the_whole_cluster() {
     let mut cluster = Cluster::init_with_room(3, 1);
     cluster.start_all();

@@ -13,6 +13,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(2);
 
 #[test]
 fn reads_and_writes_continue_while_one_node_is_down() {
+    let _alone = super::ALONE.blocking_lock();
     let mut cluster = Cluster::start(3);
     let agent = http();
     for number in 0..30 {
@@ -64,6 +65,7 @@ fn reads_and_writes_continue_while_one_node_is_down() {
 
 #[test]
 fn a_silent_node_delays_requests_only_briefly() {
+    let _alone = super::ALONE.blocking_lock();
     let mut cluster = Cluster::start(3);
     let agent = http();
     let mut slowest = Duration::ZERO;
@@ -149,6 +151,7 @@ async fn time_while_hung(
 
 #[tokio::test]
 async fn a_get_does_not_wait_for_a_hung_node() {
+    let _alone = super::ALONE.lock().await;
     let mut cluster = Cluster::start(3);
     let config = ClientConfig::load(cluster.client_config()).expect("init wrote it");
     let connect = async || {
@@ -205,6 +208,7 @@ async fn a_get_does_not_wait_for_a_hung_node() {
 /// `quorate ready` succeeds if reads work, and otherwise says what is missing.
 #[test]
 fn ready_means_that_reads_work() {
+    let _alone = super::ALONE.blocking_lock();
     let mut cluster = Cluster::init(3);
     cluster.start_node(1);
     let alive = format!("http://{}/healthz", cluster.address(1));

@@ -64,6 +64,7 @@ fn peak_memory(process: u32) -> usize {
 fn large_values_that_are_read_at_once_do_not_fill_the_memory() {
     const VALUE_BYTES: usize = 8 << 20;
     const READS: usize = 160;
+    let _alone = super::ALONE.blocking_lock();
     let mut cluster = Cluster::start_with(3, |_, server| {
         // The limit is raised to 64 MiB, the size of the largest response.
         server.env("QUORATE_HTTP_RESPONSE_BYTES_MAX", "1 MiB");
@@ -128,6 +129,7 @@ fn large_values_that_are_read_at_once_do_not_fill_the_memory() {
 #[test]
 fn requests_that_wait_for_a_replica_leave_places_for_other_clients() {
     const PLACES: &str = "64";
+    let _alone = super::ALONE.blocking_lock();
     let mut cluster = Cluster::start_with(3, |_, server| {
         server.env("QUORATE_REQUESTS_MAX", PLACES);
     });

@@ -5,3 +5,6 @@ mod availability;
 mod greedy_clients;
 mod overload;
 mod slow_disk;
+
+/// Each test holds this lock, so that plain `cargo test` never runs two of them at once.
+static ALONE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());

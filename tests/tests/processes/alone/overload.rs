@@ -98,6 +98,7 @@ fn memory(cluster: &Cluster, node: u16) -> i64 {
 
 #[test]
 fn excess_requests_are_refused_at_once_and_no_write_is_lost() {
+    let _alone = super::ALONE.blocking_lock();
     let mut cluster = Cluster::start_with(3, |node, server| {
         if node == 1 {
             server.env("QUORATE_REQUESTS_MAX", REQUESTS_MAX);

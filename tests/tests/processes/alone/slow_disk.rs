@@ -42,6 +42,7 @@ fn load(cluster: &Cluster, stop: &AtomicBool) -> u64 {
 
 #[test]
 fn a_node_with_a_slow_disk_refuses_writes_and_is_named() {
+    let _alone = super::ALONE.blocking_lock();
     let mut cluster = Cluster::init(3);
     let slow = cluster.dir().join("slow");
     let dir = cluster.dir().to_owned();
