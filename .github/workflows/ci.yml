@@ -1,43 +1,74 @@
-# Runs .ci/run for each change. All checks are in scripts/test, so that they also run on a laptop.
+# Runs .ci/run for each change, and with --all once a week. The tests are in scripts/test, so that
+# they also run on a laptop.
 name: CI
 
 on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+env:
+  CCACHE_DIR: /home/runner/.cache/ccache
 
 jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
-    env:
-      CCACHE_DIR: /home/runner/.cache/ccache
     steps:
       - uses: actions/checkout@v5
-
-      # A fixed version, because a newer clippy may have new warnings.
-      - name: Install Rust
-        run: |
-          rustup toolchain install 1.95 --profile default
-          rustup default 1.95
-
-      # scripts/checks/lint and scripts/checks/redis install programs with micromamba.
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
-
-      # RocksDB takes 13 minutes of CPU time without the compiler cache.
-      - uses: actions/cache@v4
-        with:
-          path: ${{ env.CCACHE_DIR }}
-          key: ccache-${{ hashFiles('Cargo.lock', 'scripts/cc', 'scripts/cxx') }}
-          restore-keys: ccache-
-
+      - uses: ./.github/actions/prepare
+      # A test mounts a small volume in a user namespace.
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
+
+  all:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    # Packages from a newer system would need a newer glibc.
+    runs-on: ubuntu-22.04
+    timeout-minutes: 360
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # Two steps need the commit of the last release.
+          fetch-depth: 0
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: ./.github/actions/prepare
+      - run: sudo apt-get install --yes debian-archive-keyring
+      - run: .ci/run --all
+
+  deny:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+      - uses: EmbarkStudios/cargo-deny-action@v2
+
+  doc:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/prepare
+      - run: cargo doc --no-deps --locked
+        env:
+          RUSTDOCFLAGS: -D warnings
+
+  oldest-rust:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/prepare
+        with:
+          # `rust-version` in Cargo.toml.
+          rust: "1.89"
+      - run: cargo check --all-targets --locked

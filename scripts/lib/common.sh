@@ -4,6 +4,9 @@
 
 # The oldest Rust that builds the workspace. Keep it equal to `rust-version` in Cargo.toml.
 readonly rust_minor_min=89
+# The commit of version 0.1.0, which has no tag.
+# shellcheck disable=SC2034
+readonly first_release=8159d551
 
 # Relative paths in the caller's arguments are relative to this folder.
 readonly caller_dir=$PWD
@@ -25,6 +28,14 @@ die() {
     shift
     [ $# -eq 0 ] || printf '       %s\n' "$@" >&2
     exit 1
+}
+
+# Whether any of these programs is installed.
+has() { command -v "$@" >/dev/null 2>&1; }
+
+# Runs a command as root.
+as_root() {
+    if [ "$(id -u)" -eq 0 ]; then "$@"; else sudo "$@"; fi
 }
 
 # Checks that cargo and rustc are installed and new enough. Fails with instructions if not.
@@ -64,22 +75,14 @@ has_libclang() {
     return 1
 }
 
-# Installs the missing packages that RocksDB's build needs. With the argument `tests`, also those for
-# tests in Python, in a browser, and of the tour.
+# Installs the missing packages that RocksDB's build needs, and those in the arguments.
+# shellcheck disable=SC2120
 need_packages() {
-    local missing=()
+    local missing=("$@")
     command -v g++ >/dev/null 2>&1 || missing+=(g++)
     command -v clang++ >/dev/null 2>&1 || missing+=(clang)
     command -v ccache >/dev/null 2>&1 || missing+=(ccache)
     has_libclang || missing+=(libclang-dev)
-    if [ "${1:-}" = tests ]; then
-        python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
-        command -v npm >/dev/null 2>&1 || missing+=(nodejs npm)
-        command -v redis-cli >/dev/null 2>&1 || missing+=(redis-tools)
-        command -v curl >/dev/null 2>&1 || missing+=(curl)
-        [ -n "${CHROMIUM:-}" ] || command -v chromium chromium-browser google-chrome >/dev/null ||
-            missing+=(chromium)
-    fi
     install_packages "${missing[@]}"
 }
 
@@ -96,11 +99,10 @@ need_tools() {
 install_packages() {
     [ $# -gt 0 ] || return 0
     local missing=("$@")
-    local as_root=() may_install=true
+    local may_install=true
     if ! command -v apt-get >/dev/null 2>&1; then
         may_install=false
     elif [ "$(id -u)" -ne 0 ]; then
-        as_root=(sudo)
         if ! command -v sudo >/dev/null 2>&1 || { [ ! -t 0 ] && ! sudo -n true 2>/dev/null; }; then
             may_install=false
         fi
@@ -115,18 +117,18 @@ install_packages() {
         esac
     fi
     if ! command -v apt-get >/dev/null 2>&1; then
-        die "the build needs g++, clang, libclang and ccache; missing: ${missing[*]}" \
+        die "these packages, as Debian names them, are missing: ${missing[*]}" \
             "Install them with this system's package manager, and run this script again."
     fi
     if ! $may_install; then
-        die "packages for the build are missing, and only root can install them. Type:" \
+        die "packages are missing, and only root can install them. Type:" \
             "apt-get update && apt-get install -y ${missing[*]}"
     fi
     say "Installing ${missing[*]}"
     local log
     log=$(mktemp)
-    if ! { "${as_root[@]}" apt-get update &&
-        "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive \
+    if ! { as_root apt-get update &&
+        as_root env DEBIAN_FRONTEND=noninteractive \
             apt-get -o DPkg::Lock::Timeout=600 install -y --no-install-recommends \
             "${missing[@]}"; } </dev/null 2>&1 |
         tee "$log" | sed -u -n 's/^\(Get:[^ ]*\|Setting up\) .*/    &/p' | cut -c 1-100 >&2; then
@@ -149,6 +151,48 @@ install_programs() {
     rm -rf "$dir"
     micromamba create --quiet --yes --prefix "$dir" --channel conda-forge "$@" >&2
     printf '%s\n' "$*" >"$dir/installed"
+}
+
+# install_python_tools DIR PACKAGE==VERSION…: the same for programs in Python.
+install_python_tools() {
+    local dir=$1
+    shift
+    [ "$(cat "$dir/installed" 2>/dev/null)" != "$*" ] || return 0
+    say "Installing $*"
+    python3 -m venv --clear "$dir" >&2 || die "Python cannot create a virtual environment." \
+        "On Debian, type: apt-get install -y python3-venv"
+    "$dir/bin/pip" install --quiet --disable-pip-version-check "$@"
+    printf '%s\n' "$*" >"$dir/installed"
+}
+
+# install_cargo_tool NAME VERSION [OPTION…]: builds a tool into target/tools/bin, unless it is there
+# already. Optimisation would take longer than the tool runs.
+install_cargo_tool() {
+    local dir
+    dir=$(target_dir)/tools
+    [ ! -x "$dir/bin/$1" ] || return 0
+    say "Installing $1 $2"
+    CARGO_PROFILE_DEV_DEBUG=false cargo install --quiet --debug --locked --root "$dir" \
+        --target-dir "$dir/build" "$1@$2" "${@:3}"
+}
+
+# The Rust client, and the other crates of this workspace that it needs.
+client_crates() {
+    cargo tree --package quorate-client --edges normal --prefix none --locked |
+        sed -n 's, v.* (/.*,,p' | sort -u
+}
+
+# Packages the clients for Rust and Python into a directory.
+package_clients() {
+    local out=$1 work crates
+    work=$(target_dir)/clients
+    mapfile -t crates < <(client_crates)
+    rm -rf "$work/package"
+    cargo package --quiet --locked --no-verify --allow-dirty --target-dir "$work" \
+        "${crates[@]/#/--package=}"
+    cp "$work"/package/*.crate "$out"
+    install_python_tools "$work/python" hatchling==1.33.0
+    (cd crates/client-python && "$work/python/bin/hatchling" build --directory "$out" >/dev/null)
 }
 
 # The version of the workspace.
