@@ -131,7 +131,7 @@ def play(path, address):
         if len(commands) != len(answers):
             raise ValueError(f"{path}:{commands[0][0]}: each command needs one answer")
         connections[-1].send(words(command) for _, command in commands)
-        for (number, command), expected in zip(commands, answers):
+        for (number, command), expected in zip(commands, answers, strict=False):
             try:
                 received = connections[-1].answer()
             except OSError as error:

@@ -167,7 +167,7 @@ def exchange_messages(connect, ports, channel):
     for publisher in publishers:
         assert [publisher.read() for _ in range(100)] == [1] * 100
         # On a busy machine, a frontend may answer too late.
-        eventually(lambda: publisher.call("PUBSUB", "NUMSUB", channel) == everybody, 60)
+        eventually(lambda own=publisher: own.call("PUBSUB", "NUMSUB", channel) == everybody, 60)
 
 
 def test_messages_keep_their_order_across_nodes_and_a_gateway(nodes, connect, name):
@@ -337,7 +337,7 @@ def restart_under_messages(nodes, connect, name, node):
         running = [threads.submit(publisher.run, stop) for publisher in publishers]
         for step in [lambda: None, lambda: nodes.stop(node), nodes.start_all]:
             step()
-            for publisher, future in zip(publishers, running):
+            for publisher, future in zip(publishers, running, strict=False):
                 publisher.go_on(future)
     for future in running:
         future.result()
@@ -379,11 +379,11 @@ def test_the_chat_of_the_guide(two_regions):
             for chat in chats:
                 assert f"{line}\n" in iter(chat.stdout.readline, "")
 
-        for port, user in zip(two_regions, ["ada", "bob"]):
+        for port, user in zip(two_regions, ["ada", "bob"], strict=False):
             command = ["timeout", "120", sys.executable, "-u", "-c", program, str(port), user]
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
             chats.append(stack.enter_context(subprocess.Popen(command, text=True, **pipes)))
             everybody_reads(f"{user} has joined")
-        for chat, user in zip(chats, ["ada", "bob"]):
+        for chat, user in zip(chats, ["ada", "bob"], strict=False):
             print("hello", file=chat.stdin, flush=True)
             everybody_reads(f"{user}: hello")

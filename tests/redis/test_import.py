@@ -62,11 +62,11 @@ def read_keys(client, keys):
         b"list": lambda key: pipeline.lrange(key, 0, -1),
         b"zset": lambda key: pipeline.zrange(key, 0, -1, withscores=True),
     }
-    for key, name in zip(keys, types):
+    for key, name in zip(keys, types, strict=True):
         read[name](key)
         pipeline.pexpiretime(key)
     answers = pipeline.execute()
-    return dict(zip(keys, zip(types, answers[::2], answers[1::2])))
+    return dict(zip(keys, zip(types, answers[::2], answers[1::2], strict=True), strict=True))
 
 
 def fill(client):

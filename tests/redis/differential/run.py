@@ -115,8 +115,9 @@ class Run:
         requests = [group.requests() for group in groups]
         self.history.extend((link, argv) for part in requests for argv in part)
         ours = exchange(link.ours, requests)
-        theirs = exchange(link.theirs, [group.mirror(part) for group, part in zip(groups, ours)])
-        for group, our_part, their_part in zip(groups, ours, theirs):
+        mirrored = [group.mirror(part) for group, part in zip(groups, ours, strict=True)]
+        theirs = exchange(link.theirs, mirrored)
+        for group, our_part, their_part in zip(groups, ours, theirs, strict=True):
             group.check(our_part, their_part)
             commands = group.commands()
             self.count += len(commands)
@@ -228,7 +229,7 @@ def exchange(client, parts):
 
 def reads_of(valkey, keys):
     """The commands that return the values and expiry times of these keys."""
-    for key, kind in zip(keys, valkey.pipeline([encode("type", key) for key in keys])):
+    for key, kind in zip(keys, valkey.pipeline([encode("type", key) for key in keys]), strict=True):
         name, *rest = READ_ALL[kind]
         yield from [[name, key, *rest], ["pexpiretime", key]]
 

@@ -178,7 +178,8 @@ class Group:
         """Without a list of replies, the steps have not run."""
         if not isinstance(replies, list) or len(replies) != len(self.steps):
             replies = [None] * len(self.steps)
-        self.mirrored = [step.mirror(reply) for step, reply in zip(self.steps, replies)]
+        pairs = zip(self.steps, replies, strict=False)
+        self.mirrored = [step.mirror(reply) for step, reply in pairs]
         return [argv for commands in self.mirrored for argv in commands]
 
     def check_each(self, ours, theirs):
@@ -265,7 +266,7 @@ class Transaction(Group):
     def check(self, ours, theirs):
         self.begin.check(ours[0], theirs[:1])
         rest = iter(theirs[1:])
-        for step, reply, commands in zip(self.steps, ours[1:], self.mirrored):
+        for step, reply, commands in zip(self.steps, ours[1:], self.mirrored, strict=False):
             is_queued = all([isinstance(next(rest), Status) for _ in commands])
             if is_queued != (repr(reply) == repr(Status(b"QUEUED"))):
                 raise Difference(step.argv, reply, "queued" if is_queued else "an error")
