@@ -121,6 +121,11 @@ impl Coordinator {
         kind: RequestKind,
     ) -> RequestId {
         let id = cx.fresh_id();
+        self.insert(id, accepted, kind);
+        id
+    }
+
+    fn insert(&mut self, id: RequestId, accepted: Accepted, kind: RequestKind) {
         self.timers.insert((accepted.deadline, id, Timer::Deadline));
         self.ownerships.begun(id, &accepted, &kind);
         let state = RequestState {
@@ -130,7 +135,6 @@ impl Coordinator {
         };
         self.bytes_in_flight += state.kind.bytes();
         self.requests.insert(id, state);
-        id
     }
 
     /// The number of requests under way.
@@ -225,6 +229,8 @@ pub(crate) struct Accepted {
     pub(crate) ownership: Option<OwnershipId>,
     /// How long the request has waited for this node's disk. `None` if it was not parked.
     pub(crate) disk_wait: Option<Duration>,
+    /// The id of the request in the queues of its stages. `None` until it first waits.
+    pub(crate) waiting_id: Option<RequestId>,
 }
 
 /// A request under way.

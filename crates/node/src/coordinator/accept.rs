@@ -39,6 +39,7 @@ impl Coordinator {
             limited_to: header.limited_to.clone(),
             ownership: None,
             disk_wait: None,
+            waiting_id: None,
         })
     }
 

@@ -76,9 +76,13 @@ impl Coordinator {
         let group = group_of(target);
         if let Some(held) = self.reservations.get(&group) {
             let has_time = deadline > held.timer.0.after(RESERVATION_MAX);
+            // Blocked requests must leave memory for the requests of other groups.
+            let has_room = held.waiting.len() < WAITING_MAX
+                && self.bytes_in_flight + request.bytes()
+                    <= cx.config.limits.requests_bytes_max / 4;
             return match number == Some(held.number) {
                 true if request.is_write() => Access::Releases(held.timer.1),
-                false if has_time && held.waiting.len() < WAITING_MAX => Access::Blocked,
+                false if has_time && has_room => Access::Blocked,
                 _ => Access::Granted,
             };
         }
@@ -86,6 +90,8 @@ impl Coordinator {
         // hold them back again.
         if let Some(number) = number
             && !request.is_write()
+            // A draining node would refuse the write that ends the reservation.
+            && !self.is_draining()
             && self.reservations.len() < RESERVATIONS_MAX
             && !self.ownerships.is_awaited(ownership_of(target))
         {

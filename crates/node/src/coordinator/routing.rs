@@ -76,8 +76,9 @@ impl Coordinator {
             header,
             request,
         } = *waiting;
-        if stage.starts_over() {
-            (accepted.began, accepted.disk_wait) = (cx.now, None);
+        if matches!(stage, Stage::Forwarding | Stage::Reservation) {
+            // Hedges and escalations count from here, because no replica has caused this wait.
+            accepted.began = cx.now;
         }
         let reply_to = accepted.reply_to;
         if let Err(refusal) = self.route(cx, accepted, (header, request), stage) {
@@ -134,7 +135,7 @@ impl Coordinator {
             }
         };
 
-        if passed.starts_over()
+        if matches!(passed, Stage::Admission | Stage::Forwarding)
             && let Some(wait) = wait_for_disk(cx, &target, &request)
         {
             return self.park_write(cx, accepted, (header, request), wait);

@@ -69,12 +69,13 @@ impl Coordinator {
             let (deadline, target) = (state.accepted.deadline, read.target.clone());
             self.send_asks(cx, id, deadline, &target, asks);
         }
+        let replaces_recovering = self.replaces_recovering(cx, id);
         let Some(read) = self.read_state_mut(id) else {
             return;
         };
         match read.quorum_state() {
             QuorumState::Pending => {}
-            QuorumState::Unreachable if read.needs_fallbacks_after_all(cx.is_starting()) => {
+            QuorumState::Unreachable if read.needs_fallbacks_after_all(replaces_recovering) => {
                 allow_fallbacks(cx, read);
                 self.advance_read(cx, id);
             }
@@ -86,6 +87,17 @@ impl Coordinator {
             }
             QuorumState::Reached => self.on_read_quorum(cx, id),
         }
+    }
+
+    /// Whether a fallback may replace a recovering primary in the read before a write. A recovery
+    /// can take hours, and increments and additions must go on. Conditions and pops are refused
+    /// instead. A coordinator that has just started refuses too, because it will soon reach more
+    /// primaries.
+    fn replaces_recovering(&self, cx: &NodeContext, id: RequestId) -> bool {
+        let refused = self.read_state(id).filter(|read| read.refusal.is_some());
+        let write = refused.and_then(|read| self.prepare_state(read.purpose.belongs_to()?));
+        write.is_some_and(|write| write.writing.keys.iter().all(|key| !key.plan.needs_primary))
+            && !cx.is_starting()
     }
 
     /// Sends the messages of a read to replicas.

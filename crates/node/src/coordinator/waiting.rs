@@ -15,7 +15,8 @@ use crate::coordinator::{Accepted, Coordinator, RequestKind};
 use crate::replica::prefetch::hint_rows;
 use crate::time::Time;
 
-/// The stages in the order in which a request passes them. Most requests wait in none.
+/// The stages in the order in which a request passes them. Most requests wait in none. A request
+/// returns to an earlier stage only if its coordinator or owner has changed meanwhile.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stage {
     /// Validation and admission control (`accept`).
@@ -28,17 +29,6 @@ pub(crate) enum Stage {
     Ownership(OwnershipId),
     /// An exclusive request waits for the end of another client's reservation (`reservations`).
     Reservation,
-}
-
-impl Stage {
-    /// Whether a request goes to [`Stage::Prefetch`] after this stage, like a new one. It does so
-    /// after a reservation too, because the rows and the owner may have changed meanwhile.
-    pub(crate) fn starts_over(self) -> bool {
-        match self {
-            Stage::Admission | Stage::Forwarding | Stage::Reservation => true,
-            Stage::Prefetch | Stage::Ownership(_) => false,
-        }
-    }
 }
 
 /// A request that waits in a stage.
@@ -81,11 +71,12 @@ pub(crate) fn wait_for_disk(cx: &NodeContext, target: &Target, request: &Request
 }
 
 impl Coordinator {
-    /// Lets a request wait in a stage. Returns the id for [`Coordinator::resume`].
+    /// Lets a request wait in a stage. Returns the id for [`Coordinator::resume`]. The id is the
+    /// same in all stages, so it gives the order of arrival.
     pub(crate) fn wait(
         &mut self,
         cx: &mut NodeContext,
-        accepted: Accepted,
+        mut accepted: Accepted,
         (header, request): (Header, Request),
         stage: Stage,
     ) -> RequestId {
@@ -94,7 +85,9 @@ impl Coordinator {
             header,
             request,
         };
-        self.start(cx, accepted, RequestKind::Waiting(Box::new(waiting)))
+        let id = *accepted.waiting_id.get_or_insert_with(|| cx.fresh_id());
+        self.insert(id, accepted, RequestKind::Waiting(Box::new(waiting)));
+        id
     }
 
     /// Parks a write until its rows are cached.

@@ -251,6 +251,20 @@ fn a_request_that_waits_for_a_reservation_is_admitted_once() {
 }
 
 #[test]
+fn a_draining_node_grants_no_further_reservation() {
+    let mut c = Cluster::for_redis(&["here"; 3]);
+    let [owner, other, _] = c.primaries("n");
+    c.call(other, get("n").with(reserving(7)));
+    let waiting = [8, 9, 10].map(|number| c.ask(other, get("n").with(reserving(number))));
+    c.settle();
+    c.input(owner, quorate_node::Input::Drain);
+    c.run_for(300 * MS);
+    for caller in waiting {
+        assert_matches!(c.answer(caller), Answer::Keys(_));
+    }
+}
+
+#[test]
 fn a_reservation_ends_by_itself_and_the_condition_is_still_checked() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     c.redis(0, "n", "INCR");

@@ -179,4 +179,6 @@ fn increments_go_on_while_one_primary_is_down_and_another_recovers() {
         let answer = call_during_recovery(&mut c, at, false, run(KEY, "INCR"));
         assert_eq!(reply_in(&answer), Reply::Int(count));
     }
+    let lock = call_during_recovery(&mut c, complete, false, run(KEY, "SET v NX"));
+    assert_matches!(lock.refusal(), Refusal::Recovering(_));
 }

@@ -16,10 +16,10 @@ pub(crate) fn parse(text: &str) -> Result<usize, String> {
         text[..text.len() - unit.len()].replace('_', ""),
         unit.trim(),
     );
-    let lacks_unit = unit.is_empty() && number.contains('.');
+    let splits_byte = matches!(unit, "" | "B") && number.contains('.');
     let bytes = parse_size::parse_size(number + unit).ok();
     bytes
-        .filter(|_| UNITS.contains(&unit) && !lacks_unit)
+        .filter(|_| UNITS.contains(&unit) && !splits_byte)
         .and_then(|bytes| usize::try_from(bytes).ok())
         .ok_or_else(|| fix.to_owned())
 }

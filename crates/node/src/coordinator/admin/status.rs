@@ -82,6 +82,7 @@ impl Coordinator {
         let accepted = Accepted {
             ownership: None,
             disk_wait: None,
+            waiting_id: None,
             reply_to,
             began: now,
             deadline: now.after(accept::timeout(header, limits)?.min(TIMEOUT)),

@@ -177,11 +177,9 @@ impl ReadState {
     }
 
     /// Whether a sloppy read has asked only primaries so far, and now needs fallbacks.
-    ///
-    /// A coordinator that `is_starting` does not replace a recovering primary, because more
-    /// primaries will answer in a moment. Any other recovery can take hours.
-    pub(crate) fn needs_fallbacks_after_all(&self, is_starting: bool) -> bool {
-        let is_lasting = |why: &Refusal| !is_starting || !matches!(why, Refusal::Recovering(_));
+    pub(crate) fn needs_fallbacks_after_all(&self, replaces_recovering: bool) -> bool {
+        let is_lasting =
+            |why: &Refusal| replaces_recovering || !matches!(why, Refusal::Recovering(_));
         self.needed.sloppy
             && self.primaries.is_empty()
             && self.refusal.as_ref().is_some_and(is_lasting)
