@@ -17,7 +17,7 @@
 //! - Once an epoch has ended and a later one has begun, all earlier ones without an expiry time
 //!   have ended, too. A node may have added to one of them before it heard of the expiry time.
 //! - Two regions may create a value at the same time. They begin two epochs, and both count.
-//! - Within a hash, the last writer of a field wins, also over increments of earlier values.
+//! - Within a hash, the latest value of a field replaces all earlier ones, and their increments.
 //!   A member of a sorted set is such a field, and its score is the value.
 //! - An element of a list keeps its position, a number. A push takes one before the first or after
 //!   the last. Elements with the same position are in the order of their dots.

@@ -64,12 +64,12 @@ async fn a_touch_returns_the_value() {
     assert_eq!(options.r, Some(Quorum::Count(1)));
 
     // A counter is at another path.
-    let path = "/v1/buckets/b/crdt/k?touch=30m";
-    let reply = http.get(path).await;
+    let crdt_path = "/v1/buckets/b/crdt/k?touch=30m";
+    let reply = http.get(crdt_path).await;
     reply
         .says("the time to live was changed")
         .problem(422, "impossible");
     http.store.script(found(counter(5)));
     http.get(&path).await.problem(422, "impossible");
-    assert_eq!(http.get(path).await.is(200).json()["value"], 5);
+    assert_eq!(http.get(crdt_path).await.is(200).json()["value"], 5);
 }
