@@ -26,7 +26,7 @@ impl World {
         if let Some(epoch) = self.running_epoch(node)
             && !self.slots[node].paused
         {
-            self.slots[node].rings.set_closed(true);
+            self.slots[node].backlogs.set_closed(true);
             self.input(node, Input::Drain);
             let stop = Stop {
                 node,
