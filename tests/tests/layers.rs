@@ -115,6 +115,45 @@ fn gateway() {
 }
 
 #[test]
+fn redis_frontend() {
+    let layers = &["budget stats", "store", "pubsub", "execution", "connection"];
+    assert_layers("gateway", &["redis"], layers);
+    let store = &[
+        "databases encoding errors watched",
+        "context",
+        "caller",
+        "client",
+        "buckets",
+        "keys",
+        "commands",
+    ];
+    assert_layers("gateway", &["redis", "store"], store);
+    let pubsub = &[
+        "keyspace subscriber",
+        "tenants",
+        "channels",
+        "subscriptions",
+    ];
+    assert_layers("gateway", &["redis", "pubsub"], pubsub);
+    let execution = &[
+        "read_set scan scripts",
+        "watch",
+        "across_hash_tags transaction",
+        "batch",
+        "pipeline",
+    ];
+    assert_layers("gateway", &["redis", "execution"], execution);
+    let connection = &[
+        "info multi",
+        "frontend",
+        "inbox session",
+        "dispatch",
+        "serve",
+    ];
+    assert_layers("gateway", &["redis", "connection"], connection);
+}
+
+#[test]
 fn server() {
     let layers = &["host levels", "config", "observe setup", "run", "dev"];
     assert_layers("server", &[], layers);

@@ -1,4 +1,4 @@
-//! Counts the memory and the time that a connection takes from the other clients.
+//! Memory accounting and cooperative yielding for the work of one connection.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,10 +12,10 @@ use crate::shared::shares::Share;
 const SLICE_BYTES: usize = 256 << 10;
 
 /// Errors and replies up to this size need no memory of their own, in bytes.
-pub(super) const SMALL_REPLY_BYTES: usize = 256;
+pub(crate) const SMALL_REPLY_BYTES: usize = 256;
 
 /// The memory of the arguments of a command and of a small reply, in bytes.
-pub(super) fn size_of(argv: &[Bytes]) -> usize {
+pub(crate) fn size_of(argv: &[Bytes]) -> usize {
     SMALL_REPLY_BYTES
         + argv
             .iter()
@@ -24,7 +24,7 @@ pub(super) fn size_of(argv: &[Bytes]) -> usize {
 }
 
 /// The error for a command that was not run, because its reply has no room.
-pub(super) fn no_room() -> Error {
+pub(crate) fn no_room() -> Error {
     let why =
         "too many replies are in memory, and nothing was changed: send fewer commands at once";
     Error::NoRoom(why.into())
@@ -34,7 +34,7 @@ pub(super) fn no_room() -> Error {
 /// while other clients use all they can. The rest is a share of the frontend's memory. Clones count
 /// together, and the last one releases the share.
 #[derive(Clone)]
-pub(super) struct Memory(Arc<Mutex<Taken>>);
+pub(crate) struct Memory(Arc<Mutex<Taken>>);
 
 struct Taken {
     bytes: usize,
@@ -43,7 +43,7 @@ struct Taken {
 }
 
 impl Memory {
-    pub(super) fn new(share: Share, own_bytes: usize) -> Memory {
+    pub(crate) fn new(share: Share, own_bytes: usize) -> Memory {
         Memory(Arc::new(Mutex::new(Taken {
             bytes: 0,
             own_bytes,
@@ -60,21 +60,21 @@ impl Memory {
     ///
     /// # Errors
     /// If there is no room. Then nothing is taken.
-    pub(super) fn take(&self, bytes: usize) -> Result<(), Error> {
+    pub(crate) fn take(&self, bytes: usize) -> Result<(), Error> {
         let mut taken = self.lock();
         let bytes = taken.bytes.saturating_add(bytes);
         taken.resize(bytes).then_some(()).ok_or_else(no_room)
     }
 
     /// Releases memory that was taken.
-    pub(super) fn release(&self, bytes: usize) {
+    pub(crate) fn release(&self, bytes: usize) {
         let mut taken = self.lock();
         let bytes = taken.bytes - bytes;
         taken.resize(bytes);
     }
 
     /// Takes or releases memory, so that it has this size. Returns false if there is no room.
-    pub(super) fn resize(&self, bytes: usize) -> bool {
+    pub(crate) fn resize(&self, bytes: usize) -> bool {
         self.lock().resize(bytes)
     }
 }
@@ -95,14 +95,14 @@ impl Taken {
 /// The bytes that the commands of one write may create without carrying them. The frontend counts
 /// them as if the client had sent them, because all replicas receive and store them.
 #[derive(Default)]
-pub(super) struct Padding {
+pub(crate) struct Padding {
     by_key: BTreeMap<Bytes, usize>,
     bytes: usize,
 }
 
 impl Padding {
     /// Adds a command. `bytes_max` is the limit of a value.
-    pub(super) fn add(&mut self, key: &Bytes, command: &KeyCommand, bytes_max: usize) {
+    pub(crate) fn add(&mut self, key: &Bytes, command: &KeyCommand, bytes_max: usize) {
         let bytes = command.padding_bytes(bytes_max);
         let counted = self.by_key.get(key).copied().unwrap_or(0);
         if bytes > counted {
@@ -111,7 +111,7 @@ impl Padding {
         }
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 }
@@ -119,13 +119,13 @@ impl Padding {
 /// Divides long work into slices. The frontend shares its thread with all other clients, and with
 /// the node itself.
 #[derive(Default)]
-pub(super) struct Pace {
+pub(crate) struct Pace {
     bytes: usize,
 }
 
 impl Pace {
     /// Counts bytes that were handled. Lets other tasks run at the end of a slice.
-    pub(super) async fn spend(&mut self, bytes: usize) {
+    pub(crate) async fn spend(&mut self, bytes: usize) {
         self.bytes += bytes;
         if self.bytes >= SLICE_BYTES {
             self.bytes = 0;

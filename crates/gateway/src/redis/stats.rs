@@ -1,4 +1,4 @@
-//! What the frontend counts. Metrics, `INFO` and `quorate status` show it.
+//! Statistics of the Redis frontend, for metrics, `INFO` and `quorate status`.
 //!
 //! Many libraries hide errors from their application, so these numbers are often the only sign that
 //! a command is refused.
@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::info_text::KeyCounts;
+use quorate_redis::{Error, Reply};
+
 use crate::shared::connections::ConnectionStats;
 
 /// The log shows at most so many characters of an error, because a client can choose parts of it.
@@ -72,6 +73,20 @@ impl Outcome {
     }
 }
 
+/// How a command with this error is counted.
+pub(crate) fn outcome_of(error: &Error) -> Outcome {
+    match error {
+        Error::Invalid(_) | Error::WrongType | Error::Other(_) => Outcome::Invalid,
+        Error::Unsupported(_) => Outcome::Unsupported,
+        Error::NoAuth(_) | Error::WrongPass(_) | Error::NoPermission(_) => Outcome::Denied,
+        Error::TooLarge(_) | Error::OverBudget | Error::NoRoom(_) => Outcome::OverLimit,
+        Error::Loading(_)
+        | Error::NoReplicas(_)
+        | Error::Unavailable(_)
+        | Error::Unconfirmed(_) => Outcome::Unavailable,
+    }
+}
+
 /// How often the commands of one name have ended with one outcome.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct CommandCount {
@@ -104,7 +119,6 @@ pub struct RedisStats {
     sent_bytes: AtomicU64,
     hits: AtomicU64,
     misses: AtomicU64,
-    pub(super) keys: KeyCounts,
 }
 
 impl Default for RedisStats {
@@ -117,7 +131,6 @@ impl Default for RedisStats {
             sent_bytes: AtomicU64::default(),
             hits: AtomicU64::default(),
             misses: AtomicU64::default(),
-            keys: KeyCounts::default(),
         }
     }
 }
@@ -132,6 +145,15 @@ impl RedisStats {
     pub fn count(&self, name: &'static str, outcome: Outcome) {
         let outcome = outcome.as_counted(name);
         self.tallies().entry(name).or_default()[outcome as usize].count += 1;
+    }
+
+    /// Counts a command that has got this reply. Logs the first refusal of each kind.
+    pub(crate) fn count_reply(&self, name: &'static str, reply: &Reply) {
+        let outcome = reply.error().map_or(Outcome::Ok, outcome_of);
+        self.count(name, outcome);
+        if let Some(error) = reply.error().filter(|_| outcome.is_refusal()) {
+            self.log_first_refusal(name, outcome, error);
+        }
     }
 
     /// Logs a refusal, if it is the first one with this name and this outcome. Returns whether it
@@ -227,7 +249,7 @@ impl RedisStats {
         self.misses.load(Ordering::Relaxed)
     }
 
-    pub(super) fn uptime(&self) -> Duration {
+    pub(crate) fn uptime(&self) -> Duration {
         self.began.elapsed()
     }
 }

@@ -1,6 +1,5 @@
-//! An optimistic transaction runs on a [`ReadSet`], and is stored as a whole or not at all: a
-//! script, a command that needs several keys together, or a `MULTI` with one of these or with
-//! `WATCH`.
+//! An optimistic transaction runs on a [`ReadSet`], and commits atomically. It is a script, a
+//! multi-key command, or a `MULTI` with one of these or with `WATCH`.
 //!
 //! A script runs in a child process (`quorate_script`), and sends each of its commands here.
 //! *Invariant:* the frontend trusts nothing that a child sends. Each command goes through the
@@ -8,19 +7,20 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use quorate_redis::{Command, Error, FrontendCommand, KeyCommand, Reply, Run};
-use quorate_script::{Failure, Host, Runner, Script};
+use quorate_script::{Failure, Host, Pool, Runner};
 use tokio::time::{Instant, timeout_at};
 
-use super::budget::Memory;
 use super::read_set::{ReadSet, SECOND_HASH_TAG, Stop};
-use super::scripts::error_of;
-use super::session::time;
-use super::store::{Caller, TIMEOUT};
-use super::watch::Watch;
+use super::scripts::{Call, error_of_failure, owner_of, too_late};
+use super::watch::notice_changes;
+use crate::redis::budget::Memory;
+use crate::redis::store::caller::Caller;
+use crate::redis::store::client::TIMEOUT;
+use crate::redis::store::watched::Watch;
 
 /// After this time, a batch begins no further transaction, and a transaction returns its child
 /// between two steps. So a batch fits into a reservation, and other credentials get a child.
@@ -34,14 +34,6 @@ pub(super) enum Step {
     Script(Box<Call>),
     /// A command that Quorate cannot run. It refuses its whole transaction.
     Refused(Arc<Error>),
-}
-
-/// A script with what its client passes.
-pub(super) struct Call {
-    pub(super) script: Script,
-    pub(super) may_write: bool,
-    pub(super) keys: Vec<Bytes>,
-    pub(super) arguments: Vec<Bytes>,
 }
 
 pub(super) struct OptimisticTransaction {
@@ -70,16 +62,6 @@ impl From<Stop> for TransactionError {
     fn from(Stop(error): Stop) -> Self {
         TransactionError::Stopped(error)
     }
-}
-
-/// The error for a transaction that has waited too long.
-pub(super) fn too_late() -> Error {
-    let why = format!(
-        "the script or the transaction has waited {} s for a process or for its keys, and has \
-         changed nothing",
-        TIMEOUT.as_secs()
-    );
-    Error::Unavailable(why.into())
 }
 
 /// The memory that a reply takes beyond that of its command, in bytes.
@@ -134,15 +116,16 @@ impl OptimisticTransaction {
     /// # Errors
     /// If the writes of the transaction must be discarded.
     pub(super) async fn run<'a>(
-        &'a self,
+        &self,
         read_set: &mut ReadSet<'_>,
+        pool: &'a Pool,
         runner: &mut Option<Runner<'a>>,
     ) -> Result<Replies, TransactionError> {
         read_set.begin_transaction();
         let writes_before = read_set.writes();
         if let Some(watch) = &self.watch {
             read_set.use_keys(&Vec::from_iter(watch.keys())).await?;
-            if watch.notice_changes(read_set) {
+            if notice_changes(watch, read_set) {
                 return Ok(None);
             }
             for (key, condition) in watch.conditions() {
@@ -155,7 +138,7 @@ impl OptimisticTransaction {
                 (*runner, since) = (None, Instant::now());
             }
             let reply = self
-                .run_step(step, read_set, runner)
+                .run_step(step, read_set, pool, runner)
                 .await
                 .and_then(|reply| {
                     let taken = self.memory.take(bytes_of(&reply));
@@ -166,15 +149,16 @@ impl OptimisticTransaction {
         let checked = read_set.check_sizes_after(writes_before);
         checked.inspect_err(|_| self.release(&replies))?;
         if let Some(watch) = &self.caller.watch {
-            watch.notice_changes(read_set);
+            notice_changes(watch, read_set);
         }
         Ok(Some(replies))
     }
 
     async fn run_step<'a>(
-        &'a self,
+        &self,
         step: &Step,
         read_set: &mut ReadSet<'_>,
+        pool: &'a Pool,
         runner: &mut Option<Runner<'a>>,
     ) -> Result<Reply, TransactionError> {
         if Instant::now() > self.deadline {
@@ -193,22 +177,23 @@ impl OptimisticTransaction {
             Step::Together(command, arguments) => {
                 Ok(read_set.run_together(command, arguments).await?)
             }
-            Step::Script(call) => self.run_script(call, read_set, runner).await,
+            Step::Script(call) => self.run_script(call, read_set, pool, runner).await,
             Step::Refused(error) => Err(TransactionError::Failed(Error::clone(error))),
         }
     }
 
     async fn run_script<'a>(
-        &'a self,
+        &self,
         call: &Call,
         read_set: &mut ReadSet<'_>,
+        pool: &'a Pool,
         runner: &mut Option<Runner<'a>>,
     ) -> Result<Reply, TransactionError> {
-        let failed = |failure| TransactionError::Failed(error_of(&failure));
+        let failed = |failure| TransactionError::Failed(error_of_failure(&failure));
         let runner = match runner {
             Some(runner) => runner,
             None => {
-                let (pool, owner) = (&self.caller.frontend.scripts.pool, self.caller.owner());
+                let owner = owner_of(&self.caller);
                 let new = timeout_at(self.deadline, pool.runner(&owner)).await;
                 let new = new.map_err(|_| TransactionError::Failed(too_late()))?;
                 runner.insert(new.map_err(failed)?)
@@ -231,11 +216,20 @@ impl OptimisticTransaction {
             },
             // As in Redis, the rest of a `MULTI` runs.
             (Err(why @ Failure::DoesNotCompile(_)), _) if read_set.writes() == writes_before => {
-                Ok(Reply::Error(error_of(&why)))
+                Ok(Reply::Error(error_of_failure(&why)))
             }
             (Err(why), _) => Err(failed(why)),
         }
     }
+}
+
+/// `TIME`.
+pub(crate) fn time() -> Reply {
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    let parts = [now.as_secs().to_string(), now.subsec_micros().to_string()];
+    Reply::Array(parts.map(Reply::bulk).into())
 }
 
 /// Whether a script has ended with this error of a command. It may have added words to the text.
@@ -274,7 +268,7 @@ impl Host for ScriptHost<'_, '_> {
                     let reply = Reply::Error(error);
                     if is_refused && name != "unknown" {
                         self.unsupported = reply.error().cloned();
-                        self.caller.frontend.count(name, &reply);
+                        self.caller.context.stats.count_reply(name, &reply);
                     }
                     reply
                 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use quorate_protocol::{Answer, Header, List, Listing, Request};
 
-use super::stats::{Outcome, RedisStats};
+use crate::redis::stats::{Outcome, RedisStats};
 use crate::shared::access::RestrictedBackend;
 
 /// Clients use what this version of Redis has.
@@ -41,6 +41,7 @@ const COUNT_AGE_MAX: Duration = Duration::from_secs(3_600);
 /// line of `Keyspace` needs the role `read` for its bucket.
 pub(super) async fn info(
     stats: &RedisStats,
+    key_counts: &KeyCounts,
     backend: &RestrictedBackend,
     tcp_port: u16,
     sections: &[Bytes],
@@ -88,7 +89,7 @@ pub(super) async fn info(
         add("Cluster", "cluster_enabled:0\n");
     }
     if is_asked("keyspace") {
-        let lines = (0..DATABASES).map(|database| keyspace(&stats.keys, backend, database));
+        let lines = (0..DATABASES).map(|database| keyspace(key_counts, backend, database));
         let lines: String = join_all(lines).await.into_iter().flatten().collect();
         add("Keyspace", &lines);
     }

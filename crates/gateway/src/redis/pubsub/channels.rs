@@ -1,4 +1,4 @@
-//! The feed of a frontend, `PUBLISH` and `PUBSUB`.
+//! Cluster-wide pub/sub: `PUBLISH`, the fan-out of messages, and scatter-gather for `PUBSUB`.
 //!
 //! While a frontend has subscribers, it polls the messages of all databases from all nodes. One
 //! task passes them to the queues of the tenants. It also answers the questions of `PUBSUB`, which
@@ -14,19 +14,20 @@ use quorate_notify::{Cluster, Feed, Report, Throttle, Watches};
 use quorate_protocol::{Answer, Notification, NotifyAction, Refusal, Subscriptions, Topic};
 use quorate_redis::{Arguments, Budget, DATABASES, Error, Reply};
 use quorate_ring::NodeId;
-use tokio::sync::{Semaphore, mpsc};
-use tokio::task::JoinSet;
+use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::Frontend;
-use super::budget::{Pace, size_of};
-use super::databases::bucket_of;
-use super::errors::error_of_refusal;
 use super::keyspace::database_in;
-use super::store::{Caller, random};
 use super::tenants::{Counts, Tenants};
+use crate::redis::budget::{Pace, size_of};
+use crate::redis::store::caller::Caller;
+use crate::redis::store::client::random;
+use crate::redis::store::databases::bucket_of;
+use crate::redis::store::errors::error_of_refusal;
 use crate::shared::limits::Limits;
 use crate::shared::notify::Accounts;
+use crate::shared::shares::Payer;
 
 /// The longest name of a channel, in bytes. The channel of the longest key fits.
 const NAME_BYTES_MAX: usize = 2 << 10;
@@ -48,7 +49,7 @@ const ANSWERS_MAX: usize = 64;
 const TOO_MANY: (Bytes, u32) = (Bytes::new(), u32::MAX);
 
 /// The channels of a frontend.
-pub(super) struct Channels {
+pub(crate) struct Channels {
     cluster: Arc<Cluster>,
     pub(super) watches: Arc<Watches>,
     pub(super) accounts: Accounts,
@@ -81,7 +82,7 @@ fn no_node() -> Error {
 }
 
 impl Channels {
-    pub(super) fn new(cluster: Arc<Cluster>, limits: &Limits) -> Channels {
+    pub(crate) fn new(cluster: Arc<Cluster>, limits: &Limits) -> Channels {
         Channels {
             watches: Watches::new(Arc::clone(&cluster)),
             cluster,
@@ -96,29 +97,36 @@ impl Channels {
         }
     }
 
-    pub(super) fn table(&self) -> MutexGuard<'_, Table> {
-        // Nothing panics under this lock.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Frontend {
     /// Starts the feed if necessary, and waits for its position. Returns the nodes in reach.
     pub(super) async fn feed(self: &Arc<Self>) -> Result<Vec<NodeId>, Error> {
         let start = || {
-            let (cluster, buckets) = (self.channels.cluster.clone(), (0..DATABASES).map(bucket_of));
+            let (cluster, buckets) = (self.cluster.clone(), (0..DATABASES).map(bucket_of));
             let (feed, reports) = Feed::start(cluster, Topic::Messages, buckets.collect());
             tokio::spawn(pass_on(Arc::downgrade(self), reports));
             Arc::new(feed)
         };
         let feed = {
-            let running = &mut self.channels.table().feed;
+            let running = &mut self.table().feed;
             let feed = running.take().map_or_else(start, |(feed, _)| feed);
             Arc::clone(&running.insert((feed, Instant::now())).0)
         };
         let is_positioned = timeout(PATIENCE, feed.positioned()).await.is_ok();
         let nodes = Some(feed.reachable()).filter(|nodes| is_positioned && !nodes.is_empty());
         nodes.ok_or_else(no_node)
+    }
+
+    /// Starts the delivery task of a tenant.
+    pub(super) fn spawn_delivery(
+        self: &Arc<Self>,
+        payer: &Payer,
+        has_messages: Arc<Notify>,
+    ) -> JoinHandle<()> {
+        tokio::spawn(deliver(Arc::downgrade(self), payer.clone(), has_messages))
+    }
+
+    pub(super) fn table(&self) -> MutexGuard<'_, Table> {
+        // Nothing panics under this lock.
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -128,13 +136,13 @@ fn database_of(bucket: &str) -> Option<u16> {
 
 /// Answers a question of `PUBSUB` at the node that has passed it on.
 async fn answer(
-    frontend: Arc<Frontend>,
+    channels: Arc<Channels>,
     node: NodeId,
     database: u16,
     id: u64,
     about: Subscriptions,
 ) {
-    let (channels, mut budget) = (&frontend.channels, Budget::new(COUNTS_BYTES_MAX));
+    let mut budget = Budget::new(COUNTS_BYTES_MAX);
     channels.answering.admit(0).await;
     let counts = channels
         .table()
@@ -147,12 +155,11 @@ async fn answer(
 }
 
 /// Handles the reports of a feed, until the feed or the frontend is dropped.
-async fn pass_on(frontend: Weak<Frontend>, mut reports: mpsc::Receiver<Report>) {
+async fn pass_on(channels: Weak<Channels>, mut reports: mpsc::Receiver<Report>) {
     let (mut pace, mut answers) = (Pace::default(), HashMap::<u16, JoinSet<()>>::new());
     while let Some(report) = timeout(PATIENCE, reports.recv()).await.transpose()
-        && let Some(frontend) = frontend.upgrade()
+        && let Some(channels) = channels.upgrade()
     {
-        let channels = &frontend.channels;
         match report {
             Ok(Report::Items(node, bucket, items)) => {
                 let Some(database) = database_of(&bucket) else {
@@ -167,7 +174,7 @@ async fn pass_on(frontend: Weak<Frontend>, mut reports: mpsc::Receiver<Report>) 
                             steps += channels.table().tenants.enqueue(database, channel, payload);
                         }
                         Notification::Question { id, about } if answers.len() < ANSWERS_MAX => {
-                            answers.spawn(answer(Arc::clone(&frontend), node, database, id, about));
+                            answers.spawn(answer(Arc::clone(&channels), node, database, id, about));
                         }
                         Notification::Counts { id, counts } => {
                             // The asker may have stopped waiting.
@@ -199,32 +206,42 @@ async fn pass_on(frontend: Weak<Frontend>, mut reports: mpsc::Receiver<Report>) 
     }
 }
 
-impl Caller {
+/// The task of a tenant.
+async fn deliver(channels: Weak<Channels>, payer: Payer, has_messages: Arc<Notify>) {
+    let deliver_next = || channels.upgrade()?.table().tenants.deliver_next(&payer);
+    loop {
+        has_messages.notified().await;
+        let mut pace = Pace::default();
+        while let Some(steps) = deliver_next() {
+            pace.spend(steps).await;
+        }
+    }
+}
+
+impl Channels {
     /// `PUBLISH`. `node` is where the last message of the connection went. Returns the number of
     /// receivers at this frontend.
-    pub(super) async fn publish(
+    pub(crate) async fn publish(
         &self,
+        caller: &Caller,
         node: &mut Option<NodeId>,
         [channel, payload]: &[Bytes; 2],
         pace: &mut Pace,
     ) -> Result<Reply, Error> {
-        self.check_writes()?;
-        let (channels, channel) = (&self.frontend.channels, channel_of(channel)?);
-        let database = database_in(&channel).unwrap_or(self.database);
-        if database != self.database {
-            let mut there = self.clone();
+        caller.check_writes()?;
+        let channel = channel_of(channel)?;
+        let database = database_in(&channel).unwrap_or(caller.database);
+        if database != caller.database {
+            let mut there = caller.clone();
             there.database = database;
             there.check_writes()?;
         }
         // Count first, because a receiver may unsubscribe as soon as it has the message.
-        let (throttle, mut receivers) = (channels.accounts.of(&self.backend).throttle, 0);
-        let tenants = channels.table().tenants.candidates(database, &channel);
+        let (throttle, mut receivers) = (self.accounts.of(&caller.backend).throttle, 0);
+        let tenants = self.table().tenants.candidates(database, &channel);
         for payer in tenants {
             throttle.admit(0).await;
-            let (count, steps) = channels
-                .table()
-                .tenants
-                .receivers(&payer, database, &channel);
+            let (count, steps) = self.table().tenants.receivers(&payer, database, &channel);
             throttle.charge(steps);
             receivers += count;
         }
@@ -234,7 +251,7 @@ impl Caller {
             bucket_of(database),
             Notification::Message { channel, payload },
         );
-        match channels.cluster.publish(node, &bucket, &message).await {
+        match self.cluster.publish(node, &bucket, &message).await {
             Ok(()) => Ok(Reply::count(receivers)),
             Err(Answer::Refused(why)) if why == Refusal::NO_NODE => Err(no_node()),
             Err(Answer::Refused(why)) => Err(error_of_refusal(&why, false)),
@@ -245,8 +262,12 @@ impl Caller {
     }
 
     /// `PUBSUB`. It shows only the names of databases that the caller may read.
-    pub(super) async fn pubsub(&self, mut arguments: Arguments<'_>) -> Result<Reply, Error> {
-        self.check_reads()?;
+    pub(crate) async fn pubsub(
+        self: &Arc<Self>,
+        caller: &Caller,
+        mut arguments: Arguments<'_>,
+    ) -> Result<Reply, Error> {
+        caller.check_reads()?;
         let subcommand = arguments.option().unwrap_or_default();
         let args = arguments.rest();
         if size_of(args) > QUESTION_BYTES_MAX {
@@ -260,7 +281,7 @@ impl Caller {
             ("numpat", 0) => Subscriptions::Patterns,
             _ => return Err(Error::unknown_subcommand("PUBSUB", &subcommand)),
         };
-        let counts = self.ask_databases(&about).await?;
+        let counts = self.ask_databases(caller, &about).await?;
         let count = |name| Reply::count(counts.get(name).copied().unwrap_or(0));
         let pairs = args.iter().map(|w| [Reply::Bulk(w.clone()), count(w)]);
         Ok(match about {
@@ -274,12 +295,16 @@ impl Caller {
 
     /// Asks about each database that may have the names, and adds up the counts. Each question
     /// and its answers travel with the messages of their database, whose roles protect them.
-    async fn ask_databases(&self, about: &Subscriptions) -> Result<BTreeMap<Bytes, usize>, Error> {
+    async fn ask_databases(
+        self: &Arc<Self>,
+        caller: &Caller,
+        about: &Subscriptions,
+    ) -> Result<BTreeMap<Bytes, usize>, Error> {
         let mut questions = Vec::new();
         if let Subscriptions::Named(names) = about {
             let mut by_database: BTreeMap<u16, Vec<Bytes>> = BTreeMap::new();
             for name in names {
-                let database = database_in(name).unwrap_or(self.database);
+                let database = database_in(name).unwrap_or(caller.database);
                 by_database.entry(database).or_default().push(name.clone());
             }
             let all = by_database.into_iter();
@@ -287,11 +312,15 @@ impl Caller {
         } else {
             questions.extend((0..DATABASES).map(|database| (database, about.clone())));
         }
-        questions.retain(|(database, _)| self.backend.check_reads(&bucket_of(*database)).is_ok());
-        let throttle = self.frontend.channels.accounts.of(&self.backend).throttle;
+        questions.retain(|(database, _)| caller.backend.check_reads(&bucket_of(*database)).is_ok());
+        let throttle = self.accounts.of(&caller.backend).throttle;
         let _own_permit = throttle.request().await;
-        let _permit = self.frontend.channels.askers.acquire().await;
-        let asking = Vec::from_iter(questions.iter().map(|(n, about)| self.ask_ports(*n, about)));
+        let _permit = self.askers.acquire().await;
+        let asking = Vec::from_iter(
+            questions
+                .iter()
+                .map(|(n, about)| self.ask_ports(caller, *n, about)),
+        );
         let mut sums = BTreeMap::new();
         for counts in join_all(asking).await {
             for (name, count) in counts? {
@@ -303,22 +332,23 @@ impl Caller {
 
     /// Asks all frontends of the cluster, including this one, and adds up their counts.
     async fn ask_ports(
-        &self,
+        self: &Arc<Self>,
+        caller: &Caller,
         database: u16,
         about: &Subscriptions,
     ) -> Result<BTreeMap<Bytes, usize>, Error> {
-        let (channels, mut sums) = (&self.frontend.channels, BTreeMap::new());
-        for node in self.frontend.feed().await? {
+        let mut sums = BTreeMap::new();
+        for node in self.feed().await? {
             let (id, about) = (random(), about.clone());
             let (sender, mut answers) = mpsc::unbounded_channel();
-            channels.table().questions.retain(|_, to| !to.is_closed());
-            channels.table().questions.insert(id, sender);
+            self.table().questions.retain(|_, to| !to.is_closed());
+            self.table().questions.insert(id, sender);
             let question =
                 NotifyAction::Append(bucket_of(database), Notification::Question { id, about });
-            let frontends = match channels.cluster.ask_node(node, question).await {
+            let frontends = match self.cluster.ask_node(node, question).await {
                 Answer::Appended(frontends) => frontends,
                 // The certificate of a gateway may allow only some databases.
-                Answer::Refused(Refusal::NotAllowed(_)) if database != self.database => 0,
+                Answer::Refused(Refusal::NotAllowed(_)) if database != caller.database => 0,
                 _ => continue,
             };
             let until = Instant::now() + COUNTS_TIME;

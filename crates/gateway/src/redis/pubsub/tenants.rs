@@ -1,4 +1,4 @@
-//! The subscriptions of a frontend, with fair queuing of their messages.
+//! The subscription table of a frontend, with fair queuing of messages between tenants.
 //!
 //! A *tenant* is a credential, or the address of clients without one. Each tenant has its own
 //! queue of messages, and one task that matches them and passes them to its subscribers. So a
@@ -7,16 +7,15 @@
 
 use std::collections::btree_map::Range;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_protocol::Subscriptions;
 use quorate_redis::{Budget, Error, Pattern, Reply};
 use tokio::sync::Notify;
+use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::Frontend;
-use super::budget::Pace;
 use super::keyspace::database_in;
 use super::subscriber::{Paid, Subscriber, Subscription};
 use crate::shared::shares::{Payer, Share, Shares};
@@ -69,23 +68,15 @@ fn indexed((is_pattern, name, _): &Key) -> Option<Bytes> {
 }
 
 impl Tenant {
-    fn start(subscriber: &Subscriber) -> Tenant {
-        let (frontend, has_messages) = (
-            Arc::downgrade(&subscriber.frontend),
-            Arc::new(Notify::new()),
-        );
-        let task = deliver(
-            frontend,
-            subscriber.account.payer.clone(),
-            has_messages.clone(),
-        );
+    fn start(spawn: impl FnOnce(Arc<Notify>) -> JoinHandle<()>) -> Tenant {
+        let has_messages = Arc::new(Notify::new());
         Tenant {
             subscriptions: BTreeMap::new(),
             readable: 0,
             queue: VecDeque::new(),
             queue_bytes: 0,
+            _task: AbortOnDropHandle::new(spawn(Arc::clone(&has_messages))),
             has_messages,
-            _task: AbortOnDropHandle::new(tokio::spawn(task)),
         }
     }
 
@@ -139,22 +130,6 @@ impl Tenant {
     }
 }
 
-/// The task of a tenant.
-async fn deliver(frontend: Weak<Frontend>, payer: Payer, has_messages: Arc<Notify>) {
-    let deliver_next = || {
-        let frontend = frontend.upgrade()?;
-        let mut table = frontend.channels.table();
-        table.tenants.all.get_mut(&payer)?.deliver_next()
-    };
-    loop {
-        has_messages.notified().await;
-        let mut pace = Pace::default();
-        while let Some(steps) = deliver_next() {
-            pace.spend(steps).await;
-        }
-    }
-}
-
 impl Tenants {
     pub(super) fn new(queue_bytes_max: usize) -> Tenants {
         Tenants {
@@ -178,12 +153,24 @@ impl Tenants {
         all.map(|one| &*one.subscriber)
     }
 
-    pub(super) fn insert(&mut self, key: Key, subscription: Subscription) {
+    /// Delivers the oldest message of a tenant, and returns the steps for that.
+    pub(super) fn deliver_next(&mut self, payer: &Payer) -> Option<usize> {
+        self.all.get_mut(payer)?.deliver_next()
+    }
+
+    /// Adds a subscription. For a new tenant, `spawn` starts the delivery task, which must call
+    /// [`Tenants::deliver_next`] when it is notified.
+    pub(super) fn insert(
+        &mut self,
+        key: Key,
+        subscription: Subscription,
+        spawn: impl FnOnce(Arc<Notify>) -> JoinHandle<()>,
+    ) {
         let subscriber = &subscription.subscriber;
         let payer = subscriber.account.payer.clone();
         self.index.insert((indexed(&key), payer.clone()));
         let tenant = self.all.entry(payer);
-        let tenant = tenant.or_insert_with(|| Tenant::start(subscriber));
+        let tenant = tenant.or_insert_with(|| Tenant::start(spawn));
         tenant.readable |= subscriber.readable();
         tenant.subscriptions.insert(key, subscription);
     }

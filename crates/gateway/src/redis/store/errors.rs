@@ -1,23 +1,7 @@
-//! Turns the answers of the store into the errors of Redis clients.
+//! Maps refusals and missed quorums to Redis error replies.
 
 use quorate_protocol::{Answer, QuorumCause, QuorumTimeout, Refusal};
 use quorate_redis::Error;
-
-use super::Outcome;
-
-/// How a command with this error is counted.
-pub(super) fn outcome_of(error: &Error) -> Outcome {
-    match error {
-        Error::Invalid(_) | Error::WrongType | Error::Other(_) => Outcome::Invalid,
-        Error::Unsupported(_) => Outcome::Unsupported,
-        Error::NoAuth(_) | Error::WrongPass(_) | Error::NoPermission(_) => Outcome::Denied,
-        Error::TooLarge(_) | Error::OverBudget | Error::NoRoom(_) => Outcome::OverLimit,
-        Error::Loading(_)
-        | Error::NoReplicas(_)
-        | Error::Unavailable(_)
-        | Error::Unconfirmed(_) => Outcome::Unavailable,
-    }
-}
 
 /// Whether a write may have been made, and the node that would confirm it was lost.
 pub(super) fn is_lost(answer: &Answer) -> bool {
@@ -27,13 +11,13 @@ pub(super) fn is_lost(answer: &Answer) -> bool {
 }
 
 /// Whether a request with fewer keys or commands may be accepted.
-pub(super) fn is_too_large(refusal: &Refusal) -> bool {
+pub(crate) fn is_too_large(refusal: &Refusal) -> bool {
     use Refusal::{Conflict, Impossible, TooLarge};
     matches!(refusal, Impossible(_) | TooLarge { .. } | Conflict(_))
 }
 
 /// The error for a transaction or a script whose request [is too large](is_too_large).
-pub(super) fn too_large_together(refusal: &Refusal) -> Error {
+pub(crate) fn too_large_together(refusal: &Refusal) -> Error {
     let why = match refusal {
         // It has the error of a command.
         Refusal::Conflict(why) => format!("nothing was changed: {}", why.replacen("ERR ", "", 1)),
@@ -46,14 +30,14 @@ pub(super) fn too_large_together(refusal: &Refusal) -> Error {
 }
 
 /// The error for a transaction or a script whose commands do not fit into one request.
-pub(super) fn too_much() -> Error {
+pub(crate) fn too_much() -> Error {
     let why = "the script or the transaction has too many keys, arguments or bytes for one hash \
                tag, or needs too much work: nothing was changed. Send several smaller ones";
     Error::TooLarge(why.into())
 }
 
 /// The error for an answer without a result.
-pub(super) fn error_of(answer: Answer, is_write: bool) -> Error {
+pub(crate) fn error_of(answer: Answer, is_write: bool) -> Error {
     match answer {
         Answer::Refused(refusal) => error_of_refusal(&refusal, is_write),
         Answer::QuorumTimeout(missed) => error_of_quorum(&missed, is_write),
@@ -90,7 +74,7 @@ fn error_of_quorum(missed: &QuorumTimeout, is_write: bool) -> Error {
 }
 
 /// The error for a request that has changed nothing.
-pub(super) fn error_of_refusal(refusal: &Refusal, is_write: bool) -> Error {
+pub(crate) fn error_of_refusal(refusal: &Refusal, is_write: bool) -> Error {
     let why = match refusal {
         Refusal::Unavailable {
             needed, answered, ..

@@ -1,10 +1,11 @@
-//! The commands between `MULTI` and `EXEC`.
+//! The queue of commands between `MULTI` and `EXEC`.
 
 use bytes::Bytes;
-use quorate_redis::{Command, Error, FrontendCommand, Limits, Run, number};
+use quorate_redis::{Command, Error, FrontendCommand, Limits, Run};
 
-use super::budget::size_of;
-use super::pipeline::common_hash_tag;
+use crate::redis::budget::size_of;
+use crate::redis::execution::pipeline::common_hash_tag;
+use crate::redis::execution::scripts::script_keys;
 
 /// The commands that wait for `EXEC`. Together, they have the limits of one command.
 #[derive(Default)]
@@ -24,12 +25,6 @@ pub(super) fn needs_earlier_commands(command: FrontendCommand) -> bool {
         command,
         Scan | Keys | DbSize | FlushDb | FlushAll | Wait | Watch | PubSub
     )
-}
-
-/// The keys among the arguments of `EVAL`. `None` if their number is wrong.
-pub(super) fn script_keys(arguments: &[Bytes]) -> Option<&[Bytes]> {
-    let count = usize::try_from(number(arguments.get(1)?)?).ok()?;
-    arguments[2..].get(..count)
 }
 
 /// Whether a command can wait until the watched keys are checked. The others run alone, or change

@@ -1,4 +1,4 @@
-//! Receives the bytes of a client, and reads commands from them.
+//! The query buffer of a connection: socket I/O and incremental parsing, with backpressure.
 
 use std::collections::VecDeque;
 use std::io;
@@ -11,8 +11,8 @@ use quorate_redis::{ARGUMENT_BYTES, CommandReader, Error};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
 
-use super::Frontend;
-use super::budget::{Memory, Pace, size_of};
+use super::frontend::Frontend;
+use crate::redis::budget::{Memory, Pace, size_of};
 use crate::shared::min_rate::bytes_in;
 use crate::shared::shares::Client;
 
@@ -57,7 +57,7 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
     pub(super) fn new(from: R, frontend: Arc<Frontend>, client: Client) -> Self {
         Inbox {
             memory: Memory::new(frontend.received.share(Some(client)), OWN_BYTES),
-            needs_token: frontend.rules.requires_token,
+            needs_token: frontend.context.rules.requires_token,
             frontend,
             from,
             buffer: BytesMut::new(),
@@ -76,7 +76,7 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         match self.needs_token {
             true => BEFORE_AUTH,
             false => quorate_redis::Limits {
-                bytes_max: COMMAND_BYTES_MAX.max(2 * self.frontend.limits.value_bytes_max),
+                bytes_max: COMMAND_BYTES_MAX.max(2 * self.frontend.context.limits.value_bytes_max),
                 ..quorate_redis::Limits::default()
             },
         }
@@ -164,7 +164,7 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         if count > 0 {
             self.received.push_back(self.buffer.split().freeze());
             self.received_bytes += ARGUMENT_BYTES + count;
-            self.frontend.stats.received(count);
+            self.frontend.context.stats.received(count);
         }
         Ok(count)
     }
@@ -177,11 +177,12 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         if self.is_empty() {
             return Ok(self.read().await? > 0);
         }
-        let window = self.frontend.limits.rate_window;
+        let window = self.frontend.context.limits.rate_window;
         let (until, so_far) = self.progress.unwrap_or((Instant::now() + window, 0));
         let read = tokio::time::timeout_at(until, self.read()).await;
         let count = read.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-        let is_fast = so_far + count >= bytes_in(window, self.frontend.limits.bytes_per_second_min);
+        let is_fast =
+            so_far + count >= bytes_in(window, self.frontend.context.limits.bytes_per_second_min);
         self.progress = (!is_fast).then_some((until, so_far + count));
         Ok(count > 0)
     }

@@ -1,4 +1,4 @@
-//! Runs commands on snapshots of values, and then stores all of their changes or none.
+//! The read set and the buffered writes of optimistic transactions, and their atomic commit.
 //!
 //! This is optimistic concurrency control (Kung and Robinson, 1981). A key is read from its first
 //! replica when a command needs it. One write then carries the commands that have changed anything,
@@ -13,9 +13,12 @@ use quorate_crdt::redis;
 use quorate_protocol::{Answer, Condition, KeyWrite, Refusal, WRITE_KEYS_MAX};
 use quorate_redis::{Budget, Command, Draft, Error, KeyCommand, Reply, hash_tag_of, shown};
 
-use super::budget::{Memory, Pace, Padding};
-use super::errors::{error_of, is_too_large, too_large_together, too_much};
-use super::store::{Caller, EXISTS, RequestSize, Snapshot, random};
+use crate::redis::budget::{Memory, Pace, Padding};
+use crate::redis::store::caller::Caller;
+use crate::redis::store::client::random;
+use crate::redis::store::encoding::{EXISTS, RequestSize};
+use crate::redis::store::errors::{error_of, is_too_large, too_large_together, too_much};
+use crate::redis::store::keys::Snapshot;
 
 /// How the error for a key with a second hash tag begins.
 pub(super) const SECOND_HASH_TAG: &str = "a script can use the keys of one hash tag";

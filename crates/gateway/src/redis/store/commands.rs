@@ -1,4 +1,4 @@
-//! Sends plain commands to the store, which runs them. They have no condition.
+//! Function shipping: sends unconditional commands to the replica, which runs them.
 //!
 //! Neighbouring commands of one hash tag become one request. The first replica runs all of them in
 //! one step, also if they only read. Commands that are too much for one request are divided,
@@ -12,22 +12,23 @@ use bytes::Bytes;
 use quorate_protocol::{Answer, Get, KeyAnswer, Options, Refusal, Request, WRITE_KEYS_MAX};
 use quorate_redis::{Budget, Draft, Error, KeyCommand, Reply};
 
-use super::budget::{Memory, Padding, SMALL_REPLY_BYTES};
+use super::client::{Store, now_ms};
+use super::encoding::{EXISTS, RequestSize, decoded, encoded, name_of};
 use super::errors::{error_of, is_too_large, too_large_together, too_much};
-use super::store::{EXISTS, RequestSize, Store, decoded, encoded, name_of, now_ms};
+use crate::redis::budget::{Memory, Padding, SMALL_REPLY_BYTES};
 
 /// What a command does to one key.
 #[derive(Clone)]
-pub(super) struct Part {
-    pub(super) key: Bytes,
-    pub(super) command: KeyCommand,
+pub(crate) struct Part {
+    pub(crate) key: Bytes,
+    pub(crate) command: KeyCommand,
     /// The parts of one command, or of one transaction, have the same number.
-    pub(super) unit: usize,
+    pub(crate) unit: usize,
 }
 
 impl Part {
     /// A part of the only unit of its request.
-    pub(super) fn alone(key: &Bytes, command: KeyCommand) -> Part {
+    pub(crate) fn alone(key: &Bytes, command: KeyCommand) -> Part {
         Part {
             key: key.clone(),
             command,
@@ -62,7 +63,7 @@ fn divide(parts: &[Part]) -> (&[Part], &[Part]) {
 
 impl Store {
     /// Runs commands on the keys of one hash tag, in order. Usually, this takes one request.
-    pub(super) async fn run(&self, parts: &[Part], memory: &Memory) -> Vec<Reply> {
+    pub(crate) async fn run(&self, parts: &[Part], memory: &Memory) -> Vec<Reply> {
         // The last of the pieces is sent next.
         let (mut replies, mut pieces) = (Vec::with_capacity(parts.len()), vec![parts]);
         while let Some(next) = pieces.pop() {
@@ -215,7 +216,7 @@ impl Store {
     fn count_hits(&self, mut replies: Vec<Reply>, reads: usize) -> Vec<Reply> {
         if replies.len() > reads {
             let is_hit = replies.pop() == Some(Reply::Int(1));
-            (0..reads).for_each(|_| self.caller.frontend.stats.read_key(is_hit));
+            (0..reads).for_each(|_| self.caller.context.stats.read_key(is_hit));
         }
         replies
     }

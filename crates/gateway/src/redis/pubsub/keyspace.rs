@@ -1,9 +1,9 @@
-//! The names of keyspace channels, such as `__keyspace@0__:cart`, and patterns for them.
+//! Parses the channels and patterns of keyspace notifications, such as `__keyspace@0__:cart`.
 
 use quorate_notify::Target;
 use quorate_redis::{Budget, DATABASES, Error, Pattern};
 
-use super::store::name_of;
+use crate::redis::store::encoding::name_of;
 
 const KEYSPACE: &[u8] = b"__keyspace@";
 const KEYEVENT: &[u8] = b"__keyevent";

@@ -1,4 +1,4 @@
-//! The messages that wait for one connection.
+//! The bounded output buffer of a subscriber, like `client-output-buffer-limit pubsub` in Redis.
 //!
 //! *Invariant:* a sender never waits. If a message has no room, the connection is closed.
 
@@ -12,10 +12,10 @@ use quorate_redis::{Budget, DATABASES, Error, Pattern, Reply};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use super::Frontend;
-use super::budget::Memory;
-use super::databases::bucket_of;
-use super::store::Caller;
+use crate::redis::budget::Memory;
+use crate::redis::stats::RedisStats;
+use crate::redis::store::caller::Caller;
+use crate::redis::store::databases::bucket_of;
 use crate::shared::notify::Account;
 use crate::shared::shares::{Client, Share};
 
@@ -30,47 +30,46 @@ const SMALL_PAYLOAD_BYTES: usize = 1 << 10;
 pub(super) type Paid = OnceCell<Option<Arc<Share>>>;
 
 /// A connection, as the senders of messages see it.
-pub(super) struct Subscriber {
-    pub(super) frontend: Arc<Frontend>,
+pub(crate) struct Subscriber {
+    stats: Arc<RedisStats>,
     client: Client,
     /// The account of the token with which the connection has begun to subscribe.
     pub(super) account: Account,
     /// A bit for each database that the token may read. A closed subscriber has none.
     readable: AtomicU16,
     queue: Mutex<Queue>,
-    pub(super) memory: Memory,
+    pub(crate) memory: Memory,
     /// Wakes the connection after a push, and when it must close.
-    pub(super) wakeup: Notify,
-    pub(super) must_close: Notify,
+    pub(crate) wakeup: Notify,
+    pub(crate) must_close: Notify,
 }
 
 /// Messages and confirmations, in the order in which the client gets them.
 #[derive(Default)]
-pub(super) struct Queue {
-    pub(super) pushes: Vec<Reply>,
+pub(crate) struct Queue {
+    pub(crate) pushes: Vec<Reply>,
     /// Their part of [`Subscriber::memory`].
-    pub(super) taken_bytes: usize,
+    pub(crate) taken_bytes: usize,
     message_bytes: usize,
     payloads: Vec<Arc<Share>>,
 }
 
 /// One channel or pattern of one subscriber.
 pub(super) struct Subscription {
-    pub(super) subscriber: Arc<Subscriber>,
-    pub(super) name: Bytes,
+    pub(crate) subscriber: Arc<Subscriber>,
+    pub(crate) name: Bytes,
     /// The database whose readers may see the name.
-    pub(super) database: u16,
-    pub(super) pattern: Option<Pattern>,
+    pub(crate) database: u16,
+    pub(crate) pattern: Option<Pattern>,
     /// The tasks that report changes of keys.
     pub(super) reporters: JoinSet<()>,
-    pub(super) _memory: Share,
+    pub(crate) _memory: Share,
 }
 
 impl Subscriber {
-    pub(super) fn new(caller: &Caller, client: Client) -> Subscriber {
-        let account = caller.frontend.channels.accounts.of(&caller.backend);
+    pub(crate) fn new(caller: &Caller, client: Client, account: Account) -> Subscriber {
         Subscriber {
-            frontend: Arc::clone(&caller.frontend),
+            stats: Arc::clone(&caller.context.stats),
             client,
             readable: AtomicU16::new(0),
             queue: Mutex::default(),
@@ -87,7 +86,6 @@ impl Subscriber {
             (0..DATABASES).filter(|n| caller.backend.check_reads(&bucket_of(*n)).is_ok());
         let bits = readable.map(|database| 1 << database).sum();
         self.readable.store(bits, Ordering::Relaxed);
-        self.frontend.channels.table().tenants.on_authorized(self);
     }
 
     /// Stops all messages. Returns false if they were stopped before.
@@ -99,17 +97,17 @@ impl Subscriber {
         self.readable.load(Ordering::Relaxed)
     }
 
-    pub(super) fn reads(&self, database: u16) -> bool {
+    pub(crate) fn reads(&self, database: u16) -> bool {
         self.readable() & (1 << database) != 0
     }
 
-    pub(super) fn queue(&self) -> MutexGuard<'_, Queue> {
+    pub(crate) fn queue(&self) -> MutexGuard<'_, Queue> {
         // Nothing panics under this lock.
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds a list of elements. `paid_bytes` of it have their memory already.
-    pub(super) fn push(&self, elements: Vec<Reply>, paid_bytes: usize) {
+    pub(crate) fn push(&self, elements: Vec<Reply>, paid_bytes: usize) {
         let (push, mut queue) = (Reply::Array(elements), self.queue());
         let bytes = push.size() - paid_bytes;
         if self.memory.take(bytes).is_err() {
@@ -121,11 +119,11 @@ impl Subscriber {
     }
 
     /// Closes the connection. Operators see this as a refused `SUBSCRIBE` of this kind.
-    pub(super) fn close(&self, kind: fn(Cow<'static, str>) -> Error, why: &str) {
+    pub(crate) fn close(&self, kind: fn(Cow<'static, str>) -> Error, why: &str) {
         if self.mute() {
             let why = format!("a subscriber at {} was closed: {why}", self.client);
-            self.frontend
-                .count("subscribe", &Reply::Error(kind(why.into())));
+            self.stats
+                .count_reply("subscribe", &Reply::Error(kind(why.into())));
         }
         self.must_close.notify_one();
         self.wakeup.notify_one();
@@ -150,7 +148,7 @@ impl Subscription {
     }
 
     /// Queues a message.
-    pub(super) fn send(&self, channel: &Bytes, payload: &Bytes, paid: &Paid) {
+    pub(crate) fn send(&self, channel: &Bytes, payload: &Bytes, paid: &Paid) {
         let (subscriber, mut paid_bytes) = (&self.subscriber, 0);
         let mut queue = subscriber.queue();
         if queue.message_bytes > WAITING_BYTES_MAX {

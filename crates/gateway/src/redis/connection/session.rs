@@ -1,18 +1,16 @@
-//! What a connection remembers, and the commands that change it.
+//! Connection state, and the commands that change it, such as `AUTH`, `HELLO` and `SELECT`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use quorate_access::{Denied, TOKEN_PREFIX};
 use quorate_redis::{Arguments, DATABASES, Error, REDIS_VERSION, Reply, Version};
 
-use super::Frontend;
-use super::store::Caller;
-use super::subscriber::Subscriber;
-use super::subscriptions::Subscriptions;
+use super::frontend::Frontend;
+use crate::redis::pubsub::subscriber::Subscriber;
+use crate::redis::pubsub::subscriptions::Subscriptions;
+use crate::redis::store::caller::Caller;
 use crate::shared::access::Sender;
 use crate::shared::shares::Client;
 
@@ -21,6 +19,7 @@ const TEXT_BYTES_MAX: usize = 1 << 10;
 
 /// The state of a connection.
 pub(super) struct Session {
+    frontend: Arc<Frontend>,
     /// A new token or database makes a new caller. Commands that wait keep the old one.
     pub(super) caller: Arc<Caller>,
     pub(super) version: Version,
@@ -31,21 +30,13 @@ pub(super) struct Session {
     subscriptions: Option<Subscriptions>,
 }
 
-/// `TIME`.
-pub(super) fn time() -> Reply {
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
-    let parts = [now.as_secs().to_string(), now.subsec_micros().to_string()];
-    Reply::Array(parts.map(Reply::bulk).into())
-}
-
 impl Session {
     pub(super) fn new(frontend: &Arc<Frontend>, client: Client) -> Session {
         Session {
-            caller: Arc::new(Caller::new(frontend, client)),
+            frontend: Arc::clone(frontend),
+            caller: Arc::new(Caller::new(&frontend.context, client)),
             version: Version::default(),
-            id: frontend.next_client.fetch_add(1, Ordering::Relaxed),
+            id: frontend.new_id(),
             client,
             name: Bytes::new(),
             subscriptions: None,
@@ -54,7 +45,7 @@ impl Session {
 
     /// Whether the client must send a token before anything else.
     pub(super) fn needs_token(&self) -> bool {
-        self.caller.credential.is_none() && self.caller.frontend.rules.requires_token
+        self.caller.credential.is_none() && self.caller.context.rules.requires_token
     }
 
     /// Checks that the client's token, if it has sent one, was not revoked and has not expired.
@@ -101,7 +92,9 @@ impl Session {
         caller.backend = caller.backend.with_sender(sender);
         // The next subscription is charged to the new token.
         self.subscriptions.take_if(|own| own.is_empty());
-        self.subscriber().inspect(|own| own.authorize(&self.caller));
+        if let Some(subscriptions) = &self.subscriptions {
+            subscriptions.authorize(&self.caller);
+        }
     }
 
     /// `SELECT`.
@@ -120,7 +113,7 @@ impl Session {
             [user, token] => (&user[..], token),
             _ => return Err(Error::wrong_number("auth")),
         };
-        let frontend = Arc::clone(&self.caller.frontend);
+        let frontend = Arc::clone(&self.frontend);
         let token = String::from_utf8_lossy(&token[..token.len().min(TEXT_BYTES_MAX)]);
         // For an unknown token, the node reads the credentials again, which takes time.
         let sender = match token.starts_with(TOKEN_PREFIX) {
@@ -130,7 +123,7 @@ impl Session {
         match sender {
             Ok(sender) => self.set_sender(Some(sender)),
             // As in Redis without a password, the user `default` can send anything.
-            Err(_) if user == b"default" && !frontend.rules.requires_token => {}
+            Err(_) if user == b"default" && !frontend.context.rules.requires_token => {}
             Err(why @ Denied::NotLoaded) => return Err(Error::Loading(why.to_string().into())),
             Err(why) => {
                 let why = format!(
@@ -263,7 +256,8 @@ impl Session {
         command: &'static str,
         names: &[Bytes],
     ) -> Result<(), Error> {
-        let new = || Subscriptions::new(Subscriber::new(&self.caller, self.client));
+        let (frontend, caller) = (&self.frontend, &self.caller);
+        let new = || Subscriptions::new(&frontend.channels, caller, self.client, frontend.new_id());
         let subscriptions = self.subscriptions.get_or_insert_with(new);
         match command.ends_with("unsubscribe") {
             true => subscriptions.remove(command, names).await,

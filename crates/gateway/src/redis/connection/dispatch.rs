@@ -1,4 +1,4 @@
-//! One connection: reads commands, runs them, and writes the replies.
+//! The command loop of one connection: reads commands, dispatches them, and writes the replies.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,15 +14,20 @@ use quorate_ring::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
-use super::budget::size_of;
+use super::frontend::Frontend;
 use super::inbox::Inbox;
-use super::multi::{MultiQueue, needs_earlier_commands, script_keys};
-use super::pipeline::{Pipeline, prevent_repetition};
-use super::session::{self, Session};
-use super::store::Caller;
-use super::subscriber::Subscriber;
-use super::watch::Watch;
-use super::{Frontend, Outcome, info_text};
+use super::info::info;
+use super::multi::{MultiQueue, needs_earlier_commands};
+use super::session::Session;
+use crate::redis::budget::size_of;
+use crate::redis::execution::pipeline::{Pipeline, prevent_repetition};
+use crate::redis::execution::scripts::script_keys;
+use crate::redis::execution::transaction::time;
+use crate::redis::execution::watch::watch_keys;
+use crate::redis::pubsub::subscriber::Subscriber;
+use crate::redis::stats::Outcome;
+use crate::redis::store::caller::Caller;
+use crate::redis::store::watched::Watch;
 use crate::shared::notify::TOKEN_CHECK_INTERVAL;
 use crate::shared::shares::Client;
 
@@ -104,12 +109,19 @@ impl Connection {
                     _ = closing.wait_for(|closes| *closes) => return Ok(()),
                 }
             }
-            let mut pipeline = Pipeline::new(&frontend, self.client);
+            let share = frontend.replies.share(Some(self.client));
+            let mut pipeline = Pipeline::new(&frontend.executor, share);
             self.take_commands(&mut inbox, &mut pipeline).await;
             if !pipeline.is_empty() || pipeline.is_full {
                 let is_large = pipeline.is_large();
                 // The memory of the replies is free after they were sent.
-                let (mut replies, _memory) = pipeline.finish(&mut self.publishes_at).await;
+                let (mut replies, _memory) = pipeline
+                    .finish(
+                        &frontend.channels,
+                        &frontend.context.stats,
+                        &mut self.publishes_at,
+                    )
+                    .await;
                 prevent_repetition(&mut replies, !is_large && inbox.has_nothing_more());
                 let pieces = ReplyWriter::new(replies, self.session.version, false);
                 let sent = inbox.send(&mut to, pieces).await?;
@@ -117,13 +129,13 @@ impl Connection {
                 inbox.taken_bytes = self.multi.as_ref().map_or(0, MultiQueue::bytes)
                     + self.session.caller.watch.as_deref().map_or(0, Watch::bytes);
                 inbox.reserve_memory();
-                frontend.stats.sent(sent);
+                frontend.context.stats.sent(sent);
                 self.session.caller.charge_bytes(sent);
                 // Commands that were not read yet have not run.
                 self.is_over |= *closing.borrow();
                 continue;
             }
-            let (is_idle, idle_max) = (inbox.is_empty(), frontend.limits.idle_max);
+            let (is_idle, idle_max) = (inbox.is_empty(), frontend.context.limits.idle_max);
             let has_token = self.session.caller.credential.is_some();
             let needs_token = self.session.needs_token();
             let wakeup = self.session.subscriber().map(|own| own.wakeup.notified());
@@ -169,7 +181,7 @@ impl Connection {
             sent = sending => sent?,
         };
         subscriber.memory.release(queue.taken_bytes);
-        self.frontend.stats.sent(sent);
+        self.frontend.context.stats.sent(sent);
         session.caller.charge_bytes(sent);
         Ok(())
     }
@@ -202,8 +214,9 @@ impl Connection {
                 .any(|argument| argv[0].eq_ignore_ascii_case(argument))
             {
                 let why = "a web browser or another HTTP client has used the Redis frontend";
-                self.frontend.stats.count("http", Outcome::Denied);
+                self.frontend.context.stats.count("http", Outcome::Denied);
                 self.frontend
+                    .context
                     .stats
                     .log_first_refusal("http", Outcome::Denied, &why);
                 self.is_over = true;
@@ -262,6 +275,7 @@ impl Connection {
             // The error shows arguments, which do not belong in the log.
             let why = format!("Redis has no command '{}'", shown(&argv[0]).escape_debug());
             self.frontend
+                .context
                 .stats
                 .log_first_refusal(name, Outcome::Unsupported, &why);
         }
@@ -323,9 +337,7 @@ impl Connection {
         let database = self.session.caller.database;
         let before = self.unwatch().map(Arc::unwrap_or_clone);
         let mut watch = before.unwrap_or_else(|| Watch::new(database, &keys[0]));
-        let added = watch
-            .add(&self.session.caller, keys, &pipeline.memory)
-            .await;
+        let added = watch_keys(&mut watch, &self.session.caller, keys, &pipeline.memory).await;
         watch.has_failed |= added.is_err();
         Arc::make_mut(&mut self.session.caller).watch = Some(Arc::new(watch));
         added.map(|()| Reply::ok())
@@ -345,7 +357,7 @@ impl Connection {
         let reply = match command.run {
             Run::OneKey(_) | Run::EachKey(..) => return pipeline.add(caller, command, args).await,
             Run::Alone(function) => {
-                let mut budget = Budget::for_values(self.frontend.limits.value_bytes_max);
+                let mut budget = Budget::for_values(self.frontend.context.limits.value_bytes_max);
                 let steps = budget.steps();
                 let reply = function(arguments, &mut budget);
                 // A step takes about as long as a byte.
@@ -358,7 +370,12 @@ impl Connection {
                 Err(error) => Err(error),
             },
             Run::Frontend(FrontendCommand::Eval | FrontendCommand::EvalSha) => {
-                match caller.script_call(command, arguments) {
+                match self
+                    .frontend
+                    .executor
+                    .scripts
+                    .script_call(caller, command, arguments)
+                {
                     Ok(call) => return Box::pin(pipeline.add_script(caller, command, call)).await,
                     Err(error) if error.is_limit() => {
                         let keys = Vec::from_iter(script_keys(args).unwrap_or_default());
@@ -372,7 +389,7 @@ impl Connection {
             Run::Frontend(FrontendCommand::Subscribe) => {
                 match Box::pin(self.session.subscribe(command.name, args)).await {
                     // The confirmations wait in the queue of the subscriber.
-                    Ok(()) => return self.frontend.stats.count(command.name, Outcome::Ok),
+                    Ok(()) => return self.frontend.context.stats.count(command.name, Outcome::Ok),
                     Err(error) => Err(error),
                 }
             }
@@ -395,11 +412,12 @@ impl Connection {
             pipeline.is_full = true;
         }
         let caller = Arc::clone(&self.session.caller);
-        let session = &mut self.session;
+        let (session, frontend) = (&mut self.session, &self.frontend);
+        let scanner = frontend.scans.of(&caller);
         match command {
-            P::Scan => caller.scan(arguments, &pipeline.memory).await,
-            P::Keys => caller.keys(arguments.bytes()?, &pipeline.memory).await,
-            P::DbSize => caller.count_keys().await.map(Reply::count),
+            P::Scan => scanner.scan(arguments, &pipeline.memory).await,
+            P::Keys => scanner.keys(arguments.bytes()?, &pipeline.memory).await,
+            P::DbSize => scanner.count_keys().await.map(Reply::count),
             P::Watch => self.watch(arguments.rest(), pipeline).await,
             P::FlushDb | P::FlushAll => {
                 let store = caller.enter().await?;
@@ -409,24 +427,24 @@ impl Connection {
                 arguments.integer()?;
                 caller.enter().await?.other_copies().await
             }
-            P::Script => caller.script(arguments).await,
+            P::Script => frontend.executor.scripts.script(&caller, arguments).await,
             P::Info => {
-                let (frontend, sections) = (&self.frontend, arguments.rest());
-                let text = info_text::info(
-                    &frontend.stats,
+                let text = info(
+                    &frontend.context.stats,
+                    &frontend.key_counts,
                     &caller.backend,
                     frontend.tcp_port,
-                    sections,
+                    arguments.rest(),
                 );
                 Ok(Reply::bulk(text.await))
             }
-            P::Time => Ok(session::time()),
+            P::Time => Ok(time()),
             P::Ping => session.ping(arguments.rest()),
             P::Select => session.select(arguments),
             P::Auth => session.auth(arguments.rest()).await,
             P::Hello => session.hello(arguments).await,
             P::Client => session.client(arguments, self.address),
-            P::PubSub => caller.pubsub(arguments).await,
+            P::PubSub => frontend.channels.pubsub(&caller, arguments).await,
             P::Multi => {
                 self.multi = Some(MultiQueue::new(caller.watch.is_some()));
                 Ok(Reply::ok())

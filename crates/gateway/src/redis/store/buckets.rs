@@ -1,4 +1,4 @@
-//! The databases of Redis clients. Each of them is a bucket of kind `redis`.
+//! Operations on the bucket of a database: lazy creation, `FLUSHDB`, `FLUSHALL` and `WAIT`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -7,37 +7,13 @@ use quorate_protocol::{
     Answer, BucketAction, BucketKind, BucketRequest, PropertyChanges, Quorum, Refusal, Request,
 };
 use quorate_redis::{Arguments, DATABASES, Error, Reply};
-use tokio::sync::Mutex;
 
+use super::client::Store;
+use super::databases::{BUCKET_MAX, BUCKET_PAUSE, bucket_of};
 use super::errors::error_of;
-use super::store::Store;
-
-/// How long a request waits until all nodes know a new bucket.
-pub(super) const BUCKET_MAX: Duration = Duration::from_secs(3);
-/// The pause before the frontend asks again whether a bucket exists.
-pub(super) const BUCKET_PAUSE: Duration = Duration::from_millis(100);
 
 /// Scripts see a new `ttl` of their bucket after this time.
 const TTL_AGE_MAX: Duration = Duration::from_secs(1);
-
-/// What a frontend knows about the buckets.
-#[derive(Default)]
-pub(super) struct Databases {
-    /// For each database, whether its bucket exists and has the kind `redis`.
-    is_created: [AtomicBool; DATABASES as usize],
-    /// For each database, the `ttl` of its bucket.
-    ttls: [Mutex<Option<KnownTtl>>; DATABASES as usize],
-    /// Only one bucket is created at a time.
-    creating: Mutex<()>,
-}
-
-/// A time to live in milliseconds, and when the frontend asked for it.
-type KnownTtl = (Option<u64>, Instant);
-
-/// The name of the bucket for a number of `SELECT`.
-pub(super) fn bucket_of(database: u16) -> String {
-    format!("redis-{database}")
-}
 
 fn request(database: u16, action: BucketAction) -> Request {
     let bucket = bucket_of(database);
@@ -46,7 +22,7 @@ fn request(database: u16, action: BucketAction) -> Request {
 
 impl Store {
     fn is_created(&self) -> &AtomicBool {
-        &self.caller.frontend.databases.is_created[usize::from(self.caller.database)]
+        &self.caller.context.databases.is_created[usize::from(self.caller.database)]
     }
 
     /// The next write checks again whether the bucket exists.
@@ -60,7 +36,7 @@ impl Store {
 
     /// The time to live that the bucket gives to new values, in milliseconds.
     pub(super) async fn ttl_ms(&self) -> Result<Option<u64>, Error> {
-        let known = &self.caller.frontend.databases.ttls[usize::from(self.caller.database)];
+        let known = &self.caller.context.databases.ttls[usize::from(self.caller.database)];
         if let Some((ttl_ms, _)) = known
             .lock()
             .await
@@ -104,7 +80,7 @@ impl Store {
         }
         let not_yet = || Error::Loading(format!("bucket '{bucket}' is being created").into());
         // An application begins with many connections.
-        let creating = self.caller.frontend.databases.creating.lock();
+        let creating = self.caller.context.databases.creating.lock();
         let _guard = tokio::time::timeout(BUCKET_MAX, creating)
             .await
             .map_err(|_| not_yet())?;
@@ -154,7 +130,7 @@ impl Store {
     }
 
     /// `FLUSHDB`, or `FLUSHALL` with `all`.
-    pub(super) async fn flush(
+    pub(crate) async fn flush(
         &self,
         mut arguments: Arguments<'_>,
         all: bool,
@@ -196,7 +172,7 @@ impl Store {
 
     /// `WAIT`: how many other replicas have confirmed the writes of this client. Each write has
     /// already waited for the bucket's `w`.
-    pub(super) async fn other_copies(&self) -> Result<Reply, Error> {
+    pub(crate) async fn other_copies(&self) -> Result<Reply, Error> {
         match self.ask(BucketAction::Show).await {
             Answer::Bucket(bucket) => {
                 let copies = match bucket.w.parse() {

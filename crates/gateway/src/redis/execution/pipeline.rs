@@ -1,4 +1,4 @@
-//! Runs the commands that a client has sent together.
+//! Pipelining: runs the commands that a client has sent together, and keeps their replies in order.
 //!
 //! Commands and scripts on different hash tags run at the same time. Those on one hash tag run in
 //! order. What one command or one `MULTI` does to a hash tag is a *unit*, and is stored as a
@@ -15,15 +15,19 @@ use quorate_redis::{Command, Error, FrontendCommand, Reply, Run, hash_tag_of};
 use quorate_ring::NodeId;
 use tokio::time::Instant;
 
-use super::budget::{Memory, Pace, SMALL_REPLY_BYTES};
-use super::commands::Part;
-use super::errors::outcome_of;
-use super::multi::script_keys;
-use super::store::{Caller, Store, TIMEOUT, check_key, random};
-use super::transaction::{Call, OptimisticTransaction, Step};
-use super::watch::Watch;
-use super::{Frontend, across_hash_tags, batch};
-use crate::shared::shares::Client;
+use super::across_hash_tags;
+use super::batch::Executor;
+use super::scripts::{Call, script_keys};
+use super::transaction::{OptimisticTransaction, Step};
+use crate::redis::budget::{Memory, Pace, SMALL_REPLY_BYTES};
+use crate::redis::pubsub::channels::Channels;
+use crate::redis::stats::{RedisStats, outcome_of};
+use crate::redis::store::caller::Caller;
+use crate::redis::store::client::{Store, TIMEOUT, random};
+use crate::redis::store::commands::Part;
+use crate::redis::store::encoding::check_key;
+use crate::redis::store::watched::Watch;
+use crate::shared::shares::Share;
 
 /// A pipeline takes no further command if it has so many, or if they have so many bytes.
 const COMMANDS_MAX: usize = 1_000;
@@ -40,19 +44,19 @@ const COMMAND_BYTES: usize = 256;
 const SCRIPT_BYTES: usize = 4 << 10;
 
 /// Commands whose replies the client awaits in this order.
-pub(super) struct Pipeline {
-    frontend: Arc<Frontend>,
+pub(crate) struct Pipeline {
+    executor: Arc<Executor>,
     slots: Vec<Slot>,
     /// What has not run yet.
     waiting: Option<WaitingTasks>,
     /// The `MULTI` whose commands are being added.
     multi: Option<OpenMulti>,
     /// The size of the commands, in bytes.
-    pub(super) bytes: usize,
+    pub(crate) bytes: usize,
     /// Whether the replies are sent before the next command.
-    pub(super) is_full: bool,
+    pub(crate) is_full: bool,
     /// The memory for the replies.
-    pub(super) memory: Memory,
+    pub(crate) memory: Memory,
     pace: Pace,
 }
 
@@ -124,7 +128,7 @@ fn bytes_of(command: &'static Command, arguments: &[Bytes]) -> usize {
 }
 
 /// The hash tag of these keys. `None` if they have several, or if there are no keys.
-pub(super) fn common_hash_tag<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Option<Bytes> {
+pub(crate) fn common_hash_tag<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Option<Bytes> {
     let mut keys = keys.into_iter();
     let first = keys.next()?;
     let hash_tag = hash_tag_of(first);
@@ -133,35 +137,36 @@ pub(super) fn common_hash_tag<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> 
 }
 
 impl Pipeline {
-    pub(super) fn new(frontend: &Arc<Frontend>, client: Client) -> Pipeline {
+    /// `replies` is the client's share of the memory for replies.
+    pub(crate) fn new(executor: &Arc<Executor>, replies: Share) -> Pipeline {
         Pipeline {
-            frontend: Arc::clone(frontend),
+            executor: Arc::clone(executor),
             slots: Vec::new(),
             waiting: None,
             multi: None,
             bytes: 0,
             is_full: false,
-            memory: Memory::new(frontend.replies.share(Some(client)), OWN_BYTES),
+            memory: Memory::new(replies, OWN_BYTES),
             pace: Pace::default(),
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
 
-    pub(super) fn has_room(&self, needs_token: bool) -> bool {
+    pub(crate) fn has_room(&self, needs_token: bool) -> bool {
         let is_enough = needs_token && self.slots.len() >= COMMANDS_BEFORE_AUTH_MAX;
         !self.is_full && !self.is_large() && !is_enough
     }
 
     /// Whether the client has probably sent further commands, for which this pipeline has no room.
-    pub(super) fn is_large(&self) -> bool {
+    pub(crate) fn is_large(&self) -> bool {
         self.slots.len() >= COMMANDS_MAX || self.bytes >= BYTES_MAX
     }
 
     /// Adds a reply that is known already. `name` is the name under which its command is counted.
-    pub(super) async fn reply(&mut self, name: Option<&'static str>, reply: Reply) {
+    pub(crate) async fn reply(&mut self, name: Option<&'static str>, reply: Reply) {
         let bytes = reply.size();
         let reply = match bytes <= SMALL_REPLY_BYTES {
             true => reply,
@@ -176,7 +181,7 @@ impl Pipeline {
     }
 
     /// Counts the work for so many bytes. See [`Pace::spend`].
-    pub(super) async fn spend(&mut self, bytes: usize) {
+    pub(crate) async fn spend(&mut self, bytes: usize) {
         self.pace.spend(bytes).await;
     }
 
@@ -184,7 +189,7 @@ impl Pipeline {
     ///
     /// # Errors
     /// If there is no room for all of them.
-    pub(super) async fn begin_multi(
+    pub(crate) async fn begin_multi(
         &mut self,
         commands: &[(&'static Command, Vec<Bytes>)],
         watch: Option<Arc<Watch>>,
@@ -203,7 +208,7 @@ impl Pipeline {
 
     /// The replies to the commands of the `MULTI` become a list. With a watch, its hash tag is
     /// written now. If that fails, the other hash tags are not written at all.
-    pub(super) async fn end_multi(&mut self, caller: &Arc<Caller>) {
+    pub(crate) async fn end_multi(&mut self, caller: &Arc<Caller>) {
         let Some(OpenMulti { first_slot, watch }) = self.multi.take() else {
             return;
         };
@@ -230,7 +235,7 @@ impl Pipeline {
     }
 
     /// Adds a `PUBLISH`.
-    pub(super) fn add_message(&mut self, caller: &Arc<Caller>, arguments: &[Bytes]) {
+    pub(crate) fn add_message(&mut self, caller: &Arc<Caller>, arguments: &[Bytes]) {
         let arguments = [arguments[0].clone(), arguments[1].clone()];
         self.slots
             .push(Slot::Message(Arc::clone(caller), arguments));
@@ -250,7 +255,9 @@ impl Pipeline {
             watch: Some(Arc::clone(&watch)),
             ..OptimisticTransaction::new(&caller, &self.memory, steps)
         };
-        let ended = batch::run(Some(watch.hash_tag.clone()), vec![transaction])
+        let ended = self
+            .executor
+            .run(Some(watch.hash_tag.clone()), vec![transaction])
             .await
             .remove(0);
         let replies = ended.map_err(Reply::Error)?.ok_or(Reply::NilArray)?;
@@ -263,7 +270,7 @@ impl Pipeline {
 
     /// Adds a command that runs on each of its keys. Each key counts as a request for the caller's
     /// rate.
-    pub(super) async fn add(
+    pub(crate) async fn add(
         &mut self,
         caller: &Arc<Caller>,
         command: &'static Command,
@@ -293,7 +300,7 @@ impl Pipeline {
     }
 
     /// Adds a command that needs its keys together. With several hash tags, it runs alone.
-    pub(super) async fn add_together(
+    pub(crate) async fn add_together(
         &mut self,
         caller: &Arc<Caller>,
         command: &'static Command,
@@ -322,7 +329,7 @@ impl Pipeline {
     }
 
     /// Adds a script. Unless its keys name one hash tag, it runs alone.
-    pub(super) async fn add_script(
+    pub(crate) async fn add_script(
         &mut self,
         caller: &Arc<Caller>,
         command: &'static Command,
@@ -338,7 +345,7 @@ impl Pipeline {
         self.run().await;
         self.is_full = true;
         let transaction = OptimisticTransaction::new(caller, &self.memory, vec![step]);
-        let replies = run_transactions(None, vec![transaction]).await;
+        let replies = run_transactions(&self.executor, None, vec![transaction]).await;
         self.slots[slot] = Slot::OnKeys(command, replies);
     }
 
@@ -371,7 +378,7 @@ impl Pipeline {
 
     /// Refuses all that the open `MULTI` does to the hash tags of these keys, because Quorate
     /// cannot run the next command. The caller must add the error as the reply to that command.
-    pub(super) async fn refuse_hash_tags(
+    pub(crate) async fn refuse_hash_tags(
         &mut self,
         caller: &Arc<Caller>,
         keys: &[&Bytes],
@@ -432,7 +439,7 @@ impl Pipeline {
     }
 
     /// Runs all commands. Afterwards, all replies are known.
-    pub(super) async fn run(&mut self) {
+    pub(crate) async fn run(&mut self) {
         let Some(WaitingTasks {
             caller, hash_tags, ..
         }) = self.waiting.take()
@@ -470,9 +477,14 @@ impl Pipeline {
                 }
             };
             match store {
-                Ok(store) => {
-                    running.push(run_hash_tag(&caller, store, hash_tag, tasks, &self.memory))
-                }
+                Ok(store) => running.push(run_hash_tag(
+                    &self.executor,
+                    &caller,
+                    store,
+                    hash_tag,
+                    tasks,
+                    &self.memory,
+                )),
                 Err(error) => {
                     let refuse = |task: Task| (task.position, Reply::Error(error.clone()));
                     keep(&mut self.slots, tasks.into_iter().map(refuse).collect());
@@ -487,7 +499,12 @@ impl Pipeline {
 
     /// Runs all commands, and returns their replies in order, with their memory. `node` is where
     /// the last message of the connection went.
-    pub(super) async fn finish(mut self, node: &mut Option<NodeId>) -> (Vec<Reply>, Memory) {
+    pub(crate) async fn finish(
+        mut self,
+        channels: &Channels,
+        stats: &RedisStats,
+        node: &mut Option<NodeId>,
+    ) -> (Vec<Reply>, Memory) {
         self.run().await;
         let mut replies = Vec::with_capacity(self.slots.len());
         for slot in self.slots {
@@ -495,7 +512,8 @@ impl Pipeline {
                 Slot::Ready(name, reply) => (name, reply),
                 Slot::OnKeys(command, replies) => (Some(command.name), command.join(replies)),
                 Slot::Message(caller, arguments) => {
-                    let publishing = Box::pin(caller.publish(node, &arguments, &mut self.pace));
+                    let publishing =
+                        Box::pin(channels.publish(&caller, node, &arguments, &mut self.pace));
                     (Some("publish"), publishing.await.into())
                 }
                 Slot::Last(count) => {
@@ -504,7 +522,7 @@ impl Pipeline {
                 }
             };
             if let Some(name) = name {
-                self.frontend.count(name, &reply);
+                stats.count_reply(name, &reply);
             }
             replies.push(reply);
             self.pace.spend(Reply::BYTES).await;
@@ -524,6 +542,7 @@ fn keep(slots: &mut [Slot], replies: Vec<(Position, Reply)>) {
 
 /// Runs the tasks on one hash tag in order.
 async fn run_hash_tag(
+    executor: &Arc<Executor>,
     caller: &Arc<Caller>,
     store: Store,
     hash_tag: Bytes,
@@ -531,7 +550,8 @@ async fn run_hash_tag(
     memory: &Memory,
 ) -> Vec<(Position, Reply)> {
     let positions: Vec<Position> = tasks.iter().map(|task| task.position).collect();
-    let is_watched = (caller.watch.as_ref()).is_some_and(|watch| watch.covers(caller, &hash_tag));
+    let is_watched =
+        (caller.watch.as_ref()).is_some_and(|watch| watch.covers(caller.database, &hash_tag));
     let units = tasks.chunk_by(|a, b| a.unit == b.unit).map(|tasks| Unit {
         tasks: tasks.len(),
         is_optimistic: is_watched || !tasks.iter().all(|t| matches!(t.step, Step::OnKey(..))),
@@ -548,7 +568,7 @@ async fn run_hash_tag(
             let transactions = steps
                 .map(|steps| OptimisticTransaction::new(caller, memory, steps))
                 .collect();
-            replies.extend(run_transactions(Some(hash_tag.clone()), transactions).await);
+            replies.extend(run_transactions(executor, Some(hash_tag.clone()), transactions).await);
             continue;
         }
         let parts = tasks.by_ref().take(counts.sum());
@@ -575,6 +595,7 @@ async fn run_hash_tag(
 
 /// Runs optimistic transactions that watch nothing. Returns one reply for each of their steps.
 async fn run_transactions(
+    executor: &Arc<Executor>,
     hash_tag: Option<Bytes>,
     transactions: Vec<OptimisticTransaction>,
 ) -> Vec<Reply> {
@@ -588,7 +609,7 @@ async fn run_transactions(
         .iter()
         .map(|transaction| transaction.steps.len())
         .collect();
-    let ended = Box::pin(batch::run(hash_tag, transactions))
+    let ended = Box::pin(executor.run(hash_tag, transactions))
         .await
         .into_iter();
     let replies = ended.zip(counts).flat_map(|(ended, count)| match ended {
@@ -601,7 +622,7 @@ async fn run_transactions(
 /// Some clients send all commands again if the first reply has the code `LOADING` or `NOREPLICAS`.
 /// That must not happen if another command was carried out. `is_all` says whether the client has
 /// sent no others.
-pub(super) fn prevent_repetition(replies: &mut [Reply], is_all: bool) {
+pub(crate) fn prevent_repetition(replies: &mut [Reply], is_all: bool) {
     let is_repeated = |reply: &Reply| {
         matches!(
             reply.error(),

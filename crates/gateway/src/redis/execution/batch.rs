@@ -9,20 +9,24 @@
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_redis::Error;
-use quorate_script::Owner;
+use quorate_script::{Owner, Pool};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::Frontend;
 use super::read_set::{AHEAD_MAX, Commit, ReadSet};
-use super::store::REPEAT_PAUSE;
-use super::transaction::{OptimisticTransaction, Replies, SLICE_MAX, TransactionError, too_late};
+use super::scripts::{Scripts, owner_of, too_late};
+use super::transaction::{OptimisticTransaction, Replies, SLICE_MAX, TransactionError};
+use super::watch::check_versions;
 
 /// A batch takes at most so many transactions.
 const TRANSACTIONS_MAX: usize = 1_000;
+
+/// The pause before a batch is repeated.
+const REPEAT_PAUSE: Duration = Duration::from_millis(5);
 
 /// What has become of a transaction.
 pub(super) type Ended = Result<Replies, Error>;
@@ -35,7 +39,7 @@ struct WaitingTransaction {
 /// The transactions that wait for the next batch of each hash tag. A hash tag is here as long as
 /// its task runs.
 #[derive(Default)]
-pub(super) struct Queues(Mutex<HashMap<(Owner, Bytes), VecDeque<WaitingTransaction>>>);
+struct Queues(Mutex<HashMap<(Owner, Bytes), VecDeque<WaitingTransaction>>>);
 
 impl Queues {
     fn lock(&self) -> MutexGuard<'_, HashMap<(Owner, Bytes), VecDeque<WaitingTransaction>>> {
@@ -58,59 +62,66 @@ impl Queues {
     }
 }
 
-/// Runs the transactions of one caller on one hash tag in order. Without a hash tag, there is one
-/// transaction, and its first key decides the hash tag.
-pub(super) async fn run(
-    hash_tag: Option<Bytes>,
-    transactions: Vec<OptimisticTransaction>,
-) -> Vec<Ended> {
-    let caller = Arc::clone(&transactions[0].caller);
-    let waiting = transactions.into_iter().map(|transaction| {
-        let (reply_to, ended) = oneshot::channel();
-        (
-            WaitingTransaction {
-                transaction,
-                reply_to,
-            },
-            ended,
-        )
-    });
-    let (mut transactions, answers): (VecDeque<_>, Vec<_>) = waiting.unzip();
-    if let Some(hash_tag) = hash_tag {
-        let mut queues = caller.frontend.scripts.queues.lock();
-        match queues.entry((caller.owner(), hash_tag)) {
-            Entry::Occupied(mut queue) => queue.get_mut().append(&mut transactions),
-            Entry::Vacant(place) => {
-                tokio::spawn(serve_hash_tag(
-                    Arc::clone(&caller.frontend),
-                    place.key().clone(),
-                ));
-                place.insert(transactions);
-            }
-        }
-    } else {
-        let mut batcher = Batcher::new(None, transactions);
-        while !batcher.transactions.is_empty() {
-            batcher.next().await;
-        }
-    }
-    let mut all = Vec::with_capacity(answers.len());
-    for ended in answers {
-        let why = "the outcome is unknown: the frontend stops";
-        all.push(ended.await.unwrap_or(Err(Error::Unconfirmed(why.into()))));
-    }
-    all
+/// Runs the optimistic transactions of all connections.
+pub(crate) struct Executor {
+    pub(crate) scripts: Scripts,
+    queues: Queues,
 }
 
-/// Runs batches on a hash tag until no transaction waits for it.
-async fn serve_hash_tag(frontend: Arc<Frontend>, id: (Owner, Bytes)) {
-    let mut batcher = Batcher::new(Some(id.1.clone()), VecDeque::new());
-    while frontend
-        .scripts
-        .queues
-        .refill(&id, &mut batcher.transactions)
-    {
-        batcher.next().await;
+impl Executor {
+    pub(crate) fn new(scripts: Scripts) -> Executor {
+        Executor {
+            scripts,
+            queues: Queues::default(),
+        }
+    }
+
+    /// Runs the transactions of one caller on one hash tag in order. Without a hash tag, there is
+    /// one transaction, and its first key decides the hash tag.
+    pub(super) async fn run(
+        self: &Arc<Self>,
+        hash_tag: Option<Bytes>,
+        transactions: Vec<OptimisticTransaction>,
+    ) -> Vec<Ended> {
+        let caller = Arc::clone(&transactions[0].caller);
+        let waiting = transactions.into_iter().map(|transaction| {
+            let (reply_to, ended) = oneshot::channel();
+            let waiting = WaitingTransaction {
+                transaction,
+                reply_to,
+            };
+            (waiting, ended)
+        });
+        let (mut transactions, answers): (VecDeque<_>, Vec<_>) = waiting.unzip();
+        if let Some(hash_tag) = hash_tag {
+            let mut queues = self.queues.lock();
+            match queues.entry((owner_of(&caller), hash_tag)) {
+                Entry::Occupied(mut queue) => queue.get_mut().append(&mut transactions),
+                Entry::Vacant(place) => {
+                    tokio::spawn(Arc::clone(self).serve_hash_tag(place.key().clone()));
+                    place.insert(transactions);
+                }
+            }
+        } else {
+            let mut batcher = Batcher::new(None, transactions);
+            while !batcher.transactions.is_empty() {
+                batcher.next(&self.scripts.pool).await;
+            }
+        }
+        let mut all = Vec::with_capacity(answers.len());
+        for ended in answers {
+            let why = "the outcome is unknown: the frontend stops";
+            all.push(ended.await.unwrap_or(Err(Error::Unconfirmed(why.into()))));
+        }
+        all
+    }
+
+    /// Runs batches on a hash tag until no transaction waits for it.
+    async fn serve_hash_tag(self: Arc<Self>, id: (Owner, Bytes)) {
+        let mut batcher = Batcher::new(Some(id.1.clone()), VecDeque::new());
+        while self.queues.refill(&id, &mut batcher.transactions) {
+            batcher.next(&self.scripts.pool).await;
+        }
     }
 }
 
@@ -134,7 +145,7 @@ impl Batcher {
     }
 
     /// Runs one batch, and answers the transactions that have ended.
-    async fn next(&mut self) {
+    async fn next(&mut self, pool: &Pool) {
         let (now, transactions) = (Instant::now(), self.transactions.iter());
         let late = transactions
             .take_while(|one| one.transaction.deadline <= now)
@@ -153,7 +164,7 @@ impl Batcher {
             self.hash_tag.clone(),
             self.takes_reservation,
         );
-        let ended = self.run_transactions(&mut read_set).await;
+        let ended = self.run_transactions(&mut read_set, pool).await;
         let (count, reads, has_writes) = (ended.len(), read_set.reads(), read_set.has_writes());
         let commit = read_set.commit().await;
         if !matches!(commit, Ok(Commit::Done)) {
@@ -165,7 +176,7 @@ impl Batcher {
                     && replies.is_some()
                     && matches!(commit, Ok(Commit::KeyChanged))
                 {
-                    watch.check_versions(&caller, &one.transaction.memory).await;
+                    check_versions(watch, &caller, &one.transaction.memory).await;
                 }
             }
         }
@@ -189,7 +200,7 @@ impl Batcher {
     }
 
     /// Runs the first transactions, at least one.
-    async fn run_transactions(&self, read_set: &mut ReadSet<'_>) -> Vec<Ended> {
+    async fn run_transactions(&self, read_set: &mut ReadSet<'_>, pool: &Pool) -> Vec<Ended> {
         let transactions = self
             .transactions
             .iter()
@@ -208,7 +219,7 @@ impl Batcher {
                 read_set.read_ahead(&Vec::from_iter(next)).await;
             }
             let writes_before = read_set.writes();
-            let error = match transaction.run(read_set, &mut runner).await {
+            let error = match transaction.run(read_set, pool, &mut runner).await {
                 Ok(replies) => {
                     ended.push(Ok(replies));
                     match Instant::now() > until {

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use quorate_crdt::redis::from_text;
@@ -16,16 +15,16 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::channels::{PATIENCE, channel_of};
-use super::databases::bucket_of;
-use super::errors::error_of_refusal;
+use super::channels::{Channels, PATIENCE, channel_of};
 use super::keyspace::{keys_of, keyspace_of};
-use super::store::Caller;
 use super::subscriber::{Paid, Subscriber, Subscription};
 use super::tenants::{FIRST_PATTERN, Key, TENANT_STEPS};
+use crate::redis::store::caller::Caller;
+use crate::redis::store::databases::bucket_of;
+use crate::redis::store::errors::error_of_refusal;
 use crate::shared::access::RestrictedBackend;
 use crate::shared::notify::ReadinessCheck;
-use crate::shared::shares::Payer;
+use crate::shared::shares::{Client, Payer};
 
 /// The maximum number of subscriptions of a connection.
 const NAMES_MAX: usize = 1 << 16;
@@ -37,8 +36,9 @@ const NAME_STEPS: usize = 1 << 10;
 const WATCH_STEPS: usize = 8 << 10;
 
 /// The subscriptions of a connection. Dropping it ends them.
-pub(super) struct Subscriptions {
-    pub(super) subscriber: Arc<Subscriber>,
+pub(crate) struct Subscriptions {
+    channels: Arc<Channels>,
+    pub(crate) subscriber: Arc<Subscriber>,
     /// It differs from the connection's id, because subscriptions outlast `RESET` for a moment.
     id: i64,
     /// Its keys in the table of the frontend, each with its number of watches.
@@ -82,7 +82,13 @@ async fn skip_present(subscriber: &Subscriber, watch: &mut Watch) -> Result<(), 
 }
 
 /// Turns the changes of a watch into messages for a subscription.
-async fn report(subscriber: Arc<Subscriber>, key: Key, database: u16, mut watch: Watch) {
+async fn report(
+    channels: Arc<Channels>,
+    subscriber: Arc<Subscriber>,
+    key: Key,
+    database: u16,
+    mut watch: Watch,
+) {
     let account = &subscriber.account;
     loop {
         let (changed, event) = match watch.next().await {
@@ -93,7 +99,7 @@ async fn report(subscriber: Arc<Subscriber>, key: Key, database: u16, mut watch:
         admit(&subscriber, 0).await;
         let channel = Bytes::from([keyspace_of(database), from_text(&changed).into()].concat());
         let mut budget = Budget::of_steps(TENANT_STEPS);
-        let table = subscriber.frontend.channels.table();
+        let table = channels.table();
         if let Some(subscription) = table.tenants.get(&account.payer, &key)
             && subscription.wants(database, &channel, &mut budget)
         {
@@ -104,13 +110,17 @@ async fn report(subscriber: Arc<Subscriber>, key: Key, database: u16, mut watch:
 }
 
 impl Subscriptions {
-    pub(super) fn new(subscriber: Subscriber) -> Subscriptions {
+    pub(crate) fn new(
+        channels: &Arc<Channels>,
+        caller: &Caller,
+        client: Client,
+        id: i64,
+    ) -> Subscriptions {
+        let account = channels.accounts.of(&caller.backend);
         Subscriptions {
-            id: subscriber
-                .frontend
-                .next_client
-                .fetch_add(1, Ordering::Relaxed),
-            subscriber: Arc::new(subscriber),
+            channels: Arc::clone(channels),
+            id,
+            subscriber: Arc::new(Subscriber::new(caller, client, account)),
             keys: BTreeMap::new(),
             watches: 0,
             pending: BTreeMap::new(),
@@ -119,9 +129,16 @@ impl Subscriptions {
         }
     }
 
+    /// Applies the roles of the caller's token to the subscriber and to its tenant.
+    pub(crate) fn authorize(&self, caller: &Caller) {
+        self.subscriber.authorize(caller);
+        let mut table = self.channels.table();
+        table.tenants.on_authorized(&self.subscriber);
+    }
+
     /// Closes a subscriber of the keyspace if it would miss changes: its node is not ready, or the
     /// token with which it has subscribed is no longer valid.
-    pub(super) fn check_readiness(&mut self, caller: &Caller) {
+    pub(crate) fn check_readiness(&mut self, caller: &Caller) {
         if self.watches == 0 {
             self.watch_tokens.clear();
         } else if self.watch_tokens.values().any(|one| one.denied().is_some()) {
@@ -134,7 +151,7 @@ impl Subscriptions {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
@@ -144,7 +161,7 @@ impl Subscriptions {
     }
 
     /// `SUBSCRIBE` or `PSUBSCRIBE`. After an error, the connection has none of the new names.
-    pub(super) async fn add(
+    pub(crate) async fn add(
         &mut self,
         caller: &Caller,
         command: &'static str,
@@ -154,7 +171,7 @@ impl Subscriptions {
             let why = format!("a connection can have at most {NAMES_MAX} subscriptions");
             return Err(Error::TooLarge(why.into()));
         }
-        self.subscriber.authorize(caller);
+        self.authorize(caller);
         if !(0..DATABASES).any(|database| self.subscriber.reads(database)) {
             caller.check_reads()?;
         }
@@ -168,16 +185,19 @@ impl Subscriptions {
             let count = pending.as_ref().map_or(0, |(_, watches)| watches.len());
             admit(&self.subscriber, count).await;
             // No message can come before the confirmation, because senders need this lock.
-            let mut table = caller.frontend.channels.table();
+            let mut table = self.channels.table();
             if let Some((mut subscription, watches)) = pending {
                 let key = (is_pattern, subscription.name.clone(), self.id);
                 for (database, watch) in watches {
-                    let report = report(self.subscriber.clone(), key.clone(), database, watch);
+                    let (channels, subscriber) = (self.channels.clone(), self.subscriber.clone());
+                    let report = report(channels, subscriber, key.clone(), database, watch);
                     subscription.reporters.spawn(report);
                 }
                 self.watches += count;
                 self.keys.insert(key.clone(), count);
-                table.tenants.insert(key, subscription);
+                let payer = &self.subscriber.account.payer;
+                let spawn = |has_messages| self.channels.spawn_delivery(payer, has_messages);
+                table.tenants.insert(key, subscription, spawn);
             }
             self.confirm(command, Reply::Bulk(name.clone()));
         }
@@ -233,7 +253,7 @@ impl Subscriptions {
         for (target, names) in wanted {
             self.watch(caller, target, &names).await?;
         }
-        caller.frontend.feed().await.map(drop)
+        self.channels.feed().await.map(drop)
     }
 
     /// Begins the watches of pending names in their databases. They have the same target, and
@@ -248,13 +268,13 @@ impl Subscriptions {
         ready.map_err(|why| Error::Loading(why.into()))?;
         self.watch_tokens
             .insert(caller.backend.payer(), caller.backend.clone());
-        let (subscriber, frontend) = (&self.subscriber, &caller.frontend);
-        let budget = || subscriber.account.budget(&caller.backend, &frontend.quotas);
+        let (subscriber, quotas) = (&self.subscriber, &caller.context.quotas);
+        let budget = || subscriber.account.budget(&caller.backend, quotas);
         for (name, databases) in names {
             admit(subscriber, databases.len()).await;
             let (_, watches) = self.pending.get_mut(name).expect("the name is pending");
             for database in databases {
-                let (all, bucket) = (&frontend.channels.watches, bucket_of(*database));
+                let (all, bucket) = (&self.channels.watches, bucket_of(*database));
                 let mut watch = all.watch(&bucket, target.clone(), budget);
                 let reserved = watch.reserve();
                 reserved.map_err(|error| Error::NoRoom(error.to_string().into()))?;
@@ -271,7 +291,7 @@ impl Subscriptions {
     }
 
     /// `UNSUBSCRIBE` or `PUNSUBSCRIBE`. Without names, it ends all subscriptions of its kind.
-    pub(super) async fn remove(&mut self, command: &'static str, names: &[Bytes]) {
+    pub(crate) async fn remove(&mut self, command: &'static str, names: &[Bytes]) {
         let is_pattern = command == "punsubscribe";
         let mut names = names.to_vec();
         if names.is_empty() {
@@ -288,21 +308,22 @@ impl Subscriptions {
             let key = (is_pattern, name, self.id);
             let (subscriber, watches) = (&self.subscriber, self.keys.remove(&key).unwrap_or(0));
             self.watches -= watches;
-            unsubscribe(subscriber, &key);
+            unsubscribe(&self.channels, subscriber, &key);
             self.confirm(command, Reply::Bulk(key.1));
             admit(subscriber, watches).await;
         }
     }
 }
 
-fn unsubscribe(subscriber: &Subscriber, key: &Key) {
-    let mut table = subscriber.frontend.channels.table();
+fn unsubscribe(channels: &Channels, subscriber: &Subscriber, key: &Key) {
+    let mut table = channels.table();
     table.tenants.remove(&subscriber.account.payer, key);
 }
 
 /// Subscriptions whose connection has ended. A task removes them in time slices. If the runtime
 /// drops this task, the rest is removed at once.
 struct Ended {
+    channels: Arc<Channels>,
     subscriber: Arc<Subscriber>,
     keys: BTreeMap<Key, usize>,
 }
@@ -310,7 +331,7 @@ struct Ended {
 impl Drop for Ended {
     fn drop(&mut self) {
         for key in self.keys.keys() {
-            unsubscribe(&self.subscriber, key);
+            unsubscribe(&self.channels, &self.subscriber, key);
         }
     }
 }
@@ -320,13 +341,14 @@ impl Drop for Subscriptions {
         self.subscriber.mute();
         let mut pending = std::mem::take(&mut self.pending);
         let mut ended = Ended {
+            channels: Arc::clone(&self.channels),
             subscriber: Arc::clone(&self.subscriber),
             keys: std::mem::take(&mut self.keys),
         };
         let removing = async move {
             discard(&mut pending).await;
             while let Some((key, watches)) = ended.keys.pop_first() {
-                unsubscribe(&ended.subscriber, &key);
+                unsubscribe(&ended.channels, &ended.subscriber, &key);
                 admit(&ended.subscriber, watches).await;
             }
         };

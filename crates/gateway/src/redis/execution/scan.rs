@@ -16,10 +16,10 @@ use quorate_redis::{Arguments, Budget, Error, KeyCommand, Pattern, Reply};
 use quorate_ring::Partition;
 use tokio::sync::OnceCell;
 
-use super::budget::Memory;
-use super::commands::Part;
-use super::errors::error_of;
-use super::store::Caller;
+use crate::redis::budget::Memory;
+use crate::redis::store::caller::Caller;
+use crate::redis::store::commands::Part;
+use crate::redis::store::errors::error_of;
 use crate::shared::backend::parse_layout;
 
 /// The number of bits of a cursor. Some clients read it as a floating-point number.
@@ -33,7 +33,7 @@ const CURSORS_MAX: usize = 256;
 
 /// What a frontend knows for scans.
 #[derive(Default)]
-pub(super) struct Scans {
+pub(crate) struct Scans {
     /// The number of partitions, which never changes.
     partitions: OnceCell<u16>,
     /// The latest cursors within partitions, each with its database and its key.
@@ -41,6 +41,13 @@ pub(super) struct Scans {
 }
 
 impl Scans {
+    pub(crate) fn of<'a>(&'a self, caller: &'a Arc<Caller>) -> Scanner<'a> {
+        Scanner {
+            scans: self,
+            caller,
+        }
+    }
+
     fn cursors(&self) -> MutexGuard<'_, VecDeque<((u16, u64), String)>> {
         // Nothing panics under this lock.
         self.cursors.lock().unwrap_or_else(PoisonError::into_inner)
@@ -58,10 +65,16 @@ fn matching(keys: &[String], pattern: Option<&Pattern>) -> Result<Vec<Reply>, Er
     Ok(found)
 }
 
-impl Caller {
+/// Lists the database of one caller.
+pub(crate) struct Scanner<'a> {
+    scans: &'a Scans,
+    caller: &'a Arc<Caller>,
+}
+
+impl Scanner<'_> {
     /// `SCAN`. `COUNT` is only a hint, as in Redis.
-    pub(super) async fn scan(
-        self: &Arc<Self>,
+    pub(crate) async fn scan(
+        &self,
         mut arguments: Arguments<'_>,
         memory: &Memory,
     ) -> Result<Reply, Error> {
@@ -90,7 +103,7 @@ impl Caller {
 
     /// The keys for which `TYPE` has this reply.
     async fn of_type(
-        self: &Arc<Self>,
+        &self,
         keys: Vec<Reply>,
         wanted: Reply,
         memory: &Memory,
@@ -99,9 +112,9 @@ impl Caller {
         let mut found = Vec::new();
         for key in keys {
             let Reply::Bulk(name) = &key else { continue };
-            self.wait_for_quota().await;
+            self.caller.wait_for_quota().await;
             let part = Part::alone(name, command.clone());
-            match self.enter().await?.run(&[part], memory).await.pop() {
+            match self.caller.enter().await?.run(&[part], memory).await.pop() {
                 Some(Reply::Error(error)) => return Err(error),
                 reply => found.extend((reply.as_ref() == Some(&wanted)).then_some(key)),
             }
@@ -110,11 +123,7 @@ impl Caller {
     }
 
     /// About `count` keys or more from a cursor on, and the next cursor. It is 0 at the end.
-    async fn next_keys(
-        self: &Arc<Self>,
-        cursor: u64,
-        count: usize,
-    ) -> Result<(Vec<String>, u64), Error> {
+    async fn next_keys(&self, cursor: u64, count: usize) -> Result<(Vec<String>, u64), Error> {
         if cursor == 0 {
             // A small bucket takes one request, and not one for each partition.
             let first = self.list(None, None).await?;
@@ -136,9 +145,9 @@ impl Caller {
             found.extend(page.keys);
             if let Some(last) = page.next {
                 let next = number * width + self.hash_of(&last, width);
-                let mut cursors = self.frontend.scans.cursors();
+                let mut cursors = self.scans.cursors();
                 cursors.truncate(CURSORS_MAX - 1);
-                cursors.push_front(((self.database, next), last));
+                cursors.push_front(((self.caller.database, next), last));
                 return Ok((found, next));
             }
             if found.len() >= count {
@@ -150,21 +159,21 @@ impl Caller {
 
     /// The part of a cursor that stands for a key: a number from 1 to `width` − 1.
     fn hash_of(&self, key: &str, width: u64) -> u64 {
-        1 + quorate_ring::key_hash(&self.bucket(), key.as_bytes()) % (width - 1)
+        1 + quorate_ring::key_hash(&self.caller.bucket(), key.as_bytes()) % (width - 1)
     }
 
     /// The key after which a scan continues. `None` if it is not in the partition any more.
     async fn key_of(
-        self: &Arc<Self>,
+        &self,
         cursor: u64,
         partition: Partition,
         width: u64,
     ) -> Result<Option<String>, Error> {
         let mut found = {
-            let cursors = self.frontend.scans.cursors();
+            let cursors = self.scans.cursors();
             let known = cursors
                 .iter()
-                .find(|(of, _)| *of == (self.database, cursor));
+                .find(|(of, _)| *of == (self.caller.database, cursor));
             known.map(|(_, key)| key.clone())
         };
         let mut after = None;
@@ -183,11 +192,7 @@ impl Caller {
     }
 
     /// `KEYS`.
-    pub(super) async fn keys(
-        self: &Arc<Self>,
-        pattern: &[u8],
-        memory: &Memory,
-    ) -> Result<Reply, Error> {
+    pub(crate) async fn keys(&self, pattern: &[u8], memory: &Memory) -> Result<Reply, Error> {
         let pattern = Pattern::new(pattern, &mut Budget::new(0))?;
         let (mut found, mut taken) = (Vec::new(), 0);
         let visited = self.visit_keys(|keys| {
@@ -206,7 +211,7 @@ impl Caller {
     }
 
     /// The number of keys.
-    pub(super) async fn count_keys(self: &Arc<Self>) -> Result<usize, Error> {
+    pub(crate) async fn count_keys(&self) -> Result<usize, Error> {
         let mut count = 0;
         let visited = self.visit_keys(|keys| {
             count += keys.len();
@@ -218,7 +223,7 @@ impl Caller {
     /// Visits all keys, page by page. It lists one partition after the other, because a page of
     /// the whole bucket asks all partitions.
     async fn visit_keys(
-        self: &Arc<Self>,
+        &self,
         mut visit: impl FnMut(&[String]) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let first = self.list(None, None).await?;
@@ -241,38 +246,33 @@ impl Caller {
 
     /// Lists a page. Each one counts as a request for the caller's rate.
     async fn list(
-        self: &Arc<Self>,
+        &self,
         partition: Option<Partition>,
         after: Option<String>,
     ) -> Result<Listing, Error> {
         let list = List {
-            bucket: self.bucket(),
+            bucket: self.caller.bucket(),
             partition,
             after,
             limit: PAGE_KEYS,
             ..List::default()
         };
-        self.wait_for_quota().await;
-        match self.enter().await?.call(Request::List(list)).await {
+        self.caller.wait_for_quota().await;
+        match self.caller.enter().await?.call(Request::List(list)).await {
             Answer::Listed(listing) => Ok(listing),
             answer => Err(error_of(answer, false)),
         }
     }
 
     /// The number of partitions of the cluster.
-    async fn partitions(self: &Arc<Self>) -> Result<u16, Error> {
-        let ask = async || match self.enter().await?.call(Request::Describe).await {
+    async fn partitions(&self) -> Result<u16, Error> {
+        let ask = async || match self.caller.enter().await?.call(Request::Describe).await {
             Answer::Described(node) => match parse_layout(&node.layout) {
                 Ok(layout) => Ok(layout.partitions()),
                 Err(why) => Err(Error::Unavailable(why.into())),
             },
             answer => Err(error_of(answer, false)),
         };
-        self.frontend
-            .scans
-            .partitions
-            .get_or_try_init(ask)
-            .await
-            .copied()
+        self.scans.partitions.get_or_try_init(ask).await.copied()
     }
 }

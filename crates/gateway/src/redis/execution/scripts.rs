@@ -1,15 +1,15 @@
-//! `EVAL`, `EVALSHA` and `SCRIPT`: which scripts a frontend knows, and who may run them.
+//! The script cache of each credential, for `EVAL`, `EVALSHA` and `SCRIPT`.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use quorate_redis::{Arguments, Command, Error, FrontendCommand, Reply, Run, shown};
+use quorate_redis::{Arguments, Command, Error, FrontendCommand, Reply, Run, number, shown};
 use quorate_script::{Failure, Owner, Pool, Script, Settings};
 
-use super::batch::Queues;
-use super::store::{Caller, TIMEOUT, check_key};
-use super::transaction::{Call, too_late};
+use crate::redis::store::caller::Caller;
+use crate::redis::store::client::TIMEOUT;
+use crate::redis::store::encoding::check_key;
 
 /// The maximum size of a script, in bytes.
 const TEXT_BYTES_MAX: usize = 1 << 20;
@@ -19,12 +19,11 @@ const KNOWN_MAX: usize = 10_000;
 const KNOWN_BYTES_MAX: usize = 8 << 20;
 
 /// The scripts of a frontend.
-pub(super) struct Scripts {
+pub(crate) struct Scripts {
     /// By the names of the credentials. Only valid ones get here, so their number is limited.
     known: Mutex<HashMap<Option<Arc<str>>, KnownScripts>>,
     /// The child processes in which scripts run.
     pub(super) pool: Pool,
-    pub(super) queues: Queues,
 }
 
 #[derive(Default)]
@@ -33,18 +32,49 @@ struct KnownScripts {
     bytes: usize,
 }
 
-impl Scripts {
-    pub(super) fn new(settings: Settings) -> Scripts {
-        Scripts {
-            known: Mutex::default(),
-            pool: Pool::new(settings),
-            queues: Queues::default(),
-        }
+/// A script with what its client passes.
+pub(crate) struct Call {
+    pub(crate) script: Script,
+    pub(super) may_write: bool,
+    pub(crate) keys: Vec<Bytes>,
+    pub(crate) arguments: Vec<Bytes>,
+}
+
+/// The error for a transaction that has waited too long.
+pub(super) fn too_late() -> Error {
+    let why = format!(
+        "the script or the transaction has waited {} s for a process or for its keys, and has \
+         changed nothing",
+        TIMEOUT.as_secs()
+    );
+    Error::Unavailable(why.into())
+}
+
+/// The keys among the arguments of `EVAL`. `None` if their number is wrong.
+pub(crate) fn script_keys(arguments: &[Bytes]) -> Option<&[Bytes]> {
+    let count = usize::try_from(number(arguments.get(1)?)?).ok()?;
+    arguments[2..].get(..count)
+}
+
+/// For whom a child process runs the scripts of this caller.
+pub(super) fn owner_of(caller: &Caller) -> Owner {
+    Owner {
+        credential: caller.credential.clone(),
+        bucket: caller.bucket().into(),
     }
 }
 
+/// Checks that the caller may use scripts.
+fn check_scripts(caller: &Caller) -> Result<(), Error> {
+    if caller.context.rules.refuses_scripts {
+        let why = "scripts are turned off on this node: see the setting redis_scripts";
+        return Err(Error::Unsupported(why.into()));
+    }
+    caller.check_reads()
+}
+
 /// The error for a script that could not run, or has exceeded a limit.
-pub(super) fn error_of(failure: &Failure) -> Error {
+pub(super) fn error_of_failure(failure: &Failure) -> Error {
     let kind = match failure {
         Failure::Shebang(_) | Failure::DoesNotCompile(_) => Error::Invalid,
         Failure::Crashed | Failure::CannotConfine(_) => Error::Unavailable,
@@ -65,27 +95,26 @@ fn script_of(text: &Bytes) -> Result<Script, Error> {
         );
         return Err(Error::TooLarge(why.into()));
     }
-    Script::new(text.clone()).map_err(|failure| error_of(&failure))
+    Script::new(text.clone()).map_err(|failure| error_of_failure(&failure))
 }
 
-impl Caller {
-    /// For whom a child process runs the scripts of this caller.
-    pub(super) fn owner(&self) -> Owner {
-        Owner {
-            credential: self.credential.clone(),
-            bucket: self.bucket().into(),
+impl Scripts {
+    pub(crate) fn new(settings: Settings) -> Scripts {
+        Scripts {
+            known: Mutex::default(),
+            pool: Pool::new(settings),
         }
     }
 
-    fn known<T>(&self, look: impl FnOnce(&mut KnownScripts) -> T) -> T {
+    fn known<T>(&self, caller: &Caller, look: impl FnOnce(&mut KnownScripts) -> T) -> T {
         // Nothing panics under this lock.
-        let all = self.frontend.scripts.known.lock();
+        let all = self.known.lock();
         let mut all: MutexGuard<'_, _> = all.unwrap_or_else(PoisonError::into_inner);
-        look(all.entry(self.credential.clone()).or_default())
+        look(all.entry(caller.credential.clone()).or_default())
     }
 
-    fn remember(&self, script: &Script) {
-        self.known(|known| {
+    fn remember(&self, caller: &Caller, script: &Script) {
+        self.known(caller, |known| {
             if known.by_digest.contains_key(script.digest()) {
                 return;
             }
@@ -100,27 +129,19 @@ impl Caller {
         });
     }
 
-    fn find(&self, digest: &[u8]) -> Option<Script> {
+    fn find(&self, caller: &Caller, digest: &[u8]) -> Option<Script> {
         let digest = shown(digest).to_ascii_lowercase();
-        self.known(|known| known.by_digest.get(&digest).cloned())
-    }
-
-    /// Checks that the caller may use scripts.
-    fn check_scripts(&self) -> Result<(), Error> {
-        if self.frontend.rules.refuses_scripts {
-            let why = "scripts are turned off on this node: see the setting redis_scripts";
-            return Err(Error::Unsupported(why.into()));
-        }
-        self.check_reads()
+        self.known(caller, |known| known.by_digest.get(&digest).cloned())
     }
 
     /// Reads `EVAL`, `EVALSHA`, or one of their forms that only read.
-    pub(super) fn script_call(
+    pub(crate) fn script_call(
         &self,
+        caller: &Caller,
         command: &Command,
         mut arguments: Arguments<'_>,
     ) -> Result<Call, Error> {
-        self.check_scripts()?;
+        check_scripts(caller)?;
         let (text, keys) = (arguments.bytes()?, arguments.integer()?);
         let negative = |_| Error::invalid("Number of keys can't be negative");
         let parts = arguments
@@ -129,10 +150,10 @@ impl Caller {
         let too_many = Error::invalid("Number of keys can't be greater than number of args");
         let (keys, arguments) = parts.ok_or(too_many)?;
         let script = match matches!(command.run, Run::Frontend(FrontendCommand::EvalSha)) {
-            true => self.find(text).ok_or(Error::Other(
+            true => self.find(caller, text).ok_or(Error::Other(
                 "NOSCRIPT No matching script. Please use EVAL.".into(),
             ))?,
-            false => script_of(text).inspect(|script| self.remember(script))?,
+            false => script_of(text).inspect(|script| self.remember(caller, script))?,
         };
         keys.iter().try_for_each(|key| check_key(key))?;
         Ok(Call {
@@ -144,33 +165,31 @@ impl Caller {
     }
 
     /// `SCRIPT`. It concerns only the scripts of the caller's credential.
-    pub(super) async fn script(&self, mut arguments: Arguments<'_>) -> Result<Reply, Error> {
-        self.check_scripts()?;
+    pub(crate) async fn script(
+        &self,
+        caller: &Caller,
+        mut arguments: Arguments<'_>,
+    ) -> Result<Reply, Error> {
+        check_scripts(caller)?;
         let subcommand = arguments.option().unwrap_or_default();
         match (&subcommand[..], arguments.rest()) {
             ("load", [text]) => {
-                let (script, owner) = (script_of(text)?, self.owner());
-                let compiling = async {
-                    self.frontend
-                        .scripts
-                        .pool
-                        .runner(&owner)
-                        .await?
-                        .compile(&script)
-                        .await
-                };
+                let (script, owner) = (script_of(text)?, owner_of(caller));
+                let compiling = async { self.pool.runner(&owner).await?.compile(&script).await };
                 let compiled = tokio::time::timeout(TIMEOUT, compiling).await;
                 let compiled = compiled.map_err(|_| too_late())?;
-                compiled.map_err(|failure| error_of(&failure))?;
-                self.remember(&script);
+                compiled.map_err(|failure| error_of_failure(&failure))?;
+                self.remember(caller, &script);
                 Ok(Reply::bulk(script.digest().to_owned()))
             }
             ("exists", digests) if (1..=KNOWN_MAX).contains(&digests.len()) => {
-                let known = digests.iter().map(|digest| self.find(digest).is_some());
+                let known = digests
+                    .iter()
+                    .map(|digest| self.find(caller, digest).is_some());
                 Ok(Reply::Array(known.map(Reply::flag).collect()))
             }
             ("flush", [] | [_]) => {
-                self.known(std::mem::take);
+                self.known(caller, std::mem::take);
                 Ok(Reply::ok())
             }
             _ => Err(Error::unknown_subcommand("SCRIPT", &subcommand)),

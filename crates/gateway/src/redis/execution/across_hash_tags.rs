@@ -1,4 +1,5 @@
-//! Commands that need keys of several hash tags together. Each key is read and written alone.
+//! Multi-key commands across hash tags, which Redis Cluster refuses with `CROSSSLOT`. They are not
+//! atomic: each key is read and written alone.
 
 use std::sync::Arc;
 
@@ -6,10 +7,12 @@ use bytes::Bytes;
 use quorate_redis::{Budget, Command, Draft, Error, Reply, Run, Span};
 use tokio::time::Instant;
 
-use super::budget::Memory;
-use super::commands::Part;
 use super::read_set::{Commit, ReadSet, Stop, USE_ONE_HASH_TAG};
-use super::store::{Caller, TIMEOUT};
+use super::watch::notice_changes;
+use crate::redis::budget::Memory;
+use crate::redis::store::caller::Caller;
+use crate::redis::store::client::TIMEOUT;
+use crate::redis::store::commands::Part;
 
 /// Checks that a command may have keys of several hash tags.
 pub(super) fn check(command: &Command) -> Result<(), Error> {
@@ -42,7 +45,7 @@ pub(super) async fn run(
     };
     let (reply, _) = combining.await.map_err(|Stop(error)| error)?;
     if let Some(watch) = &caller.watch {
-        watch.notice_changes(&read_set);
+        notice_changes(watch, &read_set);
     }
     Ok(reply)
 }

@@ -1,0 +1,53 @@
+//! The components that all connections of the Redis frontend share.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use super::info::KeyCounts;
+use crate::redis::execution::batch::Executor;
+use crate::redis::execution::scan::Scans;
+use crate::redis::execution::scripts::Scripts;
+use crate::redis::pubsub::channels::Channels;
+use crate::redis::store::context::StoreContext;
+use crate::shared::backend::Backend;
+use crate::shared::notify::cluster_of;
+use crate::shared::shares::Shares;
+
+/// What all connections of a frontend share.
+pub(super) struct Frontend {
+    pub(super) backend: Arc<dyn Backend>,
+    pub(super) context: Arc<StoreContext>,
+    pub(super) channels: Arc<Channels>,
+    pub(super) executor: Arc<Executor>,
+    pub(super) scans: Scans,
+    pub(super) key_counts: KeyCounts,
+    /// The memory for unfinished commands.
+    pub(super) received: Arc<Shares>,
+    /// The memory for replies.
+    pub(super) replies: Arc<Shares>,
+    pub(super) tcp_port: u16,
+    next_id: AtomicI64,
+}
+
+impl Frontend {
+    pub(super) fn new(backend: Arc<dyn Backend>, context: StoreContext, tcp_port: u16) -> Frontend {
+        let scripts = Scripts::new(quorate_script::Settings::default());
+        Frontend {
+            channels: Arc::new(Channels::new(cluster_of(&backend), &context.limits)),
+            executor: Arc::new(Executor::new(scripts)),
+            scans: Scans::default(),
+            key_counts: KeyCounts::default(),
+            received: context.limits.bodies(),
+            replies: context.limits.responses(),
+            backend,
+            context: Arc::new(context),
+            tcp_port,
+            next_id: AtomicI64::new(1),
+        }
+    }
+
+    /// A new id for a connection or a subscriber.
+    pub(super) fn new_id(&self) -> i64 {
+        self.next_id.fetch_add(1, Ordering::Relaxed)
+    }
+}

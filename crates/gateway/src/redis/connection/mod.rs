@@ -1,0 +1,12 @@
+//! The connections of Redis clients.
+//!
+//! `serve` accepts a connection, `inbox` parses its commands, and `dispatch` routes each of them.
+//! `session` and `multi` have the state of one connection, and `frontend` has the shared state.
+
+mod dispatch;
+mod frontend;
+mod inbox;
+mod info;
+mod multi;
+pub(super) mod serve;
+mod session;

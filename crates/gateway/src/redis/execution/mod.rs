@@ -1,0 +1,21 @@
+//! Command execution: pipelining, and optimistic concurrency control for scripts and `WATCH`.
+//!
+//! `pipeline` groups commands by hash tag, and sends plain commands to the store. A script becomes
+//! an optimistic `transaction` on a `read_set`, and `batch` commits several of these together.
+//! `across_hash_tags` and `scan` have the commands that need more than one hash tag.
+//!
+//! | type | meaning |
+//! |---|---|
+//! | `Step` | What one command does to one key, or to the keys of a hash tag. It has one reply. |
+//! | `Task` | A step, with the position of its reply in the pipeline. |
+//! | `Unit` | The steps of one command or `MULTI` on one hash tag. They commit atomically. |
+//! | `Part` | A step of a unit without conditions, which the first replica runs. |
+
+mod across_hash_tags;
+pub(super) mod batch;
+pub(super) mod pipeline;
+mod read_set;
+pub(super) mod scan;
+pub(super) mod scripts;
+pub(super) mod transaction;
+pub(super) mod watch;

@@ -1,0 +1,132 @@
+//! `WATCH` (optimistic locking): reads the versions of keys, which `EXEC` then validates.
+//!
+//! Only the connection knows them, so nodes keep no state for a watch.
+//!
+//! A version has two parts. The context covers what clients see. The version vector also covers
+//! tombstones, so the replica detects a value that came and went.
+//!
+//! All commands of the client on the watched hash tag run as optimistic transactions, and compare
+//! the contexts, too.
+//! *Invariant:* if `EXEC` succeeds, the client has seen only the watched version of each key.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_protocol::{Answer, KeyAnswer, Refusal, WRITE_KEYS_MAX};
+use quorate_redis::{Changes, Error, KeyCommand, Reply, hash_tag_of, shown};
+
+use super::read_set::{AHEAD_MAX, ReadSet, Stop, USE_ONE_HASH_TAG};
+use crate::redis::budget::Memory;
+use crate::redis::store::caller::Caller;
+use crate::redis::store::encoding::decoded;
+use crate::redis::store::errors::error_of;
+use crate::redis::store::keys::Snapshot;
+use crate::redis::store::watched::Watch;
+
+/// Sends one command for each key to the first replica. The commands only read.
+async fn ask(
+    caller: &Arc<Caller>,
+    commands: Vec<(&Bytes, KeyCommand)>,
+    memory: &Memory,
+) -> Result<Answer, Error> {
+    let store = caller.enter().await?;
+    let keys = commands
+        .iter()
+        .map(|(key, one)| store.key_write(key, [one]));
+    let keys = keys.collect::<Result<_, _>>()?;
+    store.read_together(keys, None, memory).await
+}
+
+/// Reads the version vectors of these keys.
+async fn read_vectors(
+    caller: &Arc<Caller>,
+    keys: &BTreeSet<&Bytes>,
+    memory: &Memory,
+) -> Result<Vec<Bytes>, Error> {
+    let commands = keys
+        .iter()
+        .map(|key| (*key, KeyCommand::version()))
+        .collect();
+    let vector_in = |answer: KeyAnswer| {
+        if let KeyAnswer::Replies(replies) = &answer
+            && let [Reply::Bulk(vector)] = &decoded(replies)?[..]
+        {
+            return Ok(Bytes::copy_from_slice(vector));
+        }
+        Err(error_of(answer.into(), false))
+    };
+    match ask(caller, commands, memory).await? {
+        Answer::Keys(answers) => answers.into_iter().map(vector_in).collect(),
+        // The bucket is created with the first write.
+        Answer::Refused(Refusal::NotFound(_)) => Ok(vec![Bytes::new(); keys.len()]),
+        // The certificate of this gateway may only read. The contexts protect what it reads.
+        Answer::Refused(Refusal::NotAllowed(_)) => Ok(Vec::new()),
+        other => Err(error_of(other, false)),
+    }
+}
+
+/// Asks the first replica whether the [conditions](Watch::conditions) hold, and notes a change.
+pub(super) async fn check_versions(watch: &Watch, caller: &Arc<Caller>, memory: &Memory) {
+    let answer = ask(caller, watch.conditions(), memory).await;
+    let differs = matches!(answer, Ok(Answer::Refused(Refusal::ConditionFailed(_))));
+    watch.note_change(differs);
+}
+
+/// Compares the snapshots of watched keys with their versions. Returns whether any comparison
+/// so far has found a change.
+pub(super) fn notice_changes(watch: &Watch, read_set: &ReadSet<'_>) -> bool {
+    // A transaction may have changed a snapshot.
+    let differs = |(key, snapshot): (&Bytes, &Snapshot)| {
+        watch
+            .has_context(key, &snapshot.context)
+            .is_some_and(|is_same| !is_same || *snapshot.draft.changes() != Changes::default())
+    };
+    let differs = read_set.database() == watch.database && read_set.all().any(differs);
+    watch.note_change(differs)
+}
+
+/// Reads the versions of further keys. A key that is watched already keeps its version.
+///
+/// # Errors
+/// If a key has another hash tag, or cannot be read. The caller must set `has_failed`.
+pub(crate) async fn watch_keys(
+    watch: &mut Watch,
+    caller: &Arc<Caller>,
+    keys: &[Bytes],
+    memory: &Memory,
+) -> Result<(), Error> {
+    if watch.keys().len() + keys.len() > WRITE_KEYS_MAX {
+        let why = format!("a connection can watch at most {WRITE_KEYS_MAX} keys");
+        return Err(Error::TooLarge(why.into()));
+    }
+    if let Some(key) = keys
+        .iter()
+        .find(|key| !watch.covers(caller.database, hash_tag_of(key)))
+    {
+        let why = format!(
+            "WATCH works for the keys of one hash tag in one database, and '{}' is not stored \
+                 with '{}'. {USE_ONE_HASH_TAG}",
+            shown(key),
+            shown(&watch.hash_tag)
+        );
+        return Err(Error::Unsupported(why.into()));
+    }
+    for _ in 1..keys.len() {
+        caller.wait_for_quota().await;
+    }
+    let distinct = BTreeSet::from_iter(keys);
+    let vectors = read_vectors(caller, &distinct, memory).await?;
+    for (key, vector) in distinct.into_iter().zip(vectors) {
+        watch.add_vector(key, vector);
+    }
+    for some in keys.chunks(AHEAD_MAX) {
+        let mut read_set = ReadSet::new(caller, memory, None, false);
+        let read = read_set.read_all(&Vec::from_iter(some)).await;
+        read.map_err(|Stop(error)| error)?;
+        for (key, snapshot) in read_set.all() {
+            watch.add_context(key, &snapshot.context);
+        }
+    }
+    Ok(())
+}

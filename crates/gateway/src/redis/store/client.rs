@@ -1,0 +1,116 @@
+//! Sends store requests with backpressure: a semaphore bounds the requests in flight, and a large
+//! answer needs its memory in advance.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use quorate_protocol::{Answer, Header, Options, Refusal, Request};
+use quorate_redis::Error;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
+
+use super::caller::Caller;
+use super::databases::{BUCKET_MAX, BUCKET_PAUSE};
+use super::errors::error_of_refusal;
+use crate::redis::budget::Memory;
+use crate::shared::access::RestrictedBackend;
+
+/// The time for one request of the store. Some clients send a command again if they have no reply
+/// after 5 s. So a command that has waited this long must not run later.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(4);
+/// The memory for an answer that belongs to each permit, in bytes. For a larger answer, the
+/// frontend takes memory first, and asks again.
+const ANSWER_BYTES: u32 = 256 << 10;
+
+/// The store, for a caller that has a permit. The permit is for one request at a time.
+pub(crate) struct Store {
+    pub(crate) caller: Arc<Caller>,
+    _permit: OwnedSemaphorePermit,
+}
+
+/// The time of day, in milliseconds since the Unix epoch.
+pub(super) fn now_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    now.map_or(0, |now| now.as_millis() as u64)
+}
+
+/// A random number, which need not be secret.
+pub(crate) fn random() -> u64 {
+    RandomState::new().hash_one(())
+}
+
+impl Caller {
+    /// Waits for a permit to use the store.
+    pub(crate) async fn enter(self: &Arc<Self>) -> Result<Store, Error> {
+        self.enter_before(Instant::now() + TIMEOUT).await
+    }
+
+    /// Like [`Caller::enter`], but waits only until this time.
+    pub(crate) async fn enter_before(self: &Arc<Self>, deadline: Instant) -> Result<Store, Error> {
+        let permits = || Arc::clone(&self.context.permits);
+        let waiting = async {
+            let _gate = self.gate.lock().await;
+            permits().acquire_owned().await.ok()
+        };
+        let permit = match permits().try_acquire_owned() {
+            Ok(permit) => Some(permit),
+            Err(_) => tokio::time::timeout_at(deadline, waiting)
+                .await
+                .ok()
+                .flatten(),
+        };
+        Ok(Store {
+            caller: Arc::clone(self),
+            _permit: permit.ok_or_else(|| error_of_refusal(&Refusal::Overloaded, false))?,
+        })
+    }
+}
+
+impl Store {
+    pub(crate) async fn call(&self, request: Request) -> Answer {
+        Store::call_through(&self.caller.backend, request).await
+    }
+
+    async fn call_through(backend: &RestrictedBackend, request: Request) -> Answer {
+        let header = Header {
+            timeout_ms: TIMEOUT.as_millis() as u32,
+            ..Header::default()
+        };
+        let until = Instant::now() + BUCKET_MAX;
+        loop {
+            let answer = backend.call(header.clone(), request.clone()).await;
+            // Another client has just created the bucket, and a node does not know it yet.
+            let is_early = matches!(answer, Answer::Refused(Refusal::BucketChanged(_)));
+            if !is_early || Instant::now() > until {
+                return answer;
+            }
+            tokio::time::sleep(BUCKET_PAUSE).await;
+        }
+    }
+
+    /// Sends a request whose answer may be large. The store refuses it if the answer needs more
+    /// memory than the frontend has taken. `request` builds it with these options.
+    pub(super) async fn call_with_room(
+        backend: &RestrictedBackend,
+        mut options: Options,
+        memory: &Memory,
+        request: impl Fn(Options) -> Request,
+    ) -> Result<Answer, Error> {
+        let (mut room, mut taken) = (ANSWER_BYTES, 0);
+        loop {
+            options.answer_bytes_max = Some(room);
+            let answer = Store::call_through(backend, request(options)).await;
+            memory.release(taken);
+            room = match answer {
+                Answer::Refused(Refusal::TooLarge { size, limit }) if limit == u64::from(room) => {
+                    // The value may grow in the meantime.
+                    u32::try_from(size + size / 8).unwrap_or(u32::MAX)
+                }
+                answer => return Ok(answer),
+            };
+            taken = room as usize;
+            memory.take(taken)?;
+        }
+    }
+}

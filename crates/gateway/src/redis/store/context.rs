@@ -1,0 +1,48 @@
+//! Shared state of the store client: backend, limits, rate limiters and metadata cache.
+
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+
+use super::databases::Databases;
+use crate::redis::stats::RedisStats;
+use crate::shared::access::{AccessRules, RestrictedBackend};
+use crate::shared::backend::Backend;
+use crate::shared::limits::Limits;
+use crate::shared::quotas::Quotas;
+
+/// How many requests of a frontend the store handles at the same time. With more, it would refuse
+/// some.
+const REQUESTS_MAX: usize = 1_024;
+
+/// What the store requests of all connections share.
+pub(crate) struct StoreContext {
+    pub(super) restricted: RestrictedBackend,
+    pub(crate) rules: AccessRules,
+    pub(crate) limits: Limits,
+    pub(crate) quotas: Arc<Quotas>,
+    /// A permit for each request that the store handles. Clients wait if none is free.
+    pub(super) permits: Arc<Semaphore>,
+    pub(super) databases: Databases,
+    pub(crate) stats: Arc<RedisStats>,
+}
+
+impl StoreContext {
+    pub(crate) fn new(
+        backend: &Arc<dyn Backend>,
+        limits: Limits,
+        rules: AccessRules,
+        stats: Arc<RedisStats>,
+    ) -> StoreContext {
+        let permits = REQUESTS_MAX.min(limits.requests_max / 2).max(1);
+        StoreContext {
+            restricted: RestrictedBackend::new(Arc::clone(backend), limits.requests()),
+            rules,
+            quotas: Quotas::new(&limits),
+            permits: Arc::new(Semaphore::new(permits)),
+            limits,
+            databases: Databases::default(),
+            stats,
+        }
+    }
+}

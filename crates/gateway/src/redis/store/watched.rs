@@ -1,0 +1,102 @@
+//! The versions of the keys under `WATCH`, and the write conditions that follow from them.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hasher as _};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use quorate_redis::{ARGUMENT_BYTES, KeyCommand, hash_tag_of};
+use tokio::time::Instant;
+
+/// What a connection watches.
+#[derive(Clone)]
+pub(crate) struct Watch {
+    pub(crate) database: u16,
+    pub(crate) hash_tag: Bytes,
+    /// For each key, a digest of its context.
+    contexts: BTreeMap<Bytes, u64>,
+    /// For each key, its version vector.
+    vectors: BTreeMap<Bytes, Bytes>,
+    /// When the first `WATCH` began.
+    since: Instant,
+    /// Whether a transaction has found another version of a key.
+    has_changed: Arc<AtomicBool>,
+    /// Whether a `WATCH` has failed. Some clients go on with `MULTI`, and would take the
+    /// transaction for a success.
+    pub(crate) has_failed: bool,
+}
+
+fn digest_of(context: &[u8]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(context);
+    hasher.finish()
+}
+
+impl Watch {
+    /// A watch for the hash tag of this key, still without keys.
+    pub(crate) fn new(database: u16, key: &[u8]) -> Watch {
+        Watch {
+            database,
+            hash_tag: Bytes::copy_from_slice(hash_tag_of(key)),
+            contexts: BTreeMap::new(),
+            vectors: BTreeMap::new(),
+            since: Instant::now(),
+            has_changed: Arc::default(),
+            has_failed: false,
+        }
+    }
+
+    pub(crate) fn keys(&self) -> impl ExactSizeIterator<Item = &Bytes> {
+        self.contexts.keys()
+    }
+
+    /// Its memory, in bytes.
+    pub(crate) fn bytes(&self) -> usize {
+        let strings = self
+            .keys()
+            .chain(self.vectors.keys())
+            .chain(self.vectors.values());
+        self.hash_tag.len()
+            + strings
+                .map(|string| ARGUMENT_BYTES + string.len())
+                .sum::<usize>()
+    }
+
+    /// For each key, the command that refuses a write if the version vector has grown.
+    pub(crate) fn conditions(&self) -> Vec<(&Bytes, KeyCommand)> {
+        let age_ms = self.since.elapsed().as_millis() as u64;
+        let vectors = self.vectors.iter();
+        vectors
+            .map(|(key, vector)| (key, KeyCommand::if_version(vector.clone(), age_ms)))
+            .collect()
+    }
+
+    /// Whether the watched keys have this hash tag, in this database.
+    pub(crate) fn covers(&self, database: u16, hash_tag: &[u8]) -> bool {
+        database == self.database && self.hash_tag == hash_tag
+    }
+
+    /// Whether a key was watched with this context. `None` if it is not watched.
+    pub(crate) fn has_context(&self, key: &Bytes, context: &[u8]) -> Option<bool> {
+        Some(*self.contexts.get(key)? == digest_of(context))
+    }
+
+    /// Records the context of a key, unless it has one.
+    pub(crate) fn add_context(&mut self, key: &[u8], context: &[u8]) {
+        // The key may be a part of a large buffer.
+        let key = Bytes::copy_from_slice(key);
+        self.contexts.entry(key).or_insert(digest_of(context));
+    }
+
+    /// Records the version vector of a key, unless it has one.
+    pub(crate) fn add_vector(&mut self, key: &[u8], vector: Bytes) {
+        let key = Bytes::copy_from_slice(key);
+        self.vectors.entry(key).or_insert(vector);
+    }
+
+    /// Records the result of a comparison. Returns whether any comparison has found a change.
+    pub(crate) fn note_change(&self, differs: bool) -> bool {
+        self.has_changed.fetch_or(differs, Ordering::Relaxed) || differs
+    }
+}
