@@ -1,5 +1,4 @@
-//! The HTTP API: turns HTTP requests into store requests, and answers into responses. Also the
-//! Redis frontend ([`serve_redis`]).
+//! Protocol frontends: the REST API over HTTP (RFC 9110), and RESP for Redis ([`serve_redis`]).
 //!
 //! [`router`] turns HTTP requests into [`quorate_protocol::Request`]s, hands them to a [`Backend`],
 //! and turns its [`quorate_protocol::Answer`]s into HTTP responses. It decides nothing about data:

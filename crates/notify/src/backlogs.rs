@@ -1,4 +1,5 @@
-//! The notifications of one node, and the long polls that wait for it.
+//! The bounded notification backlogs of one node, and the long polls that wait for them. As with
+//! the replication backlog of Redis, a reader resumes from its offset unless it is too far behind.
 //!
 //! All items of a node are numbered in one sequence. So one position serves for several backlogs,
 //! and their items keep their order.

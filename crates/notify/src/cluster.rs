@@ -1,4 +1,4 @@
-//! The cluster as a listener sees it: its nodes, and the way to each of them.
+//! Node discovery and request routing for long polls, and failover for published messages.
 
 use std::fmt;
 use std::pin::Pin;

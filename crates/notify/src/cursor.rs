@@ -1,4 +1,4 @@
-//! What one client of a watcher has got so far.
+//! Conflation: the position of one client in the changes of a watched key or prefix.
 //!
 //! A client has no queue. It gets the latest state of each key that has changed since it last
 //! asked. So a slow client skips states, and its memory is bounded by the number of keys.

@@ -1,5 +1,4 @@
-//! Polls one topic of some buckets from all nodes. Each node has a task that keeps one long poll
-//! open.
+//! Fan-in of the notifications of all nodes. One task for each node keeps a long poll open.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};

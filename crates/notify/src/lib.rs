@@ -1,8 +1,9 @@
-//! Watches of keys, and messages between clients.
+//! Change notifications and pub/sub (as in Redis), by long polling (RFC 6202) of in-memory
+//! backlogs.
 //!
-//! Each node keeps its latest *notifications* in memory: the keys that have changed there, and the
+//! Each node keeps its latest notifications in backlogs: the keys that have changed there, and the
 //! messages that clients have published. A *listener* is the HTTP or Redis frontend of a node or
-//! gateway, or the Rust client. While a listener has watchers or subscribers, it keeps a request
+//! gateway, or the Rust client. While a listener has watchers or subscribers, it keeps a long poll
 //! open at each node. Nothing is stored, and nodes do not know what a listener is interested in.
 //!
 //! | type | runs in | purpose |

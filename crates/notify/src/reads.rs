@@ -1,4 +1,4 @@
-//! What follows from the answer to a read.
+//! Interprets the reads of a watcher: version comparison, retry backoff and expiry timers.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What a watch follows, and why it may end.
+//! The key or prefix of a watch, and the errors that end a watch.
 
 use quorate_protocol::Refusal;
 

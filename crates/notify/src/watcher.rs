@@ -1,4 +1,5 @@
-//! The state machine that follows one key or one prefix.
+//! The state machine of a watch: a cache of one key or prefix, with invalidation by notifications,
+//! monotonic reads and a periodic resync.
 //!
 //! It makes two kinds of requests:
 //!

@@ -1,5 +1,5 @@
-//! Runs the watchers of a listener. Each watched bucket has a feed. Each watched key or prefix has
-//! one watcher with one task, however many clients watch it.
+//! Watch multiplexing: all clients of a key or prefix share one watcher and its task. All watchers
+//! of a bucket share their long polls.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -1,4 +1,4 @@
-//! Limits the work and the memory of one request.
+//! Deterministic metering of the CPU work and the memory of one request.
 
 use crate::Error;
 

@@ -1,5 +1,5 @@
-//! A value in memory on which commands run, exactly as in Redis. A [`Draft`] also notes what has
-//! changed, so that only this is stored.
+//! The working copy of a value, with dirty tracking. Commands run on a [`Draft`] as in Redis, and
+//! only its changes are stored.
 
 use std::collections::{BTreeMap, VecDeque};
 

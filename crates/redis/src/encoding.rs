@@ -1,4 +1,4 @@
-//! How commands, values and replies travel between nodes. Lengths and counts take four bytes.
+//! The binary internode encoding of commands, values and replies. Lengths take four bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Why a command has failed.
+//! Error replies and their codes, such as `WRONGTYPE`.
 
 use std::borrow::Cow;
 

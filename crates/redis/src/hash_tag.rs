@@ -1,4 +1,4 @@
-//! The hash tags of keys.
+//! Hash tags, as in the Redis Cluster specification.
 
 /// The *hash tag* of a key: what stands between its first `{` and the next `}`. If that is missing
 /// or empty, the hash tag is the whole key. The keys of one hash tag are stored together, as in

@@ -1,4 +1,4 @@
-//! What a command does to one key.
+//! A single-key command, as the frontend ships it to a replica.
 
 use bytes::{Bytes, BytesMut};
 

@@ -1,5 +1,5 @@
-//! The commands of Redis clients: their table, their wire format, and what they do to a value in
-//! memory. This crate knows nothing of replication, sockets or clocks.
+//! The Redis command set and its protocol (RESP2 and RESP3), as in Redis 7.2, on values in memory.
+//! This crate knows nothing of replication, sockets or clocks.
 //!
 //! A command is one row of the table ([`Command`]) and one function. Both are in the file of its
 //! type in `commands/`. The frontend, scripts, `COMMAND`, metrics and replicas all use this table.

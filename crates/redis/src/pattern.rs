@@ -1,4 +1,4 @@
-//! The patterns of `KEYS`, `SCAN` and their relatives.
+//! Glob-style pattern matching, for `KEYS`, `SCAN` and `PSUBSCRIBE`.
 
 use crate::{Budget, Error};
 

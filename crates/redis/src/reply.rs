@@ -1,4 +1,4 @@
-//! The answers to commands.
+//! Command replies, independent of the RESP version.
 
 use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! The table of commands.
+//! The command table: the name, arity, key positions and handler of each command.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

@@ -1,4 +1,4 @@
-//! Why a script has no reply.
+//! The errors of a script run: compile errors, exceeded limits and crashes.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A process sandbox (Linux seccomp) for the Lua scripts of Redis's `EVAL`.
+//! Lua scripting as in Redis's `EVAL`, sandboxed by seccomp in a pool of child processes.
 //!
 //! Lua 5.1 is C code that was not written for hostile input, and the process of a node has the
 //! node's keys. So a script runs in a child, which can only compute and use its two pipes. The

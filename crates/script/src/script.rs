@@ -1,4 +1,4 @@
-//! The text of a script, and what can be known of it without Lua.
+//! The source of a script, its SHA-1 digest and its shebang flags.
 
 use std::fmt::Write as _;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The frames between a parent and its child.
+//! The IPC protocol between parent and child: length-prefixed frames over pipes.
 //!
 //! A frame is its length in four bytes, a byte for its kind, and a body. The two sides take turns:
 //!

@@ -1,4 +1,4 @@
-//! Decides who has sent an HTTP request, and whether this sender may use the gateway.
+//! Bearer token authentication (RFC 6750), and protection against CSRF and DNS rebinding.
 //!
 //! Every request passes [`AccessRules::check`] before its body is read. A request with a bearer
 //! token may do what the token's credential allows. A request without one may do everything, unless

@@ -1,4 +1,4 @@
-//! Handles one HTTP request.
+//! Request routing: authenticates one HTTP request, and calls its handler.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! What a route may use: the backend, the memory and the quotas of the client that sent a request.
+//! The context of a request handler: the backend, and the client's memory and rate limits.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Serves HTTP/2 connections, and closes them when nothing happens on them.
+//! Serves HTTP/2 connections, with an idle timeout and detection of stalled streams.
 //!
 //! HTTP/2 has flow control for each stream, so a client can stop reading a single response. The
 //! socket then has nothing to write, and `MinRateStream` does not notice the slow client. So this

@@ -1,4 +1,4 @@
-//! Serves HTTP connections, limits their duration, and closes them.
+//! The accept loop of the HTTP frontend, with connection timeouts and graceful shutdown.
 
 use std::convert::Infallible;
 use std::future::Future;

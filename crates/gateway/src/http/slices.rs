@@ -1,4 +1,4 @@
-//! Processes bodies in slices, so that a large one does not block the node on the same thread.
+//! Cooperative yielding: processes a large body in slices, because the node shares the thread.
 
 use axum::body::HttpBody;
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! Contexts and entity tags in headers. Responses have them, and clients send them back.
+//! Causal contexts and entity tags (`ETag`) in headers. Clients send them back with their writes.
 
 use axum::http::HeaderName;
 

@@ -1,4 +1,4 @@
-//! Who may use a frontend, and what the token of a client allows.
+//! Role-based access control: checks each store request against the token of its client.
 
 use std::sync::Arc;
 

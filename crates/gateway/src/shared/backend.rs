@@ -1,4 +1,4 @@
-//! The way to the store. Every protocol sends its requests through a [`Backend`].
+//! The interface to the store. Both frontends send their requests through a [`Backend`].
 
 use std::future::Future;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! The limits of a frontend.
+//! The resource limits of a frontend: connections, memory, rates and timeouts.
 
 use std::sync::Arc;
 use std::time::Duration;

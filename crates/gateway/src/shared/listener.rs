@@ -1,4 +1,4 @@
-//! The sockets of one frontend.
+//! The listening TCP sockets of one frontend.
 
 use std::future::poll_fn;
 use std::io;

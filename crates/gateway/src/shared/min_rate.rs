@@ -1,5 +1,5 @@
-//! Closes connections whose clients read answers too slowly. The module `body` applies the same
-//! minimum rate to request bodies.
+//! A minimum transfer rate against slow-read attacks. The module `body` applies the same rate to
+//! request bodies.
 //!
 //! The client must transfer a minimum number of bytes in each time window. With an average over the
 //! whole transfer instead, a client could send most of a body at once, and then occupy that memory

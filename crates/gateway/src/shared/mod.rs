@@ -1,6 +1,6 @@
 //! What both protocols share. Nothing here imports `http` or `redis`.
 //!
-//! - `backend` is the way to the store, and `access` lets only allowed requests take it.
+//! - `backend` is the interface to the store, and `access` authorizes each request.
 //! - `listener`, `connections`, `tls` and `min_rate` accept connections and watch them.
 //! - `limits` has the limits of a frontend. `shares` divides them between addresses, and `quotas`
 //!   between credentials.

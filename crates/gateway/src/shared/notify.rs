@@ -1,4 +1,4 @@
-//! Connects the watches and subscriptions of a frontend to its backend and to its budgets.
+//! Connects watches and pub/sub to the backend, and accounts their memory and time to credentials.
 
 use std::collections::HashMap;
 use std::fmt;

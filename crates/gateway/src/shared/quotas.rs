@@ -1,10 +1,10 @@
-//! Limits the rates of requests and of bytes for each credential.
+//! Rate limiting with token buckets: requests and bytes per second for each credential.
 //!
-//! Each credential has two *allowances*. They fill up continuously, and hold at most what fills up
+//! Each credential has two token buckets. They fill up continuously, and hold at most what fills up
 //! in one second. A request is refused while one of them is used up.
 //!
 //! Values are charged when they were read, and other bodies when they are transferred, because
-//! their size is not known before. So an allowance can go below zero, and a value larger than the
+//! their size is not known before. So a token bucket can go below zero, and a value larger than the
 //! limit still gets through. General rate limiters, such as the crate `governor`, must know the
 //! cost before the transfer.
 
@@ -23,12 +23,12 @@ pub(crate) struct Quotas {
     left: Mutex<HashMap<String, Remaining>>,
 }
 
-/// A credential has used up an allowance. Each protocol reports this in its own way.
+/// A credential has used up a token bucket. Each protocol reports this in its own way.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Exceeded {
     /// The setting with the limit.
     pub(crate) setting: &'static str,
-    /// How long until the allowance covers the request.
+    /// How long until the token bucket covers the request.
     pub(crate) wait: Duration,
 }
 
@@ -51,14 +51,14 @@ impl Rate {
         Rate((per_second > 0).then_some(per_second as f64))
     }
 
-    /// What is left of an allowance after some more time.
+    /// What is left of a token bucket after some more time.
     fn refill(self, left: f64, passed: Duration) -> f64 {
         self.0.map_or(left, |rate| {
             (left + rate * passed.as_secs_f64()).min(rate.max(1.0))
         })
     }
 
-    /// How long until the allowance covers one request or byte. `None` if it already does.
+    /// How long until the token bucket covers one request or byte. `None` if it already does.
     fn wait(self, left: f64) -> Option<Duration> {
         self.0
             .filter(|_| left < 1.0)
@@ -75,14 +75,14 @@ impl Quotas {
         })
     }
 
-    /// Charges one request, once the allowances of the credential cover it.
+    /// Charges one request, once the token buckets of the credential cover it.
     pub(crate) async fn wait(&self, credential: &str) {
         while let Err(Exceeded { wait, .. }) = self.admit(credential) {
             tokio::time::sleep(wait).await;
         }
     }
 
-    /// Charges one request. Refuses it if the credential has used up an allowance.
+    /// Charges one request. Refuses it if the credential has used up a token bucket.
     pub(crate) fn admit(&self, credential: &str) -> Result<(), Exceeded> {
         let mut all = self.lock();
         let left = self.remaining_of(&mut all, credential, Instant::now());
@@ -101,7 +101,7 @@ impl Quotas {
     }
 
     /// Charges a batch for every operation but the first, which `admit` has already charged.
-    /// Refuses the batch if other requests have used up the allowance since.
+    /// Refuses the batch if other requests have used up the token bucket since.
     pub(crate) fn charge_requests(&self, credential: &str, count: usize) -> Result<(), Exceeded> {
         let mut all = self.lock();
         let left = self.remaining_of(&mut all, credential, Instant::now());
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn each_credential_has_its_own_allowance() {
+    fn each_credential_has_its_own_token_bucket() {
         let quotas = quotas(2, 0);
         assert!(quotas.admit("a").is_ok() && quotas.admit("a").is_ok());
         assert!(quotas.admit("a").is_err());

@@ -1,4 +1,4 @@
-//! Divides a limited resource between clients. No client may use more than its share.
+//! Per-client caps on a shared resource, such as memory, so that one client cannot exhaust it.
 
 use std::collections::HashMap;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! HTTPS: the gateway's certificate, which can be replaced while the gateway runs.
+//! TLS termination, with hot reload of the certificate.
 
 use std::io;
 use std::path::{Path, PathBuf};

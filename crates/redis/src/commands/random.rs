@@ -1,4 +1,4 @@
-//! Chooses parts of a value at random. The choice depends only on the seed and on the value.
+//! Seeded random sampling, as for `SPOP`. The choice depends only on the seed and on the value.
 
 use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! The ranges that commands select: of indexes, of scores, or of names.
+//! Index, score and lexicographical ranges, as in `LRANGE` and `ZRANGE`.
 
 use std::collections::BTreeMap;
 use std::ops::{self, Bound, RangeBounds as _};

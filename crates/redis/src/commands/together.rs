@@ -1,4 +1,4 @@
-//! Commands that need the values of several keys together.
+//! Multi-key commands: `RENAME`, `MSETNX`, and the union, intersection and difference of sets.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Reads commands from the bytes of a connection.
+//! An incremental parser for RESP requests.
 //!
 //! A command is an array of bulk strings in RESP2 and RESP3, or an inline command. As in Redis's
 //! `argv`, the name counts as the first argument.

@@ -1,4 +1,4 @@
-//! Writes replies in both versions of the protocol.
+//! Serializes replies as RESP2 or RESP3.
 
 use std::fmt::{Display, Write as _};
 

@@ -1,4 +1,4 @@
-//! The program of a child: it confines itself, and then runs scripts until its input ends.
+//! The main loop of a child process: enters the sandbox, and runs scripts until its input ends.
 
 mod convert;
 mod interpreter;

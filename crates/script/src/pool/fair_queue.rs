@@ -1,4 +1,4 @@
-//! Decides who may use a child next.
+//! Fair queuing: credentials get the child processes in round-robin order.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

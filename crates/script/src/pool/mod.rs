@@ -1,4 +1,4 @@
-//! The children of one frontend, and who gets one next.
+//! The pool of sandboxed child processes of one frontend.
 
 mod fair_queue;
 mod process;

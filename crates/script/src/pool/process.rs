@@ -1,4 +1,4 @@
-//! The parent's side of one child.
+//! Supervises one child process: sends it scripts, serves its calls, and enforces the timeout.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};

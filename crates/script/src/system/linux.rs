@@ -1,4 +1,4 @@
-//! Confines a child on Linux.
+//! The Linux sandbox of a child process: a seccomp allowlist and resource limits.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

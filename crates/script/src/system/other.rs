@@ -1,4 +1,4 @@
-//! Systems other than Linux cannot confine a child, so they refuse scripts.
+//! Systems other than Linux have no sandbox, so they refuse scripts.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Reads from the `Accept` header which format a client prefers.
+//! Content negotiation with the `Accept` header (RFC 9110, section 12).
 
 use axum::http::HeaderMap;
 use axum::http::header::ACCEPT;

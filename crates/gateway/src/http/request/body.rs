@@ -1,4 +1,4 @@
-//! Reads the bytes of a value, completely or not at all, within limits.
+//! Buffers a request body, with limits on its size and memory, and a minimum transfer rate.
 
 use std::future::poll_fn;
 use std::pin::Pin;

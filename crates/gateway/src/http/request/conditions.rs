@@ -1,4 +1,4 @@
-//! `If-Match` and `If-None-Match` on a write (RFC 9110, section 13).
+//! Conditional writes: `If-Match` and `If-None-Match` (RFC 9110, section 13).
 
 use axum::http::HeaderMap;
 use axum::http::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};

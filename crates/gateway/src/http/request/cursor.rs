@@ -1,5 +1,5 @@
-//! The position at which a page of a listing ends: the `next` of its answer, and the `after` of the
-//! next request.
+//! Keyset pagination: the cursor in the `next` of a listing, and in the `after` of the next
+//! request.
 //!
 //! The position is the last key itself, unless that key has characters with a special meaning in a
 //! query. For example, `+` means a space there. A client that copies such a key into a URL without

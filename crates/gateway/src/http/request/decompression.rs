@@ -1,4 +1,4 @@
-//! Decompresses request bodies while they arrive.
+//! Streaming decompression of request bodies, safe against decompression bombs.
 //!
 //! A few kilobytes can decompress to gigabytes. So a body is decompressed in pieces, and the caller
 //! stops reading at its limits.

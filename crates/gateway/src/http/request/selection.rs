@@ -1,5 +1,4 @@
-//! Decides what a get returns of a single value: its conditions and its range (RFC 9110, sections
-//! 13 and 14).
+//! Conditional reads and range requests (RFC 9110, sections 13 and 14).
 
 use std::ops::Range;
 

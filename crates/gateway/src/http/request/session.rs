@@ -1,5 +1,4 @@
-//! The `Quorate-Session` header, which says what a client has seen of a key. A later answer in the
-//! same session contains at least the same writes.
+//! The session token in `Quorate-Session`, for read-your-writes and monotonic reads of a key.
 
 use axum::http::HeaderMap;
 use axum::http::header::{HeaderName, HeaderValue};

@@ -1,5 +1,5 @@
-//! `degraded=one`: if a request cannot reach its quorum, the gateway sends it again, and one
-//! replica is then enough.
+//! Downgrading consistency retry (`degraded=one`): if a request cannot reach its quorum, the
+//! gateway sends it again, and one replica is then enough.
 
 use axum::http::header::{HeaderName, HeaderValue};
 use axum::response::{IntoResponse, Response};

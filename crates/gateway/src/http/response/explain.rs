@@ -1,5 +1,5 @@
-//! The explanation of a request as JSON, if the client asked for it. Every response can carry it in
-//! a header. JSON documents also contain it in full.
+//! Query tracing (`explain=true`): the steps of a request as JSON. Every response can carry them in
+//! a header. JSON documents also contain them in full.
 
 use std::fmt::Write as _;
 use std::io;

@@ -1,4 +1,4 @@
-//! Several siblings as one document, which is built piece by piece while it is sent.
+//! Streams the siblings (concurrent versions) of a key as one document.
 //!
 //! By default, the siblings of a key may take 32 MiB, and a third more in base64. So a document is
 //! a list of pieces, which refer to the bytes of the answer instead of copying them. A piece is

@@ -1,4 +1,4 @@
-//! `/v1/cluster/experiment`: stops nodes and cuts off regions, in a cluster that runs for that.
+//! Fault injection (`/v1/cluster/experiment`): stops nodes and partitions regions in `quorate dev`.
 
 use axum::body::Body;
 use axum::http::Method;
