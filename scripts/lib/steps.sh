@@ -18,7 +18,7 @@ count_tests() { awk '/^test result: ok\. / { n += $4 } END { print n }'; }
 cargo_test() { cargo test --locked --no-fail-fast "$@"; }
 
 # The simulator must not delay the tests beside it, which have time limits.
-lower_priority() { renice --priority 15 --pid $BASHPID &>/dev/null || true; }
+lower_priority() { renice --priority 8 --pid $BASHPID &>/dev/null || true; }
 
 # Static checks
 
