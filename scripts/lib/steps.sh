@@ -6,7 +6,7 @@
 with_binary() { QUORATE_BINARY=${binary:-$target/debug/quorate} "$@"; }
 
 needs_build() {
-    will_run rust processes alone seeds models mutants || {
+    will_run rust processes alone seeds models mutants rare-mutants || {
         [ -z "$binary" ] && will_run fresh-seeds redis alerts names http-api nginx bootstrap \
             quickstart console tour demo valkey-suite
     }
@@ -68,7 +68,7 @@ step_alone() { cargo_test --test processes -- --test-threads 1 alone::; }
 step_models() { cargo_test --test holds --test layouts --test mutants; }
 step_seeds() { lower_priority; cargo_test --test seeds -- --skip mutants::; }
 step_mutants() { cargo_test --test seeds -- mutants::; }
-step_rare_mutants() { cargo_test --release -p quorate-sim --test seeds rare_mutants -- --ignored; }
+step_rare_mutants() { cargo_test --test seeds rare_mutants -- --ignored; }
 
 # The clock gives each run seeds that no run had before.
 step_fresh_seeds() {

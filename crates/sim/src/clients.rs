@@ -33,61 +33,61 @@ pub(crate) const TTL_MS_MAX: u64 = 30_000;
 pub(crate) const YEARS_MS: u64 = 3 * 365 * 24 * 3_600_000;
 
 /// The mix of operations of a seed's clients.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Mix {
     pub(crate) clients: usize,
     pub(crate) keys: Vec<String>,
     pub(crate) operations: u32,
     /// The mean pause between two operations of a client, in microseconds.
-    think_us: u64,
+    pub(crate) think_us: u64,
     /// Chance that an operation is a get.
-    gets: f64,
+    pub(crate) gets: f64,
     /// Chance that a write is a delete.
-    deletes: f64,
+    pub(crate) deletes: f64,
     /// Chance that a delete has no context.
-    blind_deletes: f64,
+    pub(crate) blind_deletes: f64,
     /// Chance that a put has no context although its client has one.
-    blind_puts: f64,
+    pub(crate) blind_puts: f64,
     /// Chance that a write uses a random one of the contexts that the client remembers, instead of
     /// the latest.
-    stale_contexts: f64,
+    pub(crate) stale_contexts: f64,
     /// Chance that an operation is a listing of the whole bucket.
-    lists: f64,
+    pub(crate) lists: f64,
     /// Chance that the answer to a put is to show the values of the key.
-    bodies: f64,
+    pub(crate) bodies: f64,
     /// Chance that a write has a condition.
-    conditions: f64,
+    pub(crate) conditions: f64,
     /// Chance that an operation asks for an explanation.
-    explanations: f64,
+    pub(crate) explanations: f64,
     /// Chance that an operation sets its own quorum.
-    odd_quorums: f64,
+    pub(crate) odd_quorums: f64,
     /// Whether all other operations use `w` = 1 and `r` = `n` instead of majorities. Consistency is
     /// the same, but replicas differ more and for longer, so reads have more to merge.
-    lopsided: bool,
+    pub(crate) lopsided: bool,
     /// Chance that an operation needs answers from some primaries (`pw` and `pr`).
-    primaries: f64,
+    pub(crate) primaries: f64,
     /// Chance that an operation specifies whether fallbacks may take part, and chance that it then
     /// allows them.
-    sloppiness: (f64, f64),
+    pub(crate) sloppiness: (f64, f64),
     /// Chance that an operation drops the bucket.
-    drops: f64,
+    pub(crate) drops: f64,
     /// Chance that a put's value has a TTL.
     pub(crate) ttls: f64,
     /// Chance that a get also changes the expiry time of the values.
     pub(crate) expires: f64,
     /// The fraction of the clients that use sessions.
-    sessions: f64,
+    pub(crate) sessions: f64,
     /// Chance that a put without a condition stores several values at once.
-    restores: f64,
+    pub(crate) restores: f64,
     /// Chance that a put has the condition `Unchanged`. Its coordinator then refuses it if it knows
     /// of a value that the client has not seen.
-    exclusive: f64,
+    pub(crate) exclusive: f64,
     /// Chance that a put without a context asks to keep all values, by an empty context.
-    keeps: f64,
+    pub(crate) keeps: f64,
     /// Whether clients make the bucket one with groups. All keys are then in one group.
     pub(crate) has_groups: bool,
     /// In a bucket with groups, the chance that a put is a batch.
-    batches: f64,
+    pub(crate) batches: f64,
 }
 
 /// The separator of groups.

@@ -12,6 +12,14 @@ pub(crate) struct Faults {
     pub(crate) loss: f64,
     /// Chance that a message about layouts is lost.
     pub(crate) layouts_loss: f64,
+    /// Chance that a merge is lost: a replicated write, a read repair or a hint.
+    pub(crate) merge_loss: f64,
+    /// Chance that a merge takes up to [`LATE_MERGE_US_MAX`].
+    pub(crate) late_merges: f64,
+    /// Whether all messages of hinted handoff are lost.
+    pub(crate) blocks_handoff: bool,
+    /// Whether nodes that are declared dead get no messages about layouts.
+    pub(crate) has_zombies: bool,
     /// Chance that a message arrives twice.
     pub(crate) duplication: f64,
     /// Maximum latency of an ordinary message, in microseconds. The minimum is 100. With a high
@@ -44,6 +52,9 @@ pub(crate) struct Faults {
 /// The additional time of records on a slow link, in microseconds. It is longer than a node's first
 /// timeout for such a message.
 const SLOW_RECORDS_US: u64 = 6_000_000;
+
+/// Maximum delay of a late merge, in microseconds.
+pub(crate) const LATE_MERGE_US_MAX: u64 = 20_000_000;
 
 /// Maximum duration of an accident, in microseconds.
 pub(crate) const ACCIDENT_US_MAX: u64 = 4_000_000;
@@ -90,6 +101,10 @@ impl Faults {
         Faults {
             loss: 0.0,
             layouts_loss: 0.0,
+            merge_loss: 0.0,
+            late_merges: 0.0,
+            blocks_handoff: false,
+            has_zombies: false,
             duplication: 0.0,
             delay_us_max: 1_000,
             region_delay_us: 0,
@@ -108,7 +123,7 @@ impl Faults {
     /// Whether there is only latency.
     pub(crate) fn is_none(&self) -> bool {
         let chances = self.loss + self.straggler + self.sync_failure + self.sync_stall;
-        self.accidents.is_empty() && chances == 0.0
+        self.accidents.is_empty() && chances + self.merge_loss + self.late_merges == 0.0
     }
 
     /// Maximum time until a message is handled, in milliseconds.
@@ -125,6 +140,9 @@ impl Faults {
 
     /// Draws the faults of a seed. One in ten has none, because some rules hold only without.
     pub(crate) fn draw(profile: &Profile, rng: &mut ChaCha12Rng) -> Self {
+        if let Some(focus) = profile.focus {
+            return focus.faults();
+        }
         if !profile.faults || (!profile.losses && rng.random_bool(0.1)) {
             return Faults {
                 // If messages take long, more requests overlap.
@@ -189,6 +207,7 @@ impl Faults {
             os_durability,
             accidents,
             accident_gap_us: rng.random_range(100_000..4_000_000),
+            ..Faults::none()
         }
     }
 }

@@ -47,6 +47,7 @@
 
 mod clients;
 mod faults;
+mod focus;
 pub mod history;
 pub mod losses;
 mod network;
@@ -59,6 +60,7 @@ mod world;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+pub use focus::Focus;
 pub use profile::{Mutant, Profile};
 use world::World;
 pub use world::growth::Stage;

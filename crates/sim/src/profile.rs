@@ -2,6 +2,8 @@
 
 use std::str::FromStr;
 
+use crate::focus::Focus;
+
 /// Which faults may happen in a seed, and how much work clients do. Each seed draws its own subset
 /// of the faults (swarm testing: Groce et al., 2012). The reason is that a run with every fault at
 /// once hides failures that a run with a single fault shows.
@@ -31,6 +33,8 @@ pub struct Profile {
     pub partitions: u16,
     /// The minimum and maximum number of operations of a seed.
     pub operations: (u32, u32),
+    /// Replaces the random faults and workloads.
+    pub focus: Option<Focus>,
     /// A deliberate defect, to check that the simulator finds it.
     pub mutant: Option<Mutant>,
 }
@@ -50,6 +54,7 @@ impl Profile {
         spares: 0,
         partitions: 8,
         operations: (60, 300),
+        focus: None,
         mutant: None,
     };
     /// All faults, and a few thousand operations.
@@ -120,7 +125,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 10] = [
+    pub const ALL: [Profile; 16] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -131,7 +136,54 @@ impl Profile {
         Profile::CROWD,
         Profile::REGIONS,
         Profile::CALM,
+        Profile::focused(Focus::LostRecords),
+        Profile::focused(Focus::Rollbacks),
+        Profile::focused(Focus::LateMerges),
+        Profile::focused(Focus::MissedExtensions),
+        Profile::focused(Focus::StaleHints),
+        Profile::focused(Focus::Zombies),
     ];
+
+    /// The smallest cluster that can reach the state of a focus.
+    #[must_use]
+    pub const fn focused(focus: Focus) -> Profile {
+        let small = Profile {
+            nodes: (3, 3),
+            partitions: 2,
+            focus: Some(focus),
+            ..Profile::SHORT
+        };
+        match focus {
+            Focus::LostRecords => Profile {
+                name: "lost-records",
+                losses: true,
+                ..small
+            },
+            Focus::StaleHints => Profile {
+                name: "stale-hints",
+                nodes: (4, 4),
+                ..small
+            },
+            Focus::Zombies => Profile {
+                name: "zombies",
+                changes: true,
+                spares: 4,
+                ..small
+            },
+            Focus::Rollbacks => Profile {
+                name: "rollbacks",
+                ..small
+            },
+            Focus::LateMerges => Profile {
+                name: "late-merges",
+                ..small
+            },
+            Focus::MissedExtensions => Profile {
+                name: "missed-extensions",
+                ..small
+            },
+        }
+    }
 
     /// The same profile with a deliberate defect.
     #[must_use]
@@ -283,7 +335,13 @@ impl Mutant {
     #[must_use]
     pub fn profile(self) -> Profile {
         match self {
-            Mutant::OverwriteCorrupt | Mutant::ForgetCommits => Profile::LOSSES,
+            Mutant::LetAllVote => Profile::focused(Focus::LostRecords),
+            Mutant::ForgetCommits | Mutant::RestoreAll => Profile::focused(Focus::Rollbacks),
+            Mutant::AdoptWithoutTombstones => Profile::focused(Focus::LateMerges),
+            Mutant::ConfirmExpiry => Profile::focused(Focus::MissedExtensions),
+            Mutant::HideRemovals => Profile::focused(Focus::StaleHints),
+            Mutant::TakeOldWrites | Mutant::ServeOldReads => Profile::focused(Focus::Zombies),
+            Mutant::OverwriteCorrupt => Profile::LOSSES,
             Mutant::ForgetLevel => Profile::UPDATES,
             Mutant::IgnoreOwnership | Mutant::StopSilently | Mutant::TrustOldSums => {
                 Profile::HANDOVERS
@@ -291,11 +349,9 @@ impl Mutant {
             Mutant::TearScript | Mutant::IgnoreWatch => Profile::HANDOVERS,
             Mutant::NotifyOnlyFirst | Mutant::ResendAnyWrite => Profile::CALM,
             Mutant::LoseMarks => Profile::REGIONS,
-            Mutant::TakeOldWrites
-            | Mutant::ServeOldReads
-            | Mutant::BootstrapNothing
-            | Mutant::WriteNewAlone
-            | Mutant::AcceptAnyLayout => Profile::CHANGES,
+            Mutant::BootstrapNothing | Mutant::WriteNewAlone | Mutant::AcceptAnyLayout => {
+                Profile::CHANGES
+            }
             _ => Profile::SHORT,
         }
     }

@@ -45,7 +45,8 @@ use rand_chacha::ChaCha12Rng;
 
 use self::workloads::{Need, NodeAnswer, Workload, crdt, expiring, of_kind, reading, set_bucket};
 use crate::clients::{BUCKET, Client, Mix, SKEW_US, TIMEOUT_MS_MAX, TTL_MS_MAX};
-use crate::faults::{Accident, Faults};
+use crate::faults::{Accident, Faults, LATE_MERGE_US_MAX};
+use crate::focus::Focus;
 use crate::history::{Kind, Operation};
 use crate::losses::Loss;
 use crate::network::{Network, Noticed};
@@ -323,9 +324,13 @@ impl World {
         let mut faults = Faults::draw(profile, &mut rng);
         let is_calm = faults.is_none() && !profile.changes && !profile.restarts;
         let cold_reads = cold_reads::ColdReads::draw(seed, profile, faults.is_none());
+        let cold_reads = cold_reads.filter(|_| profile.focus.is_none());
         faults.parked_us_max = cold_reads.as_ref().map_or(0, |cold| cold.wait_us_max());
         let late_us = faults.late_ms() * 1_000;
-        let mut mix = Mix::draw(profile.operations, seed, &layout, &mut rng);
+        let mut mix = match profile.focus {
+            Some(focus) => focus.mix(),
+            None => Mix::draw(profile.operations, seed, &layout, &mut rng),
+        };
         if is_calm && mix.has_groups {
             mix.meet_batches();
         }
@@ -425,6 +430,12 @@ impl World {
             },
             rng,
         };
+        if profile.focus.is_some() {
+            // Tight limits would only keep the seed from its focus.
+            world.hint_bytes_max = u64::MAX;
+            world.bootstrap_bytes_per_second = 1 << 30;
+            world.ttl_skew_us = SKEW_US;
+        }
         for i in 0..nodes {
             let mut seed = [0; 32];
             world.rng.fill_bytes(&mut seed);
@@ -474,6 +485,7 @@ impl World {
     /// replicas must converge.
     pub(crate) fn run_healing(&mut self) {
         self.healing = true;
+        let has_late_merges = self.faults.late_merges > 0.0;
         self.clocks_right_from = self.now + 1_000 * self.faults.late_ms();
         self.faults = Faults {
             os_durability: self.faults.os_durability,
@@ -504,6 +516,10 @@ impl World {
         }
         if self.profile.updates {
             self.finish_update();
+        }
+        if has_late_merges {
+            // The last merges arrive, and garbage collection is slow in these seeds.
+            self.run_for(6 * LATE_MERGE_US_MAX);
         }
         self.run_for(SETTLE_US);
         if self.needs(Need::TimeToExpire) {

@@ -106,6 +106,14 @@ fn seeds_with_handovers_hold() {
 }
 
 #[test]
+fn seeds_with_a_focus_hold() {
+    for profile in Profile::ALL.iter().filter(|one| one.focus.is_some()) {
+        println!("{}", profile.name);
+        hold((0..4).map(|seed| (seed, profile.clone())), &[]);
+    }
+}
+
+#[test]
 fn seeds_with_updates_hold() {
     let sometimes = ["other version", "upgrade", "too old for its cluster"];
     // In seed 83, a node of the old version hears of the new level.
@@ -140,9 +148,9 @@ macro_rules! test_mutants {
         #[allow(non_snake_case)]
         mod rare_mutants {
             $(#[test]
-            #[ignore = "takes minutes: one seed in several thousand catches it"]
+            #[ignore = "may take a minute"]
             fn $rare() {
-                super::is_caught(super::Mutant::$rare, 20_000);
+                super::is_caught(super::Mutant::$rare, 2_000);
             })*
         }
 
@@ -154,9 +162,7 @@ macro_rules! test_mutants {
     };
 }
 
-// Only few seeds find the rare ones, because they need several faults in a row. A normal test run
-// has no time for them. But the rules that they break have their own scenarios in
-// `crates/node/tests`, or the models of deletes and of layouts fail without these rules.
+// The rare ones need several faults in a row. Each of them runs with a `Focus`.
 test_mutants! {
     common:
         DropContexts
@@ -215,8 +221,13 @@ fn is_caught(mutant: Mutant, seeds: u64) {
     let profile = without.clone().with(mutant);
     // If a node finds one of its invariants broken, it panics. That counts as caught too.
     let survives = |seed: &u64| {
-        std::panic::catch_unwind(|| run_seed(*seed, &profile))
-            .is_ok_and(|report| report.violations.is_empty())
+        std::panic::catch_unwind(|| run_seed(*seed, &profile)).is_ok_and(|report| {
+            report
+                .violations
+                .first()
+                .inspect(|why| println!("{why}"))
+                .is_none()
+        })
     };
     let caught = (0..seeds).find(|seed| !survives(seed));
     println!("{mutant:?} is caught by seed {caught:?}");

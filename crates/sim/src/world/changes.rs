@@ -32,7 +32,8 @@ impl World {
             self.force_layout();
             return self.plan(FORCE_EVERY_US, Happening::Change);
         }
-        if self.may_declare_dead && self.rng.random_bool(0.1) && self.lose_nodes() {
+        let may_lose_nodes = self.may_declare_dead && !self.faults.has_zombies;
+        if may_lose_nodes && self.rng.random_bool(0.1) && self.lose_nodes() {
             return;
         }
         let operators = if self.rng.random_bool(0.3) { 2 } else { 1 };

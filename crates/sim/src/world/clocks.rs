@@ -161,8 +161,14 @@ impl World {
         }
         // If a disk has lost data, it may have lost the last expiry time.
         let is_kept = self.keeps_all_data();
+        let puts = self.history.iter().filter(|op| op.kind == Kind::Put);
+        let puts: Vec<Operation> = puts.filter(|_| !changes.is_empty()).cloned().collect();
         for put in self.history.iter_mut().filter(|op| op.kind == Kind::Put) {
-            let ends = ends_after(put, &changes, is_kept);
+            let mut ends = ends_after(put, &changes, is_kept);
+            if let Some(at) = first_put_after_expiry(put, &puts).filter(|_| !self.is_calm) {
+                let (absent, hidden) = ends.unwrap_or((u64::MAX, u64::MAX));
+                ends = Some((absent.min(at), hidden));
+            }
             // A wrong clock may have ended the value before it was extended.
             let jumped = !self.clocks_jumped.is_empty() && ends.or(put.ends).is_some();
             put.ends = if jumped { Some((0, u64::MAX)) } else { ends };
@@ -195,4 +201,15 @@ fn ends_after(put: &Operation, changes: &[Operation], is_kept: bool) -> Option<(
         }
     }
     (absent < u64::MAX || hidden < u64::MAX).then_some((absent, hidden))
+}
+
+/// When another put may first have removed the value of `put` as expired. Its coordinator may have
+/// missed all extensions of the value. The page of guarantees lists this exception.
+fn first_put_after_expiry(put: &Operation, puts: &[Operation]) -> Option<u64> {
+    let (expiry, _) = put.ends?;
+    puts.iter()
+        .filter(|other| other.key == put.key && other.id != put.id && other.may_have_written())
+        .filter(|other| other.outcome != Outcome::Ok || other.end >= expiry)
+        .map(|other| other.start.max(expiry))
+        .min()
 }

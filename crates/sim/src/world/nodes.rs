@@ -82,13 +82,19 @@ impl World {
                 repairs_max: self.repairs_max,
                 disk_backlog_bytes_max: self.disk_backlog_bytes_max,
                 background_bytes_per_second: self.background_bytes_per_second,
-                anti_entropy_interval: Duration::from_secs(if is_long { 300 } else { 5 }),
+                anti_entropy_interval: Duration::from_secs(match self.profile.focus {
+                    _ if is_long => 300,
+                    Some(focus) if focus.delays_anti_entropy() => 30,
+                    _ => 5,
+                }),
                 // If disks lose data in every seed, nodes must find the loss while clients still
                 // write.
                 timeout: timeout_max,
                 timeout_max,
                 tombstone_gc_interval: match self.profile.mutant {
                     Some(Mutant::PurgeEarly) => Duration::from_millis(10),
+                    // Garbage collection would spread the tombstones before the late values arrive.
+                    _ if self.profile.focus == Some(Focus::LateMerges) => Duration::from_secs(25),
                     _ => timeout_max,
                 },
                 scrub_interval: Duration::from_secs(match self.profile.losses {

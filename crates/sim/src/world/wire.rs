@@ -37,6 +37,22 @@ impl World {
         }
     }
 
+    /// The additional latency of a merge, in microseconds. `None` if it is lost.
+    fn delay_of_merge(&mut self, message: &Message) -> Option<u64> {
+        let Message::Replica(_, header, ReplicaRequest::Merge(merge)) = message else {
+            return Some(0);
+        };
+        let mut happens = |chance: f64| chance > 0.0 && self.rng.random_bool(chance);
+        let is_handoff = merge.durable && header.timeout_ms == 0;
+        if (is_handoff && self.faults.blocks_handoff) || happens(self.faults.merge_loss) {
+            return None;
+        }
+        Some(match happens(self.faults.late_merges) {
+            true => self.rng.random_range(0..LATE_MERGE_US_MAX),
+            false => 0,
+        })
+    }
+
     pub(super) fn send(&mut self, from: usize, to: usize, message: Message) {
         self.messages += 1;
         self.check_dots(&message);
@@ -78,7 +94,14 @@ impl World {
             if is_about_layouts && self.rng.random_bool(self.faults.layouts_loss) {
                 continue;
             }
+            if is_about_layouts && self.faults.has_zombies && self.unaware_dead.contains(&to) {
+                continue;
+            }
+            let Some(merge_delay) = self.delay_of_merge(&message) else {
+                continue;
+            };
             let delay = self.delay()
+                + merge_delay
                 + self.distance_us(from, to)
                 + self.delay_of_records(from, to, &message);
             let message = message.clone();

@@ -101,6 +101,9 @@ pub(super) fn draw(
     fn boxed(workload: impl Workload + 'static) -> Box<dyn Workload> {
         Box::new(workload)
     }
+    if profile.focus.is_some() {
+        return vec![boxed(Registers::new(mix))];
+    }
     // The kind `redis` is new in an update.
     let redis = RedisClients::draw(seed, is_calm, profile.restarts).filter(|_| !profile.updates);
     let transfers = Transfers::draw(seed, is_calm).filter(|_| !profile.updates);

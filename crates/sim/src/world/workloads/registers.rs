@@ -152,6 +152,10 @@ impl World {
         }
         let silent = self.possible_accidents.contains(&Accident::RecordLoss);
         excuse(&mut self.history, &self.losses, silent);
+        if self.profile.focus == Some(Focus::Zombies) && !self.unaware_dead.is_empty() {
+            // The zombie has heard only of later layouts, which no longer name it as dead.
+            self.heard_dead_at = self.now;
+        }
         // Until a node hears that it was declared dead, it accepts writes. Later it deletes them.
         // If no other node has such a write, the write is lost.
         for op in self.history.iter_mut().filter(|op| op.kind.is_write()) {

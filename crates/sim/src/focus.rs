@@ -1,0 +1,111 @@
+//! Directed simulation: fixed faults and workloads that reach one rare state often.
+//!
+//! Swarm testing reaches these states once in thousands of seeds, because they need several faults
+//! in a row. A focus changes only the inputs. The nodes and the checks are those of all seeds.
+
+use crate::clients::Mix;
+use crate::faults::{Accident, Faults};
+
+/// The state that all seeds of a profile aim at.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Focus {
+    /// One replica loses a record that another one has not received yet (rule R3).
+    LostRecords,
+    /// A disk is rolled back to values whose tombstones were purged (rules R2 and R3).
+    Rollbacks,
+    /// An overwritten value reaches a replica just after another one has recovered (rule R14).
+    LateMerges,
+    /// Only one replica knows that an expiry time was extended (rule R16).
+    MissedExtensions,
+    /// A read finds a hint whose value was replaced and purged (rule R9).
+    StaleHints,
+    /// A node that was declared dead does not hear of it, and goes on coordinating (rule R4).
+    Zombies,
+}
+
+impl Focus {
+    pub(crate) fn faults(self) -> Faults {
+        let accidents = |kinds: &[Accident], gap_ms: u64| Faults {
+            accidents: kinds.to_vec(),
+            accident_gap_us: gap_ms * 1_000,
+            ..Faults::none()
+        };
+        match self {
+            Focus::LostRecords => accidents(&[Accident::RecordLoss, Accident::FullDisk], 200),
+            Focus::Rollbacks => Faults {
+                straggler: 0.1,
+                ..accidents(&[Accident::Rollback], 8_000)
+            },
+            Focus::LateMerges => Faults {
+                late_merges: 0.55,
+                ..accidents(&[Accident::Rollback], 3_000)
+            },
+            Focus::MissedExtensions => Faults {
+                merge_loss: 0.7,
+                ..Faults::none()
+            },
+            Focus::StaleHints => Faults {
+                blocks_handoff: true,
+                ..accidents(&[Accident::Crash, Accident::FailingReads], 4_000)
+            },
+            Focus::Zombies => Faults {
+                merge_loss: 0.2,
+                has_zombies: true,
+                ..Faults::none()
+            },
+        }
+    }
+
+    pub(crate) fn mix(self) -> Mix {
+        // Strict gets and puts. Drops and deletes without a context would excuse lost values.
+        let plain = |keys: usize, operations, think_ms: u64| Mix {
+            clients: 4,
+            keys: (0..keys).map(|i| format!("key-{i:02}")).collect(),
+            operations,
+            think_us: think_ms * 1_000,
+            gets: 0.5,
+            sloppiness: (1.0, 0.0),
+            ..Mix::default()
+        };
+        match self {
+            Focus::LostRecords => Mix {
+                blind_puts: 1.0,
+                keeps: 1.0,
+                ..plain(10, 100, 800)
+            },
+            Focus::Rollbacks => Mix {
+                deletes: 0.4,
+                ..plain(32, 600, 400)
+            },
+            Focus::LateMerges => Mix {
+                clients: 16,
+                blind_puts: 1.0,
+                ..plain(100, 2_000, 300)
+            },
+            Focus::MissedExtensions => Mix {
+                lopsided: true,
+                ttls: 1.0,
+                expires: 1.0,
+                ..plain(100, 400, 50)
+            },
+            Focus::StaleHints => Mix {
+                lopsided: true,
+                primaries: 0.5,
+                sloppiness: (1.0, 1.0),
+                ..plain(24, 800, 500)
+            },
+            Focus::Zombies => Mix {
+                deletes: 0.4,
+                ..plain(4, 400, 200)
+            },
+        }
+    }
+
+    /// Whether anti-entropy runs rarely, so that replicas differ for longer.
+    pub(crate) fn delays_anti_entropy(self) -> bool {
+        matches!(
+            self,
+            Focus::LateMerges | Focus::MissedExtensions | Focus::Zombies
+        )
+    }
+}
