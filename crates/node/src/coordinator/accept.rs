@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use quorate_protocol::{
     Action, BUCKET_BYTES_MAX, BucketAction, Header, KEY_BYTES_MAX, LIST_KEYS_MAX, List,
-    META_PAIRS_MAX, PUT_VALUES_MAX, RESERVED_PREFIX, Refusal, Request, Superseded, Value,
-    WRITE_KEYS_MAX, Write,
+    META_PAIRS_MAX, PUT_VALUES_MAX, RESERVED_PREFIX, Refusal, Request, RequestId, Superseded,
+    Value, WRITE_KEYS_MAX, Write,
 };
 
 use crate::config::Limits;
@@ -70,20 +70,36 @@ impl Coordinator {
         }
         reserved(header, request)?;
         let timeout = timeout(header, limits)?;
-        let is_own = |bucket: &str| Superseded::bucket_of(bucket).starts_with(RESERVED_PREFIX);
         let is_own_read = !request.is_write() && request.buckets().any(is_own);
         let is_overloaded = if is_own_read {
             self.requests.len() >= limits.requests_max + RESERVED_REQUESTS
         } else {
-            let read_bytes = cx.replica.storage().read_bytes_in_use();
-            self.requests.len() >= limits.requests_max
-                || self.bytes_in_flight + read_bytes >= limits.requests_bytes_max
+            self.requests.len() >= limits.requests_max || self.is_out_of_memory(cx)
         };
         match is_overloaded {
             true => Err(Refusal::Overloaded),
             false => Ok(timeout),
         }
     }
+
+    fn is_out_of_memory(&self, cx: &NodeContext) -> bool {
+        let read_bytes = cx.replica.storage().read_bytes_in_use();
+        self.bytes_in_flight + read_bytes >= cx.config.limits.requests_bytes_max
+    }
+
+    /// Whether a get that has waited for a prefetch finds no memory for its value. Admission could
+    /// not count this value, nor those of the other gets that waited.
+    pub(crate) fn lacks_room_for_value(&self, cx: &NodeContext, id: RequestId) -> bool {
+        let get = self
+            .read_state(id)
+            .filter(|read| read.purpose.belongs_to().is_none());
+        get.is_some_and(|get| !is_own(&get.target.bucket)) && self.is_out_of_memory(cx)
+    }
+}
+
+/// Whether a bucket holds the cluster's own data.
+fn is_own(bucket: &str) -> bool {
+    Superseded::bucket_of(bucket).starts_with(RESERVED_PREFIX)
 }
 
 /// Checks the name of a bucket.

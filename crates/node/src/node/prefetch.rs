@@ -9,8 +9,8 @@
 use std::time::Duration;
 
 use quorate_protocol::{
-    Header, MAINTENANCE_KEYS_MAX, MaintenanceRequest, Refusal, ReplicaReply, ReplicaRequest,
-    RequestId,
+    Answer, Header, MAINTENANCE_KEYS_MAX, MaintenanceRequest, Refusal, ReplicaReply,
+    ReplicaRequest, RequestId,
 };
 use quorate_storage::Wanted;
 
@@ -190,6 +190,10 @@ impl Node {
             return self.refuse_parked(Waiter::Own(id), &request);
         }
         self.coordinator.note_disk_wait(&self.cx, id, waited);
+        if self.coordinator.lacks_room_for_value(&self.cx, id) {
+            let refused = Answer::Refused(Refusal::Overloaded);
+            return self.coordinator.finish(&mut self.cx, id, refused);
+        }
         self.on_own_request(id, request, Arrival::Resumed);
     }
 

@@ -56,6 +56,23 @@ fn a_get_of_a_hot_key_does_not_wait_for_a_cold_one() {
     );
 }
 
+/// 160 gets of a value of 8 MiB were all admitted while it was cold, and then took over 1 GiB.
+#[test]
+fn a_parked_get_loads_no_value_while_the_memory_is_used_up() {
+    let mut c = with_a_cold_key(Limits {
+        requests_bytes_max: 1_000,
+        ..calm()
+    });
+    let parked = c.ask(0, get("cold").with(r(1)));
+    let ticket = c.disks[0].pending_tickets()[0];
+    c.ask(0, put("hot", &"x".repeat(1_000)));
+    c.prefetch(0, ticket);
+    assert_eq!(
+        c.answer_to(parked),
+        Some(&Answer::Refused(Refusal::Overloaded))
+    );
+}
+
 #[test]
 fn requests_for_one_key_keep_their_order() {
     let mut c = with_a_cold_key(calm());
