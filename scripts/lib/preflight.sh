@@ -6,7 +6,7 @@ skip() {
     local name
     for name in "${@:2}"; do
         will_run "${name%/*}" || continue
-        if [ -n "${CI:-}" ] && ! is_in "$name" "${release_steps[@]}"; then
+        if [ -n "${CI:-}" ]; then
             die "CI may not skip $name, which $1."
         fi
         # shellcheck disable=SC2034,SC2004

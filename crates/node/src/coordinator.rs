@@ -1,14 +1,14 @@
 //! Coordinates the requests of clients: sends them to replicas, collects the replies, and answers.
 //! Some requests are forwarded to another coordinator.
 //!
-//! Each sort of request has a folder: `write`, `read`, `list`, `forward` and `admin`. A `state` in
-//! these folders sends nothing. [`Coordinator`] tells it what has arrived, and it says which node
-//! to ask next and whether the request is done. The other files serve all requests:
+//! Each sort of request has a folder: `write`, `read`, `list`, `forward` and `admin`. Its `state`
+//! module is a sans-IO quorum tally: [`Coordinator`] passes it the replies, and it returns the next
+//! node to ask, or the result. The other files serve all requests:
 //!
-//! - `accept` admits a request, `routing` chooses its coordinator, and `terms` has its quorums.
-//! - `waiting` has the stages before its coordination, such as `ownership` and `reservations`.
-//! - `steps` and `replies` continue and end it. `answers` has the answers about keys.
-//! - `layout_change` adapts the requests under way to new layouts.
+//! - `accept` is admission control, `routing` picks the coordinator, and `terms` resolves R and W.
+//! - `waiting` queues requests, also for `ownership` and `reservations`, two mutual exclusions.
+//! - `steps` and `replies` continue and end requests. `answers` builds the answers about keys.
+//! - `layout_change` adapts the requests under way to topology changes.
 //! - `session`, `explain` and `request_log` have what only some requests need.
 //!
 //! [`Coordinator`] owns the requests under way, their timers, the budget for hedges and the limits

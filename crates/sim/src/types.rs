@@ -1,4 +1,4 @@
-//! Checks the operations on counters, sets, maps and last-writer-wins values.
+//! The history checker for CRDTs: counters, sets, maps and last-writer-wins registers.
 //!
 //! The rules are those of [`oracle`](crate::oracle), applied to values that consist of parts:
 //!

@@ -45,7 +45,7 @@ impl Backend for Nodes {
     }
 }
 
-static PORT: LazyLock<(Runtime, SocketAddr)> = LazyLock::new(|| {
+static FRONTEND: LazyLock<(Runtime, SocketAddr)> = LazyLock::new(|| {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let address = runtime.block_on(async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -99,7 +99,7 @@ fn command(input: &mut Unstructured<'_>, out: &mut Vec<u8>) -> Result<()> {
 
 /// Returns all replies.
 async fn ask(bytes: &[u8]) -> Vec<u8> {
-    let mut stream = TcpStream::connect(PORT.1).await.unwrap();
+    let mut stream = TcpStream::connect(FRONTEND.1).await.unwrap();
     let mut replies = Vec::new();
     // After a malformed request, the frontend may close the connection before it has read
     // everything.
@@ -111,13 +111,13 @@ async fn ask(bytes: &[u8]) -> Vec<u8> {
 
 fuzz_target!(init: quorate_script::run_if_child(), |input: &[u8]| {
     if let [0..64, bytes @ ..] = input {
-        PORT.0.block_on(ask(bytes));
+        FRONTEND.0.block_on(ask(bytes));
         return;
     }
     let (mut input, mut bytes) = (Unstructured::new(input), Vec::new());
     while !input.is_empty() && command(&mut input, &mut bytes).is_ok() {}
     bytes.extend(b"RESET\r\nECHO end\r\n");
-    let replies = PORT.0.block_on(ask(&bytes));
+    let replies = FRONTEND.0.block_on(ask(&bytes));
     let (bytes, text) = (bytes.escape_ascii(), replies.escape_ascii());
     assert!(replies.ends_with(b"+RESET\r\n$3\r\nend\r\n"), "{bytes}\n{text}");
 });

@@ -319,7 +319,7 @@ impl Channels {
         let asking = Vec::from_iter(
             questions
                 .iter()
-                .map(|(n, about)| self.ask_ports(caller, *n, about)),
+                .map(|(n, about)| self.ask_frontends(caller, *n, about)),
         );
         let mut sums = BTreeMap::new();
         for counts in join_all(asking).await {
@@ -331,7 +331,7 @@ impl Channels {
     }
 
     /// Asks all frontends of the cluster, including this one, and adds up their counts.
-    async fn ask_ports(
+    async fn ask_frontends(
         self: &Arc<Self>,
         caller: &Caller,
         database: u16,

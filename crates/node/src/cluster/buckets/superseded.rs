@@ -1,8 +1,8 @@
-//! Superseded generations: earlier incarnations of a bucket that were not dropped, but replaced by
-//! a creation with other properties (decision 9).
+//! Superseded generations: schema versions of a bucket that lost a race. A first put creates a
+//! bucket implicitly, and a concurrent creation with other properties replaces it (decision 9).
 //!
 //! Replicas refuse clients' reads and writes in such a generation. But it may contain acknowledged
-//! writes, so handoff, anti-entropy, repair and layout changes treat it like any other bucket.
+//! writes, so handoff, anti-entropy, repair and rebalancing treat it like any other bucket.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The values of labels.
+//! The label values of Prometheus metrics.
 
 use quorate_protocol::{Answer, KeyAnswer, Refusal, ReplicaRequest, Request};
 
