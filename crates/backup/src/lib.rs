@@ -25,7 +25,7 @@
 //! A backup consists of *runs*, as an LSM tree does. The first run has all keys. Each later run has
 //! the keys that were changed or deleted since the one before. A new backup adds a run, and shares
 //! all earlier ones with the previous backup. If the latest runs have become large together, the
-//! new run replaces them ([`Manifest::kept_runs`]). So a backup never needs more than a few runs,
+//! new run replaces them (`Manifest::kept_runs`). So a backup never needs more than a few runs,
 //! and every value is uploaded again only a few times.
 //!
 //! No file is ever changed. So several backups can be under way at the same time, and an

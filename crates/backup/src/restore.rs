@@ -55,7 +55,7 @@ pub struct Restored {
     pub expired: u64,
     /// The number of keys that are lost, because files are damaged.
     pub lost: u64,
-    /// The keys that the cluster refused for good, with the reasons. At most [`REFUSED_MAX`].
+    /// The keys that the cluster refused for good, with the reasons. At most `REFUSED_MAX`.
     pub refused: Vec<String>,
     /// The number of these keys.
     pub refused_count: u64,

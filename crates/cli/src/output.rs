@@ -2,7 +2,7 @@
 //!
 //! Keys, names and messages come from other clients and nodes, and may contain control characters.
 //! In a terminal, these could clear the screen or look like another line of the output. So this
-//! module escapes them in everything that it prints, except in the unchanged [`bytes`] of a value.
+//! module escapes them in everything that it prints, except in the raw [`bytes()`] of a value.
 
 use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};

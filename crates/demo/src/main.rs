@@ -1,7 +1,7 @@
 //! A demo of multi-region replication and failover: three regions on one machine, with three node
 //! processes and some clients each. The links between the regions are simulated.
 //!
-//! [`chapters`] runs the story. Each chapter prints figures that are measured while the viewer
+//! [`mod@chapters`] runs the story. Each chapter prints figures that are measured while the viewer
 //! watches. [`record`] stores the outcome of every write as its client saw it. [`check`] compares
 //! these outcomes with the data on each node.
 

@@ -65,7 +65,7 @@ const DISK_BOUNDS_US: &[u64] = &[
 
 const BATCH_BOUNDS: &[u64] = &[1, 2, 4, 8, 16, 32, 64, 128, 256, 1024];
 
-/// The counters. See the [module](self).
+/// The counters of a database since it was opened.
 #[derive(Debug)]
 pub struct Counters {
     /// Committed batches.

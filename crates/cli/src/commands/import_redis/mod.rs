@@ -39,6 +39,7 @@ const FOR_FILES: [&str; 4] = ["from", "dirs", "bucket", "skip_bad"];
 pub(crate) struct FromRedis {
     /// The server: redis://[USER@]HOST[:PORT][/DATABASE], or rediss:// for TLS. Without a database,
     /// all are copied. The variable REDISCLI_AUTH has the password, unless the URL has one
+    #[allow(rustdoc::broken_intra_doc_links, reason = "a help text")]
     #[arg(
         id = "url",
         long = "from",
