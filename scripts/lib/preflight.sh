@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2154
-# The preflight of scripts/test: finds what cannot run on this machine, and installs what is missing.
+# The preflight of scripts/test: finds what cannot run here, and installs what is missing.
 
 # skip REASON STEP[/PART]…: marks steps, or parts that their steps leave out by themselves.
 skip() {
@@ -16,7 +16,8 @@ skip() {
 }
 
 find_obstacles() {
-    if will_run package-scripts install kubernetes && ! as_root unshare --mount true 2>/dev/null; then
+    if will_run package-scripts install kubernetes &&
+        ! as_root unshare --mount true 2>/dev/null; then
         skip "needs root with CAP_SYS_ADMIN" package-scripts install kubernetes
     fi
     unshare --map-root-user --mount true 2>/dev/null ||

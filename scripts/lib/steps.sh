@@ -57,7 +57,7 @@ step_build() { cargo_test --no-run; }
 step_rust() { cargo_test --config "target.'cfg(unix)'.runner = '$PWD/scripts/lib/run-test'"; }
 
 # These tests mostly wait for their nodes, so more of them run at once than there are CPUs. Plain
-# `cargo test` ignores those that need other programs. `traffic` only measures.
+# `cargo test` ignores the tests that need other programs. `traffic` only measures.
 step_processes() {
     install_python_tools "$target/tmp/object-storage" 'moto[server]==5.2.7'
     cargo_test --test processes -- --test-threads $((2 * $(nproc))) --include-ignored \

@@ -1,6 +1,6 @@
 //! The inputs and outputs of delta mutators: a client's write, and the delta that it produces.
 //!
-//! A delta ([`Change`]) is a record too: it has the new values, and tombstones for those that they
+//! A delta ([`Change`]) is a record too: it has new values, and tombstones for the values that they
 //! replace. One replica computes it. All replicas merge it, without regard to the data type.
 
 use std::borrow::Cow;

@@ -3,7 +3,7 @@
 //!
 //! The model has no dots, sums or idempotency records. An event may add something at a place, and
 //! may permanently remove other events. A replica shows the events that it has heard of, except
-//! those that it knows to be removed. Events of one actor on one counter are heard in order.
+//! the events that it knows to be removed. Events of one actor on one counter are heard in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
