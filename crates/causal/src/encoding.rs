@@ -1,7 +1,9 @@
 //! The byte encoding of records and dot sets. It is written by hand and not with serde, because
 //! every read and write passes through it.
 //!
-//! A record consists of these parts, in this order:
+//! A record has the concurrent values (siblings) and the tombstones of one key. A dot is the id of
+//! a write. Its range also covers the preceding counters that belong to other keys, so that
+//! tombstones coalesce into intervals. A record consists of these parts, in this order:
 //!
 //! - the format (1 byte)
 //! - the number of siblings
@@ -16,7 +18,7 @@
 //! If any value has an expiry time, the record uses another format. In that format each payload
 //! length is followed by the expiry time: how often it was shortened, and its end plus 1, or 0 if
 //! the value does not expire. Records without expiry times therefore do not pay for them. For the
-//! expiry time of a CRDT, the name of the value follows in the same form, and the time when
+//! expiry time of a CRDT, an id of that CRDT follows in the same form, and the time when
 //! the expiry time was first set.
 //!
 //! A record with many values and no expiry times, such as a set, uses a third format, which writes

@@ -1,4 +1,5 @@
-//! Messages for change notifications and pub/sub: long polls of the backlogs of a node.
+//! Messages for change notifications and pub/sub. For each bucket, a node buffers changed keys and
+//! published messages. Listeners read these buffers (backlogs) by long polling.
 
 use bytes::Bytes;
 use quorate_ring::NodeId;

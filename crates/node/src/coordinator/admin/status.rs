@@ -1,9 +1,9 @@
-//! The state of one status request. The node asks every reachable node for its status, and names
-//! the nodes that do not answer.
+//! Coordinates a status request. The node asks every reachable node for its status, and lists the
+//! nodes that do not answer.
 //!
-//! Operators need the status when something is wrong. So a status request needs no quorum. A node
-//! also answers it while it shuts down, while nodes have different layouts, and while only a
-//! minority is up.
+//! Operators need the status when something is wrong, so the request needs no quorum. A node also
+//! answers while it shuts down, while nodes disagree about the ring, and while only a minority is
+//! up.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
