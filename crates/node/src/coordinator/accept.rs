@@ -37,6 +37,7 @@ impl Coordinator {
             explain_log: None,
             trace: header.trace,
             limited_to: header.limited_to.clone(),
+            read_bytes_max: header.read_bytes_max,
             ownership: None,
             disk_wait: None,
             waiting_id: None,
@@ -93,7 +94,12 @@ impl Coordinator {
         let get = self
             .read_state(id)
             .filter(|read| read.purpose.belongs_to().is_none());
-        get.is_some_and(|get| !is_own(&get.target.bucket)) && self.is_out_of_memory(cx)
+        if get.is_none_or(|get| is_own(&get.target.bucket)) {
+            return false;
+        }
+        let read_bytes = cx.replica.storage().read_bytes_in_use();
+        let read_bytes_max = self.requests[&id].accepted.read_bytes_max;
+        read_bytes_max.is_some_and(|max| read_bytes >= max as usize) || self.is_out_of_memory(cx)
     }
 }
 

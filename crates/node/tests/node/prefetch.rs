@@ -3,7 +3,7 @@
 
 use quorate_crdt::redis::Reply;
 use quorate_node::{HostStats, Limits};
-use quorate_protocol::{Answer, BucketAction, List, Refusal, Request};
+use quorate_protocol::{Answer, BucketAction, Header, List, Refusal, Request};
 use quorate_storage::Family;
 
 use crate::harness::*;
@@ -71,6 +71,24 @@ fn a_parked_get_loads_no_value_while_the_memory_is_used_up() {
         c.answer_to(parked),
         Some(&Answer::Refused(Refusal::Overloaded))
     );
+}
+
+/// Parked gets of HTTP clients took all memory for requests, nine times their own limit.
+#[test]
+fn a_parked_get_keeps_the_memory_limit_of_its_frontend() {
+    let mut c = with_a_cold_key(calm());
+    // A `MemoryDisk` reports no bytes in use, so only a limit of 0 is reached.
+    let [at_limit, below_limit, unlimited] = [Some(0), Some(1_000), None].map(|read_bytes_max| {
+        let header = Header {
+            read_bytes_max,
+            ..Header::default()
+        };
+        c.ask_as(0, header, get("cold").with(r(1)))
+    });
+    c.settle();
+    assert_eq!(c.refusal(at_limit), Refusal::Overloaded);
+    assert_eq!(c.shown(below_limit), ["old"]);
+    assert_eq!(c.shown(unlimited), ["old"]);
 }
 
 #[test]

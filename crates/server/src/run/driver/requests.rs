@@ -248,12 +248,13 @@ impl Driver {
         let waited = since.elapsed();
         let is_late = !is_own && waited > QUEUE_TIME_MAX;
         // Values stay in memory until their clients have received them. So refuse a read before the
-        // core reads the value.
+        // core reads the value. The core repeats this check if the read waits for a prefetch.
         let is_get = request.target().is_some() && !request.is_write();
-        let is_memory_full = is_http
-            && is_get
-            && self.node.storage().read_bytes_in_use()
-                >= self.config.http.limits.response_memory_max();
+        let response_bytes_max = self.config.http.limits.response_memory_max();
+        let read_bytes_max = (is_http && is_get).then_some(response_bytes_max);
+        header.read_bytes_max = read_bytes_max.and_then(|max| max.try_into().ok());
+        let read_bytes = self.node.storage().read_bytes_in_use();
+        let is_memory_full = read_bytes_max.is_some_and(|max| read_bytes >= max);
         if is_late || is_memory_full || !deduct_queue_time(&mut header, waited) {
             // Nothing was done for this request.
             let refused = Answer::Refused(Refusal::Overloaded);
