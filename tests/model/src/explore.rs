@@ -46,6 +46,9 @@ pub struct Bounds {
     pub contexts: Contexts,
     /// The operations that take several steps.
     pub interleaved: Interleaved,
+    /// Whether each purge may be lazy or eager. Then a replica may also rewrite its index row at
+    /// any time, and [`Fault::RecordLoss`] may hit that row instead of the record.
+    pub lazy_purges: bool,
     /// The rules of the protocol.
     pub rules: Rules,
 }
@@ -135,6 +138,21 @@ pub enum Step {
         /// The replica.
         at: usize,
     },
+    /// The same, without rewriting a record that has live values.
+    PurgeLazily {
+        /// The replica.
+        at: usize,
+    },
+    /// A replica writes the key's row in the tombstone index again.
+    RewriteIndexRow {
+        /// The replica.
+        at: usize,
+    },
+    /// A replica loses that row.
+    LoseIndexRow {
+        /// The replica.
+        at: usize,
+    },
     /// The directory of a replica is copied.
     Copy {
         /// The replica.
@@ -184,6 +202,7 @@ impl Bounds {
             moves: 0,
             contexts: Contexts::Fresh,
             interleaved: Interleaved::default(),
+            lazy_purges: false,
             rules: Rules::default(),
         }
     }
@@ -255,7 +274,10 @@ impl Bounds {
             }
             Step::BeginRound { at } => world.begin_round(at, rules),
             Step::Ask { at } => world.ask(at, rules),
-            Step::Purge { at } => world.purge(at),
+            Step::Purge { at } => world.purge(at, false, rules),
+            Step::PurgeLazily { at } => world.purge(at, true, rules),
+            Step::RewriteIndexRow { at } => world.replicas[at].rewrite_index_row(),
+            Step::LoseIndexRow { at } => world.lose_row(at, Replica::lose_index_row),
             Step::Copy { at } => world.copy = Some((at as u8, world.replicas[at])),
             Step::Rollback => {
                 if let Some((at, replica)) = world.copy.take() {
@@ -264,7 +286,7 @@ impl Bounds {
             }
             Step::Unsynced { at } => world.synced = Some((at as u8, world.replicas[at])),
             Step::Crash { at } => world.crash(at, rules),
-            Step::LoseRecord { at } => world.lose_record(at),
+            Step::LoseRecord { at } => world.lose_row(at, Replica::lose_record),
             Step::Replace { at } => {
                 world.set_back(at, Replica::default(), Fault::Replacement, rules);
             }
@@ -308,6 +330,10 @@ impl Bounds {
             }
             if world.purging.1 & 1 << at != 0 {
                 steps.push(Step::Purge { at });
+                steps.extend(self.lazy_purges.then_some(Step::PurgeLazily { at }));
+            }
+            if world.replicas[at].lazily_purged != 0 {
+                steps.push(Step::RewriteIndexRow { at });
             }
         }
         steps.extend(
@@ -334,6 +360,7 @@ impl Bounds {
             }
             if self.may(world, Fault::RecordLoss) {
                 steps.push(Step::LoseRecord { at });
+                steps.extend(self.lazy_purges.then_some(Step::LoseIndexRow { at }));
             }
             if self.may(world, Fault::Replacement) {
                 steps.push(Step::Replace { at });

@@ -144,7 +144,8 @@ pub fn settle(world: &World, rules: Rules) -> Option<World> {
                 world.ask(*next, rules);
             }
             for at in 0..REPLICAS {
-                world.purge(at);
+                // A lazy purge removes less than an eager one, so it is the harder case.
+                world.purge(at, true, rules);
             }
         }
         if world == before {

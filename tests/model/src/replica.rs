@@ -23,6 +23,9 @@ pub struct Account {
 pub struct Replica {
     /// The record: the live dots, and the tombstones that are not garbage-collected yet.
     pub record: Account,
+    /// Tombstones that count as purged, but are still in the stored record. The key then has no row
+    /// in the tombstone index, so `record` has no tombstones. Only tracked with lazy purges.
+    pub lazily_purged: Dots,
     /// The vnode's own clock: all dots that were applied here, live or removed. The replica votes
     /// on these dots.
     pub own: Dots,
@@ -93,6 +96,7 @@ impl Replica {
 
     /// Merges incoming data. All data except [`Replica::restore`] comes in here.
     pub fn merge(&mut self, incoming: Account, rules: Rules) {
+        let before = self.record;
         let stored = incoming.tombstones & (self.record.live | !self.ignores(rules));
         self.record.live &= !incoming.tombstones;
         self.record.tombstones |= stored;
@@ -103,6 +107,36 @@ impl Replica {
         self.record.live |= incoming.live & !kept_out & !self.record.tombstones;
         self.apply(incoming.live & !kept_out | stored);
         self.recorded_removals |= stored;
+        if self.record != before {
+            self.lazily_purged = 0;
+        }
+    }
+
+    /// Purges confirmed tombstones. A lazy purge does not rewrite a record with live values. It
+    /// deletes the key's row in the tombstone index, so it purges all tombstones or none.
+    pub fn purge(&mut self, confirmed: Dots, is_lazy: bool, rules: Rules) {
+        let left = self.record.tombstones & !(confirmed & self.seen());
+        if !is_lazy || self.record.live == 0 {
+            self.record.tombstones = left;
+        } else if left == 0 || rules.has(Defect::PurgesUnconfirmed) {
+            self.delete_index_row();
+        }
+    }
+
+    fn delete_index_row(&mut self) {
+        self.lazily_purged |= std::mem::take(&mut self.record.tombstones);
+    }
+
+    /// Writes the index row again, for example because it is corrupt. Lazily purged tombstones then
+    /// count again.
+    pub fn rewrite_index_row(&mut self) {
+        self.record.tombstones |= std::mem::take(&mut self.lazily_purged);
+    }
+
+    /// Loses the index row without noticing. Unconfirmed tombstones then count as purged.
+    pub fn lose_index_row(&mut self) {
+        self.recorded_removals &= !self.record.tombstones;
+        self.delete_index_row();
     }
 
     /// Restores dots that this replica has lost. This is not a merge, so the filter for old values
@@ -110,6 +144,7 @@ impl Replica {
     pub fn restore(&mut self, dots: Dots) {
         let dots = dots & !self.record.tombstones;
         self.record.live |= dots;
+        self.lazily_purged = 0;
         self.recorded_removals &= !dots;
         self.apply(dots);
     }
@@ -176,6 +211,6 @@ impl Replica {
     /// removals whose tombstones were garbage-collected, but not the others.
     pub fn lose_record(&mut self) {
         self.recorded_removals &= !self.record.tombstones;
-        self.record = Account::default();
+        (self.record, self.lazily_purged) = (Account::default(), 0);
     }
 }

@@ -68,11 +68,13 @@ pub enum Defect {
     NobodyHoldsRemoves,
     /// A round continues although a replica lost state after it had confirmed.
     ConfirmationOutlivesLoss,
+    /// A lazy purge deletes the index row although the record has unconfirmed tombstones.
+    PurgesUnconfirmed,
 }
 
 impl Defect {
     /// All defects.
-    pub const ALL: [Defect; 30] = [
+    pub const ALL: [Defect; 31] = [
         Defect::NoFilter,
         Defect::PurgeAtMajority,
         Defect::ConfirmBeforeSync,
@@ -103,6 +105,7 @@ impl Defect {
         Defect::UnansweredHolds,
         Defect::NobodyHoldsRemoves,
         Defect::ConfirmationOutlivesLoss,
+        Defect::PurgesUnconfirmed,
     ];
 }
 

@@ -597,10 +597,9 @@ impl World {
     }
 
     /// A replica purges the confirmed tombstones.
-    pub fn purge(&mut self, at: usize) {
+    pub fn purge(&mut self, at: usize, is_lazy: bool, rules: Rules) {
         self.purging.1 &= !(1 << at);
-        let replica = &mut self.replicas[at];
-        replica.record.tombstones &= !(self.purging.0 & replica.seen());
+        self.replicas[at].purge(self.purging.0, is_lazy, rules);
         if self.purging.1 == 0 {
             self.purging.0 = 0;
         }
@@ -677,14 +676,14 @@ impl World {
         self.replicas[at].intact() && self.replicas[at].unexplained(live) == 0
     }
 
-    /// A replica loses its record without noticing.
-    pub fn lose_record(&mut self, at: usize) {
+    /// A replica loses a row of the key without noticing.
+    pub fn lose_row(&mut self, at: usize, lose: fn(&mut Replica)) {
         self.past_faults |= Fault::RecordLoss.bit();
-        self.replicas[at].lose_record();
+        lose(&mut self.replicas[at]);
         if let Some((of, replica)) = &mut self.synced
             && usize::from(*of) == at
         {
-            replica.lose_record();
+            lose(replica);
         }
         self.relax_guarantees();
     }

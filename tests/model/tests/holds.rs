@@ -156,3 +156,18 @@ fn replicas_that_move() {
     };
     holds("a move, a rollback and a loss", moving(1, pair), 276_631);
 }
+
+#[test]
+fn lazy_purges() {
+    let lazy = |bounds| Bounds {
+        lazy_purges: true,
+        ..bounds
+    };
+    holds("lazy purges, three puts", lazy(bounds(3, 3, &[])), 628_243);
+    let faults = [Fault::LateHint, Fault::RecordLoss, Fault::Replacement];
+    holds(
+        "lazy purges, one fault",
+        lazy(bounds(2, 2, &faults)),
+        116_271,
+    );
+}

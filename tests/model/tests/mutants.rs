@@ -59,6 +59,7 @@ impl Within {
             faults_max: faults.len() as u32,
             moves,
             interleaved,
+            lazy_purges: defects.contains(&Defect::PurgesUnconfirmed),
             rules: Rules::without(defects),
             ..Bounds::small()
         };
@@ -114,6 +115,7 @@ fn missed(defect: Defect) -> Option<(Within, Breach, usize)> {
         Defect::ConfirmsUnapplied => (Within(2, 1, &[RecordLoss], AT_ONCE, 0), StrictRead, 5),
         Defect::UnansweredHolds => (Within(2, 1, &[RecordLoss], ROUNDS, 0), returned, 13),
         Defect::NobodyHoldsRemoves => (Within(1, 1, &[RecordLoss, Crash], CHECKS, 0), lost, 12),
+        Defect::PurgesUnconfirmed => (Within(3, 3, &[], AT_ONCE, 0), StrictRead, 8),
         Defect::RoundOutlivesCollector
         | Defect::RecoveringConfirms
         | Defect::WritesPassRecovery
