@@ -3,7 +3,8 @@
 //!
 //! - `codec` measures the encoding of messages, with criterion.
 //! - `gateway` measures HTTP requests without a network, with criterion.
-//! - `client`, `cores`, `groups` and `maintenance` start server processes, and take minutes.
+//! - `client`, `cores`, `groups`, `maintenance` and `overwrites` start server processes, and take
+//!   minutes.
 //! - `scale` does the same with millions of keys, and takes hours.
 //!
 //! This crate measures the CPU time of requests to such processes. Other processes on the machine
