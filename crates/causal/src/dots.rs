@@ -5,6 +5,9 @@ use std::fmt;
 
 use crate::{Actor, Dot, DotRange};
 
+/// Fewer intervals than this are added or removed one by one. For many, that takes quadratic time.
+const FEW_INTERVALS: usize = 8;
+
 /// A set of counters, stored as disjoint intervals in ascending order. No two intervals touch.
 ///
 /// The highest counter alone is not enough, because a dot that was lost in a crash leaves a
@@ -44,6 +47,10 @@ impl IntervalSet {
             tail.1 = tail.1.max(last);
             return grew;
         }
+        if self.max().is_none_or(|max| max < first) {
+            self.intervals.push((first, last));
+            return true;
+        }
         // Merge every interval that overlaps or touches first..=last into one.
         let from = self
             .intervals
@@ -68,11 +75,18 @@ impl IntervalSet {
 
     /// Adds everything in `other`. Returns whether any of it was new.
     pub fn join(&mut self, other: &IntervalSet) -> bool {
-        let mut grew = false;
-        for &(first, last) in &other.intervals {
-            grew |= self.insert(first, last);
+        if other.len() < FEW_INTERVALS {
+            let theirs = other.iter();
+            return theirs.fold(false, |any, (first, last)| any | self.insert(first, last));
         }
-        grew
+        // The stable sort merges two ascending runs in linear time.
+        let mut all = [&self.intervals[..], &other.intervals].concat();
+        all.sort();
+        let before = std::mem::take(self);
+        for (first, last) in all {
+            self.insert(first, last);
+        }
+        *self != before
     }
 
     /// Whether this set contains every counter of `other`.
@@ -112,7 +126,7 @@ impl IntervalSet {
 
     /// Removes every counter of `other`. Returns whether any of them was in the set.
     pub fn subtract(&mut self, other: &IntervalSet) -> bool {
-        if other.len() < 8 {
+        if other.len() < FEW_INTERVALS {
             return other
                 .iter()
                 .fold(false, |any, (first, last)| any | self.remove(first, last));
@@ -331,6 +345,12 @@ impl DotSet {
         self.actors
             .iter()
             .map(|(actor, intervals)| (*actor, intervals))
+    }
+
+    /// The number of intervals of all actors.
+    #[must_use]
+    pub fn interval_count(&self) -> usize {
+        self.actors.values().map(IntervalSet::len).sum()
     }
 
     /// The number of actors that have a dot in the set.

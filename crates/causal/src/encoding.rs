@@ -116,14 +116,6 @@ impl Record {
         Ok(Record::from_sorted(live.collect(), tombstones))
     }
 
-    /// Checks an encoded record without building it.
-    ///
-    /// # Errors
-    /// As [`Record::decode`].
-    pub fn check(bytes: &[u8]) -> Result<(), DecodeError> {
-        checked_parts(bytes).map(drop)
-    }
-
     /// Computes the digest of an encoded record without reading its payloads. It leaves out values
     /// that have expired at time `at_ms`, in milliseconds since the Unix epoch. Pass 0 to include
     /// all values.
@@ -158,6 +150,14 @@ impl Record {
             _ => Ok(0),
         };
         count.unwrap_or(0)
+    }
+
+    /// The number of tombstone intervals in an encoded record. 0 if it cannot be decoded.
+    #[must_use]
+    pub fn interval_count_of(bytes: &[u8]) -> usize {
+        let mut reader = Reader::new(bytes);
+        let tombstones = reader.heads().and_then(|_| reader.dots());
+        tombstones.map_or(0, |dots| dots.interval_count())
     }
 
     /// The expiry times of an encoded record's values, in no particular order. If no value has an

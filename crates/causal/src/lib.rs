@@ -38,6 +38,7 @@
 
 mod context;
 mod dot;
+mod dot_cache;
 mod dots;
 mod encoding;
 mod expiry;
@@ -47,6 +48,7 @@ mod view;
 
 pub use context::{Context, ContextError, ContextKey};
 pub use dot::{Actor, Dot, DotRange};
+pub use dot_cache::DotCache;
 pub use dots::{DotSet, IntervalSet};
 pub use encoding::{DecodeError, Reader, put_varint};
 pub use expiry::{Expiry, ExpiryTime};

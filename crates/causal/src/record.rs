@@ -107,7 +107,7 @@ pub struct Change {
     pub altered: bool,
     /// Only set by [`Record::admit`]: dots of incoming live values that this replica has already
     /// seen, and that are not live here now. These values are delayed copies of removed ones, or
-    /// this replica has lost them. They were not added to the record.
+    /// this replica has lost them. They were not added to the record. In ascending order.
     pub already_seen: Vec<Dot>,
 }
 
@@ -225,17 +225,18 @@ impl Record {
     /// is rejected only if every counter in it is in `own`, because the interval does not tell
     /// which of its counters are dots of this key.
     pub fn admit(&mut self, incoming: &Record, own: &dyn DotView, seen: &dyn DotView) -> Change {
-        let mut change = Change::default();
+        let (mut change, mut admitted) = (Change::default(), DotSet::new());
         for (actor, intervals) in incoming.tombstones.iter() {
             for (first, last) in intervals.iter() {
                 let [from, to] = [first, last].map(|counter| Dot { actor, counter });
                 let next = self.live.partition_point(|s| s.range.dot < from);
                 let removes = self.live.get(next).is_some_and(|s| s.range.dot <= to);
                 if removes || !own.covers_interval(actor, first, last) {
-                    change.gained_tombstones |= self.tombstones.insert_interval(actor, first, last);
+                    admitted.insert_interval(actor, first, last);
                 }
             }
         }
+        change.gained_tombstones = self.tombstones.join(&admitted);
         if change.gained_tombstones {
             self.drop_removed(&mut change);
         }
@@ -274,13 +275,20 @@ impl Record {
                 continue;
             };
             for (first, last) in intervals.iter() {
-                let with_first = theirs.iter().find(|(f, l)| (*f..=*l).contains(&first));
+                let with_first = theirs
+                    .next_interval(first)
+                    .filter(|(from, _)| *from == first);
                 if let Some((_, until)) = with_first {
                     purged.insert_interval(actor, first, until.min(last));
                 }
             }
         }
         self.tombstones.subtract(&purged)
+    }
+
+    /// Purges all tombstones.
+    pub fn purge_all(&mut self) {
+        self.tombstones = DotSet::new();
     }
 
     /// Drops the live siblings for which there are tombstones.
@@ -388,20 +396,7 @@ impl Record {
             })
             .cloned()
             .collect();
-        let mut tombstones = DotSet::new();
-        for (actor, intervals) in self.tombstones.iter() {
-            for (first, last) in intervals.iter() {
-                let mut interval = crate::IntervalSet::default();
-                interval.insert(first, last);
-                let known = other
-                    .tombstones
-                    .intervals(actor)
-                    .is_some_and(|theirs| theirs.covers(&interval));
-                if !known {
-                    tombstones.insert_interval(actor, first, last);
-                }
-            }
-        }
+        let tombstones = other.tombstones.uncovered(&self.tombstones);
         Record { live, tombstones }
     }
 }

@@ -47,10 +47,17 @@ pub trait DotView: fmt::Debug {
         both
     }
 
-    /// The dots of `dots` that are not in this set.
-    fn lacking(&self, dots: &DotSet) -> DotSet {
-        let mut rest = dots.clone();
-        rest.subtract(&self.among(dots));
+    /// The intervals of `dots` that have a counter which is not in this set. They are not split,
+    /// because one interval may span millions of holes.
+    fn uncovered(&self, dots: &DotSet) -> DotSet {
+        let mut rest = DotSet::new();
+        for (actor, intervals) in dots.iter() {
+            for (first, last) in intervals.iter() {
+                if !self.covers_interval(actor, first, last) {
+                    rest.insert_interval(actor, first, last);
+                }
+            }
+        }
         rest
     }
 }

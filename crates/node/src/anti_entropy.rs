@@ -243,9 +243,11 @@ impl AntiEntropy {
         if cx.replica.is_complete(vnode) {
             let (partners, missing) = (cx.partners(vnode), cx.missing_sources(vnode));
             peers.retain(|peer| {
+                let is_partner =
+                    partners.contains(peer) || cx.replica.is_to_compare_residual(vnode, *peer);
                 missing.contains(peer)
                     || self.handovers.contains(&(vnode, *peer))
-                    || partners.contains(peer) && !cx.is_new_on(vnode, *peer)
+                    || is_partner && !cx.is_new_on(vnode, *peer)
             });
         }
         peers

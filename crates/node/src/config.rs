@@ -141,6 +141,11 @@ pub struct Limits {
     /// The size above which a page of a dot clock is split. The simulator has smaller pages,
     /// because its clocks have few holes.
     pub clock_page_bytes: usize,
+    /// The maximum size of the [`DotCache`](quorate_causal::DotCache), in bytes.
+    pub dot_cache_bytes: usize,
+    /// Tombstones of up to this size, in bytes, are purged lazily: they stay in a record with live
+    /// values until its next write. Larger ones are purged lazily only beside large values.
+    pub lazy_purge_bytes: usize,
     /// The maximum difference between the wall clocks of two nodes, see [`TTL_SKEW_MAX`]. It must
     /// be the same on all nodes.
     pub ttl_skew_max: Duration,
@@ -200,6 +205,8 @@ impl Default for Limits {
             slice_units: 512,
             slice_pause: Duration::ZERO,
             clock_page_bytes: quorate_causal::PAGE_BYTES_MAX,
+            dot_cache_bytes: 64 * 1024 * 1024,
+            lazy_purge_bytes: 128,
             ttl_skew_max: TTL_SKEW_MAX,
             clock_off_max: CLOCK_OFF_MAX,
             hint_bytes_max: 256 * 1024 * 1024,

@@ -37,6 +37,9 @@ pub(crate) const LARGE_NODES: u32 = 2;
 /// (decision 9).
 pub(crate) const SUPERSEDED_GENERATIONS: u32 = 2;
 
+/// From this level on, a stored record may contain purged tombstones (decision 51).
+pub(crate) const LAZY_PURGES: u32 = 2;
+
 const SECOND: LevelContent = LevelContent {
     level: Level {
         number: LARGE_NODES,

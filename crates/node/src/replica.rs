@@ -22,6 +22,7 @@ pub(crate) mod expired_data;
 pub(crate) mod expiry;
 pub(crate) mod healing;
 pub(crate) mod hints;
+pub(crate) mod lazy_purge;
 pub(crate) mod notifications;
 pub(crate) mod prefetch;
 pub(crate) mod rebuild;
@@ -33,6 +34,7 @@ pub(crate) mod session;
 pub(crate) mod sizes;
 pub(crate) mod stream;
 pub(crate) mod sums;
+pub(crate) mod tombstones;
 pub(crate) mod trees;
 pub(crate) mod units;
 pub(crate) mod vnode;
@@ -42,7 +44,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_causal::{DecodeError, Digest, Dot, DotSet, DotView, Record, Sibling, Union};
+use quorate_causal::{DecodeError, Digest, Dot, DotCache, DotSet, DotView, Record, Sibling, Union};
 use quorate_crdt::CausalContext;
 use quorate_protocol::{BucketId, Merge, Read, Refusal, ReplicaReply, VnodeId};
 use quorate_ring::NodeId;
@@ -63,6 +65,7 @@ use crate::replica::durability::CommitTracker;
 use crate::replica::empty_ranges::EmptyRanges;
 use crate::replica::expired_data::LatelyExpired;
 use crate::replica::expiry::Sweep;
+use crate::replica::lazy_purge::IndexRow;
 use crate::replica::notifications::Notifications;
 use crate::replica::rollback::{RollbackDetector, Witnesses};
 use crate::replica::session::{Session, live_dots};
@@ -181,6 +184,8 @@ pub(crate) struct Replica<W> {
     /// Which commits are on disk, and which requests wait for them.
     commits: CommitTracker<W>,
     clock_page_bytes: usize,
+    lazy_purge_bytes: usize,
+    dot_cache: DotCache,
     /// Set if the disk is too full to store values. Deletes and reads still work.
     full: Option<Full>,
     /// The time of day at the current input.
@@ -231,6 +236,8 @@ impl<W> Replica<W> {
             rng,
             commits: CommitTracker::new(limits.disk_backlog_bytes_max),
             clock_page_bytes: limits.clock_page_bytes,
+            lazy_purge_bytes: limits.lazy_purge_bytes,
+            dot_cache: DotCache::new(limits.dot_cache_bytes),
             full: None,
             wall_clock: WallClock::default(),
             sweep: Sweep::default(),
@@ -330,7 +337,7 @@ impl<W> Replica<W> {
         self.rollback.is_verified()
     }
 
-    /// The record with the storage key `at`.
+    /// The record with the storage key `at`, including its lazily purged tombstones.
     pub(crate) fn stored_record(&self, at: &[u8]) -> Result<Option<Record>, Refusal> {
         let stored = self.storage.get(Family::Records, at);
         let stored = stored.map_err(|e| unreadable(&e))?;
@@ -367,10 +374,9 @@ impl<W> Replica<W> {
         if !digest_only {
             // Check the record here. Otherwise, only the coordinator would notice that it is
             // corrupt.
-            return match Record::check(&stored) {
-                Err(error) if !stored.is_empty() => ReplicaReply::Refused(undecodable(error)),
-                _ => ReplicaReply::Record(stored),
-            };
+            let at = (read.vnode, read.bucket, &read.key[..]);
+            let record = lazy_purge::strip_encoded(self.storage(), at, stored);
+            return record.map_or_else(ReplicaReply::Refused, ReplicaReply::Record);
         }
         if stored.is_empty() {
             return ReplicaReply::Digest(Record::new().digest().0);
@@ -492,7 +498,12 @@ impl<W> Replica<W> {
         if let Err(Refusal::Corrupt(_)) = record {
             self.mark_corrupt(id, bucket, &Bytes::copy_from_slice(key));
         }
-        record
+        let mut record = record?;
+        if lazy_purge::strip(self.storage(), (id, bucket, key), &mut record)? == IndexRow::Corrupt {
+            // The caller may add tombstones, which must not count as purged.
+            self.rewrite_tombstone_row(&keys::tombstones(id, bucket, key).into());
+        }
+        Ok(record)
     }
 
     /// Returns the dots of a vnode, and loads them if it was not used since the start.
@@ -651,7 +662,7 @@ impl<W> Replica<W> {
         let merged: &Record = if must_wait { &alive } else { incoming };
         dots.add_merged(merged, &change);
         debug_assert!(
-            dots.clock().lacking(&live_dots(&record)).is_empty(),
+            dots.clock().uncovered(&live_dots(&record)).is_empty(),
             "the clock contains all live dots"
         );
         self.queue_check(id, bucket, key, &change.already_seen);

@@ -88,6 +88,9 @@ pub struct MaintenanceStatus {
     /// The long background work that is under way. Absent if there is none.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub work: Option<Vec<WorkProgress>>,
+    /// The age of the backlog of tombstone garbage collection: the seconds since its oldest
+    /// unfinished pass was due. Absent if no pass is due.
+    pub gc_backlog_seconds: Option<u64>,
 }
 
 /// Background work whose duration grows with the data of a node.

@@ -321,6 +321,10 @@ pub enum Mutant {
     IgnoreWatch,
     /// Of the pages of a dot clock, only the first one of each actor is stored.
     LosePages,
+    /// The dot cache has stale entries, so the range of a dot covers earlier dots of its key.
+    WidenDotRanges,
+    /// A lazy purge deletes the index row of a key although it has unconfirmed tombstones.
+    PurgeUnconfirmed,
     /// A node starts with stored sums of its Merkle trees, although commits have followed them.
     TrustOldSums,
     /// Only the replica that coordinates a write notifies watchers. It does so before a quorum has

@@ -202,6 +202,8 @@ test_mutants! {
         TearScript
         IgnoreWatch
         LosePages
+        WidenDotRanges
+        PurgeUnconfirmed
         TrustOldSums
         NotifyOnlyFirst
         WatchWithoutSession;

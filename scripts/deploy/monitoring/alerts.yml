@@ -114,6 +114,17 @@ groups:
             other replicas.
           runbook_url: docs/operating/failures.md#a-record-is-corrupt
 
+      - alert: QuorateGcBehind
+        expr: quorate_gc_backlog_age_seconds > 3600
+        labels:
+          severity: warning
+        annotations:
+          summary: Tombstone garbage collection on {{ $labels.instance }} is behind
+          description: >-
+            A pass of garbage collection on {{ $labels.instance }} has been due for
+            {{ $value | humanizeDuration }}. Deleted and expired keys keep a part of their space.
+          runbook_url: docs/operating/maintenance.md#tombstone-garbage-collection
+
       - alert: QuorateHintsFull
         expr: >-
           sum by (peer) (quorate_hints_pending_bytes) > 0

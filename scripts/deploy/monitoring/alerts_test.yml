@@ -17,6 +17,11 @@ tests:
         values: 0+60x120
       - series: quorate_exchange_age_max_seconds{instance="node-2"}
         values: 30x120
+      # A pass of garbage collection has been due for 100 minutes.
+      - series: quorate_gc_backlog_age_seconds{instance="node-1"}
+        values: 0+60x120
+      - series: quorate_gc_backlog_age_seconds{instance="node-2"}
+        values: 200x120
       # node-1 has 256 MiB of hints for node-3, and refuses more.
       - series: quorate_hints_pending_bytes{instance="node-1", peer="node-3"}
         values: 268435456x120
@@ -36,6 +41,8 @@ tests:
         eval_time: 100m
         exp_samples:
           - labels: '{alertname="QuorateDiskSlow", instance="node-1"}'
+            value: 1
+          - labels: '{alertname="QuorateGcBehind", instance="node-1"}'
             value: 1
           - labels: '{alertname="QuorateHintsFull"}'
             value: 1

@@ -85,10 +85,15 @@ proptest! {
             let covers = model.covers_interval(Actor(actor), first, last);
             prop_assert_eq!(union.covers_interval(Actor(actor), first, last), covers);
         }
-        let mut asked = set_of(&asked);
+        let asked = set_of(&asked);
         prop_assert_eq!(union.among(&asked), model.intersection(&asked));
-        let lacking = union.lacking(&asked);
-        asked.subtract(&model);
-        prop_assert_eq!(lacking, asked);
+        let uncovered = union.uncovered(&asked);
+        for (actor, intervals) in asked.iter() {
+            for (first, last) in intervals.iter() {
+                let is_covered = model.covers_interval(actor, first, last);
+                prop_assert_eq!(uncovered.covers_interval(actor, first, last), !is_covered);
+            }
+        }
+        prop_assert!(asked.covers(&uncovered));
     }
 }

@@ -488,3 +488,21 @@ fn all_values_of_a_record_can_have_one_expiry() {
     assert_eq!(ended.expired(0).count(), 0);
     assert_eq!(ended.expired(7).count(), 1);
 }
+
+/// In quadratic time, each of these steps would take many minutes.
+#[test]
+fn millions_of_tombstone_intervals_are_merged_and_purged() {
+    let every_fourth = |first: u64| {
+        let counters = (first..8_000_000).step_by(4);
+        let dots = counters.map(|counter| Dot {
+            actor: Actor(1),
+            counter,
+        });
+        Record::from_parts(Vec::new(), dots.collect())
+    };
+    let (mut record, other) = (every_fourth(1), every_fourth(3));
+    record.admit(&other, &DotSet::new(), &DotSet::new());
+    assert_eq!(record.tombstones().interval_count(), 4_000_000);
+    assert!(record.purge(other.tombstones()));
+    assert!(record == every_fourth(1));
+}

@@ -132,7 +132,21 @@ fn background_work(nodes: &[NodeOverview]) -> Vec<String> {
             last.percent
         ))
     };
-    by_kind.values().filter_map(line).collect()
+    let lines = by_kind.values().filter_map(line);
+    lines.chain(gc_backlog(nodes)).collect()
+}
+
+/// A line about the node with the oldest backlog of garbage collection, from one second on.
+fn gc_backlog(nodes: &[NodeOverview]) -> Option<String> {
+    let ages = nodes.iter().filter_map(|node| {
+        let seconds = node.reported.as_ref()?.maintenance.gc_backlog_seconds?;
+        (seconds > 0).then_some((seconds, &node.name))
+    });
+    let (seconds, name) = ages.max()?;
+    Some(format!(
+        "Tombstone garbage collection: {name} is {} behind. It needs all replicas of a partition.",
+        span_text(seconds)
+    ))
 }
 
 /// The table's columns: a heading, and a text for each node.

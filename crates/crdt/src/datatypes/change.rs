@@ -47,7 +47,7 @@ impl<'a> WriteInputs<'a> {
         let mut rest = dots.clone();
         rest.subtract(self.own.tombstones());
         rest.subtract(self.read.tombstones());
-        self.clock.lacking(&rest).is_empty()
+        self.clock.uncovered(&rest).is_empty()
     }
 
     /// Whether a client has seen items that have not arrived here yet.

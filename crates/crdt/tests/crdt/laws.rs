@@ -1,9 +1,11 @@
-//! Three laws that hold for every kind of value:
+//! Four laws that hold for every kind of value:
 //!
 //! - Replicas converge, in whatever order they get the changes.
 //! - Pruning changes no answer, now or later.
 //! - What clients do not see takes a bounded number of bytes, at every moment while all replicas
 //!   are up.
+//! - Tombstones do not grow with overwrites while a replica is away, also with many keys in a
+//!   vnode.
 //!
 //! A new kind of value needs its writes in [`writes_of`], and its habits in [`habits_of`].
 
@@ -313,6 +315,29 @@ fn check_habit(kind: ValueKind, habit: &Habit) {
     assert!(most[1] <= allowed, "{kind:?} {:?}: {most:?}", habit.writes);
 }
 
+/// A replica is away, so nothing is purged or pruned. Only a live item may separate two tombstone
+/// intervals of an actor.
+fn check_habit_during_an_outage(kind: ValueKind, habit: &Habit) {
+    let mut key = Key::new(kind);
+    for round in 0..60 {
+        key.now_ms += habit.pause_ms;
+        key.scrubbed_ms = key.now_ms;
+        for line in habit.writes {
+            key.replicas[round % 2].write_other_keys(1_000);
+            key.write(round % 2, &line.replace("{}", &round.to_string()));
+            key.meet();
+            let record = &key.replicas[0].record;
+            let tombstones = record.tombstones();
+            let allowed = tombstones.actors() + record.live().len();
+            assert!(
+                tombstones.interval_count() <= allowed,
+                "{kind:?} {:?}: {tombstones:?}",
+                habit.writes
+            );
+        }
+    }
+}
+
 macro_rules! laws_hold {
     ($($name:ident: $kind:expr,)*) => {$(
         #[test]
@@ -320,6 +345,7 @@ macro_rules! laws_hold {
             check_random_histories($kind);
             for habit in habits_of($kind) {
                 check_habit($kind, &habit);
+                check_habit_during_an_outage($kind, &habit);
             }
         }
     )*};

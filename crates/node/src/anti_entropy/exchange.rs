@@ -521,7 +521,7 @@ impl AntiEntropy {
             let done = match exchange.adopts {
                 true => cx.replica.adopt(vnode, seen),
                 false => {
-                    let mut others = cx.partners(vnode);
+                    let mut others = cx.primaries(vnode);
                     others.retain(|node| *node != cx.config.me);
                     cx.replica.note_equal_to(vnode, peer, seen, &others)
                 }

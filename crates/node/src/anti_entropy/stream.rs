@@ -20,7 +20,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use quorate_protocol::{
     KeyRecord, MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, PartsRequest, Reconcile,
-    ReplicaReply, RootRequest, StreamPage, StreamRequest, VnodeId,
+    Refusal, ReplicaReply, RootRequest, StreamPage, StreamRequest, VnodeId,
 };
 
 use crate::anti_entropy::AntiEntropy;
@@ -30,6 +30,7 @@ use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::levels::LARGE_NODES;
 use crate::replica::disk_order::{PAGE_BYTES_MAX, read_page};
+use crate::replica::lazy_purge::strip_encoded;
 use crate::replica::prefetch::Keys;
 use crate::replica::units::{cost, refused};
 use crate::replica::unreadable;
@@ -173,14 +174,25 @@ impl AntiEntropy {
         }
         let is_wanted = |bucket| cx.buckets.set_of(bucket) == Some(vnode.set);
         let from = (vnode.partition, &asked.from[..]);
-        match read_page(cx.replica.storage(), from, units, is_wanted) {
-            Ok(page) => reply(Some(StreamPage {
-                records: page.records,
-                next: page.next.map(Bytes::from),
-                keys,
-            })),
-            Err(error) => refused(unreadable(&error)),
+        let storage = cx.replica.storage();
+        let mut page = match read_page(storage, from, units, is_wanted) {
+            Ok(page) => page,
+            Err(error) => return refused(unreadable(&error)),
+        };
+        for entry in &mut page.records {
+            let at = (vnode, entry.bucket, &entry.key[..]);
+            match strip_encoded(storage, at, entry.record.clone()) {
+                Ok(record) => entry.record = record,
+                // The receiver skips this record.
+                Err(Refusal::Corrupt(_)) => {}
+                Err(refusal) => return refused(refusal),
+            }
         }
+        reply(Some(StreamPage {
+            records: page.records,
+            next: page.next.map(Bytes::from),
+            keys,
+        }))
     }
 
     /// Asks for the next page. After the last page, the exchange begins anew.

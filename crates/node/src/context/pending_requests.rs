@@ -37,8 +37,8 @@ pub(crate) enum Purpose {
     Exchange(VnodeId),
     CheckMissing(KeyAt),
     RepairRecord(KeyAt),
-    /// To garbage-collect tombstones of this vnode.
-    TombstoneGc(VnodeId),
+    /// For the round of tombstone garbage collection with this number.
+    TombstoneGc(u64),
     /// To delete the data of expired values.
     ExpiredData,
     Prune(KeyAt),

@@ -39,7 +39,7 @@ pub(crate) struct Pruner {
 }
 
 impl Pruner {
-    /// Like [`Pruner::note_key`], for a key whose record was read.
+    /// Notes a key for pruning if a part of its record may be removed.
     pub(crate) fn note_record(
         &mut self,
         cx: &mut NodeContext,
@@ -56,22 +56,6 @@ impl Pruner {
             || cx.primaries(vnode).first() != Some(&cx.config.me);
         if !is_skipped && !rules.dispensable(record, now_ms).is_empty() {
             self.found.insert((vnode, bucket, key.clone()));
-        }
-    }
-
-    /// Notes a key for pruning if a part of its record may be removed.
-    pub(crate) fn note_key(
-        &mut self,
-        cx: &mut NodeContext,
-        vnode: VnodeId,
-        bucket: BucketId,
-        key: &Bytes,
-    ) {
-        let rules = cx.buckets.rules_of(bucket);
-        if rules.properties().is_pruned()
-            && let Ok(record) = cx.replica.load_record(vnode, bucket, key)
-        {
-            self.note_record(cx, vnode, bucket, key, &record);
         }
     }
 

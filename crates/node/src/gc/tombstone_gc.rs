@@ -10,6 +10,9 @@
 //! read that began before the confirmation has ended. Such a read may have got the removed value
 //! from one replica. If it asked another replica after the purge, it would return this value.
 //!
+//! A pass sends its keys in batches, the *rounds*. They are pipelined, so that they share syncs and
+//! round trips.
+//!
 //! Expired values are deleted in the same way. In the first pass, every replica confirms that the
 //! value has expired there, too. If a replica knows a later expiry time, an exchange spreads it.
 //!
@@ -33,13 +36,19 @@ use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
 use crate::replica::prefetch::{self, Prefetch};
+use crate::replica::tombstones::IndexPage;
+use crate::replica::units::paced_bytes;
 use crate::time::Time;
 
 /// The maximum number of keys in one round. While a replica confirms or purges them, requests have
 /// to wait.
 const KEYS_AT_ONCE: usize = 64;
-/// The share of the disk that a visit of one key counts for, in bytes. Each key is visited twice.
-const KEY_BYTES: u64 = 640;
+/// No round begins while this many wait for replies. So slow replicas exert backpressure.
+const ROUNDS_MAX: usize = 64;
+/// A replica syncs at most once in this time to confirm tombstones.
+const SYNC_PERIOD: Duration = Duration::from_millis(100);
+/// The same for expired values. It is shorter, because `expired_data` does not pipeline its rounds.
+const EXPIRED_SYNC_PERIOD: Duration = Duration::from_millis(20);
 /// How many times slower tombstones are garbage-collected while requests arrive. If a pass is late,
 /// this is less.
 const SLOWDOWN_UNDER_LOAD: u128 = 8;
@@ -52,28 +61,39 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The garbage collection of one vnode.
 #[derive(Debug)]
 struct Pass {
-    /// When this pass was due, or will be.
+    /// When this pass was due, or will be. Failures postpone it.
     due: Time,
+    /// When the first pass was due that has not succeeded yet.
+    first_due: Time,
     /// Where the next round begins. `None` if the pass has not begun.
     from: Option<Vec<u8>>,
+    /// Whether the pass has visited all keys, and only waits for its rounds.
+    is_ending: bool,
+    /// Whether a round of this pass has failed.
+    has_failed: bool,
     /// The replicas, each with the number that identifies its last start. A replica that has
     /// restarted since may have lost what it had confirmed.
     starts: Vec<(NodeId, u128)>,
     /// Every mark begins with this random number. It changes when the replicas change or restart.
     /// Then the earlier marks say nothing any more.
     epoch: [u8; 8],
-    /// The keys that replicas are confirming now.
-    round: Option<Round>,
 }
 
-/// The tombstones that replicas are confirming.
+/// A batch of keys that replicas are confirming or purging.
 #[derive(Debug)]
 struct Round {
-    /// The tombstones that all replicas so far have confirmed.
-    keys: Vec<KeyTombstones>,
+    vnode: VnodeId,
     awaited: BTreeSet<NodeId>,
-    /// Where the next round begins. `None` if this round reaches the end.
-    next: Option<Vec<u8>>,
+    /// `None` if the round purges.
+    confirmation: Option<Confirmation>,
+}
+
+/// The tombstones that all replicas so far have confirmed.
+#[derive(Debug)]
+struct Confirmation {
+    keys: Vec<KeyTombstones>,
+    /// The epoch of the pass when the round began. A later round may begin another epoch.
+    epoch: [u8; 8],
 }
 
 /// The state of tombstone garbage collection.
@@ -81,6 +101,9 @@ struct Round {
 pub(crate) struct TombstoneGc {
     /// The vnodes with tombstones.
     passes: BTreeMap<VnodeId, Pass>,
+    /// The rounds that wait for replies, by their numbers.
+    rounds: BTreeMap<u64, Round>,
+    last_round: u64,
     /// No pass needs a round before this time.
     due: Time,
     /// When the rate limit allows the next round.
@@ -103,7 +126,18 @@ impl TombstoneGc {
             true => self.next.max(self.due),
             false => self.next,
         };
-        (!self.prefetch.is_waiting()).then_some(at)
+        let has_room = self.rounds.len() < ROUNDS_MAX && cx.replica.check_backlog().is_ok();
+        (has_room && !self.prefetch.is_waiting()).then_some(at)
+    }
+
+    /// The time since the oldest unfinished pass was due. `None` if no pass is due.
+    pub(crate) fn backlog_age(&self, cx: &NodeContext) -> Option<Duration> {
+        let due = self
+            .passes
+            .iter()
+            .filter(|(_, pass)| pass.first_due <= cx.now);
+        let own = due.filter(|(vnode, _)| cx.is_replica(**vnode));
+        own.map(|(_, pass)| cx.now.since(pass.first_due)).max()
     }
 
     /// The time between two passes of a vnode.
@@ -127,16 +161,22 @@ impl TombstoneGc {
         }
         let vnodes = &cx.replica.vnodes_with_tombstones;
         self.passes.retain(|vnode, _| vnodes.contains(vnode));
+        self.rounds.retain(|_, round| vnodes.contains(&round.vnode));
         for vnode in vnodes {
-            self.passes.entry(*vnode).or_insert_with(|| Pass {
-                due: now.after(TombstoneGc::first_wait(cx, *vnode)),
-                from: None,
-                starts: Vec::new(),
-                epoch: [0; 8],
-                round: None,
+            self.passes.entry(*vnode).or_insert_with(|| {
+                let due = now.after(TombstoneGc::first_wait(cx, *vnode));
+                Pass {
+                    due,
+                    first_due: due,
+                    from: None,
+                    is_ending: false,
+                    has_failed: false,
+                    starts: Vec::new(),
+                    epoch: [0; 8],
+                }
             });
         }
-        let waiting = self.passes.iter().filter(|(_, p)| p.round.is_none());
+        let waiting = self.passes.iter().filter(|(_, pass)| !pass.is_ending);
         let first = waiting.min_by_key(|(_, pass)| pass.due);
         self.due = first.map_or(Time(u64::MAX), |(_, pass)| pass.due);
         if let Some((&vnode, _)) = first.filter(|(_, pass)| pass.due <= now) {
@@ -181,7 +221,7 @@ impl TombstoneGc {
         let found =
             cx.replica
                 .marked_tombstones_of(vnode, from.clone(), KEYS_AT_ONCE, expired_first);
-        let Ok((keys, next)) = found else {
+        let Ok(IndexPage { keys, next, bytes }) = found else {
             pass.due = now.after(RETRY_AFTER);
             return;
         };
@@ -190,8 +230,9 @@ impl TombstoneGc {
             self.passes.remove(&vnode);
             return;
         }
-        let late = now.since(pass.due);
-        self.limit_rate(cx, keys.len(), late);
+        (pass.is_ending, pass.from) = (next.is_none(), next);
+        let late = now.since(pass.first_due);
+        self.limit_rate(cx, bytes, late);
         let is_first = primaries.first() == Some(&cx.config.me);
         let (mut confirmed, mut asked, mut new) = (Vec::new(), Vec::new(), Vec::new());
         for (mut entry, mark) in keys {
@@ -212,150 +253,180 @@ impl TombstoneGc {
             }
         }
         cx.replica.mark_tombstones(vnode, epoch, &new);
+        let mut nodes = BTreeSet::from_iter(primaries);
         if !confirmed.is_empty() {
-            purge(cx, &primaries, vnode, confirmed);
+            let keys = confirmed;
+            let request = MaintenanceRequest::PurgeTombstones(VnodeTombstones { vnode, keys });
+            let round = Round {
+                vnode,
+                awaited: nodes.clone(),
+                confirmation: None,
+            };
+            self.send(cx, round, &request);
         }
-        if asked.is_empty() {
-            return self.go_on(cx, vnode, next);
+        if !asked.is_empty() {
+            // Ask this node last. If it confirmed first, a replica that has not confirmed yet could
+            // give the removed value back to it.
+            if nodes.len() > 1 {
+                nodes.remove(&cx.config.me);
+            }
+            self.ask(cx, vnode, Confirmation { keys: asked, epoch }, nodes);
         }
-        let round = Round {
-            keys: asked,
-            awaited: BTreeSet::new(),
-            next,
-        };
-        // If this node gave up the vnode meanwhile and got it back, replies to an earlier round may
-        // still arrive.
-        cx.forget_requests(&Purpose::TombstoneGc(vnode));
-        // Ask this node last. If it confirmed first, a replica that has not confirmed yet could
-        // give the removed value back to it.
-        let mut nodes: BTreeSet<NodeId> = primaries.into_iter().collect();
-        if nodes.len() > 1 {
-            nodes.remove(&cx.config.me);
-        }
-        self.ask(cx, vnode, round, nodes);
+        self.try_to_end_pass(cx, vnode);
     }
 
-    /// Makes the next round wait, so that this node does not use more of the disk than it should.
-    /// While requests arrive, it waits longer. But the later the current pass is, the less it
-    /// waits, so that garbage collection keeps up with any number of deletes.
-    fn limit_rate(&mut self, cx: &NodeContext, keys: usize, late: Duration) {
-        let limits = &cx.config.limits;
+    /// Makes the next round wait, because this one has read `bytes`. While requests arrive, it
+    /// waits longer. But the later the current pass is, the closer it comes to the full rate.
+    fn limit_rate(&mut self, cx: &NodeContext, bytes: u64, late: Duration) {
+        let interval = cx.config.limits.tombstone_gc_interval;
         let slower = match std::mem::take(&mut self.requested) {
-            true => limits.tombstone_gc_interval.as_micros() / late.as_micros().max(1),
+            true => interval.as_micros() / late.as_micros().max(1),
             false => 1,
         };
-        let slower = slower.clamp(1, SLOWDOWN_UNDER_LOAD) as u64;
-        let bytes = keys as u64 * KEY_BYTES * slower;
-        let rate = limits.background_bytes_per_second.max(1);
-        let took = Duration::from_micros(bytes * 1_000_000 / rate);
-        self.next = cx.now.after(took);
+        self.charge(cx, bytes * slower.clamp(1, SLOWDOWN_UNDER_LOAD) as u64);
     }
 
-    /// Asks these replicas to confirm the tombstones of a round.
+    /// Counts bytes against the rate limit.
+    fn charge(&mut self, cx: &NodeContext, bytes: u64) {
+        let rate = cx.config.limits.background_bytes_per_second.max(1);
+        let took = Duration::from_micros(bytes * 1_000_000 / rate);
+        self.next = self.next.max(cx.now).after(took);
+    }
+
+    /// Asks these replicas to confirm tombstones.
     fn ask(
         &mut self,
         cx: &mut NodeContext,
         vnode: VnodeId,
-        mut round: Round,
-        nodes: BTreeSet<NodeId>,
+        confirmation: Confirmation,
+        awaited: BTreeSet<NodeId>,
     ) {
-        for node in &nodes {
-            let keys = round.keys.clone();
-            let asked = MaintenanceRequest::ConfirmTombstones(VnodeTombstones { vnode, keys });
-            cx.request_maintenance(*node, asked, Purpose::TombstoneGc(vnode));
-        }
-        round.awaited = nodes;
-        if let Some(pass) = self.passes.get_mut(&vnode) {
-            pass.round = Some(round);
-        }
+        let keys = confirmation.keys.clone();
+        let request = MaintenanceRequest::ConfirmTombstones(VnodeTombstones { vnode, keys });
+        let round = Round {
+            vnode,
+            awaited,
+            confirmation: Some(confirmation),
+        };
+        self.send(cx, round, &request);
     }
 
-    /// Handles the reply of a replica that was asked to confirm tombstones. `reply` is `None` if it
-    /// refused or was lost.
+    fn send(&mut self, cx: &mut NodeContext, round: Round, request: &MaintenanceRequest) {
+        self.last_round += 1;
+        for node in &round.awaited {
+            cx.request_maintenance(
+                *node,
+                request.clone(),
+                Purpose::TombstoneGc(self.last_round),
+            );
+        }
+        self.rounds.insert(self.last_round, round);
+    }
+
+    /// Handles the reply of a replica in the round with this number. `reply` is `None` if the
+    /// replica refused or was lost.
     pub(crate) fn on_gc_reply(
         &mut self,
         cx: &mut NodeContext,
-        vnode: VnodeId,
+        number: u64,
         from: NodeId,
         reply: Option<MaintenanceReply>,
     ) {
-        let Some(pass) = self.passes.get_mut(&vnode) else {
+        let Some(mut round) = self.rounds.remove(&number) else {
             return;
         };
-        let Some(mut round) = pass.round.take() else {
-            return;
-        };
-        let sets = match reply {
-            Some(MaintenanceReply::TombstonesConfirmed(sets)) if sets.len() == round.keys.len() => {
-                sets
+        let vnode = round.vnode;
+        match (&mut round.confirmation, reply) {
+            (None, Some(MaintenanceReply::TombstonesPurged)) => {}
+            (
+                Some(Confirmation { keys, .. }),
+                Some(MaintenanceReply::TombstonesConfirmed(sets)),
+            ) if sets.len() == keys.len() => {
+                for (entry, set) in keys.iter_mut().zip(sets) {
+                    let confirmed = DotSet::decode(&entry.dots).unwrap_or_default();
+                    let theirs = DotSet::decode(&set).unwrap_or_default();
+                    if !theirs.covers(&confirmed) {
+                        let bytes = send_record(cx, vnode, entry, from);
+                        self.charge(cx, bytes);
+                        entry.dots = confirmed.intersection(&theirs).encode();
+                    }
+                }
             }
-            // Go on with the next keys. The next pass asks about these again.
+            // The pass goes on with the next keys. The next pass finds these again.
             _ => {
-                cx.forget_requests(&Purpose::TombstoneGc(vnode));
                 cx.emit(Event::TombstoneGcBroken);
-                pass.due = cx.now.after(RETRY_AFTER);
-                return self.go_on(cx, vnode, round.next);
-            }
-        };
-        for (entry, set) in round.keys.iter_mut().zip(sets) {
-            let mut confirmed = DotSet::decode(&entry.dots).unwrap_or_default();
-            let theirs = DotSet::decode(&set).unwrap_or_default();
-            if !theirs.covers(&confirmed) {
-                send_record(cx, vnode, entry, from);
-                confirmed = confirmed.intersection(&theirs);
-                entry.dots = confirmed.encode();
+                if let Some(pass) = self.passes.get_mut(&vnode) {
+                    (pass.due, pass.has_failed) = (cx.now.after(RETRY_AFTER), true);
+                }
+                return self.try_to_end_pass(cx, vnode);
             }
         }
         round.awaited.remove(&from);
         if !round.awaited.is_empty() {
-            pass.round = Some(round);
+            self.rounds.insert(number, round);
             return;
         }
-        let nothing = DotSet::new().encode();
-        round.keys.retain(|entry| entry.dots != nothing);
-        if round.keys.is_empty() {
-            return self.go_on(cx, vnode, round.next);
+        if let Some(confirmation) = round.confirmation {
+            self.on_confirmed(cx, vnode, confirmation, from);
         }
-        let me = cx.config.me;
-        if from != me {
-            return self.ask(cx, vnode, round, [me].into());
-        }
-        cx.emit(Event::TombstonesConfirmed);
-        cx.replica.mark_tombstones(vnode, pass.epoch, &round.keys);
-        self.go_on(cx, vnode, round.next);
+        self.try_to_end_pass(cx, vnode);
     }
 
-    /// Continues a pass after a round. If `next` is `None`, the pass is over. *Invariant:* the next
-    /// pass begins an interval later, because it purges what this one had confirmed.
-    fn go_on(&mut self, cx: &NodeContext, vnode: VnodeId, next: Option<Vec<u8>>) {
-        if let Some(pass) = self.passes.get_mut(&vnode) {
-            if next.is_none() {
-                pass.due = cx.now.after(TombstoneGc::interval(cx, vnode));
-            }
-            pass.from = next;
-            self.due = self.due.min(pass.due);
+    /// All replicas that a round has asked have replied, and `last` was the last of them.
+    fn on_confirmed(
+        &mut self,
+        cx: &mut NodeContext,
+        vnode: VnodeId,
+        mut confirmation: Confirmation,
+        last: NodeId,
+    ) {
+        let (me, nothing) = (cx.config.me, DotSet::new().encode());
+        confirmation.keys.retain(|entry| entry.dots != nothing);
+        if confirmation.keys.is_empty() {
+            return;
         }
+        if last != me {
+            return self.ask(cx, vnode, confirmation, [me].into());
+        }
+        cx.emit(Event::TombstonesConfirmed);
+        cx.replica
+            .mark_tombstones(vnode, confirmation.epoch, &confirmation.keys);
+    }
+
+    /// Ends a pass that has visited all keys, unless one of its rounds still waits. *Invariant:*
+    /// the next pass begins an interval later, because it purges what this one had confirmed.
+    fn try_to_end_pass(&mut self, cx: &NodeContext, vnode: VnodeId) {
+        let Some(pass) = self.passes.get_mut(&vnode) else {
+            return;
+        };
+        if pass.is_ending && self.rounds.values().all(|round| round.vnode != vnode) {
+            pass.is_ending = false;
+            pass.due = cx.now.after(TombstoneGc::interval(cx, vnode));
+            if !std::mem::take(&mut pass.has_failed) {
+                pass.first_due = pass.due;
+            }
+        }
+        self.due = self.due.min(pass.due);
     }
 
     /// Forgets all confirmations, because the layouts have changed. The new layouts may have
     /// replicas that have not confirmed (rule R15).
-    pub(crate) fn forget_confirmations(&mut self, cx: &mut NodeContext) {
-        for (vnode, pass) in &mut self.passes {
-            cx.forget_requests(&Purpose::TombstoneGc(*vnode));
-            pass.round = None;
+    pub(crate) fn forget_confirmations(&mut self, cx: &NodeContext) {
+        for pass in self.passes.values_mut() {
             // The next round begins a new epoch.
             pass.starts.clear();
         }
-        self.due = cx.now;
+        for round in std::mem::take(&mut self.rounds).into_values() {
+            self.try_to_end_pass(cx, round.vnode);
+        }
     }
 }
 
-/// Lets all replicas purge tombstones that they have confirmed.
-fn purge(cx: &mut NodeContext, replicas: &[NodeId], vnode: VnodeId, keys: Vec<KeyTombstones>) {
-    let asked = VnodeTombstones { vnode, keys };
-    for node in replicas {
-        let asked = MaintenanceRequest::PurgeTombstones(asked.clone());
-        cx.call(*node, ReplicaRequest::Maintenance(Box::new(asked)));
+/// How often a replica syncs at most to confirm such requests.
+pub(crate) fn sync_period(asked: &VnodeTombstones) -> Duration {
+    match asked.keys.iter().all(|entry| entry.expired) {
+        true => EXPIRED_SYNC_PERIOD,
+        false => SYNC_PERIOD,
     }
 }
 
@@ -387,15 +458,16 @@ pub(crate) fn send_unexpired(
 
 /// Sends this node's record of a key to a replica that did not confirm the removal. Such a replica
 /// may lack the value that replaced the removed one. The record contains both the removal and that
-/// value.
-fn send_record(cx: &mut NodeContext, vnode: VnodeId, entry: &KeyTombstones, to: NodeId) {
+/// value. Returns its size for the rate limit.
+fn send_record(cx: &mut NodeContext, vnode: VnodeId, entry: &KeyTombstones, to: NodeId) -> u64 {
     let Ok(record) = cx.replica.load_record(vnode, entry.bucket, &entry.key) else {
-        return;
+        return 0;
     };
     if record.is_empty() || to == cx.config.me {
-        return;
+        return 0;
     }
     let merge = Merge::new(vnode, entry.bucket, entry.key.clone(), record.encode());
     let merge = ReplicaRequest::Merge(merge);
     cx.call(to, merge);
+    paced_bytes(&entry.key, &record)
 }

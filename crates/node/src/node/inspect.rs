@@ -19,6 +19,7 @@ use crate::cluster::clocks::ClockState;
 use crate::cluster::layouts::follows;
 use crate::keys;
 use crate::node::Node;
+use crate::replica::lazy_purge;
 use crate::replica::sizes;
 use crate::replica::sums::is_own_bucket;
 
@@ -212,7 +213,9 @@ impl Node {
         let target = self.cx.target(bucket, key);
         let id = BucketId::new(bucket, generation);
         let at = keys::record(target.vnode, id, key.as_bytes());
-        let stored = self.cx.replica.stored_record(&at).ok()??;
+        let mut stored = self.cx.replica.stored_record(&at).ok()??;
+        let at = (target.vnode, id, key.as_bytes());
+        lazy_purge::strip(self.storage(), at, &mut stored).ok()?;
         Some(stored.encode())
     }
 
@@ -238,6 +241,7 @@ impl Node {
             to_drop: self.membership.cleanups().len() as u64,
             unverified: !self.cx.replica.answers_reads(),
             oldest: self.cx.oldest_exchange(),
+            gc_backlog_seconds: self.gc.backlog_age(&self.cx).map(|age| age.as_secs()),
             work: self.progress.report(self.cx.now),
         }
     }

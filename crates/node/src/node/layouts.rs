@@ -152,7 +152,7 @@ impl Node {
         if missed_a_change {
             self.cx.record_loss(0);
         }
-        self.gc.forget_confirmations(&mut self.cx);
+        self.gc.forget_confirmations(&self.cx);
         self.anti_entropy.restart_exchanges(&mut self.cx);
         if has_begun || has_ended {
             self.membership.begin_bootstrap(&mut self.cx);

@@ -23,7 +23,7 @@ use crate::context::Waiter;
 use crate::context::jobs::Job;
 use crate::context::pending_requests::{ANSWER_WITHIN, PendingRequest, Purpose};
 use crate::context::reconcile::ReconcileJob;
-use crate::gc::tombstone_gc::send_unexpired;
+use crate::gc::tombstone_gc::{send_unexpired, sync_period};
 use crate::host_stats::Full;
 use crate::node::Node;
 use crate::replica::expiry::SLICE_EVERY_US;
@@ -179,7 +179,7 @@ impl Node {
                 self.record_repairs
                     .on_record_repair_reply(&mut self.cx, key, of, reply)
             }
-            Purpose::TombstoneGc(vnode) => self.gc.on_gc_reply(&mut self.cx, vnode, of, reply),
+            Purpose::TombstoneGc(round) => self.gc.on_gc_reply(&mut self.cx, round, of, reply),
             Purpose::ExpiredData => self.expired_data.on_reply(&mut self.cx, of, reply),
             Purpose::Prune(key) => self.pruner.on_prune_reply(&mut self.cx, key, of, reply),
             Purpose::Repair(id, vnode) => {
@@ -283,7 +283,9 @@ impl Node {
                     )),
                     Err(refusal) => ReplicaReply::Refused(refusal),
                 };
-                if let Some((waiter, reply)) = self.cx.replica.reply_when_all_synced(reply, waiter)
+                let (replica, period) = (&mut self.cx.replica, sync_period(&asked));
+                if let Some((waiter, reply)) =
+                    replica.reply_after_shared_sync(reply, waiter, period)
                 {
                     self.cx.reply(waiter, reply);
                 }
@@ -291,14 +293,14 @@ impl Node {
             }
             MaintenanceRequest::PurgeTombstones(asked) => {
                 let over = self.cx.are_over(&asked);
-                let purged = self
-                    .cx
-                    .replica
-                    .purge_tombstones(asked.vnode, &asked.keys, &over);
+                let (replica, mut visited) = (&mut self.cx.replica, Vec::new());
+                let purged =
+                    replica.purge_tombstones(asked.vnode, &asked.keys, &over, &mut visited);
                 // A CRDT keeps some obsolete data until all replicas have its removals.
-                for entry in &asked.keys {
+                for (entry, record) in visited {
+                    let (bucket, key) = (entry.bucket, &entry.key);
                     self.pruner
-                        .note_key(&mut self.cx, asked.vnode, entry.bucket, &entry.key);
+                        .note_record(&mut self.cx, asked.vnode, bucket, key, &record);
                 }
                 purged.map(|keys| {
                     for _ in 0..keys {

@@ -136,7 +136,7 @@ impl Node {
             Job::Roots(roots) => roots.wanted(cx.now, replica, units),
             Job::Parts(parts) => parts.wanted(replica, units),
             Job::Reconcile(reconcile) => reconcile.wanted(cx, units),
-            Job::Stream(asked) => vec![prefetch::page(asked.vnode.partition, &asked.from, units)],
+            Job::Stream(asked) => vec![prefetch::page(asked.vnode, &asked.from, units)],
             Job::Merge(vnode) => self.anti_entropy.wanted_to_merge(cx, *vnode, units),
             Job::Scrub => Vec::from_iter(self.scrub.wanted(cx)),
             Job::LoadSums(vnodes) => {

@@ -156,11 +156,7 @@ impl Scrub {
         Some(match step {
             Step::Records => {
                 let running = cx.replica.vnodes.get(&vnode)?.record_sums.as_ref()?;
-                prefetch::page(
-                    vnode.partition,
-                    running.next.as_deref()?,
-                    units / RECORD_FACTOR,
-                )
+                prefetch::page(vnode, running.next.as_deref()?, units / RECORD_FACTOR)
             }
             Step::Leaves => cx.replica.wanted_for_sums(vnode, units),
             Step::Lookups { ranges, from } => {
@@ -168,7 +164,7 @@ impl Scrub {
                 let bounds = (from.clone().unwrap_or(first), end);
                 prefetch::range(Family::Trees, bounds, units, move |row, _, more| {
                     if let Some((_, bucket, key)) = keys::of_leaf(row) {
-                        more.push((Family::Records, keys::record(vnode, bucket, key)));
+                        more.extend(prefetch::record(vnode, bucket, key));
                     }
                     SEEK_UNITS
                 })

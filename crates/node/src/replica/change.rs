@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_causal::{Dot, DotSet, DotView, Record, Union};
+use quorate_causal::{Dot, DotRange, DotSet, DotView, Record, Union};
 use quorate_crdt::{Action, Budget, CausalContext, Change, Limits, Reply, Rules, WriteInputs};
 use quorate_protocol::{BucketId, Condition, Refusal, SIBLINGS_BYTES_FACTOR, VnodeId};
 use rand::Rng as _;
@@ -83,13 +83,21 @@ impl<W> Replica<W> {
         records: &[Record],
         role: Role,
     ) -> Result<Vec<Change>, Refusal> {
-        let before = self.generator(write.vnode).copy();
-        let changes = self.make_changes(write, records, role);
-        if changes.is_err() {
+        let before = self.generator(write.vnode).clone();
+        let made = self.make_changes(write, records, role).inspect_err(|_| {
             // A dot that is created and never sent would leave a permanent gap in every clock.
-            self.generator(write.vnode).take_back(before);
+            *self.generator(write.vnode) = before;
+        })?;
+        for ((plan, record), (_, last_dot)) in write.keys.iter().zip(records).zip(&made) {
+            let Some(dot) = *last_dot else { continue };
+            let at = keys::record(write.vnode, plan.bucket, &plan.key);
+            // Keys that are written only once must not evict the keys that are overwritten.
+            match role == Role::Replica && record.is_empty() {
+                true => self.dot_cache.update(&at, dot),
+                false => self.dot_cache.insert(&at, dot),
+            }
         }
-        changes
+        Ok(made.into_iter().map(|(change, _)| change).collect())
     }
 
     fn make_changes(
@@ -97,18 +105,20 @@ impl<W> Replica<W> {
         write: &VnodeWrite,
         records: &[Record],
         role: Role,
-    ) -> Result<Vec<Change>, Refusal> {
+    ) -> Result<Vec<(Change, Option<Dot>)>, Refusal> {
         let is_one = write.keys.len() == 1;
         let mut changes = Vec::with_capacity(write.keys.len());
         let (mut steps, mut reply_bytes, mut change_bytes) = (0, 0, 0);
         for (key, record) in write.keys.iter().zip(records) {
-            let change = self.change(write, key, record, role).and_then(|change| {
-                if role == Role::Replica && quorate_crdt::adds_value(record, &change.record) {
-                    self.check_room()?;
-                }
-                Ok(change)
-            });
-            let change = change.map_err(|refusal| match is_one {
+            let change = self
+                .change(write, key, record, role)
+                .and_then(|(change, last_dot)| {
+                    if role == Role::Replica && quorate_crdt::adds_value(record, &change.record) {
+                        self.check_room()?;
+                    }
+                    Ok((change, last_dot))
+                });
+            let (change, last_dot) = change.map_err(|refusal| match is_one {
                 true => refusal,
                 false => refusal.of_key(&key.bucket_name, &String::from_utf8_lossy(&key.key)),
             })?;
@@ -124,7 +134,7 @@ impl<W> Replica<W> {
                 let why = "the commands of the batch need too much work or memory: divide it";
                 return Err(Refusal::Impossible(why.to_owned()));
             }
-            changes.push(change);
+            changes.push((change, last_dot));
         }
         check_answer_bytes(reply_bytes, write.answer_bytes_max)?;
         Ok(changes)
@@ -135,14 +145,15 @@ impl<W> Replica<W> {
         dots.seen_and_generator().1
     }
 
-    /// Computes the change that a write makes to the record of one key.
+    /// Computes the change that a write makes to the record of one key. Also returns the last dot
+    /// that it has created.
     fn change(
         &mut self,
         write: &VnodeWrite,
         plan: &KeyPlan,
         record: &Record,
         role: Role,
-    ) -> Result<Change, Refusal> {
+    ) -> Result<(Change, Option<Dot>), Refusal> {
         let now_ms = self.wall_clock.now_ms;
         let (no_record, no_dots) = (Record::new(), DotSet::new());
         let read = plan.read.as_ref().unwrap_or(&no_record);
@@ -200,9 +211,17 @@ impl<W> Replica<W> {
                 ..Limits::default()
             },
         };
-        let mut next_dot = || generator.next_dot(&at, &mut self.rng);
+        let mut last_dot = None;
+        let mut next_dot = || {
+            let dot = generator.next_dot(&mut self.rng);
+            match last_dot.replace(dot) {
+                None => self.dot_cache.range(&at, dot),
+                // The previous counter belongs to this key, too.
+                Some(_) => DotRange::single(dot),
+            }
+        };
         let change = plan.rules.change(&plan.write, inputs, &mut next_dot);
-        change.map_err(refused)
+        Ok((change.map_err(refused)?, last_dot))
     }
 
     /// Refuses a write that keeps values which a read has found, if this replica would reject some

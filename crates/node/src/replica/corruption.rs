@@ -164,10 +164,11 @@ impl<W> Replica<W> {
         self.check_room()?;
         self.vnode(vnode)?;
         let at = Bytes::from(keys::record(vnode, bucket, key));
-        let known = match self.stored_record(&at) {
+        let mut known = match self.stored_record(&at) {
             Err(Refusal::Corrupt(_)) => Record::new(),
             stored => stored?.unwrap_or_default(),
         };
+        super::lazy_purge::strip(self.storage(), (vnode, bucket, key), &mut known)?;
         let mut record = known.clone();
         let removed = self.already_removed((vnode, bucket, key), theirs)?;
         record.merge(&Record::from_parts(Vec::new(), removed));

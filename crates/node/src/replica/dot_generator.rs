@@ -1,9 +1,7 @@
 //! Generates the unique write ids of a vnode, its *dots*: pairs of an actor id and a counter (rule
 //! R1).
 
-use std::collections::BTreeMap;
-
-use quorate_causal::{Actor, Dot, DotRange, IntervalSet, Record};
+use quorate_causal::{Actor, Dot, IntervalSet, Record};
 use rand::RngCore;
 
 /// The role in which a node writes to a vnode.
@@ -16,7 +14,7 @@ pub(crate) enum Role {
 }
 
 /// The actor id of a vnode, and the counters that it has used.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct DotGenerator {
     /// The actor id. The vnode chooses a new one for its first dot after each start (rule R1). If
     /// it continued an earlier one, a node whose disk was restored from a copy would create dots
@@ -25,8 +23,6 @@ pub(crate) struct DotGenerator {
     /// The last counter that was used. It is separate from the clock, because a dot that was
     /// created but never committed leaves a gap in the clock.
     last_counter: u64,
-    /// The last counter of each recently written key.
-    recent: Recent,
     /// The role in which this actor has added to the total of a CRDT, if it has.
     counted_as: Option<Role>,
     /// Whether this node may have only an earlier total of this actor, and not its latest one.
@@ -34,34 +30,14 @@ pub(crate) struct DotGenerator {
 }
 
 impl DotGenerator {
-    /// The next dot, for the record at `key`.
-    pub(crate) fn next_dot(&mut self, key: &[u8], rng: &mut impl RngCore) -> DotRange {
+    /// The next dot.
+    pub(crate) fn next_dot(&mut self, rng: &mut impl RngCore) -> Dot {
         let actor = *self.actor.get_or_insert_with(|| {
             Actor((u128::from(rng.next_u64()) << 64) | u128::from(rng.next_u64()))
         });
         self.last_counter += 1;
         let counter = self.last_counter;
-        DotRange {
-            dot: Dot { actor, counter },
-            after: self.recent.replace(key, counter).unwrap_or(counter - 1),
-        }
-    }
-
-    /// A copy that creates the same dots. It does not know the recently written keys, so it costs
-    /// little.
-    pub(crate) fn copy(&self) -> DotGenerator {
-        DotGenerator {
-            recent: Recent::default(),
-            ..*self
-        }
-    }
-
-    /// Takes back the dots that were created since `before` was copied. No record and no message
-    /// may contain them.
-    pub(crate) fn take_back(&mut self, before: DotGenerator) {
-        if (self.actor, self.last_counter) != (before.actor, before.last_counter) {
-            *self = before;
-        }
+        Dot { actor, counter }
     }
 
     /// Call this before adding to a total in a CRDT. An actor may add only to its latest
@@ -114,35 +90,6 @@ impl DotGenerator {
     }
 }
 
-/// The last counter of each recently written key, in bounded memory.
-///
-/// There are two maps. A key that is written moves to the young map. When the young map is full, it
-/// replaces the old one. To forget a key costs only space: the next overwrite of the key then
-/// leaves a tombstone interval of its own until garbage collection.
-#[derive(Debug, Default)]
-struct Recent {
-    young: BTreeMap<Box<[u8]>, u64>,
-    old: BTreeMap<Box<[u8]>, u64>,
-}
-
-/// The maximum number of keys in one map of one vnode. With 256 partitions on a node and short
-/// keys, this takes some 10 MB at most.
-const RECENT_KEYS: usize = 256;
-
-impl Recent {
-    /// Sets the last counter of a key. Returns the previous one, if it is remembered.
-    fn replace(&mut self, key: &[u8], counter: u64) -> Option<u64> {
-        if let Some(last) = self.young.get_mut(key) {
-            return Some(std::mem::replace(last, counter));
-        }
-        if self.young.len() >= RECENT_KEYS {
-            self.old = std::mem::take(&mut self.young);
-        }
-        self.young.insert(key.into(), counter);
-        self.old.remove(key)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -151,13 +98,13 @@ mod tests {
     fn counters_get_a_new_actor_if_their_last_total_may_be_lost() {
         let mut rng = <rand_chacha::ChaCha12Rng as rand::SeedableRng>::from_seed([0; 32]);
         let mut generator = DotGenerator::default();
-        let first = generator.next_dot(b"k", &mut rng).dot;
+        let first = generator.next_dot(&mut rng);
         // The actor has not counted anything yet, so no earlier total of it can exist.
         generator.value_restored(first);
         generator.prepare_to_count(Role::Replica);
         let mut counts = |generator: &mut DotGenerator, role| {
             generator.prepare_to_count(role);
-            generator.next_dot(b"k", &mut rng).dot.actor
+            generator.next_dot(&mut rng).actor
         };
         assert_eq!(counts(&mut generator, Role::Replica), first.actor);
         let stranger = Dot {
@@ -179,20 +126,5 @@ mod tests {
         assert_ne!(fourth, third);
         generator.record_lost();
         assert_ne!(counts(&mut generator, Role::Fallback), fourth);
-    }
-
-    #[test]
-    fn recent_keeps_the_busy_keys_in_bounded_memory() {
-        let mut recent = Recent::default();
-        assert_eq!(recent.replace(b"hot", 1), None);
-        for counter in 2..5_000u64 {
-            let cold = format!("cold-{counter}");
-            assert_eq!(recent.replace(cold.as_bytes(), counter), None);
-            if counter % 100 == 0 {
-                assert!(recent.replace(b"hot", counter).is_some());
-            }
-        }
-        assert!(recent.young.len() + recent.old.len() <= 2 * RECENT_KEYS);
-        assert_eq!(recent.replace(b"cold-2", 5_000), None);
     }
 }

@@ -174,7 +174,11 @@ impl VnodeDots {
         // values that were rejected, because this vnode may have adopted their dots without ever
         // having the values.
         for sibling in incoming.live() {
-            if !change.already_seen.contains(&sibling.range.dot) {
+            if change
+                .already_seen
+                .binary_search(&sibling.range.dot)
+                .is_err()
+            {
                 self.clock.insert(sibling.range.dot);
             }
         }

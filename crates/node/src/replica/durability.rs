@@ -11,9 +11,11 @@
 //! the bucket table, or waits for the disk itself, such as tombstone garbage collection.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use super::Replica;
 use crate::small_map::SmallMap;
+use crate::time::Time;
 use bytes::Bytes;
 use quorate_protocol::{BucketId, Refusal, ReplicaReply};
 use quorate_storage::{Batch, CommitSeq, DurabilityLevel, DurableUpTo};
@@ -47,6 +49,10 @@ pub(super) struct CommitTracker<W> {
     replies_when_written: BTreeMap<CommitSeq, Vec<(W, ReplicaReply)>>,
     /// Replies to send when everything up to a commit is synced.
     replies_when_synced: BTreeMap<CommitSeq, Vec<(W, ReplicaReply)>>,
+    /// When the last shared sync was requested. See [`Replica::reply_after_shared_sync`].
+    last_shared_sync: Time,
+    /// When the next one is due, if a reply waits for it.
+    next_shared_sync: Option<Time>,
     /// The commits that are not written yet, with their sizes in bytes.
     backlog: VecDeque<(CommitSeq, usize)>,
     /// The sum of these sizes.
@@ -69,6 +75,8 @@ impl<W> CommitTracker<W> {
             new_generations: SmallMap::new(),
             replies_when_written: BTreeMap::new(),
             replies_when_synced: BTreeMap::new(),
+            last_shared_sync: Time::default(),
+            next_shared_sync: None,
             backlog: VecDeque::new(),
             backlog_bytes: 0,
             backlog_bytes_max,
@@ -356,11 +364,50 @@ impl<W> Replica<W> {
         reply: ReplicaReply,
         waiter: W,
     ) -> Option<(W, ReplicaReply)> {
-        match self.sync() {
-            Ok(due) if self.is_synced(due.seq) => Some((waiter, reply)),
-            Ok(due) => {
-                let replies = self.commits.replies_when_synced.entry(due.seq).or_default();
-                replies.push((waiter, reply));
+        if self.check_disk().is_ok() {
+            self.request_sync();
+        }
+        self.reply_after_next_sync(reply, waiter)
+    }
+
+    /// Like [`Replica::reply_when_all_synced`], with group commit: all such replies together
+    /// request at most one sync in each `period`. Any earlier sync releases them, too.
+    pub(crate) fn reply_after_shared_sync(
+        &mut self,
+        reply: ReplicaReply,
+        waiter: W,
+        period: Duration,
+    ) -> Option<(W, ReplicaReply)> {
+        let due = self.commits.last_shared_sync.after(period);
+        let next = self.commits.next_shared_sync.get_or_insert(due);
+        *next = due.min(*next);
+        self.reply_after_next_sync(reply, waiter)
+    }
+
+    /// When [`Replica::request_shared_sync`] has something to do.
+    pub(crate) fn shared_sync_at(&self) -> Option<Time> {
+        self.commits.next_shared_sync
+    }
+
+    /// Requests the shared sync, if it is due and replies still wait for it.
+    pub(crate) fn request_shared_sync(&mut self, now: Time) {
+        let due = self.commits.next_shared_sync.take_if(|at| *at <= now);
+        if due.is_some() && !self.commits.replies_when_synced.is_empty() {
+            self.commits.last_shared_sync = now;
+            self.request_sync();
+        }
+    }
+
+    fn reply_after_next_sync(
+        &mut self,
+        reply: ReplicaReply,
+        waiter: W,
+    ) -> Option<(W, ReplicaReply)> {
+        match self.check_disk() {
+            Ok(()) if self.is_all_synced() => Some((waiter, reply)),
+            Ok(()) => {
+                let replies = self.commits.replies_when_synced.entry(self.commits.last);
+                replies.or_default().push((waiter, reply));
                 None
             }
             Err(refusal) => Some((waiter, ReplicaReply::Refused(refusal))),

@@ -21,6 +21,7 @@ use quorate_ring::ReplicaSetId;
 use quorate_storage::{Batch, DurabilityLevel, Family, StorageError, Wanted};
 
 use crate::keys;
+use crate::replica::lazy_purge::{self, IndexRow};
 use crate::replica::trees::Shape;
 use crate::replica::units::{SEEK_UNITS, cost_of};
 use crate::replica::{Replica, corruption, prefetch};
@@ -108,8 +109,12 @@ impl<W> Replica<W> {
     pub(crate) fn wanted_to_sweep(&self, units: usize, within_ms: u64) -> Wanted {
         let to = self.wall_clock.expired_up_to_ms.saturating_add(within_ms);
         let bounds = (self.sweep.from.clone(), Some(to.to_be_bytes().to_vec()));
-        prefetch::range(Family::Expiries, bounds, units, |row, _, more| {
-            more.extend(keys::record_of_expiry(row).map(|at| (Family::Records, at.to_vec())));
+        prefetch::range(Family::Expiries, bounds, units, |row, set, more| {
+            let at = keys::record_of_expiry(row).and_then(keys::of_record);
+            if let (Some((partition, bucket, key)), Ok(set)) = (at, set.try_into()) {
+                let set = ReplicaSetId(u64::from_be_bytes(set));
+                more.extend(prefetch::record(VnodeId { partition, set }, bucket, key));
+            }
             SEEK_UNITS
         })
     }
@@ -176,7 +181,7 @@ impl<W> Replica<W> {
             };
             let at = row.slice_ref(at);
             if !seen.contains(&at) {
-                let record = match self.stored_record(&at) {
+                let mut record = match self.stored_record(&at) {
                     Ok(record) => record.unwrap_or_default(),
                     // The next sweep tries this row again.
                     Err(Refusal::ReadFailed(_)) => {
@@ -190,11 +195,20 @@ impl<W> Replica<W> {
                 if let Some((partition, bucket, key)) = keys::of_record(&at) {
                     let set = ReplicaSetId(u64::from_be_bytes(set));
                     let vnode = VnodeId { partition, set };
-                    if let Some(smaller) = without_data(&record, expired_up_to_ms) {
-                        let before = Shape::of(&record);
-                        self.put_record(vnode, bucket, key, &before, &smaller, &mut batch);
+                    let stripped =
+                        lazy_purge::strip(self.storage(), (vnode, bucket, key), &mut record);
+                    let Ok(index_row) = stripped else {
+                        (next, more) = (row.to_vec(), false);
+                        break;
+                    };
+                    let has_expired = !expired(&record, expired_up_to_ms).is_empty();
+                    let smaller = without_data(&record, expired_up_to_ms);
+                    // With a new index row, lazily purged tombstones would count again.
+                    if smaller.is_some() || (has_expired && index_row == IndexRow::Absent) {
+                        let (before, after) = (Shape::of(&record), smaller.unwrap_or(record));
+                        self.put_record(vnode, bucket, key, &before, &after, &mut batch);
                     }
-                    if !expired(&record, expired_up_to_ms).is_empty() {
+                    if has_expired {
                         self.vnodes_with_tombstones.insert(vnode);
                         let row = keys::tombstones(vnode, bucket, key);
                         batch.put(Family::Tombstones, row, Bytes::new());

@@ -1,21 +1,16 @@
-//! The replica's side of anti-entropy, repair and garbage collection. It returns and merges
-//! records, votes on whether missing values were deleted, and confirms and purges tombstones.
-//!
-//! *Invariant (R15):* a tombstone is purged only once every replica has durably seen the removed
-//! dot and does not have its value. An expired value is deleted only once it has expired on every
-//! replica.
+//! The replica's side of anti-entropy and repair. It returns and merges records, and votes on
+//! whether missing values were deleted.
 //!
 //! *Invariant (R3):* a value that was seen and is gone comes back only through
 //! [`Replica::restore`], or through [`Replica::repair_record`] if its key was marked as corrupt.
 
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_causal::{Actor, Dot, DotSet, DotView as _, ExpiryTime, Record, Sibling, Union};
+use quorate_causal::{Actor, Dot, DotSet, DotView as _, Record, Sibling, Union};
 use quorate_protocol::{
-    BucketId, DotStatus, DotStatusRequest, DotStatuses, KeyRecord, KeyTombstones, Read, Refusal,
-    ReplicaReply, VnodeId,
+    BucketId, DotStatus, DotStatusRequest, DotStatuses, KeyRecord, Read, Refusal, ReplicaReply,
+    VnodeId,
 };
 use quorate_storage::{Batch, DurabilityLevel, Family, Storage, StorageError};
 
@@ -23,9 +18,8 @@ use crate::keys;
 use crate::keys::KeyAt;
 use crate::replica::session::live_dots;
 use crate::replica::trees::Shape;
-use crate::replica::units::cost_of;
 use crate::replica::vnode::Vnode;
-use crate::replica::{Replica, Source, corruption, expiry, unreadable};
+use crate::replica::{Replica, Source, unreadable};
 
 /// The maximum number of keys that wait for a missing-value check.
 const AWAITING_CHECK_MAX: usize = 1024;
@@ -33,9 +27,6 @@ const AWAITING_CHECK_MAX: usize = 1024;
 /// The maximum number of deleted values that are remembered after their checks. If there are more,
 /// the replica forgets all, and checks values again if copies of them arrive.
 const FOUND_DELETED_MAX: usize = 16 * 1024;
-
-/// The tombstones of a key, and its mark of garbage collection. The mark is empty if there is none.
-pub(crate) type MarkedTombstones = (KeyTombstones, Bytes);
 
 /// Loads the vnodes that may lack data.
 pub(crate) fn load_incomplete(storage: &dyn Storage) -> Result<Vec<VnodeId>, StorageError> {
@@ -291,13 +282,15 @@ impl<W> Replica<W> {
         if record.live().iter().any(|s| removed.contains(s.range.dot)) {
             return Ok(true);
         }
-        let mut unseen = self.vnode(vnode)?.seen().lacking(removed);
-        unseen.subtract(record.tombstones());
-        if !unseen.is_empty() {
-            let residual = self.residual_tombstones_of(vnode, bucket, key);
-            unseen.subtract(&residual.map_err(|e| unreadable(&e))?);
+        let unknown = Union(self.vnode(vnode)?.seen(), record.tombstones()).uncovered(removed);
+        if unknown.is_empty() {
+            return Ok(false);
         }
-        Ok(!unseen.is_empty())
+        let residual = self.residual_tombstones_of(vnode, bucket, key);
+        let of_key = Union(record.tombstones(), residual.map_err(|e| unreadable(&e))?);
+        Ok(!Union(self.vnode(vnode)?.seen(), of_key)
+            .uncovered(&unknown)
+            .is_empty())
     }
 
     /// Adds dots to the clock, after a missing-value check has found that their values were
@@ -317,157 +310,6 @@ impl<W> Replica<W> {
         if !batch.is_empty() {
             self.commit_numbered(batch, DurabilityLevel::Written);
         }
-    }
-
-    /// Merges tombstones, and returns those that this replica confirms, for each key. Send the
-    /// reply with [`Replica::reply_when_all_synced`]. `over` says for each key whether its bucket
-    /// generation is over.
-    pub(crate) fn confirm_tombstones(
-        &mut self,
-        vnode: VnodeId,
-        tombstones: &[KeyTombstones],
-        over: &[bool],
-    ) -> Result<Vec<Bytes>, Refusal> {
-        if !self.is_intact(vnode)? {
-            return Err(Refusal::Recovering(
-                "it has lost state, or does not know yet whether it has".to_owned(),
-            ));
-        }
-        let mut confirmed = Vec::with_capacity(tombstones.len());
-        for (entry, over) in tombstones.iter().zip(over) {
-            let removed = removed(entry)?;
-            if *over {
-                // This generation of the bucket is over, so no client is shown anything of it.
-                confirmed.push(removed.encode());
-                continue;
-            }
-            if self.is_corrupt(vnode, entry.bucket, &entry.key)? {
-                confirmed.push(DotSet::new().encode());
-                continue;
-            }
-            let record = self.load_record(vnode, entry.bucket, &entry.key)?;
-            if entry.expired {
-                confirmed.push(self.confirm_expired(vnode, &record, &removed)?.encode());
-                continue;
-            }
-            // If this replica merged a tombstone without the value that replaced the removed one,
-            // it would show neither. So confirm only the tombstones that it has already. The node
-            // that asked will send the value, and ask again.
-            if self.would_change_answers(vnode, entry.bucket, &entry.key, &record, &removed)? {
-                confirmed.push(removed.intersection(record.tombstones()).encode());
-                continue;
-            }
-            let incoming = Record::from_parts(Vec::new(), removed.clone());
-            let record = self.apply(
-                vnode,
-                entry.bucket,
-                &entry.key,
-                record,
-                &incoming,
-                Source::Replica,
-            )?;
-            // This replica now has the removal, and shows none of the removed values.
-            debug_assert!(record.live().iter().all(|s| !removed.contains(s.range.dot)));
-            confirmed.push(removed.encode());
-        }
-        Ok(confirmed)
-    }
-
-    /// Returns the dots that this replica confirms: their values have expired here too, or were
-    /// here and are gone. It does not confirm a value that it has never seen, because a copy may
-    /// still arrive. It does not confirm the expiry time of a CRDT before the last item that
-    /// expires with it. Without the expiry time, the item might return.
-    fn confirm_expired(
-        &mut self,
-        vnode: VnodeId,
-        record: &Record,
-        removed: &DotSet,
-    ) -> Result<DotSet, Refusal> {
-        let mut confirmed = self.vnode(vnode)?.seen().among(removed);
-        confirmed.subtract(&live_dots(record));
-        let expired = expiry::expired(record, self.wall_clock.expired_up_to_ms);
-        confirmed.join(&removed.intersection(&expired));
-        let live = record.live().iter();
-        let kept = live.filter(|s| !s.is_expiry() && !removed.contains(s.range.dot));
-        let used: BTreeSet<ExpiryTime> = kept.map(Sibling::value_name).collect();
-        let still_used = record.expiries().filter(|s| used.contains(&s.value_name()));
-        confirmed.subtract(&still_used.map(|expiry| expiry.range.dot).collect());
-        Ok(confirmed)
-    }
-
-    /// Purges tombstones that every replica has confirmed. Returns the number of keys that had any.
-    ///
-    /// # Errors
-    /// The refusal of the first key whose record cannot be read. The keys before it are done.
-    pub(crate) fn purge_tombstones(
-        &mut self,
-        vnode: VnodeId,
-        tombstones: &[KeyTombstones],
-        over: &[bool],
-    ) -> Result<u64, Refusal> {
-        let (mut batch, mut touched) = (Batch::new(), Vec::new());
-        let rest = tombstones.iter().zip(over).filter(|(_, over)| !**over);
-        let mut done = Ok(());
-        for (entry, _) in rest {
-            done = self.purge_key(vnode, entry, &mut touched, &mut batch);
-            if done.is_err() {
-                break;
-            }
-        }
-        // Commit even after a failure, because the state in memory has already changed for the keys
-        // before it.
-        let purged = touched.len() as u64;
-        if !batch.is_empty() {
-            self.commit_numbered(batch, DurabilityLevel::Written);
-            for at in touched {
-                self.note_unwritten(at);
-            }
-        }
-        done.map(|()| purged)
-    }
-
-    /// Purges the tombstones of one key, and adds the changed rows to `batch`. If this changes the
-    /// record, adds the record's storage key to `touched`.
-    fn purge_key(
-        &mut self,
-        vnode: VnodeId,
-        entry: &KeyTombstones,
-        touched: &mut Vec<Bytes>,
-        batch: &mut Batch,
-    ) -> Result<(), Refusal> {
-        let removed = removed(entry)?;
-        let mut record = self.load_record(vnode, entry.bucket, &entry.key)?;
-        let before = Shape::of(&record);
-        let expired_up_to_ms = self.wall_clock.expired_up_to_ms;
-        let had_any = if entry.expired {
-            let expired = expiry::expired(&record, expired_up_to_ms).intersection(&removed);
-            record.drop_values(&expired);
-            self.sweep.dropped += u64::from(!expired.is_empty());
-            !expired.is_empty()
-        } else {
-            let had_any = record.purge(&removed);
-            // Keep the dots that this replica has not seen as residual tombstones. Otherwise their
-            // values could come back.
-            let mut rest = self.vnode(vnode)?.seen().lacking(&removed);
-            rest.subtract(record.tombstones());
-            let at = (vnode, entry.bucket, &entry.key[..]);
-            let kept = self.keep_residual_tombstones(at, &rest, batch);
-            kept.map_err(|e| unreadable(&e))?;
-            had_any
-        };
-        if had_any {
-            let key = &entry.key;
-            self.put_record(vnode, entry.bucket, key, &before, &record, batch);
-            touched.push(keys::record(vnode, entry.bucket, key).into());
-        }
-        if !record.tombstones().is_empty() || !expiry::expired(&record, expired_up_to_ms).is_empty()
-        {
-            // Remove the mark of garbage collection, so that the rest is confirmed next. The rest
-            // may be expired values, which the sweep has already passed on.
-            let row = keys::tombstones(vnode, entry.bucket, &entry.key);
-            batch.put(Family::Tombstones, row, Bytes::new());
-        }
-        Ok(())
     }
 
     /// Begins to watch a key for removals. Call this before asking other replicas about its missing
@@ -581,160 +423,6 @@ impl<W> Replica<W> {
         self.awaiting_check.pop_first()
     }
 
-    /// Finds the vnodes that have tombstones to garbage-collect, with one seek for each. `own` are
-    /// all vnodes of this node.
-    pub(crate) fn load_vnodes_with_tombstones(
-        &mut self,
-        own: Vec<VnodeId>,
-    ) -> Result<(), StorageError> {
-        let mut from = Some(Vec::new());
-        while let Some(at) = from.take() {
-            let mut found = None;
-            let visited = self
-                .storage
-                .visit(Family::Tombstones, &at, None, &mut |row, _| {
-                    found = Some(Bytes::copy_from_slice(row));
-                    ControlFlow::Break(())
-                });
-            // The key of a corrupt row is enough. If storage does not know it, any vnode may have
-            // tombstones. The garbage collection forgets vnodes that have none.
-            let corrupt = match corruption::skip_corrupt(visited, &at) {
-                Err(StorageError::Corrupt { .. }) => {
-                    self.vnodes_with_tombstones.extend(own);
-                    return Ok(());
-                }
-                corrupt => corrupt?,
-            };
-            let Some(row) = found.or(corrupt.map(|(row, _)| row)) else {
-                break;
-            };
-            let Some(vnode) = keys::vnode_of(&row) else {
-                return Err(StorageError::Corrupt {
-                    family: Family::Tombstones,
-                    key: row,
-                    reason: "not a row of the tombstone index".to_owned(),
-                });
-            };
-            self.vnodes_with_tombstones.insert(vnode);
-            from = keys::end_of(&keys::vnode_prefix(vnode));
-        }
-        Ok(())
-    }
-
-    /// Marks the rows of these keys in the tombstone index for garbage collection. A mark consists
-    /// of `epoch`, a byte that says whether the values have expired, and the removed dots.
-    pub(crate) fn mark_tombstones(
-        &mut self,
-        vnode: VnodeId,
-        epoch: [u8; 8],
-        keys: &[KeyTombstones],
-    ) {
-        let mut batch = Batch::new();
-        for entry in keys {
-            let row = keys::tombstones(vnode, entry.bucket, &entry.key);
-            let mark = [&epoch, &[u8::from(entry.expired)][..], &entry.dots].concat();
-            batch.put(Family::Tombstones, row, mark);
-        }
-        if !batch.is_empty() {
-            self.commit_numbered(batch, DurabilityLevel::Written);
-        }
-    }
-
-    /// Returns the next tombstones of a vnode, beginning at row `from`, for at most `count` keys.
-    /// Also returns where to continue, if there are more. If the records have more than 8 KiB on
-    /// average, it returns fewer keys, because it reads each record.
-    pub(crate) fn tombstones_of(
-        &mut self,
-        vnode: VnodeId,
-        from: Option<Vec<u8>>,
-        count: usize,
-    ) -> Result<(Vec<KeyTombstones>, Option<Vec<u8>>), Refusal> {
-        let (marked, next) = self.marked_tombstones_of(vnode, from, count, false)?;
-        let tombstones = marked.into_iter().map(|(entry, _)| entry);
-        Ok((tombstones.filter(|entry| !entry.expired).collect(), next))
-    }
-
-    /// Like [`Replica::tombstones_of`], with the marks of garbage collection. For a key without
-    /// tombstones, returns its expired values. `expired_first` says what to return for a key with
-    /// both. Alternate between the two, because a key in constant use always has both.
-    pub(crate) fn marked_tombstones_of(
-        &mut self,
-        vnode: VnodeId,
-        from: Option<Vec<u8>>,
-        count: usize,
-        expired_first: bool,
-    ) -> Result<(Vec<MarkedTombstones>, Option<Vec<u8>>), Refusal> {
-        let prefix = keys::vnode_prefix(vnode);
-        let end = keys::end_of(&prefix);
-        let from = from.unwrap_or(prefix);
-        let scan = |replica: &Self| {
-            let storage = &replica.storage;
-            storage.scan(Family::Tombstones, &from, end.as_deref(), count)
-        };
-        let mut rows = scan(self);
-        if let Err(StorageError::Corrupt { key, .. }) = &rows {
-            self.rewrite_tombstone_row(key);
-            rows = scan(self);
-        }
-        let rows = rows.map_err(|e| unreadable(&e))?;
-        let mut next = (rows.len() == count)
-            .then(|| rows.last().map(|(row, _)| [&row[..], &[0]].concat()))
-            .flatten();
-        let mut tombstones = Vec::with_capacity(rows.len());
-        let mut units = 2 * count;
-        for (row, mark) in &rows {
-            if units == 0 {
-                next = Some(row.to_vec());
-                break;
-            }
-            let Some((bucket, key)) = keys::of_tombstones(row) else {
-                continue;
-            };
-            if self.is_corrupt(vnode, bucket, key)? {
-                continue;
-            }
-            let record = self.load_record(vnode, bucket, key)?;
-            units = units.saturating_sub(cost_of(&record));
-            let mut dots = DotSet::new();
-            if expired_first || record.tombstones().is_empty() {
-                dots = expiry::expired(&record, self.wall_clock.expired_up_to_ms);
-            }
-            let expired = !dots.is_empty();
-            if !expired {
-                dots = record.tombstones().clone();
-            }
-            if dots.is_empty() {
-                // The row is stale, because the record has nothing to collect any more.
-                let mut batch = Batch::new();
-                batch.delete(Family::Tombstones, row.clone());
-                // The clock may have been set back since the sweep has passed the value on. So the
-                // sweep must visit it again.
-                self.put_expiries(vnode, bucket, key, &expiry::expiries(&record), &mut batch);
-                self.commit_numbered(batch, DurabilityLevel::Written);
-                continue;
-            }
-            let entry = KeyTombstones {
-                bucket,
-                key: Bytes::copy_from_slice(key),
-                dots: dots.encode(),
-                expired,
-            };
-            tombstones.push((entry, mark.clone()));
-        }
-        Ok((tombstones, next))
-    }
-
-    /// Writes a corrupt row of the tombstone index again, without its mark.
-    fn rewrite_tombstone_row(&mut self, row: &Bytes) {
-        // Storage may name the last readable row instead of the corrupt one.
-        let stored = self.storage.get(Family::Tombstones, row);
-        if matches!(stored, Err(StorageError::Corrupt { .. })) {
-            let mut batch = Batch::new();
-            batch.put(Family::Tombstones, row.clone(), Bytes::new());
-            self.commit_numbered(batch, DurabilityLevel::Written);
-        }
-    }
-
     /// Adopts the dots that another replica had seen when a complete exchange with it began.
     pub(crate) fn adopt(&mut self, vnode: VnodeId, theirs: &DotSet) -> Result<(), Refusal> {
         let mut batch = Batch::new();
@@ -763,9 +451,3 @@ impl<W> Replica<W> {
 }
 
 const UNVERIFIED: &str = "it was just started, and does not know yet whether it has lost state";
-
-/// Decodes the dots of a removal that another node has sent.
-fn removed(entry: &KeyTombstones) -> Result<DotSet, Refusal> {
-    DotSet::decode(&entry.dots)
-        .map_err(|e| Refusal::Malformed(format!("cannot decode received tombstones: {e}")))
-}

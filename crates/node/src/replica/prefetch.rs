@@ -5,6 +5,7 @@
 
 use std::ops::ControlFlow;
 
+use quorate_causal::Record;
 use quorate_merkle::position;
 use quorate_protocol::{BucketId, VnodeId};
 use quorate_ring::{NodeId, Partition};
@@ -109,12 +110,14 @@ pub(crate) fn records(partition: Partition, from: &[u8], units: usize) -> Wanted
     range(Family::Records, bounds, units, |_, record, _| cost(record))
 }
 
-/// The records that [`read_page`](crate::replica::disk_order::read_page) reads.
-pub(crate) fn page(partition: Partition, from: &[u8], units: usize) -> Wanted {
-    let prefix = keys::records_in(partition);
+/// The records that [`read_page`](crate::replica::disk_order::read_page) reads, with their index
+/// rows.
+pub(crate) fn page(vnode: VnodeId, from: &[u8], units: usize) -> Wanted {
+    let prefix = keys::records_in(vnode.partition);
     let bounds = (from.max(&prefix).to_vec(), keys::end_of(&prefix));
     let mut bytes = 0;
-    range(Family::Records, bounds, units, move |key, record, _| {
+    range(Family::Records, bounds, units, move |key, record, more| {
+        more.extend(index_row(vnode, key, record));
         bytes += key.len() + record.len();
         if bytes < PAGE_BYTES_MAX {
             cost(record)
@@ -133,6 +136,20 @@ pub(crate) fn tombstones(vnode: VnodeId, from: Option<&[u8]>, count: usize) -> W
         more.extend(key.map(|(bucket, key)| (Family::Records, keys::record(vnode, bucket, key))));
         1
     })
+}
+
+/// The record of a key, and its row in the tombstone index (see `lazy_purge`).
+pub(crate) fn record(vnode: VnodeId, bucket: BucketId, key: &[u8]) -> [Row; 2] {
+    [
+        (Family::Records, keys::record(vnode, bucket, key)),
+        (Family::Tombstones, keys::tombstones(vnode, bucket, key)),
+    ]
+}
+
+/// The index row for the record with the storage key `at`, if the record has tombstones.
+pub(crate) fn index_row(vnode: VnodeId, at: &[u8], record: &[u8]) -> Option<Row> {
+    let (_, bucket, key) = keys::of_record(at).filter(|_| Record::interval_count_of(record) > 0)?;
+    Some((Family::Tombstones, keys::tombstones(vnode, bucket, key)))
 }
 
 /// The row of a key's leaf.
@@ -158,7 +175,7 @@ impl<W> Replica<W> {
     pub(crate) fn rows_of<'a>(&self, vnode: VnodeId, keys: impl Keys<'a>) -> Vec<Row> {
         let mut rows = Vec::new();
         for (bucket, key) in keys {
-            rows.push((Family::Records, keys::record(vnode, bucket, key)));
+            rows.extend(record(vnode, bucket, key));
             if self.residual(vnode).is_some() {
                 rows.push((Family::Meta, keys::residual_tombstones(vnode, bucket, key)));
             }

@@ -1,6 +1,6 @@
 //! Residual tombstones keep late writes from resurrecting a value after tombstone garbage
 //! collection. A tombstone names writes by their *dots*, pairs of an actor and a counter. Its
-//! residue is the counters that are not in this replica's vector clock.
+//! residue is its intervals with counters that are not in this replica's vector clock.
 //!
 //! Tombstones are stored as intervals of counters. Only the last counter of an interval is certain
 //! to be a dot of its key. A counter that this replica has never seen may be a dot of another key.
@@ -8,7 +8,7 @@
 //! counter may also be a dot of this key that a fallback has yet to hand over.
 //!
 //! A replica rejects delayed copies of values that it has seen. So when it purges a tombstone, it
-//! only has to remember the counters that it has not seen. It stores them here. If a value with
+//! only has to remember the intervals with unseen counters. It stores them here. If a value with
 //! such a dot arrives for this very key, the replica removes it.
 //!
 //! *Invariant (R15):* for each purged tombstone, each replica has seen every counter, or has it
@@ -16,7 +16,7 @@
 //!
 //! A replica that missed some overwrites of a key never sees their dots, because no replica has
 //! these values any more. So it would keep these counters forever. To forget them, it runs
-//! anti-entropy with the other replicas ([`Replica::note_equal_to`]). If all of them have seen a
+//! anti-entropy with all other replicas ([`Replica::note_equal_to`]). If two of them have seen a
 //! dot, and none of them has a value that this replica lacks, then the value of this dot was
 //! removed, whatever its key is. The replica then *adopts* the dot: it counts it as seen. From then
 //! on, it rejects a late copy of the value by its clock.
@@ -82,8 +82,10 @@ impl ResidualTombstones {
 struct Comparison {
     /// The replicas with which this vnode was found equal, or made equal.
     equal_to: BTreeSet<NodeId>,
-    /// The residual counters that all of these had seen.
-    seen: DotSet,
+    /// The residual counters that at least one of these had seen.
+    seen_once: DotSet,
+    /// The residual counters that at least two of these had seen.
+    seen_twice: DotSet,
 }
 
 /// Reads the rows of residual tombstones with `prefix`, from `from` on, until `visit` says to stop.
@@ -226,8 +228,9 @@ impl<W> Replica<W> {
     }
 
     /// Notes that this vnode had every live value of another replica, which had seen the dots
-    /// `theirs`. Once this is so for all `others`, adopts the residual counters that all of them
-    /// had seen.
+    /// `theirs`. Once this is so for all `others`, adopts the residual counters that two of them
+    /// had seen, or the only other replica. One of several is not enough, because it may have lost
+    /// the value silently. All are too many, because a whole region may have missed the writes.
     pub(crate) fn note_equal_to(
         &mut self,
         id: VnodeId,
@@ -239,16 +242,21 @@ impl<W> Replica<W> {
         let Some(mut comparison) = residual.comparison.take() else {
             return Ok(());
         };
-        comparison.seen = match comparison.equal_to.is_empty() {
-            true => residual.counters.among(theirs),
-            false => comparison.seen.intersection(theirs),
-        };
-        comparison.equal_to.insert(other);
+        if others.contains(&other) && comparison.equal_to.insert(other) {
+            let seen = residual.counters.among(theirs);
+            comparison
+                .seen_twice
+                .join(&comparison.seen_once.intersection(&seen));
+            comparison.seen_once.join(&seen);
+        }
         if !others.iter().all(|node| comparison.equal_to.contains(node)) {
             residual.comparison = Some(comparison);
             return Ok(());
         }
-        self.adopt(id, &comparison.seen)
+        match others {
+            [_] => self.adopt(id, &comparison.seen_once),
+            _ => self.adopt(id, &comparison.seen_twice),
+        }
     }
 
     /// What the next [`Replica::trim_residual_tombstones`] reads.
@@ -276,7 +284,7 @@ impl<W> Replica<W> {
             let Ok(vnode) = self.vnode(at.0) else {
                 continue;
             };
-            let rest = vnode.seen().lacking(&dots);
+            let rest = vnode.seen().uncovered(&dots);
             let row = keys::residual_tombstones(at.0, at.1, &at.2);
             if rest.is_empty() || is_over(&at) {
                 self.vnode_state(at.0).residual.remove_key();

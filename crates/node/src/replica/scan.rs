@@ -32,7 +32,7 @@ use crate::keys;
 use crate::kinds::rules_of;
 use crate::replica::empty_ranges::RECORDS_MIN;
 use crate::replica::units::{SEEK_UNITS, cost, page_bytes, refused};
-use crate::replica::{Replica, unreadable};
+use crate::replica::{Replica, lazy_purge, prefetch, unreadable};
 
 /// The maximum size of a scan's entries, in bytes. A scan of several partitions that exceeds it
 /// drops the second half of its entries, and moves its horizon down to the last entry that is left.
@@ -352,7 +352,11 @@ impl ScanJob {
                 .empty_ranges
                 .skip(range.rows(&prefix), range.reverse);
             let (mut left, mut units) = (cursor.left, units.max(1));
-            let guide = move |_: &[u8], record: &[u8], _: &mut _| {
+            let (vnode, sends_records) = (self.vnode(cursor.partition), self.records);
+            let guide = move |at: &[u8], record: &[u8], more: &mut Vec<_>| {
+                if sends_records {
+                    more.extend(prefetch::index_row(vnode, at, record));
+                }
                 let is_listed = Record::has_values(record)
                     && rules
                         .digest(record, now_ms)
@@ -376,9 +380,8 @@ impl ScanJob {
                 .listed
                 .iter()
                 .filter(|key| self.is_single && range.contains(key));
-            wanted.extend(
-                listed.map(|key| Wanted::Row((Family::Records, [&prefix, &key[..]].concat()))),
-            );
+            let rows = listed.flat_map(|key| prefetch::record(vnode, self.bucket, key));
+            wanted.extend(rows.map(Wanted::Row));
         }
         wanted
     }
@@ -433,7 +436,8 @@ impl ScanJob {
         cursor: &mut Cursor,
         units: &mut usize,
     ) -> Result<bool, Refusal> {
-        let changes = replica.changes_of(self.vnode(cursor.partition));
+        let (vnode, found_before) = (self.vnode(cursor.partition), self.found.len());
+        let changes = replica.changes_of(vnode);
         let Replica {
             storage,
             empty_ranges,
@@ -508,6 +512,10 @@ impl ScanJob {
             None => range.clone(),
         };
         self.add_listed(&**storage, &prefix, &passed)?;
+        for entry in &mut self.found[found_before..] {
+            let (at, stored) = ((vnode, self.bucket, &entry.key[..]), entry.record.clone());
+            entry.record = lazy_purge::strip_encoded(&**storage, at, stored)?;
+        }
         found_empty.extend(run.end(&passed, None));
         for found in found_empty {
             if let (from, Some(to)) = found.rows(&prefix) {

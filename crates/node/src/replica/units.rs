@@ -15,8 +15,8 @@ pub(crate) const REMOVAL_UNITS: usize = 8;
 /// records, or one larger record.
 pub(crate) const UNIT_BYTES: usize = 4096;
 
-/// The number of items for which a record costs one more unit. A set of short elements takes much
-/// more time than a plain value of the same size.
+/// The number of items or tombstone intervals for which a record costs one more unit. A set of
+/// short elements takes much more time than a plain value of the same size.
 const UNIT_ITEMS: usize = 4;
 
 /// The maximum number of items that a request handles in one step, if it has several keys. An item
@@ -25,12 +25,24 @@ pub(crate) const STEP_ITEMS_MAX: usize = 30_000;
 
 /// The cost of reading a record, in units, from its encoded form.
 pub(crate) fn cost(record: &[u8]) -> usize {
-    1 + record.len() / UNIT_BYTES + Record::count_of(record) / UNIT_ITEMS
+    // A short record has few intervals, and to count them would double the cost of a scan.
+    let intervals = match record.len() {
+        ..256 => 0,
+        _ => Record::interval_count_of(record),
+    };
+    1 + record.len() / UNIT_BYTES + (Record::count_of(record) + intervals) / UNIT_ITEMS
 }
 
 /// The same, from a decoded record.
 pub(crate) fn cost_of(record: &Record) -> usize {
-    1 + value_bytes(record) / UNIT_BYTES + record.live().len() / UNIT_ITEMS
+    let items = record.live().len() + record.tombstones().interval_count();
+    1 + value_bytes(record) / UNIT_BYTES + items / UNIT_ITEMS
+}
+
+/// What a record counts for in a rate limit, in bytes: its key, its values, and 128 bytes for each
+/// unit of its cost. These stand for the overhead of its rows, items and tombstone intervals.
+pub(crate) fn paced_bytes(key: &[u8], record: &Record) -> u64 {
+    (key.len() + value_bytes(record) + 128 * cost_of(record)) as u64
 }
 
 /// How much of a page an encoded record fills, in bytes. A record of many small items counts for

@@ -44,6 +44,7 @@ mod missed_layouts;
 mod missing_values;
 mod operations;
 mod orders;
+mod overwrite_costs;
 mod overwrites;
 mod ownership;
 mod pages;

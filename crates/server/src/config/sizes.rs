@@ -47,6 +47,8 @@ pub(crate) struct Sizes {
     memory: usize,
     pub(crate) block_cache: usize,
     pub(crate) write_buffers: usize,
+    /// The cache of the last dot of each overwritten key.
+    pub(crate) dot_cache: usize,
     /// The size of one file of the database.
     pub(crate) file: usize,
     /// The maximum number of open files of the database.
@@ -117,6 +119,7 @@ impl Sizes {
             memory,
             block_cache: needs.block_cache.unwrap_or(cache),
             write_buffers,
+            dot_cache: memory / 16,
             file,
             open_files,
             compactions,
@@ -212,13 +215,13 @@ mod tests {
     }
 
     #[test]
-    fn caches_and_queues_leave_a_sixth_of_the_memory() {
+    fn caches_and_queues_leave_an_eighth_of_the_memory() {
         for nodes in [1, 2, 8] {
             for share in [GIB / 2, GIB, 2 * GIB, 64 * GIB] {
                 let s = choose(share * nodes as u64, 8, needs(nodes, 1000 * GIB));
                 let queues = 2 * s.http + s.requests + s.disk_backlog + 2 * s.send_queue;
-                let all = (s.block_cache + s.write_buffers + queues) as u64;
-                assert!(all <= share / 6 * 5, "{s:?}");
+                let all = (s.block_cache + s.dot_cache + s.write_buffers + queues) as u64;
+                assert!(all <= share / 8 * 7, "{s:?}");
             }
         }
     }

@@ -309,7 +309,15 @@ impl World {
         let Some((at, key)) = records.choose(&mut self.rng).cloned() else {
             return false;
         };
-        if accident == Accident::Corruption {
+        // Sometimes hit the key's row in the tombstone index instead.
+        let mut index = disk.keys(Family::Tombstones).into_iter();
+        let index_row = index.find(|row| row.ends_with(&at[2..]));
+        if let Some(row) = index_row.filter(|_| self.rng.random_bool(0.2)) {
+            match accident {
+                Accident::Corruption => disk.corrupt(Family::Tombstones, &row),
+                _ => disk.lose(Family::Tombstones, &row),
+            };
+        } else if accident == Accident::Corruption {
             disk.corrupt(Family::Records, &at);
         } else {
             disk.lose(Family::Records, &at);

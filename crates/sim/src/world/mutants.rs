@@ -241,6 +241,16 @@ impl World {
             (Mutant::BootstrapNothing, ReplicaRequest::Layout(asked)) => {
                 skip_bootstrap(asked, known)
             }
+            (Mutant::PurgeUnconfirmed, ReplicaRequest::Maintenance(asked)) => {
+                if let MaintenanceRequest::PurgeTombstones(asked) = &mut **asked {
+                    for entry in asked.keys.iter_mut().filter(|entry| !entry.expired) {
+                        let stored = self.stored_by(to, &entry.key);
+                        if let Some(record) = stored.filter(|record| !record.live().is_empty()) {
+                            entry.dots = record.tombstones().encode();
+                        }
+                    }
+                }
+            }
             (Mutant::TrustOwnClock, ReplicaRequest::Maintenance(asked)) => {
                 if let MaintenanceRequest::CommitReport(report) = &mut **asked {
                     report.clock_ms = self.clock_ms(to);
@@ -260,6 +270,9 @@ impl World {
                     let later = sibling.expiry.at_ms().map(|expiry| expiry + 60_000);
                     sibling.expiry = Expiry::first(later.filter(|_| mutant == Mutant::ExtendTtl));
                 }
+            }),
+            Mutant::WidenDotRanges => edit_records(merge, |live, _| {
+                live.iter_mut().for_each(|sibling| sibling.range.after = 0);
             }),
             Mutant::LoseMarks => edit_records(merge, |live, _| {
                 live.retain(|item| {

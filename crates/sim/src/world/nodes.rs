@@ -1,5 +1,7 @@
 //! The simulator's driver: starts nodes, delivers their inputs, and executes their outputs.
 
+use quorate_causal::DotCache;
+
 use super::*;
 
 /// The maximum number of bytes that a node may read from its disk for one input. An input costs no
@@ -62,6 +64,7 @@ impl World {
         let timeout_max = Duration::from_millis(TIMEOUT_MS_MAX.into());
         // In a long seed, frequent maintenance would take most of the time.
         let is_long = self.ttl_skew_us > SKEW_US;
+        let variant = usize::from(self.slots[i].seed[0]);
         Config {
             me: NodeId(i as u64),
             levels: self.slots[i].levels,
@@ -75,6 +78,10 @@ impl World {
             limits: Limits {
                 slice_units: 10,
                 clock_page_bytes: 4,
+                // On half of the nodes, the active keys do not fit into the cache.
+                dot_cache_bytes: DotCache::ENTRY_BYTES * [2, 8, 1_000, 1_000][variant % 4],
+                // The tombstones of one actor take about 20 bytes.
+                lazy_purge_bytes: [24, 128][variant / 4 % 2],
                 slice_pause: Duration::from_micros(500),
                 ttl_skew_max: Duration::from_micros(self.ttl_skew_us),
                 hint_bytes_max: self.hint_bytes_max,

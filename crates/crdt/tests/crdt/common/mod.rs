@@ -5,7 +5,7 @@
 
 use std::sync::LazyLock;
 
-use quorate_causal::{Actor, Dot, DotRange, DotSet, Record};
+use quorate_causal::{Actor, Dot, DotCache, DotRange, DotSet, Record};
 use quorate_crdt::datatypes::{self, value_of};
 use quorate_crdt::{
     Action, CausalContext, Change, Kind, Limits, OpId, Operation, Operations, Refusal, Value,
@@ -20,7 +20,7 @@ pub struct Replica {
     pub seen: DotSet,
     pub actor: Actor,
     last_counter: u64,
-    last: Option<u64>,
+    dot_cache: DotCache,
     pub limits: Limits,
 }
 
@@ -31,7 +31,7 @@ impl Replica {
             seen: DotSet::new(),
             actor: Actor(actor),
             last_counter: 0,
-            last: None,
+            dot_cache: DotCache::new(1 << 20),
             limits: Limits::default(),
         }
     }
@@ -39,7 +39,17 @@ impl Replica {
     /// After every open, the vnode creates dots under another actor.
     pub fn restart(&mut self, actor: u128) {
         self.actor = Actor(actor);
-        (self.last_counter, self.last) = (0, None);
+        self.last_counter = 0;
+    }
+
+    /// The vnode creates a dot for each of so many other keys.
+    pub fn write_other_keys(&mut self, count: u32) {
+        for key in 0..count {
+            self.last_counter += 1;
+            let (actor, counter) = (self.actor, self.last_counter);
+            self.dot_cache
+                .insert(&key.to_le_bytes(), Dot { actor, counter });
+        }
     }
 
     /// Executes an operation on this vnode, and returns the change for the other replicas.
@@ -62,14 +72,14 @@ impl Replica {
         read: &Record,
         now_ms: u64,
     ) -> Result<Change, Refusal> {
-        let (actor, last_counter, last) = (self.actor, &mut self.last_counter, &mut self.last);
+        let (actor, last_counter) = (self.actor, &mut self.last_counter);
         let mut next_dot = || {
             // Other keys of the vnode use some counters in between.
             *last_counter += 1 + *last_counter % 3;
             let counter = *last_counter;
-            let after = last.replace(counter).unwrap_or(counter - 1);
-            let dot = Dot { actor, counter };
-            DotRange { dot, after }
+            let range: DotRange = self.dot_cache.range(b"key", Dot { actor, counter });
+            self.dot_cache.insert(b"key", range.dot);
+            range
         };
         let inputs = WriteInputs {
             read,

@@ -142,6 +142,7 @@ fn node_status() -> NodeStatus {
             exchange_bytes: 1 << 16,
             keys_with_tombstones: 7,
             work: None,
+            gc_backlog_seconds: None,
             missing_value_checks_active: 2,
             corrupt_keys: 1,
             recovering: 3,

@@ -32,6 +32,8 @@ metrics! {
         corrupt_records: Gauge = status.corrupt_keys, "Corrupt records that are not repaired yet";
         partitions_with_tombstones: Gauge = with_tombstones,
             "Partitions with tombstones that wait for garbage collection";
+        gc_backlog_age_seconds: Gauge = status.gc_backlog_seconds.unwrap_or(0),
+            "Time since the oldest unfinished pass of tombstone garbage collection was due";
         exchange_age_max_seconds: Gauge = or_unknown(status.oldest.as_ref().map(|o| o.seconds)),
             "Age of this node's least recent successful anti-entropy exchange, over all its \
              replica pairs; -1 if it has none";

@@ -1,0 +1,306 @@
+//! The write amplification of overwrites, and the cost of their garbage collection, at two sizes.
+
+use bytes::Bytes;
+use quorate_causal::{Dot, DotCache, Record};
+use quorate_node::{LEVELS, Limits};
+use quorate_protocol::{BucketKind, MaintenanceReply, MaintenanceRequest, Request};
+use quorate_storage::Family;
+
+use crate::harness::*;
+
+/// The record of a key on the disk, with its lazily purged tombstones.
+fn raw(c: &Cluster, at: usize, key: &str) -> Record {
+    let row = c.row(at, Family::Records, key);
+    let stored = c.nodes[at].storage().get(Family::Records, &row);
+    Record::decode(&stored.unwrap().unwrap()).unwrap()
+}
+
+fn committed(c: &Cluster) -> u64 {
+    c.disks.iter().map(|disk| disk.committed_bytes()).sum()
+}
+
+/// Writes each key once. Returns the bytes that all nodes have committed for a key.
+fn write_all(c: &mut Cluster, at: usize, keys: &[String], write: impl Fn(&str) -> Request) -> u64 {
+    let before = committed(c);
+    for key in keys {
+        c.quietly(|c| c.store(at, write(key)));
+    }
+    (committed(c) - before) / keys.len() as u64
+}
+
+fn is_collected(c: &Cluster) -> bool {
+    c.disks.iter().all(|disk| {
+        let is_residual = |row: &Bytes| row.starts_with(b"residual-tombstones/");
+        disk.keys(Family::Tombstones).is_empty() && !disk.keys(Family::Meta).iter().any(is_residual)
+    })
+}
+
+/// Runs until no node has tombstones, not even residual ones. Returns the seconds that this took.
+fn collect(c: &mut Cluster) -> u32 {
+    let seconds = (1..200).find(|_| {
+        c.quietly(|c| c.run_for(SECOND));
+        is_collected(c)
+    });
+    seconds.expect("garbage collection ends")
+}
+
+/// Three nodes whose keys, all in one partition, were overwritten once.
+fn overwritten(keys: usize, value_bytes: usize, limits: Limits) -> (Cluster, Vec<String>, u64) {
+    let mut c = Cluster::at_rest(3, limits);
+    let (keys, value) = (c.keys_of_one_partition(keys), "v".repeat(value_bytes));
+    write_all(&mut c, 0, &keys, |key| put(key, &value));
+    let bytes = write_all(&mut c, 0, &keys, |key| put(key, &value));
+    (c, keys, bytes)
+}
+
+#[test]
+fn records_do_not_grow_while_a_replica_is_down() {
+    for kind in [BucketKind::Register, BucketKind::Lww] {
+        let mut c = Cluster::at_rest_with_clocks(3, with_gc());
+        c.create_with_kind(kind);
+        c.disconnect(2);
+        let keys = c.keys_of_one_partition(600);
+        let rounds = (0..16).map(|i| write_all(&mut c, i % 2, &keys, |key| put(key, "v")));
+        let bytes: Vec<u64> = rounds.collect();
+        assert!(bytes[15] <= bytes[5] + 4, "{kind:?}: {bytes:?}");
+    }
+}
+
+/// Decision 3 has this counterexample. The range of a dot must not cover the lost sibling, whether
+/// or not the key is still cached.
+#[test]
+fn an_overwrite_after_a_lost_record_keeps_the_lost_sibling() {
+    for entries in [1, 100] {
+        let mut c = Cluster::limited(3, |limits| {
+            limits.dot_cache_bytes = entries * DotCache::ENTRY_BYTES
+        });
+        let keys = c.keys_of_one_partition(2);
+        let key = &keys[0];
+        for value in ["a", "b", "kept"] {
+            write_all(&mut c, 0, &keys, |key| put(key, value));
+        }
+        lose_record(&c.disks[0], key, true);
+        c.store(0, put(key, "also kept").keeping_all());
+        let seen = c.store(0, put(key, "c").keeping_all()).context();
+        c.store(0, put(key, "d").having_seen(&seen));
+        assert_eq!(c.live(1, key), ["kept", "also kept", "d"]);
+    }
+}
+
+#[test]
+fn garbage_collection_does_not_rewrite_live_values() {
+    let [small, large] = [1 << 10, 4 << 10].map(|value_bytes| {
+        let (mut c, keys, own) = overwritten(500, value_bytes, with_gc());
+        let before = committed(&c);
+        collect(&mut c);
+        let later = (committed(&c) - before) / keys.len() as u64;
+        assert!(100 * later <= 15 * own, "{later} bytes after {own}");
+        later
+    });
+    assert!(large <= small + small / 10, "{small} and {large}");
+}
+
+#[test]
+fn the_next_write_removes_lazily_purged_tombstones() {
+    let (mut c, keys, _) = overwritten(1, 10, with_gc());
+    let key = &keys[0];
+    collect(&mut c);
+    c.reboot(1);
+    assert!(!raw(&c, 1, key).tombstones().is_empty());
+    assert!(c.record(1, key).tombstones().is_empty());
+    c.store(0, put(key, "sibling").keeping_all().with(w(3)));
+    assert!(raw(&c, 1, key).tombstones().is_empty() && is_collected(&c));
+    // A delete gives back all space.
+    c.store(0, delete(key));
+    collect(&mut c);
+    assert!((0..3).all(|at| c.rows(at, Family::Records) == 0));
+}
+
+#[test]
+fn lazily_purged_tombstones_do_not_spread() {
+    let mut filled = Filled::with_holes(2_000);
+    filled.lose_disk();
+    filled.recover();
+    let (mut c, keys) = (filled.c, filled.keys);
+    assert!(c.total("PageStreamed") > 0);
+    assert!(
+        keys.iter()
+            .step_by(100)
+            .all(|key| raw(&c, 2, key).tombstones().is_empty())
+    );
+    // Node 2 has a further sibling, so that a get and a listing repair the replicas.
+    for (i, key) in [&keys[0], &keys[2]].into_iter().enumerate() {
+        c.store_record(
+            2,
+            key,
+            &record_with(&[(foreign(9_000 + i as u64), "sibling")], &[]),
+        );
+    }
+    c.read(0, get(&keys[0]).with(r(3)));
+    let mut listing = list(&keys[2], 10);
+    (listing.values, listing.options) = (true, r(3));
+    c.page(0, listing);
+    assert!([0, 2].iter().all(|i| c.live(0, &keys[*i]).len() == 2));
+    assert!(is_collected(&c));
+}
+
+#[test]
+fn a_lazy_purge_waits_for_unconfirmed_tombstones() {
+    let mut c = Cluster::at_rest(3, calm());
+    let record = record_with(&[(foreign(3), "c")], &[foreign(1), foreign(2)]);
+    c.store_record(1, KEY, &record);
+    let asked = MaintenanceRequest::PurgeTombstones(c.tombstones(&[foreign(1)]));
+    c.inject(0, 1, c.maintenance(u64::MAX, asked));
+    c.settle();
+    assert_eq!(c.record(1, KEY), record);
+}
+
+#[test]
+fn a_corrupt_index_row_does_not_purge_tombstones() {
+    let (mut c, keys, _) = overwritten(1, 10, calm());
+    c.corrupt(1, Family::Tombstones, &keys[0]);
+    c.store(0, put(&keys[0], "new").with(w(3)));
+    assert_eq!(c.record(1, &keys[0]), raw(&c, 0, &keys[0]));
+}
+
+/// Version 0.1.0 would never collect a key that has tombstones and no index row.
+#[test]
+fn level_1_purges_eagerly() {
+    let mut c = Cluster::with_levels(&LEVELS[..1], &["eu"; 3], 3, with_gc()).rested();
+    c.store(0, put(KEY, "a"));
+    c.store(0, put(KEY, "b"));
+    collect(&mut c);
+    assert!(raw(&c, 1, KEY).tombstones().is_empty());
+}
+
+#[test]
+fn grown_records_are_purged_in_bounded_steps() {
+    for intervals in [500, 4_000] {
+        let mut c = Cluster::at_rest(3, with_gc());
+        let keys = c.keys_of_one_partition(64);
+        for (i, key) in (1..).zip(&keys) {
+            let dots: Vec<Dot> = (0..=intervals)
+                .map(|round| foreign(64 * round + i))
+                .collect();
+            let (live, removed) = dots.split_last().unwrap();
+            c.quietly(|c| c.store_record_on(0..3, key, &record_with(&[(*live, "v")], removed)));
+        }
+        let record_bytes = raw(&c, 0, &keys[0]).encode().len() as u64;
+        c.read_bytes_max = 0;
+        collect(&mut c);
+        assert!(
+            c.read_bytes_max < 8_000 + 4 * record_bytes,
+            "{} of {record_bytes}",
+            c.read_bytes_max
+        );
+        assert!(raw(&c, 0, &keys[0]).tombstones().is_empty());
+    }
+}
+
+/// The clock of a replica that was away has a hole for each key, and the tombstone interval of
+/// each key spans many of these holes.
+#[test]
+fn a_node_or_a_region_that_was_away_leaves_no_debt() {
+    for (regions, away) in [(&EU_AND_US[..3], 2..3), (&EU_AND_US[..], 3..6)] {
+        let [few, many] = [100, 800].map(|count| {
+            let limits = Limits {
+                anti_entropy_interval: 2 * SECOND,
+                hint_bytes_max: 0,
+                ..with_gc()
+            };
+            let mut c = Cluster::at_rest_in(regions, limits);
+            let keys = c.keys_of_one_partition(count);
+            write_all(&mut c, 0, &keys, |key| put(key, "v"));
+            away.clone().for_each(|at| c.disconnect(at));
+            write_all(&mut c, 0, &keys, |key| put(key, "v"));
+            for key in &keys {
+                write_all(&mut c, 0, &vec![key.clone(); 4], |key| put(key, "last"));
+            }
+            let before = committed(&c);
+            away.clone().for_each(|at| c.reconnect(at));
+            collect(&mut c);
+            assert!(keys.iter().all(|key| c.live(away.start, key) == ["last"]));
+            (committed(&c) - before) / count as u64
+        });
+        assert!(
+            many <= few + few / 10,
+            "{few} and {many} bytes for each key"
+        );
+    }
+}
+
+/// Node 0 has silently lost a value, whose only other copy is still under way.
+#[test]
+fn a_dot_that_only_one_other_replica_has_seen_is_not_adopted() {
+    let mut c = Cluster::at_rest(
+        3,
+        Limits {
+            anti_entropy_interval: SECOND,
+            ..with_gc()
+        },
+    );
+    let keys = c.keys_of_one_partition(2);
+    let late = record_with(&[(foreign(1), "late")], &[]);
+    c.store_record(0, &keys[0], &late);
+    lose_record(&c.disks[0], &keys[0], true);
+    c.reboot(0);
+    c.store_record_on(0..3, &keys[1], &record_with(&[], &[foreign(1), foreign(2)]));
+    c.run_for(10 * SECOND);
+    assert!(c.has_nothing(1, &keys[1]));
+    c.store_record(1, &keys[0], &late);
+    assert_eq!(c.live(1, &keys[0]), ["late"]);
+}
+
+#[test]
+fn garbage_collection_is_paced_by_the_bytes_that_it_reads() {
+    let [small, large] = [100, 64 << 10].map(|value_bytes| {
+        let limits = Limits {
+            background_bytes_per_second: 1 << 20,
+            ..with_gc()
+        };
+        collect(&mut overwritten(160, value_bytes, limits).0)
+    });
+    // Two passes read 10 MiB each.
+    assert!(small <= 3 && large >= 18, "{small} s and {large} s");
+}
+
+#[test]
+fn confirmations_share_a_sync_and_wait_for_it() {
+    let mut c = Cluster::at_rest(3, calm());
+    let is_confirmation = |envelope: &Envelope| {
+        let reply = envelope.as_maintenance_reply();
+        matches!(reply, Some(MaintenanceReply::TombstonesConfirmed(_)))
+    };
+    let ask = |c: &mut Cluster, counter| {
+        let request = c.ask(1, put(KEY, "unsynced").with(w(1)));
+        let asked = MaintenanceRequest::ConfirmTombstones(c.tombstones(&[foreign(counter)]));
+        let before = c.disks[1].pending();
+        c.inject(0, 1, c.maintenance(u64::MAX - counter, asked));
+        let has_requested_sync = c.disks[1].pending() != before;
+        c.write_disk(1);
+        assert!(c.is_written(request));
+        has_requested_sync
+    };
+    c.store(1, put(KEY, "v"));
+    assert_eq!((1..=10).filter(|i| ask(&mut c, *i)).count(), 1);
+    assert_eq!(c.in_flight(is_confirmation), 0);
+    let before = c.disks[1].pending();
+    c.pass(100 * MS);
+    assert_ne!(c.disks[1].pending(), before);
+    c.sync(1);
+    assert_eq!(c.in_flight(is_confirmation), 10);
+}
+
+#[test]
+fn the_backlog_ages_while_a_replica_is_down() {
+    let (mut c, ..) = overwritten(1, 10, with_gc());
+    let age = |c: &mut Cluster| c.nodes[0].maintenance_status().gc_backlog_seconds;
+    assert_eq!(age(&mut c), None);
+    c.disconnect(2);
+    c.run_for(30 * SECOND);
+    assert!(matches!(age(&mut c), Some(27..=30)));
+    c.reconnect(2);
+    c.run_for(10 * SECOND);
+    assert!(is_collected(&c));
+    assert_eq!(age(&mut c), None);
+}
