@@ -321,7 +321,7 @@ pub enum Mutant {
     IgnoreWatch,
     /// Of the pages of a dot clock, only the first one of each actor is stored.
     LosePages,
-    /// The dot cache has stale entries, so the range of a dot covers earlier dots of its key.
+    /// The range of a dot covers earlier dots of its key, as with a stale dot cache.
     WidenDotRanges,
     /// A lazy purge deletes the index row of a key although it has unconfirmed tombstones.
     PurgeUnconfirmed,

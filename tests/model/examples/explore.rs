@@ -8,9 +8,9 @@
 //! ```
 //!
 //! All arguments are optional. The defaults are `writes=2 puts=2 moves=0 at-most=1 contexts=fresh
-//! lazy-purges=false order=breadth seconds=600
-//! threads=1`, with all faults. No operation is interleaved and no rule is left out by default. `order=depth`
-//! needs a tenth of the memory, but its counter-examples are not the shortest.
+//! lazy-purges=false order=breadth seconds=600 threads=1`, with all faults. No operation is
+//! interleaved and no rule is left out by default. `order=depth` needs a tenth of the memory, but
+//! its counter-examples are not the shortest.
 
 use std::time::Duration;
 

@@ -69,8 +69,10 @@ struct Pass {
     from: Option<Vec<u8>>,
     /// Whether the pass has visited all keys, and only waits for its rounds.
     is_ending: bool,
-    /// Whether a round of this pass has failed.
-    has_failed: bool,
+    /// The keys that this pass has asked the replicas to confirm.
+    keys_asked: usize,
+    /// The keys that all replicas have confirmed. The pass succeeds if these are at least half.
+    keys_confirmed: usize,
     /// The replicas, each with the number that identifies its last start. A replica that has
     /// restarted since may have lost what it had confirmed.
     starts: Vec<(NodeId, u128)>,
@@ -170,7 +172,8 @@ impl TombstoneGc {
                     first_due: due,
                     from: None,
                     is_ending: false,
-                    has_failed: false,
+                    keys_asked: 0,
+                    keys_confirmed: 0,
                     starts: Vec::new(),
                     epoch: [0; 8],
                 }
@@ -232,7 +235,6 @@ impl TombstoneGc {
         }
         (pass.is_ending, pass.from) = (next.is_none(), next);
         let late = now.since(pass.first_due);
-        self.limit_rate(cx, bytes, late);
         let is_first = primaries.first() == Some(&cx.config.me);
         let (mut confirmed, mut asked, mut new) = (Vec::new(), Vec::new(), Vec::new());
         for (mut entry, mark) in keys {
@@ -252,6 +254,8 @@ impl TombstoneGc {
                 }
             }
         }
+        pass.keys_asked += asked.len();
+        self.limit_rate(cx, bytes, late);
         cx.replica.mark_tombstones(vnode, epoch, &new);
         let mut nodes = BTreeSet::from_iter(primaries);
         if !confirmed.is_empty() {
@@ -356,7 +360,7 @@ impl TombstoneGc {
             _ => {
                 cx.emit(Event::TombstoneGcBroken);
                 if let Some(pass) = self.passes.get_mut(&vnode) {
-                    (pass.due, pass.has_failed) = (cx.now.after(RETRY_AFTER), true);
+                    pass.due = cx.now.after(RETRY_AFTER);
                 }
                 return self.try_to_end_pass(cx, vnode);
             }
@@ -388,6 +392,9 @@ impl TombstoneGc {
         if last != me {
             return self.ask(cx, vnode, confirmation, [me].into());
         }
+        if let Some(pass) = self.passes.get_mut(&vnode) {
+            pass.keys_confirmed += confirmation.keys.len();
+        }
         cx.emit(Event::TombstonesConfirmed);
         cx.replica
             .mark_tombstones(vnode, confirmation.epoch, &confirmation.keys);
@@ -402,7 +409,8 @@ impl TombstoneGc {
         if pass.is_ending && self.rounds.values().all(|round| round.vnode != vnode) {
             pass.is_ending = false;
             pass.due = cx.now.after(TombstoneGc::interval(cx, vnode));
-            if !std::mem::take(&mut pass.has_failed) {
+            if 2 * std::mem::take(&mut pass.keys_confirmed) >= std::mem::take(&mut pass.keys_asked)
+            {
                 pass.first_due = pass.due;
             }
         }

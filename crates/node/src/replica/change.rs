@@ -91,10 +91,9 @@ impl<W> Replica<W> {
         for ((plan, record), (_, last_dot)) in write.keys.iter().zip(records).zip(&made) {
             let Some(dot) = *last_dot else { continue };
             let at = keys::record(write.vnode, plan.bucket, &plan.key);
-            // Keys that are written only once must not evict the keys that are overwritten.
-            match role == Role::Replica && record.is_empty() {
-                true => self.dot_cache.update(&at, dot),
-                false => self.dot_cache.insert(&at, dot),
+            match needs_dot_ranges(record, role) {
+                true => self.dot_cache.insert(&at, dot),
+                false => self.dot_cache.update(&at, dot),
             }
         }
         Ok(made.into_iter().map(|(change, _)| change).collect())
@@ -214,10 +213,10 @@ impl<W> Replica<W> {
         let mut last_dot = None;
         let mut next_dot = || {
             let dot = generator.next_dot(&mut self.rng);
-            match last_dot.replace(dot) {
-                None => self.dot_cache.range(&at, dot),
-                // The previous counter belongs to this key, too.
-                Some(_) => DotRange::single(dot),
+            // For a further dot of this write, the previous counter belongs to the same key.
+            match last_dot.replace(dot).is_none() && needs_dot_ranges(record, role) {
+                true => self.dot_cache.range(&at, dot),
+                false => DotRange::single(dot),
             }
         };
         let change = plan.rules.change(&plan.write, inputs, &mut next_dot);
@@ -259,6 +258,16 @@ impl<W> Replica<W> {
                 .to_owned(),
         ))
     }
+}
+
+/// Whether the next dot of a key has tombstones or many items with which its range can coalesce. A
+/// fallback does not know.
+///
+/// Other keys stay out of the dot cache, so that they evict no busy key. Their ranges would also
+/// span a long time, and each hole of a clock in that time would leave a residual tombstone.
+fn needs_dot_ranges(record: &Record, role: Role) -> bool {
+    const ITEMS_MIN: usize = 4;
+    role == Role::Fallback || !record.tombstones().is_empty() || record.live().len() >= ITEMS_MIN
 }
 
 /// Refuses a request whose answer needs more memory than its client has for it. See

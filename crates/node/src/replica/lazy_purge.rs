@@ -64,7 +64,7 @@ pub(crate) fn strip_encoded(
 ) -> Result<Bytes, Refusal> {
     let mut record = decode(&stored)?;
     Ok(match strip(storage, at, &mut record)? {
-        IndexRow::Absent => encoded(&record),
+        IndexRow::Absent => storage.count_as_read(encoded(&record)),
         _ => stored,
     })
 }

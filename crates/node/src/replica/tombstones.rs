@@ -19,7 +19,7 @@ use crate::replica::trees::Shape;
 use crate::replica::units::{cost_of, paced_bytes};
 use crate::replica::{Replica, Source, corruption, expiry, unreadable};
 
-/// A request to confirm or purge skips its remaining keys after this many units of work. The next
+/// A request to confirm or purge skips its remaining keys after this many units of work. A later
 /// pass finds them again. The sender bounds the request too, but only by its own records.
 const REQUEST_UNITS_MAX: usize = 2048;
 
@@ -187,6 +187,7 @@ impl<W> Replica<W> {
             kept.map_err(|e| unreadable(&e))?;
             had_any
         };
+        // A record from which values were dropped had expired values, so it is not lazy.
         if had_any && is_lazy {
             self.delete_index_row((vnode, bucket, key), record, batch);
         } else if had_any {

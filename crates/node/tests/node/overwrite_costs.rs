@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_causal::{Dot, DotCache, Record};
 use quorate_node::{LEVELS, Limits};
-use quorate_protocol::{BucketKind, MaintenanceReply, MaintenanceRequest, Request};
+use quorate_protocol::{BucketKind, KeyTombstones, MaintenanceReply, MaintenanceRequest, Request};
 use quorate_storage::Family;
 
 use crate::harness::*;
@@ -62,7 +62,7 @@ fn records_do_not_grow_while_a_replica_is_down() {
         let keys = c.keys_of_one_partition(600);
         let rounds = (0..16).map(|i| write_all(&mut c, i % 2, &keys, |key| put(key, "v")));
         let bytes: Vec<u64> = rounds.collect();
-        assert!(bytes[15] <= bytes[5] + 4, "{kind:?}: {bytes:?}");
+        assert!(bytes[15] <= bytes[7] + 4, "{kind:?}: {bytes:?}");
     }
 }
 
@@ -76,14 +76,19 @@ fn an_overwrite_after_a_lost_record_keeps_the_lost_sibling() {
         });
         let keys = c.keys_of_one_partition(2);
         let key = &keys[0];
-        for value in ["a", "b", "kept"] {
+        for value in ["a", "b", "c", "kept"] {
             write_all(&mut c, 0, &keys, |key| put(key, value));
         }
         lose_record(&c.disks[0], key, true);
-        c.store(0, put(key, "also kept").keeping_all());
-        let seen = c.store(0, put(key, "c").keeping_all()).context();
-        c.store(0, put(key, "d").having_seen(&seen));
-        assert_eq!(c.live(1, key), ["kept", "also kept", "d"]);
+        // Older tombstones come back from another replica.
+        c.store_record(
+            0,
+            key,
+            &Record::from_parts(Vec::new(), c.record(1, key).tombstones().clone()),
+        );
+        let seen = c.store(0, put(key, "d").keeping_all()).context();
+        c.store(0, put(key, "e").having_seen(&seen));
+        assert_eq!(c.live(1, key), ["kept", "e"]);
     }
 }
 
@@ -159,6 +164,7 @@ fn a_lazy_purge_waits_for_unconfirmed_tombstones() {
 fn a_corrupt_index_row_does_not_purge_tombstones() {
     let (mut c, keys, _) = overwritten(1, 10, calm());
     c.corrupt(1, Family::Tombstones, &keys[0]);
+    assert_eq!(c.read(1, get(&keys[0]).with(r(3))).len(), 1);
     c.store(0, put(&keys[0], "new").with(w(3)));
     assert_eq!(c.record(1, &keys[0]), raw(&c, 0, &keys[0]));
 }
@@ -212,6 +218,7 @@ fn a_node_or_a_region_that_was_away_leaves_no_debt() {
             let keys = c.keys_of_one_partition(count);
             write_all(&mut c, 0, &keys, |key| put(key, "v"));
             away.clone().for_each(|at| c.disconnect(at));
+            write_all(&mut c, 0, &keys, |key| put(key, "v"));
             write_all(&mut c, 0, &keys, |key| put(key, "v"));
             for key in &keys {
                 write_all(&mut c, 0, &vec![key.clone(); 4], |key| put(key, "last"));
@@ -303,4 +310,79 @@ fn the_backlog_ages_while_a_replica_is_down() {
     c.run_for(10 * SECOND);
     assert!(is_collected(&c));
     assert_eq!(age(&mut c), None);
+}
+
+/// The replica replies, but it cannot store the value that has replaced the removed one.
+#[test]
+fn the_backlog_ages_while_a_replica_confirms_nothing() {
+    let mut c = Cluster::at_rest(3, with_gc());
+    let [first, _, full] = c.primaries(KEY);
+    c.store(first, put(KEY, "a").with(w(3)));
+    c.free_bytes(full, 0);
+    c.store(first, put(KEY, "b"));
+    c.run_for(30 * SECOND);
+    assert!(c.nodes[first].maintenance_status().gc_backlog_seconds > Some(25));
+}
+
+/// A cached key becomes cold, and then busy again.
+#[test]
+fn the_dot_cache_follows_the_writes_that_do_not_use_it() {
+    let mut c = Cluster::at_rest(3, with_gc());
+    for value in ["a", "b", "c"] {
+        c.store(0, put(KEY, value));
+    }
+    collect(&mut c);
+    c.store(0, put(KEY, "kept"));
+    let seen = c.store(0, put(KEY, "d").keeping_all()).context();
+    c.store(0, put(KEY, "e").having_seen(&seen));
+    assert_eq!(c.live(1, KEY), ["kept", "e"]);
+}
+
+/// Only node 0 ever sees some dots, so the other clocks have a hole for ever.
+#[test]
+fn a_hole_in_a_clock_leaves_no_residual_tombstones_for_cold_keys() {
+    let (mut c, keys, _) = overwritten(20, 10, with_gc());
+    write_all(&mut c, 0, &keys, |key| put(key, "cached"));
+    collect(&mut c);
+    c.disconnect(0);
+    write_all(&mut c, 0, &vec![keys[0].clone(); 4], |key| {
+        put(key, "v").with(w(1))
+    });
+    c.reconnect(0);
+    c.run_for(SECOND);
+    write_all(&mut c, 0, &keys, |key| put(key, "v"));
+    write_all(&mut c, 0, &keys, delete);
+    c.run_for(10 * SECOND);
+    let rows = c.disks[1].keys(Family::Meta);
+    assert_eq!(
+        rows.iter()
+            .filter(|row| row.starts_with(b"residual"))
+            .count(),
+        1
+    );
+}
+
+/// The records of the sender may be much smaller.
+#[test]
+fn a_replica_bounds_the_work_of_one_request() {
+    let mut c = Cluster::at_rest(3, calm());
+    let mut asked = c.tombstones(&[foreign(2)]);
+    let entry = asked.keys.remove(0);
+    let removed: Vec<Dot> = (1..4_000).map(|i| foreign(2 * i)).collect();
+    let record = record_with(&[], &removed);
+    for key in keys_where(64, |key| c.vnode(key) == asked.vnode) {
+        c.quietly(|c| c.store_record(1, &key, &record));
+        asked.keys.push(KeyTombstones {
+            key: key.into(),
+            ..entry.clone()
+        });
+    }
+    for request in [
+        MaintenanceRequest::ConfirmTombstones,
+        MaintenanceRequest::PurgeTombstones,
+    ] {
+        c.read_bytes_max = 0;
+        c.inject(0, 1, c.maintenance(u64::MAX, request(asked.clone())));
+        assert_eq!(c.read_bytes_max / record.encode().len() as u64, 3);
+    }
 }

@@ -172,7 +172,7 @@ pub(super) fn families(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
             cf.set_inplace_update_support(true);
             cf.set_inplace_update_locks(64);
         }
-        if family == Family::Records {
+        if matches!(family, Family::Records | Family::Tombstones) {
             // Memtables get a Bloom filter too. Otherwise each lookup of an absent key searches
             // every memtable. Other families are rarely read by key, so a filter would only slow
             // down their writes.
