@@ -18,6 +18,8 @@
 //!   table of what each operation costs, and draws a plot. The largest size needs 40 GB of disk.
 //! - `reads`: `BENCH_KEYS` (400,000) keys of 1 KiB, a cache of 64 MiB, and a disk that takes 1 ms
 //!   for each read. Prints rates and latencies with and without this delay.
+//! - `drop`: a single node drops a bucket with `BENCH_KEYS` (10,000,000) keys of 100 bytes. Prints
+//!   the time until 90 % of their space is free, and compares `quorate status` with `du`.
 //!
 //! Without a name it runs all of them, which takes hours. Progress goes to standard error.
 //!
@@ -40,13 +42,14 @@ mod reads;
 mod report;
 mod sizes;
 
+use std::process::Command;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_benches::{arguments, cpu_of};
 use serde_json::Value as Json;
 
-use crate::data::{Data, Groups};
+use crate::data::{BUCKET, Data, Groups};
 use crate::nodes::{ALL, Interval, Nodes, SUBJECT};
 
 /// The number of puts whose bytes `copy` measures.
@@ -59,13 +62,14 @@ fn main() {
         return;
     };
     type Part = (&'static str, fn(u64), &'static str);
-    let parts: [Part; 6] = [
+    let parts: [Part; 7] = [
         ("copy", copy, "4000000"),
         ("holes", holes, "40000"),
         ("rate", rate, "1000000"),
         ("overwrites", overwrites, "1000000"),
         ("sizes", sizes::measure, "1000000,10000000,50000000"),
         ("reads", reads::measure, "400000"),
+        ("drop", drop_bucket, "10000000"),
     ];
     for name in &wanted {
         assert!(parts.iter().any(|part| part.0 == name), "no part {name}");
@@ -218,4 +222,39 @@ fn overwrites(keys: u64) {
     let ratio = p99.max_by(f64::total_cmp).expect("a minute") / figure(&runs[0], P99);
     println!("p99 of the worst minute: {ratio:.2} times that of the first");
     println!("peak memory of a node: {:.0} MB", nodes.peak_mb(SUBJECT));
+}
+
+fn drop_bucket(keys: u64) {
+    let nodes = Nodes::start_one();
+    let du_mb = || {
+        let du = Command::new("du")
+            .arg("-sk")
+            .arg(nodes.cluster.data_dir(1))
+            .output();
+        let text = String::from_utf8(du.expect("du runs").stdout).expect("text");
+        let kib = text.split_whitespace().next().expect("a size");
+        kib.parse::<f64>().expect("a number") * 1024.0 / 1e6
+    };
+    let print_space = |when: &str| {
+        thread::sleep(window());
+        let status = nodes.cluster.cli(&["status", "-o", "json"]).json();
+        let (status, du) = (figure(&status, "/nodes/0/disk_bytes") / 1e6, du_mb());
+        println!("{when}: du {du:.1} MB, status {status:.1} MB");
+        du
+    };
+    let empty = print_space("empty");
+    Data::new(Groups::Many, 100).load(&nodes, 0..keys);
+    let goal = empty + (print_space("loaded") - empty) / 10.0;
+    let (began, cpu_before) = (Instant::now(), cpu_of(nodes.pids()));
+    nodes.run(&format!("bucket delete {BUCKET} --confirm {BUCKET}"));
+    let seconds = nodes.wait("freeing space", began, || {
+        let used = du_mb();
+        (used > goal).then(|| format!("{used:.0} MB"))
+    });
+    let cpu = (cpu_of(nodes.pids()) - cpu_before).as_secs_f64();
+    println!("90 % of the space is free after {seconds:.1} s, and {cpu:.1} s of CPU time");
+    nodes.count_to("purging", 1, || {
+        nodes.metric(1, "quorate_dropped_buckets_purged_total")
+    });
+    print_space("purged");
 }

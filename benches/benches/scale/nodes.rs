@@ -1,4 +1,4 @@
-//! Three server processes: how to start them, to wait for them, and to read their figures.
+//! Server processes: how to start them, to wait for them, and to read their figures.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -36,7 +36,7 @@ type Settings = Box<dyn Fn(u16, &mut Command, &Path) + Sync>;
 
 pub(crate) struct Nodes {
     pub(crate) cluster: Cluster,
-    pids: [u32; 3],
+    pids: Vec<u32>,
     settings: Settings,
     // Declared last, because a cgroup can only be removed after its processes have ended.
     cgroups: Vec<Cgroup>,
@@ -49,13 +49,22 @@ impl Nodes {
     }
 
     pub(crate) fn start_with(interval: Interval, settings: Settings) -> Nodes {
+        Nodes::start_some(3, interval, settings)
+    }
+
+    /// Starts a cluster that has only node 1.
+    pub(crate) fn start_one() -> Nodes {
+        Nodes::start_some(1, Interval::Usual, Box::new(|_, _, _| {}))
+    }
+
+    fn start_some(count: u16, interval: Interval, settings: Settings) -> Nodes {
         let mut nodes = Nodes {
-            cluster: Cluster::init(3),
-            pids: [0; 3],
+            cluster: Cluster::init(count),
+            pids: vec![0; count.into()],
             settings,
             cgroups: Vec::new(),
         };
-        for node in ALL {
+        for node in 1..=count {
             nodes.start_node(node, interval);
         }
         nodes.cluster.await_all();
@@ -172,7 +181,7 @@ impl Nodes {
 
     /// Waits while `progress` returns a text, and shows it. Returns the seconds since `began`, or
     /// `NaN` if the step takes too long. Panics if a node has ended.
-    fn wait(
+    pub(crate) fn wait(
         &self,
         what: &str,
         began: Instant,
@@ -180,7 +189,7 @@ impl Nodes {
     ) -> f64 {
         let mut shown = Instant::now();
         while let Some(text) = progress() {
-            for node in ALL {
+            for node in 1..=self.pids.len() as u16 {
                 assert!(
                     self.status_kb(node, "VmHWM:").is_some(),
                     "node {node} has ended"

@@ -135,6 +135,9 @@ pub struct Limits {
     /// How much a job, such as a scan, does before requests have their turn. One unit is the
     /// reading of one small record. 512 units take about half a millisecond.
     pub slice_units: usize,
+    /// Fewer rows than this are deleted one by one, and not by a range delete. With a much lower
+    /// number, range tombstones would slow down reads.
+    pub range_delete_rows_min: usize,
     /// How long a job pauses after each slice while no requests arrive. Production nodes do not
     /// pause. The simulator does, to test what happens between two slices.
     pub slice_pause: Duration,
@@ -203,6 +206,7 @@ impl Default for Limits {
             list_escalation_timeout: Duration::from_secs(1),
             reconnect_grace: Duration::from_millis(700),
             slice_units: 512,
+            range_delete_rows_min: 512,
             slice_pause: Duration::ZERO,
             clock_page_bytes: quorate_causal::PAGE_BYTES_MAX,
             dot_cache_bytes: 64 * 1024 * 1024,

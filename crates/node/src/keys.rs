@@ -225,6 +225,13 @@ pub(crate) fn record_of_expiry(row: &[u8]) -> Option<&[u8]> {
     row.get(8..)
 }
 
+/// The vnode of such a row. The value of the row is the replica set.
+pub(crate) fn vnode_of_expiry(row: &[u8], value: &[u8]) -> Option<VnodeId> {
+    let (partition, ..) = of_record(record_of_expiry(row)?)?;
+    let set = ReplicaSetId(u64::from_be_bytes(value.try_into().ok()?));
+    Some(VnodeId { partition, set })
+}
+
 /// The smallest key that is greater than all keys with this prefix. `None` if there is no such key.
 pub(crate) fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
     let mut end = prefix.to_vec();

@@ -29,8 +29,8 @@ const FIRST: LevelContent = LevelContent {
     kinds: &[],
 };
 
-/// From this level on, nodes store dot clocks in pages and the sums of Merkle trees, and copy
-/// vnodes as streams (decision 41).
+/// From this level on, nodes store dot clocks in pages and the sums of Merkle trees, copy vnodes
+/// as streams, and delete the records of a dropped bucket before their leaves (decision 41).
 pub(crate) const LARGE_NODES: u32 = 2;
 
 /// From this level on, nodes keep the generations that the creation of a bucket supersedes

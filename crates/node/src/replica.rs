@@ -9,6 +9,7 @@
 //! `healing`. The jobs in this folder work on many records, and are done in slices.
 
 pub(crate) mod bucket_purge;
+pub(crate) mod bulk_delete;
 pub(crate) mod change;
 pub(crate) mod condition;
 mod confirmed;

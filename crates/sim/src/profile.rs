@@ -327,6 +327,12 @@ pub enum Mutant {
     PurgeUnconfirmed,
     /// A node starts with stored sums of its Merkle trees, although commits have followed them.
     TrustOldSums,
+    /// A range delete of records covers their whole partition (against rule R6).
+    DeleteWholePartition,
+    /// A range delete of leaves does not write the leaves of other buckets again.
+    LoseOtherLeaves,
+    /// The purge of a dropped bucket deletes ranges of records, but no ranges of leaves.
+    KeepDroppedLeaves,
     /// Only the replica that coordinates a write notifies watchers. It does so before a quorum has
     /// the write.
     NotifyOnlyFirst,

@@ -205,6 +205,9 @@ test_mutants! {
         WidenDotRanges
         PurgeUnconfirmed
         TrustOldSums
+        DeleteWholePartition
+        LoseOtherLeaves
+        KeepDroppedLeaves
         NotifyOnlyFirst
         WatchWithoutSession;
     rare:

@@ -1,5 +1,7 @@
 //! Atomic write batches.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 use crate::Family;
@@ -8,15 +10,42 @@ use crate::Family;
 /// its node in the memtable.
 const OP_OVERHEAD_BYTES: usize = 64;
 
-/// One change of one entry.
+/// One change of one entry, or of a range of entries.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Op {
     /// The column family of the entry.
     pub family: Family,
-    /// The key of the entry.
+    /// The key of the entry, or the first key of the range.
     pub key: Bytes,
-    /// The new value, or `None` to delete the entry.
-    pub value: Option<Bytes>,
+    /// What happens there.
+    pub kind: OpKind,
+}
+
+/// What an [`Op`] does.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum OpKind {
+    /// Sets the entry to this value.
+    Put(Bytes),
+    /// Deletes the entry.
+    Delete,
+    /// Deletes all entries up to this key, which is excluded.
+    DeleteRange(Bytes),
+}
+
+impl Op {
+    /// Whether this is a range delete.
+    pub fn is_range(&self) -> bool {
+        matches!(self.kind, OpKind::DeleteRange(_))
+    }
+
+    /// Whether the operation sets or deletes this entry.
+    pub fn covers(&self, family: Family, key: &[u8]) -> bool {
+        self.family == family
+            && match &self.kind {
+                OpKind::DeleteRange(to) => self.key <= key && *to > key,
+                OpKind::Put(_) | OpKind::Delete => self.key == key,
+            }
+    }
 }
 
 /// Operations that become durable atomically. They are applied in order, so the last operation on a
@@ -38,7 +67,7 @@ impl Batch {
         self.push(Op {
             family,
             key: key.into(),
-            value: Some(value.into()),
+            kind: OpKind::Put(value.into()),
         });
     }
 
@@ -47,8 +76,24 @@ impl Batch {
         self.push(Op {
             family,
             key: key.into(),
-            value: None,
+            kind: OpKind::Delete,
         });
+    }
+
+    /// Deletes the entries with `from <= key < to`, without reading them. Each range slows down
+    /// reads of its family until the next flush, so use it only for many entries.
+    ///
+    /// # Panics
+    ///
+    /// For [`Family::Vnodes`]. RocksDB updates its entries in place and keeps their sequence
+    /// numbers, so the range would also hide later puts.
+    pub fn delete_range(&mut self, family: Family, from: impl Into<Bytes>, to: impl Into<Bytes>) {
+        assert_ne!(family, Family::Vnodes, "this family has no range deletes");
+        let (key, to) = (from.into(), to.into());
+        if key < to {
+            let kind = OpKind::DeleteRange(to);
+            self.push(Op { family, key, kind });
+        }
     }
 
     /// Adds the operations of another batch after those of this one.
@@ -58,7 +103,10 @@ impl Batch {
     }
 
     fn push(&mut self, op: Op) {
-        self.size += OP_OVERHEAD_BYTES + op.key.len() + op.value.as_ref().map_or(0, Bytes::len);
+        self.size += OP_OVERHEAD_BYTES + op.key.len();
+        if let OpKind::Put(bytes) | OpKind::DeleteRange(bytes) = &op.kind {
+            self.size += bytes.len();
+        }
         self.ops.push(op);
     }
 
@@ -92,6 +140,14 @@ impl IntoIterator for Batch {
     }
 }
 
+/// Applies a range delete to a map.
+pub(crate) fn remove_range<V>(entries: &mut BTreeMap<Bytes, V>, from: &Bytes, to: &Bytes) {
+    let covered = entries.range::<Bytes, _>(from..to);
+    for key in Vec::from_iter(covered.map(|(key, _)| key.clone())) {
+        entries.remove(&key);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -106,7 +162,10 @@ mod tests {
         assert_eq!(batch.len(), 2);
         assert_eq!(batch.size_bytes(), 2 * OP_OVERHEAD_BYTES + 1006);
         let ops: Vec<&Op> = batch.ops().collect();
-        assert_eq!(ops[0].value.as_deref(), Some(&[0; 1000][..]));
-        assert_eq!((ops[1].family, &ops[1].value), (Family::Meta, &None));
+        assert_eq!(ops[0].kind, OpKind::Put(vec![0; 1000].into()));
+        assert_eq!(
+            (ops[1].family, &ops[1].kind),
+            (Family::Meta, &OpKind::Delete)
+        );
     }
 }

@@ -68,7 +68,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-pub use batch::{Batch, Op};
+pub use batch::{Batch, Op, OpKind};
 pub use error::StorageError;
 pub use level::Level;
 pub use prefetch::{Guide, Priority, Row, Ticket, Wanted, WantedRange};
@@ -355,8 +355,6 @@ pub struct DiskSpace {
 /// Approximate sizes and memory use of an engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Stats {
-    /// Bytes on disk: the live data files, and the content of the log.
-    pub disk_bytes: u64,
     /// Number of records. Overwritten and deleted records count until they are compacted.
     pub records_estimate: u64,
     /// Bytes of memory for data that is on disk only in the log.

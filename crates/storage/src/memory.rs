@@ -23,9 +23,10 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
+use crate::batch::remove_range;
 use crate::{
-    Batch, CommitEvent, CommitSeq, DurabilityLevel, DurableUpTo, Family, Level, Priority, RowRange,
-    Storage, StorageError, Ticket, Visitor, Wanted,
+    Batch, CommitEvent, CommitSeq, DurabilityLevel, DurableUpTo, Family, Level, OpKind, Priority,
+    RowRange, Storage, StorageError, Ticket, Visitor, Wanted,
 };
 use cache::Cache;
 
@@ -61,10 +62,13 @@ impl Image {
     fn apply(&mut self, batch: &Batch) {
         for op in batch.ops() {
             let entries = self.family_mut(op.family);
-            match &op.value {
-                Some(value) => entries.insert(op.key.clone(), Cell::Sound(value.clone())),
-                None => entries.remove(&op.key),
-            };
+            match &op.kind {
+                OpKind::Put(value) => {
+                    _ = entries.insert(op.key.clone(), Cell::Sound(value.clone()))
+                }
+                OpKind::Delete => _ = entries.remove(&op.key),
+                OpKind::DeleteRange(to) => remove_range(entries, &op.key, to),
+            }
         }
     }
 }
@@ -103,6 +107,8 @@ struct State {
     failing: std::cell::Cell<FailingReads>,
     /// See [`MemoryDisk::make_slow`].
     cache: Option<RefCell<Cache>>,
+    /// See [`MemoryDisk::mutate_commits`].
+    mutation: Option<fn(&mut Batch)>,
 }
 
 /// Injected read failures. Each entry that is read counts as one read.
@@ -299,6 +305,11 @@ impl MemoryDisk {
         self.state.borrow_mut().markers.get_or_insert_default();
     }
 
+    /// From now on, `mutation` changes each batch before it is committed. For mutation testing.
+    pub fn mutate_commits(&self, mutation: fn(&mut Batch)) {
+        self.state.borrow_mut().mutation = Some(mutation);
+    }
+
     /// The size of all batches that were committed, as [`Batch::size_bytes`] counts it.
     pub fn committed_bytes(&self) -> u64 {
         self.state.borrow().committed_bytes
@@ -398,7 +409,7 @@ impl MemoryDisk {
             return false;
         };
         cell.corrupt();
-        let rewritten = |batch: &Batch| batch.ops().any(|op| op.family == family && op.key == key);
+        let rewritten = |batch: &Batch| batch.ops().any(|op| op.covers(family, key));
         if !state.tail.iter().any(rewritten) {
             let visible = state.visible.family_mut(family).get_mut(key);
             visible.expect("no unsynced batch has removed it").corrupt();
@@ -433,7 +444,7 @@ impl MemoryDisk {
         if state.synced.family_mut(family).remove(key).is_none() {
             return false;
         }
-        let rewritten = |batch: &Batch| batch.ops().any(|op| op.family == family && op.key == key);
+        let rewritten = |batch: &Batch| batch.ops().any(|op| op.covers(family, key));
         if !state.tail.iter().any(rewritten) {
             state.visible.family_mut(family).remove(key);
         }
@@ -602,15 +613,18 @@ impl Storage for MemoryStorage {
         Ok(())
     }
 
-    fn commit(&mut self, batch: Batch, level: DurabilityLevel) -> CommitSeq {
+    fn commit(&mut self, mut batch: Batch, level: DurabilityLevel) -> CommitSeq {
         let mut state = self.state();
+        if let Some(mutation) = state.mutation {
+            mutation(&mut batch);
+        }
         state.last = state.last.next();
         if level == DurabilityLevel::Synced {
             state.sync_requested = state.last;
         }
         state.committed_bytes += batch.size_bytes() as u64;
         if let Some(markers) = &mut state.markers {
-            for op in batch.ops().filter(|op| op.value.is_none()) {
+            for op in batch.ops().filter(|op| op.kind == OpKind::Delete) {
                 markers[op.family as usize].insert(op.key.clone());
             }
         }

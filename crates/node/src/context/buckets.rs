@@ -93,7 +93,7 @@ impl NodeContext {
         }
         if let Some(id) = merged.dropped_before {
             batch.put(Family::Meta, crate::keys::bucket_purge(id), Bytes::new());
-            self.purge_before(id);
+            self.purge_before(id, false);
         }
         let committed = self.replica.commit(batch);
         if let Some(id) = merged.began {
@@ -103,8 +103,8 @@ impl NodeContext {
     }
 
     /// Begins to delete the data of all generations of a bucket before this one.
-    fn purge_before(&mut self, id: BucketId) {
-        let job = BucketPurgeJob::new(id, self.layouts.partitions());
+    fn purge_before(&mut self, id: BucketId, is_resumed: bool) {
+        let job = BucketPurgeJob::new(id, self.layouts.partitions(), is_resumed);
         self.jobs.purge_bucket(job);
     }
 
@@ -119,7 +119,7 @@ impl NodeContext {
             },
         )?;
         for id in found {
-            self.purge_before(id);
+            self.purge_before(id, true);
         }
         Ok(())
     }

@@ -19,9 +19,10 @@ use crate::cluster::placement::Placement;
 use crate::context::NodeContext;
 use crate::keys;
 use crate::membership::Membership;
-use crate::replica::bucket_purge::{CleanupJob, Rows, delete_record};
+use crate::replica::bucket_purge::{CleanupJob, Rows};
+use crate::replica::bulk_delete::IndexDeletion;
 use crate::replica::corruption;
-use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS, cost};
+use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS};
 
 impl Membership {
     /// All vnodes that may have rows on disk. This searches the disk only once after a start,
@@ -79,6 +80,10 @@ impl Membership {
                 return;
             }
         };
+        let mut expiries = Some(IndexDeletion::new(
+            Family::Expiries,
+            cx.replica.sweep.rest(),
+        ));
         for vnode in stored {
             // Keep the data if other nodes may not have it. This is so if no bucket uses the
             // replica set any more, so that its replicas are unknown, or if the live layouts have
@@ -86,7 +91,7 @@ impl Membership {
             let placement = cx.buckets.placement(vnode.set);
             let is_elsewhere = placement.is_some_and(|p| !p.primaries(vnode.partition).is_empty());
             if is_elsewhere && !cx.is_replica(vnode) && self.cleanups.insert(vnode) {
-                cx.jobs.clean_up(CleanupJob::new(vnode));
+                cx.jobs.clean_up(CleanupJob::new(vnode, expiries.take()));
             }
         }
     }
@@ -115,16 +120,27 @@ impl Membership {
         assert!(!cx.is_replica(vnode), "this node holds the vnode again");
         let mut batch = Batch::new();
         let mut units = units.max(SEEK_UNITS + 1);
-        let is_at_rows = job.records.is_none();
-        let more = match &job.records {
-            Some(from) => {
-                let next = self.delete_records(cx, vnode, from, &mut units, &mut batch);
-                next.map(|next| {
-                    job.records = next;
-                    true
-                })
+        let storage = cx.replica.storage();
+        let more = if job.records.rest.is_some() {
+            // Records of other replica sets in the same partition stay.
+            let is_of_vnode = |bucket| cx.buckets.set_of(bucket) == Some(vnode.set);
+            let points_max = cx.config.limits.range_delete_rows_min;
+            let deleted = job
+                .records
+                .slice(storage, units, points_max, is_of_vnode, &mut batch);
+            deleted.map(|_| true)
+        } else if let Some(index) = &mut job.expiries {
+            match self.delete_expiries(cx, index, &mut batch) {
+                Err(error) if error.is_transient() => Err(error),
+                // After corrupt rows, the sweep deletes the rest when their times have passed.
+                deleted => {
+                    job.expiries
+                        .take_if(|index| index.is_done() || deleted.is_err());
+                    Ok(true)
+                }
             }
-            None => delete_rows(cx.replica.storage(), &mut job.rows, &mut units, &mut batch),
+        } else {
+            delete_rows(storage, &mut job.rows, &mut units, &mut batch)
         };
         cx.replica.forget_vnode(vnode);
         let more = match more {
@@ -139,7 +155,7 @@ impl Membership {
         if cx.replica.commit(batch).is_err() {
             return false;
         }
-        if is_at_rows && !more {
+        if !more {
             self.cleanups.remove(&vnode);
             if let Some(found) = &mut self.found_on_disk {
                 found.remove(&vnode);
@@ -152,49 +168,26 @@ impl Membership {
         more
     }
 
-    /// Deletes records of the vnode. Records of other replica sets in the same partition stay.
-    /// Returns the key from which to continue, if there are more. [`delete_rows`] deletes
-    /// the vnode's other rows afterwards.
-    fn delete_records(
-        &self,
+    /// Deletes the next rows in the expiry index of all vnodes whose cleanup has begun or ended.
+    /// Each slice decides anew, because a vnode may come back during the scan.
+    fn delete_expiries(
+        &mut self,
         cx: &NodeContext,
-        vnode: VnodeId,
-        from: &[u8],
-        units: &mut usize,
+        index: &mut IndexDeletion,
         batch: &mut Batch,
-    ) -> Result<Option<Vec<u8>>, StorageError> {
-        let to = keys::end_of(&keys::records_in(vnode.partition));
-        let mut last = None;
-        let buckets = &cx.buckets;
-        let storage = cx.replica.storage();
-        let is_of_vnode = |key: &[u8]| {
-            let bucket = keys::of_record(key).map(|(_, bucket, _)| bucket);
-            bucket.and_then(|b| buckets.set_of(b)) == Some(vnode.set)
+    ) -> Result<(), StorageError> {
+        let kept = &self.stored_vnodes(cx)? - &self.cleanups;
+        let is_gone = |row: &[u8], set: &[u8]| {
+            let vnode = keys::vnode_of_expiry(row, set);
+            vnode.is_some_and(|vnode| !kept.contains(&vnode) && !cx.is_replica(vnode))
         };
-        let visited = storage.visit(Family::Records, from, to.as_deref(), &mut |key, record| {
-            if is_of_vnode(key) {
-                *units = units.saturating_sub(REMOVAL_UNITS);
-                delete_record(key, record, &[], batch);
-            }
-            *units = units.saturating_sub(cost(record));
-            if *units > 0 {
-                return ControlFlow::Continue(());
-            }
-            last = Some([key, &[0]].concat());
-            ControlFlow::Break(())
-        });
-        // Delete the corrupt entry as well, because it is not needed any more.
-        if let Some((key, next)) = corruption::skip_corrupt(visited, from)? {
-            if is_of_vnode(&key) {
-                delete_record(&key, &[], &[], batch);
-            }
-            last = Some(next);
-        }
-        Ok(last)
+        index.slice(cx.replica.storage(), &cx.config.limits, is_gone, batch)?;
+        Ok(())
     }
 }
 
-/// Deletes the next rows of a vnode besides its records. Returns whether there are more.
+/// Deletes the next rows of a vnode besides its records. If a prefix has more rows than a slice
+/// deletes, a range delete removes them. Returns whether there are more.
 fn delete_rows(
     storage: &dyn Storage,
     left: &mut Vec<Rows>,
@@ -218,8 +211,13 @@ fn delete_rows(
             next = Some(from.clone());
         }
         if let Some(next) = next {
-            left.truncate(index + 1);
-            left[index].from = next;
+            if let Some(to) = to.clone().filter(|_| *family != Family::Vnodes) {
+                batch.delete_range(*family, next, to);
+                left.truncate(index);
+            } else {
+                left.truncate(index + 1);
+                left[index].from = next;
+            }
             return Ok(true);
         }
     }

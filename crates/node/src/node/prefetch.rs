@@ -131,7 +131,9 @@ impl Node {
         let units = cx.config.limits.slice_units;
         match job {
             Job::Scan(scan) => scan.wanted(replica, units),
-            Job::PurgeBucket(purge) => vec![purge.wanted(replica, &self.replica_sets(), units)],
+            Job::PurgeBucket(purge) => {
+                Vec::from_iter(purge.wanted(replica, &self.replica_sets(), units))
+            }
             Job::Root(asked) => Vec::from_iter(replica.wanted_for_root(asked.vnode, units)),
             Job::Roots(roots) => roots.wanted(cx.now, replica, units),
             Job::Parts(parts) => parts.wanted(replica, units),

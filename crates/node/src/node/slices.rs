@@ -13,7 +13,7 @@ use crate::context::Waiter;
 use crate::context::jobs::Job;
 use crate::context::pending_requests::ANSWER_WITHIN;
 use crate::node::Node;
-use crate::replica::bucket_purge::Slice;
+use crate::replica::bucket_purge::BucketPurgeJob;
 use crate::replica::rebuild::RebuildJob;
 use crate::replica::vnode::LoadedDots;
 
@@ -120,32 +120,7 @@ impl Node {
                 return;
             }
             Job::PurgeBucket(purge) => {
-                let sets = self.replica_sets();
-                let mut deleted = Vec::new();
-                // Corrupt rows, and rows that cannot be deleted, are tried again after the next
-                // start.
-                let (mut batch, hints, more) =
-                    match purge.slice(self.cx.replica.storage(), &sets, units, &mut deleted) {
-                        Ok(Slice::More(batch, hints)) => (batch, hints, true),
-                        Ok(Slice::ReadFailed(batch, hints)) => {
-                            self.cx.jobs.back_off(now);
-                            (batch, hints, true)
-                        }
-                        Ok(Slice::Last(batch, hints)) => {
-                            self.cx.emit(Event::BucketPurged);
-                            (batch, hints, false)
-                        }
-                        Err(_) => return self.cx.jobs.next_bucket_purge(),
-                    };
-                for (row, record) in &hints {
-                    self.cx.emit(Event::HintDropped);
-                    self.cx.replica.put_hint_deletion(row, *record, &mut batch);
-                }
-                for (at, shape) in &deleted {
-                    self.cx.replica.delete_index_rows(&sets, at, &mut batch);
-                    self.cx.replica.note_purged(&sets, at, shape.as_ref());
-                }
-                if self.cx.replica.commit(batch).is_ok() && more {
+                if self.purge_slice(purge) {
                     self.cx.jobs.queue.push_back(queued);
                 } else {
                     self.cx.jobs.next_bucket_purge();
@@ -161,6 +136,28 @@ impl Node {
                 }
             }
         }
+    }
+
+    /// Deletes some data of a dropped bucket. Returns whether there is more to do.
+    fn purge_slice(&mut self, job: &mut BucketPurgeJob) -> bool {
+        let (sets, cx) = (self.replica_sets(), &mut self.cx);
+        let mut slice = match job.slice(&mut cx.replica, &sets, &cx.config.limits) {
+            Ok(slice) => slice,
+            Err(error) if error.is_transient() => {
+                cx.jobs.back_off(cx.now);
+                return true;
+            }
+            // The purge is tried again after the next start.
+            Err(_) => return false,
+        };
+        if slice.is_last {
+            cx.emit(Event::BucketPurged);
+        }
+        for (row, bytes) in &slice.hints {
+            cx.emit(Event::HintDropped);
+            cx.replica.put_hint_deletion(row, *bytes, &mut slice.batch);
+        }
+        cx.replica.commit(slice.batch).is_ok() && !slice.is_last
     }
 
     /// All replica sets that this node knows.

@@ -348,8 +348,9 @@ fn check_leaf(cx: &mut NodeContext, vnode: VnodeId, row: &Bytes) -> Result<usize
         return Ok(1);
     }
     match cx.replica.load_record(vnode, bucket, key) {
-        // The leaf says that the record has live values, so they were lost.
-        Ok(record) if record.live().is_empty() => {
+        // The leaf says that the record has live values, so they were lost. But in a dropped
+        // bucket, a purge that has failed may have left the leaf. The next arm deletes it.
+        Ok(record) if record.live().is_empty() && !cx.buckets.is_over(bucket, vnode.set) => {
             cx.replica.mark_corrupt(vnode, bucket, &row.slice_ref(key));
             Ok(1)
         }

@@ -3,80 +3,124 @@
 //! Clients can no longer see this data. So it only takes up space, and nothing is urgent. The row
 //! that requests the purge stays until everything is deleted.
 //!
+//! A small bucket is deleted key by key. The records of a large one are deleted by ranges. Its
+//! leaves and its rows in the expiry index are not contiguous, so scans find them afterwards.
+//!
 //! This module also has the job that deletes the data of a vnode, see `membership::cleanup`.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
-use quorate_causal::Record;
+use quorate_causal::{Digest, Record};
 use quorate_merkle::position;
 use quorate_protocol::{BucketId, VnodeId};
 use quorate_ring::{Partition, ReplicaSetId};
 use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
 
+use crate::config::Limits;
 use crate::keys;
+use crate::levels::LARGE_NODES;
+use crate::replica::bulk_delete::{IndexDeletion, RecordDeletion, delete_prefix};
 use crate::replica::hints::HintKey;
 use crate::replica::sums::LeafChange;
 use crate::replica::trees::Shape;
 use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS, cost};
 use crate::replica::{Replica, corruption, prefetch};
 
-/// The records of all generations of one bucket before a certain one.
+/// A scan passes about this many leaves in the time that the point deletes of one key take.
+const LEAVES_PER_KEY: usize = 64;
+
+/// The indexes whose keys consist of a name, a vnode, a bucket and a key. A range delete of records
+/// also deletes their rows in these. Other jobs count and delete the marks of corruption and the
+/// residual tombstones of dropped buckets.
+const KEY_INDEXES: [(Family, &[u8]); 1] = [(Family::Tombstones, b"")];
+
+/// Deletes all generations of one bucket before a certain one.
 #[derive(Debug)]
 pub(crate) struct BucketPurgeJob {
-    /// The first generation whose records stay.
-    before: BucketId,
-    /// The partitions that are left to purge, the next one last.
-    rest: Vec<Partition>,
-    /// Where to continue in that partition. Everything before this place is deleted, and need not
-    /// be scanned again.
-    from: Option<Vec<u8>>,
-    /// Where to continue with the hints, which come after all partitions.
+    dropped: Range<BucketId>,
+    /// Whether an earlier process has begun the purge. It may have deleted ranges in any partition.
+    is_resumed: bool,
+    /// The partitions with records left, the next one last.
+    partitions: Vec<Partition>,
+    /// The records that are left in that partition.
+    records: RecordDeletion,
+    /// Whether a range was deleted in that partition.
+    has_deleted_range: bool,
+    /// The scans that follow the records, the next one last.
+    indexes: Vec<IndexDeletion>,
+    /// Where to continue with the hints, which come last.
     from_hint: Vec<u8>,
+    /// The corruption that has ended a scan of leaves.
+    corruption: Option<StorageError>,
+}
+
+/// What one slice deletes.
+#[derive(Debug, Default)]
+pub(crate) struct Slice {
+    pub(crate) batch: Batch,
+    /// For each hint: its row, and the size of its record in bytes.
+    pub(crate) hints: Vec<(Bytes, usize)>,
+    pub(crate) is_last: bool,
+}
+
+fn records_of(partition: Partition, dropped: &Range<BucketId>) -> RecordDeletion {
+    let [from, to] = [dropped.start, dropped.end].map(|id| keys::records_of(partition, id));
+    RecordDeletion::new((from, Some(to)))
 }
 
 impl BucketPurgeJob {
-    pub(crate) fn new(before: BucketId, partitions: u16) -> Self {
+    pub(crate) fn new(before: BucketId, partitions: u16, is_resumed: bool) -> Self {
+        let dropped = before.with_generation(0)..before;
         BucketPurgeJob {
-            before,
-            rest: (0..partitions).rev().map(Partition).collect(),
-            from: None,
+            partitions: (0..partitions).rev().map(Partition).collect(),
+            records: records_of(Partition(0), &dropped),
+            dropped,
+            is_resumed,
+            has_deleted_range: false,
+            indexes: Vec::new(),
             from_hint: Vec::new(),
+            corruption: None,
         }
     }
 
     /// How many partitions are left to purge.
     pub(crate) fn partitions_left(&self) -> usize {
-        self.rest.len()
+        let leaves = self
+            .indexes
+            .iter()
+            .filter(|index| index.family == Family::Trees);
+        self.partitions.len() + leaves.count()
     }
 
-    /// The records that are left in a partition.
-    fn bounds(&self, partition: Partition) -> (Vec<u8>, Vec<u8>) {
-        let first = || keys::records_of(partition, self.before.with_generation(0));
-        let from = self.from.clone().unwrap_or_else(first);
-        (from, keys::records_of(partition, self.before))
-    }
-
-    /// What the next slice reads, with [`Replica::delete_index_rows`] and [`Replica::note_purged`].
+    /// What the next slice reads, with [`Replica::delete_index_rows`] and
+    /// [`Replica::delete_leaves`].
     pub(crate) fn wanted<W>(
         &self,
         replica: &Replica<W>,
         sets: &[ReplicaSetId],
         units: usize,
-    ) -> Wanted {
-        let Some(partition) = self.rest.last().copied() else {
+    ) -> Option<Wanted> {
+        let Some(&partition) = self.partitions.last() else {
+            if let Some(index) = self.indexes.last() {
+                return index.wanted(units);
+            }
             let bounds = (self.from_hint.clone(), None);
-            return prefetch::range(Family::Hints, bounds, units, |_, record, _| cost(record));
+            return Some(prefetch::range(
+                Family::Hints,
+                bounds,
+                units,
+                |_, record, _| cost(record),
+            ));
         };
         let vnodes = sets.iter().map(|&set| VnodeId { partition, set });
         let mut with_tombstones: Vec<VnodeId> = vnodes.clone().collect();
         with_tombstones.retain(|vnode| replica.vnodes_with_tombstones.contains(vnode));
         let with_leaves = vnodes.filter(|vnode| sets.len() > 1 && replica.may_have_leaves(*vnode));
         let with_leaves: Vec<VnodeId> = with_leaves.collect();
-        let (from, to) = self.bounds(partition);
-        prefetch::range(
+        Some(prefetch::range(
             Family::Records,
-            (from, Some(to)),
+            self.records.rest.clone()?,
             units,
             move |at, record, more| {
                 if let Some((_, bucket, key)) = keys::of_record(at) {
@@ -91,82 +135,151 @@ impl BucketPurgeJob {
                 }
                 REMOVAL_UNITS + cost(record)
             },
-        )
+        ))
     }
 
-    /// What to delete next: some records of one partition, or at the end the hints and the row that
-    /// requested the purge. Adds the storage keys of these records to `deleted`, each with its
-    /// shape if it can be read.
+    /// What to delete next. The sums of the Merkle trees assume that the caller commits it at once.
     ///
     /// # Errors
-    /// If corrupt data cannot be skipped. The purge is tried again after the next start.
-    pub(crate) fn slice(
+    /// If the disk cannot be read now, or corrupt data cannot be skipped. Nothing has changed then.
+    pub(crate) fn slice<W>(
+        &mut self,
+        replica: &mut Replica<W>,
+        sets: &[ReplicaSetId],
+        limits: &Limits,
+    ) -> Result<Slice, StorageError> {
+        let mut slice = Slice::default();
+        if !self.partitions.is_empty() {
+            self.delete_records(replica, sets, limits, &mut slice.batch)?;
+        } else if !self.indexes.is_empty() {
+            self.scan_index(replica, limits, &mut slice.batch)?;
+        } else if !self.find_hints(replica.storage(), limits.slice_units, &mut slice.hints)? {
+            self.corruption.take().map_or(Ok(()), Err)?;
+            replica.undated.retain(|id, _| !self.dropped.contains(id));
+            slice
+                .batch
+                .delete(Family::Meta, keys::bucket_purge(self.dropped.end));
+            slice.is_last = true;
+        }
+        Ok(slice)
+    }
+
+    fn delete_records<W>(
+        &mut self,
+        replica: &mut Replica<W>,
+        sets: &[ReplicaSetId],
+        limits: &Limits,
+        batch: &mut Batch,
+    ) -> Result<(), StorageError> {
+        let partition = *self.partitions.last().expect("the caller has checked it");
+        let vnodes = sets.iter().map(|&set| VnodeId { partition, set });
+        let sums = vnodes.clone().filter_map(|id| replica.sums(id));
+        let leaves: usize = sums.map(|sums| sums.tree.count() as usize).sum();
+        // Version 0.1 may continue the purge, and finds leaves only by their records.
+        let allows_ranges = replica.level >= LARGE_NODES;
+        // The size of the bucket is unknown. So point deletes go on until they have cost as much as
+        // the scan of the leaves will (the ski rental problem).
+        let points_max = match allows_ranges {
+            true => limits.range_delete_rows_min.max(leaves / LEAVES_PER_KEY),
+            false => usize::MAX,
+        };
+        let (storage, units) = (replica.storage(), limits.slice_units);
+        let deleted = self
+            .records
+            .slice(storage, units, points_max, |_| true, batch)?;
+        for (at, record) in &deleted.records {
+            replica.delete_index_rows(sets, at, batch);
+            replica.delete_leaves(sets, at, record, batch);
+        }
+        if let Some(bucket) = deleted.range {
+            self.has_deleted_range = true;
+            for prefix in vnodes.map(|vnode| keys::tombstones(vnode, bucket, &[])) {
+                for (family, name) in KEY_INDEXES {
+                    delete_prefix(family, [name, &prefix].concat(), batch);
+                }
+            }
+        }
+        if self.records.rest.is_some() {
+            return Ok(());
+        }
+        self.partitions.pop();
+        if let Some(next) = self.partitions.last() {
+            self.records = records_of(*next, &self.dropped);
+        }
+        if std::mem::take(&mut self.has_deleted_range) || (self.is_resumed && allows_ranges) {
+            if self.indexes.is_empty() {
+                self.indexes
+                    .push(IndexDeletion::new(Family::Expiries, replica.sweep.rest()));
+            }
+            // The leaves of all replica sets begin with the partition, as its records do.
+            let from = keys::records_in(partition);
+            let to = keys::end_of(&from);
+            self.indexes
+                .push(IndexDeletion::new(Family::Trees, (from, to)));
+        }
+        Ok(())
+    }
+
+    fn scan_index<W>(
+        &mut self,
+        replica: &mut Replica<W>,
+        limits: &Limits,
+        batch: &mut Batch,
+    ) -> Result<(), StorageError> {
+        let index = self.indexes.last_mut().expect("the caller has checked it");
+        let has_leaves = index.family == Family::Trees;
+        let bucket_of = |row: &[u8]| match has_leaves {
+            true => Some(keys::of_leaf(row)?.1),
+            false => Some(keys::of_record(keys::record_of_expiry(row)?)?.1),
+        };
+        let is_dropped =
+            |row: &[u8], _: &[u8]| bucket_of(row).is_some_and(|id| self.dropped.contains(&id));
+        match index.slice(replica.storage(), limits, is_dropped, batch) {
+            Ok(rows) => {
+                for (row, digest) in rows.iter().filter(|_| has_leaves) {
+                    replica.note_deleted_leaf(row, digest[..].try_into().ok().map(Digest));
+                }
+                self.indexes.pop_if(|index| index.is_done());
+            }
+            Err(error) if error.is_transient() => return Err(error),
+            // The other scans go on. The sweep deletes the rest of the expiry index in time.
+            Err(error) => {
+                if has_leaves {
+                    self.corruption = Some(error);
+                }
+                self.indexes.pop();
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds the next hints to delete. Returns whether there may be more. Hints are sorted by their
+    /// target, so this reads all of them.
+    fn find_hints(
         &mut self,
         storage: &dyn Storage,
-        sets: &[ReplicaSetId],
         units: usize,
-        deleted: &mut Vec<(Bytes, Option<Shape>)>,
-    ) -> Result<Slice, StorageError> {
-        let mut batch = Batch::new();
-        let mut hints = Vec::new();
-        let mut units = units.saturating_sub(SEEK_UNITS).max(1);
-        if let Some(partition) = self.rest.last().copied() {
-            let (from, to) = self.bounds(partition);
-            let mut last = None;
-            let visited = storage.visit(Family::Records, &from, Some(&to), &mut |key, record| {
-                delete_record(key, record, sets, &mut batch);
-                let shape = Record::decode(&Bytes::copy_from_slice(record)).ok();
-                deleted.push((Bytes::copy_from_slice(key), shape.as_ref().map(Shape::of)));
-                units = units.saturating_sub(REMOVAL_UNITS + cost(record));
-                if units > 0 {
-                    return ControlFlow::Continue(());
-                }
-                last = Some([key, &[0]].concat());
-                ControlFlow::Break(())
-            });
-            if visited.as_ref().is_err_and(StorageError::is_transient) {
-                return Ok(Slice::ReadFailed(batch, hints));
-            }
-            // A record that cannot be read is deleted too, because no replica needs it any more.
-            if let Some((key, next)) = corruption::skip_corrupt(visited, &from)? {
-                delete_record(&key, &[], sets, &mut batch);
-                deleted.push((key, None));
-                last = Some(next);
-            }
-            if last.is_none() {
-                self.rest.pop();
-            }
-            self.from = last;
-            return Ok(Slice::More(batch, hints));
-        }
-        // Hints are sorted by the node that they are for, so all of them have to be looked at.
-        let (first, before) = (self.before.with_generation(0), self.before);
-        let mut last = None;
+        hints: &mut Vec<(Bytes, usize)>,
+    ) -> Result<bool, StorageError> {
+        let (mut units, mut next) = (units.saturating_sub(SEEK_UNITS), None);
         let visited = storage.visit(Family::Hints, &self.from_hint, None, &mut |row, record| {
-            let key = HintKey::parse(row);
-            if key.is_some_and(|key| first <= key.bucket && key.bucket < before) {
+            if HintKey::parse(row).is_some_and(|key| self.dropped.contains(&key.bucket)) {
                 hints.push((Bytes::copy_from_slice(row), record.len()));
             }
             units = units.saturating_sub(cost(record));
             if units > 0 {
                 return ControlFlow::Continue(());
             }
-            last = Some([row, &[0]].concat());
+            next = Some([row, &[0]].concat());
             ControlFlow::Break(())
         });
-        if visited.as_ref().is_err_and(StorageError::is_transient) {
-            return Ok(Slice::ReadFailed(batch, hints));
-        }
         // Skip a corrupt hint. Handoff deletes it if it becomes readable again.
-        if let Some((_, next)) = corruption::skip_corrupt(visited, &self.from_hint)? {
-            last = Some(next);
+        if let Some((_, after)) = corruption::skip_corrupt(visited, &self.from_hint)? {
+            next = Some(after);
         }
-        if let Some(last) = last {
-            self.from_hint = last;
-            return Ok(Slice::More(batch, hints));
-        }
-        batch.delete(Family::Meta, keys::bucket_purge(self.before));
-        Ok(Slice::Last(batch, hints))
+        let has_more = next.is_some();
+        self.from_hint = next.unwrap_or_default();
+        Ok(has_more)
     }
 }
 
@@ -175,7 +288,7 @@ impl<W> Replica<W> {
     ///
     /// Most records have no such row, so this checks whether it exists. RocksDB stores a marker for
     /// each delete, also of an absent row. A scan blocks the node while it passes these markers.
-    pub(crate) fn delete_index_rows(&self, sets: &[ReplicaSetId], at: &[u8], batch: &mut Batch) {
+    fn delete_index_rows(&self, sets: &[ReplicaSetId], at: &[u8], batch: &mut Batch) {
         let Some((partition, bucket, key)) = keys::of_record(at) else {
             return;
         };
@@ -195,65 +308,52 @@ impl<W> Replica<W> {
         self.vnodes.contains_key(&id) && self.sums(id).is_none_or(|sums| !sums.tree.is_empty())
     }
 
-    /// Removes the leaf of a purged record from the sums in memory. Call this before the commit
-    /// that deletes it. `sets` are the replica sets to which it may have belonged.
-    pub(crate) fn note_purged(&mut self, sets: &[ReplicaSetId], at: &[u8], shape: Option<&Shape>) {
+    /// Deletes the leaf of a purged record. `sets` are the replica sets to which it may have
+    /// belonged.
+    fn delete_leaves(
+        &mut self,
+        sets: &[ReplicaSetId],
+        at: &[u8],
+        record: &Bytes,
+        batch: &mut Batch,
+    ) {
         let Some((partition, bucket, key)) = keys::of_record(at) else {
             return;
         };
-        let vnodes = sets.iter().map(|set| VnodeId {
-            partition,
-            set: *set,
-        });
-        let vnodes: Vec<VnodeId> = vnodes.filter(|id| self.may_have_leaves(*id)).collect();
-        for id in vnodes.iter().copied() {
-            // Reading a leaf is slow, because leaves are in the order of hashes. It is needed if
-            // the record may have belonged to another replica set.
-            let digest = match shape.filter(|_| sets.len() == 1) {
-                Some(shape) => Ok(shape.digest()),
+        // Reading a leaf is slow, because leaves are in the order of hashes. It is needed if the
+        // record may have belonged to another replica set.
+        let record = Record::decode(record).ok().filter(|_| sets.len() == 1);
+        for id in sets.iter().map(|&set| VnodeId { partition, set }) {
+            let row = keys::leaf(id, position(&bucket.0, key), bucket, key);
+            let digest = match &record {
+                _ if !self.may_have_leaves(id) => Ok(None),
+                Some(record) => Ok(Shape::of(record).digest()),
                 None => self.leaf_of(id, bucket, key),
             };
-            let Ok(digest) = digest else {
-                self.vnode_state(id).sums.reload(id);
-                continue;
-            };
-            let change = LeafChange::new(bucket, key, digest, None);
-            let row = keys::leaf(id, change.position, bucket, key);
-            self.vnode_state(id).sums.follow(&row, &change);
-            self.note_for_scrub((id, bucket, key), digest, None);
+            if let Some(digest) = digest.transpose() {
+                self.note_deleted_leaf(&row, digest.ok());
+            }
+            batch.delete(Family::Trees, row);
         }
     }
-}
 
-/// What one slice deletes. For each hint: its row, and the size of its record in bytes.
-#[derive(Debug)]
-pub(crate) enum Slice {
-    /// There is more to delete.
-    More(Batch, Vec<(Bytes, usize)>),
-    /// The disk could not be read just now. There is more to delete, later.
-    ReadFailed(Batch, Vec<(Bytes, usize)>),
-    /// This was all.
-    Last(Batch, Vec<(Bytes, usize)>),
-}
-
-/// Deletes a stored record, its expiry index rows, and its leaves in the Merkle trees of these
-/// replica sets. `record` is its encoded form, or empty if it cannot be read. The expiry index rows
-/// of an unreadable record are deleted when the expiry times have passed.
-pub(crate) fn delete_record(at: &[u8], record: &[u8], sets: &[ReplicaSetId], batch: &mut Batch) {
-    batch.delete(Family::Records, Bytes::copy_from_slice(at));
-    for expiry in Record::expiries_of(record).unwrap_or_default() {
-        batch.delete(Family::Expiries, keys::expiry(expiry, at));
-    }
-    let Some((partition, bucket, key)) = keys::of_record(at) else {
-        return;
-    };
-    for set in sets {
-        let vnode = VnodeId {
-            partition,
-            set: *set,
+    /// Removes a leaf from the sums in memory. `digest` is `None` if the leaf cannot be read.
+    fn note_deleted_leaf(&mut self, row: &[u8], digest: Option<Digest>) {
+        let id = keys::vnode_of(row).filter(|id| self.vnodes.contains_key(id));
+        let Some((id, (position, bucket, key))) = id.zip(keys::of_leaf(row)) else {
+            return;
         };
-        let at = position(&bucket.0, key);
-        batch.delete(Family::Trees, keys::leaf(vnode, at, bucket, key));
+        if digest.is_none() {
+            return self.vnode_state(id).sums.reload(id);
+        }
+        let change = LeafChange {
+            bucket,
+            position,
+            before: digest,
+            after: None,
+        };
+        self.vnode_state(id).sums.follow(row, &change);
+        self.note_for_scrub((id, bucket, key), digest, None);
     }
 }
 
@@ -261,10 +361,10 @@ pub(crate) fn delete_record(at: &[u8], record: &[u8], sets: &[ReplicaSetId], bat
 #[derive(Debug)]
 pub(crate) struct CleanupJob {
     pub(crate) vnode: VnodeId,
-    /// The key from which to continue deleting records. `None` once the records are deleted and
-    /// only the vnode's other rows are left.
-    pub(crate) records: Option<Vec<u8>>,
-    /// The ranges of these other rows that are left, the next one last.
+    pub(crate) records: RecordDeletion,
+    /// The scan of the expiry index. Of the jobs that begin together, one scans it for all.
+    pub(crate) expiries: Option<IndexDeletion>,
+    /// The ranges of the vnode's other rows that are left, the next one last.
     pub(crate) rows: Vec<Rows>,
 }
 
@@ -281,8 +381,11 @@ pub(crate) struct Rows {
 impl CleanupJob {
     /// What the next slice reads.
     pub(crate) fn wanted(&self, units: usize) -> Vec<Wanted> {
-        if let Some(from) = &self.records {
+        if let Some((from, _)) = &self.records.rest {
             return vec![prefetch::records(self.vnode.partition, from, units)];
+        }
+        if let Some(index) = &self.expiries {
+            return Vec::from_iter(index.wanted(units));
         }
         let wanted = |Rows { family, from, to }: &Rows| {
             prefetch::first_rows(
@@ -294,28 +397,32 @@ impl CleanupJob {
         self.rows.iter().map(wanted).collect()
     }
 
-    pub(crate) fn new(vnode: VnodeId) -> Self {
+    pub(crate) fn new(vnode: VnodeId, expiries: Option<IndexDeletion>) -> Self {
         let prefix = keys::vnode_prefix(vnode);
         let in_meta = |name: &[u8]| (Family::Meta, [name, &prefix].concat());
         let prefixes = [
             (Family::Trees, prefix.clone()),
-            (Family::Tombstones, prefix.clone()),
             in_meta(keys::INCOMPLETE),
             in_meta(keys::STREAM),
             in_meta(keys::SUMS),
             in_meta(keys::CORRUPT),
             in_meta(keys::RESIDUAL_TOMBSTONES),
+            // These come last, because a restarted node finds the vnode by them.
             (Family::Vnodes, prefix.clone()),
         ];
-        let rows = prefixes.into_iter().rev().map(|(family, from)| Rows {
+        let indexes = KEY_INDEXES.map(|(family, name)| (family, [name, &prefix].concat()));
+        let prefixes = indexes.into_iter().chain(prefixes);
+        let rows = prefixes.rev().map(|(family, from)| Rows {
             family,
             to: keys::end_of(&from),
             from,
         });
+        let records = keys::records_in(vnode.partition);
         CleanupJob {
             vnode,
             rows: rows.collect(),
-            records: Some(keys::records_in(vnode.partition)),
+            records: RecordDeletion::new((records.clone(), keys::end_of(&records))),
+            expiries,
         }
     }
 }

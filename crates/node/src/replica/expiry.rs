@@ -93,6 +93,11 @@ pub(crate) struct Sweep {
 }
 
 impl Sweep {
+    /// The rows of the index that the sweep has not deleted yet.
+    pub(crate) fn rest(&self) -> prefetch::Bounds {
+        (self.from.clone(), None)
+    }
+
     /// Notes that a record with these expiry times was stored. If the clock was set back, they may
     /// lie before the position of the sweep. The sweep then goes back to them.
     pub(crate) fn noticed(&mut self, expiries: &[u64]) {

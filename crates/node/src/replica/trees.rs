@@ -56,7 +56,7 @@ impl Shape {
 impl<W> Replica<W> {
     /// Adds a record to a batch, or deletes it if it is empty. Also updates the record's entries in
     /// the other column families. `before` describes the previous record.
-    /// `bucket_purge::delete_record` deletes the same entries.
+    /// `bucket_purge` deletes the same entries.
     pub(crate) fn put_record(
         &mut self,
         id: VnodeId,

@@ -50,6 +50,7 @@ mod ownership;
 mod pages;
 mod periods;
 mod prefetch;
+mod range_deletes;
 mod reads;
 mod redis;
 mod refusals;

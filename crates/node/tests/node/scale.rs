@@ -22,6 +22,15 @@ fn assert_linear(scenario: impl Fn(usize) -> Cost) -> Cost {
     many
 }
 
+/// With the usual limits, a purge deletes the leaves of [`MANY`] keys in ten slices.
+fn with_short_slices() -> Limits {
+    Limits {
+        slice_units: 32,
+        range_delete_rows_min: 32,
+        ..calm()
+    }
+}
+
 #[test]
 fn copying_a_partition() {
     assert_linear(|count| {
@@ -99,7 +108,7 @@ fn scrubbing() {
 #[test]
 fn dropping_the_bucket() {
     assert_linear(|count| {
-        let mut filled = Filled::new(count, calm());
+        let mut filled = Filled::new(count, with_short_slices());
         filled.measure(count, |filled| {
             filled.c.ask(0, drop_bucket());
             filled.run_until(|c| (0..3).all(|at| c.counted(at, "BucketPurged") == 1));
@@ -111,7 +120,7 @@ fn dropping_the_bucket() {
 /// purge, so the slower replica fell further behind.
 #[test]
 fn exchanges_do_not_list_the_keys_that_only_one_replica_has_purged() {
-    let mut filled = Filled::new(MANY, calm());
+    let mut filled = Filled::new(MANY, with_short_slices());
     filled.c.disconnect(2);
     filled.c.ask(0, drop_bucket());
     filled.run_until(|c| (0..2).all(|at| c.counted(at, "BucketPurged") == 1));
@@ -205,7 +214,7 @@ fn asking_for_the_status_after_tombstones_were_purged() {
 /// The purge keeps the sums of the trees right, so no node reads its leaves again.
 #[test]
 fn replicas_are_compared_while_a_bucket_is_purged() {
-    let mut filled = Filled::new(MANY, calm());
+    let mut filled = Filled::new(MANY, with_short_slices());
     let c = &mut filled.c;
     c.call(0, drop_bucket());
     c.ask(0, put("first", "v"));

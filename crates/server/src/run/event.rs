@@ -34,6 +34,8 @@ pub(crate) enum Direction {
 /// A measurement of the free disk space and of the clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct HostSample {
+    /// The disk space of the data directory, in bytes.
+    pub(crate) used_bytes: u64,
     /// The free bytes on the file system that this process may use. `None` if unknown.
     pub(crate) free_bytes: Option<u64>,
     /// The number of bytes that must stay free.

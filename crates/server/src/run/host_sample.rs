@@ -1,8 +1,9 @@
-//! Measures the free disk space and reads the clock. The node gets the results once a second.
+//! Measures the disk space and reads the clock. The node gets the results once a second.
 //!
 //! The results need not be exact. The node reacts long before the disk is full. Wall clocks may
 //! differ from the median of the cluster by up to half an hour (`CLOCK_OFF_MAX`).
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -16,8 +17,19 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// The node gets one of this many measurements, and the one that finds the disk nearly full.
 const SAMPLES_PER_REPORT: u32 = 10;
 
-/// Takes one measurement.
-pub(crate) fn take(dir: &Path, reserve: DiskReserve) -> HostSample {
+/// The disk space of the files below a directory, as `du` counts it. Skips what cannot be read,
+/// because compactions delete files meanwhile.
+pub(crate) fn used_bytes(dir: &Path) -> u64 {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let sizes = entries.map(|entry| match entry.metadata() {
+        Ok(found) if found.is_dir() => used_bytes(&entry.path()),
+        found => found.map_or(0, |file| file.blocks() * 512),
+    });
+    sizes.sum()
+}
+
+/// Takes one measurement, and adds the last result of [`used_bytes`].
+pub(crate) fn take(dir: &Path, reserve: DiskReserve, used_bytes: u64) -> HostSample {
     let (free_bytes, reserve_bytes) = match rustix::fs::statvfs(dir) {
         Ok(found) => (
             Some(found.f_bavail.saturating_mul(found.f_frsize)),
@@ -30,6 +42,7 @@ pub(crate) fn take(dir: &Path, reserve: DiskReserve) -> HostSample {
     };
     let clock = SystemTime::now().duration_since(UNIX_EPOCH);
     HostSample {
+        used_bytes,
         free_bytes,
         reserve_bytes,
         clock_ms: clock.map_or(0, |since| since.as_millis() as u64),
@@ -37,13 +50,23 @@ pub(crate) fn take(dir: &Path, reserve: DiskReserve) -> HostSample {
 }
 
 /// Takes measurements until the task is aborted.
-pub(crate) async fn run(dir: PathBuf, reserve: DiskReserve, events: Events) {
+pub(crate) async fn run(dir: PathBuf, reserve: DiskReserve, mut used: u64, events: Events) {
     let mut interval = tokio::time::interval(SAMPLE_INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut was_full = false;
+    // A large node has thousands of files. The reports do not wait for the thread that adds them
+    // up.
+    let mut measuring = tokio::task::JoinSet::new();
     for count in (0..SAMPLES_PER_REPORT).cycle() {
         interval.tick().await;
-        let sample = take(&dir, reserve);
+        if let Some(Ok(bytes)) = measuring.try_join_next() {
+            used = bytes;
+        }
+        if count == SAMPLES_PER_REPORT / 2 && measuring.is_empty() {
+            let dir = dir.clone();
+            measuring.spawn_blocking(move || used_bytes(&dir));
+        }
+        let sample = take(&dir, reserve, used);
         if count == 0 || (sample.is_nearly_full() && !was_full) {
             was_full = sample.is_nearly_full();
             events.push(Event::HostSample(sample));

@@ -587,8 +587,9 @@ async fn serve(
     let (dir, reserve) = (config.data_dir.clone(), config.disk_reserve);
     // The first measurement must come before the first request. Otherwise the node could write to a
     // full disk, or return expired values.
-    events.push(Event::HostSample(host_sample::take(&dir, reserve)));
-    tasks.spawn(host_sample::run(dir.clone(), reserve, events.clone()));
+    let used = host_sample::used_bytes(&dir);
+    events.push(Event::HostSample(host_sample::take(&dir, reserve, used)));
+    tasks.spawn(host_sample::run(dir.clone(), reserve, used, events.clone()));
     let (failed, failed_receiver) = oneshot::channel();
     tasks.spawn(reopening::watch(
         dir,

@@ -2,7 +2,7 @@
 //! all replicas.
 
 use quorate_crdt::Grouping;
-use quorate_protocol::BucketEntry;
+use quorate_protocol::{BucketEntry, BucketId};
 use quorate_ring::{Partition, ReplicaSet};
 
 use super::*;
@@ -72,6 +72,7 @@ impl World {
         self.run_for(SETTLE_US);
         self.check_all_answered(None);
         self.check_all_become_idle();
+        self.check_dropped_rows_are_gone();
         // Nodes outside of the layout are left out. They may know of bucket changes that no other
         // node has heard of, because no node asks them.
         let members = self.settled_layout.nodes().iter().map(|n| n.id.0 as usize);
@@ -154,6 +155,32 @@ impl World {
                 self.violations.push(format!(
                     "node {i} counts {counted:?} keys at rest, but stores {stored:?}"
                 ));
+            }
+        }
+    }
+
+    /// Checks that no node has records or leaves of a generation that it knows to be dropped. A
+    /// purge cannot find the leaf of a lost record.
+    fn check_dropped_rows_are_gone(&mut self) {
+        if self.may_corrupt() {
+            return;
+        }
+        for (i, slot) in self.slots.iter().enumerate() {
+            let Some(node) = &slot.node else { continue };
+            let entry = node
+                .buckets()
+                .into_iter()
+                .find(|entry| entry.name == BUCKET);
+            let before = entry.map_or(0, |entry| entry.dropped_before());
+            let [from, to] = [0, before].map(|generation| BucketId::new(BUCKET, generation).0);
+            // The bucket id follows the partition, or the vnode and the position.
+            for (family, at) in [(Family::Records, 2), (Family::Trees, 18)] {
+                let rows = node.storage().scan(family, &[], None, usize::MAX);
+                let mut rows = rows.iter().flatten();
+                if rows.any(|(row, _)| (&from[..]..&to[..]).contains(&&row[at..])) {
+                    let why = format!("node {i} has {} of a dropped bucket at rest", family.name());
+                    self.violations.push(why);
+                }
             }
         }
     }

@@ -3,7 +3,7 @@
 
 use quorate_causal::Sibling;
 use quorate_protocol::{Action, KeyWrite, LayoutReply, LayoutRequest, LiveLayouts, Merge};
-use quorate_storage::{Batch, DurabilityLevel, Storage as _};
+use quorate_storage::{Batch, DurabilityLevel, Op as RowOp, OpKind, Storage as _};
 
 use super::checks::value_ids;
 use super::*;
@@ -59,6 +59,36 @@ fn skip_bootstrap(asked: &mut LayoutRequest, known: &LiveLayouts) {
     }
 }
 
+/// The range delete that a batch has in this family.
+fn range_in(batch: &Batch, family: Family) -> Option<RowOp> {
+    batch
+        .ops()
+        .find(|op| op.is_range() && op.family == family)
+        .cloned()
+}
+
+fn delete_whole_partition(batch: &mut Batch) {
+    if let Some(range) = range_in(batch, Family::Records) {
+        let partition = range.key.slice(..2);
+        let end = [&partition[..], &[u8::MAX; 16]].concat();
+        batch.delete_range(Family::Records, partition, end);
+    }
+}
+
+fn lose_other_leaves(batch: &mut Batch) {
+    if let Some(range) = range_in(batch, Family::Trees)
+        && let OpKind::DeleteRange(to) = range.kind
+    {
+        batch.delete_range(Family::Trees, range.key, to);
+    }
+}
+
+fn keep_dropped_leaves(batch: &mut Batch) {
+    if range_in(batch, Family::Trees).is_some() {
+        *batch = Batch::new();
+    }
+}
+
 impl World {
     /// Applies the defects that concern the disk of a node that is about to start.
     pub(super) fn mutate_disk(&mut self, i: usize) {
@@ -70,6 +100,9 @@ impl World {
                     slot.disk.lose(Family::Vnodes, row);
                 }
             }
+            Some(Mutant::DeleteWholePartition) => slot.disk.mutate_commits(delete_whole_partition),
+            Some(Mutant::LoseOtherLeaves) => slot.disk.mutate_commits(lose_other_leaves),
+            Some(Mutant::KeepDroppedLeaves) => slot.disk.mutate_commits(keep_dropped_leaves),
             Some(Mutant::TrustOldSums) => {
                 let mut storage = slot.disk.open();
                 if slot.first_sums.is_empty() {

@@ -77,6 +77,7 @@ impl World {
             // events in between.
             limits: Limits {
                 slice_units: 10,
+                range_delete_rows_min: 1 + i % 2,
                 clock_page_bytes: 4,
                 // On half of the nodes, the active keys do not fit into the cache.
                 dot_cache_bytes: DotCache::ENTRY_BYTES * [2, 8, 1_000, 1_000][variant % 4],

@@ -30,6 +30,7 @@ mod directory;
 mod live_files;
 mod options;
 mod overlay;
+mod range_tombstones;
 mod read_times;
 mod readers;
 mod reads;
@@ -49,13 +50,14 @@ use rocksdb::{
 };
 
 use crate::{
-    Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, DurableUpTo, Family, Level,
-    Priority, RowRange, Stats, Storage, StorageError, Ticket, Visitor, Wanted,
+    Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, DurableUpTo, Family, Level, Op,
+    OpKind, Priority, RowRange, Stats, Storage, StorageError, Ticket, Visitor, Wanted,
 };
 use committer::{Committer, Log, Queued};
 use directory::Directory;
 use live_files::LiveFiles;
 use overlay::Overlay;
+use range_tombstones::RangeTombstones;
 use read_times::{ReadStart, ReadTimes};
 use readers::Readers;
 use reads::ReadMemory;
@@ -291,9 +293,12 @@ impl Rocks {
     fn write_directly(&mut self) -> Option<CommitEvent> {
         let direct_log = self.direct_log.as_mut()?;
         let is_first = self.submitted <= self.written;
-        let needs_sync = |queued: &Queued| queued.level == DurabilityLevel::Synced;
+        // Only the committer starts the compactions that follow a range delete.
+        let needs_committer = |queued: &Queued| {
+            queued.level == DurabilityLevel::Synced || queued.batch.ops().any(Op::is_range)
+        };
         let bytes: usize = self.pending.iter().map(|q| q.batch.size_bytes()).sum();
-        if !is_first || bytes > DIRECT_WRITE_BYTES_MAX || self.pending.iter().any(needs_sync) {
+        if !is_first || bytes > DIRECT_WRITE_BYTES_MAX || self.pending.iter().any(needs_committer) {
             return None;
         }
         match direct_log.write_without_waiting(&self.pending) {
@@ -428,7 +433,17 @@ impl Storage for Rocks {
         };
         // The key of the last entry. A failure concerns what comes next.
         let mut last = from.to_vec();
+        let deleted = Vec::from_iter(self.overlay.deleted_from(family, from));
         while let Some((key, value)) = stored.item() {
+            // An unwritten range delete may cover millions of entries, so seek past them.
+            if let Some(range) = deleted.iter().find(|one| one.start <= key && one.end > key) {
+                match reverse {
+                    true if range.start == key => stored.prev(),
+                    true => stored.seek_for_prev(&range.start),
+                    false => stored.seek(&range.end),
+                }
+                continue;
+            }
             let comes_first = |fresh: &Bytes| match reverse {
                 true => fresh.as_ref() >= key,
                 false => fresh.as_ref() <= key,
@@ -567,9 +582,6 @@ impl Storage for Rocks {
             value.ok().flatten().unwrap_or(0)
         };
         Stats {
-            disk_bytes: sum("rocksdb.live-sst-files-size")
-                + sum("rocksdb.live-blob-file-size")
-                + sum("rocksdb.cur-size-active-mem-table"),
             records_estimate: number(Family::Records, "rocksdb.estimate-num-keys"),
             write_buffer_bytes: sum("rocksdb.size-all-mem-tables"),
             // All families share one cache.
@@ -600,6 +612,7 @@ struct RocksLog {
     no_wait: WriteOptions,
     files: LiveFiles,
     space: Space,
+    range_tombstones: RangeTombstones,
 }
 
 impl fmt::Debug for RocksLog {
@@ -615,6 +628,7 @@ impl RocksLog {
         let mut no_wait = WriteOptions::default();
         no_wait.set_no_slowdown(true);
         RocksLog {
+            range_tombstones: RangeTombstones::new(Arc::clone(&db)),
             db,
             counters,
             synced,
@@ -644,9 +658,10 @@ impl RocksLog {
         let mut joined = WriteBatch::with_capacity_bytes(size_of(batches));
         for op in batches.iter().flat_map(|queued| queued.batch.ops()) {
             let column = columns[op.family as usize];
-            match &op.value {
-                Some(value) => joined.put_cf(column, &op.key, value),
-                None => joined.delete_cf(column, &op.key),
+            match &op.kind {
+                OpKind::Put(value) => joined.put_cf(column, &op.key, value),
+                OpKind::Delete => joined.delete_cf(column, &op.key),
+                OpKind::DeleteRange(to) => joined.delete_range_cf(column, &op.key, to),
             }
         }
         joined
@@ -662,6 +677,10 @@ impl Log for RocksLog {
             .map_err(rocksdb::Error::into_string)?;
         self.counters
             .wrote(batches.len(), size_of(batches), sync, began.elapsed());
+        let ops = batches.iter().flat_map(|queued| queued.batch.ops());
+        for op in ops.filter(|op| op.is_range()) {
+            self.range_tombstones.note(op.family);
+        }
         Ok(())
     }
 
@@ -680,6 +699,7 @@ impl Log for RocksLog {
 
     fn free_space(&mut self, disk: DiskSpace) {
         self.space.free(&self.db, disk);
+        self.range_tombstones.compact(disk);
     }
 }
 

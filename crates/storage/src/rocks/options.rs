@@ -85,7 +85,7 @@ const DELETIONS_SHARE: f64 = 0.5;
 pub(super) const BLOB_BYTES_MIN: u64 = 16 << 10;
 
 /// The most that one compaction should rewrite, in bytes. The disk needs this much free space.
-const COMPACTION_BYTES_MAX: u64 = 1600 << 20;
+pub(super) const COMPACTION_BYTES_MAX: u64 = 1600 << 20;
 
 /// Settings of the database as a whole.
 pub(super) fn database(options: &RocksOptions, create: bool) -> Options {
@@ -158,9 +158,12 @@ pub(super) fn families(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
         // The blocks of a file leave the cache when a compaction has replaced the file. Otherwise,
         // overwrites fill the whole cache with such blocks, however little data there is. With 300,
         // RocksDB gives up on a file if fewer than 5 % of its blocks seem to be in the cache.
+        //
+        // After each range delete, the next read sorts all range tombstones of the memtable. So
+        // their number is limited. A much lower limit would fill level 0 with tiny files.
         let mut cf = Options::default()
-            .get_options_from_string("uncache_aggressiveness=300")
-            .expect("RocksDB has this option");
+            .get_options_from_string("uncache_aggressiveness=300;memtable_max_range_deletions=1000")
+            .expect("RocksDB has these options");
         cf.set_block_based_table_factory(&table);
         cf.set_compression_type(DBCompressionType::Lz4);
         if family == Family::Vnodes {

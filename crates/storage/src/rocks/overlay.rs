@@ -3,11 +3,12 @@
 //! thread uses it, so reads take no lock.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 
 use bytes::Bytes;
 
-use crate::{Batch, CommitSeq, Family};
+use crate::batch::remove_range;
+use crate::{Batch, CommitSeq, Family, OpKind};
 
 /// The newest unwritten operation on each key.
 #[derive(Debug, Default)]
@@ -18,13 +19,26 @@ pub(super) struct Overlay {
     /// `forget_up_to` depends on the number of operations that it drops, not on the size of the
     /// overlay. Invariant: each entry appears here with its sequence number.
     order: VecDeque<(CommitSeq, Family, Bytes)>,
+    /// The unwritten range deletes, in the order of sequence numbers. Invariant: an entry is newer
+    /// than all ranges that contain its key.
+    ranges: [VecDeque<(CommitSeq, Range<Bytes>)>; Family::ALL.len()],
 }
 
 impl Overlay {
     /// Adds a batch. Sequence numbers must come in ascending order.
     pub(super) fn note(&mut self, seq: CommitSeq, batch: &Batch) {
         for op in batch.ops() {
-            self.entries[op.family as usize].insert(op.key.clone(), (seq, op.value.clone()));
+            let entries = &mut self.entries[op.family as usize];
+            let value = match &op.kind {
+                OpKind::Put(value) => Some(value.clone()),
+                OpKind::Delete => None,
+                OpKind::DeleteRange(to) => {
+                    remove_range(entries, &op.key, to);
+                    self.ranges[op.family as usize].push_back((seq, op.key.clone()..to.clone()));
+                    continue;
+                }
+            };
+            entries.insert(op.key.clone(), (seq, value));
             self.order.push_back((seq, op.family, op.key.clone()));
         }
     }
@@ -32,8 +46,23 @@ impl Overlay {
     /// The unwritten operation on a key: its new value, or `Some(None)` for a delete. `None` if
     /// there is none.
     pub(super) fn get(&self, family: Family, key: &[u8]) -> Option<&Option<Bytes>> {
-        let (_, value) = self.entries[family as usize].get(key)?;
-        Some(value)
+        match self.entries[family as usize].get(key) {
+            Some((_, value)) => Some(value),
+            None => {
+                let mut ranges = self.deleted_from(family, key);
+                ranges.any(|range| range.start <= key).then_some(&None)
+            }
+        }
+    }
+
+    /// The unwritten range deletes that end after this key.
+    pub(super) fn deleted_from(
+        &self,
+        family: Family,
+        key: &[u8],
+    ) -> impl Iterator<Item = &Range<Bytes>> {
+        let ranges = self.ranges[family as usize].iter().map(|(_, range)| range);
+        ranges.filter(move |range| range.end > key)
     }
 
     /// The unwritten operations on the keys with `from <= key < to`, in key order. `from` must be
@@ -54,6 +83,9 @@ impl Overlay {
 
     /// Drops all operations up to this commit, because the database has them.
     pub(super) fn forget_up_to(&mut self, seq: CommitSeq) {
+        for ranges in &mut self.ranges {
+            ranges.retain(|(of, _)| *of > seq);
+        }
         while self.order.front().is_some_and(|(t, ..)| *t <= seq) {
             let (t, family, key) = self
                 .order

@@ -26,6 +26,8 @@ const GARBAGE_PERCENT_NEARLY_FULL: u64 = 10;
 /// next. While the disk is nearly full, each call flushes them. A memtable that is full is flushed
 /// at once anyway.
 const CALLS_BETWEEN_FLUSHES: u32 = 60;
+/// A memtable with this many deletes is worth a flush. They free at most 16 MiB of small values.
+const DELETES_MIN: u64 = 1_000;
 /// RocksDB compacts the files of level 0 when there are this many.
 const LEVEL_0_FILES: u64 = 4;
 
@@ -54,10 +56,10 @@ impl Space {
         }
     }
 
-    /// Flushes the memtables, if they may have deleted or replaced large values. RocksDB compacts
-    /// only what is in files. The deletes of a terabyte of large values fit into one memtable, so
-    /// without this flush, their space might never be freed. All families are flushed, because the
-    /// log contains the values too, and is deleted only when no family needs it.
+    /// Flushes the memtables, if they have many deletes, or may have deleted or replaced large
+    /// values. RocksDB compacts only what is in files. The deletes of a terabyte of large values
+    /// fit into one memtable, so without this flush, their space might never be freed. All families
+    /// are flushed, because the log contains the values too, and stays while a family needs it.
     fn flush(&mut self, db: &DB, disk: DiskSpace) -> Result<(), Error> {
         self.calls_since_flush = self.calls_since_flush.saturating_add(1);
         if !disk.is_nearly_full && self.calls_since_flush < CALLS_BETWEEN_FLUSHES {
@@ -69,6 +71,14 @@ impl Space {
             let has_blobs = || number(db, family, "rocksdb.live-blob-file-size") > 0;
             has_entries && (disk.is_nearly_full || has_blobs())
         };
+        let has_deletes = |family: &Family| {
+            number(
+                db,
+                column(db, *family),
+                "rocksdb.num-deletes-active-mem-table",
+            ) >= DELETES_MIN
+        };
+        let is_useful = FAMILIES.iter().any(frees_space) || Family::ALL.iter().any(has_deletes);
         // With a second full memtable, or many files in level 0, RocksDB might wait until it has
         // less to do. That would stop all writes, because this runs on the thread that commits
         // them.
@@ -77,7 +87,7 @@ impl Space {
             number(db, family, "rocksdb.num-immutable-mem-table") > 0
                 || number(db, family, "rocksdb.num-files-at-level0") >= LEVEL_0_FILES
         };
-        if !FAMILIES.iter().any(frees_space) || Family::ALL.iter().any(is_busy) {
+        if !is_useful || Family::ALL.iter().any(is_busy) {
             return Ok(());
         }
         self.calls_since_flush = 0;
@@ -103,7 +113,7 @@ impl Space {
 }
 
 /// A property of RocksDB that is a number, or 0 if it is unknown.
-fn number(db: &DB, family: &ColumnFamily, property: &str) -> u64 {
+pub(super) fn number(db: &DB, family: &ColumnFamily, property: &str) -> u64 {
     let text = db.property_value_cf(family, property).ok().flatten();
     text.and_then(|text| text.parse().ok()).unwrap_or(0)
 }

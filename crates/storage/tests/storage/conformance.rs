@@ -32,6 +32,8 @@ trait Engine {
 #[derive(Clone, Debug)]
 enum Step {
     Commit(Vec<(Family, Vec<u8>, Option<Vec<u8>>)>, DurabilityLevel),
+    /// One batch with a put, a range delete and another put. The keys are in this order.
+    DeleteRange(Family, [Vec<u8>; 4]),
     Get(Family, Vec<u8>),
     Scan(Family, Vec<u8>, Option<Vec<u8>>, usize),
     /// Visits a range, in reverse or not, and breaks off after this many entries.
@@ -42,7 +44,8 @@ enum Step {
 }
 
 fn family() -> impl Strategy<Value = Family> {
-    proptest::sample::select(Family::ALL.to_vec())
+    // Most steps use one family, so that its ranges contain entries.
+    prop_oneof![2 => Just(Family::Records), 1 => proptest::sample::select(Family::ALL.to_vec())]
 }
 
 /// Few short keys, so that steps often use the same key, many keys are prefixes of others, and some
@@ -76,6 +79,8 @@ fn step() -> impl Strategy<Value = Step> {
                 let reverse = back && family != Family::Vnodes;
                 Step::Visit(family, from, to, reverse, end)
             }),
+        2 => (family(), [key(), key(), key(), key()])
+            .prop_map(|(family, keys)| Step::DeleteRange(family, keys)),
         3 => Just(Step::Advance),
         1 => Just(Step::Settle),
         1 => Just(Step::Reopen),
@@ -146,6 +151,17 @@ fn conforms(engine: &mut impl Engine, steps: Vec<Step>) -> Result<(), TestCaseEr
                 let seq = engine.storage().commit(batch, level);
                 prop_assert_eq!(seq, last.next());
                 last = seq;
+            }
+            Step::DeleteRange(Family::Vnodes, _) => {}
+            Step::DeleteRange(family, [before, from, to, after]) => {
+                let mut batch = Batch::new();
+                batch.put(family, before.clone(), "before");
+                batch.delete_range(family, from.clone(), to.clone());
+                batch.put(family, after.clone(), "after");
+                model.insert((family, before), "before".into());
+                model.retain(|(of, key), _| *of != family || *key < from || *key >= to);
+                model.insert((family, after), "after".into());
+                last = engine.storage().commit(batch, DurabilityLevel::Written);
             }
             Step::Get(family, key) => {
                 let got = engine.storage().get(family, &key).unwrap();
@@ -430,6 +446,26 @@ mod rocks {
             let durability = if fsync { Durability::Fsync } else { Durability::Os };
             conforms(&mut OnDisk::new(durability), steps)?;
         }
+    }
+
+    #[test]
+    fn scans_skip_a_deleted_range_before_and_after_it_is_written() {
+        let family = Family::Records;
+        let puts = (0..9).map(|key| (family, vec![key], Some(vec![key])));
+        let mut steps = vec![
+            Step::Commit(puts.collect(), DurabilityLevel::Written),
+            Step::Settle,
+        ];
+        steps.push(Step::DeleteRange(family, [3, 2, 5, 4].map(|key| vec![key])));
+        steps.push(Step::DeleteRange(family, [0, 4, 7, 5].map(|key| vec![key])));
+        for next in [Step::Settle, Step::Reopen, Step::Advance] {
+            for (from, to) in (0..9).flat_map(|from| (from..10).map(move |to| (from, to))) {
+                let visit = |reverse| Step::Visit(family, vec![from], Some(vec![to]), reverse, 9);
+                steps.extend([visit(false), visit(true), Step::Get(family, vec![to])]);
+            }
+            steps.push(next);
+        }
+        conforms(&mut OnDisk::new(Durability::Os), steps).unwrap();
     }
 
     #[test]

@@ -110,6 +110,17 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
         .collect()
 }
 
+/// The size of the table files, blob files and logs. A compaction may delete a file meanwhile.
+fn data_bytes(dir: &Path) -> u64 {
+    let all = ["sst", "blob", "log"]
+        .map(|extension| files(dir, extension))
+        .concat();
+    all.iter()
+        .flat_map(std::fs::metadata)
+        .map(|file| file.len())
+        .sum()
+}
+
 #[expect(
     clippy::disallowed_methods,
     reason = "it bounds how long the tests wait for flushes and compactions"
@@ -153,7 +164,7 @@ fn a_flipped_bit_in_a_large_value_is_reported_as_corruption() {
 fn the_space_of_deleted_large_values_is_freed() {
     let dir = tempdir().unwrap();
     let mut rocks = filled(dir.path(), Family::Records);
-    let all = rocks.stats().disk_bytes;
+    let all = data_bytes(dir.path());
     assert!(all > u64::from(COUNT) * LARGE as u64, "{all}");
     for number in (0..COUNT).filter(|number| number % 8 != 0) {
         let mut batch = Batch::new();
@@ -164,12 +175,59 @@ fn the_space_of_deleted_large_values_is_freed() {
     // deletes in memory.
     let is_freed = || {
         rocks.free_space(ENOUGH);
-        rocks.stats().disk_bytes <= all / 2
+        data_bytes(dir.path()) <= all / 2
     };
     wait_until(is_freed, "no space was freed");
     for number in (0..COUNT).step_by(8) {
         let value = rocks.get(Family::Records, &key(number, "files")).unwrap();
         assert_eq!(value.unwrap(), noise(number, LARGE));
+    }
+}
+
+#[test]
+fn the_space_of_a_deleted_range_is_freed_also_after_a_restart() {
+    for restarts in [false, true] {
+        let dir = tempdir().unwrap();
+        let mut rocks = filled(dir.path(), Family::Records);
+        let all = data_bytes(dir.path());
+        let mut batch = Batch::new();
+        batch.delete_range(Family::Records, key(1, ""), key(COUNT, ""));
+        commit(&mut rocks, batch);
+        if restarts {
+            rocks = reopened(rocks, dir.path());
+        }
+        let is_freed = || {
+            rocks.free_space(ENOUGH);
+            data_bytes(dir.path()) < all / 10
+        };
+        wait_until(is_freed, "no space was freed");
+        assert_eq!(rocks.scan(Family::Records, b"", None, 9).unwrap().len(), 2);
+    }
+}
+
+#[test]
+fn the_space_of_small_values_is_freed_without_further_writes() {
+    for by_range in [false, true] {
+        let dir = tempdir().unwrap();
+        let mut rocks = open(dir.path());
+        let (mut puts, mut deletes) = (Batch::new(), Batch::new());
+        for number in 0..2_000 {
+            puts.put(Family::Records, key(number, ""), noise(number, 1_000));
+            deletes.delete(Family::Records, key(number, ""));
+        }
+        if by_range {
+            deletes = Batch::new();
+            deletes.delete_range(Family::Records, key(0, ""), key(2_000, ""));
+        }
+        commit(&mut rocks, puts);
+        rocks = reopened(rocks, dir.path());
+        let all = data_bytes(dir.path());
+        commit(&mut rocks, deletes);
+        let is_freed = || {
+            rocks.free_space(ENOUGH);
+            data_bytes(dir.path()) < all / 10
+        };
+        wait_until(is_freed, "no space was freed");
     }
 }
 
@@ -196,7 +254,7 @@ fn compactions_do_not_move_large_values_without_garbage() {
 fn a_nearly_full_disk_gets_space_back_without_further_writes() {
     let dir = tempdir().unwrap();
     let mut rocks = filled(dir.path(), Family::Records);
-    let all = rocks.stats().disk_bytes;
+    let all = data_bytes(dir.path());
     // The last writes before the disk was nearly full.
     for number in 0..1_000 {
         let mut batch = Batch::new();
@@ -214,7 +272,7 @@ fn a_nearly_full_disk_gets_space_back_without_further_writes() {
     // A call does nothing while an earlier flush is under way. Nodes call it every second.
     let is_free = || {
         rocks.free_space(NEARLY_FULL);
-        rocks.stats().disk_bytes < all / 10
+        data_bytes(dir.path()) < all / 10
     };
     wait_until(is_free, "no space was freed");
 }

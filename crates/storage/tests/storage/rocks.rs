@@ -140,7 +140,6 @@ fn commits_survive_a_close() {
         );
         assert_eq!(rocks.get(Family::Meta, b"node").unwrap().unwrap(), "n1");
         let stats = rocks.stats();
-        assert!(stats.disk_bytes > 0, "{stats:?}");
         assert!((900..1200).contains(&stats.records_estimate), "{stats:?}");
     }
 }

@@ -145,7 +145,7 @@ impl Driver {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_s: uptime.as_secs(),
             records: stats.records_estimate,
-            disk_bytes: stats.disk_bytes,
+            disk_bytes: sample.used_bytes,
             disk_free_bytes: sample.free_bytes,
             disk_reserve_bytes: sample.reserve_bytes,
             reads_hang: stats.reads_hang,

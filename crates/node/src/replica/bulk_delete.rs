@@ -1,0 +1,208 @@
+//! Bulk deletes in time slices, for dropped buckets and for vnodes that have moved away.
+//!
+//! Each range tombstone slows down reads, and causes a compaction. So few rows get point deletes,
+//! and only many rows get a range delete (decision 41).
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use quorate_causal::Record;
+use quorate_protocol::BucketId;
+use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
+
+use crate::config::Limits;
+use crate::keys;
+use crate::replica::corruption;
+use crate::replica::prefetch::{self, Bounds};
+use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS, cost};
+
+/// A scan of an index reads this many rows for one unit, because they are small.
+const INDEX_ROWS_PER_UNIT: usize = 4;
+/// A range delete in an index removes at least this many rows for each row that it writes again.
+const DELETED_PER_REWRITTEN: usize = 4;
+
+/// Deletes all rows with this prefix by one range delete.
+pub(crate) fn delete_prefix(family: Family, prefix: Vec<u8>, batch: &mut Batch) {
+    let end = keys::end_of(&prefix).expect("a prefix begins with a partition or a name");
+    batch.delete_range(family, prefix, end);
+}
+
+/// Deletes the records of some buckets in one partition.
+///
+/// *Invariant (R6):* a range of records has one partition and one bucket id, because the
+/// neighbouring buckets may belong to another replica set.
+#[derive(Debug)]
+pub(crate) struct RecordDeletion {
+    /// The records that are left. `None` at the end.
+    pub(crate) rest: Option<Bounds>,
+    /// The bucket of the last point delete, and the number of its point deletes.
+    deleted: Option<(BucketId, usize)>,
+}
+
+/// What a slice of a [`RecordDeletion`] has deleted.
+#[derive(Debug, Default)]
+pub(crate) struct DeletedRecords {
+    /// The storage key and the record of each point delete. A corrupt record is empty.
+    pub(crate) records: Vec<(Bytes, Bytes)>,
+    /// The bucket of a range delete. The expiry index still has the rows of these records.
+    pub(crate) range: Option<BucketId>,
+}
+
+impl RecordDeletion {
+    pub(crate) fn new(bounds: Bounds) -> Self {
+        RecordDeletion {
+            rest: Some(bounds),
+            deleted: None,
+        }
+    }
+
+    /// Deletes the next records of the selected buckets. After `points_max` point deletes in a
+    /// bucket, a range delete removes the rest of it.
+    ///
+    /// # Errors
+    /// If the disk cannot be read now, or corrupt data cannot be skipped. Nothing has changed then.
+    pub(crate) fn slice(
+        &mut self,
+        storage: &dyn Storage,
+        units: usize,
+        points_max: usize,
+        is_selected: impl Fn(BucketId) -> bool,
+        batch: &mut Batch,
+    ) -> Result<DeletedRecords, StorageError> {
+        let mut found = DeletedRecords::default();
+        let Some((from, to)) = &self.rest else {
+            return Ok(found);
+        };
+        let mut units = units.saturating_sub(SEEK_UNITS);
+        let (mut deleted, mut next) = (self.deleted, None);
+        let visited = storage.visit(Family::Records, from, to.as_deref(), &mut |at, record| {
+            let Some((partition, bucket, _)) = keys::of_record(at) else {
+                return ControlFlow::Continue(());
+            };
+            let count = deleted
+                .filter(|(of, _)| *of == bucket)
+                .map_or(0, |(_, count)| count);
+            let is_point = is_selected(bucket) && count < points_max;
+            units = units.saturating_sub(cost(record));
+            if is_point {
+                deleted = Some((bucket, count + 1));
+                found
+                    .records
+                    .push((Bytes::copy_from_slice(at), Bytes::copy_from_slice(record)));
+                units = units.saturating_sub(REMOVAL_UNITS);
+            } else if is_selected(bucket) {
+                delete_prefix(Family::Records, keys::records_of(partition, bucket), batch);
+                (found.range, units) = (Some(bucket), 0);
+            }
+            if units > 0 {
+                return ControlFlow::Continue(());
+            }
+            next = match is_point {
+                true => Some([at, &[0]].concat()),
+                false => keys::end_of(&keys::records_of(partition, bucket)),
+            };
+            ControlFlow::Break(())
+        });
+        if let Some((at, after)) = corruption::skip_corrupt(visited, from)? {
+            // Storage may name the last readable record instead of the corrupt one.
+            let is_new = found.records.last().is_none_or(|(last, _)| *last != at);
+            if is_new && keys::of_record(&at).is_some_and(|(_, bucket, _)| is_selected(bucket)) {
+                found.records.push((at, Bytes::new()));
+            }
+            next = Some(after);
+        }
+        for (at, record) in &found.records {
+            batch.delete(Family::Records, at.clone());
+            // The sweep deletes the rows of a corrupt record when their expiry times have passed.
+            for expiry in Record::expiries_of(record).unwrap_or_default() {
+                batch.delete(Family::Expiries, keys::expiry(expiry, at));
+            }
+        }
+        let next = next.filter(|next| to.as_ref().is_none_or(|to| next < to));
+        self.rest = next.map(|next| (next, to.clone()));
+        self.deleted = deleted;
+        Ok(found)
+    }
+}
+
+/// Deletes rows that are scattered over an index, by one sequential scan. Leaves are in the order
+/// of hashes, and the expiry index is in the order of time.
+#[derive(Debug)]
+pub(crate) struct IndexDeletion {
+    pub(crate) family: Family,
+    /// The rows that are left. `None` at the end.
+    rest: Option<Bounds>,
+}
+
+impl IndexDeletion {
+    pub(crate) fn new(family: Family, bounds: Bounds) -> Self {
+        IndexDeletion {
+            family,
+            rest: Some(bounds),
+        }
+    }
+
+    pub(crate) fn is_done(&self) -> bool {
+        self.rest.is_none()
+    }
+
+    /// What the next slice reads.
+    pub(crate) fn wanted(&self, units: usize) -> Option<Wanted> {
+        let count = units * INDEX_ROWS_PER_UNIT;
+        Some(prefetch::first_rows(self.family, self.rest.clone()?, count))
+    }
+
+    /// Deletes the next selected rows, and returns their keys and values. The value of a corrupt
+    /// row is empty. If most rows are selected, the batch deletes their range and writes the others
+    /// again. So the caller must commit it before any other write.
+    ///
+    /// # Errors
+    /// If the disk cannot be read now, or corrupt data cannot be skipped. Nothing has changed then.
+    pub(crate) fn slice(
+        &mut self,
+        storage: &dyn Storage,
+        limits: &Limits,
+        is_selected: impl Fn(&[u8], &[u8]) -> bool,
+        batch: &mut Batch,
+    ) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
+        let (mut selected, mut kept, mut next) = (Vec::new(), Vec::new(), None);
+        let Some((from, to)) = &self.rest else {
+            return Ok(selected);
+        };
+        let rows_max = limits.slice_units * INDEX_ROWS_PER_UNIT;
+        let writes_max = limits.range_delete_rows_min.div_ceil(DELETED_PER_REWRITTEN);
+        let visited = storage.visit(self.family, from, to.as_deref(), &mut |row, value| {
+            let rows = if is_selected(row, value) {
+                &mut selected
+            } else {
+                &mut kept
+            };
+            rows.push((Bytes::copy_from_slice(row), Bytes::copy_from_slice(value)));
+            if selected.len() + kept.len() < rows_max && selected.len().min(kept.len()) < writes_max
+            {
+                return ControlFlow::Continue(());
+            }
+            next = Some([row, &[0]].concat());
+            ControlFlow::Break(())
+        });
+        if let Some((row, after)) = corruption::skip_corrupt(visited, from)? {
+            if is_selected(&row, &[]) {
+                selected.push((row, Bytes::new()));
+            }
+            next = Some(after);
+        }
+        match selected.last() {
+            Some((last, _)) if selected.len() >= limits.range_delete_rows_min => {
+                batch.delete_range(self.family, from.clone(), [last, &[0][..]].concat());
+                for (row, value) in kept.into_iter().filter(|(row, _)| row < last) {
+                    batch.put(self.family, row, value);
+                }
+            }
+            _ => selected
+                .iter()
+                .for_each(|(row, _)| batch.delete(self.family, row.clone())),
+        }
+        self.rest = next.map(|next| (next, to.clone()));
+        Ok(selected)
+    }
+}

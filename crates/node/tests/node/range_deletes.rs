@@ -1,0 +1,170 @@
+//! Range deletes of dropped buckets, and of vnodes that have moved away.
+
+use quorate_node::{LEVELS, Limits};
+use quorate_protocol::{Answer, BucketAction, Request};
+use quorate_storage::Family;
+
+use crate::harness::*;
+
+const KEYS: usize = 300;
+const OTHER_KEYS: usize = 80;
+const FAMILIES: [Family; 3] = [Family::Records, Family::Trees, Family::Expiries];
+
+fn limits() -> Limits {
+    Limits {
+        slice_units: 16,
+        range_delete_rows_min: 8,
+        ..calm()
+    }
+}
+
+/// Stores values with expiry times in one partition of nodes 0 to 2.
+fn fill(c: &mut Cluster, count: usize) {
+    for (counter, key) in (1..).zip(c.keys_of_one_partition(count)) {
+        let record = expiring_record(counter, "v", (1 << 42) + counter);
+        (0..3).for_each(|at| c.store_record(at, &key, &record));
+    }
+}
+
+/// Stores keys in all partitions of a bucket with `n` copies.
+fn fill_other(c: &mut Cluster, n: u8) {
+    c.ask(
+        0,
+        bucket("other", BucketAction::Create(properties(|p| p.n = Some(n)))),
+    );
+    c.run_for(SECOND);
+    for i in 0..OTHER_KEYS {
+        c.store(0, put(&format!("key-{i}"), "v").in_bucket("other"));
+    }
+}
+
+fn rows(c: &Cluster, at: usize) -> [usize; 3] {
+    FAMILIES.map(|family| c.rows(at, family))
+}
+
+fn without_node_2() -> Request {
+    layout_of(2, [0, 1, 3], &[])
+}
+
+/// Runs one slice after the other, until node 2 has deleted its records but not its leaves.
+fn run_to_the_middle(c: &mut Cluster) {
+    for _ in 0..20_000 {
+        c.settle();
+        if c.rows(2, Family::Records) == 0 {
+            return assert!(c.rows(2, Family::Trees) > 0);
+        }
+        c.pass(5 * MS);
+    }
+    panic!("the records were not deleted");
+}
+
+#[test]
+fn a_drop_keeps_the_leaves_and_sums_of_other_buckets() {
+    let mut c = Cluster::with_room(3, 0, scrubbing(limits()));
+    fill_other(&mut c, 3);
+    fill(&mut c, KEYS);
+    c.call(0, drop_bucket());
+    c.run_for(20 * SECOND);
+    for at in 0..3 {
+        assert_eq!(rows(&c, at), [OTHER_KEYS, OTHER_KEYS, 0]);
+        assert_eq!(c.nodes[at].keys_held(), Some(OTHER_KEYS as u64));
+    }
+    assert_eq!(c.total("CorruptionFound"), 0);
+}
+
+/// Rule R6. The bucket `other` has a copy on each of the four nodes.
+#[test]
+fn another_replica_set_in_the_same_partition_survives_the_cleanup() {
+    let mut c = Cluster::with_room(4, 1, limits());
+    fill_other(&mut c, 4);
+    for i in 0..KEYS {
+        c.store(0, put(&format!("key-{i}"), "v").with(w(3)));
+    }
+    c.apply(0, layout_of(2, 0..5, &[]));
+    c.run_for(60 * SECOND);
+    assert_eq!(c.versions(0), (2, None));
+    for family in [Family::Records, Family::Trees] {
+        let copies: usize = (0..5).map(|at| c.rows(at, family)).sum();
+        assert_eq!(copies, 3 * KEYS + 4 * OTHER_KEYS);
+    }
+    assert_eq!(c.total("CorruptionFound"), 0);
+}
+
+#[test]
+fn a_crash_in_the_middle_leaves_no_rows() {
+    for request in [drop_bucket(), without_node_2()] {
+        let mut c = Cluster::with_room(3, 1, scrubbing(limits()));
+        fill(&mut c, KEYS);
+        c.ask(0, request);
+        run_to_the_middle(&mut c);
+        c.reboot(2);
+        c.run_for(20 * SECOND);
+        assert_eq!(rows(&c, 2), [0; 3]);
+        assert_eq!(c.total("CorruptionFound"), 0);
+    }
+}
+
+#[test]
+fn a_vnode_that_comes_back_during_its_cleanup_keeps_its_new_rows() {
+    for crashes in [false, true] {
+        let mut c = Cluster::with_room(3, 1, limits());
+        fill(&mut c, KEYS);
+        c.ask(0, without_node_2());
+        run_to_the_middle(&mut c);
+        if crashes {
+            c.reboot(2);
+        }
+        assert_eq!(
+            c.call_and_wait(0, layout_of(3, 0..3, &[])),
+            Answer::Applied(3)
+        );
+        c.run_for(60 * SECOND);
+        assert_eq!(c.versions(2), (3, None));
+        assert_eq!(rows(&c, 2), [KEYS; 3]);
+    }
+}
+
+#[test]
+fn eight_times_the_keys_need_hardly_more_deletes() {
+    for request in [drop_bucket(), without_node_2()] {
+        let [few, many] = [1_200, 9_600].map(|count| {
+            let mut c = Cluster::with_room(3, 1, calm());
+            fill(&mut c, count);
+            let before = c.disks[2].committed_bytes();
+            c.ask(0, request.clone());
+            c.run_for(30 * SECOND);
+            assert_eq!(rows(&c, 2), [0; 3]);
+            c.disks[2].committed_bytes() - before
+        });
+        assert!(2 * many < 3 * few, "{few} and {many} bytes");
+    }
+}
+
+#[test]
+fn the_drop_of_a_small_bucket_does_not_read_the_leaves_of_a_large_one() {
+    let [few, many] = [300, 4_800].map(|count| {
+        let mut c = Cluster::with_room(3, 0, calm());
+        fill_other(&mut c, 3);
+        fill(&mut c, count);
+        let before = c.disks[2].read_bytes();
+        c.call(0, bucket("other", BucketAction::Drop));
+        c.run_for(SECOND);
+        let read = c.disks[2].read_bytes() - before;
+        assert_eq!(rows(&c, 2), [count; 3]);
+        read
+    });
+    assert!(2 * many < 3 * few, "{few} and {many} bytes");
+}
+
+/// Version 0.1 may continue the purge, and finds leaves only by their records.
+#[test]
+fn at_level_1_no_leaf_outlives_its_record() {
+    let mut c = Cluster::with_levels(&LEVELS[..1], &["here"; 3], 3, limits()).rested();
+    fill(&mut c, KEYS);
+    c.call(0, drop_bucket());
+    for _ in 0..2 * KEYS {
+        c.run_in_steps(MS, MS);
+        assert_eq!(c.rows(0, Family::Trees), c.rows(0, Family::Records));
+    }
+    assert_eq!(rows(&c, 0), [0; 3]);
+}

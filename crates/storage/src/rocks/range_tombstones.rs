@@ -1,0 +1,137 @@
+//! Flushes and manual compactions after range deletes.
+//!
+//! A range delete writes one *range tombstone*. Once it is flushed, RocksDB adds the covered bytes
+//! to the size of its file, and compacts the levels that exceed their limits. That is enough for a
+//! large family. But each level may keep some hundred megabytes, and blob files do not count. So a
+//! family gets a manual compaction if these could be a large part of it.
+
+use std::sync::Arc;
+use std::thread::{Builder, JoinHandle};
+
+use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, FlushOptions};
+
+use super::column;
+use super::options::COMPACTION_BYTES_MAX;
+use super::space::number;
+use crate::{DiskSpace, Family};
+
+/// The flush waits for this many calls after the last range delete, so that all ranges of a bucket
+/// share one compaction. Nodes make one call a second.
+const QUIET_CALLS: u8 = 3;
+/// The deleted bytes that RocksDB may leave in the table files of a family: two full levels.
+const LEFTOVER_BYTES: u64 = 512 << 20;
+/// A manual compaction reads at most this many bytes for each byte that it may free.
+const COST_FACTOR_MAX: u64 = 4;
+
+/// Where the range tombstones of a family may be.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Place {
+    Memtable { calls_left: u8 },
+    Files,
+    Nowhere,
+}
+
+/// The range tombstones of a database. Dropping this may cancel all background work of the
+/// database.
+#[derive(Debug)]
+pub(super) struct RangeTombstones {
+    db: Arc<DB>,
+    places: [Place; Family::ALL.len()],
+    thread: Option<JoinHandle<()>>,
+}
+
+impl RangeTombstones {
+    pub(super) fn new(db: Arc<DB>) -> Self {
+        RangeTombstones {
+            db,
+            // The last process may have ended before its compaction.
+            places: [Place::Files; Family::ALL.len()],
+            thread: None,
+        }
+    }
+
+    /// Notes that a range delete was written.
+    pub(super) fn note(&mut self, family: Family) {
+        let calls_left = QUIET_CALLS;
+        self.places[family as usize] = Place::Memtable { calls_left };
+    }
+
+    /// Starts the flush and the compactions that are due, unless earlier ones are still running.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a manual compaction blocks, and the committer must not; `drop` joins this thread"
+    )]
+    pub(super) fn compact(&mut self, disk: DiskSpace) {
+        for place in &mut self.places {
+            if let Place::Memtable { calls_left } = place {
+                *calls_left = calls_left.saturating_sub(1);
+            }
+        }
+        if self.is_running() {
+            return;
+        }
+        let (mut places, mut flushes, mut families) = (self.places, false, Vec::new());
+        for (family, place) in Family::ALL.into_iter().zip(&mut places) {
+            if *place == (Place::Memtable { calls_left: 0 }) {
+                (*place, flushes) = (Place::Files, true);
+            }
+            if *place == Place::Files && is_affordable(&self.db, family, disk) {
+                *place = Place::Nowhere;
+                families.push(family);
+            }
+        }
+        if !flushes && families.is_empty() {
+            return;
+        }
+        let db = Arc::clone(&self.db);
+        let run = move || flush_and_compact(&db, flushes, &families);
+        // If no thread can be started, the next call tries again.
+        if let Ok(thread) = Builder::new().name("compactor".to_owned()).spawn(run) {
+            (self.places, self.thread) = (places, Some(thread));
+        }
+    }
+
+    fn is_running(&self) -> bool {
+        self.thread.as_ref().is_some_and(|one| !one.is_finished())
+    }
+}
+
+impl Drop for RangeTombstones {
+    fn drop(&mut self) {
+        if self.is_running() {
+            self.db.cancel_all_background_work(false);
+        }
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+/// Whether a manual compaction of a family may be worth its cost, and the disk has room for it.
+fn is_affordable(db: &DB, family: Family, disk: DiskSpace) -> bool {
+    let table_bytes = number(db, column(db, family), "rocksdb.live-sst-files-size");
+    let blob_bytes = number(db, column(db, family), "rocksdb.live-blob-file-size");
+    table_bytes <= COST_FACTOR_MAX * (LEFTOVER_BYTES + blob_bytes)
+        && table_bytes.min(COMPACTION_BYTES_MAX) <= disk.free_bytes / 2
+}
+
+fn flush_and_compact(db: &DB, flushes: bool, families: &[Family]) {
+    // The log contains deleted values too, and stays until all families are flushed. After a failed
+    // flush, the next write fails too, and reports it.
+    let all = Family::ALL.map(|family| column(db, family));
+    if flushes && db.flush_cfs_opt(&all, &FlushOptions::default()).is_err() {
+        return;
+    }
+    let mut options = CompactOptions::default();
+    options.set_exclusive_manual_compaction(false);
+    // RocksDB may have moved a file with range tombstones to the last level without rewriting it.
+    options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+    for family in families.iter().map(|family| column(db, *family)) {
+        let totals = db.property_value_cf(family, "rocksdb.aggregated-table-properties");
+        let totals = totals.ok().flatten().unwrap_or_default();
+        let count = totals.split_once("# range deletions=");
+        if count.is_some_and(|(_, count)| !count.starts_with('0')) {
+            db.compact_range_cf_opt(family, None::<&[u8]>, None::<&[u8]>, &options);
+        }
+    }
+}
