@@ -20,6 +20,7 @@
 //!   for each read. Prints rates and latencies with and without this delay.
 //! - `drop`: a single node drops a bucket with `BENCH_KEYS` (10,000,000) keys of 100 bytes. Prints
 //!   the time until 90 % of their space is free, and compares `quorate status` with `du`.
+//!   It needs a million keys or more, because fewer fit into the preallocated write-ahead log.
 //!
 //! Without a name it runs all of them, which takes hours. Progress goes to standard error.
 //!
