@@ -30,11 +30,6 @@ use crate::replica::{Replica, corruption, prefetch};
 /// A scan passes about this many leaves in the time that the point deletes of one key take.
 const LEAVES_PER_KEY: usize = 64;
 
-/// The indexes whose keys consist of a name, a vnode, a bucket and a key. A range delete of records
-/// also deletes their rows in these. Other jobs count and delete the marks of corruption and the
-/// residual tombstones of dropped buckets.
-const KEY_INDEXES: [(Family, &[u8]); 1] = [(Family::Tombstones, b"")];
-
 /// Deletes all generations of one bucket before a certain one.
 #[derive(Debug)]
 pub(crate) struct BucketPurgeJob {
@@ -194,9 +189,7 @@ impl BucketPurgeJob {
         if let Some(bucket) = deleted.range {
             self.has_deleted_range = true;
             for prefix in vnodes.map(|vnode| keys::tombstones(vnode, bucket, &[])) {
-                for (family, name) in KEY_INDEXES {
-                    delete_prefix(family, [name, &prefix].concat(), batch);
-                }
+                delete_prefix(Family::Tombstones, prefix, batch);
             }
         }
         if self.records.rest.is_some() {
@@ -401,6 +394,7 @@ impl CleanupJob {
         let prefix = keys::vnode_prefix(vnode);
         let in_meta = |name: &[u8]| (Family::Meta, [name, &prefix].concat());
         let prefixes = [
+            (Family::Tombstones, prefix.clone()),
             (Family::Trees, prefix.clone()),
             in_meta(keys::INCOMPLETE),
             in_meta(keys::STREAM),
@@ -410,9 +404,7 @@ impl CleanupJob {
             // These come last, because a restarted node finds the vnode by them.
             (Family::Vnodes, prefix.clone()),
         ];
-        let indexes = KEY_INDEXES.map(|(family, name)| (family, [name, &prefix].concat()));
-        let prefixes = indexes.into_iter().chain(prefixes);
-        let rows = prefixes.rev().map(|(family, from)| Rows {
+        let rows = prefixes.into_iter().rev().map(|(family, from)| Rows {
             family,
             to: keys::end_of(&from),
             from,

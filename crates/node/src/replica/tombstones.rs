@@ -23,6 +23,9 @@ use crate::replica::{Replica, Source, corruption, expiry, unreadable};
 /// pass finds them again. The sender bounds the request too, but only by its own records.
 const REQUEST_UNITS_MAX: usize = 2048;
 
+/// The bytes of a mark before its dots. See [`Replica::mark_tombstones`].
+const MARK_HEADER_BYTES: usize = 8 + 1;
+
 /// A mark with the tombstones of three actors has about this size. With larger marks, a scan of the
 /// index returns fewer keys.
 const USUAL_MARK_BYTES: usize = 80;
@@ -192,6 +195,9 @@ impl<W> Replica<W> {
             self.delete_index_row((vnode, bucket, key), record, batch);
         } else if had_any {
             self.put_record(vnode, bucket, key, &before, record, batch);
+        } else if is_lazy && self.has_other_confirmation(&row, entry) {
+            // A collector with fewer tombstones could otherwise remove this mark again and again.
+            return Ok(false);
         }
         if !record.tombstones().is_empty() || !expiry::expired(record, expired_up_to_ms).is_empty()
         {
@@ -200,6 +206,13 @@ impl<W> Replica<W> {
             batch.put(Family::Tombstones, row, Bytes::new());
         }
         Ok(had_any)
+    }
+
+    /// Whether the mark in this index row says that other dots are confirmed than those of `entry`.
+    fn has_other_confirmation(&self, row: &[u8], entry: &KeyTombstones) -> bool {
+        let mark = self.storage.get(Family::Tombstones, row).ok().flatten();
+        let dots = mark.as_ref().and_then(|mark| mark.get(MARK_HEADER_BYTES..));
+        dots.is_some_and(|dots| !dots.is_empty() && dots != entry.dots)
     }
 
     /// Deletes the index row of a record that has nothing to collect any more.
