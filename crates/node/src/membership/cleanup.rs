@@ -121,6 +121,7 @@ impl Membership {
         let mut batch = Batch::new();
         let mut units = units.max(SEEK_UNITS + 1);
         let storage = cx.replica.storage();
+        // The records go first. Without their index rows, their tombstones would count as purged.
         let more = if job.records.rest.is_some() {
             // Records of other replica sets in the same partition stay.
             let is_of_vnode = |bucket| cx.buckets.set_of(bucket) == Some(vnode.set);
@@ -196,7 +197,7 @@ fn delete_rows(
 ) -> Result<bool, StorageError> {
     // Change `left` only when no error can follow, because the caller then discards the batch.
     for (index, Rows { family, from, to }) in left.iter().enumerate().rev() {
-        let mut next = None;
+        let (mut next, has_whole_slice) = (None, batch.is_empty());
         let visited = storage.visit(*family, from, to.as_deref(), &mut |row, _| {
             if *units == 0 {
                 next = Some(row.to_vec());
@@ -211,7 +212,10 @@ fn delete_rows(
             next = Some(from.clone());
         }
         if let Some(next) = next {
-            if let Some(to) = to.clone().filter(|_| *family != Family::Vnodes) {
+            if let Some(to) = to
+                .clone()
+                .filter(|_| has_whole_slice && *family != Family::Vnodes)
+            {
                 batch.delete_range(*family, next, to);
                 left.truncate(index);
             } else {

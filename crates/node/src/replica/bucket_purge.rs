@@ -149,6 +149,7 @@ impl BucketPurgeJob {
         } else if !self.indexes.is_empty() {
             self.scan_index(replica, limits, &mut slice.batch)?;
         } else if !self.find_hints(replica.storage(), limits.slice_units, &mut slice.hints)? {
+            // After corruption, the row of the purge stays for the next start.
             self.corruption.take().map_or(Ok(()), Err)?;
             replica.undated.retain(|id, _| !self.dropped.contains(id));
             slice

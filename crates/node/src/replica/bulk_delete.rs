@@ -170,6 +170,7 @@ impl IndexDeletion {
             return Ok(selected);
         };
         let rows_max = limits.slice_units * INDEX_ROWS_PER_UNIT;
+        // Mixed rows end the slice early, so a range delete rewrites at most this many rows.
         let writes_max = limits.range_delete_rows_min.div_ceil(DELETED_PER_REWRITTEN);
         let visited = storage.visit(self.family, from, to.as_deref(), &mut |row, value| {
             let rows = if is_selected(row, value) {
@@ -186,7 +187,9 @@ impl IndexDeletion {
             ControlFlow::Break(())
         });
         if let Some((row, after)) = corruption::skip_corrupt(visited, from)? {
-            if is_selected(&row, &[]) {
+            // Storage may name the last readable row instead of the corrupt one.
+            let is_new = selected.last().is_none_or(|(last, _)| *last < row);
+            if is_new && is_selected(&row, &[]) {
                 selected.push((row, Bytes::new()));
             }
             next = Some(after);

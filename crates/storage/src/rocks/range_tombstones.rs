@@ -18,16 +18,20 @@ use crate::{DiskSpace, Family};
 /// The flush waits for this many calls after the last range delete, so that all ranges of a bucket
 /// share one compaction. Nodes make one call a second.
 const QUIET_CALLS: u8 = 3;
-/// The deleted bytes that RocksDB may leave in the table files of a family: two full levels.
-const LEFTOVER_BYTES: u64 = 512 << 20;
-/// A manual compaction reads at most this many bytes for each byte that it may free.
-const COST_FACTOR_MAX: u64 = 4;
+/// RocksDB may leave two full levels of deleted data, or 512 MiB. A family of up to four times this
+/// size gets a manual compaction.
+const TABLE_BYTES_MAX: u64 = 2 << 30;
+/// A larger family gets one if its blob files are this many times larger than its tables.
+const BLOB_RATIO_MIN: u64 = 8;
 
 /// Where the range tombstones of a family may be.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Place {
-    Memtable { calls_left: u8 },
+    Memtable {
+        calls_left: u8,
+    },
     Files,
+    /// Their compaction has begun.
     Nowhere,
 }
 
@@ -111,7 +115,7 @@ impl Drop for RangeTombstones {
 fn is_affordable(db: &DB, family: Family, disk: DiskSpace) -> bool {
     let table_bytes = number(db, column(db, family), "rocksdb.live-sst-files-size");
     let blob_bytes = number(db, column(db, family), "rocksdb.live-blob-file-size");
-    table_bytes <= COST_FACTOR_MAX * (LEFTOVER_BYTES + blob_bytes)
+    table_bytes <= TABLE_BYTES_MAX.max(blob_bytes / BLOB_RATIO_MIN)
         && table_bytes.min(COMPACTION_BYTES_MAX) <= disk.free_bytes / 2
 }
 
