@@ -59,14 +59,26 @@ fn run_to_the_middle(c: &mut Cluster) {
 }
 
 #[test]
-fn a_drop_keeps_the_leaves_and_sums_of_other_buckets() {
+fn a_drop_keeps_the_rows_and_sums_of_other_buckets() {
     let mut c = Cluster::with_room(3, 0, scrubbing(limits()));
+    c.set_clocks(0);
     fill_other(&mut c, 3);
+    // The other bucket gets expiry times, and both get unconfirmed tombstones.
+    for i in 0..OTHER_KEYS {
+        c.store(
+            0,
+            lasting_ttl(put(&format!("key-{i}"), "v")).in_bucket("other"),
+        );
+    }
     fill(&mut c, KEYS);
+    for key in c.keys_of_one_partition(KEYS / 2) {
+        c.store(0, put(&key, "v"));
+    }
     c.call(0, drop_bucket());
     c.run_for(20 * SECOND);
     for at in 0..3 {
-        assert_eq!(rows(&c, at), [OTHER_KEYS, OTHER_KEYS, 0]);
+        assert_eq!(rows(&c, at), [OTHER_KEYS; 3]);
+        assert_eq!(c.rows(at, Family::Tombstones), OTHER_KEYS);
         assert_eq!(c.nodes[at].keys_held(), Some(OTHER_KEYS as u64));
     }
     assert_eq!(c.total("CorruptionFound"), 0);
