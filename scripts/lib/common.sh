@@ -166,7 +166,7 @@ install_python_tools() {
 }
 
 # install_cargo_tool NAME VERSION [OPTION…]: builds a tool into target/tools/bin, unless it is there
-# already. Optimisation would take longer than the tool runs.
+# already. It is a debug build, because optimising all crates takes longer than most tools run.
 install_cargo_tool() {
     local dir
     dir=$(target_dir)/tools
