@@ -225,8 +225,8 @@ pub(crate) struct Accepted {
     pub(crate) trace: Option<Trace>,
     /// See [`Header::limited_to`](quorate_protocol::Header::limited_to).
     pub(crate) limited_to: Vec<String>,
-    /// See [`Header::read_bytes_max`](quorate_protocol::Header::read_bytes_max).
-    pub(crate) read_bytes_max: Option<u32>,
+    /// See [`Header::is_http_get`](quorate_protocol::Header::is_http_get).
+    pub(crate) is_http_get: bool,
     /// The ownership under which the request runs, if it is an exclusive write or a read for one.
     pub(crate) ownership: Option<OwnershipId>,
     /// How long the request has waited for this node's disk. `None` if it was not parked.

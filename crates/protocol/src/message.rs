@@ -50,12 +50,11 @@ pub struct Header {
     /// Empty if there is no limit. The node or gateway that checks the credential sets this.
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub limited_to: Vec<String>,
-    /// The memory limit of the frontend that received a get, in bytes. After a prefetch, the node
-    /// refuses the get if the values of all reads use this much. The node's driver sets this field,
-    /// which is not part of the wire format.
+    /// Whether the value of this get counts against the memory limit of HTTP responses. The node's
+    /// driver sets this field, which is not part of the wire format.
     #[serde(skip)]
-    #[cfg_attr(test, proptest(value = "None"))]
-    pub read_bytes_max: Option<u32>,
+    #[cfg_attr(test, proptest(value = "false"))]
+    pub is_http_get: bool,
 }
 
 /// A request from a coordinator to a replica, or from one node to another.

@@ -37,7 +37,7 @@ impl Coordinator {
             explain_log: None,
             trace: header.trace,
             limited_to: header.limited_to.clone(),
-            read_bytes_max: header.read_bytes_max,
+            is_http_get: header.is_http_get,
             ownership: None,
             disk_wait: None,
             waiting_id: None,
@@ -98,8 +98,8 @@ impl Coordinator {
             return false;
         }
         let read_bytes = cx.replica.storage().read_bytes_in_use();
-        let read_bytes_max = self.requests[&id].accepted.read_bytes_max;
-        read_bytes_max.is_some_and(|max| read_bytes >= max as usize) || self.is_out_of_memory(cx)
+        let is_http_full = read_bytes >= cx.config.limits.http_response_bytes_max;
+        (self.requests[&id].accepted.is_http_get && is_http_full) || self.is_out_of_memory(cx)
     }
 }
 

@@ -76,19 +76,25 @@ fn a_parked_get_loads_no_value_while_the_memory_is_used_up() {
 /// Parked gets of HTTP clients took all memory for requests, nine times their own limit.
 #[test]
 fn a_parked_get_keeps_the_memory_limit_of_its_frontend() {
-    let mut c = with_a_cold_key(calm());
     // A `MemoryDisk` reports no bytes in use, so only a limit of 0 is reached.
-    let [at_limit, below_limit, unlimited] = [Some(0), Some(1_000), None].map(|read_bytes_max| {
+    let ask = |http_response_bytes_max, is_http_get| {
+        let mut c = with_a_cold_key(Limits {
+            http_response_bytes_max,
+            ..calm()
+        });
         let header = Header {
-            read_bytes_max,
+            is_http_get,
             ..Header::default()
         };
-        c.ask_as(0, header, get("cold").with(r(1)))
-    });
-    c.settle();
-    assert_eq!(c.refusal(at_limit), Refusal::Overloaded);
-    assert_eq!(c.shown(below_limit), ["old"]);
-    assert_eq!(c.shown(unlimited), ["old"]);
+        let caller = c.ask_as(0, header, get("cold").with(r(1)));
+        c.settle();
+        (c, caller)
+    };
+    let (c, caller) = ask(0, true);
+    assert_eq!(c.refusal(caller), Refusal::Overloaded);
+    for (c, caller) in [ask(1_000, true), ask(0, false)] {
+        assert_eq!(c.shown(caller), ["old"]);
+    }
 }
 
 #[test]

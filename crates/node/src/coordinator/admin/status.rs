@@ -80,7 +80,7 @@ impl Coordinator {
             .map(|(node, _)| *node)
             .collect();
         let accepted = Accepted {
-            read_bytes_max: None,
+            is_http_get: false,
             ownership: None,
             disk_wait: None,
             waiting_id: None,

@@ -251,10 +251,9 @@ impl Driver {
         // core reads the value. The core repeats this check if the read waits for a prefetch.
         let is_get = request.target().is_some() && !request.is_write();
         let response_bytes_max = self.config.http.limits.response_memory_max();
-        let read_bytes_max = (is_http && is_get).then_some(response_bytes_max);
-        header.read_bytes_max = read_bytes_max.and_then(|max| max.try_into().ok());
+        header.is_http_get = is_http && is_get;
         let read_bytes = self.node.storage().read_bytes_in_use();
-        let is_memory_full = read_bytes_max.is_some_and(|max| read_bytes >= max);
+        let is_memory_full = header.is_http_get && read_bytes >= response_bytes_max;
         if is_late || is_memory_full || !deduct_queue_time(&mut header, waited) {
             // Nothing was done for this request.
             let refused = Answer::Refused(Refusal::Overloaded);
