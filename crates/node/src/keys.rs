@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use quorate_causal::{Actor, PageId};
-use quorate_merkle::Range;
+use quorate_merkle::{Range, position};
 use quorate_protocol::{BucketId, VnodeId};
 use quorate_ring::{NodeId, Partition, ReplicaSetId};
 
@@ -212,6 +212,21 @@ pub(crate) const RESIDUAL_TOMBSTONES: &[u8] = b"residual-tombstones/";
 /// The key of the row for one key.
 pub(crate) fn residual_tombstones(vnode: VnodeId, bucket: BucketId, key: &[u8]) -> Vec<u8> {
     [RESIDUAL_TOMBSTONES, &tombstones(vnode, bucket, key)].concat()
+}
+
+/// The prefix of the purge markers of one bucket in one partition (see `replica::lazy_purge`). Each
+/// overwritten key has a marker, so these keys consist of short hashes. A collision replaces or
+/// deletes a marker, and its tombstones are then collected once more.
+pub(crate) fn purge_markers(partition: Partition, bucket: BucketId) -> Vec<u8> {
+    let hash = blake3::hash(&bucket.0);
+    [b"~", &partition.0.to_be_bytes()[..], &hash.as_bytes()[..4]].concat()
+}
+
+/// The key of the marker for one key.
+pub(crate) fn purge_marker(partition: Partition, bucket: BucketId, key: &[u8]) -> Vec<u8> {
+    let mut out = purge_markers(partition, bucket);
+    out.extend_from_slice(&position(&bucket.0, key).to_be_bytes());
+    out
 }
 
 /// The key of a row in the expiry index. It consists of the expiry time, and the storage key of

@@ -294,7 +294,7 @@ impl Node {
         }
         self.on_ownership();
         self.coordinator.confirm_stops(&mut self.cx);
-        self.cx.replica.request_shared_sync(now);
+        self.cx.replica.request_group_commit(now);
         self.report_expired();
         self.report_corruption();
     }
@@ -333,7 +333,7 @@ impl Node {
             .chain(self.handoff.handoff_at(&self.cx));
         let waited = waited
             .chain(self.maintenance_at())
-            .chain(self.cx.replica.shared_sync_at())
+            .chain(self.cx.replica.group_commit_at())
             .chain(self.schema.parked_at());
         Some(waited.fold(self.schema.compare_at(), Time::min))
     }

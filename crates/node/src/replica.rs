@@ -500,8 +500,8 @@ impl<W> Replica<W> {
             self.mark_corrupt(id, bucket, &Bytes::copy_from_slice(key));
         }
         let mut record = record?;
-        if lazy_purge::strip(self.storage(), (id, bucket, key), &mut record)? == IndexRow::Corrupt {
-            // The caller may add tombstones, which must not count as purged.
+        if lazy_purge::strip(self.storage(), (id, bucket, key), &mut record)? == IndexRow::Damaged {
+            // Garbage collection finds the tombstones only by this row.
             self.rewrite_tombstone_row(&keys::tombstones(id, bucket, key).into());
         }
         Ok(record)

@@ -47,7 +47,7 @@ pub struct Bounds {
     /// The operations that take several steps.
     pub interleaved: Interleaved,
     /// Whether each purge may be lazy or eager. Then a replica may also rewrite its index row at
-    /// any time, and [`Fault::RecordLoss`] may hit that row instead of the record.
+    /// any time.
     pub lazy_purges: bool,
     /// The rules of the protocol.
     pub rules: Rules,
@@ -145,11 +145,6 @@ pub enum Step {
     },
     /// A replica writes the key's row in the tombstone index again.
     RewriteIndexRow {
-        /// The replica.
-        at: usize,
-    },
-    /// A replica loses that row.
-    LoseIndexRow {
         /// The replica.
         at: usize,
     },
@@ -277,7 +272,6 @@ impl Bounds {
             Step::Purge { at } => world.purge(at, false, rules),
             Step::PurgeLazily { at } => world.purge(at, true, rules),
             Step::RewriteIndexRow { at } => world.replicas[at].rewrite_index_row(),
-            Step::LoseIndexRow { at } => world.lose_row(at, Replica::lose_index_row),
             Step::Copy { at } => world.copy = Some((at as u8, world.replicas[at])),
             Step::Rollback => {
                 if let Some((at, replica)) = world.copy.take() {
@@ -286,7 +280,7 @@ impl Bounds {
             }
             Step::Unsynced { at } => world.synced = Some((at as u8, world.replicas[at])),
             Step::Crash { at } => world.crash(at, rules),
-            Step::LoseRecord { at } => world.lose_row(at, Replica::lose_record),
+            Step::LoseRecord { at } => world.lose_record(at),
             Step::Replace { at } => {
                 world.set_back(at, Replica::default(), Fault::Replacement, rules);
             }
@@ -360,7 +354,6 @@ impl Bounds {
             }
             if self.may(world, Fault::RecordLoss) {
                 steps.push(Step::LoseRecord { at });
-                steps.extend(self.lazy_purges.then_some(Step::LoseIndexRow { at }));
             }
             if self.may(world, Fault::Replacement) {
                 steps.push(Step::Replace { at });

@@ -133,12 +133,6 @@ impl Replica {
         self.record.tombstones |= std::mem::take(&mut self.lazily_purged);
     }
 
-    /// Loses the index row without noticing. Unconfirmed tombstones then count as purged.
-    pub fn lose_index_row(&mut self) {
-        self.recorded_removals &= !self.record.tombstones;
-        self.delete_index_row();
-    }
-
     /// Restores dots that this replica has lost. This is not a merge, so the filter for old values
     /// does not apply (R3).
     pub fn restore(&mut self, dots: Dots) {

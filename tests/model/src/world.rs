@@ -676,14 +676,14 @@ impl World {
         self.replicas[at].intact() && self.replicas[at].unexplained(live) == 0
     }
 
-    /// A replica loses a row of the key without noticing.
-    pub fn lose_row(&mut self, at: usize, lose: fn(&mut Replica)) {
+    /// A replica loses its record without noticing.
+    pub fn lose_record(&mut self, at: usize) {
         self.past_faults |= Fault::RecordLoss.bit();
-        lose(&mut self.replicas[at]);
+        self.replicas[at].lose_record();
         if let Some((of, replica)) = &mut self.synced
             && usize::from(*of) == at
         {
-            lose(replica);
+            replica.lose_record();
         }
         self.relax_guarantees();
     }

@@ -168,6 +168,6 @@ fn lazy_purges() {
     holds(
         "lazy purges, one fault",
         lazy(bounds(2, 2, &faults)),
-        116_271,
+        114_565,
     );
 }

@@ -37,7 +37,7 @@ use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
 use crate::replica::prefetch::{self, Prefetch};
 use crate::replica::tombstones::IndexPage;
-use crate::replica::units::paced_bytes;
+use crate::replica::units::rate_limit_bytes;
 use crate::time::Time;
 
 /// The maximum number of keys in one round. While a replica confirms or purges them, requests have
@@ -477,5 +477,5 @@ fn send_record(cx: &mut NodeContext, vnode: VnodeId, entry: &KeyTombstones, to: 
     let merge = Merge::new(vnode, entry.bucket, entry.key.clone(), record.encode());
     let merge = ReplicaRequest::Merge(merge);
     cx.call(to, merge);
-    paced_bytes(&entry.key, &record)
+    rate_limit_bytes(&entry.key, &record)
 }

@@ -121,7 +121,6 @@ impl Membership {
         let mut batch = Batch::new();
         let mut units = units.max(SEEK_UNITS + 1);
         let storage = cx.replica.storage();
-        // The records go first. Without their index rows, their tombstones would count as purged.
         let more = if job.records.rest.is_some() {
             // Records of other replica sets in the same partition stay.
             let is_of_vnode = |bucket| cx.buckets.set_of(bucket) == Some(vnode.set);

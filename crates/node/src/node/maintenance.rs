@@ -285,7 +285,7 @@ impl Node {
                 };
                 let (replica, period) = (&mut self.cx.replica, sync_period(&asked));
                 if let Some((waiter, reply)) =
-                    replica.reply_after_shared_sync(reply, waiter, period)
+                    replica.reply_after_group_commit(reply, waiter, period)
                 {
                     self.cx.reply(waiter, reply);
                 }

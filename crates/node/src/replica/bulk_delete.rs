@@ -92,6 +92,7 @@ impl RecordDeletion {
                 units = units.saturating_sub(REMOVAL_UNITS);
             } else if is_selected(bucket) {
                 delete_prefix(Family::Records, keys::records_of(partition, bucket), batch);
+                delete_prefix(Family::Meta, keys::purge_markers(partition, bucket), batch);
                 (found.range, units) = (Some(bucket), 0);
             }
             if units > 0 {
@@ -113,6 +114,9 @@ impl RecordDeletion {
         }
         for (at, record) in &found.records {
             batch.delete(Family::Records, at.clone());
+            if let Some((partition, bucket, key)) = keys::of_record(at) {
+                batch.delete(Family::Meta, keys::purge_marker(partition, bucket, key));
+            }
             // The sweep deletes the rows of a corrupt record when their expiry times have passed.
             for expiry in Record::expiries_of(record).unwrap_or_default() {
                 batch.delete(Family::Expiries, keys::expiry(expiry, at));
@@ -170,7 +174,8 @@ impl IndexDeletion {
             return Ok(selected);
         };
         let rows_max = limits.slice_units * INDEX_ROWS_PER_UNIT;
-        // Mixed rows end the slice early, so a range delete rewrites at most this many rows.
+        // The slice ends once it has this many rows to delete and this many to keep. This limits
+        // the rows that are reinserted after a range delete.
         let writes_max = limits.range_delete_rows_min.div_ceil(DELETED_PER_REWRITTEN);
         let visited = storage.visit(self.family, from, to.as_deref(), &mut |row, value| {
             let rows = if is_selected(row, value) {

@@ -260,8 +260,8 @@ impl<W> Replica<W> {
     }
 }
 
-/// Whether the next dot of a key has tombstones or many items with which its range can coalesce. A
-/// fallback does not know.
+/// Whether to admit a key to the dot cache: it has tombstones or many items, with which its next
+/// dot range can coalesce. A fallback lacks the full record, so it admits every key.
 ///
 /// Other keys stay out of the dot cache, so that they evict no busy key. Their ranges would also
 /// span a long time, and each hole of a clock in that time would leave a residual tombstone.

@@ -49,10 +49,10 @@ pub(super) struct CommitTracker<W> {
     replies_when_written: BTreeMap<CommitSeq, Vec<(W, ReplicaReply)>>,
     /// Replies to send when everything up to a commit is synced.
     replies_when_synced: BTreeMap<CommitSeq, Vec<(W, ReplicaReply)>>,
-    /// When the last shared sync was requested. See [`Replica::reply_after_shared_sync`].
-    last_shared_sync: Time,
+    /// When the last group commit was requested. See [`Replica::reply_after_group_commit`].
+    last_group_commit: Time,
     /// When the next one is due, if a reply waits for it.
-    next_shared_sync: Option<Time>,
+    next_group_commit: Option<Time>,
     /// The commits that are not written yet, with their sizes in bytes.
     backlog: VecDeque<(CommitSeq, usize)>,
     /// The sum of these sizes.
@@ -75,8 +75,8 @@ impl<W> CommitTracker<W> {
             new_generations: SmallMap::new(),
             replies_when_written: BTreeMap::new(),
             replies_when_synced: BTreeMap::new(),
-            last_shared_sync: Time::default(),
-            next_shared_sync: None,
+            last_group_commit: Time::default(),
+            next_group_commit: None,
             backlog: VecDeque::new(),
             backlog_bytes: 0,
             backlog_bytes_max,
@@ -372,28 +372,28 @@ impl<W> Replica<W> {
 
     /// Like [`Replica::reply_when_all_synced`], with group commit: all such replies together
     /// request at most one sync in each `period`. Any earlier sync releases them, too.
-    pub(crate) fn reply_after_shared_sync(
+    pub(crate) fn reply_after_group_commit(
         &mut self,
         reply: ReplicaReply,
         waiter: W,
         period: Duration,
     ) -> Option<(W, ReplicaReply)> {
-        let due = self.commits.last_shared_sync.after(period);
-        let next = self.commits.next_shared_sync.get_or_insert(due);
+        let due = self.commits.last_group_commit.after(period);
+        let next = self.commits.next_group_commit.get_or_insert(due);
         *next = due.min(*next);
         self.reply_after_next_sync(reply, waiter)
     }
 
-    /// When [`Replica::request_shared_sync`] has something to do.
-    pub(crate) fn shared_sync_at(&self) -> Option<Time> {
-        self.commits.next_shared_sync
+    /// When [`Replica::request_group_commit`] has something to do.
+    pub(crate) fn group_commit_at(&self) -> Option<Time> {
+        self.commits.next_group_commit
     }
 
-    /// Requests the shared sync, if it is due and replies still wait for it.
-    pub(crate) fn request_shared_sync(&mut self, now: Time) {
-        let due = self.commits.next_shared_sync.take_if(|at| *at <= now);
+    /// Requests the group commit, if it is due and replies still wait for it.
+    pub(crate) fn request_group_commit(&mut self, now: Time) {
+        let due = self.commits.next_group_commit.take_if(|at| *at <= now);
         if due.is_some() && !self.commits.replies_when_synced.is_empty() {
-            self.commits.last_shared_sync = now;
+            self.commits.last_group_commit = now;
             self.request_sync();
         }
     }

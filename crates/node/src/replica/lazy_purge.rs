@@ -1,9 +1,11 @@
 //! Lazy deletion of tombstones: garbage collection does not rewrite a live value to remove a small
-//! tombstone. It only deletes the key's row in the tombstone index (decision 51).
+//! tombstone. It replaces the key's row in the tombstone index by a *purge marker*, a small row
+//! with a hash of the tombstones (decision 51).
 //!
-//! *Invariant (R14):* the tombstones of a stored record count only while its key has an index row.
-//! Otherwise they are purged, and the replica strips them before it merges or sends the record. So
-//! the next write of the key removes them from the disk.
+//! *Invariant (R14, R15):* the tombstones of a stored record are purged only if its key has no
+//! index row, and its marker matches them. So no lost row purges a tombstone. The replica strips
+//! purged tombstones before it merges or sends the record, and the next write removes them from the
+//! disk.
 
 use bytes::Bytes;
 use quorate_causal::Record;
@@ -26,8 +28,9 @@ pub(crate) enum IndexRow {
     Present,
     /// The tombstones were purged, and are stripped now.
     Absent,
-    /// The tombstones stay, because it is safe to collect them twice.
-    Corrupt,
+    /// The row or the purge marker is corrupt or lost. The tombstones stay, because it is safe to
+    /// collect them twice.
+    Damaged,
 }
 
 /// Removes the purged tombstones from a record that was read from the disk.
@@ -42,15 +45,27 @@ pub(crate) fn strip(
     if record.tombstones().is_empty() {
         return Ok(IndexRow::NotRead);
     }
-    match storage.get(Family::Tombstones, &keys::tombstones(vnode, bucket, key)) {
-        Ok(Some(_)) => Ok(IndexRow::Present),
-        Ok(None) => {
+    let marker = match storage.get(Family::Tombstones, &keys::tombstones(vnode, bucket, key)) {
+        Ok(Some(_)) => return Ok(IndexRow::Present),
+        Ok(None) => storage.get(
+            Family::Meta,
+            &keys::purge_marker(vnode.partition, bucket, key),
+        ),
+        error => error,
+    };
+    match marker {
+        Ok(Some(marker)) if marker == marker_of(record) => {
             record.purge_all();
             Ok(IndexRow::Absent)
         }
-        Err(StorageError::Corrupt { .. }) => Ok(IndexRow::Corrupt),
+        Ok(_) | Err(StorageError::Corrupt { .. }) => Ok(IndexRow::Damaged),
         Err(error) => Err(unreadable(&error)),
     }
+}
+
+/// The value of the purge marker for all tombstones of a record.
+pub(super) fn marker_of(record: &Record) -> Vec<u8> {
+    blake3::hash(&record.tombstones().encode()).as_bytes()[..8].to_vec()
 }
 
 /// Like [`strip`], for an encoded record.

@@ -117,7 +117,7 @@ pub(crate) fn page(vnode: VnodeId, from: &[u8], units: usize) -> Wanted {
     let bounds = (from.max(&prefix).to_vec(), keys::end_of(&prefix));
     let mut bytes = 0;
     range(Family::Records, bounds, units, move |key, record, more| {
-        more.extend(index_row(vnode, key, record));
+        more.extend(rows_to_strip(vnode, key, record));
         bytes += key.len() + record.len();
         if bytes < PAGE_BYTES_MAX {
             cost(record)
@@ -138,18 +138,24 @@ pub(crate) fn tombstones(vnode: VnodeId, from: Option<&[u8]>, count: usize) -> W
     })
 }
 
-/// The record of a key, and its row in the tombstone index (see `lazy_purge`).
-pub(crate) fn record(vnode: VnodeId, bucket: BucketId, key: &[u8]) -> [Row; 2] {
+/// The record of a key, its row in the tombstone index and its purge marker (see `lazy_purge`).
+pub(crate) fn record(vnode: VnodeId, bucket: BucketId, key: &[u8]) -> [Row; 3] {
     [
         (Family::Records, keys::record(vnode, bucket, key)),
         (Family::Tombstones, keys::tombstones(vnode, bucket, key)),
+        (
+            Family::Meta,
+            keys::purge_marker(vnode.partition, bucket, key),
+        ),
     ]
 }
 
-/// The index row for the record with the storage key `at`, if the record has tombstones.
-pub(crate) fn index_row(vnode: VnodeId, at: &[u8], record: &[u8]) -> Option<Row> {
-    let (_, bucket, key) = keys::of_record(at).filter(|_| Record::interval_count_of(record) > 0)?;
-    Some((Family::Tombstones, keys::tombstones(vnode, bucket, key)))
+/// The index row and the purge marker for the record with the storage key `at`, if the record has
+/// tombstones.
+pub(crate) fn rows_to_strip(vnode: VnodeId, at: &[u8], stored: &[u8]) -> impl Iterator<Item = Row> {
+    let key = keys::of_record(at).filter(|_| Record::interval_count_of(stored) > 0);
+    let rows = key.map(|(_, bucket, key)| record(vnode, bucket, key));
+    rows.into_iter().flatten().skip(1)
 }
 
 /// The row of a key's leaf.

@@ -355,7 +355,7 @@ impl ScanJob {
             let (vnode, sends_records) = (self.vnode(cursor.partition), self.records);
             let guide = move |at: &[u8], record: &[u8], more: &mut Vec<_>| {
                 if sends_records {
-                    more.extend(prefetch::index_row(vnode, at, record));
+                    more.extend(prefetch::rows_to_strip(vnode, at, record));
                 }
                 let is_listed = Record::has_values(record)
                     && rules

@@ -16,8 +16,8 @@ use quorate_storage::{Batch, DurabilityLevel, Family, StorageError};
 use crate::keys;
 use crate::replica::session::live_dots;
 use crate::replica::trees::Shape;
-use crate::replica::units::{cost_of, paced_bytes};
-use crate::replica::{Replica, Source, corruption, expiry, unreadable};
+use crate::replica::units::{cost_of, rate_limit_bytes};
+use crate::replica::{Replica, Source, corruption, expiry, lazy_purge, unreadable};
 
 /// A request to confirm or purge skips its remaining keys after this many units of work. A later
 /// pass finds them again. The sender bounds the request too, but only by its own records.
@@ -37,14 +37,14 @@ pub(crate) struct IndexPage {
     pub(crate) keys: Vec<(KeyTombstones, Bytes)>,
     /// The row at which to continue. `None` at the end of the vnode.
     pub(crate) next: Option<Vec<u8>>,
-    /// What was read, see [`paced_bytes`].
+    /// What was read, see [`rate_limit_bytes`].
     pub(crate) bytes: u64,
 }
 
 impl<W> Replica<W> {
-    /// Merges tombstones, and returns those that this replica confirms, for each key. Send the
-    /// reply with [`Replica::reply_after_shared_sync`]. `over` says for each key whether its bucket
-    /// generation is over.
+    /// Merges tombstones, and returns the tombstones that this replica confirms, for each key. Send
+    /// the reply with [`Replica::reply_after_group_commit`]. `over` says for each key whether its
+    /// bucket generation is over.
     pub(crate) fn confirm_tombstones(
         &mut self,
         vnode: VnodeId,
@@ -174,6 +174,7 @@ impl<W> Replica<W> {
         let row = keys::tombstones(vnode, bucket, key);
         let (before, is_lazy) = (Shape::of(record), self.is_purged_lazily(record));
         let expired_up_to_ms = self.wall_clock.expired_up_to_ms;
+        let marker = lazy_purge::marker_of(record);
         let had_any = if entry.expired {
             let expired = expiry::expired(record, expired_up_to_ms).intersection(&removed);
             record.drop_values(&expired);
@@ -192,11 +193,17 @@ impl<W> Replica<W> {
         };
         // A record from which values were dropped had expired values, so it is not lazy.
         if had_any && is_lazy {
+            batch.put(
+                Family::Meta,
+                keys::purge_marker(vnode.partition, bucket, key),
+                marker,
+            );
             self.delete_index_row((vnode, bucket, key), record, batch);
         } else if had_any {
             self.put_record(vnode, bucket, key, &before, record, batch);
         } else if is_lazy && self.has_other_confirmation(&row, entry) {
-            // A collector with fewer tombstones could otherwise remove this mark again and again.
+            // Keep the mark. Otherwise a second collector with fewer tombstones could clear it in
+            // every pass, and starve the purge.
             return Ok(false);
         }
         if !record.tombstones().is_empty() || !expiry::expired(record, expired_up_to_ms).is_empty()
@@ -332,7 +339,10 @@ impl<W> Replica<W> {
             Ok((rows, next))
         };
         let mut scanned = scan(self);
-        if let Err(StorageError::Corrupt { key, .. }) = &scanned {
+        // Storage may name the last readable row instead of the corrupt one.
+        if let Err(StorageError::Corrupt { key, .. }) = &scanned
+            && let Err(StorageError::Corrupt { .. }) = self.storage.get(Family::Tombstones, key)
+        {
             self.rewrite_tombstone_row(key);
             scanned = scan(self);
         }
@@ -352,7 +362,7 @@ impl<W> Replica<W> {
             }
             let record = self.load_record(vnode, bucket, key)?;
             units = units.saturating_sub(cost_of(&record));
-            bytes += paced_bytes(row, &record);
+            bytes += rate_limit_bytes(row, &record);
             let mut dots = DotSet::new();
             if expired_first || record.tombstones().is_empty() {
                 dots = expiry::expired(&record, self.wall_clock.expired_up_to_ms);
@@ -382,16 +392,12 @@ impl<W> Replica<W> {
         })
     }
 
-    /// Writes a corrupt row of the tombstone index again, without its mark.
+    /// Writes a corrupt or lost row of the tombstone index again, without its mark.
     pub(super) fn rewrite_tombstone_row(&mut self, row: &Bytes) {
-        // Storage may name the last readable row instead of the corrupt one.
-        let stored = self.storage.get(Family::Tombstones, row);
-        if matches!(stored, Err(StorageError::Corrupt { .. })) {
-            let mut batch = Batch::new();
-            batch.put(Family::Tombstones, row.clone(), Bytes::new());
-            self.vnodes_with_tombstones.extend(keys::vnode_of(row));
-            self.commit_numbered(batch, DurabilityLevel::Written);
-        }
+        let mut batch = Batch::new();
+        batch.put(Family::Tombstones, row.clone(), Bytes::new());
+        self.vnodes_with_tombstones.extend(keys::vnode_of(row));
+        self.commit_numbered(batch, DurabilityLevel::Written);
     }
 }
 

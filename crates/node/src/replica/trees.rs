@@ -85,6 +85,7 @@ impl<W> Replica<W> {
         }
         if record.is_empty() {
             batch.delete(Family::Records, at);
+            batch.delete(Family::Meta, keys::purge_marker(id.partition, bucket, key));
         } else {
             batch.put(Family::Records, at, record.encode());
         }

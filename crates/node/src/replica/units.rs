@@ -41,7 +41,7 @@ pub(crate) fn cost_of(record: &Record) -> usize {
 
 /// What a record counts for in a rate limit, in bytes: its key, its values, and 128 bytes for each
 /// unit of its cost. These stand for the overhead of its rows, items and tombstone intervals.
-pub(crate) fn paced_bytes(key: &[u8], record: &Record) -> u64 {
+pub(crate) fn rate_limit_bytes(key: &[u8], record: &Record) -> u64 {
     (key.len() + value_bytes(record) + 128 * cost_of(record)) as u64
 }
 

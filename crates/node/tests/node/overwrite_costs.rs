@@ -119,6 +119,7 @@ fn the_next_write_removes_lazily_purged_tombstones() {
     c.store(0, delete(key));
     collect(&mut c);
     assert!((0..3).all(|at| c.rows(at, Family::Records) == 0));
+    assert_eq!(purge_markers(&c), 0);
 }
 
 #[test]
@@ -399,4 +400,43 @@ fn two_collectors_do_not_livelock() {
     c.store_record(c.primaries(KEY)[1], KEY, &record);
     c.run_for(20 * SECOND);
     assert!((0..3).all(|at| c.rows(at, Family::Tombstones) == 0));
+}
+
+fn purge_markers(c: &Cluster) -> usize {
+    let rows = c.disks[0].keys(Family::Meta);
+    rows.iter().filter(|row| row.starts_with(b"~")).count()
+}
+
+/// Only one replica has a put. Without its tombstone, the replaced value returned as a sibling.
+#[test]
+fn a_lost_index_row_does_not_purge_tombstones() {
+    let (mut c, keys, _) = overwritten(1, 10, with_gc());
+    let key = &keys[0];
+    collect(&mut c);
+    c.disconnect(0);
+    c.store(0, put(key, "new").with(w(1)));
+    assert!(c.disks[0].lose(Family::Tombstones, &c.row(0, Family::Tombstones, key)));
+    assert!(!c.record(0, key).tombstones().is_empty());
+    c.reconnect(0);
+    collect(&mut c);
+    assert!((0..3).all(|at| c.live(at, key) == ["new"]));
+}
+
+#[test]
+fn a_drop_deletes_the_purge_markers() {
+    for keys in [4, 40] {
+        let (mut c, ..) = overwritten(
+            keys,
+            10,
+            Limits {
+                range_delete_rows_min: 8,
+                ..with_gc()
+            },
+        );
+        collect(&mut c);
+        assert_eq!(purge_markers(&c), keys);
+        c.call(0, drop_bucket());
+        c.run_for(5 * SECOND);
+        assert_eq!(purge_markers(&c), 0);
+    }
 }

@@ -17,7 +17,7 @@ use crate::{DiskSpace, Family};
 
 /// The flush waits for this many calls after the last range delete, so that all ranges of a bucket
 /// share one compaction. Nodes make one call a second.
-const QUIET_CALLS: u8 = 3;
+const DEBOUNCE_CALLS: u8 = 3;
 /// RocksDB may leave two full levels of deleted data, or 512 MiB. A family of up to four times this
 /// size gets a manual compaction.
 const TABLE_BYTES_MAX: u64 = 2 << 30;
@@ -56,7 +56,7 @@ impl RangeTombstones {
 
     /// Notes that a range delete was written.
     pub(super) fn note(&mut self, family: Family) {
-        let calls_left = QUIET_CALLS;
+        let calls_left = DEBOUNCE_CALLS;
         self.places[family as usize] = Place::Memtable { calls_left };
     }
 
