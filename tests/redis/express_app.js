@@ -32,7 +32,8 @@ app.get("/login/:user", (request, response, next) => {
   request.session.regenerate((error) => {
     if (error) return next(error);
     request.session.user = request.params.user;
-    response.send(request.params.user);
+    // Without this call, express-session answers 200 even if it fails to save the session.
+    request.session.save((error) => (error ? next(error) : response.send(request.params.user)));
   });
 });
 app.get("/me", (request, response) => {
