@@ -52,6 +52,11 @@ impl ColdReads {
         })
     }
 
+    /// Whether a scrub of all vnodes may take more than two seconds.
+    pub(super) fn slows_down_scrubs(&self) -> bool {
+        self.read_us_max > 10_000
+    }
+
     /// The longest time for which a request is parked, in microseconds.
     pub(super) fn wait_us_max(&self) -> u64 {
         self.read_us_max + if self.hang > 0.0 { ACCIDENT_US_MAX } else { 0 }

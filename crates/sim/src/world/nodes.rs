@@ -107,6 +107,14 @@ impl World {
                 },
                 scrub_interval: Duration::from_secs(match self.profile.losses {
                     _ if is_long => 300,
+                    // With a shorter interval, the node would never be idle.
+                    true if self
+                        .cold_reads
+                        .as_ref()
+                        .is_some_and(|cold| cold.slows_down_scrubs()) =>
+                    {
+                        5
+                    }
                     true => 2,
                     false => 10,
                 }),
