@@ -53,6 +53,9 @@ use crate::replica::{Replica, VnodeWrite, Written};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
+/// A longer gap between two inputs is a stall, because the commit reports are due every second.
+const STALL_MIN: std::time::Duration = std::time::Duration::from_millis(1_100);
+
 /// The state that all components of a node share. See the [module](self).
 pub(crate) struct NodeContext {
     /// When the current or latest input arrived.
@@ -96,6 +99,9 @@ pub(crate) struct NodeContext {
     /// When each vnode of this node may last have missed writes. It refused or dropped one, or it
     /// took ownership of exclusive writes.
     pub(crate) missed_writes_at: SmallMap<VnodeId, Time>,
+    /// When the last stall of this node ended. The other nodes may have gone on without it, and
+    /// requests may reach it before it notices that its connections are closed.
+    resumed_at: Option<Time>,
     /// The maintenance requests without a reply.
     pending_requests: BTreeMap<RequestId, PendingRequest>,
     pub(crate) rng: ChaCha12Rng,
@@ -231,6 +237,7 @@ impl NodeContext {
             layouts_told_at: SmallMap::new(),
             exchanged: BTreeMap::new(),
             last_equal_at: SmallMap::new(),
+            resumed_at: None,
             missed_writes_at: SmallMap::new(),
             pending_requests: BTreeMap::new(),
             rng,
@@ -242,6 +249,9 @@ impl NodeContext {
     /// Begins the next input. Takes the vector `out`, and appends the outputs to it.
     pub(crate) fn begin_input(&mut self, now: Time, out: &mut Vec<Output>) {
         std::mem::swap(&mut self.out, out);
+        if self.started_at.is_some() && now.since(self.now) > STALL_MIN {
+            self.resumed_at = Some(now);
+        }
         self.now = now;
         self.started_at.get_or_insert(now);
         self.layout_learned_at.get_or_insert(now);

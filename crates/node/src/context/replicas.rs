@@ -25,11 +25,11 @@ impl NodeContext {
     }
 
     /// Whether this node's replica of a vnode may lack writes that the others in its region have.
-    /// That is so after a start, after this node was cut off, and after it refused writes because
-    /// its disk was too slow or too full. It is also so when it takes ownership of exclusive
-    /// writes. It ends with the next complete exchange with each of the others that are up.
-    /// Replicas in other regions do not count, because they are compared less often, and most reads
-    /// do not ask them either.
+    /// That is so after a start or a stall, after this node was cut off, and after it refused
+    /// writes because its disk was too slow or too full. It is also so when it takes ownership of
+    /// exclusive writes. It ends with the next complete exchange with each of the others that are
+    /// up. Replicas in other regions do not count, because they are compared less often, and most
+    /// reads do not ask them either.
     pub(crate) fn may_be_behind(&mut self, vnode: VnodeId) -> bool {
         // Only an exchange ends this state, and without maintenance there are none.
         if !self.config.maintenance || !self.is_replica(vnode) {
@@ -43,7 +43,11 @@ impl NodeContext {
         let mut others = self
             .neighbours(vnode)
             .filter(|node| *node != me && !self.is_new_on(vnode, *node));
-        let missed_at = self.missed_writes_at.get(&vnode).copied();
+        let missed_at = self
+            .missed_writes_at
+            .get(&vnode)
+            .copied()
+            .max(self.resumed_at);
         others.any(|node| {
             let up_since = self.peers.get(&node).map(|peer| peer.up_since);
             self.last_equal_at.get(&(vnode, node)).copied() < up_since.max(missed_at)

@@ -279,3 +279,18 @@ fn a_fallback_replaces_a_sick_primary_for_an_exclusive_write() {
         assert_eq!(number(&c, caller), 2);
     }
 }
+
+/// The owner gets a request before it notices that the others have closed its connections.
+#[test]
+fn an_owner_that_was_stalled_does_not_add_to_a_deleted_value() {
+    let (mut c, [first, second, third]) = counting();
+    c.down(second, first);
+    c.down(third, first);
+    assert_eq!(c.redis(second, "n", "DEL"), Reply::Int(1));
+    c.now = c.now.after(3 * SECOND);
+    let caller = c.ask(first, run("n", "INCR"));
+    c.up(second, first);
+    c.up(third, first);
+    c.run_for(SECOND);
+    assert_eq!(number(&c, caller), 1);
+}
