@@ -357,6 +357,14 @@ pub struct DiskSpace {
 pub struct Stats {
     /// Number of records. Overwritten and deleted records count until they are compacted.
     pub records_estimate: u64,
+    /// The most files in level 0 of any family.
+    pub level0_files: u64,
+    /// Bytes that pending compactions have to rewrite.
+    pub compaction_debt_bytes: u64,
+    /// Whether the engine slows down or stops writes.
+    pub has_write_stall: bool,
+    /// The moving average of the duration of a sync.
+    pub sync_time: std::time::Duration,
     /// Bytes of memory for data that is on disk only in the log.
     pub write_buffer_bytes: u64,
     /// Bytes of memory for the cache of data that was read.

@@ -86,6 +86,7 @@ pub struct Counters {
     /// How long requests have waited until their rows were prefetched, in microseconds. Requests
     /// whose rows were in memory do not count.
     pub read_wait_us: Distribution,
+    sync_mean_us: AtomicU64,
 }
 
 impl Default for Counters {
@@ -94,6 +95,7 @@ impl Default for Counters {
             commits: AtomicU64::new(0),
             commit_bytes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
+            sync_mean_us: AtomicU64::new(0),
             block_reads: AtomicU64::new(0),
             batches_per_write: Distribution::new(BATCH_BOUNDS),
             unsynced_us: Distribution::new(DISK_BOUNDS_US),
@@ -118,6 +120,14 @@ impl Counters {
     pub(super) fn synced(&self, took: Duration) {
         self.syncs.fetch_add(1, Ordering::Relaxed);
         self.synced_us.count_us(took);
+        let mean = (7 * self.sync_time() + took) / 8;
+        self.sync_mean_us
+            .store(mean.as_micros() as u64, Ordering::Relaxed);
+    }
+
+    /// The moving average of the duration of a sync.
+    pub(super) fn sync_time(&self) -> Duration {
+        Duration::from_micros(self.sync_mean_us.load(Ordering::Relaxed))
     }
 }
 

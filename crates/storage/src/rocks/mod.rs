@@ -566,24 +566,32 @@ impl Storage for Rocks {
     }
 
     fn stats(&self) -> Stats {
-        let sum = |property: &str| -> u64 {
-            let of = |family| {
-                let value = self
-                    .db
-                    .property_int_value_cf(column(&self.db, family), property);
-                value.ok().flatten().unwrap_or(0)
-            };
-            Family::ALL.into_iter().map(of).sum()
-        };
         let number = |family, property: &str| {
             let value = self
                 .db
                 .property_int_value_cf(column(&self.db, family), property);
             value.ok().flatten().unwrap_or(0)
         };
+        let of_all = |property| {
+            Family::ALL
+                .map(|family| number(family, property))
+                .into_iter()
+        };
+        let is_set = |property| number(Family::Records, property) > 0;
+        let level0_files = Family::ALL.into_iter().filter_map(|family| {
+            let files = self
+                .db
+                .property_value_cf(column(&self.db, family), "rocksdb.num-files-at-level0");
+            files.ok()??.parse().ok()
+        });
         Stats {
+            level0_files: level0_files.max().unwrap_or(0),
+            compaction_debt_bytes: of_all("rocksdb.estimate-pending-compaction-bytes").sum(),
+            has_write_stall: is_set("rocksdb.actual-delayed-write-rate")
+                || is_set("rocksdb.is-write-stopped"),
+            sync_time: self.counters.sync_time(),
             records_estimate: number(Family::Records, "rocksdb.estimate-num-keys"),
-            write_buffer_bytes: sum("rocksdb.size-all-mem-tables"),
+            write_buffer_bytes: of_all("rocksdb.size-all-mem-tables").sum(),
             // All families share one cache.
             block_cache_bytes: number(Family::Records, "rocksdb.block-cache-usage"),
             reads_hang: self.times.has_hung()

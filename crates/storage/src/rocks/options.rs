@@ -87,9 +87,20 @@ pub(super) const BLOB_BYTES_MIN: u64 = 16 << 10;
 /// The most that one compaction should rewrite, in bytes. The disk needs this much free space.
 pub(super) const COMPACTION_BYTES_MAX: u64 = 1600 << 20;
 
+/// The highest rate at which flushes and compactions write.
+const BACKGROUND_BYTES_PER_SECOND_MAX: i64 = 1 << 30;
+
+/// Writes slow down from this many files in level 0 on, and stop at 36. RocksDB's default of 20
+/// leaves too few steps in between.
+const LEVEL0_SLOWDOWN_FILES: i32 = 12;
+
 /// Settings of the database as a whole.
 pub(super) fn database(options: &RocksOptions, create: bool) -> Options {
-    let mut db = Options::default();
+    // From `LEVEL0_SLOWDOWN_FILES` on, writes get this rate. RocksDB lowers it by a fifth whenever
+    // the compaction debt grows. Its default is the whole rate of the rate limiter.
+    let mut db = Options::default()
+        .get_options_from_string("delayed_write_rate=67108864")
+        .expect("RocksDB has this option");
     // Create a database only in a directory that is known to be new: see `directory`.
     db.create_if_missing(create);
     db.create_missing_column_families(true);
@@ -123,6 +134,12 @@ pub(super) fn database(options: &RocksOptions, create: bool) -> Options {
     // Write files back while they are created. Otherwise a sync of the log waits behind a whole
     // flushed file.
     db.set_bytes_per_sync(1 << 20);
+    db.set_wal_bytes_per_sync(1 << 20);
+    // The rate limiter spreads flushes and compactions over time. It tunes itself between a
+    // twentieth of the maximum and the maximum. Its period of 10 ms keeps each burst short.
+    db.set_auto_tuned_ratelimiter(BACKGROUND_BYTES_PER_SECOND_MAX, 10_000, 10);
+    // Otherwise the end of a scan may free a memtable, or delete files, on the core's thread.
+    db.set_avoid_unnecessary_blocking_io(true);
 
     // RocksDB's own log is for its developers. It is kept small, without periodic statistics.
     db.set_log_level(LogLevel::Warn);
@@ -205,6 +222,7 @@ pub(super) fn families(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
         // Smaller memtables make more files, and more compactions.
         cf.set_write_buffer_size(options.write_buffer_bytes / 4);
         cf.set_max_write_buffer_number(4);
+        cf.set_level_zero_slowdown_writes_trigger(LEVEL0_SLOWDOWN_FILES);
         let file_bytes = options.file_bytes as u64;
         cf.set_target_file_size_base(file_bytes);
         // RocksDB's default is 25 files, whatever their size.

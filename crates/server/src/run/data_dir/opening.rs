@@ -41,7 +41,8 @@ fn open_writable_or_read_only(
             Durability::Os => rocks::Durability::Os,
         },
         block_cache_bytes: sizes.block_cache,
-        write_buffer_bytes: sizes.write_buffers,
+        // Replicas get the same writes. With equal buffers, they would all flush at once.
+        write_buffer_bytes: rand::random_range(sizes.write_buffers / 4 * 3..=sizes.write_buffers),
         file_bytes: sizes.file,
         open_files_max: sizes.open_files,
         compactions_max: sizes.compactions,
