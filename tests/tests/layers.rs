@@ -10,7 +10,7 @@ type Layers = &'static [&'static str];
 #[test]
 fn node() {
     let layers = &[
-        "api config host_stats keys kinds levels small_map time",
+        "admission api config host_stats keys kinds levels small_map time",
         "cluster",
         "replica",
         "context",

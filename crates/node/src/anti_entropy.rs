@@ -38,6 +38,7 @@ use crate::context::NodeContext;
 use crate::context::jobs::round_robin;
 use crate::context::pending_requests::Purpose;
 use crate::context::reconcile::RETURNED_AT_ONCE;
+use crate::context::scheduler::Worker;
 use crate::keys;
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -106,6 +107,57 @@ pub(crate) struct AntiEntropy {
     handovers: BTreeSet<(VnodeId, NodeId)>,
     /// The totals of all exchanges.
     totals: Repaired,
+}
+
+impl Worker for AntiEntropy {
+    fn due_at(&self, _: &NodeContext) -> Option<Time> {
+        let waiting = self.awaiting_budget();
+        let resume_at = waiting.map(|_| self.paid_until);
+        let is_full = self.under_way.len() >= EXCHANGES_MAX;
+        let begin_at = (!is_full).then(|| {
+            let retry = (!self.retries.is_empty()).then_some(self.retry_at);
+            let retries = retry.into_iter().chain(self.roots.retry_at());
+            let soon = self.next_check_at.into_iter().chain(retries);
+            let soon = soon.chain(self.catch_up.as_ref().map(CatchUp::next_at));
+            let next = soon.fold(self.next_peer_at, Time::min);
+            next.max(self.paid_until.before(BEGIN_EARLIER))
+        });
+        resume_at.into_iter().chain(begin_at).min()
+    }
+
+    /// Continues an exchange that waited for the budget, or begins the next one.
+    fn step(&mut self, cx: &mut NodeContext) {
+        let now = cx.now;
+        // Comparisons are small, so they do not wait for the budget.
+        self.compare_with_next_peer(cx);
+        self.catch_up_with_regions(cx);
+        self.compare_roots(cx);
+        // A client waits for a requested exchange. So it begins before the exchanges that wait for
+        // the budget are continued, which may take minutes.
+        if self.under_way.len() < EXCHANGES_MAX
+            && let Some(pair) = self.demanded(cx)
+        {
+            return self.begin_exchange(cx, pair, true);
+        }
+        let waiting = self.awaiting_budget().filter(|_| self.paid_until <= now);
+        if let Some(exchange) = waiting.and_then(|vnode| self.under_way.remove(&vnode)) {
+            return if cx.is_up(exchange.peer) {
+                self.take_next_step(cx, exchange)
+            } else {
+                self.interrupt(cx, &exchange)
+            };
+        }
+        if self.under_way.len() >= EXCHANGES_MAX {
+            return;
+        }
+        let urgent = self.urgent(cx);
+        if urgent.is_none() {
+            self.next_check_at = self.demanded_later(cx);
+        }
+        if let Some(pair) = urgent.or_else(|| self.next_retry(cx)) {
+            self.begin_exchange(cx, pair, false);
+        }
+    }
 }
 
 impl AntiEntropy {
@@ -211,26 +263,6 @@ impl AntiEntropy {
 }
 
 impl AntiEntropy {
-    /// When [`AntiEntropy::on_exchange`] has something to do. `None` if it can only wait for
-    /// answers.
-    pub(crate) fn exchange_at(&self) -> Option<Time> {
-        let waiting = self.awaiting_budget();
-        let resume_at = waiting.map(|_| self.paid_until);
-        let is_full = self.under_way.len() >= EXCHANGES_MAX;
-        let begin_at = (!is_full).then(|| {
-            let retry = (!self.retries.is_empty()).then_some(self.retry_at);
-            let retries = retry.into_iter().chain(self.roots.retry_at());
-            let soon = self.next_check_at.into_iter().chain(retries);
-            let soon = soon.chain(self.catch_up.as_ref().map(CatchUp::next_at));
-            let next = soon.fold(self.next_peer_at, Time::min);
-            let overspent = self.paid_until.0;
-            next.max(Time(
-                overspent.saturating_sub(BEGIN_EARLIER.as_micros() as u64),
-            ))
-        });
-        resume_at.into_iter().chain(begin_at).min()
-    }
-
     /// The replicas with which this node exchanges one of its vnodes.
     ///
     /// A bootstrapping replica starts its exchanges itself. If the other replicas started some as
@@ -312,43 +344,6 @@ impl AntiEntropy {
                 self.roots.queue((vnode, peer));
                 self.check_soon(cx.now);
             }
-        }
-    }
-
-    /// Continues an exchange that waited for the budget, or begins the next one, if it is time.
-    pub(crate) fn on_exchange(&mut self, cx: &mut NodeContext) {
-        let now = cx.now;
-        if self.exchange_at().is_none_or(|at| at > now) {
-            return;
-        }
-        // Comparisons are small, so they do not wait for the budget.
-        self.compare_with_next_peer(cx);
-        self.catch_up_with_regions(cx);
-        self.compare_roots(cx);
-        // A client waits for a requested exchange. So it begins before the exchanges that wait for
-        // the budget are continued, which may take minutes.
-        if self.under_way.len() < EXCHANGES_MAX
-            && let Some(pair) = self.demanded(cx)
-        {
-            return self.begin_exchange(cx, pair, true);
-        }
-        let waiting = self.awaiting_budget().filter(|_| self.paid_until <= now);
-        if let Some(exchange) = waiting.and_then(|vnode| self.under_way.remove(&vnode)) {
-            return if cx.is_up(exchange.peer) {
-                self.take_next_step(cx, exchange)
-            } else {
-                self.interrupt(cx, &exchange)
-            };
-        }
-        if self.under_way.len() >= EXCHANGES_MAX {
-            return;
-        }
-        let urgent = self.urgent(cx);
-        if urgent.is_none() {
-            self.next_check_at = self.demanded_later(cx);
-        }
-        if let Some(pair) = urgent.or_else(|| self.next_retry(cx)) {
-            self.begin_exchange(cx, pair, false);
         }
     }
 
@@ -508,7 +503,7 @@ impl AntiEntropy {
             (None, false) => limits.anti_entropy_bytes_per_second.max(1),
         };
         let took = Duration::from_micros(bytes * 1_000_000 / rate);
-        let saved = Time(now.0.saturating_sub(BUDGET_SAVED_MAX.as_micros() as u64));
+        let saved = now.before(BUDGET_SAVED_MAX);
         self.paid_until = self.paid_until.max(saved).after(took);
         took
     }
@@ -530,7 +525,6 @@ impl AntiEntropy {
         if let Some(awaited) = self.awaited.get_mut(&exchange.peer) {
             *awaited -= std::mem::take(&mut exchange.awaited);
         }
-        let paid_until = self.paid_until.0;
-        self.paid_until = Time(paid_until.saturating_sub(reserved.as_micros() as u64));
+        self.paid_until = self.paid_until.before(reserved);
     }
 }

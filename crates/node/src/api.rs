@@ -81,6 +81,42 @@ pub enum Output {
     Changed(Arc<str>, String),
 }
 
+/// A class of work that runs in steps between requests. The scheduler divides the thread among
+/// them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WorkClass {
+    /// Scans for ordinary listings. The scheduler does not slow them down.
+    Listing,
+    /// Scans for large pages, as in exports and backups.
+    BulkScan,
+    /// Hinted handoff.
+    Handoff,
+    /// Exchanges, streams, and the repair of lost or corrupt data.
+    AntiEntropy,
+    /// Garbage collection of tombstones.
+    TombstoneGc,
+    /// The search for expired values.
+    Expiry,
+    /// The deletion of dropped buckets, and of partitions that have moved away.
+    Deletion,
+    /// The scrub.
+    Scrub,
+}
+
+impl WorkClass {
+    /// All classes, with their names in metrics.
+    pub const ALL: [(WorkClass, &str); 8] = [
+        (WorkClass::Listing, "listing"),
+        (WorkClass::BulkScan, "bulk_scan"),
+        (WorkClass::Handoff, "handoff"),
+        (WorkClass::AntiEntropy, "anti_entropy"),
+        (WorkClass::TombstoneGc, "tombstone_gc"),
+        (WorkClass::Expiry, "expiry"),
+        (WorkClass::Deletion, "deletion"),
+        (WorkClass::Scrub, "scrub"),
+    ];
+}
+
 /// Events for metrics. The simulator also uses them to check that rare code paths ran.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Event {

@@ -141,7 +141,7 @@ pub struct Limits {
     /// Fewer rows than this are deleted one by one, and not by a range delete. With a much lower
     /// number, range tombstones would slow down reads.
     pub range_delete_rows_min: usize,
-    /// How long a job pauses after each slice while no requests arrive. Production nodes do not
+    /// The shortest pause after a step of background work. Production nodes do not
     /// pause. The simulator does, to test what happens between two slices.
     pub slice_pause: Duration,
     /// The size above which a page of a dot clock is split. The simulator has smaller pages,

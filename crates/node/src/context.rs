@@ -23,6 +23,7 @@ pub(crate) mod reconcile;
 pub(crate) mod records;
 pub(crate) mod regions;
 pub(crate) mod replicas;
+pub(crate) mod scheduler;
 pub(crate) mod timeouts;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -47,6 +48,7 @@ use crate::context::jobs::Jobs;
 use crate::context::parked::Parked;
 use crate::context::pending_requests::PendingRequest;
 use crate::context::regions::Regions;
+use crate::context::scheduler::Scheduler;
 use crate::context::timeouts::Timeouts;
 use crate::host_stats::{Full, HostStats};
 use crate::replica::{Replica, VnodeWrite, Written};
@@ -76,6 +78,7 @@ pub(crate) struct NodeContext {
     /// The outputs of the current input.
     out: Vec<Output>,
     pub(crate) jobs: Jobs,
+    pub(crate) scheduler: Scheduler,
     pub(crate) parked: Parked,
     /// When this node last counted its keys with tombstones in a job, and the result.
     pub(crate) counted_tombstones: Option<(Time, u64)>,
@@ -226,6 +229,7 @@ impl NodeContext {
             local: VecDeque::new(),
             out: Vec::new(),
             jobs: Jobs::default(),
+            scheduler: Scheduler::new(),
             parked: Parked::default(),
             counted_tombstones: None,
             timeouts: Timeouts::default(),

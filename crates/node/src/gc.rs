@@ -10,4 +10,5 @@
 
 pub(crate) mod expired_data;
 pub(crate) mod prune;
+pub(crate) mod sweep;
 pub(crate) mod tombstone_gc;

@@ -16,9 +16,9 @@ use bytes::Bytes;
 use quorate_protocol::{Backoff, Merge, Refusal, ReplicaReply, ReplicaRequest, RequestId};
 use quorate_ring::NodeId;
 
-use crate::api::Event;
+use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
-use crate::context::jobs::SLICE_EVERY;
+use crate::context::scheduler::Worker;
 use crate::replica::hints::{Hint, HintKey, wanted_hints};
 use crate::replica::prefetch::Prefetch;
 use crate::small_map::SmallMap;
@@ -79,47 +79,12 @@ pub(crate) struct Handoff {
     moved: BTreeSet<NodeId>,
     /// The target of the last slice.
     last: Option<NodeId>,
-    /// When the budget allows the next slice.
-    next: Time,
     prefetch: Prefetch<NodeId>,
 }
 
-impl Handoff {
-    fn take(&mut self, id: RequestId) -> Option<Sent> {
-        let sent = self.sent.remove(&id)?;
-        self.rows.remove(&sent.hint.row);
-        if let Some((count, bytes)) = self.in_flight.get_mut(&sent.target) {
-            *count -= 1;
-            *bytes -= sent.hint.record.len();
-        }
-        Some(sent)
-    }
-
-    /// Whether a target gets no more hints until it has acknowledged some.
-    fn is_busy(&self, target: NodeId) -> bool {
-        let in_flight = self.in_flight.get(&target);
-        in_flight
-            .is_some_and(|(count, bytes)| *count >= IN_FLIGHT_COUNT || *bytes >= IN_FLIGHT_BYTES)
-    }
-
-    /// Starts again with the first hint for a target. Call this when the target becomes
-    /// unreachable, and when it is reachable again. The hints that were on their way to it may be
-    /// lost.
-    pub(crate) fn forget(&mut self, target: NodeId) {
-        let lost = self.sent.iter();
-        let lost = lost.filter(|(_, sent)| sent.target == target || sent.to == target);
-        let lost: Vec<RequestId> = lost.map(|(id, _)| *id).collect();
-        for id in lost {
-            self.take(id);
-        }
-        self.targets.remove(&target);
-        self.prefetch = Prefetch::default();
-    }
-}
-
-impl Handoff {
+impl Worker for Handoff {
     /// When the next hint can be sent, or the next answer counts as lost.
-    pub(crate) fn handoff_at(&self, cx: &NodeContext) -> Option<Time> {
+    fn due_at(&self, cx: &NodeContext) -> Option<Time> {
         let expiry = self.sent.values().map(|sent| sent.until).min();
         if cx.replica.disk_failure().is_some() || self.prefetch.is_waiting() {
             return expiry;
@@ -130,20 +95,22 @@ impl Handoff {
             let progress = self.targets.get(target);
             progress
                 .map_or(Time::default(), |p| p.not_before)
-                .max(self.next)
+                .max(cx.scheduler.rate_limited_until(WorkClass::Handoff))
         });
         next.chain(expiry).min()
     }
 
-    /// Sends some hints, if it is time.
-    pub(crate) fn on_handoff(&mut self, cx: &mut NodeContext) {
+    /// Sends some hints.
+    fn step(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
         let late = self.sent.iter().filter(|(_, s)| s.until <= now);
         let late: Vec<RequestId> = late.map(|(id, _)| *id).collect();
         for id in late {
             self.take(id);
         }
-        if now < self.next || cx.replica.disk_failure().is_some() {
+        if now < cx.scheduler.rate_limited_until(WorkClass::Handoff)
+            || cx.replica.disk_failure().is_some()
+        {
             return;
         }
         let Some(target) = self.next_target(cx) else {
@@ -185,11 +152,44 @@ impl Handoff {
             Err(_) => progress.not_before = now.after(BACKOFF.max),
         }
         self.targets.insert(target, progress);
-        let rate = cx.config.limits.background_bytes_per_second.max(1);
-        let took = Duration::from_micros(bytes as u64 * 1_000_000 / rate);
-        self.next = now.after(took.max(SLICE_EVERY));
+        cx.charge_bytes(WorkClass::Handoff, bytes as u64);
+    }
+}
+
+impl Handoff {
+    fn take(&mut self, id: RequestId) -> Option<Sent> {
+        let sent = self.sent.remove(&id)?;
+        self.rows.remove(&sent.hint.row);
+        if let Some((count, bytes)) = self.in_flight.get_mut(&sent.target) {
+            *count -= 1;
+            *bytes -= sent.hint.record.len();
+        }
+        Some(sent)
     }
 
+    /// Whether a target gets no more hints until it has acknowledged some.
+    fn is_busy(&self, target: NodeId) -> bool {
+        let in_flight = self.in_flight.get(&target);
+        in_flight
+            .is_some_and(|(count, bytes)| *count >= IN_FLIGHT_COUNT || *bytes >= IN_FLIGHT_BYTES)
+    }
+
+    /// Starts again with the first hint for a target. Call this when the target becomes
+    /// unreachable, and when it is reachable again. The hints that were on their way to it may be
+    /// lost.
+    pub(crate) fn forget(&mut self, target: NodeId) {
+        let lost = self.sent.iter();
+        let lost = lost.filter(|(_, sent)| sent.target == target || sent.to == target);
+        let lost: Vec<RequestId> = lost.map(|(id, _)| *id).collect();
+        for id in lost {
+            self.take(id);
+        }
+        self.targets.remove(&target);
+        self.prefetch = Prefetch::default();
+    }
+}
+
+impl Handoff {
     /// The target whose turn it is.
     fn next_target(&self, cx: &NodeContext) -> Option<NodeId> {
         let now = cx.now;

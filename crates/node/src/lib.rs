@@ -38,6 +38,7 @@
 //! No folder imports from one that comes later in this list. The folders from `handoff` to `schema`
 //! do not import from each other either. A test checks this.
 
+mod admission;
 mod anti_entropy;
 mod api;
 mod cluster;
@@ -58,8 +59,10 @@ mod schema;
 mod small_map;
 mod time;
 
+pub use admission::{Admission, Permit, Verdict, needs_admission};
 pub use api::{
     Caller, Event, Input, Output, Overwrite, OwnReplicaStep, RequestLogConfig, SlowRequest,
+    WorkClass,
 };
 pub use config::{BucketDefaults, Config, Limits};
 pub use coordinator::request_log::words_of;

@@ -11,12 +11,13 @@
 //! - `requests` begins requests, and handles timers.
 //! - `messages` handles the messages of other nodes, and the loss of a node.
 //! - `layouts` handles messages about layouts, and switches to new ones.
-//! - `maintenance` starts the background work, and handles its messages.
+//! - `background` runs the next step of background work, and `maintenance` handles its messages.
 //! - `slices` runs the next slice of a long job.
 //! - `prefetch` lets work wait until its rows are in memory.
 //! - `progress` estimates how long the background work will take.
 //! - `inspect` shows the state of the node to the driver and to tests.
 
+mod background;
 mod inspect;
 mod layouts;
 mod maintenance;
@@ -26,9 +27,7 @@ mod progress;
 mod requests;
 mod slices;
 
-use std::time::Duration;
-
-use quorate_protocol::{Refusal, ReplicaReply};
+use quorate_protocol::{Refusal, ReplicaReply, Request};
 use quorate_ring::Layout;
 use quorate_storage::{CommitEvent, DiskSpace, Storage};
 use rand::{RngCore, SeedableRng};
@@ -39,11 +38,13 @@ use crate::api::{Input, Output};
 use crate::cluster::buckets::Buckets;
 use crate::config::Config;
 use crate::context::layouts::witnesses;
+use crate::context::scheduler::Worker as _;
 use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::Coordinator;
 use crate::coordinator::read::hedging::Hedging;
 use crate::gc::expired_data::ExpiredData;
 use crate::gc::prune::Pruner;
+use crate::gc::sweep::Sweeper;
 use crate::gc::tombstone_gc::TombstoneGc;
 use crate::handoff::Handoff;
 use crate::levels;
@@ -53,7 +54,6 @@ use crate::repair::corrupt_records::RecordRepairs;
 use crate::repair::missing::MissingValueChecks;
 use crate::repair::scrub::Scrub;
 use crate::replica::Replica;
-use crate::replica::prefetch::Prefetch;
 use crate::schema::Schema;
 use crate::time::Time;
 
@@ -67,9 +67,7 @@ pub struct Node {
     pub(crate) schema: Schema,
     pub(crate) membership: Membership,
     pub(crate) handoff: Handoff,
-    /// When to continue deleting expired values, if there are more.
-    pub(crate) sweep_at: Option<Time>,
-    pub(crate) sweep_prefetch: Prefetch,
+    pub(crate) sweeper: Sweeper,
     pub(crate) anti_entropy: AntiEntropy,
     pub(crate) checks: MissingValueChecks,
     pub(crate) record_repairs: RecordRepairs,
@@ -130,8 +128,7 @@ impl Node {
             coordinator: Coordinator::new(hedging),
             schema: Schema::default(),
             handoff: Handoff::default(),
-            sweep_at: None,
-            sweep_prefetch: Prefetch::default(),
+            sweeper: Sweeper::default(),
             membership: Membership::new(promised),
             anti_entropy: AntiEntropy::default(),
             checks: MissingValueChecks::default(),
@@ -188,7 +185,10 @@ impl Node {
         let is_wake = matches!(input, Input::Wake);
         match input {
             Input::Request(caller, header, request) => {
-                self.yield_to_requests();
+                // An export must not slow itself down.
+                if !matches!(request, Request::List(_)) {
+                    self.cx.scheduler.note_request(now);
+                }
                 self.begin(ReplyTo::Client(caller), header, request);
             }
             Input::ClientsGone(gone) => {
@@ -274,7 +274,7 @@ impl Node {
                     self.on_local();
                     self.continue_parked();
                 }
-                self.on_sweep();
+                self.sweeper.step(&mut self.cx);
             }
             Input::Wake => {}
             Input::Drain => self.coordinator.drain(&mut self.cx),
@@ -284,13 +284,9 @@ impl Node {
         // Background work runs only on a wake. Otherwise a stream of inputs, or the disk progress
         // that one slice causes, would start the next slice at once.
         if is_wake {
-            self.on_jobs();
-            self.handoff.on_handoff(&mut self.cx);
             self.on_maintenance();
+            self.on_background();
             self.on_local();
-            if self.sweep_at.is_some_and(|at| at <= now) {
-                self.on_sweep();
-            }
         }
         self.on_ownership();
         self.coordinator.confirm_stops(&mut self.cx);
@@ -302,13 +298,6 @@ impl Node {
     /// Reports each change in these buckets from now on, as [`Output::Changed`], and in no others.
     pub fn listen_to<'a>(&mut self, buckets: impl Iterator<Item = &'a str>) {
         self.cx.replica.notifications.listen_to(buckets);
-    }
-
-    /// Tells the node how long it took to handle the last [`Input::Wake`]. Background work then
-    /// pauses in proportion, so that it takes a bounded share of the thread even on a slow disk.
-    /// Without this call, the node assumes half a millisecond.
-    pub fn wake_took(&mut self, took: Duration) {
-        self.cx.jobs.pause_for_work(took);
     }
 
     /// Hands the disk thread all batches that were committed since the last call. The driver calls
@@ -326,12 +315,11 @@ impl Node {
     #[must_use]
     pub fn wake_at(&self) -> Option<Time> {
         let timer = self.coordinator.wake_at();
-        let waited = timer.into_iter().chain(self.cx.jobs.wake_at());
-        let waited = waited
-            .chain(self.sweep_at.filter(|_| !self.sweep_prefetch.is_waiting()))
+        let waited = self
+            .next_steps()
+            .map(|(_, at)| at)
+            .chain(timer)
             .chain(self.cx.parked.expires_at())
-            .chain(self.handoff.handoff_at(&self.cx));
-        let waited = waited
             .chain(self.maintenance_at())
             .chain(self.cx.replica.group_commit_at())
             .chain(self.schema.parked_at());

@@ -8,6 +8,11 @@ use std::time::Duration;
 pub struct Time(pub u64);
 
 impl Time {
+    /// The time that is this much earlier, but not before zero.
+    pub(crate) fn before(self, duration: Duration) -> Time {
+        Time(self.0.saturating_sub(duration.as_micros() as u64))
+    }
+
     /// The time `duration` later.
     #[must_use]
     pub fn after(self, duration: Duration) -> Time {

@@ -15,6 +15,7 @@ mod certificates;
 mod codec;
 mod concerns;
 mod explanation;
+mod flow;
 mod ids;
 mod layouts;
 mod lifetime;
@@ -55,6 +56,7 @@ pub use explanation::{
     ExplainedReplica, ExplainedStep, Explanation, LargestGroup, LargestPartition, NodeStatus,
     NonMember, PendingHints, SlowReport, Traffic, UndatedKeys,
 };
+pub use flow::Flow;
 pub use ids::{BucketId, RequestId, VnodeId};
 pub use layouts::{
     ApplyLayout, Ballot, BootstrapThrottle, KnownLayouts, LayoutChange, LayoutName, LayoutReply,

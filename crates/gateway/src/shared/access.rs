@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_access::{Credential, Denied, audit};
-use quorate_protocol::{Answer, Get, Header, Options, Refusal, Request};
+use quorate_protocol::{Answer, Flow, Get, Header, Options, Refusal, Request};
 
 use super::backend::{Backend, Experiment};
 use super::shares::{Client, Payer, Shares};
@@ -72,6 +72,7 @@ pub(crate) struct RestrictedBackend {
     /// The requests that the backend handles, over all clients.
     requests: Arc<Shares>,
     client: Option<Client>,
+    prefers_backpressure: bool,
 }
 
 impl RestrictedBackend {
@@ -82,7 +83,14 @@ impl RestrictedBackend {
             sender: None,
             requests,
             client: None,
+            prefers_backpressure: false,
         }
+    }
+
+    /// The same access for clients that rarely retry. See [`Flow::prefers_backpressure`].
+    pub(crate) fn with_backpressure(mut self) -> Self {
+        self.prefers_backpressure = true;
+        self
     }
 
     /// Access to the same backend for this sender, at this address.
@@ -166,7 +174,11 @@ impl RestrictedBackend {
         if !is_status && !place.grow(1) {
             return Answer::Refused(Refusal::Overloaded);
         }
-        self.backend.call(header, request).await
+        let flow = match &self.sender {
+            Some(sender) => Flow::of(&*sender.name, self.prefers_backpressure),
+            None => Flow::of(&self.client, self.prefers_backpressure),
+        };
+        self.backend.call_for(flow, header, request).await
     }
 
     /// Begins an experiment, or returns the one under way. A token needs the role `metrics`, as for

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use quorate_access::{Credential, Denied};
-use quorate_protocol::{Answer, Header, Refusal, Request};
+use quorate_protocol::{Answer, Flow, Header, Refusal, Request};
 use quorate_ring::Layout;
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +23,11 @@ pub trait Backend: Send + Sync + 'static {
     /// timer of its own. 0 means the backend's default. If the HTTP client disconnects, the gateway
     /// drops the future. The backend should then end the request, because it may wait for minutes.
     fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Answer>;
+
+    /// Like [`Backend::call`], for a backend with fair queueing among its clients.
+    fn call_for(&self, _flow: Flow, header: Header, request: Request) -> BoxFuture<'_, Answer> {
+        self.call(header, request)
+    }
 
     /// Whether requests can be served now.
     ///

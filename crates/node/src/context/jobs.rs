@@ -3,16 +3,19 @@
 //!
 //! The node decides everything on one thread. If it scanned many thousand records in one go, every
 //! request that arrives in the meantime would have to wait. So a slice does only a limited amount
-//! of work. While requests arrive, two slices begin at least [`SLICE_EVERY`] apart. Jobs take
-//! turns, so that a short job does not wait for a long one to end.
+//! of work. `scheduler` decides when a class gets its next slice. The jobs of a class run
+//! round-robin, so that a short job does not wait for a long one to end.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::time::Duration;
 
-use quorate_protocol::{Refusal, RequestId, RootRequest, StreamRequest, VnodeId};
+use quorate_protocol::{
+    Header, Refusal, ReplicaRequest, RequestId, RootRequest, StreamRequest, VnodeId,
+};
 use quorate_ring::NodeId;
 
+use crate::api::WorkClass;
 use crate::context::reconcile::ReconcileJob;
 use crate::context::records::TombstoneCount;
 use crate::context::{NodeContext, Waiter};
@@ -23,23 +26,6 @@ use crate::replica::roots::RootsJob;
 use crate::replica::scan::ScanJob;
 use crate::replica::trees::PartsJob;
 use crate::time::Time;
-
-/// The minimum time from the start of one slice to the start of the next, while requests arrive. A
-/// slice takes about half a millisecond, and all waiting requests are handled before the next one.
-/// So a job delays a request by about half a millisecond at most.
-pub(crate) const SLICE_EVERY: Duration = Duration::from_micros(500);
-
-/// While requests arrive, maintenance takes one part in this many of the thread. With a smaller
-/// share, a node with a terabyte could not be replaced within eight hours.
-const MAINTENANCE_SHARE: u32 = 2;
-
-/// How long maintenance keeps to its share after a request. Requests arrive in bursts, so one slice
-/// without a request does not show that the node is idle.
-const BUSY_TIME: Duration = Duration::from_millis(20);
-
-/// The longest pause after a slice. A slice that seems to take longer was probably suspended with
-/// its process.
-const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// How long maintenance waits after a failed read of the disk, or if the disk is behind with its
 /// writes. The usual causes, such as too many open files, last for seconds.
@@ -73,6 +59,8 @@ pub(crate) enum Job {
     Stream(StreamRequest),
     /// Merges the records that came back in the exchange of a vnode, or in its stream.
     Merge(VnodeId),
+    /// Confirms or purges tombstones. Like a parked request, it is checked again when it runs.
+    Tombstones(Box<(Header, ReplicaRequest)>),
     /// Does one slice of the scrub.
     Scrub,
     /// Computes the sums of the Merkle trees of these vnodes.
@@ -88,6 +76,26 @@ pub(crate) enum Job {
 }
 
 impl Job {
+    pub(crate) fn class(&self) -> WorkClass {
+        match self {
+            Job::Scan(scan) if scan.is_bulk() => WorkClass::BulkScan,
+            Job::Scan(_) => WorkClass::Listing,
+            Job::PurgeBucket(_) | Job::Cleanup(_) => WorkClass::Deletion,
+            Job::Root(_)
+            | Job::Roots(_)
+            | Job::Parts(_)
+            | Job::Reconcile(_)
+            | Job::Stream(_)
+            | Job::Merge(_)
+            | Job::LoadSums(_)
+            | Job::Rebuild(_) => WorkClass::AntiEntropy,
+            Job::Tombstones(_) | Job::TrimResidual | Job::CountTombstones(_) => {
+                WorkClass::TombstoneGc
+            }
+            Job::Scrub => WorkClass::Scrub,
+        }
+    }
+
     /// Whether the job is maintenance, for which no client waits.
     pub(crate) fn is_maintenance(&self) -> bool {
         !matches!(self, Job::Scan(_))
@@ -129,54 +137,27 @@ pub(crate) struct Jobs {
     /// The purges of dropped buckets that wait for the current purge to end. Only one purge is in
     /// the queue at a time, so that many of them do not slow down the other jobs.
     bucket_purges: VecDeque<BucketPurgeJob>,
-    /// When the next slice may begin.
-    next_slice: Time,
-    /// When the next slice of maintenance may begin.
-    next_maintenance: Time,
-    /// When the last slice of maintenance began, if its pause depends on its duration.
-    paced_from: Option<Time>,
-    /// Whether requests arrived since the last slice.
-    requested: bool,
-    /// Until when maintenance takes only its share of the thread, because of the last request.
-    busy_until: Time,
+    /// Until when maintenance waits for the disk.
+    backoff_until: Time,
 }
 
 impl Jobs {
-    /// When the next slice is due. `None` if there are no jobs, or all wait for the disk.
-    pub(crate) fn wake_at(&self) -> Option<Time> {
-        let mut ready = self
-            .queue
-            .iter()
-            .filter(|queued| !queued.prefetch.is_waiting())
-            .peekable();
-        ready.peek()?;
-        let is_all_maintenance = ready.all(|queued| queued.job.is_maintenance());
-        Some(match is_all_maintenance {
-            true => self.next_slice.max(self.next_maintenance),
-            false => self.next_slice,
-        })
+    /// When a job can do its next slice. `None` while it waits for a prefetch.
+    fn due_at(&self, queued: &QueuedJob) -> Option<Time> {
+        let at = queued.job.is_maintenance().then_some(self.backoff_until);
+        (!queued.prefetch.is_waiting()).then(|| at.unwrap_or_default())
+    }
+
+    /// The class of each job that can do a slice, and when.
+    pub(crate) fn due(&self) -> impl Iterator<Item = (WorkClass, Time)> {
+        let queue = self.queue.iter();
+        queue.filter_map(|queued| Some((queued.job.class(), self.due_at(queued)?)))
     }
 
     /// The disk could not be read, or is behind with its writes. So maintenance waits before it
     /// goes on.
     pub(crate) fn back_off(&mut self, now: Time) {
-        self.next_maintenance = now.after(DISK_PAUSE);
-        self.paced_from = None;
-    }
-
-    /// The last wake took this long. If it did a slice of maintenance while requests arrive, the
-    /// next one waits in proportion. A slice takes much longer than usual if the disk is slow.
-    pub(crate) fn pause_for_work(&mut self, took: Duration) {
-        if let Some(began) = self.paced_from.take() {
-            let pause = took.saturating_mul(MAINTENANCE_SHARE).min(PAUSE_MAX);
-            self.next_maintenance = began.after(pause);
-        }
-    }
-
-    /// A request arrived, so maintenance takes less of the thread.
-    pub(crate) fn yield_to_requests(&mut self, now: Time) {
-        self.requested = true;
-        self.busy_until = now.after(BUSY_TIME);
+        self.backoff_until = now.after(DISK_PAUSE);
     }
 
     /// Drops the jobs that are past their deadline. Returns who waits for them. These must be
@@ -189,27 +170,12 @@ impl Jobs {
         waiters
     }
 
-    /// Takes the next job from the queue, if a slice is due. While no requests arrive, slices begin
-    /// `idle` apart.
-    pub(crate) fn next_job(&mut self, now: Time, idle: Duration) -> Option<QueuedJob> {
-        self.paced_from = None;
-        if now < self.next_slice {
-            return None;
-        }
-        let may_maintain = now >= self.next_maintenance;
-        let mut queue = self.queue.iter();
-        let at = queue.position(|queued| {
-            !queued.prefetch.is_waiting() && (may_maintain || !queued.job.is_maintenance())
+    /// Takes the first job of a class that is due.
+    pub(crate) fn next_job(&mut self, now: Time, class: WorkClass) -> Option<QueuedJob> {
+        let at = self.queue.iter().position(|queued| {
+            queued.job.class() == class && self.due_at(queued).is_some_and(|at| at <= now)
         })?;
-        let queued = self.queue.remove(at)?;
-        let pause = |is_busy, busy| now.after(if is_busy { busy } else { idle });
-        self.next_slice = pause(std::mem::take(&mut self.requested), SLICE_EVERY);
-        if queued.job.is_maintenance() {
-            let is_busy = now < self.busy_until;
-            self.paced_from = is_busy.then_some(now);
-            self.next_maintenance = pause(is_busy, SLICE_EVERY * MAINTENANCE_SHARE);
-        }
-        Some(queued)
+        self.queue.remove(at)
     }
 
     /// Drops the jobs that would change or report vnodes that this node no longer holds. The nodes
@@ -227,6 +193,7 @@ impl Jobs {
             Job::Scan(_)
             | Job::PurgeBucket(_)
             | Job::Merge(_)
+            | Job::Tombstones(_)
             | Job::Scrub
             | Job::TrimResidual
             | Job::CountTombstones(_)

@@ -11,7 +11,6 @@
 //! that only unreachable replicas know comes back with their data.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_causal::DotSet;
@@ -20,10 +19,11 @@ use quorate_protocol::{
 };
 use quorate_ring::NodeId;
 
-use crate::api::Event;
+use crate::api::{Event, WorkClass};
 use crate::cluster::quorum::ReplicaNode;
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
+use crate::context::scheduler::Worker;
 use crate::replica::expired_data::{KEYS_AT_ONCE, Waiting};
 use crate::replica::prefetch::{self, Prefetch};
 use crate::time::Time;
@@ -59,29 +59,14 @@ struct Round {
     next: Option<Vec<u8>>,
 }
 
-impl ExpiredData {
-    /// When [`ExpiredData::on_due`] has something to do.
-    pub(crate) fn due_at(&self, cx: &NodeContext) -> Option<Time> {
+impl Worker for ExpiredData {
+    fn due_at(&self, cx: &NodeContext) -> Option<Time> {
         let may_have_work = !cx.replica.vnodes_with_tombstones.is_empty();
         (self.round.is_none() && may_have_work && !self.prefetch.is_waiting()).then_some(self.due)
     }
 
-    /// How many bytes of expired values wait for unreachable replicas, and these replicas.
-    pub(crate) fn waiting(&self, cx: &NodeContext) -> (u64, BTreeSet<NodeId>) {
-        let (mut all, mut nodes) = (0, BTreeSet::new());
-        for (vnode, bytes) in self.left.iter().filter(|(_, bytes)| **bytes > 0) {
-            let absent = absent(cx, *vnode);
-            all += if absent.is_empty() { 0 } else { *bytes };
-            nodes.extend(absent);
-        }
-        (all, nodes)
-    }
-
-    /// Begins the next round, if one is due.
-    pub(crate) fn on_due(&mut self, cx: &mut NodeContext) {
-        if self.due_at(cx).is_none_or(|due| cx.now < due) {
-            return;
-        }
+    /// Begins the next round.
+    fn step(&mut self, cx: &mut NodeContext) {
         let Some((vnode, from)) = self.position.clone() else {
             return self.next_vnode(cx, None);
         };
@@ -101,9 +86,7 @@ impl ExpiredData {
             next,
         } = waiting;
         self.left_bytes += bytes;
-        let rate = cx.config.limits.background_bytes_per_second.max(1);
-        let took = Duration::from_micros((bytes + visited * KEY_BYTES) * 1_000_000 / rate);
-        self.due = cx.now.after(took);
+        self.due = cx.charge_bytes(WorkClass::Expiry, bytes + visited * KEY_BYTES);
         let awaited = confirmers(cx, vnode).filter(|_| !large.is_empty());
         let Some(awaited) = awaited else {
             return self.go_on(cx, vnode, next);
@@ -119,6 +102,19 @@ impl ExpiredData {
             awaited,
             next,
         });
+    }
+}
+
+impl ExpiredData {
+    /// How many bytes of expired values wait for unreachable replicas, and these replicas.
+    pub(crate) fn waiting(&self, cx: &NodeContext) -> (u64, BTreeSet<NodeId>) {
+        let (mut all, mut nodes) = (0, BTreeSet::new());
+        for (vnode, bytes) in self.left.iter().filter(|(_, bytes)| **bytes > 0) {
+            let absent = absent(cx, *vnode);
+            all += if absent.is_empty() { 0 } else { *bytes };
+            nodes.extend(absent);
+        }
+        (all, nodes)
     }
 
     /// Handles the reply of a replica. `reply` is `None` if it refused or was lost.

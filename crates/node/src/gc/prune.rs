@@ -20,6 +20,7 @@ use quorate_ring::NodeId;
 use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
+use crate::context::scheduler::Worker;
 use crate::keys::KeyAt;
 use crate::replica::decode;
 use crate::time::Time;
@@ -38,36 +39,14 @@ pub(crate) struct Pruner {
     asked: BTreeMap<KeyAt, (Digest, BTreeSet<NodeId>)>,
 }
 
-impl Pruner {
-    /// Notes a key for pruning if a part of its record may be removed.
-    pub(crate) fn note_record(
-        &mut self,
-        cx: &mut NodeContext,
-        vnode: VnodeId,
-        bucket: BucketId,
-        key: &Bytes,
-        record: &Record,
-    ) {
-        let rules = cx.buckets.rules_of(bucket);
-        let now_ms = cx.replica.wall_clock.now_ms;
-        let is_skipped = !rules.properties().is_pruned()
-            || now_ms == 0
-            || self.found.len() >= FOUND_MAX
-            || cx.primaries(vnode).first() != Some(&cx.config.me);
-        if !is_skipped && !rules.dispensable(record, now_ms).is_empty() {
-            self.found.insert((vnode, bucket, key.clone()));
-        }
-    }
-
-    /// When [`Pruner::on_prune`] has something to do. `Time::default()` is past, so it means at
-    /// once.
-    pub(crate) fn prune_at(&self) -> Option<Time> {
+impl Worker for Pruner {
+    fn due_at(&self, _: &NodeContext) -> Option<Time> {
         let may = !self.found.is_empty() && self.asked.len() < AT_ONCE;
         may.then(Time::default)
     }
 
     /// Asks the other primaries about the next keys.
-    pub(crate) fn on_prune(&mut self, cx: &mut NodeContext) {
+    fn step(&mut self, cx: &mut NodeContext) {
         while self.asked.len() < AT_ONCE {
             let Some(at) = self.found.pop_first() else {
                 return;
@@ -106,6 +85,28 @@ impl Pruner {
                 });
                 cx.request_maintenance(node, asked, Purpose::Prune(at.clone()));
             }
+        }
+    }
+}
+
+impl Pruner {
+    /// Notes a key for pruning if a part of its record may be removed.
+    pub(crate) fn note_record(
+        &mut self,
+        cx: &mut NodeContext,
+        vnode: VnodeId,
+        bucket: BucketId,
+        key: &Bytes,
+        record: &Record,
+    ) {
+        let rules = cx.buckets.rules_of(bucket);
+        let now_ms = cx.replica.wall_clock.now_ms;
+        let is_skipped = !rules.properties().is_pruned()
+            || now_ms == 0
+            || self.found.len() >= FOUND_MAX
+            || cx.primaries(vnode).first() != Some(&cx.config.me);
+        if !is_skipped && !rules.dispensable(record, now_ms).is_empty() {
+            self.found.insert((vnode, bucket, key.clone()));
         }
     }
 

@@ -32,9 +32,10 @@ use quorate_protocol::{
 use quorate_ring::NodeId;
 use rand::Rng;
 
-use crate::api::Event;
+use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
+use crate::context::scheduler::Worker;
 use crate::replica::prefetch::{self, Prefetch};
 use crate::replica::tombstones::IndexPage;
 use crate::replica::units::rate_limit_bytes;
@@ -49,9 +50,6 @@ const ROUNDS_MAX: usize = 64;
 const SYNC_PERIOD: Duration = Duration::from_millis(100);
 /// The same for expired values. It is shorter, because `expired_data` does not pipeline its rounds.
 const EXPIRED_SYNC_PERIOD: Duration = Duration::from_millis(20);
-/// How many times slower tombstones are garbage-collected while requests arrive. If a pass is late,
-/// this is less.
-const SLOWDOWN_UNDER_LOAD: u128 = 8;
 /// How many times longer the other primaries wait than the first one. The first one purges a
 /// tombstone in its second pass, so the others do not have to ask about it.
 const OTHER_PRIMARIES_FACTOR: u32 = 3;
@@ -108,59 +106,23 @@ pub(crate) struct TombstoneGc {
     last_round: u64,
     /// No pass needs a round before this time.
     due: Time,
-    /// When the rate limit allows the next round.
-    next: Time,
-    /// Whether requests arrived since the last round.
-    requested: bool,
     prefetch: Prefetch<VnodeId>,
 }
 
-impl TombstoneGc {
-    /// Makes the next round wait longer, because a request arrived.
-    pub(crate) fn yield_to_requests(&mut self) {
-        self.requested = true;
-    }
-
-    /// When [`TombstoneGc::on_gc`] has something to do. The driver asks after every input, so this
-    /// must not look at each vnode.
-    pub(crate) fn gc_at(&self, cx: &NodeContext) -> Option<Time> {
+impl Worker for TombstoneGc {
+    fn due_at(&self, cx: &NodeContext) -> Option<Time> {
+        let next = cx.scheduler.rate_limited_until(WorkClass::TombstoneGc);
         let at = match cx.replica.vnodes_with_tombstones.len() == self.passes.len() {
-            true => self.next.max(self.due),
-            false => self.next,
+            true => next.max(self.due),
+            false => next,
         };
         let has_room = self.rounds.len() < ROUNDS_MAX && cx.replica.check_backlog().is_ok();
         (has_room && !self.prefetch.is_waiting()).then_some(at)
     }
 
-    /// The time since the oldest unfinished pass was due. `None` if no pass is due.
-    pub(crate) fn backlog_age(&self, cx: &NodeContext) -> Option<Duration> {
-        let due = self
-            .passes
-            .iter()
-            .filter(|(_, pass)| pass.first_due <= cx.now);
-        let own = due.filter(|(vnode, _)| cx.is_replica(**vnode));
-        own.map(|(_, pass)| cx.now.since(pass.first_due)).max()
-    }
-
-    /// The time between two passes of a vnode.
-    fn interval(cx: &NodeContext, vnode: VnodeId) -> Duration {
-        let is_first = cx.primaries(vnode).first() == Some(&cx.config.me);
-        cx.config.limits.tombstone_gc_interval * if is_first { 1 } else { OTHER_PRIMARIES_FACTOR }
-    }
-
-    /// The time before the first pass of a vnode. Overwrites give all vnodes tombstones at once, so
-    /// their passes are spread over one more interval. Otherwise they would come as one burst.
-    fn first_wait(cx: &NodeContext, vnode: VnodeId) -> Duration {
-        let step = cx.config.limits.tombstone_gc_interval / u32::from(cx.layouts.partitions());
-        TombstoneGc::interval(cx, vnode) + step * u32::from(vnode.partition.0)
-    }
-
-    /// Begins the next round, if one is due.
-    pub(crate) fn on_gc(&mut self, cx: &mut NodeContext) {
+    /// Begins the next round.
+    fn step(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
-        if self.gc_at(cx).is_none_or(|at| now < at) {
-            return;
-        }
         let vnodes = &cx.replica.vnodes_with_tombstones;
         self.passes.retain(|vnode, _| vnodes.contains(vnode));
         self.rounds.retain(|_, round| vnodes.contains(&round.vnode));
@@ -185,6 +147,31 @@ impl TombstoneGc {
         if let Some((&vnode, _)) = first.filter(|(_, pass)| pass.due <= now) {
             self.begin_round(cx, vnode);
         }
+    }
+}
+
+impl TombstoneGc {
+    /// The time since the oldest unfinished pass was due. `None` if no pass is due.
+    pub(crate) fn backlog_age(&self, cx: &NodeContext) -> Option<Duration> {
+        let due = self
+            .passes
+            .iter()
+            .filter(|(_, pass)| pass.first_due <= cx.now);
+        let own = due.filter(|(vnode, _)| cx.is_replica(**vnode));
+        own.map(|(_, pass)| cx.now.since(pass.first_due)).max()
+    }
+
+    /// The time between two passes of a vnode.
+    fn interval(cx: &NodeContext, vnode: VnodeId) -> Duration {
+        let is_first = cx.primaries(vnode).first() == Some(&cx.config.me);
+        cx.config.limits.tombstone_gc_interval * if is_first { 1 } else { OTHER_PRIMARIES_FACTOR }
+    }
+
+    /// The time before the first pass of a vnode. Overwrites give all vnodes tombstones at once, so
+    /// their passes are spread over one more interval. Otherwise they would come as one burst.
+    fn first_wait(cx: &NodeContext, vnode: VnodeId) -> Duration {
+        let step = cx.config.limits.tombstone_gc_interval / u32::from(cx.layouts.partitions());
+        TombstoneGc::interval(cx, vnode) + step * u32::from(vnode.partition.0)
     }
 
     /// Visits the next keys of a vnode. Lets all replicas purge the tombstones that they have
@@ -234,7 +221,6 @@ impl TombstoneGc {
             return;
         }
         (pass.is_ending, pass.from) = (next.is_none(), next);
-        let late = now.since(pass.first_due);
         let is_first = primaries.first() == Some(&cx.config.me);
         let (mut confirmed, mut asked, mut new) = (Vec::new(), Vec::new(), Vec::new());
         for (mut entry, mark) in keys {
@@ -255,7 +241,7 @@ impl TombstoneGc {
             }
         }
         pass.keys_asked += asked.len();
-        self.limit_rate(cx, bytes, late);
+        cx.charge_bytes(WorkClass::TombstoneGc, bytes);
         cx.replica.mark_tombstones(vnode, epoch, &new);
         let mut nodes = BTreeSet::from_iter(primaries);
         if !confirmed.is_empty() {
@@ -277,24 +263,6 @@ impl TombstoneGc {
             self.ask(cx, vnode, Confirmation { keys: asked, epoch }, nodes);
         }
         self.try_to_end_pass(cx, vnode);
-    }
-
-    /// Makes the next round wait, because this one has read `bytes`. While requests arrive, it
-    /// waits longer. But the later the current pass is, the closer it comes to the full rate.
-    fn limit_rate(&mut self, cx: &NodeContext, bytes: u64, late: Duration) {
-        let interval = cx.config.limits.tombstone_gc_interval;
-        let slower = match std::mem::take(&mut self.requested) {
-            true => interval.as_micros() / late.as_micros().max(1),
-            false => 1,
-        };
-        self.charge(cx, bytes * slower.clamp(1, SLOWDOWN_UNDER_LOAD) as u64);
-    }
-
-    /// Counts bytes against the rate limit.
-    fn charge(&mut self, cx: &NodeContext, bytes: u64) {
-        let rate = cx.config.limits.background_bytes_per_second.max(1);
-        let took = Duration::from_micros(bytes * 1_000_000 / rate);
-        self.next = self.next.max(cx.now).after(took);
     }
 
     /// Asks these replicas to confirm tombstones.
@@ -351,7 +319,7 @@ impl TombstoneGc {
                     let theirs = DotSet::decode(&set).unwrap_or_default();
                     if !theirs.covers(&confirmed) {
                         let bytes = send_record(cx, vnode, entry, from);
-                        self.charge(cx, bytes);
+                        cx.charge_bytes(WorkClass::TombstoneGc, bytes);
                         entry.dots = confirmed.intersection(&theirs).encode();
                     }
                 }

@@ -17,6 +17,7 @@ use quorate_storage::{Family, Storage, StorageError};
 use crate::api::{Input, RequestLogConfig};
 use crate::cluster::clocks::ClockState;
 use crate::cluster::layouts::follows;
+use crate::context::scheduler::Worker as _;
 use crate::keys;
 use crate::node::Node;
 use crate::replica::lazy_purge;
@@ -59,8 +60,8 @@ impl Node {
             && self.cx.has_no_local()
             && self.cx.jobs.queue.is_empty()
             && self.cx.parked.len() == 0
-            && self.sweep_at.is_none()
-            && self.handoff.handoff_at(&self.cx).is_none()
+            && self.sweeper.is_idle()
+            && self.handoff.due_at(&self.cx).is_none()
     }
 
     /// Sets what the driver still waits for before this node can serve requests. `None` for
@@ -220,6 +221,17 @@ impl Node {
     }
 
     // ---- Status ----
+
+    /// The longest round trip to a connected node of another region. Zero if there is none.
+    #[must_use]
+    pub fn remote_round_trip(&self) -> std::time::Duration {
+        let links = self.cx.host_stats.links.iter();
+        let remote = links.filter(|(node, _)| !self.cx.is_in_own_region(**node));
+        remote
+            .map(|(_, link)| link.round_trip)
+            .max()
+            .unwrap_or_default()
+    }
 
     /// The state of this node's maintenance. `keys_with_tombstones` is always 0 here, because
     /// counting these keys reads the disk. They are counted only when a client asks for the status.

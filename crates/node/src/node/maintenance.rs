@@ -6,10 +6,9 @@
 //! limited. Time determines when each step is tried, and how long confirmed tombstones are kept. A
 //! wrong clock cannot lose an acknowledged write.
 //!
-//! This module starts each mechanism when it is due, serves the maintenance requests of other
+//! This module sends the reports, serves the maintenance requests of other
 //! nodes, and passes each reply to the mechanism that asked.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_protocol::{
@@ -26,40 +25,24 @@ use crate::context::reconcile::ReconcileJob;
 use crate::gc::tombstone_gc::{send_unexpired, sync_period};
 use crate::host_stats::Full;
 use crate::node::Node;
-use crate::replica::expiry::SLICE_EVERY_US;
 use crate::replica::roots::RootsJob;
 use crate::replica::trees::PartsJob;
 use crate::time::Time;
 
 impl Node {
-    /// Slows down maintenance, because a request has arrived.
-    pub(crate) fn yield_to_requests(&mut self) {
-        self.cx.jobs.yield_to_requests(self.cx.now);
-        self.gc.yield_to_requests();
-    }
-
-    /// When the next maintenance is due. `None` if this node does no maintenance.
+    /// When the next report or timeout is due. `None` if this node does no maintenance.
     pub(crate) fn maintenance_at(&self) -> Option<Time> {
-        if !self.cx.config.maintenance || self.cx.replica.disk_failure().is_some() {
+        if !self.cx.is_maintaining() {
             return None;
         }
         let expiry = self.cx.pending_requests_until();
-        let next = expiry
-            .chain([self.commit_report_at])
-            .chain(self.scrub.due_at())
-            .chain(self.gc.gc_at(&self.cx))
-            .chain(self.expired_data.due_at(&self.cx))
-            .chain(self.anti_entropy.exchange_at())
-            .chain(self.checks.missing_values_at(&self.cx))
-            .chain(self.record_repairs.record_repair_at(&self.cx))
-            .chain(self.pruner.prune_at());
-        next.min()
+        expiry.chain([self.commit_report_at]).min()
     }
 
-    /// Does all maintenance that is due.
+    /// Handles the reports and timeouts that are due. They do not wait for the scheduler.
     pub(crate) fn on_maintenance(&mut self) {
         let now = self.cx.now;
-        if !self.cx.config.maintenance || self.cx.replica.disk_failure().is_some() {
+        if !self.cx.is_maintaining() {
             return;
         }
         for id in self.cx.pending_requests_that(|asked| asked.until <= now) {
@@ -92,13 +75,6 @@ impl Node {
         }
         self.membership.retry_cleanups(&mut self.cx);
         self.cx.rebuild_clocks();
-        self.scrub.on_due(&mut self.cx);
-        self.checks.on_missing_values(&mut self.cx);
-        self.record_repairs.on_record_repair(&mut self.cx);
-        self.anti_entropy.on_exchange(&mut self.cx);
-        self.gc.on_gc(&mut self.cx);
-        self.expired_data.on_due(&mut self.cx);
-        self.pruner.on_prune(&mut self.cx);
     }
 
     /// A node has become reachable. Reports this node's commit number to it, and compares the
@@ -328,9 +304,6 @@ pub(crate) const COMMIT_REPORT_EVERY: Duration = Duration::from_secs(1);
 /// each report.
 const WITHDRAWN_FOR: Duration = Duration::from_millis(2_500);
 
-/// The sweep prefetches the rows that will be due within this time, because it runs a little later.
-const SWEEP_PREFETCHES_AHEAD_MS: u64 = 1_000;
-
 impl Node {
     /// A node has become unreachable. If it is in another region, it may have been a relay, and
     /// writes that it had not passed on are lost. So this node compares its data with that region
@@ -350,36 +323,6 @@ impl Node {
         for _ in 0..std::mem::take(&mut self.cx.replica.leaves_repaired) {
             self.cx.emit(Event::CorruptionRepaired);
         }
-    }
-
-    /// Passes expired values on to the garbage collection, one slice at a time. The first slice
-    /// begins when the driver reports the time, which is once a second.
-    pub(crate) fn on_sweep(&mut self) {
-        let now = self.cx.now;
-        let (limits, replica) = (&self.cx.config.limits, &self.cx.replica);
-        let buckets = BTreeSet::from_iter(self.cx.buckets.confirming_expiry());
-        let kept_ms = (limits.ttl_skew_max + 2 * limits.tombstone_gc_interval).as_millis() as u64;
-        let wanted = || {
-            let mut wanted =
-                vec![replica.wanted_to_sweep(limits.slice_units, SWEEP_PREFETCHES_AHEAD_MS)];
-            if !buckets.is_empty() {
-                wanted.push(replica.wanted_to_measure(
-                    kept_ms,
-                    SWEEP_PREFETCHES_AHEAD_MS,
-                    buckets.clone(),
-                ));
-            }
-            wanted
-        };
-        if !self.sweep_prefetch.may_run(replica.storage(), (), wanted) {
-            self.sweep_at = Some(now);
-            return;
-        }
-        let mut more = self.cx.replica.sweep(limits.slice_units);
-        if !buckets.is_empty() {
-            more |= self.cx.replica.measure_expired(kept_ms, &buckets);
-        }
-        self.sweep_at = more.then_some(Time(now.0 + SLICE_EVERY_US));
     }
 
     /// Reports how many expired values were deleted.

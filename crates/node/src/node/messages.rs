@@ -178,7 +178,7 @@ impl Node {
             return;
         }
         if matches!(request, ReplicaRequest::Merge(_) | ReplicaRequest::Read(_)) {
-            self.yield_to_requests();
+            self.cx.scheduler.note_request(self.cx.now);
         }
         match request {
             ReplicaRequest::Read(read) if read.hinted => {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_protocol::{
     Answer, Header, MAINTENANCE_KEYS_MAX, MaintenanceRequest, Refusal, ReplicaReply,
-    ReplicaRequest, RequestId,
+    ReplicaRequest, VnodeTombstones,
 };
 use quorate_storage::Wanted;
 
@@ -39,6 +39,10 @@ impl Node {
         (header, request): (Header, ReplicaRequest),
         arrival: Arrival,
     ) {
+        if arrival == Arrival::New && collected_by(&request).is_some() {
+            let job = Job::Tombstones(Box::new((header, request)));
+            return self.cx.add_maintenance_job(waiter, job);
+        }
         let wait = (arrival == Arrival::New).then(|| self.what_to_wait_for(&request));
         let Some(wait) = wait.flatten() else {
             return self.on_replica_request(waiter, &header, request);
@@ -101,14 +105,6 @@ impl Node {
     fn wanted_by_request(&self, asked: &MaintenanceRequest) -> Vec<Wanted> {
         let replica = &self.cx.replica;
         match asked {
-            MaintenanceRequest::ConfirmTombstones(asked)
-            | MaintenanceRequest::PurgeTombstones(asked) => {
-                let keys = asked
-                    .keys
-                    .iter()
-                    .map(|entry| (entry.bucket, &entry.key[..]));
-                prefetch::wanted(replica.rows_of(asked.vnode, keys))
-            }
             MaintenanceRequest::DotStatuses(asked) => {
                 prefetch::wanted(replica.rows_of(asked.vnode, [(asked.bucket, &asked.key[..])]))
             }
@@ -116,6 +112,8 @@ impl Node {
                 replica.wanted_tombstones(asked.vnode, asked.from.as_deref(), MAINTENANCE_KEYS_MAX)
             }
             MaintenanceRequest::CommitReport(_)
+            | MaintenanceRequest::ConfirmTombstones(_)
+            | MaintenanceRequest::PurgeTombstones(_)
             | MaintenanceRequest::Repair(_)
             | MaintenanceRequest::Root(_)
             | MaintenanceRequest::Roots(_)
@@ -140,6 +138,10 @@ impl Node {
             Job::Reconcile(reconcile) => reconcile.wanted(cx, units),
             Job::Stream(asked) => vec![prefetch::page(asked.vnode, &asked.from, units)],
             Job::Merge(vnode) => self.anti_entropy.wanted_to_merge(cx, *vnode, units),
+            Job::Tombstones(asked) => collected_by(&asked.1).map_or_else(Vec::new, |asked| {
+                let keys = asked.keys.iter().map(|one| (one.bucket, &one.key[..]));
+                prefetch::wanted(replica.rows_of(asked.vnode, keys))
+            }),
             Job::Scrub => Vec::from_iter(self.scrub.wanted(cx)),
             Job::LoadSums(vnodes) => {
                 let next = vnodes
@@ -167,11 +169,8 @@ impl Node {
                 // The coordinator's timer answers it.
                 (Work::Write(_), None) => self.cx.emit(Event::ParkedRefused),
                 (Work::Replica(waiter, asked), None) => self.refuse_parked(waiter, &asked.1),
-                (Work::Replica(Waiter::Peer(from, id), asked), Some(_)) => {
-                    self.on_peer_request((from, id), *asked, Arrival::Resumed);
-                }
-                (Work::Replica(Waiter::Own(id), asked), Some(waited)) => {
-                    self.resume_own_request(id, *asked, waited);
+                (Work::Replica(waiter, asked), Some(waited)) => {
+                    self.resume_request(waiter, *asked, waited)
                 }
             }
             // A write reaches the replica as a message, which must come before the next request.
@@ -179,14 +178,21 @@ impl Node {
         }
     }
 
-    /// Resumes a request of this node to itself. Only a read may continue under a new layout,
-    /// because the coordinator starts it again if it needs other replicas.
-    fn resume_own_request(
+    /// Checks a request to the replica again after its wait, and carries it out.
+    pub(super) fn resume_request(
         &mut self,
-        id: RequestId,
+        waiter: Waiter,
         (header, request): (Header, ReplicaRequest),
         waited: Duration,
     ) {
+        let id = match waiter {
+            Waiter::Peer(from, id) => {
+                return self.on_peer_request((from, id), (header, request), Arrival::Resumed);
+            }
+            Waiter::Own(id) => id,
+        };
+        // Only a read may continue under a new layout, because the coordinator starts it again if
+        // it needs other replicas.
         let is_read = matches!(request, ReplicaRequest::Read(_));
         if !is_read && header.layout_version != self.cx.layouts.version() {
             return self.refuse_parked(Waiter::Own(id), &request);
@@ -206,5 +212,17 @@ impl Node {
         self.cx.emit(Event::ParkedRefused);
         self.cx
             .reply(waiter, ReplicaReply::Refused(Refusal::Overloaded));
+    }
+}
+
+/// The tombstones that a request confirms or purges.
+fn collected_by(request: &ReplicaRequest) -> Option<&VnodeTombstones> {
+    let ReplicaRequest::Maintenance(asked) = request else {
+        return None;
+    };
+    match &**asked {
+        MaintenanceRequest::ConfirmTombstones(asked)
+        | MaintenanceRequest::PurgeTombstones(asked) => Some(asked),
+        _ => None,
     }
 }

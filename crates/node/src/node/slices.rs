@@ -1,14 +1,14 @@
-//! Runs the next time slice of a cooperatively scheduled job. `context::jobs` has the queue, and
-//! decides when a slice is due.
+//! Runs the next time slice of a cooperatively scheduled job. `context::jobs` has the queue.
 //!
 //! Most jobs are carried out by the component that they belong to. The slices of the rebuild of a
 //! clock are here, because their result concerns several components.
 
-use quorate_protocol::{Refusal, ReplicaReply};
+use std::time::Duration;
+
 use quorate_ring::ReplicaSetId;
 use quorate_storage::Priority;
 
-use crate::api::Event;
+use crate::api::{Event, WorkClass};
 use crate::context::Waiter;
 use crate::context::jobs::Job;
 use crate::context::pending_requests::ANSWER_WITHIN;
@@ -22,26 +22,14 @@ use crate::replica::vnode::LoadedDots;
 const DELETION_BACKLOG_SHARE: usize = 32;
 
 impl Node {
-    /// Does a slice of the next job, if one is due.
-    pub(crate) fn on_jobs(&mut self) {
+    /// Does a slice of the next job of a class, if one is due.
+    pub(super) fn run_slice(&mut self, class: WorkClass) {
         let now = self.cx.now;
-        for waiter in self.cx.jobs.drop_expired(now) {
-            let refused = ReplicaReply::Refused(Refusal::Overloaded);
-            self.cx.reply(waiter, refused);
-        }
-        if self.cx.replica.check_backlog().is_err() {
-            self.cx.jobs.back_off(now);
-        }
-        let Some(mut queued) = self
-            .cx
-            .jobs
-            .next_job(now, self.cx.config.limits.slice_pause)
-        else {
+        let Some(mut queued) = self.cx.jobs.next_job(now, class) else {
             return;
         };
-        let is_deletion = matches!(queued.job, Job::PurgeBucket(_) | Job::Cleanup(_));
         let backlog_max = self.cx.config.limits.disk_backlog_bytes_max / DELETION_BACKLOG_SHARE;
-        if is_deletion && self.cx.replica.backlog_bytes() > backlog_max {
+        if class == WorkClass::Deletion && self.cx.replica.backlog_bytes() > backlog_max {
             self.cx.jobs.back_off(now);
             return self.cx.jobs.queue.push_back(queued);
         }
@@ -81,6 +69,10 @@ impl Node {
                     self.cx.jobs.queue.push_back(queued);
                 }
                 return;
+            }
+            Job::Tombstones(asked) => {
+                let waiter = queued.waiter.expect("a collector has asked");
+                return self.resume_request(waiter, (**asked).clone(), Duration::ZERO);
             }
             Job::Scrub => {
                 let pruner = &mut self.pruner;

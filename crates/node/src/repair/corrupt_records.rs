@@ -27,6 +27,7 @@ use quorate_storage::Batch;
 use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
+use crate::context::scheduler::Worker;
 use crate::keys::KeyAt;
 use crate::repair::missing::{CheckOutcome, check_outcome};
 use crate::replica::decode;
@@ -103,19 +104,16 @@ impl Repair {
     }
 }
 
-impl RecordRepairs {
+impl Worker for RecordRepairs {
     /// When the next repair may begin.
-    pub(crate) fn record_repair_at(&self, cx: &NodeContext) -> Option<Time> {
+    fn due_at(&self, cx: &NodeContext) -> Option<Time> {
         let is_left = cx.replica.corrupt_keys > self.under_way.len() as u64;
         is_left.then_some(self.next_at)
     }
 
-    /// Begins to repair corrupt records, if it is time.
-    pub(crate) fn on_record_repair(&mut self, cx: &mut NodeContext) {
+    /// Begins to repair corrupt records.
+    fn step(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
-        if self.record_repair_at(cx).is_none_or(|at| at > now) {
-            return;
-        }
         self.next_at = now.after(RETRY_EVERY);
         let room = AT_ONCE.saturating_sub(self.under_way.len());
         let mut corrupt_keys = cx.replica.next_corrupt_keys(self.last.as_ref(), AT_ONCE);
@@ -137,7 +135,9 @@ impl RecordRepairs {
             }
         }
     }
+}
 
+impl RecordRepairs {
     /// Cleans up after a corrupt key whose bucket was dropped. The purge of the bucket finds only
     /// records that exist. So if the record is lost, the entries that belong to it are deleted
     /// here.

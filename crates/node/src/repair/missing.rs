@@ -17,6 +17,7 @@ use quorate_ring::NodeId;
 use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
+use crate::context::scheduler::Worker;
 use crate::keys::KeyAt;
 use crate::replica::decode;
 use crate::small_map::SmallMap;
@@ -93,16 +94,16 @@ pub(crate) fn check_outcome(statuses: &[Option<DotStatus>]) -> CheckOutcome {
     }
 }
 
-impl MissingValueChecks {
+impl Worker for MissingValueChecks {
     /// When the next check can begin. `Time::default()` is past, so it means at once. `None` if no
     /// value waits for a check, or if too many checks are under way.
-    pub(crate) fn missing_values_at(&self, cx: &NodeContext) -> Option<Time> {
+    fn due_at(&self, cx: &NodeContext) -> Option<Time> {
         let can_begin = !cx.replica.awaiting_check.is_empty() && self.under_way.len() < AT_ONCE;
         can_begin.then_some(Time::default())
     }
 
     /// Starts missing-value checks.
-    pub(crate) fn on_missing_values(&mut self, cx: &mut NodeContext) {
+    fn step(&mut self, cx: &mut NodeContext) {
         while self.under_way.len() < AT_ONCE {
             let Some((at, dots)) = cx.replica.next_to_check() else {
                 break;
@@ -136,7 +137,9 @@ impl MissingValueChecks {
             }
         }
     }
+}
 
+impl MissingValueChecks {
     /// Handles the vote of a primary. `reply` is `None` if it will not vote.
     pub(crate) fn on_dot_statuses(
         &mut self,

@@ -19,9 +19,10 @@ use quorate_protocol::{KeyRecord, Refusal, VnodeId};
 use quorate_storage::{Family, Wanted};
 use rand::Rng as _;
 
-use crate::api::Event;
+use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
+use crate::context::scheduler::Worker;
 use crate::keys;
 use crate::keys::KeyAt;
 use crate::replica::disk_order::read_page;
@@ -90,25 +91,16 @@ enum Sliced {
     Finished,
 }
 
-impl Scrub {
-    /// When [`Scrub::on_due`] has something to do.
-    pub(crate) fn due_at(&self) -> Option<Time> {
+impl Worker for Scrub {
+    fn due_at(&self, _: &NodeContext) -> Option<Time> {
         match &self.under_way {
             Some(pass) => pass.slice_at,
             None => Some(self.vnode_at),
         }
     }
 
-    /// How many vnodes are not scrubbed yet in this round through all vnodes.
-    pub(crate) fn vnodes_left(&self) -> usize {
-        self.round_left + usize::from(self.under_way.is_some())
-    }
-
-    /// Begins with the next vnode, or queues the next slice, if it is time.
-    pub(crate) fn on_due(&mut self, cx: &mut NodeContext) {
-        if self.due_at().is_none_or(|at| at > cx.now) {
-            return;
-        }
+    /// Begins with the next vnode, or queues the next slice.
+    fn step(&mut self, cx: &mut NodeContext) {
         if self.under_way.is_none() {
             self.begin(cx);
         }
@@ -116,6 +108,13 @@ impl Scrub {
             pass.slice_at = None;
             let _ = cx.add_job(None, Time(u64::MAX), Job::Scrub);
         }
+    }
+}
+
+impl Scrub {
+    /// How many vnodes are not scrubbed yet in this round through all vnodes.
+    pub(crate) fn vnodes_left(&self) -> usize {
+        self.round_left + usize::from(self.under_way.is_some())
     }
 
     fn begin(&mut self, cx: &mut NodeContext) {
@@ -199,12 +198,9 @@ impl Scrub {
             Step::Leaves => pass.add_leaves(cx),
             Step::Lookups { .. } => pass.look_up(cx),
         };
-        let pause = match sliced {
-            Sliced::Read(bytes) => {
-                let rate = cx.config.limits.background_bytes_per_second.max(1);
-                Duration::from_micros(bytes as u64 * 1_000_000 / rate)
-            }
-            Sliced::Blocked => RETRY_AFTER,
+        let next = match sliced {
+            Sliced::Read(bytes) => cx.charge_bytes(WorkClass::Scrub, bytes as u64),
+            Sliced::Blocked => cx.now.after(RETRY_AFTER),
             Sliced::Finished => {
                 let state = cx.replica.vnode_state(vnode);
                 state.record_sums = None;
@@ -212,7 +208,7 @@ impl Scrub {
                 return cx.emit(Event::VnodeScrubbed);
             }
         };
-        pass.slice_at = Some(cx.now.after(pause));
+        pass.slice_at = Some(next);
         self.under_way = Some(pass);
     }
 }

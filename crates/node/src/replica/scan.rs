@@ -22,8 +22,8 @@ use bytes::Bytes;
 use quorate_causal::{Digest, Record};
 use quorate_crdt::Rules;
 use quorate_protocol::{
-    BucketId, KEY_BYTES_MAX, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, Refusal, ReplicaReply, Scan,
-    ScanEntry, Scanned, VnodeId,
+    BucketId, KEY_BYTES_MAX, LIST_KEYS_DEFAULT, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, Refusal,
+    ReplicaReply, Scan, ScanEntry, Scanned, VnodeId,
 };
 use quorate_ring::{Partition, ReplicaSetId};
 use quorate_storage::{Family, RowRange, Storage, StorageError, Wanted, WantedRange};
@@ -38,6 +38,9 @@ use crate::replica::{Replica, lazy_purge, prefetch, unreadable};
 /// drops the second half of its entries, and moves its horizon down to the last entry that is left.
 /// So a page of very long keys is shorter than the client asked for.
 const BYTES_MAX: usize = LIST_VALUE_BYTES_MAX;
+
+/// A scan becomes background work when its entries have this size, in bytes.
+const BULK_BYTES_MIN: usize = BYTES_MAX / 4;
 
 /// The bytes that an entry takes in addition to its key and its record.
 const ENTRY_BYTES: usize = 48;
@@ -294,6 +297,11 @@ impl ScanJob {
             prefetched: None,
             to_prefetch: PREFETCHED_FIRST,
         })
+    }
+
+    /// Whether the page is as large as those of exports and backups.
+    pub(crate) fn is_bulk(&self) -> bool {
+        self.limit > LIST_KEYS_DEFAULT as usize || self.bytes > BULK_BYTES_MIN
     }
 
     /// Whether the scan is for a single partition, as for a range of one group.

@@ -5,6 +5,7 @@
 //! module tests the mechanism that it is named after. `harness` has the vocabulary of all of them,
 //! and no other module imports from its neighbours.
 
+mod admission;
 mod answers;
 mod bad_items;
 mod bucket_names;

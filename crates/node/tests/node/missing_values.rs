@@ -112,6 +112,8 @@ fn a_duplicate_reply_does_not_count_for_a_second_question() {
 fn purge(c: &mut Cluster, at: usize, dots: &[Dot]) {
     let asked = MaintenanceRequest::PurgeTombstones(c.tombstones(dots));
     c.receive_earlier(at, c.maintenance(u64::MAX, asked));
+    c.run_due_steps(at);
+    c.sync(at);
     assert!(c.record(at, KEY).tombstones().is_empty());
 }
 

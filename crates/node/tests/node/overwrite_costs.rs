@@ -157,6 +157,7 @@ fn a_lazy_purge_waits_for_unconfirmed_tombstones() {
     c.store_record(1, KEY, &record);
     let asked = MaintenanceRequest::PurgeTombstones(c.tombstones(&[foreign(1)]));
     c.inject(0, 1, c.maintenance(u64::MAX, asked));
+    c.run_due_steps(1);
     c.settle();
     assert_eq!(c.record(1, KEY), record);
 }
@@ -284,6 +285,7 @@ fn confirmations_share_a_sync_and_wait_for_it() {
         let asked = MaintenanceRequest::ConfirmTombstones(c.tombstones(&[foreign(counter)]));
         let before = c.disks[1].pending();
         c.inject(0, 1, c.maintenance(u64::MAX - counter, asked));
+        c.run_due_steps(1);
         let has_requested_sync = c.disks[1].pending() != before;
         c.write_disk(1);
         assert!(c.is_written(request));
@@ -384,6 +386,7 @@ fn a_replica_bounds_the_work_of_one_request() {
     ] {
         c.read_bytes_max = 0;
         c.inject(0, 1, c.maintenance(u64::MAX, request(asked.clone())));
+        c.run_due_steps(1);
         assert_eq!(c.read_bytes_max / record.encode().len() as u64, 3);
     }
 }
@@ -405,6 +408,13 @@ fn two_collectors_do_not_livelock() {
 fn purge_markers(c: &Cluster) -> usize {
     let rows = c.disks[0].keys(Family::Meta);
     rows.iter().filter(|row| row.starts_with(b"~")).count()
+}
+
+#[test]
+fn tombstones_without_an_index_row_and_without_a_marker_are_not_purged() {
+    let (c, keys, _) = overwritten(1, 10, with_gc());
+    assert!(c.disks[0].lose(Family::Tombstones, &c.row(0, Family::Tombstones, &keys[0])));
+    assert!(!c.record(0, &keys[0]).tombstones().is_empty());
 }
 
 /// Only one replica has a put. Without its tombstone, the replaced value returned as a sibling.

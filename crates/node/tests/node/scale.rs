@@ -145,7 +145,8 @@ fn a_purge_leaves_room_for_the_writes_of_clients() {
     c.call(0, drop_bucket());
     // The disks write nothing meanwhile.
     for _ in 0..100 {
-        c.pass(SECOND / 200);
+        c.pass(9 * MS);
+        c.nodes[0].wake_took(4 * MS);
     }
     let caller = c.ask(0, put("new", "v"));
     c.deliver_all(|_| true);
@@ -267,7 +268,10 @@ fn background_work_pauses_as_long_as_its_slices_demand() {
     c.input(0, Input::Wake);
     c.nodes[0].wake_took(SECOND / 6);
     let before = c.disks[0].keys(Family::Records).len();
-    c.run_for(SECOND / 4);
+    for _ in 0..25 {
+        c.call(0, get(KEY));
+        c.run_for(10 * MS);
+    }
     let paused = c.disks[0].keys(Family::Records).len();
     assert!(before - paused < 100, "{before} and {paused} keys");
     c.run_for(SECOND / 2);

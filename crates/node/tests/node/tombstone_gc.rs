@@ -412,6 +412,7 @@ fn a_replica_that_is_behind_confirms_earlier_tombstones() {
     c.store_record(p[2], KEY, &behind);
     let asked = MaintenanceRequest::ConfirmTombstones(c.tombstones(&[foreign(1), foreign(2)]));
     c.inject(p[0], p[2], c.maintenance(u64::MAX, asked));
+    c.run_due_steps(p[2]);
     c.sync_one();
     let replies = c.wire.iter().filter_map(Envelope::as_maintenance_reply);
     let confirmed = [foreign(1)].into_iter().collect::<DotSet>().encode();

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use quorate_access::{Credential, Denied};
 use quorate_gateway::{Backend, BoxFuture, Experiment, no_experiments};
-use quorate_protocol::{Answer, Header, QuorumTimeout, Refusal, Request};
+use quorate_protocol::{Answer, Flow, Header, QuorumTimeout, Refusal, Request};
 use tokio::sync::oneshot;
 
 use super::access::Access;
@@ -47,9 +47,10 @@ pub(crate) struct LocalNode {
 }
 
 impl LocalNode {
-    /// Asks the node. `is_own` says whether the node itself asks.
-    pub(crate) async fn ask(&self, header: Header, request: Request, is_own: bool) -> Answer {
-        let Some(slot) = self.events.reserve_http_slot(is_own) else {
+    /// Asks the node. `flow` is `None` if the node itself asks.
+    pub(crate) async fn ask(&self, header: Header, request: Request, flow: Option<Flow>) -> Answer {
+        let is_exempt = flow.is_none() || matches!(request, Request::Status);
+        let Some(slot) = self.events.reserve_http_slot(is_exempt) else {
             return Answer::Refused(Refusal::Overloaded);
         };
         let read_only = !request.is_write();
@@ -59,7 +60,7 @@ impl LocalNode {
             header,
             request,
             answer_to,
-            is_own,
+            flow,
             _slot: slot,
         };
         if !self.events.push(Event::Http(Box::new(http))) {
@@ -73,7 +74,11 @@ impl LocalNode {
 
 impl Backend for LocalNode {
     fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Answer> {
-        Box::pin(self.ask(header, request, false))
+        self.call_for(Flow::default(), header, request)
+    }
+
+    fn call_for(&self, flow: Flow, header: Header, request: Request) -> BoxFuture<'_, Answer> {
+        Box::pin(self.ask(header, request, Some(flow)))
     }
 
     fn ready(&self) -> Result<(), String> {

@@ -213,7 +213,7 @@ async fn back_up_if_due(
 }
 
 async fn own_layout(node: &LocalNode) -> Option<Layout> {
-    match node.ask(Header::default(), Request::Describe, true).await {
+    match node.ask(Header::default(), Request::Describe, None).await {
         Answer::Described(description) => serde_json::from_slice(&description.layout).ok(),
         _ => None,
     }
@@ -250,7 +250,7 @@ impl InProcess for OwnNode {
         let node = self.node.clone();
         tokio::spawn(async move {
             // The client may have stopped waiting.
-            let _ = answer.send(node.ask(header, request, true).await);
+            let _ = answer.send(node.ask(header, request, None).await);
         });
         Ok(())
     }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use quorate_gossip::Member;
-use quorate_protocol::{Answer, Header, Request};
+use quorate_protocol::{Answer, Flow, Header, Request};
 use quorate_ring::NodeId;
 use quorate_storage::CommitEvent;
 use quorate_transport::{CloseReason, Identity, Sender};
@@ -82,6 +82,17 @@ pub(crate) enum Event {
     Stop,
 }
 
+impl Event {
+    /// When a request or a message has arrived.
+    pub(crate) fn arrived(&self) -> Option<Instant> {
+        match self {
+            Event::Http(request) => Some(request.since),
+            Event::Frames(_, _, since, _) => Some(*since),
+            _ => None,
+        }
+    }
+}
+
 /// A request from the gateway, with the channel for its answer.
 #[derive(Debug)]
 pub(crate) struct HttpRequest {
@@ -90,10 +101,10 @@ pub(crate) struct HttpRequest {
     pub(crate) header: Header,
     pub(crate) request: Request,
     pub(crate) answer_to: oneshot::Sender<Answer>,
-    /// Whether the node itself sends the request, to read the credentials. The metrics do not count
-    /// such requests. They are accepted even if the queue is full, because an overloaded node must
-    /// still learn which credentials were revoked.
-    pub(crate) is_own: bool,
+    /// `None` if the node itself sends the request, to read the credentials. The metrics do not
+    /// count such requests. They are accepted even if the queue is full, because an overloaded node
+    /// must still learn which credentials were revoked.
+    pub(crate) flow: Option<Flow>,
     /// Dropping it decrements the number of waiting requests.
     pub(crate) _slot: HttpSlot,
 }
@@ -158,11 +169,11 @@ impl Events {
         self.push(Event::Frames(id, frames, since, room))
     }
 
-    /// Reserves a place for one more HTTP request. `None` if too many are waiting. Requests of the
-    /// node itself (`is_own`) always get a place.
-    pub(crate) fn reserve_http_slot(&self, is_own: bool) -> Option<HttpSlot> {
+    /// Reserves a place for one more HTTP request. `None` if too many are waiting. An exempt
+    /// request always gets a place.
+    pub(crate) fn reserve_http_slot(&self, is_exempt: bool) -> Option<HttpSlot> {
         let slot = HttpSlot(self.http_waiting.clone());
         let before = self.http_waiting.fetch_add(1, Ordering::Relaxed);
-        (is_own || before < HTTP_WAITING_MAX).then_some(slot)
+        (is_exempt || before < HTTP_WAITING_MAX).then_some(slot)
     }
 }

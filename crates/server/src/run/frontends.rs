@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_gateway::{AccessRules, Backend, Limits, Listener, Routes, Tls};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
@@ -33,15 +33,12 @@ pub(crate) struct Listeners {
 }
 
 impl Listeners {
-    pub(crate) async fn bind(config: &HttpConfig) -> Result<Listeners, StartError> {
-        let listen_if_set = async |address: Option<SocketAddr>| match address {
-            Some(address) => listen(address, config).await.map(Some),
-            None => Ok(None),
-        };
+    pub(crate) fn bind(config: &HttpConfig) -> Result<Listeners, StartError> {
+        let listen_if_set = |at: Option<SocketAddr>| at.map(|at| listen(at, config)).transpose();
         Ok(Listeners {
-            clients: listen(config.listen, config).await?,
-            admin: listen_if_set(config.admin_listen).await?,
-            redis: listen_if_set(config.redis_listen).await?,
+            clients: listen(config.listen, config)?,
+            admin: listen_if_set(config.admin_listen)?,
+            redis: listen_if_set(config.redis_listen)?,
         })
     }
 
@@ -56,16 +53,28 @@ impl Listeners {
     }
 }
 
-async fn listen(address: SocketAddr, config: &HttpConfig) -> Result<Listener, StartError> {
+/// Opens a listening socket. With the default backlog of 128, the kernel drops the handshakes of a
+/// burst of clients, and these retry only after a second.
+fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(4096)
+}
+
+fn listen(address: SocketAddr, config: &HttpConfig) -> Result<Listener, StartError> {
     let address = bindable(address);
-    let bound = TcpListener::bind(address).await;
+    let bound = bind(address);
     let mut listener =
         Listener::from(bound.map_err(|source| StartError::Http { address, source })?);
     if config.adds_ipv6_loopback
         && let Ok(bound) = listener.local_addr()
     {
         let address = SocketAddr::from((Ipv6Addr::LOCALHOST, bound.port()));
-        match TcpListener::bind(address).await {
+        match bind(address) {
             Ok(socket) => listener.add(socket),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => tracing::warn!(
                 %address,

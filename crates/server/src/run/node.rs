@@ -341,7 +341,7 @@ fn run_once(
         let address = bindable(config.quic_listen);
         let tuning = tuning(checked, network);
         let (endpoint, acceptor) = Endpoint::bind(address, &checked.credentials, tuning)?;
-        let http = Listeners::bind(&config.http).await?;
+        let http = Listeners::bind(&config.http)?;
         let addresses = Addresses {
             quic: endpoint.local_addr(),
             http: http.local_addr().map_err(|e| internal(&e))?,
@@ -623,7 +623,7 @@ async fn serve(
         reported,
     ));
     let own_node = backend.clone();
-    let ask = async move |header, request| own_node.ask(header, request, true).await;
+    let ask = async move |header, request| own_node.ask(header, request, None).await;
     tasks.spawn(access_reader.run(ask));
     let (close_http, closes) = watch::channel(false);
     let tls = checked.tls.clone();

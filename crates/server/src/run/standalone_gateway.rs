@@ -55,7 +55,7 @@ impl StandaloneGateway {
         let limit = open_files::raise().map_err(|limit| StartError::OpenFiles { limit })?;
         let connections_max = &mut config.limits.connections_max;
         *connections_max = OpenFiles::of(limit, 1).http.min(*connections_max);
-        let listeners = Listeners::bind(&config).await?;
+        let listeners = Listeners::bind(&config)?;
         let address = listeners.local_addr();
         let address = address.map_err(|error| StartError::Internal(error.to_string()))?;
         let redis = listeners.redis_addr();

@@ -36,7 +36,8 @@ impl StoreContext {
     ) -> StoreContext {
         let permits = REQUESTS_MAX.min(limits.requests_max / 2).max(1);
         StoreContext {
-            restricted: RestrictedBackend::new(Arc::clone(backend), limits.requests()),
+            restricted: RestrictedBackend::new(Arc::clone(backend), limits.requests())
+                .with_backpressure(),
             rules,
             quotas: Quotas::new(&limits),
             permits: Arc::new(Semaphore::new(permits)),

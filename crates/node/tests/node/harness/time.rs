@@ -35,6 +35,14 @@ impl Cluster {
         }
     }
 
+    /// Wakes a node until the scheduler allows no further step. No time passes.
+    pub(crate) fn run_due_steps(&mut self, at: usize) {
+        while self.nodes[at].wake_at().is_some_and(|t| t <= self.now) {
+            self.input(at, Input::Wake);
+            self.nodes[at].wake_took(Duration::ZERO);
+        }
+    }
+
     /// Lets time pass, and delivers messages and syncs disks meanwhile.
     pub(crate) fn run_for(&mut self, time: Duration) {
         self.run_without(time, |_| false);

@@ -32,6 +32,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use quorate_gateway::RedisStats;
+use quorate_node::{Node, WorkClass};
 use quorate_protocol::{Answer, KeyAnswer, KeyContent, PendingHints, ReplicaRequest, Request};
 use quorate_ring::NodeSpec;
 use quorate_storage::rocks::Counters;
@@ -124,6 +125,8 @@ impl Metrics {
             },
         };
         // These series must exist before their first report.
+        let classes = WorkClass::ALL.map(|(_, name)| name);
+        by_label(&metrics.work.background_seconds, "class", &classes);
         metrics.members.update(&[]);
         metrics.health.disk_free_bytes.report(or_unknown(None));
         metrics
@@ -166,6 +169,21 @@ impl Metrics {
     /// Counts a request from another node to this node as a replica.
     pub(crate) fn replica_asked(&self, request: &ReplicaRequest) {
         self.replica_requests[labels::replica_request(request)].inc();
+    }
+
+    /// Updates the metrics of the scheduler.
+    pub(crate) fn background_work(&self, node: &Node) {
+        self.work
+            .background_share_percent
+            .report(node.background_share_percent());
+        for (class, name) in WorkClass::ALL {
+            let counter = self
+                .work
+                .background_seconds
+                .get_or_create(&[("class", name)]);
+            let seconds = node.background_time(class).as_secs_f64();
+            counter.inc_by((seconds - counter.get()).max(0.0));
+        }
     }
 
     /// Updates the metrics of gossip.

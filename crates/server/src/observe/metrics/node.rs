@@ -1,5 +1,7 @@
 //! The tables of the metrics that the driver counts or measures.
 
+use std::sync::atomic::AtomicU64;
+
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -18,7 +20,17 @@ metrics! {
         requests: Labelled<Counter, 2>,
             "Answered requests of this node's own clients, by operation and outcome";
         request_duration_seconds: Labelled<Seconds>,
-            "Latency of the requests of this node's clients, by operation";
+            "Latency of the requests of this node's clients, with their time in queues, by operation";
+        queueing_delay_seconds: Seconds,
+            "Time from the arrival of a message until the event loop had handled it; the oldest \
+             message of each iteration counts";
+        admission_delay_seconds: Seconds, "Time that admitted requests waited in admission control";
+        concurrency_limit: Gauge,
+            "Requests that admission control allows in flight; 0 unless the node is overloaded";
+        background_seconds: Labelled<Counter<f64, AtomicU64>>,
+            "Time of the event loop that background work took, by class";
+        background_share_percent: Gauge,
+            "Share of the event loop that background work may take while requests arrive";
         busy_duration_seconds: Seconds,
             "Event loop lag: time that the loop was busy without a pause, while new events waited";
         hints_pending: ByPeer, "Hints stored for other nodes, by target node";
@@ -55,6 +67,7 @@ metrics! {
     Delays {
         slow_requests: Counter,
             "Requests that took longer than slow_request, whether logged or not";
+        requests_shed: Counter, "Requests that admission control refused; they had no effect";
         replica_requests_overdue: Counter,
             "Requests from other nodes that were shed, because they timed out in the queue";
     }
@@ -129,6 +142,12 @@ metrics! {
             "Bytes in the write queue of this node's disk; backpressure begins at 64 to 128 MiB";
         storage_write_buffer_bytes: Gauge = now.storage.write_buffer_bytes,
             "Memory of the memtables";
+        storage_level0_files: Gauge = now.storage.level0_files,
+            "Most files in level 0 of any column family; writes slow down from 12 on";
+        storage_compaction_debt_bytes: Gauge = now.storage.compaction_debt_bytes,
+            "Estimate of the bytes that pending compactions have to rewrite";
+        storage_write_stall: Gauge = now.storage.has_write_stall,
+            "1 while RocksDB slows down or stops writes, because flushes or compactions are behind";
         storage_block_cache_bytes: Gauge = now.storage.block_cache_bytes,
             "Memory of the block cache";
         storage_reads_slow: Gauge = now.node.storage().is_slow(),

@@ -129,6 +129,8 @@ impl Driver {
     /// Passes the measurements of this second to the core and to the metrics.
     pub(super) fn on_host_sample(&mut self, sample: &HostSample) {
         let stats = self.node.storage().stats();
+        self.update_admission(stats.sync_time);
+        self.metrics.background_work(&self.node);
         let uptime = self.origin.elapsed();
         let certificate = self.config.certificates.times();
         let neighbours = self.config.neighbours.as_ref();

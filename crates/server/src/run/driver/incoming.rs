@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_node::Input;
 use quorate_protocol::{
-    Answer, CertificateAnswer, CertificateMessage, Header, Message, Refusal, ReplicaRequest,
+    Answer, CertificateAnswer, CertificateMessage, Flow, Header, Message, Refusal, ReplicaRequest,
     Request,
 };
 use quorate_ring::NodeId;
@@ -135,7 +135,7 @@ impl Driver {
                     request,
                     writes: body.is_write(),
                 };
-                self.ask(answer_to, header, body, since);
+                self.ask(answer_to, Flow::of(name, false), header, body, since);
             }
             (Direction::Accepted(Identity::Node(node)), message @ Message::Abandon(_)) => {
                 let node = NodeId(*node);

@@ -75,9 +75,9 @@ const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
 /// so after one round trip. Clients of version 0.1 never do.
 const CLIENTS_CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// While full batches of events arrive, the node postpones its own maintenance, but for no longer
-/// than this. Otherwise hints and tombstones would accumulate without bound.
-const MAINTENANCE_DELAY_MAX: Duration = Duration::from_millis(50);
+/// An iteration begins no further step of background work after this time, or after a quarter of
+/// the time that its events took.
+const BACKGROUND_TIME_MAX: Duration = Duration::from_micros(300);
 
 /// The loop runs at least this often, so that it notices when the process was suspended.
 const HEARTBEAT: Duration = Duration::from_millis(200);
@@ -167,8 +167,6 @@ pub(crate) struct Driver {
     metrics: Arc<Metrics>,
     slow_log: SlowLog,
     health: HealthLog,
-    /// When the core was last woken.
-    woken: Instant,
     /// When the requests of HTTP clients that are gone were last ended.
     swept: Instant,
     /// Whether storage has finished tickets in this iteration. The core is told once, because it
@@ -216,7 +214,6 @@ impl Driver {
             metrics,
             slow_log: SlowLog::default(),
             health: HealthLog::default(),
-            woken: Instant::now(),
             swept: Instant::now(),
             has_prefetched: false,
         };
@@ -245,30 +242,25 @@ impl Driver {
             let is_due = self.is_due();
             let needs_events = unhandled.is_empty();
             let has_work = !self.large_batches.is_empty() || !needs_events;
-            let is_timer_due = tokio::select! {
+            tokio::select! {
                 biased;
                 count = events.recv_many(&mut batch, EVENTS_PER_ITERATION_MAX), if needs_events => {
                     // The gateway and the links hold senders of this channel while the driver runs.
                     assert!(count > 0, "the event queue is closed while the node runs");
-                    false
                 }
                 // The core wants to be woken now. Let all other tasks run once before that. Do not
                 // wait for the timer below, because it would fire up to a millisecond late.
-                () = tokio::task::yield_now(), if is_due || has_work => is_due,
-                () = timer.as_mut() => true,
-            };
-            let began = Instant::now();
-            if is_timer_due {
-                self.wake();
+                () = tokio::task::yield_now(), if is_due || has_work => {}
+                () = timer.as_mut() => {}
             }
+            let began = Instant::now();
             let stopped = last_iteration.elapsed();
             last_iteration += stopped;
             if stopped > self.config.silence_max + HEARTBEAT {
                 self.on_process_stall(stopped);
             }
-            let defers_maintenance = batch.len() == EVENTS_PER_ITERATION_MAX
-                && self.woken.elapsed() < MAINTENANCE_DELAY_MAX;
             unhandled.extend(batch.drain(..));
+            let arrived = unhandled.iter().find_map(Event::arrived);
             while let Some(event) = unhandled.pop_front() {
                 self.on_event(event);
                 if began.elapsed() > ITERATION_TIME_MAX {
@@ -278,12 +270,7 @@ impl Driver {
             if std::mem::take(&mut self.has_prefetched) {
                 self.input(Input::Prefetched);
             }
-            // While events arrive without a pause, the `select!` above never wakes the core, so
-            // wake it here. Timeouts of requests do not depend on this: the core checks them with
-            // every input.
-            if !defers_maintenance && self.is_due() {
-                self.wake();
-            }
+            self.wake(BACKGROUND_TIME_MAX.max(began.elapsed() / 4));
             self.carry_out();
             if self.begin_large_batch() {
                 self.carry_out();
@@ -295,6 +282,10 @@ impl Driver {
             let work = &self.metrics.work;
             work.requests_in_flight.report(self.node.in_flight());
             work.busy_duration_seconds.0.count_us(began.elapsed());
+            if let Some(delay) = arrived.map(|at| at.elapsed()) {
+                work.queueing_delay_seconds.0.count_us(delay);
+                self.node.note_queueing_delay(delay);
+            }
             if self.stop_deadline.is_some()
                 && let Some(on_stop) = on_stop.take()
             {
@@ -312,6 +303,7 @@ impl Driver {
     /// Writes what the core has committed, and sends its messages and answers.
     fn carry_out(&mut self) {
         loop {
+            self.admit();
             while let Some(input) = self.node.submit() {
                 self.on_commit(input);
             }
@@ -396,11 +388,17 @@ impl Driver {
         self.node.wake_at().is_some_and(|at| at <= self.now())
     }
 
-    /// Lets the core handle its timers, including maintenance.
-    fn wake(&mut self) {
-        self.woken = Instant::now();
-        self.input(Input::Wake);
-        self.node.wake_took(self.woken.elapsed());
+    /// Lets the core handle its timers and its background work, for about this long at most.
+    fn wake(&mut self, time_max: Duration) {
+        let until = Instant::now() + time_max;
+        while self.is_due() {
+            let began = Instant::now();
+            self.input(Input::Wake);
+            self.node.wake_took(began.elapsed());
+            if Instant::now() >= until {
+                break;
+            }
+        }
     }
 
     fn on_event(&mut self, event: Event) {
@@ -416,11 +414,14 @@ impl Driver {
                     header,
                     request,
                     answer_to,
-                    is_own,
+                    flow,
                     _slot,
                 } = *http;
-                let answer_to = AnswerTo::Http { answer_to, is_own };
-                self.ask(answer_to, header, request, since);
+                let answer_to = AnswerTo::Http {
+                    answer_to,
+                    is_own: flow.is_none(),
+                };
+                self.ask(answer_to, flow.unwrap_or_default(), header, request, since);
             }
             Event::Commit(CommitEvent::Durable(durable_up_to)) => {
                 self.on_commit(Input::Durable(durable_up_to));

@@ -3,22 +3,25 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use quorate_node::{Caller, Input, Output, Time};
-use quorate_protocol::{Answer, Header, Message, Refusal, Request, RequestId};
+use quorate_node::{Admission, Caller, Input, Output, Permit, Verdict, needs_admission};
+use quorate_protocol::{Answer, Flow, Header, Message, Refusal, Request, RequestId};
 use tokio::sync::oneshot;
 
 use super::Driver;
 use super::incoming::deduct_queue_time;
 use super::outgoing::OUTCOME_UNKNOWN;
-use crate::observe::metrics::Operation;
+use crate::observe::metrics::{Operation, Report as _};
 use crate::run::event::ConnectionId;
 use crate::run::peers::gossip;
 
-/// A client request that waited this long in the queue is refused. This node is overloaded then,
-/// and another node may handle the request at once. With a much shorter limit, one slow sync or a
-/// burst would cause refusals of requests that could finish in time. With a much longer limit,
+/// A client request that waited this long for the event loop is refused. This node is overloaded
+/// then, and another node may handle the request at once. With a much shorter limit, one slow sync
+/// or a burst would cause refusals of requests that could finish in time. With a much longer limit,
 /// clients would have given up before their answers arrive.
 const QUEUE_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// A longer sync is a write stall, which counts as overload.
+const SYNC_TIME_MAX: Duration = Duration::from_millis(200);
 
 /// A batch with more writes is large. The core needs about as long for it as for ten gets.
 const SMALL_BATCH_WRITES: usize = 32;
@@ -47,7 +50,9 @@ struct PendingRequest {
     answer_to: AnswerTo,
     /// `None` if the metrics do not count the request.
     operation: Option<Operation>,
-    since: Time,
+    /// When it arrived.
+    since: Instant,
+    permit: Option<Permit>,
 }
 
 /// A request that the core does not know yet.
@@ -57,7 +62,10 @@ struct NewRequest {
     request: Request,
     /// When it arrived.
     since: Instant,
-    is_own: bool,
+    /// When it entered the queue of admission control.
+    queued_at: Instant,
+    /// When it has waited too long for the event loop. `None` if it is never shed.
+    late_at: Option<Instant>,
     is_http: bool,
 }
 
@@ -80,6 +88,7 @@ pub(super) struct PendingRequests {
     /// How many of them each QUIC client has.
     by_connection: HashMap<ConnectionId, usize>,
     last_caller: u64,
+    admission: Admission<NewRequest>,
 }
 
 impl PendingRequests {
@@ -155,10 +164,14 @@ impl PendingRequests {
             .requests
             .extract_if(|_, request| is_unneeded(&request.answer_to));
         let removed: Vec<_> = removed.collect();
-        for (_, request) in &removed {
+        let callers = removed.iter().map(|(caller, _)| *caller).collect();
+        for (_, request) in removed {
             self.release(&request.answer_to);
+            if let Some(permit) = request.permit {
+                self.admission.cancel(permit);
+            }
         }
-        removed.into_iter().map(|(caller, _)| caller).collect()
+        callers
     }
 }
 
@@ -177,6 +190,7 @@ impl Driver {
     pub(super) fn ask(
         &mut self,
         answer_to: AnswerTo,
+        flow: Flow,
         header: Header,
         request: Request,
         since: Instant,
@@ -196,18 +210,63 @@ impl Driver {
         let caller = self.pending.insert(PendingRequest {
             answer_to,
             operation: (!is_own).then(|| Operation::of(&request)),
-            since: self.now(),
+            since,
+            permit: None,
         });
-        let is_large =
-            matches!(&request, Request::Write(write) if write.keys.len() > SMALL_BATCH_WRITES);
+        let is_limited = !is_own && needs_admission(&header, &request);
         let new = NewRequest {
             caller,
             header,
             request,
             since,
-            is_own,
+            queued_at: Instant::now(),
+            late_at: is_limited.then(|| since + QUEUE_TIME_MAX),
             is_http,
         };
+        if !is_limited {
+            return self.begin_or_queue(new);
+        }
+        let (now, bytes) = (self.now(), new.request.bytes());
+        self.pending.admission.push(now, flow, bytes, new);
+        self.admit();
+    }
+
+    /// Carries out the decisions of admission control.
+    pub(super) fn admit(&mut self) {
+        let now = self.now();
+        while let Some(verdict) = self.pending.admission.poll(now) {
+            match verdict {
+                Verdict::Admitted(mut new, permit) => {
+                    let Some(pending) = self.pending.requests.get_mut(&new.caller) else {
+                        self.pending.admission.cancel(permit);
+                        continue;
+                    };
+                    pending.permit = Some(permit);
+                    let waited = new.queued_at.elapsed();
+                    self.metrics.work.admission_delay_seconds.0.count_us(waited);
+                    new.late_at = new.late_at.map(|at| at + waited);
+                    self.begin_or_queue(new);
+                }
+                Verdict::Shed(new) => {
+                    self.metrics.delays.requests_shed.inc();
+                    self.answer(new.caller, Answer::Refused(Refusal::Overloaded));
+                }
+            }
+        }
+    }
+
+    /// Tells admission control the latency without queues, and reports its limit. A write may be
+    /// forwarded and may read first. It waits for the sync under way, and then for its own.
+    pub(super) fn update_admission(&mut self, sync_time: Duration) {
+        let base = 3 * self.node.remote_round_trip() + 2 * sync_time.min(SYNC_TIME_MAX);
+        self.pending.admission.set_base_latency(base);
+        let limit = self.pending.admission.limit().unwrap_or(0);
+        self.metrics.work.concurrency_limit.report(limit);
+    }
+
+    fn begin_or_queue(&mut self, new: NewRequest) {
+        let is_large =
+            matches!(&new.request, Request::Write(write) if write.keys.len() > SMALL_BATCH_WRITES);
         match is_large {
             true => self.large_batches.0.push_back(new),
             false => self.begin(new),
@@ -219,7 +278,8 @@ impl Driver {
         self.pending.insert(PendingRequest {
             answer_to,
             operation: None,
-            since: self.now(),
+            since: Instant::now(),
+            permit: None,
         })
     }
 
@@ -242,11 +302,12 @@ impl Driver {
             mut header,
             request,
             since,
-            is_own,
+            late_at,
             is_http,
+            ..
         } = new;
         let waited = since.elapsed();
-        let is_late = !is_own && waited > QUEUE_TIME_MAX;
+        let is_late = late_at.is_some_and(|at| at < since + waited);
         // Values stay in memory until their clients have received them. So refuse a read before the
         // core reads the value. The core repeats this check if the read waits for a prefetch.
         let is_get = request.target().is_some() && !request.is_write();
@@ -273,7 +334,11 @@ impl Driver {
             status.non_members = gossip::non_members(&self.gossip_members, is_member, has_left);
             status.non_members.extend(self.duplicate_processes());
         }
-        let took = self.now().since(waiting.since);
+        if let Some(permit) = waiting.permit {
+            let now = self.now();
+            self.pending.admission.finish(now, permit, &answer);
+        }
+        let took = waiting.since.elapsed();
         if let Some(operation) = waiting.operation {
             self.metrics.answered(operation, took, &answer);
         }
@@ -314,7 +379,8 @@ mod tests {
                     writes: false,
                 },
                 operation: None,
-                since: Time::default(),
+                since: Instant::now(),
+                permit: None,
             })
         };
         let first = begin(1, 1);
