@@ -21,6 +21,8 @@ pub struct Profile {
     pub updates: bool,
     /// Whether operators restart one node after the other.
     pub restarts: bool,
+    /// Whether work has a cost, and a client overloads the cluster.
+    pub overload: bool,
     /// The number of regions.
     pub regions: usize,
     /// The number of copies of a key in each region.
@@ -48,6 +50,7 @@ impl Profile {
         changes: false,
         updates: false,
         restarts: false,
+        overload: false,
         regions: 1,
         copies: 3,
         nodes: (3, 5),
@@ -123,9 +126,17 @@ impl Profile {
         faults: false,
         ..Profile::SHORT
     };
+    /// CPUs, disks and links are limited. A client sends five times the capacity of the cluster,
+    /// and later one node stalls.
+    pub const OVERLOAD: Profile = Profile {
+        name: "overload",
+        overload: true,
+        nodes: (3, 3),
+        ..Profile::CALM
+    };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 16] = [
+    pub const ALL: [Profile; 17] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -136,6 +147,7 @@ impl Profile {
         Profile::CROWD,
         Profile::REGIONS,
         Profile::CALM,
+        Profile::OVERLOAD,
         Profile::focused(Focus::LostRecords),
         Profile::focused(Focus::Rollbacks),
         Profile::focused(Focus::LateMerges),
@@ -325,6 +337,8 @@ pub enum Mutant {
     WidenDotRanges,
     /// A lazy purge deletes the index row of a key although it has unconfirmed tombstones.
     PurgeUnconfirmed,
+    /// Nodes have no admission control.
+    AdmitAll,
     /// A node starts with stored sums of its Merkle trees, although commits have followed them.
     TrustOldSums,
     /// A range delete of records covers their whole partition (against rule R6).
@@ -345,6 +359,7 @@ impl Mutant {
     #[must_use]
     pub fn profile(self) -> Profile {
         match self {
+            Mutant::AdmitAll => Profile::OVERLOAD,
             Mutant::LetAllVote => Profile::focused(Focus::LostRecords),
             Mutant::ForgetCommits | Mutant::RestoreAll => Profile::focused(Focus::Rollbacks),
             Mutant::AdoptWithoutTombstones => Profile::focused(Focus::LateMerges),

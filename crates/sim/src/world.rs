@@ -1,6 +1,7 @@
 //! A cluster of production nodes, its network, its disks and its clients, all driven from one seed.
 
 mod accidents;
+mod capacity;
 mod changes;
 mod checks;
 mod clocks;
@@ -127,6 +128,8 @@ enum Happening {
         node: usize,
         epoch: u64,
     },
+    /// The CPU of a node has finished an event.
+    CpuFree(usize),
     CheckConnections,
     Accident,
     /// A crashed node starts.
@@ -212,6 +215,8 @@ pub(crate) struct World {
     /// boxed, because the map moves its entries.
     agenda: BTreeMap<(u64, u64), Box<Happening>>,
     slots: Vec<Slot>,
+    /// One for each node, if work has a cost.
+    capacities: Vec<capacity::Capacity>,
     network: Network,
     faults: Faults,
     /// Whether this seed has no faults, so that every message arrives soon.
@@ -322,10 +327,15 @@ impl World {
         };
         let layout = Layout::first(ClusterId(1), spec).expect("a valid layout");
         let mut faults = Faults::draw(profile, &mut rng);
-        let is_calm = faults.is_none() && !profile.changes && !profile.restarts;
+        let is_calm =
+            faults.is_none() && !profile.changes && !profile.restarts && !profile.overload;
         let cold_reads = cold_reads::ColdReads::draw(seed, profile, faults.is_none());
-        let cold_reads = cold_reads.filter(|_| profile.focus.is_none());
+        let cold_reads = cold_reads.filter(|_| profile.focus.is_none() && !profile.overload);
         faults.parked_us_max = cold_reads.as_ref().map_or(0, |cold| cold.wait_us_max());
+        if profile.overload {
+            // A request may wait for a stalled node, and then in its queues.
+            faults.parked_us_max = 4_000_000;
+        }
         let late_us = faults.late_ms() * 1_000;
         let mut mix = match profile.focus {
             Some(focus) => focus.mix(),
@@ -373,6 +383,10 @@ impl World {
             sequence: 0,
             agenda: BTreeMap::new(),
             slots: Vec::new(),
+            capacities: (0..nodes)
+                .filter(|_| profile.overload)
+                .map(|_| Default::default())
+                .collect(),
             network: Network::new(nodes),
             is_calm,
             possible_accidents: faults.accidents.clone(),
@@ -436,6 +450,11 @@ impl World {
             world.bootstrap_bytes_per_second = 1 << 30;
             world.ttl_skew_us = SKEW_US;
         }
+        if profile.overload {
+            world.disk_backlog_bytes_max = usize::MAX;
+            world.background_bytes_per_second = 10 << 20;
+            world.ttl_skew_us = SKEW_US;
+        }
         for i in 0..nodes {
             let mut seed = [0; 32];
             world.rng.fill_bytes(&mut seed);
@@ -478,6 +497,9 @@ impl World {
 
     /// The first phase: clients work, and accidents happen.
     pub(crate) fn run_faults(&mut self) {
+        if self.profile.overload {
+            return self.run_for(workloads::flood::SECONDS as u64 * 1_000_000);
+        }
         while self.history.len() < self.mix.operations as usize && self.step() {}
     }
 
@@ -599,7 +621,9 @@ impl World {
         // Events for a paused node wait until it continues.
         let concerns = match &happening {
             Happening::Deliver { to, .. } => Some(*to),
-            Happening::Ask { node, .. } | Happening::Leave(node, ..) => Some(*node),
+            Happening::Ask { node, .. } | Happening::Leave(node, ..) | Happening::CpuFree(node) => {
+                Some(*node)
+            }
             Happening::DiskDone { node, .. }
             | Happening::Prefetched { node, .. }
             | Happening::Wake { node, .. }
@@ -607,13 +631,16 @@ impl World {
             | Happening::DiskHasRoom { node, .. } => Some(*node),
             _ => None,
         };
-        if let Some(slot) = concerns.map(|node| &mut self.slots[node])
-            && slot.paused
-        {
-            slot.missed.push(happening);
-            return;
+        match concerns {
+            Some(node) if self.slots[node].paused => self.slots[node].missed.push(happening),
+            Some(node) => self.wait_for_cpu(node, happening),
+            None => self.execute(happening),
         }
+    }
+
+    fn execute(&mut self, happening: Happening) {
         match happening {
+            Happening::CpuFree(node) => self.on_cpu_free(node),
             Happening::Deliver {
                 from,
                 to,

@@ -106,6 +106,11 @@ fn seeds_with_handovers_hold() {
 }
 
 #[test]
+fn seeds_with_overload_hold() {
+    hold([(1, Profile::OVERLOAD)], &["request shed"]);
+}
+
+#[test]
 fn seeds_with_a_focus_hold() {
     for profile in Profile::ALL.iter().filter(|one| one.focus.is_some()) {
         println!("{}", profile.name);
@@ -219,6 +224,7 @@ test_mutants! {
         RestoreAll
         AdoptWithoutTombstones
         HideRemovals
+        AdmitAll
 }
 
 fn is_caught(mutant: Mutant, seeds: u64) {

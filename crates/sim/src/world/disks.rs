@@ -35,7 +35,8 @@ impl World {
             return;
         }
         self.slots[i].syncing = true;
-        let delay = self.sync_delay();
+        let capacity = self.capacities.get_mut(i);
+        let delay = capacity.map_or(0, |of| of.write(&self.slots[i].disk)) + self.sync_delay();
         self.plan(
             delay,
             Happening::DiskDone {

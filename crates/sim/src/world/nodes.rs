@@ -143,7 +143,18 @@ impl World {
         };
         let before = slot.disk.read_bytes();
         let mut out = Vec::new();
+        let (cost, is_wake) = (capacity::cost_of(&input), matches!(input, Input::Wake));
         node.handle(Time(self.now), input, &mut out);
+        if let Some(capacity) = self.capacities.get_mut(i) {
+            capacity.charge(cost);
+            if is_wake {
+                node.wake_took(cost);
+            }
+        } else {
+            // During the faults, a quarter of the nodes give background work only its floors.
+            let is_congested = slot.seed[1] < 64 && !self.healing && !self.faults.is_none();
+            node.note_queueing_delay(Duration::from_secs(is_congested.into()));
+        }
         let read_bytes = slot.disk.read_bytes() - before;
         self.most_read = self.most_read.max((read_bytes, i, self.now));
         self.end_failing_reads(i, reads_fail);
@@ -173,10 +184,13 @@ impl World {
         self.note_dead(i);
     }
 
-    fn output(&mut self, i: usize, output: Output) {
+    pub(super) fn output(&mut self, i: usize, output: Output) {
         match output {
             Output::Send(to, message) => self.send(i, to.0 as usize, message),
             Output::Answer(Caller(caller), answer) => {
+                if let Some(capacity) = self.capacities.get_mut(i) {
+                    capacity.finish(self.now, Caller(caller), Some(&answer));
+                }
                 let written_at = self.check_answer(i, caller, &answer);
                 let answered = NodeAnswer {
                     node: i,

@@ -155,7 +155,7 @@ impl World {
             is_left: false,
         };
         self.asked.insert((i, caller.0), asked);
-        self.input(i, Input::Request(caller, header, request));
+        self.admit(i, caller, header, request);
     }
 
     /// Tells a node that the client of a request is gone.
@@ -164,6 +164,9 @@ impl World {
             *self.accidents.entry("client left").or_default() += 1;
             if let Some(asked) = self.asked.get_mut(&(i, caller.0)) {
                 asked.is_left = true;
+            }
+            if let Some(capacity) = self.capacities.get_mut(i) {
+                capacity.finish(self.now, caller, None);
             }
             self.input(i, Input::ClientsGone([caller].into()));
         }

@@ -100,7 +100,9 @@ impl World {
             let Some(merge_delay) = self.delay_of_merge(&message) else {
                 continue;
             };
-            let delay = self.delay()
+            let link = self.capacities.get_mut(from);
+            let delay = link.map_or(0, |link| link.transmit(self.now, &message))
+                + self.delay()
                 + merge_delay
                 + self.distance_us(from, to)
                 + self.delay_of_records(from, to, &message);

@@ -9,6 +9,7 @@ mod combinations;
 pub(super) mod crdt;
 mod creations;
 pub(super) mod expiring;
+pub(super) mod flood;
 mod redis;
 mod registers;
 mod sequences;
@@ -103,6 +104,9 @@ pub(super) fn draw(
     }
     if profile.focus.is_some() {
         return vec![boxed(Registers::new(mix))];
+    }
+    if profile.overload {
+        return vec![boxed(Registers::new(mix)), boxed(flood::Flood::default())];
     }
     // The kind `redis` is new in an update.
     let redis = RedisClients::draw(seed, is_calm, profile.restarts).filter(|_| !profile.updates);

@@ -1,0 +1,147 @@
+//! The cost model of the profile `overload`: CPUs, disks and links have a limited capacity.
+//!
+//! Events wait in one queue for the CPU of their node. Like a server, the simulator runs admission
+//! control in front of the node, and reports the queueing delay to it.
+
+use std::collections::VecDeque;
+
+use quorate_node::{Admission, Permit, Verdict, needs_admission};
+use quorate_protocol::Flow;
+
+use super::*;
+
+/// The CPU time for any event, including the refusal of a request.
+const EVENT_US: u64 = 20;
+/// The further CPU time for a request of a client or of a node, or for a step of background work.
+const WORK_US: u64 = 300;
+const DISK_BYTES_PER_US: u64 = 20;
+const LINK_BYTES_PER_US: u64 = 10;
+
+/// The queues of one node.
+#[derive(Default)]
+pub(super) struct Capacity {
+    /// The events that wait for the CPU, each with its arrival.
+    events: VecDeque<(u64, Happening)>,
+    is_running: bool,
+    /// The CPU time of the current event so far.
+    cost_us: u64,
+    link_free_at: u64,
+    /// The committed bytes that the disk has begun to write.
+    disk_bytes: u64,
+    admission: Admission<(Caller, Header, Request)>,
+    /// The open requests under admission control. Queued ones have no permit.
+    permits: BTreeMap<Caller, Option<Permit>>,
+}
+
+impl Capacity {
+    /// Charges the CPU time of an input that the node has handled.
+    pub(super) fn charge(&mut self, cost: Duration) {
+        self.cost_us += cost.as_micros() as u64;
+    }
+
+    /// The time until a message has left the node, in microseconds.
+    pub(super) fn transmit(&mut self, now: u64, message: &Message) -> u64 {
+        let took = message.encode().len() as u64 / LINK_BYTES_PER_US;
+        self.link_free_at = self.link_free_at.max(now) + took;
+        self.link_free_at - now
+    }
+
+    /// The time to write the new commits, in microseconds.
+    pub(super) fn write(&mut self, disk: &MemoryDisk) -> u64 {
+        let before = std::mem::replace(&mut self.disk_bytes, disk.committed_bytes());
+        (self.disk_bytes - before) / DISK_BYTES_PER_US
+    }
+
+    /// Ends a request. `answer` is `None` if its client has left.
+    pub(super) fn finish(&mut self, now: u64, caller: Caller, answer: Option<&Answer>) {
+        match (self.permits.remove(&caller).flatten(), answer) {
+            (Some(permit), Some(answer)) => self.admission.finish(Time(now), permit, answer),
+            (Some(permit), None) => self.admission.cancel(permit),
+            (None, _) => {}
+        }
+    }
+}
+
+/// The CPU time of an input.
+pub(super) fn cost_of(input: &Input) -> Duration {
+    Duration::from_micros(match input {
+        Input::Message(_, Message::Reply(..) | Message::Answer(..)) => 0,
+        Input::Request(..) | Input::Message(..) | Input::Wake => WORK_US,
+        _ => 0,
+    })
+}
+
+impl World {
+    /// Queues an event for the CPU of a node. Without the cost model, it happens at once.
+    pub(super) fn wait_for_cpu(&mut self, i: usize, happening: Happening) {
+        let Some(capacity) = self.capacities.get_mut(i) else {
+            return self.execute(happening);
+        };
+        match happening {
+            Happening::CpuFree(_) => return self.execute(happening),
+            // A server checks its timers in each iteration of its event loop.
+            Happening::Wake { .. } => capacity.events.push_front((self.now, happening)),
+            _ => capacity.events.push_back((self.now, happening)),
+        }
+        if !capacity.is_running {
+            self.on_cpu_free(i);
+        }
+    }
+
+    /// Handles the next event of a node, and keeps its CPU busy for the cost.
+    pub(super) fn on_cpu_free(&mut self, i: usize) {
+        let next = self.capacities[i].events.pop_front();
+        self.capacities[i].is_running = next.is_some();
+        let Some((arrived, happening)) = next else {
+            return;
+        };
+        self.execute(happening);
+        self.poll_admission(i);
+        let cost_us = EVENT_US + std::mem::take(&mut self.capacities[i].cost_us);
+        if let Some(node) = &mut self.slots[i].node {
+            node.note_queueing_delay(Duration::from_micros(self.now + cost_us - arrived));
+        }
+        self.plan(cost_us, Happening::CpuFree(i));
+    }
+
+    /// Passes a request to a node, through admission control. Each workload is a flow.
+    pub(super) fn admit(&mut self, i: usize, caller: Caller, header: Header, request: Request) {
+        let is_limited = needs_admission(&header, &request)
+            && caller.0 < OWN_CALLERS
+            && self.profile.mutant != Some(Mutant::AdmitAll);
+        let Some(capacity) = self.capacities.get_mut(i).filter(|_| is_limited) else {
+            return self.input(i, Input::Request(caller, header, request));
+        };
+        let flow = Flow::of(&(caller.0 >> CALLER_BITS), false);
+        capacity.permits.insert(caller, None);
+        capacity.admission.push(
+            Time(self.now),
+            flow,
+            request.bytes(),
+            (caller, header, request),
+        );
+    }
+
+    fn poll_admission(&mut self, i: usize) {
+        while let Some(verdict) = self.capacities[i].admission.poll(Time(self.now)) {
+            let capacity = &mut self.capacities[i];
+            match verdict {
+                Verdict::Admitted((caller, header, request), permit) => {
+                    let Some(open) = capacity.permits.get_mut(&caller) else {
+                        capacity.admission.cancel(permit);
+                        continue;
+                    };
+                    *open = Some(permit);
+                    self.input(i, Input::Request(caller, header, request));
+                }
+                Verdict::Shed((caller, ..)) => {
+                    *self.accidents.entry("request shed").or_default() += 1;
+                    self.output(
+                        i,
+                        Output::Answer(caller, Answer::Refused(Refusal::Overloaded)),
+                    );
+                }
+            }
+        }
+    }
+}

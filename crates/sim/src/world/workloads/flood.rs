@@ -1,0 +1,131 @@
+//! An open-loop client that overloads the cluster, in the profile `overload`.
+//!
+//! - At five times the capacity, goodput stays up, and served requests stay fast.
+//! - Background work goes on meanwhile.
+//! - The cluster recovers by itself after the overload, and after a stall of one node.
+
+use std::ops::Range;
+
+use quorate_node::WorkClass;
+use quorate_protocol::{Action, Value};
+
+use super::*;
+
+const CALLERS: u64 = 9 << CALLER_BITS;
+const BUCKET: &str = "flood";
+const KEYS: u64 = 300;
+/// The puts in a second that keep the CPUs of three nodes busy, see [`capacity`]. Each put is one
+/// request on each node, and has two acknowledgements.
+const CAPACITY: u64 = 3_000;
+/// The seconds with five times the capacity. All others have a quarter of it.
+const OVERLOAD: Range<usize> = 2..12;
+/// One node stalls during these seconds.
+const STALL: Range<usize> = 16..18;
+pub(crate) const SECONDS: usize = 23;
+/// A put counts as goodput if it succeeds within this time.
+const LATENCY_US_MAX: u64 = 200_000;
+/// The classes of background work that this load needs.
+const CLASSES: [WorkClass; 3] = [
+    WorkClass::AntiEntropy,
+    WorkClass::TombstoneGc,
+    WorkClass::Scrub,
+];
+
+#[derive(Default)]
+pub(super) struct Flood {
+    sent_at: Vec<u64>,
+    /// For each second: the puts that were sent, and how many of them were goodput.
+    puts: [(u64, u64); SECONDS],
+    /// The time that each class had got on all nodes, at the start of each second.
+    background: Vec<[Duration; CLASSES.len()]>,
+}
+
+fn second_of(time_us: u64) -> usize {
+    (time_us / 1_000_000) as usize
+}
+
+impl Workload for Flood {
+    fn callers(&self) -> u64 {
+        CALLERS
+    }
+
+    fn begin(&mut self, world: &mut World, _: usize) {
+        let second = second_of(world.now);
+        if second == SECONDS {
+            return;
+        }
+        let node = world.rng.random_range(0..world.slots.len());
+        if second == self.background.len() {
+            let nodes = || world.slots.iter().filter_map(|slot| slot.node.as_ref());
+            let time_of = |class| nodes().map(|node| node.background_time(class)).sum();
+            self.background.push(CLASSES.map(time_of));
+            if second == STALL.start {
+                world.slots[node].paused = true;
+                world.plan(STALL.len() as u64 * 1_000_000, Happening::Resume(node));
+            }
+        }
+        // Each key has one coordinator. Otherwise the backlog of a stall would exceed the limit of
+        // siblings.
+        let key = format!("{node}/{}", world.rng.random_range(0..KEYS));
+        let put = KeyWrite::new(BUCKET, key, Action::put(Value::new("v".repeat(100))));
+        let caller = Caller(CALLERS + self.sent_at.len() as u64);
+        world.send_request(
+            0,
+            node,
+            caller,
+            Header::default(),
+            write_one(put, Options::default()),
+        );
+        self.sent_at.push(world.now);
+        self.puts[second].0 += 1;
+        let rate = match OVERLOAD.contains(&second) {
+            true => 5 * CAPACITY,
+            false => CAPACITY / 4,
+        };
+        let gap_us = world.rng.random_range(0..=2_000_000 / rate);
+        world.plan(gap_us, Happening::Begin(CALLERS, 0));
+    }
+
+    fn on_answer(&mut self, world: &mut World, answered: NodeAnswer) {
+        let sent_at = self.sent_at[(answered.caller - CALLERS) as usize];
+        if matches!(answered.answer, Answer::Keys(_)) && world.now - sent_at <= LATENCY_US_MAX {
+            self.puts[second_of(sent_at)].1 += 1;
+        }
+    }
+
+    fn keys(&self) -> Vec<(String, String)> {
+        (0..3)
+            .map(|node| (BUCKET.to_owned(), format!("{node}/0")))
+            .collect()
+    }
+
+    fn check(&mut self, world: &mut World) {
+        let mut require = |holds: bool, what: &str| {
+            if !holds {
+                let puts = self.puts;
+                world
+                    .violations
+                    .push(format!("{what}; sent and served in each second: {puts:?}"));
+            }
+        };
+        // The requests of the first moments are all admitted, and the next ones wait behind them.
+        let steady = OVERLOAD.start + 3..OVERLOAD.end;
+        let goodput: u64 = self.puts[steady.clone()].iter().map(|puts| puts.1).sum();
+        require(
+            goodput * 10 >= 6 * CAPACITY * steady.len() as u64,
+            "goodput has collapsed",
+        );
+        let mut calm = (OVERLOAD.end + 2..STALL.start - 1).chain(STALL.end + 3..SECONDS);
+        require(
+            calm.all(|at| self.puts[at].0 == self.puts[at].1),
+            "the cluster has not recovered",
+        );
+        for (at, class) in CLASSES.iter().enumerate() {
+            let time = self.background[steady.end][at] - self.background[steady.start][at];
+            require(
+                time > Duration::from_millis(50),
+                &format!("{class:?} has starved"),
+            );
+        }
+    }
+}
