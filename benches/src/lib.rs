@@ -6,11 +6,13 @@
 //! - `client`, `cores`, `groups`, `maintenance` and `overwrites` start server processes, and take
 //!   minutes.
 //! - `scale` does the same with millions of keys, and takes hours.
+//! - `latency` measures overload, background work and sick nodes, and takes more than an hour.
 //!
 //! This crate measures the CPU time of requests to such processes. Other processes on the machine
 //! affect latency and throughput, but CPU time much less.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -32,6 +34,29 @@ pub fn arguments(name: &str) -> Option<Vec<String>> {
     }
     arguments.retain(|argument| !argument.starts_with('-'));
     Some(arguments)
+}
+
+/// The number in an environment variable.
+///
+/// # Panics
+/// If the variable has other text.
+pub fn setting(name: &str, default: u64) -> u64 {
+    std::env::var(name).map_or(default, |text| text.parse().expect("a whole number"))
+}
+
+/// Creates the directory for the results of the benchmark `name`: `BENCH_OUT`, or `target/NAME`.
+///
+/// # Panics
+/// If it cannot be created.
+pub fn output_dir(name: &str) -> PathBuf {
+    let usual = || {
+        Path::new(env!("CARGO_MANIFEST_DIR"))
+            .with_file_name("target")
+            .join(name)
+    };
+    let dir = std::env::var_os("BENCH_OUT").map_or_else(usual, PathBuf::from);
+    fs::create_dir_all(&dir).expect("BENCH_OUT is writable");
+    dir
 }
 
 /// What requests cost on average.

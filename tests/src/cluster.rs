@@ -333,8 +333,17 @@ impl Cluster {
     /// The value of a node's metric that has no labels; `None` if the node does not answer.
     #[must_use]
     pub fn metric(&self, number: u16, name: &str) -> Option<i64> {
-        let url = format!("http://{}/metrics", self.address(number));
-        let mut answer = http().get(&url).call().ok()?;
+        self.metric_as(None, number, name)
+    }
+
+    /// Like [`Cluster::metric`], for a node that may ask for a token.
+    #[must_use]
+    pub fn metric_as(&self, token: Option<&str>, number: u16, name: &str) -> Option<i64> {
+        let mut request = http().get(format!("{}/metrics", self.origin(number)));
+        if let Some(token) = token {
+            request = request.header("authorization", format!("Bearer {token}"));
+        }
+        let mut answer = request.call().ok()?;
         let text = answer.body_mut().read_to_string().ok()?;
         let line = text
             .lines()

@@ -7,6 +7,8 @@ use std::time::Duration;
 use crate::run;
 
 /// - While the file `$SLOW_DISK` exists, each sync takes three seconds longer.
+/// - While the file `$HANGING_SYNCS` exists, no sync returns.
+/// - Each sync takes `$SYNC_DELAY_US` microseconds longer.
 /// - After each sync, the length that the synced file had before is appended to `$SYNCED_LENGTHS`,
 ///   with the path of the file.
 /// - If the file `$SLOW_READS` contains a number, each read of a table or blob file takes this many
@@ -36,9 +38,12 @@ static void note_length(const char *notes, int fd, long long length) {
 
 int fdatasync(int fd) {
     const char *slow = getenv("SLOW_DISK"), *notes = getenv("SYNCED_LENGTHS");
+    const char *hanging = getenv("HANGING_SYNCS"), *delay_us = getenv("SYNC_DELAY_US");
     struct stat file;
     if (fstat(fd, &file) != 0) return -1;
     if (slow && access(slow, F_OK) == 0) sleep(3);
+    while (hanging && access(hanging, F_OK) == 0) usleep(100000);
+    if (delay_us) usleep(atoi(delay_us));
     int result = syscall(SYS_fdatasync, fd);
     if (notes && result == 0) note_length(notes, fd, file.st_size);
     return result;

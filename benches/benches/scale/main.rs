@@ -47,7 +47,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate_benches::{arguments, cpu_of};
+use quorate_benches::{arguments, cpu_of, setting};
 use serde_json::Value as Json;
 
 use crate::data::{BUCKET, Data, Groups};
@@ -84,11 +84,6 @@ fn main() {
             }
         }
     }
-}
-
-/// The number in an environment variable.
-fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |text| text.parse().expect("a whole number"))
 }
 
 /// The length of one measurement of requests.

@@ -6,12 +6,10 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate_benches::cpu_of;
+use quorate_benches::{cpu_of, setting};
 use quorate_tests::{Cluster, Process};
 use rustix::fs::{Advice, fadvise};
 use serde_json::Value as Json;
-
-use crate::setting;
 
 pub(crate) const ALL: [u16; 3] = [1, 2, 3];
 /// The node that is restarted, or loses its disk.

@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::fs::{self, File};
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use plotters::coord::Shift;
 use plotters::prelude::*;
+use quorate_benches::output_dir;
 
 const FONT: &str = "sans-serif";
 /// Colour-blind people can tell these apart (palette of Okabe and Ito).
@@ -65,10 +66,7 @@ pub(crate) struct Report {
 
 impl Report {
     pub(crate) fn open(keys: u64) -> Report {
-        let usual = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/scale");
-        let dir = std::env::var_os("BENCH_OUT").map_or_else(usual, PathBuf::from);
-        fs::create_dir_all(&dir).expect("BENCH_OUT is writable");
-        let path = dir.join("sizes.tsv");
+        let path = output_dir("scale").join("sizes.tsv");
         Report { keys, path }
     }
 

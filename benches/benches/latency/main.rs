@@ -1,0 +1,145 @@
+//! Measures latency under overload, background work and sick nodes, with server processes on this
+//! machine. Prints each figure beside its aim, and plots latency over time.
+//!
+//! ```text
+//! cargo build --release
+//! cargo bench -p quorate-benches --bench latency -- [ROW]...
+//! ```
+//!
+//! Three nodes with `fsync` hold values of 1 KiB. Clients use HTTP and tokens. The data is on
+//! tmpfs, and each sync takes 0.5 ms longer, so that the figures do not depend on a disk.
+//!
+//! - `peak`: overwrites in a closed loop for 20 s.
+//! - `calm`: `BENCH_RATE` requests a second for 30 s. Half of them are gets.
+//! - `export`, `backup`: the calm load during these commands.
+//! - `return`: the calm load while a node catches up after 40 s.
+//! - `drop`: the calm load while the nodes purge a second bucket of the same size.
+//! - `replacement`: the calm load while a new node replaces a dead one.
+//! - `overload`: twice the peak for 60 s, and half of the peak before and afterwards. A second
+//!   credential sends 50 requests a second.
+//! - `sustained`: overwrites at half of the peak, in `BENCH_MINUTES` intervals of 60 s. It runs
+//!   once.
+//! - `scrub`: the calm load while the nodes scrub all partitions. The scrub interval is 30 s, and
+//!   so is the interval of garbage collection.
+//! - `killed`, `slow-link`, `flapping`, `hanging-sync`: one of five nodes has this fault. The
+//!   others get 100 puts of 4 KiB a second, half of them conditional. The measurement begins after
+//!   10 s, and takes 30 s.
+//!
+//! Without a name it runs all rows, which takes more than an hour. It adds `peak`, `calm` or
+//! `killed` if a row refers to them. Progress goes to standard error.
+//!
+//! | variable | default | meaning |
+//! |---|---|---|
+//! | `BENCH_BINARY` | the release build | the `quorate` binary |
+//! | `BENCH_KEYS` | 300,000 | the number of keys |
+//! | `BENCH_RUNS` | 3 | the runs of each row; the table shows their median |
+//! | `BENCH_SECONDS` | none | replaces the times above, except for the 10 s |
+//! | `BENCH_MINUTES` | 30 | the number of intervals of `sustained` |
+//! | `BENCH_RATE` | 1,500 | the rate of the calm load |
+//! | `BENCH_PEAK` | measured | the peak, so that two binaries get the same rates |
+//! | `BENCH_DISK` | none | a directory for the data on a real disk, without the added delay |
+//! | `BENCH_OUT` | `target/latency` | the directory for the table and the plot |
+//!
+//! The nodes get all settings that begin with `QUORATE_`.
+
+mod http;
+mod load;
+mod nodes;
+mod plot;
+mod report;
+mod rows;
+mod samples;
+
+use std::time::Duration;
+
+use quorate_benches::{arguments, setting};
+use rustix::process::{Resource, getrlimit, setrlimit};
+
+use crate::nodes::{Nodes, Setup};
+use crate::report::{Report, Run};
+
+/// A row's name, its cluster, the row that it refers to, and its measurement. The measurement gets
+/// the first figure of that row.
+type Row = (
+    &'static str,
+    Setup,
+    Option<&'static str>,
+    fn(&mut Nodes, f64) -> Run,
+);
+
+const ROWS: [Row; 14] = [
+    ("peak", Setup::Usual, None, rows::peak),
+    ("calm", Setup::Usual, None, rows::calm),
+    ("export", Setup::Usual, Some("calm"), rows::export),
+    ("backup", Setup::Usual, Some("calm"), rows::backup),
+    ("return", Setup::Usual, Some("calm"), rows::node_returns),
+    ("drop", Setup::Usual, Some("calm"), rows::drop_bucket),
+    ("replacement", Setup::Usual, Some("calm"), rows::replacement),
+    ("overload", Setup::Usual, Some("peak"), rows::overload),
+    ("sustained", Setup::Usual, Some("peak"), rows::sustained),
+    ("scrub", Setup::Scrubbing, Some("calm"), rows::scrub),
+    ("killed", Setup::Faulty, None, rows::killed),
+    ("slow-link", Setup::Faulty, Some("killed"), rows::slow_link),
+    ("flapping", Setup::Faulty, Some("killed"), rows::flapping),
+    (
+        "hanging-sync",
+        Setup::Faulty,
+        Some("killed"),
+        rows::hanging_sync,
+    ),
+];
+
+fn main() {
+    let Some(wanted) = arguments("latency") else {
+        return;
+    };
+    for name in &wanted {
+        assert!(ROWS.iter().any(|row| row.0 == name), "no row {name}");
+    }
+    let mut files = getrlimit(Resource::Nofile);
+    files.current = files.maximum;
+    setrlimit(Resource::Nofile, files).expect("a process may raise its soft limit");
+    tempfile::env::override_temp_dir(&nodes::real_disk().unwrap_or("/dev/shm".into()))
+        .expect("it is set only once");
+
+    let peak = setting("BENCH_PEAK", 0);
+    let given = |name| (name == "peak" && peak > 0).then_some(peak as f64);
+    let is_wanted = |name| wanted.is_empty() || wanted.iter().any(|wanted| wanted == name);
+    let is_needed = |name| {
+        given(name).is_none()
+            && ROWS
+                .iter()
+                .any(|row| is_wanted(row.0) && row.2 == Some(name))
+    };
+    let mut report = Report::default();
+    let mut cluster: Option<Nodes> = None;
+    for (name, setup, reference, measure) in ROWS {
+        if !is_wanted(name) && !is_needed(name) {
+            continue;
+        }
+        let reference = reference.and_then(|row| given(row).or(report.first_figure(row)));
+        let count = if name == "sustained" { 1 } else { runs() };
+        let runs = (1..=count).map(|number| {
+            eprintln!("{name}, run {number} of {count}");
+            cluster.take_if(|nodes| !nodes.is_reusable_for(setup));
+            let nodes = cluster.get_or_insert_with(|| Nodes::start(setup));
+            nodes.settle();
+            measure(nodes, reference.unwrap_or(f64::NAN))
+        });
+        report.add(name, runs.collect());
+    }
+    report.print();
+}
+
+fn runs() -> u64 {
+    setting("BENCH_RUNS", 3).max(1)
+}
+
+fn keys() -> u64 {
+    setting("BENCH_KEYS", 300_000)
+}
+
+/// The length of a step.
+fn seconds(default: u64) -> Duration {
+    Duration::from_secs(setting("BENCH_SECONDS", default))
+}

@@ -1,0 +1,248 @@
+//! The server processes and their data.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use quorate_benches::cpu_of;
+use quorate_client::{Bucket, Client, ClientConfig, Quorum};
+use quorate_tests::network::{self, Network};
+use quorate_tests::{Cluster, Done, disk, run, wait_until};
+use rand::{RngCore, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use tokio::runtime::{Builder, Runtime};
+use tokio::task::JoinSet;
+
+use crate::load::Tenant;
+use crate::{keys, runs, seconds};
+
+pub(crate) const BUCKET: &str = "b";
+pub(crate) const VALUE_BYTES: usize = 1024;
+/// The keys of a group, which one batch stores. Larger groups would fill the partitions unevenly.
+const GROUP: u64 = 100;
+const BATCHES_IN_FLIGHT: usize = 6;
+/// How often a batch is sent before the benchmark gives up.
+const ATTEMPTS: u32 = 30;
+/// The place of the subject among the members.
+const SUBJECT: usize = 2;
+/// Garbage collection or a scrub may keep the nodes busy for longer than this.
+const SETTLE_MAX: Duration = Duration::from_secs(20);
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Setup {
+    /// Three nodes with all keys.
+    Usual,
+    /// The same, and the nodes scrub all the time.
+    Scrubbing,
+    /// Five empty nodes behind the traffic shaper, for one run.
+    Faulty,
+}
+
+pub(crate) struct Nodes {
+    pub(crate) cluster: Cluster,
+    pub(crate) network: Option<Network>,
+    setup: Setup,
+    members: Vec<u16>,
+    tenants: Vec<Tenant>,
+}
+
+pub(crate) fn real_disk() -> Option<PathBuf> {
+    std::env::var_os("BENCH_DISK").map(PathBuf::from)
+}
+
+pub(crate) fn key(number: u64) -> String {
+    format!("{:08x}/{:02}", number / GROUP, number % GROUP)
+}
+
+pub(crate) fn runtime() -> Runtime {
+    Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("a runtime")
+}
+
+impl Nodes {
+    pub(crate) fn start(setup: Setup) -> Nodes {
+        let is_faulty = setup == Setup::Faulty;
+        let count = if is_faulty { 5 } else { 3 };
+        let cluster = Cluster::init_with_room(count, runs() as u16);
+        eprintln!("  starting {count} nodes in {}", cluster.dir().display());
+        let network = is_faulty.then(|| network::between(&cluster, count, 1));
+        let members = (1..=count).collect();
+        let mut nodes = Nodes {
+            cluster,
+            network,
+            setup,
+            members,
+            tenants: Vec::new(),
+        };
+        (1..=count).for_each(|node| nodes.start_node(node));
+        nodes.cluster.await_all();
+        for (host, name) in [(1, "main"), (2, "modest")] {
+            let created = nodes.run(&format!("access create {name} --role write,metrics"));
+            let token = created.text().trim().to_owned();
+            let source = Ipv4Addr::new(127, 0, 0, host);
+            nodes.tenants.push(Tenant {
+                name,
+                token,
+                source,
+            });
+        }
+        nodes.fill(BUCKET, if is_faulty { 0 } else { keys() });
+        nodes
+    }
+
+    pub(crate) fn is_reusable_for(&self, setup: Setup) -> bool {
+        self.setup == setup && setup != Setup::Faulty
+    }
+
+    pub(crate) fn start_node(&mut self, node: u16) {
+        let mut server = self.cluster.server(node);
+        disk::control(&mut server, self.cluster.dir());
+        server.env("QUORATE_HTTP_AUTHENTICATION", "token");
+        if real_disk().is_none() {
+            server.env("SYNC_DELAY_US", "500");
+        }
+        if self.setup == Setup::Scrubbing {
+            server.env("QUORATE_TEST_INTERVAL", format!("{:?}", seconds(30)));
+        }
+        if self.setup == Setup::Faulty && node == self.subject() {
+            server.env("HANGING_SYNCS", self.hanging_syncs_file());
+        }
+        self.cluster.start_node_as(node, &mut server);
+    }
+
+    /// The node that fails or is replaced.
+    pub(crate) fn subject(&self) -> u16 {
+        self.members[SUBJECT]
+    }
+
+    /// The syncs of the subject hang while this file exists.
+    pub(crate) fn hanging_syncs_file(&self) -> PathBuf {
+        self.cluster.dir().join("hanging")
+    }
+
+    /// Starts a new subject, and stages that it replaces the dead one.
+    pub(crate) fn stage_replacement(&mut self) {
+        let (old, new) = (self.subject(), self.subject() + 1);
+        std::fs::remove_dir_all(self.cluster.data_dir(old)).expect("the node had data");
+        let _ = self.cluster.admit_as(new, &[]);
+        self.members[SUBJECT] = new;
+        self.start_node(new);
+        self.cluster.await_node(new);
+        self.run(&format!(
+            "cluster replace node-{old} cluster/node-{new}/node.json --dead"
+        ));
+    }
+
+    pub(crate) fn members(&self) -> &[u16] {
+        &self.members
+    }
+
+    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
+        let address = |node: &u16| self.cluster.address(*node).parse().expect("an address");
+        self.members.iter().map(address).collect()
+    }
+
+    pub(crate) fn addresses_without_subject(&self) -> Vec<SocketAddr> {
+        let mut addresses = self.addresses();
+        addresses.remove(SUBJECT);
+        addresses
+    }
+
+    pub(crate) fn main_tenant(&self) -> Tenant {
+        self.tenants[0].clone()
+    }
+
+    pub(crate) fn modest_tenant(&self) -> Tenant {
+        self.tenants[1].clone()
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = self.cluster.command(&line.split(' ').collect::<Vec<_>>());
+        command.current_dir(self.cluster.dir());
+        command
+    }
+
+    /// Runs a command of `quorate` in the cluster's directory. It must succeed.
+    pub(crate) fn run(&self, line: &str) -> Done {
+        run(&mut self.command(line)).expect(0)
+    }
+
+    /// Runs `quorate status --check` at node 1.
+    pub(crate) fn status(&self) -> Done {
+        let address = self.cluster.address(1);
+        run(&mut self.command(&format!("status --check -o json --endpoint {address}")))
+    }
+
+    /// The value of a metric on each member.
+    pub(crate) fn metric(&self, name: &str) -> Vec<i64> {
+        let token = Some(self.tenants[0].token.as_str());
+        let values = self
+            .members
+            .iter()
+            .map(|node| self.cluster.metric_as(token, *node, name));
+        values.collect::<Option<_>>().expect("the nodes answer")
+    }
+
+    /// The CPU time of all members so far.
+    pub(crate) fn cpu(&mut self) -> Duration {
+        let pids = self
+            .members
+            .iter()
+            .map(|node| self.cluster.node(*node).id());
+        cpu_of(&pids.collect::<Vec<_>>())
+    }
+
+    /// Waits until the nodes use less than a fifth of a core, because earlier work has ended.
+    pub(crate) fn settle(&mut self) {
+        let is_quiet = wait_until(SETTLE_MAX, || {
+            let before = self.cpu();
+            sleep(Duration::from_secs(1));
+            self.cpu() - before < Duration::from_millis(200)
+        });
+        if !is_quiet {
+            eprintln!("  the nodes are still busy");
+        }
+    }
+
+    /// Creates a bucket, and stores random values on all replicas.
+    pub(crate) fn fill(&self, bucket: &str, keys: u64) {
+        let began = Instant::now();
+        runtime().block_on(async {
+            let config = ClientConfig::load(self.cluster.client_config()).expect("init wrote it");
+            let client = Client::connect(config).await.expect("the nodes are ready");
+            let bucket = client.bucket(bucket).group_by("/").ensure().await;
+            let bucket = bucket.expect("the bucket can be created");
+            let mut in_flight = JoinSet::new();
+            for group in 0..keys.div_ceil(GROUP) {
+                if in_flight.len() == BATCHES_IN_FLIGHT {
+                    let ended = in_flight.join_next().await;
+                    ended.expect("a batch").expect("it is stored");
+                }
+                in_flight.spawn(store_group(bucket.clone(), group));
+            }
+            in_flight.join_all().await;
+        });
+        eprintln!("  stored {keys} keys in {:.1?}", began.elapsed());
+    }
+}
+
+async fn store_group(bucket: Bucket, group: u64) {
+    let mut values = vec![0; GROUP as usize * VALUE_BYTES];
+    ChaCha8Rng::seed_from_u64(group).fill_bytes(&mut values);
+    for _ in 0..ATTEMPTS {
+        let mut batch = bucket.batch();
+        for (number, value) in (group * GROUP..).zip(values.chunks(VALUE_BYTES)) {
+            batch = batch.write(bucket.put(key(number), value.to_vec()));
+        }
+        match batch.w(Quorum::All).await {
+            Ok(_) => return,
+            Err(error) => eprintln!("  a batch is sent again: {error}"),
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    panic!("a batch has failed {ATTEMPTS} times");
+}

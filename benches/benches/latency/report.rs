@@ -1,0 +1,114 @@
+//! The table of figures and their aims.
+
+use std::fs;
+
+use quorate_benches::output_dir;
+
+use crate::load::Timeline;
+use crate::plot::{self, Panel};
+use crate::samples::Samples;
+
+const HEAD: &str = "| row | figure | median | runs | aim | |\n|---|---|---|---|---|---|\n";
+
+#[derive(Clone, Copy)]
+pub(crate) enum Aim {
+    AtMost(f64),
+    AtLeast(f64),
+}
+
+struct Figure {
+    name: &'static str,
+    value: f64,
+    aim: Option<Aim>,
+}
+
+/// The results of one run. All runs of a row have the same figures, and the main one comes first.
+pub(crate) struct Run {
+    timeline: Timeline,
+    figures: Vec<Figure>,
+}
+
+impl Run {
+    pub(crate) fn new(timeline: Timeline) -> Run {
+        let figures = Vec::new();
+        Run { timeline, figures }
+    }
+
+    pub(crate) fn samples(&self) -> &Samples {
+        &self.timeline.samples
+    }
+
+    pub(crate) fn add(&mut self, name: &'static str, value: f64) {
+        let aim = None;
+        self.figures.push(Figure { name, value, aim });
+    }
+
+    pub(crate) fn aim(&mut self, name: &'static str, value: f64, aim: Aim) {
+        let aim = Some(aim);
+        self.figures.push(Figure { name, value, aim });
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Report {
+    lines: String,
+    first_figures: Vec<(&'static str, f64)>,
+    panels: Vec<Panel>,
+}
+
+impl Report {
+    /// Adds a row, and writes the table and the plot so far. The plot shows the run whose first
+    /// figure is the median.
+    pub(crate) fn add(&mut self, row: &'static str, mut runs: Vec<Run>) {
+        for index in 0..runs[0].figures.len() {
+            let values = runs.iter().map(|run| run.figures[index].value);
+            let line = line(row, &runs[0].figures[index], values.collect());
+            eprint!("{line}");
+            self.lines += &line;
+        }
+        runs.sort_by(|a, b| a.figures[0].value.total_cmp(&b.figures[0].value));
+        let median = &runs[runs.len() / 2];
+        self.first_figures.push((row, median.figures[0].value));
+        self.panels.push(Panel::new(row, &median.timeline));
+        let dir = output_dir("latency");
+        let table = format!("{HEAD}{}", self.lines);
+        fs::write(dir.join("latency.md"), table).expect("BENCH_OUT is writable");
+        plot::draw(&dir.join("latency.svg"), &self.panels).expect("BENCH_OUT is writable");
+    }
+
+    /// The median of the first figure of a row.
+    pub(crate) fn first_figure(&self, row: &str) -> Option<f64> {
+        let found = self.first_figures.iter().find(|(name, _)| *name == row);
+        found.map(|(_, value)| *value)
+    }
+
+    pub(crate) fn print(&self) {
+        println!(
+            "\nLatencies are those of successful puts.\n\n{HEAD}{}",
+            self.lines
+        );
+        println!(
+            "The table and the plot are in {}",
+            output_dir("latency").display()
+        );
+    }
+}
+
+fn line(row: &str, figure: &Figure, mut values: Vec<f64>) -> String {
+    let runs: Vec<String> = values.iter().copied().map(rounded).collect();
+    values.sort_by(f64::total_cmp);
+    let median = values[values.len() / 2];
+    let verdict = |is_met| if is_met { "met" } else { "**missed**" };
+    let aim = match figure.aim {
+        Some(Aim::AtMost(max)) => format!("≤ {max} | {}", verdict(median <= max)),
+        Some(Aim::AtLeast(min)) => format!("≥ {min} | {}", verdict(median >= min)),
+        None => "|".to_owned(),
+    };
+    let (name, median, runs) = (figure.name, rounded(median), runs.join(", "));
+    format!("| {row} | {name} | {median} | {runs} | {aim} |\n")
+}
+
+fn rounded(value: f64) -> String {
+    let decimals = usize::from(value < 100.0 && value.fract() != 0.0);
+    format!("{value:.decimals$}")
+}

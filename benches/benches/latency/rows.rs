@@ -1,0 +1,340 @@
+//! The measurement of each row.
+
+use std::fs;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use quorate_benches::{cpu, setting};
+use quorate_ring::DEFAULT_PARTITIONS;
+use quorate_tests::network::Link;
+use quorate_tests::wait_until;
+use rustix::process::Signal;
+use serde_json::Value as Json;
+
+use crate::load::{Load, Mix, Pace};
+use crate::nodes::{BUCKET, Nodes};
+use crate::report::Aim::{AtLeast, AtMost};
+use crate::report::Run;
+use crate::samples::Summary;
+use crate::{keys, seconds};
+
+const SECOND: Duration = Duration::from_secs(1);
+/// How long a load runs before and after its measurement.
+const MARGIN: Duration = Duration::from_secs(3);
+/// Only background work that starves takes this long.
+const WORK_MAX: Duration = Duration::from_secs(1_800);
+const PEAK_IN_FLIGHT: usize = 256;
+/// The time that the cluster gets to detect a fault.
+const DETECTION: Duration = Duration::from_secs(10);
+
+/// Starts a load on all nodes, and warms it up.
+fn start(nodes: &Nodes, mix: Mix, pace: Pace) -> Load {
+    let load = Load::start(nodes.main_tenant(), nodes.addresses(), mix, pace);
+    sleep(MARGIN);
+    load
+}
+
+fn start_calm(nodes: &Nodes) -> Load {
+    start(
+        nodes,
+        Mix::HalfGets,
+        Pace::Open(setting("BENCH_RATE", 1_500) as f64),
+    )
+}
+
+/// Measures a load for this time. `first` adds the first figures, and gets the time when the
+/// measurement began.
+fn steady(nodes: &mut Nodes, load: Load, time: Duration, first: impl Fn(&mut Run, Instant)) -> Run {
+    let (began, servers, own) = (Instant::now(), nodes.cpu(), cpu());
+    sleep(time);
+    let (servers, own) = (nodes.cpu() - servers, cpu() - own);
+    let mut run = Run::new(load.finish());
+    first(&mut run, began);
+    let all = run.samples().due_in(began..began + time);
+    add_latency(&mut run, &all);
+    run.aim("failed", all.failed(), AtMost(0.0));
+    let each_us = |cpu: Duration| cpu.as_secs_f64() * 1e6 / all.served();
+    run.add("CPU per request of the servers, µs", each_us(servers));
+    run.add("CPU per request of the generator, µs", each_us(own));
+    run
+}
+
+fn add_latency(run: &mut Run, summary: &Summary) {
+    eprintln!("  measured: {} served, {summary}", summary.served());
+    run.add("p99, ms", summary.ms(99.0));
+    run.add("p50, ms", summary.ms(50.0));
+}
+
+pub(crate) fn peak(nodes: &mut Nodes, _: f64) -> Run {
+    let load = start(nodes, Mix::Overwrites, Pace::Closed(PEAK_IN_FLIGHT));
+    let time = seconds(20);
+    steady(nodes, load, time, |run, began| {
+        run.add("puts a second", run.samples().goodput(began..began + time));
+    })
+}
+
+pub(crate) fn calm(nodes: &mut Nodes, _: f64) -> Run {
+    let load = start_calm(nodes);
+    steady(nodes, load, seconds(30), |_, _| {})
+}
+
+pub(crate) fn sustained(nodes: &mut Nodes, peak: f64) -> Run {
+    let load = start(nodes, Mix::Overwrites, Pace::Open(peak / 2.0));
+    let interval = seconds(60);
+    let time = interval * setting("BENCH_MINUTES", 30) as u32;
+    steady(nodes, load, time, |run, began| {
+        let mut intervals = run.samples().intervals(began..began + time, interval);
+        for (number, summary) in (1..).zip(&intervals) {
+            eprintln!("  interval {number}: {summary}");
+        }
+        intervals.sort_by(|a, b| a.ms(99.0).total_cmp(&b.ms(99.0)));
+        let (best, worst) = (&intervals[0], &intervals[intervals.len() - 1]);
+        let p99 = worst.ms(99.0);
+        run.add("puts a second", run.samples().goodput(began..began + time));
+        run.add("p99 of the worst interval, ms", p99);
+        run.aim("… ÷ p99 of the best", p99 / best.ms(99.0), AtMost(3.0));
+        run.aim("… ÷ its p50", p99 / worst.ms(50.0), AtMost(10.0));
+    })
+}
+
+/// Measures the latency while `work` runs. Failures count during the whole load.
+fn during(mut load: Load, calm_p99: f64, event: &'static str, work: impl FnOnce(&Load)) -> Run {
+    let began = load.mark(event);
+    work(&load);
+    let ended = load.mark("done");
+    sleep(MARGIN);
+    let mut run = Run::new(load.finish());
+    let meanwhile = run.samples().due_in(began..ended);
+    add_latency(&mut run, &meanwhile);
+    run.aim("p99 ÷ calm p99", meanwhile.ms(99.0) / calm_p99, AtMost(2.0));
+    let all = run.samples().due_in(run.samples().span());
+    run.aim("failed", all.failed(), AtMost(0.0));
+    run.add("duration, s", (ended - began).as_secs_f64());
+    run
+}
+
+/// Polls only once a second, because each poll costs the nodes CPU time.
+fn await_work(is_done: impl Fn() -> bool) {
+    let has_ended = wait_until(WORK_MAX, || {
+        sleep(SECOND);
+        is_done()
+    });
+    assert!(has_ended, "the work does not end");
+}
+
+/// Runs `trigger`, and waits until a counter has risen by `rise` on each node.
+fn await_rise(nodes: &Nodes, counter: &str, rise: i64, trigger: impl FnOnce()) {
+    let before = nodes.metric(counter);
+    trigger();
+    await_work(|| {
+        let mut values = nodes.metric(counter).into_iter().zip(&before);
+        values.all(|(now, before)| now >= before + rise)
+    });
+}
+
+/// Measures a command that writes into the directory `out`.
+fn during_command(nodes: &Nodes, calm_p99: f64, event: &'static str, line: &str) -> Run {
+    let out = nodes.cluster.dir().join("out");
+    fs::create_dir(&out).expect("a writable directory");
+    let run = during(start_calm(nodes), calm_p99, event, |_| {
+        drop(nodes.run(line))
+    });
+    fs::remove_dir_all(out).expect("a writable directory");
+    run
+}
+
+pub(crate) fn export(nodes: &mut Nodes, calm_p99: f64) -> Run {
+    let line = format!("export {BUCKET} --file out/lines");
+    during_command(nodes, calm_p99, "export", &line)
+}
+
+pub(crate) fn backup(nodes: &mut Nodes, calm_p99: f64) -> Run {
+    during_command(nodes, calm_p99, "backup", "backup create --to out")
+}
+
+pub(crate) fn scrub(nodes: &mut Nodes, calm_p99: f64) -> Run {
+    during(start_calm(nodes), calm_p99, "one round", |_| {
+        await_rise(
+            nodes,
+            "quorate_partitions_scrubbed_total",
+            DEFAULT_PARTITIONS.into(),
+            || {},
+        );
+    })
+}
+
+pub(crate) fn drop_bucket(nodes: &mut Nodes, calm_p99: f64) -> Run {
+    nodes.fill("old", keys());
+    nodes.settle();
+    during(start_calm(nodes), calm_p99, "drop", |_| {
+        await_rise(nodes, "quorate_dropped_buckets_purged_total", 1, || {
+            nodes.run("bucket delete old --confirm old");
+        });
+    })
+}
+
+/// Starts the calm load, drains the subject, and stops it.
+fn start_calm_and_stop_subject(nodes: &mut Nodes) -> Load {
+    let mut load = start_calm(nodes);
+    load.route_to(nodes.addresses_without_subject());
+    sleep(SECOND);
+    load.mark("node stops");
+    nodes.cluster.stop_node(nodes.subject(), WORK_MAX);
+    load
+}
+
+pub(crate) fn node_returns(nodes: &mut Nodes, calm_p99: f64) -> Run {
+    let load = start_calm_and_stop_subject(nodes);
+    sleep(seconds(40));
+    during(load, calm_p99, "node returns", |load| {
+        nodes.start_node(nodes.subject());
+        nodes.cluster.await_node(nodes.subject());
+        load.route_to(nodes.addresses());
+        // The node has caught up when it has completed an exchange with each other replica.
+        let name = format!("node-{}", nodes.subject());
+        await_work(|| {
+            let status = nodes.status().json();
+            let mut all = status["nodes"].as_array().expect("nodes").iter();
+            all.any(|node| node["name"] == name && node["maintenance"]["oldest"]["never"] == false)
+        });
+    })
+}
+
+pub(crate) fn replacement(nodes: &mut Nodes, calm_p99: f64) -> Run {
+    let load = start_calm_and_stop_subject(nodes);
+    nodes.stage_replacement();
+    let version = nodes.run("cluster plan -o json").json()["version"].take();
+    during(load, calm_p99, "new node copies", |_| {
+        nodes.run(&format!("cluster apply --version {version} --follow"));
+    })
+}
+
+pub(crate) fn overload(nodes: &mut Nodes, peak: f64) -> Run {
+    let modest = Load::start(
+        nodes.modest_tenant(),
+        nodes.addresses(),
+        Mix::HalfGets,
+        Pace::Open(50.0),
+    );
+    let mut load = start(nodes, Mix::Overwrites, Pace::Open(peak / 2.0));
+    let warm = Instant::now();
+    sleep(2 * MARGIN);
+    let began = load.mark("twice the peak");
+    load.set_rate(2.0 * peak);
+    sleep(seconds(60));
+    let ended = load.mark("half of the peak");
+    load.set_rate(peak / 2.0);
+    sleep(5 * MARGIN);
+    let recovery = ended..Instant::now();
+    let mut run = Run::new(load.finish());
+    let modest = modest.finish().samples.due_in(began..ended);
+
+    let meanwhile = run.samples().due_in(began..ended);
+    eprintln!("  measured: {} served, {meanwhile}", meanwhile.served());
+    run.aim(
+        "p99 of served requests, ms",
+        meanwhile.ms(99.0),
+        AtMost(200.0),
+    );
+    run.add("p50, ms", meanwhile.ms(50.0));
+    let goodput = 100.0 * run.samples().goodput(began..ended) / peak;
+    run.aim("goodput, % of the peak", goodput, AtLeast(70.0));
+    run.add("refused", meanwhile.refused());
+    run.add(
+        "failed otherwise, or not sent",
+        meanwhile.failed() - meanwhile.refused(),
+    );
+    // The cluster is normal from the first three seconds in a row that have no failure, and at most
+    // twice the earlier p99.
+    let p99_max = 2.0 * run.samples().due_in(warm..began).ms(99.0);
+    let is_normal = |second: &Summary| second.failed() == 0.0 && second.ms(99.0) <= p99_max;
+    let after = run.samples().intervals(recovery, SECOND);
+    let normal = after
+        .windows(3)
+        .position(|three| three.iter().all(is_normal));
+    let normal = normal.map_or(f64::INFINITY, |seconds| seconds as f64);
+    run.aim("normal again after, s", normal, AtMost(5.0));
+    let served = 100.0 * modest.served() / (modest.served() + modest.failed());
+    run.aim("second credential: served, %", served, AtLeast(99.0));
+    run.add("second credential: p99, ms", modest.ms(99.0));
+    run
+}
+
+/// Measures a fault of the subject. `inject` is called again after each check of the status.
+fn faulty(nodes: &mut Nodes, failed_max: Option<f64>, mut inject: impl FnMut(&mut Nodes)) -> Run {
+    let others = nodes.addresses_without_subject();
+    let mut load = Load::start(
+        nodes.main_tenant(),
+        others,
+        Mix::HalfConditional,
+        Pace::Open(100.0),
+    );
+    sleep(2 * MARGIN);
+    let began = load.mark("fault") + DETECTION;
+    let ended = began + seconds(30);
+    let (mut checks, mut named) = (0.0, 0.0);
+    while Instant::now() < ended {
+        inject(nodes);
+        sleep(3 * SECOND);
+        if Instant::now() >= began {
+            checks += 1.0;
+            named += f64::from(status_names_subject(nodes));
+        }
+    }
+    let mut run = Run::new(load.finish());
+    let meanwhile = run.samples().due_in(began..ended);
+    match failed_max {
+        Some(max) => run.aim("failed", meanwhile.failed(), AtMost(max)),
+        None => run.add("failed", meanwhile.failed()),
+    }
+    add_latency(&mut run, &meanwhile);
+    let named = 100.0 * named / checks;
+    run.aim("`status --check` names the node, %", named, AtLeast(100.0));
+    run
+}
+
+fn status_names_subject(nodes: &Nodes) -> bool {
+    let status = nodes.status();
+    let report: Json = serde_json::from_slice(&status.stdout).unwrap_or_default();
+    let concerns = report["concerns"].to_string();
+    eprintln!("  status: {concerns}");
+    status.code == Some(1) && concerns.contains(&format!("node-{}", nodes.subject()))
+}
+
+pub(crate) fn killed(nodes: &mut Nodes, _: f64) -> Run {
+    let mut alive = Some(nodes.subject());
+    faulty(nodes, None, |nodes| {
+        nodes.cluster.kill_nodes(alive.take().as_slice())
+    })
+}
+
+/// Limits the traffic towards the subject to 700 kbit/s. The shaper limits each connection, so each
+/// of the four peers gets a quarter.
+pub(crate) fn slow_link(nodes: &mut Nodes, failed_max: f64) -> Run {
+    let link = Link {
+        bytes_per_second: Some(700_000 / 8 / 4),
+        ..Link::default()
+    };
+    faulty(nodes, Some(failed_max), |nodes| {
+        let network = nodes.network.as_ref().expect("the shaper runs");
+        for peer in nodes.members() {
+            network.set(*peer, nodes.subject(), link);
+        }
+    })
+}
+
+/// Freezes the subject for two of every five seconds. The status is checked while it runs.
+pub(crate) fn flapping(nodes: &mut Nodes, failed_max: f64) -> Run {
+    faulty(nodes, Some(failed_max), |nodes| {
+        let subject = nodes.cluster.node(nodes.subject());
+        subject.signal(Signal::STOP);
+        sleep(2 * SECOND);
+        subject.signal(Signal::CONT);
+    })
+}
+
+pub(crate) fn hanging_sync(nodes: &mut Nodes, failed_max: f64) -> Run {
+    faulty(nodes, Some(failed_max), |nodes| {
+        fs::write(nodes.hanging_syncs_file(), "").expect("a writable directory");
+    })
+}

@@ -1,0 +1,119 @@
+//! The outcomes of requests, and their percentiles.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::ErrorKind;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Failure {
+    Status(u16),
+    Io(ErrorKind),
+    /// The request was not sent, because all connections were busy.
+    NoConnection,
+}
+
+/// One request.
+pub(crate) struct Sample {
+    pub(crate) due: Instant,
+    pub(crate) ms: f32,
+    pub(crate) is_put: bool,
+    pub(crate) failure: Option<Failure>,
+}
+
+/// At least one request, in the order in which they were due.
+pub(crate) struct Samples(Vec<Sample>);
+
+impl Samples {
+    pub(crate) fn new(mut samples: Vec<Sample>) -> Samples {
+        samples.sort_unstable_by_key(|sample| sample.due);
+        Samples(samples)
+    }
+
+    pub(crate) fn span(&self) -> Range<Instant> {
+        self.0[0].due..self.0[self.0.len() - 1].due
+    }
+
+    /// The requests that were due in this time, whenever they ended.
+    pub(crate) fn due_in(&self, time: Range<Instant>) -> Summary {
+        let index = |at| self.0.partition_point(|sample| sample.due < at);
+        Summary::of(&self.0[index(time.start)..index(time.end)])
+    }
+
+    /// The summary of each whole interval in this time.
+    pub(crate) fn intervals(&self, time: Range<Instant>, length: Duration) -> Vec<Summary> {
+        let starts = (0..).map(|number| time.start + length * number);
+        let starts = starts.take_while(|start| *start + length <= time.end);
+        starts
+            .map(|start| self.due_in(start..start + length))
+            .collect()
+    }
+
+    /// The successful answers per second in this time.
+    pub(crate) fn goodput(&self, time: Range<Instant>) -> f64 {
+        let served = self.0.iter().filter(|sample| sample.failure.is_none());
+        let ends = served.map(|sample| sample.due + Duration::from_secs_f32(sample.ms / 1e3));
+        ends.filter(|end| time.contains(end)).count() as f64 / (time.end - time.start).as_secs_f64()
+    }
+}
+
+/// The counts of some requests, and the latencies of the successful puts among them.
+#[derive(Default)]
+pub(crate) struct Summary {
+    served: u64,
+    puts_ms: Vec<f32>,
+    failures: BTreeMap<Failure, u64>,
+}
+
+impl Summary {
+    pub(crate) fn of(samples: &[Sample]) -> Summary {
+        let mut summary = Summary::default();
+        for sample in samples {
+            if let Some(failure) = sample.failure {
+                *summary.failures.entry(failure).or_default() += 1;
+            } else {
+                summary.served += 1;
+                summary.puts_ms.extend(sample.is_put.then_some(sample.ms));
+            }
+        }
+        summary.puts_ms.sort_unstable_by(f32::total_cmp);
+        summary
+    }
+
+    pub(crate) fn served(&self) -> f64 {
+        self.served as f64
+    }
+
+    pub(crate) fn failed(&self) -> f64 {
+        self.failures.values().sum::<u64>() as f64
+    }
+
+    /// The requests that the nodes have refused before they began.
+    pub(crate) fn refused(&self) -> f64 {
+        let count = |status| self.failures.get(&Failure::Status(status)).unwrap_or(&0);
+        (count(429) + count(503)) as f64
+    }
+
+    /// A percentile of the latency of puts. It is infinite if no put has succeeded.
+    pub(crate) fn ms(&self, percent: f64) -> f64 {
+        let rank = (self.puts_ms.len() as f64 * percent / 100.0) as usize;
+        self.puts_ms
+            .get(rank)
+            .map_or(f64::INFINITY, |ms| f64::from(*ms))
+    }
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [p50, p99, p99_9] = [50.0, 99.0, 99.9].map(|percent| self.ms(percent));
+        write!(f, "p50 {p50:.1} ms, p99 {p99:.1}, p99.9 {p99_9:.1}")?;
+        self.failures
+            .iter()
+            .try_for_each(|(failure, count)| match failure {
+                Failure::Status(status) => write!(f, "; {count} × {status}"),
+                Failure::Io(kind) => write!(f, "; {count} × {kind}"),
+                Failure::NoConnection => write!(f, "; {count} × no free connection"),
+            })
+    }
+}
