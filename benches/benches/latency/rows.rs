@@ -222,7 +222,7 @@ pub(crate) fn overload(nodes: &mut Nodes, peak: f64) -> Run {
     let began = load.mark("twice the peak");
     load.set_rate(2.0 * peak);
     sleep(seconds(60));
-    let ended = load.mark("half of the peak");
+    let ended = load.mark("end");
     load.set_rate(peak / 2.0);
     sleep(5 * MARGIN);
     let recovery = ended..Instant::now();
@@ -245,8 +245,8 @@ pub(crate) fn overload(nodes: &mut Nodes, peak: f64) -> Run {
         meanwhile.failed() - meanwhile.refused(),
     );
     // The cluster is normal from the first three seconds in a row that have no failure, and at most
-    // twice the earlier p99.
-    let p99_max = 2.0 * run.samples().due_in(warm..began).ms(99.0);
+    // twice the earlier p99. That p99 omits the last second, whose requests meet the overload.
+    let p99_max = 2.0 * run.samples().due_in(warm..began - SECOND).ms(99.0);
     let is_normal = |second: &Summary| second.failed() == 0.0 && second.ms(99.0) <= p99_max;
     let after = run.samples().intervals(recovery, SECOND);
     let normal = after
