@@ -3,14 +3,14 @@
 //! `scripts/compare` runs this program, and `quorate bench` for Quorate's own protocol.
 //!
 //! ```text
-//! quorate-compare etcd|redis|http|resp put|get LOAD SECONDS ADDRESS,… PID,…
+//! quorate-compare etcd|redis|http|resp put|get|overwrite LOAD SECONDS ADDRESS,… PID,…
 //! ```
 //!
 //! LOAD is a number of requests in flight (a closed loop), or a rate such as `2000/s` (an open
 //! loop). In an open loop, requests are due at random times, as from independent clients. Latency
 //! counts from the time when a request was due.
 //!
-//! The program first writes the keys that the gets will read. Then it prints the CPU time per
+//! The program first writes the keys for the gets or overwrites. Then it prints the CPU time per
 //! request in microseconds, of all these processes together, and the median and the 99th percentile
 //! of the latency in milliseconds.
 
@@ -41,6 +41,8 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 const KEYS_READ: usize = 10_000;
 /// Puts write random keys from `KEYS_READ` to this number. This limits the memory of Redis.
 const KEYS: usize = 1_000_000;
+/// The number of keys that overwrites replace. `scripts/compare` passes it to `quorate bench` too.
+const KEYS_OVERWRITTEN: usize = 100_000;
 const VALUE_BYTES: usize = 1024;
 const WARMUP: Duration = Duration::from_secs(1);
 /// The maximum number of requests in flight in an open loop. Further ones wait.
@@ -72,11 +74,15 @@ async fn main() -> Result<()> {
     };
     let mut clients = connect(store, addresses, in_flight).await?;
 
+    let existing = match kind.as_str() {
+        "overwrite" => KEYS_OVERWRITTEN,
+        _ => KEYS_READ,
+    };
     let prepared = clients
         .iter_mut()
         .enumerate()
         .map(|(first, client)| async move {
-            for key in (first..KEYS_READ).step_by(in_flight) {
+            for key in (first..existing).step_by(in_flight) {
                 client.put(key).await?;
             }
             Result::Ok(())
@@ -97,6 +103,7 @@ async fn main() -> Result<()> {
                         .put(rand::rng().random_range(KEYS_READ..KEYS))
                         .await?
                 }
+                "overwrite" => client.put(rand::rng().random_range(0..existing)).await?,
                 _ => client.get(rand::rng().random_range(0..KEYS_READ)).await?,
             }
             latencies.borrow_mut().push(due.elapsed());
