@@ -80,12 +80,29 @@ fn overwrites_leave_no_siblings() {
 }
 
 #[test]
+fn ycsb_workloads_stay_in_the_key_space_and_print_intervals() {
+    let cluster = Cluster::start(3);
+    let common = ["--in-flight", "4", "--interval", "0.25", "-o", "json"];
+    for (workload, write) in [("a", "put"), ("F", "read-modify-write")] {
+        let done = bench(&cluster, &[&common[..], &["--workload", workload]].concat()).expect(0);
+        let run = &done.json()["runs"][0];
+        let kinds = run["operations"].as_object().expect("operations");
+        assert_eq!(kinds.keys().collect::<Vec<_>>(), ["get", write]);
+        assert_eq!(run["total"]["failed"], 0, "{run}");
+        assert_eq!(done.stderr.matches("p99.9").count(), 4, "{done:?}");
+    }
+    assert_eq!(cluster.ok(&["list", "bench"]).text().lines().count(), 300);
+}
+
+#[test]
 fn invalid_loads_are_usage_errors() {
     for (arguments, expected) in [
         (["--mix", "0:0"], "PUT:GET"),
         (["--size", "9000000"], "8388608"),
         (["--in-flight", "0"], "1..=65536"),
         (["--rate", "0"], "requests per second"),
+        (["--interval", "0"], "longer than 0"),
+        (["--workload=a", "--mix=put"], "cannot be used with"),
         (["--pids", "0"], "no such process"),
     ] {
         let done = run(Command::new(quorate()).arg("bench").args(arguments)).expect(2);

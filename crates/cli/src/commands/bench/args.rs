@@ -23,6 +23,8 @@ use crate::options::{self, ClusterArgs, ReadArgs, TimeoutArgs, WriteArgs};
 /// measurement if needed. With --overwrite, puts replace the values of these keys. The written data
 /// stays in the bucket.
 ///
+/// During a run, standard error gets a line for the requests that ended in each interval.
+///
 /// Latencies include only requests that succeeded. The exit code is 1 if no request succeeded, or
 /// if more failed than --max-errors allows.
 #[derive(clap::Args)]
@@ -77,6 +79,15 @@ pub(crate) struct Bench {
     )]
     pub(super) mix: Mix,
 
+    /// A core workload of YCSB, with Zipfian keys, instead of --mix
+    #[arg(
+        long,
+        ignore_case = true,
+        conflicts_with_all = ["mix", "overwrite"],
+        help_heading = "Data"
+    )]
+    pub(super) workload: Option<Ycsb>,
+
     /// Size of a value in bytes
     #[arg(
         long,
@@ -109,6 +120,16 @@ pub(crate) struct Bench {
         help_heading = "Data"
     )]
     pub(super) bucket: String,
+
+    /// The time between two lines of progress, in seconds
+    #[arg(
+        long,
+        value_name = "S",
+        value_parser = measured_seconds,
+        default_value = "1",
+        help_heading = "Report"
+    )]
+    pub(super) interval: Duration,
 
     /// Processes on this machine whose CPU time counts as the cost of the requests: the servers
     #[arg(
@@ -144,6 +165,19 @@ impl Bench {
         self.write
             .into_options(self.read.into_options(Options::default()))
     }
+}
+
+/// The core workloads of YCSB (Cooper et al., 2010) that need no inserts and no scans.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub(crate) enum Ycsb {
+    /// 50 % gets, 50 % overwrites
+    A,
+    /// 95 % gets, 5 % overwrites
+    B,
+    /// Only gets
+    C,
+    /// 50 % gets, 50 % read-modify-writes
+    F,
 }
 
 /// The ratio of puts to gets.
@@ -183,10 +217,10 @@ fn rate(text: &str) -> Result<f64, &'static str> {
     }
 }
 
-/// Parses how long a run is measured.
+/// Parses how long a run or an interval is measured.
 fn measured_seconds(text: &str) -> Result<Duration, String> {
     match seconds(text)? {
-        Duration::ZERO => Err("a run must last longer than 0 seconds".to_owned()),
+        Duration::ZERO => Err("the time must be longer than 0 seconds".to_owned()),
         duration => Ok(duration),
     }
 }

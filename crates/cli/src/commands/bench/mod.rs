@@ -58,7 +58,7 @@ impl Bench {
     async fn measure(&self) -> Result<Report, Failure> {
         let client = self.cluster.connect().await?;
         let workload = Workload::new(self, client.bucket(&self.bucket));
-        if self.mix.get > 0 || self.overwrite {
+        if self.mix.get > 0 || self.overwrite || self.workload.is_some() {
             workload.prepare().await.map_err(|error| {
                 Failure::new(format!("cannot write the keys before the run: {error}"))
             })?;
@@ -88,7 +88,7 @@ impl Bench {
         });
         let recorder = RefCell::new(Recorder::new(begin..end));
         let timeout = self.timeout.timeout.unwrap_or(TIMEOUT_DEFAULT);
-        load::run(load, end, async |due| {
+        let requests = load::run(load, end, async |due| {
             let kind = workload.choose();
             // In an open loop, a request may wait until earlier ones are answered.
             if due.elapsed() >= timeout {
@@ -101,8 +101,22 @@ impl Bench {
             if failed {
                 sleep(FAILURE_PAUSE).await;
             }
-        })
-        .await;
+        });
+        let end_interval = |at| {
+            let line = recorder.borrow_mut().end_interval(at);
+            output::remark(&format!("{load}, {line}"));
+        };
+        let intervals = async {
+            let mut at = begin + self.interval;
+            while at < end {
+                sleep_until(at.into()).await;
+                end_interval(at);
+                at += self.interval;
+            }
+        };
+        tokio::join!(requests, intervals);
+        // The last interval includes the requests that were in flight at the end.
+        end_interval(end);
         let cpu = cpu.await.map_err(Failure::new)?;
         if cpu.servers.is_none() && !self.pids.is_empty() {
             output::remark("a process of --pids has ended, so the servers' CPU time is unknown");

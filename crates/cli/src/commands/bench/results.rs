@@ -4,6 +4,7 @@
 //! Throughput and CPU time are per request that was answered within that time.
 
 use std::collections::BTreeMap;
+use std::mem::replace;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -25,6 +26,9 @@ const MESSAGES_MAX: usize = 20;
 pub(super) struct Recorder {
     measured: Range<Instant>,
     total: Stats,
+    /// The requests that have ended since `interval_start`.
+    interval: Stats,
+    interval_start: Instant,
     kinds: BTreeMap<&'static str, Stats>,
 }
 
@@ -114,6 +118,8 @@ impl Stats {
 impl Recorder {
     pub(super) fn new(measured: Range<Instant>) -> Recorder {
         Recorder {
+            interval: Stats::new(),
+            interval_start: measured.start,
             measured,
             total: Stats::new(),
             kinds: BTreeMap::new(),
@@ -124,7 +130,7 @@ impl Recorder {
     pub(super) fn record(&mut self, kind: RequestKind, due: Instant, result: Result<(), String>) {
         let now = Instant::now();
         let of_kind = self.kinds.entry(kind.name()).or_insert_with(Stats::new);
-        for stats in [&mut self.total, of_kind] {
+        for stats in [&mut self.total, &mut self.interval, of_kind] {
             stats.answered += u64::from(result.is_ok() && self.measured.contains(&now));
             if !self.measured.contains(&due) {
                 continue;
@@ -142,6 +148,25 @@ impl Recorder {
                 }
             }
         }
+    }
+
+    /// Ends the current interval, and returns its line.
+    pub(super) fn end_interval(&mut self, end: Instant) -> String {
+        let seconds = (end - replace(&mut self.interval_start, end)).as_secs_f64();
+        let results = replace(&mut self.interval, Stats::new()).into_results(seconds);
+        let ms = |of: fn(&Latency) -> f64| number(results.latency_ms.as_ref().map(of));
+        let mut line = format!(
+            "{:.1} s: {:.0} per s, p50 {} ms, p99 {}, p99.9 {}, {} failed",
+            (end - self.measured.start).as_secs_f64(),
+            results.per_second,
+            ms(|latency| latency.p50),
+            ms(|latency| latency.p99),
+            ms(|latency| latency.p99_9),
+            results.failed,
+        );
+        let failures = results.failures.iter();
+        line.extend(failures.map(|(why, count)| format!(" [{count}: {why}]")));
+        line
     }
 
     pub(super) fn into_run(self, load: Load, cpu: Cpu) -> Run {
@@ -245,6 +270,26 @@ fn number(number: Option<f64>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_interval_shows_only_its_own_requests() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut recorder = Recorder::new(start..at(3600));
+        for _ in 0..6 {
+            recorder.record(RequestKind::Get, start, Ok(()));
+        }
+        let line = recorder.end_interval(at(2));
+        assert!(line.starts_with("2.0 s: 3 per s, p50 "), "{line}");
+        assert!(line.ends_with(", 0 failed"), "{line}");
+        for why in ["late", "refused", "late"] {
+            recorder.record(RequestKind::Put, start, Err(why.to_owned()));
+        }
+        assert_eq!(
+            recorder.end_interval(at(4)),
+            "4.0 s: 0 per s, p50 - ms, p99 -, p99.9 -, 3 failed [2: late] [1: refused]"
+        );
+    }
 
     #[test]
     fn requests_that_were_due_in_the_measured_time_count() {

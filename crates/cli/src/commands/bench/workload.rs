@@ -5,9 +5,10 @@ use std::cell::RefCell;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_client::{Bucket, Error};
+use rand::distr::weighted::WeightedIndex;
 use rand::{Rng, RngCore};
 
-use super::args::Bench;
+use super::args::{Bench, Mix, Ycsb};
 
 /// The number of keys that are written at a time before the first run.
 const PREPARED_AT_ONCE: usize = 64;
@@ -15,12 +16,15 @@ const PREPARED_AT_ONCE: usize = 64;
 /// numbers thus become names that are far apart in key order, as real keys are. Ascending keys
 /// would make a sorted store look faster than it is.
 const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
+/// The skew of the Zipfian distribution in YCSB.
+const ZIPFIAN_EXPONENT: f64 = 0.99;
 
 /// The kinds of requests.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum RequestKind {
     Put,
     Get,
+    ReadModifyWrite,
 }
 
 impl RequestKind {
@@ -29,6 +33,7 @@ impl RequestKind {
         match self {
             RequestKind::Put => "put",
             RequestKind::Get => "get",
+            RequestKind::ReadModifyWrite => "read-modify-write",
         }
     }
 }
@@ -40,12 +45,20 @@ pub(super) struct Workload<'a> {
     /// With `--overwrite`, the keys without a write in flight, by number, and the contexts of their
     /// values. Two writes to a key at the same time would leave siblings.
     idle: RefCell<Vec<(u64, Bytes)>>,
+    /// With `--workload`, the popularity of the keys.
+    zipfian: Option<WeightedIndex<f64>>,
 }
 
 impl<'a> Workload<'a> {
     pub(super) fn new(args: &'a Bench, bucket: Bucket) -> Workload<'a> {
         let idle = RefCell::default();
-        Workload { args, bucket, idle }
+        let zipfian = args.workload.map(|_| zipfian(args.keys));
+        Workload {
+            args,
+            bucket,
+            idle,
+            zipfian,
+        }
     }
 
     /// Makes sure that every key of the key space has one value of the right size.
@@ -77,33 +90,43 @@ impl<'a> Workload<'a> {
         Ok(())
     }
 
-    /// Chooses the kind of the next request by the ratio of the mix.
+    /// Chooses the kind of the next request.
     pub(super) fn choose(&self) -> RequestKind {
-        let mix = self.args.mix;
-        match rand::rng().random_ratio(mix.put, mix.put + mix.get) {
-            true => RequestKind::Put,
-            false => RequestKind::Get,
-        }
+        choose(self.args.workload, self.args.mix, &mut rand::rng())
+    }
+
+    /// Chooses a key of the key space.
+    fn choose_key(&self) -> String {
+        name(match &self.zipfian {
+            Some(zipfian) => rand::rng().sample(zipfian) as u64,
+            None => rand::rng().random_range(0..self.args.keys),
+        })
     }
 
     /// Sends a request. Fails with a message for people.
     pub(super) async fn send(&self, kind: RequestKind) -> Result<(), String> {
-        match kind {
-            RequestKind::Get => {
-                let number = rand::rng().random_range(0..self.args.keys);
-                let get = self.bucket.get(name(number)).options(self.args.options());
-                match get.timeout(self.args.timeout.timeout).await {
-                    Ok(Some(_)) => Ok(()),
-                    Ok(None) => Err("the key has no value".to_owned()),
-                    Err(error) => Err(error.to_string()),
-                }
+        let (key, context) = match kind {
+            RequestKind::Get => return self.get(self.choose_key()).await.map(drop),
+            RequestKind::Put if self.args.overwrite => return self.overwrite().await,
+            // An update of YCSB is a blind write.
+            RequestKind::Put if self.args.workload.is_some() => (self.choose_key(), None),
+            RequestKind::Put => (format!("put-{:016x}", rand::rng().next_u64()), None),
+            RequestKind::ReadModifyWrite => {
+                let key = self.choose_key();
+                (key.clone(), Some(self.get(key).await?))
             }
-            RequestKind::Put if self.args.overwrite => self.overwrite().await,
-            RequestKind::Put => {
-                let key = format!("put-{:016x}", rand::rng().next_u64());
-                let put = self.put(key, None).await;
-                put.map_or_else(|error| Err(error.to_string()), |_| Ok(()))
-            }
+        };
+        let put = self.put(key, context).await;
+        put.map(drop).map_err(|error| error.to_string())
+    }
+
+    /// Reads a key that must have a value, and returns its context.
+    async fn get(&self, key: String) -> Result<Bytes, String> {
+        let get = self.bucket.get(key).options(self.args.options());
+        match get.timeout(self.args.timeout.timeout).await {
+            Ok(Some(found)) => Ok(found.context),
+            Ok(None) => Err("the key has no value".to_owned()),
+            Err(error) => Err(error.to_string()),
         }
     }
 
@@ -145,4 +168,62 @@ impl<'a> Workload<'a> {
 /// The name of a key of the key space.
 fn name(number: u64) -> String {
     format!("key-{:016x}", number.wrapping_mul(SCATTER))
+}
+
+fn choose(workload: Option<Ycsb>, mix: Mix, rng: &mut impl Rng) -> RequestKind {
+    let (write, writes, gets) = match workload {
+        None => (RequestKind::Put, mix.put, mix.get),
+        Some(Ycsb::A) => (RequestKind::Put, 50, 50),
+        Some(Ycsb::B) => (RequestKind::Put, 5, 95),
+        Some(Ycsb::C) => return RequestKind::Get,
+        Some(Ycsb::F) => (RequestKind::ReadModifyWrite, 50, 50),
+    };
+    match rng.random_ratio(writes, writes + gets) {
+        true => write,
+        false => RequestKind::Get,
+    }
+}
+
+/// The Zipfian distribution of key numbers. [`name`] scatters the popular keys.
+fn zipfian(keys: u64) -> WeightedIndex<f64> {
+    let weights = (1..=keys).map(|rank| (rank as f64).powf(-ZIPFIAN_EXPONENT));
+    WeightedIndex::new(weights).expect("there is at least one key")
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng;
+    use rand::rngs::StdRng;
+
+    use super::*;
+
+    /// The percentage of random draws for which `draw` is true.
+    fn percent(draw: impl Fn(&mut StdRng) -> bool) -> usize {
+        let mut rng = StdRng::seed_from_u64(1);
+        ((0..100_000).filter(|_| draw(&mut rng)).count() + 500) / 1_000
+    }
+
+    #[test]
+    fn workloads_have_the_shares_of_ycsb() {
+        let mix = Mix { put: 1, get: 9 };
+        for (workload, kind, expected) in [
+            (None, "put", 10),
+            (Some(Ycsb::A), "put", 50),
+            (Some(Ycsb::B), "put", 5),
+            (Some(Ycsb::C), "get", 100),
+            (Some(Ycsb::F), "read-modify-write", 50),
+        ] {
+            let share = percent(|rng| choose(workload, mix, rng).name() == kind);
+            assert_eq!(share, expected, "{workload:?}");
+        }
+    }
+
+    /// The weights of the first 1, 100 and 10,000 ranks add up to 1, 5.29 and 10.22.
+    #[test]
+    fn a_hundredth_of_the_keys_gets_half_of_the_requests() {
+        let keys = zipfian(10_000);
+        assert_eq!(percent(|rng| rng.sample(&keys) == 0), 10);
+        let share = percent(|rng| rng.sample(&keys) < 100);
+        assert!(share.abs_diff(52) <= 1, "{share}");
+    }
 }
