@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
-use quorate_protocol::{Answer, Flow, Header, Request};
+use quorate_protocol::{Answer, Flow, Header, RESERVED_PREFIX, Request};
 
 use crate::time::Time;
 
@@ -31,11 +31,11 @@ const IN_FLIGHT_TIME_MAX: Duration = Duration::from_secs(1);
 const BURST_TIME_MAX: Duration = Duration::from_millis(500);
 /// While a queue sheds, it refuses the requests that have waited this long.
 const QUEUE_TARGET: Duration = Duration::from_millis(20);
-/// A flow that prefers backpressure waits this long. Half of the timeout of Redis commands is left.
-const BACKPRESSURE_TIME_MAX: Duration = Duration::from_secs(2);
+/// The longest wait, also with backpressure. A request always keeps half of its timeout.
+const WAIT_MAX: Duration = Duration::from_secs(2);
 /// The memory of all queues. Beyond it, they shed at once.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
-/// The memory of a queued request, besides its values.
+/// The memory of a queued request, besides its keys and values.
 const REQUEST_BYTES: usize = 1024;
 
 /// Counts one request against the concurrency limit. Return it by [`Admission::finish`].
@@ -53,8 +53,9 @@ pub enum Verdict<T> {
 
 #[derive(Debug)]
 struct Queue<T> {
-    /// The requests, each with its arrival and its size in bytes. Never empty.
-    requests: VecDeque<(Time, usize, T)>,
+    /// The requests, each with its arrival. Never empty.
+    requests: VecDeque<(Time, Demand, T)>,
+    bytes: usize,
     since: Time,
 }
 
@@ -68,7 +69,7 @@ pub struct Admission<T> {
     /// The flows that have shed lately, each with the time of its recovery.
     shedding: BTreeMap<Flow, Time>,
     /// No queue has anything to shed before this time.
-    shed_at: Time,
+    next_check_at: Time,
     queued_bytes: usize,
     last_flow: Flow,
     /// When each permit was given.
@@ -81,7 +82,7 @@ pub struct Admission<T> {
 #[derive(Debug, Default)]
 struct Limit {
     requests: Option<usize>,
-    lifted_at: Time,
+    expires_at: Time,
     base_latency: Duration,
     interval_began: Time,
     served: usize,
@@ -107,7 +108,7 @@ impl Limit {
             // Little's law: at this throughput, so many requests in flight meet the target.
             let fitting = self.served as f64 * target.div_duration_f64(elapsed);
             self.requests = Some((fitting as usize).max(LIMIT_MIN));
-            self.lifted_at = now.after(RECOVERY);
+            self.expires_at = now.after(RECOVERY);
         }
         (self.interval_began, self.served, self.slow) = (now, 0, 0);
     }
@@ -118,7 +119,7 @@ impl<T> Default for Admission<T> {
         Admission {
             queues: BTreeMap::new(),
             shedding: BTreeMap::new(),
-            shed_at: Time::default(),
+            next_check_at: Time::default(),
             queued_bytes: 0,
             last_flow: Flow::default(),
             in_flight: BTreeMap::new(),
@@ -128,17 +129,44 @@ impl<T> Default for Admission<T> {
     }
 }
 
-/// Whether admission control applies to a request. It applies to reads and writes of data, so
-/// operators reach an overloaded node. The write that ends a reservation is exempt too, because
-/// admitted requests wait for it.
-#[must_use]
-pub fn needs_admission(header: &Header, request: &Request) -> bool {
-    !header.is_command
-        && match request {
-            Request::Write(write) => write.options.reservation.is_none(),
-            Request::Get(_) | Request::List(_) => true,
-            _ => false,
+/// What admission control needs to know about a request.
+#[derive(Clone, Copy, Debug)]
+pub struct Demand {
+    flow: Flow,
+    bytes: usize,
+    wait_max: Duration,
+}
+
+impl Demand {
+    /// `None` if the request is exempt. Only reads and writes of the clients' data need admission,
+    /// so operators reach an overloaded node. Redis transactions with a reservation are exempt
+    /// too, because admitted requests wait for them.
+    #[must_use]
+    pub fn of(flow: Flow, header: &Header, request: &Request) -> Option<Demand> {
+        let keys = match request {
+            Request::Write(write) => &write.keys[..],
+            Request::Get(_) | Request::List(_) => &[],
+            _ => return None,
+        };
+        let is_own = request
+            .buckets()
+            .all(|name| name.starts_with(RESERVED_PREFIX));
+        let reserves = request.options().is_some_and(|of| of.reservation.is_some());
+        if is_own || (reserves && flow.prefers_backpressure) {
+            return None;
         }
+        let sizes = keys.iter().map(|one| {
+            size_of_val(one) + one.key.len() + one.context.as_ref().map_or(0, |all| all.len())
+        });
+        Some(Demand {
+            flow,
+            bytes: REQUEST_BYTES + request.bytes() + sizes.sum::<usize>(),
+            wait_max: match header.timeout_ms {
+                0 => WAIT_MAX,
+                ms => WAIT_MAX.min(Duration::from_millis(ms.into()) / 2),
+            },
+        })
+    }
 }
 
 impl<T> Admission<T> {
@@ -153,15 +181,21 @@ impl<T> Admission<T> {
         self.limit.requests
     }
 
-    /// Queues a request whose values have this many bytes.
-    pub fn push(&mut self, now: Time, flow: Flow, bytes: usize, request: T) {
-        let queue = self.queues.entry(flow).or_insert_with(|| Queue {
+    /// Lifts the limit, so that all queued requests are admitted. Call this before a node drains.
+    pub fn lift_limit(&mut self) {
+        self.limit.requests = None;
+    }
+
+    /// Queues a request.
+    pub fn push(&mut self, now: Time, demand: Demand, request: T) {
+        let queue = self.queues.entry(demand.flow).or_insert_with(|| Queue {
             requests: VecDeque::with_capacity(1),
+            bytes: 0,
             since: now,
         });
-        let bytes = bytes + REQUEST_BYTES;
-        queue.requests.push_back((now, bytes, request));
-        self.queued_bytes += bytes;
+        queue.requests.push_back((now, demand, request));
+        queue.bytes += demand.bytes;
+        self.queued_bytes += demand.bytes;
     }
 
     /// Decides about the next request. `None` if all must wait. The requests of one flow leave in
@@ -172,14 +206,16 @@ impl<T> Admission<T> {
         {
             oldest.remove();
         }
-        self.limit.requests.take_if(|_| self.limit.lifted_at <= now);
+        self.limit
+            .requests
+            .take_if(|_| self.limit.expires_at <= now);
         let later = self.queues.range((Excluded(self.last_flow), Unbounded));
         let (&flow, _) = later.chain(&self.queues).next()?;
         if self
             .limit()
             .is_some_and(|limit| self.in_flight.len() >= limit)
         {
-            self.limit.lifted_at = now.after(RECOVERY);
+            self.limit.expires_at = now.after(RECOVERY);
             let flow = self.flow_to_shed(now)?;
             self.shedding.insert(flow, now.after(RECOVERY));
             return self.pop(flow).map(Verdict::Shed);
@@ -207,33 +243,30 @@ impl<T> Admission<T> {
 
     fn flow_to_shed(&mut self, now: Time) -> Option<Flow> {
         if self.queued_bytes > QUEUED_BYTES_MAX {
-            let longest = self
-                .queues
-                .iter()
-                .max_by_key(|(_, queue)| queue.requests.len());
-            return longest.map(|(flow, _)| *flow);
+            let largest = self.queues.iter().max_by_key(|(_, queue)| queue.bytes);
+            return largest.map(|(flow, _)| *flow);
         }
-        if now < self.shed_at {
+        if now < self.next_check_at {
             return None;
         }
         self.shedding.retain(|_, until| now < *until);
         let late = self.queues.iter().find(|(flow, queue)| {
-            let waited = now.since(queue.requests[0].0);
+            let (arrived, demand, _) = &queue.requests[0];
+            let waited = now.since(*arrived);
             let sheds = now.since(queue.since) > BURST_TIME_MAX || self.shedding.contains_key(flow);
-            match flow.prefers_backpressure {
-                true => waited > BACKPRESSURE_TIME_MAX,
-                false => sheds && waited > QUEUE_TARGET,
-            }
+            waited > demand.wait_max
+                || (sheds && !flow.prefers_backpressure && waited > QUEUE_TARGET)
         });
         if late.is_none() {
-            self.shed_at = now.after(QUEUE_TARGET / 4);
+            self.next_check_at = now.after(QUEUE_TARGET / 4);
         }
         late.map(|(flow, _)| *flow)
     }
 
     fn pop(&mut self, flow: Flow) -> Option<T> {
         let queue = self.queues.get_mut(&flow)?;
-        let (_, bytes, request) = queue.requests.pop_front()?;
+        let (_, Demand { bytes, .. }, request) = queue.requests.pop_front()?;
+        queue.bytes -= bytes;
         if queue.requests.is_empty() {
             self.queues.remove(&flow);
         }

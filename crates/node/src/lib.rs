@@ -59,7 +59,7 @@ mod schema;
 mod small_map;
 mod time;
 
-pub use admission::{Admission, Permit, Verdict, needs_admission};
+pub use admission::{Admission, Demand, Permit, Verdict};
 pub use api::{
     Caller, Event, Input, Output, Overwrite, OwnReplicaStep, RequestLogConfig, SlowRequest,
     WorkClass,

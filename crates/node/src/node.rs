@@ -27,7 +27,7 @@ mod progress;
 mod requests;
 mod slices;
 
-use quorate_protocol::{Refusal, ReplicaReply, Request};
+use quorate_protocol::{LIST_KEYS_DEFAULT, List, Refusal, ReplicaReply, Request};
 use quorate_ring::Layout;
 use quorate_storage::{CommitEvent, DiskSpace, Storage};
 use rand::{RngCore, SeedableRng};
@@ -185,8 +185,10 @@ impl Node {
         let is_wake = matches!(input, Input::Wake);
         match input {
             Input::Request(caller, header, request) => {
-                // An export must not slow itself down.
-                if !matches!(request, Request::List(_)) {
+                // An export or a backup must not slow itself down.
+                let is_bulk =
+                    |list: &List| list.limit > LIST_KEYS_DEFAULT || list.partition.is_some();
+                if !matches!(&request, Request::List(list) if is_bulk(list)) {
                     self.cx.scheduler.note_request(now);
                 }
                 self.begin(ReplyTo::Client(caller), header, request);

@@ -29,7 +29,7 @@ use crate::time::Time;
 
 /// How long maintenance waits after a failed read of the disk, or if the disk is behind with its
 /// writes. The usual causes, such as too many open files, last for seconds.
-const DISK_PAUSE: Duration = Duration::from_millis(200);
+pub(crate) const DISK_PAUSE: Duration = Duration::from_millis(200);
 
 /// The maximum number of jobs for which clients wait. The node refuses more, so that the accepted
 /// ones end in time. Each job holds up to a few megabytes.

@@ -24,15 +24,15 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// The upper limit of the share. With less, a node with a terabyte could not be replaced within
 /// eight hours.
 const SHARE_PERCENT_MAX: u32 = 50;
-/// A floor reaches its maximum when the backlog has this age.
+/// A floor reaches its maximum when the scheduler has held back its class for this long.
 const FLOOR_RAMP: Duration = Duration::from_secs(30);
-/// A class has no backlog if it was allowed to run for this long, and did not.
-const BACKLOG_GAP: Duration = Duration::from_millis(500);
 /// A node is idle this long after its last request. Requests arrive in bursts, so one step without
 /// a request is not enough.
 const IDLE_AFTER: Duration = Duration::from_millis(20);
-/// A class may catch up on this much time, because wake-ups are late on a busy node.
-const CREDIT_MAX: Duration = Duration::from_millis(4);
+/// The share may catch up on this much time, because timers are late.
+const SHARE_CREDIT: Duration = Duration::from_millis(2);
+/// The same for a floor. It covers the longest iteration of an overloaded event loop.
+const FLOOR_CREDIT: Duration = Duration::from_millis(30);
 /// The longest pause after a step. A step that seems to need more was probably suspended with its
 /// process.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -45,7 +45,7 @@ pub(crate) trait Worker {
     /// disk. The driver asks after every input, so this must be cheap.
     fn due_at(&self, cx: &NodeContext) -> Option<Time>;
 
-    /// Does a bounded amount of work. The node calls this only when it is due.
+    /// Does a bounded amount of work.
     fn step(&mut self, cx: &mut NodeContext);
 }
 
@@ -72,8 +72,8 @@ struct TimeBudget {
 
 impl TimeBudget {
     /// Begins a step. If this budget is empty, another one allows the step, so no debt is kept.
-    fn begin(&mut self, now: Time) {
-        self.from = self.ready_at.clamp(now.before(CREDIT_MAX), now);
+    fn begin(&mut self, now: Time, credit: Duration) {
+        self.from = self.ready_at.clamp(now.before(credit), now);
     }
 
     /// Sets the cost of the latest step.
@@ -86,10 +86,11 @@ impl TimeBudget {
 struct ClassState {
     floor: TimeBudget,
     floor_percent: u32,
-    backlog_since: Time,
+    /// Grows while the class uses its whole floor, and shrinks otherwise.
+    backlog: Duration,
+    last_step_at: Time,
     /// The number of its latest step, among those of all classes.
     last_step: u64,
-    /// See [`Limits::slice_pause`](crate::Limits::slice_pause).
     paused_until: Time,
     /// When its bytes so far are within `background_bytes_per_second`.
     rate_limited_until: Time,
@@ -165,18 +166,25 @@ impl Scheduler {
         let class = self.running?;
         self.steps += 1;
         let state = &mut self.classes[class as usize];
-        if now.since(state.floor.ready_at) > BACKLOG_GAP {
-            state.backlog_since = now;
-        }
+        let elapsed = now.since(std::mem::replace(&mut state.last_step_at, now));
+        state.backlog = match now < self.idle_at && now.since(state.floor.ready_at) <= FLOOR_CREDIT
+        {
+            true => (state.backlog + elapsed).min(FLOOR_RAMP),
+            false => state.backlog.saturating_sub(elapsed),
+        };
         let (lowest, highest) = floors(class);
-        let age = now.since(state.backlog_since).min(FLOOR_RAMP);
-        let rise = (age * (highest - lowest)).as_secs() / FLOOR_RAMP.as_secs();
+        let rise = (state.backlog * (highest - lowest)).as_secs() / FLOOR_RAMP.as_secs();
         state.floor_percent = lowest + rise as u32;
         (state.last_step, state.paused_until) = (self.steps, now.after(pause));
-        state.floor.begin(now);
-        self.shared.begin(now);
+        state.floor.begin(now, FLOOR_CREDIT);
+        self.shared.begin(now, SHARE_CREDIT);
         self.charge(class, STEP_TIME);
         Some(class)
+    }
+
+    /// Pauses a class, even on an idle node.
+    pub(crate) fn pause(&mut self, class: WorkClass, until: Time) {
+        self.classes[class as usize].paused_until = until;
     }
 
     /// Replaces the assumed cost of the latest step by its measured time.
@@ -254,12 +262,26 @@ mod tests {
     }
 
     #[test]
+    fn a_floor_holds_if_wakes_are_rare() {
+        let (mut scheduler, mut spent) = (Scheduler::new(), Duration::ZERO);
+        for now in (0..3_000).map(|tick| Time(tick * 20_000)) {
+            scheduler.note_request(now);
+            scheduler.note_delay(now, Duration::from_millis(20));
+            while scheduler.ready_at(AntiEntropy) <= now {
+                scheduler.begin_step(now, vec![AntiEntropy], Duration::ZERO);
+                spent += STEP_TIME * u32::from(now.0 >= 50_000_000);
+            }
+        }
+        assert_eq!(spent.as_millis(), 2_500);
+    }
+
+    #[test]
     fn the_share_follows_the_delay_and_the_floors_rise_with_the_backlog() {
         let scheduler = &mut Scheduler::new();
         assert_eq!(run(scheduler, 1..3, HIGH), [5, 1]);
         assert_eq!(run(scheduler, 3..40, HIGH), [25, 5]);
-        assert_eq!(run(scheduler, 50..51, HIGH), [5, 1], "a new backlog");
-        assert_eq!(run(scheduler, 51..60, LOW), [25, 25]);
-        assert_eq!(run(scheduler, 60..62, None), [50, 50]);
+        assert_eq!(run(scheduler, 80..81, HIGH), [5, 1], "a new backlog");
+        assert_eq!(run(scheduler, 81..90, LOW), [25, 25]);
+        assert_eq!(run(scheduler, 90..92, None), [50, 50]);
     }
 }

@@ -327,6 +327,8 @@ impl TombstoneGc {
             // The pass goes on with the next keys. The next pass finds these again.
             _ => {
                 cx.emit(Event::TombstoneGcBroken);
+                // Rows that are cached now may be evicted during the pause.
+                self.prefetch = Prefetch::default();
                 if let Some(pass) = self.passes.get_mut(&vnode) {
                     pass.due = cx.now.after(RETRY_AFTER);
                 }

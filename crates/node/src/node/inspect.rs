@@ -222,15 +222,21 @@ impl Node {
 
     // ---- Status ----
 
-    /// The longest round trip to a connected node of another region. Zero if there is none.
+    /// The timeout of requests that do not give one.
     #[must_use]
-    pub fn remote_round_trip(&self) -> std::time::Duration {
+    pub fn default_timeout(&self) -> std::time::Duration {
+        self.cx.config.limits.timeout
+    }
+
+    /// The time that a request may spend on links without any queue. Between regions, a write may
+    /// be forwarded, and may read first. Within a region, one round trip counts, because its
+    /// measurement grows with the load.
+    #[must_use]
+    pub fn network_latency(&self) -> std::time::Duration {
+        let trips = |node| if self.cx.is_in_own_region(node) { 1 } else { 3 };
         let links = self.cx.host_stats.links.iter();
-        let remote = links.filter(|(node, _)| !self.cx.is_in_own_region(**node));
-        remote
-            .map(|(_, link)| link.round_trip)
-            .max()
-            .unwrap_or_default()
+        let latencies = links.map(|(node, link)| link.round_trip * trips(*node));
+        latencies.max().unwrap_or_default()
     }
 
     /// The state of this node's maintenance. `keys_with_tombstones` is always 0 here, because

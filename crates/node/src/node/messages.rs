@@ -177,7 +177,7 @@ impl Node {
             self.cx.reply(waiter, ReplicaReply::Refused(refusal));
             return;
         }
-        if matches!(request, ReplicaRequest::Merge(_) | ReplicaRequest::Read(_)) {
+        if matches!(request, ReplicaRequest::Merge(_) | ReplicaRequest::Read(_)) && is_awaited() {
             self.cx.scheduler.note_request(self.cx.now);
         }
         match request {

@@ -10,7 +10,7 @@ use quorate_storage::Priority;
 
 use crate::api::{Event, WorkClass};
 use crate::context::Waiter;
-use crate::context::jobs::Job;
+use crate::context::jobs::{DISK_PAUSE, Job};
 use crate::context::pending_requests::ANSWER_WITHIN;
 use crate::node::Node;
 use crate::replica::bucket_purge::BucketPurgeJob;
@@ -30,7 +30,7 @@ impl Node {
         };
         let backlog_max = self.cx.config.limits.disk_backlog_bytes_max / DELETION_BACKLOG_SHARE;
         if class == WorkClass::Deletion && self.cx.replica.backlog_bytes() > backlog_max {
-            self.cx.jobs.back_off(now);
+            self.cx.scheduler.pause(class, now.after(DISK_PAUSE));
             return self.cx.jobs.queue.push_back(queued);
         }
         let priority = match queued.job.is_maintenance() {

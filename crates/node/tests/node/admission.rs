@@ -4,8 +4,10 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use quorate_node::{Admission, Permit, Time, Verdict};
-use quorate_protocol::{Answer, Flow};
+use quorate_node::{Admission, Demand, Permit, Time, Verdict};
+use quorate_protocol::{Answer, Flow, Header, Request};
+
+use crate::harness::*;
 
 #[derive(Default)]
 struct Model {
@@ -30,14 +32,15 @@ impl Model {
     /// Lets two clients send so many requests a second.
     fn run(&mut self, ms: u64, rates: [u64; 2]) -> [Outcome; 2] {
         let mut outcomes = [Outcome::default(); 2];
+        let request = put(KEY, &"v".repeat(self.value_bytes));
         for _ in 0..ms {
             self.now_ms += 1;
             let (ms, now) = (self.now_ms, Time(self.now_ms * 1_000));
             for (client, rate) in rates.into_iter().enumerate() {
                 let flow = Flow::of(&client, self.prefers_backpressure);
+                let demand = Demand::of(flow, &Header::default(), &request).unwrap();
                 for _ in (ms - 1) * rate / 1_000..ms * rate / 1_000 {
-                    self.admission
-                        .push(now, flow, self.value_bytes, (client, ms));
+                    self.admission.push(now, demand, (client, ms));
                 }
             }
             for _ in (0..2).filter(|_| !self.stall_ms.contains(&ms)) {
@@ -135,4 +138,17 @@ fn the_queues_have_a_limit_in_bytes() {
     };
     let [client, _] = model.run(3_000, [4_000, 0]);
     assert!(12_000 - client.served - client.shed - model.admitted.len() as u64 <= 32);
+}
+
+#[test]
+fn the_status_is_exempt_but_a_client_cannot_exempt_its_writes() {
+    let header = Header {
+        is_command: true,
+        ..Header::default()
+    };
+    let is_exempt = |request| Demand::of(Flow::default(), &header, &request).is_none();
+    assert!(is_exempt(Request::Status));
+    assert!(!is_exempt(
+        put(KEY, "v").with(|options| options.reservation = Some(1))
+    ));
 }

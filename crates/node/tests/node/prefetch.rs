@@ -328,10 +328,7 @@ fn the_scrub_and_garbage_collection_prefetch_their_rows() {
     assert!(disk.corrupt(Family::Records, &disk.keys(Family::Records)[7]));
     filled.c.make_cold();
     filled.run_until(|c| {
-        // A step that is due may have prefetched its rows already.
-        if c.nodes.iter().all(|node| node.wake_at() > Some(c.now)) {
-            c.make_cold();
-        }
+        c.make_cold();
         c.counted(1, "VnodeScrubbed") > 16 && c.disks[0].keys(Family::Tombstones).is_empty()
     });
     assert_prefetched(&filled.c);

@@ -145,8 +145,7 @@ fn a_purge_leaves_room_for_the_writes_of_clients() {
     c.call(0, drop_bucket());
     // The disks write nothing meanwhile.
     for _ in 0..100 {
-        c.pass(9 * MS);
-        c.nodes[0].wake_took(4 * MS);
+        c.pass(SECOND / 200);
     }
     let caller = c.ask(0, put("new", "v"));
     c.deliver_all(|_| true);
@@ -285,7 +284,8 @@ fn background_work_keeps_its_share_between_two_requests() {
     let c = &mut filled.c;
     c.call(0, drop_bucket());
     for _ in 0..2 {
-        c.pass(SECOND / 200);
+        c.pass(9 * MS);
+        c.nodes[0].wake_took(4 * MS);
         assert!(c.nodes[0].wake_at() > Some(c.now), "it does not pause");
     }
 }

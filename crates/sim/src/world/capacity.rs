@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use quorate_node::{Admission, Permit, Verdict, needs_admission};
+use quorate_node::{Admission, Demand, Permit, Verdict};
 use quorate_protocol::Flow;
 
 use super::*;
@@ -106,20 +106,18 @@ impl World {
 
     /// Passes a request to a node, through admission control. Each workload is a flow.
     pub(super) fn admit(&mut self, i: usize, caller: Caller, header: Header, request: Request) {
-        let is_limited = needs_admission(&header, &request)
-            && caller.0 < OWN_CALLERS
-            && self.profile.mutant != Some(Mutant::AdmitAll);
-        let Some(capacity) = self.capacities.get_mut(i).filter(|_| is_limited) else {
-            return self.input(i, Input::Request(caller, header, request));
-        };
         let flow = Flow::of(&(caller.0 >> CALLER_BITS), false);
-        capacity.permits.insert(caller, None);
-        capacity.admission.push(
-            Time(self.now),
-            flow,
-            request.bytes(),
-            (caller, header, request),
-        );
+        let is_limited = caller.0 < OWN_CALLERS && self.profile.mutant != Some(Mutant::AdmitAll);
+        if let Some(capacity) = self.capacities.get_mut(i).filter(|_| is_limited)
+            && let Some(demand) = Demand::of(flow, &header, &request)
+        {
+            capacity.permits.insert(caller, None);
+            capacity
+                .admission
+                .push(Time(self.now), demand, (caller, header, request));
+        } else {
+            self.input(i, Input::Request(caller, header, request));
+        }
     }
 
     fn poll_admission(&mut self, i: usize) {

@@ -20,7 +20,7 @@ metrics! {
         requests: Labelled<Counter, 2>,
             "Answered requests of this node's own clients, by operation and outcome";
         request_duration_seconds: Labelled<Seconds>,
-            "Latency of the requests of this node's clients, with their time in queues, by operation";
+            "Latency of the requests of this node's clients, including queueing, by operation";
         queueing_delay_seconds: Seconds,
             "Time from the arrival of a message until the event loop had handled it; the oldest \
              message of each iteration counts";

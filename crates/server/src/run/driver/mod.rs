@@ -75,9 +75,8 @@ const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
 /// so after one round trip. Clients of version 0.1 never do.
 const CLIENTS_CLOSE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// An iteration begins no further step of background work after this time, or after a quarter of
-/// the time that its events took.
-const BACKGROUND_TIME_MAX: Duration = Duration::from_micros(300);
+/// An iteration gives background work half the time that its events took, but at least this.
+const BACKGROUND_TIME_MIN: Duration = Duration::from_micros(300);
 
 /// The loop runs at least this often, so that it notices when the process was suspended.
 const HEARTBEAT: Duration = Duration::from_millis(200);
@@ -270,7 +269,7 @@ impl Driver {
             if std::mem::take(&mut self.has_prefetched) {
                 self.input(Input::Prefetched);
             }
-            self.wake(BACKGROUND_TIME_MAX.max(began.elapsed() / 4));
+            self.wake(BACKGROUND_TIME_MIN.max(began.elapsed() / 2));
             self.carry_out();
             if self.begin_large_batch() {
                 self.carry_out();
@@ -467,6 +466,7 @@ impl Driver {
             "draining"
         );
         self.stop_deadline = Some(Instant::now() + DRAIN_TIME_MAX);
+        self.admit_all();
         self.input(Input::Drain);
         for id in self.connections.clients().collect::<Vec<_>>() {
             let _ = self.send_frame(id, Message::STOPPING.encode());

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use quorate_node::{Admission, Caller, Input, Output, Permit, Verdict, needs_admission};
+use quorate_node::{Admission, Caller, Demand, Input, Output, Permit, Time, Verdict};
 use quorate_protocol::{Answer, Flow, Header, Message, Refusal, Request, RequestId};
 use tokio::sync::oneshot;
 
@@ -45,6 +45,13 @@ pub(super) enum AnswerTo {
     },
 }
 
+impl AnswerTo {
+    /// Whether it is an HTTP client that is gone.
+    fn is_abandoned(&self) -> bool {
+        matches!(self, AnswerTo::Http { answer_to, .. } if answer_to.is_closed())
+    }
+}
+
 /// A request of a client of this node that has no answer yet.
 struct PendingRequest {
     answer_to: AnswerTo,
@@ -62,10 +69,8 @@ struct NewRequest {
     request: Request,
     /// When it arrived.
     since: Instant,
-    /// When it entered the queue of admission control.
-    queued_at: Instant,
-    /// When it has waited too long for the event loop. `None` if it is never shed.
-    late_at: Option<Instant>,
+    /// How long it may wait in all. `None` if it is exempt from admission control.
+    wait_max: Option<Duration>,
     is_http: bool,
 }
 
@@ -88,7 +93,8 @@ pub(super) struct PendingRequests {
     /// How many of them each QUIC client has.
     by_connection: HashMap<ConnectionId, usize>,
     last_caller: u64,
-    admission: Admission<NewRequest>,
+    /// Each request has the time at which it was queued there.
+    admission: Admission<(Time, NewRequest)>,
 }
 
 impl PendingRequests {
@@ -151,10 +157,7 @@ impl PendingRequests {
 
     /// Removes the requests of HTTP clients that are gone.
     fn remove_abandoned(&mut self) -> BTreeSet<Caller> {
-        self.remove_all(|answer_to| match answer_to {
-            AnswerTo::Http { answer_to, .. } => answer_to.is_closed(),
-            AnswerTo::Client { .. } => false,
-        })
+        self.remove_all(AnswerTo::is_abandoned)
     }
 
     /// Removes requests whose clients are gone, and returns the numbers by which the core knows
@@ -213,21 +216,20 @@ impl Driver {
             since,
             permit: None,
         });
-        let is_limited = !is_own && needs_admission(&header, &request);
+        let demand = Demand::of(flow, &header, &request).filter(|_| !is_own);
         let new = NewRequest {
             caller,
             header,
             request,
             since,
-            queued_at: Instant::now(),
-            late_at: is_limited.then(|| since + QUEUE_TIME_MAX),
+            wait_max: demand.map(|_| QUEUE_TIME_MAX),
             is_http,
         };
-        if !is_limited {
+        let Some(demand) = demand else {
             return self.begin_or_queue(new);
-        }
-        let (now, bytes) = (self.now(), new.request.bytes());
-        self.pending.admission.push(now, flow, bytes, new);
+        };
+        let now = self.now();
+        self.pending.admission.push(now, demand, (now, new));
         self.admit();
     }
 
@@ -236,18 +238,20 @@ impl Driver {
         let now = self.now();
         while let Some(verdict) = self.pending.admission.poll(now) {
             match verdict {
-                Verdict::Admitted(mut new, permit) => {
-                    let Some(pending) = self.pending.requests.get_mut(&new.caller) else {
+                Verdict::Admitted((queued_at, mut new), permit) => {
+                    let pending = self.pending.requests.get_mut(&new.caller);
+                    let Some(pending) = pending.filter(|one| !one.answer_to.is_abandoned()) else {
                         self.pending.admission.cancel(permit);
+                        self.pending.remove(new.caller);
                         continue;
                     };
                     pending.permit = Some(permit);
-                    let waited = new.queued_at.elapsed();
+                    let waited = now.since(queued_at);
                     self.metrics.work.admission_delay_seconds.0.count_us(waited);
-                    new.late_at = new.late_at.map(|at| at + waited);
+                    new.wait_max = Some(waited + QUEUE_TIME_MAX);
                     self.begin_or_queue(new);
                 }
-                Verdict::Shed(new) => {
+                Verdict::Shed((_, new)) => {
                     self.metrics.delays.requests_shed.inc();
                     self.answer(new.caller, Answer::Refused(Refusal::Overloaded));
                 }
@@ -255,10 +259,16 @@ impl Driver {
         }
     }
 
-    /// Tells admission control the latency without queues, and reports its limit. A write may be
-    /// forwarded and may read first. It waits for the sync under way, and then for its own.
+    /// Begins all queued requests, because the core will accept no more.
+    pub(super) fn admit_all(&mut self) {
+        self.pending.admission.lift_limit();
+        self.admit();
+    }
+
+    /// Tells admission control the latency without queues, and reports its limit. A write waits for
+    /// the sync under way, and then for its own.
     pub(super) fn update_admission(&mut self, sync_time: Duration) {
-        let base = 3 * self.node.remote_round_trip() + 2 * sync_time.min(SYNC_TIME_MAX);
+        let base = self.node.network_latency() + 2 * sync_time.min(SYNC_TIME_MAX);
         self.pending.admission.set_base_latency(base);
         let limit = self.pending.admission.limit().unwrap_or(0);
         self.metrics.work.concurrency_limit.report(limit);
@@ -302,12 +312,15 @@ impl Driver {
             mut header,
             request,
             since,
-            late_at,
+            wait_max,
             is_http,
-            ..
         } = new;
         let waited = since.elapsed();
-        let is_late = late_at.is_some_and(|at| at < since + waited);
+        let is_late = wait_max.is_some_and(|most| waited > most);
+        if wait_max.is_some() && header.timeout_ms == 0 {
+            // The wait counts against the default timeout, too.
+            header.timeout_ms = self.node.default_timeout().as_millis() as u32;
+        }
         // Values stay in memory until their clients have received them. So refuse a read before the
         // core reads the value. The core repeats this check if the read waits for a prefetch.
         let is_get = request.target().is_some() && !request.is_write();
