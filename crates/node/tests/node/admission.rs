@@ -148,7 +148,7 @@ fn the_status_is_exempt_but_a_client_cannot_exempt_its_writes() {
     };
     let is_exempt = |request| Demand::of(Flow::default(), &header, &request).is_none();
     assert!(is_exempt(Request::Status));
-    assert!(!is_exempt(
-        put(KEY, "v").with(|options| options.reservation = Some(1))
-    ));
+    assert!(!is_exempt(put(KEY, "v").with(
+        |options: &mut quorate_protocol::Options| options.reservation = Some(1)
+    )));
 }
