@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use quorate_node::{Admission, Demand, Permit, Time, Verdict};
-use quorate_protocol::{Answer, Flow, Header, Request};
+use quorate_protocol::{Answer, Flow, Header, Options, Request};
 
 use crate::harness::*;
 
@@ -148,7 +148,8 @@ fn the_status_is_exempt_but_a_client_cannot_exempt_its_writes() {
     };
     let is_exempt = |request| Demand::of(Flow::default(), &header, &request).is_none();
     assert!(is_exempt(Request::Status));
-    assert!(!is_exempt(put(KEY, "v").with(
-        |options: &mut quorate_protocol::Options| options.reservation = Some(1)
-    )));
+    assert!(!is_exempt(put(KEY, "v").with(Options {
+        reservation: Some(1),
+        ..Options::default()
+    })));
 }
