@@ -14,6 +14,7 @@
 pub(crate) mod buckets;
 pub(crate) mod clocks;
 pub(crate) mod completeness;
+pub(crate) mod health;
 pub(crate) mod jobs;
 pub(crate) mod layouts;
 pub(crate) mod parked;
@@ -44,6 +45,7 @@ use crate::cluster::latency::{Distance, PeerStats};
 use crate::cluster::layouts::Layouts;
 use crate::cluster::target::Target;
 use crate::config::Config;
+use crate::context::health::{Health, PeerHealth};
 use crate::context::jobs::Jobs;
 use crate::context::parked::Parked;
 use crate::context::pending_requests::PendingRequest;
@@ -73,6 +75,7 @@ pub(crate) struct NodeContext {
     pub(crate) buckets: Buckets,
     pub(crate) replica: Replica<Waiter>,
     pub(crate) peers: SmallMap<NodeId, Peer>,
+    pub(crate) health: Health,
     /// The messages of this node to itself that it has not handled yet.
     local: VecDeque<Local>,
     /// The outputs of the current input.
@@ -120,8 +123,7 @@ pub(crate) struct Peer {
     pub(crate) is_known: bool,
     /// Until when it counts as stopping. No requests are forwarded to it before.
     pub(crate) stopping_until: Time,
-    /// Until when its disk counts as hanging. It is the last choice for all requests before.
-    pub(crate) hangs_until: Time,
+    pub(crate) health: PeerHealth,
     /// How quickly it has been answering.
     pub(crate) stats: PeerStats,
     /// The id of the secret with which it authenticates contexts, once it has reported it.
@@ -137,7 +139,7 @@ impl Peer {
             up_since: Time::default(),
             is_known: false,
             stopping_until: Time::default(),
-            hangs_until: Time::default(),
+            health: PeerHealth::default(),
             stats: PeerStats::at(distance),
             secret: None,
             full: None,
@@ -220,6 +222,7 @@ impl NodeContext {
             now: Time::default(),
             started_at: None,
             peers: peers.collect(),
+            health: Health::default(),
             config,
             layouts,
             layout_learned_at: None,
@@ -263,6 +266,7 @@ impl NodeContext {
 
     /// Ends the input. Puts the vector of [`NodeContext::begin_input`] back into `out`.
     pub(crate) fn end_input(&mut self, out: &mut Vec<Output>) {
+        self.replica.stamp_commits(self.now);
         self.replica.notifications.report(&mut self.out);
         std::mem::swap(&mut self.out, out);
     }

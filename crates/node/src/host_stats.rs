@@ -25,8 +25,10 @@ pub struct HostStats {
     /// Bytes that must stay free. If fewer are free, the node accepts nothing that adds a value.
     /// With 0, it accepts everything.
     pub disk_reserve_bytes: u64,
-    /// Whether reads of the disk take seconds. The node then leaves requests to the other replicas.
+    /// Whether reads of the disk take seconds.
     pub reads_hang: bool,
+    /// Whether the node's thread was hardly ever idle since the last report.
+    pub is_saturated: bool,
     /// The node's wall clock, in milliseconds since the Unix epoch. 0 if unknown. The expiry times
     /// and timestamps of values are based on it. Between two reports, the core adds the time that
     /// has passed since the last one.

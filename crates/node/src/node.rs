@@ -238,6 +238,7 @@ impl Node {
                     peer.is_known = true;
                     peer.stopping_until = Time::default();
                     peer.stats.reconnected();
+                    self.cx.count_health_votes();
                     self.handoff.forget(node);
                     self.cx.request_bucket_table(node);
                     self.coordinator.on_reconnect(&mut self.cx, node);
@@ -255,8 +256,8 @@ impl Node {
             }
             Input::HostStats(host_stats) => {
                 let full = host_stats.full();
-                let has_begun_to_hang = host_stats.reads_hang && !self.cx.host_stats.reads_hang;
-                if full.is_some() != self.cx.replica.is_full() || has_begun_to_hang {
+                let have_reads_changed = host_stats.reads_hang != self.cx.host_stats.reads_hang;
+                if full.is_some() != self.cx.replica.is_full() || have_reads_changed {
                     // Other nodes route and refuse requests by this report.
                     self.commit_report_at = now;
                 }
@@ -271,7 +272,8 @@ impl Node {
                     .clocks
                     .tell(now, self.cx.host_stats.clock_ms, off_max);
                 self.cx.update_wall_clock();
-                if self.cx.host_stats.reads_hang {
+                self.cx.count_health_votes();
+                if self.cx.health.avoids(self.cx.config.me) && self.cx.host_stats.reads_hang {
                     self.coordinator.pass_on_parked_writes(&mut self.cx);
                     self.on_local();
                     self.continue_parked();

@@ -136,6 +136,16 @@ fn unavailable(
             "{name} cannot run: {reason}. Its process tries to start it again every minute."
         ));
     }
+    // An unhealthy node may not answer in time, so the other nodes report it too.
+    let known = status.nodes.iter().filter_map(|by| by.unhealthy.as_ref());
+    if let Some((_, symptom)) = known.flatten().find(|(id, _)| *id == node.id.0)
+        && node.reason.is_none()
+    {
+        let name = &node.name;
+        return Some(format!(
+            "{name} is unhealthy: {symptom}. Check its log, its disk and its network."
+        ));
+    }
     match (node.state, &node.reason) {
         (NodeState::Down, _) => {
             let on_machine = nodes.iter().filter(|other| other.machine == node.machine);
@@ -662,6 +672,20 @@ mod tests {
             &overview.concerns,
             &["files of node-4, at 10.0.0.4:7400", "Stop it"],
         );
+    }
+
+    #[test]
+    fn an_unhealthy_node_is_named_once_whether_it_answers_or_not() {
+        for answering in [2, 3] {
+            let concerns = concerns_of(|status| {
+                let unhealthy = vec![(status.nodes[2].id, "it is slow".to_owned())];
+                status.nodes.truncate(answering);
+                for node in &mut status.nodes {
+                    node.unhealthy = Some(unhealthy.clone());
+                }
+            });
+            one(&concerns, &["node-3 is unhealthy: it is slow."]);
+        }
     }
 
     #[test]

@@ -165,6 +165,10 @@ pub struct NodeStatus {
     /// `None` if there is none.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub superseded: Option<Vec<String>>,
+    /// The ids of the unhealthy nodes that it knows of, each with the symptom as a sentence. `None`
+    /// if there is none.
+    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
+    pub unhealthy: Option<Vec<(u64, String)>>,
 }
 
 /// The disk space that expired Redis values take on a node. Sizes are before compression.

@@ -16,6 +16,7 @@ mod codec;
 mod concerns;
 mod explanation;
 mod flow;
+mod health;
 mod ids;
 mod layouts;
 mod lifetime;
@@ -57,6 +58,7 @@ pub use explanation::{
     NonMember, PendingHints, SlowReport, Traffic, UndatedKeys,
 };
 pub use flow::Flow;
+pub use health::{HealthReport, Suspicion, Symptom};
 pub use ids::{BucketId, RequestId, VnodeId};
 pub use layouts::{
     ApplyLayout, Ballot, BootstrapThrottle, KnownLayouts, LayoutChange, LayoutName, LayoutReply,

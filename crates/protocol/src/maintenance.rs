@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::codec;
-use crate::{BucketId, Repaired, VnodeId};
+use crate::{BucketId, HealthReport, Repaired, VnodeId};
 
 /// The maximum number of ranges in one message. The reply for each may contain 256 hashes or a few
 /// dozen keys.
@@ -86,7 +86,7 @@ impl MaintenanceReply {
 }
 
 /// The state of the sender's store, for rollback detection.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
 pub struct CommitReport {
     /// A random number that identifies this open of the store.
@@ -104,8 +104,8 @@ pub struct CommitReport {
     pub secret: u32,
     /// If the sender's disk is nearly full: how many bytes are free, and how many must be.
     pub full: Option<(u64, u64)>,
-    /// Set if the reads of the sender's disk hang. It should coordinate no requests then.
-    pub reads_hang: Option<bool>,
+    /// The gray failures that the sender observes. `None` if it has nothing to report.
+    pub health: Option<HealthReport>,
 }
 
 /// Asks for the root hash of a vnode's Merkle tree.

@@ -36,6 +36,8 @@ pub(crate) struct Faults {
     pub(crate) sync_us_max: u64,
     /// Chance that a sync takes up to a second.
     pub(crate) sync_stall: f64,
+    /// The node with a gray failure, if the seed has one.
+    pub(crate) gray_node: Option<usize>,
     /// Chance that a sync fails. The node then acknowledges no more writes.
     pub(crate) sync_failure: f64,
     /// Maximum time for which a request waits for reads of the disk, in microseconds.
@@ -112,6 +114,7 @@ impl Faults {
             straggler: 0.0,
             sync_us_max: 3_000,
             sync_stall: 0.0,
+            gray_node: None,
             sync_failure: 0.0,
             parked_us_max: 0,
             os_durability: false,
@@ -124,6 +127,17 @@ impl Faults {
     pub(crate) fn is_none(&self) -> bool {
         let chances = self.loss + self.straggler + self.sync_failure + self.sync_stall;
         self.accidents.is_empty() && chances + self.merge_loss + self.late_merges == 0.0
+    }
+
+    /// The least latency towards a node. At a gray node, all messages are stragglers if any are.
+    pub(crate) fn delay_us_min(&self, to: usize) -> u64 {
+        u64::from(self.gray_node == Some(to) && self.straggler > 0.0) * 600_000
+    }
+
+    /// The least duration of a sync. A gray node with a good link stalls in all syncs if in any.
+    pub(crate) fn sync_us_min(&self, at: usize) -> u64 {
+        let stalls = self.straggler == 0.0 && self.sync_stall > 0.0;
+        u64::from(self.gray_node == Some(at) && stalls) * 3_000_000
     }
 
     /// Maximum time until a message is handled, in milliseconds.

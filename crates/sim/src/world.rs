@@ -327,6 +327,7 @@ impl World {
         };
         let layout = Layout::first(ClusterId(1), spec).expect("a valid layout");
         let mut faults = Faults::draw(profile, &mut rng);
+        faults.gray_node = (seed % 5 == 4 && profile.focus.is_none()).then_some(nodes - 1);
         let is_calm =
             faults.is_none() && !profile.changes && !profile.restarts && !profile.overload;
         let cold_reads = cold_reads::ColdReads::draw(seed, profile, faults.is_none());

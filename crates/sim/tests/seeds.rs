@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_protocol::Symptom;
 use quorate_sim::history::Kind;
 use quorate_sim::{Mutant, Profile, check_seed, run_seed};
 
@@ -72,6 +73,10 @@ fn seeds_with_faults_hold() {
         "ValuePruned",
         "cold rows",
         "hanging disk",
+        Symptom::Slow.text(),
+        Symptom::Flapping.text(),
+        Symptom::SyncsHang.text(),
+        Symptom::ReadsHang.text(),
         "put in a superseded generation",
         "ParkedRefused",
         "watch: with notifications",

@@ -369,7 +369,7 @@ pub struct Stats {
     pub write_buffer_bytes: u64,
     /// Bytes of memory for the cache of data that was read.
     pub block_cache_bytes: u64,
-    /// Whether a read of the disk has lately taken a second or more, or is doing so now.
+    /// Whether a read of the disk has taken a second or more, and probes have not been fast since.
     pub reads_hang: bool,
 }
 

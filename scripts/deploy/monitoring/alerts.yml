@@ -64,6 +64,19 @@ groups:
             reaches too few other nodes, or it is recovering lost data.
           runbook_url: docs/operating/failures.md#a-node-is-not-ready
 
+      - alert: QuorateNodeUnhealthy
+        # A flapping node misses scrapes, and a slow one may recover between relapses.
+        expr: avg_over_time(quorate_unhealthy[5m]) > 0.5
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.instance }} is unhealthy
+          description: >-
+            {{ $labels.instance }} is much slower than the other nodes, is flapping, or has a disk
+            that hangs. Restart no other node.
+          runbook_url: docs/operating/failures.md#a-node-is-unhealthy
+
       - alert: QuorateNodeCutOff
         # If a node is down, QuorateNodeDown reports it.
         expr: quorate_peers_up < quorate_peers unless on () up{job="quorate"} == 0

@@ -51,6 +51,20 @@ tests:
           - labels: '{alertname="QuorateRepairLate", instance="node-1"}'
             value: 1
 
+  # node-1 is flapping, and misses scrapes. node-2 has two short stalls.
+  - interval: 1m
+    input_series:
+      - series: quorate_unhealthy{instance="node-1"}
+        values: 1 1 stale 0 1 stale 1 1 0 1 stale
+      - series: quorate_unhealthy{instance="node-2"}
+        values: 0 0 0 0 0 1 0 0 0 0 1
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - labels: '{alertname="QuorateNodeUnhealthy", instance="node-1"}'
+            value: 1
+
   # The latest backup began 25 hours ago.
   - interval: 1m
     input_series:

@@ -23,6 +23,7 @@ mod followers;
 mod fsync;
 mod gateway;
 mod gossip;
+mod hanging_syncs;
 mod machines;
 mod membership;
 mod operations;

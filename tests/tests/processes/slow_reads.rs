@@ -10,7 +10,7 @@ const KEYS: usize = 300;
 const BOUND: Duration = Duration::from_secs(60);
 
 #[test]
-fn a_node_withdraws_while_its_reads_hang() {
+fn a_node_is_unhealthy_while_its_reads_hang() {
     let mut cluster = Cluster::init(3);
     let address = free_address();
     let delay = cluster.dir().join("delay");
@@ -50,7 +50,7 @@ fn a_node_withdraws_while_its_reads_hang() {
     });
 
     disk::delay_reads(&delay, Duration::from_secs(4));
-    get_until("quorate_storage_reads_hang", |hang| hang == 1);
+    get_until("quorate_unhealthy", |unhealthy| unhealthy == 1);
     let status = cluster.cli(&["status"]);
     assert!(
         status.text().contains("reads of its disk hang"),
@@ -60,6 +60,14 @@ fn a_node_withdraws_while_its_reads_hang() {
     for i in 0..20 {
         assert_eq!(client.ask(&["APPEND", &key(KEYS - 1 - i), "v"]), ":5001");
     }
+
+    // The node is idle now. Only its probes show that the disk still hangs.
+    let uptime = || cluster.metric(1, "quorate_uptime_seconds");
+    let until = uptime().expect("it runs") + 12;
+    assert!(wait_until(BOUND, || {
+        assert_ne!(cluster.metric(1, "quorate_unhealthy"), Some(0));
+        uptime() > Some(until)
+    }));
 
     disk::delay_reads(&delay, Duration::ZERO);
     let has_come_back = || cluster.metric(1, "quorate_ready") == Some(1);

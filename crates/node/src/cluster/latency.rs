@@ -42,7 +42,7 @@ const TIMED_AT_MOST: Duration = Duration::from_secs(2);
 /// wait for it. That must be rare, because the request may be a write, and writes are not hedged.
 const FORGET_AFTER: Duration = Duration::from_secs(10);
 /// A node is *slow* if its mean is more than `SLOW_FACTOR` times the best mean plus
-/// `SLOW_SLACK_US`. Slow nodes are ranked after healthy ones, even if they are closer. Below this
+/// `SLOW_SLACK_US`. Slow nodes are ranked after prompt ones, even if they are closer. Below this
 /// limit, a node in the same zone is still the better one to ask.
 const SLOW_FACTOR: u64 = 4;
 const SLOW_SLACK_US: u64 = 2_000;
@@ -88,8 +88,8 @@ impl Distance {
 
 /// How well a node answers now, the best first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Health {
-    Healthy,
+pub(crate) enum Responsiveness {
+    Prompt,
     /// Much slower than the best node.
     Slow,
     /// An answer is overdue, or the node reports that it cannot answer.
@@ -297,14 +297,20 @@ impl PeerStats {
                 .any(|estimate| estimate.is_unresponsive(now, limits))
     }
 
-    /// The health of the node, if the best node answers in `best_us` on average.
-    pub(crate) fn health(&self, now: Time, kind: RpcKind, best_us: u64, limits: &Limits) -> Health {
+    /// The responsiveness of the node, if the best node answers in `best_us` on average.
+    pub(crate) fn responsiveness(
+        &self,
+        now: Time,
+        kind: RpcKind,
+        best_us: u64,
+        limits: &Limits,
+    ) -> Responsiveness {
         if self.is_unresponsive(now, limits) {
-            return Health::Unresponsive;
+            return Responsiveness::Unresponsive;
         }
         match self.mean_us(now, kind) {
-            Some(mean) if mean > SLOW_FACTOR * best_us + SLOW_SLACK_US => Health::Slow,
-            _ => Health::Healthy,
+            Some(mean) if mean > SLOW_FACTOR * best_us + SLOW_SLACK_US => Responsiveness::Slow,
+            _ => Responsiveness::Prompt,
         }
     }
 }

@@ -10,7 +10,7 @@ use quorate_protocol::{Refusal, RegionReplicas, RequestId};
 use quorate_ring::NodeId;
 
 use crate::cluster::fallbacks::{Fallbacks, choose};
-use crate::cluster::latency::{Health, PeerStats, RpcKind};
+use crate::cluster::latency::{PeerStats, Responsiveness, RpcKind};
 use crate::cluster::quorum::{QuorumSpec, ReplicaNode, Shortage};
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
@@ -30,13 +30,10 @@ impl NodeContext {
         self.peers.get(&node).is_some_and(|p| p.up)
     }
 
-    /// Whether a node should coordinate no requests: it is about to stop, or its disk hangs.
-    pub(crate) fn has_withdrawn(&self, node: NodeId) -> bool {
-        if node == self.config.me {
-            return self.host_stats.reads_hang;
-        }
+    /// Whether another node is about to stop.
+    pub(crate) fn is_stopping(&self, node: NodeId) -> bool {
         let peer = self.peers.get(&node);
-        peer.is_some_and(|peer| peer.stopping_until.max(peer.hangs_until) > self.now)
+        peer.is_some_and(|peer| peer.stopping_until > self.now)
     }
 
     /// Whether this node has just started, and has not been connected to this other node yet.
@@ -79,21 +76,21 @@ impl NodeContext {
         spec.map_or_else(|| format!("node {node}"), |spec| spec.name.clone())
     }
 
-    /// The reachable nodes among these replicas, except this one, the best first. Healthy nodes
-    /// come before slow ones, and slow ones before unresponsive ones. Among equally healthy nodes,
-    /// those in the same zone come first, then those in the same region, then the fastest. A node
-    /// without a valid latency estimate counts as fast, so that it gets measured.
+    /// The reachable nodes among these replicas, except this one, the best first: prompt, slow,
+    /// unresponsive, and then avoided ones. Among equals, those in the same zone come first, then
+    /// those in the same region, then the fastest. A node without a valid latency estimate counts
+    /// as fast, so that it gets measured.
     pub(crate) fn ranked(&self, replicas: &[ReplicaNode], kind: RpcKind) -> Vec<NodeId> {
         let ranked = self.ranked_nodes(replicas.iter().map(|replica| replica.node), kind);
         ranked.into_iter().map(|(_, node)| node).collect()
     }
 
-    /// The same for any nodes. Also returns the health of each.
+    /// The same for any nodes. Also returns the responsiveness of each.
     pub(crate) fn ranked_nodes(
         &self,
         nodes: impl Iterator<Item = NodeId>,
         kind: RpcKind,
-    ) -> Vec<(Health, NodeId)> {
+    ) -> Vec<(Responsiveness, NodeId)> {
         let (now, limits) = (self.now, &self.config.limits);
         let up = nodes.filter_map(|node| {
             let peer = self.peers.get(&node).filter(|peer| peer.up)?;
@@ -103,18 +100,19 @@ impl NodeContext {
         let responsive = up.iter().filter(|(_, s)| !s.is_unresponsive(now, limits));
         let best = responsive.filter_map(|(_, s)| s.mean_us(now, kind)).min();
         let rank = |(node, stats): (NodeId, &PeerStats)| {
-            let health = match self.peers[&node].hangs_until > now {
-                true => Health::Unresponsive,
-                false => stats.health(now, kind, best.unwrap_or(0), limits),
+            let is_avoided = self.health.avoids(node);
+            let class = match is_avoided {
+                true => Responsiveness::Unresponsive,
+                false => stats.responsiveness(now, kind, best.unwrap_or(0), limits),
             };
             let mean = stats.mean_us(now, kind).unwrap_or(0);
-            (health, stats.distance, mean, node)
+            (is_avoided, class, stats.distance, mean, node)
         };
         let mut ranked: Vec<_> = up.into_iter().map(rank).collect();
         ranked.sort_unstable();
         let ranked = ranked
             .into_iter()
-            .map(|(health, _, _, node)| (health, node));
+            .map(|(_, class, _, _, node)| (class, node));
         ranked.collect()
     }
 

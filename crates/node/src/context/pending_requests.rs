@@ -8,7 +8,8 @@
 use std::time::Duration;
 
 use quorate_protocol::{
-    CommitReport, MaintenanceRequest, ReplicaReply, ReplicaRequest, RequestId, VnodeId,
+    CommitReport, HealthReport, MaintenanceRequest, ReplicaReply, ReplicaRequest, RequestId,
+    VnodeId,
 };
 use quorate_ring::NodeId;
 
@@ -52,7 +53,7 @@ pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 impl NodeContext {
     /// Reports this node's commit number to another node (rule R2), with its layouts, its wall
-    /// clock and the id of its secret.
+    /// clock, the id of its secret, and the nodes that it suspects.
     pub(crate) fn report_commits(&mut self, node: NodeId) {
         let now = self.now;
         let report = MaintenanceRequest::CommitReport(CommitReport {
@@ -60,7 +61,7 @@ impl NodeContext {
             clock_ms: self.clocks.own_ms(now),
             secret: self.config.secret.id(),
             full: self.host_stats.full().map(|full| (full.free, full.needed)),
-            reads_hang: self.host_stats.reads_hang.then_some(true),
+            health: Some(self.health_report()).filter(|own| *own != HealthReport::default()),
             ..self.replica.rollback.commit_report()
         });
         self.request_maintenance(node, report, Purpose::CommitReport);
@@ -94,6 +95,9 @@ impl NodeContext {
     ) {
         let now = self.now;
         let id = self.call(of, request);
+        if let (Purpose::CommitReport, Some(peer)) = (&purpose, self.peers.get_mut(&of)) {
+            peer.health.on_probe(id, now);
+        }
         let until = match purpose {
             // The client's request has a timeout of its own, which is not longer than this.
             Purpose::Repair(..) => now.after(self.config.limits.timeout_max),

@@ -105,7 +105,7 @@ impl Coordinator {
             replicas,
             (cx.config.me, policy.placement.region()),
             |node| peers.get(&node).is_some_and(|peer| peer.up),
-            |node| peers[&node].stats.is_unresponsive(now, limits),
+            |node| cx.health.avoids(node) || peers[&node].stats.is_unresponsive(now, limits),
         );
         for (relay, others) in &relays {
             for node in others {

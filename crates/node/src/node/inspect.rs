@@ -3,13 +3,14 @@
 //! Nothing here changes what the node decides. [`Node::set_request_log`] only sets what it reports.
 
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_causal::DotSet;
 use quorate_protocol::{
     BucketEntry, BucketId, ExpiredSpace, LargestGroup, LargestPartition, LayoutReply,
     LayoutRequest, LiveLayouts, MaintenanceStatus, Message, PendingHints, RegionLink, ReplicaReply,
-    ReplicaRequest, Request, UndatedKeys, VnodeId,
+    ReplicaRequest, Request, Symptom, UndatedKeys, VnodeId,
 };
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_storage::{Family, Storage, StorageError};
@@ -23,8 +24,6 @@ use crate::node::Node;
 use crate::replica::lazy_purge;
 use crate::replica::sizes;
 use crate::replica::sums::is_own_bucket;
-
-const READS_HANG: &str = "reads of its disk hang, so it leaves requests to the other replicas";
 
 impl Node {
     /// The table of buckets. For tests and for the simulator's checks.
@@ -83,8 +82,10 @@ impl Node {
         if let Some(reason) = self.cx.replica.disk_failure() {
             return Err(format!("the disk failed: {reason}"));
         }
-        if self.cx.host_stats.reads_hang {
-            return Err(READS_HANG.to_owned());
+        if let Some(symptom) = self.symptom()
+            && self.cx.health.avoids(self.cx.config.me)
+        {
+            return Err(format!("it is unhealthy, because {}", symptom.text()));
         }
         if self.coordinator.is_draining() {
             return Err("closing".to_owned());
@@ -121,6 +122,25 @@ impl Node {
             return Err(why.to_owned());
         }
         self.awaited.clone().map_or(Ok(()), Err)
+    }
+
+    /// Why this node is unhealthy, if it is. It stays ready if the others cannot do without it.
+    #[must_use]
+    pub fn symptom(&self) -> Option<Symptom> {
+        let mut unhealthy = self.cx.health.unhealthy();
+        unhealthy.find_map(|(node, symptom)| (node == self.cx.config.me).then_some(symptom))
+    }
+
+    /// The nodes that this one avoids as coordinators, which may include itself.
+    #[must_use]
+    pub fn avoided(&self) -> &[NodeId] {
+        self.cx.health.avoided()
+    }
+
+    /// The age of the oldest commit that waited for the disk at the latest input.
+    #[must_use]
+    pub fn disk_lag(&self) -> Duration {
+        self.cx.replica.disk_lag(self.cx.now)
     }
 
     /// Whether enough other nodes have reported the commit number that they remember of this node.

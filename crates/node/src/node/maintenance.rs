@@ -50,6 +50,7 @@ impl Node {
         }
         if self.commit_report_at <= now {
             self.commit_report_at = now.after(COMMIT_REPORT_EVERY);
+            self.cx.check_health();
             for node in self.cx.up_peers() {
                 self.cx.report_commits(node);
             }
@@ -108,6 +109,9 @@ impl Node {
     ) -> bool {
         if !self.cx.awaits_maintenance_reply(id, from) {
             return matches!(reply, ReplicaReply::Maintenance(_));
+        }
+        if let Some(peer) = self.cx.peers.get_mut(&from) {
+            peer.health.on_reply(id, self.cx.now);
         }
         let reply = match reply {
             ReplicaReply::Maintenance(reply) => Some(std::mem::replace(
@@ -181,7 +185,7 @@ impl Node {
             _ if self.anti_entropy.refuses(&self.cx, &asked) => Err(Refusal::Recovering(
                 "it is copying the partition from another replica".to_owned(),
             )),
-            MaintenanceRequest::CommitReport(report) => {
+            MaintenanceRequest::CommitReport(mut report) => {
                 let Waiter::Peer(from, _) = waiter else {
                     return;
                 };
@@ -189,8 +193,9 @@ impl Node {
                 if let Some(peer) = self.cx.peers.get_mut(&from) {
                     peer.secret = Some(report.secret);
                     peer.full = report.full.map(|(free, needed)| Full { free, needed });
-                    if report.reads_hang == Some(true) {
-                        peer.hangs_until = self.cx.now.after(WITHDRAWN_FOR);
+                    let health = report.health.take().unwrap_or_default();
+                    if peer.health.on_report(health, self.cx.now) {
+                        self.cx.count_health_votes();
                     }
                 }
                 if report.layouts != self.cx.layouts.digest() {
@@ -299,10 +304,6 @@ impl Node {
 
 /// How often a node reports its commit number to the other nodes.
 pub(crate) const COMMIT_REPORT_EVERY: Duration = Duration::from_secs(1);
-
-/// How long a node is the last choice after it has reported that its reads hang. It repeats this in
-/// each report.
-const WITHDRAWN_FOR: Duration = Duration::from_millis(2_500);
 
 impl Node {
     /// A node has become unreachable. If it is in another region, it may have been a relay, and

@@ -368,10 +368,12 @@ impl Node {
         match self.cx.peers.get_mut(&node) {
             Some(peer) if peer.up => {
                 peer.up = false;
+                peer.health.on_down(peer.stopping_until > self.cx.now);
                 peer.stats.reconnected();
             }
             _ => return,
         }
+        self.cx.count_health_votes();
         self.cx.timeouts.forget(node);
         self.cx.forget_jobs_of(node);
         self.handoff.forget(node);

@@ -72,6 +72,8 @@ impl Node {
         };
         let peers = self.cx.peers.iter().filter(|(_, peer)| !peer.up);
         let keys = self.cx.keys_held();
+        let unhealthy = self.cx.health.unhealthy();
+        let unhealthy = Vec::from_iter(unhealthy.map(|(node, s)| (node.0, s.text().to_owned())));
         NodeStatus {
             id: self.cx.config.me.0,
             name: self.cx.name_of(self.cx.config.me),
@@ -114,6 +116,7 @@ impl Node {
             undated_keys: self.undated_keys(),
             expired_space: self.expired_space(),
             superseded: Some(self.cx.buckets.superseded_names()).filter(|all| !all.is_empty()),
+            unhealthy: Some(unhealthy).filter(|all| !all.is_empty()),
         }
     }
 

@@ -33,6 +33,10 @@ pub(crate) struct Due {
 pub(super) struct CommitTracker<W> {
     /// The last commit.
     last: CommitSeq,
+    /// The last commit that has requested a sync.
+    last_to_sync: CommitSeq,
+    /// For each input whose commits wait for the disk: how far the disk must come, and its time.
+    stamps: VecDeque<(DurableUpTo, Time)>,
     /// The last commits that the disk has written and synced.
     durable_up_to: DurableUpTo,
     /// The requests to acknowledge when a commit is written or synced.
@@ -67,6 +71,8 @@ impl<W> CommitTracker<W> {
     pub(super) fn new(backlog_bytes_max: usize) -> Self {
         CommitTracker {
             last: CommitSeq(0),
+            last_to_sync: CommitSeq(0),
+            stamps: VecDeque::new(),
             durable_up_to: DurableUpTo::default(),
             acks_when_written: VecDeque::new(),
             acks_when_synced: VecDeque::new(),
@@ -115,6 +121,10 @@ impl<W> CommitTracker<W> {
         None
     }
 
+    fn has_reached(&self, goal: DurableUpTo) -> bool {
+        self.durable_up_to.written >= goal.written && self.durable_up_to.synced >= goal.synced
+    }
+
     fn check_disk(&self) -> Result<(), Refusal> {
         match &self.disk_failure {
             Some(reason) => Err(Refusal::DiskFailed(reason.clone())),
@@ -128,6 +138,13 @@ impl<W> CommitTracker<W> {
             before.written <= durable_up_to.written && before.synced <= durable_up_to.synced,
             "the disk loses no progress"
         );
+        while self
+            .stamps
+            .front()
+            .is_some_and(|(goal, _)| self.has_reached(*goal))
+        {
+            self.stamps.pop_front();
+        }
         while let Some((_, bytes)) = pop_up_to(&mut self.backlog, durable_up_to.written) {
             self.backlog_bytes -= bytes;
         }
@@ -192,6 +209,9 @@ impl<W> Replica<W> {
         let bytes = batch.size_bytes();
         let seq = self.storage.commit(batch, level);
         self.commits.last = seq;
+        if level == DurabilityLevel::Synced {
+            self.commits.last_to_sync = seq;
+        }
         push(&mut self.commits.backlog, seq, bytes);
         self.commits.backlog_bytes += bytes;
         seq
@@ -238,6 +258,29 @@ impl<W> Replica<W> {
     /// The size of all commits that are not written yet, in bytes.
     pub(crate) fn backlog_bytes(&self) -> usize {
         self.commits.backlog_bytes
+    }
+
+    /// Notes the time of the commits since the last call.
+    pub(crate) fn stamp_commits(&mut self, now: Time) {
+        let commits = &mut self.commits;
+        let goal = DurableUpTo {
+            written: commits.last,
+            synced: commits.last_to_sync,
+        };
+        let is_new = commits.stamps.back().is_none_or(|(last, _)| *last != goal);
+        if is_new && !commits.has_reached(goal) && commits.disk_failure.is_none() {
+            commits.stamps.push_back((goal, now));
+        }
+    }
+
+    /// The time of the oldest commit that is not written, or whose requested sync is not done.
+    pub(crate) fn oldest_commit_at(&self) -> Option<Time> {
+        self.commits.stamps.front().map(|(_, at)| *at)
+    }
+
+    /// The age of that commit. Zero if there is none.
+    pub(crate) fn disk_lag(&self, now: Time) -> Duration {
+        now.since(self.oldest_commit_at().unwrap_or(now))
     }
 
     /// Whether a commit and all before it are synced.
@@ -296,6 +339,7 @@ impl<W> Replica<W> {
     pub(crate) fn disk_failed(&mut self, reason: String) -> Vec<W> {
         let commits = &mut self.commits;
         commits.disk_failure.get_or_insert(reason);
+        commits.stamps.clear();
         commits.backlog.clear();
         commits.backlog_bytes = 0;
         let written = commits.acks_when_written.drain(..);

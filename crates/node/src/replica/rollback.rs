@@ -167,7 +167,7 @@ impl RollbackDetector {
             clock_ms: 0,
             secret: 0,
             full: None,
-            reads_hang: None,
+            health: None,
         }
     }
 

@@ -34,6 +34,7 @@ mod groups;
 mod handover;
 mod harness;
 mod hash_tags;
+mod health;
 mod hints;
 mod interleavings;
 mod lag;

@@ -122,7 +122,7 @@ fn a_parked_delete_does_not_see_a_later_put() {
 }
 
 #[test]
-fn a_withdrawn_node_still_serves_hot_keys_if_no_other_replica_can() {
+fn an_unhealthy_node_still_serves_hot_keys_if_no_other_replica_can() {
     let mut c = Cluster::at_rest(4, calm());
     let key = c.key_not_on(3);
     (0..3).for_each(|at| report_reads(&mut c, at, true));
@@ -210,7 +210,7 @@ fn an_explanation_shows_the_wait_for_the_disk() {
 }
 
 #[test]
-fn a_node_whose_reads_hang_withdraws_and_comes_back() {
+fn a_node_whose_reads_hang_is_avoided_and_comes_back() {
     let mut c = Cluster::for_redis(&["here"; 3]);
     assert_eq!(c.redis(0, "n", "INCR"), Reply::Int(1));
     let [first, second, third] = c.primaries("n");

@@ -31,6 +31,9 @@ impl World {
             ..HostStats::default()
         };
         self.input(i, Input::HostStats(Box::new(host_stats)));
+        if let Some(symptom) = self.slots[i].node.as_ref().and_then(Node::symptom) {
+            *self.accidents.entry(symptom.text()).or_default() += 1;
+        }
     }
 
     pub(super) fn send_host_stats_to_all(&mut self) {

@@ -22,7 +22,7 @@ impl World {
                 synced: committed,
             };
             self.slots[i].syncing = true;
-            let delay = self.sync_delay();
+            let delay = self.sync_delay().max(self.faults.sync_us_min(i));
             self.plan(
                 delay,
                 Happening::DiskDone {
@@ -36,7 +36,8 @@ impl World {
         }
         self.slots[i].syncing = true;
         let capacity = self.capacities.get_mut(i);
-        let delay = capacity.map_or(0, |of| of.write(&self.slots[i].disk)) + self.sync_delay();
+        let delay = capacity.map_or(0, |of| of.write(&self.slots[i].disk))
+            + self.sync_delay().max(self.faults.sync_us_min(i));
         self.plan(
             delay,
             Happening::DiskDone {

@@ -102,7 +102,7 @@ impl World {
             };
             let link = self.capacities.get_mut(from);
             let delay = link.map_or(0, |link| link.transmit(self.now, &message))
-                + self.delay()
+                + self.delay().max(self.faults.delay_us_min(to))
                 + merge_delay
                 + self.distance_us(from, to)
                 + self.delay_of_records(from, to, &message);

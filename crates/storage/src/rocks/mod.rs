@@ -557,7 +557,7 @@ impl Storage for Rocks {
 
     fn free_space(&self, disk: DiskSpace) {
         if let Some(readers) = &self.readers {
-            readers.drop_cancelled();
+            readers.tick();
         }
         // A database that was opened read-only cannot be flushed.
         if !self.failed && self.read_only.is_none() {
@@ -594,8 +594,7 @@ impl Storage for Rocks {
             write_buffer_bytes: of_all("rocksdb.size-all-mem-tables").sum(),
             // All families share one cache.
             block_cache_bytes: number(Family::Records, "rocksdb.block-cache-usage"),
-            reads_hang: self.times.has_hung()
-                || self.readers.as_ref().is_some_and(Readers::has_hanging_read),
+            reads_hang: self.readers.as_ref().is_some_and(Readers::reads_hang),
         }
     }
 

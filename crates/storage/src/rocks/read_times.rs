@@ -7,9 +7,12 @@
 //! *Invariant:* the mean includes all reads that miss RocksDB's cache, on any thread. Prefetch
 //! only moves them to other threads. So it does not change the mean that has turned it on.
 
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use rocksdb::perf::{PerfContext, PerfMetric};
 
@@ -33,9 +36,9 @@ const SLOW_AT_ONCE: Duration = Duration::from_millis(100);
 /// before its request times out.
 pub(super) const HANG: Duration = Duration::from_secs(1);
 
-/// The disk counts as hanging for this long after such a read has ended. Otherwise a node would
-/// come back between two of them.
-const HANG_REMEMBERED: Duration = Duration::from_secs(3);
+/// After such a read, the disk counts as hanging until this many probes in a row were fast.
+/// Otherwise an idle node would come back although its disk still hangs.
+const PROBES: u64 = 3;
 
 thread_local! {
     static PERF: PerfContext = PerfContext::default();
@@ -68,9 +71,9 @@ pub(super) struct ReadTimes {
     counters: Arc<Counters>,
     mean_ns: AtomicU64,
     is_slow: AtomicBool,
-    /// Until when the disk counts as hanging, in milliseconds since `origin`.
-    hangs_until_ms: AtomicU64,
-    /// When the last read has ended, in the same way.
+    /// The number of fast probes that the disk still has to serve.
+    probes_owed: AtomicU64,
+    /// When the last read has ended, in milliseconds since `origin`.
     last_read_ms: AtomicU64,
 }
 
@@ -81,7 +84,7 @@ impl ReadTimes {
             origin: stopwatch(),
             mean_ns: AtomicU64::new(0),
             is_slow: AtomicBool::new(false),
-            hangs_until_ms: AtomicU64::new(0),
+            probes_owed: AtomicU64::new(0),
             last_read_ms: AtomicU64::new(0),
         }
     }
@@ -119,10 +122,24 @@ impl ReadTimes {
         self.last_read_ms
             .store(now.as_millis() as u64, Ordering::Relaxed);
         if took >= HANG {
-            let until = now + HANG_REMEMBERED;
-            self.hangs_until_ms
-                .store(until.as_millis() as u64, Ordering::Relaxed);
+            self.probes_owed.store(PROBES, Ordering::Relaxed);
         }
+    }
+
+    /// Times a read of a table file in the database's directory. An error is no hang, and the
+    /// requests that meet it report it.
+    pub(super) fn probe(&self, dir: &Path) {
+        let began = stopwatch();
+        let _ = read_uncached(dir);
+        self.count_probe(began.elapsed());
+    }
+
+    fn count_probe(&self, took: Duration) {
+        let owed = match took < HANG {
+            true => self.probes_owed.load(Ordering::Relaxed).saturating_sub(1),
+            false => PROBES,
+        };
+        self.probes_owed.store(owed, Ordering::Relaxed);
     }
 
     pub(super) fn is_slow(&self) -> bool {
@@ -135,10 +152,24 @@ impl ReadTimes {
         self.origin.elapsed().saturating_sub(last)
     }
 
-    /// Whether a read that has hung has ended only lately.
+    /// Whether a read has hung, and the disk has not passed its probes since.
     pub(super) fn has_hung(&self) -> bool {
-        self.origin.elapsed() < Duration::from_millis(self.hangs_until_ms.load(Ordering::Relaxed))
+        self.probes_owed.load(Ordering::Relaxed) > 0
     }
+}
+
+/// Reads the first byte of any table file. On Linux, it bypasses the page cache.
+fn read_uncached(dir: &Path) -> io::Result<usize> {
+    let mut paths = fs::read_dir(dir)?.flatten().map(|entry| entry.path());
+    let is_table = |path: &PathBuf| path.extension().is_some_and(|end| end == "sst");
+    let file = fs::File::open(paths.find(is_table).ok_or(io::ErrorKind::NotFound)?)?;
+    #[cfg(target_os = "linux")]
+    {
+        // The kernel evicts only whole folios, which have up to 2 MiB.
+        let bytes = std::num::NonZeroU64::new(2 << 20);
+        let _ = rustix::fs::fadvise(&file, 0, bytes, rustix::fs::Advice::DontNeed);
+    }
+    file.read_at(&mut [0], 0)
 }
 
 #[cfg(test)]
@@ -186,10 +217,15 @@ mod tests {
     }
 
     #[test]
-    fn one_read_that_hangs_is_enough() {
+    fn one_read_that_hangs_counts_until_three_probes_in_a_row_are_fast() {
         let times = ReadTimes::new(Arc::default());
         assert!(!times.has_hung());
         times.count(HANG);
         assert!(times.is_slow() && times.has_hung());
+        for seconds in [0, 0, 1, 0, 0, 0] {
+            assert!(times.has_hung());
+            times.count_probe(Duration::from_secs(seconds));
+        }
+        assert!(!times.has_hung());
     }
 }

@@ -48,6 +48,15 @@ struct Task {
     bytes_left: usize,
 }
 
+/// The probe of a disk that has hung. Only one runs at a time, because it may hang too.
+#[derive(Default, PartialEq, Eq)]
+enum Probe {
+    #[default]
+    Idle,
+    Due,
+    Running,
+}
+
 #[derive(Default)]
 struct State {
     tasks: BTreeMap<u64, Task>,
@@ -61,6 +70,7 @@ struct State {
     threads: Vec<JoinHandle<()>>,
     /// How many readers sleep, and were not told to wake up.
     sleeping: usize,
+    probe: Probe,
     is_closing: bool,
 }
 
@@ -181,7 +191,7 @@ impl Shared {
         reason = "a read blocks, and the core's thread must not; `Readers::drop` joins the threads"
     )]
     fn add_reader(self: &Arc<Self>, state: &mut State) {
-        if state.next_priority().is_none() || state.is_closing {
+        if (state.next_priority().is_none() && state.probe != Probe::Due) || state.is_closing {
             return;
         }
         let index = state.threads.len();
@@ -202,6 +212,15 @@ impl Shared {
     fn run(self: &Arc<Self>, index: usize) {
         let mut state = self.state();
         while !state.is_closing {
+            if state.probe == Probe::Due {
+                state.probe = Probe::Running;
+                self.add_reader(&mut state);
+                drop(state);
+                self.times.probe(self.db.path());
+                state = self.state();
+                state.probe = Probe::Idle;
+                continue;
+            }
             let Some((id, wanted)) = state.take() else {
                 state.sleeping += 1;
                 state = self
@@ -323,14 +342,25 @@ impl Readers {
         (!state.threads.is_empty()).then_some(ticket)
     }
 
-    /// Frees the memory of cancelled tickets.
-    pub(super) fn drop_cancelled(&self) {
-        self.shared.state().drop_cancelled();
+    /// Frees the memory of cancelled tickets, and probes a disk that has hung. It is called about
+    /// once a second.
+    pub(super) fn tick(&self) {
+        let mut state = self.shared.state();
+        state.drop_cancelled();
+        if self.shared.times.has_hung() && state.probe != Probe::Running {
+            state.probe = Probe::Due;
+            self.shared.add_reader(&mut state);
+        }
+    }
+
+    /// See [`Stats::reads_hang`](crate::Stats::reads_hang).
+    pub(super) fn reads_hang(&self) -> bool {
+        self.has_hanging_read() || self.shared.times.has_hung()
     }
 
     /// Whether a read under way hangs. A seek over many deleted rows may also take long, but other
     /// reads of files end meanwhile.
-    pub(super) fn has_hanging_read(&self) -> bool {
+    fn has_hanging_read(&self) -> bool {
         let state = self.shared.state();
         let mut busy = state.busy_since.iter().flatten();
         busy.any(|since| since.elapsed() >= HANG) && self.shared.times.since_last_read() >= HANG

@@ -18,10 +18,12 @@ use crate::coordinator::write::plan::Exclusive;
 ///   replica that answers fastest does.
 /// - An exclusive write goes to the first node of the preference list that is up. All nodes choose
 ///   the same one, so that it can detect conflicts. In a bucket with `local_conditions`, all nodes
-///   of a region do. A node that is about to stop, or whose disk hangs, comes last.
+///   of a region do. A node that is about to stop comes last.
 /// - While its vnode is incomplete, this node is the last choice for exclusive writes, and for
 ///   writes that return the value.
-/// - While its disk hangs, this node is the last choice for all requests.
+/// - A node that is avoided for its health is the last choice for all requests.
+/// - While its disk lags behind that of another replica, this node passes on writes that are not
+///   exclusive.
 /// - This node is the last choice for writes that it would refuse, because its disk is nearly full
 ///   or too slow, or because its clock is wrong. But it passes on only the exclusive writes that it
 ///   would refuse from any sender. Otherwise, the owner would change all the time.
@@ -49,13 +51,21 @@ pub(crate) fn candidates(
             up.retain(|replica| is_here(replica));
         }
         let mut nodes: Vec<NodeId> = up.iter().map(|replica| replica.node).collect();
-        nodes.sort_by_key(|node| (cx.has_withdrawn(*node), *node == me && comes_last));
+        nodes.sort_by_key(|node| {
+            let is_avoided = cx.health.avoids(*node);
+            (cx.is_stopping(*node), is_avoided, *node == me && comes_last)
+        });
         return nodes;
     }
     let lacks_room = request.is_write() && cx.replica.check_room().is_err();
     let returns_body = request.options().is_some_and(|options| options.return_body);
     let lacks_values = returns_body && !cx.replica.is_readable(target.vnode);
-    if is_replica && !lacks_room && !lacks_values && !cx.has_withdrawn(me) {
+    let is_better = |node: NodeId| {
+        let lags = request.is_write() && cx.lags_behind(node);
+        (lags || cx.health.avoids(me)) && cx.is_up(node) && !cx.health.avoids(node)
+    };
+    let has_better = replicas.iter().any(|replica| is_better(replica.node));
+    if is_replica && !lacks_room && !lacks_values && !has_better {
         return vec![me];
     }
     let kind = match request.is_write() {

@@ -21,7 +21,7 @@ use quorate_protocol::{Header, Message, Read, ReplicaRequest, RequestId};
 use quorate_ring::NodeId;
 
 use crate::api::Event;
-use crate::cluster::latency::{Health, RpcKind};
+use crate::cluster::latency::{Responsiveness, RpcKind};
 use crate::cluster::target::Target;
 use crate::config::Limits;
 use crate::context::{NodeContext, remaining_ms};
@@ -175,7 +175,7 @@ impl Coordinator {
         // An unresponsive replica would not help.
         let mut others = others
             .into_iter()
-            .filter(|(health, _)| *health != Health::Unresponsive);
+            .filter(|(class, _)| *class != Responsiveness::Unresponsive);
         let other = others.find(|(_, node)| read.can_replace(*node, &overdue));
         let is_affordable = other.is_none() || self.hedging.try_spend();
         let Some((_, node)) = other.filter(|_| is_affordable) else {
@@ -230,7 +230,7 @@ impl Coordinator {
         let others = cx.ranked_nodes(forward.unasked().iter().copied(), kind);
         let best = others
             .first()
-            .filter(|(health, _)| *health != Health::Unresponsive);
+            .filter(|(class, _)| *class != Responsiveness::Unresponsive);
         let best = best.map(|(_, node)| *node);
         let affordable = best.is_none() || self.hedging.try_spend();
         forward.hedge(best.filter(|_| affordable));

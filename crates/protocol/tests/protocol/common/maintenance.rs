@@ -54,7 +54,7 @@ pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 13] {
                 clock_ms: 1_700_000_000_000,
                 secret: 0x0123_4567,
                 full: None,
-                reads_hang: None,
+                health: None,
             }),
         ),
         (

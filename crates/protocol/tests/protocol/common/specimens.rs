@@ -91,6 +91,7 @@ fn entry() -> BucketEntry {
 
 fn node_status() -> NodeStatus {
     NodeStatus {
+        unhealthy: None,
         superseded: None,
         traffic: Traffic {
             seconds: 10,

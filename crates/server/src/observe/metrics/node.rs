@@ -113,6 +113,10 @@ metrics! {
     Health(now: &Measurements<'_>) {
         ready: Gauge = now.node.ready().is_ok(),
             "1 if the node can serve requests with the quorums of its region";
+        unhealthy: Gauge = now.node.symptom().is_some(),
+            "1 if the node is a latency outlier, is flapping, or has a disk that hangs";
+        avoided_nodes: Gauge = now.node.avoided().len(),
+            "Nodes that this node avoids as coordinators because of their health, itself included";
         uptime_seconds: Gauge = now.host.uptime_s,
             "Time since this node started";
         layout_version: Gauge = now.layout_version,
@@ -140,6 +144,8 @@ metrics! {
             "Bytes that must stay free on the disk; with less, new values are refused";
         disk_backlog_bytes: Gauge = now.node.disk_backlog_bytes(),
             "Bytes in the write queue of this node's disk; backpressure begins at 64 to 128 MiB";
+        disk_lag_seconds: Gauge = now.node.disk_lag().as_secs(),
+            "Age of the oldest commit that waits for a write or a sync of the disk";
         storage_write_buffer_bytes: Gauge = now.storage.write_buffer_bytes,
             "Memory of the memtables";
         storage_level0_files: Gauge = now.storage.level0_files,
@@ -152,9 +158,6 @@ metrics! {
             "Memory of the block cache";
         storage_reads_slow: Gauge = now.node.storage().is_slow(),
             "1 while disk reads are slow, so that prefetch is on";
-        storage_reads_hang: Gauge = now.storage.reads_hang,
-            "1 while reads of the disk hang, so that this node leaves requests to the other \
-             replicas";
         requests_parked: Gauge = now.node.parked(),
             "Requests that wait for a prefetch from disk";
         failed_neighbours: Gauge = now.host.failed_neighbours.len(),

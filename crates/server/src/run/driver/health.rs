@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_node::{HostStats, Input};
-use quorate_protocol::Traffic;
+use quorate_protocol::{Symptom, Traffic};
 use quorate_storage::Stats;
 use quorate_storage::rocks::is_transient;
 
@@ -16,13 +16,18 @@ use crate::run::event::HostSample;
 /// the others yet.
 const FAULT_LOG_DELAY: Duration = Duration::from_secs(5);
 
-/// The problems of this node that were last logged.
+/// A thread is saturated if it is busy for this share of the time. Waiting for a core counts too.
+const SATURATED_FROM: f64 = 0.8;
+
+/// The state of this node at the last check.
 #[derive(Default)]
 pub(super) struct HealthLog {
     /// Whether the disk was nearly full at the last check.
     disk_full: bool,
-    /// Whether its reads hung at the last check.
-    reads_hang: bool,
+    /// Why the node was unhealthy at the last check.
+    symptom: Option<Symptom>,
+    /// The uptime at the last check, and how long the node's thread had been busy until then.
+    busy: (Duration, Duration),
     /// The number of faults at the last check.
     faults: usize,
 }
@@ -49,23 +54,23 @@ impl HealthLog {
         }
     }
 
-    /// Logs once when reads begin to hang, and once when they work again.
-    fn log_hanging_reads(&mut self, node: &str, reads_hang: bool) {
-        match (
-            std::mem::replace(&mut self.reads_hang, reads_hang),
-            reads_hang,
-        ) {
-            (false, true) => tracing::warn!(
-                node,
-                "reads of the disk take a second or more: this node leaves requests to the other \
-                 replicas meanwhile"
-            ),
-            (true, false) => tracing::info!(
-                node,
-                "no read of the disk has hung for some seconds: this node takes requests again"
-            ),
-            _ => {}
+    /// Logs each change of the node's health.
+    fn log_symptom(&mut self, node: &str, symptom: Option<Symptom>) {
+        if std::mem::replace(&mut self.symptom, symptom) == symptom {
+            return;
         }
+        match symptom {
+            Some(symptom) => tracing::warn!(node, "this node is unhealthy: {}", symptom.text()),
+            None => tracing::info!(node, "this node is healthy again"),
+        }
+    }
+
+    /// Whether the node's thread was saturated since the last call.
+    fn measure_saturation(&mut self, uptime: Duration) -> bool {
+        let runtime = tokio::runtime::Handle::current().metrics();
+        let busy = runtime.worker_total_busy_duration(0);
+        let (uptime_before, busy_before) = std::mem::replace(&mut self.busy, (uptime, busy));
+        busy.saturating_sub(busy_before) > (uptime - uptime_before).mul_f64(SATURATED_FROM)
     }
 
     /// Logs the faults that an operator has to fix, whenever their number changes.
@@ -151,6 +156,7 @@ impl Driver {
             disk_free_bytes: sample.free_bytes,
             disk_reserve_bytes: sample.reserve_bytes,
             reads_hang: stats.reads_hang,
+            is_saturated: self.health.measure_saturation(uptime),
             clock_ms: sample.clock_ms,
             certificate,
             links,
@@ -165,12 +171,13 @@ impl Driver {
         self.report_health(&host, &stats);
         self.input(Input::HostStats(Box::new(host)));
         self.metrics.regions(&self.node.region_links());
-        if stats.reads_hang {
+        let symptom = self.node.symptom();
+        if symptom.is_some() {
             self.update_readiness();
         }
         let (node, faults) = (&self.config.name, self.node.faults());
         self.health.log_full_disk(node, sample);
-        self.health.log_hanging_reads(node, stats.reads_hang);
+        self.health.log_symptom(node, symptom);
         self.health.log_faults(node, uptime, &faults);
         let marker = &mut self.config.marker;
         if marker.has_unrecorded_loss()

@@ -1,0 +1,54 @@
+//! What nodes tell each other about gray failures.
+
+use serde::{Deserialize, Serialize};
+
+#[cfg(test)]
+use crate::arbitrary::*;
+
+/// What is wrong with a node that is up. The most specific symptom comes last.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub enum Symptom {
+    /// It is a latency outlier in its region.
+    Slow,
+    /// Other nodes lose their connections to it again and again.
+    Flapping,
+    /// Writes or syncs of its disk make no progress.
+    SyncsHang,
+    /// Reads of its disk take a second or more.
+    ReadsHang,
+}
+
+impl Symptom {
+    /// A sentence for operators, without the full stop.
+    #[must_use]
+    pub fn text(self) -> &'static str {
+        match self {
+            Symptom::Slow => "it answers much more slowly than the other nodes",
+            Symptom::Flapping => "it is flapping between up and down",
+            Symptom::SyncsHang => "syncs of its disk hang",
+            Symptom::ReadsHang => "reads of its disk hang",
+        }
+    }
+}
+
+/// A symptom that one node has observed. The more serious suspicion is the greater one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct Suspicion {
+    /// Whether the symptom has lasted long enough to tell operators.
+    pub is_confirmed: bool,
+    /// The symptom.
+    pub symptom: Symptom,
+}
+
+/// The observations of one node. Each report replaces the last one.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct HealthReport {
+    /// The ids of the nodes that the sender suspects, which may include its own.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub suspects: Vec<(u64, Suspicion)>,
+    /// Whether the sender's event loop is saturated. Its latency is no symptom then.
+    pub is_saturated: bool,
+}
