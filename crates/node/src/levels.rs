@@ -40,6 +40,10 @@ pub(crate) const SUPERSEDED_GENERATIONS: u32 = 2;
 /// From this level on, a stored record may contain purged tombstones (decision 51).
 pub(crate) const LAZY_PURGES: u32 = 2;
 
+/// From this level on, the votes of other nodes make a node avoided. Version 0.1 would not hear of
+/// them, and would go on as a second write owner.
+pub(crate) const HEALTH_VOTES: u32 = 2;
+
 const SECOND: LevelContent = LevelContent {
     level: Level {
         number: LARGE_NODES,

@@ -2,8 +2,8 @@
 //! reasons.
 //!
 //! Once a second, each node checks its own disk, and the other nodes of its region. Its commit
-//! reports are the probes, and carry its suspicions to all nodes. So all nodes count the same
-//! votes.
+//! reports are the probes, and carry its suspicions to all nodes. So connected nodes count the
+//! same votes.
 //!
 //! - A node is *suspected* if it says so itself, or if most other nodes of its region do.
 //! - A suspected node is *avoided* as a coordinator, if the healthy nodes are a majority.
@@ -19,6 +19,7 @@ use quorate_ring::NodeId;
 use quorate_storage::Batch;
 
 use crate::context::NodeContext;
+use crate::levels::HEALTH_VOTES;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -248,6 +249,10 @@ impl NodeContext {
         let median = delays.get(delays.len().saturating_sub(1) / 2).copied();
         for (_, peer) in self.peers.iter_mut() {
             let health = &mut peer.health;
+            // A probation counts only while the node is connected.
+            if !peer.up && !health.was_lost && health.suspicion.is_some() {
+                continue;
+            }
             let delays = health.delay.zip(median);
             let is_slow = delays.is_some_and(|(delay, median)| is_outlier(delay, median))
                 && !health.report.is_saturated;
@@ -292,6 +297,7 @@ impl NodeContext {
             let mut others: Vec<Suspicion> = votes.values().copied().collect();
             others.sort_unstable();
             let voters = self.region_members(node).len() - 1;
+            // The worst suspicion that a majority of the voters has at least.
             let of_majority = others.into_iter().rev().nth(voters / 2);
             let worst = own.max(of_majority)?;
             // A node whose disk hangs is also slow. It knows the cause best.
@@ -299,7 +305,11 @@ impl NodeContext {
             Some((node, Suspicion { symptom, ..worst }))
         };
         self.health.suspected = votes.into_iter().filter_map(verdict).collect();
-        let suspected = self.health.suspected.keys().copied();
+        let may_vote = self.layouts.usable_level() >= HEALTH_VOTES;
+        let suspected = self.health.suspected.iter().filter_map(|(node, of)| {
+            let knows_it = matches!(of.symptom, Symptom::ReadsHang | Symptom::SyncsHang);
+            (may_vote || knows_it).then_some(*node)
+        });
         self.health.avoided = suspected.filter(|node| self.can_spare(*node)).collect();
     }
 
@@ -310,8 +320,13 @@ impl NodeContext {
         if nodes.len() == 1 {
             nodes = Vec::from_iter(self.layouts.nodes());
         }
-        let is_healthy =
-            |node: &&NodeId| self.is_up(**node) && !self.health.suspected.contains_key(*node);
+        let is_healthy = |node: &&NodeId| {
+            let is_full = self
+                .peers
+                .get(*node)
+                .map_or(self.replica.is_full(), |peer| peer.full.is_some());
+            self.is_up(**node) && !is_full && !self.health.suspected.contains_key(*node)
+        };
         nodes.iter().filter(is_healthy).count() > nodes.len() / 2
     }
 

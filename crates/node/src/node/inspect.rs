@@ -84,6 +84,8 @@ impl Node {
         }
         if let Some(symptom) = self.symptom()
             && self.cx.health.avoids(self.cx.config.me)
+            // Several slow nodes may only be the replicas of a hot key.
+            && (symptom != Symptom::Slow || self.avoided().len() == 1)
         {
             return Err(format!("it is unhealthy, because {}", symptom.text()));
         }
@@ -244,7 +246,7 @@ impl Node {
 
     /// The timeout of requests that do not give one.
     #[must_use]
-    pub fn default_timeout(&self) -> std::time::Duration {
+    pub fn default_timeout(&self) -> Duration {
         self.cx.config.limits.timeout
     }
 
@@ -252,7 +254,7 @@ impl Node {
     /// be forwarded, and may read first. Within a region, one round trip counts, because its
     /// measurement grows with the load.
     #[must_use]
-    pub fn network_latency(&self) -> std::time::Duration {
+    pub fn network_latency(&self) -> Duration {
         let trips = |node| if self.cx.is_in_own_region(node) { 1 } else { 3 };
         let links = self.cx.host_stats.links.iter();
         let latencies = links.map(|(node, link)| link.round_trip * trips(*node));

@@ -238,3 +238,23 @@ fn a_replica_that_lags_passes_on_only_plain_writes() {
     c.ask(first, get("k"));
     assert_eq!(c.in_flight(is_forwarded), 0);
 }
+
+#[test]
+fn a_node_is_not_avoided_if_another_one_is_full() {
+    let mut c = Cluster::at_rest(3, calm());
+    c.free_bytes(1, 1);
+    c.run_with_delay(10 * SECOND, SECOND, |e| e.to == 0);
+    assert_eq!(c.nodes[0].symptom(), Some(Symptom::Slow));
+    assert_avoided(&c, None);
+}
+
+#[test]
+fn a_probation_does_not_pass_while_the_node_is_down() {
+    let mut c = Cluster::at_rest(3, calm());
+    (0..2).for_each(|_| flap(&mut c, 0));
+    c.disconnect(0);
+    c.run_for(30 * SECOND);
+    c.reconnect(0);
+    c.run_for(2 * SECOND);
+    assert_avoided(&c, Some(0));
+}
