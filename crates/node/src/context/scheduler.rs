@@ -56,7 +56,7 @@ fn floors(class: WorkClass) -> (u32, u32) {
         WorkClass::AntiEntropy => (5, 25),
         WorkClass::TombstoneGc => (3, 15),
         // A page must be read within the timeout of its client.
-        WorkClass::BulkScan => (8, 10),
+        WorkClass::BulkScan => (8, 25),
         WorkClass::Handoff | WorkClass::Expiry | WorkClass::Deletion => (2, 10),
         WorkClass::Scrub => (1, 5),
     }
