@@ -202,6 +202,12 @@ fn watches_end_right(settings: &str) -> i64 {
             .metric(number, "quorate_notify_changes_total")
             .unwrap()
     };
+    // A node updates its metrics once a second, and a restart has reset them.
+    let uptimes = || (1..=NODES).map(|number| cluster.metric(number, "quorate_uptime_seconds"));
+    let before = Vec::from_iter(uptimes());
+    assert!(wait_until(BOUND, || uptimes()
+        .zip(&before)
+        .all(|(now, before)| now > *before)));
     (1..=NODES).map(recorded).sum()
 }
 
