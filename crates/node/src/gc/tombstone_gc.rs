@@ -151,6 +151,11 @@ impl Worker for TombstoneGc {
 }
 
 impl TombstoneGc {
+    /// Whether the rows of the next round are prefetched.
+    pub(crate) fn has_prefetched(&self) -> bool {
+        self.prefetch.is_done()
+    }
+
     /// The time since the oldest unfinished pass was due. `None` if no pass is due.
     pub(crate) fn backlog_age(&self, cx: &NodeContext) -> Option<Duration> {
         let due = self

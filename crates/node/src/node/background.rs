@@ -82,6 +82,15 @@ impl Node {
         self.cx.scheduler.note_delay(self.cx.now, delay);
     }
 
+    /// Whether a step of garbage collection has prefetched its rows, and waits for the scheduler.
+    /// For tests.
+    #[must_use]
+    pub fn has_prefetched_tombstones(&self) -> bool {
+        let mut jobs = self.cx.jobs.queue.iter();
+        self.gc.has_prefetched()
+            || jobs.any(|one| one.job.class() == WorkClass::TombstoneGc && one.prefetch.is_done())
+    }
+
     /// The share of the thread that background work may take while requests arrive, in percent.
     #[must_use]
     pub fn background_share_percent(&self) -> u32 {

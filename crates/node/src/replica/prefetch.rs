@@ -33,6 +33,11 @@ impl<K: PartialEq> Prefetch<K> {
         self.0.as_ref().is_some_and(|(_, ticket)| !ticket.is_done())
     }
 
+    /// Whether rows were prefetched for a step that has not run yet.
+    pub(crate) fn is_done(&self) -> bool {
+        self.0.as_ref().is_some_and(|(_, ticket)| ticket.is_done())
+    }
+
     /// Whether a step of background work may run now. If not, this begins to prefetch its rows. Ask
     /// again after [`Input::Prefetched`](crate::Input::Prefetched). `wanted` is called only if the
     /// disk is slow.

@@ -82,7 +82,13 @@ impl World {
                 .node
                 .as_ref()
                 .is_some_and(|node| node.in_flight() > 0);
-            disk.allow_rereads(!is_new_work || has_requests);
+            // Other work may have read the rows of a waiting step, which makes them evictable.
+            let resumes = matches!(input, Input::Wake)
+                && self.slots[i]
+                    .node
+                    .as_ref()
+                    .is_some_and(Node::has_prefetched_tombstones);
+            disk.allow_rereads(!is_new_work || has_requests || resumes);
             if self.now >= cold.aged_at + RECENT_US {
                 cold.aged_at = self.now;
                 self.slots.iter().for_each(|slot| slot.disk.age());
