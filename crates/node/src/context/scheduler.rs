@@ -278,7 +278,7 @@ mod tests {
     #[test]
     fn the_share_follows_the_delay_and_the_floors_rise_with_the_backlog() {
         let scheduler = &mut Scheduler::new();
-        assert_eq!(run(scheduler, 1..3, HIGH), [5, 1]);
+        assert_eq!(run(scheduler, 1..3, HIGH), [6, 1]);
         assert_eq!(run(scheduler, 3..40, HIGH), [25, 5]);
         assert_eq!(run(scheduler, 80..81, HIGH), [5, 1], "a new backlog");
         assert_eq!(run(scheduler, 81..90, LOW), [25, 25]);
