@@ -82,7 +82,10 @@ impl<'a> Workload<'a> {
         let context = found.map(|found| found.context);
         let context = match context {
             Some(context) if is_ready => context,
-            context => self.put(name(number), context).await?,
+            context => {
+                self.put(name(number), Some(context.unwrap_or_default()))
+                    .await?
+            }
         };
         if self.args.overwrite {
             self.idle.borrow_mut().push((number, context));
@@ -110,7 +113,10 @@ impl<'a> Workload<'a> {
             RequestKind::Put if self.args.overwrite => return self.overwrite().await,
             // An update of YCSB is a blind write.
             RequestKind::Put if self.args.workload.is_some() => (self.choose_key(), None),
-            RequestKind::Put => (format!("put-{:016x}", rand::rng().next_u64()), None),
+            RequestKind::Put => (
+                format!("put-{:016x}", rand::rng().next_u64()),
+                Some(Bytes::new()),
+            ),
             RequestKind::ReadModifyWrite => {
                 let key = self.choose_key();
                 (key.clone(), Some(self.get(key).await?))
@@ -152,14 +158,15 @@ impl<'a> Workload<'a> {
         result
     }
 
-    /// Writes a random value, which does not compress.
+    /// Writes a random value, which does not compress. Without a context, it replaces all values.
     async fn put(&self, key: String, context: Option<Bytes>) -> Result<Bytes, Error> {
         let mut value = vec![0; self.args.size];
         rand::rng().fill_bytes(&mut value);
-        self.bucket
-            .put(key, value)
-            .context(context)
-            .options(self.args.options())
+        let mut put = self.bucket.put(key, value);
+        if let Some(context) = context {
+            put = put.context(context);
+        }
+        put.options(self.args.options())
             .timeout(self.args.timeout.timeout)
             .await
     }
