@@ -174,27 +174,33 @@ impl Placement {
     /// acknowledged, in each live layout. They must also have every write that only a majority of
     /// this node's region acknowledged. This node, `me`, does not count, because it may have lost
     /// its data.
+    ///
+    /// The dead replicas of a layout are not needed once reads use a later one. The old layout
+    /// could not retire otherwise, because its handover waits for recovering replicas.
     pub(crate) fn covers(
         &self,
         partition: Partition,
         me: NodeId,
         these: &BTreeSet<NodeId>,
     ) -> bool {
-        let is_heard = |replicas: &[ReplicaNode]| {
+        let is_heard = |layout: usize, replicas: &[ReplicaNode]| {
             let n = replicas.len();
             let others = replicas.iter().filter(|s| s.node != me);
-            let most = match left_of(replicas.iter()) {
-                Some(_) => others.clone().filter(|s| !s.is_dead).count(),
-                None => others.clone().count(),
+            let is_superseded = layout < self.of(partition).read_layout;
+            let most = match is_superseded || left_of(replicas.iter()).is_some() {
+                true => others.clone().filter(|s| !s.is_dead).count(),
+                false => others.clone().count(),
             };
             let heard = others.filter(|s| these.contains(&s.node)).count();
             heard >= (n - n / 2).min(most)
         };
-        self.writers(partition).all(|replicas| {
-            let of_region = replicas.iter().filter(|s| s.region == self.region);
-            let of_region: Vec<ReplicaNode> = of_region.copied().collect();
-            is_heard(replicas) && (of_region.is_empty() || is_heard(&of_region))
-        })
+        self.writers(partition)
+            .enumerate()
+            .all(|(layout, replicas)| {
+                let of_region = replicas.iter().filter(|s| s.region == self.region);
+                let of_region: Vec<ReplicaNode> = of_region.copied().collect();
+                is_heard(layout, replicas) && (of_region.is_empty() || is_heard(layout, &of_region))
+            })
     }
 
     /// The nodes that may be fallbacks for a primary, the first choice first.

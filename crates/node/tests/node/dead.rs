@@ -1,6 +1,6 @@
 //! Nodes that are lost for good: during a layout change, or so many that no majority is left.
 
-use quorate_protocol::{Answer, Message, Refusal};
+use quorate_protocol::{Answer, MaintenanceRequest, Message, Refusal};
 use quorate_ring::NodeId;
 
 use crate::harness::*;
@@ -44,6 +44,38 @@ fn a_leaving_node_dies_during_the_layout_change() {
     assert_eq!(c.versions(leaver), (3, None));
     assert!(c.has_nothing(leaver, KEY));
     assert_eq!(shown(&mut c, &[leaver], KEY), ["v"]);
+}
+
+/// The handover waits until the new replicas have recovered. So their recovery must not wait until
+/// the old layout, with its dead replica, has retired.
+#[test]
+fn new_replicas_lose_state_during_a_handover_beside_a_dead_node() {
+    let mut c = Cluster::with_room(3, 2, calm());
+    let (dead, leaver, new) = (0, 1, [2, 3, 4]);
+    add(&mut c, leaver, KEY, "old");
+    c.store(leaver, put(KEY, "new").with(w(3)));
+    c.disconnect(dead);
+    c.apply(leaver, layout_of(2, new, &[dead]));
+    c.run_without(20 * SECOND, |e| {
+        matches!(
+            e.as_maintenance(),
+            Some(MaintenanceRequest::ConfirmTombstones(_))
+        )
+    });
+    assert!(all_know(&c, &new, (1, Some(2))), "the handover waits");
+    c.wire.clear();
+    for node in [2, 3] {
+        c.restart_unclean(node);
+    }
+    for node in [2, 3] {
+        for other in (1..5).filter(|other| *other != node) {
+            c.unlink(node, other);
+            c.link(node, other);
+        }
+    }
+    c.run_for(30 * SECOND);
+    assert!(all_know(&c, &new, (2, None)));
+    assert_eq!(shown(&mut c, &new, KEY), ["new"]);
 }
 
 /// The change continues without the lost node. If that returns, it learns that it is no longer a
