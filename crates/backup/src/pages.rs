@@ -77,7 +77,11 @@ impl Pages {
     pub(crate) fn take(&mut self, page: Listing) -> Result<Vec<Listed>, Error> {
         let bytes: usize = page.contents.iter().map(|content| content.bytes()).sum();
         let size = bytes / page.contents.len().max(1) + 1;
-        let limit = u32::try_from(LIST_VALUE_BYTES_MAX / size).unwrap_or(u32::MAX);
+        let bytes_max = match self.list.bytes_max {
+            0 => LIST_VALUE_BYTES_MAX,
+            bytes => LIST_VALUE_BYTES_MAX.min(bytes as usize),
+        };
+        let limit = u32::try_from(bytes_max / size).unwrap_or(u32::MAX);
         let keys = page.keys.into_iter().zip(page.versions).zip(page.contents);
         let keys = keys.map(
             |((key, version), content)| match StoredContent::listed(content) {

@@ -2,8 +2,12 @@
 
 use std::time::Duration;
 
+use quorate_protocol::LIST_VALUE_BYTES_MAX;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
+
+/// A larger burst delays the requests of clients. At the default rate, a burst has 256 KiB.
+const BURSTS_PER_SECOND: u64 = 32;
 
 /// A limit in bytes per second, for any number of tasks together.
 #[derive(Debug)]
@@ -20,6 +24,12 @@ impl RateLimit {
             bytes_per_second,
             paid_at: Mutex::new(Instant::now()),
         }
+    }
+
+    /// How many bytes one request should move.
+    pub(crate) fn burst_bytes(&self) -> u32 {
+        let bytes = self.bytes_per_second.unwrap_or(u64::MAX) / BURSTS_PER_SECOND;
+        bytes.clamp(1, LIST_VALUE_BYTES_MAX as u64) as u32
     }
 
     /// Waits until the bytes that were moved before are within the limit, and then counts these.

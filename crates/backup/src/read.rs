@@ -208,7 +208,8 @@ impl ClusterReader {
         partition: u16,
         sender: &Sender<Result<Vec<KeyUpdate>, Error>>,
     ) -> Result<(), Error> {
-        let mut pages = Pages::new(list);
+        let bytes_max = self.rate_limit.burst_bytes();
+        let mut pages = Pages::new(List { bytes_max, ..list });
         while let Some(list) = pages.list() {
             let page = pages.take(self.page(list).await?)?;
             let bytes = page

@@ -7,6 +7,9 @@
 //! as a whole is complete only up to the last key that was read there: the scan's *horizon*. The
 //! scan drops entries beyond the horizon, and reads later partitions only up to it.
 //!
+//! A group is a range of keys in one partition. So a share is extended to the first key of the next
+//! group. Otherwise a page would end within the first large group.
+//!
 //! A scan of a single partition does not read ahead. It skips the ranges that earlier scans have
 //! found to be empty (see `empty_ranges`).
 //!
@@ -20,7 +23,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{Digest, Record};
-use quorate_crdt::Rules;
+use quorate_crdt::{Grouping, Rules};
 use quorate_protocol::{
     BucketId, KEY_BYTES_MAX, LIST_KEYS_DEFAULT, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, Refusal,
     ReplicaReply, Scan, ScanEntry, Scanned, VnodeId,
@@ -52,6 +55,10 @@ const PASSED_MAX: usize = 20_000;
 /// So many items of a record count as one more record for [`PASSED_MAX`]. Otherwise a replica that
 /// sends only digests would read a thousand large sets for a page that has room for three.
 const PASSED_ITEMS: usize = 16;
+
+/// A scan extends no further shares once it has read this many times its limit. Otherwise each
+/// partition might read a whole page that the next one displaces.
+const EXTENDED_PAGES_MAX: usize = 12;
 
 /// The digest of a key that shows no value.
 pub(crate) const NO_VALUE: u64 = 0;
@@ -173,12 +180,12 @@ pub(crate) struct ScanJob {
     listed: BTreeSet<Bytes>,
     /// Whether the scan is for a single partition. Its entries are found in order.
     is_single: bool,
+    /// Whether it returns the records of one partition without an upper bound.
+    is_backup: bool,
     /// Whether each partition must be read at one moment, because a batch may change it.
     is_atomic: bool,
     /// The size at which a scan of a single partition ends, in bytes.
     bytes_max: usize,
-    /// The maximum number of keys, and of records, to read from one partition. Records have a limit
-    /// of their own, because a partition full of deleted keys must not take too much time.
     share: Share,
     /// The partitions that are still to be read, in reverse order: the next one is last.
     rest: Vec<Partition>,
@@ -187,6 +194,8 @@ pub(crate) struct ScanJob {
     /// The entries found so far. Those beyond the horizon are dropped before the reply.
     found: Vec<ScanEntry>,
     bytes: usize,
+    /// The number of all entries so far, including dropped ones.
+    keys_read: usize,
     /// `found` is complete up to this key. `None` if no partition was cut off so far.
     horizon: Option<Bytes>,
     /// How many further partitions the next slice may begin, because they were prefetched. `None`
@@ -197,10 +206,34 @@ pub(crate) struct ScanJob {
     to_prefetch: usize,
 }
 
-#[derive(Clone, Copy, Debug)]
+/// How much to read from one partition.
+#[derive(Clone, Debug)]
 struct Share {
     keys: usize,
+    /// Records have their own limit, because a partition may be full of deleted keys.
     records: usize,
+    /// How many further keys the last group may have.
+    extension: usize,
+    grouping: Grouping,
+    /// The common prefix of the last group, once `keys` is 0.
+    last_group: Option<String>,
+}
+
+impl Share {
+    /// Counts a record with this weight. Returns whether the share is used up.
+    fn take(&mut self, key: &[u8], is_listed: bool, weight: usize) -> bool {
+        if is_listed && let Some(group) = &self.last_group {
+            self.extension -= 1;
+            return self.extension == 0 || !key.starts_with(group.as_bytes());
+        }
+        self.records = self.records.saturating_sub(weight);
+        self.keys -= usize::from(is_listed);
+        if is_listed && self.keys == 0 && self.extension > 0 {
+            let key = str::from_utf8(key).unwrap_or_default();
+            self.last_group = self.grouping.deciding_start(key).map(str::to_owned);
+        }
+        self.records == 0 || (self.keys == 0 && self.last_group.is_none())
+    }
 }
 
 #[derive(Debug)]
@@ -240,12 +273,15 @@ pub(crate) fn bits(partitions: impl Iterator<Item = Partition>, of: u16) -> Byte
 }
 
 impl ScanJob {
-    /// Creates a scan under a layout with `partitions_all` partitions. `has_groups` says whether
-    /// the bucket has groups.
+    /// Creates a scan under a layout with `partitions_all` partitions.
     ///
     /// # Errors
     /// A refusal, if no correct coordinator would send this scan.
-    pub(crate) fn new(scan: &Scan, partitions_all: u16, has_groups: bool) -> Result<Self, Refusal> {
+    pub(crate) fn new(
+        scan: &Scan,
+        partitions_all: u16,
+        grouping: Grouping,
+    ) -> Result<Self, Refusal> {
         let bound = |key: &Bytes| key.len() <= KEY_BYTES_MAX + 1;
         if scan.limit == 0
             || scan.limit > LIST_KEYS_MAX
@@ -280,7 +316,8 @@ impl ScanJob {
             records: scan.records,
             listed: scan.listed.iter().cloned().collect(),
             is_single,
-            is_atomic: is_single || has_groups,
+            is_backup: is_single && scan.records && scan.to.is_none() && scan.listed.is_empty(),
+            is_atomic: is_single || grouping.separator().is_some(),
             bytes_max: (scan.bytes_max as usize).min(BYTES_MAX),
             share: Share {
                 keys,
@@ -288,25 +325,29 @@ impl ScanJob {
                     true => keys + PASSED_MAX,
                     false => 4 * keys + 64,
                 },
+                extension: limit.saturating_sub(keys),
+                grouping,
+                last_group: None,
             },
             rest,
             reading: None,
             found: Vec::new(),
             bytes: 0,
+            keys_read: 0,
             horizon: None,
             prefetched: None,
             to_prefetch: PREFETCHED_FIRST,
         })
     }
 
-    /// Whether the page is as large as those of exports and backups.
+    /// Whether the scan is background work, as in exports and backups.
     pub(crate) fn is_bulk(&self) -> bool {
-        self.limit > LIST_KEYS_DEFAULT as usize || self.bytes > BULK_BYTES_MIN
+        self.is_backup || self.limit > LIST_KEYS_DEFAULT as usize || self.bytes > BULK_BYTES_MIN
     }
 
-    /// Whether the scan is for a single partition, as for a range of one group.
-    pub(crate) fn is_single(&self) -> bool {
-        self.is_single
+    /// Whether the first slice may run without the scheduler, as for a range of one group.
+    pub(crate) fn may_begin_at_once(&self) -> bool {
+        self.is_single && !self.is_backup
     }
 
     /// Continues for about `units` records, and at least one. Returns the reply when the scan is
@@ -359,7 +400,7 @@ impl ScanJob {
             let (from, to) = replica
                 .empty_ranges
                 .skip(range.rows(&prefix), range.reverse);
-            let (mut left, mut units) = (cursor.left, units.max(1));
+            let (mut left, mut units) = (cursor.left.clone(), units.max(1));
             let (vnode, sends_records) = (self.vnode(cursor.partition), self.records);
             let guide = move |at: &[u8], record: &[u8], more: &mut Vec<_>| {
                 if sends_records {
@@ -369,12 +410,10 @@ impl ScanJob {
                     && rules
                         .digest(record, now_ms)
                         .is_ok_and(|digest| digest.is_some());
-                left.keys -= usize::from(is_listed);
-                left.records -= 1;
                 units = units.saturating_sub(cost(record));
-                match left.keys.min(left.records).min(units) {
-                    0 => ControlFlow::Break(()),
-                    _ => ControlFlow::Continue(()),
+                match left.take(&at[prefix.len()..], is_listed, 1) || units == 0 {
+                    true => ControlFlow::Break(()),
+                    false => ControlFlow::Continue(()),
                 }
             };
             wanted.push(Wanted::Range(WantedRange {
@@ -424,7 +463,7 @@ impl ScanJob {
         Cursor {
             partition,
             range: self.range.clone(),
-            left: self.share,
+            left: self.share.clone(),
             paused: None,
         }
     }
@@ -465,15 +504,14 @@ impl ScanJob {
                 true => 1 + Record::count_of(record) / PASSED_ITEMS,
                 false => 1,
             };
-            cursor.left.records = cursor.left.records.saturating_sub(weight);
             *units = units.saturating_sub(cost(record));
-            let mut reason = None;
+            let (mut reason, mut is_listed) = (None, false);
             if Record::has_values(record) {
                 found_empty.extend(run.end(&range, Some(key)));
                 match self.rules.digest(record, wall_clock.now_ms) {
                     Ok(None) => {}
                     Ok(Some(digest)) => {
-                        cursor.left.keys -= 1;
+                        is_listed = true;
                         self.add(key, digest, record);
                     }
                     Err(error) => {
@@ -493,7 +531,7 @@ impl ScanJob {
                 run.records += 1;
             }
             let is_full = self.is_single && self.bytes >= self.bytes_max;
-            if cursor.left.keys == 0 || cursor.left.records == 0 || is_full {
+            if cursor.left.take(key, is_listed, weight) || is_full {
                 reason = Some(Stop::Cut);
             } else if *units == 0 || self.bytes > BYTES_MAX {
                 reason = Some(Stop::Pause);
@@ -548,6 +586,8 @@ impl ScanJob {
         };
         if self.bytes > BYTES_MAX && !self.is_single {
             self.keep(self.found.len().div_ceil(2));
+        } else if cursor.left.last_group.is_some() && self.found.len() > 2 * self.limit {
+            self.keep(self.limit);
         }
         Ok(is_paused)
     }
@@ -565,6 +605,10 @@ impl ScanJob {
         self.listed.remove(key);
         self.bytes += size(&entry);
         self.found.push(entry);
+        self.keys_read += 1;
+        if self.keys_read > EXTENDED_PAGES_MAX * self.limit {
+            self.share.extension = 0;
+        }
     }
 
     /// Adds the records of the listed keys that show no value. `passed` is the range that was just

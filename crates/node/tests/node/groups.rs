@@ -82,6 +82,36 @@ fn a_range_of_a_group_asks_only_its_replicas() {
     );
 }
 
+/// Each group is larger than a partition's share of the page.
+#[test]
+fn large_groups_do_not_shorten_the_pages_of_a_bucket() {
+    let mut c = five_with_groups();
+    let mut keys = Vec::new();
+    for group in 0..6 {
+        for number in 0..80 {
+            keys.push(format!("{group}/{number:02}"));
+            c.store(0, put(keys.last().unwrap(), "v").with(w(3)));
+        }
+    }
+    for reverse in [false, true] {
+        let mut next = List {
+            reverse,
+            ..list("", 100)
+        };
+        let mut listed = Vec::new();
+        for _ in 0..7 {
+            let page = c.page(0, next.clone());
+            listed.extend(page.keys);
+            next.after = page.next;
+            if next.after.is_none() {
+                break;
+            }
+        }
+        assert_eq!(listed, keys);
+        keys.reverse();
+    }
+}
+
 #[test]
 fn the_separator_is_fixed() {
     let mut c = five_with_groups();

@@ -337,7 +337,7 @@ impl Coordinator {
             // A page of one group is little work, so begin at once, unless its rows must be
             // prefetched. Other scans are queued.
             let units = cx.config.limits.slice_units;
-            if job.is_single()
+            if job.may_begin_at_once()
                 && !cx.replica.storage().is_slow()
                 && let Some(reply) = job.slice(&mut cx.replica, units)
             {
@@ -389,8 +389,11 @@ impl Coordinator {
             }
         }
         let grouping = cx.buckets.grouping(scan.bucket);
-        let has_groups = grouping.and_then(Grouping::separator).is_some();
-        ScanJob::new(scan, cx.layouts.partitions(), has_groups)
+        ScanJob::new(
+            scan,
+            cx.layouts.partitions(),
+            grouping.cloned().unwrap_or_default(),
+        )
     }
 }
 
