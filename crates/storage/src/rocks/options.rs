@@ -98,9 +98,12 @@ const LEVEL0_SLOWDOWN_FILES: i32 = 12;
 pub(super) fn database(options: &RocksOptions, create: bool) -> Options {
     // From `LEVEL0_SLOWDOWN_FILES` on, writes get this rate. RocksDB lowers it by a fifth whenever
     // the compaction debt grows. Its default is the whole rate of the rate limiter.
+    //
+    // With `fallocate`, the first write to a new log preallocates all of it. On tmpfs, that blocked
+    // the committer for up to 180 ms.
     let mut db = Options::default()
-        .get_options_from_string("delayed_write_rate=67108864")
-        .expect("RocksDB has this option");
+        .get_options_from_string("delayed_write_rate=67108864;allow_fallocate=false")
+        .expect("RocksDB has these options");
     // Create a database only in a directory that is known to be new: see `directory`.
     db.create_if_missing(create);
     db.create_missing_column_families(true);
