@@ -138,6 +138,11 @@ fn the_queues_have_a_limit_in_bytes() {
     };
     let [client, _] = model.run(3_000, [4_000, 0]);
     assert!(12_000 - client.served - client.shed - model.admitted.len() as u64 <= 32);
+    assert_eq!(
+        model.run(1_000, [4_000, 50])[1].shed,
+        0,
+        "the largest queue sheds"
+    );
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Tests that measure latencies or memory. `scripts/test` runs them one after the other, while no
 //! other test runs.
 
+mod admission;
 mod availability;
 mod greedy_clients;
 mod overload;

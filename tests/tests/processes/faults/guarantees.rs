@@ -80,7 +80,13 @@ fn the_guarantees_hold() {
         runtime,
     };
     workloads::create_buckets(&endpoints);
-    let mut schedule = Schedule::new(nemesis, &network, &gateway, ChaCha8Rng::from_rng(&mut rng));
+    let mut schedule = Schedule::new(
+        nemesis,
+        &network,
+        &gateway,
+        &endpoints,
+        ChaCha8Rng::from_rng(&mut rng),
+    );
 
     let until = Instant::now() + Duration::from_secs(seconds);
     for number in 1.. {

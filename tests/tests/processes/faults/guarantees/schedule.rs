@@ -6,6 +6,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use quorate_client::Refusal;
 use quorate_tests::nemesis::Nemesis;
 use quorate_tests::network::{Link, Network};
 use quorate_tests::{Cluster, Process, wait_until};
@@ -13,8 +14,10 @@ use rand::Rng as _;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand_chacha::ChaCha8Rng;
 use rustix::process::Signal;
+use tokio::task::JoinSet;
 
 use super::NODES;
+use super::clients::Endpoints;
 use super::history::{History, Time};
 use crate::faults::partition;
 
@@ -38,6 +41,9 @@ const TIMEOUTS_MS: [u64; 14] = [
     10_000, // The Rust client refreshes its layout.
 ];
 
+/// The puts in flight during an overload.
+const FLOOD: usize = 3_000;
+
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     /// Stops a node for 0.5 to 1.5 times a timeout.
@@ -53,12 +59,14 @@ enum Fault {
     Narrow,
     KillPrimaries,
     CutPrimaries,
+    /// Floods the cluster through the Rust client, so that its workloads are shed too.
+    Overload,
     /// One or two faults of the nemesis.
     Random,
 }
 
 /// One cycle of faults. Each cycle has another order.
-const CYCLE: [Fault; 15] = [
+const CYCLE: [Fault; 16] = [
     Fault::Pause,
     Fault::Pause,
     Fault::PauseUntilIdle,
@@ -72,6 +80,7 @@ const CYCLE: [Fault; 15] = [
     Fault::Narrow,
     Fault::KillPrimaries,
     Fault::CutPrimaries,
+    Fault::Overload,
     Fault::Random,
     Fault::Random,
 ];
@@ -80,6 +89,7 @@ pub(super) struct Schedule<'a> {
     nemesis: Nemesis<'a>,
     network: &'a Network,
     gateway: &'a Process,
+    endpoints: &'a Endpoints,
     rng: ChaCha8Rng,
     /// The rest of the current cycle.
     faults: Vec<Fault>,
@@ -90,6 +100,7 @@ impl<'a> Schedule<'a> {
         mut nemesis: Nemesis<'a>,
         network: &'a Network,
         gateway: &'a Process,
+        endpoints: &'a Endpoints,
         rng: ChaCha8Rng,
     ) -> Self {
         nemesis.keep_disks();
@@ -97,6 +108,7 @@ impl<'a> Schedule<'a> {
             nemesis,
             network,
             gateway,
+            endpoints,
             rng,
             faults: Vec::new(),
         }
@@ -203,6 +215,11 @@ impl<'a> Schedule<'a> {
                 partition(network, NODES, primaries);
                 (outage, format!("{primaries:?}"))
             }
+            Fault::Overload => {
+                let refused = flood(self.endpoints, Instant::now() + outage);
+                eprintln!("overload: {refused} puts were refused");
+                return String::new();
+            }
             Fault::Random => (
                 self.nemesis.strike(),
                 format!("{:?}", self.nemesis.last_strike()),
@@ -211,4 +228,27 @@ impl<'a> Schedule<'a> {
         thread::sleep(time);
         target
     }
+}
+
+/// Sends puts in a closed loop. Returns how many were refused.
+fn flood(endpoints: &Endpoints, until: Instant) -> usize {
+    let put_again = |number: usize| {
+        let bucket = endpoints.rust.bucket("flood");
+        async move {
+            let mut refused = 0;
+            while Instant::now() < until {
+                if let Err(error) = bucket.put(number.to_string(), "v").await {
+                    refused += usize::from(error.refusal() == Some(Refusal::Unavailable));
+                    tokio::task::yield_now().await;
+                }
+            }
+            refused
+        }
+    };
+    let all = async {
+        JoinSet::from_iter((0..FLOOD).map(put_again))
+            .join_all()
+            .await
+    };
+    endpoints.runtime.block_on(all).into_iter().sum()
 }
