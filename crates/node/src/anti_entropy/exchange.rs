@@ -46,6 +46,8 @@ const RANGES_AT_ONCE: usize = 16;
 /// The most leaves that one request reads, in slices. Its last range may exceed this. So the answer
 /// comes in time, however large the vnode is.
 const PARTS_SLICES_MAX: usize = 4;
+/// The most keys in a page of tombstones. Each side reads their records in one step.
+pub(crate) const TOMBSTONES_PER_PAGE: usize = 64;
 /// The most bytes of records in one message. A single record may be larger.
 const BYTES_AT_ONCE: usize = 256 * 1024;
 /// An exchange is interrupted if this many keys of dropped buckets differ. One replica has then
@@ -118,9 +120,6 @@ pub(crate) enum Step {
     AwaitsBudget,
     /// The exchange waits for the disk before its next step. No request is under way.
     Prefetch,
-    /// The exchange waits for the disk before it handles a page of tombstones. The second field is
-    /// the position of the next page.
-    PrefetchTombstones(Vec<KeyTombstones>, Option<Bytes>),
     /// The other replica merges these records into its own, and returns the results.
     Reconcile(Vec<KeyRecord>),
     /// This replica merges the results. For each key: the record that was sent, and the record that
@@ -129,6 +128,8 @@ pub(crate) enum Step {
     /// The exchange gets the other replica's tombstones that are not garbage-collected yet. A
     /// replica that adopts the other replica's dots must know these tombstones too.
     Tombstones,
+    /// This replica compares a page of these tombstones with its records.
+    CompareTombstones(Vec<KeyTombstones>),
     /// The other replica merges these tombstones, because this node hands over the vnode.
     SendTombstones(Vec<KeyTombstones>),
     /// The other replica sends the next page of a stream.
@@ -270,12 +271,16 @@ impl AntiEntropy {
                         let record = record.unwrap_or_else(|| sent.record.clone());
                         (sent, record)
                     });
-                    return self.merge_soon(cx, exchange, returned);
+                    return self.merge_soon(cx, exchange, Step::Merge(returned.collect()));
                 }
                 false
             }
             (Step::Tombstones, _, Some(MaintenanceReply::Tombstones(tombstones, next))) => {
-                return self.on_tombstones(cx, exchange, tombstones, next);
+                exchange.tombstones_from = next;
+                return match tombstones.is_empty() {
+                    true => self.take_next_step(cx, exchange),
+                    false => self.merge_soon(cx, exchange, Step::CompareTombstones(tombstones)),
+                };
             }
             (
                 Step::SendTombstones(sent),
@@ -420,58 +425,21 @@ impl AntiEntropy {
     /// Continues the exchanges whose rows are cached now.
     pub(crate) fn on_prefetched(&mut self, cx: &mut NodeContext) {
         let ready = self.under_way.values().filter(|exchange| {
-            matches!(exchange.step, Step::Prefetch | Step::PrefetchTombstones(..))
-                && !exchange.prefetch.is_waiting()
+            matches!(exchange.step, Step::Prefetch) && !exchange.prefetch.is_waiting()
         });
         for vnode in Vec::from_iter(ready.map(|exchange| exchange.vnode)) {
             let Some(mut exchange) = self.under_way.remove(&vnode) else {
                 continue;
             };
-            match std::mem::replace(&mut exchange.step, Step::Root) {
-                Step::PrefetchTombstones(tombstones, next) => {
-                    self.on_tombstones(cx, exchange, tombstones, next)
-                }
-                _ => self.take_next_step(cx, exchange),
-            }
-        }
-    }
-
-    /// Continues with a page of the other replica's tombstones. `next` is the position after it.
-    fn on_tombstones(
-        &mut self,
-        cx: &mut NodeContext,
-        mut exchange: Exchange,
-        tombstones: Vec<KeyTombstones>,
-        next: Option<Bytes>,
-    ) {
-        let (vnode, keys) = (
-            exchange.vnode,
-            tombstones
-                .iter()
-                .map(|entry| (entry.bucket, &entry.key[..])),
-        );
-        let wanted = || prefetch::wanted(cx.replica.rows_of(vnode, keys));
-        if !exchange.prefetch.may_run(cx.replica.storage(), (), wanted) {
-            exchange.step = Step::PrefetchTombstones(tombstones, next);
-            return self.keep(exchange);
-        }
-        if !self.take_tombstones(cx, &mut exchange, tombstones) {
-            return self.interrupt(cx, &exchange);
-        }
-        exchange.tombstones_from = next.clone();
-        if !exchange.keys.is_empty() {
-            return self.take_next_step(cx, exchange);
-        }
-        match next {
-            Some(next) => self.request_tombstones(cx, exchange, Some(next)),
-            None => self.finish_exchange(cx, exchange),
+            exchange.step = Step::Root;
+            self.take_next_step(cx, exchange);
         }
     }
 
     /// Handles the other replica's tombstones. If a tombstone would change what this replica shows,
     /// the whole record is merged first. So this replica gets the value that replaced the removed
     /// one before the tombstone. Returns false if that is impossible now.
-    fn take_tombstones(
+    pub(super) fn take_tombstones(
         &mut self,
         cx: &mut NodeContext,
         exchange: &mut Exchange,

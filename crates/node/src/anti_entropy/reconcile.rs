@@ -20,14 +20,9 @@ use crate::replica::{Source, decode, prefetch};
 use crate::time::Time;
 
 impl AntiEntropy {
-    /// Merges, in slices, the records that the other replica returned.
-    pub(crate) fn merge_soon(
-        &mut self,
-        cx: &mut NodeContext,
-        mut exchange: Exchange,
-        records: impl Iterator<Item = (KeyRecord, Bytes)>,
-    ) {
-        exchange.step = Step::Merge(records.collect());
+    /// Queues a job for [`Step::Merge`] or [`Step::CompareTombstones`].
+    pub(crate) fn merge_soon(&mut self, cx: &mut NodeContext, mut exchange: Exchange, step: Step) {
+        exchange.step = step;
         // If there are too many jobs, interrupt the exchange. It is repeated later.
         let job = Job::Merge(exchange.vnode);
         if cx.add_job(None, Time(u64::MAX), job).is_err() {
@@ -53,6 +48,10 @@ impl AntiEntropy {
                 cx.replica
                     .rows_to_reconcile(vnode, next.map(|(sent, _)| (sent.bucket, &sent.key[..])))
             }
+            Some((Step::CompareTombstones(page), _)) => {
+                let keys = page.iter().map(|entry| (entry.bucket, &entry.key[..]));
+                cx.replica.rows_of(vnode, keys)
+            }
             _ => Vec::new(),
         };
         prefetch::wanted(rows)
@@ -74,6 +73,13 @@ impl AntiEntropy {
         }
         let mut records = match std::mem::replace(&mut exchange.step, Step::Root) {
             Step::Merge(records) => records,
+            Step::CompareTombstones(page) => {
+                match self.take_tombstones(cx, &mut exchange, page) {
+                    true => self.take_next_step(cx, exchange),
+                    false => self.interrupt(cx, &exchange),
+                }
+                return false;
+            }
             // The exchange of this job was interrupted, and this is a newer one.
             other => {
                 exchange.step = other;

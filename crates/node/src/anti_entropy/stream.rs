@@ -221,8 +221,9 @@ impl AntiEntropy {
             return self.keep(exchange);
         }
         exchange.step = Step::Page;
-        // The first request may be declined, and then costs nothing.
-        if has_begun {
+        // The first request may be declined, and then costs nothing. Within a region it is reserved
+        // anyway, because the first pages of all streams would arrive in one burst.
+        if has_begun || exchange.copies_within_region(cx) {
             self.reserve(cx, &mut exchange, PAGE_BYTES_MAX as u64);
         }
         self.keep(exchange);

@@ -57,10 +57,11 @@ pub(crate) enum Job {
     Reconcile(ReconcileJob),
     /// Returns the next records of a stream.
     Stream(StreamRequest),
-    /// Merges the records that came back in the exchange of a vnode, or in its stream.
+    /// Merges the records or tombstones that came back in the exchange of a vnode, or in its
+    /// stream.
     Merge(VnodeId),
-    /// Confirms or purges tombstones. Like a parked request, it is checked again when it runs.
-    Tombstones(Box<(Header, ReplicaRequest)>),
+    /// Lists, confirms or purges tombstones. The request is checked again when it runs.
+    Tombstones(WorkClass, Box<(Header, ReplicaRequest)>),
     /// Does one slice of the scrub.
     Scrub,
     /// Computes the sums of the Merkle trees of these vnodes.
@@ -89,9 +90,8 @@ impl Job {
             | Job::Merge(_)
             | Job::LoadSums(_)
             | Job::Rebuild(_) => WorkClass::AntiEntropy,
-            Job::Tombstones(_) | Job::TrimResidual | Job::CountTombstones(_) => {
-                WorkClass::TombstoneGc
-            }
+            Job::Tombstones(class, _) => *class,
+            Job::TrimResidual | Job::CountTombstones(_) => WorkClass::TombstoneGc,
             Job::Scrub => WorkClass::Scrub,
         }
     }
@@ -193,7 +193,7 @@ impl Jobs {
             Job::Scan(_)
             | Job::PurgeBucket(_)
             | Job::Merge(_)
-            | Job::Tombstones(_)
+            | Job::Tombstones(..)
             | Job::Scrub
             | Job::TrimResidual
             | Job::CountTombstones(_)

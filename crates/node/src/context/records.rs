@@ -305,12 +305,17 @@ impl NodeContext {
 
     /// The number of keys with tombstones, up to [`KEYS_WITH_TOMBSTONES_MAX`]. If the disk is slow,
     /// this is the last count of a job, because the status must not wait for the disk.
-    pub(crate) fn keys_with_tombstones(&self) -> u64 {
-        if self.replica.storage().is_slow() {
+    pub(crate) fn keys_with_tombstones(&mut self) -> u64 {
+        // A count up to the limit takes milliseconds, and some commands poll the status.
+        let is_reusable = |(at, keys)| {
+            keys == KEYS_WITH_TOMBSTONES_MAX && self.now.since(at) < COUNT_TOMBSTONES_EVERY
+        };
+        if self.replica.storage().is_slow() || self.counted_tombstones.is_some_and(is_reusable) {
             return self.counted_tombstones.map_or(0, |(_, keys)| keys);
         }
         let mut count = TombstoneCount::new(self);
         while count.count_next(self).is_none() {}
+        self.counted_tombstones = Some((self.now, count.keys));
         count.keys
     }
 

@@ -24,6 +24,9 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// The upper limit of the share. With less, a node with a terabyte could not be replaced within
 /// eight hours.
 const SHARE_PERCENT_MAX: u32 = 50;
+/// An unused share returns to this, as TCP's congestion window does (RFC 2861). Otherwise new work
+/// would begin with the highest share.
+const SHARE_PERCENT_INITIAL: u32 = 10;
 /// A floor reaches its maximum when the scheduler has held back its class for this long.
 const FLOOR_RAMP: Duration = Duration::from_secs(30);
 /// A node is idle this long after its last request. Requests arrive in bursts, so one step without
@@ -118,7 +121,7 @@ impl Scheduler {
         Scheduler {
             classes: Default::default(),
             shared: TimeBudget::default(),
-            share_percent: SHARE_PERCENT_MAX,
+            share_percent: SHARE_PERCENT_INITIAL,
             idle_at: Time::default(),
             steps: 0,
             running: None,
@@ -132,15 +135,22 @@ impl Scheduler {
         self.idle_at = now.after(IDLE_AFTER);
     }
 
+    /// Whether requests arrive.
+    pub(crate) fn is_busy(&self, now: Time) -> bool {
+        now < self.idle_at
+    }
+
     /// Takes a sample of the queueing delay, and adapts the share at the end of an interval.
     pub(crate) fn note_delay(&mut self, now: Time, delay: Duration) {
         self.samples.0 += 1;
-        self.samples.1 += u32::from(delay > DELAY_TARGET && now < self.idle_at);
+        self.samples.1 += u32::from(delay > DELAY_TARGET && self.is_busy(now));
         if now >= self.interval_ends {
             self.interval_ends = now.after(INTERVAL);
             let (all, late) = std::mem::take(&mut self.samples);
+            let is_unused = now.since(self.shared.ready_at) > INTERVAL;
             self.share_percent = match late * LATE_RATIO > all {
                 true => self.share_percent.div_ceil(2),
+                false if is_unused => (self.share_percent + 1).min(SHARE_PERCENT_INITIAL),
                 false => (self.share_percent + 1).min(SHARE_PERCENT_MAX),
             };
         }
@@ -283,5 +293,6 @@ mod tests {
         assert_eq!(run(scheduler, 80..81, HIGH), [5, 1], "a new backlog");
         assert_eq!(run(scheduler, 81..90, LOW), [25, 25]);
         assert_eq!(run(scheduler, 90..92, None), [50, 50]);
+        assert_eq!(run(scheduler, 99..100, LOW), [7, 7], "after a pause");
     }
 }

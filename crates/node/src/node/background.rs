@@ -77,7 +77,7 @@ impl Node {
     }
 
     /// Gives the node a sample of its queueing delay: the time from the arrival of an input until
-    /// its outputs were sent. Background work slows down while the delay is high.
+    /// the end of its iteration. Background work slows down while the delay is high.
     pub fn note_queueing_delay(&mut self, delay: Duration) {
         self.cx.scheduler.note_delay(self.cx.now, delay);
     }

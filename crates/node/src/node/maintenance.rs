@@ -11,12 +11,11 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{
-    MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, Refusal, ReplicaReply, RequestId,
-};
+use quorate_protocol::{MaintenanceReply, MaintenanceRequest, Refusal, ReplicaReply, RequestId};
 use quorate_ring::NodeId;
 use quorate_storage::Batch;
 
+use crate::anti_entropy::exchange::TOMBSTONES_PER_PAGE;
 use crate::api::Event;
 use crate::context::Waiter;
 use crate::context::jobs::Job;
@@ -236,7 +235,7 @@ impl Node {
             MaintenanceRequest::Tombstones(asked) => {
                 let from = asked.from.map(|from| from.to_vec());
                 let replica = &mut self.cx.replica;
-                let found = replica.all_tombstones_of(asked.vnode, from, MAINTENANCE_KEYS_MAX);
+                let found = replica.all_tombstones_of(asked.vnode, from, TOMBSTONES_PER_PAGE);
                 found.map(|(tombstones, next)| {
                     MaintenanceReply::Tombstones(tombstones, next.map(Into::into))
                 })

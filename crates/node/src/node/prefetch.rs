@@ -8,13 +8,11 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{
-    Answer, Header, MAINTENANCE_KEYS_MAX, MaintenanceRequest, Refusal, ReplicaReply,
-    ReplicaRequest, VnodeTombstones,
-};
+use quorate_protocol::{Answer, Header, MaintenanceRequest, Refusal, ReplicaReply, ReplicaRequest};
 use quorate_storage::Wanted;
 
-use crate::api::Event;
+use crate::anti_entropy::exchange::TOMBSTONES_PER_PAGE;
+use crate::api::{Event, WorkClass};
 use crate::context::Waiter;
 use crate::context::jobs::Job;
 use crate::context::parked::{Resumed, Wait, Work};
@@ -39,8 +37,10 @@ impl Node {
         (header, request): (Header, ReplicaRequest),
         arrival: Arrival,
     ) {
-        if arrival == Arrival::New && collected_by(&request).is_some() {
-            let job = Job::Tombstones(Box::new((header, request)));
+        if arrival == Arrival::New
+            && let Some(class) = class_of(&request)
+        {
+            let job = Job::Tombstones(class, Box::new((header, request)));
             return self.cx.add_maintenance_job(waiter, job);
         }
         let wait = (arrival == Arrival::New).then(|| self.what_to_wait_for(&request));
@@ -101,7 +101,7 @@ impl Node {
         }
     }
 
-    /// What a request of maintenance reads. Nothing if it becomes a job.
+    /// What a request of maintenance reads. Nothing if it runs in several slices.
     fn wanted_by_request(&self, asked: &MaintenanceRequest) -> Vec<Wanted> {
         let replica = &self.cx.replica;
         match asked {
@@ -109,11 +109,14 @@ impl Node {
                 prefetch::wanted(replica.rows_of(asked.vnode, [(asked.bucket, &asked.key[..])]))
             }
             MaintenanceRequest::Tombstones(asked) => {
-                replica.wanted_tombstones(asked.vnode, asked.from.as_deref(), MAINTENANCE_KEYS_MAX)
+                replica.wanted_tombstones(asked.vnode, asked.from.as_deref(), TOMBSTONES_PER_PAGE)
+            }
+            MaintenanceRequest::ConfirmTombstones(asked)
+            | MaintenanceRequest::PurgeTombstones(asked) => {
+                let keys = asked.keys.iter().map(|one| (one.bucket, &one.key[..]));
+                prefetch::wanted(replica.rows_of(asked.vnode, keys))
             }
             MaintenanceRequest::CommitReport(_)
-            | MaintenanceRequest::ConfirmTombstones(_)
-            | MaintenanceRequest::PurgeTombstones(_)
             | MaintenanceRequest::Repair(_)
             | MaintenanceRequest::Root(_)
             | MaintenanceRequest::Roots(_)
@@ -138,10 +141,10 @@ impl Node {
             Job::Reconcile(reconcile) => reconcile.wanted(cx, units),
             Job::Stream(asked) => vec![prefetch::page(asked.vnode, &asked.from, units)],
             Job::Merge(vnode) => self.anti_entropy.wanted_to_merge(cx, *vnode, units),
-            Job::Tombstones(asked) => collected_by(&asked.1).map_or_else(Vec::new, |asked| {
-                let keys = asked.keys.iter().map(|one| (one.bucket, &one.key[..]));
-                prefetch::wanted(replica.rows_of(asked.vnode, keys))
-            }),
+            Job::Tombstones(_, request) => match &request.1 {
+                ReplicaRequest::Maintenance(asked) => self.wanted_by_request(asked),
+                _ => Vec::new(),
+            },
             Job::Scrub => Vec::from_iter(self.scrub.wanted(cx)),
             Job::LoadSums(vnodes) => {
                 let next = vnodes
@@ -215,14 +218,16 @@ impl Node {
     }
 }
 
-/// The tombstones that a request confirms or purges.
-fn collected_by(request: &ReplicaRequest) -> Option<&VnodeTombstones> {
+/// The class of a request that lists, confirms or purges tombstones. `None` for other requests.
+fn class_of(request: &ReplicaRequest) -> Option<WorkClass> {
     let ReplicaRequest::Maintenance(asked) = request else {
         return None;
     };
     match &**asked {
-        MaintenanceRequest::ConfirmTombstones(asked)
-        | MaintenanceRequest::PurgeTombstones(asked) => Some(asked),
+        MaintenanceRequest::Tombstones(_) => Some(WorkClass::AntiEntropy),
+        MaintenanceRequest::ConfirmTombstones(_) | MaintenanceRequest::PurgeTombstones(_) => {
+            Some(WorkClass::TombstoneGc)
+        }
         _ => None,
     }
 }

@@ -21,6 +21,10 @@ use crate::replica::vnode::LoadedDots;
 /// than compactions, and with the whole queue, the node would refuse the writes of clients.
 const DELETION_BACKLOG_SHARE: usize = 32;
 
+/// While requests arrive, a slice that copies records has at most this many units. A request passes
+/// several event loops, and may wait for a slice in each.
+const BUSY_COPY_UNITS: usize = 128;
+
 impl Node {
     /// Does a slice of the next job of a class, if one is due.
     pub(super) fn run_slice(&mut self, class: WorkClass) {
@@ -45,7 +49,16 @@ impl Node {
             // It has not had its turn yet.
             return self.cx.jobs.queue.push_front(queued);
         }
-        let units = self.cx.config.limits.slice_units;
+        let mut units = self.cx.config.limits.slice_units;
+        let copies = class == WorkClass::BulkScan
+            || matches!(
+                queued.job,
+                Job::Stream(_) | Job::Reconcile(_) | Job::Merge(_)
+            );
+        // A slice that has waited for the disk uses all its prefetched rows.
+        if copies && self.cx.scheduler.is_busy(now) && !self.cx.replica.storage().is_slow() {
+            units = units.min(BUSY_COPY_UNITS);
+        }
         let reply = match &mut queued.job {
             Job::Scan(scan) => scan.slice(&mut self.cx.replica, units),
             Job::Root(asked) => self.cx.replica.root(asked, units),
@@ -70,8 +83,8 @@ impl Node {
                 }
                 return;
             }
-            Job::Tombstones(asked) => {
-                let waiter = queued.waiter.expect("a collector has asked");
+            Job::Tombstones(_, asked) => {
+                let waiter = queued.waiter.expect("a node has asked");
                 return self.resume_request(waiter, (**asked).clone(), Duration::ZERO);
             }
             Job::Scrub => {

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use quorate_node::Limits;
+use quorate_node::{Input, Limits};
 use quorate_protocol::{MaintenanceRequest, VnodeId};
+use quorate_ring::NodeId;
 use quorate_storage::Family;
 
 use crate::harness::*;
@@ -154,6 +155,30 @@ fn recovery_fetches_tombstones_even_if_hashes_are_equal() {
     // So the replica rejects a late copy of the removed value.
     c.store_record(2, "k", &record_with(&[(foreign(1), "late")], &[]));
     assert!(c.live(2, "k").is_empty());
+}
+
+/// A layout change makes all replicas list their tombstones at once. Without the scheduler, that
+/// overloaded the nodes.
+#[test]
+fn both_replicas_leave_a_page_of_tombstones_to_the_scheduler() {
+    let mut c = Cluster::at_rest(3, calm());
+    c.store_record_on([0, 1, 2], "k", &record_with(&[], &[foreign(1)]));
+    c.disconnect(2);
+    c.restart_unclean(2);
+    c.reconnect(2);
+    let vnode = c.vnode("k");
+    c.run_without(SECOND, |e| {
+        matches!(e.as_maintenance(), Some(MaintenanceRequest::Tombstones(of)) if of.vnode == vnode)
+    });
+    for step in ["request", "reply"] {
+        let Envelope { from, to, message } = c.wire.remove(0);
+        let before = c.disks[to].read_bytes();
+        let input = Input::Message(NodeId(from as u64), message);
+        c.nodes[to].handle(c.now, input, &mut Vec::new());
+        assert_eq!(c.disks[to].read_bytes(), before, "{step}");
+        c.run_due_steps(to);
+        assert!(c.disks[to].read_bytes() > before, "{step}");
+    }
 }
 
 /// An answer is lost, and the exchange times out. It is repeated soon, without waiting for the next

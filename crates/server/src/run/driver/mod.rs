@@ -269,7 +269,16 @@ impl Driver {
             if std::mem::take(&mut self.has_prefetched) {
                 self.input(Input::Prefetched);
             }
-            self.wake(BACKGROUND_TIME_MIN.max(began.elapsed() / 2));
+            let background_time = BACKGROUND_TIME_MIN.max(began.elapsed() / 2);
+            let mut yielded = Duration::ZERO;
+            if arrived.is_some() && self.is_due() {
+                // The connections send first, so that no message waits for background work.
+                self.carry_out();
+                let yielded_at = Instant::now();
+                tokio::task::yield_now().await;
+                yielded = yielded_at.elapsed();
+            }
+            self.wake(background_time);
             self.carry_out();
             if self.begin_large_batch() {
                 self.carry_out();
@@ -280,7 +289,9 @@ impl Driver {
             }
             let work = &self.metrics.work;
             work.requests_in_flight.report(self.node.in_flight());
-            work.busy_duration_seconds.0.count_us(began.elapsed());
+            work.busy_duration_seconds
+                .0
+                .count_us(began.elapsed() - yielded);
             if let Some(delay) = arrived.map(|at| at.elapsed()) {
                 work.queueing_delay_seconds.0.count_us(delay);
                 self.node.note_queueing_delay(delay);
