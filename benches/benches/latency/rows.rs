@@ -236,6 +236,8 @@ pub(crate) fn overload(nodes: &mut Nodes, peak: f64) -> Run {
         meanwhile.ms(99.0),
         AtMost(200.0),
     );
+    let later = run.samples().due_in(began + SECOND..ended);
+    run.add("… without the first second", later.ms(99.0));
     run.add("p50, ms", meanwhile.ms(50.0));
     let goodput = 100.0 * run.samples().goodput(began..ended) / peak;
     run.aim("goodput, % of the peak", goodput, AtLeast(70.0));

@@ -12,15 +12,13 @@
 //!   tombstones are purged before the copy.
 //! - `rate`: a node loses its disk with `BENCH_KEYS` (1,000,000) keys of 1 KiB. Prints the rate of
 //!   copying, alone and beside 1,000 requests a second, and the latency of these requests.
-//! - `overwrites`: `BENCH_KEYS` (1,000,000) keys of 1 KiB are overwritten at half of the highest
-//!   rate for `BENCH_MINUTES` (30). Prints the latency in each minute.
 //! - `sizes`: clusters with `BENCH_KEYS` (1000000,10000000,50000000) keys of 100 bytes. Prints a
 //!   table of what each operation costs, and draws a plot. The largest size needs 40 GB of disk.
 //! - `reads`: `BENCH_KEYS` (400,000) keys of 1 KiB, a cache of 64 MiB, and a disk that takes 1 ms
 //!   for each read. Prints rates and latencies with and without this delay.
 //! - `drop`: a single node drops a bucket with `BENCH_KEYS` (10,000,000) keys of 100 bytes. Prints
 //!   the time until 90 % of their space is free, and compares `quorate status` with `du`.
-//!   It needs a million keys or more, because fewer fit into the preallocated write-ahead log.
+//!   It needs a million keys or more, because fewer fit into the write-ahead log.
 //!
 //! Without a name it runs all of them, which takes hours. Progress goes to standard error.
 //!
@@ -63,11 +61,10 @@ fn main() {
         return;
     };
     type Part = (&'static str, fn(u64), &'static str);
-    let parts: [Part; 7] = [
+    let parts: [Part; 6] = [
         ("copy", copy, "4000000"),
         ("holes", holes, "40000"),
         ("rate", rate, "1000000"),
-        ("overwrites", overwrites, "1000000"),
         ("sizes", sizes::measure, "1000000,10000000,50000000"),
         ("reads", reads::measure, "400000"),
         ("drop", drop_bucket, "10000000"),
@@ -190,34 +187,6 @@ fn print_latency(what: &str, runs: &[Json]) -> f64 {
         runs.len()
     );
     median
-}
-
-fn overwrites(keys: u64) {
-    let nodes = Nodes::start(Interval::Usual);
-    let load = format!("--mix put --overwrite --keys {keys}");
-    let seconds = 4 * window().as_secs();
-    let runs = nodes.bench(&format!("{load} --in-flight 256 --seconds {seconds}"));
-    let highest = figure(&runs[0], "/total/per_second");
-    println!("highest rate: {highest:.0} a second");
-    // One command runs all minutes, because a pause between them would let the nodes catch up.
-    let minutes = setting("BENCH_MINUTES", 30) as usize;
-    let rates = vec![format!("{:.0}", highest / 2.0); minutes].join(",");
-    let runs = nodes.bench(&format!("{load} --rate {rates} --seconds 60 --warmup 0"));
-    println!("| minute | a second | p50 in ms | p99 | failed |\n|---|---|---|---|---|");
-    for (minute, run) in (1..).zip(&runs) {
-        let pointers = [
-            "/total/per_second",
-            "/total/latency_ms/p50",
-            P99,
-            "/total/failed",
-        ];
-        let [rate, p50, p99, failed] = pointers.map(|pointer| figure(run, pointer));
-        println!("| {minute} | {rate:.0} | {p50:.1} | {p99:.1} | {failed} |");
-    }
-    let p99 = runs.iter().map(|run| figure(run, P99));
-    let ratio = p99.max_by(f64::total_cmp).expect("a minute") / figure(&runs[0], P99);
-    println!("p99 of the worst minute: {ratio:.2} times that of the first");
-    println!("peak memory of a node: {:.0} MB", nodes.peak_mb(SUBJECT));
 }
 
 fn drop_bucket(keys: u64) {
