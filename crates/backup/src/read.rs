@@ -130,7 +130,8 @@ impl ClusterReader {
         }
     }
 
-    /// Lists a bucket with few keys. `None` if it has many.
+    /// Lists a bucket with few keys. `None` if it has many, or if the listing times out, as it may
+    /// with large values on slow disks.
     pub(crate) async fn small_bucket(
         &self,
         bucket: &BucketDescription,
@@ -143,9 +144,14 @@ impl ClusterReader {
         let list = List {
             bucket: bucket.name.clone(),
             limit: SMALL_BUCKET_KEYS,
+            options: self.options(),
             ..List::default()
         };
-        let page = self.page(&list).await?;
+        let page = match request(&self.client, list.clone(), None).await? {
+            Ok(page) => page,
+            Err(ClientError::QuorumTimeout { .. } | ClientError::TimedOut { .. }) => return Ok(None),
+            Err(_) => self.page(&list).await?,
+        };
         if page.next.is_some() {
             return Ok(None);
         }

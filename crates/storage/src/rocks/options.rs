@@ -2,7 +2,7 @@
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
-    DBRecoveryMode, Env, LogLevel, Options,
+    DBRecoveryMode, Env, LogLevel, LruCacheOptions, Options,
 };
 
 use crate::{Family, Level};
@@ -84,6 +84,10 @@ const DELETIONS_SHARE: f64 = 0.5;
 /// data blocks, because a value in a blob file costs a second read.
 pub(super) const BLOB_BYTES_MIN: u64 = 16 << 10;
 
+/// A value that exceeds its shard of the block cache empties the shard, and is not kept. The event
+/// loop would then read it again after its prefetch. RocksDB's default is 512 KiB.
+const CACHE_SHARD_BYTES_MIN: usize = 64 << 20;
+
 /// The most that one compaction should rewrite, in bytes. The disk needs this much free space.
 pub(super) const COMPACTION_BYTES_MAX: u64 = 1600 << 20;
 
@@ -155,7 +159,11 @@ pub(super) fn database(options: &RocksOptions, create: bool) -> Options {
 
 /// The column families with their settings. All share one cache.
 pub(super) fn families(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
-    let cache = Cache::new_lru_cache(options.block_cache_bytes);
+    let shards = (options.block_cache_bytes / CACHE_SHARD_BYTES_MIN).clamp(1, 64);
+    let mut cache = LruCacheOptions::default();
+    cache.set_capacity(options.block_cache_bytes);
+    cache.set_num_shard_bits(shards.ilog2() as i32);
+    let cache = Cache::new_lru_cache_opts(&cache);
     let describe = |family: Family| {
         let mut table = BlockBasedOptions::default();
         // Earlier versions of Quorate must be able to read these files, until the level of the
@@ -168,8 +176,8 @@ pub(super) fn families(options: &RocksOptions) -> Vec<ColumnFamilyDescriptor> {
         table.set_cache_index_and_filter_blocks(true);
         table.set_pin_l0_filter_and_index_blocks_in_cache(true);
         // Indexes and filters are split into partitions. For a file with a million small keys, an
-        // unsplit index or filter takes a megabyte. No shard of the cache keeps such a block, so
-        // each read would load it from the disk again, which takes a millisecond.
+        // unsplit index or filter takes a megabyte. Each cache miss would load all of it, which
+        // takes a millisecond.
         table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         table.set_partition_filters(true);
         table.set_metadata_block_size(4 << 10);
