@@ -149,7 +149,9 @@ impl ClusterReader {
         };
         let page = match request(&self.client, list.clone(), None).await? {
             Ok(page) => page,
-            Err(ClientError::QuorumTimeout { .. } | ClientError::TimedOut { .. }) => return Ok(None),
+            Err(ClientError::QuorumTimeout { .. } | ClientError::TimedOut { .. }) => {
+                return Ok(None);
+            }
             Err(_) => self.page(&list).await?,
         };
         if page.next.is_some() {

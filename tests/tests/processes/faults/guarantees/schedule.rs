@@ -6,7 +6,6 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate_client::Refusal;
 use quorate_tests::nemesis::Nemesis;
 use quorate_tests::network::{Link, Network};
 use quorate_tests::{Cluster, Process, wait_until};
@@ -216,8 +215,10 @@ impl<'a> Schedule<'a> {
                 (outage, format!("{primaries:?}"))
             }
             Fault::Overload => {
-                let refused = flood(self.endpoints, Instant::now() + outage);
-                eprintln!("overload: {refused} puts were refused");
+                flood(self.endpoints, Instant::now() + outage);
+                let of = |node| self.cluster().metric(node, "quorate_requests_shed_total");
+                let shed: i64 = (1..=NODES).filter_map(of).sum();
+                eprintln!("the running nodes have shed {shed} requests");
                 return String::new();
             }
             Fault::Random => (
@@ -230,19 +231,15 @@ impl<'a> Schedule<'a> {
     }
 }
 
-/// Sends puts in a closed loop. Returns how many were refused.
-fn flood(endpoints: &Endpoints, until: Instant) -> usize {
+/// Sends puts in a closed loop.
+fn flood(endpoints: &Endpoints, until: Instant) {
     let put_again = |number: usize| {
         let bucket = endpoints.rust.bucket("flood");
         async move {
-            let mut refused = 0;
             while Instant::now() < until {
-                if let Err(error) = bucket.put(number.to_string(), "v").await {
-                    refused += usize::from(error.refusal() == Some(Refusal::Unavailable));
-                    tokio::task::yield_now().await;
-                }
+                let _ = bucket.put(number.to_string(), "v").await;
+                tokio::task::yield_now().await;
             }
-            refused
         }
     };
     let all = async {
@@ -250,5 +247,5 @@ fn flood(endpoints: &Endpoints, until: Instant) -> usize {
             .join_all()
             .await
     };
-    endpoints.runtime.block_on(all).into_iter().sum()
+    endpoints.runtime.block_on(all);
 }
