@@ -132,13 +132,16 @@ pub(crate) fn page(vnode: VnodeId, from: &[u8], units: usize) -> Wanted {
     })
 }
 
-/// The next `count` rows of a vnode's tombstone index, and their records.
+/// The next `count` rows of a vnode's tombstone index, their records and their purge markers.
 pub(crate) fn tombstones(vnode: VnodeId, from: Option<&[u8]>, count: usize) -> Wanted {
     let prefix = keys::vnode_prefix(vnode);
     let bounds = (from.unwrap_or(&prefix).to_vec(), keys::end_of(&prefix));
     range(Family::Tombstones, bounds, count, move |row, _, more| {
         let key = keys::of_tombstones(row);
-        more.extend(key.map(|(bucket, key)| (Family::Records, keys::record(vnode, bucket, key))));
+        more.extend(
+            key.into_iter()
+                .flat_map(|(bucket, key)| record(vnode, bucket, key)),
+        );
         1
     })
 }

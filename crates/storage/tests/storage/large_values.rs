@@ -330,7 +330,7 @@ fn small_and_large_values_are_cold_until_they_are_prefetched() {
     let dir = tempdir().unwrap();
     let mut rocks = open(dir.path());
     let mut batch = Batch::new();
-    for (key, bytes) in [("a-small", 8 << 10), ("b-large", 100 << 10)] {
+    for (key, bytes) in [("a-small", 8 << 10), ("b-large", 4 << 20)] {
         batch.put(Family::Records, key, vec![7; bytes]);
     }
     rocks.commit(batch, DurabilityLevel::Written);
