@@ -31,6 +31,11 @@ impl AntiEntropy {
         self.keep(exchange);
     }
 
+    pub(crate) fn compares_tombstones(&self, vnode: VnodeId) -> bool {
+        let step = self.under_way.get(&vnode).map(|exchange| &exchange.step);
+        matches!(step, Some(Step::CompareTombstones(_)))
+    }
+
     /// What the next [`AntiEntropy::merge_slice`] reads.
     pub(crate) fn wanted_to_merge(
         &self,

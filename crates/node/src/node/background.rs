@@ -7,6 +7,7 @@ use quorate_protocol::{Refusal, ReplicaReply};
 
 use crate::api::WorkClass;
 use crate::context::NodeContext;
+use crate::context::jobs::Job;
 use crate::context::scheduler::Worker;
 use crate::node::Node;
 use crate::time::Time;
@@ -82,13 +83,18 @@ impl Node {
         self.cx.scheduler.note_delay(self.cx.now, delay);
     }
 
-    /// Whether a step of garbage collection has prefetched its rows, and waits for the scheduler.
+    /// Whether a step that handles tombstones has prefetched its rows, and waits for the scheduler.
     /// For tests.
     #[must_use]
     pub fn has_prefetched_tombstones(&self) -> bool {
+        let has_tombstones = |job: &Job| match job {
+            Job::Tombstones(..) => true,
+            Job::Merge(vnode) => self.anti_entropy.compares_tombstones(*vnode),
+            other => other.class() == WorkClass::TombstoneGc,
+        };
         let mut jobs = self.cx.jobs.queue.iter();
         self.gc.has_prefetched()
-            || jobs.any(|one| one.job.class() == WorkClass::TombstoneGc && one.prefetch.is_done())
+            || jobs.any(|one| has_tombstones(&one.job) && one.prefetch.is_done())
     }
 
     /// The share of the thread that background work may take while requests arrive, in percent.
