@@ -15,9 +15,11 @@ class Valkey:
     """
 
     def __init__(self, binary, *options):
-        self.port = free_ports(1)
+        self.port = free_ports(2)
         self.url = f"redis://127.0.0.1:{self.port}"
         self.command = [binary, "--bind", "127.0.0.1", "--port", str(self.port), "--save", ""]
+        # The default port of the cluster bus may be an ephemeral one that is in use.
+        self.command += ["--cluster-port", str(self.port + 1)]
         self.command += [str(option).replace("{port}", str(self.port)) for option in options]
 
     def __enter__(self):
