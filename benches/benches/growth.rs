@@ -1,8 +1,7 @@
 //! Measures how long ninety nodes take to connect to each other, to add ten more, and to converge:
 //! `cargo bench --bench growth`.
 //!
-//! It runs in virtual time, so the figures are the same on every machine. They are in
-//! `docs/reference/figures.md`.
+//! It runs in virtual time, so the figures are the same on every machine.
 
 fn main() {
     for seed in 0..3 {
