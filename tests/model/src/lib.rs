@@ -11,6 +11,7 @@
 //!   such mutant.
 //! - [`run`]: runs the model checker and reports the result.
 //! - [`layouts`]: separate models of how a layout is chosen and changed (R4, R12).
+//! - [`witnesses`]: a separate model of which nodes remember a node's commits (R2).
 //!
 //! This is a model, not the code: it has no batches, Merkle trees or dot ranges.
 //! `docs/decisions/0011-model-of-deletes.md` lists its assumptions.
@@ -21,4 +22,5 @@ pub mod layouts;
 pub mod replica;
 pub mod rules;
 pub mod run;
+pub mod witnesses;
 pub mod world;
