@@ -1,9 +1,14 @@
-//! Measures how long ninety nodes take to connect to each other, to add ten more, and to converge:
+//! Counts the messages and syncs of a node in clusters of three sizes. Then measures how long
+//! ninety nodes take to connect to each other, to add ten more, and to converge:
 //! `cargo bench --bench growth`.
 //!
 //! It runs in virtual time, so the figures are the same on every machine.
 
 fn main() {
+    for nodes in [10, 100, 1_000] {
+        let [idle, loaded] = quorate_sim::steady_costs(nodes);
+        println!("{nodes} nodes: idle {idle:.2?}, with puts {loaded:.2?}");
+    }
     for seed in 0..3 {
         let (stages, violations) = quorate_sim::grow(seed);
         for stage in stages {

@@ -39,6 +39,8 @@ pub enum Output {
     Send(NodeId, Bytes),
     /// The result of [`Gossip::members`] has changed.
     Changed,
+    /// That node is newly suspected or declared down. Probe the connections to it.
+    Suspected(NodeId),
     /// There is a newer layout than the one this node knows. Ask that node for it.
     RequestLayout(NodeId),
 }
@@ -76,6 +78,8 @@ pub struct Gossip {
     timers: BTreeMap<(Duration, u64), Timer<Identity>>,
     timer_count: u64,
     contacts: BTreeSet<NodeId>,
+    /// The members that are not alive, each with whether it is down.
+    suspected: BTreeSet<(NodeId, bool)>,
     /// When this node next announces itself to contacts that are not members.
     announce_at: Option<Duration>,
     announcements: usize,
@@ -106,6 +110,7 @@ impl Gossip {
             timers: BTreeMap::new(),
             timer_count: 0,
             contacts: BTreeSet::new(),
+            suspected: BTreeSet::new(),
             announce_at: None,
             announcements: 0,
             layout: 0,
@@ -131,8 +136,15 @@ impl Gossip {
                 }
             }
             Input::Contacts(contacts) => {
-                if !contacts.is_subset(&self.contacts) {
-                    self.announce_at = Some(now);
+                for node in &contacts - &self.contacts {
+                    self.announce_at.get_or_insert(now + PROBE_INTERVAL);
+                    if !self
+                        .foca
+                        .iter_members()
+                        .any(|member| member.id().node == node)
+                    {
+                        self.announce(node);
+                    }
                 }
                 self.contacts = contacts;
             }
@@ -157,6 +169,13 @@ impl Gossip {
         }
         self.handle_runtime(now, out);
         self.fire_timers(now, out);
+        // foca has no notification for a suspicion.
+        let suspected = self.states().filter(|(_, state)| *state != State::Alive);
+        let suspected =
+            BTreeSet::from_iter(suspected.map(|(node, state)| (node, state == State::Down)));
+        let new = suspected.difference(&self.suspected);
+        out.extend(new.map(|(node, _)| Output::Suspected(*node)));
+        self.suspected = suspected;
     }
 
     /// The latest time at which the driver must send [`Input::Wake`].
@@ -174,16 +193,29 @@ impl Gossip {
 
     /// All other members that this node remembers, including members that are down.
     pub fn members(&self) -> impl Iterator<Item = Member> {
+        self.others().map(|(identity, state)| Member {
+            identity: identity.clone(),
+            state,
+        })
+    }
+
+    /// Like [`Gossip::members`], without names and addresses.
+    pub fn states(&self) -> impl Iterator<Item = (NodeId, State)> {
+        self.others()
+            .map(|(identity, state)| (identity.node, state))
+    }
+
+    fn others(&self) -> impl Iterator<Item = (&Identity, State)> {
         let me = self.foca.identity().node;
         let all = self.foca.iter_membership_state();
         all.filter(move |member| member.id().node != me)
-            .map(|member| Member {
-                identity: member.id().clone(),
-                state: match member.state() {
+            .map(|member| {
+                let state = match member.state() {
                     foca::State::Alive => State::Alive,
                     foca::State::Suspect => State::Suspect,
                     foca::State::Down => State::Down,
-                },
+                };
+                (member.id(), state)
             })
     }
 

@@ -38,6 +38,18 @@ fn only_a_dead_member_is_declared_down() {
 }
 
 #[test]
+fn all_members_report_a_suspect_before_it_is_declared_down() {
+    let mut network = Network::new(20, 1);
+    network.until(secs(60), Network::agrees).expect("all join");
+    network.kill(NodeId(2));
+    network
+        .until(secs(7), |network| network.suspected.len() == 19)
+        .expect("all suspect it");
+    assert!(network.suspected.iter().all(|(_, suspect)| *suspect == 2));
+    assert!(!network.agrees());
+}
+
+#[test]
 fn a_leaving_member_is_down_at_once() {
     let mut network = Network::new(5, 1);
     network.until(secs(60), Network::agrees).expect("all join");

@@ -8,7 +8,7 @@
 //! that lacks most data.
 //!
 //! The roots of the Merkle trees show which vnodes differ (`roots`). A node compares them with each
-//! other node in turn, once per anti-entropy interval, and whenever a node comes back.
+//! other replica in turn, once per anti-entropy interval, and whenever a node comes back.
 //!
 //! A node runs many exchanges at the same time, because each needs several round trips. Between
 //! regions, an exchange mostly waits for messages. All exchanges share one budget of bytes.
@@ -430,7 +430,8 @@ impl AntiEntropy {
         if self.next_peer_at > now {
             return;
         }
-        let mut up = cx.up_peers();
+        let replicas = BTreeSet::from_iter(cx.pairs().into_iter().map(|(_, peer)| peer));
+        let mut up = Vec::from_iter(replicas.into_iter().filter(|peer| cx.is_up(*peer)));
         self.pause(cx, up.len());
         // Skip the regions with which this node is about to catch up. The catch-up compares them.
         up.retain(|node| !self.is_catching_up_with(cx, *node));

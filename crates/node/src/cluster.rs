@@ -10,6 +10,7 @@ pub(crate) mod clocks;
 pub(crate) mod fallbacks;
 pub(crate) mod latency;
 pub(crate) mod layouts;
+pub(crate) mod monitoring;
 pub(crate) mod placement;
 pub(crate) mod quorum;
 pub(crate) mod target;

@@ -159,7 +159,8 @@ pub struct Limits {
     /// If the difference is larger, this node refuses writes that store a time of day.
     pub clock_off_max: Duration,
     /// The maximum size of the hints that this node keeps for one other node, in bytes of keys and
-    /// records. It refuses further hints, so their writes get fewer acknowledgements.
+    /// records. All hints together may take four times as much. It refuses further hints, so their
+    /// writes get fewer acknowledgements.
     pub hint_bytes_max: u64,
     /// The maximum number of hints that this node has requested and that are not acknowledged yet.
     /// Beyond it, writes request no hints, so that a slow cluster does not get even more to do.

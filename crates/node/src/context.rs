@@ -13,6 +13,7 @@
 
 pub(crate) mod buckets;
 pub(crate) mod clocks;
+pub(crate) mod commit_reports;
 pub(crate) mod completeness;
 pub(crate) mod health;
 pub(crate) mod jobs;
@@ -43,8 +44,10 @@ use crate::cluster::buckets::Buckets;
 use crate::cluster::clocks::Clocks;
 use crate::cluster::latency::{Distance, PeerStats};
 use crate::cluster::layouts::Layouts;
+use crate::cluster::monitoring::Monitoring;
 use crate::cluster::target::Target;
 use crate::config::Config;
+use crate::context::commit_reports::CommitReports;
 use crate::context::health::{Health, PeerHealth};
 use crate::context::jobs::Jobs;
 use crate::context::parked::Parked;
@@ -75,6 +78,8 @@ pub(crate) struct NodeContext {
     pub(crate) buckets: Buckets,
     pub(crate) replica: Replica<Waiter>,
     pub(crate) peers: SmallMap<NodeId, Peer>,
+    pub(crate) monitoring: Monitoring,
+    commit_reports: CommitReports,
     pub(crate) health: Health,
     /// The messages of this node to itself that it has not handled yet.
     local: VecDeque<Local>,
@@ -117,8 +122,14 @@ pub(crate) struct NodeContext {
 #[derive(Debug, Default)]
 pub(crate) struct Peer {
     pub(crate) up: bool,
-    /// When it last became reachable.
+    /// When it last became reachable, or may have gone on without this node.
     pub(crate) up_since: Time,
+    /// How often this node has lost its connection to it.
+    pub(crate) disconnects: u64,
+    /// The same for the other direction, according to its last report.
+    pub(crate) reported_disconnects: Option<u64>,
+    /// Whether it gets a commit report in the next round, even if it is idle.
+    pub(crate) is_report_due: bool,
     /// Whether it has come up or gone down since this node started.
     pub(crate) is_known: bool,
     /// Until when it counts as stopping. No requests are forwarded to it before.
@@ -135,14 +146,8 @@ pub(crate) struct Peer {
 impl Peer {
     pub(crate) fn new(distance: Distance) -> Self {
         Peer {
-            up: false,
-            up_since: Time::default(),
-            is_known: false,
-            stopping_until: Time::default(),
-            health: PeerHealth::default(),
             stats: PeerStats::at(distance),
-            secret: None,
-            full: None,
+            ..Peer::default()
         }
     }
 }
@@ -216,12 +221,12 @@ impl NodeContext {
         next_id: u64,
         rng: ChaCha12Rng,
     ) -> Self {
-        let peers = layouts.nodes().into_iter().filter(|n| *n != config.me);
-        let peers = peers.map(|n| (n, Peer::new(Distance::between(&layouts, config.me, n))));
         NodeContext {
             now: Time::default(),
             started_at: None,
-            peers: peers.collect(),
+            peers: SmallMap::new(),
+            monitoring: Monitoring::default(),
+            commit_reports: CommitReports::default(),
             health: Health::default(),
             config,
             layouts,

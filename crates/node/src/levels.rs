@@ -44,6 +44,10 @@ pub(crate) const LAZY_PURGES: u32 = 2;
 /// them, and would go on as a second write owner.
 pub(crate) const HEALTH_VOTES: u32 = 2;
 
+/// From this level on, a node monitors only a few peers (decision 55). Version 0.1 expects reports
+/// from all nodes.
+pub(crate) const IDLE_PEERS: u32 = 2;
+
 const SECOND: LevelContent = LevelContent {
     level: Level {
         number: LARGE_NODES,

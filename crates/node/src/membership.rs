@@ -237,6 +237,7 @@ impl Membership {
             Ok(merged) => merged,
             Err(_) => return cx.emit(Event::LayoutsUnsound),
         };
+        let retires = merged.current().version() > before.current().version();
         if self.is_cleaning_up_for(cx, &merged) {
             self.awaiting_cleanup = Some(new.clone());
             return;
@@ -247,7 +248,13 @@ impl Membership {
         cx.mark_gained_vnodes(&merged);
         let mut batch = Batch::new();
         batch.put(Family::Meta, keys::LAYOUTS, merged.known().encode());
+        // The witnesses of a retired layout get no more reports. The number of this commit tells
+        // them that each disk with that layout is outdated (rule R2).
+        if retires {
+            cx.replica.rollback.number_commit(&mut batch);
+        }
         if let Ok(seq) = cx.replica.commit_synced(batch) {
+            cx.replica.rollback.committed(seq);
             self.awaiting_disk = Some((seq, merged));
         }
     }

@@ -37,7 +37,6 @@ use crate::anti_entropy::AntiEntropy;
 use crate::api::{Input, Output};
 use crate::cluster::buckets::Buckets;
 use crate::config::Config;
-use crate::context::layouts::witnesses;
 use crate::context::scheduler::Worker as _;
 use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::Coordinator;
@@ -110,16 +109,13 @@ impl Node {
         let next_id = rng.next_u64() >> 1;
         let mut replica_seed = [0; 32];
         rng.fill_bytes(&mut replica_seed);
-        let mut replica = Replica::new(
+        let replica = Replica::new(
             storage,
             layouts.usable_level(),
             ChaCha12Rng::from_seed(replica_seed),
             &config.limits,
         )
         .map_err(|e| e.to_string())?;
-        if config.maintenance {
-            replica.set_witnesses(witnesses(&layouts, config.me));
-        }
         let hedging = Hedging::new(&config.limits);
         let is_unclean = config.unclean;
         let cx = NodeContext::new(config, layouts, buckets, replica, next_id, rng);
@@ -142,6 +138,7 @@ impl Node {
             awaited: None,
             unknown_level: None,
         };
+        node.cx.update_peers();
         let own = node.cx.own_vnodes();
         node.cx.replica.load_stored_sums(&own);
         node.cx.replica.load_hints().map_err(|e| e.to_string())?;
@@ -234,7 +231,8 @@ impl Node {
                 if let Some(peer) = self.cx.peers.get_mut(&node) {
                     peer.up = true;
                     peer.up_since = now;
-                    peer.full = None;
+                    // An idle peer may have sent its report already, and does not repeat it soon.
+                    peer.full.take_if(|_| !self.cx.monitoring.is_idle(node));
                     peer.is_known = true;
                     peer.stopping_until = Time::default();
                     peer.stats.reconnected();

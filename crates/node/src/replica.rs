@@ -68,7 +68,7 @@ use crate::replica::expired_data::LatelyExpired;
 use crate::replica::expiry::Sweep;
 use crate::replica::lazy_purge::IndexRow;
 use crate::replica::notifications::Notifications;
-use crate::replica::rollback::{RollbackDetector, Witnesses};
+use crate::replica::rollback::RollbackDetector;
 use crate::replica::session::{Session, live_dots};
 use crate::replica::trees::Shape;
 use crate::replica::units::BatchSize;
@@ -318,11 +318,6 @@ impl<W> Replica<W> {
         let reply = self.read_reply(read);
         let at = keys::record(read.vnode, read.bucket, &read.key);
         self.reply_when_record_written(read.bucket, &at, reply, waiter)
-    }
-
-    /// Sets the nodes that are asked what they remember of this node's commits.
-    pub(crate) fn set_witnesses(&mut self, witnesses: Witnesses) {
-        self.rollback.set_witnesses(witnesses);
     }
 
     /// Whether this replica may reply to reads that must not miss acknowledged writes (see

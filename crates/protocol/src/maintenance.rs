@@ -106,6 +106,8 @@ pub struct CommitReport {
     pub full: Option<(u64, u64)>,
     /// The gray failures that the sender observes. `None` if it has nothing to report.
     pub health: Option<HealthReport>,
+    /// How often the sender has lost its connection to the receiver since its start. `None` for 0.
+    pub disconnects: Option<u64>,
 }
 
 /// Asks for the root hash of a vnode's Merkle tree.

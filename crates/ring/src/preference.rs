@@ -20,6 +20,19 @@ pub struct Preference {
 }
 
 impl Layout {
+    /// Only the primaries of [`Layout::preference`]. The cost does not grow with the cluster.
+    ///
+    /// # Panics
+    ///
+    /// If the layout does not have that partition.
+    pub fn primaries(&self, partition: Partition, set: &ReplicaSet) -> Vec<NodeId> {
+        let partition = self.index(partition);
+        let inside = self.rings().iter().filter(|ring| set.covers(&ring.region));
+        let first =
+            inside.flat_map(|ring| &ring.order(partition)[..ring.machines.min(set.n.into())]);
+        first.map(|at| self.nodes()[usize::from(*at)].id).collect()
+    }
+
     /// The preference list of a partition for buckets with this replica set.
     ///
     /// If `n` is at most the layout's replicas, the primaries of a region are the first `n` nodes
@@ -34,6 +47,7 @@ impl Layout {
     ///
     /// If the layout does not have that partition.
     pub fn preference(&self, partition: Partition, set: &ReplicaSet) -> Preference {
+        let primaries = self.primaries(partition, set);
         let partition = self.index(partition);
         let (inside, outside): (Vec<&Ring>, Vec<&Ring>) = self
             .rings()
@@ -41,14 +55,10 @@ impl Layout {
             .partition(|ring| set.covers(&ring.region));
 
         let id = |at: &u16| self.nodes()[usize::from(*at)].id;
-        let mut primaries = Vec::new();
-        let mut rest = Vec::with_capacity(inside.len());
-        for ring in inside {
-            let order = ring.order(partition);
-            let (first, others) = order.split_at(ring.machines.min(set.n.into()));
-            primaries.extend(first.iter().map(id));
-            rest.push(others);
-        }
+        let rest = inside
+            .iter()
+            .map(|ring| &ring.order(partition)[ring.machines.min(set.n.into())..]);
+        let rest: Vec<&[u16]> = rest.collect();
         let outside = outside.iter().map(|ring| ring.order(partition)).collect();
 
         let mut fallbacks = Vec::with_capacity(self.nodes().len() - primaries.len());

@@ -63,7 +63,7 @@ use std::time::Duration;
 pub use focus::Focus;
 pub use profile::{Mutant, Profile};
 use world::World;
-pub use world::growth::Stage;
+pub use world::growth::{Costs, Stage};
 
 /// The result of one seed.
 #[derive(Clone, Debug)]
@@ -133,6 +133,19 @@ pub fn grow(seed: u64) -> (Vec<Stage>, Vec<String>) {
         ..Profile::CROWD
     };
     World::new(seed, &profile).grow()
+}
+
+/// The steady costs of a node in a cluster without faults: while it is idle, and while each node
+/// gets two puts a second. Gossip and keep-alives are not simulated.
+#[must_use]
+pub fn steady_costs(nodes: usize) -> [Costs; 2] {
+    let profile = Profile {
+        default_limits: true,
+        nodes: (nodes, nodes),
+        partitions: (10 * nodes).next_power_of_two().clamp(256, 4_096) as u16,
+        ..Profile::CALM
+    };
+    World::new(0, &profile).steady_costs()
 }
 
 /// Runs one seed. Every tenth seed runs twice, to check that both runs are equal.

@@ -1,8 +1,12 @@
 //! Links between nodes: which links are cut, and which connections each node's transport considers
 //! open.
 
+use quorate_protocol::RequestId;
 use rand::Rng;
 use rand_chacha::ChaCha12Rng;
+
+/// How long a transport probes a connection that has a request without an answer.
+const PROBE_US: u64 = 5_000_000;
 
 /// What one node's transport knows about its connection to another node.
 #[derive(Clone, Copy, Debug)]
@@ -14,6 +18,10 @@ struct View {
     delay_us: u64,
     /// The epoch of the other node when the connection was opened. An epoch counts a node's starts.
     epoch: u64,
+    /// Until when the transport probes the connection, even if the peer is idle.
+    probed_until: u64,
+    /// The latest request. Its answer ends the probes.
+    awaited: Option<RequestId>,
 }
 
 /// A change that a transport noticed.
@@ -39,6 +47,8 @@ impl Network {
             differs_since: None,
             delay_us: 0,
             epoch: 0,
+            probed_until: 0,
+            awaited: None,
         };
         Network {
             nodes,
@@ -98,15 +108,30 @@ impl Network {
         std::mem::take(&mut view.up)
     }
 
+    /// Node `a` has sent a request to `b`.
+    pub(crate) fn on_request(&mut self, now: u64, (a, b): (usize, usize), id: RequestId) {
+        let view = &mut self.views[a][b];
+        (view.probed_until, view.awaited) = (now + PROBE_US, Some(id));
+    }
+
+    /// Node `a` has received an answer from `b`.
+    pub(crate) fn on_answer(&mut self, (a, b): (usize, usize), id: RequestId) {
+        let view = &mut self.views[a][b];
+        if view.awaited == Some(id) {
+            view.probed_until = 0;
+        }
+    }
+
     /// Updates every connection of the running nodes, and returns the changes. A node notices
     /// within about 300 ms that a connection works. After about a second, it notices that a
-    /// connection is broken, as with the keep-alive of the real transport. `epoch` returns the
-    /// epoch of a node, or `None` if the node is stopped or paused.
+    /// connection is broken, but only if it `monitors` or probes the peer. No gossip helps it.
+    /// `epoch` returns the epoch of a node, or `None` if the node is stopped or paused.
     pub(crate) fn check_connections(
         &mut self,
         now: u64,
         rng: &mut ChaCha12Rng,
         epoch: impl Fn(usize) -> Option<u64>,
+        monitors: impl Fn(usize, usize) -> bool,
     ) -> Vec<(usize, usize, Noticed)> {
         let mut noticed = Vec::new();
         for a in 0..self.nodes {
@@ -122,6 +147,10 @@ impl Network {
                     view.differs_since = None;
                     continue;
                 }
+                let is_probed = view.differs_since.is_some() || now < view.probed_until;
+                if view.up && !is_probed && !monitors(a, b) {
+                    continue;
+                }
                 let since = *view.differs_since.get_or_insert_with(|| {
                     view.delay_us = if view.up {
                         rng.random_range(700_000..1_300_000)
@@ -135,6 +164,10 @@ impl Network {
                     view.differs_since = None;
                     view.epoch = current.unwrap_or(view.epoch);
                     noticed.push((a, b, if is_up { Noticed::Up } else { Noticed::Down }));
+                    if is_up {
+                        // A node that accepts a connection probes its own one.
+                        self.views[b][a].probed_until = now + PROBE_US / 10;
+                    }
                 }
             }
         }

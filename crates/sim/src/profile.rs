@@ -23,6 +23,8 @@ pub struct Profile {
     pub restarts: bool,
     /// Whether work has a cost, and a client overloads the cluster.
     pub overload: bool,
+    /// Whether nodes have the limits of production, instead of tight ones.
+    pub default_limits: bool,
     /// The number of regions.
     pub regions: usize,
     /// The number of copies of a key in each region.
@@ -51,6 +53,7 @@ impl Profile {
         updates: false,
         restarts: false,
         overload: false,
+        default_limits: false,
         regions: 1,
         copies: 3,
         nodes: (3, 5),
@@ -102,6 +105,12 @@ impl Profile {
         updates: true,
         ..Profile::CHANGES
     };
+    /// Like [`Profile::CHANGES`], with so many nodes that each monitors only some of its peers.
+    pub const IDLE_PEERS: Profile = Profile {
+        name: "idle-peers",
+        nodes: (7, 10),
+        ..Profile::CHANGES
+    };
     /// Like [`Profile::CHANGES`], but with a hundred nodes. A seed takes a minute or two of real
     /// time.
     pub const CROWD: Profile = Profile {
@@ -136,7 +145,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 17] = [
+    pub const ALL: [Profile; 18] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -144,6 +153,7 @@ impl Profile {
         Profile::MOVES,
         Profile::HANDOVERS,
         Profile::UPDATES,
+        Profile::IDLE_PEERS,
         Profile::CROWD,
         Profile::REGIONS,
         Profile::CALM,

@@ -289,6 +289,8 @@ pub(crate) struct World {
     pub(crate) messages: u64,
     /// The number of bytes that nodes have received.
     pub(crate) bytes: u64,
+    /// The number of syncs of all disks.
+    syncs: u64,
     /// The answers to requests that the simulator itself makes.
     own_answers: BTreeMap<u64, Answer>,
     /// The requests that nodes have not answered yet, by node and caller.
@@ -434,6 +436,7 @@ impl World {
             steps: 0,
             messages: 0,
             bytes: 0,
+            syncs: 0,
             own_answers: BTreeMap::new(),
             asked: BTreeMap::new(),
             forwarded_writes: BTreeMap::new(),

@@ -132,6 +132,25 @@ fn seeds_with_updates_hold() {
 }
 
 #[test]
+fn seeds_with_idle_peers_hold() {
+    let sometimes = ["partition", "rollback", "LossFound", "LayoutRetired"];
+    hold((0..15).map(|seed| (seed, Profile::IDLE_PEERS)), &sometimes);
+}
+
+/// From 10 to 100 nodes, the logarithm doubles.
+#[test]
+fn the_costs_of_a_node_grow_at_most_with_the_logarithm_of_the_cluster() {
+    let [small, large] = [10, 100].map(quorate_sim::steady_costs);
+    println!("{small:.2?}\n{large:.2?}");
+    for (small, large) in small.iter().zip(large) {
+        assert!(large.messages <= 2.0 * small.messages && large.syncs <= 2.0 * small.syncs);
+    }
+    let [idle, with_two_puts] = large;
+    assert_eq!(idle.syncs, 0.0);
+    assert!((2.0..=4.0).contains(&(with_two_puts.syncs / 2.0)));
+}
+
+#[test]
 fn seeds_with_two_regions_hold() {
     let sometimes = [
         "HintStored",

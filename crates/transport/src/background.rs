@@ -123,6 +123,11 @@ impl BackgroundQueue {
         Ok(())
     }
 
+    /// Bytes that the peer has not acknowledged yet.
+    pub(crate) fn bytes(&self) -> usize {
+        self.queue().bytes
+    }
+
     pub(crate) fn end(&self, phase: Phase) {
         let mut queue = self.queue();
         if queue.phase != Phase::Closed {

@@ -298,7 +298,13 @@ impl Datagrams {
     /// The next datagram, or `None` once the connection has ended. Cancelling the future loses no
     /// datagram. While there is no call to `recv`, only the latest datagrams are kept.
     pub async fn recv(&self) -> Option<Bytes> {
-        self.link.quic.read_datagram().await.ok()
+        loop {
+            let datagram = self.link.quic.read_datagram().await.ok()?;
+            // An empty one is a ping.
+            if !datagram.is_empty() {
+                return Some(datagram);
+            }
+        }
     }
 }
 
@@ -377,6 +383,32 @@ impl Sender {
     #[must_use]
     pub fn queued(&self) -> usize {
         self.link.outbox.waiting()
+    }
+
+    /// Like [`Sender::queued`], plus an estimate of the bytes that wait in QUIC. Other traffic of
+    /// the connection makes the estimate too low.
+    #[must_use]
+    pub fn unsent(&self) -> usize {
+        self.link.outbox.unsent(|| self.sent_bytes())
+    }
+
+    /// Bytes from [`Sender::send_background`] that the peer has not acknowledged yet.
+    #[must_use]
+    pub fn queued_background(&self) -> usize {
+        let bytes = |priority| self.link.outbox.background(priority).bytes();
+        bytes(Priority::Low) + bytes(Priority::Lowest)
+    }
+
+    /// Sends an empty datagram. The peer's QUIC acknowledges it, and its receiver does not see it.
+    pub fn ping(&self) {
+        // The connection may have ended.
+        let _ = self.send_datagram(Bytes::new());
+    }
+
+    /// Number of UDP packets received, including those that only acknowledge.
+    #[must_use]
+    pub fn received_packets(&self) -> u64 {
+        self.link.quic.stats().udp_rx.datagrams
     }
 
     /// The highest [level](Tuning::level) that both sides know.

@@ -102,11 +102,14 @@ pub(crate) async fn dial(
 ) -> Result<Connection, DialError> {
     let mut tls = tls::dial_config(credentials, expected, tuning.level);
     tls.config.transport_config(tuning.transport(Side::Dialler));
-    let connecting = endpoint
+    let mut connecting = endpoint
         .connect_with(tls.config, address, &tls.server_name)
         .map_err(|error| cannot_begin(address, &error))?;
 
     let handshake = async {
+        // Only a timeout matters here, because `connecting` repeats all other errors.
+        let answered = tokio::time::timeout(tuning.max_idle, connecting.handshake_data()).await;
+        drop(answered.map_err(|_| ConnectionError::TimedOut)?);
         let quic = connecting.await?;
         let peer = tls.presented.get().cloned();
         let peer = peer.ok_or(Failure::Other("it showed no certificate".into()))?;

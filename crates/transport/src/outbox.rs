@@ -72,6 +72,9 @@ struct Queue {
     large: VecDeque<Bytes>,
     /// Bytes in `small`, in `large`, and in the writers: everything that QUIC has not accepted yet.
     waiting: usize,
+    /// All queued bytes, minus those that QUIC had sent when its counter was `sent_bytes`.
+    unsent: usize,
+    sent_bytes: u64,
 }
 
 /// The queue of one connection.
@@ -96,6 +99,8 @@ impl Outbox {
                 small: BytesMut::new(),
                 large: VecDeque::new(),
                 waiting: 0,
+                unsent: 0,
+                sent_bytes: 0,
             }),
             small_ready: Notify::new(),
             large_ready: Notify::new(),
@@ -152,6 +157,7 @@ impl Outbox {
             });
         }
         queue.waiting += cost;
+        queue.unsent = queue.unsent.saturating_add(cost);
         let (was_empty, ready) = if body.len() <= INLINE_MAX {
             let was_empty = queue.small.is_empty();
             frame::put(&mut queue.small, &body);
@@ -170,6 +176,17 @@ impl Outbox {
     /// Bytes that QUIC has not accepted yet.
     pub(crate) fn waiting(&self) -> usize {
         self.queue().waiting
+    }
+
+    /// Bytes that have not left. `sent_bytes` counts all UDP packets of the connection.
+    pub(crate) fn unsent(&self, sent_bytes: impl FnOnce() -> u64) -> usize {
+        let mut queue = self.queue();
+        if queue.unsent > 0 {
+            let before = std::mem::replace(&mut queue.sent_bytes, sent_bytes());
+            let sent = usize::try_from(queue.sent_bytes - before).unwrap_or(usize::MAX);
+            queue.unsent = queue.unsent.saturating_sub(sent);
+        }
+        queue.waiting.max(queue.unsent)
     }
 
     /// Accepts no new frames. The writers send what is queued, and then end.
@@ -326,6 +343,14 @@ mod tests {
         );
         outbox.sent(50);
         assert_eq!(outbox.push(body), Ok(()));
+    }
+
+    #[test]
+    fn bytes_count_as_unsent_until_quic_has_sent_them() {
+        let outbox = Outbox::new(100, 100, 1_000);
+        assert_eq!(outbox.push(Bytes::from(vec![7; 46])), Ok(()));
+        outbox.sent(50);
+        assert_eq!([0, 20, 90].map(|sent| outbox.unsent(|| sent)), [50, 30, 0]);
     }
 
     #[test]

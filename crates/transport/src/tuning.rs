@@ -15,6 +15,10 @@ const MIB: usize = 1024 * KIB;
 /// after a stall would first process outdated ones.
 const DATAGRAM_BUFFER: usize = 64 * KIB;
 
+/// The keep-alive interval and the idle timeout with [`Tuning::probes_on_demand`]. They only free
+/// the connections that the caller never probes.
+const SLOW_TIMERS: (Duration, Duration) = (Duration::from_secs(1_200), Duration::from_secs(3_600));
+
 /// Timers, flow-control windows and limits of an endpoint. The defaults suit nodes in one data
 /// centre. Over longer distances, raise `initial_rtt` and `max_idle`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,6 +39,10 @@ pub struct Tuning {
     /// `max_idle` to `max_idle + keep_alive`, and thus within a second. Shorter values drop peers
     /// that only wait for a slow disk or scheduler. The smaller value of both sides applies.
     pub max_idle: Duration,
+    /// Whether the caller detects dead peers itself, with [`Sender::ping`](crate::Sender::ping).
+    /// Default false. If true, QUIC pings only after 20 minutes, and times out after an hour. A
+    /// peer without this setting still applies its own two timers to the connection.
+    pub probes_on_demand: bool,
     /// The timeout of a dial, and of one peer's handshake at an acceptor. Default 3 s. A dial to an
     /// address where no process listens fails earlier, after `max_idle`.
     pub handshake_timeout: Duration,
@@ -91,6 +99,7 @@ impl Default for Tuning {
             initial_rtt: Duration::from_millis(8),
             keep_alive: Duration::from_millis(200),
             max_idle: Duration::from_millis(800),
+            probes_on_demand: false,
             handshake_timeout: Duration::from_secs(3),
             max_handshakes: 64,
             max_frame: 128 * MIB,
@@ -115,12 +124,16 @@ pub(crate) enum Side {
 
 impl Tuning {
     pub(crate) fn transport(&self, side: Side) -> Arc<TransportConfig> {
+        let (keep_alive, max_idle) = match self.probes_on_demand {
+            true => SLOW_TIMERS,
+            false => (self.keep_alive, self.max_idle),
+        };
         let mut config = TransportConfig::default();
         config
             .initial_rtt(self.initial_rtt)
-            .keep_alive_interval(Some(self.keep_alive))
+            .keep_alive_interval(Some(keep_alive))
             .max_idle_timeout(Some(
-                IdleTimeout::try_from(self.max_idle).expect("an idle timeout below 2^62 ms"),
+                IdleTimeout::try_from(max_idle).expect("an idle timeout below 2^62 ms"),
             ))
             .stream_receive_window(window(self.stream_window))
             .receive_window(window(self.connection_window))

@@ -59,6 +59,8 @@ pub struct Network {
     /// Members that another member wrongly declared down: they ran, were reachable, and had never
     /// been paused. Each entry has the member, the one that declared it down, and the time.
     pub false_positives: Vec<(NodeId, NodeId, Duration)>,
+    /// Each member that has reported a suspicion, with the suspect.
+    pub suspected: BTreeSet<(u64, u64)>,
     reported_down: BTreeSet<(NodeId, NodeId, u64)>,
     /// A checksum of everything that was sent, to compare two runs.
     pub trace: u64,
@@ -89,6 +91,7 @@ impl Network {
             rng: SmallRng::seed_from_u64(seed),
             false_positives: Vec::new(),
             reported_down: BTreeSet::new(),
+            suspected: BTreeSet::new(),
             trace: 0,
         }
     }
@@ -296,6 +299,7 @@ impl Network {
                     let at = (self.now + delay, self.count);
                     self.packets.insert(at, (node, to, packet.to_vec()));
                 }
+                Output::Suspected(other) => _ = self.suspected.insert((node.0, other.0)),
                 Output::Changed => self.check_reports(node),
                 Output::RequestLayout(other) => {
                     self.hosts.get_mut(&node).unwrap().asked.insert(other);

@@ -6,7 +6,7 @@
 //! keep its own copy. That copy would spread later, and win over newer writes. So such a node
 //! refuses these writes before anything happens, and clients go on to another node.
 //!
-//! Nodes tell each other their time once a second and when they connect
+//! Nodes tell each other their time in their commit reports
 //! ([`CommitReport`](quorate_protocol::CommitReport)). A clock is right if it is within
 //! [`CLOCK_OFF_MAX`](quorate_protocol::CLOCK_OFF_MAX) of the median of all clocks that the node has
 //! heard of, including its own. So two clocks that are right are at most

@@ -43,7 +43,7 @@ pub(crate) struct Layouts {
     /// The same knowledge, with names instead of layouts. It is stored because a name takes long to
     /// compute, and a node sends the names to all other nodes whenever it learns something.
     named: NamedLayouts,
-    /// A hash of the knowledge. Each node sends it to all other nodes once a second.
+    /// A hash of the knowledge. Each commit report carries it.
     digest: u64,
 }
 

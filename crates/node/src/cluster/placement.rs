@@ -2,6 +2,7 @@
 //! request looks them up, so they are computed in advance.
 
 use std::collections::BTreeSet;
+use std::sync::OnceLock;
 
 use quorate_protocol::VnodeId;
 use quorate_ring::{Layout, Losses, NodeId, NodeSpec, Partition, ReplicaSet, ReplicaSetId};
@@ -15,6 +16,9 @@ pub(crate) struct Placement {
     set: ReplicaSet,
     id: ReplicaSetId,
     by_partition: Vec<PartitionReplicas>,
+    /// The partitions of which this node is a replica, ascending.
+    own: Vec<Partition>,
+    nodes: Nodes,
     /// The region of this node, as a number.
     region: u16,
     /// Whether this node may store data of the replica set. It may not if the set names only other
@@ -39,87 +43,103 @@ struct PartitionReplicas {
     /// that has no replica, so that one failure does not destroy two copies. On its own machine,
     /// this node chooses itself. If the replica set names regions, nodes of other regions are left
     /// out, because a fallback stores data.
-    fallbacks: Vec<ReplicaNode>,
+    ///
+    /// The list grows with the cluster, and a node needs it for few partitions. So it is computed
+    /// on its first use.
+    fallbacks: OnceLock<Vec<ReplicaNode>>,
+}
+
+/// The nodes of the live layouts, as this node sees them.
+#[derive(Debug)]
+struct Nodes {
+    layouts: Layouts,
+    me: NodeId,
+    /// The names of all regions, ascending.
+    regions: Vec<String>,
+}
+
+impl Nodes {
+    /// If this node hears that it was declared dead, it goes on as a replica until the change is
+    /// over. But it marks itself as dead, because the other nodes do not count on it. If no
+    /// majority is left without the dead nodes, its own answers do not count either.
+    fn stays(&self, node: NodeId) -> bool {
+        node == self.me || !self.layouts.is_dead(node)
+    }
+
+    fn replica(&self, node: NodeId) -> ReplicaNode {
+        let name = self.layouts.node(node).map(|spec| &spec.region);
+        let at = self.regions.iter().position(|region| Some(region) == name);
+        ReplicaNode {
+            node,
+            region: at.map_or(u16::MAX, |at| at as u16),
+            is_dead: self.layouts.is_dead(node),
+        }
+    }
+
+    fn is_covered(&self, node: NodeId, set: &ReplicaSet) -> bool {
+        let spec = self.layouts.node(node);
+        spec.is_none_or(|spec| set.covers(&spec.region))
+    }
 }
 
 impl Placement {
     pub(crate) fn new(layouts: &Layouts, set: &ReplicaSet, me: NodeId) -> Self {
-        let regions = layouts.writing().flat_map(Layout::regions);
-        let regions: BTreeSet<&str> = regions.collect();
-        let region_of = |node: NodeId| {
-            let name = layouts.node(node).map(|n| n.region.as_str());
-            let at = regions.iter().position(|n| Some(*n) == name);
-            at.map_or(u16::MAX, |at| at as u16)
+        let regions: BTreeSet<&str> = layouts.writing().flat_map(Layout::regions).collect();
+        let nodes = Nodes {
+            layouts: layouts.clone(),
+            me,
+            regions: regions.into_iter().map(str::to_owned).collect(),
         };
         let alive = |node: &NodeId| !layouts.is_dead(*node);
-        // If this node hears that it was declared dead, it goes on as a replica until the change is
-        // over. But it marks itself as dead, because the other nodes do not count on it. If no
-        // majority is left without the dead nodes, its own answers do not count either.
-        let stays = |node: &NodeId| *node == me || alive(node);
-        let replica = |node: &NodeId| ReplicaNode {
-            node: *node,
-            region: region_of(*node),
-            is_dead: !alive(node),
-        };
-        let is_covered = |node: &NodeId| {
-            let spec = layouts.node(*node);
-            spec.is_none_or(|spec| set.covers(&spec.region))
-        };
+        let stays = |node: &NodeId| nodes.stays(*node);
+        let replica = |node: &NodeId| nodes.replica(*node);
         let changes = layouts.change().is_some();
         let replicas_of = |partition| {
-            let preferences = layouts.writing().map(|l| l.preference(partition, set));
-            let preferences: Vec<_> = preferences.collect();
+            let primaries = Vec::from_iter(layouts.writing().map(|l| l.primaries(partition, set)));
             let is_read = |l: &Layout| l.version() == layouts.reading().version();
             let read = layouts.writing().position(is_read).unwrap_or(0);
             // If all replicas in the layout that reads use are dead, nothing is left to copy from
             // them. Then reads use the latest layout that still has a replica.
-            let is_left = |at: &usize| preferences[*at].primaries.iter().any(alive);
-            let others = || (0..preferences.len()).rfind(is_left);
+            let is_left = |at: &usize| primaries[*at].iter().any(alive);
+            let others = || (0..primaries.len()).rfind(is_left);
             let at = Some(read).filter(is_left).or_else(others).unwrap_or(read);
-            let read = &preferences[at];
-            let readers = read.primaries.iter().copied();
+            let readers = primaries[at].iter().copied();
             let mut replicas: Vec<NodeId> = readers.filter(stays).collect();
             let reader_count = replicas.len();
-            for node in preferences.iter().flat_map(|p| &p.primaries) {
+            for node in primaries.iter().flatten() {
                 if stays(node) && !replicas.contains(node) {
                     replicas.push(*node);
                 }
             }
-            let machine_of = |node: &NodeId| layouts.node(*node).map(NodeSpec::machine_name);
-            let mut machines: BTreeSet<Option<&str>> = replicas.iter().map(machine_of).collect();
-            let mut fallbacks = Vec::new();
-            let others = preferences.iter().rev();
-            let others = others.flat_map(|p| p.fallbacks.iter().chain(&p.primaries));
-            for node in read.fallbacks.iter().chain(others) {
-                let machine = machine_of(node);
-                if stays(node) && is_covered(node) && machines.insert(machine) {
-                    fallbacks.push(if machine == machine_of(&me) {
-                        me
-                    } else {
-                        *node
-                    });
-                }
-            }
-            let by_layout = preferences.iter().filter(|_| changes);
-            let by_layout = by_layout.map(|p| p.primaries.iter().map(replica).collect());
+            let by_layout = primaries.iter().filter(|_| changes);
+            let by_layout = by_layout.map(|nodes| nodes.iter().map(replica).collect());
             PartitionReplicas {
                 readers: reader_count,
                 read_layout: at,
                 by_layout: by_layout.collect(),
                 replicas: replicas.iter().map(replica).collect(),
-                fallbacks: fallbacks.iter().map(replica).collect(),
+                fallbacks: OnceLock::new(),
             }
         };
-        Placement {
+        let partitions = (0..layouts.partitions()).map(Partition);
+        let mut placement = Placement {
             id: set.id(),
-            by_partition: (0..layouts.partitions())
-                .map(Partition)
-                .map(replicas_of)
-                .collect(),
-            region: region_of(me),
-            may_store: is_covered(&me),
+            by_partition: partitions.clone().map(replicas_of).collect(),
+            own: Vec::new(),
+            region: nodes.replica(me).region,
+            may_store: nodes.is_covered(me, set),
             set: set.clone(),
-        }
+            nodes,
+        };
+        placement.own = partitions
+            .filter(|at| placement.is_replica(placement.vnode(*at), me))
+            .collect();
+        placement
+    }
+
+    /// The vnodes of this node, ascending.
+    pub(crate) fn own_vnodes(&self) -> impl Iterator<Item = VnodeId> {
+        self.own.iter().map(|partition| self.vnode(*partition))
     }
 
     fn of(&self, partition: Partition) -> &PartitionReplicas {
@@ -205,7 +225,36 @@ impl Placement {
 
     /// The nodes that may be fallbacks for a primary, the first choice first.
     pub(crate) fn fallbacks(&self, partition: Partition) -> &[ReplicaNode] {
-        &self.of(partition).fallbacks
+        let (entry, nodes) = (self.of(partition), &self.nodes);
+        entry.fallbacks.get_or_init(|| {
+            let Nodes { layouts, me, .. } = nodes;
+            let preferences = Vec::from_iter(
+                layouts
+                    .writing()
+                    .map(|l| l.preference(partition, &self.set)),
+            );
+            let machine_of = |node: NodeId| layouts.node(node).map(NodeSpec::machine_name);
+            let mut machines =
+                BTreeSet::from_iter(entry.replicas.iter().map(|of| machine_of(of.node)));
+            let others = preferences.iter().rev();
+            let others = others.flat_map(|p| p.fallbacks.iter().chain(&p.primaries));
+            let mut fallbacks = Vec::new();
+            for &node in preferences[entry.read_layout]
+                .fallbacks
+                .iter()
+                .chain(others)
+            {
+                let machine = machine_of(node);
+                if nodes.stays(node)
+                    && nodes.is_covered(node, &self.set)
+                    && machines.insert(machine)
+                {
+                    let is_own = machine == machine_of(*me);
+                    fallbacks.push(nodes.replica(if is_own { *me } else { node }));
+                }
+            }
+            fallbacks
+        })
     }
 
     pub(crate) fn vnode(&self, partition: Partition) -> VnodeId {

@@ -1,11 +1,11 @@
 //! Detects gray failures: nodes that are up, but slow, hanging or flapping. Decision 54 gives the
 //! reasons.
 //!
-//! Once a second, each node checks its own disk, and the other nodes of its region. Its commit
-//! reports are the probes, and carry its suspicions to all nodes. So connected nodes count the
-//! same votes.
+//! Once a second, each node checks its own disk, and the peers that it monitors in its region. Its
+//! commit reports are the probes, and carry its suspicions to all nodes. So connected nodes count
+//! the same votes.
 //!
-//! - A node is *suspected* if it says so itself, or if most other nodes of its region do.
+//! - A node is *suspected* if it says so itself, or if most of these observers do.
 //! - A suspected node is *avoided* as a coordinator, if the healthy nodes are a majority.
 //! - A suspected node is *unhealthy* once its symptom has lasted. Only then are operators told.
 //!
@@ -33,7 +33,8 @@ const LATE: Duration = Duration::from_millis(500);
 /// A late node is an outlier if its delay is this many times that of the others.
 const OUTLIER_FACTOR: u32 = 4;
 
-/// A report counts this long. Over a congested link, reports arrive many seconds apart.
+/// A report counts this long. Over a congested link, reports arrive many seconds apart. Each idle
+/// peer adds two rounds, because idle peers get their reports in turn.
 const REPORT_LIFETIME: Duration = Duration::from_secs(30);
 
 /// After this many good rounds, earlier suspicions no longer prolong a probation.
@@ -131,7 +132,8 @@ struct Probe {
 #[derive(Debug, Default)]
 pub(crate) struct PeerHealth {
     probe: Option<Probe>,
-    /// The delay of the last round's probe. `None` for nodes that are down or in other regions.
+    /// The delay of the last round's probe. `None` for nodes that are down, idle or in other
+    /// regions.
     delay: Option<Duration>,
     /// Whether its connection was lost in this round, without a planned stop.
     was_lost: bool,
@@ -168,7 +170,6 @@ impl PeerHealth {
     pub(crate) fn on_down(&mut self, is_planned: bool) {
         self.was_lost |= !is_planned;
         (self.probe, self.delay) = (None, None);
-        self.report = HealthReport::default();
     }
 }
 
@@ -178,6 +179,8 @@ pub(crate) struct Health {
     next_round_at: Time,
     /// The oldest commit that waited for the disk in the last round.
     oldest_commit_at: Option<Time>,
+    /// The median delay of the last round's probes.
+    median_delay: Option<Duration>,
     syncs: Damper,
     suspicion: Option<Suspicion>,
     suspected: SmallMap<NodeId, Suspicion>,
@@ -232,21 +235,29 @@ impl NodeContext {
 
     /// Outlier detection. Only nodes of one region are comparable.
     fn check_peers(&mut self) {
-        let (now, near) = (self.now, self.region_members(self.config.me));
+        let (now, monitored) = (self.now, self.monitoring.monitored());
+        let near = Vec::from_iter(
+            monitored
+                .iter()
+                .filter(|node| self.is_in_own_region(**node)),
+        );
+        let idle = self.peers.len().saturating_sub(monitored.len()) as u32;
+        let lifetime = REPORT_LIFETIME + 2 * idle * ROUND;
         let (mut delays, mut is_any_stable) = (Vec::new(), false);
         for (node, peer) in self.peers.iter_mut() {
-            let (health, is_near) = (&mut peer.health, near.contains(node));
+            let (health, is_near) = (&mut peer.health, near.contains(&node));
             let probe = health.probe.take().filter(|_| is_near);
             health.delay = probe.map(|probe| probe.answered_at.unwrap_or(now).since(probe.sent_at));
             delays.extend(health.delay);
             health.was_lost &= is_near;
             is_any_stable |= is_near && peer.up && !health.was_lost;
-            if now.since(health.reported_at) > REPORT_LIFETIME {
+            if now.since(health.reported_at) > lifetime {
                 health.report = HealthReport::default();
             }
         }
         delays.sort_unstable();
         let median = delays.get(delays.len().saturating_sub(1) / 2).copied();
+        self.health.median_delay = median;
         for (_, peer) in self.peers.iter_mut() {
             let health = &mut peer.health;
             // A probation counts only while the node is connected.
@@ -296,7 +307,8 @@ impl NodeContext {
             let own = votes.remove(&node);
             let mut others: Vec<Suspicion> = votes.values().copied().collect();
             others.sort_unstable();
-            let voters = self.region_members(node).len() - 1;
+            let voters = self.monitoring.observers_of(node);
+            let voters = voters.unwrap_or_else(|| self.region_members(node).len() - 1);
             // The worst suspicion that a majority of the voters has at least.
             let of_majority = others.into_iter().rev().nth(voters / 2);
             let worst = own.max(of_majority)?;
@@ -337,10 +349,17 @@ impl NodeContext {
         all.filter(|node| self.region_of(*node) == region).collect()
     }
 
-    /// Whether this node's disk lags far behind that of another node in its region.
+    /// Whether this node's disk lags far behind that of another node in its region. An idle
+    /// peer counts as fast as the median.
     pub(crate) fn lags_behind(&self, node: NodeId) -> bool {
         let lag = self.replica.disk_lag(self.now);
-        let delay = || self.peers.get(&node)?.health.delay;
+        let delay = || {
+            let peer = self.peers.get(&node)?;
+            match self.monitoring.is_idle(node) && self.is_in_own_region(node) {
+                true => self.health.median_delay,
+                false => peer.health.delay,
+            }
+        };
         lag >= LATE && delay().is_some_and(|delay| is_outlier(lag, delay) && delay < LATE)
     }
 }

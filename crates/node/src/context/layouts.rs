@@ -18,10 +18,11 @@ use quorate_storage::{Batch, Family};
 use crate::api::Event;
 use crate::cluster::latency::Distance;
 use crate::cluster::layouts::Layouts;
+use crate::cluster::monitoring::Monitoring;
 use crate::context::{NodeContext, Peer, Waiter};
 use crate::keys;
 use crate::levels;
-use crate::replica::rollback::Witnesses;
+use crate::replica::rollback::Verifiers;
 
 impl NodeContext {
     /// Marks the data of this node with the level of a layout, before the layout is stored.
@@ -147,8 +148,8 @@ impl NodeContext {
         }
     }
 
-    /// Adds the nodes of the live layouts that are not peers yet.
-    pub(crate) fn add_new_peers(&mut self) {
+    /// Adds the nodes of the live layouts that are not peers yet, and selects the monitored ones.
+    pub(crate) fn update_peers(&mut self) {
         let me = self.config.me;
         for node in self.layouts.nodes().into_iter().filter(|n| *n != me) {
             let distance = Distance::between(&self.layouts, me, node);
@@ -158,8 +159,31 @@ impl NodeContext {
                 ..Peer::new(distance)
             });
         }
+        self.monitoring = Monitoring::new(&self.layouts, me);
         if self.config.maintenance {
-            self.replica.set_witnesses(witnesses(&self.layouts, me));
+            let verifiers = self.verifiers();
+            self.replica.rollback.set_verifiers(verifiers);
+        }
+    }
+
+    /// The nodes whose answers verify this one (rule R2). Nodes that are only in later layouts may
+    /// never have heard of it. Nodes on its machine may have been rolled back together with it.
+    fn verifiers(&self) -> Verifiers {
+        let (layouts, me) = (&self.layouts, self.config.me);
+        let machine = layouts.node(me).map(NodeSpec::machine_name);
+        let nodes = layouts.current().nodes().iter();
+        let others = nodes.filter(|n| n.id != me && Some(n.machine_name()) != machine);
+        let near = layouts
+            .nodes()
+            .into_iter()
+            .filter(|node| self.is_in_own_region(*node));
+        Verifiers {
+            members: others
+                .map(|n| n.id)
+                .filter(|node| !layouts.is_dead(*node))
+                .collect(),
+            witnesses: self.monitoring.witnesses().clone(),
+            near: near.collect(),
         }
     }
 
@@ -186,20 +210,3 @@ pub(crate) const HISTORY_MAX: u64 = 100;
 
 /// A message about layouts without an answer counts as lost after this time.
 pub(crate) const TELL_AGAIN: Duration = Duration::from_millis(300);
-
-/// The nodes that are asked what they remember of this node's commits (rule R2): those of the
-/// oldest live layout, except dead ones. Nodes that joined later may never have heard of this node.
-/// Nodes on this node's machine may have been rolled back together with it.
-pub(crate) fn witnesses(layouts: &Layouts, me: NodeId) -> Witnesses {
-    let spec = layouts.node(me);
-    let region = spec.map(|spec| &spec.region);
-    let machine = spec.map(NodeSpec::machine_name);
-    let nodes = layouts.current().nodes().iter();
-    let others = nodes.filter(|n| n.id != me && Some(n.machine_name()) != machine);
-    let others = others.filter(|n| !layouts.is_dead(n.id));
-    let near = others.clone().filter(|n| Some(&n.region) == region);
-    Witnesses {
-        near: near.map(|n| n.id).collect(),
-        all: others.map(|n| n.id).collect(),
-    }
-}

@@ -7,10 +7,7 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{
-    CommitReport, HealthReport, MaintenanceRequest, ReplicaReply, ReplicaRequest, RequestId,
-    VnodeId,
-};
+use quorate_protocol::{MaintenanceRequest, ReplicaReply, ReplicaRequest, RequestId, VnodeId};
 use quorate_ring::NodeId;
 
 use crate::context::jobs::Job;
@@ -52,21 +49,6 @@ pub(crate) enum Purpose {
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 impl NodeContext {
-    /// Reports this node's commit number to another node (rule R2), with its layouts, its wall
-    /// clock, the id of its secret, and the nodes that it suspects.
-    pub(crate) fn report_commits(&mut self, node: NodeId) {
-        let now = self.now;
-        let report = MaintenanceRequest::CommitReport(CommitReport {
-            layouts: self.layouts.digest(),
-            clock_ms: self.clocks.own_ms(now),
-            secret: self.config.secret.id(),
-            full: self.host_stats.full().map(|full| (full.free, full.needed)),
-            health: Some(self.health_report()).filter(|own| *own != HealthReport::default()),
-            ..self.replica.rollback.commit_report()
-        });
-        self.request_maintenance(node, report, Purpose::CommitReport);
-    }
-
     /// Accepts a job for another replica, or refuses it.
     pub(crate) fn add_maintenance_job(&mut self, waiter: Waiter, job: Job) {
         let deadline = self.now.after(ANSWER_WITHIN);

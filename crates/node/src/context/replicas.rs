@@ -11,7 +11,7 @@ use quorate_protocol::{
     BucketId, Header, MaintenanceRequest, Message, OldestExchange, Refusal, ReplicaReply,
     ReplicaRequest, RequestId, VnodeId, VnodeTombstones,
 };
-use quorate_ring::{NodeId, Partition, ReplicaSetId};
+use quorate_ring::{NodeId, ReplicaSetId};
 
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
@@ -165,15 +165,7 @@ impl NodeContext {
 
     /// The vnodes of this node, ascending.
     pub(crate) fn own_vnodes(&self) -> Vec<VnodeId> {
-        let mut all = BTreeSet::new();
-        for placement in self.buckets.placements() {
-            for partition in (0..self.layouts.partitions()).map(Partition) {
-                let vnode = placement.vnode(partition);
-                if placement.is_replica(vnode, self.config.me) {
-                    all.insert(vnode);
-                }
-            }
-        }
+        let all = BTreeSet::from_iter(self.buckets.placements().flat_map(|of| of.own_vnodes()));
         all.into_iter().collect()
     }
 

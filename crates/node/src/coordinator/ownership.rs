@@ -201,6 +201,11 @@ impl Ownerships {
     /// goes on without the permission of the other.
     pub(crate) fn on_connection_changed(&mut self, cx: &NodeContext, node: NodeId) {
         self.unconnected.remove(&node);
+        self.forget_permissions(cx, node);
+    }
+
+    /// Gives up all permissions of a node.
+    pub(crate) fn forget_permissions(&mut self, cx: &NodeContext, node: NodeId) {
         for (id, ownership) in self
             .all
             .iter_mut()

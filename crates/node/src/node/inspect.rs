@@ -2,6 +2,7 @@
 //!
 //! Nothing here changes what the node decides. [`Node::set_request_log`] only sets what it reports.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
@@ -139,6 +140,13 @@ impl Node {
         self.cx.health.avoided()
     }
 
+    /// The peers whose loss the driver must notice at all times. For other peers, it must notice
+    /// the loss only while a request to them has no answer.
+    #[must_use]
+    pub fn monitored(&self) -> &BTreeSet<NodeId> {
+        self.cx.monitoring.monitored()
+    }
+
     /// The age of the oldest commit that waited for the disk at the latest input.
     #[must_use]
     pub fn disk_lag(&self) -> Duration {
@@ -164,6 +172,7 @@ impl Node {
     #[must_use]
     pub fn into_storage(mut self) -> Box<dyn Storage> {
         let own = self.cx.own_vnodes();
+        self.cx.replica.store_commit_reports();
         self.cx.replica.store_sums(&own);
         self.cx.replica.storage
     }
@@ -256,7 +265,9 @@ impl Node {
     #[must_use]
     pub fn network_latency(&self) -> Duration {
         let trips = |node| if self.cx.is_in_own_region(node) { 1 } else { 3 };
+        // The measurements of idle peers are outdated.
         let links = self.cx.host_stats.links.iter();
+        let links = links.filter(|(node, _)| !self.cx.monitoring.is_idle(**node));
         let latencies = links.map(|(node, link)| link.round_trip * trips(*node));
         latencies.max().unwrap_or_default()
     }

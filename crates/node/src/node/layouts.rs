@@ -148,7 +148,7 @@ impl Node {
         self.coordinator.forget_description();
         self.coordinator.ownerships.on_layouts_changed();
         self.cx.buckets.update_placements(&self.cx.layouts);
-        self.cx.add_new_peers();
+        self.cx.update_peers();
         if missed_a_change {
             self.cx.record_loss(0);
         }
@@ -168,6 +168,9 @@ impl Node {
         self.cx.tell_all_layouts();
         self.coordinator
             .retarget_requests(&mut self.cx, reads_switch);
+        if has_ended && self.cx.config.maintenance {
+            self.cx.report_commits(self.cx.up_peers());
+        }
         self.remove_old_peers();
         self.membership.answer_applied(&mut self.cx);
         self.answer_ended_proposals();

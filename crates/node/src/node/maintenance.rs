@@ -11,9 +11,10 @@
 
 use std::time::Duration;
 
-use quorate_protocol::{MaintenanceReply, MaintenanceRequest, Refusal, ReplicaReply, RequestId};
+use quorate_protocol::{
+    CommitReport, MaintenanceReply, MaintenanceRequest, Refusal, ReplicaReply, RequestId,
+};
 use quorate_ring::NodeId;
-use quorate_storage::Batch;
 
 use crate::anti_entropy::exchange::TOMBSTONES_PER_PAGE;
 use crate::api::Event;
@@ -50,9 +51,8 @@ impl Node {
         if self.commit_report_at <= now {
             self.commit_report_at = now.after(COMMIT_REPORT_EVERY);
             self.cx.check_health();
-            for node in self.cx.up_peers() {
-                self.cx.report_commits(node);
-            }
+            self.cx.send_commit_reports();
+            self.cx.replica.store_commit_reports();
             // Do this only some time after the start. Nodes of other regions take longer to
             // connect, and may remember a higher commit number of this node.
             if self
@@ -82,7 +82,7 @@ impl Node {
     pub(crate) fn maintenance_peer_up(&mut self, node: NodeId) {
         self.cx.on_region_node_up(node);
         if self.cx.config.maintenance {
-            self.cx.report_commits(node);
+            self.cx.report_commits([node]);
             self.anti_entropy.compare_soon_with(&mut self.cx, node);
         }
     }
@@ -144,6 +144,8 @@ impl Node {
             Purpose::CommitReport => {
                 if let Some(MaintenanceReply::Known(before)) = reply {
                     self.on_remembered(of, before);
+                } else if let Some(peer) = self.cx.peers.get_mut(&of) {
+                    peer.is_report_due = true;
                 }
             }
             Purpose::Roots(peer) => self
@@ -178,37 +180,66 @@ impl Node {
         }
     }
 
+    /// Returns the highest commit number that this node remembers from the sender's earlier starts.
+    fn on_commit_report(&mut self, from: NodeId, mut report: CommitReport) -> u64 {
+        self.cx.hear_clock(from, report.clock_ms);
+        if let Some(peer) = self.cx.peers.get_mut(&from) {
+            peer.secret = Some(report.secret);
+            peer.full = report.full.map(|(free, needed)| Full { free, needed });
+            let before = std::mem::replace(&mut peer.reported_disconnects, report.disconnects);
+            let health = report.health.take().unwrap_or_default();
+            if peer.health.on_report(health, self.cx.now) {
+                self.cx.count_health_votes();
+            }
+            // This node notices by itself when it loses a monitored peer.
+            if before != report.disconnects && self.cx.monitoring.is_idle(from) {
+                self.resynchronize(&[from]);
+            }
+        }
+        if report.layouts != self.cx.layouts.digest() {
+            self.cx.tell_layouts(from);
+        }
+        self.cx.replica.rollback.witness(from, &report)
+    }
+
+    /// This node has lost a monitored peer. So it may be cut off from its idle peers too. The next
+    /// commit reports probe them.
+    pub(crate) fn suspect_partition(&mut self) {
+        let mut idle = self.cx.up_peers();
+        idle.retain(|node| self.cx.monitoring.is_idle(*node));
+        if self.cx.config.maintenance && !idle.is_empty() {
+            self.resynchronize(&idle);
+            self.commit_report_at = self.cx.now;
+        }
+    }
+
+    /// These peers, in ascending order, may have gone on without this node. As after a new
+    /// connection, it gives up their permissions, and is behind until it has compared (rule R17).
+    fn resynchronize(&mut self, nodes: &[NodeId]) {
+        for node in nodes {
+            self.coordinator
+                .ownerships
+                .forget_permissions(&self.cx, *node);
+            if let Some(peer) = self.cx.peers.get_mut(node) {
+                (peer.up_since, peer.is_report_due) = (self.cx.now, true);
+            }
+        }
+        let near = Vec::from_iter(nodes.iter().filter(|node| self.cx.is_in_own_region(**node)));
+        self.anti_entropy
+            .compare_soon(&mut self.cx, |_, peer| near.binary_search(&&peer).is_ok());
+    }
+
     /// Handles a maintenance request from another node, or from this node itself.
     pub(crate) fn on_maintenance_asked(&mut self, waiter: Waiter, asked: MaintenanceRequest) {
         let reply = match asked {
             _ if self.anti_entropy.refuses(&self.cx, &asked) => Err(Refusal::Recovering(
                 "it is copying the partition from another replica".to_owned(),
             )),
-            MaintenanceRequest::CommitReport(mut report) => {
+            MaintenanceRequest::CommitReport(report) => {
                 let Waiter::Peer(from, _) = waiter else {
                     return;
                 };
-                self.cx.hear_clock(from, report.clock_ms);
-                if let Some(peer) = self.cx.peers.get_mut(&from) {
-                    peer.secret = Some(report.secret);
-                    peer.full = report.full.map(|(free, needed)| Full { free, needed });
-                    let health = report.health.take().unwrap_or_default();
-                    if peer.health.on_report(health, self.cx.now) {
-                        self.cx.count_health_votes();
-                    }
-                }
-                if report.layouts != self.cx.layouts.digest() {
-                    self.cx.tell_layouts(from);
-                }
-                let mut batch = Batch::new();
-                let known = self.cx.replica.rollback.witness(from, &report, &mut batch);
-                if !batch.is_empty() {
-                    // Reply even if this node's disk has failed and it cannot store the report. It
-                    // still knows what it has stored before. If no node replied, the other node
-                    // would never be verified, and would answer no strict reads.
-                    let _ = self.cx.replica.commit(batch);
-                }
-                Ok(MaintenanceReply::Known(known))
+                Ok(MaintenanceReply::Known(self.on_commit_report(from, report)))
             }
             MaintenanceRequest::Repair(vnode) => {
                 return self.anti_entropy.on_demand(&mut self.cx, waiter, vnode);
@@ -301,7 +332,7 @@ impl Node {
     }
 }
 
-/// How often a node reports its commit number to the other nodes.
+/// How often a node reports its commit number to the peers that it monitors.
 pub(crate) const COMMIT_REPORT_EVERY: Duration = Duration::from_secs(1);
 
 impl Node {

@@ -347,6 +347,10 @@ impl Node {
 
     /// A node went down. Requests do not wait for it any longer.
     pub(crate) fn on_down(&mut self, node: NodeId) {
+        let is_unplanned = self.cx.is_up(node) && !self.cx.is_stopping(node);
+        if is_unplanned && !self.cx.monitoring.is_idle(node) {
+            self.suspect_partition();
+        }
         if let Some(peer) = self.cx.peers.get_mut(&node) {
             peer.is_known = true;
         }
@@ -368,6 +372,7 @@ impl Node {
         match self.cx.peers.get_mut(&node) {
             Some(peer) if peer.up => {
                 peer.up = false;
+                peer.disconnects += 1;
                 peer.health.on_down(peer.stopping_until > self.cx.now);
                 peer.stats.reconnected();
             }

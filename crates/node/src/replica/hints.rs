@@ -26,6 +26,9 @@ use crate::replica::prefetch;
 use crate::replica::vnode::LoadedDots;
 use crate::small_map::SmallMap;
 
+/// The hints for all targets together may take this many times the limit for one target.
+const FULL_TARGETS_MAX: u64 = 4;
+
 /// The number and size of the hints for one target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Held {
@@ -378,6 +381,12 @@ impl<W> Replica<W> {
         let after = (row.len() + encoded.len()) as u64;
         let held = self.hints.get(&target).copied().unwrap_or_default();
         let bytes = held.bytes - before + after;
+        let of_others = self.hints.values().map(|held| held.bytes).sum::<u64>() - held.bytes;
+        let limit = limit.min(
+            limit
+                .saturating_mul(FULL_TARGETS_MAX)
+                .saturating_sub(of_others),
+        );
         if bytes > limit && after > before {
             return Err(Refusal::HintsFull {
                 held: held.bytes,

@@ -6,18 +6,19 @@
 //! vnodes must then recover (see `context::completeness`). After a loss, commit numbers continue
 //! above the highest number that is remembered, so that each loss is found only once.
 //!
-//! Each node reports its number to all others once a second and whenever two nodes connect. After a
-//! start, a node is *unverified* until half of the other nodes, rounded up, have told what they
-//! remember of it. If it had to wait for all nodes, it could not answer reads while one of them is
-//! down.
+//! A node reports its number to its *witnesses* once a second, and to all nodes when they connect
+//! and when a layout retires. After a start, a node is *unverified* until half of its witnesses and
+//! half of all other nodes, rounded up, have told what they remember of it. If it had to wait for
+//! all of them, it could not answer reads while one is down.
 //!
-//! A region that is cut off cannot reach half of all nodes. There, half of the other nodes of the
+//! A receiver stores all reports of a second in one commit.
+//!
+//! A region that is cut off cannot reach half of all nodes. There, these halves within the
 //! region are enough for a node to answer reads, once every node in reach has answered and a second
 //! has passed. The node still does not vote on missing values. If it has lost state after all, its
 //! votes could make other nodes delete values that only this node lacks.
 //!
-//! The witnesses are the nodes of the oldest live layout. A verified node stays verified until its
-//! next start.
+//! A verified node stays verified until its next start.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -26,6 +27,7 @@ use quorate_ring::NodeId;
 use quorate_storage::{Batch, CommitSeq, Family, Storage, StorageError};
 use rand::RngCore;
 
+use super::Replica;
 use crate::keys;
 use crate::small_map::SmallMap;
 
@@ -61,11 +63,13 @@ impl PeerCommits {
 
 /// The other nodes that may remember this one.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Witnesses {
-    /// The witnesses in this node's region.
+pub(crate) struct Verifiers {
+    /// The nodes of the oldest live layout on other machines.
+    pub(crate) members: BTreeSet<NodeId>,
+    /// The nodes that get a report each second. Empty if all nodes do.
+    pub(crate) witnesses: BTreeSet<NodeId>,
+    /// All nodes of this node's region.
     pub(crate) near: BTreeSet<NodeId>,
-    /// All witnesses.
-    pub(crate) all: BTreeSet<NodeId>,
 }
 
 /// The numbers of this node's commits, and what this node remembers of the commits of other nodes.
@@ -86,15 +90,17 @@ pub(crate) struct RollbackDetector {
     /// How often this node has lost state.
     losses: u64,
     /// The nodes that are asked what they remember. `None` if no node is asked.
-    witnesses: Option<Witnesses>,
+    verifiers: Option<Verifiers>,
     /// The nodes that have told what they remember.
     heard: BTreeSet<NodeId>,
-    /// Whether enough witnesses have answered. This never becomes false again, because nodes that
+    /// Whether enough nodes have answered. This never becomes false again, because nodes that
     /// join later know nothing about the time before.
     is_verified: bool,
-    /// Whether enough witnesses have answered for this node to answer reads.
+    /// Whether enough nodes have answered for this node to answer reads.
     answers_reads: bool,
     peer_commits: SmallMap<NodeId, PeerCommits>,
+    /// The nodes whose latest reports are not committed yet.
+    unstored: BTreeSet<NodeId>,
 }
 
 impl RollbackDetector {
@@ -127,11 +133,12 @@ impl RollbackDetector {
             durable: commits,
             not_durable: VecDeque::new(),
             losses,
-            witnesses: None,
+            verifiers: None,
             heard: BTreeSet::new(),
             is_verified: true,
             answers_reads: true,
             peer_commits,
+            unstored: BTreeSet::new(),
         })
     }
 
@@ -168,6 +175,7 @@ impl RollbackDetector {
             secret: 0,
             full: None,
             health: None,
+            disconnects: None,
         }
     }
 
@@ -189,14 +197,8 @@ impl RollbackDetector {
     }
 
     /// Takes another node's report about its commits. Returns the highest number that this node
-    /// remembers from earlier starts of the other node. If this node learns something new, it adds
-    /// that to the batch.
-    pub(crate) fn witness(
-        &mut self,
-        node: NodeId,
-        report: &CommitReport,
-        batch: &mut Batch,
-    ) -> u64 {
+    /// remembers from earlier starts of the other node.
+    pub(crate) fn witness(&mut self, node: NodeId, report: &CommitReport) -> u64 {
         let known = self.peer_commits.entry(node).or_default();
         let was = *known;
         if known.open != report.open {
@@ -206,7 +208,7 @@ impl RollbackDetector {
         }
         known.number = known.number.max(report.number);
         if *known != was {
-            batch.put(Family::Meta, keys::witness(node), known.encode());
+            self.unstored.insert(node);
         }
         known.before
     }
@@ -233,29 +235,32 @@ impl RollbackDetector {
     }
 
     /// Sets the nodes that are asked what they remember of this node.
-    pub(crate) fn set_witnesses(&mut self, witnesses: Witnesses) {
-        if self.witnesses.is_none() {
+    pub(crate) fn set_verifiers(&mut self, verifiers: Verifiers) {
+        if self.verifiers.is_none() {
             self.is_verified = false;
             self.answers_reads = false;
         }
-        self.witnesses = Some(witnesses);
+        self.verifiers = Some(verifiers);
         self.verify();
     }
 
     fn verify(&mut self) {
-        if let Some(witnesses) = &self.witnesses {
-            self.is_verified |= self.is_half_heard(&witnesses.all);
+        if let Some(all) = self.verifiers.as_ref().filter(|_| !self.is_verified) {
+            self.is_verified =
+                self.is_half_heard(&all.witnesses) && self.is_half_heard(&all.members);
             self.answers_reads |= self.is_verified;
         }
     }
 
-    /// Lets a node of a region that is cut off answer reads. This requires that half of the other
-    /// nodes of the region, and all witnesses in reach, have told what they remember.
+    /// Lets a node of a region that is cut off answer reads. This requires answers from half of the
+    /// region's other nodes, from half of its witnesses there, and from all nodes in reach.
     pub(crate) fn verify_for_reads(&mut self, reachable: &BTreeSet<NodeId>) {
-        if let Some(Witnesses { near, all }) = &self.witnesses {
-            let mut in_reach = all.intersection(reachable);
-            let has_heard_all = in_reach.all(|node| self.heard.contains(node));
-            self.answers_reads |= !near.is_empty() && has_heard_all && self.is_half_heard(near);
+        if let Some(all) = self.verifiers.as_ref().filter(|_| !self.answers_reads) {
+            let (members, witnesses) = (&all.members & &all.near, &all.witnesses & &all.near);
+            self.answers_reads = !members.is_empty()
+                && (&all.members & reachable).is_subset(&self.heard)
+                && self.is_half_heard(&members)
+                && self.is_half_heard(&witnesses);
         }
     }
 
@@ -263,7 +268,7 @@ impl RollbackDetector {
         these.intersection(&self.heard).count() >= these.len().div_ceil(2)
     }
 
-    /// Whether enough witnesses have told what they remember, or no node is asked.
+    /// Whether enough nodes have told what they remember, or no node is asked.
     pub(crate) fn is_verified(&self) -> bool {
         self.is_verified
     }
@@ -271,6 +276,21 @@ impl RollbackDetector {
     /// Whether this node may answer reads that must not miss acknowledged writes.
     pub(crate) fn answers_reads(&self) -> bool {
         self.answers_reads
+    }
+}
+
+impl<W> Replica<W> {
+    /// Commits what the other nodes have reported since the last call.
+    pub(crate) fn store_commit_reports(&mut self) {
+        let mut batch = Batch::new();
+        for node in std::mem::take(&mut self.rollback.unstored) {
+            let known = self.rollback.peer_commits[&node];
+            batch.put(Family::Meta, keys::witness(node), known.encode());
+        }
+        if !batch.is_empty() {
+            // After a failure of the disk, this node still answers from its memory.
+            let _ = self.commit(batch);
+        }
     }
 }
 
@@ -310,11 +330,12 @@ mod tests {
         rollback.advance(seq);
     }
 
-    fn witnesses(near: &[u64], all: &[u64]) -> Witnesses {
+    fn verifiers(near: &[u64], all: &[u64]) -> Verifiers {
         let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
-        Witnesses {
+        Verifiers {
             near: nodes(near),
-            all: nodes(all),
+            members: nodes(all),
+            witnesses: BTreeSet::new(),
         }
     }
 
@@ -322,7 +343,7 @@ mod tests {
     fn reads_need_reports_from_half_the_nodes_or_the_own_region() {
         let answers_by = |heard: &[u64], near: &[u64], in_reach: &[u64]| {
             let (_, mut rollback) = open(&MemoryDisk::new(), 1);
-            rollback.set_witnesses(witnesses(near, &[2, 3, 4, 5, 6, 7]));
+            rollback.set_verifiers(verifiers(near, &[2, 3, 4, 5, 6, 7]));
             for node in heard {
                 rollback.check_for_loss(NodeId(*node), 0);
             }
@@ -348,7 +369,7 @@ mod tests {
         let (disk, me, peer) = (MemoryDisk::new(), NodeId(1), NodeId(2));
         let (_, mut witness) = open(&MemoryDisk::new(), 9);
         let mut told = |rollback: &mut RollbackDetector, batch: &mut Batch| {
-            let before = witness.witness(me, &rollback.commit_report(), &mut Batch::new());
+            let before = witness.witness(me, &rollback.commit_report());
             let is_lost = rollback.check_for_loss(peer, before);
             if is_lost {
                 rollback.record_loss(before, batch);
@@ -356,7 +377,7 @@ mod tests {
             is_lost
         };
         let (mut storage, mut rollback) = open(&disk, 1);
-        rollback.set_witnesses(witnesses(&[], &[2, 3]));
+        rollback.set_verifiers(verifiers(&[], &[2, 3]));
         assert!(!rollback.is_verified());
         for _ in 0..5 {
             write(&mut storage, &disk, &mut rollback);
@@ -364,7 +385,7 @@ mod tests {
         assert!(!told(&mut rollback, &mut Batch::new()));
         assert!(rollback.is_verified());
         // Nodes that join do not make it unverified again.
-        rollback.set_witnesses(witnesses(&[], &[2, 3, 4, 5, 6, 7, 8]));
+        rollback.set_verifiers(verifiers(&[], &[2, 3, 4, 5, 6, 7, 8]));
         assert!(rollback.is_verified());
         let copy = disk.copy();
         for _ in 0..5 {

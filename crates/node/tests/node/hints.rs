@@ -167,6 +167,22 @@ fn a_fallback_with_too_many_hints_does_not_count_for_a_write() {
 }
 
 #[test]
+fn the_hints_for_all_targets_have_a_limit_in_sum() {
+    let mut c = Cluster::limited(12, |l| l.hint_bytes_max = 1_000);
+    (2..12).for_each(|node| c.disconnect(node));
+    for number in 0..300 {
+        c.ask(0, put(&number.to_string(), "v"));
+        c.run_for(20 * MS);
+    }
+    let hints = c.nodes[0].pending_hints();
+    let bytes: u64 = hints.iter().map(|hints| hints.bytes).sum();
+    assert!(
+        hints.len() > 4 && (3_800..=4_000).contains(&bytes),
+        "{hints:?}"
+    );
+}
+
+#[test]
 fn no_hints_are_stored_on_a_nearly_full_disk() {
     let (mut c, p, f) = with_roles(Cluster::of(4));
     c.close_links(p[2]);

@@ -36,6 +36,7 @@ mod harness;
 mod hash_tags;
 mod health;
 mod hints;
+mod idle_peers;
 mod interleavings;
 mod lag;
 mod layouts;

@@ -70,6 +70,8 @@ pub(crate) enum Event {
     Closed(ConnectionId, CloseReason),
     /// The complete list of members according to gossip. It replaces the previous list.
     Members(Vec<Member>),
+    /// Gossip suspects that this node is down.
+    Suspected(NodeId),
     /// Gossip found a newer layout. The given node has it.
     NewerLayout(NodeId),
     /// The periodic measurement of disk space and clock.

@@ -442,6 +442,7 @@ fn tuning(checked: &Checked, network: Network) -> Tuning {
     };
     Tuning {
         level: newest_level(levels()),
+        probes_on_demand: true,
         max_frame,
         max_client_frame: request_bytes_max(config.value_bytes_max),
         max_queued: sizes.send_queue.min(2 * max_frame),
@@ -645,7 +646,9 @@ async fn serve(
         http: config.http.clone(),
         slow_request: config.slow_request,
         notify_backlog_bytes: config.notify_backlog_bytes,
-        silence_max: tuning.max_idle + tuning.keep_alive,
+        keep_alive: tuning.keep_alive,
+        max_idle: tuning.max_idle,
+        queued_bytes_max: 2 * (tuning.max_queued + tuning.connection_window),
         marker,
         failed: Some(failed),
         certificates,

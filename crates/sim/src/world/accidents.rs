@@ -213,12 +213,13 @@ impl World {
         self.losses.push(Loss { at, key: None });
     }
 
-    /// Replaces a node's directory by an earlier copy, if there is one and all other nodes would
+    /// Replaces a node's directory by an earlier copy, if there is one and the other nodes would
     /// notice. Without a copy, copies all directories for later. Returns whether the directory was
     /// replaced.
     ///
-    /// All other nodes must remember a later state of the node. Otherwise the nodes might not
-    /// detect the older copy, and an operator would have to report it.
+    /// The monitored peers must remember a later state of the node. All nodes must, if a layout has
+    /// retired since the copy. Otherwise the nodes might not detect the older copy, and an operator
+    /// would have to report it.
     fn roll_back(&mut self, victim: usize) -> bool {
         if self.running_epoch(victim).is_none() || self.drops() > 0 {
             return false;
@@ -230,12 +231,23 @@ impl World {
             }
             return false;
         };
-        let old = self.peek(victim, &copy).commits();
-        let others: Vec<usize> = (0..self.slots.len()).filter(|i| *i != victim).collect();
-        let known = others.iter().all(|i| {
-            let disk = self.slots[*i].disk.copy();
-            self.peek(*i, &disk).commits_known_of(NodeId(victim as u64)) > old
-        });
+        let old = self.peek(victim, &copy);
+        let slot = &self.slots[victim];
+        let has_retired = slot
+            .node
+            .as_ref()
+            .is_some_and(|node| node.layouts().current != old.layouts().current);
+        let (needs_all, old) = (
+            has_retired || old.layouts().node(NodeId(victim as u64)).is_none(),
+            old.commits(),
+        );
+        let mut others = Vec::from_iter(0..self.slots.len());
+        others.retain(|i| *i != victim && (needs_all || slot.monitors(*i)));
+        let known = !others.is_empty()
+            && others.iter().all(|i| {
+                let disk = self.slots[*i].disk.copy();
+                self.peek(*i, &disk).commits_known_of(NodeId(victim as u64)) > old
+            });
         if self.now < at + COPY_US_MIN || !known || !self.may_lose(victim) {
             self.slots[victim].copy = Some((at, copy));
             return false;

@@ -70,6 +70,7 @@ impl World {
             if self.rng.random_bool(self.faults.sync_failure) {
                 disk.fail_next_sync();
             }
+            self.syncs += 1;
             event = disk.sync_up_to(seq);
         }
         match event {

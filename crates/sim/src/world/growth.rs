@@ -1,5 +1,9 @@
-//! Measures how long a large cluster takes to connect, to add nodes, and to converge.
+//! Measures the steady costs of a large cluster, and how long it takes to connect, to add nodes,
+//! and to converge.
 
+use quorate_protocol::{Action, KeyWrite, Value};
+
+use super::workloads::write_one;
 use super::*;
 
 /// Maximum duration of each stage, in microseconds.
@@ -20,7 +24,56 @@ pub struct Stage {
     pub bytes: u64,
 }
 
+/// What the average node does in a second.
+#[derive(Clone, Copy, Debug)]
+pub struct Costs {
+    /// The messages that it sends.
+    pub messages: f64,
+    /// The syncs of its disk.
+    pub syncs: f64,
+}
+
 impl World {
+    /// See [`steady_costs`](crate::steady_costs).
+    pub(crate) fn steady_costs(mut self) -> [Costs; 2] {
+        use Happening::{Ask, AskStatus, Begin, Return};
+        self.agenda
+            .retain(|_, next| !matches!(**next, Ask { .. } | AskStatus | Begin(..) | Return(..)));
+        // The nodes connect, and the first put creates the bucket.
+        self.run_for(SETTLE_US);
+        self.put_new_key(0, 0);
+        self.run_for(SETTLE_US);
+        let costs = [0, 2].map(|puts_per_second| {
+            let (messages, syncs, seconds) = (self.messages, self.syncs, 10);
+            let node_seconds = self.slots.len() * seconds;
+            let duration_us = seconds as u64 * 1_000_000;
+            for put in 0..puts_per_second * node_seconds {
+                let delay = self.rng.random_range(0..duration_us);
+                self.put_new_key(delay, put % self.slots.len());
+            }
+            self.run_for(duration_us);
+            Costs {
+                messages: (self.messages - messages) as f64 / node_seconds as f64,
+                syncs: (self.syncs - syncs) as f64 / node_seconds as f64,
+            }
+        });
+        let mut answers = self.own_answers.values();
+        assert_eq!(
+            answers.find(|answer| !matches!(answer, Answer::Keys(_))),
+            None
+        );
+        costs
+    }
+
+    fn put_new_key(&mut self, delay: u64, node: usize) {
+        let put = KeyWrite::new(
+            "costs",
+            self.sequence.to_string(),
+            Action::put(Value::new("v")),
+        );
+        self.send_own_request(delay, node, write_one(put, Options::default()));
+    }
+
     /// Runs every stage without faults. Returns the stages and all violations.
     pub(crate) fn grow(mut self) -> (Vec<Stage>, Vec<String>) {
         self.agenda

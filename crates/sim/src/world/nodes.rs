@@ -8,6 +8,13 @@ use super::*;
 /// time here, so without this limit, no check would notice records that grow with their age.
 const READ_BYTES_MAX: u64 = 64 * 1024;
 
+impl Slot {
+    pub(super) fn monitors(&self, peer: usize) -> bool {
+        let node = self.node.as_ref();
+        node.is_some_and(|node| node.monitored().contains(&NodeId(peer as u64)))
+    }
+}
+
 impl World {
     /// The epoch of a node, if the node is running.
     pub(super) fn running_epoch(&self, node: usize) -> Option<u64> {
@@ -65,7 +72,7 @@ impl World {
         // In a long seed, frequent maintenance would take most of the time.
         let is_long = self.ttl_skew_us > SKEW_US;
         let variant = usize::from(self.slots[i].seed[0]);
-        Config {
+        let mut config = Config {
             me: NodeId(i as u64),
             levels: self.slots[i].levels,
             secret: ContextKey::new(&SECRET),
@@ -124,7 +131,11 @@ impl World {
             },
             maintenance: true,
             unclean: self.slots[i].unclean,
+        };
+        if self.profile.default_limits {
+            config.limits = Limits::default();
         }
+        config
     }
 
     pub(super) fn input(&mut self, i: usize, input: Input) {

@@ -55,6 +55,9 @@ impl World {
 
     pub(super) fn send(&mut self, from: usize, to: usize, message: Message) {
         self.messages += 1;
+        if let Message::Request(id, ..) | Message::Replica(id, ..) = &message {
+            self.network.on_request(self.now, (from, to), *id);
+        }
         self.check_dots(&message);
         for workload in &mut self.workloads {
             workload.on_message(self.now, &message);
@@ -123,6 +126,9 @@ impl World {
         if self.running_epoch(to) != Some(epoch) || !self.network.carries(from, to) {
             return;
         }
+        if let Message::Answer(id, _) | Message::Reply(id, _) = &message {
+            self.network.on_answer((to, from), *id);
+        }
         // Encode and decode the message, as real connections do.
         let bytes = message.encode();
         self.bytes += bytes.len() as u64;
@@ -156,9 +162,12 @@ impl World {
         let epochs: Vec<Option<u64>> = (0..self.slots.len())
             .map(|i| self.running_epoch(i).filter(|_| !self.slots[i].paused))
             .collect();
-        let noticed = self
-            .network
-            .check_connections(self.now, &mut self.rng, |i| epochs[i]);
+        let noticed = self.network.check_connections(
+            self.now,
+            &mut self.rng,
+            |i| epochs[i],
+            |a, b| self.slots[a].monitors(b),
+        );
         for (a, b, what) in noticed {
             let peer = NodeId(b as u64);
             self.note(b"look", a, b as u64);

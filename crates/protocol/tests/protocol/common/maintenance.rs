@@ -55,6 +55,7 @@ pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 13] {
                 secret: 0x0123_4567,
                 full: None,
                 health: None,
+                disconnects: None,
             }),
         ),
         (

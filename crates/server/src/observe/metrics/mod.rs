@@ -66,7 +66,7 @@ pub(crate) struct Metrics {
     durations: Vec<Seconds>,
     refused: Vec<Counter>,
     replica_requests: Vec<Counter>,
-    /// All nodes for which hint metrics were exported.
+    /// The nodes that had hints at the last update.
     hints_of: Mutex<BTreeSet<String>>,
     /// The pairs of regions that have exported values.
     region_pairs: Mutex<BTreeSet<regions::Pair>>,
@@ -188,22 +188,26 @@ impl Metrics {
 
     /// Updates the metrics of gossip.
     pub(crate) fn gossip(&self, gossip: &quorate_gossip::Gossip) {
-        let states: Vec<_> = gossip.members().map(|member| member.state).collect();
+        let states: Vec<_> = gossip.states().map(|(_, state)| state).collect();
         self.members.update(&states);
         self.gossip.update(&gossip.counts());
     }
 
-    /// Updates the numbers of hints stored for other nodes. All `peers` and all nodes that had a
-    /// number before are exported, even if their number is 0.
-    pub(crate) fn hints<'a>(
-        &self,
-        peers: impl IntoIterator<Item = &'a String>,
-        pending: &[PendingHints],
-    ) {
-        let mut named = lock(&self.hints_of);
-        named.extend(peers.into_iter().cloned());
-        named.extend(pending.iter().map(|hints| hints.node.clone()));
-        for peer in &*named {
+    /// Exports the numbers of hints for these nodes from now on, even while they are 0.
+    pub(crate) fn add_peers<'a>(&self, peers: impl IntoIterator<Item = &'a String>) {
+        for peer in peers {
+            let label = [("peer", peer.clone())];
+            drop(self.work.hints_pending.get_or_create(&label));
+            drop(self.work.hints_pending_bytes.get_or_create(&label));
+        }
+    }
+
+    /// Updates the numbers of hints stored for other nodes.
+    pub(crate) fn hints(&self, pending: &[PendingHints]) {
+        let mut targets = lock(&self.hints_of);
+        let before = std::mem::take(&mut *targets);
+        targets.extend(pending.iter().map(|hints| hints.node.clone()));
+        for peer in targets.union(&before) {
             let hints = pending.iter().find(|hints| hints.node == *peer);
             let label = [("peer", peer.clone())];
             let (count, bytes) = hints.map_or((0, 0), |hints| (hints.count, hints.bytes));

@@ -4,7 +4,7 @@
 //! connection that this node accepted from it.
 
 use std::collections::HashMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_node::{Input, SmallMap};
 use quorate_protocol::Message;
@@ -19,6 +19,7 @@ use crate::run::event::{ConnectionId, Direction};
 pub(super) struct Link {
     pub(super) direction: Direction,
     pub(super) sender: Sender,
+    pub(super) opened_at: Instant,
 }
 
 /// All open connections.
@@ -42,6 +43,12 @@ impl Connections {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&ConnectionId, &Link)> {
         self.links.iter()
+    }
+
+    /// All connections with a node.
+    pub(super) fn with(&self, node: NodeId) -> impl Iterator<Item = (ConnectionId, &Link)> {
+        let all = self.links.iter().map(|(id, link)| (*id, link));
+        all.filter(move |(_, link)| *link.sender.peer() == Identity::Node(node.0))
     }
 
     /// Whether this node has dialled the peer and is connected with it.
@@ -110,7 +117,14 @@ impl Connections {
         if let Some(old) = replaced {
             self.links.remove(&old);
         }
-        self.links.insert(id, Link { direction, sender });
+        self.links.insert(
+            id,
+            Link {
+                direction,
+                sender,
+                opened_at: Instant::now(),
+            },
+        );
         replaced.is_some()
     }
 
@@ -157,6 +171,10 @@ fn is_client(direction: &Direction) -> bool {
 impl Driver {
     pub(super) fn on_connection(&mut self, id: ConnectionId, direction: Direction, sender: Sender) {
         let Direction::Dialled(node) = direction else {
+            // The peer may have restarted, or given up the older connections during a partition.
+            if let Identity::Node(node) = sender.peer() {
+                self.probe(NodeId(*node), Instant::now());
+            }
             let is_too_late = self.stop_deadline.is_some() && is_client(&direction);
             self.connections.insert(id, direction, sender);
             if is_too_late {
@@ -195,6 +213,7 @@ impl Driver {
         self.processes.remove(id);
         match direction {
             Direction::Dialled(node) => {
+                self.probe(node, Instant::now());
                 self.relayed.end(Some(node));
                 // The node's address may have changed.
                 self.is_roster_stale = true;

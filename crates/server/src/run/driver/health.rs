@@ -144,7 +144,7 @@ impl Driver {
         let with_tombstones = self.node.vnodes_with_tombstones();
         self.metrics.maintenance.update(&status, with_tombstones);
         let pending = self.node.pending_hints();
-        self.metrics.hints(self.peers.values(), &pending);
+        self.metrics.hints(&pending);
         let links = self.measure_traffic();
         let backup = self.config.backups.get();
         let serves_redis = self.config.http.redis_listen.is_some();

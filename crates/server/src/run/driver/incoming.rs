@@ -63,8 +63,12 @@ impl Driver {
             },
         };
         match (&link.direction, message) {
-            (Direction::Dialled(node), message @ (Message::Answer(..) | Message::Reply(..))) => {
+            (
+                Direction::Dialled(node),
+                message @ (Message::Answer(request, _) | Message::Reply(request, _)),
+            ) => {
                 let node = *node;
+                self.liveness.on_answer(id, request);
                 if let Some(message) = self.relayed.take_answer(message) {
                     self.defer_until_connected(Input::Message(node, message));
                 }

@@ -41,21 +41,25 @@ use crate::observe::telemetry::Tracer;
 mod connections;
 mod health;
 mod incoming;
+mod liveness;
 mod new_layouts;
 mod notify;
 mod outgoing;
 mod processes;
 mod requests;
 mod roster;
+mod send_queues;
 mod traffic;
 mod urgency;
 mod warnings;
 
 use connections::Connections;
 use health::HealthLog;
+use liveness::Liveness;
 use notify::{Poller, Relayed};
 use processes::Processes;
 use requests::{AnswerTo, LargeBatches, PendingRequests};
+use send_queues::SendQueues;
 use traffic::Traffic;
 use warnings::PeerWarnings;
 
@@ -101,8 +105,12 @@ pub(crate) struct DriverConfig {
     pub(crate) slow_request: Option<Duration>,
     /// The memory for the notifications of this node, in bytes.
     pub(crate) notify_backlog_bytes: usize,
-    /// After this time without packets from this node, every peer considers the connection lost.
-    pub(crate) silence_max: Duration,
+    /// The interval of keep-alives on a connection that needs them.
+    pub(crate) keep_alive: Duration,
+    /// Such a connection is closed after this time without a packet.
+    pub(crate) max_idle: Duration,
+    /// The limit of the urgent frames that wait for all other nodes together, in bytes.
+    pub(crate) queued_bytes_max: usize,
     /// Records in the data directory whether the node was shut down cleanly.
     pub(crate) marker: ShutdownMarker,
     /// Notified once if the database fails with a transient error. The node is then asked to open
@@ -122,6 +130,13 @@ pub(crate) struct DriverConfig {
     pub(crate) neighbours: Option<Neighbours>,
 }
 
+impl DriverConfig {
+    /// After this time without packets from this node, each peer that waits for it has given up.
+    fn silence_max(&self) -> Duration {
+        self.max_idle + self.keep_alive
+    }
+}
+
 pub(crate) struct Driver {
     node: Node,
     config: DriverConfig,
@@ -131,6 +146,8 @@ pub(crate) struct Driver {
     /// Whether the node has just started and is not connected with all other nodes yet.
     is_starting: bool,
     connections: Connections,
+    liveness: Liveness,
+    send_queues: SendQueues,
     /// The names of the nodes that this node dials.
     peers: SmallMap<NodeId, String>,
     /// Nodes outside all layouts that are dialled nevertheless, until the given time. They have
@@ -196,6 +213,8 @@ impl Driver {
             origin: Instant::now(),
             is_starting: true,
             connections: Connections::default(),
+            liveness: Liveness::new(Instant::now()),
+            send_queues: SendQueues::default(),
             peers: SmallMap::new(),
             extra_peers: SmallMap::new(),
             gossip_members: Vec::new(),
@@ -217,7 +236,6 @@ impl Driver {
             has_prefetched: false,
         };
         driver.refresh_roster();
-        driver.metrics.hints(driver.peers.values(), &[]);
         driver.metrics.regions(&driver.node.region_links());
         driver
     }
@@ -255,7 +273,7 @@ impl Driver {
             let began = Instant::now();
             let stopped = last_iteration.elapsed();
             last_iteration += stopped;
-            if stopped > self.config.silence_max + HEARTBEAT {
+            if stopped > self.config.silence_max() + HEARTBEAT {
                 self.on_process_stall(stopped);
             }
             unhandled.extend(batch.drain(..));
@@ -266,6 +284,7 @@ impl Driver {
                     break;
                 }
             }
+            self.check_liveness();
             if std::mem::take(&mut self.has_prefetched) {
                 self.input(Input::Prefetched);
             }
@@ -374,7 +393,7 @@ impl Driver {
             .node
             .wake_at()
             .map(|at| self.origin + Duration::from_micros(at.0));
-        let heartbeat = Instant::now() + HEARTBEAT;
+        let heartbeat = self.liveness.check_at().min(Instant::now() + HEARTBEAT);
         let deferred = self.deferred.iter().map(|(_, until, _)| *until).min();
         let wake_times = [next_wake, self.stop_deadline, deferred]
             .into_iter()
@@ -414,6 +433,7 @@ impl Driver {
     fn on_event(&mut self, event: Event) {
         match event {
             Event::Frames(id, frames, since, _room) => {
+                self.note_frames(id);
                 for frame in &frames {
                     self.on_frame(id, frame, since);
                 }
@@ -444,9 +464,11 @@ impl Driver {
                 self.gossip_members = members;
                 self.is_roster_stale = true;
             }
+            Event::Suspected(node) => self.probe(node, Instant::now()),
             Event::NewerLayout(node) => self.input(Input::NewerLayout(node)),
             Event::HostSample(sample) => {
                 self.end_abandoned_requests();
+                self.limit_send_queues();
                 self.relayed.end(None);
                 self.metrics.notify.update(&self.backlogs.stats());
                 self.on_host_sample(&sample);

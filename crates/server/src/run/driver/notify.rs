@@ -70,9 +70,9 @@ impl Driver {
         let answer_to = match (answer_to, self.connections.dialled(node)) {
             (AnswerTo::Http { answer_to, .. }, Some(connection)) => {
                 let id = self.relayed.insert(node, answer_to);
-                let frame =
-                    Message::Request(id, Header::default(), Request::Notify(request)).encode();
-                if let Err(refusal) = self.send_frame(connection, frame) {
+                let message = Message::Request(id, Header::default(), Request::Notify(request));
+                self.await_answer(node, connection, &message);
+                if let Err(refusal) = self.send_frame(connection, message.encode()) {
                     self.relayed
                         .take_answer(Message::Answer(id, Answer::Refused(refusal)));
                 }

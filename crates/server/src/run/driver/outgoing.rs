@@ -113,6 +113,7 @@ impl Driver {
         if link.is_some_and(|link| !self.node.may_send(&message, link.sender.level())) {
             return;
         }
+        self.await_answer(node, id, &message);
         let sent = match background_priority(&message) {
             None => self.send_frame(id, message.encode()),
             Some(priority) => self.send_background(id, message.encode(), priority),
@@ -164,25 +165,29 @@ impl Driver {
         let Some(link) = self.connections.get(id) else {
             return Ok(());
         };
-        let bytes = frame.len() as u64;
-        match link.sender.send_background(frame, priority) {
-            Ok(()) => _ = self.metrics.work.quic_sent_bytes.inc_by(bytes),
-            Err(SendError::TooLarge { length, max }) => {
+        let bytes = frame.len();
+        let has_room = !self.send_queues.is_congested(id);
+        match has_room.then(|| link.sender.send_background(frame, priority)) {
+            Some(Ok(())) => self.note_queued(bytes),
+            Some(Err(SendError::TooLarge { length, max })) => {
                 return Err(Refusal::TooLarge {
                     size: length as u64,
                     limit: max as u64,
                 });
             }
-            Err(SendError::Backlogged { .. }) => {
+            None | Some(Err(SendError::Backlogged { .. })) => {
                 self.metrics.work.background_dropped.inc();
-                self.metrics.work.background_dropped_bytes.inc_by(bytes);
+                self.metrics
+                    .work
+                    .background_dropped_bytes
+                    .inc_by(bytes as u64);
                 // Frames with the lowest priority are copies of writes. No request waits for them,
                 // so report only the others.
                 if priority == Priority::Low {
                     return Err(Refusal::Overloaded);
                 }
             }
-            Err(SendError::Closed | SendError::Empty) => {}
+            Some(Err(SendError::Closed | SendError::Empty)) => {}
         }
         Ok(())
     }
@@ -191,10 +196,10 @@ impl Driver {
         let Some(link) = self.connections.get(id) else {
             return Ok(());
         };
-        let bytes = frame.len() as u64;
+        let bytes = frame.len();
         match link.sender.send(frame) {
             Ok(()) => {
-                self.metrics.work.quic_sent_bytes.inc_by(bytes);
+                self.note_queued(bytes);
                 Ok(())
             }
             // The event that reports the closed connection follows shortly.
@@ -203,19 +208,24 @@ impl Driver {
                 size: length as u64,
                 limit: max as u64,
             }),
-            // The peer reads too slowly or not at all. Close the connection. The core then treats
-            // the peer as down, and pending requests continue without it.
             Err(error @ (SendError::Backlogged { .. } | SendError::Empty)) => {
-                let sender = link.sender.clone();
-                let peer = sender.peer().to_string();
-                if self.warnings.should_log(PeerWarning::TooFarBehind, &peer) {
-                    tracing::warn!(peer, %error, "closed the connection of a peer that reads too \
-                                                  slowly");
-                }
-                sender.close("this peer reads too slowly");
-                self.remove_connection(id, &error);
+                self.close_backlogged(id, &error);
                 Ok(())
             }
         }
+    }
+
+    /// Closes the connection of a peer that reads too slowly or not at all. The core then treats
+    /// the peer as down, and pending requests continue without it.
+    pub(super) fn close_backlogged(&mut self, id: ConnectionId, error: &dyn std::fmt::Display) {
+        let Some(link) = self.connections.get(id) else {
+            return;
+        };
+        let peer = link.sender.peer().to_string();
+        if self.warnings.should_log(PeerWarning::TooFarBehind, &peer) {
+            tracing::warn!(peer, %error, "closed the connection of a peer that reads too slowly");
+        }
+        link.sender.close("this peer reads too slowly");
+        self.remove_connection(id, error);
     }
 }

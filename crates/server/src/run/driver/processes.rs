@@ -2,10 +2,10 @@
 //!
 //! A copy of a node's files includes the node's certificate, so both processes connect to the
 //! others as the same node. Answers then go to either process, and their reports about their stores
-//! contradict each other. Each open store has a random number, which the node sends every second
-//! (`CommitReport`). If a second number arrives from another address while the first process is
-//! still connected, one of the two is refused. It is the second process, unless this node has
-//! dialled that one itself.
+//! contradict each other. Each open store has a random number, which the node sends on each
+//! connection (`CommitReport`). If a second number arrives from another address while the first
+//! process is still connected, one of the two is refused. It is the second process, unless this
+//! node has dialled that one itself.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -170,7 +170,7 @@ impl Driver {
 
     /// The processes that run with a copy of another node's files, by node.
     fn duplicates(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
-        let at_least = self.config.silence_max * 2;
+        let at_least = self.config.silence_max() * 2;
         self.processes.duplicates(Instant::now(), at_least)
     }
 

@@ -43,7 +43,7 @@ impl Driver {
         });
         let before = self.config.roster.borrow().clone();
         let connected = |node| {
-            let spec = before.iter().find(|spec| spec.id == node)?;
+            let spec = &before[before.binary_search_by_key(&node, |spec| spec.id).ok()?];
             self.connections.is_dialled(node).then(|| spec.quic.clone())
         };
         gossip::update_roster(&mut all, &self.gossip_members, connected);
@@ -73,6 +73,7 @@ impl Driver {
             .collect();
         let roster: Vec<NodeSpec> = all.into_iter().map(|(_, spec)| spec).collect();
         if roster != before {
+            self.metrics.add_peers(self.peers.values());
             self.config.roster.send_replace(roster);
         }
         self.update_readiness();

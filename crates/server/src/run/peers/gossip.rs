@@ -2,9 +2,9 @@
 //! Packets travel as datagrams on the existing connections between nodes.
 //!
 //! A connection shows the state of the peer more reliably than gossip, so the core learns only from
-//! connections which nodes are up or down. Gossip covers nodes without a connection to this one:
-//! nodes whose address changed, and nodes that are in no layout. Like the driver, this module
-//! contains no decisions; `quorate-gossip` makes them.
+//! connections which nodes are up or down. A suspicion only starts a probe. Gossip covers nodes
+//! without a connection to this one: nodes whose address changed, and nodes that are in no layout.
+//! Like the driver, this module contains no decisions; `quorate-gossip` makes them.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -182,6 +182,9 @@ pub(crate) async fn run(
                 Output::Send(node, packet) => transport.send(node, &packet),
                 Output::Changed => {
                     events.push(Event::Members(core.members().collect()));
+                }
+                Output::Suspected(node) => {
+                    events.push(Event::Suspected(node));
                 }
                 Output::RequestLayout(node) => {
                     events.push(Event::NewerLayout(node));

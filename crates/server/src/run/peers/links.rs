@@ -19,7 +19,7 @@ use quorate_transport::{
 };
 use rand::Rng;
 use tokio::sync::mpsc::UnboundedSender;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::gossip::GossipTransport;
@@ -35,19 +35,36 @@ const BACKOFF: Backoff = Backoff::from_millis(50, 1_000);
 /// node is reachable when a cluster starts.
 const WARN_AFTER: Duration = Duration::from_secs(2);
 
-/// Notifications for the nodes that are being dialled. A peer that dials this node is running, so
-/// this node can dial it at once.
-#[derive(Clone, Default)]
-pub(crate) struct Redials(Arc<Mutex<SmallMap<NodeId, Arc<Notify>>>>);
+/// The most dials that are repeated at a time. It bounds the cost of dead nodes, and of handshakes
+/// that time out because a whole cluster starts at once.
+const RETRIES_MAX: usize = 8;
+
+/// Decides when failed dials are repeated.
+#[derive(Clone)]
+pub(crate) struct Redials {
+    /// A peer that dials this node is running, so this node can dial it at once.
+    running: Arc<Mutex<SmallMap<NodeId, Arc<Notify>>>>,
+    /// All other retries need a permit.
+    permits: Arc<Semaphore>,
+}
+
+impl Default for Redials {
+    fn default() -> Self {
+        Redials {
+            running: Arc::default(),
+            permits: Arc::new(Semaphore::new(RETRIES_MAX)),
+        }
+    }
+}
 
 impl Redials {
     fn of(&self, node: NodeId) -> Arc<Notify> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         all.entry(node).or_default().clone()
     }
 
     fn notify(&self, node: NodeId) {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(redial) = all.get(&node) {
             redial.notify_waiters();
         }
@@ -119,6 +136,7 @@ async fn keep_dialled(
     // A dial is restarted at most once. Otherwise two distant nodes could interrupt each other's
     // dials for minutes.
     let mut may_restart = true;
+    let mut permit = None;
     loop {
         let layout_address = layout_members
             .borrow()
@@ -136,6 +154,8 @@ async fn keep_dialled(
             }
         };
         may_restart = true;
+        drop(permit);
+        let has_failed = attempt.is_err();
         match attempt {
             Ok(connection) => {
                 let began = Instant::now();
@@ -166,10 +186,17 @@ async fn keep_dialled(
         // A random pause, so that nodes that lost each other at the same moment do not dial in
         // lockstep.
         let spread = rand::rng().random_range(0.5..=1.0);
-        tokio::select! {
-            () = tokio::time::sleep(BACKOFF.next(&mut retries).mul_f64(spread)) => {}
-            () = redial.notified() => {}
-        }
+        let pause = async {
+            tokio::time::sleep(BACKOFF.next(&mut retries).mul_f64(spread)).await;
+            match has_failed {
+                true => redials.permits.acquire().await.ok(),
+                false => None,
+            }
+        };
+        permit = tokio::select! {
+            permit = pause => permit,
+            () = redial.notified() => None,
+        };
     }
 }
 

@@ -1,0 +1,196 @@
+//! The monitoring topology: the few peers that get a node's commit reports and keep-alives all the
+//! time. All other peers are *idle*. Every node computes the same topology from the layouts, as in
+//! Rapid (Suresh et al., 2018). Decision 55 gives the reasons.
+//!
+//! The machines of each region form a ring. A node has one *witness* on each of the four nearest
+//! machines, and on three machines of each other region. It *monitors* its witnesses in all live
+//! layouts, and the nodes of its region whose witness it is.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_ring::{Layout, NodeId};
+
+use crate::cluster::layouts::Layouts;
+use crate::levels::IDLE_PEERS;
+
+/// The positions of the witnesses' machines, relative to the node's own. Half of four witnesses are
+/// two, so a quorum survives one machine that is down, and another one that has missed reports.
+const NEAR: [isize; 4] = [-2, -1, 1, 2];
+/// The same in other regions.
+const FAR: [isize; 3] = [-1, 0, 1];
+
+/// This node's part of the topology. It contains no dead nodes.
+#[derive(Debug, Default)]
+pub(crate) struct Monitoring {
+    /// This node's witnesses in the oldest live layout that contains it. Empty at level 1.
+    witnesses: BTreeSet<NodeId>,
+    monitored: BTreeSet<NodeId>,
+    /// For each node: how many nodes of its region monitor it. Empty at level 1.
+    observers: BTreeMap<NodeId, usize>,
+}
+
+impl Monitoring {
+    pub(crate) fn new(layouts: &Layouts, me: NodeId) -> Self {
+        let mut own = Monitoring::default();
+        let others = layouts.nodes().into_iter().filter(|node| *node != me);
+        if layouts.usable_level() < IDLE_PEERS {
+            own.monitored.extend(others);
+            return own;
+        }
+        if layouts.node(me).is_none() {
+            own.monitored.extend(others.take(NEAR.len()));
+        }
+        let is_alive = |node: &NodeId| *node == me || !layouts.is_dead(*node);
+        let mut near_pairs = BTreeSet::new();
+        for layout in layouts.writing().rev() {
+            let rings = Vec::from_iter(layout.regions().map(|name| MachineRing::new(layout, name)));
+            for ring in &rings {
+                for (node, position) in ring.positions().filter(|(node, _)| is_alive(node)) {
+                    let near = ring.around(position, &NEAR).filter(|other| *other != node);
+                    let near = Vec::from_iter(near.filter(is_alive));
+                    near_pairs.extend(
+                        near.iter()
+                            .flat_map(|other| [(node, *other), (*other, node)]),
+                    );
+                    if node == me {
+                        let far = rings.iter().filter(|other| *other != ring);
+                        let far = far.flat_map(|other| other.around(position, &FAR));
+                        own.witnesses = far.filter(is_alive).chain(near).collect();
+                        own.monitored.extend(&own.witnesses);
+                    }
+                }
+            }
+        }
+        for (observer, node) in near_pairs {
+            *own.observers.entry(node).or_default() += 1;
+            own.monitored.extend((observer == me).then_some(node));
+        }
+        own
+    }
+
+    pub(crate) fn witnesses(&self) -> &BTreeSet<NodeId> {
+        &self.witnesses
+    }
+
+    pub(crate) fn monitored(&self) -> &BTreeSet<NodeId> {
+        &self.monitored
+    }
+
+    pub(crate) fn is_idle(&self, peer: NodeId) -> bool {
+        !self.monitored.contains(&peer)
+    }
+
+    /// How many nodes of its region monitor a node. `None` at level 1, and if no node does.
+    pub(crate) fn observers_of(&self, node: NodeId) -> Option<usize> {
+        self.observers.get(&node).copied()
+    }
+}
+
+/// The index of a machine in its ring, and of a node on this machine.
+type Position = (usize, usize);
+
+/// The machines of one region, each with its nodes. The zones take turns, so that the failure of
+/// one zone leaves each node half of its witnesses.
+#[derive(PartialEq)]
+struct MachineRing(Vec<Vec<NodeId>>);
+
+impl MachineRing {
+    fn new(layout: &Layout, region: &str) -> Self {
+        let mut zones: BTreeMap<&str, BTreeMap<&str, Vec<NodeId>>> = BTreeMap::new();
+        for node in layout.nodes().iter().filter(|node| node.region == region) {
+            let machines = zones.entry(&node.zone).or_default();
+            machines
+                .entry(node.machine_name())
+                .or_default()
+                .push(node.id);
+        }
+        let turns = zones
+            .into_values()
+            .flat_map(|zone| zone.into_values().enumerate());
+        let mut turns = Vec::from_iter(turns);
+        turns.sort_by_key(|(turn, _)| *turn);
+        MachineRing(turns.into_iter().map(|(_, nodes)| nodes).collect())
+    }
+
+    fn positions(&self) -> impl Iterator<Item = (NodeId, Position)> {
+        self.0.iter().enumerate().flat_map(|(machine, nodes)| {
+            let nodes = nodes.iter().enumerate();
+            nodes.map(move |(index, node)| (*node, (machine, index)))
+        })
+    }
+
+    /// One node of each machine at these offsets. A small ring repeats nodes.
+    fn around(
+        &self,
+        (machine, index): Position,
+        offsets: &[isize],
+    ) -> impl Iterator<Item = NodeId> {
+        offsets.iter().map(move |offset| {
+            let at = (machine as isize + offset).rem_euclid(self.0.len() as isize);
+            let nodes = &self.0[at as usize];
+            nodes[index % nodes.len()]
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_ring::{ClusterId, LayoutSpec, NodeSpec};
+
+    use super::*;
+
+    /// One region with three zones, and this many nodes on each machine.
+    fn layouts(machines: &[u64], level: u32) -> Layouts {
+        let nodes = (0..).zip(machines).flat_map(|(machine, nodes): (u64, _)| {
+            (0..*nodes).map(move |index| NodeSpec {
+                id: NodeId(100 * machine + index),
+                name: format!("n{machine}-{index}"),
+                region: "here".to_owned(),
+                zone: format!("zone-{}", machine % 3),
+                weight: 1,
+                quic: format!("n{machine}-{index}:1"),
+                http: format!("n{machine}-{index}:2"),
+                machine: Some(format!("m{machine}")),
+            })
+        });
+        let spec = LayoutSpec {
+            partitions: 8,
+            level,
+            ..LayoutSpec::new(nodes.collect())
+        };
+        Layouts::only(Layout::first(ClusterId(1), spec).expect("a valid layout"))
+    }
+
+    #[test]
+    fn witnesses_are_on_distinct_other_machines_and_monitor_their_node() {
+        for machines in [&[4; 3][..], &[1, 2, 5, 3], &[1; 7], &[4; 12]] {
+            let layouts = layouts(machines, IDLE_PEERS);
+            for me in layouts.nodes() {
+                let own = Monitoring::new(&layouts, me);
+                let hosts = BTreeSet::from_iter(own.witnesses.iter().map(|node| node.0 / 100));
+                let count = NEAR.len().min(machines.len() - 1);
+                assert_eq!((hosts.len(), own.witnesses.len()), (count, count));
+                assert!(!hosts.contains(&(me.0 / 100)));
+                for zone in 0..3 {
+                    assert!(hosts.iter().filter(|host| *host % 3 == zone).count() <= 2);
+                }
+                assert!(own.witnesses.is_subset(&own.monitored));
+                for peer in &own.monitored {
+                    let other = Monitoring::new(&layouts, *peer);
+                    assert!(!other.is_idle(me));
+                    assert_eq!(other.observers_of(me), Some(own.monitored.len()));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn no_peer_is_idle_at_level_1() {
+        let count = |level| {
+            Monitoring::new(&layouts(&[4; 12], level), NodeId(0))
+                .monitored
+                .len()
+        };
+        assert_eq!((count(1), count(2)), (47, 4));
+    }
+}

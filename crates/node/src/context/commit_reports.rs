@@ -1,0 +1,91 @@
+//! Sends commit reports, the heartbeats of a node. A report has the commit number (rule R2), a hash
+//! of the layouts, the wall clock, the id of the secret, a full disk, and the node's suspicions.
+//!
+//! [Monitored peers](crate::cluster::monitoring) get a report in each round. Idle peers get one:
+//!
+//! - when they connect,
+//! - when a layout retires, and when the wall clock, the full disk or the suspicions change,
+//! - when this node may have been cut off,
+//! - when their last report had no reply,
+//! - and in turn, one in each round.
+
+use quorate_protocol::{CommitReport, HealthReport, MaintenanceRequest, Suspicion};
+use quorate_ring::NodeId;
+
+use crate::context::NodeContext;
+use crate::context::pending_requests::Purpose;
+use crate::time::Time;
+
+/// A step of the wall clock is broadcast if it exceeds `clock_off_max` divided by this.
+const CLOCK_STEP_DIVISOR: u32 = 100;
+
+/// What all peers were last told, and whose turn it is.
+#[derive(Debug, Default)]
+pub(crate) struct CommitReports {
+    /// The wall clock at `Time(0)`, in milliseconds.
+    clock_ms: u64,
+    is_full: bool,
+    suspects: Vec<(u64, Suspicion)>,
+    last_idle_peer: Option<NodeId>,
+}
+
+impl NodeContext {
+    /// Sends the reports of one round.
+    pub(crate) fn send_commit_reports(&mut self) {
+        let has_changed = self.note_reported_state();
+        let up = self.up_peers();
+        let mut idle = up
+            .iter()
+            .copied()
+            .filter(|node| self.monitoring.is_idle(*node));
+        let last = self.commit_reports.last_idle_peer;
+        let next = idle.clone().find(|node| Some(*node) > last).or(idle.next());
+        self.commit_reports.last_idle_peer = next;
+        let receivers = self.peers.iter().filter(|(node, peer)| {
+            let is_due = has_changed || peer.is_report_due || Some(**node) == next;
+            peer.up && (is_due || !self.monitoring.is_idle(**node))
+        });
+        self.report_commits(Vec::from_iter(receivers.map(|(node, _)| *node)));
+    }
+
+    /// Returns whether something has changed that all peers act on.
+    fn note_reported_state(&mut self) -> bool {
+        let last = &self.commit_reports;
+        let now = CommitReports {
+            clock_ms: self.clocks.own_ms(Time(0)),
+            is_full: self.host_stats.full().is_some(),
+            suspects: self.health_report().suspects,
+            last_idle_peer: last.last_idle_peer,
+        };
+        let step_max = self.config.limits.clock_off_max / CLOCK_STEP_DIVISOR;
+        let has_changed = u128::from(now.clock_ms.abs_diff(last.clock_ms)) > step_max.as_millis()
+            || (now.is_full, &now.suspects) != (last.is_full, &last.suspects);
+        if has_changed {
+            self.commit_reports = now;
+        }
+        has_changed
+    }
+
+    /// Sends a report to each of these peers.
+    pub(crate) fn report_commits(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
+        let report = CommitReport {
+            layouts: self.layouts.digest(),
+            clock_ms: self.clocks.own_ms(self.now),
+            secret: self.config.secret.id(),
+            full: self.host_stats.full().map(|full| (full.free, full.needed)),
+            health: Some(self.health_report()).filter(|own| *own != HealthReport::default()),
+            ..self.replica.rollback.commit_report()
+        };
+        for node in nodes {
+            let Some(peer) = self.peers.get_mut(&node) else {
+                continue;
+            };
+            peer.is_report_due = false;
+            let report = MaintenanceRequest::CommitReport(CommitReport {
+                disconnects: Some(peer.disconnects).filter(|count| *count > 0),
+                ..report.clone()
+            });
+            self.request_maintenance(node, report, Purpose::CommitReport);
+        }
+    }
+}

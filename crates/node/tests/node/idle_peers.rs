@@ -1,0 +1,162 @@
+//! Clusters in which a node monitors only some of its peers. The others still learn what they act
+//! on, and rollbacks and partitions are still noticed.
+
+use quorate_crdt::redis::Reply;
+use quorate_protocol::{Answer, MaintenanceRequest, Refusal};
+use quorate_ring::NodeId;
+
+use crate::harness::*;
+
+/// With so many nodes, the reports in turn reach few idle peers during a test.
+const NODES: usize = 20;
+
+fn monitored(c: &Cluster, at: usize) -> Vec<usize> {
+    c.nodes[at]
+        .monitored()
+        .iter()
+        .map(|node| node.0 as usize)
+        .collect()
+}
+
+fn is_report(e: &Envelope) -> bool {
+    matches!(
+        e.as_maintenance(),
+        Some(MaintenanceRequest::CommitReport(_))
+    )
+}
+
+/// A key whose first replica monitors neither of the others, and its replicas.
+fn key_of_idle_replicas(c: &Cluster) -> (String, [usize; 3]) {
+    let keys = (0..100).map(|number| format!("key-{number}"));
+    let mut all = keys.map(|key| (key.clone(), c.primaries(&key)));
+    all.find(|(_, nodes)| {
+        monitored(c, nodes[0])
+            .iter()
+            .all(|peer| !nodes.contains(peer))
+    })
+    .unwrap()
+}
+
+#[test]
+fn a_round_has_five_reports_and_one_commit() {
+    let mut c = Cluster::at_rest(NODES, calm());
+    for number in 0..50 {
+        c.store(0, put(&number.to_string(), "v"));
+    }
+    c.pass(SECOND);
+    assert_eq!(c.in_flight(is_report), 5 * NODES);
+    let commits = |c: &Cluster| Vec::from_iter(c.disks.iter().map(|disk| disk.pending().last.0));
+    let before = commits(&c);
+    c.settle();
+    c.pass(SECOND);
+    let added = commits(&c)
+        .into_iter()
+        .zip(before)
+        .map(|(now, before)| now - before);
+    assert_eq!(added.max(), Some(1));
+}
+
+#[test]
+fn idle_peers_alone_do_not_verify_a_node() {
+    let mut c = Cluster::at_rest(NODES, calm());
+    let [node, ..] = c.primaries(KEY);
+    let witnesses = monitored(&c, node);
+    let copy = c.disks[node].copy();
+    c.store(node, put(KEY, "v"));
+    c.run_without(2 * SECOND, |e| {
+        is_report(e) && e.from == node && !witnesses.contains(&e.to)
+    });
+    c.roll_back(node, copy);
+    for witness in &witnesses {
+        c.disconnect(*witness);
+        c.restart(*witness, 0);
+    }
+    c.reconnect(node);
+    c.run_for(3 * SECOND);
+    assert!(!c.nodes[node].is_verified() && c.nodes[node].ready().is_err());
+
+    witnesses[..2]
+        .iter()
+        .for_each(|witness| c.reconnect(*witness));
+    c.settle();
+    assert!(c.nodes[node].is_verified());
+    assert_eq!(c.counted(node, "LossFound"), 1);
+}
+
+/// The node has no data, so only the retirement gets a commit number.
+#[test]
+fn every_node_can_tell_that_a_disk_with_a_retired_layout_is_outdated() {
+    let mut c = Cluster::with_room(NODES - 1, 1, calm());
+    let old = c.nodes[0].commits();
+    c.apply(0, layout_of(2, 0..NODES, &[]));
+    c.run_for(5 * SECOND);
+    assert_eq!(c.counted(0, "LayoutRetired"), 1);
+    assert!(
+        c.nodes[1..]
+            .iter()
+            .all(|node| node.commits_known_of(NodeId(0)) > old)
+    );
+}
+
+/// The other replicas lose the owner of a counter, and count without it. The owner loses neither of
+/// them. After `heal`, it must not count from its own copy.
+fn count_without_the_owner(heal: impl Fn(&mut Cluster, [usize; 3])) {
+    let mut c = Cluster::for_redis(&["here"; NODES]);
+    let (key, replicas @ [owner, second, third]) = key_of_idle_replicas(&c);
+    assert_eq!(c.redis(owner, &key, "INCR"), Reply::Int(1));
+    c.run_for(SECOND);
+    c.down(second, owner);
+    c.down(third, owner);
+    assert_eq!(c.redis(second, &key, "INCR"), Reply::Int(2));
+    heal(&mut c, replicas);
+    assert_eq!(c.redis(owner, &key, "INCR"), Reply::Int(3));
+}
+
+#[test]
+fn a_node_that_loses_a_monitored_peer_may_be_behind_its_idle_peers() {
+    count_without_the_owner(|c, [owner, ..]| c.down(owner, monitored(c, owner)[0]));
+}
+
+#[test]
+fn a_node_is_behind_an_idle_peer_that_has_lost_it() {
+    count_without_the_owner(|c, [owner, second, _]| {
+        c.up(second, owner);
+        c.deliver_all(is_report);
+    });
+}
+
+#[test]
+fn idle_peers_hear_of_a_full_disk_although_a_report_is_lost() {
+    let mut c = Cluster::at_rest(NODES, calm());
+    let (key, [first, second, _]) = key_of_idle_replicas(&c);
+    c.free_bytes(second, 0);
+    c.pass(MS);
+    assert_eq!(
+        c.hold(|e| is_report(e) && e.from == second).len(),
+        NODES - 1
+    );
+    c.run_for(7 * SECOND);
+    c.start_exchanges(first, second);
+    let caller = c.ask(first, put(&key, "v").with(w(3).sloppy(false)));
+    assert!(matches!(
+        c.answer(caller),
+        Answer::Refused(Refusal::DiskFull { .. })
+    ));
+}
+
+#[test]
+fn all_nodes_avoid_a_node_that_its_observers_find_slow() {
+    let mut c = Cluster::at_rest(NODES, calm());
+    c.run_with_delay(6 * SECOND, SECOND, |e| e.to == 0);
+    assert!(c.nodes.iter().all(|node| node.avoided() == [NodeId(0)]));
+    c.run_for(8 * SECOND);
+    assert!(c.nodes.iter().all(|node| node.avoided().is_empty()));
+}
+
+#[test]
+fn idle_peers_hear_of_a_step_of_the_clock() {
+    let mut c = Cluster::at_rest_with_clocks(NODES, calm());
+    c.set_clocks(2 * ms(HOUR) as i64);
+    c.run_for(SECOND);
+    assert!(c.nodes.iter().all(|node| node.clock_fault().is_none()));
+}

@@ -1,0 +1,83 @@
+//! Limits the send queues to all other nodes in sum, by longest queue drop (Suter et al., 1998).
+//! The transport limits each single queue.
+//!
+//! A check visits all connections. So it runs only once a second, and whenever an eighth of a limit
+//! has been queued. The sums can exceed their limits by this eighth.
+
+use quorate_transport::Identity;
+
+use super::Driver;
+use crate::run::event::ConnectionId;
+
+/// The limit of all frames for which no request waits, in bytes.
+const BACKGROUND_BYTES_MAX: usize = 128 << 20;
+
+/// The result of the last check.
+#[derive(Default)]
+pub(super) struct SendQueues {
+    /// The bytes that were queued since.
+    unchecked: usize,
+    /// The connections that take no background frames.
+    congested: Vec<ConnectionId>,
+}
+
+impl SendQueues {
+    pub(super) fn is_congested(&self, id: ConnectionId) -> bool {
+        self.congested.contains(&id)
+    }
+}
+
+/// The longest queues, without which the sum of the others is within the limit.
+fn longest<T>(mut queues: Vec<(T, usize)>, limit: usize) -> Vec<T> {
+    queues.sort_unstable_by_key(|(_, bytes)| *bytes);
+    let mut sum = 0;
+    let rest = queues.into_iter().skip_while(|(_, bytes)| {
+        sum += bytes;
+        sum <= limit
+    });
+    rest.map(|(id, _)| id).collect()
+}
+
+impl Driver {
+    /// Counts a frame that was queued.
+    pub(super) fn note_queued(&mut self, bytes: usize) {
+        self.metrics.work.quic_sent_bytes.inc_by(bytes as u64);
+        self.send_queues.unchecked += bytes;
+        if self.send_queues.unchecked > BACKGROUND_BYTES_MAX.min(self.config.queued_bytes_max) / 8 {
+            self.limit_send_queues();
+        }
+    }
+
+    pub(super) fn limit_send_queues(&mut self) {
+        let (mut urgent, mut background) = (Vec::new(), Vec::new());
+        for (id, link) in self.connections.iter() {
+            if let Identity::Node(_) = link.sender.peer() {
+                urgent.push((*id, link.sender.unsent()));
+                background.push((*id, link.sender.queued_background()));
+            }
+        }
+        // Background queues keep their frames. So all that are not empty must stop growing.
+        let sum: usize = background.iter().map(|(_, bytes)| bytes).sum();
+        background.retain(|(_, bytes)| sum > BACKGROUND_BYTES_MAX && *bytes > 0);
+        self.send_queues = SendQueues {
+            unchecked: 0,
+            congested: background.into_iter().map(|(id, _)| id).collect(),
+        };
+        for id in longest(urgent, self.config.queued_bytes_max) {
+            self.close_backlogged(id, &"the send queues to all nodes together are full");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_longest_queues_are_dropped() {
+        let dropped = |limit| longest(vec![('a', 50), ('b', 0), ('c', 70), ('d', 10)], limit);
+        assert!(dropped(130).is_empty());
+        assert_eq!(dropped(129), ['c']);
+        assert_eq!(dropped(59), ['a', 'c']);
+    }
+}
