@@ -162,14 +162,17 @@ impl Gossip {
                     self.begin_generation(now, next);
                 }
             }
-            Input::Wake => {}
+            Input::Wake => self.report_suspects(out),
             Input::Leave => {
                 let _ = self.foca.leave_cluster(&mut self.runtime);
             }
         }
         self.handle_runtime(now, out);
         self.fire_timers(now, out);
-        // foca has no notification for a suspicion.
+    }
+
+    /// foca has no notification for a suspicion. So this polls it, five times a second.
+    fn report_suspects(&mut self, out: &mut Vec<Output>) {
         let suspected = self.states().filter(|(_, state)| *state != State::Alive);
         let suspected =
             BTreeSet::from_iter(suspected.map(|(node, state)| (node, state == State::Down)));

@@ -124,6 +124,8 @@ pub(crate) struct Peer {
     pub(crate) up: bool,
     /// When it last became reachable, or may have gone on without this node.
     pub(crate) up_since: Time,
+    /// When its last reply arrived.
+    pub(crate) replied_at: Time,
     /// How often this node has lost its connection to it.
     pub(crate) disconnects: u64,
     /// The same for the other direction, according to its last report.

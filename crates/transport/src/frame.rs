@@ -102,6 +102,9 @@ pub(crate) fn put(buffer: &mut BytesMut, body: &[u8]) {
 pub(crate) struct Decoder {
     buffer: BytesMut,
     max: u32,
+    /// The size of the next buffer. It doubles whenever a read has filled the last one. So idle
+    /// connections keep small buffers.
+    read_size: usize,
 }
 
 impl Decoder {
@@ -111,15 +114,23 @@ impl Decoder {
 
     /// A decoder that starts with these bytes.
     pub(crate) fn of(buffer: BytesMut, max: u32) -> Self {
-        Decoder { buffer, max }
+        Decoder {
+            buffer,
+            max,
+            read_size: READ_MIN,
+        }
     }
 
     /// The buffer for the next bytes of the stream. It grows with the bytes that have arrived, not
     /// with announced lengths. At most about half of the buffer is unused, plus the room for one
     /// read.
     pub(crate) fn space(&mut self) -> &mut BytesMut {
-        if self.buffer.capacity() - self.buffer.len() < READ_MIN {
-            self.buffer.reserve(READ_SIZE);
+        let free = self.buffer.capacity() - self.buffer.len();
+        if free == 0 {
+            self.read_size = READ_SIZE.min(2 * self.read_size);
+        }
+        if free < READ_MIN {
+            self.buffer.reserve(self.read_size);
         }
         &mut self.buffer
     }

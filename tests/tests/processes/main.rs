@@ -24,6 +24,7 @@ mod fsync;
 mod gateway;
 mod gossip;
 mod hanging_syncs;
+mod idle_peers;
 mod machines;
 mod membership;
 mod operations;

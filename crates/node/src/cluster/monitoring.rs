@@ -2,7 +2,7 @@
 //! time. All other peers are *idle*. Every node computes the same topology from the layouts, as in
 //! Rapid (Suresh et al., 2018). Decision 55 gives the reasons.
 //!
-//! The machines of each region form a ring. A node has one *witness* on each of the four nearest
+//! The machines of each region form a ring. A node has one *witness* on each of four nearby
 //! machines, and on three machines of each other region. It *monitors* its witnesses in all live
 //! layouts, and the nodes of its region whose witness it is.
 
@@ -13,11 +13,13 @@ use quorate_ring::{Layout, NodeId};
 use crate::cluster::layouts::Layouts;
 use crate::levels::IDLE_PEERS;
 
-/// The positions of the witnesses' machines, relative to the node's own. Half of four witnesses are
-/// two, so a quorum survives one machine that is down, and another one that has missed reports.
-const NEAR: [isize; 4] = [-2, -1, 1, 2];
-/// The same in other regions.
-const FAR: [isize; 3] = [-1, 0, 1];
+/// The number of witnesses in a node's region. Half of four are two, so a quorum survives one
+/// machine that is down, and another one that has missed reports.
+const NEAR: usize = 4;
+/// The number in each other region.
+const FAR: usize = 3;
+/// How many machines are considered, so that no zone has most of the witnesses.
+const CANDIDATES: usize = 16;
 
 /// This node's part of the topology. It contains no dead nodes.
 #[derive(Debug, Default)]
@@ -38,7 +40,7 @@ impl Monitoring {
             return own;
         }
         if layouts.node(me).is_none() {
-            own.monitored.extend(others.take(NEAR.len()));
+            own.monitored.extend(others.take(NEAR));
         }
         let is_alive = |node: &NodeId| *node == me || !layouts.is_dead(*node);
         let mut near_pairs = BTreeSet::new();
@@ -46,7 +48,7 @@ impl Monitoring {
             let rings = Vec::from_iter(layout.regions().map(|name| MachineRing::new(layout, name)));
             for ring in &rings {
                 for (node, position) in ring.positions().filter(|(node, _)| is_alive(node)) {
-                    let near = ring.around(position, &NEAR).filter(|other| *other != node);
+                    let near = ring.witnesses(position);
                     let near = Vec::from_iter(near.filter(is_alive));
                     near_pairs.extend(
                         near.iter()
@@ -54,7 +56,9 @@ impl Monitoring {
                     );
                     if node == me {
                         let far = rings.iter().filter(|other| *other != ring);
-                        let far = far.flat_map(|other| other.around(position, &FAR));
+                        let far = far.flat_map(|other| {
+                            other.around(position).take(FAR).map(|(_, node)| node)
+                        });
                         own.witnesses = far.filter(is_alive).chain(near).collect();
                         own.monitored.extend(&own.witnesses);
                     }
@@ -89,13 +93,12 @@ impl Monitoring {
 /// The index of a machine in its ring, and of a node on this machine.
 type Position = (usize, usize);
 
-/// The machines of one region, each with its nodes. The zones take turns, so that the failure of
-/// one zone leaves each node half of its witnesses.
+/// The machines of one region, each with its zone and its nodes. Each zone is spread evenly.
 #[derive(PartialEq)]
-struct MachineRing(Vec<Vec<NodeId>>);
+struct MachineRing<'a>(Vec<(&'a str, Vec<NodeId>)>);
 
-impl MachineRing {
-    fn new(layout: &Layout, region: &str) -> Self {
+impl<'a> MachineRing<'a> {
+    fn new(layout: &'a Layout, region: &str) -> Self {
         let mut zones: BTreeMap<&str, BTreeMap<&str, Vec<NodeId>>> = BTreeMap::new();
         for node in layout.nodes().iter().filter(|node| node.region == region) {
             let machines = zones.entry(&node.zone).or_default();
@@ -104,32 +107,47 @@ impl MachineRing {
                 .or_default()
                 .push(node.id);
         }
-        let turns = zones
-            .into_values()
-            .flat_map(|zone| zone.into_values().enumerate());
-        let mut turns = Vec::from_iter(turns);
-        turns.sort_by_key(|(turn, _)| *turn);
-        MachineRing(turns.into_iter().map(|(_, nodes)| nodes).collect())
+        let mut all = Vec::new();
+        for (zone, machines) in zones {
+            let step = u64::MAX / machines.len() as u64;
+            let machines = (0..).zip(machines.into_values());
+            all.extend(machines.map(|(turn, nodes)| (turn * step + step / 2, (zone, nodes))));
+        }
+        all.sort();
+        MachineRing(all.into_iter().map(|(_, machine)| machine).collect())
     }
 
     fn positions(&self) -> impl Iterator<Item = (NodeId, Position)> {
-        self.0.iter().enumerate().flat_map(|(machine, nodes)| {
+        self.0.iter().enumerate().flat_map(|(machine, (_, nodes))| {
             let nodes = nodes.iter().enumerate();
             nodes.map(move |(index, node)| (*node, (machine, index)))
         })
     }
 
-    /// One node of each machine at these offsets. A small ring repeats nodes.
-    fn around(
-        &self,
-        (machine, index): Position,
-        offsets: &[isize],
-    ) -> impl Iterator<Item = NodeId> {
-        offsets.iter().map(move |offset| {
-            let at = (machine as isize + offset).rem_euclid(self.0.len() as isize);
-            let nodes = &self.0[at as usize];
-            nodes[index % nodes.len()]
+    /// One node of each machine with its zone: at this position, and then on alternating sides.
+    fn around(&self, (machine, index): Position) -> impl Iterator<Item = (&str, NodeId)> {
+        let count = self.0.len();
+        (0..count).map(move |step| {
+            let offset = [count - step / 2, step.div_ceil(2)][step % 2];
+            let (zone, nodes) = &self.0[(machine + offset) % count];
+            (*zone, nodes[index % nodes.len()])
         })
+    }
+
+    /// The nearest nodes on other machines. If possible, at most half of them share a zone.
+    fn witnesses(&self, position: Position) -> impl Iterator<Item = NodeId> {
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        let candidates = self.around(position).skip(1).take(CANDIDATES);
+        let (first, rest): (Vec<_>, Vec<_>) = candidates.partition(|(zone, _)| {
+            let count = counts.entry(zone).or_default();
+            *count += 1;
+            *count <= NEAR / 2
+        });
+        first
+            .into_iter()
+            .chain(rest)
+            .map(|(_, node)| node)
+            .take(NEAR)
     }
 }
 
@@ -163,12 +181,12 @@ mod tests {
 
     #[test]
     fn witnesses_are_on_distinct_other_machines_and_monitor_their_node() {
-        for machines in [&[4; 3][..], &[1, 2, 5, 3], &[1; 7], &[4; 12]] {
+        for machines in [&[4; 3][..], &[1, 2, 5, 3], &[1; 7], &[1; 10], &[4; 12]] {
             let layouts = layouts(machines, IDLE_PEERS);
             for me in layouts.nodes() {
                 let own = Monitoring::new(&layouts, me);
                 let hosts = BTreeSet::from_iter(own.witnesses.iter().map(|node| node.0 / 100));
-                let count = NEAR.len().min(machines.len() - 1);
+                let count = NEAR.min(machines.len() - 1);
                 assert_eq!((hosts.len(), own.witnesses.len()), (count, count));
                 assert!(!hosts.contains(&(me.0 / 100)));
                 for zone in 0..3 {

@@ -119,8 +119,8 @@ impl Damper {
     }
 }
 
-/// A timed commit report. It queues behind replicated writes, and its reply waits for the disk. So
-/// it measures the whole path of a write.
+/// A timed commit report. It queues behind replicated writes, and its reply waits for their
+/// commits. So it measures the whole path of a write.
 #[derive(Debug)]
 struct Probe {
     id: RequestId,

@@ -156,6 +156,7 @@ impl NodeContext {
             let up = self.reachable.contains(&node);
             self.peers.entry(node).or_insert_with(|| Peer {
                 up,
+                is_report_due: up,
                 ..Peer::new(distance)
             });
         }
@@ -177,12 +178,12 @@ impl NodeContext {
             .nodes()
             .into_iter()
             .filter(|node| self.is_in_own_region(*node));
+        let members =
+            BTreeSet::from_iter(others.map(|n| n.id).filter(|node| !layouts.is_dead(*node)));
+        let witnesses = Some(self.monitoring.witnesses()).filter(|all| !members.is_subset(all));
         Verifiers {
-            members: others
-                .map(|n| n.id)
-                .filter(|node| !layouts.is_dead(*node))
-                .collect(),
-            witnesses: self.monitoring.witnesses().clone(),
+            witnesses: witnesses.cloned().unwrap_or_default(),
+            members,
             near: near.collect(),
         }
     }

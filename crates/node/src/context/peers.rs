@@ -21,6 +21,13 @@ use crate::small_map::SmallMap;
 /// nodes connect much sooner.
 pub(crate) const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
 
+/// A node that starts gets this time again for so many peers, because each costs two handshakes.
+const PEERS_PER_CONNECT_TIME: usize = 250;
+
+/// How long a reply of an idle peer proves the connection. It must be shorter than the silence
+/// after which the peer goes on without this node.
+const CONTACT_LIFETIME: Duration = Duration::from_millis(500);
+
 impl NodeContext {
     /// Whether a node can be asked. This node itself can, unless its disk has failed.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
@@ -28,6 +35,14 @@ impl NodeContext {
             return self.replica.disk_failure().is_none();
         }
         self.peers.get(&node).is_some_and(|p| p.up)
+    }
+
+    /// Whether keep-alives or a recent reply show that another node is still connected.
+    pub(crate) fn is_in_contact(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_some_and(|peer| {
+            let has_replied = self.now.since(peer.replied_at) < CONTACT_LIFETIME;
+            peer.up && (has_replied || !self.monitoring.is_idle(node))
+        })
     }
 
     /// Whether another node is about to stop.
@@ -42,9 +57,10 @@ impl NodeContext {
         is_new && self.is_starting()
     }
 
-    /// Whether this node has started less than [`CONNECT_TIME_MAX`] ago.
+    /// Whether this node has just started, and may still be connecting to nodes that run.
     pub(crate) fn is_starting(&self) -> bool {
-        self.started_at.map(|at| self.now.since(at)) < Some(CONNECT_TIME_MAX)
+        let periods = 1 + self.peers.len() / PEERS_PER_CONNECT_TIME;
+        self.started_at.map(|at| self.now.since(at)) < Some(CONNECT_TIME_MAX * periods as u32)
     }
 
     /// The reachable nodes, including this one.

@@ -62,8 +62,12 @@ impl NodeContext {
         let replicas = placement.readers(target.vnode.partition).iter();
         let mut replicas = replicas.filter(|replica| replica.region == placement.region());
         let is_first = replicas.next().is_some_and(|first| first.node == me);
-        // This node may have just started, and not know yet that the others are up.
-        let is_cut_off = replicas.next().is_some() && self.neighbours(target.vnode).count() < 2;
+        // This node may have just started, and not know yet that the others are up. Or it may not
+        // know yet that its idle peers have lost it.
+        let is_cut_off = replicas.next().is_some()
+            && !self
+                .neighbours(target.vnode)
+                .any(|node| self.is_in_contact(node));
         !is_first || is_cut_off || self.may_be_behind(target.vnode)
     }
 

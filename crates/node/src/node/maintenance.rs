@@ -9,6 +9,7 @@
 //! This module sends the reports, serves the maintenance requests of other
 //! nodes, and passes each reply to the mechanism that asked.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_protocol::{
@@ -36,7 +37,10 @@ impl Node {
             return None;
         }
         let expiry = self.cx.pending_requests_until();
-        expiry.chain([self.commit_report_at]).min()
+        expiry
+            .chain(self.cx.replica.rollback.store_at())
+            .chain([self.commit_report_at])
+            .min()
     }
 
     /// Handles the reports and timeouts that are due. They do not wait for the scheduler.
@@ -48,11 +52,19 @@ impl Node {
         for id in self.cx.pending_requests_that(|asked| asked.until <= now) {
             self.end_pending_request(id, None);
         }
+        if self
+            .cx
+            .replica
+            .rollback
+            .store_at()
+            .is_some_and(|at| at <= now)
+        {
+            self.cx.replica.store_commit_reports();
+        }
         if self.commit_report_at <= now {
             self.commit_report_at = now.after(COMMIT_REPORT_EVERY);
             self.cx.check_health();
             self.cx.send_commit_reports();
-            self.cx.replica.store_commit_reports();
             // Do this only some time after the start. Nodes of other regions take longer to
             // connect, and may remember a higher commit number of this node.
             if self
@@ -63,7 +75,7 @@ impl Node {
                 self.cx
                     .replica
                     .rollback
-                    .verify_for_reads(&self.cx.reachable);
+                    .verify_without_the_rest(&self.cx.reachable);
             }
             let has_handed_over = self.anti_entropy.has_handed_over(&self.cx);
             self.membership
@@ -184,7 +196,10 @@ impl Node {
     fn on_commit_report(&mut self, from: NodeId, mut report: CommitReport) -> u64 {
         self.cx.hear_clock(from, report.clock_ms);
         if let Some(peer) = self.cx.peers.get_mut(&from) {
-            peer.secret = Some(report.secret);
+            let is_first = peer.secret.replace(report.secret).is_none();
+            // The sender has ignored all reports while this node was not in its layouts.
+            peer.is_report_due |= is_first && self.cx.layouts.change().is_some();
+            let has_restarted = !is_first && self.cx.replica.rollback.start_of(from) != report.open;
             peer.full = report.full.map(|(free, needed)| Full { free, needed });
             let before = std::mem::replace(&mut peer.reported_disconnects, report.disconnects);
             let health = report.health.take().unwrap_or_default();
@@ -192,14 +207,14 @@ impl Node {
                 self.cx.count_health_votes();
             }
             // This node notices by itself when it loses a monitored peer.
-            if before != report.disconnects && self.cx.monitoring.is_idle(from) {
+            if (has_restarted || before != report.disconnects) && self.cx.monitoring.is_idle(from) {
                 self.resynchronize(&[from]);
             }
         }
         if report.layouts != self.cx.layouts.digest() {
             self.cx.tell_layouts(from);
         }
-        self.cx.replica.rollback.witness(from, &report)
+        self.cx.replica.rollback.witness(self.cx.now, from, &report)
     }
 
     /// This node has lost a monitored peer. So it may be cut off from its idle peers too. The next
@@ -213,7 +228,7 @@ impl Node {
         }
     }
 
-    /// These peers, in ascending order, may have gone on without this node. As after a new
+    /// These peers may have gone on without this node. As after a new
     /// connection, it gives up their permissions, and is behind until it has compared (rule R17).
     fn resynchronize(&mut self, nodes: &[NodeId]) {
         for node in nodes {
@@ -224,9 +239,10 @@ impl Node {
                 (peer.up_since, peer.is_report_due) = (self.cx.now, true);
             }
         }
-        let near = Vec::from_iter(nodes.iter().filter(|node| self.cx.is_in_own_region(**node)));
+        let near =
+            BTreeSet::from_iter(nodes.iter().filter(|node| self.cx.is_in_own_region(**node)));
         self.anti_entropy
-            .compare_soon(&mut self.cx, |_, peer| near.binary_search(&&peer).is_ok());
+            .compare_soon(&mut self.cx, |_, peer| near.contains(&peer));
     }
 
     /// Handles a maintenance request from another node, or from this node itself.

@@ -47,7 +47,12 @@ impl Node {
             Message::Replica(id, header, request) => {
                 self.on_peer_request((from, id), (header, request), Arrival::New);
             }
-            Message::Reply(id, reply) => self.on_reply(from, id, reply),
+            Message::Reply(id, reply) => {
+                if let Some(peer) = self.cx.peers.get_mut(&from) {
+                    peer.replied_at = self.cx.now;
+                }
+                self.on_reply(from, id, reply);
+            }
             Message::Abandon(ids) => {
                 let ids = BTreeSet::from_iter(ids);
                 let is_gone = |reply_to| match reply_to {

@@ -11,7 +11,7 @@
 //! half of all other nodes, rounded up, have told what they remember of it. If it had to wait for
 //! all of them, it could not answer reads while one is down.
 //!
-//! A receiver stores all reports of a second in one commit.
+//! A receiver adds reports to its next commit of data, or else commits them together.
 //!
 //! A region that is cut off cannot reach half of all nodes. There, these halves within the
 //! region are enough for a node to answer reads, once every node in reach has answered and a second
@@ -21,6 +21,7 @@
 //! A verified node stays verified until its next start.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
 
 use quorate_protocol::CommitReport;
 use quorate_ring::NodeId;
@@ -30,6 +31,11 @@ use rand::RngCore;
 use super::Replica;
 use crate::keys;
 use crate::small_map::SmallMap;
+use crate::time::Time;
+
+/// How long a report waits for a commit. With the second between two reports and the sync, this
+/// must stay below the two seconds from which a rollback is detected.
+const STORE_WITHIN: Duration = Duration::from_millis(500);
 
 /// What this node remembers of another node's commits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -66,7 +72,7 @@ impl PeerCommits {
 pub(crate) struct Verifiers {
     /// The nodes of the oldest live layout on other machines.
     pub(crate) members: BTreeSet<NodeId>,
-    /// The nodes that get a report each second. Empty if all nodes do.
+    /// The nodes that get a report each second. Empty if all members do.
     pub(crate) witnesses: BTreeSet<NodeId>,
     /// All nodes of this node's region.
     pub(crate) near: BTreeSet<NodeId>,
@@ -101,6 +107,7 @@ pub(crate) struct RollbackDetector {
     peer_commits: SmallMap<NodeId, PeerCommits>,
     /// The nodes whose latest reports are not committed yet.
     unstored: BTreeSet<NodeId>,
+    store_at: Option<Time>,
 }
 
 impl RollbackDetector {
@@ -139,6 +146,7 @@ impl RollbackDetector {
             answers_reads: true,
             peer_commits,
             unstored: BTreeSet::new(),
+            store_at: None,
         })
     }
 
@@ -147,6 +155,24 @@ impl RollbackDetector {
         self.last += 1;
         let row = self.last.to_be_bytes().to_vec();
         batch.put(Family::Meta, keys::COMMITS, row);
+        self.add_reports(batch);
+    }
+
+    /// Adds the reports that are not committed yet.
+    fn add_reports(&mut self, batch: &mut Batch) {
+        self.store_at = None;
+        while let Some(node) = self.unstored.pop_first() {
+            batch.put(
+                Family::Meta,
+                keys::witness(node),
+                self.peer_commits[&node].encode(),
+            );
+        }
+    }
+
+    /// When to call [`Replica::store_commit_reports`].
+    pub(crate) fn store_at(&self) -> Option<Time> {
+        self.store_at
     }
 
     /// Notes the sequence number of the last commit, to learn when it is durable.
@@ -198,7 +224,7 @@ impl RollbackDetector {
 
     /// Takes another node's report about its commits. Returns the highest number that this node
     /// remembers from earlier starts of the other node.
-    pub(crate) fn witness(&mut self, node: NodeId, report: &CommitReport) -> u64 {
+    pub(crate) fn witness(&mut self, now: Time, node: NodeId, report: &CommitReport) -> u64 {
         let known = self.peer_commits.entry(node).or_default();
         let was = *known;
         if known.open != report.open {
@@ -209,6 +235,7 @@ impl RollbackDetector {
         known.number = known.number.max(report.number);
         if *known != was {
             self.unstored.insert(node);
+            self.store_at.get_or_insert(now.after(STORE_WITHIN));
         }
         known.before
     }
@@ -218,7 +245,7 @@ impl RollbackDetector {
     /// function returns true, and the caller must record the loss.
     pub(crate) fn check_for_loss(&mut self, by: NodeId, before: u64) -> bool {
         self.heard.insert(by);
-        self.verify();
+        self.verify(true);
         before > self.base
     }
 
@@ -241,20 +268,27 @@ impl RollbackDetector {
             self.answers_reads = false;
         }
         self.verifiers = Some(verifiers);
-        self.verify();
+        self.verify(true);
     }
 
-    fn verify(&mut self) {
+    /// With `awaits_all`, half of the witnesses are not enough. The first to answer may be those
+    /// that have missed reports.
+    fn verify(&mut self, awaits_all: bool) {
         if let Some(all) = self.verifiers.as_ref().filter(|_| !self.is_verified) {
-            self.is_verified =
-                self.is_half_heard(&all.witnesses) && self.is_half_heard(&all.members);
+            self.is_verified = (!awaits_all || all.witnesses.is_subset(&self.heard))
+                && self.is_half_heard(&all.witnesses)
+                && self.is_half_heard(&all.members);
             self.answers_reads |= self.is_verified;
         }
     }
 
-    /// Lets a node of a region that is cut off answer reads. This requires answers from half of the
-    /// region's other nodes, from half of its witnesses there, and from all nodes in reach.
-    pub(crate) fn verify_for_reads(&mut self, reachable: &BTreeSet<NodeId>) {
+    /// Stops waiting for all witnesses. Call this once the running nodes had time to answer.
+    ///
+    /// It also lets a node of a region that is cut off answer reads. This requires answers from
+    /// half of the region's other nodes, from half of its witnesses there, and from all nodes in
+    /// reach.
+    pub(crate) fn verify_without_the_rest(&mut self, reachable: &BTreeSet<NodeId>) {
+        self.verify(false);
         if let Some(all) = self.verifiers.as_ref().filter(|_| !self.answers_reads) {
             let (members, witnesses) = (&all.members & &all.near, &all.witnesses & &all.near);
             self.answers_reads = !members.is_empty()
@@ -280,13 +314,10 @@ impl RollbackDetector {
 }
 
 impl<W> Replica<W> {
-    /// Commits what the other nodes have reported since the last call.
+    /// Commits the reports that no other commit has taken along.
     pub(crate) fn store_commit_reports(&mut self) {
         let mut batch = Batch::new();
-        for node in std::mem::take(&mut self.rollback.unstored) {
-            let known = self.rollback.peer_commits[&node];
-            batch.put(Family::Meta, keys::witness(node), known.encode());
-        }
+        self.rollback.add_reports(&mut batch);
         if !batch.is_empty() {
             // After a failure of the disk, this node still answers from its memory.
             let _ = self.commit(batch);
@@ -348,7 +379,7 @@ mod tests {
                 rollback.check_for_loss(NodeId(*node), 0);
             }
             let in_reach = in_reach.iter().copied().map(NodeId).collect();
-            rollback.verify_for_reads(&in_reach);
+            rollback.verify_without_the_rest(&in_reach);
             assert!(rollback.answers_reads() || !rollback.is_verified());
             rollback.answers_reads()
         };
@@ -369,7 +400,7 @@ mod tests {
         let (disk, me, peer) = (MemoryDisk::new(), NodeId(1), NodeId(2));
         let (_, mut witness) = open(&MemoryDisk::new(), 9);
         let mut told = |rollback: &mut RollbackDetector, batch: &mut Batch| {
-            let before = witness.witness(me, &rollback.commit_report());
+            let before = witness.witness(Time(0), me, &rollback.commit_report());
             let is_lost = rollback.check_for_loss(peer, before);
             if is_lost {
                 rollback.record_loss(before, batch);

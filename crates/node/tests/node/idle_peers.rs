@@ -79,6 +79,8 @@ fn idle_peers_alone_do_not_verify_a_node() {
         .iter()
         .for_each(|witness| c.reconnect(*witness));
     c.settle();
+    assert!(!c.nodes[node].is_verified(), "the others may still answer");
+    c.run_for(SECOND);
     assert!(c.nodes[node].is_verified());
     assert_eq!(c.counted(node, "LossFound"), 1);
 }
@@ -98,31 +100,50 @@ fn every_node_can_tell_that_a_disk_with_a_retired_layout_is_outdated() {
     );
 }
 
-/// The other replicas lose the owner of a counter, and count without it. The owner loses neither of
-/// them. After `heal`, it must not count from its own copy.
-fn count_without_the_owner(heal: impl Fn(&mut Cluster, [usize; 3])) {
+#[test]
+fn an_owner_that_is_cut_off_while_idle_repeats_no_number() {
     let mut c = Cluster::for_redis(&["here"; NODES]);
-    let (key, replicas @ [owner, second, third]) = key_of_idle_replicas(&c);
+    let (key, [owner, second, third]) = key_of_idle_replicas(&c);
     assert_eq!(c.redis(owner, &key, "INCR"), Reply::Int(1));
     c.run_for(SECOND);
+    c.run_without(SECOND, |e| e.goes(second, owner) || e.goes(third, owner));
+    c.wire.clear();
     c.down(second, owner);
     c.down(third, owner);
     assert_eq!(c.redis(second, &key, "INCR"), Reply::Int(2));
-    heal(&mut c, replicas);
     assert_eq!(c.redis(owner, &key, "INCR"), Reply::Int(3));
 }
 
-#[test]
-fn a_node_that_loses_a_monitored_peer_may_be_behind_its_idle_peers() {
-    count_without_the_owner(|c, [owner, ..]| c.down(owner, monitored(c, owner)[0]));
+/// The second replica loses the first, which does not notice, and misses a put. Returns the values
+/// after an `event`, and after a put without a context at the first replica.
+fn overwritten_after(event: impl Fn(&mut Cluster, usize, usize)) -> Vec<String> {
+    let mut c = Cluster::at_rest(NODES, calm());
+    let (key, [first, second, _]) = key_of_idle_replicas(&c);
+    c.down(second, first);
+    c.store(second, put(&key, "missed"));
+    event(&mut c, first, second);
+    c.deliver_all(is_report);
+    c.store(first, put(&key, "new"));
+    c.live(second, &key)
 }
 
 #[test]
-fn a_node_is_behind_an_idle_peer_that_has_lost_it() {
-    count_without_the_owner(|c, [owner, second, _]| {
-        c.up(second, owner);
-        c.deliver_all(is_report);
+fn a_node_notes_that_it_may_be_behind_its_idle_peers() {
+    assert_eq!(
+        overwritten_after(|_, _, _| ()).len(),
+        2,
+        "the partition lasts"
+    );
+    let after_a_loss = overwritten_after(|c, first, _| c.down(first, monitored(c, first)[0]));
+    let after_a_return = overwritten_after(|c, first, second| c.up(second, first));
+    let after_a_restart = overwritten_after(|c, first, second| {
+        c.restart(second, usize::MAX);
+        c.up(second, first);
     });
+    assert_eq!(
+        [after_a_loss, after_a_return, after_a_restart],
+        [["new"]; 3]
+    );
 }
 
 #[test]
@@ -137,11 +158,8 @@ fn idle_peers_hear_of_a_full_disk_although_a_report_is_lost() {
     );
     c.run_for(7 * SECOND);
     c.start_exchanges(first, second);
-    let caller = c.ask(first, put(&key, "v").with(w(3).sloppy(false)));
-    assert!(matches!(
-        c.answer(caller),
-        Answer::Refused(Refusal::DiskFull { .. })
-    ));
+    let answer = c.call(first, put(&key, "v").with(w(3).sloppy(false)));
+    assert!(matches!(answer, Answer::Refused(Refusal::DiskFull { .. })));
 }
 
 #[test]

@@ -249,14 +249,13 @@ impl Driver {
             tracing::warn!(peer, %address, reason = what, "closed the connection of a peer that \
                                                            violated the protocol");
         }
-        sender.close(what);
-        self.remove_connection(id, &CloseReason::Local(what.to_owned()));
+        self.close_connection(id, what);
     }
 
     /// Handles a suspension or starvation of this process that lasted longer than the peers'
-    /// timeout. The peers consider their connections lost, although these still look open here. So
-    /// the node closes all connections that it dialled, before it sends requests on them, and dials
-    /// again. It is not ready until enough nodes are connected again.
+    /// timeout. Monitored peers consider their connections lost, although these still look open
+    /// here. So the node closes them before it sends requests on them, and dials again. The core
+    /// then probes its idle peers.
     pub(super) fn on_process_stall(&mut self, stopped: Duration) {
         let node = &self.config.name;
         tracing::warn!(
@@ -264,12 +263,18 @@ impl Driver {
             ?stopped,
             "this process was suspended for longer than the peers' timeout: reconnecting"
         );
-        let reason = CloseReason::Local("this node was suspended".to_owned());
-        for (_, id) in self.connections.all_dialled().collect::<Vec<_>>() {
-            if let Some(link) = self.connections.get(id) {
-                link.sender.close("this node was suspended");
+        for node in self.node.monitored().clone() {
+            if let Some(id) = self.connections.dialled(node) {
+                self.close_connection(id, "this node was suspended");
             }
-            self.remove_connection(id, &reason);
         }
+    }
+
+    /// Closes and removes a connection, and tells the peer why.
+    pub(super) fn close_connection(&mut self, id: ConnectionId, why: &str) {
+        if let Some(link) = self.connections.get(id) {
+            link.sender.close(why);
+        }
+        self.remove_connection(id, &CloseReason::Local(why.to_owned()));
     }
 }

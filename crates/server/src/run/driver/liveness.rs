@@ -10,7 +10,7 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use quorate_protocol::{Message, ReplicaRequest, RequestId};
+use quorate_protocol::{Merge, Message, ReplicaRequest, Request, RequestId};
 use quorate_ring::NodeId;
 use quorate_transport::{CloseReason, Sender};
 
@@ -22,31 +22,34 @@ const ROUND_TRIPS_MAX: u32 = 3;
 
 /// A connection whose peer must answer.
 #[derive(Debug)]
-struct Watch {
+struct Tracker {
     /// The number of received packets at `heard_at`.
     packets: u64,
-    /// When the last packet was noticed, or the watch began.
+    /// When the last packet was noticed, or the tracking began.
     heard_at: Instant,
     /// Whether no packet has arrived since the last probe or message.
     is_probed: bool,
+    /// Whether this silence has started probes of the peer's other connections.
+    is_overdue: bool,
     /// The requests without an answer, with their deadlines.
     awaited: HashMap<RequestId, Instant>,
 }
 
-impl Watch {
+impl Tracker {
     /// Takes the number of received packets. Returns whether it has grown.
     fn hear(&mut self, packets: u64, now: Instant) -> bool {
         let has_grown = packets > self.packets;
         if has_grown {
-            (self.packets, self.heard_at, self.is_probed) = (packets, now, false);
+            (self.packets, self.heard_at) = (packets, now);
+            (self.is_probed, self.is_overdue) = (false, false);
         }
         has_grown
     }
 }
 
-/// The watched connections.
+/// The tracked connections.
 pub(super) struct Liveness {
-    watches: HashMap<ConnectionId, Watch>,
+    trackers: HashMap<ConnectionId, Tracker>,
     /// When the next keep-alives are due.
     ping_at: Instant,
     /// The same, or an earlier timeout.
@@ -56,7 +59,7 @@ pub(super) struct Liveness {
 impl Liveness {
     pub(super) fn new(now: Instant) -> Self {
         Liveness {
-            watches: HashMap::new(),
+            trackers: HashMap::new(),
             ping_at: now,
             check_at: now,
         }
@@ -69,68 +72,73 @@ impl Liveness {
 
     /// Demands a packet from the peer. `since` is the start of its timeout, unless one runs
     /// already.
-    fn watch(&mut self, id: ConnectionId, sender: &Sender, since: Instant) -> Option<&mut Watch> {
+    fn track(&mut self, id: ConnectionId, sender: &Sender, since: Instant) -> Option<&mut Tracker> {
         // Version 0.1 would take a ping for invalid gossip.
         (sender.level() > 1).then(|| {
-            let watch = self.watches.entry(id).or_insert_with(|| Watch {
+            let tracker = self.trackers.entry(id).or_insert_with(|| Tracker {
                 packets: 0,
                 heard_at: since,
                 is_probed: false,
+                is_overdue: false,
                 awaited: HashMap::new(),
             });
-            if !watch.is_probed {
-                watch.hear(sender.received_packets(), since);
-                watch.is_probed = true;
+            if !tracker.is_probed {
+                tracker.hear(sender.received_packets(), since);
+                tracker.is_probed = true;
             }
-            watch
+            tracker
         })
     }
 
     pub(super) fn on_answer(&mut self, id: ConnectionId, request: RequestId) {
-        if let Some(watch) = self.watches.get_mut(&id) {
-            watch.awaited.remove(&request);
+        if let Some(tracker) = self.trackers.get_mut(&id) {
+            tracker.awaited.remove(&request);
         }
     }
 }
 
 impl Driver {
-    /// Watches a dialled connection until this message is answered, or has arrived.
-    pub(super) fn await_answer(&mut self, node: NodeId, id: ConnectionId, message: &Message) {
-        if self.node.monitored().contains(&node) {
+    /// Tracks the connection to a node until it has answered this message, or has received it.
+    pub(super) fn await_answer(&mut self, node: NodeId, message: &Message) {
+        let (Message::Request(request, header, _) | Message::Replica(request, header, _)) = message
+        else {
             return;
-        }
-        let awaited = match message {
-            // The receiver does not reply, or replies to another node.
-            Message::Replica(_, _, ReplicaRequest::Merge(merge))
-                if merge.route.quiet || merge.route.coordinator.is_some() =>
-            {
-                None
-            }
-            Message::Request(request, header, _) | Message::Replica(request, header, _) => {
-                let timeout = match header.timeout_ms {
-                    0 => self.node.default_timeout(),
-                    ms => Duration::from_millis(ms.into()),
-                };
-                Some((*request, timeout))
-            }
-            Message::Answer(..) | Message::Reply(..) | Message::Abandon(_) => return,
         };
-        let now = Instant::now();
-        if let Some(link) = self.connections.get(id)
-            && let Some(watch) = self.liveness.watch(id, &link.sender, now)
-        {
-            watch
-                .awaited
-                .extend(awaited.map(|(request, timeout)| (request, now + timeout)));
+        let (is_awaited, behind_relay) = match message {
+            Message::Replica(_, _, ReplicaRequest::Merge(Merge { route, .. }))
+                if route.quiet || route.coordinator.is_some() =>
+            {
+                (false, &[][..])
+            }
+            Message::Replica(_, _, ReplicaRequest::Merge(merge)) => {
+                (true, &merge.route.pass_on[..])
+            }
+            // Long polls are open all the time, and have a timeout of their own.
+            Message::Request(_, _, Request::Notify(notify)) => (notify.publishes(), &[][..]),
+            _ => (true, &[][..]),
+        };
+        let timeout = match header.timeout_ms {
+            0 => self.node.default_timeout(),
+            ms => Duration::from_millis(ms.into()),
+        };
+        for node in behind_relay.iter().chain([&node]) {
+            if !self.node.monitored().contains(node)
+                && let Some(id) = self.connections.dialled(*node)
+                && let Some(link) = self.connections.get(id)
+                && let Some(tracker) = self.liveness.track(id, &link.sender, Instant::now())
+                && is_awaited
+            {
+                tracker.awaited.insert(*request, Instant::now() + timeout);
+            }
         }
     }
 
     /// Frames have arrived on a connection. Its timeout starts now, and not at the next check.
     pub(super) fn note_frames(&mut self, id: ConnectionId) {
-        if let Some(watch) = self.liveness.watches.get_mut(&id)
+        if let Some(tracker) = self.liveness.trackers.get_mut(&id)
             && let Some(link) = self.connections.get(id)
         {
-            watch.hear(link.sender.received_packets(), Instant::now());
+            tracker.hear(link.sender.received_packets(), Instant::now());
         }
     }
 
@@ -138,7 +146,7 @@ impl Driver {
     pub(super) fn probe(&mut self, node: NodeId, since: Instant) {
         for (id, link) in self.connections.with(node) {
             let since = since.max(link.opened_at);
-            if self.liveness.watch(id, &link.sender, since).is_some() {
+            if self.liveness.track(id, &link.sender, since).is_some() {
                 link.sender.ping();
             }
         }
@@ -162,12 +170,12 @@ impl Driver {
             .filter_map(|node| connections.dialled(*node))
         {
             if let Some(link) = connections.get(id) {
-                liveness.watch(id, &link.sender, now);
+                liveness.track(id, &link.sender, now);
             }
         }
         liveness.check_at = liveness.ping_at;
-        let (mut suspects, mut silent) = (Vec::new(), Vec::new());
-        liveness.watches.retain(|id, watch| {
+        let (mut overdue, mut silent) = (Vec::new(), Vec::new());
+        liveness.trackers.retain(|id, tracker| {
             let Some(link) = connections.get(*id) else {
                 return false;
             };
@@ -175,16 +183,16 @@ impl Driver {
                 Direction::Dialled(node) => Some(node),
                 Direction::Accepted(_) => None,
             };
-            if !watch.hear(link.sender.received_packets(), now) && late > keep_alive / 2 {
+            if !tracker.hear(link.sender.received_packets(), now) && late > keep_alive / 2 {
                 // This thread has stalled, so it has neither sent pings nor read their answers.
-                watch.heard_at = now.min(watch.heard_at + late);
+                tracker.heard_at = now.min(tracker.heard_at + late);
             }
-            watch.awaited.retain(|_, deadline| *deadline > now);
+            tracker.awaited.retain(|_, deadline| *deadline > now);
             let is_monitored = peer.is_some_and(|node| monitored.contains(&node));
-            if !watch.is_probed && watch.awaited.is_empty() && !is_monitored {
+            if !tracker.is_probed && tracker.awaited.is_empty() && !is_monitored {
                 return false;
             }
-            let timeout_at = watch.heard_at + max_idle.max(link.sender.rtt() * ROUND_TRIPS_MAX);
+            let timeout_at = tracker.heard_at + max_idle.max(link.sender.rtt() * ROUND_TRIPS_MAX);
             if timeout_at <= now {
                 silent.push(*id);
                 link.sender.close("this peer stopped responding");
@@ -193,14 +201,16 @@ impl Driver {
             liveness.check_at = liveness.check_at.min(timeout_at);
             if pings {
                 link.sender.ping();
-                let is_overdue = (keep_alive..2 * keep_alive).contains(&(now - watch.heard_at));
-                suspects.extend(peer.filter(|_| is_overdue).zip(Some(watch.heard_at)));
+                if !tracker.is_overdue && now - tracker.heard_at >= keep_alive {
+                    tracker.is_overdue = true;
+                    overdue.extend(peer.zip(Some(tracker.heard_at)));
+                }
             }
             true
         });
         // The peer's own connection times out together with this node's. So a peer that has only
         // stalled finds it closed, and knows that it may have missed writes (rule R17).
-        for (node, since) in suspects {
+        for (node, since) in overdue {
             self.probe(node, since);
         }
         for id in silent {

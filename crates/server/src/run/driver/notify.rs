@@ -71,7 +71,7 @@ impl Driver {
             (AnswerTo::Http { answer_to, .. }, Some(connection)) => {
                 let id = self.relayed.insert(node, answer_to);
                 let message = Message::Request(id, Header::default(), Request::Notify(request));
-                self.await_answer(node, connection, &message);
+                self.await_answer(node, &message);
                 if let Err(refusal) = self.send_frame(connection, message.encode()) {
                     self.relayed
                         .take_answer(Message::Answer(id, Answer::Refused(refusal)));

@@ -113,7 +113,7 @@ impl Driver {
         if link.is_some_and(|link| !self.node.may_send(&message, link.sender.level())) {
             return;
         }
-        self.await_answer(node, id, &message);
+        self.await_answer(node, &message);
         let sent = match background_priority(&message) {
             None => self.send_frame(id, message.encode()),
             Some(priority) => self.send_background(id, message.encode(), priority),

@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 use quorate_node::SmallMap;
 use quorate_protocol::{MaintenanceRequest, NonMember, ReplicaRequest};
 use quorate_ring::NodeId;
-use quorate_transport::CloseReason;
 
 use super::Driver;
 use super::warnings::PeerWarning;
@@ -148,11 +147,17 @@ impl Driver {
         };
         let name = self.peers.get(&node).cloned().unwrap_or_default();
         let why = format!("another process runs as {name}, at {stays}");
-        if let Some(link) = self.connections.get(refused) {
-            link.sender.close(&why);
-        }
-        self.remove_connection(refused, &CloseReason::Local(why));
-        if stays != refused_at {
+        self.close_connection(refused, &why);
+        if stays == refused_at {
+            // The node has restarted. If this node had dialled the new process before the last
+            // timeout, a probe would have closed the connection of the old one by now.
+            if let Some(id) = self.connections.dialled(node)
+                && let Some(link) = self.connections.get(id)
+                && link.opened_at.elapsed() > self.config.max_idle
+            {
+                self.close_connection(id, "the peer was restarted");
+            }
+        } else {
             self.processes.refuse(node, refused_at, Instant::now());
             let is_copy = self.duplicates().any(|(copied, _)| copied == node);
             if is_copy && self.warnings.should_log(PeerWarning::TwoProcesses, &name) {

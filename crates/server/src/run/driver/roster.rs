@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use quorate_node::SmallMap;
 use quorate_ring::{NodeId, NodeSpec};
-use quorate_transport::CloseReason;
 
 use super::Driver;
 use crate::run::peers::gossip::{self, LocalInfo};
@@ -59,12 +58,11 @@ impl Driver {
         all.extend(extra_peers.map(|spec| (spec.id, spec)));
         let is_gone = |spec: &&NodeSpec| all.get(&spec.id).is_none_or(|now| now.quic != spec.quic);
         for gone in before.iter().filter(is_gone) {
-            if let Some(id) = self.connections.dialled(gone.id)
-                && let Some(link) = self.connections.get(id)
-            {
-                let why = "this node is in no layout any more, or its address has changed";
-                link.sender.close(why);
-                self.remove_connection(id, &CloseReason::Local(why.to_owned()));
+            if let Some(id) = self.connections.dialled(gone.id) {
+                self.close_connection(
+                    id,
+                    "this node is in no layout any more, or its address has changed",
+                );
             }
         }
         self.peers = all

@@ -2,7 +2,9 @@
 //! The transport limits each single queue.
 //!
 //! A check visits all connections. So it runs only once a second, and whenever an eighth of a limit
-//! has been queued. The sums can exceed their limits by this eighth.
+//! has been queued.
+
+use std::time::{Duration, Instant};
 
 use quorate_transport::Identity;
 
@@ -12,6 +14,9 @@ use crate::run::event::ConnectionId;
 /// The limit of all frames for which no request waits, in bytes.
 const BACKGROUND_BYTES_MAX: usize = 128 << 20;
 
+/// Urgent frames may exceed their limit for this long, because healthy peers need time for a burst.
+const BURST_TIME_MAX: Duration = Duration::from_millis(500);
+
 /// The result of the last check.
 #[derive(Default)]
 pub(super) struct SendQueues {
@@ -19,6 +24,8 @@ pub(super) struct SendQueues {
     unchecked: usize,
     /// The connections that take no background frames.
     congested: Vec<ConnectionId>,
+    /// Since when each check has found the urgent frames above their limit.
+    full_since: Option<Instant>,
 }
 
 impl SendQueues {
@@ -56,14 +63,22 @@ impl Driver {
                 background.push((*id, link.sender.queued_background()));
             }
         }
-        // Background queues keep their frames. So all that are not empty must stop growing.
+        // Background queues keep their frames. So all above a fair share must stop growing.
         let sum: usize = background.iter().map(|(_, bytes)| bytes).sum();
         background.retain(|(_, bytes)| sum > BACKGROUND_BYTES_MAX && *bytes > 0);
+        let share = BACKGROUND_BYTES_MAX / background.len().max(1);
+        background.retain(|(_, bytes)| *bytes > share);
+        let longest = longest(urgent, self.config.queued_bytes_max);
+        let since = self.send_queues.full_since.unwrap_or_else(Instant::now);
         self.send_queues = SendQueues {
             unchecked: 0,
+            full_since: (!longest.is_empty()).then_some(since),
             congested: background.into_iter().map(|(id, _)| id).collect(),
         };
-        for id in longest(urgent, self.config.queued_bytes_max) {
+        for id in longest
+            .into_iter()
+            .filter(|_| since.elapsed() > BURST_TIME_MAX)
+        {
             self.close_backlogged(id, &"the send queues to all nodes together are full");
         }
     }

@@ -39,12 +39,15 @@ const WARN_AFTER: Duration = Duration::from_secs(2);
 /// that time out because a whole cluster starts at once.
 const RETRIES_MAX: usize = 8;
 
+/// That limit does not apply for this long after a connection was lost.
+const RECENT_LOSS: Duration = Duration::from_secs(5);
+
 /// Decides when failed dials are repeated.
 #[derive(Clone)]
 pub(crate) struct Redials {
     /// A peer that dials this node is running, so this node can dial it at once.
     running: Arc<Mutex<SmallMap<NodeId, Arc<Notify>>>>,
-    /// All other retries need a permit.
+    /// See [`RETRIES_MAX`].
     permits: Arc<Semaphore>,
 }
 
@@ -136,7 +139,7 @@ async fn keep_dialled(
     // A dial is restarted at most once. Otherwise two distant nodes could interrupt each other's
     // dials for minutes.
     let mut may_restart = true;
-    let mut permit = None;
+    let (mut permit, mut was_connected) = (None, false);
     loop {
         let layout_address = layout_members
             .borrow()
@@ -155,11 +158,10 @@ async fn keep_dialled(
         };
         may_restart = true;
         drop(permit);
-        let has_failed = attempt.is_err();
         match attempt {
             Ok(connection) => {
                 let began = Instant::now();
-                logged = None;
+                (logged, was_connected) = (None, true);
                 let id = events.next_connection_id();
                 let (sender, receiver) = connection.split();
                 events.push(Event::Opened(
@@ -188,9 +190,11 @@ async fn keep_dialled(
         let spread = rand::rng().random_range(0.5..=1.0);
         let pause = async {
             tokio::time::sleep(BACKOFF.next(&mut retries).mul_f64(spread)).await;
-            match has_failed {
-                true => redials.permits.acquire().await.ok(),
-                false => None,
+            // A peer that probably runs does not queue behind the dead ones.
+            let is_recent = was_connected && away_since.elapsed() < RECENT_LOSS;
+            match is_recent || transport.address_of(peer.id).is_some() {
+                true => None,
+                false => redials.permits.acquire().await.ok(),
             }
         };
         permit = tokio::select! {
