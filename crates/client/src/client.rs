@@ -396,7 +396,7 @@ impl Client {
                 let region_rank = |node| regions.region_rank(node);
                 let grouping = self.shared.grouping(&request);
                 view.routes
-                    .candidates(&request, &grouping, status, region_rank)
+                    .candidates(&request, &grouping, regions.contacts(), status, region_rank)
             };
             self.preconnect(&view, &request, candidates.front().copied());
             let mut progress = RequestProgress::new(&request, candidates);
@@ -471,6 +471,7 @@ impl Client {
             self.use_layout(described.layout);
             if let Some(link) = self.view().links.get(&node) {
                 link.opened(open);
+                self.shared.regions().set_contact(node);
             }
         }
         *last = (!is_known()).then(Instant::now);

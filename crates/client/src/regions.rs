@@ -56,6 +56,8 @@ struct Region {
     name: String,
     /// Sorted.
     nodes: Vec<NodeId>,
+    /// The node that has answered last. The client probably has a connection to it.
+    contact: Option<NodeId>,
     round_trip: Option<Duration>,
     /// The nodes that have failed to answer since the region last answered.
     silent: BTreeSet<NodeId>,
@@ -130,6 +132,7 @@ impl Regions {
                 None => self.order.push(Region {
                     name: node.region.clone(),
                     nodes: vec![node.id],
+                    contact: None,
                     round_trip: None,
                     silent: BTreeSet::new(),
                     is_away: false,
@@ -141,6 +144,7 @@ impl Regions {
         self.order.retain(|region| !region.nodes.is_empty());
         for region in &mut self.order {
             region.nodes.sort_unstable();
+            region.contact.take_if(|node| !region.nodes.contains(node));
             region.silent.retain(|node| region.nodes.contains(node));
         }
         self.sort();
@@ -173,6 +177,18 @@ impl Regions {
         }
     }
 
+    /// The node of each region that has answered last.
+    pub(crate) fn contacts(&self) -> impl Iterator<Item = NodeId> {
+        self.order.iter().filter_map(|region| region.contact)
+    }
+
+    /// Records that the client has a working connection to a node.
+    pub(crate) fn set_contact(&mut self, node: NodeId) {
+        if let Some(at) = self.position(node) {
+            self.order[at].contact = Some(node);
+        }
+    }
+
     /// The rank of a node's region.
     pub(crate) fn region_rank(&self, node: NodeId) -> RegionRank {
         if self.order.len() < 2 {
@@ -196,6 +212,7 @@ impl Regions {
 
     /// Records that a node has answered. Returns the region's name if it was reported as away.
     pub(crate) fn answered(&mut self, node: NodeId) -> Option<&str> {
+        self.set_contact(node);
         let region = self.region(node)?;
         region.silent.clear();
         region.is_away = false;
@@ -242,6 +259,7 @@ impl Regions {
     /// A shorter one counts at once, a longer one gradually, because load can only make a
     /// measurement longer.
     pub(crate) fn measured(&mut self, node: NodeId, round_trip: Duration) {
+        self.set_contact(node);
         let Some(region) = self.region(node) else {
             return;
         };
@@ -392,7 +410,13 @@ mod tests {
             let region_rank = |node| self.regions.region_rank(node);
             let status = |_| LinkStatus::Untried;
             self.routes
-                .candidates(request, &Grouping::None, status, region_rank)
+                .candidates(
+                    request,
+                    &Grouping::None,
+                    self.regions.contacts(),
+                    status,
+                    region_rank,
+                )
                 .into()
         }
     }
@@ -416,6 +440,17 @@ mod tests {
         let all = world.candidates(&get(1));
         let all: Vec<&str> = all.iter().map(|node| world.region(*node)).collect();
         assert_eq!(all, ["eu", "eu", "eu", "us", "us", "us", "ap", "ap", "ap"]);
+    }
+
+    #[test]
+    fn the_node_that_has_answered_last_is_a_candidate_for_every_key() {
+        let mut world = World::of(layout_of(&["ap"], 40), None, 1, 1, 1);
+        let is_always = |world: &World, node| {
+            (0..100).all(|key| world.candidates(&get(key)).contains(&NodeId(node)))
+        };
+        assert!(is_always(&world, 1) && !is_always(&world, 30));
+        world.regions.answered(NodeId(30));
+        assert!(is_always(&world, 30) && !is_always(&world, 1));
     }
 
     #[test]

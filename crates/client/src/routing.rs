@@ -2,11 +2,12 @@
 //! I/O and no clock: the driver reports the events.
 
 use std::collections::VecDeque;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use quorate_crdt::Grouping;
 use quorate_protocol::{Answer, Explanation, Refusal, Request};
-use quorate_ring::{Layout, NodeId, ReplicaSet};
+use quorate_ring::{Layout, NodeId, Partition, Preference, ReplicaSet};
 
 use crate::error::Error;
 use crate::regions::RegionRank;
@@ -15,6 +16,11 @@ use crate::unsent::Unsent;
 /// The number of replicas per region in a bucket with default properties. For other buckets, the
 /// node that is asked forwards the request if necessary.
 const DEFAULT_N: u8 = 3;
+
+/// The number of fallbacks that a request may try, for each region. The first nodes of a preference
+/// list are on different machines. Without a limit, a request would rank all nodes, and a refused
+/// request would be sent to all of them.
+const FALLBACKS_PER_REGION: usize = 5;
 
 /// What is known about the connection to a node. The best state comes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -33,17 +39,36 @@ pub(crate) enum LinkStatus {
 #[derive(Debug)]
 pub(crate) struct Routes {
     layout: Layout,
-    set: ReplicaSet,
+    /// The start of each partition's preference list, from its first request on.
+    preferences: Vec<OnceLock<Preference>>,
 }
 
 impl Routes {
     pub(crate) fn new(layout: Layout) -> Self {
-        let set = ReplicaSet::new(DEFAULT_N, None).expect("three copies are within bounds");
-        Routes { layout, set }
+        Routes {
+            preferences: vec![OnceLock::new(); layout.partitions().into()],
+            layout,
+        }
     }
 
-    /// Returns every node once, the best first. The first criterion in which two nodes differ
-    /// decides:
+    /// The primaries of a partition, and its first fallbacks.
+    fn preference(&self, partition: Partition) -> &Preference {
+        self.preferences[usize::from(partition.0)].get_or_init(|| {
+            let set = ReplicaSet::new(DEFAULT_N, None).expect("three copies are within bounds");
+            let mut preference = self.layout.preference(partition, &set);
+            let regions = self.layout.regions().count();
+            preference
+                .fallbacks
+                .truncate(FALLBACKS_PER_REGION * regions);
+            preference.fallbacks.shrink_to_fit();
+            preference
+        })
+    }
+
+    /// Returns the nodes that a request may try: the start of the key's preference list, and
+    /// `contacts`, which have answered lately. So the work does not depend on the number of nodes.
+    ///
+    /// The best node comes first. The first criterion in which two nodes differ decides:
     /// 1. A region that answers comes before one that is away.
     /// 2. A node that answers comes before one that does not.
     /// 3. A preferred region comes before others.
@@ -59,6 +84,7 @@ impl Routes {
         &self,
         request: &Request,
         grouping: &Grouping,
+        contacts: impl IntoIterator<Item = NodeId>,
         status: impl Fn(NodeId) -> LinkStatus,
         region_rank: impl Fn(NodeId) -> RegionRank,
     ) -> VecDeque<NodeId> {
@@ -90,21 +116,23 @@ impl Routes {
                 .map(|(bucket, key)| partition_of(bucket, key)),
         };
         let partition = partition.filter(|partition| partition.0 < self.layout.partitions());
-        let mut ranked: Vec<_> = match partition {
-            None => {
-                let nodes = self.layout.nodes().iter();
-                nodes.map(|n| (rank(n.id, false), n.id)).collect()
-            }
-            Some(partition) => {
-                let preference = self.layout.preference(partition, &self.set);
-                let primaries = preference.primaries.into_iter().map(|n| (n, false));
-                let fallbacks = preference.fallbacks.into_iter().map(|n| (n, true));
-                let all = primaries.chain(fallbacks);
-                all.map(|(node, is_fallback)| (rank(node, is_fallback), node))
-                    .collect()
-            }
-        };
-        ranked.sort_by_key(|(rank, _)| *rank);
+        // Any node can serve a request without a partition.
+        let Preference {
+            primaries,
+            fallbacks,
+        } = self.preference(partition.unwrap_or(Partition(0)));
+        let contacts = contacts.into_iter().filter(|node| {
+            let is_listed = primaries.contains(node) || fallbacks.contains(node);
+            !is_listed && self.layout.node(*node).is_some()
+        });
+        let others = fallbacks.iter().copied().chain(contacts);
+        let others = others.map(|node| (rank(node, partition.is_some()), node));
+        let primaries = primaries.iter().map(|node| (rank(*node, false), *node));
+        let mut ranked: Vec<_> = primaries.chain(others).collect();
+        match partition {
+            Some(_) => ranked.sort_by_key(|(rank, _)| *rank),
+            None => ranked.sort_unstable(),
+        }
         ranked.into_iter().map(|(_, node)| node).collect()
     }
 
@@ -115,7 +143,7 @@ impl Routes {
         grouping: &Grouping,
         region_rank: impl Fn(NodeId) -> RegionRank,
     ) -> Option<NodeId> {
-        self.candidates(request, grouping, |_| LinkStatus::Open, region_rank)
+        self.candidates(request, grouping, [], |_| LinkStatus::Open, region_rank)
             .front()
             .copied()
     }
@@ -273,6 +301,9 @@ impl RequestProgress {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+    use std::collections::BTreeSet;
+
     use quorate_protocol::{
         Action, Explained, Get, KeyAnswer, KeyWrite, Options, QuorumTimeout, Value, Write,
     };
@@ -320,7 +351,13 @@ mod tests {
         let routes = Routes::new(layout);
 
         let all: Vec<NodeId> = routes
-            .candidates(&get(), &Grouping::None, |_| LinkStatus::Untried, anywhere)
+            .candidates(
+                &get(),
+                &Grouping::None,
+                [],
+                |_| LinkStatus::Untried,
+                anywhere,
+            )
             .into();
         assert_eq!(all[..3], preference.primaries);
         assert_eq!(all[3..], preference.fallbacks);
@@ -332,16 +369,68 @@ mod tests {
             n if n == failing => LinkStatus::Failing,
             _ => LinkStatus::Untried,
         };
-        let some = routes.candidates(&get(), &Grouping::None, status, anywhere);
+        let some = routes.candidates(&get(), &Grouping::None, [], status, anywhere);
         assert_eq!((some[0], some[4], some.len()), (open, failing, 5));
         assert_eq!(
             routes.preferred(&get(), &Grouping::None, anywhere),
             Some(failing)
         );
         assert_eq!(
-            routes.candidates(&Request::Describe, &Grouping::None, status, anywhere)[0],
+            routes.candidates(&Request::Describe, &Grouping::None, [], status, anywhere)[0],
             open
         );
+    }
+
+    /// Machines with 16 nodes each.
+    fn machines(count: u64) -> Layout {
+        let mut nodes = layout(16 * count).nodes().to_vec();
+        for (at, node) in nodes.iter_mut().enumerate() {
+            node.zone = format!("machine-{}", at / 16);
+            node.machine = Some(node.zone.clone());
+        }
+        Layout::first(ClusterId(7), LayoutSpec::new(nodes)).unwrap()
+    }
+
+    #[test]
+    fn the_work_for_a_request_does_not_grow_with_the_cluster() {
+        let work = |nodes| {
+            let routes = Routes::new(layout(nodes));
+            [get(), put(), Request::Describe].map(|request| {
+                let lookups = Cell::new(0);
+                let status = |_| {
+                    lookups.set(lookups.get() + 1);
+                    LinkStatus::Failing
+                };
+                let region_rank = |node| {
+                    lookups.set(lookups.get() + 1);
+                    anywhere(node)
+                };
+                let all = routes.candidates(&request, &Grouping::None, [], status, region_rank);
+                routes.preferred(&request, &Grouping::None, region_rank);
+                (all.len(), lookups.get())
+            })
+        };
+        assert_eq!(work(10), [(8, 24); 3]);
+        assert_eq!(work(1_000), work(10));
+    }
+
+    #[test]
+    fn candidates_include_all_of_six_machines_and_the_only_reachable_node() {
+        let routes = Routes::new(machines(6));
+        for request in [get(), Request::Describe] {
+            for contact in (1..=96).map(NodeId) {
+                let status = |node| match node == contact {
+                    true => LinkStatus::Open,
+                    false => LinkStatus::Failing,
+                };
+                // The second contact belongs to a newer layout.
+                let contacts = [contact, NodeId(97)];
+                let all = routes.candidates(&request, &Grouping::None, contacts, status, anywhere);
+                assert_eq!(all.iter().rposition(|node| *node == contact), Some(0));
+                let machines: BTreeSet<u64> = all.iter().map(|node| (node.0 - 1) / 16).collect();
+                assert_eq!(machines, (0..6).collect());
+            }
+        }
     }
 
     #[test]
