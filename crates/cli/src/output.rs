@@ -47,6 +47,13 @@ pub(crate) fn lines(lines: &str) -> Result<(), Failure> {
     bytes(format!("{}\n", escape_lines(lines)).as_bytes())
 }
 
+/// Writes problems to standard output, each on a line that begins with `!`.
+pub(crate) fn concerns(concerns: &[String]) -> Result<(), Failure> {
+    concerns
+        .iter()
+        .try_for_each(|concern| line(&format!("! {concern}")))
+}
+
 /// Writes a value to standard output: unchanged, unless a terminal shows it.
 pub(crate) fn value(data: &[u8]) -> Result<(), Failure> {
     if !io::stdout().is_terminal() {

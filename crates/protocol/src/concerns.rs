@@ -6,8 +6,9 @@ pub(crate) mod expired;
 use std::collections::BTreeMap;
 
 use crate::{
-    ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN, NodeOverview, NodeState,
-    NonMember, RegionLink, RegionOverview, RegionState, ReportedStatus, regions, span_text,
+    ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN, Machines, NodeOverview,
+    NodeState, NonMember, RegionLink, RegionOverview, RegionState, ReportedStatus, regions,
+    span_text,
 };
 
 /// Clocks that differ by more than this number of seconds are reported. Values with a ttl expire by
@@ -46,6 +47,7 @@ pub(crate) fn concerns(
     status: &ClusterStatus,
     now_s: u64,
 ) -> Vec<String> {
+    let machines = Machines::new(nodes.iter().map(|node| (&*node.name, &*node.machine)));
     let mut concerns = Vec::new();
     let is_unreachable = |node: &&NodeOverview| {
         let mut regions = regions.iter().filter(|region| region.name == node.region);
@@ -82,7 +84,7 @@ pub(crate) fn concerns(
             concerns.push(format!(
                 "{} cannot reach {}, but other nodes can: look at the network between them.",
                 node.name,
-                unseen.join(", ")
+                machines.names(&unseen).join(", ")
             ));
         }
         if let Some(newest) = newest
@@ -117,7 +119,7 @@ pub(crate) fn concerns(
              it. Stop it. To use its host, create a new node with `quorate admit`."
         )
     }));
-    concerns
+    machines.group(&concerns)
 }
 
 /// Why a node cannot serve requests, as the node that was asked sees it. If all nodes of a machine
@@ -154,7 +156,7 @@ fn unavailable(
             let names: Vec<&str> = on_machine.iter().map(|node| &*node.name).collect();
             let what = match is_lost && names.len() > 1 {
                 true if names[0] != node.name => return None,
-                true => format!("Machine {} ({})", node.machine, names.join(", ")),
+                true => format!("Machine {} ({} nodes)", node.machine, names.len()),
                 false => node.name.clone(),
             };
             Some(format!(
@@ -596,10 +598,7 @@ mod tests {
         one(&concerns, &["node-4 does not answer"]);
         status.nodes.pop();
         let concerns = Overview::new(&status, &layout, NOW).concerns;
-        one(
-            &concerns,
-            &["Machine host-b (node-3, node-4) does not answer"],
-        );
+        one(&concerns, &["Machine host-b (2 nodes) does not answer"]);
     }
 
     #[test]
@@ -663,7 +662,7 @@ mod tests {
         status.non_members[0].has_left = true;
         let notes = Overview::new(&status, &layout(3), NOW).notes;
         one(&notes, &["node-4", "has left the cluster: stop it"]);
-        assert!(!notes[0].contains("node.json"));
+        assert!(!notes[0].contains("cluster join"));
         // A copy of a node is a problem.
         status.non_members[0].is_copy = true;
         let overview = Overview::new(&status, &layout(3), NOW);

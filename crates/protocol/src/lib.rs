@@ -21,6 +21,7 @@ mod ids;
 mod layouts;
 mod lifetime;
 mod listing;
+mod machines;
 mod maintenance;
 mod message;
 mod node_set;
@@ -72,6 +73,7 @@ pub use listing::{
     KeyContent, LIST_KEYS_DEFAULT, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, List, Listing, Scan,
     ScanEntry, Scanned, TypedValue,
 };
+pub use machines::{Machines, group_in_order};
 pub use maintenance::{
     CommitReport, DotStatus, DotStatusRequest, DotStatuses, KeyDigest, KeyRecord, KeyTombstones,
     MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, PartsRequest, RANGE_KEYS_MAX,

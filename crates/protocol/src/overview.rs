@@ -5,8 +5,9 @@ use quorate_ring::{Layout, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BackupStatus, CertificateTimes, ClusterStatus, LargestPartition, MaintenanceStatus, NodeStatus,
-    NonMember, PendingHints, RegionLink, RegionOverview, Traffic, UndatedKeys, concerns, regions,
+    BackupStatus, CertificateTimes, ClusterStatus, LargestPartition, Machines, MaintenanceStatus,
+    NodeStatus, NonMember, PendingHints, RegionLink, RegionOverview, Traffic, UndatedKeys,
+    concerns, regions,
 };
 
 /// The overview of a cluster, from one of its nodes.
@@ -191,10 +192,6 @@ impl Overview {
             })
             .collect();
         nodes.sort_by_key(|node| node.id);
-        let others = status
-            .non_members
-            .iter()
-            .filter(|non_member| !non_member.is_copy);
         let links = regions::links(status);
         let here = layout.node_by_name(&status.node);
         let here = here.map_or("", |spec| spec.region.as_str());
@@ -212,8 +209,8 @@ impl Overview {
             nodes,
             regions,
             links,
-            notes: others
-                .map(note)
+            notes: non_member_notes(status, layout)
+                .into_iter()
                 .chain(last_backup)
                 .chain(refusals)
                 .chain(crate::concerns::expired::notes(status))
@@ -261,9 +258,21 @@ fn missing_upgrade(status: &ClusterStatus, layout: &Layout) -> Option<String> {
             "An update is in progress: {} of {} nodes are ready for level {newest}, all except {}.",
             layout.nodes().len() - left.len(),
             layout.nodes().len(),
-            left.join(", ")
+            Machines::of(layout.nodes()).names(&left).join(", ")
         ),
     })
+}
+
+/// Notes about running nodes that are in no layout. Their machines are unknown, so they are grouped
+/// by host.
+fn non_member_notes(status: &ClusterStatus, layout: &Layout) -> Vec<String> {
+    let others = status.non_members.iter().filter(|node| !node.is_copy);
+    let notes: Vec<String> = others.clone().map(note).collect();
+    let hosts = others.filter_map(|node| Some((&*node.name, node.quic.rsplit_once(':')?.0)));
+    match Machines::of(layout.nodes()).are_shared() {
+        true => Machines::new(hosts).group(&notes),
+        false => notes,
+    }
 }
 
 fn note(non_member: &NonMember) -> String {
@@ -275,8 +284,8 @@ fn note(non_member: &NonMember) -> String {
         ),
         false => format!(
             "{name} runs at {quic} and is not in a layout yet. `quorate cluster plan` shows \
-             whether it is staged to join. If not, run `quorate cluster join` with its node.json, \
-             which `quorate admit` wrote."
+             whether it is staged to join. If not, run `quorate cluster join` with the JSON file \
+             that `quorate admit` wrote."
         ),
     }
 }

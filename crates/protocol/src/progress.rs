@@ -86,6 +86,8 @@ pub struct NodeProgress {
     pub id: NodeId,
     /// Its name.
     pub name: String,
+    /// The machine on which it runs.
+    pub machine: String,
     /// Its role in this change.
     pub part: LayoutPart,
     /// The number of partitions that it has to bootstrap. Absent if it does not answer.
@@ -124,6 +126,7 @@ impl LayoutProgress {
                 NodeProgress {
                     id,
                     name: spec.map_or_else(String::new, |spec| spec.name.clone()),
+                    machine: spec.map_or("", |spec| spec.machine_name()).to_owned(),
                     part: match newest.node(id).is_some() {
                         _ if live.is_dead(id) => LayoutPart::Dead,
                         false => LayoutPart::Leaves,

@@ -207,6 +207,8 @@ pub struct LayoutPlan {
 pub struct PlannedNode {
     /// Its name.
     pub name: String,
+    /// The machine on which it runs.
+    pub machine: String,
     /// Its region.
     pub region: String,
     /// Its zone.
@@ -264,6 +266,7 @@ impl LayoutPlan {
                 |load: &BTreeMap<NodeId, Load>| load.get(&id).map_or(0, |load| load.replicas);
             nodes.push(PlannedNode {
                 name: spec.name.clone(),
+                machine: spec.machine_name().to_owned(),
                 region: spec.region.clone(),
                 zone: spec.zone.clone(),
                 weight: next.node(id).map_or(0, |spec| spec.weight),

@@ -1,12 +1,13 @@
 //! `quorate status`
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate_protocol::{
-    MaintenanceStatus, NodeOverview, NonMember, Overview, RegionLink, RegionOverview, RegionState,
-    Work, WorkProgress, span_text,
+    Machines, NodeOverview, NodeState, NonMember, Overview, RegionLink, RegionOverview,
+    RegionState, ReportedStatus, Work, WorkProgress, group_in_order, span_text,
 };
+use quorate_server::host_of;
 
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
@@ -26,7 +27,8 @@ use crate::runtime;
 ///
 /// Below the table, a line shows the progress of each kind of long background work.
 ///
-/// MACHINE is shown if some machine has several nodes. They follow each other in the table.
+/// If machines have several nodes, the problems come first. The nodes of a machine that have the
+/// same state are one line, with their sums, the shortest uptime and the oldest repair.
 ///
 /// A region of which no node answers is one line. If there are several regions, a second table has
 /// a line for each pair. RTT is the round trip. SENT is what the nodes of FROM send per second. LAG
@@ -36,6 +38,10 @@ pub(crate) struct Status {
     /// Exit with 1 if there are any problems
     #[arg(long)]
     check: bool,
+
+    /// Show a line for each node, even if machines have several nodes
+    #[arg(long)]
+    nodes: bool,
 
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -52,7 +58,7 @@ impl Status {
         })?;
         match format {
             Format::Json => output::json(&overview)?,
-            Format::Table => show(&overview)?,
+            Format::Table => show(&overview, self.nodes)?,
         }
         if self.check && !overview.concerns.is_empty() {
             return Err(Failure::Reported);
@@ -61,8 +67,17 @@ impl Status {
     }
 }
 
-fn show(overview: &Overview) -> Result<(), Failure> {
-    let all = Columns::of(overview);
+fn machines(overview: &Overview) -> Machines {
+    Machines::new(overview.nodes.iter().map(|n| (&*n.name, &*n.machine)))
+}
+
+fn show(overview: &Overview, each_node: bool) -> Result<(), Failure> {
+    let is_grouped = machines(overview).are_shared();
+    if is_grouped && !overview.concerns.is_empty() {
+        output::concerns(&overview.concerns)?;
+        output::line("")?;
+    }
+    let all = Columns::of(overview, is_grouped && !each_node);
     let mut left_out = Vec::new();
     let mut text = all.without(&left_out);
     // Leave out the least important columns first.
@@ -71,7 +86,9 @@ fn show(overview: &Overview) -> Result<(), Failure> {
         if output::width().is_none_or(|room| width <= Some(room)) {
             break;
         }
-        left_out.push(name);
+        if all.0.iter().any(|(heading, _)| *heading == name) {
+            left_out.push(name);
+        }
         text = all.without(&left_out);
     }
     output::lines(&text)?;
@@ -96,8 +113,8 @@ fn show(overview: &Overview) -> Result<(), Failure> {
     if overview.concerns.is_empty() {
         return output::line("All is well.");
     }
-    for concern in &overview.concerns {
-        output::line(&format!("! {concern}"))?;
+    if !is_grouped {
+        output::concerns(&overview.concerns)?;
     }
     Ok(())
 }
@@ -149,34 +166,57 @@ fn gc_backlog(nodes: &[NodeOverview]) -> Option<String> {
     ))
 }
 
-/// The table's columns: a heading, and a text for each node.
+/// The table's columns: a heading, and a text for each row.
 struct Columns(Vec<(&'static str, Vec<String>)>);
 
 impl Columns {
-    fn of(overview: &Overview) -> Columns {
+    fn of(overview: &Overview, by_machine: bool) -> Columns {
         let (away, here): (Vec<_>, Vec<_>) = overview
             .regions
             .iter()
             .partition(|region| region.state == RegionState::Unreachable);
         let is_here = |node: &&NodeOverview| here.iter().any(|region| region.name == node.region);
-        // The nodes of a machine follow each other.
-        let first_on = |machine: &str| overview.nodes.iter().position(|n| n.machine == machine);
-        let mut members: Vec<&NodeOverview> = overview.nodes.iter().filter(is_here).collect();
-        members.sort_by_key(|node| first_on(&node.machine));
-        let has_machines = overview.nodes.iter().any(|node| node.machine != node.name);
-        let members = members.into_iter().map(row);
+        let machines = machines(overview);
+        let mut members = group_in_order(overview.nodes.iter().filter(is_here), |n| &n.machine);
+        if machines.are_shared() {
+            let named = overview.concerns.iter().filter_map(|c| machines.subject(c));
+            let named: BTreeSet<&str> = named.collect();
+            let health = |n: &&NodeOverview| (n.state == NodeState::Up, !named.contains(&*n.name));
+            members
+                .iter_mut()
+                .for_each(|nodes| nodes.sort_by_key(health));
+            members.sort_by_key(|nodes| health(&nodes[0]));
+        }
+        let members = group_in_order(members.concat(), |node| match by_machine {
+            true => (&node.machine, node.state.word()),
+            false => (&node.name, ""),
+        });
+        let members = members.iter().map(|nodes| row(nodes));
         let away = away
             .into_iter()
             .map(|region| away_region_row(region, overview));
-        let non_members = overview.non_members.iter().map(non_member_row);
-        let rows: Vec<[String; HEADINGS.len()]> = members.chain(away).chain(non_members).collect();
+        let non_members = group_in_order(&overview.non_members, |node| match by_machine {
+            true => (host_of(&node.quic), node.is_copy.then_some(node.id)),
+            false => (&*node.quic, Some(node.id)),
+        });
+        let non_members = non_members.iter().map(|nodes| non_member_row(nodes));
+        let rows: Vec<[String; HEADINGS.len()]> = match machines.are_shared() {
+            true => away.chain(members).chain(non_members).collect(),
+            false => members.chain(away).chain(non_members).collect(),
+        };
         let column = |(at, heading): (usize, &'static str)| {
             let texts = rows.iter().map(|row| row[at].clone());
             (heading, texts.collect())
         };
-        let headings = HEADINGS.into_iter().enumerate();
-        let headings = headings.filter(|(_, heading)| has_machines || *heading != "MACHINE");
-        Columns(headings.map(column).collect())
+        let mut columns: Vec<_> = HEADINGS.into_iter().enumerate().map(column).collect();
+        if by_machine {
+            columns.retain(|(heading, _)| *heading != "ID");
+            columns.sort_by_key(|(heading, _)| *heading != "MACHINE");
+            columns[1].0 = "NODES";
+        } else if overview.nodes.iter().all(|node| node.machine == node.name) {
+            columns.retain(|(heading, _)| *heading != "MACHINE");
+        }
+        Columns(columns)
     }
 
     fn without(&self, left_out: &[&str]) -> String {
@@ -200,37 +240,52 @@ const HEADINGS: [&str; 14] = [
     "DISK", "HINTS", "REPAIRED", "VERSION",
 ];
 
-fn row(node: &NodeOverview) -> [String; HEADINGS.len()] {
-    let told = node.reported.as_ref();
-    let of = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
-    let state = match told {
-        Some(told) if node.reason.is_none() => {
-            let since = humantime::format_duration(Duration::from_secs(coarse(told.uptime_s)));
+/// The name and address of a node, or the number and host of several nodes.
+fn name_and_address(count: usize, name: &str, address: &str) -> (String, String) {
+    match count {
+        1 => (name.to_owned(), address.to_owned()),
+        _ => (format!("{count} nodes"), host_of(address).to_owned()),
+    }
+}
+
+/// The row for one or more nodes that have the same machine and state.
+fn row(nodes: &[&NodeOverview]) -> [String; HEADINGS.len()] {
+    let first = nodes[0];
+    let told: Vec<&ReportedStatus> = nodes.iter().flat_map(|node| &node.reported).collect();
+    let sum = |of: fn(&ReportedStatus) -> u64| told.iter().copied().map(of).sum::<u64>();
+    let if_told = |text: String| match told.is_empty() {
+        true => "-".to_owned(),
+        false => text,
+    };
+    let state = match told.iter().map(|told| told.uptime_s).min() {
+        Some(uptime_s) if first.reason.is_none() => {
+            let since = humantime::format_duration(Duration::from_secs(coarse(uptime_s)));
             format!("up {}", since.to_string().replace(' ', ""))
         }
-        _ => node.state.word().to_owned(),
+        _ => first.state.word().to_owned(),
     };
+    let (name, address) = name_and_address(nodes.len(), &first.name, &first.quic);
+    let weight: u64 = nodes.iter().map(|node| u64::from(node.weight)).sum();
+    let share: f64 = nodes.iter().map(|node| node.share).sum();
+    let versions: BTreeSet<&str> = told.iter().map(|told| &*told.version).collect();
     [
-        node.id.0.to_string(),
-        node.name.clone(),
-        node.quic.clone(),
-        node.region.clone(),
-        node.zone.clone(),
-        node.machine.clone(),
+        first.id.0.to_string(),
+        name,
+        address,
+        first.region.clone(),
+        first.zone.clone(),
+        first.machine.clone(),
         state,
-        node.weight.to_string(),
-        format!("{:.1}%", node.share * 100.0),
-        of(told.map(|told| match told.keys_counted {
-            true => told.keys.to_string(),
-            false => format!("~{}", told.keys),
-        })),
-        of(told.map(|told| output::human_bytes(told.disk_bytes))),
-        of(told.map(|told| {
-            let count: u64 = told.hints.iter().map(|hints| hints.count).sum();
-            count.to_string()
-        })),
-        of(told.map(|told| repaired(&told.maintenance))),
-        of(told.map(|told| told.version.clone())),
+        weight.to_string(),
+        format!("{:.1}%", share * 100.0),
+        if_told(match told.iter().all(|told| told.keys_counted) {
+            true => sum(|told| told.keys).to_string(),
+            false => format!("~{}", sum(|told| told.keys)),
+        }),
+        if_told(output::human_bytes(sum(|told| told.disk_bytes))),
+        if_told(sum(|told| told.hints.iter().map(|hints| hints.count).sum()).to_string()),
+        repaired(&told),
+        if_told(Vec::from_iter(versions).join(",")),
     ]
 }
 
@@ -281,25 +336,29 @@ fn time(ms: u64) -> String {
     }
 }
 
-/// The row for a node that is in no layout. Little is known about it.
-fn non_member_row(node: &NonMember) -> [String; HEADINGS.len()] {
+/// The row for one or more nodes of a host that are in no layout. Little is known about them.
+fn non_member_row(nodes: &[&NonMember]) -> [String; HEADINGS.len()] {
+    let node = nodes[0];
+    let (name, address) = name_and_address(nodes.len(), &node.name, &node.quic);
     HEADINGS.map(|heading| match heading {
         "ID" => node.id.0.to_string(),
-        "NAME" => node.name.clone(),
-        "ADDRESS" => node.quic.clone(),
+        "NAME" => name.clone(),
+        "ADDRESS" => address.clone(),
         "STATE" if node.is_copy => "a copy".to_owned(),
         "STATE" => "in no layout".to_owned(),
         _ => "-".to_owned(),
     })
 }
 
-/// The age of the node's least recent successful anti-entropy exchange, over all its replica pairs.
-/// Or the number of partitions that the node is recovering after data loss.
-fn repaired(maintenance: &MaintenanceStatus) -> String {
-    if maintenance.recovering > 0 {
-        return format!("recovering {}", maintenance.recovering);
+/// The age of the least recent successful anti-entropy exchange, over all replica pairs of these
+/// nodes. Or the number of partitions that they are recovering after data loss.
+fn repaired(told: &[&ReportedStatus]) -> String {
+    let recovering: u64 = told.iter().map(|told| told.maintenance.recovering).sum();
+    if recovering > 0 {
+        return format!("recovering {recovering}");
     }
-    match &maintenance.oldest {
+    let oldest = told.iter().flat_map(|told| &told.maintenance.oldest);
+    match oldest.max_by_key(|oldest| (oldest.never, oldest.seconds)) {
         None => "-".to_owned(),
         Some(oldest) if oldest.never => "not yet".to_owned(),
         Some(oldest) => {
@@ -318,4 +377,100 @@ fn coarse(seconds: u64) -> u64 {
         _ => 86_400,
     };
     seconds / unit * unit
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::{ClusterStatus, NodeStatus};
+    use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
+
+    use super::*;
+
+    /// Six machines with 16 nodes each. `db5` and `node-40` are down, the disk of `db6` is nearly
+    /// full, some links of `db2` are broken, and a seventh machine waits to join.
+    fn overview() -> Overview {
+        let spec = |id: u64| NodeSpec {
+            id: NodeId(id),
+            name: format!("node-{id}"),
+            region: "eu".into(),
+            zone: format!("z{}", id.div_ceil(16)),
+            weight: 1,
+            quic: format!("10.0.0.{}:{}", id.div_ceil(16), 7400 + id),
+            http: String::from("127.0.0.1:8080"),
+            machine: Some(format!("db{}", id.div_ceil(16))),
+        };
+        let told = |id: u64| NodeStatus {
+            id,
+            name: spec(id).name,
+            keys: 1_000,
+            keys_counted: true,
+            disk_bytes: 1 << 30,
+            disk_free_bytes: if id > 80 { id } else { 1 << 40 },
+            uptime_s: 60 * id,
+            release: "0.2.0".into(),
+            unreachable: match id {
+                17 | 18 => (49..=64).map(|id| spec(id).name).collect(),
+                19 | 20 => vec![spec(id - 18).name],
+                _ => Vec::new(),
+            },
+            ..NodeStatus::default()
+        };
+        let waiting = |node: NodeSpec| NonMember {
+            id: node.id,
+            name: node.name,
+            quic: node.quic,
+            http: node.http,
+            has_left: false,
+            is_copy: false,
+        };
+        let status = ClusterStatus {
+            node: "node-1".into(),
+            nodes: (1..40).chain(41..=64).chain(81..=96).map(told).collect(),
+            non_members: (97..=112).map(spec).map(waiting).collect(),
+            ..ClusterStatus::default()
+        };
+        let layout = Layout::first(ClusterId(7), LayoutSpec::new((1..=96).map(spec).collect()));
+        Overview::new(&status, &layout.unwrap(), 0)
+    }
+
+    #[test]
+    fn a_problem_of_a_machine_is_one_line() {
+        let Overview {
+            concerns, notes, ..
+        } = overview();
+        let expected = [
+            ("node-40 does not answer", "is reachable."),
+            ("Machine db5 (16 nodes) does not answer", "is reachable."),
+            ("node-17 cannot reach db4 (16 nodes),", "node-17, node-18."),
+            ("node-19 cannot reach node-1,", "between them."),
+            ("node-20 cannot reach node-2,", "between them."),
+            ("node-81's disk is nearly full", "db6 (16 nodes)."),
+            ("node-97 runs at", "10.0.0.7 (16 nodes)."),
+        ];
+        let lines = [concerns, notes].concat();
+        assert_eq!(lines.len(), expected.len(), "{lines:#?}");
+        for (line, (start, end)) in lines.iter().zip(expected) {
+            assert!(line.starts_with(start) && line.ends_with(end), "{line}");
+        }
+    }
+
+    #[test]
+    fn machines_with_problems_come_first() {
+        let overview = overview();
+        let left_out = ["ADDRESS", "REGION", "ZONE", "SHARE", "HINTS", "REPAIRED"];
+        assert_eq!(
+            Columns::of(&overview, true).without(&left_out),
+            "MACHINE  NODES     STATE         WEIGHT  KEYS   DISK       VERSION\n\
+             db3      node-40   down          1       -      -          -\n\
+             db3      15 nodes  up 33m        15      15000  15.00 GiB  0.2.0\n\
+             db5      16 nodes  down          16      -      -          -\n\
+             db2      16 nodes  up 17m        16      16000  16.00 GiB  0.2.0\n\
+             db6      16 nodes  up 1h         16      16000  16.00 GiB  0.2.0\n\
+             db1      16 nodes  up 1m         16      16000  16.00 GiB  0.2.0\n\
+             db4      16 nodes  up 49m        16      16000  16.00 GiB  0.2.0\n\
+             -        16 nodes  in no layout  -       -      -          -"
+        );
+        let each_node = Columns::of(&overview, false).without(&[]);
+        assert_eq!(each_node.lines().count(), 1 + 96 + 16);
+    }
 }

@@ -1,0 +1,111 @@
+//! Alert grouping: shortens texts about nodes that share a machine.
+
+use std::collections::BTreeMap;
+
+use quorate_ring::NodeSpec;
+
+/// The machine of each node, by their names.
+#[derive(Clone, Debug, Default)]
+pub struct Machines {
+    by_node: BTreeMap<String, String>,
+    /// The number of nodes on each machine.
+    sizes: BTreeMap<String, usize>,
+}
+
+impl Machines {
+    /// Takes the names of nodes, each with its machine. The last entry of a node counts.
+    pub fn new<'a>(nodes: impl IntoIterator<Item = (&'a str, &'a str)>) -> Machines {
+        let mut machines = Machines::default();
+        for (node, machine) in nodes {
+            machines.by_node.insert(node.to_owned(), machine.to_owned());
+        }
+        for machine in machines.by_node.values() {
+            *machines.sizes.entry(machine.clone()).or_default() += 1;
+        }
+        machines
+    }
+
+    /// The machines of these nodes.
+    pub fn of<'a>(nodes: impl IntoIterator<Item = &'a NodeSpec>) -> Machines {
+        Machines::new(nodes.into_iter().map(|n| (&*n.name, n.machine_name())))
+    }
+
+    /// Whether some machine has several nodes.
+    #[must_use]
+    pub fn are_shared(&self) -> bool {
+        self.sizes.len() < self.by_node.len()
+    }
+
+    /// The machine of a node. An unknown node is a machine of its own.
+    #[must_use]
+    pub fn machine<'a>(&'a self, node: &'a str) -> &'a str {
+        self.by_node.get(node).map_or(node, String::as_str)
+    }
+
+    /// The node with whose name a text begins.
+    #[must_use]
+    pub fn subject<'a>(&self, text: &'a str) -> Option<&'a str> {
+        let name = text.split([' ', '\'']).next();
+        name.filter(|name| self.by_node.contains_key(*name))
+    }
+
+    /// Replaces all nodes of a machine by one name, such as `db1 (16 nodes)`.
+    #[must_use]
+    pub fn names(&self, nodes: &[&str]) -> Vec<String> {
+        let mut names = Vec::new();
+        for group in group_in_order(nodes.iter().copied(), |node| self.machine(node)) {
+            let (machine, count) = (self.machine(group[0]), group.len());
+            match count > 1 && self.sizes.get(machine) == Some(&count) {
+                true => names.push(format!("{machine} ({count} nodes)")),
+                false => names.extend(group.into_iter().map(str::to_owned)),
+            }
+        }
+        names
+    }
+
+    /// Joins texts that begin with nodes of one machine, and otherwise differ only in figures. The
+    /// first text stays, and names all of these nodes.
+    #[must_use]
+    pub fn group(&self, texts: &[String]) -> Vec<String> {
+        let groups = group_in_order(texts.iter().enumerate(), |&(at, text)| {
+            let node = self.subject(text).ok_or(at)?;
+            let machine = self.machine(node);
+            let words = text.split([' ', '\'']);
+            let words = words.map(|word| word.trim_end_matches([',', '.', ':']));
+            let words = words.filter(|word| {
+                let is_name = self.by_node.contains_key(*word) || self.sizes.contains_key(*word);
+                *word != node && (is_name || !word.contains(|c: char| c.is_ascii_digit()))
+            });
+            match self.sizes[machine] {
+                1 => Err(at),
+                _ => Ok((machine, words.collect::<Vec<_>>())),
+            }
+        });
+        let join = |group: Vec<(usize, &String)>| {
+            let nodes = group.iter().filter_map(|(_, text)| self.subject(text));
+            let names = self.names(&nodes.collect::<Vec<_>>()).join(", ");
+            match group.len() {
+                1 => group[0].1.clone(),
+                _ => format!("{} This applies to {names}.", group[0].1),
+            }
+        };
+        groups.into_iter().map(join).collect()
+    }
+}
+
+/// Groups items with equal keys. The groups are in the order of their first items.
+pub fn group_in_order<T, K: Ord>(
+    items: impl IntoIterator<Item = T>,
+    key: impl Fn(&T) -> K,
+) -> Vec<Vec<T>> {
+    let mut positions = BTreeMap::new();
+    let mut groups: Vec<Vec<T>> = Vec::new();
+    for item in items {
+        let at = *positions.entry(key(&item)).or_insert(groups.len());
+        match groups.get_mut(at) {
+            Some(group) => group.push(item),
+            None => groups.push(vec![item]),
+        }
+    }
+    groups
+}
