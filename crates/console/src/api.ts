@@ -93,6 +93,7 @@ export interface Layout {
 
 export interface NodeProgress {
   name: string;
+  machine: string;
   part: "stays" | "joins" | "leaves" | "dead";
   bootstrap_partitions?: number | null;
   bootstrap_partitions_done?: number | null;
@@ -116,7 +117,7 @@ export interface Plan {
   version: number;
   /** What is staged for each node, in words. */
   changes: Record<string, string>;
-  nodes: { name: string; partitions: number; partitions_then: number; bytes_gained: number }[];
+  nodes: { name: string; machine: string; partitions: number; partitions_then: number; bytes_gained: number }[];
   partitions_moved: number;
   bytes_moved: number;
   seconds: number;

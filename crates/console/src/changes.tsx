@@ -3,6 +3,7 @@
 import { useState } from "preact/hooks";
 import { type NodeProgress, type Plan, Problem, type Progress, reasonOf } from "./api";
 import { usePolled } from "./hooks";
+import { byMachine, sum } from "./machines";
 import { bytes, count, span } from "./words";
 
 const STAGES = {
@@ -32,9 +33,9 @@ export function Changes() {
         )}
         {progress.stage !== "done" && (
           <ul class="progress">
-            {progress.nodes.map((node) => (
-              <li key={node.name}>
-                <NodeRow node={node} />
+            {joined(progress.nodes, (node) => node.part).map(({ name, nodes }) => (
+              <li key={name}>
+                <ProgressRow name={`${name} ${nodes[0].part}`} nodes={nodes} />
               </li>
             ))}
           </ul>
@@ -63,6 +64,13 @@ export function Changes() {
   );
 }
 
+/** One entry for each machine whose nodes all have the same key, and one for each other node. */
+function joined<Node extends { name: string; machine: string }>(all: Node[], key: (node: Node) => unknown) {
+  return byMachine(all).flatMap((machine) =>
+    new Set(machine.nodes.map(key)).size === 1 ? machine : machine.nodes.flatMap((node) => byMachine([node])),
+  );
+}
+
 /** The changes that wait for `quorate cluster apply`, and what they would move. */
 function Staged() {
   const { data: plan, error } = usePolled<Plan>("/v1/cluster/plan", () => 5_000);
@@ -73,8 +81,14 @@ function Staged() {
       </p>
     );
   }
-  const changes = Object.entries(plan?.changes ?? {});
-  if (!plan || changes.length === 0) return null;
+  if (!plan || Object.keys(plan.changes).length === 0) return null;
+  const withoutId = (node: { name: string }) => plan.changes[node.name]?.replace(/ as node \d+|, on machine .*/g, "");
+  const changes = joined(plan.nodes, withoutId)
+    .map(({ name, nodes }) =>
+      nodes.length > 1 ? [`${name} (${nodes.length} nodes)`, withoutId(nodes[0])] : [name, plan.changes[name]],
+    )
+    .filter(([, change]) => change);
+  const machines = byMachine(plan.nodes);
   return (
     <section class="card" aria-labelledby="staged">
       <h2 id="staged">Staged for layout version {plan.version}</h2>
@@ -92,19 +106,19 @@ function Staged() {
       <table>
         <thead>
           <tr>
-            <th scope="col">Node</th>
+            <th scope="col">{machines.length < plan.nodes.length ? "Machine" : "Node"}</th>
             <th scope="col">Partitions</th>
             <th scope="col">Partitions after</th>
             <th scope="col">Data to copy</th>
           </tr>
         </thead>
         <tbody>
-          {plan.nodes.map((node) => (
-            <tr key={node.name}>
-              <th scope="row">{node.name}</th>
-              <td>{node.partitions}</td>
-              <td>{node.partitions_then}</td>
-              <td>{node.bytes_gained > 0 && bytes(node.bytes_gained)}</td>
+          {machines.map(({ name, nodes }) => (
+            <tr key={name}>
+              <th scope="row">{name}</th>
+              <td>{sum(nodes, (node) => node.partitions)}</td>
+              <td>{sum(nodes, (node) => node.partitions_then)}</td>
+              <td>{nodes.some((node) => node.bytes_gained > 0) && bytes(sum(nodes, (node) => node.bytes_gained))}</td>
             </tr>
           ))}
         </tbody>
@@ -113,16 +127,17 @@ function Staged() {
   );
 }
 
-function NodeRow({ node }: { node: NodeProgress }) {
-  const total = node.bootstrap_partitions ?? 0;
+function ProgressRow({ name, nodes }: { name: string; nodes: NodeProgress[] }) {
+  const total = sum(nodes, (node) => node.bootstrap_partitions);
+  const hints = sum(nodes, (node) => node.hints);
   if (total === 0) {
     return (
       <>
-        {node.name} {node.part}. {node.hints ? `It still keeps ${count(node.hints, "write")} for others.` : ""}
+        {name}. {hints ? `It still keeps ${count(hints, "write")} for others.` : ""}
       </>
     );
   }
-  return <Bar name={`${node.name} ${node.part}`} done={node.bootstrap_partitions_done ?? 0} total={total} />;
+  return <Bar name={name} done={sum(nodes, (node) => node.bootstrap_partitions_done)} total={total} />;
 }
 
 function Bar({ name, done, total }: { name: string; done: number; total: number }) {

@@ -4,13 +4,21 @@ import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
 import { type Layout, type NodeOverview, type Overview, isUnreachable } from "./api";
 import { impactOf } from "./impact";
-import { Ring, hueOf } from "./ring";
-import { bytes, count, span } from "./words";
+import { type Machine, byMachine, sum } from "./machines";
+import { Ring } from "./ring";
+import { bytes, count, list, span } from "./words";
 
 export function Cluster({ overview, layout }: { overview: Overview; layout: Layout | undefined }) {
   const [focus, setFocus] = useState<string>();
   const impact = impactOf(overview, layout);
-  const hues = new Map(overview.nodes.map((node, index) => [node.id, hueOf(index)]));
+  const machines = byMachine(overview.nodes);
+  const isGrouped = machines.length < overview.nodes.length;
+  const [unit, heading] = isGrouped ? ["machine", "Machines"] : ["node", "Nodes"];
+  // A concern about a node begins with its name.
+  const named = new Set(overview.concerns.map((text) => text.split(/[ ']/)[0]));
+  const severity = ({ nodes }: Machine<NodeOverview>) =>
+    nodes.some((node) => node.state !== "up") ? 2 : Number(nodes.some((node) => named.has(node.name)));
+  if (isGrouped) machines.sort((one, other) => severity(other) - severity(one));
   return (
     <>
       <section class={`card headline is-${impact.level}`} aria-live="polite">
@@ -24,17 +32,17 @@ export function Cluster({ overview, layout }: { overview: Overview; layout: Layo
             <h2 id="ring">Ring</h2>
             <Ring layout={layout} nodes={overview.nodes} focus={focus} onFocus={setFocus} />
             <p class="muted">
-              The hash of a key chooses its partition, and the colour is the node with its first copy.
+              The hash of a key chooses its partition, and the colour is the {unit} with its first copy.
               {overview.regions.length > 1 &&
                 ` Each region has copies of its own: ${Object.keys(layout.replica_lists).join(", ")}, from the outside to the inside.`}{" "}
-              Point at a node to see all of its copies.
+              Point at a {unit} to see all of its copies.
             </p>
           </section>
         )}
         <div class="regions">
           {overview.regions.map((region) => (
             <section class="card" key={region.name} aria-labelledby={`region-${region.name}`}>
-              <h2 id={`region-${region.name}`}>{overview.regions.length > 1 ? `Region ${region.name}` : "Nodes"}</h2>
+              <h2 id={`region-${region.name}`}>{overview.regions.length > 1 ? `Region ${region.name}` : heading}</h2>
               {isUnreachable(overview, region.name) ? (
                 <p>
                   It has been out of reach
@@ -43,15 +51,14 @@ export function Cluster({ overview, layout }: { overview: Overview; layout: Layo
                 </p>
               ) : (
                 <ul class="nodes">
-                  {overview.nodes
-                    .filter((node) => node.region === region.name)
-                    .map((node) => (
-                      <NodeCard
-                        key={node.id}
-                        node={node}
-                        hue={hues.get(node.id) ?? 0}
-                        hints={hintsFor(overview, node.name)}
-                        isFocused={focus === node.name}
+                  {machines
+                    .filter((machine) => machine.nodes[0].region === region.name)
+                    .map((machine) => (
+                      <MachineCard
+                        key={machine.name}
+                        machine={machine}
+                        hints={hintsFor(overview, machine)}
+                        isFocused={focus === machine.name}
                         onFocus={setFocus}
                       />
                     ))}
@@ -65,10 +72,11 @@ export function Cluster({ overview, layout }: { overview: Overview; layout: Layo
   );
 }
 
-/** The writes that other nodes keep for this one. */
-function hintsFor(overview: Overview, name: string): number {
+/** The writes that other nodes keep for those of this machine. */
+function hintsFor(overview: Overview, machine: Machine<NodeOverview>): number {
+  const names = new Set(machine.nodes.map((node) => node.name));
   const hints = overview.nodes.flatMap((node) => node.hints ?? []);
-  return hints.filter((hint) => hint.node === name).reduce((sum, hint) => sum + hint.count, 0);
+  return sum(hints, (hint) => (names.has(hint.node) ? hint.count : 0));
 }
 
 function Concerns({ overview }: { overview: Overview }) {
@@ -93,43 +101,64 @@ function Sentence({ text }: { text: string }) {
   return <>{text.split("`").map((part, at) => (at % 2 ? <code key={at}>{part}</code> : part))}</>;
 }
 
-interface NodeCardProps {
-  node: NodeOverview;
-  hue: number;
+interface MachineCardProps {
+  machine: Machine<NodeOverview>;
   hints: number;
   isFocused: boolean;
   onFocus: (name: string | undefined) => void;
 }
 
-function NodeCard({ node, hue, hints, isFocused, onFocus }: NodeCardProps) {
-  const oldest = node.maintenance?.oldest;
+function MachineCard({ machine: { name, hue, nodes }, hints, isFocused, onFocus }: MachineCardProps) {
+  const [first] = nodes;
+  const notUp = nodes.filter((node) => node.state !== "up");
+  const isMixed = nodes.some((node) => node.state !== first.state);
+  const reason = notUp.find((node) => node.reason)?.reason;
+  // The nodes may share a disk, so their free space does not add up.
+  const free = nodes.flatMap((node) => node.disk_free_bytes || []);
+  const repairs = nodes.flatMap((node) => node.maintenance?.oldest ?? []);
+  const oldest = repairs.find((repair) => repair.never) ?? repairs.sort((a, b) => b.seconds - a.seconds)[0];
   return (
     <li
-      class={`node ${node.state === "up" ? "" : "is-missing"} ${isFocused ? "is-focused" : ""}`}
+      class={`node ${notUp.length ? "is-missing" : ""} ${isFocused ? "is-focused" : ""}`}
       style={{ "--hue": hue }}
-      onMouseEnter={() => onFocus(node.name)}
+      onMouseEnter={() => onFocus(name)}
       onMouseLeave={() => onFocus(undefined)}
     >
-      <h3>{node.name}</h3>
-      <span class="state">{node.state}</span>
-      {node.reason && <p>{node.reason}</p>}
+      <h3>{name}</h3>
+      <span class="state">{isMixed ? `${nodes.length - notUp.length} of ${nodes.length} up` : first.state}</span>
+      {isMixed && <p>{list(notUp.map((node) => `${node.name} is ${node.state.replace("_", " ")}`))}</p>}
+      {reason && <p>{reason}</p>}
       <dl>
-        {node.machine !== node.name && <Fact name="machine">{node.machine}</Fact>}
-        {node.zone !== node.machine && <Fact name="zone">{node.zone}</Fact>}
-        <Fact name="of all data">{Math.round(node.share * 100)} %</Fact>
-        {node.keys !== undefined && <Fact name="keys">{node.keys.toLocaleString("en")}</Fact>}
-        {node.disk_bytes !== undefined && (
-          <Fact name="disk">
-            {bytes(node.disk_bytes)}
-            {node.disk_free_bytes ? `, ${bytes(node.disk_free_bytes)} free` : ""}
-          </Fact>
+        {first.machine !== name && <Fact name="machine">{first.machine}</Fact>}
+        {first.zone !== first.machine && <Fact name="zone">{first.zone}</Fact>}
+        <Fact name="of all data">{Math.round(sum(nodes, (node) => node.share) * 100)} %</Fact>
+        {nodes.some((node) => node.keys !== undefined) && (
+          <>
+            <Fact name="keys">{sum(nodes, (node) => node.keys).toLocaleString("en")}</Fact>
+            <Fact name="disk">
+              {bytes(sum(nodes, (node) => node.disk_bytes))}
+              {free.length > 0 && `, ${bytes(Math.min(...free))} free`}
+            </Fact>
+            <Fact name="requests now">{sum(nodes, (node) => node.in_flight)}</Fact>
+          </>
         )}
-        {node.in_flight !== undefined && <Fact name="requests now">{node.in_flight}</Fact>}
         {hints > 0 && <Fact name="hints on other nodes">{hints.toLocaleString("en")}</Fact>}
         {oldest && (
           <Fact name="last anti-entropy">{oldest.never ? "none since its start" : `${span(oldest.seconds)} ago`}</Fact>
         )}
       </dl>
+      {nodes.length > 1 && (
+        <details>
+          <summary>{count(nodes.length, "node")}</summary>
+          <dl>
+            {nodes.map((node) => (
+              <Fact key={node.id} name={node.name}>
+                {node.state === "up" ? count(node.keys ?? 0, "key") : node.state}
+              </Fact>
+            ))}
+          </dl>
+        </details>
+      )}
     </li>
   );
 }

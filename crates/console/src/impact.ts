@@ -1,6 +1,7 @@
 // What the state of the nodes means for requests with the default settings.
 
 import type { Layout, NodeOverview, Overview } from "./api";
+import { byMachine } from "./machines";
 import { count, list } from "./words";
 
 export interface Impact {
@@ -47,11 +48,10 @@ const isDown = (node: NodeOverview) => node.state === "down" || node.state === "
 
 /** The names of these nodes. If all nodes of a machine are among them, it is named instead. */
 function machinesOf(nodes: NodeOverview[], all: NodeOverview[]): string[] {
-  const names = nodes.map((node) => {
-    const others = all.filter((other) => other.machine === node.machine);
-    return others.length > 1 && others.every((other) => nodes.includes(other)) ? node.machine : node.name;
+  return byMachine(all).flatMap((machine) => {
+    const among = machine.nodes.filter((node) => nodes.includes(node));
+    return among.length === machine.nodes.length ? machine.name : among.map((node) => node.name);
   });
-  return [...new Set(names)];
 }
 
 function copiesOf(layout: Layout): number {
@@ -67,8 +67,12 @@ function regionImpact(overview: Overview, layout: Layout, region: string): Omit<
   const partitions = layout.replica_lists[region] ?? [];
   const copies = partitions[0]?.length ?? 0;
   const majority = Math.floor(copies / 2) + 1;
-  if (up.size < majority) {
-    const detail = `Requests${where} are refused: they need ${count(majority, "node")}, and ${up.size} of ${here.length} ${up.size === 1 ? "is" : "are"} up.`;
+  // A quorum needs different machines.
+  const machines = byMachine(here);
+  const running = machines.filter(({ nodes }) => !nodes.every(isDown)).length;
+  if (running < majority) {
+    const needed = count(majority, machines.length < here.length ? "machine" : "node");
+    const detail = `Requests${where} are refused: they need ${needed}, and ${running} of ${machines.length} ${running === 1 ? "is" : "are"} up.`;
     return { level: "bad", detail };
   }
   const inReach = partitions.map((ids) => ids.filter((id) => up.has(id)).length);

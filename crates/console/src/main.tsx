@@ -7,6 +7,7 @@ import { Changes } from "./changes";
 import { Cluster } from "./cluster";
 import { linkTo, usePolled, useRoute } from "./hooks";
 import { Keys } from "./keys";
+import { byMachine } from "./machines";
 import { Regions } from "./regions";
 import { Traffic, useHistory } from "./traffic";
 import { Try, useHasExperiments } from "./try";
@@ -100,7 +101,8 @@ function App() {
 
 /** Every node has this page, so another one can take over. */
 function OtherConsoles({ overview }: { overview: Overview }) {
-  const others = overview.nodes.filter((node) => node.name !== overview.answered_by && node.state === "up");
+  const up = overview.nodes.filter((node) => node.name !== overview.answered_by && node.state === "up");
+  const others = byMachine(up).map((machine) => machine.nodes[0]);
   if (others.length === 0) return null;
   return (
     <p>

@@ -1,16 +1,12 @@
-// The ring: all partitions clockwise, in the colours of the nodes that have their first copies.
+// The ring: all partitions clockwise, in the colours of the machines that have their first copies.
 
 import { useMemo } from "preact/hooks";
 import type { Layout, NodeOverview } from "./api";
+import { byMachine } from "./machines";
 
 const SIZE = 400;
 const OUTER = 196;
 const INNER = 92;
-
-/** A node's colour, as an angle on the colour wheel. Red is left out, because it means trouble. */
-export function hueOf(index: number): number {
-  return 45 + ((index * 0.618034) % 1) * 285;
-}
 
 /** A segment of a track, with angles in turns. */
 function segment(inner: number, outer: number, from: number, to: number): string {
@@ -66,7 +62,7 @@ function pathsOf(layout: Layout): Map<string, { first: string; all: string }> {
 interface RingProps {
   layout: Layout;
   nodes: NodeOverview[];
-  /** The node whose partitions stand out. */
+  /** The machine whose partitions stand out. */
   focus?: string | undefined;
   onFocus?: (name: string | undefined) => void;
   /** The partition to point at. */
@@ -83,18 +79,20 @@ export function Ring({ layout, nodes, focus, onFocus, partition }: RingProps) {
   const turn = ((partition ?? 0) + 0.5) / layout.partitions;
   return (
     <svg class="ring" viewBox={`0 0 ${SIZE} ${SIZE}`} role="img" aria-label={label}>
-      {nodes.map((node, index) => (
-        <path
-          key={node.id}
-          d={paths.get(node.id)?.[focus === node.name ? "all" : "first"] ?? ""}
-          class={`${node.state === "up" ? "" : "is-missing"} ${focus && focus !== node.name ? "is-faint" : ""}`}
-          style={{ "--hue": hueOf(index) }}
-          onMouseEnter={() => onFocus?.(node.name)}
-          onMouseLeave={() => onFocus?.(undefined)}
-        >
-          <title>{node.name}</title>
-        </path>
-      ))}
+      {byMachine(nodes).flatMap(({ name, hue, nodes }) =>
+        nodes.map((node) => (
+          <path
+            key={node.id}
+            d={paths.get(node.id)?.[focus === name ? "all" : "first"] ?? ""}
+            class={`${node.state === "up" ? "" : "is-missing"} ${focus && focus !== name ? "is-faint" : ""}`}
+            style={{ "--hue": hue }}
+            onMouseEnter={() => onFocus?.(name)}
+            onMouseLeave={() => onFocus?.(undefined)}
+          >
+            <title>{node.name}</title>
+          </path>
+        )),
+      )}
       {partition !== undefined && (
         <path class="pointer" d={segment(INNER - 14, OUTER + 3, turn - 0.004, turn + 0.004)} />
       )}

@@ -2,7 +2,7 @@
 
 import { useRef } from "preact/hooks";
 import { type NodeOverview, type Overview, type Traffic as Reported, isUnreachable, now } from "./api";
-import { hueOf } from "./ring";
+import { byMachine, sum } from "./machines";
 import { list, millis, span } from "./words";
 
 const HOUR = 3_600_000;
@@ -17,10 +17,33 @@ interface Point {
   p99: number;
 }
 
-/** The traffic of each node in the last hour. */
+/** The traffic of each machine in the last hour. */
 export type History = Map<string, Point[]>;
 
-/** Adds what a node reports. It remembers the last hour by minute, which fills what the page has not seen. */
+/** The traffic of several nodes. Percentiles cannot be added, so the latency is that of the slowest node. */
+function combine(nodes: NodeOverview[]): Reported | undefined {
+  const all = nodes.flatMap((node) => node.traffic ?? []);
+  if (all.length < 2) return all[0];
+  const most = (of: (traffic: Reported) => number | undefined) => Math.max(...all.map((one) => of(one) ?? 0));
+  const perSecond = (name: "reads" | "writes" | "failed") => sum(all, (one) => one[name] / Math.max(1, one.seconds));
+  const length = most((one) => one.requests_by_minute.length);
+  const fromEnd = Array.from({ length }, (_, index) => index - length);
+  return {
+    seconds: 1,
+    reads: perSecond("reads"),
+    writes: perSecond("writes"),
+    failed: perSecond("failed"),
+    p50_us: most((one) => one.p50_us),
+    p99_us: most((one) => one.p99_us),
+    requests_by_minute: fromEnd.map((minute) => sum(all, (one) => one.requests_by_minute.at(minute))),
+    p99_us_by_minute: fromEnd.map((minute) => most((one) => one.p99_us_by_minute.at(minute))),
+    slow: all.flatMap((one) => one.slow),
+  };
+}
+
+const unitOf = ({ nodes }: Overview) => (byMachine(nodes).length < nodes.length ? "Machine" : "Node");
+
+/** Adds what a machine reports. It remembers the last hour by minute, which fills what the page has not seen. */
 function add(points: Point[], { seconds, reads, writes, p99_us, ...traffic }: Reported, uptime: number) {
   const time = now();
   const minutes = traffic.requests_by_minute.map((requests, index, all) => ({
@@ -41,9 +64,10 @@ export function useHistory(overview: Overview | undefined): History {
   const seen = useRef<Overview>(undefined);
   // Add each answer once, before the page is drawn.
   if (overview && seen.current !== overview) {
-    for (const { name, traffic, uptime_s = 0 } of overview.nodes) {
+    for (const { name, nodes } of byMachine(overview.nodes)) {
+      const traffic = combine(nodes);
       const points = history.current.get(name) ?? [];
-      if (traffic) add(points, traffic, uptime_s);
+      if (traffic) add(points, traffic, nodes[0].uptime_s ?? 0);
       history.current.set(name, points);
     }
     seen.current = overview;
@@ -55,26 +79,26 @@ const rate = (number: number) =>
   number > 0 && number < 10 ? number.toFixed(1) : Math.round(number).toLocaleString("en");
 
 export function Traffic({ overview, history }: { overview: Overview; history: History }) {
-  const nodes = overview.nodes.map((node, index) => ({ node, hue: hueOf(index), traffic: node.traffic }));
+  const machines = byMachine(overview.nodes).map((machine) => ({ ...machine, traffic: combine(machine.nodes) }));
   const perSecond = (of: (traffic: Reported) => number, { traffic }: { traffic?: Reported | undefined }) =>
     traffic ? of(traffic) / Math.max(1, traffic.seconds) : 0;
   const requests = (traffic: Reported) => traffic.reads + traffic.writes;
   const failed = (traffic: Reported) => traffic.failed;
-  const sum = (of: (traffic: Reported) => number) => nodes.reduce((total, node) => total + perSecond(of, node), 0);
+  const total = (of: (traffic: Reported) => number) => sum(machines, (machine) => perSecond(of, machine));
   const slow = overview.nodes
     .flatMap((node) => (node.traffic?.slow ?? []).map((request) => ({ ...request, node: node.name })))
     .sort((one, other) => other.ended_s - one.ended_s);
   const lines = (of: (point: Point) => number) =>
-    nodes.map(({ node, hue }) => ({
-      name: node.name,
+    machines.map(({ name, hue }) => ({
+      name,
       hue,
-      points: (history.get(node.name) ?? []).map((point) => ({ at: point.at, value: of(point) })),
+      points: (history.get(name) ?? []).map((point) => ({ at: point.at, value: of(point) })),
     }));
   return (
     <>
       <section class="card" aria-labelledby="traffic">
         <h1 id="traffic">
-          {rate(sum(requests))} requests per second, {rate(sum(failed))} failed
+          {rate(total(requests))} requests per second, {rate(total(failed))} failed
         </h1>
         <div class="charts">
           <Chart title="Requests per second" lines={lines((point) => point.perSecond)} unit={rate} />
@@ -84,7 +108,7 @@ export function Traffic({ overview, history }: { overview: Overview; history: Hi
           <table>
             <thead>
               <tr>
-                <th scope="col">Node</th>
+                <th scope="col">{unitOf(overview)}</th>
                 <th scope="col">Requests / s</th>
                 <th scope="col">Failed / s</th>
                 <th scope="col">Median</th>
@@ -92,12 +116,12 @@ export function Traffic({ overview, history }: { overview: Overview; history: Hi
               </tr>
             </thead>
             <tbody>
-              {nodes.map(({ node, hue, traffic }) => (
-                <tr key={node.id} class={node.state === "up" ? "" : "is-missing"}>
+              {machines.map(({ name, nodes, hue, traffic }) => (
+                <tr key={name} class={nodes.every((node) => node.state === "up") ? "" : "is-missing"}>
                   <th scope="row">
-                    <span class="swatch" style={{ "--hue": hue }} /> {node.name}
+                    <span class="swatch" style={{ "--hue": hue }} /> {name}
                   </th>
-                  <td>{traffic ? rate(perSecond(requests, { traffic })) : stateOf(overview, node)}</td>
+                  <td>{traffic ? rate(perSecond(requests, { traffic })) : stateOf(overview, nodes[0])}</td>
                   <td>{traffic && rate(perSecond(failed, { traffic }))}</td>
                   <td>{traffic && requests(traffic) > 0 ? millis(traffic.p50_us / 1000) : ""}</td>
                   <td>{traffic && requests(traffic) > 0 ? millis(traffic.p99_us / 1000) : ""}</td>
@@ -139,11 +163,17 @@ const REASONS: Record<string, string> = {
 
 /** The ports for Redis clients, and the commands that they have refused. */
 function RedisClients({ overview }: { overview: Overview }) {
-  const ports = overview.nodes.flatMap(({ name, traffic }, index) =>
-    traffic?.redis ? [{ ...traffic.redis, name, hue: hueOf(index), seconds: Math.max(1, traffic.seconds) }] : [],
-  );
-  if (ports.length === 0) return null;
-  const refusals = ports
+  const machines = byMachine(overview.nodes)
+    .map((machine) => ({
+      ...machine,
+      ports: machine.nodes.flatMap(({ name, traffic }) =>
+        traffic?.redis ? [{ ...traffic.redis, name, seconds: Math.max(1, traffic.seconds) }] : [],
+      ),
+    }))
+    .filter(({ ports }) => ports.length > 0);
+  if (machines.length === 0) return null;
+  const refusals = machines
+    .flatMap(({ ports }) => ports)
     .flatMap((port) => port.refusals.map((refusal) => ({ ...refusal, node: port.name })))
     .sort((one, other) => other.count - one.count);
   return (
@@ -153,21 +183,21 @@ function RedisClients({ overview }: { overview: Overview }) {
         <table>
           <thead>
             <tr>
-              <th scope="col">Node</th>
+              <th scope="col">{unitOf(overview)}</th>
               <th scope="col">Connections</th>
               <th scope="col">Commands / s</th>
               <th scope="col">Refused / s</th>
             </tr>
           </thead>
           <tbody>
-            {ports.map((port) => (
-              <tr key={port.name}>
+            {machines.map(({ name, hue, ports }) => (
+              <tr key={name}>
                 <th scope="row">
-                  <span class="swatch" style={{ "--hue": port.hue }} /> {port.name}
+                  <span class="swatch" style={{ "--hue": hue }} /> {name}
                 </th>
-                <td>{port.connections.toLocaleString("en")}</td>
-                <td>{rate(port.commands / port.seconds)}</td>
-                <td>{rate(port.refused / port.seconds)}</td>
+                <td>{sum(ports, (port) => port.connections).toLocaleString("en")}</td>
+                <td>{rate(sum(ports, (port) => port.commands / port.seconds))}</td>
+                <td>{rate(sum(ports, (port) => port.refused / port.seconds))}</td>
               </tr>
             ))}
           </tbody>

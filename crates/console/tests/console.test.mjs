@@ -70,6 +70,49 @@ test("all pages are accessible, in both themes and on a phone", async () => {
   }
 });
 
+test("96 nodes are six machines, and those with problems come first", async () => {
+  const real = await (await fetch(`${cluster.urls[0]}/v1/cluster`)).json();
+  const traffic = { ...real.nodes[0].traffic, seconds: 10, reads: 100, writes: 0 };
+  const nodes = Array.from({ length: 96 }, (_, at) => {
+    const machine = `db${Math.floor(at / 16) + 1}`;
+    const node = { id: `${at}`, name: `node-${at + 1}`, region: "local", zone: machine, machine, share: 1 / 96 };
+    return machine === "db5" || at === 39 ? { ...node, state: "down" } : { ...real.nodes[0], ...node, traffic };
+  });
+  const local = Array.from({ length: 256 }, (_, at) => [0, 16, 48].map((step) => `${(at * 17 + step) % 96}`));
+  const joins = ({ name, id }) => [name, `joins as node ${id} in region local, zone db6, weight 1, on machine db6`];
+  const answers = {
+    cluster: { ...real, nodes, concerns: ["node-81's disk is nearly full. This applies to db6 (16 nodes)."] },
+    "cluster/layout": { version: 1, partitions: 256, replicas: 3, nodes, replica_lists: { local } },
+    "cluster/plan": {
+      ...(await (await fetch(`${cluster.urls[0]}/v1/cluster/plan`)).json()),
+      changes: Object.fromEntries([["node-2", "leaves"], ...nodes.slice(80).map(joins)]),
+      nodes: nodes.map((node) => ({ ...node, partitions: 9, partitions_then: 8, bytes_gained: 0 })),
+    },
+    "cluster/progress": {
+      version: 1,
+      stage: "bootstrapping",
+      nodes: nodes.map((node) => ({ ...node, part: "stays", bootstrap_partitions: 8, bootstrap_partitions_done: 3 })),
+    },
+  };
+  const page = await open("cluster");
+  for (const [path, json] of Object.entries(answers)) await page.route(`**/v1/${path}`, (to) => to.fulfill({ json }));
+  await page.reload();
+  await page.getByRole("heading", { name: "node-40 and db5 are down" }).waitFor();
+  assert.deepEqual(await page.locator(".node h3").allTextContents(), ["db3", "db5", "db6", "db1", "db2", "db4"]);
+  await page.getByText("15 of 16 up").waitFor();
+  await page.getByRole("link", { name: "Traffic" }).click();
+  await page.getByRole("row", { name: "db3 150" }).waitFor();
+  await page.getByRole("link", { name: "Changes" }).click();
+  await page.getByText("db1 stays: 48 of 128 partitions").waitFor();
+  await page.getByRole("row", { name: "db1 144 128" }).waitFor();
+  assert.deepEqual(await page.locator("#staged + ul li").allTextContents(), [
+    "node-2 leaves",
+    "db6 (16 nodes) joins in region local, zone db6, weight 1",
+  ]);
+  assert.deepEqual(page.errors, []);
+  await page.close();
+});
+
 test("siblings stand side by side, and one button merges them", async () => {
   const page = await open("keys/carts/ada");
   await page.getByText("2 values were written without knowing of each other").waitFor();
