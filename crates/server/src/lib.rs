@@ -50,6 +50,8 @@ pub use run::node::{NodeFailure, RunningNode};
 pub use run::nodes::{NodeStartError, RunningNodes};
 pub use run::standalone_gateway::StandaloneGateway;
 pub use run::start_error::StartError;
-pub use setup::admit::{AdmitOptions, admit, issue, issue_client, prepare};
+pub use setup::admit::{
+    AdmitOptions, MachineFiles, admit, admit_machine, issue, issue_client, prepare,
+};
 pub use setup::files::{InitError, NodeFiles};
 pub use setup::init::{InitOptions, InitReport, init, init_at};

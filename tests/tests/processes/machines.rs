@@ -109,10 +109,10 @@ fn the_loss_of_a_machine_with_two_nodes_is_one_event() {
     // The zone is that of the machine, so all of its nodes move.
     let staged = cluster.cli(&["cluster", "place", "node-2", "--zone", "rack"]);
     let staged = staged.expect(0);
-    for node in ["node-1", "node-2"] {
-        let words = format!("{node} gets zone rack");
-        assert!(staged.text().contains(&words), "{staged:?}");
-    }
+    assert_eq!(
+        staged.text(),
+        "Staged: machine-1 (2 nodes) gets zone rack.\n"
+    );
     cluster.ok(&["cluster", "revert"]);
 
     cluster.kill_node(3);

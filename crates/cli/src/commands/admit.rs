@@ -1,13 +1,14 @@
-//! `quorate admit`: creates the certificate and configuration of a new node.
+//! `quorate admit`: creates the certificate and configuration of a new node or machine.
 
-use std::path::PathBuf;
+use std::num::NonZeroU16;
+use std::path::{Path, PathBuf};
 
 use quorate_server::AdmitOptions;
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
-/// Make the certificate and configuration of a node that is to join
+/// Make the certificate and configuration of a node or a machine that is to join
 ///
 /// DIR is the directory that `quorate init` made for the cluster. Its CA key signs the certificate.
 /// The command writes NAME.toml and the directory NAME there. The node's host needs only these two.
@@ -20,6 +21,13 @@ pub(crate) struct Admit {
     /// The node's name [default: node-I, with the next free number]
     #[arg(long)]
     name: Option<String>,
+
+    /// Admit a new machine with this number of nodes, which one process runs
+    ///
+    /// The command writes MACHINE.toml, MACHINE.json and a directory for each node. MACHINE is the
+    /// value of --machine, or machine-I. The nodes get consecutive ports.
+    #[arg(long, value_name = "N", conflicts_with = "name")]
+    nodes: Option<NonZeroU16>,
 
     /// The node's region [default: that of the cluster's first node]
     #[arg(long)]
@@ -60,21 +68,31 @@ impl Admit {
             host: self.host,
             port: self.port,
         };
-        let made = quorate_server::admit(&self.dir, &options).map_err(Failure::new)?;
-        if format == Format::Json {
-            return output::json(&made);
+        if let Some(count) = self.nodes {
+            let made = quorate_server::admit_machine(&self.dir, &options, count);
+            let made = made.map_err(Failure::new)?;
+            let (first, last) = (&made.nodes[0].name, &made.nodes[made.nodes.len() - 1].name);
+            let name = format!("{} ({first} to {last})", made.name);
+            return match format {
+                Format::Json => output::json(&made),
+                Format::Table => show(&name, &made.config, &made.machine),
+            };
         }
-        output::line(&format!(
-            "{} is admitted: {}",
-            made.name,
-            made.config.display()
-        ))?;
-        output::remark(&format!(
-            "\nStart it with: quorate server --config {}\n\
-             Then let it join with: quorate cluster join {}",
-            made.config.display(),
-            made.node.display()
-        ));
-        Ok(())
+        let made = quorate_server::admit(&self.dir, &options).map_err(Failure::new)?;
+        match format {
+            Format::Json => output::json(&made),
+            Format::Table => show(&made.name, &made.config, &made.node),
+        }
     }
+}
+
+fn show(name: &str, config: &Path, description: &Path) -> Result<(), Failure> {
+    output::line(&format!("{name} is admitted: {}", config.display()))?;
+    output::remark(&format!(
+        "\nStart it with: quorate server --config {}\n\
+         Then let it join with: quorate cluster join {}",
+        config.display(),
+        description.display()
+    ));
+    Ok(())
 }

@@ -1,12 +1,14 @@
-//! Creates the files of single nodes and clients, with the key of the cluster's CA.
+//! Creates the files of new nodes, machines and clients, with the key of the cluster's CA.
 
 use std::fs;
+use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_access::OPERATOR;
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_transport::{Authority, Identity};
+use serde::Serialize;
 
 use super::files::{
     ClusterFiles, InitError, NodeFiles, VALIDITY, io_error, move_into, read_json, staging_in,
@@ -61,18 +63,89 @@ pub fn admit(dir: &Path, options: &AdmitOptions) -> Result<NodeFiles, InitError>
     Ok(NodeFiles::new(&dir, &node.name, &node))
 }
 
-fn plan(dir: &Path, options: &AdmitOptions, nodes: &[NodeSpec]) -> Result<NodeSpec, InitError> {
-    let id = nodes.iter().map(|node| node.id.0).max().unwrap_or(0) + 1;
-    let exists = |file: &str| dir.join(file).symlink_metadata().is_ok();
+/// The files of a new machine.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct MachineFiles {
+    /// The machine's name.
+    pub name: String,
+    /// The configuration of all its nodes.
+    pub config: PathBuf,
+    /// The file that describes all its nodes.
+    pub machine: PathBuf,
+    /// The nodes, in order.
+    pub nodes: Vec<NodeFiles>,
+}
+
+/// Like [`admit()`], for a new machine whose `count` nodes run in one process. The nodes get the
+/// next free names, and consecutive ports. The default name of the machine is `machine-I`.
+///
+/// # Errors
+///
+/// The same as for [`admit()`].
+pub fn admit_machine(
+    dir: &Path,
+    options: &AdmitOptions,
+    count: NonZeroU16,
+) -> Result<MachineFiles, InitError> {
+    let dir = std::path::absolute(dir).map_err(io_error("use", dir))?;
+    let mut files = ClusterFiles::read(&dir)?;
+    let ca = dir.join("ca");
+    let mut nodes = recorded(&ca)?;
+    files.settings = settings_of(&dir, &nodes)?;
+    let name = free_name(&dir, &nodes, options.machine.as_deref(), ("machine", 1))?;
+    let known = nodes.len();
+    for offset in 0..count.get() {
+        let no_room =
+            || InitError::Options(format!("no room for {count} nodes: ports end at 65535"));
+        let port = options
+            .port
+            .map(|port| port.checked_add(offset).ok_or_else(no_room));
+        let options = AdmitOptions {
+            name: None,
+            machine: Some(name.clone()),
+            port: port.transpose()?,
+            ..options.clone()
+        };
+        nodes.push(plan(&dir, &options, &nodes)?);
+    }
+    let new: Vec<&NodeSpec> = nodes[known..].iter().collect();
+    new.iter().try_for_each(|node| record(&ca, node))?;
+    let staging = staging_in(&dir)?;
+    files.write_nodes(staging.path(), &name, &new, VALIDITY)?;
+    let description = format!("{name}.json");
+    write_json(&staging.path().join(&description), &new)?;
+    move_into(staging.path(), &dir)?;
+    Ok(MachineFiles {
+        config: dir.join(format!("{name}.toml")),
+        machine: dir.join(description),
+        nodes: new
+            .iter()
+            .map(|node| NodeFiles::new(&dir, &name, node))
+            .collect(),
+        name,
+    })
+}
+
+/// A name that no node, machine or file has: `wanted`, or else `PREFIX-I` from the number `first`.
+fn free_name(
+    dir: &Path,
+    nodes: &[NodeSpec],
+    wanted: Option<&str>,
+    (prefix, first): (&str, u64),
+) -> Result<String, InitError> {
     let is_taken = |name: &str| {
-        nodes.iter().any(|node| node.name == name)
-            || exists(name)
-            || exists(&format!("{name}.toml"))
+        let exists = |suffix: &str| {
+            dir.join(format!("{name}{suffix}"))
+                .symlink_metadata()
+                .is_ok()
+        };
+        let has_it = |node: &NodeSpec| node.name == name || node.machine_name() == name;
+        nodes.iter().any(has_it) || ["", ".toml", ".json"].into_iter().any(exists)
     };
-    let name = match &options.name {
-        Some(name) => name.clone(),
-        None => (id..)
-            .map(|number| format!("node-{number}"))
+    let name = match wanted {
+        Some(name) => name.to_owned(),
+        None => (first..)
+            .map(|number| format!("{prefix}-{number}"))
             .find(|name| !is_taken(name))
             .expect("there is always another number"),
     };
@@ -83,6 +156,12 @@ fn plan(dir: &Path, options: &AdmitOptions, nodes: &[NodeSpec]) -> Result<NodeSp
             dir.display()
         )));
     }
+    Ok(name)
+}
+
+fn plan(dir: &Path, options: &AdmitOptions, nodes: &[NodeSpec]) -> Result<NodeSpec, InitError> {
+    let id = nodes.iter().map(|node| node.id.0).max().unwrap_or(0) + 1;
+    let name = free_name(dir, nodes, options.name.as_deref(), ("node", id))?;
     let port_of = |node: &NodeSpec| node.quic.rsplit_once(':')?.1.parse::<u16>().ok();
     let greatest = nodes.iter().filter_map(port_of).max().unwrap_or(7400);
     let port = options.port.or(greatest.checked_add(1)).ok_or_else(|| {

@@ -22,6 +22,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_protocol::group_in_order;
 use quorate_ring::{Layout, LayoutError, NodeSpec};
 use quorate_transport::{Authority, AuthorityError, Identity};
 use serde::Serialize;
@@ -251,15 +252,18 @@ pub(crate) fn write_client(
     write(&dir.join("client.toml"), &text, 0o644)
 }
 
-/// A client's configuration. The endpoints alternate between regions. A client dials the first few,
-/// so it finds the cluster quickly even if a whole region is unreachable. The endpoints in the
-/// client's own `region` come first. `urls` are those of the HTTP API.
+/// A client's configuration. The endpoints alternate between regions and between machines. A client
+/// dials the first few, so it finds the cluster quickly even if a region or a machine is down. The
+/// endpoints in the client's own `region` come first. `urls` are those of the HTTP API.
 pub(crate) fn client_toml(layout: &Layout, region: Option<&str>, urls: &[String]) -> String {
     let regions: Vec<&str> = layout.regions().collect();
     let mut endpoints: Vec<(usize, &NodeSpec)> = Vec::new();
     for region in &regions {
         let nodes = layout.nodes().iter().filter(|n| n.region == *region);
-        endpoints.extend(nodes.enumerate());
+        let machines = group_in_order(nodes, |node| node.machine_name());
+        for (at, machine) in machines.iter().enumerate() {
+            endpoints.extend((at..).step_by(machines.len()).zip(machine.iter().copied()));
+        }
     }
     let is_own = |node: &NodeSpec| Some(&*node.region) == region;
     endpoints.sort_by_key(|(turn, node)| (!is_own(node), *turn));

@@ -77,8 +77,8 @@ impl Apply {
             }
             let version = client.apply_layout(apply).await.map_err(Failure::new)?;
             if format == Format::Table {
-                for (name, words) in &planned.effect.changes {
-                    output::line(&format!("{name} {words}"))?;
+                for line in &planned.summary {
+                    output::line(line)?;
                 }
                 output::line(&format!("Layout version {version} is chosen."))?;
             }

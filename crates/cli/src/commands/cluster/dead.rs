@@ -7,6 +7,7 @@ use quorate_protocol::ApplyLayout;
 use quorate_ring::NodeId;
 use serde_json::json;
 
+use super::machines::{live_nodes, named};
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
@@ -20,7 +21,7 @@ use crate::runtime;
 /// `leave NODE --dead`, or `replace NODE FILE --dead`.
 #[derive(clap::Args)]
 pub(crate) struct Dead {
-    /// The names of the dead nodes
+    /// The names of the dead nodes or machines
     #[arg(required = true)]
     nodes: Vec<String>,
 
@@ -46,18 +47,23 @@ impl Dead {
             }
             let status = client.status().await.map_err(Failure::new)?;
             let mut dead: BTreeSet<NodeId> = BTreeSet::new();
+            let all = live_nodes(&live);
             for name in &self.nodes {
-                let mut all = live.all().rev();
-                let spec = all.find_map(|layout| layout.node_by_name(name));
-                let id = spec.map(|spec| spec.id).ok_or_else(|| {
-                    Failure::NotFound(format!("there is no node named {name} in this change"))
-                })?;
-                if status.nodes.iter().any(|told| told.id == id.0) {
-                    return Err(Failure::new(format!(
-                        "{name} answers, so it is not dead: nothing was changed"
+                let nodes = named(&all, name);
+                if nodes.is_empty() {
+                    return Err(Failure::NotFound(format!(
+                        "there is no node or machine named {name} in this change"
                     )));
                 }
-                dead.insert(id);
+                for node in nodes {
+                    if status.nodes.iter().any(|told| told.id == node.id.0) {
+                        return Err(Failure::new(format!(
+                            "{} answers, so it is not dead: nothing was changed",
+                            node.name
+                        )));
+                    }
+                    dead.insert(node.id);
+                }
             }
             let newest = live.newest();
             let left = newest

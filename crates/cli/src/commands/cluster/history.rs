@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
-use quorate_protocol::PastLayout;
+use quorate_protocol::{Machines, PastLayout};
 use quorate_ring::{NodeId, NodeSpec};
 use serde_json::json;
 
@@ -91,10 +91,15 @@ fn describe_changes<'a>(
     let Some(before) = before else {
         return Vec::new();
     };
-    let mut words = Vec::new();
+    let machines = Machines::of(before.nodes.iter().chain(&after.nodes));
+    let say = |nodes: Vec<&str>, what: &'static str| {
+        let names = machines.names(&nodes).into_iter();
+        names.map(move |name| format!("{name} {what}"))
+    };
+    let (mut words, mut joined, mut left) = (Vec::new(), Vec::new(), Vec::new());
     for node in &after.nodes {
         match before.nodes.iter().find(|old| old.id == node.id) {
-            None => words.push(format!("{} joined", node.name)),
+            None => joined.push(&*node.name),
             Some(old) if old != node => {
                 let mut what = Vec::new();
                 if old.weight != node.weight {
@@ -121,13 +126,12 @@ fn describe_changes<'a>(
     for old in &before.nodes {
         let is_there = after.nodes.iter().any(|node| node.id == old.id);
         if !is_there && !dead.contains_key(&old.id) {
-            words.push(format!("{} left", old.name));
+            left.push(&*old.name);
         }
     }
-    words.extend(
-        dead.values()
-            .map(|name| format!("{name} was declared dead")),
-    );
+    words.extend(say(joined, "joined"));
+    words.extend(say(left, "left"));
+    words.extend(say(dead.into_values().collect(), "was declared dead"));
     if after.level > before.level {
         words.push(format!("level {}", after.level));
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_client::Client;
-use quorate_protocol::{ApplyLayout, BucketDescription, LiveLayouts};
+use quorate_protocol::{ApplyLayout, BucketDescription, LiveLayouts, Machines};
 use quorate_ring::{Layout, Losses, NodeId, ReplicaSet};
 
 use crate::failure::Failure;
@@ -44,7 +44,7 @@ pub(super) fn describe_losses(
 ) -> Vec<String> {
     let dead = apply.dead.iter().filter_map(|id| current.node(*id));
     let dead: Vec<&str> = dead.map(|spec| spec.name.as_str()).collect();
-    let dead = dead.join(", ");
+    let dead = Machines::of(current.nodes()).names(&dead).join(", ");
     let mut words = vec![match losses.is_none() {
         true => format!("Without {dead}, no majority of the nodes is left to choose a layout."),
         false => format!(

@@ -6,6 +6,7 @@ mod apply;
 mod dead;
 mod history;
 mod losses;
+mod machines;
 mod plan;
 mod progress;
 mod stage;
@@ -74,11 +75,9 @@ impl Cluster {
 /// All nodes of the live layouts, and the nodes that are staged to join.
 pub(crate) async fn all_nodes(client: &Client) -> Result<Vec<NodeSpec>, Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
-    let mut nodes: Vec<NodeSpec> = Vec::new();
-    let layouts = known.live.all().rev();
-    let members = layouts.flat_map(|layout| layout.nodes().to_vec());
+    let mut nodes = machines::live_nodes(&known.live);
     let staged = staged::Staged::read(client).await?;
-    for spec in members.chain(staged.joining()) {
+    for spec in staged.joining() {
         if !nodes.iter().any(|known| known.id == spec.id) {
             nodes.push(spec);
         }

@@ -4,13 +4,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_protocol::{ApplyLayout, ClusterStatus, LayoutPlan, LiveLayouts, apply_staged};
+use quorate_protocol::{
+    ApplyLayout, ClusterStatus, LayoutPlan, LiveLayouts, Machines, PlannedNode, apply_staged,
+    group_in_order,
+};
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_server::{host_of, is_loopback};
 use serde::Serialize;
 
 use super::losses::{describe_losses, losses};
-use super::stage::PROBE_TIMEOUT;
+use super::machines::{describe, silent};
 use super::staged::{DirectChanges, Staged};
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
@@ -19,9 +22,14 @@ use crate::runtime;
 
 /// Show the staged changes, and how much data they would move
 ///
-/// Problems are listed below the table, on lines that begin with `!`. This command changes nothing.
+/// Problems are on lines that begin with `!`. If machines have several nodes, the problems come
+/// first, and the table has a line for each machine. This command changes nothing.
 #[derive(clap::Args)]
 pub(crate) struct Plan {
+    /// Show a line for each node, even if machines have several nodes
+    #[arg(long)]
+    nodes: bool,
+
     #[command(flatten)]
     direct: DirectChanges,
 
@@ -38,7 +46,7 @@ impl Plan {
         let (planned, ..) = planned?;
         match format {
             Format::Json => output::json(&planned),
-            Format::Table => planned.show(),
+            Format::Table => planned.show(self.nodes),
         }
     }
 }
@@ -59,6 +67,9 @@ pub(super) struct StagedPlan {
     /// The warnings about problems that would keep the change from finishing. If there are any,
     /// `apply` needs `--force`.
     pub(super) obstacles: Vec<String>,
+    /// The changes in words, grouped by machine.
+    #[serde(skip)]
+    pub(super) summary: Vec<String>,
     /// The arguments of the command that applies the plan.
     #[serde(skip)]
     apply_args: String,
@@ -73,7 +84,7 @@ pub(super) async fn planned(
     direct: &DirectChanges,
 ) -> Result<(StagedPlan, Staged, ApplyLayout), Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
-    let staged = match direct.changes()? {
+    let staged = match direct.changes(known.live.newest())? {
         Some(staged) => staged,
         None => Staged::read(client).await?,
     };
@@ -92,7 +103,6 @@ pub(super) async fn planned(
             "Bootstrapping is paused: the change waits until quorate cluster resume.".to_owned(),
         );
     }
-    direct.check_dead_are_members(&current)?;
     let apply = apply_staged(&staged.changes, &current).map_err(Failure::new)?;
     let next = current.next(apply.nodes.clone()).map_err(|error| {
         Failure::new(format!(
@@ -102,15 +112,13 @@ pub(super) async fn planned(
     })?;
     concerns.extend(find_concerns(&current, &next, &apply));
     obstacles.extend(missing_nodes(&known.live, &apply, &status));
+    let joining = next.nodes().iter().filter(|n| current.node(n.id).is_none());
+    for (name, why) in silent(client, joining).await {
+        obstacles.push(format!(
+            "{name} does not answer ({why}): start it first, or the change waits for it."
+        ));
+    }
     for spec in next.nodes() {
-        if current.node(spec.id).is_none()
-            && let Err(why) = client.probe(spec, PROBE_TIMEOUT).await
-        {
-            obstacles.push(format!(
-                "{} does not answer ({why}): start it first, or the change waits for it.",
-                spec.name
-            ));
-        }
         let others = next.nodes().iter().filter(|n| n.id != spec.id);
         if current.node(spec.id).is_none()
             && is_loopback(&spec.quic)
@@ -146,7 +154,11 @@ pub(super) async fn planned(
     }
     let told = as_bytes(&apply)?;
     let plan = blake3::hash(&told).to_hex()[..8].to_owned();
+    let machines = Machines::of(current.nodes().iter().chain(next.nodes()));
+    let mut summary = describe(current.nodes(), staged.changes.iter());
+    summary.sort_unstable();
     let planned = StagedPlan {
+        summary,
         apply_args: format!(
             "--version {} --plan {plan}{}{}",
             next.version(),
@@ -155,10 +167,10 @@ pub(super) async fn planned(
         ),
         is_direct: !direct.describe().is_empty(),
         plan,
-        obstacles,
+        obstacles: machines.group(&obstacles),
         partitions_gone: losses.gone,
         partitions_uncertain: losses.uncertain,
-        concerns,
+        concerns: machines.group(&concerns),
         effect: LayoutPlan::new(&current, &next, &staged.changes, &status),
     };
     Ok((planned, staged, apply))
@@ -258,63 +270,80 @@ fn find_concerns(current: &Layout, next: &Layout, apply: &ApplyLayout) -> Vec<St
     words
 }
 
+/// The effect on each node, or the sums for each machine.
+fn table(nodes: &[PlannedNode], by_machine: bool) -> String {
+    let first = if by_machine { "MACHINE" } else { "NODE" };
+    let mut table = output::table(&[
+        first,
+        "REGION",
+        "ZONE",
+        "WEIGHT",
+        "PARTITIONS",
+        "THEN",
+        "GAINS",
+        "LOSES",
+        "BYTES",
+    ]);
+    let name = |node: &PlannedNode| match by_machine {
+        true => node.machine.clone(),
+        false => node.name.clone(),
+    };
+    for group in group_in_order(nodes, |node| name(node)) {
+        let sum = |of: fn(&PlannedNode) -> u32| -> u64 {
+            group.iter().map(|node| u64::from(of(node))).sum()
+        };
+        table.add_row([
+            name(group[0]),
+            group[0].region.clone(),
+            group[0].zone.clone(),
+            match sum(|node| node.weight) {
+                0 => "-".to_owned(),
+                weight => weight.to_string(),
+            },
+            sum(|node| node.partitions).to_string(),
+            sum(|node| node.partitions_then).to_string(),
+            sum(|node| node.gains).to_string(),
+            sum(|node| node.loses).to_string(),
+            match sum(|node| node.gains) {
+                0 => "-".to_owned(),
+                _ => human_bytes(group.iter().map(|node| node.bytes_gained).sum()),
+            },
+        ]);
+    }
+    table.trim_fmt()
+}
+
 impl StagedPlan {
     /// Whether nothing is staged.
     pub(super) fn is_empty(&self) -> bool {
         self.effect.changes.is_empty()
     }
 
-    fn show(&self) -> Result<(), Failure> {
+    fn show(&self, each_node: bool) -> Result<(), Failure> {
         if self.is_empty() {
             output::line("Nothing is staged.")?;
             output::remark("Stage something with: quorate cluster join|leave|replace|weight|place");
             return Ok(());
         }
-        for (name, words) in &self.effect.changes {
-            output::line(&format!("{name} {words}"))?;
+        let nodes = &self.effect.nodes;
+        let is_grouped = Machines::new(nodes.iter().map(|n| (&*n.name, &*n.machine))).are_shared();
+        if is_grouped && !self.concerns.is_empty() {
+            output::concerns(&self.concerns)?;
+            output::line("")?;
+        }
+        for line in &self.summary {
+            output::line(line)?;
         }
         output::line("")?;
-        let headings = [
-            "NODE",
-            "REGION",
-            "ZONE",
-            "WEIGHT",
-            "PARTITIONS",
-            "THEN",
-            "GAINS",
-            "LOSES",
-            "BYTES",
-        ];
-        let mut table = output::table(&headings);
-        for node in &self.effect.nodes {
-            let weight = match node.weight {
-                0 => "-".to_owned(),
-                weight => weight.to_string(),
-            };
-            table.add_row([
-                node.name.clone(),
-                node.region.clone(),
-                node.zone.clone(),
-                weight,
-                node.partitions.to_string(),
-                node.partitions_then.to_string(),
-                node.gains.to_string(),
-                node.loses.to_string(),
-                match node.gains {
-                    0 => "-".to_owned(),
-                    _ => human_bytes(node.bytes_gained),
-                },
-            ]);
-        }
-        output::lines(&table.trim_fmt())?;
+        output::lines(&table(nodes, is_grouped && !each_node))?;
         output::lines(&format!(
             "\n{} copies of partitions move, about {}: {} or more by the default budget.",
             self.effect.partitions_moved,
             human_bytes(self.effect.bytes_moved),
             humantime::format_duration(Duration::from_secs(self.effect.seconds.max(1)))
         ))?;
-        for concern in &self.concerns {
-            output::line(&format!("! {concern}"))?;
+        if !is_grouped {
+            output::concerns(&self.concerns)?;
         }
         output::remark(&format!(
             "\nDo it with: quorate cluster apply {}",

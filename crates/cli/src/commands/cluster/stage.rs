@@ -4,11 +4,12 @@
 use std::path::PathBuf;
 
 use quorate_client::Client;
-use quorate_protocol::{KnownLayouts, StagedChange};
+use quorate_protocol::{KnownLayouts, Machines, StagedChange};
 use quorate_ring::NodeSpec;
 use serde_json::json;
 
-use super::staged::{Staged, read_node};
+use super::machines::{describe, live_nodes, named, silent};
+use super::staged::{Staged, join, read_nodes};
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
@@ -16,17 +17,18 @@ use crate::runtime;
 
 const NEXT: &str = "Nothing has moved yet. See what it means with: quorate cluster plan";
 
-/// Stage that a node joins
+/// Stage that nodes or machines join
 ///
-/// FILE describes the node: `quorate admit` wrote it as NAME/node.json. The node should run
-/// already, so that it can receive data as soon as the change is applied.
+/// `quorate admit` wrote FILE: NAME/node.json for a node, or MACHINE.json for all nodes of a
+/// machine. The nodes should run already, so that they can receive data as soon as the change is
+/// applied.
 #[derive(clap::Args)]
 pub(crate) struct Join {
-    /// The node's description
-    #[arg(value_name = "FILE")]
-    node: PathBuf,
+    /// The descriptions of the nodes or machines
+    #[arg(value_name = "FILE", required = true)]
+    files: Vec<PathBuf>,
 
-    /// Its capacity relative to the others, instead of the value in the file
+    /// The capacity of each node relative to the others, instead of the value in the file
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     weight: Option<u32>,
 
@@ -36,25 +38,27 @@ pub(crate) struct Join {
 
 impl Join {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        let mut node = read_node(&self.node)?;
-        node.weight = self.weight.unwrap_or(node.weight);
+        let mut nodes = Vec::new();
+        for file in &self.files {
+            nodes.extend(read_nodes(file)?);
+        }
+        for node in &mut nodes {
+            node.weight = self.weight.unwrap_or(node.weight);
+        }
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
-            check_can_join(&client, &node).await?;
-            let name = node.name.clone();
-            stage(&client, format, vec![(name, StagedChange::Join { node })]).await
+            check_can_join(&client, &nodes).await?;
+            stage(&client, format, nodes.into_iter().map(join).collect()).await
         })
     }
 }
 
-/// How long a node that is to join may take to answer.
-pub(super) const PROBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
-
-/// Stage that a node leaves
+/// Stage that nodes or machines leave
 #[derive(clap::Args)]
 pub(crate) struct Leave {
-    /// The node's name
-    node: String,
+    /// The names of the nodes or machines
+    #[arg(value_name = "NODE", required = true)]
+    names: Vec<String>,
 
     /// The node is gone for good, and so is its data: the change does not wait for it. Never use
     /// this for a node that may come back with its data; if such a node starts again, it learns
@@ -70,20 +74,23 @@ impl Leave {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
-            find_member(&client, &self.node).await?;
+            let mut nodes = Vec::new();
+            for name in &self.names {
+                nodes.extend(find_members(&client, name).await?);
+            }
             let change = StagedChange::Leave { dead: self.dead };
-            stage(&client, format, vec![(self.node, change)]).await
+            stage(&client, format, for_each(nodes, &change)).await
         })
     }
 }
 
-/// Stage that a new node replaces another
+/// Stage that a new node or machine replaces another
 #[derive(clap::Args)]
 pub(crate) struct Replace {
-    /// The name of the node that leaves
+    /// The name of the node or machine that leaves
     old: String,
 
-    /// The new node's description, as for `join`
+    /// The description of the new node or machine, as for `join`
     #[arg(value_name = "FILE")]
     new: PathBuf,
 
@@ -97,37 +104,39 @@ pub(crate) struct Replace {
 
 impl Replace {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        let mut node = read_node(&self.new)?;
+        let mut nodes = read_nodes(&self.new)?;
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
-            let old = find_member(&client, &self.old).await?;
-            // The new node gets the same region, zone and weight, and therefore a similar share of
-            // the data. On a machine with other nodes, it must be in their zone.
-            if node.machine.is_none() {
-                (node.region, node.zone) = (old.region, old.zone);
+            let old = find_members(&client, &self.old).await?;
+            // The new nodes get the same region, zone and weight, and therefore a similar share of
+            // the data. A single node on a named machine must stay in the zone of this machine.
+            let is_machine = nodes.len() > 1;
+            for (node, old) in nodes.iter_mut().zip(old.iter().cycle()) {
+                if is_machine || node.machine.is_none() {
+                    (node.region, node.zone) = (old.region.clone(), old.zone.clone());
+                }
+                node.weight = old.weight;
+                if node.name == old.name {
+                    return Err(Failure::new(format!(
+                        "{} cannot replace itself: admit the new node under another name",
+                        old.name
+                    )));
+                }
             }
-            node.weight = old.weight;
-            if node.name == old.name {
-                return Err(Failure::new(format!(
-                    "{} cannot replace itself: admit the new node under another name",
-                    old.name
-                )));
-            }
-            check_can_join(&client, &node).await?;
-            let leave = StagedChange::Leave { dead: self.dead };
-            let name = node.name.clone();
-            // Stage the join first. If staging the second change fails, no node leaves without a
+            check_can_join(&client, &nodes).await?;
+            // Stage the joins first. If staging fails halfway, no node leaves without a
             // replacement.
-            let changes = vec![(name, StagedChange::Join { node }), (self.old, leave)];
+            let leaves = for_each(old, &StagedChange::Leave { dead: self.dead });
+            let changes = nodes.into_iter().map(join).chain(leaves).collect();
             stage(&client, format, changes).await
         })
     }
 }
 
-/// Stage another weight for a node
+/// Stage another weight for a node, or for each node of a machine
 #[derive(clap::Args)]
 pub(crate) struct Weight {
-    /// The node's name
+    /// The name of the node or machine
     node: String,
 
     /// Its capacity relative to the others, at least 1
@@ -142,14 +151,14 @@ impl Weight {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
-            find_member(&client, &self.node).await?;
+            let nodes = find_members(&client, &self.node).await?;
             let change = StagedChange::Set {
                 weight: Some(self.weight),
                 region: None,
                 zone: None,
                 machine: None,
             };
-            stage(&client, format, vec![(self.node, change)]).await
+            stage(&client, format, for_each(nodes, &change)).await
         })
     }
 }
@@ -161,7 +170,7 @@ impl Weight {
 #[derive(clap::Args)]
 #[group(required = true, multiple = true, id = "where", args = ["region", "zone", "machine"])]
 pub(crate) struct Place {
-    /// The node's name
+    /// The name of the node or machine
     node: String,
 
     /// The new region
@@ -185,11 +194,11 @@ impl Place {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
-            let node = find_member(&client, &self.node).await?;
+            let nodes = find_members(&client, &self.node).await?;
             let layout = client.layout();
             let is_placed = |other: &&NodeSpec| match &self.machine {
-                Some(_) => other.id == node.id,
-                None => other.machine_name() == node.machine_name(),
+                Some(_) => nodes.iter().any(|node| node.id == other.id),
+                None => other.machine_name() == nodes[0].machine_name(),
             };
             let placed = layout.nodes().iter().filter(is_placed);
             let change = StagedChange::Set {
@@ -207,7 +216,7 @@ impl Place {
 /// Remove staged changes, all of them or those of some nodes
 #[derive(clap::Args)]
 pub(crate) struct Revert {
-    /// The names of the nodes [default: all]
+    /// The names of the nodes or machines [default: all]
     nodes: Vec<String>,
 
     #[command(flatten)]
@@ -221,7 +230,7 @@ impl Revert {
             let is_all = self.nodes.is_empty();
             let names = match is_all {
                 true => Staged::names(&client).await?,
-                false => self.nodes,
+                false => staged_nodes(&client, self.nodes).await?,
             };
             let mut reverted = Vec::new();
             for name in names {
@@ -244,15 +253,38 @@ impl Revert {
     }
 }
 
-/// Checks that a node can join. Prints a remark if the node does not answer yet.
-async fn check_can_join(client: &Client, node: &NodeSpec) -> Result<(), Failure> {
+/// Replaces the names of machines by those of their nodes that have a staged change.
+async fn staged_nodes(client: &Client, names: Vec<String>) -> Result<Vec<String>, Failure> {
+    let staged = Staged::names(client).await?;
+    // The changes are not read in this case, so that invalid ones can be removed.
+    if names.iter().all(|name| staged.contains(name)) {
+        return Ok(names);
+    }
+    let all = super::all_nodes(client).await?;
+    let expand = |name: String| {
+        let nodes = named(&all, &name).into_iter().map(|node| node.name.clone());
+        let nodes: Vec<String> = nodes.filter(|node| staged.contains(node)).collect();
+        if nodes.is_empty() { vec![name] } else { nodes }
+    };
+    Ok(names.into_iter().flat_map(expand).collect())
+}
+
+fn for_each(nodes: Vec<NodeSpec>, change: &StagedChange) -> Vec<(String, StagedChange)> {
+    let names = nodes.into_iter().map(|node| node.name);
+    names.map(|name| (name, change.clone())).collect()
+}
+
+/// Checks that nodes can join. Prints a remark if they do not answer yet.
+async fn check_can_join(client: &Client, nodes: &[NodeSpec]) -> Result<(), Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
-    check_is_new(&known, node)?;
-    if let Err(why) = client.probe(node, PROBE_TIMEOUT).await {
-        output::remark(&format!(
-            "{} does not answer yet ({why}): start it before the change is applied",
-            node.name
-        ));
+    nodes
+        .iter()
+        .try_for_each(|node| check_is_new(&known, node))?;
+    let remarks = silent(client, nodes).await.into_iter().map(|(name, why)| {
+        format!("{name} does not answer yet ({why}): start it before the change is applied.")
+    });
+    for remark in Machines::of(nodes).group(&remarks.collect::<Vec<_>>()) {
+        output::remark(&remark);
     }
     Ok(())
 }
@@ -283,24 +315,28 @@ pub(super) fn check_is_new(known: &KnownLayouts, node: &NodeSpec) -> Result<(), 
     Ok(())
 }
 
-/// Finds a node of the newest layout by its name.
-async fn find_member(client: &Client, name: &str) -> Result<NodeSpec, Failure> {
+/// Finds a node of the newest layout by its name, or all nodes of a machine. Returns at least one.
+async fn find_members(client: &Client, name: &str) -> Result<Vec<NodeSpec>, Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
     let newest = known.live.newest();
-    let mut older = known.live.all();
-    newest.node_by_name(name).cloned().ok_or_else(|| {
-        if older.any(|layout| layout.node_by_name(name).is_some()) {
-            return Failure::new(format!(
-                "{name} is leaving already. If it is gone for good, let the change continue \
-                 without it: quorate cluster dead {name}"
-            ));
-        }
+    let all = live_nodes(&known.live);
+    let found = named(&all, name);
+    if found.is_empty() {
         let names: Vec<&str> = newest.nodes().iter().map(|n| n.name.as_str()).collect();
-        Failure::NotFound(format!(
-            "there is no node named {name} in the layout: it has {}",
-            names.join(", ")
-        ))
-    })
+        return Err(Failure::NotFound(format!(
+            "there is no node or machine named {name} in the layout: it has {}",
+            Machines::of(newest.nodes()).names(&names).join(", ")
+        )));
+    }
+    let members = found.iter().filter_map(|node| newest.node(node.id));
+    let members: Vec<NodeSpec> = members.cloned().collect();
+    if members.is_empty() {
+        return Err(Failure::new(format!(
+            "{name} is leaving already. If it is gone for good, let the change continue without \
+             it: quorate cluster dead {name}"
+        )));
+    }
+    Ok(members)
 }
 
 async fn stage(
@@ -320,8 +356,9 @@ async fn stage(
             output::json(&json!({ "staged": staged.collect::<Vec<_>>() }))
         }
         Format::Table => {
-            for (name, change) in &changes {
-                output::line(&format!("Staged: {name} {}.", change.describe()))?;
+            let changes = changes.iter().map(|(name, change)| (name, change));
+            for line in describe(known.live.newest().nodes(), changes) {
+                output::line(&format!("Staged: {line}."))?;
             }
             for words in replaced {
                 output::line(&format!("    {words}"))?;

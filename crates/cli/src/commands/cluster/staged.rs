@@ -15,49 +15,44 @@ use quorate_protocol::{
 use quorate_ring::{Layout, NodeSpec};
 use quorate_server::check_reachable;
 
+use super::machines::named;
 use crate::failure::Failure;
 
 /// Changes that are given as arguments instead of being staged. They are needed if too many nodes
 /// are lost: staged changes are stored in the cluster, and could then be neither read nor written.
 #[derive(Default, clap::Args)]
 pub(super) struct DirectChanges {
-    /// Remove a node that is gone for good (repeatable). Staged changes are ignored
+    /// Remove a node or a machine that is gone for good (repeatable). Staged changes are ignored
     #[arg(long, value_name = "NODE")]
     dead: Vec<String>,
 
-    /// Add a node, as with `join` (repeatable). Staged changes are ignored
+    /// Add a node or a machine, as with `join` (repeatable). Staged changes are ignored
     #[arg(long, value_name = "FILE")]
     join: Vec<PathBuf>,
 }
 
 impl DirectChanges {
     /// The changes that were given, if any.
-    pub(super) fn changes(&self) -> Result<Option<Staged>, Failure> {
+    pub(super) fn changes(&self, current: &Layout) -> Result<Option<Staged>, Failure> {
         let mut staged = Staged::default();
         for name in &self.dead {
-            let change = StagedChange::Leave { dead: true };
-            staged.changes.insert(name.clone(), change);
+            let nodes = named(current.nodes(), name);
+            if nodes.is_empty() {
+                return Err(Failure::NotFound(format!(
+                    "there is no node or machine named {name} in the layout"
+                )));
+            }
+            for node in nodes {
+                let change = StagedChange::Leave { dead: true };
+                staged.changes.insert(node.name.clone(), change);
+            }
         }
         for path in &self.join {
-            let node = read_node(path)?;
-            let change = StagedChange::Join { node: node.clone() };
-            staged.changes.insert(node.name, change);
+            staged
+                .changes
+                .extend(read_nodes(path)?.into_iter().map(join));
         }
         Ok((!staged.changes.is_empty()).then_some(staged))
-    }
-
-    /// Checks that the nodes that are declared dead belong to this layout.
-    pub(super) fn check_dead_are_members(&self, current: &Layout) -> Result<(), Failure> {
-        match self
-            .dead
-            .iter()
-            .find(|name| current.node_by_name(name).is_none())
-        {
-            Some(name) => Err(Failure::NotFound(format!(
-                "there is no node named {name} in the layout"
-            ))),
-            None => Ok(()),
-        }
     }
 
     /// The same changes as command-line arguments, with a space before each.
@@ -69,22 +64,31 @@ impl DirectChanges {
     }
 }
 
-/// Reads a node's description from a file.
-pub(super) fn read_node(path: &Path) -> Result<NodeSpec, Failure> {
+/// The change with which a node joins, and the node's name.
+pub(super) fn join(node: NodeSpec) -> (String, StagedChange) {
+    (node.name.clone(), StagedChange::Join { node })
+}
+
+/// Reads the description of a node, or those of all nodes of a machine. Returns at least one.
+pub(super) fn read_nodes(path: &Path) -> Result<Vec<NodeSpec>, Failure> {
     let text = std::fs::read_to_string(path);
     let text = text.map_err(|error| Failure::io(format!("read {}", path.display()), &error))?;
-    let node: NodeSpec = serde_json::from_str(&text).map_err(|error| {
+    let nodes = match serde_json::from_str::<Vec<NodeSpec>>(&text) {
+        Ok(nodes) if !nodes.is_empty() => Ok(nodes),
+        _ => serde_json::from_str(&text).map(|node| vec![node]),
+    };
+    let nodes = nodes.map_err(|error| {
         Failure::new(format!(
-            "{} does not describe a node ({error}): pass the path of the node.json that `quorate \
-             admit` wrote",
+            "{} does not describe a node ({error}): pass the path of the node.json or MACHINE.json \
+             that `quorate admit` wrote",
             path.display()
         ))
     })?;
-    for address in [&node.quic, &node.http] {
+    for address in nodes.iter().flat_map(|node| [&node.quic, &node.http]) {
         check_reachable(address)
             .map_err(|error| Failure::new(format!("{}: {error}", path.display())))?;
     }
-    Ok(node)
+    Ok(nodes)
 }
 
 /// All staged changes, by the names of the nodes.
@@ -194,11 +198,10 @@ impl Staged {
             put.await.map_err(|error| match at {
                 0 => Failure::new(error),
                 _ => Failure::new(format!(
-                    "staged that {first} {}, but not that {name} {}: {error}. Stage the second \
-                     change again, or remove the first with `quorate cluster revert {first}`",
-                    merged[0].1.describe(),
+                    "staged {at} of {} changes, but not that {name} {}: {error}. Repeat the \
+                     command, or remove the changes with `quorate cluster revert`",
+                    merged.len(),
                     change.describe(),
-                    first = merged[0].0
                 )),
             })?;
         }

@@ -1,0 +1,77 @@
+//! Lets the commands of this module treat all nodes of a machine as one.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use quorate_client::Client;
+use quorate_protocol::{LiveLayouts, Machines, StagedChange, group_in_order};
+use quorate_ring::NodeSpec;
+
+/// How long a node that is to join may take to answer.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The number of concurrent probes. Each one costs a handshake and a copy of the layout.
+const PROBES_MAX: usize = 16;
+
+/// Each node of the live layouts once. The nodes of the newest layout come first.
+pub(super) fn live_nodes(live: &LiveLayouts) -> Vec<NodeSpec> {
+    let all = live.all().rev().flat_map(|layout| layout.nodes());
+    let versions = group_in_order(all, |node| node.id);
+    versions.iter().map(|node| node[0].clone()).collect()
+}
+
+/// The node with this name, or else all nodes of the machine with this name.
+pub(super) fn named<'a>(nodes: &'a [NodeSpec], name: &str) -> Vec<&'a NodeSpec> {
+    match nodes.iter().find(|node| node.name == name) {
+        Some(node) => vec![node],
+        None => nodes.iter().filter(|n| n.machine_name() == name).collect(),
+    }
+}
+
+/// Probes nodes. Returns the names of those that do not answer, each with the reason.
+pub(super) async fn silent<'a>(
+    client: &Client,
+    nodes: impl IntoIterator<Item = &'a NodeSpec>,
+) -> Vec<(&'a str, String)> {
+    let probes = stream::iter(nodes).map(|node| async move {
+        Some((&*node.name, client.probe(node, PROBE_TIMEOUT).await.err()?))
+    });
+    let outcomes = probes.buffered(PROBES_MAX);
+    outcomes.filter_map(std::future::ready).collect().await
+}
+
+/// A line for each change. The same change of all nodes of a machine is one line.
+pub(super) fn describe<'a>(
+    members: &'a [NodeSpec],
+    changes: impl Iterator<Item = (&'a String, &'a StagedChange)> + Clone,
+) -> Vec<String> {
+    let joining = changes.clone().filter_map(|(_, change)| match change {
+        StagedChange::Join { node } => Some(node),
+        _ => None,
+    });
+    let machines = Machines::of(members.iter().chain(joining));
+    let without_id = |change: &StagedChange| match change {
+        StagedChange::Join { node } => format!(
+            "joins in region {}, zone {}, weight {} for each node",
+            node.region, node.zone, node.weight
+        ),
+        change => change.describe(),
+    };
+    let mut lines = Vec::new();
+    for group in group_in_order(changes, |&(name, change)| {
+        (machines.machine(name), without_id(change))
+    }) {
+        let names: Vec<&str> = group.iter().map(|(name, _)| name.as_str()).collect();
+        match &machines.names(&names)[..] {
+            [machine] if names.len() > 1 => {
+                lines.push(format!("{machine} {}", without_id(group[0].1)))
+            }
+            _ => lines.extend(
+                group
+                    .iter()
+                    .map(|(name, change)| format!("{name} {}", change.describe())),
+            ),
+        }
+    }
+    lines
+}
