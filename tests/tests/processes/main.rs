@@ -25,6 +25,7 @@ mod gateway;
 mod gossip;
 mod hanging_syncs;
 mod idle_peers;
+mod machine_changes;
 mod machines;
 mod membership;
 mod operations;
