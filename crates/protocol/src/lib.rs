@@ -37,6 +37,7 @@ mod repair;
 mod request;
 mod retry;
 mod staged;
+mod stalls;
 mod superseded;
 mod trace;
 mod write;
@@ -106,6 +107,7 @@ pub use request::{
     TIMEOUT_MAX, VALUE_BYTES_MAX, Value,
 };
 pub use staged::{LayoutPlan, PlannedNode, STAGED_PREFIX, StagedChange, apply_staged};
+pub use stalls::reserve_floor;
 pub use superseded::Superseded;
 pub use trace::Trace;
 pub use write::{Action, Change, KeyWrite, NewValue, PUT_VALUES_MAX, WRITE_KEYS_MAX, Write};

@@ -6,7 +6,11 @@ use std::time::Duration;
 use quorate_ring::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::stalls::stall_of;
 use crate::{ClusterStatus, KnownLayouts, LayoutChange};
+
+/// A description names at most this many nodes.
+const NAMED_MAX: usize = 3;
 
 /// The stage of a layout change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -105,6 +109,8 @@ pub struct NodeProgress {
     /// Whether it has handed over the partitions that it loses. It does so after all nodes have
     /// finished bootstrap.
     pub handed_over: bool,
+    /// Why it holds up the change, as words that follow its name. Absent if it has no known fault.
+    pub stall: Option<String>,
 }
 
 impl LayoutProgress {
@@ -140,6 +146,7 @@ impl LayoutProgress {
                     hints: told.map(|told| told.hints.iter().map(|h| h.count).sum()),
                     bootstrapped: next.is_none_or(|c| c.bootstrapped.contains(&id)),
                     handed_over: next.is_none_or(|c| c.handed_over.contains(&id)),
+                    stall: stall_of(id, live, status),
                 }
             })
             .collect();
@@ -186,14 +193,33 @@ impl LayoutProgress {
         silent.map(|n| n.name.as_str()).collect()
     }
 
-    /// The progress in a few words.
+    /// A sentence with the nodes that have not finished this stage. `None` if there are none.
+    #[must_use]
+    pub fn describe_unfinished(&self) -> Option<String> {
+        let (work, is_unfinished): (_, fn(&NodeProgress) -> bool) = match self.stage {
+            LayoutStage::Bootstrapping => ("copying", |n| {
+                !n.bootstrapped && n.part != LayoutPart::Leaves
+            }),
+            LayoutStage::Retiring => ("handing over", |n| !n.handed_over),
+            LayoutStage::Dropping | LayoutStage::Done => ("deleting", |n| n.to_drop > Some(0)),
+        };
+        let nodes = self
+            .nodes
+            .iter()
+            .filter(|n| n.part != LayoutPart::Dead && is_unfinished(n));
+        let names = first_few(nodes.map(|n| n.name.clone()).collect(), ", ")?;
+        Some(format!("Not finished with {work} partitions: {names}."))
+    }
+
+    /// The progress in a few words, with the nodes that hold it up.
     #[must_use]
     pub fn describe(&self) -> String {
-        let waits = self.waits_for();
-        let waits = match waits.is_empty() {
-            true => String::new(),
-            false => format!("; waiting for {}, which does not answer", waits.join(", ")),
-        };
+        // Nodes that do not answer come first, because they can cause the faults of others.
+        let mut nodes = Vec::from_iter(&self.nodes);
+        nodes.sort_by_key(|n| n.bootstrap_partitions.is_some());
+        let stall = |n: &NodeProgress| Some(format!("{}, which {}", n.name, n.stall.as_ref()?));
+        let waits = first_few(nodes.into_iter().filter_map(stall).collect(), "; for ");
+        let waits = waits.map_or(String::new(), |nodes| format!("; waiting for {nodes}"));
         match self.stage {
             LayoutStage::Bootstrapping => {
                 let what = match self.paused {
@@ -222,12 +248,21 @@ impl LayoutProgress {
                 )
             }
             LayoutStage::Dropping => format!(
-                "done; nodes still have to delete {} partitions that moved to other nodes",
+                "done; nodes still have to delete {} partitions that moved to other nodes{waits}",
                 self.to_drop
             ),
             LayoutStage::Done => "no change is under way".to_owned(),
         }
     }
+}
+
+/// Joins the first items, and counts the others. `None` if there are no items.
+fn first_few(mut items: Vec<String>, separator: &str) -> Option<String> {
+    if items.len() > NAMED_MAX {
+        let others = items.split_off(NAMED_MAX);
+        items.push(format!("{} more", others.len()));
+    }
+    (!items.is_empty()).then(|| items.join(separator))
 }
 
 impl KnownLayouts {

@@ -88,6 +88,8 @@ fn show(progress: &LayoutProgress) -> Result<(), Failure> {
              good, let the change go on without it: quorate cluster dead {}",
             silent.join(" ")
         ));
+    } else if let Some(unfinished) = progress.describe_unfinished() {
+        remark(&unfinished);
     }
     Ok(())
 }
