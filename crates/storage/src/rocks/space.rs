@@ -118,6 +118,16 @@ pub(super) fn number(db: &DB, family: &ColumnFamily, property: &str) -> u64 {
     text.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
+/// The garbage at which collection begins, for blob files of this size. On a tight disk, it is half
+/// of the free space. Otherwise the disk would be nearly full again before the garbage is freed.
+fn garbage_max(bytes: u64, disk: DiskSpace) -> u64 {
+    let least = bytes / 100 * GARBAGE_PERCENT_NEARLY_FULL;
+    match disk.is_nearly_full {
+        true => least,
+        false => (disk.free_bytes / 2).clamp(least, bytes / 100 * GARBAGE_PERCENT),
+    }
+}
+
 /// Turns garbage collection on or off. A compaction may move all values in the files up to the
 /// cutoff before it deletes a file. So these files may have half as many bytes as the disk has
 /// free.
@@ -129,15 +139,7 @@ fn collect_garbage(
 ) -> Result<(), Error> {
     let bytes = number(db, family, "rocksdb.live-blob-file-size");
     let garbage = number(db, family, "rocksdb.live-blob-file-garbage-size");
-    let percent = match disk.is_nearly_full {
-        true => GARBAGE_PERCENT_NEARLY_FULL,
-        false => GARBAGE_PERCENT,
-    };
-    let garbage_max = match is_collecting {
-        true => bytes / 200 * percent,
-        false => bytes / 100 * percent,
-    };
-    let collects = garbage > garbage_max;
+    let collects = garbage > garbage_max(bytes, disk) / if *is_collecting { 2 } else { 1 };
     if collects == *is_collecting {
         return Ok(());
     }
