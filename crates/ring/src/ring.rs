@@ -1,7 +1,6 @@
 //! The replicas of one region, stored for fast lookup.
 
 use crate::machines::Machines;
-use std::collections::BTreeMap;
 use std::mem::replace;
 
 /// One region's part of a layout. Nodes are given as their index among the layout's nodes.
@@ -31,21 +30,25 @@ impl Ring {
     /// have the same length and contain nodes of different machines of the region.
     pub(crate) fn new(region: &str, machines: &Machines, lists: &[Vec<u16>]) -> Ring {
         let copies = lists.first().map_or(0, Vec::len);
-        let mut machine_of = BTreeMap::new();
+        let mut order: Vec<u16> = machines.iter().flatten().copied().collect();
+        order.sort_unstable();
+        let mut machine_of = vec![0; order.last().map_or(0, |last| usize::from(*last) + 1)];
         for (at, machine) in machines.iter().enumerate() {
-            machine_of.extend(machine.iter().map(|node| (*node, at)));
+            for node in machine {
+                machine_of[usize::from(*node)] = at;
+            }
         }
-        let members = machine_of.len();
+        let members = order.len();
         let mut orders = vec![0; lists.len() * members];
         // Go round backwards: each partition's replicas move to the front of the order of its
         // successor. The first round only finds the order that the last partition continues with.
-        let mut order: Vec<u16> = machine_of.keys().copied().collect();
         for partition in (0..lists.len()).rev().chain((0..lists.len()).rev()) {
             let list = &lists[partition];
             let others = order.iter().filter(|node| !list.contains(node));
             order = list.iter().chain(others).copied().collect();
             let mut is_met = vec![false; machines.len()];
-            let meets_machine = |node: &&u16| !replace(&mut is_met[machine_of[node]], true);
+            let meets_machine =
+                |node: &&u16| !replace(&mut is_met[machine_of[usize::from(**node)]], true);
             let (first, rest): (Vec<&u16>, Vec<&u16>) = order.iter().partition(meets_machine);
             let by_machine = first.into_iter().chain(rest);
             let places = orders[partition * members..].iter_mut();

@@ -124,9 +124,16 @@ impl Worker for TombstoneGc {
     fn step(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
         let vnodes = &cx.replica.vnodes_with_tombstones;
-        self.passes.retain(|vnode, _| vnodes.contains(vnode));
+        // A merge join, because a lookup for each of thousands of vnodes costs more than a round.
+        let (mut rest, mut new) = (vnodes.iter().peekable(), Vec::new());
+        self.passes.retain(|vnode, _| {
+            while let Some(earlier) = rest.next_if(|next| *next < vnode) {
+                new.push(earlier);
+            }
+            rest.next_if_eq(&vnode).is_some()
+        });
         self.rounds.retain(|_, round| vnodes.contains(&round.vnode));
-        for vnode in vnodes {
+        for vnode in new.into_iter().chain(rest) {
             self.passes.entry(*vnode).or_insert_with(|| {
                 let due = now.after(TombstoneGc::first_wait(cx, *vnode));
                 Pass {
