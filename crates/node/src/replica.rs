@@ -27,6 +27,7 @@ pub(crate) mod lazy_purge;
 pub(crate) mod notifications;
 pub(crate) mod prefetch;
 pub(crate) mod rebuild;
+pub(crate) mod reserve;
 pub(crate) mod residual_tombstones;
 pub(crate) mod rollback;
 pub(crate) mod roots;
@@ -56,7 +57,6 @@ use rand_chacha::ChaCha12Rng;
 
 use crate::cluster::clocks::WallClock;
 use crate::config::Limits;
-use crate::host_stats::Full;
 use crate::keys;
 use crate::keys::KeyAt;
 use crate::replica::change::KeyPlan;
@@ -68,6 +68,7 @@ use crate::replica::expired_data::LatelyExpired;
 use crate::replica::expiry::Sweep;
 use crate::replica::lazy_purge::IndexRow;
 use crate::replica::notifications::Notifications;
+use crate::replica::reserve::Reserve;
 use crate::replica::rollback::RollbackDetector;
 use crate::replica::session::{Session, live_dots};
 use crate::replica::trees::Shape;
@@ -187,8 +188,7 @@ pub(crate) struct Replica<W> {
     clock_page_bytes: usize,
     lazy_purge_bytes: usize,
     dot_cache: DotCache,
-    /// Set if the disk is too full to store values. Deletes and reads still work.
-    full: Option<Full>,
+    reserve: Reserve,
     /// The time of day at the current input.
     pub(crate) wall_clock: WallClock,
     /// How far the deletion of expired values has come.
@@ -239,7 +239,7 @@ impl<W> Replica<W> {
             clock_page_bytes: limits.clock_page_bytes,
             lazy_purge_bytes: limits.lazy_purge_bytes,
             dot_cache: DotCache::new(limits.dot_cache_bytes),
-            full: None,
+            reserve: Reserve::default(),
             wall_clock: WallClock::default(),
             sweep: Sweep::default(),
             lately_expired: LatelyExpired::default(),
@@ -253,26 +253,6 @@ impl<W> Replica<W> {
     /// Gives the disk everything that was committed since the last call.
     pub(crate) fn submit(&mut self) -> Option<CommitEvent> {
         self.storage.submit()
-    }
-
-    /// Sets whether the disk is too full from now on.
-    pub(crate) fn set_full(&mut self, full: Option<Full>) {
-        self.full = full;
-    }
-
-    /// Whether the disk is too full to store values.
-    pub(crate) fn is_full(&self) -> bool {
-        self.full.is_some()
-    }
-
-    /// Refuses if the disk is too slow or too full to store values. If a write failed because the
-    /// disk is full, the storage engine would stop. Then not even deletes could free space.
-    pub(crate) fn check_room(&self) -> Result<(), Refusal> {
-        self.check_backlog()?;
-        match self.full {
-            Some(Full { free, needed }) => Err(Refusal::DiskFull { free, needed }),
-            None => Ok(()),
-        }
     }
 
     pub(crate) fn storage(&self) -> &dyn Storage {
@@ -403,7 +383,9 @@ impl<W> Replica<W> {
         }
         if incoming.len() > 1 && incoming.iter().any(|record| !record.live().is_empty()) {
             // Otherwise, only some of the changes would be refused.
-            self.check_room()?;
+            for change in &merge.changes {
+                self.check_room_in(change.bucket)?;
+            }
         }
         let source = Source::Write {
             durable: merge.durable,
@@ -644,10 +626,16 @@ impl<W> Replica<W> {
             let added = record.find(*dot);
             added.is_some_and(|s| !s.is_expiry() && !quorate_crdt::is_removal(&s.payload))
         };
+        if source == Source::DryRun {
+            return Ok(Merged {
+                record,
+                awaits_check: must_wait || has_unknown,
+            });
+        }
         if change.added.iter().any(adds) {
             // Refuse the whole record. If this replica stored the tombstones without the value, it
             // would show neither the old value nor the new one.
-            self.check_room()?;
+            self.take_room((id, bucket, key), &record, source)?;
         }
         let batch = &mut changes.batch;
         if changed {
@@ -695,6 +683,8 @@ pub(crate) enum Source {
     /// Like [`Source::Replica`], from the other replica of an exchange that this node began. Its
     /// values are not deleted there, so [`Replica::peer_seen`] does not reject them.
     OwnExchange,
+    /// Like [`Source::Replica`], but the replica stores nothing, and its clock gets no dots.
+    DryRun,
 }
 
 /// The result of merging something into a record.

@@ -511,6 +511,7 @@ impl World {
     /// replicas must converge.
     pub(crate) fn run_healing(&mut self) {
         self.healing = true;
+        let has_full_disks = self.faults.accidents.contains(&Accident::FullDisk);
         let has_late_merges = self.faults.late_merges > 0.0;
         self.clocks_right_from = self.now + 1_000 * self.faults.late_ms();
         self.faults = Faults {
@@ -538,7 +539,7 @@ impl World {
             self.fill_disk(node, false);
         }
         if self.profile.changes {
-            self.finish_change();
+            self.finish_change(has_full_disks);
         }
         if self.profile.updates {
             self.finish_update();

@@ -96,7 +96,12 @@ fn seeds_with_changes_of_the_layout_hold() {
     // layout.
     let changes = (0..60).chain([143]).map(|seed| (seed, Profile::CHANGES));
     // Some layout changes were overtaken by others, and some nodes were lost for good.
-    let sometimes = ["LayoutOvertaken", "gone for good", "forced"];
+    let sometimes = [
+        "LayoutOvertaken",
+        "gone for good",
+        "forced",
+        "change with full disks",
+    ];
     hold(moves.chain(changes), &sometimes);
 }
 

@@ -1,41 +1,54 @@
-//! A node on a volume of 300 MB, with the default reserve.
+//! Nodes on small volumes, with the default reserve.
 
 use std::process::Command;
 
-use quorate_tests::{Cluster, http, run};
+use quorate_tests::changes::{apply, is_done};
+use quorate_tests::{Cluster, START_MAX, http, run, wait_until};
+use rand::{RngCore, SeedableRng};
+use rand_chacha::ChaCha8Rng;
 
-/// Mounts the volume at the first argument, and runs the others as a command. Only this command
-/// sees the volume.
-const MOUNT: &str = r#"mount -t tmpfs -o size=300m,mode=700 small "$1" && shift && exec "$@""#;
+/// Mounts a volume of the size `$1` at `$2`, and runs the other arguments as a command. Only this
+/// command sees the volume.
+const MOUNT: &str = r#"mount -t tmpfs -o "size=$1,mode=700" small "$2" && shift 2 && exec "$@""#;
+
+/// Starts a node on a volume of its own. Returns false if this system does not allow that.
+fn start_on_volume(cluster: &mut Cluster, number: u16, size: &str) -> bool {
+    let volume = cluster.dir().join(format!("volume-{number}"));
+    std::fs::create_dir(&volume).unwrap();
+    let on_volume = || {
+        let mut command = Command::new("unshare");
+        command
+            .args(["-rm", "sh", "-c", MOUNT, "sh", size])
+            .arg(&volume);
+        command
+    };
+    if run(on_volume().arg("true")).code != Some(0) {
+        eprintln!("skipped: this system lets no user mount a volume");
+        return false;
+    }
+    let (server, mut command) = (cluster.server(number), on_volume());
+    command.arg(server.get_program()).args(server.get_args());
+    cluster.start_node_as(number, command.env("QUORATE_DATA_DIR", volume.join("data")));
+    true
+}
+
+/// A value that cannot be compressed.
+fn random_value(seed: usize, bytes: usize) -> Vec<u8> {
+    let mut value = vec![0; bytes];
+    ChaCha8Rng::seed_from_u64(seed as u64).fill_bytes(&mut value);
+    value
+}
 
 /// The volume must not fill up completely, because then not even deletes could make room.
 #[test]
 fn a_small_volume_refuses_values_and_still_accepts_deletes() {
     let mut cluster = Cluster::init(1);
-    let volume = cluster.dir().join("volume");
-    std::fs::create_dir(&volume).unwrap();
-    let on_volume = || {
-        let mut command = Command::new("unshare");
-        command.args(["-rm", "sh", "-c", MOUNT, "sh"]).arg(&volume);
-        command
-    };
-    if run(on_volume().arg("true")).code != Some(0) {
-        return eprintln!("skipped: this system lets no user mount a volume");
+    if !start_on_volume(&mut cluster, 1, "300m") {
+        return;
     }
-    let (server, mut command) = (cluster.server(1), on_volume());
-    command.arg(server.get_program()).args(server.get_args());
-    cluster.start_node_as(1, command.env("QUORATE_DATA_DIR", volume.join("data")));
     cluster.await_all();
 
-    // These bytes cannot be compressed.
-    let mut state = 1_u64;
-    let random = std::iter::repeat_with(|| {
-        state = state
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1);
-        state.to_be_bytes()[0]
-    });
-    let value: Vec<u8> = random.take(1 << 20).collect();
+    let value = random_value(0, 1 << 20);
     let http = http();
     let url = |key: usize| cluster.url(1, "files", &key.to_string());
     let put = |key| http.put(url(key)).send(&value).unwrap().status().as_u16();
@@ -47,7 +60,75 @@ fn a_small_volume_refuses_values_and_still_accepts_deletes() {
     for key in 0..stored {
         assert_eq!(http.delete(url(key)).call().unwrap().status(), 204);
     }
-    let has_room = quorate_tests::wait_until(quorate_tests::START_MAX * 3, || put(0) == 204);
+    let has_room = wait_until(START_MAX * 3, || put(0) == 204);
     let log = cluster.node(1).log();
     assert!(has_room && !log.contains("takes no writes"), "{log}");
+}
+
+#[test]
+fn three_full_nodes_get_three_more_and_accept_writes_again() {
+    let mut cluster = Cluster::init_with_room(3, 3);
+    // Node 3 is full first, so it lacks the last writes.
+    for (number, size) in [(1, "300m"), (2, "300m"), (3, "294m")] {
+        if !start_on_volume(&mut cluster, number, size) {
+            return;
+        }
+    }
+    cluster.await_all();
+    let (http, url) = (http(), cluster.url(1, "files", ""));
+    // Tables and blob files free their space in different ways.
+    let value = |key: usize| {
+        random_value(
+            key,
+            if key.is_multiple_of(4) {
+                200_000
+            } else {
+                15_000
+            },
+        )
+    };
+    let put = |key, query| {
+        let answer = http.put(format!("{url}{key}{query}")).send(value(key));
+        answer.unwrap().status().as_u16()
+    };
+    // A compaction can fill a disk for a moment.
+    let (mut stored, mut refusals) = (0, 0);
+    let stays_full = wait_until(START_MAX * 10, || {
+        while put(stored, "") == 204 {
+            (stored, refusals) = (stored + 1, 0);
+        }
+        refusals += 1;
+        refusals > 100 && put(stored, "") == 507
+    });
+    assert!(stays_full && stored > 2_500, "{stored} keys");
+
+    for number in 4..=6 {
+        let file = cluster.admit_as(number, &[]);
+        assert!(start_on_volume(&mut cluster, number, "300m"));
+        cluster.await_node(number);
+        cluster.ok(&["cluster", "join", file.to_str().unwrap()]);
+    }
+    let version = apply(&cluster);
+    let has_ended = wait_until(START_MAX * 6, || is_done(&cluster, version));
+    assert!(has_ended, "{:?}", cluster.cli(&["cluster", "progress"]));
+
+    // The reserve is 75 MiB, and each old node has lost half of 225 MiB. Garbage may stay in a
+    // third of the space that is unused then.
+    let free = || [1, 2, 3].map(|number| cluster.metric(number, "quorate_disk_free_bytes"));
+    let is_freed = wait_until(START_MAX * 3, || {
+        free().iter().all(|free| *free > Some(115 << 20))
+    });
+    assert!(is_freed, "{:?}", free());
+    println!("{stored} keys; free bytes of the old nodes: {:?}", free());
+    for key in stored + 1..stored + 200 {
+        // A compaction may still need the free space for a moment.
+        assert!(wait_until(START_MAX, || put(key, "?w=all&pw=all") == 204));
+    }
+    for key in 0..stored {
+        let mut answer = http.get(format!("{url}{key}")).call().unwrap();
+        assert!(
+            answer.body_mut().read_to_vec().unwrap() == value(key),
+            "key {key}"
+        );
+    }
 }

@@ -123,8 +123,9 @@ impl AntiEntropy {
             _ => return false,
         };
         // Only recovering replicas begin exchanges with a bootstrapping vnode. They must not wait
-        // for it, because an operator may pause its bootstrap.
-        is_busy && !cx.is_bootstrapping(vnode)
+        // for it, because an operator may pause its bootstrap. A stream to a nearly full disk may
+        // never end.
+        is_busy && !cx.is_bootstrapping(vnode) && !cx.replica.is_full()
     }
 
     /// Whether a vnode of this node gets a stream, or is about to ask for one.

@@ -90,10 +90,31 @@ impl NodeContext {
         left
     }
 
+    /// Whether a node needs exchanges of this vnode for its bootstrap. Such a node does not hand
+    /// the vnode over, because it holds the vnode in the latest layout.
+    pub(crate) fn bootstraps(&self, node: NodeId, vnode: VnodeId) -> bool {
+        let change = self.layouts.change();
+        change.is_some_and(|c| !c.bootstrapped.contains(&node)) && self.will_hold(node, vnode)
+    }
+
+    /// Tells the replica which vnodes may use the disk reserve.
+    pub(crate) fn update_staying_vnodes(&mut self) {
+        let staying = self.layouts.change().map(|_| {
+            let stays =
+                |v: &VnodeId| self.is_in_latest_layout(*v) && !self.is_new_on(*v, self.config.me);
+            self.own_vnodes().iter().copied().filter(stays).collect()
+        });
+        self.replica.set_staying(staying);
+    }
+
     fn is_in_latest_layout(&self, vnode: VnodeId) -> bool {
+        self.will_hold(self.config.me, vnode)
+    }
+
+    fn will_hold(&self, node: NodeId, vnode: VnodeId) -> bool {
         let placement = self.buckets.placement(vnode.set);
         let newest = placement.map_or(&[][..], |p| p.newest(vnode.partition));
-        newest.iter().any(|replica| replica.node == self.config.me)
+        newest.iter().any(|replica| replica.node == node)
     }
 
     /// Whether a vnode of this node is new, and does not have all its data yet.
@@ -137,6 +158,7 @@ impl NodeContext {
     /// an earlier layout. A vnode may be complete at once, because it has no sources.
     pub(crate) fn begin_bootstrap(&mut self) {
         self.exchanged.clear();
+        self.update_staying_vnodes();
         let me = self.config.me;
         let mut new = self.own_vnodes();
         new.retain(|v| !self.replica.is_incomplete(*v) && self.is_new_on(*v, me));
@@ -153,6 +175,7 @@ impl NodeContext {
     /// Before that, it had compared bucket tables with every node of the old layout. So the replica
     /// set was created later, and all its writes have met their quorums in the new layout.
     pub(crate) fn on_new_set(&mut self, set: ReplicaSetId) {
+        self.update_staying_vnodes();
         let me = self.config.me;
         let has_lost_state = self.replica.rollback.losses() > 0;
         let change = self.layouts.change();

@@ -15,6 +15,7 @@ use crate::cluster::quorum::{QuorumSpec, ReplicaNode, Shortage};
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::host_stats::Full;
+use crate::replica::sums::is_own_bucket;
 use crate::small_map::SmallMap;
 
 /// How long an exclusive write waits for the connection to a replica that probably runs. Running
@@ -181,6 +182,9 @@ impl NodeContext {
         needed: &QuorumSpec,
         sloppy: bool,
     ) -> Result<(), Refusal> {
+        if is_own_bucket(target.id) {
+            return Ok(());
+        }
         let full = |node: NodeId| self.peers.get(&node).filter(|peer| peer.up)?.full;
         let placement = &target.policy.placement;
         let primaries = placement.primaries(target.vnode.partition).iter();

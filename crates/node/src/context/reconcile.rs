@@ -27,6 +27,10 @@ pub(crate) struct ReconcileJob {
     pub(crate) has_learnt: bool,
     /// The size of the records that are returned, in bytes.
     pub(crate) returned: usize,
+    /// Whether the other replica bootstraps. It needs the records of this replica (rule R4), and
+    /// keeps its own. So this replica also answers if it has no room for them. In a handover it
+    /// must refuse, because the other replica deletes its records afterwards (rule R12).
+    is_for_bootstrap: bool,
 }
 
 impl ReconcileJob {
@@ -47,12 +51,13 @@ impl ReconcileJob {
         prefetch::wanted(cx.replica.rows_to_reconcile(self.vnode(), keys))
     }
 
-    pub(crate) fn new(asked: Reconcile) -> Self {
+    pub(crate) fn new(asked: Reconcile, is_for_bootstrap: bool) -> Self {
         ReconcileJob {
             asked,
             done: Vec::new(),
             has_learnt: false,
             returned: 0,
+            is_for_bootstrap,
         }
     }
 }
@@ -92,7 +97,12 @@ impl NodeContext {
                 0 => return None,
                 _ => {}
             }
-            match self.reconcile(job.asked.vnode, theirs, Source::Replica) {
+            let mut merged = self.reconcile(job.asked.vnode, theirs, Source::Replica);
+            if job.is_for_bootstrap && matches!(merged, Err(Refusal::DiskFull { .. })) {
+                let record = self.replica.reconcile_dry_run(job.asked.vnode, theirs);
+                merged = record.map(|record| (encoded(&record), false));
+            }
+            match merged {
                 Ok((ours, changed)) => {
                     job.has_learnt |= changed;
                     units = units.saturating_sub(KEY_UNITS + cost(&theirs.record) + cost(&ours));

@@ -306,7 +306,7 @@ fn decode(request: &Request, target: &Target) -> Result<(Decoded, Option<Exclusi
 /// ownership for nothing.
 fn check_may_own(cx: &NodeContext, target: &Target, write: Exclusive) -> Result<(), Refusal> {
     if cx.replica.is_full() && write.adds {
-        cx.replica.check_room()?;
+        cx.replica.check_room_in(target.id)?;
     }
     if target.policy.values.needs_clock_to_own() {
         cx.check_clock()?;

@@ -156,6 +156,8 @@ impl Node {
         self.anti_entropy.restart_exchanges(&mut self.cx);
         if has_begun || has_ended {
             self.membership.begin_bootstrap(&mut self.cx);
+        } else {
+            self.cx.update_staying_vnodes();
         }
         self.anti_entropy.compare_soon(&mut self.cx, |_, _| true);
         let (buckets, me) = (&self.cx.buckets, self.cx.config.me);

@@ -288,7 +288,9 @@ impl Node {
                 })
             }
             MaintenanceRequest::Reconcile(asked) => {
-                let job = Job::Reconcile(ReconcileJob::new(asked));
+                let bootstraps = |node| self.cx.bootstraps(node, asked.vnode);
+                let is_for_bootstrap = matches!(waiter, Waiter::Peer(from, _) if bootstraps(from));
+                let job = Job::Reconcile(ReconcileJob::new(asked, is_for_bootstrap));
                 return self.cx.add_maintenance_job(waiter, job);
             }
             MaintenanceRequest::DotStatuses(asked) => {

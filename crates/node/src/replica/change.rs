@@ -113,7 +113,7 @@ impl<W> Replica<W> {
                 .change(write, key, record, role)
                 .and_then(|(change, last_dot)| {
                     if role == Role::Replica && quorate_crdt::adds_value(record, &change.record) {
-                        self.check_room()?;
+                        self.check_room_in(key.bucket)?;
                     }
                     Ok((change, last_dot))
                 });

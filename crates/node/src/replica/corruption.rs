@@ -161,7 +161,7 @@ impl<W> Replica<W> {
         key: &Bytes,
         theirs: &Record,
     ) -> Result<(), Refusal> {
-        self.check_room()?;
+        self.take_room_to_repair(bucket, key, theirs)?;
         self.vnode(vnode)?;
         let at = Bytes::from(keys::record(vnode, bucket, key));
         let mut known = match self.stored_record(&at) {

@@ -355,7 +355,7 @@ impl<W> Replica<W> {
         theirs: &Record,
         alive: &DotSet,
     ) -> Result<bool, Refusal> {
-        self.check_room()?;
+        self.take_room_to_repair(bucket, key, theirs)?;
         let mut record = self.load_record(vnode, bucket, key)?;
         let before = Shape::of(&record);
         let residual = self.residual_tombstones_of(vnode, bucket, key);

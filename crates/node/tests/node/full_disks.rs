@@ -1,9 +1,12 @@
-//! Full disks: nodes that start with one answer reads, and answers name them as the cause.
+//! Full disks: nodes that start with one answer reads, and answers name them as the cause. A
+//! layout change relieves them, or its progress says why it stalls.
 
 use std::time::Duration;
 
-use quorate_node::Input;
-use quorate_protocol::{QuorumCause, Refusal};
+use quorate_node::{HostStats, Input};
+use quorate_protocol::{
+    Answer, CLUSTER_BUCKET, KnownLayouts, LayoutProgress, QuorumCause, Refusal, Request,
+};
 
 use crate::harness::*;
 
@@ -55,4 +58,181 @@ fn a_write_that_needs_a_full_disk_is_refused_before_it_is_stored() {
     c.pass(Duration::ZERO);
     c.settle();
     c.store(0, put("new", "v"));
+}
+
+/// Makes a disk nearly full. A layout change may use `usable` bytes of its reserve.
+fn fill(c: &mut Cluster, at: usize, usable: u64) {
+    let host_stats = HostStats {
+        disk_free_bytes: Some(750_000 + usable),
+        disk_reserve_bytes: 1_000_000,
+        ..HostStats::default()
+    };
+    c.input(at, Input::HostStats(Box::new(host_stats)));
+    c.pass(Duration::ZERO);
+    c.settle();
+}
+
+/// Three members and three spare nodes. Node 2 is nearly full, and has missed the returned keys.
+fn with_one_behind(usable: u64) -> (Cluster, Vec<String>) {
+    let mut c = Cluster::with_room(3, 3, calm());
+    fill(&mut c, 2, usable);
+    let keys = keys_where(21, |_| true);
+    for key in &keys {
+        c.store(0, put(key, "v"));
+    }
+    c.start_exchanges(2, 0);
+    c.run_for(SECOND);
+    assert_eq!(
+        count_on(&c, 2, &keys),
+        0,
+        "only a layout change uses the reserve"
+    );
+    (c, keys)
+}
+
+fn count_on(c: &Cluster, at: usize, keys: &[String]) -> usize {
+    keys.iter()
+        .filter(|key| !c.live(at, key).is_empty())
+        .count()
+}
+
+fn change_to(c: &mut Cluster, version: u64, nodes: &[usize]) {
+    c.apply(0, layout_of(version, nodes.iter().copied(), &[]));
+    c.run_for(30 * SECOND);
+}
+
+#[track_caller]
+fn assert_all_replicas_have(c: &mut Cluster, version: u64, keys: &[String]) {
+    assert_eq!(c.versions(0), (version, None));
+    c.layout = c.nodes[0].layouts().newest().clone();
+    for key in keys {
+        c.assert_live(c.replicas(key), key, &["v"]);
+    }
+}
+
+pub(crate) fn progress(c: &mut Cluster, at: usize) -> LayoutProgress {
+    let status = c.call_and_wait(at, Request::Status).status();
+    let known = KnownLayouts {
+        node: status.node.clone(),
+        live: c.nodes[at].layouts().clone(),
+        history: Vec::new(),
+    };
+    LayoutProgress::new(&known, &status)
+}
+
+/// Checks that the progress blames this node for this reason.
+#[track_caller]
+fn assert_waits_for(c: &mut Cluster, node: usize, reason: &str) {
+    let name = node_spec(node, "").name;
+    assert_says(
+        &progress(c, 0).describe(),
+        &format!("waiting for {name}, which {reason}"),
+    );
+}
+
+#[test]
+fn a_full_node_that_is_behind_serves_as_a_source_and_leaves() {
+    let mut c = Cluster::with_room(3, 1, calm());
+    c.store_record(2, KEY, &record_with(&[(foreign(1), "a")], &[]));
+    fill(&mut c, 2, 100_000);
+    for at in [0, 1] {
+        c.store_record(at, KEY, &record_with(&[(foreign(3), "b")], &[]));
+    }
+    // The change waits for node 3, so node 2 has not handed over anything yet.
+    c.disconnect(3);
+    change_to(&mut c, 2, &[0, 1, 3]);
+    c.assert_live([0, 1], KEY, &["a", "b"]);
+    assert_eq!(c.live(2, KEY), ["a"], "a vnode that leaves uses no reserve");
+    c.reconnect(3);
+    c.run_for(30 * SECOND);
+    assert_eq!(c.versions(2), (2, None));
+    c.assert_live([3], KEY, &["a", "b"]);
+}
+
+#[test]
+fn full_nodes_that_stay_catch_up_in_their_reserve() {
+    let (mut c, keys) = with_one_behind(100_000);
+    fill(&mut c, 0, 0);
+    fill(&mut c, 1, 0);
+    change_to(&mut c, 2, &[0, 1, 2, 3, 4, 5]);
+    assert_all_replicas_have(&mut c, 2, &keys);
+}
+
+/// Rule R4: the node must not count as bootstrapped while it lacks acknowledged writes.
+#[test]
+fn a_node_that_lacks_more_than_its_reserve_takes_is_named_and_can_leave() {
+    let (mut c, keys) = with_one_behind(1);
+    change_to(&mut c, 2, &[0, 1, 2, 3]);
+    assert_eq!(count_on(&c, 2, &keys), 1);
+    fill(&mut c, 2, 0);
+    assert_waits_for(&mut c, 2, "has no disk space");
+    let nodes = progress(&mut c, 0).nodes;
+    assert_eq!(
+        Vec::from_iter(nodes.iter().map(|n| n.bootstrapped)),
+        [true, true, false, true]
+    );
+    change_to(&mut c, 3, &[0, 1, 3]);
+    assert_all_replicas_have(&mut c, 3, &keys);
+}
+
+#[test]
+fn new_partitions_and_writes_of_clients_do_not_use_the_reserve() {
+    let (mut c, keys) = with_one_behind(100_000);
+    fill(&mut c, 3, 100_000);
+    change_to(&mut c, 2, &[0, 2, 3]);
+    assert_eq!(count_on(&c, 3, &keys), 0);
+    assert_waits_for(&mut c, 3, "has no disk space");
+    c.store(0, put("late", "v").with(w(1)));
+    assert!(c.live(2, "late").is_empty());
+}
+
+#[test]
+fn changes_are_staged_while_all_disks_are_nearly_full() {
+    let mut c = Cluster::at_rest(3, calm());
+    (0..3).for_each(|at| fill(&mut c, at, 0));
+    let staged = put("staged/node-4", "{}")
+        .in_bucket(CLUSTER_BUCKET)
+        .with(w(3));
+    assert_matches!(c.call_as(0, as_command(), staged), Answer::Keys(_));
+    assert_matches!(c.refused(0, put("k", "v")), Refusal::DiskFull { .. });
+}
+
+#[test]
+fn the_progress_names_the_node_and_the_reason_of_a_stall() {
+    let stalls = |reason: &str, fault: fn(&mut Cluster)| {
+        let mut c = Cluster::with_room(3, 1, calm());
+        c.store(0, put(KEY, "v").with(w(3)));
+        fault(&mut c);
+        change_to(&mut c, 2, &[0, 1, 3]);
+        assert_waits_for(&mut c, 2, reason);
+    };
+    stalls("does not answer", |c| c.disconnect(2));
+    stalls("is not ready: the disk failed: broken", |c| {
+        c.input(2, Input::DiskFailed("broken".to_owned()));
+    });
+    stalls("has corrupt records", |c| {
+        fill(c, 2, 0);
+        c.corrupt(2, quorate_storage::Family::Records, KEY);
+        c.call_and_wait(2, get(KEY));
+        c.store(0, put(KEY, "w"));
+    });
+}
+
+#[test]
+fn the_progress_names_a_broken_link_and_a_recovering_node() {
+    let mut c = Cluster::with_room(3, 1, calm());
+    c.store(0, put(KEY, "v").with(w(3)));
+    c.unlink(1, 3);
+    change_to(&mut c, 2, &[0, 1, 3]);
+    assert_waits_for(&mut c, 1, "cannot reach");
+    c.disconnect(2);
+    c.replace_disk(2);
+    fill(&mut c, 2, 0);
+    c.reconnect(2);
+    c.run_for(5 * SECOND);
+    assert_says(&progress(&mut c, 0).describe(), "which is recovering");
+    // A full node is a source even if its recovery cannot end.
+    c.link(1, 3);
+    c.run_for(30 * SECOND);
+    assert_all_replicas_have(&mut c, 2, &[KEY.to_owned()]);
 }

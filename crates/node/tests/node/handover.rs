@@ -65,3 +65,30 @@ fn a_tombstone_that_only_a_leaving_replica_has_is_not_lost() {
     c.store_record(stays[0], KEY, &record_with(&[(old, "old")], &[]));
     c.assert_live(stays, KEY, &["new"]);
 }
+
+/// A nearly full replica answers a bootstrap without storing anything. It must not answer a
+/// handover in this way.
+#[test]
+fn a_handover_waits_until_full_replicas_have_stored_it() {
+    let mut c = Cluster::with_room(5, 1, calm());
+    let (leaving, rest) = leave_uninformed(&mut c);
+    c.layout = c.nodes[leaving].layouts().newest().clone();
+    let stays = c.replicas(KEY);
+    for at in &stays {
+        c.free_bytes(*at, 0);
+    }
+    c.store_record(leaving, KEY, &record_with(&[(foreign(1), "v")], &[]));
+    c.run_for(20 * SECOND);
+    assert_eq!(c.live(leaving, KEY), ["v"]);
+    let progress = crate::full_disks::progress(&mut c, rest[0]);
+    assert_says(&progress.describe(), "which has no disk space");
+    let unfinished = format!("handing over partitions: {}.", node_spec(leaving, "").name);
+    assert_says(&progress.describe_unfinished().unwrap(), &unfinished);
+    // The reserve is enough.
+    for at in &stays {
+        c.free_bytes(*at, 99);
+    }
+    c.run_for(20 * SECOND);
+    assert_eq!(c.versions(leaving), (2, None));
+    assert_eq!(c.read(rest[0], get(KEY).with(r(3))), ["v"]);
+}

@@ -6,6 +6,9 @@ use crate::faults::ACCIDENT_US_MAX;
 /// Minimum age of the copy that replaces a node's directory, in microseconds.
 const COPY_US_MIN: u64 = 300_000;
 
+/// The disk reserve of each node.
+pub(super) const DISK_RESERVE_BYTES: u64 = 1 << 30;
+
 impl World {
     /// Stops a node's process at once. If `power` is true, unsynced data is lost too, except for a
     /// random prefix.
@@ -188,6 +191,14 @@ impl World {
         self.note(b"disk full", i, u64::from(full));
         self.slots[i].full = full;
         self.send_host_stats(i);
+    }
+
+    /// The free space of a node's disk. During faults, every other full node has no reserve left.
+    pub(super) fn disk_free_bytes(&self, i: usize) -> u64 {
+        match self.slots[i].full {
+            true if !self.healing && i.is_multiple_of(2) => 0,
+            is_full => DISK_RESERVE_BYTES - u64::from(is_full),
+        }
     }
 
     /// Whether a node may lose data now. All other nodes must be running and complete, and one

@@ -213,8 +213,24 @@ impl World {
         })
     }
 
-    /// Finishes all layout changes in the healed cluster, until all nodes use the same layout.
-    pub(super) fn finish_change(&mut self) {
+    /// Makes exactly those disks nearly full whose nodes gain no partition in the layout change.
+    fn fill_disks_of_sources(&mut self) {
+        let layouts = self.layouts();
+        let (latest, older) = layouts.split_last().expect("there is a layout");
+        for i in 0..self.slots.len() {
+            let holds = |layout, p| self.replicas_in(layout, Partition(p)).contains(&i);
+            let gains = |p| holds(latest, p) && !older.iter().all(|layout| holds(layout, p));
+            let is_full = !(0..latest.partitions()).any(gains);
+            if is_full != self.slots[i].full {
+                *self.accidents.entry("change with full disks").or_default() += 1;
+                self.fill_disk(i, is_full);
+            }
+        }
+    }
+
+    /// Finishes all layout changes in the healed cluster, until all nodes use the same layout. With
+    /// `has_full_disks`, only the nodes that gain partitions have room until then.
+    pub(super) fn finish_change(&mut self, has_full_disks: bool) {
         // Operators may have set the throttle a moment ago. Wait until those requests have arrived,
         // so that they do not overwrite the setting below.
         self.run_for(CONNECTION_CHECK_US);
@@ -226,7 +242,15 @@ impl World {
         let until = self.now + CHANGE_US;
         self.force_layouts(until);
         while self.now < until && !self.no_change_is_left() {
+            if has_full_disks {
+                self.fill_disks_of_sources();
+            }
             self.run_for(CONNECTION_CHECK_US);
+        }
+        for i in 0..self.slots.len() {
+            if self.slots[i].full {
+                self.fill_disk(i, false);
+            }
         }
         if !self.no_change_is_left() {
             let nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());

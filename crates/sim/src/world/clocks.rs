@@ -24,8 +24,8 @@ impl World {
             return;
         }
         let host_stats = HostStats {
-            disk_free_bytes: Some(u64::from(!self.slots[i].full)),
-            disk_reserve_bytes: 1,
+            disk_free_bytes: Some(self.disk_free_bytes(i)),
+            disk_reserve_bytes: accidents::DISK_RESERVE_BYTES,
             reads_hang: self.reads_hang(i),
             clock_ms: self.clock_ms(i),
             ..HostStats::default()

@@ -102,7 +102,7 @@ impl World {
             world.layouts().last().map(Layout::version) == Some(version)
                 && world.no_change_is_left()
         });
-        self.finish_change();
+        self.finish_change(false);
         let converged = self.stage("the replicas have converged", |world| world.has_converged());
         (vec![connected, changed, converged], self.violations)
     }

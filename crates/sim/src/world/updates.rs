@@ -202,7 +202,7 @@ impl World {
                 self.raise_level(0, asked);
             }
             self.run_for(SETTLE_US);
-            self.finish_change();
+            self.finish_change(false);
         }
         if !self.has_new_level() {
             let why = "the level of the cluster does not rise, although all nodes know it";

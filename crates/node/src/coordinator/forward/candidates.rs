@@ -57,7 +57,7 @@ pub(crate) fn candidates(
         });
         return nodes;
     }
-    let lacks_room = request.is_write() && cx.replica.check_room().is_err();
+    let lacks_room = request.is_write() && cx.replica.check_room_in(target.id).is_err();
     let returns_body = request.options().is_some_and(|options| options.return_body);
     let lacks_values = returns_body && !cx.replica.is_readable(target.vnode);
     let is_better = |node: NodeId| {

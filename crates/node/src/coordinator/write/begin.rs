@@ -53,7 +53,7 @@ impl Coordinator {
         }
         for PlannedKey { target, plan, .. } in &writing.keys {
             if plan.write.adds() {
-                cx.replica.check_room()?;
+                cx.replica.check_room_in(target.id)?;
                 cx.check_room_of_others(target, &terms.pw, false)?;
                 cx.check_room_of_others(target, &terms.w, terms.sloppy)?;
                 cx.check_room_of_others(target, &terms.dw, terms.sloppy)?;

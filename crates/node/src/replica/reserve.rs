@@ -1,0 +1,115 @@
+//! The disk reserve: what a replica still stores while its disk is nearly full.
+//!
+//! It stores no values of clients, because a write that fails on a full disk stops the storage
+//! engine. Then not even deletes could free space. But the layout change that relieves the disk
+//! must be possible. So these writes may use the reserve:
+//!
+//! - Writes to the cluster's own bucket, which has the staged changes. They are few and small.
+//! - During a layout change: anti-entropy for the vnodes that stay on this node (rules R4 and R12),
+//!   and repairs of records, because exchanges wait for them. They stop at [`reserve_floor`].
+
+use std::collections::BTreeSet;
+
+use quorate_causal::Record;
+use quorate_protocol::{BucketId, KeyRecord, Refusal, VnodeId, reserve_floor};
+
+use crate::host_stats::Full;
+use crate::replica::sums::is_own_bucket;
+use crate::replica::{Replica, Source, Uncommitted, decode};
+
+/// An estimate of the other rows that are written with a record, in bytes.
+const RECORD_OVERHEAD_BYTES: usize = 128;
+
+/// Whether the disk is nearly full, and what may use its reserve.
+#[derive(Debug, Default)]
+pub(crate) struct Reserve {
+    /// Set if the disk is nearly full. Between two reports of the driver, the replica subtracts its
+    /// use of the reserve from the free bytes.
+    full: Option<Full>,
+    /// During a layout change: the vnodes that stay on this node.
+    staying: Option<BTreeSet<VnodeId>>,
+}
+
+impl<W> Replica<W> {
+    /// Sets whether the disk is too full from now on.
+    pub(crate) fn set_full(&mut self, full: Option<Full>) {
+        self.reserve.full = full;
+    }
+
+    /// Sets the vnodes that stay on this node. `None` if no layout change is in progress.
+    pub(crate) fn set_staying(&mut self, vnodes: Option<BTreeSet<VnodeId>>) {
+        self.reserve.staying = vnodes;
+    }
+
+    /// Whether the disk is too full to store values.
+    pub(crate) fn is_full(&self) -> bool {
+        self.reserve.full.is_some()
+    }
+
+    /// Refuses if the disk is too slow or too full to store values.
+    pub(crate) fn check_room(&self) -> Result<(), Refusal> {
+        self.check_backlog()?;
+        match self.reserve.full {
+            Some(Full { free, needed }) => Err(Refusal::DiskFull { free, needed }),
+            None => Ok(()),
+        }
+    }
+
+    /// Like [`Replica::check_room`], for values of this bucket.
+    pub(crate) fn check_room_in(&self, bucket: BucketId) -> Result<(), Refusal> {
+        match is_own_bucket(bucket) {
+            true => self.check_backlog(),
+            false => self.check_room(),
+        }
+    }
+
+    /// Refuses if a merge may not store this record, which has a new value.
+    pub(super) fn take_room(
+        &mut self,
+        (vnode, bucket, key): (VnodeId, BucketId, &[u8]),
+        record: &Record,
+        source: Source,
+    ) -> Result<(), Refusal> {
+        let staying = self.reserve.staying.as_ref();
+        if matches!(source, Source::Write { .. }) || staying.is_none_or(|all| !all.contains(&vnode))
+        {
+            return self.check_room_in(bucket);
+        }
+        self.take_room_to_repair(bucket, key, record)
+    }
+
+    /// Like [`Replica::check_room_in`], but uses the reserve during a layout change.
+    pub(super) fn take_room_to_repair(
+        &mut self,
+        bucket: BucketId,
+        key: &[u8],
+        record: &Record,
+    ) -> Result<(), Refusal> {
+        self.check_backlog()?;
+        if let Reserve {
+            full: Some(full),
+            staying: Some(_),
+        } = &mut self.reserve
+            && full.free > reserve_floor(full.needed)
+        {
+            let values: usize = record.live().iter().map(|value| value.payload.len()).sum();
+            // The record is in the log and in a table for a while.
+            let bytes = 2 * (key.len() + values + RECORD_OVERHEAD_BYTES);
+            full.free = full.free.saturating_sub(bytes as u64);
+            return Ok(());
+        }
+        self.check_room_in(bucket)
+    }
+
+    /// The record that [`Replica::reconcile`] would return if the disk had room.
+    pub(crate) fn reconcile_dry_run(
+        &mut self,
+        vnode: VnodeId,
+        theirs: &KeyRecord,
+    ) -> Result<Record, Refusal> {
+        let at = (vnode, theirs.bucket, &theirs.key[..]);
+        let (incoming, mut nothing) = (decode(&theirs.record)?, Uncommitted::default());
+        let merged = self.load_and_merge(at, &incoming, Source::DryRun, &mut nothing)?;
+        Ok(merged.record)
+    }
+}
