@@ -4,6 +4,9 @@
 //! Two copies of a partition must never share a machine. So replicas are first assigned to
 //! machines. A machine counts as one node with the weight of all its nodes. Then the partitions of
 //! each machine are divided among its nodes.
+//!
+//! A machine that loses partitions takes them evenly from its nodes. Otherwise partitions would
+//! also move between these nodes, and a nearly full disk has no room for that.
 
 use crate::assign::Region;
 use crate::ids::NodeId;
@@ -62,13 +65,26 @@ pub(crate) fn assign(
         machines.map(|m| m.filter(|m| seen.insert(*m))).collect()
     };
     let copies = replicas.min(machines.len());
-    let by_machine = Region {
+    let region = Region {
         partitions,
         copies,
         members: machines.iter().map(member).collect(),
         previous: previous.iter().map(holders).collect(),
+    };
+    let mut by_machine = region.assign();
+    let holder = |machine: &[u16], partition: usize| {
+        let on_machine = |id: &NodeId| machine.iter().position(|&node| spec(node).id == *id);
+        previous.get(partition)?.iter().find_map(on_machine)
+    };
+    let tally = |machine: &[u16]| Tally {
+        weights: machine.iter().map(|&n| spec(n).weight.into()).collect(),
+        counts: vec![vec![0; copies]; machine.len()],
+    };
+    let shared = || machines.iter().enumerate().filter(|(_, m)| m.len() > 1);
+    for (at, machine) in shared() {
+        let holder = |partition| holder(machine, partition);
+        spread_losses(&region, &mut by_machine, at, tally(machine), holder);
     }
-    .assign();
 
     let first = |machine: &usize| machines[*machine][0];
     let lists = by_machine
@@ -78,24 +94,30 @@ pub(crate) fn assign(
     // Divide the partitions of a machine among its nodes, like those of a region with one copy.
     // Each place of the lists is divided separately, because the first node of a list gets most
     // requests.
-    for (at, machine) in machines.iter().enumerate().filter(|(_, m)| m.len() > 1) {
+    for (at, machine) in shared() {
         let member = |&node: &u16| Member {
             id: spec(node).id.0,
             weight: spec(node).weight.into(),
             zone: 0,
         };
-        let on_machine = |id: &NodeId| machine.iter().position(|&node| spec(node).id == *id);
+        let before = |partition| holder(machine, partition);
+        let held_at =
+            |place: usize| Vec::from_iter((0..partitions).filter(|&p| by_machine[p][place] == at));
+        let mut tally = tally(machine);
         for place in 0..copies {
-            let held = (0..partitions).filter(|&partition| by_machine[partition][place] == at);
-            let held: Vec<usize> = held.collect();
-            let before = held.iter().filter_map(|&partition| previous.get(partition));
+            for node in held_at(place).into_iter().filter_map(before) {
+                tally.counts[node][place] += 1;
+            }
+        }
+        for (place, held) in (0..copies).map(held_at).enumerate() {
+            // New partitions are dealt first, so that the places do not round in favour of the same
+            // nodes.
+            let draft = |&p: &usize| vec![before(p).or_else(|| tally.deal(place))];
             let by_node = Region {
                 partitions: held.len(),
                 copies: 1,
                 members: machine.iter().map(member).collect(),
-                previous: before
-                    .map(|list| vec![list.iter().find_map(on_machine)])
-                    .collect(),
+                previous: held.iter().map(draft).collect(),
             }
             .assign();
             for (partition, list) in held.into_iter().zip(by_node) {
@@ -104,4 +126,89 @@ pub(crate) fn assign(
         }
     }
     lists
+}
+
+/// The number of replicas that each node of a machine has at each place of the lists.
+struct Tally {
+    weights: Vec<u64>,
+    counts: Vec<Vec<u64>>,
+}
+
+impl Tally {
+    /// The replicas per weight of a node after it got `more`: at this place, and in total. They are
+    /// fixed-point numbers.
+    fn load(&self, node: usize, place: usize, more: u64) -> [u64; 2] {
+        let counts = &self.counts[node];
+        [counts[place], counts.iter().sum()]
+            .map(|count| ((count + more) << 48) / self.weights[node])
+    }
+
+    /// Gives a replica to the node that then has the lowest load.
+    fn deal(&mut self, place: usize) -> Option<usize> {
+        let node = (0..self.weights.len()).min_by_key(|&node| self.load(node, place, 1))?;
+        self.counts[node][place] += 1;
+        Some(node)
+    }
+}
+
+/// Chooses which partitions a machine gives up, so that its nodes keep fair shares. `holder` is its
+/// node that held a partition before.
+///
+/// This is a local search by swaps: the machine keeps one partition after all, and its successor
+/// takes another one at the same place. A swap changes neither the shares of machines nor the
+/// number of moves. Each swap replaces a marginal load by a lower one, so the search ends.
+fn spread_losses(
+    region: &Region,
+    lists: &mut [Vec<usize>],
+    machine: usize,
+    mut tally: Tally,
+    holder: impl Fn(usize) -> Option<usize>,
+) {
+    let had = |partition: usize, member| region.previous[partition].contains(&Some(member));
+    // Pairs of a partition and its node. `kept` has a list for each place.
+    let (mut kept, mut lost) = (vec![Vec::new(); region.copies], Vec::new());
+    for (partition, list) in lists.iter().enumerate() {
+        let Some(node) = holder(partition) else {
+            continue;
+        };
+        let was_at = region.previous[partition]
+            .iter()
+            .position(|was| *was == Some(machine));
+        let is_taken = |place: &usize| list.get(*place).is_some_and(|&new| !had(partition, new));
+        if let Some(place) = list.iter().position(|&member| member == machine) {
+            tally.counts[node][place] += 1;
+            kept[place].push((partition, node));
+        } else if let Some(place) = was_at.filter(is_taken) {
+            lost.push((place, (partition, node)));
+        }
+    }
+    let zone = |member: usize| region.members[member].zone;
+    // The zone rule still holds if the place stays in its zone, or gets a zone that the list lacks.
+    let fits = |list: &[usize], place: usize, member: usize| {
+        let is_new_zone = list.iter().all(|&other| zone(other) != zone(member));
+        is_new_zone || zone(list[place]) == zone(member) && !list.contains(&member)
+    };
+    let mut has_swapped = true;
+    while std::mem::take(&mut has_swapped) {
+        for (place, loss) in &mut lost {
+            let (place, (partition, node)) = (*place, *loss);
+            if !fits(&lists[partition], place, machine) {
+                continue;
+            }
+            let (successor, load) = (lists[partition][place], tally.load(node, place, 1));
+            let candidates = kept[place].iter_mut().filter(|(other, its_node)| {
+                load < tally.load(*its_node, place, 0)
+                    && !had(*other, successor)
+                    && fits(&lists[*other], place, successor)
+            });
+            let changes = |p: usize| lists[p].iter().filter(|&&member| !had(p, member)).count();
+            if let Some(instead) = candidates.min_by_key(|(other, _)| changes(*other)) {
+                (lists[partition][place], lists[instead.0][place]) = (machine, successor);
+                tally.counts[node][place] += 1;
+                tally.counts[instead.1][place] -= 1;
+                std::mem::swap(loss, instead);
+                has_swapped = true;
+            }
+        }
+    }
 }

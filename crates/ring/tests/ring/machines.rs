@@ -126,16 +126,34 @@ proptest! {
 }
 
 #[test]
-fn little_moves_within_a_machine_if_another_one_leaves_or_joins() {
+fn nothing_moves_within_a_machine_if_another_one_leaves_or_joins() {
     let four = on_machines(&vec![vec![1, 1]; 4]);
     let layout = first(256, 3, four.clone());
     let three = layout.next(four[..6].to_vec()).unwrap();
     assert_eq!(moved_within_machines(&layout, &three), 0);
     let again = three.next(four).unwrap();
-    // The fourth machine takes 192 replicas. It takes more of them from some nodes than from
-    // others, so a few others move to balance the nodes again.
-    let moved = moved_within_machines(&three, &again);
-    assert!(moved <= 19, "{moved}");
+    assert_eq!(moved_within_machines(&three, &again), 0);
+}
+
+/// The disks of the old machines may be nearly full, so their nodes must not gain partitions.
+#[test]
+fn new_machines_take_their_partitions_evenly_from_all_nodes() {
+    for (partitions, nodes, before, after) in [(256, 8, 3, 6), (256, 8, 3, 4), (1024, 16, 6, 7)] {
+        let machines = |count| on_machines(&vec![vec![1; nodes]; count]);
+        let old = first(partitions, 3, machines(before));
+        let new = old.next(machines(after)).unwrap();
+        assert_apart(&new);
+        assert_eq!(moved_within_machines(&old, &new), 0);
+        for layout in [old, new] {
+            let fair = 3.0 * f64::from(partitions) / layout.nodes().len() as f64;
+            for load in layout.load().values() {
+                assert!(
+                    (f64::from(load.replicas) - fair).abs() <= fair / 10.0,
+                    "{load:?}, {fair}"
+                );
+            }
+        }
+    }
 }
 
 /// A machine's first node may have been installed without a name for the machine.
