@@ -6,7 +6,7 @@ use crate::replica_set::MAX_COPIES;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Number of partitions if the operator gives none. It is high enough to share the load among a
+/// Default number of partitions of a small cluster. It is high enough to share the load among a
 /// dozen nodes in proportion to their weights, even if the weights differ tenfold. It is low enough
 /// that a node's Merkle trees and clocks stay small.
 pub const DEFAULT_PARTITIONS: u16 = 256;
@@ -87,6 +87,22 @@ pub struct LayoutSpec {
 }
 
 impl LayoutSpec {
+    /// The number of partitions for a new cluster of these nodes. Each node of the largest region
+    /// gets at least 32 on average, as far as [`MAX_PARTITIONS`] allows. So the region can grow to
+    /// three times its size before one partition is a tenth of a node's data.
+    #[must_use]
+    pub fn partitions_for(nodes: &[NodeSpec]) -> u16 {
+        let mut regions: BTreeMap<&str, usize> = BTreeMap::new();
+        for node in nodes {
+            *regions.entry(&node.region).or_default() += 1;
+        }
+        let largest = regions.into_values().max().unwrap_or(0);
+        let wanted = (32 * largest)
+            .div_ceil(DEFAULT_REPLICAS.into())
+            .next_power_of_two();
+        wanted.clamp(DEFAULT_PARTITIONS.into(), MAX_PARTITIONS.into()) as u16
+    }
+
     /// A cluster of these nodes at level 1, with [`DEFAULT_PARTITIONS`] and [`DEFAULT_REPLICAS`].
     pub fn new(nodes: Vec<NodeSpec>) -> LayoutSpec {
         LayoutSpec {

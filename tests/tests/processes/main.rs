@@ -29,6 +29,7 @@ mod machine_changes;
 mod machines;
 mod membership;
 mod operations;
+mod partitions;
 mod redis;
 mod redis_channels;
 mod redis_copies;

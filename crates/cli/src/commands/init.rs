@@ -30,6 +30,14 @@ pub(crate) struct Init {
     #[arg(long, value_name = "N", default_value_t = 1)]
     nodes_per_machine: u16,
 
+    /// Number of partitions: a power of two up to 4096 [default: 256 for up to 24 nodes in a
+    /// region, and more for more nodes]
+    ///
+    /// The number cannot be changed later. Choose at least four for each node that a region will
+    /// ever have. More partitions make listings slower.
+    #[arg(long, value_name = "N")]
+    partitions: Option<u16>,
+
     /// The regions, to which the machines are assigned in turn
     #[arg(long, value_name = "REGION,…", value_delimiter = ',')]
     regions: Vec<String>,
@@ -73,6 +81,7 @@ impl Init {
                 .nodes
                 .unwrap_or(machines.saturating_mul(self.nodes_per_machine)),
             nodes_per_machine: self.nodes_per_machine,
+            partitions: self.partitions,
             regions: self.regions,
             hosts: self.host,
             base_port: self.base_port,

@@ -29,6 +29,8 @@ pub struct InitOptions {
     pub regions: Vec<String>,
     /// The number of nodes on each machine. `nodes` is a multiple of it.
     pub nodes_per_machine: u16,
+    /// The number of partitions. `None` for [`LayoutSpec::partitions_for`] the nodes.
+    pub partitions: Option<u16>,
     /// The host at which all nodes are reached, or one host for each machine, in order. Hosts are
     /// given without a port.
     pub hosts: Vec<String>,
@@ -46,6 +48,7 @@ impl Default for InitOptions {
             nodes: 3,
             regions: Vec::new(),
             nodes_per_machine: 1,
+            partitions: None,
             hosts: vec!["127.0.0.1".into()],
             base_port: 7400,
             valid: VALIDITY,
@@ -71,7 +74,7 @@ pub struct InitReport {
 ///
 /// [`InitError`]. A failure leaves no files.
 pub fn init(dir: &Path, options: &InitOptions) -> Result<InitReport, InitError> {
-    create(dir, plan(options)?, options.valid)
+    create(dir, plan(options)?, options.partitions, options.valid)
 }
 
 /// Like [`init()`], for given nodes. Their HTTP addresses must be addresses of their machines.
@@ -80,10 +83,15 @@ pub fn init(dir: &Path, options: &InitOptions) -> Result<InitReport, InitError> 
 ///
 /// The same as for [`init()`].
 pub fn init_at(dir: &Path, nodes: Vec<NodeSpec>) -> Result<InitReport, InitError> {
-    create(dir, nodes, VALIDITY)
+    create(dir, nodes, None, VALIDITY)
 }
 
-fn create(dir: &Path, nodes: Vec<NodeSpec>, valid: Duration) -> Result<InitReport, InitError> {
+fn create(
+    dir: &Path,
+    nodes: Vec<NodeSpec>,
+    partitions: Option<u16>,
+    valid: Duration,
+) -> Result<InitReport, InitError> {
     let dir = std::path::absolute(dir).map_err(io_error("use", dir))?;
     for node in &nodes {
         check_name(&node.name)?;
@@ -98,6 +106,7 @@ fn create(dir: &Path, nodes: Vec<NodeSpec>, valid: Duration) -> Result<InitRepor
             cluster,
             LayoutSpec {
                 level: newest_level(levels()),
+                partitions: partitions.unwrap_or_else(|| LayoutSpec::partitions_for(&nodes)),
                 ..LayoutSpec::new(nodes)
             },
         )?,

@@ -171,3 +171,36 @@ fn each_node_may_have_a_host_of_its_own() {
     }
     assert!(!dir.path().join("d").exists());
 }
+
+#[test]
+fn the_default_number_of_partitions_follows_the_largest_region() {
+    let made = |nodes, regions: &[&str], partitions| {
+        let dir = tempfile::tempdir().unwrap();
+        let regions = regions.iter().map(ToString::to_string).collect();
+        let options = InitOptions {
+            nodes,
+            regions,
+            partitions,
+            ..InitOptions::default()
+        };
+        init(dir.path(), &options).map_err(|error| error.to_string())?;
+        let layout = std::fs::read_to_string(dir.path().join("layout.json")).unwrap();
+        Ok::<_, String>(
+            serde_json::from_str::<Layout>(&layout)
+                .unwrap()
+                .partitions(),
+        )
+    };
+    for (nodes, partitions) in [(1, 256), (24, 256), (25, 512), (96, 1024)] {
+        assert_eq!(made(nodes, &[], None), Ok(partitions));
+    }
+    assert_eq!(made(26, &["eu", "us"], None), Ok(256));
+    assert_eq!(made(3, &[], Some(4096)), Ok(4096));
+    for wrong in [0, 1000, 8192] {
+        assert!(
+            made(3, &[], Some(wrong))
+                .unwrap_err()
+                .contains("a power of two")
+        );
+    }
+}

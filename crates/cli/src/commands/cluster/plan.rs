@@ -111,6 +111,7 @@ pub(super) async fn planned(
         ))
     })?;
     concerns.extend(find_concerns(&current, &next, &apply));
+    concerns.extend(too_few_partitions(&next));
     obstacles.extend(missing_nodes(&known.live, &apply, &status));
     let joining = next.nodes().iter().filter(|n| current.node(n.id).is_none());
     for (name, why) in silent(client, joining).await {
@@ -207,6 +208,23 @@ pub(super) fn missing_nodes(
         }
     }
     words
+}
+
+/// Warns if one partition is more than a tenth of the data of some node.
+fn too_few_partitions(next: &Layout) -> Option<String> {
+    let (id, load) = next
+        .load()
+        .into_iter()
+        .min_by_key(|(_, load)| load.replicas)?;
+    let name = &next.node(id)?.name;
+    (load.replicas < u32::from(next.partitions()).min(10)).then(|| {
+        format!(
+            "{name} will hold only {} of {} partitions, so shares may be off by more than 10 %. \
+             To get more, restore a backup into a new cluster (quorate init --partitions).",
+            load.replicas,
+            next.partitions()
+        )
+    })
 }
 
 fn find_concerns(current: &Layout, next: &Layout, apply: &ApplyLayout) -> Vec<String> {
