@@ -7,7 +7,7 @@ use quorate_protocol::ApplyLayout;
 use quorate_ring::NodeId;
 use serde_json::json;
 
-use super::machines::{live_nodes, named};
+use super::machines::{live_nodes, named_now};
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
 use crate::output::{self, Format};
@@ -38,7 +38,8 @@ impl Dead {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
         runtime::block_on(async {
             let client = self.cluster.connect().await?;
-            let live = client.layouts().await.map_err(Failure::new)?.live;
+            let known = client.layouts().await.map_err(Failure::new)?;
+            let live = known.live.clone();
             if live.changes.is_empty() {
                 return Err(Failure::new(
                     "no change is in progress: stage one with quorate cluster leave NODE --dead, \
@@ -49,7 +50,7 @@ impl Dead {
             let mut dead: BTreeSet<NodeId> = BTreeSet::new();
             let all = live_nodes(&live);
             for name in &self.nodes {
-                let nodes = named(&all, name);
+                let nodes = named_now(&known, &all, name);
                 if nodes.is_empty() {
                     return Err(Failure::NotFound(format!(
                         "there is no node or machine named {name} in this change"

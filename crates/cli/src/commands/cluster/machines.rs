@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use quorate_client::Client;
-use quorate_protocol::{LiveLayouts, Machines, StagedChange, group_in_order};
+use quorate_protocol::{KnownLayouts, LiveLayouts, Machines, StagedChange, group_in_order};
 use quorate_ring::NodeSpec;
 
 /// How long a node that is to join may take to answer.
@@ -26,6 +26,20 @@ pub(super) fn named<'a>(nodes: &'a [NodeSpec], name: &str) -> Vec<&'a NodeSpec> 
         Some(node) => vec![node],
         None => nodes.iter().filter(|n| n.machine_name() == name).collect(),
     }
+}
+
+/// Like [`named`]. A machine may have the name of its first node. That name does not mean the other
+/// nodes of the machine once this node has left.
+pub(super) fn named_now<'a>(
+    known: &KnownLayouts,
+    nodes: &'a [NodeSpec],
+    name: &str,
+) -> Vec<&'a NodeSpec> {
+    let mut past = known.history.iter().flat_map(|layout| &layout.nodes);
+    let was_node = past.any(|node| node.name == name);
+    let mut found = named(nodes, name);
+    found.retain(|node| !was_node || node.name == name);
+    found
 }
 
 /// Probes nodes. Returns the names of those that do not answer, each with the reason.

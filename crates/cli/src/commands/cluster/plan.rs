@@ -84,7 +84,7 @@ pub(super) async fn planned(
     direct: &DirectChanges,
 ) -> Result<(StagedPlan, Staged, ApplyLayout), Failure> {
     let known = client.layouts().await.map_err(Failure::new)?;
-    let staged = match direct.changes(known.live.newest())? {
+    let staged = match direct.changes(&known)? {
         Some(staged) => staged,
         None => Staged::read(client).await?,
     };

@@ -8,7 +8,7 @@ use quorate_protocol::{KnownLayouts, Machines, StagedChange};
 use quorate_ring::NodeSpec;
 use serde_json::json;
 
-use super::machines::{describe, live_nodes, named, silent};
+use super::machines::{describe, live_nodes, named, named_now, silent};
 use super::staged::{Staged, join, read_nodes};
 use crate::failure::Failure;
 use crate::options::ClusterArgs;
@@ -109,10 +109,14 @@ impl Replace {
             let client = self.cluster.connect().await?;
             let old = find_members(&client, &self.old).await?;
             // The new nodes get the same region, zone and weight, and therefore a similar share of
-            // the data. A single node on a named machine must stay in the zone of this machine.
-            let is_machine = nodes.len() > 1;
+            // the data. A node on an existing machine must stay in the zone of this machine.
+            let known = client.layouts().await.map_err(Failure::new)?;
+            let members = known.live.newest().nodes();
             for (node, old) in nodes.iter_mut().zip(old.iter().cycle()) {
-                if is_machine || node.machine.is_none() {
+                if members
+                    .iter()
+                    .all(|other| other.machine_name() != node.machine_name())
+                {
                     (node.region, node.zone) = (old.region.clone(), old.zone.clone());
                 }
                 node.weight = old.weight;
@@ -320,7 +324,7 @@ async fn find_members(client: &Client, name: &str) -> Result<Vec<NodeSpec>, Fail
     let known = client.layouts().await.map_err(Failure::new)?;
     let newest = known.live.newest();
     let all = live_nodes(&known.live);
-    let found = named(&all, name);
+    let found = named_now(&known, &all, name);
     if found.is_empty() {
         let names: Vec<&str> = newest.nodes().iter().map(|n| n.name.as_str()).collect();
         return Err(Failure::NotFound(format!(

@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 
 use quorate_client::{Client, Found};
 use quorate_protocol::{
-    CLUSTER_BUCKET as BUCKET, Quorum, STAGED_PREFIX, StagedChange, apply_staged,
+    CLUSTER_BUCKET as BUCKET, KnownLayouts, Quorum, STAGED_PREFIX, StagedChange, apply_staged,
 };
 use quorate_ring::{Layout, NodeSpec};
 use quorate_server::check_reachable;
 
-use super::machines::named;
+use super::machines::named_now;
 use crate::failure::Failure;
 
 /// Changes that are given as arguments instead of being staged. They are needed if too many nodes
@@ -33,10 +33,10 @@ pub(super) struct DirectChanges {
 
 impl DirectChanges {
     /// The changes that were given, if any.
-    pub(super) fn changes(&self, current: &Layout) -> Result<Option<Staged>, Failure> {
+    pub(super) fn changes(&self, known: &KnownLayouts) -> Result<Option<Staged>, Failure> {
         let mut staged = Staged::default();
         for name in &self.dead {
-            let nodes = named(current.nodes(), name);
+            let nodes = named_now(known, known.live.newest().nodes(), name);
             if nodes.is_empty() {
                 return Err(Failure::NotFound(format!(
                     "there is no node or machine named {name} in the layout"
