@@ -423,8 +423,13 @@ impl Client {
                 // use its result.
                 let client = self.clone();
                 let known = view.layout.version();
+                let contacts = || Vec::from_iter(self.shared.regions().contacts());
+                let tried = contacts();
                 let looking = tokio::spawn(async move { client.refresh(known).await });
-                if let Ok(Ok(true)) = timeout_at(deadline, looking).await {
+                // The search may also find a node that was no candidate, and can forward.
+                if let Ok(Ok(is_newer)) = timeout_at(deadline, looking).await
+                    && (is_newer || contacts() != tried)
+                {
                     continue;
                 }
             }
