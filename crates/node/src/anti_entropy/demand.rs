@@ -168,6 +168,17 @@ impl AntiEntropy {
             demand.vnode == exchange.vnode && demand.left.front() == Some(&exchange.peer)
         };
         if let Some(demand) = demands.find(is_of) {
+            // A full peer answers a bootstrapping node without storing its records.
+            let is_full = cx
+                .peers
+                .get(&exchange.peer)
+                .is_some_and(|peer| peer.full.is_some());
+            if is_full && cost.keys > 0 && cx.layouts.change().is_some() {
+                demand.total.unfinished.push(format!(
+                    "{name} may lack records of partition {}, because its disk is nearly full",
+                    exchange.vnode.partition.0
+                ));
+            }
             demand.ended(cx.now, cost, exchange.learnt, &name);
         }
         // If the demand is finished, reply now, and not only when the next exchange begins.
