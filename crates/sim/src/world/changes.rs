@@ -247,21 +247,20 @@ impl World {
             }
             self.run_for(CONNECTION_CHECK_US);
         }
-        for i in 0..self.slots.len() {
-            if self.slots[i].full {
-                self.fill_disk(i, false);
-            }
-        }
         if !self.no_change_is_left() {
-            let nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
+            let nodes = self
+                .slots
+                .iter_mut()
+                .filter_map(|slot| Some((slot.node.as_mut()?, slot.full)));
             let states: Vec<String> = nodes
-                .map(|node| {
+                .map(|(node, is_full)| {
+                    let (left, is_verified) = (node.maintenance_left(), node.is_verified());
                     let known = node.layouts();
                     let changes = known.changes.iter();
                     let changes = changes
                         .map(|c| (c.chosen.layout.version(), &c.bootstrapped, &c.handed_over));
                     format!(
-                        "{} and {:?}",
+                        "{} and {:?}; full: {is_full}; verified: {is_verified}; {left}",
                         known.current.version(),
                         changes.collect::<Vec<_>>()
                     )
@@ -269,6 +268,11 @@ impl World {
                 .collect();
             self.violations
                 .push(format!("a layout change does not finish: {states:?}"));
+        }
+        for i in 0..self.slots.len() {
+            if self.slots[i].full {
+                self.fill_disk(i, false);
+            }
         }
         if let Some(latest) = self.layouts().pop() {
             self.settled_layout = latest;
