@@ -217,10 +217,22 @@ impl World {
     fn fill_disks_of_sources(&mut self) {
         let layouts = self.layouts();
         let (latest, older) = layouts.split_last().expect("there is a layout");
+        let copies = self.profile.copies;
+        let copies = copies..=copies + u8::from(self.needs(Need::ExtraCopy));
+        let sets = Vec::from_iter(
+            copies.map(|n| quorate_ring::ReplicaSet::new(n, None).expect("a valid replica set")),
+        );
         for i in 0..self.slots.len() {
-            let holds = |layout, p| self.replicas_in(layout, Partition(p)).contains(&i);
-            let gains = |p| holds(latest, p) && !older.iter().all(|layout| holds(layout, p));
-            let is_full = !(0..latest.partitions()).any(gains);
+            let holds = |layout: &Layout, p, set| {
+                layout
+                    .primaries(Partition(p), set)
+                    .contains(&NodeId(i as u64))
+            };
+            let gains =
+                |p, set| holds(latest, p, set) && !older.iter().all(|layout| holds(layout, p, set));
+            let is_full = !sets
+                .iter()
+                .any(|set| (0..latest.partitions()).any(|p| gains(p, set)));
             if is_full != self.slots[i].full {
                 *self.accidents.entry("change with full disks").or_default() += 1;
                 self.fill_disk(i, is_full);

@@ -311,7 +311,7 @@ impl World {
     }
 
     /// The differences between the replicas of all keys. There are none after convergence.
-    fn all_differences(&self) -> Vec<String> {
+    pub(super) fn all_differences(&self) -> Vec<String> {
         let nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
         let mut buckets: Vec<BucketEntry> = nodes.flat_map(Node::buckets).collect();
         buckets.sort();

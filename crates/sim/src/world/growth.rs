@@ -104,6 +104,14 @@ impl World {
         });
         self.finish_change(false);
         let converged = self.stage("the replicas have converged", |world| world.has_converged());
+        let differences = self.all_differences();
+        self.violations.extend(differences);
+        let nodes = self.slots.iter_mut().filter_map(|slot| slot.node.as_mut());
+        self.violations.extend(
+            nodes
+                .map(Node::maintenance_left)
+                .filter(|left| !left.is_empty()),
+        );
         (vec![connected, changed, converged], self.violations)
     }
 

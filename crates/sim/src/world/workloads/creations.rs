@@ -104,7 +104,7 @@ impl Workload for Creations {
     }
 
     fn needs(&self, need: Need) -> bool {
-        need == Need::TimeToCompareTables
+        matches!(need, Need::TimeToCompareTables | Need::ExtraCopy)
     }
 
     fn keys(&self) -> Vec<(String, String)> {
