@@ -9,8 +9,7 @@ fn main() {
         let [idle, loaded] = quorate_sim::steady_costs(nodes);
         println!("{nodes} nodes: idle {idle:.2?}, with puts {loaded:.2?}");
     }
-    // In seed 1, clients go on writing for an hour.
-    for seed in [0, 2, 3] {
+    for seed in 0..3 {
         let (stages, violations) = quorate_sim::grow(seed);
         for stage in stages {
             let (took, megabytes) = (stage.took.as_secs_f64(), stage.bytes as f64 / 1e6);

@@ -83,6 +83,8 @@ impl World {
         self.run_faults();
         self.run_for(SETTLE_US);
         self.healing = true;
+        // The client of expiring values stops some time after this moment.
+        self.clocks_right_from = self.now;
         self.set_throttle(0, Some(THROTTLE));
         self.run_for(SETTLE_US);
         let version = self.settled_layout.version() + 1;
