@@ -405,7 +405,7 @@ impl Sender {
         let _ = self.send_datagram(Bytes::new());
     }
 
-    /// Number of UDP packets received, including those that only acknowledge.
+    /// Number of UDP packets received, including ACK-only packets.
     #[must_use]
     pub fn received_packets(&self) -> u64 {
         self.link.quic.stats().udp_rx.datagrams

@@ -72,8 +72,9 @@ struct Queue {
     large: VecDeque<Bytes>,
     /// Bytes in `small`, in `large`, and in the writers: everything that QUIC has not accepted yet.
     waiting: usize,
-    /// All queued bytes, minus those that QUIC had sent when its counter was `sent_bytes`.
+    /// An estimate of the bytes that QUIC has not sent yet.
     unsent: usize,
+    /// The bytes of all sent UDP packets at the last estimate.
     sent_bytes: u64,
 }
 

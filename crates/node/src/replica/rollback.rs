@@ -271,8 +271,8 @@ impl RollbackDetector {
         self.verify(true);
     }
 
-    /// With `awaits_all`, half of the witnesses are not enough. The first to answer may be those
-    /// that have missed reports.
+    /// With `awaits_all`, half of the witnesses are not enough. The fastest witnesses may
+    /// have missed reports.
     fn verify(&mut self, awaits_all: bool) {
         if let Some(all) = self.verifiers.as_ref().filter(|_| !self.is_verified) {
             self.is_verified = (!awaits_all || all.witnesses.is_subset(&self.heard))

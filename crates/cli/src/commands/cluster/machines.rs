@@ -42,7 +42,7 @@ pub(super) fn named_now<'a>(
     found
 }
 
-/// Probes nodes. Returns the names of those that do not answer, each with the reason.
+/// Probes nodes. Returns the names of the silent nodes, each with the reason.
 pub(super) async fn silent<'a>(
     client: &Client,
     nodes: impl IntoIterator<Item = &'a NodeSpec>,
