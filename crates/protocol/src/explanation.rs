@@ -169,6 +169,10 @@ pub struct NodeStatus {
     /// if there is none.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub unhealthy: Option<Vec<(u64, String)>>,
+    /// The ids of the peers that it monitors. `None` if it monitors all. An idle peer can be down
+    /// without being in `unreachable`.
+    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
+    pub monitored: Option<Vec<u64>>,
 }
 
 /// The disk space that expired Redis values take on a node. Sizes are before compression.

@@ -1,7 +1,7 @@
 //! Cluster status, like `nodetool status`: the topology, the state of each node, and health
 //! warnings. `quorate status` prints it, and `GET /v1/cluster` returns it.
 
-use quorate_ring::{Layout, NodeId};
+use quorate_ring::{Layout, NodeId, NodeSpec};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -178,7 +178,7 @@ impl Overview {
                     machine: spec.machine_name().to_owned(),
                     weight: spec.weight,
                     state: match reported {
-                        None if is_cut_off(status, &spec.name) => NodeState::CutOff,
+                        None if is_cut_off(status, spec) => NodeState::CutOff,
                         None => NodeState::Down,
                         Some(NodeStatus {
                             not_ready: None, ..
@@ -222,14 +222,19 @@ impl Overview {
     }
 }
 
-/// Whether the answering node cannot reach the node `name`, but another node that answered can.
-fn is_cut_off(status: &ClusterStatus, name: &str) -> bool {
-    let misses = |reported: &NodeStatus| reported.unreachable.iter().any(|missed| missed == name);
+/// Whether the answering node cannot reach a node, but another node monitors and reaches it.
+fn is_cut_off(status: &ClusterStatus, node: &NodeSpec) -> bool {
+    let misses = |by: &NodeStatus| by.unreachable.contains(&node.name);
+    let monitors = |by: &NodeStatus| {
+        by.monitored
+            .as_ref()
+            .is_none_or(|ids| ids.contains(&node.id.0))
+    };
     let (asked, others): (Vec<_>, Vec<_>) = status
         .nodes
         .iter()
         .partition(|reported| reported.name == status.node);
-    asked.iter().any(|reported| misses(reported)) && others.iter().any(|reported| !misses(reported))
+    asked.into_iter().any(misses) && others.into_iter().any(|by| monitors(by) && !misses(by))
 }
 
 /// A note if an update is not over: some nodes know a newer level than that of their cluster.

@@ -74,6 +74,9 @@ impl Node {
         let keys = self.cx.keys_held();
         let unhealthy = self.cx.health.unhealthy();
         let unhealthy = Vec::from_iter(unhealthy.map(|(node, s)| (node.0, s.text().to_owned())));
+        let monitored = self.cx.monitoring.monitored();
+        let has_idle_peers = self.cx.peers.keys().any(|node| !monitored.contains(node));
+        let monitored = has_idle_peers.then(|| monitored.iter().map(|node| node.0).collect());
         NodeStatus {
             id: self.cx.config.me.0,
             name: self.cx.name_of(self.cx.config.me),
@@ -117,6 +120,7 @@ impl Node {
             expired_space: self.expired_space(),
             superseded: Some(self.cx.buckets.superseded_names()).filter(|all| !all.is_empty()),
             unhealthy: Some(unhealthy).filter(|all| !all.is_empty()),
+            monitored,
         }
     }
 

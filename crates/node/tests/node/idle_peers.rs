@@ -2,7 +2,7 @@
 //! on, and rollbacks and partitions are still noticed.
 
 use quorate_crdt::redis::Reply;
-use quorate_protocol::{Answer, MaintenanceRequest, Refusal};
+use quorate_protocol::{Answer, MaintenanceRequest, NodeState, Overview, Refusal, Request};
 use quorate_ring::NodeId;
 
 use crate::harness::*;
@@ -177,4 +177,18 @@ fn idle_peers_hear_of_a_step_of_the_clock() {
     c.set_clocks(2 * ms(HOUR) as i64);
     c.run_for(SECOND);
     assert!(c.nodes.iter().all(|node| node.clock_fault().is_none()));
+}
+
+#[test]
+fn the_status_takes_no_idle_connection_as_a_sign_of_life() {
+    let mut c = Cluster::at_rest(NODES, calm());
+    let monitors = monitored(&c, 0);
+    let state = |c: &mut Cluster| {
+        let status = c.call_and_wait(monitors[0], Request::Status).status();
+        Overview::new(&status, &c.layout, 0).nodes[0].state
+    };
+    c.down(monitors[0], 0);
+    assert_eq!(state(&mut c), NodeState::CutOff);
+    monitors[1..].iter().for_each(|node| c.down(*node, 0));
+    assert_eq!(state(&mut c), NodeState::Down);
 }

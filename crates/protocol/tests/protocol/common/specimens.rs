@@ -92,6 +92,7 @@ fn entry() -> BucketEntry {
 fn node_status() -> NodeStatus {
     NodeStatus {
         unhealthy: None,
+        monitored: None,
         superseded: None,
         traffic: Traffic {
             seconds: 10,
