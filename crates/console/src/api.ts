@@ -100,6 +100,8 @@ export interface NodeProgress {
   hints?: number | null;
   bootstrapped: boolean;
   handed_over: boolean;
+  /** Why the node holds up the change, as words that follow its name. */
+  stall?: string | null;
 }
 
 export interface Progress {
@@ -212,3 +214,6 @@ export function reasonOf(error: unknown): string {
   if (error instanceof Problem) return error.message;
   return "The node does not answer. This page tries again by itself.";
 }
+
+/** The state of a node in words. */
+export const stateText = (node: NodeOverview) => node.state.replace("_", " ");

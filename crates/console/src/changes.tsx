@@ -28,6 +28,7 @@ export function Changes() {
           {progress.paused && " The change is paused."}
           {progress.seconds_left != null && ` About ${span(progress.seconds_left)} are left.`}
         </p>
+        <Stalls nodes={progress.nodes} />
         {progress.stage === "bootstrapping" && total > 0 && (
           <Bar name="All nodes" done={progress.bootstrap_partitions_done} total={total} />
         )}
@@ -124,6 +125,22 @@ function Staged() {
         </tbody>
       </table>
     </section>
+  );
+}
+
+/** The first reasons why the change waits. Nodes that do not answer come first. */
+function Stalls({ nodes }: { nodes: NodeProgress[] }) {
+  const answers = ([node]: NodeProgress[]) => Number(node?.bootstrap_partitions != null);
+  const stalled = joined(nodes, (node) => node.stall).filter((group) => group.nodes[0].stall);
+  stalled.sort((one, other) => answers(one.nodes) - answers(other.nodes));
+  return (
+    <>
+      {stalled.slice(0, 3).map(({ name, nodes: [node] }) => (
+        <p key={name}>
+          <mark>{`The change waits for ${name}, which ${node.stall}.`}</mark>
+        </p>
+      ))}
+    </>
   );
 }
 

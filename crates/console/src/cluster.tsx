@@ -2,7 +2,7 @@
 
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
-import { type Layout, type NodeOverview, type Overview, isUnreachable } from "./api";
+import { type Layout, type NodeOverview, type Overview, isUnreachable, stateText } from "./api";
 import { impactOf } from "./impact";
 import { type Machine, byMachine, sum } from "./machines";
 import { Ring } from "./ring";
@@ -125,8 +125,8 @@ function MachineCard({ machine: { name, hue, nodes }, hints, isFocused, onFocus 
       onMouseLeave={() => onFocus(undefined)}
     >
       <h3>{name}</h3>
-      <span class="state">{isMixed ? `${nodes.length - notUp.length} of ${nodes.length} up` : first.state}</span>
-      {isMixed && <p>{list(notUp.map((node) => `${node.name} is ${node.state.replace("_", " ")}`))}</p>}
+      <span class="state">{isMixed ? `${nodes.length - notUp.length} of ${nodes.length} up` : stateText(first)}</span>
+      {isMixed && <p>{list(notUp.map((node) => `${node.name} is ${stateText(node)}`))}</p>}
       {reason && <p>{reason}</p>}
       <dl>
         {first.machine !== name && <Fact name="machine">{first.machine}</Fact>}
@@ -153,7 +153,7 @@ function MachineCard({ machine: { name, hue, nodes }, hints, isFocused, onFocus 
           <dl>
             {nodes.map((node) => (
               <Fact key={node.id} name={node.name}>
-                {node.state === "up" ? count(node.keys ?? 0, "key") : node.state}
+                {node.state === "up" ? count(node.keys ?? 0, "key") : stateText(node)}
               </Fact>
             ))}
           </dl>

@@ -1,7 +1,7 @@
 // What the nodes do for their clients, and which requests were slow.
 
 import { useRef } from "preact/hooks";
-import { type NodeOverview, type Overview, type Traffic as Reported, isUnreachable, now } from "./api";
+import { type NodeOverview, type Overview, type Traffic as Reported, isUnreachable, now, stateText } from "./api";
 import { byMachine, sum } from "./machines";
 import { list, millis, span } from "./words";
 
@@ -220,7 +220,7 @@ function RedisClients({ overview }: { overview: Overview }) {
 }
 
 const stateOf = (overview: Overview, node: NodeOverview) =>
-  isUnreachable(overview, node.region) ? "cannot be reached" : node.state;
+  isUnreachable(overview, node.region) ? "cannot be reached" : stateText(node);
 
 interface Line {
   name: string;

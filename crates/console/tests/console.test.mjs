@@ -91,7 +91,13 @@ test("96 nodes are six machines, and those with problems come first", async () =
     "cluster/progress": {
       version: 1,
       stage: "bootstrapping",
-      nodes: nodes.map((node) => ({ ...node, part: "stays", bootstrap_partitions: 8, bootstrap_partitions_done: 3 })),
+      nodes: nodes.map((node) => ({
+        ...node,
+        part: "stays",
+        bootstrap_partitions: 8,
+        bootstrap_partitions_done: 3,
+        stall: node.state === "down" ? "does not answer" : null,
+      })),
     },
   };
   const page = await open("cluster");
@@ -104,6 +110,10 @@ test("96 nodes are six machines, and those with problems come first", async () =
   await page.getByRole("row", { name: "db3 150" }).waitFor();
   await page.getByRole("link", { name: "Changes" }).click();
   await page.getByText("db1 stays: 48 of 128 partitions").waitFor();
+  assert.deepEqual(await page.getByText("The change waits for").allTextContents(), [
+    "The change waits for node-40, which does not answer.",
+    "The change waits for db5, which does not answer.",
+  ]);
   await page.getByRole("row", { name: "db1 144 128" }).waitFor();
   assert.deepEqual(await page.locator("#staged + ul li").allTextContents(), [
     "node-2 leaves",

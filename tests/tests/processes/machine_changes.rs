@@ -244,6 +244,9 @@ fn one_command_replaces_or_drains_a_machine() {
     assert!(staged[0].contains("machine-4 (2 nodes) joins in region local, zone machine-3"));
     machines.rebalance();
     assert_eq!(machines.shares().len(), 6);
+    let progress = machines.change(&["progress"]);
+    let rows = progress.iter().filter(|row| row.contains("(2 nodes)"));
+    assert_eq!(rows.count(), 3, "{progress:#?}");
 
     assert_eq!(
         machines.change(&["leave", "machine-2"]),
@@ -253,4 +256,31 @@ fn one_command_replaces_or_drains_a_machine() {
     assert_eq!(machines.shares().len(), 4);
     let value = machines.cluster.ok(&["get", "b", "k"]);
     assert_eq!(value.text().trim(), "value");
+}
+
+/// The machine of nodes 1 and 4 is also named `node-1`. After node 1 has left, this name must not
+/// remove node 4.
+#[test]
+fn a_replacement_inherits_the_zone_but_not_the_name() {
+    let mut cluster = Cluster::init_with_room(3, 2);
+    cluster.start_all();
+    let admit = |cluster: &mut Cluster, number, machine| {
+        let file = cluster.admit_as(number, &["--machine", machine]);
+        cluster.start_node(number);
+        cluster.await_node(number);
+        file.display().to_string()
+    };
+    let file = admit(&mut cluster, 4, "node-1");
+    cluster.ok(&["cluster", "replace", "node-1", &file]);
+    cluster.ok(&["cluster", "apply", "--follow", "--version", "2"]);
+    let is_unknown = || {
+        let plan = cluster.cli(&["cluster", "plan", "--dead", "node-1"]);
+        plan.stderr.contains("no node or machine named node-1")
+    };
+    assert!(wait_until(BOUND, is_unknown));
+
+    // A node on a new machine takes the zone of the node that it replaces.
+    let file = admit(&mut cluster, 5, "new");
+    let staged = cluster.ok(&["cluster", "replace", "node-2", &file]);
+    assert!(staged.text().contains("zone node-2"), "{}", staged.text());
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use quorate_client::Client;
-use quorate_protocol::{LayoutProgress, LayoutStage};
+use quorate_protocol::{LayoutProgress, LayoutStage, Machines, NodeProgress, group_in_order};
 use tokio::time::Instant;
 
 use crate::failure::Failure;
@@ -68,17 +68,8 @@ fn show(progress: &LayoutProgress) -> Result<(), Failure> {
         "TO DROP",
         "HINTS",
     ]);
-    for node in &progress.nodes {
-        let of = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |n| n.to_string());
-        table.add_row([
-            node.name.clone(),
-            node.part.word().to_owned(),
-            of(node.bootstrap_partitions_done),
-            of(node.bootstrap_partitions),
-            if node.bootstrapped { "yes" } else { "no" }.to_owned(),
-            of(node.to_drop),
-            of(node.hints),
-        ]);
+    for row in rows(&progress.nodes) {
+        table.add_row(row);
     }
     output::lines(&table.trim_fmt())?;
     let silent = progress.waits_for();
@@ -92,6 +83,38 @@ fn show(progress: &LayoutProgress) -> Result<(), Failure> {
         remark(&unfinished);
     }
     Ok(())
+}
+
+/// The rows of the table. A machine has one row, unless its nodes have different parts in the
+/// change, or only some of them answer.
+fn rows(nodes: &[NodeProgress]) -> Vec<[String; 7]> {
+    let machines = Machines::new(nodes.iter().map(|node| (&*node.name, &*node.machine)));
+    let row = |group: &[&NodeProgress]| {
+        let names = Vec::from_iter(group.iter().map(|node| &*node.name));
+        let sum = |of: fn(&NodeProgress) -> Option<u64>| {
+            let sum: Option<u64> = group.iter().copied().map(of).sum();
+            sum.map_or_else(|| "-".to_owned(), |sum| sum.to_string())
+        };
+        let is_bootstrapped = group.iter().all(|node| node.bootstrapped);
+        [
+            machines.names(&names).concat(),
+            group[0].part.word().to_owned(),
+            sum(|node| node.bootstrap_partitions_done),
+            sum(|node| node.bootstrap_partitions),
+            if is_bootstrapped { "yes" } else { "no" }.to_owned(),
+            sum(|node| node.to_drop),
+            sum(|node| node.hints),
+        ]
+    };
+    let state = |node: &NodeProgress| (node.part, node.bootstrap_partitions.is_some());
+    let mut rows = Vec::new();
+    for machine in group_in_order(nodes, |node| &node.machine) {
+        match machine.iter().all(|node| state(node) == state(machine[0])) {
+            true => rows.push(row(&machine)),
+            false => rows.extend(machine.chunks(1).map(row)),
+        }
+    }
+    rows
 }
 
 /// Shows the progress until this layout version, or a later one, is in force.
