@@ -138,8 +138,10 @@ fn seeds_with_updates_hold() {
 
 #[test]
 fn seeds_with_idle_peers_hold() {
+    // In the last seed, a node with a tight disk gains a fourth copy.
+    let seeds = (0..10).chain([179_844_184_700_038]);
     hold(
-        (0..10).map(|seed| (seed, Profile::IDLE_PEERS)),
+        seeds.map(|seed| (seed, Profile::IDLE_PEERS)),
         &["partition", "LayoutRetired"],
     );
     let rollbacks = Profile {

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use quorate_node::{HostStats, Input};
 use quorate_protocol::{
-    Answer, CLUSTER_BUCKET, KnownLayouts, LayoutProgress, QuorumCause, Refusal, Request,
+    Answer, CLUSTER_BUCKET, ClusterStatus, KnownLayouts, LayoutProgress, NodeStatus, QuorumCause,
+    Refusal, Repair, Request,
 };
 
 use crate::harness::*;
@@ -112,12 +113,16 @@ fn assert_all_replicas_have(c: &mut Cluster, version: u64, keys: &[String]) {
 
 pub(crate) fn progress(c: &mut Cluster, at: usize) -> LayoutProgress {
     let status = c.call_and_wait(at, Request::Status).status();
+    progress_with(c, at, &status)
+}
+
+fn progress_with(c: &Cluster, at: usize, status: &ClusterStatus) -> LayoutProgress {
     let known = KnownLayouts {
         node: status.node.clone(),
         live: c.nodes[at].layouts().clone(),
         history: Vec::new(),
     };
-    LayoutProgress::new(&known, &status)
+    LayoutProgress::new(&known, status)
 }
 
 /// Checks that the progress blames this node for this reason.
@@ -235,4 +240,63 @@ fn the_progress_names_a_broken_link_and_a_recovering_node() {
     c.link(1, 3);
     c.run_for(30 * SECOND);
     assert_all_replicas_have(&mut c, 2, &[KEY.to_owned()]);
+}
+
+#[test]
+fn the_progress_explains_the_faults_that_nodes_report() {
+    let mut c = Cluster::with_room(3, 1, calm());
+    c.disconnect(2);
+    change_to(&mut c, 2, &[0, 1, 3]);
+    let status = c.call_and_wait(0, Request::Status).status();
+    let says = |reason: &str, fault: fn(&mut NodeStatus)| {
+        let mut status = status.clone();
+        fault(&mut status.nodes[1]);
+        assert_says(&progress_with(&c, 0, &status).describe(), reason);
+    };
+    says("n2, which cannot run: no files", |node| {
+        node.failed_neighbours
+            .insert("n2".into(), "no files".into());
+    });
+    says("n1, which is unhealthy, because it is slow", |node| {
+        node.unhealthy = Some(vec![(node.id, "it is slow".into())]);
+    });
+    says("n1, which has not stored", |node| node.layout_version = 1);
+    says("n1, which is still deleting", |node| {
+        (node.layout_version, node.maintenance.to_drop) = (1, 1);
+    });
+    says("n1, which is asking other replicas", |node| {
+        node.maintenance.missing_value_checks_active = 1;
+    });
+}
+
+#[test]
+fn a_repair_names_a_full_replica_that_has_stored_nothing() {
+    let (mut c, keys) = with_one_behind(0);
+    // Node 0 cannot finish its bootstrap, so node 2 answers it without storing.
+    c.disconnect(1);
+    change_to(&mut c, 2, &[0, 1, 3]);
+    let partition = c.vnode(&keys[0]).partition.0;
+    let answer = c.call_and_wait(0, Request::Repair(Repair { partition }));
+    let Answer::Repaired(done) = answer else {
+        panic!("the repair has not ended: {answer:?}");
+    };
+    assert_eq!(count_on(&c, 2, &keys), 0);
+    assert_says(&done.unfinished.join("\n"), "n2 may lack records");
+}
+
+#[test]
+fn a_recovery_waits_for_a_full_replica_until_it_has_room_or_leaves() {
+    let cures: [fn(&mut Cluster); 2] = [|c| fill(c, 2, 1 << 30), |c| change_to(c, 2, &[0, 1, 3])];
+    for cure in cures {
+        let (mut c, keys) = with_one_behind(0);
+        c.disconnect(1);
+        c.restart_unclean(1);
+        c.reconnect(1);
+        c.run_for(30 * SECOND);
+        assert!(c.nodes[1].maintenance_status().recovering > 0);
+        assert_eq!(c.read(1, get(&keys[0])), ["v"]);
+        cure(&mut c);
+        c.run_for(60 * SECOND);
+        assert_eq!(c.nodes[1].maintenance_status().recovering, 0);
+    }
 }
