@@ -189,9 +189,9 @@ fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<String> {
     // The node knows this soon after its start, unless it reaches too few other nodes.
     if maintenance.unverified && reported.uptime_s > UNVERIFIED_S_MAX {
         concerns.push(format!(
-            "{name} has not heard from half of the other nodes, so it does not know whether it \
-             lost state while it was down. It answers no reads that need more than one replica \
-             until then: check whether it can reach the other nodes.",
+            "{name} has not heard from enough other nodes, so it does not know whether it lost \
+             state while it was down. It answers no reads that need more than one replica until \
+             then: start the nodes that are down, or check its network.",
         ));
     }
     if maintenance.corrupt_keys > 0 {
