@@ -217,6 +217,8 @@ fn one_command_replaces_or_drains_a_machine() {
         "machine-4",
     ];
     assert!(machines.cluster.cli(&again).stderr.contains("is taken"));
+    let too_many = ["admit", &machines.file(""), "--nodes", "65535"];
+    assert!(machines.cluster.cli(&too_many).stderr.contains("at most"));
     machines.run(4..=4);
     machines.change(&["join", &file]);
     machines.kill(3);

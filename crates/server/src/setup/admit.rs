@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_access::OPERATOR;
-use quorate_ring::{Layout, NodeId, NodeSpec};
+use quorate_ring::{Layout, MAX_NODES, NodeId, NodeSpec};
 use quorate_transport::{Authority, Identity};
 use serde::Serialize;
 
@@ -87,6 +87,11 @@ pub fn admit_machine(
     options: &AdmitOptions,
     count: NonZeroU16,
 ) -> Result<MachineFiles, InitError> {
+    if usize::from(count.get()) > MAX_NODES {
+        return Err(InitError::Options(format!(
+            "a cluster has at most {MAX_NODES} nodes, and not {count}: admit one for each core"
+        )));
+    }
     let dir = std::path::absolute(dir).map_err(io_error("use", dir))?;
     let mut files = ClusterFiles::read(&dir)?;
     let ca = dir.join("ca");
