@@ -138,8 +138,8 @@ fn seeds_with_updates_hold() {
 
 #[test]
 fn seeds_with_idle_peers_hold() {
-    // In the last seed, a node with a tight disk gains a fourth copy.
-    let seeds = (0..10).chain([179_844_184_700_038]);
+    // In the last two seeds, a node gains only a fourth copy, and needs room for it.
+    let seeds = (0..10).chain([179_844_184_700_038, 179_845_460_000_031]);
     hold(
         seeds.map(|seed| (seed, Profile::IDLE_PEERS)),
         &["partition", "LayoutRetired"],

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_ring::Partition;
+use quorate_protocol::Properties;
+use quorate_ring::{Partition, ReplicaSet};
 
 use super::disaster::FORCE_EVERY_US;
 use super::*;
@@ -167,8 +168,7 @@ impl World {
 
     /// The primaries of a partition according to one layout.
     pub(super) fn replicas_in(&self, layout: &Layout, partition: Partition) -> Vec<usize> {
-        let set =
-            quorate_ring::ReplicaSet::new(self.profile.copies, None).expect("a valid replica set");
+        let set = ReplicaSet::new(self.profile.copies, None).expect("a valid replica set");
         let preference = layout.preference(partition, &set);
         preference
             .primaries
@@ -213,15 +213,31 @@ impl World {
         })
     }
 
+    /// The default replica set, and those of all generations of buckets that any node knows.
+    fn replica_sets(&self) -> Vec<ReplicaSet> {
+        let mut all = vec![Properties::default()];
+        let nodes = self.slots.iter().filter_map(|slot| slot.node.as_ref());
+        for entry in nodes.flat_map(Node::buckets) {
+            let older = entry.superseded.into_iter().flat_map(|older| older.used);
+            all.extend(older.filter_map(|(_, properties)| properties));
+            all.extend(entry.properties);
+        }
+        let mut sets = Vec::new();
+        for Properties { n, regions, .. } in all {
+            let set = ReplicaSet::new(n.unwrap_or(self.profile.copies), regions);
+            let set = set.expect("nodes have checked it");
+            if !sets.contains(&set) {
+                sets.push(set);
+            }
+        }
+        sets
+    }
+
     /// Makes exactly those disks nearly full whose nodes gain no partition in the layout change.
     fn fill_disks_of_sources(&mut self) {
         let layouts = self.layouts();
         let (latest, older) = layouts.split_last().expect("there is a layout");
-        let copies = self.profile.copies;
-        let copies = copies..=copies + u8::from(self.needs(Need::ExtraCopy));
-        let sets = Vec::from_iter(
-            copies.map(|n| quorate_ring::ReplicaSet::new(n, None).expect("a valid replica set")),
-        );
+        let sets = self.replica_sets();
         for i in 0..self.slots.len() {
             let holds = |layout: &Layout, p, set| {
                 layout

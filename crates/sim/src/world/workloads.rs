@@ -79,8 +79,6 @@ pub(super) enum Need {
     TimeToExpire,
     /// After the faults, nodes have time to compare their bucket tables.
     TimeToCompareTables,
-    /// Some of its buckets have one copy more than the default.
-    ExtraCopy,
     /// At rest, watchers have time to read without a notification.
     TimeToWatch,
 }

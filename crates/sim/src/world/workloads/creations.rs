@@ -104,7 +104,7 @@ impl Workload for Creations {
     }
 
     fn needs(&self, need: Need) -> bool {
-        matches!(need, Need::TimeToCompareTables | Need::ExtraCopy)
+        need == Need::TimeToCompareTables
     }
 
     fn keys(&self) -> Vec<(String, String)> {
