@@ -1,5 +1,8 @@
 //! Redis clients, while a node hangs. `scripts/checks/redis` has the other tests of their frontend.
 
+use std::thread;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
 use quorate_tests::{Cluster, RedisClient};
 use rustix::process::Signal;
 
@@ -25,5 +28,29 @@ fn a_set_at_a_replica_that_hangs_has_an_unknown_outcome() {
     cluster.await_all();
     for (value, old) in for_all_keys("GET", "").iter().zip(&old) {
         assert!(value == "new" || is_unknown(old), "{value} after {old}");
+    }
+}
+
+/// A node reads the wall clock once a second. A reading that waits behind requests would make its
+/// timestamps too old, and its writes would lose against earlier writes of other nodes.
+#[test]
+fn the_timestamps_of_a_busy_node_do_not_lag_behind_its_clock() {
+    let (_cluster, addresses) = Cluster::start_for_redis(1, |_| {});
+    let mut clients = [(); 8].map(|()| RedisClient::connect(&addresses[0]));
+    let burst = String::from_iter((0..200).map(|key| format!("SET {key} v\r\n")));
+    let until = Instant::now() + Duration::from_secs(6);
+    while Instant::now() < until {
+        thread::scope(|scope| {
+            for client in &mut clients {
+                scope.spawn(|| client.exchange(burst.as_bytes(), 200));
+            }
+        });
+        let sent_ms = UNIX_EPOCH.elapsed().unwrap().as_millis();
+        if clients[0].ask(&["SET", "k", "v", "PX", "1000000"]) == "+OK"
+            && let Some(expiry) = clients[0].ask(&["PEXPIRETIME", "k"]).strip_prefix(':')
+        {
+            let stamp_ms = expiry.parse::<u128>().unwrap() - 1_000_000;
+            assert!(sent_ms <= stamp_ms + 2, "{} ms behind", sent_ms - stamp_ms);
+        }
     }
 }

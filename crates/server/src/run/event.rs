@@ -31,7 +31,7 @@ pub(crate) enum Direction {
     Accepted(Identity),
 }
 
-/// A measurement of the free disk space and of the clock.
+/// A measurement of the free disk space.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct HostSample {
     /// The disk space of the data directory, in bytes.
@@ -40,8 +40,6 @@ pub(crate) struct HostSample {
     pub(crate) free_bytes: Option<u64>,
     /// The number of bytes that must stay free.
     pub(crate) reserve_bytes: u64,
-    /// Milliseconds since the Unix epoch. 0 if the clock is before it.
-    pub(crate) clock_ms: u64,
 }
 
 impl HostSample {

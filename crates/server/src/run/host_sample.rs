@@ -1,11 +1,10 @@
-//! Measures the disk space and reads the clock. The node gets the results once a second.
+//! Measures the disk space. The node gets the results once a second.
 //!
-//! The results need not be exact. The node reacts long before the disk is full. Wall clocks may
-//! differ from the median of the cluster by up to half an hour (`CLOCK_OFF_MAX`).
+//! The results need not be exact, because the node reacts long before the disk is full.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use super::event::{Event, Events, HostSample};
 use crate::config::DiskReserve;
@@ -40,12 +39,10 @@ pub(crate) fn take(dir: &Path, reserve: DiskReserve, used_bytes: u64) -> HostSam
             (None, 0)
         }
     };
-    let clock = SystemTime::now().duration_since(UNIX_EPOCH);
     HostSample {
         used_bytes,
         free_bytes,
         reserve_bytes,
-        clock_ms: clock.map_or(0, |since| since.as_millis() as u64),
     }
 }
 

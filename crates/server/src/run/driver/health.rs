@@ -1,13 +1,13 @@
 //! The health of a node: failures of its disk, and the measurements of each second.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_node::{HostStats, Input};
 use quorate_protocol::{Symptom, Traffic};
 use quorate_storage::Stats;
 use quorate_storage::rocks::is_transient;
 
-use super::Driver;
+use super::{Driver, wall_clock};
 use crate::host::neighbours::Neighbours;
 use crate::observe::metrics::Measurements;
 use crate::run::event::HostSample;
@@ -148,6 +148,7 @@ impl Driver {
         let links = self.measure_traffic();
         let backup = self.config.backups.get();
         let serves_redis = self.config.http.redis_listen.is_some();
+        let (now, clock_ms) = wall_clock::read(|| self.now(), || UNIX_EPOCH.elapsed().ok());
         let host = HostStats {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_s: uptime.as_secs(),
@@ -157,7 +158,7 @@ impl Driver {
             disk_reserve_bytes: sample.reserve_bytes,
             reads_hang: stats.reads_hang,
             is_saturated: self.health.measure_saturation(uptime),
-            clock_ms: sample.clock_ms,
+            clock_ms,
             certificate,
             links,
             traffic: Traffic {
@@ -169,7 +170,9 @@ impl Driver {
             failed_neighbours,
         };
         self.report_health(&host, &stats);
-        self.input(Input::HostStats(Box::new(host)));
+        // The input must have the time at which the wall clock was read.
+        let input = Input::HostStats(Box::new(host));
+        self.node.handle(now, input, &mut self.outputs);
         self.metrics.regions(&self.node.region_links());
         let symptom = self.node.symptom();
         if symptom.is_some() {

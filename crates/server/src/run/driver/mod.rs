@@ -51,6 +51,7 @@ mod roster;
 mod send_queues;
 mod traffic;
 mod urgency;
+mod wall_clock;
 mod warnings;
 
 use connections::Connections;

@@ -1,0 +1,47 @@
+//! Cross-timestamping of the wall clock and the monotonic clock.
+//!
+//! The core derives the timestamps of writes from the offset between these clocks. Any delay
+//! between the two readings becomes clock skew, so that an earlier write can win over a later one.
+
+use std::time::Duration;
+
+use quorate_node::Time;
+
+/// The thread may be preempted during a reading, so the fastest of this many counts.
+const READINGS: usize = 3;
+
+/// Returns a monotonic time, and the wall clock at this time in milliseconds since the Unix epoch.
+/// Rounding makes the core's clock up to 2 ms slow. The wall clock is 0 if it is unknown.
+pub(super) fn read(
+    monotonic: impl Fn() -> Time,
+    wall: impl Fn() -> Option<Duration>,
+) -> (Time, u64) {
+    let readings = (0..READINGS).map(|_| (monotonic(), wall(), monotonic()));
+    let fastest = readings.min_by_key(|(before, _, after)| after.since(*before));
+    let (_, wall, now) = fastest.expect("there is a reading");
+    // The offset is rounded by itself, so that it does not change from reading to reading.
+    let offset = wall.and_then(|wall| wall.checked_sub(Duration::from_micros(now.0)));
+    let clock_ms = offset.map_or(0, |offset| offset.as_millis() as u64 + now.0 / 1_000);
+    (now, clock_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[test]
+    fn a_stall_during_a_reading_causes_no_skew() {
+        for stall_at in 0..3 * READINGS {
+            let calls = Cell::new(0);
+            let elapsed_us = || match calls.replace(calls.get() + 1) < stall_at {
+                true => 100,
+                false => 900_800,
+            };
+            let wall = || Some(Duration::from_micros(5_000_500 + elapsed_us()));
+            let (now, clock_ms) = read(|| Time(elapsed_us()), wall);
+            assert_eq!(clock_ms - now.0 / 1_000, 5_000, "a stall at {stall_at}");
+        }
+    }
+}
