@@ -16,7 +16,7 @@ use crate::{
 pub struct Overview {
     /// The cluster's id, in 32 hexadecimal digits.
     pub cluster: String,
-    /// The version of the latest layout that the answering node knows.
+    /// The version of the layout that reads use. It is not the latest one while nodes bootstrap.
     pub layout_version: u64,
     /// The level of the cluster. It says which versions of Quorate can join it.
     pub level: u32,
@@ -211,6 +211,7 @@ impl Overview {
             links,
             notes: non_member_notes(status, layout)
                 .into_iter()
+                .chain(layout_change_note(status, layout))
                 .chain(last_backup)
                 .chain(refusals)
                 .chain(crate::concerns::expired::notes(status))
@@ -235,6 +236,18 @@ fn is_cut_off(status: &ClusterStatus, node: &NodeSpec) -> bool {
         .iter()
         .partition(|reported| reported.name == status.node);
     asked.into_iter().any(misses) && others.into_iter().any(|by| monitors(by) && !misses(by))
+}
+
+/// A note if a node knows a later layout. The overview lacks the nodes that join with it.
+fn layout_change_note(status: &ClusterStatus, layout: &Layout) -> Option<String> {
+    let latest = status.nodes.iter().map(|node| node.layout_version).max()?;
+    let shown = layout.version();
+    (latest > shown).then(|| {
+        format!(
+            "A change to layout version {latest} is in progress. The table has the nodes of \
+             version {shown}, and `quorate cluster progress` also shows those that join."
+        )
+    })
 }
 
 /// A note if an update is not over: some nodes know a newer level than that of their cluster.

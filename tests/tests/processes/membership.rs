@@ -234,11 +234,15 @@ fn a_dead_node_is_replaced_by_a_new_one() {
         0,
         "{output}"
     );
+    let note = format!("A change to layout version {version} is in progress.");
+    let has_note = || cluster.ok(&["status"]).text().contains(&note);
+    assert!(has_note(), "the status names the change");
     cluster.ok(&["cluster", "resume", "--bytes-per-second", "5000000"]);
     assert!(
         wait_until(BOUND, || is_done(&cluster, version)),
         "the change ends"
     );
+    assert!(!has_note(), "the status names no finished change");
     let history = cluster.ok(&["cluster", "history"]);
     let entry = "node-4 joined; node-2 was declared dead";
     assert!(history.text().contains(entry), "{}", history.text());

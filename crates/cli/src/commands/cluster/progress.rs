@@ -60,8 +60,8 @@ fn show(progress: &LayoutProgress) -> Result<(), Failure> {
         progress.describe()
     ))?;
     let mut table = output::table(&[
-        "NODE",
-        "PART",
+        "NAME",
+        "CHANGE",
         "DONE",
         "OF",
         "BOOTSTRAPPED",
@@ -140,7 +140,7 @@ pub(super) async fn follow(client: &Client, version: u64, format: Format) -> Res
                     return match format {
                         Format::Json => output::json(&progress),
                         Format::Table => output::line(&format!(
-                            "Layout version {} is in force; it took {:.0} s.",
+                            "Layout version {} is in force; this command waited {:.0} s.",
                             progress.version,
                             began.elapsed().as_secs_f64()
                         )),

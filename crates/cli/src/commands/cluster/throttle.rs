@@ -92,9 +92,9 @@ fn describe(throttle: BootstrapThrottle) -> String {
     match throttle.bytes_per_second {
         Some(0) => "Paused: no data moves until quorate cluster resume.".to_owned(),
         Some(bytes) => format!(
-            "Each node receives up to {} per second.",
+            "Resumed: each node receives up to {} per second.",
             human_bytes(bytes)
         ),
-        None => "Each node uses the rate of its configuration.".to_owned(),
+        None => "Resumed: each node uses the rate of its configuration.".to_owned(),
     }
 }
