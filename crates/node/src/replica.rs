@@ -180,7 +180,7 @@ pub(crate) struct Replica<W> {
     pub(crate) awaiting_check: BTreeMap<KeyAt, BTreeSet<Dot>>,
     /// The dots of values that such checks have lately found to be deleted. A record that had to
     /// wait for a check arrives again later. Without this set, it would have to wait again if the
-    /// tombstones are purged before that.
+    /// tombstones are purged before that. The set spares only the wait: the check is repeated.
     found_deleted: BTreeSet<Dot>,
     pub(crate) rng: ChaCha12Rng,
     /// Which commits are on disk, and which requests wait for them.

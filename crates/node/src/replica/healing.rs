@@ -295,7 +295,7 @@ impl<W> Replica<W> {
 
     /// Adds dots to the clock, after a missing-value check has found that their values were
     /// deleted. If a delayed copy of such a value arrives after its tombstone was purged, this
-    /// replica rejects it without another check. Merging the tombstone would not add all these
+    /// replica does not wait for another check. Merging the tombstone would not add all these
     /// dots. Only the last counter of a tombstone interval is certain to be a dot of the key.
     pub(crate) fn add_removed_to_clock(&mut self, vnode: VnodeId, removed: &[Dot]) {
         if self.found_deleted.len() >= FOUND_DELETED_MAX {
@@ -400,6 +400,8 @@ impl<W> Replica<W> {
 
     /// Queues rejected values for a missing-value check. If too many keys wait already, this does
     /// nothing. The next exchange finds these values again.
+    ///
+    /// A value that was found deleted is checked again, because its removal may have failed.
     pub(crate) fn queue_check(
         &mut self,
         vnode: VnodeId,
@@ -407,11 +409,7 @@ impl<W> Replica<W> {
         key: &[u8],
         dots: &[Dot],
     ) {
-        let mut dots = dots
-            .iter()
-            .filter(|dot| !self.found_deleted.contains(dot))
-            .peekable();
-        if dots.peek().is_none() || self.awaiting_check.len() >= AWAITING_CHECK_MAX {
+        if dots.is_empty() || self.awaiting_check.len() >= AWAITING_CHECK_MAX {
             return;
         }
         let at = (vnode, bucket, Bytes::copy_from_slice(key));

@@ -119,8 +119,8 @@ fn purge(c: &mut Cluster, at: usize, dots: &[Dot]) {
 
 /// A hint has a value that every replica had and has deleted, and a tombstone for a value that they
 /// still show. They put off the hint until they have checked that the value was deleted. By the
-/// next attempt, the tombstone of the deleted value is purged again. The check must not start over
-/// each time. Regression test for seed 406 of `changes`.
+/// next attempt, the tombstone of the deleted value is purged again. The hint must not wait for
+/// the second check. Regression test for seed 406 of `changes`.
 #[test]
 fn a_hint_with_a_deleted_value_is_put_off_only_once() {
     let (deleted, shown, new) = (foreign(1), foreign(3), foreign(5));
@@ -139,5 +139,5 @@ fn a_hint_with_a_deleted_value_is_put_off_only_once() {
         let expected = if id == 1 { "shown" } else { "new" };
         c.assert_live(0..3, KEY, &[expected]);
     }
-    assert_eq!(c.counted(0, "MissingValueChecked"), 1);
+    assert_eq!(c.counted(0, "MissingValueChecked"), 2);
 }

@@ -214,6 +214,31 @@ fn recovery_waits_for_missing_value_checks() {
     assert!(c.live(2, KEY).is_empty());
 }
 
+/// All replicas remember that a check has found the value deleted, but the removal has failed.
+/// Regression test for seed 179846810101897 of `rollbacks`.
+#[test]
+fn a_missing_value_check_is_repeated_if_its_removal_fails() {
+    let mut c = Cluster::at_rest(3, with_gc());
+    c.store(0, put(KEY, "v").with(w(3)));
+    let copy = c.disks[2].copy();
+    c.store(0, delete(KEY).with(w(3)));
+    c.run_for(2 * SECOND);
+    for failing_reads in [0, 100] {
+        assert!(c.is_gone(KEY));
+        await_commit_reports(&mut c);
+        c.roll_back(2, copy.copy());
+        c.reconnect(2);
+        c.run_without(3 * SECOND, has_dot_statuses);
+        c.disks[2].fail_reads(0, failing_reads);
+        c.deliver_all(has_dot_statuses);
+        c.disks[2].fail_reads(0, 0);
+        assert_eq!(c.live(2, KEY).is_empty(), failing_reads == 0);
+        c.run_for(10 * SECOND);
+        assert_eq!(c.nodes[2].incomplete_vnodes(), 0);
+    }
+    assert!(c.is_gone(KEY));
+}
+
 #[test]
 fn a_lost_record_is_restored() {
     let mut c = Cluster::at_rest(3, calm());
