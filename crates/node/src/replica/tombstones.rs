@@ -322,31 +322,28 @@ impl<W> Replica<W> {
         let prefix = keys::vnode_prefix(vnode);
         let end = keys::end_of(&prefix);
         let from = from.unwrap_or(prefix);
-        let scan = |replica: &Self| {
-            let (mut rows, mut mark_bytes, mut next) = (Vec::new(), 0, None);
-            let mut visitor = |row: &[u8], mark: &[u8]| {
-                rows.push((Bytes::copy_from_slice(row), Bytes::copy_from_slice(mark)));
-                mark_bytes += mark.len();
-                if rows.len() < count && mark_bytes < count * USUAL_MARK_BYTES {
-                    return ControlFlow::Continue(());
-                }
-                next = Some([row, &[0]].concat());
-                ControlFlow::Break(())
-            };
-            replica
-                .storage
-                .visit(Family::Tombstones, &from, end.as_deref(), &mut visitor)?;
-            Ok((rows, next))
+        let (mut rows, mut mark_bytes, mut next) = (Vec::new(), 0, None);
+        let mut visitor = |row: &[u8], mark: &[u8]| {
+            rows.push((Bytes::copy_from_slice(row), Bytes::copy_from_slice(mark)));
+            mark_bytes += mark.len();
+            if rows.len() < count && mark_bytes < count * USUAL_MARK_BYTES {
+                return ControlFlow::Continue(());
+            }
+            next = Some([row, &[0]].concat());
+            ControlFlow::Break(())
         };
-        let mut scanned = scan(self);
+        let scanned = self
+            .storage
+            .visit(Family::Tombstones, &from, end.as_deref(), &mut visitor);
         // Storage may name the last readable row instead of the corrupt one.
         if let Err(StorageError::Corrupt { key, .. }) = &scanned
             && let Err(StorageError::Corrupt { .. }) = self.storage.get(Family::Tombstones, key)
         {
+            // The prefetch has ended at this row, so a second scan would block the node on cold
+            // rows. The call fails, and its pass or exchange is repeated.
             self.rewrite_tombstone_row(key);
-            scanned = scan(self);
         }
-        let (rows, mut next) = scanned.map_err(|e| unreadable(&e))?;
+        scanned.map_err(|e| unreadable(&e))?;
         let mut tombstones = Vec::with_capacity(rows.len());
         let (mut units, mut bytes) = (2 * count, 0);
         for (row, mark) in &rows {

@@ -334,6 +334,23 @@ fn the_scrub_and_garbage_collection_prefetch_their_rows() {
     assert_prefetched(&filled.c);
 }
 
+/// The prefetch ends at the corrupt row. Regression test for seed 179846810108479 of `changes`.
+#[test]
+fn the_records_after_a_corrupt_row_of_the_tombstone_index_are_prefetched() {
+    let mut c = Cluster::at_rest(3, with_gc());
+    for key in c.keys_of_one_partition(20) {
+        c.store(0, put(&key, "v").with(w(3)));
+        c.store(0, delete(&key).with(w(3)));
+    }
+    for disk in &c.disks {
+        assert!(disk.corrupt(Family::Tombstones, &disk.keys(Family::Tombstones)[0]));
+    }
+    c.make_cold();
+    c.run_for(10 * SECOND);
+    assert!((0..3).all(|at| c.rows(at, Family::Tombstones) == 0));
+    assert_prefetched(&c);
+}
+
 #[test]
 fn drops_and_layout_changes_prefetch_their_rows() {
     for request in [drop_bucket(), layout_of(2, [0, 1, 3], &[])] {
