@@ -93,8 +93,9 @@ fn seeds_with_faults_hold() {
 fn seeds_with_changes_of_the_layout_hold() {
     let moves = (0..20).map(|seed| (seed, Profile::MOVES));
     // In seed 143, a put to a node that does not know the kind of its bucket yet meets a new
-    // layout.
-    let changes = (0..60).chain([143]).map(|seed| (seed, Profile::CHANGES));
+    // layout. In the last seed, clock skew lets an `lww` put lose against an earlier one.
+    let seeds = (0..60).chain([143, 179_846_810_119_468]);
+    let changes = seeds.map(|seed| (seed, Profile::CHANGES));
     // Some layout changes were overtaken by others, and some nodes were lost for good.
     let sometimes = [
         "LayoutOvertaken",

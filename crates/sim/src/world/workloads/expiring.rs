@@ -9,7 +9,7 @@
 //!   What was written to stay, or was extended to years, must still be there at the end. Everything
 //!   else must be gone.
 
-use quorate_crdt::{Operation, Value};
+use quorate_crdt::{Operation, Timestamp, Value, lww};
 use quorate_protocol::{Action, BucketKind, Change, KeyWrite, Lifetime, NewValue};
 
 use super::*;
@@ -61,6 +61,10 @@ pub(super) struct Expiring {
     /// How long the client goes on after the faults, in microseconds.
     after_faults_us: u64,
     log: Log<Op>,
+    /// The highest timestamp that nodes have replicated for each `lww` key. The dot breaks ties.
+    highest: BTreeMap<(BucketId, Bytes), (Timestamp, Dot)>,
+    /// The `lww` values that were replicated after a write with a higher timestamp.
+    outranked: BTreeSet<Bytes>,
 }
 
 fn bucket_of(kind: BucketKind) -> String {
@@ -96,6 +100,8 @@ impl Expiring {
             key_us: if is_long { 2 * LONG_US } else { KEY_US },
             after_faults_us: if is_long { LONG_US } else { AFTER_FAULTS_US },
             log: Log::new(CALLERS),
+            highest: BTreeMap::new(),
+            outranked: BTreeSet::new(),
             rng,
         })
     }
@@ -209,8 +215,13 @@ impl Expiring {
         let mut increments = 0;
         for write in done() {
             let Some(text) = &write.op.adds else { continue };
+            // An earlier write can win within the clock skew, but only with a higher timestamp.
+            let skew_us = match self.outranked.contains(text.as_bytes()) {
+                true => SKEW_US,
+                false => 0,
+            };
             let is_later =
-                |other: &Sent<Op>| other.end >= write.start && other.start != write.start;
+                |other: &Sent<Op>| other.end + skew_us >= write.start && other.start != write.start;
             let may_be_replaced = sent().any(|other| match write.op.kind {
                 BucketKind::Lww => is_later(other) && (other.op.deletes || other.op.adds.is_some()),
                 _ => is_later(other) && other.op.deletes,
@@ -316,6 +327,28 @@ impl Workload for Expiring {
             .log
             .answered(world.now, answered.caller, &answered.answer);
         sent.op.shown = found.map(|(value, _)| value);
+    }
+
+    fn on_message(&mut self, _now: u64, message: &Message) {
+        let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = message else {
+            return;
+        };
+        for change in merge.changes.iter().filter(|c| c.key.starts_with(b"lww-")) {
+            let record = Record::decode(&change.record);
+            let Ok(Some(write)) = record.and_then(|record| lww::latest(&record)) else {
+                continue;
+            };
+            let (key, rank) = (
+                (change.bucket, change.key.clone()),
+                (write.timestamp, write.dot),
+            );
+            let highest = self.highest.entry(key).or_insert(rank);
+            if rank >= *highest {
+                *highest = rank;
+            } else if let Some(Ok(value)) = write.value.as_ref().map(decode_value) {
+                self.outranked.insert(value.data);
+            }
+        }
     }
 
     fn needs(&self, need: Need) -> bool {
