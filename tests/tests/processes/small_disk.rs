@@ -91,16 +91,24 @@ fn three_full_nodes_get_three_more_and_accept_writes_again() {
         let answer = http.put(format!("{url}{key}{query}")).send(value(key));
         answer.unwrap().status().as_u16()
     };
+    // Each attempt has a new key, because a put that is repeated after a 504 can leave siblings.
+    let (mut stored, mut next_key) = (Vec::new(), 0);
+    let mut put_next = |query| {
+        next_key += 1;
+        let status = put(next_key, query);
+        stored.extend((status == 204).then_some(next_key));
+        status
+    };
     // A compaction can fill a disk for a moment.
-    let (mut stored, mut refusals) = (0, 0);
+    let (mut accepted, mut refusals) = (0, 0);
     let stays_full = wait_until(START_MAX * 10, || {
-        while put(stored, "") == 204 {
-            (stored, refusals) = (stored + 1, 0);
+        while put_next("") == 204 {
+            (accepted, refusals) = (accepted + 1, 0);
         }
         refusals += 1;
-        refusals > 100 && put(stored, "") == 507
+        refusals > 100 && put_next("") == 507
     });
-    assert!(stays_full && stored > 2_500, "{stored} keys");
+    assert!(stays_full && accepted > 2_500, "{accepted} keys");
 
     for number in 4..=6 {
         let file = cluster.admit_as(number, &[]);
@@ -119,13 +127,14 @@ fn three_full_nodes_get_three_more_and_accept_writes_again() {
         free().iter().all(|free| *free > Some(115 << 20))
     });
     assert!(is_freed, "{:?}", free());
-    println!("{stored} keys; free bytes of the old nodes: {:?}", free());
-    for key in stored + 1..stored + 200 {
+    println!("{accepted} keys; free bytes of the old nodes: {:?}", free());
+    for _ in 0..200 {
         // A compaction may still need the free space for a moment.
-        assert!(wait_until(START_MAX, || put(key, "?w=all&pw=all") == 204));
+        assert!(wait_until(START_MAX, || put_next("?w=all&pw=all") == 204));
     }
-    for key in 0..stored {
+    for key in stored {
         let mut answer = http.get(format!("{url}{key}")).call().unwrap();
+        assert_eq!(answer.status(), 200, "key {key}");
         assert!(
             answer.body_mut().read_to_vec().unwrap() == value(key),
             "key {key}"
