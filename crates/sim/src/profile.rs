@@ -281,8 +281,8 @@ pub enum Mutant {
     /// In the missing-value check, a replica that never had the value, or that has lost data, votes
     /// as if it had once had the value (against rule R3).
     LetAllVote,
-    /// In the missing-value check, no replica votes that a value was deleted. So every late copy of
-    /// a deleted value brings the value back (against rule R3).
+    /// In the missing-value check, the other replicas vote that they never saw a deleted value. So
+    /// a replica with an old copy brings the value back (against rule R3).
     RestoreAll,
     /// No node remembers the last commit of another node, so rollbacks are not detected (against
     /// rule R2).

@@ -379,7 +379,9 @@ impl World {
                         (Mutant::LetAllVote, Unknown | Corrupt | BootstrappedWithout | Unseen) => {
                             Missing
                         }
-                        (Mutant::RestoreAll, Missing | BootstrappedWithout | Removed) => Unknown,
+                        // The checking node's own vote is no message, so it stays `Missing`. Only
+                        // `Unseen` outweighs that vote.
+                        (Mutant::RestoreAll, Missing | BootstrappedWithout | Removed) => Unseen,
                         (_, status) => status,
                     };
                 }
