@@ -282,7 +282,7 @@ pub enum Mutant {
     /// as if it had once had the value (against rule R3).
     LetAllVote,
     /// In the missing-value check, the other replicas vote that they never saw a deleted value. So
-    /// a replica with an old copy brings the value back (against rule R3).
+    /// the checking node restores the value from an old copy (against rule R3).
     RestoreAll,
     /// No node remembers the last commit of another node, so rollbacks are not detected (against
     /// rule R2).

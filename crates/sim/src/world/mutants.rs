@@ -379,8 +379,8 @@ impl World {
                         (Mutant::LetAllVote, Unknown | Corrupt | BootstrappedWithout | Unseen) => {
                             Missing
                         }
-                        // The checking node's own vote is no message, so it stays `Missing`. Only
-                        // `Unseen` outweighs that vote.
+                        // The checking node's own vote does not cross the network, so it is not
+                        // mutated. After a rollback, only `Unseen` outweighs its `Missing`.
                         (Mutant::RestoreAll, Missing | BootstrappedWithout | Removed) => Unseen,
                         (_, status) => status,
                     };
