@@ -26,6 +26,19 @@ fn eval(script: &str, key: &str) -> Vec<u8> {
     RedisClient::encoded(&["EVAL", script, "1", key])
 }
 
+/// Each write looks for the bucket at most once. A second lookup under the lock would form a lock
+/// convoy, in which the last writes time out.
+#[test]
+fn writes_that_wait_for_a_new_bucket_do_not_look_it_up_again() {
+    let (cluster, addresses) = start_redis(1, &[]);
+    let mut client = RedisClient::connect(&addresses[0]);
+    let sets: String = (0..200).map(|key| format!("SET {key} v\r\n")).collect();
+    let before = requests(&cluster);
+    assert_eq!(client.exchange(sets.as_bytes(), 200), ["+OK"; 200]);
+    let count = requests(&cluster) - before;
+    assert!(count < 500, "{count} requests for 200 writes");
+}
+
 #[test]
 fn scripts_that_wait_for_one_key_share_a_read_and_a_write() {
     let (cluster, addresses) = start_redis(1, &[]);
@@ -162,12 +175,9 @@ fn a_scan_lists_each_key_once_and_any_node_continues_it() {
         .take(5_000)
         .map(|key| format!("SET {key} v\r\n"))
         .collect();
-    assert!(
-        clients[0]
-            .exchange(sets.as_bytes(), 5_000)
-            .iter()
-            .all(|reply| reply == "+OK")
-    );
+    for reply in clients[0].exchange(sets.as_bytes(), 5_000) {
+        assert_eq!(reply, "+OK");
+    }
     for nodes in [1, 2] {
         let (mut cursor, mut keys, before) = ("0".to_owned(), Vec::new(), requests(&cluster));
         for node in (0..nodes).cycle() {

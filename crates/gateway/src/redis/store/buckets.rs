@@ -84,6 +84,11 @@ impl Store {
         let _guard = tokio::time::timeout(BUCKET_MAX, creating)
             .await
             .map_err(|_| not_yet())?;
+        // An earlier holder of the lock may have created the bucket. A lookup by each waiter in
+        // turn would form a lock convoy.
+        if self.is_created().load(Ordering::Relaxed) {
+            return Ok(());
+        }
         let create = BucketAction::Create(PropertyChanges {
             kind: Some(kind),
             ..PropertyChanges::default()
