@@ -171,12 +171,14 @@ fn a_scan_lists_each_key_once_and_any_node_continues_it() {
     // All keys are in two of the 256 partitions, so that each of these takes several pages.
     let keys = (0..).map(|number| format!("k{number}"));
     let keys = keys.filter(|key| quorate_ring::key_hash("redis-0", key.as_bytes()) >> 57 == 1);
-    let sets: String = keys
+    let sets: Vec<String> = keys
         .take(5_000)
         .map(|key| format!("SET {key} v\r\n"))
         .collect();
-    for reply in clients[0].exchange(sets.as_bytes(), 5_000) {
-        assert_eq!(reply, "+OK");
+    // On a busy machine, admission control would shed a part of one long pipeline.
+    for sets in sets.chunks(100) {
+        let replies = clients[0].exchange(sets.concat().as_bytes(), 100);
+        assert_eq!(replies, ["+OK"; 100]);
     }
     for nodes in [1, 2] {
         let (mut cursor, mut keys, before) = ("0".to_owned(), Vec::new(), requests(&cluster));
