@@ -26,8 +26,8 @@ fn eval(script: &str, key: &str) -> Vec<u8> {
     RedisClient::encoded(&["EVAL", script, "1", key])
 }
 
-/// Each write looks for the bucket at most once. A second lookup under the lock would form a lock
-/// convoy, in which the last writes time out.
+/// One lookup of the bucket and one write for each `SET` make 400 requests. A second lookup under
+/// the lock would make 600. It would also form a lock convoy, in which the last writes time out.
 #[test]
 fn writes_that_wait_for_a_new_bucket_do_not_look_it_up_again() {
     let (cluster, addresses) = start_redis(1, &[]);
