@@ -106,7 +106,10 @@ fn a_backup_survives_the_loss_of_the_whole_cluster() {
         let version = apply(&cluster);
         let _ = run(&mut create(&cluster, &storage)).expect(0);
         assert!(wait_until(BOUND, || is_done(&cluster, version)));
-        // The last one is slow, and a node is killed meanwhile.
+        // The comparison needs enough keys, also on a slow machine.
+        let written = || keys.lock().expect("no panic under this lock").len();
+        assert!(wait_until(BOUND, || written() > 600));
+        // The last backup is slow, and a node is killed meanwhile.
         began = Instant::now();
         expected.clone_from(&keys.lock().expect("no panic under this lock"));
         let mut last = create(&cluster, &storage);
