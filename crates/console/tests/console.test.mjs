@@ -313,16 +313,18 @@ test("a page of keys is full, although answers have few keys after many deletes"
 });
 
 test("the charts begin with the last hour", async () => {
-  const page = await open("cluster");
-  await page.route("**/v1/cluster", async (route) => {
-    const response = await route.fetch();
-    const overview = await response.json();
-    for (const { traffic } of overview.nodes) {
-      traffic.requests_by_minute = Array.from({ length: 60 }, (_, at) => at * 60);
-      traffic.p99_us_by_minute = Array(60).fill(2000);
-    }
-    await route.fulfill({ response, json: overview });
+  // The route must not fetch this itself: `route.fetch` throws if the page closes during a poll.
+  const overview = await until("all nodes report their traffic", async () => {
+    const answer = await (await fetch(`${cluster.urls[0]}/v1/cluster`)).json();
+    return answer.nodes.every((node) => node.traffic) && answer;
   });
+  for (const { traffic } of overview.nodes) {
+    traffic.reads = traffic.writes = 0;
+    traffic.requests_by_minute = Array.from({ length: 60 }, (_, at) => at * 60);
+    traffic.p99_us_by_minute = Array(60).fill(2000);
+  }
+  const page = await open("cluster");
+  await page.route("**/v1/cluster", (route) => route.fulfill({ json: overview }));
   await page.reload();
   await page.getByRole("link", { name: "Traffic" }).click();
   await page.getByRole("img", { name: /^Requests per second in the last (59 min|1 h): up to 59/ }).waitFor();
