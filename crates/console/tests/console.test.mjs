@@ -51,6 +51,9 @@ async function open(path, options = {}, url = cluster.urls[0]) {
   return page;
 }
 
+/** Waits for the acknowledgement of a write. A watch can show the write before a quorum has it. */
+const acknowledgement = (page) => page.locator('.key[aria-busy="false"]').waitFor();
+
 test("all pages are accessible, in both themes and on a phone", async () => {
   for (const options of [{ colorScheme: "light" }, { colorScheme: "dark", viewport: { width: 390, height: 800 } }]) {
     for (const path of PAGES) {
@@ -129,6 +132,7 @@ test("siblings stand side by side, and one button merges them", async () => {
   assert.equal(await page.getByRole("button", { name: "Keep this one" }).count(), 2);
   await page.getByRole("button", { name: "Merge them into this" }).click();
   await page.getByLabel("Value (application/json)").waitFor();
+  await acknowledgement(page);
   const stored = await (await fetch(`${cluster.urls[1]}/v1/buckets/carts/keys/ada`)).json();
   assert.deepEqual(stored.items.sort(), ["apples", "milk", "tea"]);
   await page.close();
@@ -173,10 +177,12 @@ test("values are stored, changed and deleted", async () => {
   await page.getByLabel("New value").fill("good morning");
   await page.getByRole("button", { name: "Store" }).click();
   await page.getByText("has the value").first().waitFor();
+  await acknowledgement(page);
   assert.equal(await (await fetch(`${cluster.urls[2]}/v1/buckets/notes/keys/first`)).text(), "good morning");
   page.on("dialog", (dialog) => dialog.accept());
   await page.getByRole("button", { name: "Delete" }).click();
   await page.getByText("This key has no value.").waitFor();
+  await acknowledgement(page);
   assert.equal((await fetch(`${cluster.urls[2]}/v1/buckets/notes/keys/first`)).status, 404);
 
   await page.goto(`${cluster.urls[0]}/#/keys/likes/page%2F1`);
@@ -313,17 +319,18 @@ test("a page of keys is full, although answers have few keys after many deletes"
 });
 
 test("the charts begin with the last hour", async () => {
-  // The route must not fetch this itself: `route.fetch` throws if the page closes during a poll.
   const overview = await until("all nodes report their traffic", async () => {
     const answer = await (await fetch(`${cluster.urls[0]}/v1/cluster`)).json();
     return answer.nodes.every((node) => node.traffic) && answer;
   });
   for (const { traffic } of overview.nodes) {
+    // The current rate is also a point of the chart.
     traffic.reads = traffic.writes = 0;
     traffic.requests_by_minute = Array.from({ length: 60 }, (_, at) => at * 60);
     traffic.p99_us_by_minute = Array(60).fill(2000);
   }
   const page = await open("cluster");
+  // The answer is fixed, because `route.fetch` throws if the page closes during a poll.
   await page.route("**/v1/cluster", (route) => route.fulfill({ json: overview }));
   await page.reload();
   await page.getByRole("link", { name: "Traffic" }).click();
@@ -380,6 +387,7 @@ test("the traffic page names the commands of Redis clients that were refused", a
     const [host, port] = dev.redis[1].split(":");
     const client = connect(port, host).resume();
     client.write(`${"BLPOP jobs 1\r\n".repeat(1000)}QUIT\r\n`);
+    await once(client, "close");
     const page = await open("traffic", {}, dev.urls[0]);
     await page.getByText("node-2 has refused 1,000 BLPOP").waitFor();
     await page.evaluate(axe);
