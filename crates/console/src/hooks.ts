@@ -1,4 +1,4 @@
-import { useCallback, useEffect, useRef, useState } from "preact/hooks";
+import { useCallback, useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { get } from "./api";
 
 /** The pause after a failure, in milliseconds. */
@@ -51,7 +51,8 @@ export function usePolled<T>(path: string | undefined, pause: (data?: T) => numb
 /** Whether the reader can see this tab. */
 export function useIsVisible(): boolean {
   const [isVisible, setVisible] = useState(!document.hidden);
-  useEffect(() => {
+  // `useEffect` would subscribe after the next frame, and miss an earlier event.
+  useLayoutEffect(() => {
     const onChange = () => setVisible(!document.hidden);
     document.addEventListener("visibilitychange", onChange);
     return () => document.removeEventListener("visibilitychange", onChange);
@@ -72,7 +73,8 @@ function decode(part: string): string {
 export function useRoute(): string[] {
   const read = () => location.hash.replace(/^#\/?/, "").split("/").map(decode);
   const [route, setRoute] = useState(read);
-  useEffect(() => {
+  // `useEffect` would subscribe after the next frame, and miss an earlier event.
+  useLayoutEffect(() => {
     const onChange = () => setRoute(read());
     addEventListener("hashchange", onChange);
     return () => removeEventListener("hashchange", onChange);

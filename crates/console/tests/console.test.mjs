@@ -73,6 +73,22 @@ test("all pages are accessible, in both themes and on a phone", async () => {
   }
 });
 
+test("the console follows a navigation right after its first render", async () => {
+  const page = await open("cluster");
+  await page.addInitScript(() => {
+    new MutationObserver((_, observer) => {
+      if (!document.querySelector("nav")) return;
+      observer.disconnect();
+      // A change of `location.hash` would deliver the event at an unknown time.
+      history.replaceState(null, "", "#/keys/carts/bob");
+      dispatchEvent(new HashChangeEvent("hashchange"));
+    }).observe(document, { childList: true, subtree: true });
+  });
+  await page.reload();
+  await page.getByRole("heading", { name: "bob" }).waitFor();
+  await page.close();
+});
+
 test("96 nodes are six machines, and those with problems come first", async () => {
   const real = await (await fetch(`${cluster.urls[0]}/v1/cluster`)).json();
   const traffic = { ...real.nodes[0].traffic, seconds: 10, reads: 100, writes: 0 };
