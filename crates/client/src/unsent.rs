@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use quorate_transport::{DialError, ResolveError, SendError};
+use quorate_transport::{DialError, FindError, ResolveError, SendError};
 
 /// Why a request was not sent to a node.
 #[derive(Clone, Debug)]
@@ -50,11 +50,12 @@ impl From<DialError> for Unsent {
         let is_retryable = match &error {
             DialError::Unreachable { .. }
             | DialError::Busy { .. }
-            | DialError::Handshake { .. } => true,
+            | DialError::Handshake { .. }
+            // DNS may still have the address that the node had before its restart.
+            | DialError::WrongIdentity { .. } => true,
             DialError::PeerCertificate { .. }
             | DialError::OurCertificate { .. }
             | DialError::Version { .. }
-            | DialError::WrongIdentity { .. }
             | DialError::Local { .. } => false,
         };
         Unsent {
@@ -71,6 +72,15 @@ impl From<ResolveError> for Unsent {
             // exist.
             is_retryable: matches!(error, ResolveError::Unknown { .. }),
             reason: error.to_string(),
+        }
+    }
+}
+
+impl From<FindError> for Unsent {
+    fn from(error: FindError) -> Self {
+        match error {
+            FindError::Resolve(error) => error.into(),
+            FindError::Dial(error) => error.into(),
         }
     }
 }

@@ -92,6 +92,23 @@ pub enum DialError {
     },
 }
 
+impl DialError {
+    /// The address that was dialled.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        match self {
+            DialError::Unreachable { address, .. }
+            | DialError::Busy { address }
+            | DialError::PeerCertificate { address, .. }
+            | DialError::OurCertificate { address, .. }
+            | DialError::Version { address, .. }
+            | DialError::WrongIdentity { address, .. }
+            | DialError::Handshake { address, .. }
+            | DialError::Local { address, .. } => *address,
+        }
+    }
+}
+
 pub(crate) async fn dial(
     endpoint: &quinn::Endpoint,
     credentials: &Credentials,

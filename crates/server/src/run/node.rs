@@ -554,7 +554,11 @@ async fn serve(
         redials,
         transport.clone(),
         roster_receiver,
-        layout_members_receiver.clone(),
+        links::LayoutAddresses {
+            me: own.id,
+            own: local_info_updates.clone(),
+            others: layout_members_receiver.clone(),
+        },
     );
     tasks.spawn(dialling);
     tasks.spawn(certificate_manager.run());

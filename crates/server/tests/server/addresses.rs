@@ -1,5 +1,6 @@
 //! Nodes whose addresses differ from the layout, and two processes that run as one node.
 
+use std::collections::BTreeSet;
 use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::Command;
@@ -7,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_server::RunningNode;
 
-use crate::common::{Cluster, ask, edit, load, until};
+use crate::common::{Cluster, ask, edit, load, node, run, until};
 
 /// Finds an address that is free for UDP and TCP.
 fn free_address() -> String {
@@ -35,6 +36,53 @@ fn a_node_whose_port_was_changed_is_found_where_it_connects_from() {
     listen_elsewhere(cluster.config(2), "quic_listen", &before);
     cluster.start_node(2);
     // Each node can reach all replicas, including the node that moved.
+    cluster.settle();
+}
+
+/// Restarts each of these nodes at the address of the next one. The layout keeps the old addresses,
+/// like host names that DNS has not updated yet.
+fn rotate_addresses(cluster: &mut Cluster, nodes: &[usize]) {
+    nodes.iter().for_each(|at| cluster.stop_node(*at));
+    for (at, next) in nodes.iter().zip(nodes.iter().cycle().skip(1)) {
+        let line = |at: &usize| format!("quic_listen = \"{}\"", cluster.report.nodes[*at].quic);
+        edit(&cluster.config(*at).to_owned(), &line(at), &line(next));
+    }
+    nodes.iter().for_each(|at| cluster.start_node(*at));
+}
+
+#[test]
+fn nodes_find_each_other_after_they_have_swapped_addresses() {
+    let mut cluster = Cluster::start(3);
+    rotate_addresses(&mut cluster, &[1, 2]);
+    cluster.settle();
+}
+
+#[test]
+fn nodes_and_clients_find_all_nodes_after_all_have_exchanged_addresses() {
+    let mut cluster = Cluster::start(3);
+    rotate_addresses(&mut cluster, &[0, 1, 2]);
+    cluster.settle();
+    run(async {
+        let bucket = cluster.client().await.bucket("b");
+        // Each node coordinates the requests that it gets, because it has all keys.
+        let mut coordinators = BTreeSet::new();
+        let mut keys = 0..;
+        while coordinators.len() < 3 {
+            let explained = bucket.get(keys.next().unwrap().to_string()).explain().await;
+            assert_eq!(explained.result.unwrap(), None);
+            coordinators.insert(explained.explanation.unwrap().coordinator().to_owned());
+        }
+    });
+}
+
+#[test]
+fn a_node_is_found_where_it_connects_from_if_a_stranger_has_its_address() {
+    let mut cluster = Cluster::start(3);
+    cluster.stop_node(2);
+    let before = cluster.report.nodes[2].quic.clone();
+    listen_elsewhere(cluster.config(2), "quic_listen", &before);
+    let _stranger = Cluster::start_as(&[node(9, before, free_address())]);
+    cluster.start_node(2);
     cluster.settle();
 }
 

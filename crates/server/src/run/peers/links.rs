@@ -14,15 +14,14 @@ use quorate_node::SmallMap;
 use quorate_protocol::Backoff;
 use quorate_ring::{NodeId, NodeSpec};
 use quorate_transport::{
-    Acceptor, Connection, DialError, Endpoint, Expected, Identity, Receiver, ResolveError, Sender,
-    resolve,
+    Acceptor, Connection, Endpoint, Expected, FindError, Identity, Receiver, Sender,
 };
 use rand::Rng;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::gossip::GossipTransport;
+use super::gossip::{GossipTransport, LocalInfo};
 use crate::run::access::Access;
 use crate::run::event::{ConnectionId, Direction, Event, Events};
 
@@ -74,6 +73,25 @@ impl Redials {
     }
 }
 
+/// The addresses that the live layouts give to the nodes.
+#[derive(Clone)]
+pub(crate) struct LayoutAddresses {
+    pub(crate) me: NodeId,
+    pub(crate) own: watch::Receiver<LocalInfo>,
+    pub(crate) others: watch::Receiver<Vec<NodeSpec>>,
+}
+
+impl LayoutAddresses {
+    fn of(&self, node: NodeId) -> Option<String> {
+        if node == self.me {
+            return self.own.borrow().quic.clone();
+        }
+        let others = self.others.borrow();
+        let spec = others.iter().find(|spec| spec.id == node)?;
+        Some(spec.quic.clone())
+    }
+}
+
 /// Keeps a connection open to each node in the roster. Ends only by a panic.
 pub(crate) async fn keep_all_dialled(
     endpoint: Endpoint,
@@ -81,7 +99,7 @@ pub(crate) async fn keep_all_dialled(
     redials: Redials,
     transport: GossipTransport,
     mut roster: watch::Receiver<Vec<NodeSpec>>,
-    layout_members: watch::Receiver<Vec<NodeSpec>>,
+    addresses: LayoutAddresses,
 ) {
     let mut dials = JoinSet::new();
     let mut running: SmallMap<NodeId, (NodeSpec, AbortHandle)> = SmallMap::new();
@@ -100,8 +118,10 @@ pub(crate) async fn keep_all_dialled(
                 let dial = keep_dialled(
                     endpoint.clone(),
                     events.clone(),
-                    (spec.clone(), layout_members.clone()),
-                    (redials.clone(), transport.clone()),
+                    spec.clone(),
+                    addresses.clone(),
+                    redials.clone(),
+                    transport.clone(),
                 );
                 (spec, dials.spawn(dial))
             });
@@ -129,8 +149,10 @@ pub(crate) async fn keep_all_dialled(
 async fn keep_dialled(
     endpoint: Endpoint,
     events: Events,
-    (peer, layout_members): (NodeSpec, watch::Receiver<Vec<NodeSpec>>),
-    (redials, transport): (Redials, GossipTransport),
+    peer: NodeSpec,
+    addresses: LayoutAddresses,
+    redials: Redials,
+    transport: GossipTransport,
 ) {
     let redial = &*redials.of(peer.id);
     let mut retries = 0;
@@ -141,13 +163,8 @@ async fn keep_dialled(
     let mut may_restart = true;
     let (mut permit, mut was_connected) = (None, false);
     loop {
-        let layout_address = layout_members
-            .borrow()
-            .iter()
-            .find(|spec| spec.id == peer.id)
-            .map(|spec| spec.quic.clone());
         let attempt = tokio::select! {
-            attempt = dial(&endpoint, &peer, layout_address, &transport) => attempt,
+            attempt = dial(&endpoint, &peer, &addresses, &transport) => attempt,
             // The peer has just dialled this node, so it is running. The first packets of this dial
             // may have been lost while it was down, and the next retransmission may be a second
             // away. So start a new dial.
@@ -214,17 +231,12 @@ async fn late_redial(redial: &Notify) {
 #[derive(Debug, thiserror::Error)]
 enum Failure {
     #[error(transparent)]
-    Resolve(#[from] ResolveError),
-    #[error(transparent)]
-    Dial(#[from] DialError),
+    Find(#[from] FindError),
     #[error(
         "{source}. The node connects from {seen}, but does not answer there either: set its \
          address with `advertise` in its configuration"
     )]
-    WrongAddress {
-        seen: SocketAddr,
-        source: Box<Failure>,
-    },
+    WrongAddress { seen: SocketAddr, source: FindError },
 }
 
 /// Dials a node. It tries the address in the roster first, then the address in the layout, because
@@ -234,24 +246,22 @@ enum Failure {
 async fn dial(
     endpoint: &Endpoint,
     peer: &NodeSpec,
-    layout_address: Option<String>,
+    addresses: &LayoutAddresses,
     transport: &GossipTransport,
 ) -> Result<Connection, Failure> {
-    let mut found = dial_at(endpoint, peer.id, &peer.quic).await;
-    if let (Err(_), Some(address)) = (&found, layout_address.filter(|a| *a != peer.quic)) {
-        found = dial_at(endpoint, peer.id, &address).await;
+    let address_of = |node| addresses.of(NodeId(node));
+    let mut found = endpoint.find(peer.id.0, &peer.quic, address_of).await;
+    if let (Err(_), Some(address)) = (&found, addresses.of(peer.id).filter(|a| *a != peer.quic)) {
+        found = endpoint.find(peer.id.0, &address, address_of).await;
     }
-    let (Err(failure), Some(seen)) = (&found, transport.address_of(peer.id)) else {
-        return found;
+    let (failure, seen) = match (found, transport.address_of(peer.id)) {
+        (Err(failure), Some(seen)) => (failure, seen),
+        (found, _) => return Ok(found?),
     };
-    // The last attempt is useless if the node answered or refused, or if this address was just
-    // tried.
-    let is_silent = matches!(
-        failure,
-        Failure::Dial(DialError::Unreachable { address, .. }) if *address != seen
-    );
-    if !is_silent {
-        return found;
+    // Any failure may come from another process that has the node's old address now. The last
+    // attempt is useless only if its address was just tried.
+    if matches!(&failure, FindError::Dial(error) if error.address() == seen) {
+        return Err(failure.into());
     }
     match endpoint.dial(seen, Expected::Node(peer.id.0)).await {
         Ok(connection) => {
@@ -265,27 +275,10 @@ async fn dial(
             );
             Ok(connection)
         }
-        Err(_) => found.map_err(|source| Failure::WrongAddress {
+        Err(_) => Err(Failure::WrongAddress {
             seen,
-            source: Box::new(source),
+            source: failure,
         }),
-    }
-}
-
-/// Tries all addresses of a host name in turn. The name is resolved each time, because its
-/// addresses may change.
-async fn dial_at(endpoint: &Endpoint, peer: NodeId, at: &str) -> Result<Connection, Failure> {
-    let mut addresses = resolve(at).await?.into_iter();
-    let mut last = addresses.next().expect("a resolved name has an address");
-    loop {
-        match (
-            endpoint.dial(last, Expected::Node(peer.0)).await,
-            addresses.next(),
-        ) {
-            (Ok(connection), _) => return Ok(connection),
-            (Err(error), None) => return Err(error.into()),
-            (Err(_), Some(next)) => last = next,
-        }
     }
 }
 
