@@ -10,10 +10,13 @@
 //! The rules hold under any fault, so a node that stalls on a busy machine causes no false alarm.
 //! The test prints violations after each round, and fails at the end. It stores the history of
 //! these rounds and the logs in `target/tmp/guarantees-SEED/`.
+//!
+//! [`regions`] checks the promises for a healthy region in the same way.
 
 mod clients;
 mod history;
 mod linearizable;
+mod regions;
 mod report;
 mod rules;
 mod schedule;
@@ -33,8 +36,9 @@ use rand_chacha::ChaCha8Rng;
 use self::clients::{Client, Endpoints};
 use self::history::{Event, History, Key};
 use self::report::Report;
+use self::rules::Rules;
 use self::schedule::Schedule;
-use self::workloads::Round;
+use self::workloads::{DURING_FAULTS, Round};
 use super::{fresh, from_environment, hints, listen_for_redis};
 use crate::common::start_gateway;
 use crate::followers::connect;
@@ -50,7 +54,7 @@ const BOUND: Duration = Duration::from_secs(180);
 /// and a write with an unknown outcome may still be under way.
 const GRACE: Duration = Duration::from_secs(5);
 /// The number of threads that read the keys at the end of a round.
-const READERS: usize = 8;
+const READERS: usize = 16;
 
 #[test]
 fn the_guarantees_hold() {
@@ -60,7 +64,7 @@ fn the_guarantees_hold() {
     let durability = if rng.random() { "fsync" } else { "os" };
     eprintln!("QUORATE_FAULTS_SEED={seed} QUORATE_FAULTS_SECONDS={seconds}: {durability}");
     let mut cluster = Cluster::init(NODES);
-    let mut report = Report::new(seed, cluster.dir());
+    let mut report = Report::new(&seed.to_string(), cluster.dir());
     let network = network::between(&cluster, NODES, seed);
     let mut redis = listen_for_redis(&cluster, NODES);
     let rng_of_nemesis = ChaCha8Rng::from_rng(&mut rng);
@@ -74,6 +78,7 @@ fn the_guarantees_hold() {
     let nodes = (1..=NODES).map(|number| cluster.address(number));
     let (runtime, rust) = connect(cluster.client_config());
     let endpoints = Endpoints {
+        nodes: (1..=NODES).collect(),
         http: nodes.chain([address]).collect(),
         redis,
         rust,
@@ -98,7 +103,7 @@ fn the_guarantees_hold() {
         let ended = AtomicBool::new(false);
         thread::scope(|scope| {
             let _stop = StopOnDrop(&ended);
-            round.start(scope, &mut client, &ended);
+            round.start(scope, &DURING_FAULTS, &mut client, &ended);
             schedule.run(FAULTS_TIME, round.primaries(), &history);
         });
 
@@ -108,7 +113,7 @@ fn the_guarantees_hold() {
             wait_until(BOUND, is_at_rest),
             "nodes stay disconnected, or keep their hints"
         );
-        check_at_rest(&mut client, &mut report);
+        check_at_rest(&mut client, history.keys(), rules::check, &mut report);
         report.end_round(number, &history);
         // On a busy machine, a workload may need more rounds to succeed at all.
         let now = Instant::now();
@@ -119,17 +124,12 @@ fn the_guarantees_hold() {
     report.finish();
 }
 
-/// Reads all keys of a round from all their primaries, and reports the violations.
-fn check_at_rest(client: &mut Client<'_>, report: &mut Report) {
-    let keys: Vec<Key> = client
-        .history
-        .keys()
-        .into_iter()
-        .filter(rules::apply_to)
-        .collect();
-    let mut violations = read_and_check(client, &keys);
+/// Reads these keys from all their primaries, and reports the violations.
+fn check_at_rest(client: &mut Client<'_>, mut keys: Vec<Key>, rules: Rules, report: &mut Report) {
+    keys.retain(rules::apply_to);
+    let mut violations = read_and_check(client, &keys, rules);
     wait_until(GRACE, || {
-        violations = read_and_check(client, &Vec::from_iter(violations.keys().cloned()));
+        violations = read_and_check(client, &Vec::from_iter(violations.keys().cloned()), rules);
         violations.is_empty()
     });
     for (key, (found, events)) in violations {
@@ -143,12 +143,13 @@ fn check_at_rest(client: &mut Client<'_>, report: &mut Report) {
 fn read_and_check(
     client: &mut Client<'_>,
     keys: &[Key],
+    rules: Rules,
 ) -> BTreeMap<Key, (Vec<rules::Violation>, Vec<Event>)> {
     let parts = client.in_parallel(READERS, |reader, client| {
         let check = |key: &Key| {
             let mut events = client.history.events(key);
             events.push(client.read_at_rest(key));
-            let found = rules::check(key, &events);
+            let found = rules(key, &events);
             (!found.is_empty()).then(|| (key.clone(), (found, events)))
         };
         Vec::from_iter(keys.iter().skip(reader).step_by(READERS).filter_map(check))

@@ -15,8 +15,8 @@ use tokio::runtime::Runtime;
 use ureq::http::Response;
 use ureq::{Agent, Body};
 
+use super::BOUND;
 use super::history::{Event, History, Key, Kind, Op, Outcome, Protocol, Time, Workload};
-use super::{BOUND, NODES};
 
 /// Longer than the timeouts of requests, so that clients get the errors of the nodes.
 const TIMEOUT: Duration = Duration::from_secs(7);
@@ -28,6 +28,8 @@ const RELEASE: &str = "if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 en
 
 /// The addresses of the nodes, followed by that of the gateway, and the Rust client.
 pub(super) struct Endpoints {
+    /// The numbers of the nodes, in the order of their addresses.
+    pub(super) nodes: Vec<u16>,
     pub(super) http: Vec<String>,
     pub(super) redis: Vec<String>,
     pub(super) rust: quorate_client::Client,
@@ -40,7 +42,8 @@ pub(super) struct Client<'a> {
     pub(super) history: &'a History,
     pub(super) rng: ChaCha8Rng,
     agent: Agent,
-    endpoint: u16,
+    /// An index into the addresses.
+    endpoint: usize,
     prefers_rust: bool,
 }
 
@@ -59,7 +62,7 @@ impl<'a> Client<'a> {
             history,
             rng,
             agent,
-            endpoint: 1,
+            endpoint: 0,
             prefers_rust: false,
         };
         client.reroute();
@@ -96,8 +99,13 @@ impl<'a> Client<'a> {
 
     /// Chooses the endpoint and the protocol of the next operations.
     pub(super) fn reroute(&mut self) {
-        self.endpoint = self.rng.random_range(1..=NODES + 1);
+        self.endpoint = self.rng.random_range(0..self.endpoints.http.len());
         self.prefers_rust = self.rng.random_bool(0.4);
+    }
+
+    /// Sends the next operations to the endpoint with this index. `None` is the Rust client.
+    pub(super) fn route_to(&mut self, endpoint: Option<usize>) {
+        (self.endpoint, self.prefers_rust) = (endpoint.unwrap_or(0), endpoint.is_none());
     }
 
     /// Runs an operation, and records it.
@@ -169,7 +177,7 @@ impl<'a> Client<'a> {
     }
 
     fn api(&self, path: &str) -> String {
-        let address = &self.endpoints.http[usize::from(self.endpoint) - 1];
+        let address = &self.endpoints.http[self.endpoint];
         format!("http://{address}/v1/{path}")
     }
 
@@ -178,7 +186,7 @@ impl<'a> Client<'a> {
             op,
             outcome,
             protocol,
-            endpoint: self.endpoint,
+            node: self.endpoints.nodes.get(self.endpoint).copied(),
             start,
             end: Time::now(),
         }
@@ -194,6 +202,7 @@ impl<'a> Client<'a> {
         };
         let answer = match op {
             Op::Get => agent.get(url).call(),
+            Op::Explain => agent.get(format!("{url}?explain=true")).call(),
             Op::ReadAtRest => agent.get(format!("{url}?r=all&sloppy=false")).call(),
             Op::Put(value) => agent.put(url).send(value.to_string()),
             Op::Delete => agent.delete(url).call(),
@@ -245,6 +254,11 @@ impl<'a> Client<'a> {
                     let values =
                         siblings.map(|one| number(&String::from_utf8_lossy(&one.value.data)));
                     return Ok(Outcome::Ok(values.collect()));
+                }
+                Op::Explain => {
+                    let explained = bucket.get(name).explain().await;
+                    explained.result?;
+                    return Ok(node_number(explained.explanation.unwrap().coordinator()));
                 }
                 Op::Put(value) => _ = bucket.put(name, value.to_string()).await?,
                 Op::Delete => bucket.delete(name).await?,
@@ -299,10 +313,10 @@ impl<'a> Client<'a> {
             Op::Release(owner) => format!("EVAL|{RELEASE}|1|{name}|{owner}"),
             Op::Push(element) => format!("RPUSH|{name}|{element}"),
             Op::Pop => format!("LPOP|{name}"),
-            Op::ReadAtRest => unreachable!("only over HTTP"),
+            Op::ReadAtRest | Op::Explain => unreachable!("not for Redis clients"),
         };
         let select = if key.is_strict { "SELECT|1;" } else { "" };
-        let address = &self.endpoints.redis[usize::from(self.endpoint) - 1];
+        let address = &self.endpoints.redis[self.endpoint];
         let mut connection = match RedisClient::try_connect(address, TIMEOUT) {
             Ok(connection) => connection,
             Err(error) => return Outcome::Refused(error.to_string()),
@@ -340,6 +354,10 @@ fn number(text: &str) -> i64 {
         .unwrap_or_else(|_| panic!("no client has written {text:?}"))
 }
 
+fn node_number(name: &str) -> Outcome {
+    Outcome::Ok(vec![number(name.trim_start_matches("node-"))])
+}
+
 /// The numbers in the answer to a get of any kind.
 fn numbers(value: &Json) -> Vec<i64> {
     match value {
@@ -359,6 +377,13 @@ fn numbers(value: &Json) -> Vec<i64> {
 }
 
 fn outcome_of_http(op: Op, answer: Result<Response<Body>, ureq::Error>) -> Outcome {
+    if let (Op::Explain, Ok(answer)) = (op, &answer)
+        && answer.status() == 404
+    {
+        let explanation = answer.headers()["quorate-explain"].as_bytes();
+        let explanation: Json = serde_json::from_slice(explanation).unwrap();
+        return node_number(explanation["coordinator"].as_str().unwrap());
+    }
     let read = |mut answer: Response<Body>| {
         Ok((
             answer.status().as_u16(),

@@ -22,6 +22,8 @@ pub(super) enum Workload {
     Replicated,
     /// Clients compete for the key in a healthy cluster.
     Linearizable,
+    /// Clients ask which node coordinates a get of the key.
+    Coordinator,
 }
 
 /// The kind of a bucket.
@@ -81,6 +83,8 @@ pub(super) enum Op {
     /// A delete without a context, or `DEL`.
     Delete,
     Get,
+    /// A get whose answer is the number of its coordinator.
+    Explain,
     /// A read of all primaries, after all faults have ended and all hints are delivered.
     ReadAtRest,
     Add(i64),
@@ -121,8 +125,8 @@ pub(super) struct Event {
     pub(super) op: Op,
     pub(super) outcome: Outcome,
     pub(super) protocol: Protocol,
-    /// The number of the node. The gateway follows the last node.
-    pub(super) endpoint: u16,
+    /// The number of the node. `None` for the gateway.
+    pub(super) node: Option<u16>,
     pub(super) start: Time,
     pub(super) end: Time,
 }
@@ -139,15 +143,20 @@ impl Event {
     pub(super) fn is_refused(&self) -> bool {
         matches!(self.outcome, Outcome::Refused(_))
     }
+
+    /// Whether the operation has not failed, and has taken less than this time.
+    pub(super) fn is_prompt(&self, latency_max: Duration) -> bool {
+        !self.is_refused() && !self.is_unknown() && self.end.0 - self.start.0 < latency_max
+    }
 }
 
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} to {} {:?} ", self.start, self.end, self.protocol)?;
-        match self.endpoint {
+        match self.node {
             _ if self.protocol == Protocol::Rust => write!(f, "client")?,
-            node @ ..=super::NODES => write!(f, "at node {node}")?,
-            _ => write!(f, "at the gateway")?,
+            Some(node) => write!(f, "at node {node}")?,
+            None => write!(f, "at the gateway")?,
         }
         write!(f, ": {:?} -> {:?}", self.op, self.outcome)
     }
@@ -216,7 +225,7 @@ pub(super) fn sequential(ops: &[(Op, Outcome)]) -> Vec<Event> {
         op,
         outcome,
         protocol: Protocol::Redis,
-        endpoint: 1,
+        node: Some(1),
         start: Time(Duration::from_secs(2 * index)),
         end: Time(Duration::from_secs(2 * index + 1)),
     };

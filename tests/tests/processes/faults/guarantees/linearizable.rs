@@ -12,7 +12,7 @@ use stateright::semantics::{ConsistencyTester as _, LinearizabilityTester, Seque
 
 use super::NODES;
 use super::clients::Client;
-use super::history::{Event, Key, Kind, Op, Outcome, Workload, sequential};
+use super::history::{Event, History, Key, Kind, Op, Outcome, Workload, sequential};
 use super::report::Report;
 use super::rules::Violation;
 
@@ -20,7 +20,7 @@ use super::rules::Violation;
 const CLIENTS: usize = 3;
 const OPERATIONS: usize = 4;
 /// A replica waits at least so long for another one, before it goes on without it.
-const LATENCY_MAX: Duration = Duration::from_millis(500);
+pub(super) const LATENCY_MAX: Duration = Duration::from_millis(500);
 /// These counters grow if a request goes on without a primary.
 const FAILOVERS: [&str; 5] = [
     "quorate_hints_requested_total",
@@ -87,16 +87,19 @@ impl SequentialSpec for Model {
     }
 }
 
-/// Produces and checks one history for each kind of object.
-pub(super) fn check(cluster: &Cluster, client: &mut Client<'_>, round: u32, report: &mut Report) {
-    let mut before = failovers(cluster);
-    for (index, (kind, generator)) in OBJECTS.into_iter().enumerate() {
-        let key = Key::new(
-            Workload::Linearizable,
-            kind,
-            false,
-            &format!("{round}-{index}"),
-        );
+/// The history of a few clients that have competed for one key.
+pub(super) struct Contest {
+    key: Key,
+    /// The events of each client.
+    clients: Vec<Vec<Event>>,
+}
+
+impl Contest {
+    /// Runs the clients on a new key. `index` selects the kind of object in turn.
+    pub(super) fn run(client: &mut Client<'_>, round: u32, index: usize) -> Contest {
+        let (kind, generator) = OBJECTS[index % OBJECTS.len()];
+        let name = format!("{round}-{index}");
+        let key = Key::new(Workload::Linearizable, kind, false, &name);
         let clients = client.in_parallel(CLIENTS, |index, client| {
             let mut events: Vec<Event> = Vec::new();
             for step in 1..=OPERATIONS {
@@ -109,20 +112,36 @@ pub(super) fn check(cluster: &Cluster, client: &mut Client<'_>, round: u32, repo
             }
             events
         });
-        let (events, after) = (clients.concat(), failovers(cluster));
-        let is_prompt = |event: &Event| {
-            !event.is_refused() && !event.is_unknown() && event.end.0 - event.start.0 < LATENCY_MAX
-        };
-        let was_healthy = before.is_some() && before == after && events.iter().all(is_prompt);
-        before = after;
+        Contest { key, clients }
+    }
+
+    pub(super) fn events(&self) -> impl Iterator<Item = &Event> {
+        self.clients.iter().flatten()
+    }
+
+    /// Counts the history. Reports it if the cluster was healthy and it is not linearizable.
+    pub(super) fn judge(&self, was_healthy: bool, history: &History, report: &mut Report) {
         report.count_history(was_healthy);
-        if was_healthy && !is_linearizable(&clients) {
+        if was_healthy && !is_linearizable(&self.clients) {
             let violation = Violation {
                 rule: "a history is not linearizable",
                 witness: "all operations".to_owned(),
             };
-            report.add(&key, &violation, &events, client.history);
+            report.add(&self.key, &violation, &self.clients.concat(), history);
         }
+    }
+}
+
+/// Produces and checks one history for each kind of object.
+pub(super) fn check(cluster: &Cluster, client: &mut Client<'_>, round: u32, report: &mut Report) {
+    let mut before = failovers(cluster);
+    for index in 0..OBJECTS.len() {
+        let contest = Contest::run(client, round, index);
+        let after = failovers(cluster);
+        let is_prompt = contest.events().all(|event| event.is_prompt(LATENCY_MAX));
+        let was_healthy = before.is_some() && before == after && is_prompt;
+        before = after;
+        contest.judge(was_healthy, client.history, report);
     }
 }
 

@@ -35,11 +35,12 @@ pub(super) struct Report {
 }
 
 impl Report {
-    pub(super) fn new(seed: u64, logs: &Path) -> Report {
+    /// `run` names the directory of the histories.
+    pub(super) fn new(run: &str, logs: &Path) -> Report {
         Report {
             began: Instant::now(),
             logs: logs.to_owned(),
-            dir: Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("guarantees-{seed}")),
+            dir: Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("guarantees-{run}")),
             violations: BTreeMap::new(),
             examples: Vec::new(),
             outcomes: BTreeMap::new(),

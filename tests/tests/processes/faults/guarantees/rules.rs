@@ -22,9 +22,12 @@ pub(super) struct Violation {
     pub(super) witness: String,
 }
 
+/// [`check`] or [`check_healthy`].
+pub(super) type Rules = fn(&Key, &[Event]) -> Vec<Violation>;
+
 /// Whether these rules cover the key.
 pub(super) fn apply_to(key: &Key) -> bool {
-    key.workload != Workload::Linearizable
+    !matches!(key.workload, Workload::Linearizable | Workload::Coordinator)
 }
 
 /// Checks the events of a key. The last one is the read at rest. Returns the first violation of
@@ -74,9 +77,18 @@ pub(super) fn check(key: &Key, events: &[Event]) -> Vec<Violation> {
             let is_torn = key.workload == Workload::Transfer && at_rest[0] != -sum;
             report(is_torn.then_some(TORN), &format!("balances {at_rest:?}"));
         }
-        Workload::Linearizable => {}
+        Workload::Linearizable | Workload::Coordinator => {}
     }
     found
+}
+
+/// Like [`check`], for a healthy region. There, sloppy requests promise as much as strict ones.
+pub(super) fn check_healthy(key: &Key, events: &[Event]) -> Vec<Violation> {
+    let strict = Key {
+        is_strict: true,
+        ..key.clone()
+    };
+    check(&strict, events)
 }
 
 /// Checks a read of a key whose operations are sequential. Strict reads must be regular.

@@ -26,9 +26,21 @@ const CHANGING_BUCKETS: usize = 8;
 
 type Step = fn(&Round, &mut Client<'_>);
 
-/// Each workload, its number of clients, and their longest pause between two steps in milliseconds.
+/// A workload, its number of clients, and their longest pause between two steps in milliseconds.
+type Clients = (Step, usize, u64);
+
+/// In a healthy region, reads and deletes must find the write that was acknowledged just before.
+pub(super) fn during_hiccups(clients: usize) -> [Clients; 3] {
+    let count: Step = |round, client| round.count(client, Workload::Counter, Op::Increment);
+    [
+        (Round::write_and_read, clients, 300),
+        (Round::add_and_remove, clients.div_ceil(8), 600),
+        (count, 1, 600),
+    ]
+}
+
 /// There are many slow clients, because a stalled node blocks each client that uses it.
-const WORKLOADS: [(Step, usize, u64); 7] = [
+pub(super) const DURING_FAULTS: [Clients; 7] = [
     (
         |round, client| round.write_alone(client, &[Kind::Redis]),
         24,
@@ -101,6 +113,7 @@ fn create_bucket(endpoints: &Endpoints, bucket: &str, properties: &Json) {
 }
 
 /// The state that the clients of a round share.
+#[derive(Default)]
 pub(super) struct Round {
     number: u32,
     /// The next unused number of each workload in each bucket.
@@ -113,6 +126,14 @@ pub(super) struct Round {
 }
 
 impl Round {
+    /// A round without replicated keys and without buckets that change.
+    pub(super) fn new(number: u32) -> Round {
+        Round {
+            number,
+            ..Round::default()
+        }
+    }
+
     /// Writes the keys and creates the buckets that must exist before the faults.
     pub(super) fn prepare(number: u32, client: &mut Client<'_>) -> Round {
         let mut keys = Vec::new();
@@ -166,14 +187,15 @@ impl Round {
         &self.primaries
     }
 
-    /// Starts the clients of all workloads. They run until `ended` is set.
+    /// Starts the clients of these workloads. They run until `ended` is set.
     pub(super) fn start<'scope, 'a: 'scope>(
         &'scope self,
         scope: &'scope Scope<'scope, '_>,
+        workloads: &[Clients],
         client: &mut Client<'a>,
         ended: &'scope AtomicBool,
     ) {
-        for (step, clients, pause_ms_max) in WORKLOADS {
+        for &(step, clients, pause_ms_max) in workloads {
             for mut client in (0..clients).map(|_| client.fork()) {
                 scope.spawn(move || {
                     while !ended.load(Ordering::Relaxed) {
@@ -221,6 +243,17 @@ impl Round {
                 client.reroute();
             }
         }
+    }
+
+    /// Puts a new key, and at once reads or deletes it.
+    fn write_and_read(&self, client: &mut Client<'_>) {
+        let kinds = [Kind::Register, Kind::Register, Kind::Lww, Kind::Redis];
+        let (key, _) = self.next(client, Workload::SingleWriter, &kinds, 1);
+        client.run(&key, Op::Put(1));
+        if client.rng.random() {
+            client.run(&key, Op::Delete);
+        }
+        client.run(&key, Op::Get);
     }
 
     fn add_and_remove(&self, client: &mut Client<'_>) {
