@@ -24,7 +24,8 @@ impl ClusterArgs {
 
     /// Finds the cluster and connects to it.
     pub(crate) async fn connect(&self) -> Result<Client, Failure> {
-        Client::connect(self.load()?).await.map_err(Failure::new)
+        let client = Client::connect_to_first(self.load()?, None).await;
+        client.map_err(Failure::new)
     }
 
     fn no_cluster_message(&self) -> String {

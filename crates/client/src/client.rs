@@ -21,11 +21,12 @@ use crate::client_metrics::{ClientMetrics, RequestTimer};
 use crate::config::{ClientConfig, ConfigError};
 use crate::error::Error;
 use crate::explain::{Explained, Explanation};
+use crate::failover::Failover;
 use crate::internal::NodeDescription;
 use crate::latency::RpcKind;
 use crate::link::{Link, NodeConnection, Transport};
 use crate::op_id::OpIds;
-use crate::regions::Regions;
+use crate::regions::{RegionPolicy, Regions};
 use crate::routing::{RequestProgress, Routes};
 use crate::session::Session;
 use crate::unsent::Unsent;
@@ -90,7 +91,7 @@ pub(crate) struct Shared {
     pub(crate) endpoints: Vec<String>,
     /// The cluster by the newest layout that the client knows.
     view: Mutex<Arc<ClusterView>>,
-    /// Which regions are near, and which answer.
+    /// Which region gets the requests.
     regions: Mutex<Regions>,
     /// Locked while a task looks for a newer layout, so that many requests cause one search. Holds
     /// the time of the last search that found none.
@@ -152,10 +153,8 @@ impl ClusterView {
                     .is_some_and(|old| old.quic == spec.quic);
                 view.links.get(&spec.id).filter(|_| same).cloned()
             });
-            known.unwrap_or_else(|| {
-                let (name, address) = (spec.name.clone(), spec.quic.clone());
-                Arc::new(Link::new(spec.id.0, name, address))
-            })
+            let known = known.inspect(|link| link.use_layout(layout.clone()));
+            known.unwrap_or_else(|| Arc::new(Link::new(spec, layout.clone())))
         };
         ClusterView {
             links: layout.nodes().iter().map(|n| (n.id, link(n))).collect(),
@@ -188,7 +187,8 @@ impl Client {
     ///
     /// This takes at most 5 seconds. The client dials the endpoints in order. It dials the next one
     /// as soon as a dial fails or takes long. The first endpoint that answers tells it the layout.
-    /// Dropping the future leaves nothing behind.
+    /// Without a configured region, it then looks for the nearest one. Dropping the future leaves
+    /// nothing behind.
     ///
     /// # Errors
     ///
@@ -211,6 +211,23 @@ impl Client {
     /// As [`Client::connect`].
     pub async fn connect_within(config: ClientConfig, within: Duration) -> Result<Client, Error> {
         let deadline = deadline(Some(within));
+        let client = Client::connect_to_first(config, within).await?;
+        client.find_nearest_region(deadline).await;
+        Ok(client)
+    }
+
+    /// Like [`Client::connect_within`], without the search for the nearest region. So a command
+    /// sends its first request to the endpoint that has answered.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::connect`].
+    #[doc(hidden)]
+    pub async fn connect_to_first(
+        config: ClientConfig,
+        within: impl Into<Option<Duration>>,
+    ) -> Result<Client, Error> {
+        let deadline = deadline(Some(within.into().unwrap_or(CONNECT_TIMEOUT)));
         if config.endpoints.is_empty() {
             return Err(ConfigError::NoEndpoints.into());
         }
@@ -218,9 +235,11 @@ impl Client {
         let credentials = credentials.map_err(|error| Error::Credentials {
             reason: error.to_string(),
         })?;
-        let ClientConfig {
-            endpoints, region, ..
-        } = config;
+        let endpoints = config.endpoints;
+        let policy = RegionPolicy {
+            region: config.region,
+            allows_failover: config.region_failover,
+        };
         let tuning = Tuning {
             max_frame: FRAME_BYTES_MAX,
             max_queued: QUEUED_BYTES_MAX,
@@ -231,28 +250,29 @@ impl Client {
             reason: error.to_string(),
         })?);
         let (node, open, described) = find_node(&transport, &endpoints, deadline).await?;
-        if let Some(region) = &region {
+        if let Some(region) = &policy.region {
             check_region(region, &described.layout)?;
         }
         let view = ClusterView::new(described.layout, None);
-        let first = (node, open.round_trip());
+        let round_trip = open.round_trip();
         if let Some(link) = view.links.get(&node) {
             link.opened(open);
         }
-        Ok(Client::new(transport, endpoints, view, region, first))
+        let client = Client::new(transport, endpoints, view, policy, node);
+        client.shared.regions().measured(node, round_trip);
+        Ok(client)
     }
 
-    /// `region` is the configured region. `first` is a node that the client has reached, with the
-    /// round trip to it.
+    /// `first` is a node that the client has reached.
     pub(crate) fn new(
         transport: Transport,
         endpoints: Vec<String>,
         view: ClusterView,
-        region: Option<String>,
-        first: (NodeId, Duration),
+        policy: RegionPolicy,
+        first: NodeId,
     ) -> Client {
         let now = Instant::now().into_std();
-        let regions = Regions::new(region, &view.layout, first, rand::random(), now);
+        let regions = Regions::new(policy, &view.layout, first, rand::random(), now);
         let shared = Shared {
             transport,
             endpoints,
@@ -266,8 +286,12 @@ impl Client {
             metrics: ClientMetrics::default(),
             watches: Mutex::default(),
         };
+        Client::of(Arc::new(shared))
+    }
+
+    pub(crate) fn of(shared: Arc<Shared>) -> Client {
         Client {
-            shared: Arc::new(shared),
+            shared,
             trace: None,
             session: None,
             is_command: false,
@@ -317,7 +341,7 @@ impl Client {
         let view = self.shared.view.lock();
         let mut view = view.unwrap_or_else(PoisonError::into_inner);
         if layout.version() > view.layout.version() {
-            self.shared.regions().use_layout(&layout);
+            self.update_regions(|regions| regions.use_layout(&layout));
             *view = Arc::new(ClusterView::new(layout, Some(&view)));
         }
     }
@@ -387,19 +411,23 @@ impl Client {
             ..Header::default()
         };
         let mut refreshed = 0;
+        let mut failover = Failover::default();
         loop {
             let view = self.view();
             self.survey(&view);
+            let region = self.region_for(&request, &failover);
+            let contact = self.shared.regions().contact(&region);
+            let grouping = self.shared.grouping(&request);
             let status = |node: NodeId| view.links[&node].status();
-            let candidates = {
-                let regions = self.shared.regions();
-                let region_rank = |node| regions.region_rank(node);
-                let grouping = self.shared.grouping(&request);
-                view.routes
-                    .candidates(&request, &grouping, regions.contacts(), status, region_rank)
-            };
-            self.preconnect(&view, &request, candidates.front().copied());
-            let mut progress = RequestProgress::new(&request, candidates);
+            let routes = &view.routes;
+            let candidates = routes.candidates(&request, &grouping, &region, contact, status);
+            if request.target().is_some()
+                && let Some(preferred) = routes.preferred(&request, &grouping, &region)
+                && candidates.front() != Some(&preferred)
+            {
+                self.preconnect(&view.links[&preferred]);
+            }
+            let mut progress = RequestProgress::new(&request, region, candidates);
             let sending = self.send_with_retries(
                 &view,
                 request.clone(),
@@ -407,6 +435,10 @@ impl Client {
                 &mut progress,
             );
             let result = sending.await;
+            let settling = self.settle(&request, result, &progress, &mut failover, deadline);
+            let Some(result) = settling.await else {
+                continue;
+            };
             let is_outdated = match &result {
                 Err(Error::Refused {
                     refusal: Refusal::WrongLayout { .. },
@@ -423,12 +455,15 @@ impl Client {
                 // use its result.
                 let client = self.clone();
                 let known = view.layout.version();
-                let contacts = || Vec::from_iter(self.shared.regions().contacts());
-                let tried = contacts();
+                let has_other_contact = || {
+                    let regions = self.shared.regions();
+                    regions.contact(&progress.region) != contact
+                        || regions.has_left(&progress.region)
+                };
                 let looking = tokio::spawn(async move { client.refresh(known).await });
                 // The search may also find a node that was no candidate, and can forward.
                 if let Ok(Ok(is_newer)) = timeout_at(deadline, looking).await
-                    && (is_newer || contacts() != tried)
+                    && (is_newer || has_other_contact())
                 {
                     continue;
                 }
@@ -476,7 +511,7 @@ impl Client {
             self.use_layout(described.layout);
             if let Some(link) = self.view().links.get(&node) {
                 link.opened(open);
-                self.shared.regions().set_contact(node);
+                self.update_regions(|regions| regions.answered(node));
             }
         }
         *last = (!is_known()).then(Instant::now);
@@ -486,22 +521,9 @@ impl Client {
     /// Connects to the preferred node of a request in the background, if there is no connection
     /// yet. This request may use another node, because that one is connected already. The next
     /// request can then use the preferred node.
-    fn preconnect(&self, view: &ClusterView, request: &Request, first: Option<NodeId>) {
-        let preferred = {
-            let regions = self.shared.regions();
-            let grouping = self.shared.grouping(request);
-            view.routes
-                .preferred(request, &grouping, |node| regions.region_rank(node))
-        };
-        let Some(preferred) = preferred else {
-            return;
-        };
-        if first == Some(preferred) || request.target().is_none() {
-            return;
-        }
-        let link = view.links[&preferred].clone();
+    fn preconnect(&self, link: &Arc<Link>) {
         if link.status() == crate::routing::LinkStatus::Untried && !link.is_being_dialled() {
-            let transport = self.shared.transport.clone();
+            let (link, transport) = (link.clone(), self.shared.transport.clone());
             tokio::spawn(async move {
                 // The link records a failure.
                 let _ = link.connect(&transport).await;

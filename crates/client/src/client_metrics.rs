@@ -2,6 +2,7 @@
 //! crate.
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use metrics::{Counter, Histogram, counter, histogram};
@@ -34,6 +35,32 @@ pub(crate) struct ClientMetrics {
     pub(crate) retried: Counter,
     /// Retries that were not made, because the limit was reached.
     pub(crate) suppressed: Counter,
+    /// Moves away from a region that was down.
+    pub(crate) failovers: ReadableCounter,
+    /// Returns to the client's own region.
+    pub(crate) failbacks: ReadableCounter,
+}
+
+/// A counter that a gateway also exports itself, because it installs no recorder.
+pub(crate) struct ReadableCounter {
+    recorded: Counter,
+    count: AtomicU64,
+}
+
+impl ReadableCounter {
+    fn new(recorded: Counter) -> Self {
+        let count = AtomicU64::new(0);
+        ReadableCounter { recorded, count }
+    }
+
+    pub(crate) fn increment(&self) {
+        self.recorded.increment(1);
+        self.count.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn get(&self) -> u64 {
+        self.count.load(Ordering::Relaxed)
+    }
 }
 
 impl Default for ClientMetrics {
@@ -44,6 +71,8 @@ impl Default for ClientMetrics {
             hedges_won: counter!("quorate_client_hedges_won_total"),
             retried: counter!("quorate_client_retries_total"),
             suppressed: counter!("quorate_client_retries_suppressed_total"),
+            failovers: ReadableCounter::new(counter!("quorate_client_region_failovers_total")),
+            failbacks: ReadableCounter::new(counter!("quorate_client_region_failbacks_total")),
         }
     }
 }

@@ -42,14 +42,27 @@ pub struct ClientConfig {
     pub certificate: Pem,
     /// The certificate's private key.
     pub key: Pem,
-    /// The region that this client is in, by its name in the cluster's layout. Requests go to nodes
-    /// of this region while it answers, and otherwise to the nearest other one. Without this
-    /// setting, the client prefers the region with the shortest round trip.
+    /// The region that this client is in, by its name in the cluster's layout. All requests go to
+    /// nodes of this region, unless it is [down](crate#regions). Without this setting, the client
+    /// takes the region with the shortest round trip when it connects.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
+    /// Whether the client moves to the nearest other region while its own is down. The default is
+    /// true. With false, requests fail in that time. Set it to false, and set `region`, if a read
+    /// must never miss a write because of a move, or for locks with `local_conditions`.
+    #[serde(default = "enabled", skip_serializing_if = "is_enabled")]
+    pub region_failover: bool,
     /// The URLs of some nodes, for clients of the HTTP API. The Rust client does not use them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) urls: Vec<String>,
+}
+
+fn enabled() -> bool {
+    true
+}
+
+fn is_enabled(setting: &bool) -> bool {
+    *setting
 }
 
 /// A certificate or key in PEM: the file that contains it, or the text itself. A string that
@@ -184,6 +197,7 @@ impl ClientConfig {
             certificate: certificate.into(),
             key: key.into(),
             region: None,
+            region_failover: true,
             urls: Vec::new(),
         }
     }

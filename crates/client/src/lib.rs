@@ -87,8 +87,15 @@
 //! # Regions
 //!
 //! Requests go to the client's own region: [`ClientConfig::region`], or the region with the
-//! shortest round trip. When two of its nodes in a row do not answer, the client uses the nearest
-//! other region, and tries its own again once a second.
+//! shortest round trip. The client moves to the nearest other region only while its own is down:
+//!
+//! - None of its nodes accepts a connection.
+//! - None of its nodes has answered a probe for a second.
+//! - Its nodes have refused requests for a second, because they lack replicas, room or a right
+//!   clock. Overload is no reason.
+//!
+//! Another region may lack the latest writes. [`ClientConfig::region_failover`] forbids the move.
+//! The client logs each move and each return through the crate `tracing`.
 //!
 //! The nodes send the conditional writes of a key to one of its replicas, which may be in another
 //! region. This includes [`Bucket::update_json`].
@@ -111,6 +118,8 @@
 //! | `quorate_client_hedges_won_total` | | Of these, reads that the other node answered first |
 //! | `quorate_client_retries_total` | | Retries |
 //! | `quorate_client_retries_suppressed_total` | | Retries not made, at the limit |
+//! | `quorate_client_region_failovers_total` | | Moves away from a region that was down |
+//! | `quorate_client_region_failbacks_total` | | Returns to the client's own region |
 //!
 //! The outcome of a request is one of these:
 //!
@@ -127,7 +136,7 @@
 //! that either can get new fields and variants without a change of the other.
 
 // `routing` decides which node gets a request and what follows from an outcome. `regions` decides
-// which region comes first. Both do no I/O. `survey` measures the round trips to the regions.
+// which region gets it. Both do no I/O. `failover` probes the regions, and follows a move.
 // `link` keeps one connection per node, `retry` sends a request to one node after the other, and
 // `client` drives them. `reads`, `writes`, `crdt`, `json`, `listing` and `batch` build the
 // requests, for which `bucket` and `handles` are the entry points. `internal` has what only
@@ -143,6 +152,7 @@ mod config;
 mod crdt;
 mod error;
 mod explain;
+mod failover;
 mod handles;
 #[doc(hidden)]
 pub mod internal;
@@ -160,7 +170,6 @@ mod requests;
 mod retry;
 mod routing;
 mod session;
-mod survey;
 mod unsent;
 mod watch;
 mod writes;

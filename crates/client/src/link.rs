@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use quorate_protocol::{
     Answer, Backoff, Header, Message, Refusal, Request, RequestId, value_bytes_max,
 };
-use quorate_ring::{Layout, NodeId};
-use quorate_transport::{Connection, Endpoint, Expected, Receiver, SendError, Sender, resolve};
+use quorate_ring::{Layout, NodeId, NodeSpec};
+use quorate_transport::{Connection, Endpoint, Receiver, SendError, Sender};
 use rand::RngExt;
 use tokio::sync::oneshot;
 
@@ -305,20 +305,27 @@ pub(crate) struct Link {
     pub(crate) name: String,
     id: u64,
     address: String,
+    /// The newest layout with this node. It has the addresses at which the node may be instead.
+    layout: Mutex<Arc<Layout>>,
     state: Mutex<State>,
     /// Locked while a task dials, so that many requests open one connection.
     dialling: tokio::sync::Mutex<()>,
 }
 
 impl Link {
-    pub(crate) fn new(id: u64, name: String, address: String) -> Self {
+    pub(crate) fn new(spec: &NodeSpec, layout: Arc<Layout>) -> Self {
         Link {
-            name,
-            id,
-            address,
+            name: spec.name.clone(),
+            id: spec.id.0,
+            address: spec.quic.clone(),
+            layout: Mutex::new(layout),
             state: Mutex::default(),
             dialling: tokio::sync::Mutex::default(),
         }
+    }
+
+    pub(crate) fn use_layout(&self, layout: Arc<Layout>) {
+        *self.layout.lock().expect("no panic under this lock") = layout;
     }
 
     /// The node's address, `host:port`.
@@ -429,13 +436,9 @@ impl Link {
                     .ok_or_else(|| Unsent::retryable("the node is stopped"));
             }
         };
-        let mut last = Unsent::permanent("it has no address");
-        for address in resolve(&self.address).await? {
-            match endpoint.dial(address, Expected::Node(self.id)).await {
-                Ok(connection) => return Ok(NodeConnection::new(connection)),
-                Err(error) => last = error.into(),
-            }
-        }
-        Err(last)
+        let layout = Arc::clone(&self.layout.lock().expect("no panic under this lock"));
+        let address_of = |id| Some(layout.node(NodeId(id))?.quic.clone());
+        let connection = endpoint.find(self.id, &self.address, address_of).await?;
+        Ok(NodeConnection::new(connection))
     }
 }

@@ -4,10 +4,11 @@
 //! sends the read to a second node of the same region, and takes the first answer. `latency`
 //! estimates the expected time, and `budget` limits the number of hedges.
 //!
-//! If the second node does not answer in time either, the region counts as away (`regions`). The
-//! client then also asks a node of the next region.
+//! All attempts here go to one region. If the client leaves that region meanwhile, a request ends
+//! unless it may have an effect, and `failover` starts it again.
 
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -30,14 +31,17 @@ const SLACK: Duration = Duration::from_millis(500);
 /// How often an overdue read checks whether another node is connected by now.
 const CONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
+/// A request without a key, such as a listing, may take any time. After this time, the client
+/// probes whether the region still answers.
+const KEYLESS_OVERDUE_AFTER: Duration = Duration::from_millis(500);
+
 /// A request that was sent to one node and is not answered yet.
 struct Attempt<'a> {
     node: NodeId,
     link: &'a Link,
     sent: PendingRequest,
     /// When the answer is overdue. The node then counts as silent, and a read is also sent to
-    /// another node. `None` if this has happened and no further check is planned, and for requests
-    /// that may take any time.
+    /// another node. `None` if this has happened and no further check is planned.
     overdue_at: Option<Instant>,
     is_hedge: bool,
 }
@@ -75,17 +79,23 @@ impl Client {
             sent.map(|sent| Attempt {
                 node,
                 link,
-                overdue_at: sent.expected().map(|expected| now + expected),
+                overdue_at: Some(now + sent.expected().unwrap_or(KEYLESS_OVERDUE_AFTER)),
                 sent,
                 is_hedge,
             })
         };
         let is_read = RpcKind::of(&request) == Some(RpcKind::Read);
-        while let Some(node) = self.next_node(progress) {
+        let region = progress.region.clone();
+        while let Some(node) = progress.next() {
             let link = &view.links[&node];
             let Some(connected) = self.connected(view, node, progress, deadline).await else {
                 return Err(progress.timeout_error(timeout, false));
             };
+            if shared.regions().has_left(&region) {
+                let reason = Unsent::retryable("its region is down");
+                progress.on_outcome(&link.name, Outcome::NotSent(reason));
+                break;
+            }
             if connected.is_ok() && progress.counts_as_retry && !self.try_spend_retry() {
                 break;
             }
@@ -103,8 +113,19 @@ impl Client {
                     .min();
                 let overdue_at = overdue_at.filter(|time| *time < deadline);
                 let until = overdue_at.unwrap_or(deadline + SLACK);
-                let Ok((index, outcome)) = timeout_at(until, first(&mut pending)).await else {
+                let may_give_up = !request.is_write() && overdue_at.is_none();
+                let waited = tokio::select! {
+                    biased;
+                    waited = timeout_at(until, first(&mut pending)) => waited,
+                    () = self.left(&region), if may_give_up => {
+                        let lost = Outcome::Lost("its region is down".to_owned());
+                        progress.on_outcome(&pending[0].link.name, lost);
+                        return Err(progress.exhausted());
+                    }
+                };
+                let Ok((index, outcome)) = waited else {
                     if overdue_at.is_none() {
+                        self.update_regions(|regions| regions.silent(pending[0].node));
                         return Err(progress.timeout_error(timeout, true));
                     }
                     let is_late = |attempt: &Attempt<'_>| attempt.overdue_at == overdue_at;
@@ -114,7 +135,7 @@ impl Client {
                         .expect("one attempt has the earliest time");
                     pending[index].overdue_at = None;
                     let late = pending[index].node;
-                    self.node_silent(view, late);
+                    self.update_regions(|regions| regions.silent(late));
                     if !is_read {
                         continue;
                     }
@@ -135,10 +156,10 @@ impl Client {
                     continue;
                 };
                 let attempt = pending.swap_remove(index);
-                match &outcome {
-                    Outcome::Answered(_) => self.node_answered(attempt.node),
-                    _ => self.node_silent(view, attempt.node),
-                }
+                self.update_regions(|regions| match &outcome {
+                    Outcome::Answered(_) => regions.answered(attempt.node),
+                    _ => regions.silent(attempt.node),
+                });
                 let name = &attempt.link.name;
                 let ended = match outcome {
                     // The node knows a newer layout, and the other nodes will soon know it too. So
@@ -175,18 +196,13 @@ impl Client {
         Err(progress.exhausted())
     }
 
-    fn next_node(&self, progress: &mut RequestProgress) -> Option<NodeId> {
-        let regions = self.shared.regions();
-        progress.next(|node| regions.region_rank(node).is_away)
-    }
-
     /// Returns the connection to a node, and opens it if necessary. Returns `None` if the request
     /// has timed out.
     ///
-    /// If connecting takes long and another suitable node is connected, this returns an error, so
-    /// that the client tries that node. The client goes on connecting in the background. It does
-    /// not wait long either if a node has refused the request: if no other node can be reached,
-    /// that refusal is the answer.
+    /// If connecting takes long and another candidate is connected, this returns an error, so that
+    /// the client tries that node. The client goes on connecting in the background. It does not
+    /// wait long either if it has left the region, or if a node has refused the request: if no
+    /// other node can be reached, that refusal is the answer.
     async fn connected(
         &self,
         view: &Arc<ClusterView>,
@@ -202,32 +218,35 @@ impl Client {
         if is_refused && link.status() == LinkStatus::Failing {
             return Some(Err(Unsent::retryable("it did not answer a moment ago")));
         }
-        let has_alternative = {
-            let regions = self.shared.regions();
-            let mut others = progress.candidates();
-            let is_connected = |n| regions.may_hedge(node, n) && view.links[&n].healthy().is_some();
-            others.any(is_connected)
-        };
-        let until = match has_alternative || is_refused {
-            true => deadline.min(Instant::now() + CONNECTION_ATTEMPT_DELAY),
-            false => deadline,
-        };
-        let connected = match timeout_at(until, link.connect(&self.shared.transport)).await {
-            Ok(connected) => connected,
-            Err(_) if until == deadline => return None,
-            Err(_) => Err(Unsent::retryable("connecting takes too long")),
-        };
-        if connected.is_err() {
-            self.node_silent(view, node);
+        let mut connecting = pin!(link.connect(&self.shared.transport));
+        loop {
+            let until = deadline.min(Instant::now() + CONNECTION_ATTEMPT_DELAY);
+            match timeout_at(until, &mut connecting).await {
+                Ok(Ok(open)) => return Some(Ok(open)),
+                Ok(Err(why)) => {
+                    self.update_regions(|regions| {
+                        regions.silent(node);
+                        regions.dial_failed(node);
+                    });
+                    return Some(Err(why));
+                }
+                Err(_) => self.update_regions(|regions| regions.silent(node)),
+            }
+            if until == deadline {
+                return None;
+            }
+            let is_connected = |other| view.links[&other].healthy().is_some();
+            if is_refused
+                || progress.candidates().any(is_connected)
+                || self.shared.regions().has_left(&progress.region)
+            {
+                return Some(Err(Unsent::retryable("connecting takes too long")));
+            }
         }
-        Some(connected)
     }
 
     /// Decides whether to send an overdue read to another node. `late` is the node whose answer is
     /// overdue, and `attempt_count` is the number of nodes that have the read now.
-    ///
-    /// The client asks one more node of the same region. When that region is away, it also asks a
-    /// node of another region.
     fn hedge(
         &self,
         view: &Arc<ClusterView>,
@@ -235,14 +254,10 @@ impl Client {
         late: NodeId,
         attempt_count: usize,
     ) -> HedgeDecision {
-        let candidates: Vec<NodeId> = {
-            let regions = self.shared.regions();
-            if attempt_count > 1 && !regions.region_rank(late).is_away {
-                return HedgeDecision::KeepWaiting;
-            }
-            let may_hedge = |node: &NodeId| regions.may_hedge(late, *node);
-            progress.candidates().filter(may_hedge).collect()
-        };
+        if attempt_count > 1 || self.shared.regions().has_left(&progress.region) {
+            return HedgeDecision::KeepWaiting;
+        }
+        let candidates: Vec<NodeId> = progress.candidates().collect();
         let link = |node: &NodeId| &view.links[node];
         let healthy = |node: &NodeId| Some((*node, link(node).healthy()?));
         // A node that was slow a moment ago may answer before one that sends nothing.
@@ -264,15 +279,12 @@ impl Client {
             link(node).status() == LinkStatus::Untried && !link(node).is_being_dialled()
         };
         if let Some(node) = candidates.iter().find(is_untried) {
-            self.probe_region(view, *node);
+            self.probe_node(view, *node);
         }
-        // If the region has no other node, wait for the result of a probe. After a failed probe,
-        // the region is away, and a node of another region may be asked.
-        let awaits_probe = candidates.is_empty() && progress.candidates().next().is_some();
-        match awaits_probe || candidates.iter().any(|node| link(node).current().is_none()) {
-            true => HedgeDecision::CheckLater,
-            false => HedgeDecision::KeepWaiting,
+        if candidates.is_empty() {
+            return HedgeDecision::KeepWaiting;
         }
+        HedgeDecision::CheckLater
     }
 
     /// Takes one retry out of the budget. Returns false if the budget is used up. Counts the result

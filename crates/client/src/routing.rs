@@ -10,7 +10,7 @@ use quorate_protocol::{Answer, Explanation, Refusal, Request};
 use quorate_ring::{Layout, NodeId, Partition, Preference, ReplicaSet};
 
 use crate::error::Error;
-use crate::regions::RegionRank;
+use crate::regions::RegionName;
 use crate::unsent::Unsent;
 
 /// The number of replicas per region in a bucket with default properties. For other buckets, the
@@ -65,41 +65,35 @@ impl Routes {
         })
     }
 
-    /// Returns the nodes that a request may try: the start of the key's preference list, and
-    /// `contacts`, which have answered lately. So the work does not depend on the number of nodes.
+    /// Returns the nodes of `region` that a request may try: the start of the key's preference
+    /// list, and `contact`, which has answered lately. So the work does not depend on the number of
+    /// nodes.
     ///
     /// The best node comes first. The first criterion in which two nodes differ decides:
-    /// 1. A region that answers comes before one that is away.
-    /// 2. A node that answers comes before one that does not.
-    /// 3. A preferred region comes before others.
-    /// 4. The key's primaries come before other nodes.
-    /// 5. A node with an open connection comes before one without.
-    /// 6. The key's preference list decides the rest, so that keys spread over the nodes.
+    /// 1. A node that answers comes before one that does not.
+    /// 2. The key's primaries come before other nodes.
+    /// 3. A node with an open connection comes before one without.
+    /// 4. The key's preference list decides the rest, so that keys spread over the nodes.
     ///
-    /// A bucket may have fewer replicas than this function assumes, or none in some regions. The
-    /// node that is asked then forwards the request.
+    /// A bucket may have fewer replicas than this function assumes, or none in the region. The node
+    /// that is asked then forwards the request.
     ///
     /// `grouping` is that of the bucket, as far as the client knows it.
     pub(crate) fn candidates(
         &self,
         request: &Request,
         grouping: &Grouping,
-        contacts: impl IntoIterator<Item = NodeId>,
+        region: &str,
+        contact: Option<NodeId>,
         status: impl Fn(NodeId) -> LinkStatus,
-        region_rank: impl Fn(NodeId) -> RegionRank,
     ) -> VecDeque<NodeId> {
         // Looks up the state of each node only once, because it may change at any moment.
         let rank = |node: NodeId, is_fallback: bool| {
             let status = status(node);
             let is_unhealthy = status >= LinkStatus::Unresponsive;
-            let RegionRank {
-                is_away,
-                preference,
-            } = region_rank(node);
             // Any node can forward, so a primary that does not answer is no better than other
             // nodes.
-            let is_fallback = is_fallback && !is_unhealthy;
-            (is_away, is_unhealthy, preference, is_fallback, status)
+            (is_unhealthy, is_fallback && !is_unhealthy, status)
         };
         let partition_of = |bucket: &str, key: &str| {
             let (bucket, key) = grouping.placed_by(bucket, key);
@@ -121,13 +115,12 @@ impl Routes {
             primaries,
             fallbacks,
         } = self.preference(partition.unwrap_or(Partition(0)));
-        let contacts = contacts.into_iter().filter(|node| {
-            let is_listed = primaries.contains(node) || fallbacks.contains(node);
-            !is_listed && self.layout.node(*node).is_some()
-        });
-        let others = fallbacks.iter().copied().chain(contacts);
+        let is_here = |node: &NodeId| self.layout.node(*node).is_some_and(|n| n.region == region);
+        let contact = contact.filter(|node| !primaries.contains(node) && !fallbacks.contains(node));
+        let others = fallbacks.iter().copied().chain(contact).filter(is_here);
         let others = others.map(|node| (rank(node, partition.is_some()), node));
-        let primaries = primaries.iter().map(|node| (rank(*node, false), *node));
+        let primaries = primaries.iter().copied().filter(is_here);
+        let primaries = primaries.map(|node| (rank(node, false), node));
         let mut ranked: Vec<_> = primaries.chain(others).collect();
         match partition {
             Some(_) => ranked.sort_by_key(|(rank, _)| *rank),
@@ -141,9 +134,9 @@ impl Routes {
         &self,
         request: &Request,
         grouping: &Grouping,
-        region_rank: impl Fn(NodeId) -> RegionRank,
+        region: &str,
     ) -> Option<NodeId> {
-        self.candidates(request, grouping, [], |_| LinkStatus::Open, region_rank)
+        self.candidates(request, grouping, region, None, |_| LinkStatus::Open)
             .front()
             .copied()
     }
@@ -160,9 +153,14 @@ pub(crate) enum Outcome {
     Answered(Answer),
 }
 
-/// One request and the nodes that it may still be sent to.
+/// One request and the nodes of one region that it may still be sent to.
 #[derive(Debug)]
 pub(crate) struct RequestProgress {
+    pub(crate) region: RegionName,
+    /// All refusals after which another node was tried.
+    pub(crate) refusals: Vec<Refusal>,
+    /// Whether the request has ended without a final answer, and without an effect.
+    pub(crate) is_exhausted: bool,
     /// Whether sending the request twice may have more effect than sending it once.
     write: bool,
     candidates: VecDeque<NodeId>,
@@ -181,14 +179,21 @@ pub(crate) struct RequestProgress {
 }
 
 impl RequestProgress {
-    pub(crate) fn new(request: &Request, candidates: VecDeque<NodeId>) -> Self {
+    pub(crate) fn new(request: &Request, region: RegionName, candidates: VecDeque<NodeId>) -> Self {
+        let mut tried = Vec::new();
+        if candidates.is_empty() {
+            tried.push(Unsent::retryable(format!("region {region} has no nodes")));
+        }
         RequestProgress {
+            region,
+            refusals: Vec::new(),
+            is_exhausted: false,
             write: request.is_write(),
             candidates,
             refused: None,
             lost: None,
             counts_as_retry: false,
-            tried: Vec::new(),
+            tried,
             explanation: None,
             sent: false,
         }
@@ -199,11 +204,9 @@ impl RequestProgress {
         self.sent
     }
 
-    /// The node to try next. `None` if no node is left. Nodes of regions that are away by now come
-    /// last.
-    pub(crate) fn next(&mut self, is_away: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-        let index = self.candidates.iter().position(|node| !is_away(*node));
-        self.candidates.remove(index.unwrap_or(0))
+    /// The node to try next. `None` if no node is left.
+    pub(crate) fn next(&mut self) -> Option<NodeId> {
+        self.candidates.pop_front()
     }
 
     /// The nodes that were not tried yet, the best first.
@@ -278,11 +281,15 @@ impl RequestProgress {
 
     /// Records a refusal after which another node may succeed.
     pub(crate) fn record_refusal(&mut self, refused: Error) {
+        if let Error::Refused { refusal, .. } = &refused {
+            self.refusals.push(refusal.clone());
+        }
         self.refused.get_or_insert(refused);
     }
 
     /// The error to report if there is no node left to try.
     pub(crate) fn exhausted(&mut self) -> Error {
+        self.is_exhausted = true;
         let heard = self.refused.take().or_else(|| self.lost.take());
         heard.unwrap_or_else(|| Error::unreachable(std::mem::take(&mut self.tried)))
     }
@@ -329,11 +336,6 @@ mod tests {
         .unwrap()
     }
 
-    /// The place of every node in a cluster with one region.
-    fn anywhere(_: NodeId) -> RegionRank {
-        RegionRank::default()
-    }
-
     fn get() -> Request {
         Request::Get(Get::new("b", "k", Options::default()))
     }
@@ -351,13 +353,7 @@ mod tests {
         let routes = Routes::new(layout);
 
         let all: Vec<NodeId> = routes
-            .candidates(
-                &get(),
-                &Grouping::None,
-                [],
-                |_| LinkStatus::Untried,
-                anywhere,
-            )
+            .candidates(&get(), &Grouping::None, "eu", None, |_| LinkStatus::Untried)
             .into();
         assert_eq!(all[..3], preference.primaries);
         assert_eq!(all[3..], preference.fallbacks);
@@ -369,16 +365,37 @@ mod tests {
             n if n == failing => LinkStatus::Failing,
             _ => LinkStatus::Untried,
         };
-        let some = routes.candidates(&get(), &Grouping::None, [], status, anywhere);
+        let some = routes.candidates(&get(), &Grouping::None, "eu", None, status);
         assert_eq!((some[0], some[4], some.len()), (open, failing, 5));
         assert_eq!(
-            routes.preferred(&get(), &Grouping::None, anywhere),
+            routes.preferred(&get(), &Grouping::None, "eu"),
             Some(failing)
         );
         assert_eq!(
-            routes.candidates(&Request::Describe, &Grouping::None, [], status, anywhere)[0],
+            routes.candidates(&Request::Describe, &Grouping::None, "eu", None, status)[0],
             open
         );
+    }
+
+    #[test]
+    fn all_candidates_are_in_the_region_however_slow_it_is() {
+        let mut nodes = layout(10).nodes().to_vec();
+        for node in &mut nodes[5..] {
+            node.region = "us".into();
+        }
+        let layout = Layout::first(ClusterId(7), LayoutSpec::new(nodes)).unwrap();
+        let routes = Routes::new(layout);
+        let status = |node: NodeId| match node.0 {
+            ..=5 => LinkStatus::Unresponsive,
+            _ => LinkStatus::Open,
+        };
+        for request in [get(), put(), Request::Describe] {
+            // The second contact belongs to a newer layout.
+            for contact in [6, 11].map(|id| Some(NodeId(id))) {
+                let all = routes.candidates(&request, &Grouping::None, "eu", contact, status);
+                assert_eq!(BTreeSet::from_iter(all), (1..=5).map(NodeId).collect());
+            }
+        }
     }
 
     /// Machines with 16 nodes each.
@@ -401,16 +418,12 @@ mod tests {
                     lookups.set(lookups.get() + 1);
                     LinkStatus::Failing
                 };
-                let region_rank = |node| {
-                    lookups.set(lookups.get() + 1);
-                    anywhere(node)
-                };
-                let all = routes.candidates(&request, &Grouping::None, [], status, region_rank);
-                routes.preferred(&request, &Grouping::None, region_rank);
+                let all = routes.candidates(&request, &Grouping::None, "eu", None, status);
+                routes.preferred(&request, &Grouping::None, "eu");
                 (all.len(), lookups.get())
             })
         };
-        assert_eq!(work(10), [(8, 24); 3]);
+        assert_eq!(work(10), [(8, 8); 3]);
         assert_eq!(work(1_000), work(10));
     }
 
@@ -423,9 +436,7 @@ mod tests {
                     true => LinkStatus::Open,
                     false => LinkStatus::Failing,
                 };
-                // The second contact belongs to a newer layout.
-                let contacts = [contact, NodeId(97)];
-                let all = routes.candidates(&request, &Grouping::None, contacts, status, anywhere);
+                let all = routes.candidates(&request, &Grouping::None, "eu", Some(contact), status);
                 assert_eq!(all.iter().rposition(|node| *node == contact), Some(0));
                 let machines: BTreeSet<u64> = all.iter().map(|node| (node.0 - 1) / 16).collect();
                 assert_eq!(machines, (0..6).collect());
@@ -436,14 +447,14 @@ mod tests {
     #[test]
     fn a_write_that_may_have_happened_is_not_sent_twice() {
         let nodes = || VecDeque::from([NodeId(1), NodeId(2)]);
-        let mut progress = RequestProgress::new(&put(), nodes());
-        progress.next(|_| false);
+        let mut progress = RequestProgress::new(&put(), "eu".into(), nodes());
+        progress.next();
         assert!(
             progress
                 .on_outcome("node-1", Outcome::NotSent(Unsent::retryable("refused")))
                 .is_none()
         );
-        progress.next(|_| false);
+        progress.next();
         let error = progress
             .on_outcome("node-2", Outcome::Lost("reset".into()))
             .unwrap()
@@ -454,14 +465,14 @@ mod tests {
             "{error}"
         );
 
-        let mut progress = RequestProgress::new(&get(), nodes());
-        progress.next(|_| false);
+        let mut progress = RequestProgress::new(&get(), "eu".into(), nodes());
+        progress.next();
         assert!(
             progress
                 .on_outcome("node-1", Outcome::Lost("reset".into()))
                 .is_none()
         );
-        assert_eq!(progress.next(|_| false), Some(NodeId(2)));
+        assert_eq!(progress.next(), Some(NodeId(2)));
         let absent = Answer::from(KeyAnswer::Absent);
         let answer = progress.on_outcome("node-2", Outcome::Answered(absent.clone()));
         assert_eq!(answer.unwrap().unwrap(), absent);
@@ -469,7 +480,8 @@ mod tests {
 
     #[test]
     fn after_temporary_refusals_the_first_one_is_reported() {
-        let mut progress = RequestProgress::new(&put(), VecDeque::from([NodeId(1), NodeId(2)]));
+        let mut progress =
+            RequestProgress::new(&put(), "eu".into(), VecDeque::from([NodeId(1), NodeId(2)]));
         let refusal = Refusal::Unavailable {
             needed: 2,
             answered: 1,
@@ -486,7 +498,8 @@ mod tests {
         assert_eq!(crate::internal::refusal(&error), Some(&refusal));
         assert!(!error.may_have_happened());
 
-        let mut progress = RequestProgress::new(&put(), VecDeque::from([NodeId(1), NodeId(2)]));
+        let mut progress =
+            RequestProgress::new(&put(), "eu".into(), VecDeque::from([NodeId(1), NodeId(2)]));
         let refused = Outcome::Answered(Answer::Refused(Refusal::Impossible("w > n".into())));
         assert!(progress.on_outcome("node-1", refused).unwrap().is_err());
         let timeout = QuorumTimeout {
@@ -519,7 +532,8 @@ mod tests {
         let by = |progress: &RequestProgress| {
             progress.explanation.as_ref().map(|a| a.coordinator.clone())
         };
-        let progress = || RequestProgress::new(&put(), VecDeque::from([NodeId(1), NodeId(2)]));
+        let progress =
+            || RequestProgress::new(&put(), "eu".into(), VecDeque::from([NodeId(1), NodeId(2)]));
 
         // Both nodes refuse. The first refusal is reported and explained.
         let mut refused = progress();
@@ -565,7 +579,7 @@ mod tests {
     #[test]
     fn a_timeout_before_sending_changes_nothing() {
         let after = Duration::from_secs(5);
-        let progress = || RequestProgress::new(&put(), VecDeque::new());
+        let progress = || RequestProgress::new(&put(), "eu".into(), VecDeque::new());
         assert!(progress().timeout_error(after, true).may_have_happened());
         assert!(!progress().timeout_error(after, false).may_have_happened());
     }

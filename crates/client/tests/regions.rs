@@ -1,27 +1,37 @@
-//! Tests a client of a cluster with two regions whose nodes stop answering: they accept requests
-//! and never reply.
+//! Tests a client of a cluster with two regions, whose own nodes stall, refuse or stop.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use quorate_client::Client;
 use quorate_client::internal::InProcess;
-use quorate_protocol::{Answer, Header, KeyAnswer, Request};
+use quorate_client::{Client, Error};
+use quorate_protocol::{Answer, Description, Header, KeyAnswer, Refusal, RegionReplicas, Request};
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 use tokio::sync::oneshot;
 
 /// The longest time that any condition may take on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// What the nodes of `eu` do.
+#[derive(Clone, Debug, Default)]
+enum State {
+    #[default]
+    Healthy,
+    /// They answer when the state changes.
+    Stalled,
+    Stopped,
+    RefusingWrites(Refusal),
+}
+
 /// Nodes 1 to 3 are in `eu`, 4 to 6 in `us`. They store nothing.
 #[derive(Debug, Default)]
 struct Nodes {
-    is_eu_silent: Mutex<bool>,
+    eu: Mutex<State>,
     /// The nodes that got a request for a key, in order.
     asked: Mutex<Vec<u64>>,
-    /// Keeps the answer channels of silent nodes open.
-    unanswered: Mutex<Vec<oneshot::Sender<Answer>>>,
+    /// The answers that stalled nodes owe.
+    owed: Mutex<Vec<(oneshot::Sender<Answer>, Answer)>>,
 }
 
 impl InProcess for Nodes {
@@ -39,8 +49,8 @@ impl InProcess for Nodes {
         Layout::first(ClusterId(7), LayoutSpec::new((1..=6).map(node).collect())).unwrap()
     }
 
-    fn is_running(&self, _: NodeId) -> bool {
-        true
+    fn is_running(&self, node: NodeId) -> bool {
+        !matches!(self.state(node), State::Stopped)
     }
 
     fn ask(
@@ -48,64 +58,150 @@ impl InProcess for Nodes {
         node: NodeId,
         _: Header,
         request: Request,
-        answer: oneshot::Sender<Answer>,
+        reply_to: oneshot::Sender<Answer>,
     ) -> Result<(), String> {
         if request.target().is_some() {
             self.asked.lock().unwrap().push(node.0);
         }
-        if node.0 <= 3 && *self.is_eu_silent.lock().unwrap() {
-            self.unanswered.lock().unwrap().push(answer);
-        } else {
-            // The client may have dropped the receiver, because another node answered the read
-            // first.
-            let _ = answer.send(KeyAnswer::Absent.into());
+        let answer = match &request {
+            Request::Get(_) => KeyAnswer::Absent.into(),
+            Request::Write(_) => KeyAnswer::Written { context: "".into() }.into(),
+            _ => Answer::Described(Description {
+                node: format!("node-{}", node.0),
+                not_ready: None,
+                layout: serde_json::to_vec(&self.layout()).unwrap().into(),
+            }),
+        };
+        // The client drops the receiver if another node has answered the read first.
+        match self.state(node) {
+            State::Stalled => self.owed.lock().unwrap().push((reply_to, answer)),
+            State::RefusingWrites(why) if request.is_write() => {
+                _ = reply_to.send(Answer::Refused(why));
+            }
+            _ => _ = reply_to.send(answer),
         }
         Ok(())
     }
 }
 
 impl Nodes {
-    /// Reads these keys, and returns the nodes that the reads were sent to.
-    async fn asked_by(&self, client: &Client, keys: std::ops::Range<u32>) -> Vec<u64> {
-        self.asked.lock().unwrap().clear();
-        for key in keys {
-            assert_eq!(client.bucket("b").get(key.to_string()).await.unwrap(), None);
+    fn state(&self, node: NodeId) -> State {
+        match node.0 {
+            ..=3 => self.eu.lock().unwrap().clone(),
+            _ => State::Healthy,
         }
-        self.asked.lock().unwrap().clone()
     }
 
-    /// Reads until `are_right` accepts the set of nodes that were asked.
-    async fn read_until(&self, client: &Client, are_right: impl Fn(&BTreeSet<u64>) -> bool) {
+    fn set_eu(&self, state: State) {
+        *self.eu.lock().unwrap() = state;
+        for (reply_to, answer) in self.owed.lock().unwrap().drain(..) {
+            let _ = reply_to.send(answer);
+        }
+    }
+
+    /// The regions that got a request for a key since the last call.
+    fn asked_regions(&self) -> Vec<&'static str> {
+        let asked = std::mem::take(&mut *self.asked.lock().unwrap());
+        let region = |node| if node <= 3 { "eu" } else { "us" };
+        Vec::from_iter(BTreeSet::from_iter(asked.into_iter().map(region)))
+    }
+
+    /// Writes and reads until the client asks only this region.
+    async fn await_region(&self, client: &Client, region: &str) {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            let asked = self.asked_by(client, 0..50).await.into_iter().collect();
-            if are_right(&asked) {
+            self.asked_regions();
+            put(client).await.unwrap();
+            get(client).await;
+            if self.asked_regions() == [region] {
                 return;
             }
-            assert!(Instant::now() < deadline, "still asked: {asked:?}");
+            assert!(Instant::now() < deadline, "the client avoids {region}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 }
 
-#[tokio::test]
-async fn a_region_that_falls_silent_costs_one_read_and_is_used_again_when_it_answers() {
+/// Returns a client that has connections to all nodes of `eu`, and knows their response times.
+async fn start() -> (Arc<Nodes>, Client) {
     let nodes = Arc::new(Nodes::default());
     let client = Client::in_process(nodes.clone());
-    let is_eu = |asked: &BTreeSet<u64>| asked.iter().eq(&[1, 2, 3]);
-    nodes.read_until(&client, is_eu).await;
+    for key in 0..100 {
+        client.bucket("b").get(key.to_string()).await.unwrap();
+        tokio::task::yield_now().await;
+    }
+    (nodes, client)
+}
 
-    *nodes.is_eu_silent.lock().unwrap() = true;
-    // The client asks two nodes of the region before it leaves the region. It does not ask all
-    // three.
-    let asked = nodes.asked_by(&client, 0..1).await;
-    let (eu, us) = asked.split_at(2);
-    assert!(eu.iter().all(|node| *node <= 3), "{asked:?}");
-    assert!(us.len() == 1 && us[0] > 3, "{asked:?}");
-    let asked = nodes.asked_by(&client, 0..50).await;
-    assert_eq!(asked.len(), 50);
-    assert!(asked.iter().all(|node| *node > 3), "{asked:?}");
+async fn get(client: &Client) {
+    let get = client.bucket("b").get("k").timeout(TIMEOUT);
+    assert_eq!(get.await.unwrap(), None);
+}
 
-    *nodes.is_eu_silent.lock().unwrap() = false;
-    nodes.read_until(&client, is_eu).await;
+async fn put(client: &Client) -> Result<(), Error> {
+    let put = client.bucket("b").put("k", "v").timeout(TIMEOUT);
+    put.await.map(drop)
+}
+
+/// The refusal of a request that needs more replicas than this region has within reach.
+fn lacks_replicas(region: &str, answered: u32) -> Refusal {
+    Refusal::Unavailable {
+        needed: answered + 1,
+        answered,
+        regions: vec![RegionReplicas {
+            region: region.to_owned(),
+            replicas: 3,
+            answered,
+        }],
+    }
+}
+
+#[tokio::test]
+async fn reads_wait_for_their_region_during_a_hiccup() {
+    let (nodes, client) = start().await;
+    nodes.set_eu(State::Stalled);
+    let resume = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        nodes.set_eu(State::Healthy);
+    };
+    let later = async {
+        tokio::time::sleep(Duration::from_millis(150)).await;
+        get(&client).await;
+    };
+    tokio::join!(get(&client), later, resume);
+    assert_eq!(nodes.asked_regions(), ["eu"]);
+}
+
+#[tokio::test]
+async fn overload_and_a_lack_elsewhere_are_no_reasons_to_move() {
+    let (nodes, client) = start().await;
+    let (r_all, each_quorum) = (lacks_replicas("eu", 2), lacks_replicas("us", 0));
+    for refusal in [Refusal::Overloaded, r_all, each_quorum] {
+        nodes.set_eu(State::RefusingWrites(refusal));
+        assert!(put(&client).await.unwrap_err().is_retryable());
+        assert_eq!(nodes.asked_regions(), ["eu"]);
+    }
+}
+
+#[tokio::test]
+async fn a_request_moves_with_its_client_which_returns_when_its_region_is_up() {
+    let (nodes, client) = start().await;
+    let outages = [
+        State::Stalled,
+        State::Stopped,
+        State::RefusingWrites(lacks_replicas("eu", 1)),
+        State::RefusingWrites(Refusal::DiskFull { free: 0, needed: 1 }),
+        State::RefusingWrites(Refusal::ClockOff("it is ahead".to_owned())),
+    ];
+    for outage in outages {
+        nodes.set_eu(outage.clone());
+        let began = Instant::now();
+        get(&client).await;
+        put(&client).await.unwrap();
+        let has_waited = began.elapsed() >= Duration::from_secs(1);
+        assert!(has_waited || matches!(outage, State::Stopped), "{outage:?}");
+        nodes.await_region(&client, "us").await;
+        nodes.set_eu(State::Healthy);
+        nodes.await_region(&client, "eu").await;
+    }
 }

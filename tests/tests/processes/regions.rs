@@ -1,10 +1,12 @@
-//! Tests native clients of a cluster in three regions, which are connected by slow links.
+//! Tests native clients and gateways of a cluster in several regions.
 
+use std::fs;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientConfig, Error};
-use quorate_tests::Cluster;
 use quorate_tests::network::{self, Link};
+use quorate_tests::{Cluster, Process, free_address, http, is_ok, quorate, wait_until};
 
 /// The timeout for each condition, also on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -88,4 +90,46 @@ async fn clients_use_the_nearest_region_or_their_own_and_return_to_it() {
     // Both clients still use their region.
     assert_eq!(coordinators(&in_eu).await.unwrap(), ["node-1"]);
     assert_eq!(coordinators(&nearest).await.unwrap(), ["node-3"]);
+}
+
+#[test]
+fn a_gateway_reports_its_moves_or_stays_in_its_region() {
+    let mut cluster = Cluster::init_as(2, 0, &["--regions", "eu,us"]);
+    cluster.start_all();
+    let start = |name: &str, setting: &str| {
+        let config = cluster.client_config().with_file_name(name);
+        let rest = fs::read_to_string(cluster.client_config()).unwrap();
+        fs::write(&config, format!("region = \"eu\"\n{setting}\n{rest}")).unwrap();
+        let (mut command, address) = (Command::new(quorate()), free_address());
+        command.args(["gateway", "--http-listen", &address, "--config"]);
+        let process = Process::start(command.arg(config), cluster.dir(), name);
+        let ready = format!("http://{address}/readyz");
+        assert!(wait_until(TIMEOUT, || is_ok(&ready)), "{}", process.log());
+        (process, format!("http://{address}"))
+    };
+    let (gateway, moving) = start("moving", "");
+    let (_gateway, staying) = start("staying", "region_failover = false");
+    let puts = |origin: &str| {
+        let put = http().put(format!("{origin}/v1/buckets/b/keys/k"));
+        put.send("v").unwrap().status() == 204
+    };
+    let is_failed_over = |origin: &str| {
+        let answer = http().get(format!("{origin}/metrics")).call();
+        let metrics = answer.unwrap().body_mut().read_to_string().unwrap();
+        metrics.contains("\nquorate_client_region_failed_over 1\n")
+    };
+
+    cluster.kill_node(EU);
+    assert!(wait_until(TIMEOUT, || puts(&moving)));
+    assert!(is_failed_over(&moving));
+    assert!(wait_until(TIMEOUT, || !is_ok(&format!("{staying}/readyz"))));
+    assert!(!puts(&staying) && !is_failed_over(&staying));
+
+    cluster.start_node(EU);
+    assert!(wait_until(TIMEOUT, || puts(&staying)));
+    assert!(wait_until(TIMEOUT, || !is_failed_over(&moving)));
+    let log = gateway.log();
+    for words in ["requests go to another region", "requests return"] {
+        assert!(log.contains(words), "{log}");
+    }
 }

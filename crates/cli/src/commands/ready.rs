@@ -88,6 +88,6 @@ impl Ready {
 }
 
 async fn attempt(config: ClientConfig) -> Result<NodeDescription, Error> {
-    let client = Client::connect_within(config, ATTEMPT_MAX).await?;
+    let client = Client::connect_to_first(config, ATTEMPT_MAX).await?;
     client.ready().await
 }

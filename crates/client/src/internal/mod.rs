@@ -15,7 +15,7 @@ use quorate_protocol::Refusal;
 pub use crate::link::InProcess;
 pub use crate::listing::Content;
 pub use bucket::RestoreRequest;
-pub use operations::NodeDescription;
+pub use operations::{NodeDescription, RegionMoves};
 
 use crate::error::Error;
 

@@ -13,10 +13,22 @@ use tokio::task::JoinSet;
 use crate::client::{Client, ClusterView, dial_endpoint};
 use crate::error::Error;
 use crate::link::{InProcess, Transport};
+use crate::regions::RegionPolicy;
 use crate::requests::unexpected;
 
 /// How long [`Client::ready`] waits for further nodes. A node that is up answers much sooner.
 const READY_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The moves of a client between regions.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RegionMoves {
+    /// How often it has left a region that was down.
+    pub failovers: u64,
+    /// How often it has returned to its own region.
+    pub failbacks: u64,
+    /// Whether it uses another region than its own now.
+    pub is_failed_over: bool,
+}
 
 /// What a node says about itself.
 #[derive(Clone, Debug)]
@@ -59,8 +71,18 @@ impl Client {
     #[must_use]
     pub fn in_process(cluster: Arc<dyn InProcess>) -> Client {
         let view = ClusterView::new(Arc::new(cluster.layout()), None);
-        let first = (view.layout.nodes()[0].id, Duration::ZERO);
-        Client::new(Transport::InProcess(cluster), Vec::new(), view, None, first)
+        let first = view.layout.nodes()[0].id;
+        let policy = RegionPolicy {
+            region: Some(view.layout.nodes()[0].region.clone()),
+            allows_failover: true,
+        };
+        Client::new(
+            Transport::InProcess(cluster),
+            Vec::new(),
+            view,
+            policy,
+            first,
+        )
     }
 
     /// The same client for the cluster's own commands, such as `quorate cluster join`. Only such a
@@ -76,6 +98,16 @@ impl Client {
     #[must_use]
     pub fn layout(&self) -> Arc<Layout> {
         self.view().layout.clone()
+    }
+
+    /// The moves of this client and its clones so far.
+    #[must_use]
+    pub fn region_moves(&self) -> RegionMoves {
+        RegionMoves {
+            failovers: self.shared.metrics.failovers.get(),
+            failbacks: self.shared.metrics.failbacks.get(),
+            is_failed_over: self.shared.regions().is_failed_over(),
+        }
     }
 
     /// Sends any request. The default `timeout` is 5 seconds. Returns at most half a second after
@@ -116,8 +148,7 @@ impl Client {
         Ok(self.find_ready(endpoints).await.unwrap_or(first))
     }
 
-    /// Like [`Client::ready`], but asks all nodes of the layout, because any of them can serve the
-    /// requests of this client.
+    /// Like [`Client::ready`], but asks all nodes that may serve the requests of this client.
     ///
     /// # Errors
     ///
@@ -128,6 +159,7 @@ impl Client {
             return Ok(first);
         }
         let nodes = first.layout.nodes().iter();
+        let nodes = nodes.filter(|node| self.shared.regions().allows(&node.region));
         let addresses: Vec<String> = nodes.map(|node| node.quic.clone()).collect();
         Ok(self.find_ready(&addresses).await.unwrap_or(first))
     }

@@ -63,13 +63,14 @@ impl StandaloneGateway {
         let (access_reader, access) = Access::new(None);
         let traffic = FrontendStats::default();
         let (closes, closing) = watch::channel(false);
+        let client = Arc::default();
         let cluster = RemoteCluster {
             closing: closing.clone(),
-            client: Arc::default(),
             readiness: Readiness::new(),
             access,
             requires_token: config.access.requires_token,
-            metrics: Arc::new(GatewayMetrics::new(&traffic)),
+            metrics: Arc::new(GatewayMetrics::new(&traffic, &client)),
+            client,
         };
         let check_certificate = Arc::new(Notify::new());
         let (name, certificate) = ("gateway".to_owned(), tls.clone());

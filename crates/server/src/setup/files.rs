@@ -254,7 +254,10 @@ pub(crate) fn write_client(
 
 /// A client's configuration. The endpoints alternate between regions and between machines. A client
 /// dials the first few, so it finds the cluster quickly even if a region or a machine is down. The
-/// endpoints in the client's own `region` come first. `urls` are those of the HTTP API.
+/// endpoints in the client's own `region` come first.
+///
+/// `urls` are those of the HTTP API, in the order of the layout's nodes. The file gets those of one
+/// region, because an HTTP client goes to its next URL whenever a node is slow.
 pub(crate) fn client_toml(layout: &Layout, region: Option<&str>, urls: &[String]) -> String {
     let regions: Vec<&str> = layout.regions().collect();
     let mut endpoints: Vec<(usize, &NodeSpec)> = Vec::new();
@@ -276,17 +279,23 @@ pub(crate) fn client_toml(layout: &Layout, region: Option<&str>, urls: &[String]
         Some(region) => format!("region = {region:?}"),
         None => format!("#region = {:?}", regions.first().unwrap_or(&"")),
     };
+    let nodes = layout.nodes();
+    let region_of_urls = region.unwrap_or(&nodes[0].region);
+    let urls = urls.iter().zip(nodes);
+    let urls = urls.filter(|(_, node)| node.region == region_of_urls);
+    let urls: Vec<&String> = urls.map(|(url, _)| url).collect();
     let region = match regions.len() {
         0 | 1 => String::new(),
         _ => format!(
             "\n# The region of this client: one of {}. Its requests go there, and to the nearest \
-             other region\n# while that does not answer. Without this line, the client uses the \
-             region with the shortest\n# round trip. QUORATE_REGION=REGION has the same effect on \
-             the command line.\n{line}\n",
+             other region\n# while that is down. Without this line, the client uses the region \
+             with the shortest round\n# trip. QUORATE_REGION=REGION has the same effect on the \
+             command line.\n{line}\n\n# With false, the client never moves to another region. Set \
+             this for Redis locks and INCR.\n#region_failover = false\n",
             regions.join(", ")
         ),
     };
-    let urls = match urls {
+    let urls = match &urls[..] {
         [] => "#urls = [\"https://db.example.org\"]".to_owned(),
         urls => format!("urls = {urls:?}"),
     };
@@ -294,7 +303,7 @@ pub(crate) fn client_toml(layout: &Layout, region: Option<&str>, urls: &[String]
         "# How clients find this cluster: `quorate get --config FILE ...`, or \
          QUORATE_CONFIG=FILE.\n\nendpoints = [\n{lines}]\nca = \"client/ca.pem\"\ncertificate = \
          \"client/client.pem\"\nkey = \"client/client.key\"\n\n# Where the Python client finds the \
-         HTTP API.\n{urls}\n{region}"
+         HTTP API. List only nodes of one region.\n{urls}\n{region}"
     )
 }
 

@@ -1,12 +1,15 @@
 //! The metrics of a gateway without a node.
 
+use std::sync::{Arc, OnceLock};
+
 use prometheus_client::registry::Registry;
+use quorate_client::Client;
 
 use super::http::{FrontendStats, Http};
-use super::table::{new_registry, text_of};
+use super::table::{new_registry, scraped, text_of};
 use super::{process, redis};
 
-/// The metrics of the HTTP API, of the Redis frontend, and of the process.
+/// The metrics of the HTTP API, of the Redis frontend, of the client, and of the process.
 #[derive(Debug)]
 pub(crate) struct GatewayMetrics {
     registry: Registry,
@@ -14,10 +17,20 @@ pub(crate) struct GatewayMetrics {
 }
 
 impl GatewayMetrics {
-    pub(crate) fn new(frontends: &FrontendStats) -> GatewayMetrics {
+    pub(crate) fn new(frontends: &FrontendStats, client: &Arc<OnceLock<Client>>) -> GatewayMetrics {
         let mut registry = new_registry();
         let http = Http::register(&mut registry, &frontends.http);
         redis::register(&mut registry, &frontends.redis);
+        let moves =
+            |client: &OnceLock<Client>| client.get().map(Client::region_moves).unwrap_or_default();
+        scraped!(registry, client, {
+            client_region_failovers: Counter = moves(&client).failovers,
+                "Moves away from a region that was down";
+            client_region_failbacks: Counter = moves(&client).failbacks,
+                "Returns to the gateway's own region";
+            client_region_failed_over: Gauge = moves(&client).is_failed_over,
+                "1 while requests go to another region than the gateway's own";
+        });
         process::register(&mut registry);
         GatewayMetrics { registry, http }
     }

@@ -1,0 +1,226 @@
+//! The I/O of region failover: sends probes, reports moves, and restarts requests in another
+//! region. `regions` makes the decisions.
+//!
+//! A client keeps a connection to each region. The connection gives the round trip, and requests
+//! can use it at once after a move. An idle client in its own region sends nothing but the pings of
+//! its connections.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use quorate_protocol::{Answer, Header, Refusal, Request};
+use quorate_ring::NodeId;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::client::{Client, ClusterView, Shared};
+use crate::error::Error;
+use crate::regions::{AfterRefusal, Move, PROBE_INTERVAL, RegionName, Regions};
+use crate::routing::RequestProgress;
+
+/// How long the answer to a probe is awaited. A late answer still shows that the region is up.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How often a request that waits for a suspect region checks whether the client has moved.
+const MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The pause before a request is sent again to a region that may be down because it refuses.
+const REFUSAL_PAUSE: Duration = Duration::from_millis(250);
+
+/// The time for the handshakes of the search for the nearest region, apart from their round trips.
+const SEARCH_SLACK: Duration = Duration::from_millis(50);
+
+/// The way of one request through the regions.
+#[derive(Default)]
+pub(crate) struct Failover {
+    /// When a region first refused the request.
+    refused_at: Option<Instant>,
+    /// Set if the next attempt finds out whether another region serves the request.
+    detour: Option<Detour>,
+}
+
+struct Detour {
+    refuser: RegionName,
+    error: Error,
+    to: RegionName,
+}
+
+impl Client {
+    /// Reports an event to the regions, and carries out what follows from it.
+    pub(crate) fn update_regions<T>(&self, event: impl FnOnce(&mut Regions) -> T) -> T {
+        let mut regions = self.shared.regions();
+        let result = event(&mut regions);
+        let (moves, starts_ticking) = (regions.take_moves(), regions.start_ticking());
+        drop(regions);
+        for Move { from, to, reason } in moves {
+            let (from, to) = (&*from, &*to);
+            if let Some(reason) = reason {
+                self.shared.metrics.failovers.increment();
+                tracing::warn!(
+                    from,
+                    to,
+                    reason,
+                    "a region is down: requests go to another region, which may lack the latest \
+                     writes"
+                );
+            } else {
+                self.shared.metrics.failbacks.increment();
+                tracing::info!(from, to, "requests return to the client's own region");
+            }
+        }
+        if starts_ticking {
+            tokio::spawn(tick(Arc::downgrade(&self.shared)));
+        }
+        result
+    }
+
+    /// The region for the next attempt of a request.
+    pub(crate) fn region_for(&self, request: &Request, failover: &Failover) -> RegionName {
+        match &failover.detour {
+            Some(detour) => detour.to.clone(),
+            None => (self.shared.regions()).route(request, Instant::now().into_std()),
+        }
+    }
+
+    /// Records the result of a request in a region. Returns `None` if the request must start again.
+    /// It has changed nothing then. This may wait until it is known whether the region is down.
+    pub(crate) async fn settle(
+        &self,
+        request: &Request,
+        result: Result<Answer, Error>,
+        progress: &RequestProgress,
+        failover: &mut Failover,
+        deadline: Instant,
+    ) -> Option<Result<Answer, Error>> {
+        let (region, now) = (&progress.region, Instant::now());
+        let detour = failover.detour.take();
+        let error = match result {
+            Ok(_)
+            | Err(Error::Refused {
+                refusal: Refusal::ConditionFailed(_),
+                ..
+            }) => {
+                self.update_regions(|regions| {
+                    regions.served(region, request);
+                    if let Some(detour) = detour {
+                        regions.served_instead(&detour.refuser, request, now.into_std());
+                    }
+                });
+                return Some(result);
+            }
+            Err(error) if progress.is_exhausted => error,
+            Err(_) => return Some(result),
+        };
+        if let Some(detour) = detour {
+            return Some(Err(detour.error));
+        }
+        if progress.refusals.is_empty() {
+            while self.shared.regions().is_suspect(region) && Instant::now() < deadline {
+                sleep(MOVE_CHECK_INTERVAL).await;
+            }
+        }
+        if Instant::now() >= deadline {
+            return Some(Err(error));
+        }
+        if self.shared.regions().has_left(region) {
+            return None;
+        }
+        let (first_at, refusals) = (*failover.refused_at.get_or_insert(now), &progress.refusals);
+        let next = self.update_regions(|regions| {
+            regions.refused(
+                region,
+                request,
+                refusals,
+                first_at.into_std(),
+                now.into_std(),
+            )
+        });
+        match next {
+            AfterRefusal::Retry if now + REFUSAL_PAUSE < deadline && self.try_spend_retry() => {
+                sleep(REFUSAL_PAUSE).await;
+            }
+            AfterRefusal::Retry | AfterRefusal::Fail => return Some(Err(error)),
+            AfterRefusal::Try(to) => {
+                let refuser = region.clone();
+                failover.detour = Some(Detour { refuser, error, to });
+            }
+        }
+        None
+    }
+
+    /// Waits until the client has left a region because that does not answer.
+    pub(crate) async fn left(&self, region: &str) {
+        if !self.shared.regions().may_move() {
+            return std::future::pending().await;
+        }
+        while !self.shared.regions().has_left(region) {
+            sleep(MOVE_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Looks for a nearer region, before the first request. A probe takes three round trips, so
+    /// this need not wait for far regions.
+    pub(crate) async fn find_nearest_region(&self, deadline: Instant) {
+        let (view, nodes) = (self.view(), self.shared.regions().probes_for_nearest());
+        let probes = nodes.into_iter().map(|node| self.probe_node(&view, node));
+        let round_trip = self.shared.regions().own_round_trip().unwrap_or_default();
+        let deadline = deadline.min(Instant::now() + 4 * round_trip + SEARCH_SLACK);
+        let _ = timeout_at(deadline, JoinSet::from_iter(probes).join_all()).await;
+    }
+
+    /// Surveys the regions, if a survey is due.
+    pub(crate) fn survey(&self, view: &ClusterView) {
+        let due = self.shared.regions().survey(Instant::now().into_std());
+        for region in due {
+            let measure =
+                |node: &NodeId| Some((view.links.get(node)?.healthy()?.round_trip(), *node));
+            let nearest = region.nodes.iter().filter_map(measure).min();
+            if region.is_down || nearest.is_none() {
+                self.probe_node(view, region.probe);
+            }
+            if let Some((round_trip, node)) = nearest {
+                self.update_regions(|regions| regions.measured(node, round_trip));
+            }
+        }
+    }
+
+    /// Probes a node in the background, and measures the round trip.
+    pub(crate) fn probe_node(&self, view: &ClusterView, node: NodeId) -> JoinHandle<()> {
+        let (client, link) = (self.clone(), view.links.get(&node).cloned());
+        let probe = async move {
+            let Ok(open) = link?.connect(&client.shared.transport).await else {
+                client.update_regions(|regions| regions.dial_failed(node));
+                return None;
+            };
+            let mut sent = open.send(Header::default(), Request::Describe).ok()?;
+            let answer = sent.answer().await.ok()?;
+            client.update_regions(|regions| {
+                match answer {
+                    Answer::Described(described) if described.not_ready.is_none() => {
+                        regions.ready(node, Instant::now().into_std());
+                    }
+                    _ => regions.answered(node),
+                }
+                regions.measured(node, open.round_trip());
+            });
+            Some(())
+        };
+        tokio::spawn(async move { _ = timeout(PROBE_TIMEOUT, probe).await })
+    }
+}
+
+/// Sends the rounds of probes. Ends when none are needed, or when the client is dropped.
+async fn tick(shared: Weak<Shared>) {
+    while let Some(client) = shared.upgrade().map(Client::of) {
+        let Some(nodes) = client.update_regions(Regions::tick) else {
+            return;
+        };
+        let view = client.view();
+        for node in nodes {
+            client.probe_node(&view, node);
+        }
+        client.survey(&view);
+        drop((client, view));
+        sleep(PROBE_INTERVAL).await;
+    }
+}

@@ -1,0 +1,204 @@
+//! The failure detector for one region. A region is down in three cases:
+//!
+//! 1. None of its nodes accepts a connection.
+//! 2. None of its nodes has answered for a second, although the client has probed them. An overdue
+//!    answer only makes the region *suspect*, which starts the probes.
+//! 3. It has refused all requests of one class for a second because of a [`Shortage`], and another
+//!    region serves them.
+//!
+//! In the first two cases, the region is back when a node says that it is ready. A node without
+//! room says that too. So the third case works like a circuit breaker: the region is back when it
+//! serves a trial request.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use quorate_protocol::Request;
+use quorate_ring::NodeId;
+
+use super::shortage::{RequestClass, Shortage};
+
+/// The minimum time between two rounds of probes.
+pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// So many unanswered rounds make a second. The detector counts rounds and not time, so that a
+/// client does not blame a region for a stall of its own process.
+const PROBE_ROUNDS: u32 = 10;
+
+/// For how long a region must refuse, and the time between two trial requests.
+const REFUSING_TIME: Duration = Duration::from_secs(1);
+
+/// Refusals that are further apart do not belong to the same streak.
+const STREAK_GAP_MAX: Duration = Duration::from_secs(2);
+
+/// The number of classes whose refusals are tracked at a time.
+const STREAKS_MAX: usize = 32;
+
+/// If the client has had no trial request for this long, a ready node ends the outage.
+const REFUSAL_AGE_MAX: Duration = Duration::from_secs(10);
+
+/// Refusals of one class of requests, without a success in between.
+#[derive(Debug)]
+struct Streak {
+    class: RequestClass,
+    shortage: Shortage,
+    first_at: Instant,
+    last_at: Instant,
+}
+
+#[derive(Debug)]
+enum Outage {
+    NoConnection,
+    NoAnswer,
+    Refusals { streak: Streak, trial_at: Instant },
+}
+
+/// What a refusal says about a region.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) enum Refusing {
+    /// The region serves other requests of this class.
+    NotAll,
+    /// It has refused the class for less than a second.
+    Briefly,
+    Steadily,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Health {
+    outage: Option<Outage>,
+    /// Whether the region is down, and has not answered since.
+    is_unreachable: bool,
+    /// The unanswered rounds of probes, if the region is suspect.
+    rounds: Option<u32>,
+    /// The nodes whose dials have failed since the region last answered.
+    failed_dials: BTreeSet<NodeId>,
+    streaks: Vec<Streak>,
+}
+
+impl Health {
+    /// Why the region is down. `None` if it is up.
+    pub(super) fn outage(&self) -> Option<&'static str> {
+        Some(match self.outage.as_ref()? {
+            Outage::NoConnection => "none of its nodes accepts a connection",
+            Outage::NoAnswer => "none of its nodes has answered for a second",
+            Outage::Refusals { streak, .. } => streak.shortage.text(),
+        })
+    }
+
+    pub(super) fn is_unreachable(&self) -> bool {
+        self.is_unreachable
+    }
+
+    pub(super) fn is_suspect(&self) -> bool {
+        self.rounds.is_some()
+    }
+
+    pub(super) fn suspect(&mut self) {
+        if !self.is_unreachable {
+            self.rounds.get_or_insert(0);
+        }
+    }
+
+    /// Counts a round of probes. Returns whether to send them.
+    pub(super) fn next_round(&mut self) -> bool {
+        match &mut self.rounds {
+            Some(PROBE_ROUNDS) => self.become_unreachable(Outage::NoAnswer),
+            Some(rounds) => *rounds += 1,
+            None => {}
+        }
+        self.is_suspect()
+    }
+
+    pub(super) fn dial_failed(&mut self, node: NodeId, all: &[NodeId]) {
+        self.failed_dials.insert(node);
+        if all.iter().all(|node| self.failed_dials.contains(node)) {
+            self.become_unreachable(Outage::NoConnection);
+        }
+    }
+
+    fn become_unreachable(&mut self, outage: Outage) {
+        (self.outage, self.is_unreachable, self.rounds) = (Some(outage), true, None);
+    }
+
+    pub(super) fn answered(&mut self) {
+        (self.is_unreachable, self.rounds) = (false, None);
+        self.failed_dials.clear();
+    }
+
+    pub(super) fn ready(&mut self, now: Instant) {
+        self.end_outage_unless(|streak| now < streak.last_at + REFUSAL_AGE_MAX);
+    }
+
+    pub(super) fn served(&mut self, request: &Request) {
+        self.answered();
+        self.streaks.retain(|streak| !streak.class.has(request));
+        self.end_outage_unless(|streak| !streak.class.has(request));
+    }
+
+    fn end_outage_unless(&mut self, goes_on: impl Fn(&Streak) -> bool) {
+        if !matches!(&self.outage, Some(Outage::Refusals { streak, .. }) if goes_on(streak)) {
+            self.outage = None;
+        }
+    }
+
+    /// Records a refusal. `first_at` is when this request was first refused.
+    pub(super) fn refused(
+        &mut self,
+        request: &Request,
+        shortage: Shortage,
+        first_at: Instant,
+        now: Instant,
+    ) -> Refusing {
+        if let Some(Outage::Refusals { streak, .. }) = &mut self.outage {
+            streak.last_at = now;
+            return Refusing::Steadily;
+        }
+        self.streaks
+            .retain(|one| now < one.last_at + STREAK_GAP_MAX);
+        if let Some(streak) = self.streaks.iter_mut().find(|one| one.class.has(request)) {
+            (streak.shortage, streak.last_at) = (shortage, now);
+            if now >= streak.first_at + REFUSING_TIME {
+                return Refusing::Steadily;
+            }
+            if streak.first_at <= first_at {
+                return Refusing::Briefly;
+            }
+        } else if let Some(class) = RequestClass::of(request)
+            && self.streaks.len() < STREAKS_MAX
+        {
+            self.streaks.push(Streak {
+                class,
+                shortage,
+                first_at: now,
+                last_at: now,
+            });
+            if now <= first_at {
+                return Refusing::Briefly;
+            }
+        }
+        Refusing::NotAll
+    }
+
+    /// Records that another region has served a request that this one refuses steadily.
+    pub(super) fn served_elsewhere(&mut self, request: &Request, now: Instant) {
+        let at = self.streaks.iter().position(|one| one.class.has(request));
+        if let (Some(at), None) = (at, &self.outage) {
+            self.outage = Some(Outage::Refusals {
+                streak: self.streaks.swap_remove(at),
+                trial_at: now + REFUSING_TIME,
+            });
+        }
+    }
+
+    /// Whether this request shall find out if the region still refuses.
+    pub(super) fn take_trial(&mut self, request: &Request, now: Instant) -> bool {
+        let Some(Outage::Refusals { streak, trial_at }) = &mut self.outage else {
+            return false;
+        };
+        let is_trial = now >= *trial_at && streak.class.has(request);
+        if is_trial {
+            *trial_at = now + REFUSING_TIME;
+        }
+        is_trial
+    }
+}

@@ -1,0 +1,428 @@
+//! Region failover: chooses the region (data centre) that a request goes to. No I/O and no clock:
+//! the driver reports what it has seen, and sends the probes.
+//!
+//! Another region may lack the latest writes, and has its own owners of Redis keys. So a client
+//! sends all requests to its *own* region until that is down. Then it moves to the nearest region
+//! that is up, and stays there until its own region is back. `health` decides whether a region is
+//! down.
+//!
+//! The own region is the configured one, or else the nearest one. Only the first measurement of a
+//! region can make it the nearest, because later ones would let load move a client.
+
+mod health;
+mod shortage;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorate_protocol::{Refusal, Request};
+use quorate_ring::{Layout, NodeId};
+
+pub(crate) use self::health::PROBE_INTERVAL;
+use self::health::{Health, Refusing};
+use self::shortage::Shortage;
+
+/// The time between two surveys. It limits how often a client dials a region that is down.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// When a client first surveys the regions. Commands that make one request end before that, so they
+/// do not connect to nodes that they do not need.
+const FIRST_SURVEY: Duration = Duration::from_millis(100);
+
+/// How many nodes of a suspect region get a probe in one round. Ten rounds reach 40 nodes.
+const PROBES_PER_ROUND: usize = 4;
+
+/// A region is nearer than another only if its round trip is shorter by a fifth and by this much.
+const NEARER_BY: Duration = Duration::from_millis(2);
+
+/// The name of a region.
+pub(crate) type RegionName = Arc<str>;
+
+/// What the configuration says about regions.
+#[derive(Clone, Debug)]
+pub(crate) struct RegionPolicy {
+    /// The client's own region. `None` for the nearest.
+    pub(crate) region: Option<String>,
+    /// Whether the client may leave its own region.
+    pub(crate) allows_failover: bool,
+}
+
+/// A change of the region that gets the requests.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Move {
+    pub(crate) from: RegionName,
+    pub(crate) to: RegionName,
+    /// Why the client has left `from`. `None` if `to` is its own region.
+    pub(crate) reason: Option<&'static str>,
+}
+
+/// What to do with a request that the nodes of a region have refused.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) enum AfterRefusal {
+    /// Return the refusal.
+    Fail,
+    /// Send the request again after a pause.
+    Retry,
+    /// Send the request to this region. If that serves it, call [`Regions::served_instead`].
+    Try(RegionName),
+}
+
+/// One region in a survey.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) struct SurveyedRegion {
+    pub(crate) nodes: Vec<NodeId>,
+    pub(crate) is_down: bool,
+    /// The node to probe if the region is down, or if none of its nodes is connected.
+    pub(crate) probe: NodeId,
+}
+
+#[derive(Debug)]
+struct Region {
+    name: RegionName,
+    /// Sorted.
+    nodes: Vec<NodeId>,
+    /// The node that has answered last. The client probably has a connection to it.
+    contact: Option<NodeId>,
+    /// The shortest measurement, because load can only make one longer.
+    round_trip: Option<Duration>,
+    /// Whether the next measurement may make this the client's own region.
+    may_be_nearest: bool,
+    /// Counts probes, so that each goes to another node.
+    probes: usize,
+    health: Health,
+}
+
+impl Region {
+    fn next_probe(&mut self) -> NodeId {
+        self.probes = (self.probes + 1) % self.nodes.len();
+        self.nodes[self.probes]
+    }
+
+    fn next_round(&mut self) -> Vec<NodeId> {
+        let count = self.nodes.len().min(PROBES_PER_ROUND);
+        (0..count).map(|_| self.next_probe()).collect()
+    }
+}
+
+/// All regions of the cluster, as one client sees them.
+#[derive(Debug)]
+pub(crate) struct Regions {
+    all: Vec<Region>,
+    own: RegionName,
+    /// The region that gets the requests.
+    current: RegionName,
+    allows_failover: bool,
+    /// Whether a request was routed. Before that, a change of the region is no move.
+    is_used: bool,
+    /// Whether the driver calls [`Regions::tick`].
+    is_ticking: bool,
+    next_survey: Instant,
+    random: usize,
+    moves: Vec<Move>,
+}
+
+impl Regions {
+    /// `first` is a node that the client has reached. `random` lets different clients probe
+    /// different nodes.
+    pub(crate) fn new(
+        policy: RegionPolicy,
+        layout: &Layout,
+        first: NodeId,
+        random: u16,
+        now: Instant,
+    ) -> Self {
+        // A node that has not joined yet is in no layout.
+        let reached = layout.node(first).unwrap_or(&layout.nodes()[0]);
+        let own = RegionName::from(policy.region.as_deref().unwrap_or(&reached.region));
+        let mut regions = Regions {
+            all: Vec::new(),
+            current: own.clone(),
+            own,
+            allows_failover: policy.allows_failover,
+            is_used: false,
+            is_ticking: false,
+            next_survey: now + FIRST_SURVEY,
+            random: random.into(),
+            moves: Vec::new(),
+        };
+        regions.use_layout(layout);
+        for region in &mut regions.all {
+            region.may_be_nearest = policy.region.is_none() && region.name != regions.own;
+        }
+        regions.answered(first);
+        regions
+    }
+
+    /// Takes the regions from a new layout. A region with a new node counts as up.
+    pub(crate) fn use_layout(&mut self, layout: &Layout) {
+        let mut before = std::mem::take(&mut self.all);
+        for name in layout.regions() {
+            let nodes = layout.nodes().iter().filter(|node| node.region == name);
+            let mut region = Region {
+                name: name.into(),
+                nodes: nodes.map(|node| node.id).collect(),
+                contact: None,
+                round_trip: None,
+                may_be_nearest: false,
+                probes: self.random,
+                health: Health::default(),
+            };
+            if let Some(old) = before.iter_mut().find(|old| old.name == region.name) {
+                region.contact = old.contact.filter(|node| region.nodes.contains(node));
+                region.round_trip = old.round_trip;
+                region.may_be_nearest = old.may_be_nearest;
+                let is_old = |node| old.nodes.binary_search(node).is_ok();
+                if region.nodes.iter().all(is_old) {
+                    region.health = std::mem::take(&mut old.health);
+                }
+            }
+            if !region.nodes.is_empty() {
+                self.all.push(region);
+            }
+        }
+        self.choose();
+    }
+
+    fn named(&self, name: &str) -> Option<&Region> {
+        self.all.iter().find(|region| *region.name == *name)
+    }
+
+    fn named_mut(&mut self, name: &str) -> Option<&mut Region> {
+        self.all.iter_mut().find(|region| *region.name == *name)
+    }
+
+    fn of_node(&mut self, node: NodeId) -> Option<&mut Region> {
+        let holds = |region: &&mut Region| region.nodes.binary_search(&node).is_ok();
+        self.all.iter_mut().find(holds)
+    }
+
+    /// Whether there is a region to move to. If not, the health of regions is not tracked.
+    pub(crate) fn may_move(&self) -> bool {
+        self.allows_failover && self.all.len() > 1
+    }
+
+    /// The best region apart from `except`. If all are down, one that answers is the best.
+    fn best(&self, except: Option<&str>) -> Option<&Region> {
+        let others = self.all.iter().filter(|r| Some(&*r.name) != except);
+        others.min_by_key(|region| {
+            let is_down = region.health.outage().is_some();
+            (
+                region.health.is_unreachable(),
+                is_down,
+                is_down || region.name != self.own,
+                region.name != self.current,
+                region.round_trip.unwrap_or(Duration::MAX),
+            )
+        })
+    }
+
+    /// Makes the best region the current one.
+    fn choose(&mut self) {
+        let to = match self.best(None) {
+            Some(best) if self.allows_failover => &best.name,
+            _ => &self.own,
+        };
+        if *to == self.current {
+            return;
+        }
+        let to = to.clone();
+        let from = std::mem::replace(&mut self.current, to.clone());
+        let outage = self.named(&from).and_then(|from| from.health.outage());
+        let reason = (to != self.own).then(|| outage.unwrap_or("it has left the cluster"));
+        if self.is_used {
+            self.moves.push(Move { from, to, reason });
+        }
+    }
+
+    /// The moves since the last call.
+    pub(crate) fn take_moves(&mut self) -> Vec<Move> {
+        std::mem::take(&mut self.moves)
+    }
+
+    /// Whether requests go to another region than the client's own.
+    pub(crate) fn is_failed_over(&self) -> bool {
+        self.current != self.own
+    }
+
+    /// Whether requests may ever go to this region.
+    pub(crate) fn allows(&self, region: &str) -> bool {
+        self.allows_failover || *self.own == *region
+    }
+
+    /// The region for a request. If the own region is down because it refuses such requests, it
+    /// gets one of them each second.
+    pub(crate) fn route(&mut self, request: &Request, now: Instant) -> RegionName {
+        self.is_used = true;
+        let own = self.all.iter_mut().find(|region| region.name == self.own);
+        if own.is_some_and(|own| own.health.take_trial(request, now)) {
+            return self.own.clone();
+        }
+        self.current.clone()
+    }
+
+    /// The node of a region that has answered last, or else any of its nodes.
+    pub(crate) fn contact(&self, region: &str) -> Option<NodeId> {
+        let region = self.named(region)?;
+        Some(region.contact.unwrap_or(region.nodes[0]))
+    }
+
+    /// Whether the client still finds out if this region answers.
+    pub(crate) fn is_suspect(&self, region: &str) -> bool {
+        self.named(region).is_some_and(|r| r.health.is_suspect())
+    }
+
+    /// Whether a request should stop waiting for this region, and go to the current one.
+    pub(crate) fn has_left(&self, region: &str) -> bool {
+        let is_unreachable = self.named(region).is_none_or(|r| r.health.is_unreachable());
+        is_unreachable && *self.current != *region
+    }
+
+    /// Records any answer of a node, also a refusal.
+    pub(crate) fn answered(&mut self, node: NodeId) {
+        if let Some(region) = self.of_node(node) {
+            region.contact = Some(node);
+            region.health.answered();
+            self.choose();
+        }
+    }
+
+    /// Records that a node has answered a probe, and has said that it is ready.
+    pub(crate) fn ready(&mut self, node: NodeId, now: Instant) {
+        if let Some(region) = self.of_node(node) {
+            region.health.ready(now);
+        }
+        self.answered(node);
+    }
+
+    /// Records that a region has carried out a request.
+    pub(crate) fn served(&mut self, region: &str, request: &Request) {
+        if let Some(region) = self.named_mut(region) {
+            region.health.served(request);
+            self.choose();
+        }
+    }
+
+    /// Records that a request has waited for a node for too long, or could not reach it.
+    pub(crate) fn silent(&mut self, node: NodeId) {
+        if self.may_move()
+            && let Some(region) = self.of_node(node)
+        {
+            region.health.suspect();
+        }
+    }
+
+    /// Records that a dial has failed.
+    pub(crate) fn dial_failed(&mut self, node: NodeId) {
+        if self.may_move()
+            && let Some(region) = self.of_node(node)
+        {
+            region.health.dial_failed(node, &region.nodes);
+            self.choose();
+        }
+    }
+
+    /// Records that all reachable nodes of a region have refused a request. `first_at` is when the
+    /// request was first refused.
+    pub(crate) fn refused(
+        &mut self,
+        region: &str,
+        request: &Request,
+        refusals: &[Refusal],
+        first_at: Instant,
+        now: Instant,
+    ) -> AfterRefusal {
+        let shortage = Shortage::of(refusals, region).filter(|_| self.may_move());
+        let (Some(shortage), Some(refuser)) = (shortage, self.named_mut(region)) else {
+            return AfterRefusal::Fail;
+        };
+        let refusing = refuser.health.refused(request, shortage, first_at, now);
+        let other = self.best(Some(region));
+        match (refusing, other.filter(|r| r.health.outage().is_none())) {
+            (Refusing::Briefly, Some(_)) => AfterRefusal::Retry,
+            (Refusing::Steadily, Some(other)) => AfterRefusal::Try(other.name.clone()),
+            (Refusing::NotAll, _) | (_, None) => AfterRefusal::Fail,
+        }
+    }
+
+    /// Records that another region has served a request that `refuser` refuses. Only this proves
+    /// that the cause is in that region, and not in the request or in the whole cluster.
+    pub(crate) fn served_instead(&mut self, refuser: &str, request: &Request, now: Instant) {
+        if let Some(region) = self.named_mut(refuser) {
+            region.health.served_elsewhere(request, now);
+            self.choose();
+        }
+    }
+
+    pub(crate) fn own_round_trip(&self) -> Option<Duration> {
+        self.named(&self.own)?.round_trip
+    }
+
+    /// Records a measured round trip to a node.
+    pub(crate) fn measured(&mut self, node: NodeId, round_trip: Duration) {
+        let own = self.own_round_trip();
+        let margin = NEARER_BY.max(round_trip / 4);
+        let is_nearer = own.is_some_and(|own| round_trip + margin < own);
+        let may_change = self.allows_failover || !self.is_used;
+        let Some(region) = self.of_node(node) else {
+            return;
+        };
+        region.round_trip = Some(round_trip.min(region.round_trip.unwrap_or(round_trip)));
+        if std::mem::take(&mut region.may_be_nearest) && is_nearer && may_change {
+            self.own = region.name.clone();
+            self.choose();
+        }
+    }
+
+    /// The nodes to probe in order to find the nearest region. None if no region can be nearer.
+    pub(crate) fn probes_for_nearest(&mut self) -> Vec<NodeId> {
+        let own = self.own_round_trip();
+        let is_far = own.is_some_and(|own| own > NEARER_BY);
+        let regions = self.all.iter_mut().filter(|r| is_far && r.may_be_nearest);
+        regions.flat_map(Region::next_round).collect()
+    }
+
+    /// The regions to survey now. None if no survey is due, or if the client cannot move.
+    pub(crate) fn survey(&mut self, now: Instant) -> Vec<SurveyedRegion> {
+        if !self.may_move() || now < self.next_survey {
+            return Vec::new();
+        }
+        self.next_survey = now + SURVEY_INTERVAL;
+        let surveyed = self.all.iter_mut().map(|region| SurveyedRegion {
+            nodes: region.nodes.clone(),
+            is_down: region.health.outage().is_some(),
+            probe: region.next_probe(),
+        });
+        surveyed.collect()
+    }
+
+    /// Whether a region is suspect, or the client waits for its own region to return.
+    fn needs_ticks(&self) -> bool {
+        let is_awaited = |region: &Region| {
+            region.health.is_suspect() || (region.name == self.own && self.is_failed_over())
+        };
+        self.all.iter().any(is_awaited)
+    }
+
+    /// Whether the driver must begin to call [`Regions::tick`].
+    pub(crate) fn start_ticking(&mut self) -> bool {
+        let starts = !self.is_ticking && self.needs_ticks();
+        self.is_ticking |= starts;
+        starts
+    }
+
+    /// Begins the next round of probes, and returns their nodes. The driver calls this again after
+    /// [`PROBE_INTERVAL`], unless the result is `None`.
+    pub(crate) fn tick(&mut self) -> Option<Vec<NodeId>> {
+        self.is_ticking = self.needs_ticks();
+        let mut probes = Vec::new();
+        for region in &mut self.all {
+            if region.health.next_round() {
+                probes.extend(region.next_round());
+            }
+        }
+        self.choose();
+        self.is_ticking.then_some(probes)
+    }
+}

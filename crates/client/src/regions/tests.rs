@@ -1,0 +1,336 @@
+//! Tests the choice of the region in virtual time.
+
+use quorate_protocol::{Action, Get, KeyWrite, Options, RegionReplicas, Value, Write};
+use quorate_ring::{ClusterId, LayoutSpec, NodeSpec};
+
+use super::*;
+
+const MS: Duration = Duration::from_millis(1);
+const FULL: Refusal = Refusal::DiskFull { free: 0, needed: 1 };
+
+/// The nodes of `eu`. Nodes 7 to 12 are in `us`, and 13 to 18 in `ap`.
+const EU: [u64; 6] = [1, 2, 3, 4, 5, 6];
+
+fn layout(regions: &[&str]) -> Layout {
+    let node = |id: u64| NodeSpec {
+        id: NodeId(id),
+        name: format!("node-{id}"),
+        region: ["eu", "us", "ap"][(id as usize - 1) / 6].into(),
+        zone: format!("z{id}"),
+        weight: 1,
+        quic: format!("10.0.0.{id}:7400"),
+        http: format!("10.0.0.{id}:8080"),
+        machine: None,
+    };
+    let nodes = (1..=18).map(node).filter(|n| regions.contains(&&*n.region));
+    Layout::first(ClusterId(7), LayoutSpec::new(nodes.collect())).unwrap()
+}
+
+fn get() -> Request {
+    Request::Get(Get::new("b", "k", Options::default()))
+}
+
+fn put() -> Request {
+    let put = Action::put(Value::new("v"));
+    Request::Write(Write::one(KeyWrite::new("b", "k", put)))
+}
+
+fn lacks_replicas(region: &str, answered: u32) -> Refusal {
+    Refusal::Unavailable {
+        needed: answered + 1,
+        answered,
+        regions: vec![RegionReplicas {
+            region: region.to_owned(),
+            replicas: 3,
+            answered,
+        }],
+    }
+}
+
+/// A client, and its driver.
+struct World {
+    regions: Regions,
+    now: Instant,
+}
+
+impl World {
+    fn new(region: Option<&str>, allows_failover: bool, first: u64) -> World {
+        let policy = RegionPolicy {
+            region: region.map(str::to_owned),
+            allows_failover,
+        };
+        let (layout, now) = (layout(&["eu", "us", "ap"]), Instant::now());
+        let regions = Regions::new(policy, &layout, NodeId(first), 0, now);
+        World { regions, now }
+    }
+
+    /// A client in `eu`, to which `us` is nearer than `ap`.
+    fn in_eu(allows_failover: bool) -> World {
+        let mut world = World::new(Some("eu"), allows_failover, 1);
+        for (node, ms) in [(1, 1), (7, 90), (13, 220)] {
+            world.regions.measured(NodeId(node), ms * MS);
+        }
+        assert_eq!(world.region(), "eu");
+        world
+    }
+
+    /// The region that gets a read now.
+    fn region(&mut self) -> String {
+        self.regions.route(&get(), self.now).to_string()
+    }
+
+    fn reasons(&mut self) -> Vec<Option<&'static str>> {
+        let moves = self.regions.take_moves();
+        moves.into_iter().map(|one| one.reason).collect()
+    }
+
+    /// Lets time pass. All nodes but the `silent` ones answer their probes, and are ready.
+    fn run(&mut self, ms: u32, silent: &[u64]) {
+        let until = self.now + ms * MS;
+        while self.now < until {
+            let mut probes = self.regions.tick().unwrap_or_default();
+            probes.extend(self.regions.survey(self.now).iter().map(|one| one.probe));
+            for node in probes.into_iter().filter(|node| !silent.contains(&node.0)) {
+                self.regions.ready(node, self.now);
+            }
+            self.now += PROBE_INTERVAL;
+        }
+    }
+
+    /// Makes requests to all nodes of `eu` overdue.
+    fn overdue(&mut self) {
+        for node in EU {
+            self.regions.silent(NodeId(node));
+        }
+    }
+
+    /// Lets `eu` refuse a put again and again. Returns the last decision, and the time until then.
+    fn refuse(&mut self, refusals: &[Refusal]) -> (AfterRefusal, Duration) {
+        let began = self.now;
+        loop {
+            match self
+                .regions
+                .refused("eu", &put(), refusals, began, self.now)
+            {
+                AfterRefusal::Retry => self.run(200, &[]),
+                other => return (other, self.now - began),
+            }
+            // Reads need neither room nor a clock.
+            self.regions.served("eu", &get());
+        }
+    }
+
+    /// A client that has left `eu` because of this refusal.
+    fn refused_with(refusal: Refusal) -> World {
+        let mut world = World::in_eu(true);
+        let elsewhere = AfterRefusal::Try("us".into());
+        assert_eq!(world.refuse(&[refusal]), (elsewhere, 1_000 * MS));
+        assert_eq!(world.region(), "eu");
+        world.regions.served_instead("eu", &put(), world.now);
+        assert_eq!(world.region(), "us");
+        world
+    }
+}
+
+#[test]
+fn stalls_of_less_than_a_second_move_no_client() {
+    let mut world = World::in_eu(true);
+    for ms in [100, 500, 900].repeat(20) {
+        world.overdue();
+        world.run(ms, &EU);
+        world.run(100, &[]);
+    }
+    assert_eq!(world.reasons(), []);
+    assert_eq!(world.regions.tick(), None);
+}
+
+#[test]
+fn one_node_that_answers_keeps_a_client_in_its_region() {
+    for alive in EU {
+        let mut world = World::in_eu(true);
+        let dead = Vec::from_iter(EU.into_iter().filter(|node| *node != alive));
+        for _ in 0..50 {
+            world.overdue();
+            for node in &dead {
+                world.regions.dial_failed(NodeId(*node));
+            }
+            world.run(100, &dead);
+        }
+        assert_eq!(world.reasons(), []);
+    }
+}
+
+#[test]
+fn a_stall_of_the_client_itself_is_no_outage() {
+    let mut world = World::in_eu(true);
+    world.overdue();
+    world.run(100, &EU);
+    world.now += 60_000 * MS;
+    world.run(100, &EU);
+    assert_eq!(world.region(), "eu");
+}
+
+#[test]
+fn a_client_leaves_a_silent_region_after_a_second_and_returns_when_a_node_is_ready() {
+    let mut world = World::in_eu(true);
+    world.overdue();
+    assert!(world.regions.start_ticking() && !world.regions.start_ticking());
+    world.run(1_000, &EU);
+    assert!(world.regions.is_suspect("eu") && !world.regions.has_left("eu"));
+    world.run(100, &EU);
+    assert!(world.regions.has_left("eu"));
+    world.run(30_000, &EU);
+    // This node has just started, and is not ready.
+    world.regions.answered(NodeId(1));
+    assert_eq!(world.region(), "us");
+    assert!(world.regions.tick().is_some(), "an idle client probes too");
+    world.run(1_000, &[]);
+    assert_eq!(world.region(), "eu");
+    let silent = Some("none of its nodes has answered for a second");
+    assert_eq!(world.reasons(), [silent, None]);
+}
+
+#[test]
+fn a_client_moves_at_once_if_no_node_accepts_a_connection() {
+    let mut world = World::in_eu(true);
+    for (nodes, next) in [(1..=6, "us"), (7..=12, "ap")] {
+        for node in nodes {
+            assert_ne!(world.region(), next);
+            world.regions.dial_failed(NodeId(node));
+        }
+        assert_eq!(world.region(), next);
+    }
+    // Only its own region makes the client leave a region that is up.
+    world.run(3_000, &EU);
+    assert_eq!(world.region(), "ap");
+    world.run(1_000, &[]);
+    assert_eq!(world.region(), "eu");
+}
+
+#[test]
+fn a_region_that_refuses_for_a_second_is_left_until_it_serves_a_trial() {
+    let clock = Refusal::ClockOff(String::new());
+    for refusal in [lacks_replicas("eu", 1), FULL, clock] {
+        let mut world = World::refused_with(refusal.clone());
+        let mut trials = 0;
+        for _ in 0..300 {
+            world.run(100, &[]);
+            if &*world.regions.route(&put(), world.now) == "eu" {
+                trials += 1;
+                let at_once = (AfterRefusal::Try("us".into()), Duration::ZERO);
+                assert_eq!(world.refuse(std::slice::from_ref(&refusal)), at_once);
+            }
+        }
+        assert_eq!((trials, world.reasons().len()), (30, 1));
+        world.regions.served("eu", &put());
+        assert_eq!(world.reasons(), [None]);
+    }
+}
+
+#[test]
+fn a_client_without_trial_requests_returns_after_ten_seconds() {
+    let mut world = World::refused_with(FULL);
+    world.run(9_900, &[]);
+    assert_eq!(world.region(), "us");
+    world.run(1_100, &[]);
+    assert_eq!(world.region(), "eu");
+}
+
+#[test]
+fn overload_and_quorums_beyond_a_local_majority_fail_in_the_region() {
+    let all = [
+        vec![Refusal::Overloaded],
+        vec![FULL, Refusal::Overloaded],
+        vec![lacks_replicas("eu", 2)],
+        vec![lacks_replicas("us", 0)],
+    ];
+    for refusals in all {
+        let mut world = World::in_eu(true);
+        for _ in 0..30 {
+            assert_eq!(
+                world.refuse(&refusals),
+                (AfterRefusal::Fail, Duration::ZERO)
+            );
+            world.run(100, &[]);
+        }
+    }
+}
+
+#[test]
+fn a_key_without_replicas_fails_while_the_region_serves_other_keys() {
+    let mut world = World::in_eu(true);
+    let refusals = [lacks_replicas("eu", 1)];
+    for _ in 0..30 {
+        let began = world.now;
+        let first = world.regions.refused("eu", &put(), &refusals, began, began);
+        world.run(200, &[]);
+        world.regions.served("eu", &put());
+        let second = (world.regions).refused("eu", &put(), &refusals, began, world.now);
+        assert_eq!((first, second), (AfterRefusal::Retry, AfterRefusal::Fail));
+    }
+}
+
+#[test]
+fn without_failover_a_client_never_moves() {
+    let mut world = World::in_eu(false);
+    assert_eq!(world.refuse(&[FULL]), (AfterRefusal::Fail, Duration::ZERO));
+    world.overdue();
+    for node in EU {
+        world.regions.dial_failed(NodeId(node));
+    }
+    world.run(5_000, &EU);
+    world.regions.use_layout(&layout(&["us", "ap"]));
+    assert_eq!((world.region(), world.reasons()), ("eu".into(), vec![]));
+}
+
+#[test]
+fn a_client_leaves_a_region_that_has_retired() {
+    let mut world = World::in_eu(true);
+    world.regions.use_layout(&layout(&["us", "ap"]));
+    assert_eq!(world.region(), "us");
+    assert_eq!(world.reasons(), [Some("it has left the cluster")]);
+    assert_eq!(world.regions.tick(), None);
+}
+
+#[test]
+fn only_the_first_measurement_makes_a_region_the_nearest() {
+    let mut world = World::new(None, true, 13);
+    world.regions.measured(NodeId(13), 220 * MS);
+    assert_eq!(world.regions.probes_for_nearest().len(), 8);
+    for (node, ms) in [(1, 30), (7, 29)] {
+        world.regions.measured(NodeId(node), ms * MS);
+    }
+    for _ in 0..100 {
+        assert_eq!(world.region(), "eu");
+        world.regions.measured(NodeId(1), 300 * MS);
+        world.regions.measured(NodeId(7), MS);
+    }
+    assert_eq!(world.reasons(), []);
+
+    let mut near = World::new(None, true, 1);
+    near.regions.measured(NodeId(1), MS);
+    assert_eq!(near.regions.probes_for_nearest(), []);
+}
+
+#[test]
+fn the_configured_region_is_used_however_far_it_is() {
+    let mut world = World::new(Some("ap"), true, 1);
+    for (node, ms) in [(13, 220), (1, 1), (7, 90)] {
+        world.regions.measured(NodeId(node), ms * MS);
+    }
+    assert_eq!(world.region(), "ap");
+}
+
+#[test]
+fn regions_are_surveyed_once_a_second_and_only_where_there_are_several() {
+    let World { mut regions, now } = World::in_eu(true);
+    assert_eq!(regions.survey(now), []);
+    assert_eq!(regions.survey(now + FIRST_SURVEY).len(), 3);
+    assert_eq!(regions.survey(now + SURVEY_INTERVAL), []);
+    assert_eq!(regions.survey(now + 2 * SURVEY_INTERVAL).len(), 3);
+
+    regions.use_layout(&layout(&["eu"]));
+    regions.silent(NodeId(1));
+    assert_eq!(regions.survey(now + 9 * SURVEY_INTERVAL), []);
+    assert!(!regions.start_ticking());
+}
