@@ -29,7 +29,7 @@ def before_call(context, case, kwargs):
     # A context cannot be made up. Those from earlier answers are longer than this.
     if len(headers.get("Quorate-Context", "")) < 40:
         headers.pop("Quorate-Context", None)
-    # A put accepts read quorums only together with a condition.
-    if case.method == "PUT" and not CONDITIONS & set(headers):
+    # Most writes take read quorums only together with a condition.
+    if case.method in ("PUT", "POST") and not CONDITIONS & set(headers):
         query.pop("r", None)
         query.pop("pr", None)

@@ -58,7 +58,8 @@ pub fn names_too_many(body: &[u8]) -> bool {
 
 impl Request {
     /// Reads a body: `{"increment": 5}`, `{"add": ["a"], "remove": ["b"]}` or `{"update": {…},
-    /// "remove": ["old_set"]}`. Each may also have `context`, `op_id` and `again`.
+    /// "remove": ["old_set"]}`. A change of a set or map may also have `context`. An operation with
+    /// an increment may have `op_id` and `again`.
     ///
     /// # Errors
     /// What is wrong, and where.
@@ -72,7 +73,7 @@ impl Request {
         };
         let mut body = body.clone();
         let mut word = |key: &str| match body.remove(key) {
-            None | Some(Json::Null) => Ok(None),
+            None => Ok(None),
             Some(Json::String(text)) => Ok(Some(text)),
             Some(other) => Err(expected(key, "a string", &other)),
         };
@@ -80,13 +81,34 @@ impl Request {
         let id = op_id.as_deref().map(OpId::of).transpose();
         id.map_err(|e| wrong("op_id", e.to_string()))?;
         let again = match body.remove("again") {
-            None | Some(Json::Null) => false,
+            None => false,
             Some(Json::Bool(again)) => again,
             Some(other) => return Err(expected("again", "true or false", &other)),
         };
         let operation = operation(&body, "", 0)?;
         if operation.named() > NAMED_MAX {
             return Err(wrong("body", NAMES_TOO_MANY.to_owned()));
+        }
+        let is_increment = body.contains_key("increment");
+        let unused = [
+            (
+                "context",
+                context.is_some() && is_increment,
+                "an increment removes nothing",
+            ),
+            (
+                "op_id",
+                op_id.is_some() && !operation.counts(),
+                "only increments have an id",
+            ),
+            (
+                "again",
+                again && op_id.is_none(),
+                "only an op_id identifies a retry",
+            ),
+        ];
+        if let Some((at, _, why)) = unused.into_iter().find(|(_, is_unused, _)| *is_unused) {
+            return Err(wrong(at, format!("it would do nothing, because {why}")));
         }
         Ok(Request {
             operation,

@@ -134,6 +134,32 @@ impl KeyWrite {
             condition: None,
         }
     }
+
+    /// Whether the write always begins with a read, and so has a use for `r` and `pr`.
+    ///
+    /// `needs_read` gets each encoded operation, and whether the write has a context. See
+    /// `quorate_crdt::Operation::needs_read`.
+    #[must_use]
+    pub fn begins_with_read(&self, needs_read: fn(&Bytes, bool) -> bool) -> bool {
+        let keeps_expiry = |new: &NewValue| matches!(new.lifetime, Some(Lifetime::MsIfNew(_)));
+        let reads = |operation| needs_read(operation, self.context.is_some());
+        self.condition.is_some()
+            || match &self.action {
+                Action::Put(values) => values.iter().any(keeps_expiry),
+                Action::Delete => self.context.as_ref().is_none_or(Bytes::is_empty),
+                Action::Change(change) => change.operations.iter().any(reads),
+                Action::Expire(_) => true,
+            }
+    }
+
+    /// Whether the condition lets the write remove values that its context does not cover. The
+    /// HTTP API and the client refuse such a write.
+    #[must_use]
+    pub fn overrides_context(&self) -> bool {
+        self.context.is_some()
+            && self.condition == Some(Condition::Present)
+            && matches!(self.action, Action::Put(_) | Action::Delete)
+    }
 }
 
 impl Action {

@@ -71,9 +71,10 @@ fn documented_request_bodies_are_accepted() {
 
 #[test]
 fn the_context_and_the_op_id_are_read() {
-    let body = r#"{"update": {"on_flag": false}, "context": "AbC", "op_id": "17", "again": true}"#;
+    let body = r#"{"update": {"n_counter": {"increment": 1}}, "context": "AbC", "op_id": "17",
+                   "again": true}"#;
     let right = Request {
-        operation: at(&["on_flag"], Operation::Flag(false)),
+        operation: at(&["n_counter"], Operation::Increment(1)),
         context: Some("AbC".to_owned()),
         op_id: Some("17".to_owned()),
         again: true,

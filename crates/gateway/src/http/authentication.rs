@@ -66,7 +66,8 @@ impl AccessRules {
     ) -> Result<Option<Sender>, Problem> {
         // These answers are public. Load balancers and supervisors request them, under any name.
         let path = parts.uri.path();
-        if matches!(path, "/healthz" | "/readyz" | openapi::PATH) || console::has(path) {
+        let is_console = console::File::at(path).is_some();
+        if matches!(path, "/healthz" | "/readyz" | openapi::PATH) || is_console {
             return Ok(None);
         }
         let elsewhere = match (self.routes, is_admin(parts.uri.path())) {
@@ -91,8 +92,9 @@ impl AccessRules {
             }
             None => {}
         }
-        let token = text(&parts.headers, AUTHORIZATION).and_then(bearer_token);
-        match token {
+        // Other schemes are for a proxy in front of the gateway.
+        match text(&parts.headers, AUTHORIZATION).and_then(bearer_token) {
+            Some("") => Err(unauthenticated("The token after 'Bearer' is empty.")),
             Some(token) => Ok(Some(Sender::of(backend, token).await?)),
             None if self.requires_token => Err(unauthenticated(
                 "This gateway needs a token: send the header 'Authorization: Bearer TOKEN'. An \
@@ -165,9 +167,8 @@ fn name_of(host: &str) -> &str {
 }
 
 fn bearer_token(authorization: &str) -> Option<&str> {
-    let (scheme, token) = authorization.split_once(' ')?;
-    let token = token.trim();
-    (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then_some(token)
+    let (scheme, token) = authorization.split_once(' ').unwrap_or((authorization, ""));
+    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
 fn unauthenticated(detail: &str) -> Problem {
@@ -243,7 +244,8 @@ mod tests {
     fn tokens_follow_the_scheme_bearer() {
         assert_eq!(bearer_token("Bearer abc"), Some("abc"));
         assert_eq!(bearer_token("bearer  abc "), Some("abc"));
-        for wrong in ["", "abc", "Bearer", "Bearer ", "Basic abc"] {
+        assert_eq!(bearer_token("Bearer"), Some(""));
+        for wrong in ["", "abc", "Basic abc"] {
             assert_eq!(bearer_token(wrong), None, "{wrong}");
         }
     }

@@ -6,7 +6,6 @@ use std::time::Instant;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::Method;
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderName, HeaderValue, X_CONTENT_TYPE_OPTIONS,
 };
@@ -15,14 +14,13 @@ use axum::response::{IntoResponse, Response};
 use tracing::Instrument as _;
 
 use super::gateway::{Gateway, ValuesCharged, discard};
-use super::problem::{Problem, ProblemKind, only_get};
+use super::problem::{Problem, ProblemKind};
 use super::request::charged_body::charge_body;
-use super::request::key_path::{self, KeyPath, KeyRoute};
 use super::request::request_id::{self, REQUEST_ID};
-use super::request::{accept, body};
-use super::response::{answers, compression};
-use super::routes::buckets::{self, BucketPath};
-use super::routes::{batch, cluster, console, experiment, keys, listing, openapi, watch};
+use super::response::answers::{self, JSON};
+use super::response::compression;
+use super::routes::table::Route;
+use super::routes::{batch, buckets, cluster, experiment, keys, listing, openapi, repair, watch};
 use crate::shared::access::{AccessRules, Sender};
 use crate::shared::backend::Backend;
 use crate::shared::limits::Limits;
@@ -148,67 +146,55 @@ async fn serve(
     }
 }
 
-async fn handle(gateway: &Gateway, parts: &Parts, body: Body) -> Result<Response, Problem> {
-    let path = parts.uri.path();
-    let is_watch = parts.method == Method::GET && accept::wants_events(&parts.headers);
-    if let Some(path) = KeyPath::split(path) {
-        if is_watch && path.route != KeyRoute::Ttl {
-            return Box::pin(watch::on_key(gateway, parts, path)).await;
+async fn handle(gateway: &Gateway, parts: &Parts, mut body: Body) -> Result<Response, Problem> {
+    let route = match checked_route(gateway, parts, &mut body).await {
+        Ok(route) => route,
+        Err(problem) => {
+            discard(&parts.headers, body);
+            return Err(problem);
         }
-        return keys::on_key(gateway, parts, path, body).await;
-    }
-    if let Some(bucket) = key_path::bucket_of_keys(path) {
-        let listed = match is_watch {
-            true => Box::pin(watch::on_keys(gateway, parts, bucket)).await,
-            false => listing::on_keys(gateway, parts, bucket).await,
-        };
-        return listed.inspect_err(|_| discard(&parts.headers, body));
-    }
-    if let Some(path) = BucketPath::split(path) {
-        let document = || async {
-            let limits = Limits {
-                value_bytes_max: buckets::DOCUMENT_BYTES_MAX,
-                ..gateway.limits.clone()
-            };
-            let mut body = body;
-            let read = body::read(&parts.headers, &mut body, &limits, gateway.share(parts)).await;
-            read.map(|(document, _share)| document)
-        };
-        return buckets::serve(&gateway.backend, parts, path, document).await;
-    }
-    if path == "/v1/batch" {
-        return batch::respond(gateway, parts, body).await;
-    }
-    if let Some(response) = console::respond(&parts.method, path) {
-        return response;
-    }
-    if path == experiment::PATH {
-        return experiment::respond(gateway, parts, body).await;
-    }
-    if let Some(response) = cluster::respond(&gateway.backend, parts).await {
-        return response;
-    }
-    let response = match path {
-        "/healthz" => probe(&parts.method, || Ok("alive\n")),
-        "/readyz" => probe(&parts.method, || match gateway.backend.ready() {
-            Ok(()) => Ok("ready\n"),
-            Err(why) => Err(Problem::new(ProblemKind::NotReady, why)),
-        }),
-        openapi::PATH => openapi::respond(&parts.method),
-        _ => Err(Problem::new(
-            ProblemKind::NoSuchRoute,
-            "There is no such route. Keys are at /v1/buckets/BUCKET/keys/KEY, and listed at \
-             /v1/buckets/BUCKET/keys; counters, sets and maps are at /v1/buckets/BUCKET/crdt/KEY.",
-        )),
     };
-    response.inspect_err(|_| discard(&parts.headers, body))
+    let backend = &gateway.backend;
+    let text = |text| answers::ok(HeaderValue::from_static("text/plain; charset=utf-8"), text);
+    match route {
+        Route::Key(operation, path) => keys::on_key(gateway, parts, operation, path, body).await,
+        Route::WatchKey(path) => Box::pin(watch::on_key(gateway, parts, path)).await,
+        Route::List(bucket) => listing::on_keys(gateway, parts, bucket).await,
+        Route::WatchPrefix(bucket) => Box::pin(watch::on_keys(gateway, parts, bucket)).await,
+        Route::Batch => batch::respond(gateway, parts, body).await,
+        Route::ListBuckets => buckets::list(backend, parts).await,
+        Route::GetBucket(name) => buckets::get(backend, parts, name).await,
+        Route::PutBucket(name) => buckets::put(gateway, parts, name, body).await,
+        Route::DropBucket(name) => buckets::delete(backend, parts, name).await,
+        Route::Metrics => cluster::metrics(backend, parts),
+        Route::Overview => cluster::overview(backend, parts).await,
+        Route::Layout => Ok(answers::ok(JSON, cluster::layout(backend, parts).await?)),
+        Route::Plan => cluster::plan(backend, parts).await,
+        Route::Progress => cluster::progress(backend, parts).await,
+        Route::Repair => repair::on_repair(backend, parts).await,
+        Route::GetExperiment => Ok(answers::ok_json(&backend.experiment(None).await?)),
+        Route::PutExperiment => experiment::put(gateway, parts, body).await,
+        Route::Health => Ok(text("alive\n")),
+        Route::Readiness => match backend.ready() {
+            Ok(()) => Ok(text("ready\n")),
+            Err(why) => Err(Problem::new(ProblemKind::NotReady, why)),
+        },
+        Route::OpenApi => Ok(openapi::respond()),
+        Route::Console(file) => Ok(file.respond()),
+    }
 }
 
-fn probe(
-    method: &Method,
-    check: impl FnOnce() -> Result<&'static str, Problem>,
-) -> Result<Response, Problem> {
-    only_get(method)?;
-    let text = HeaderValue::from_static("text/plain; charset=utf-8");
-    Ok(answers::ok(text, check()?))
+/// The route of a request, if it takes all inputs of the request.
+async fn checked_route<'a>(
+    gateway: &Gateway,
+    parts: &'a Parts,
+    body: &mut Body,
+) -> Result<Route<'a>, Problem> {
+    let route = Route::of(parts)?;
+    if let Some(inputs) = route.inputs() {
+        inputs
+            .check(parts, body, gateway.limits.rate_window)
+            .await?;
+    }
+    Ok(route)
 }

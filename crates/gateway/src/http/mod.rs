@@ -1,8 +1,9 @@
 //! The HTTP API. Its modules, from the connection inwards:
 //!
 //! - `serve` and `http2` serve connections.
-//! - `dispatch` finds the route, after `authentication` has found the sender.
-//! - `routes` has a module for each group of paths. They reach the store through `gateway`.
+//! - `dispatch` calls the handler, after `authentication` has found the sender.
+//! - `routes` has the routing table, which declares the inputs of each route, and a module for each
+//!   group of paths. They reach the store through `gateway`.
 //! - `request` reads the parts of a request, and `response` builds the response.
 //! - `problem` has the errors.
 //! - `tags` has contexts and entity tags. `slices` processes large bodies in steps.

@@ -2,7 +2,7 @@
 
 use axum::body::Body;
 use axum::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
-use axum::http::{HeaderValue, Method, StatusCode};
+use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use quorate_protocol::{QuorumCause, QuorumTimeout, Refusal, RegionReplicas};
 use serde::ser::{Serialize, SerializeMap, Serializer};
@@ -319,14 +319,6 @@ impl Problem {
         .with("cause", timeout.cause().name())
         .with("may_have_written", json!(timeout.may_have_written))
         .with_regions(&timeout.regions)
-    }
-}
-
-/// Checks the method of a route that only returns something.
-pub(crate) fn only_get(method: &Method) -> Result<(), Problem> {
-    match *method {
-        Method::GET | Method::HEAD => Ok(()),
-        _ => Err(Problem::method_not_allowed(method.as_str(), "GET, HEAD")),
     }
 }
 

@@ -48,14 +48,16 @@ async fn a_value_is_shown_as_json() {
 #[tokio::test]
 async fn the_body_contains_the_operation() {
     let http = Http::new();
-    let body = r#"{"increment": 5, "op_id": "order 17", "again": true, "context": "AQL_"}"#;
+    let body = r#"{"increment": 5, "op_id": "order 17", "again": true}"#;
     http.post(KEY, body).await.is(204);
     let (change, write) = asked(&http);
     assert_eq!(change.operations, [Operation::Increment(5).encode()]);
     assert_eq!(change.op_id.as_deref(), Some("order 17"));
     assert!(change.again);
-    assert_eq!(write.context.as_deref(), Some(&[1, 2, 255][..]));
-    assert_eq!(write.condition, None);
+    assert_eq!((write.context, write.condition), (None, None));
+    let body = r#"{"remove": ["a"], "context": "AQL_"}"#;
+    http.post(KEY, body).await.is(204);
+    assert_eq!(asked(&http).1.context.as_deref(), Some(&[1, 2, 255][..]));
 
     http.store.script(five(None));
     let path = format!("{KEY}?return_body=true&w=3");

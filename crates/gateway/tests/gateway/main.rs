@@ -8,6 +8,7 @@ mod common;
 mod compression;
 mod connections;
 mod crdt;
+mod inputs;
 mod listing;
 mod openapi;
 mod redis;

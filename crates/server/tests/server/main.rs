@@ -11,6 +11,7 @@ mod making;
 mod operations;
 mod outages;
 mod redis;
+mod refusals;
 mod requests;
 mod starting;
 mod telemetry;

@@ -88,3 +88,23 @@ fn clients_of_all_nodes_may_use_a_new_database_at_the_same_time() {
     }
     cluster.stop();
 }
+
+#[test]
+fn a_delete_with_a_context_leaves_a_later_value() {
+    let cluster = start();
+    let path = "redis-0/crdt/k";
+    let write = |command: &str| {
+        assert_eq!(ask(&cluster, 0, command), ":1");
+        let shown: serde_json::Value = serde_json::from_str(&cluster.get(1, path).body).unwrap();
+        shown["context"].as_str().unwrap().to_owned()
+    };
+    let delete = |context: &str| {
+        let headers = [("quorate-context", context)];
+        cluster.http(2, "DELETE", path, &headers, "").status
+    };
+    let (first, second) = (write("SADD k a"), write("SADD k b"));
+    assert_eq!(delete(&first), 412);
+    assert_eq!(ask(&cluster, 0, "SCARD k"), ":2");
+    assert_eq!(delete(&second), 204);
+    assert_eq!(ask(&cluster, 0, "SCARD k"), ":0");
+}

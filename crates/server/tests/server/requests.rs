@@ -217,7 +217,7 @@ fn altered_and_foreign_contexts_are_refused() {
     ];
     for (what, context) in &bad {
         for method in ["PUT", "DELETE"] {
-            let refused = ours.http(0, method, "b/keys/k", &[("Quorate-Context", context)], "y");
+            let refused = ours.http(0, method, "b/keys/k", &[("Quorate-Context", context)], "");
             assert_eq!(refused.status, 400, "{method} with one {what}: {refused:?}");
             assert!(
                 refused.body.contains("urn:quorate:problem:bad-context"),

@@ -44,19 +44,16 @@ fn metric(cluster: &Cluster, at: usize, series: &str) -> u64 {
 }
 
 #[test]
-fn a_stream_resumes_at_another_node_with_any_id() {
+fn a_stream_resumes_at_another_node_with_any_well_formed_id() {
     let cluster = Cluster::start(3);
     cluster.put(0, "b/keys/k", "one");
     let mut stream = Stream::open(&cluster, 0, "b/keys/k", "accept-encoding: gzip, zstd\r\n");
     assert!(stream.until("data: {").contains(r#""value":"one""#));
     let id = stream.until("id: aw.").replace("id: ", "");
-    let ids = [
-        &id,
-        &id[..id.len() - 4],
-        &id.replace("aw.", "azI."),
-        "?",
-        "",
-    ];
+    let broken = [EVENTS, ("last-event-id", "?")];
+    assert_eq!(cluster.http(1, "GET", "b/keys/k", &broken, "").status, 400);
+    // The second is the session of another key. No node accepts the third.
+    let ids = [&*id, &id.replace("aw.", "azI."), "aw.AAAA", ""];
     for id in ids {
         let header = format!("last-event-id: {id}\r\n");
         let mut stream = Stream::open(&cluster, 1, "b/keys?prefix=k", &header);

@@ -89,6 +89,23 @@ pub(crate) async fn read(
     Ok((buffer.finish(), share))
 }
 
+/// Whether a body ends within `patience`, without any bytes. A body in chunks has no announced
+/// length, so this reads its beginning.
+pub(crate) async fn is_empty(body: &mut Body, patience: Duration) -> bool {
+    if body.is_end_stream() || body.size_hint().lower() > 0 {
+        return body.is_end_stream();
+    }
+    let ends = async {
+        loop {
+            match next_data(body).await {
+                Some(Ok(data)) if data.is_empty() => {}
+                next => return next.is_none(),
+            }
+        }
+    };
+    tokio::time::timeout(patience, ends).await.unwrap_or(false)
+}
+
 /// Reads and discards the rest of a body in the background, so that the answer is not delayed.
 pub(crate) fn linger(mut body: Body) {
     if body.is_end_stream() {

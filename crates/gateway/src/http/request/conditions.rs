@@ -23,6 +23,12 @@ pub(crate) fn of(headers: &HeaderMap) -> Result<Option<Condition>, Problem> {
     )
 }
 
+/// Checks the syntax of the conditions of a get. `selection` evaluates them.
+pub(crate) fn check_syntax(headers: &HeaderMap) -> Result<(), Problem> {
+    Tags::read(headers, &IF_MATCH)?;
+    Tags::read(headers, &IF_NONE_MATCH).map(drop)
+}
+
 /// Reads the condition of a write in a batch. Each text is `*`, an entity tag, a dot or a context.
 /// Returns the context of the write, too.
 pub(crate) fn of_members(

@@ -1,17 +1,12 @@
-//! Reads the headers that describe a value, and refuses headers that are not supported.
+//! Reads the headers that describe a value.
 
 use axum::http::HeaderMap;
-use axum::http::header::{
-    CONTENT_RANGE, CONTENT_TYPE, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH,
-    IF_UNMODIFIED_SINCE,
-};
+use axum::http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use quorate_protocol::{META_BYTES_MAX, Refusal};
 
-use super::params::Operation;
-use super::session::SESSION;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::tags::{CONTEXT, NO_VALUE};
 
@@ -28,7 +23,7 @@ pub(crate) struct ValueMetadata {
 /// Reads the content type and metadata of a put.
 pub(crate) fn metadata(headers: &HeaderMap) -> Result<ValueMetadata, Problem> {
     let mut metadata = ValueMetadata::default();
-    if let Some(value) = only(headers, &CONTENT_TYPE)? {
+    if let Some(value) = headers.get(CONTENT_TYPE) {
         let text = printable(&CONTENT_TYPE, value)?;
         if !text.is_empty() {
             metadata.content_type = Some(text.to_owned());
@@ -45,8 +40,6 @@ pub(crate) fn metadata(headers: &HeaderMap) -> Result<ValueMetadata, Problem> {
                 "The header '{name}' has no metadata name after its last hyphen."
             )));
         }
-        // In JSON answers, metadata is an object, which cannot hold two values for one name.
-        only(headers, name)?;
         let text = std::str::from_utf8(value.as_bytes()).map_err(|_| {
             Problem::malformed(format!(
                 "The header '{name}' is not UTF-8; encode other bytes, for example in base64."
@@ -72,19 +65,8 @@ pub(crate) fn metadata(headers: &HeaderMap) -> Result<ValueMetadata, Problem> {
 
 /// Reads the context that a client sends back.
 pub(crate) fn context(headers: &HeaderMap) -> Result<Option<Bytes>, Problem> {
-    let Some(value) = only(headers, &CONTEXT)? else {
-        return Ok(None);
-    };
-    // An empty header must not count as no context. The write would then replace values that the
-    // client has not read.
-    if value.is_empty() {
-        return Err(Problem::new(
-            ProblemKind::BadContext,
-            "The header 'quorate-context' is empty. Leave it out to write without a context, or \
-             send 'none' if you have read no value.",
-        ));
-    }
-    open_context("header 'quorate-context'", value.as_bytes()).map(Some)
+    let open = |value: &HeaderValue| open_context("header 'quorate-context'", value.as_bytes());
+    headers.get(CONTEXT).map(open).transpose()
 }
 
 /// Reads the context in a JSON document.
@@ -94,10 +76,20 @@ pub(crate) fn decode_context(text: &str) -> Result<Bytes, Problem> {
 
 /// Decodes a context. `what` names its place in the request.
 pub(crate) fn open_context(what: &str, text: &[u8]) -> Result<Bytes, Problem> {
-    match text == NO_VALUE.as_bytes() {
-        true => Ok(Bytes::new()),
-        false => decode(what, text),
+    // An empty text is usually a variable that was not set.
+    if text.is_empty() {
+        return Err(Problem::new(
+            ProblemKind::BadContext,
+            format!(
+                "The {what} is empty. Leave it out to write without a context, or send 'none' if \
+                 you have read no value."
+            ),
+        ));
     }
+    if text == NO_VALUE.as_bytes() {
+        return Ok(Bytes::new());
+    }
+    decode(what, text)
 }
 
 /// Decodes a token that nodes have created and clients send back. `what` names its place in the
@@ -120,55 +112,6 @@ pub(crate) fn decode(what: &str, text: &[u8]) -> Result<Bytes, Problem> {
 /// Encodes a context for headers and documents.
 pub(crate) fn encode_context(context: &[u8]) -> String {
     URL_SAFE_NO_PAD.encode(context)
-}
-
-/// Refuses headers that would change the meaning of the request if they were ignored.
-pub(crate) fn refuse_unsupported(operation: Operation, headers: &HeaderMap) -> Result<(), Problem> {
-    let conditions: &[HeaderName] = match operation {
-        // A get and a write support both If-Match and If-None-Match.
-        Operation::Get => &[],
-        Operation::List => &[IF_MATCH, IF_NONE_MATCH],
-        Operation::Put | Operation::Delete | Operation::Change => &[IF_UNMODIFIED_SINCE],
-        Operation::Expire | Operation::Batch => &[IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE],
-    };
-    if operation == Operation::List && headers.contains_key(SESSION) {
-        return Err(Problem::new(
-            ProblemKind::NotYet,
-            "Listings do not support sessions: a listing may lack what the session has seen. Leave \
-             'quorate-session' out.",
-        ));
-    }
-    if let Some(condition) = conditions.iter().find(|name| headers.contains_key(*name)) {
-        return Err(Problem::new(
-            ProblemKind::NotYet,
-            format!(
-                "This method does not support the condition '{condition}' yet, and nothing was \
-                 done. To replace exactly what was read, send its context as 'quorate-context', \
-                 or its ETag with a write as 'if-match'."
-            ),
-        ));
-    }
-    let has_body = matches!(
-        operation,
-        Operation::Put | Operation::Change | Operation::Batch
-    );
-    if has_body && headers.contains_key(CONTENT_RANGE) {
-        return Err(Problem::malformed(
-            "Partial bodies are not supported: leave 'content-range' out.",
-        ));
-    }
-    Ok(())
-}
-
-/// The value of a header that may be given only once.
-fn only<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a HeaderValue>, Problem> {
-    let mut all = headers.get_all(name).iter();
-    match (all.next(), all.next()) {
-        (_, Some(_)) => Err(Problem::malformed(format!(
-            "The header '{name}' is given more than once; give it once."
-        ))),
-        (first, None) => Ok(first),
-    }
 }
 
 fn printable<'a>(name: &HeaderName, value: &'a HeaderValue) -> Result<&'a str, Problem> {
@@ -236,14 +179,6 @@ mod tests {
         for (pairs, kind) in [
             (&[("quorate-meta-", &b"x"[..])][..], ProblemKind::Malformed),
             (&[("quorate-meta-a", b"\xff")], ProblemKind::Malformed),
-            (
-                &[("quorate-meta-a", b"1"), ("quorate-meta-a", b"2")],
-                ProblemKind::Malformed,
-            ),
-            (
-                &[("content-type", b"a/b"), ("content-type", b"c/d")],
-                ProblemKind::Malformed,
-            ),
             (&[("content-type", b"text/\xfc")], ProblemKind::Malformed),
             (
                 &[("quorate-meta-a", &[b'x'; META_BYTES_MAX])],
@@ -273,36 +208,6 @@ mod tests {
         for bad in [&b""[..], b"AA==", b"a+b/", b"A", b"not base64!", b"\xff"] {
             let problem = context(&headers(&[("quorate-context", bad)])).unwrap_err();
             assert_eq!(problem.kind(), ProblemKind::BadContext, "{bad:?}");
-        }
-        let twice = headers(&[("quorate-context", b"AA"), ("quorate-context", b"AA")]);
-        assert_eq!(context(&twice).unwrap_err().kind(), ProblemKind::Malformed);
-    }
-
-    #[test]
-    fn unsupported_headers() {
-        use Operation::{Delete, Get, Put};
-        for (operation, name, value, kind) in [
-            (
-                Put,
-                "content-range",
-                "bytes 0-1/2",
-                Some(ProblemKind::Malformed),
-            ),
-            (Put, "if-unmodified-since", "x", Some(ProblemKind::NotYet)),
-            (
-                Delete,
-                "if-unmodified-since",
-                "x",
-                Some(ProblemKind::NotYet),
-            ),
-            (Put, "if-match", "\"a\"", None),
-            (Put, "if-none-match", "*", None),
-            (Delete, "if-match", "*", None),
-            (Get, "if-match", "*", None),
-            (Get, "if-none-match", "*", None),
-        ] {
-            let result = refuse_unsupported(operation, &headers(&[(name, value.as_bytes())]));
-            assert_eq!(result.err().map(|p| p.kind()), kind, "{name}: {value}");
         }
     }
 }

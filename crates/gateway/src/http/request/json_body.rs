@@ -1,9 +1,18 @@
-//! Parses the JSON bodies of requests.
+//! Parses the JSON bodies of requests strictly.
+//!
+//! No body of the API has a `null`, and no object has a member twice. A lenient parser would drop
+//! such a member, which may be a condition.
+
+use std::fmt;
 
 use bytes::Bytes;
 use quorate_crdt::NAMED_MAX;
 use quorate_crdt::json::names_too_many;
+use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_json::{Map, Value as Json};
+use serde_path_to_error::Segment;
 
+use super::params::shorten;
 use crate::http::problem::{Problem, ProblemKind};
 
 /// The largest body, in bytes, that is parsed on the thread that serves this node. Parsing it takes
@@ -33,6 +42,93 @@ pub(crate) async fn parse<T: Send + 'static>(
                 "The body could not be parsed. This is a defect; nothing was changed.",
             ))
         })
+}
+
+/// Decodes a body. `example` is a valid one, for errors.
+///
+/// # Errors
+/// A problem, if it is not a JSON object, or has a `null` or a repeated member at any depth.
+pub(crate) fn object(document: &[u8], example: &str) -> Result<Json, Problem> {
+    let not = |what: &str| {
+        Problem::malformed(format!(
+            "The body is not {what}. Send an object such as {example}."
+        ))
+    };
+    let mut parser = serde_json::Deserializer::from_slice(document);
+    let json = match serde_path_to_error::deserialize(&mut parser) {
+        Ok(Strict(json)) => json,
+        Err(error) if error.inner().is_data() => {
+            let at = shorten(&error.path().to_string());
+            let problem = Problem::malformed(format!("{at}: {}.", error.inner())).with("at", at);
+            return Err(match error.path().iter().take(2).collect::<Vec<_>>()[..] {
+                [Segment::Map { key }, Segment::Seq { index }] if key == "ops" => {
+                    problem.with("index", *index)
+                }
+                _ => problem,
+            });
+        }
+        Err(error) => return Err(not(&format!("JSON: {}", error.inner()))),
+    };
+    match parser.end() {
+        Err(error) => Err(not(&format!("JSON: {error}"))),
+        Ok(()) if json.is_object() => Ok(json),
+        Ok(()) => Err(not("an object")),
+    }
+}
+
+/// JSON without `null` and without repeated members.
+struct Strict(Json);
+
+impl<'de> Deserialize<'de> for Strict {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(StrictVisitor).map(Strict)
+    }
+}
+
+struct StrictVisitor;
+
+macro_rules! scalars {
+    ($($visit:ident: $type:ty),*) => {$(
+        fn $visit<E: de::Error>(self, value: $type) -> Result<Json, E> {
+            Ok(value.into())
+        }
+    )*};
+}
+
+impl<'de> Visitor<'de> for StrictVisitor {
+    type Value = Json;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JSON")
+    }
+
+    scalars!(visit_bool: bool, visit_i64: i64, visit_u64: u64, visit_f64: f64, visit_str: &str);
+
+    fn visit_unit<E: de::Error>(self) -> Result<Json, E> {
+        Err(E::custom(
+            "give a value, or leave the member out: found null",
+        ))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut given: A) -> Result<Json, A::Error> {
+        let mut items = Vec::new();
+        while let Some(Strict(item)) = given.next_element()? {
+            items.push(item);
+        }
+        Ok(Json::Array(items))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut given: A) -> Result<Json, A::Error> {
+        let mut members = Map::new();
+        while let Some(name) = given.next_key::<String>()? {
+            if members.contains_key(&name) {
+                let why = format!("the member '{}' is given more than once", shorten(&name));
+                return Err(de::Error::custom(why));
+            }
+            members.insert(name, given.next_value::<Strict>()?.0);
+        }
+        Ok(Json::Object(members))
+    }
 }
 
 fn too_many() -> Problem {

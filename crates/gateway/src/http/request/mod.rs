@@ -7,6 +7,7 @@ pub(crate) mod conditions;
 pub(crate) mod cursor;
 pub(crate) mod decompression;
 pub(crate) mod headers;
+pub(crate) mod inputs;
 pub(crate) mod json_body;
 pub(crate) mod key_path;
 pub(crate) mod params;

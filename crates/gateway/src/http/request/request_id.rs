@@ -13,9 +13,10 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use quorate_protocol::Trace;
 
 use super::trace;
+use crate::http::problem::Problem;
 
 /// The header with a request's id. It is in every response, and clients may send it. A client's id
-/// has 1 to 64 letters, digits, dots, underscores and hyphens. Any other id is replaced.
+/// has 1 to 64 letters, digits, dots, underscores and hyphens.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("quorate-request-id");
 
 const LENGTH_MAX: usize = 64;
@@ -37,6 +38,17 @@ pub(crate) fn of(headers: &HeaderMap) -> (HeaderValue, Trace) {
             .unwrap_or(HeaderValue::from_static("unknown")),
     };
     (id, trace)
+}
+
+/// Refuses an invalid id. The refusal has an id of the gateway.
+pub(crate) fn check(headers: &HeaderMap) -> Result<(), Problem> {
+    match headers.get(REQUEST_ID) {
+        Some(id) if !is_valid(id.as_bytes()) => Err(Problem::malformed(format!(
+            "The header '{REQUEST_ID}' must have 1 to {LENGTH_MAX} letters, digits, dots, \
+             underscores and hyphens."
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// If the client's id has the form of a trace id, it becomes the trace id.

@@ -2,10 +2,11 @@
 
 use std::ops::Range;
 
+use axum::http::HeaderMap;
 use axum::http::header::{HeaderName, IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method};
 
+use super::conditions;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::tags::uncompressed;
 
@@ -30,6 +31,30 @@ impl<'a> Selection<'a> {
             None => range(parts, tag, size).unwrap_or(Selection::Whole),
         })
     }
+}
+
+/// Checks the conditions and the range of a get, before it is sent.
+pub(crate) fn check(headers: &HeaderMap) -> Result<(), Problem> {
+    conditions::check_syntax(headers)?;
+    let why = match headers.get(RANGE) {
+        None if headers.contains_key(IF_RANGE) => "The header 'if-range' needs the header 'range'.",
+        Some(_) if ByteRange::of(headers).is_none() => {
+            "The header 'range' must have one range of bytes, such as bytes=0-99."
+        }
+        _ => return Ok(()),
+    };
+    Err(Problem::malformed(why))
+}
+
+/// Checks the conditions of a get of siblings. They have no entity tag, so only `*` matches.
+pub(crate) fn check_siblings(headers: &HeaderMap) -> Result<(), Problem> {
+    if given(headers, IF_MATCH).any(|given| given != "*") {
+        return Err(Problem::new(
+            ProblemKind::ConditionFailed,
+            "The condition 'if-match' does not hold: the key has siblings.",
+        ));
+    }
+    Ok(())
 }
 
 /// Checks the conditions of a get of a value with this entity tag. If the client has the value
@@ -67,13 +92,29 @@ fn is_tag_of(given: &str, tag: &str) -> bool {
     given == "*" || (text.is_some() && text == tag.strip_suffix('"'))
 }
 
-/// The selection of the `Range` header. `None` if the header does not apply. The standard allows
-/// servers to ignore any `Range` header. This function ignores a header with several ranges.
+/// The positions in a `Range` header.
+enum ByteRange {
+    From { first: usize, last: Option<usize> },
+    Suffix { length: usize },
+}
+
+impl ByteRange {
+    /// `None` unless the request has exactly one valid range.
+    fn of(headers: &HeaderMap) -> Option<ByteRange> {
+        let (unit, range) = headers.get(RANGE)?.to_str().ok()?.split_once('=')?;
+        let (first, last) = range.trim().split_once('-')?;
+        let range = match (position(first)?, position(last)?) {
+            (Some(first), Some(last)) if last < first => return None,
+            (Some(first), last) => ByteRange::From { first, last },
+            (None, length) => ByteRange::Suffix { length: length? },
+        };
+        unit.eq_ignore_ascii_case("bytes").then_some(range)
+    }
+}
+
+/// The selection of the `Range` header. `None` if the answer is the whole value.
 fn range<'a>(parts: &Parts, tag: &str, size: usize) -> Option<Selection<'a>> {
-    let mut lines = parts.headers.get_all(RANGE).iter();
-    let (Some(line), None) = (lines.next(), lines.next()) else {
-        return None;
-    };
+    let range = ByteRange::of(&parts.headers)?;
     // A range is a part of the original bytes. It cannot complete a compressed value. So only the
     // tag of the original bytes matches.
     let condition = parts.headers.get(IF_RANGE);
@@ -81,25 +122,16 @@ fn range<'a>(parts: &Parts, tag: &str, size: usize) -> Option<Selection<'a>> {
         || given(&parts.headers, IF_MATCH).any(|given| given == "*" || given == tag);
     let applies =
         has_original && condition.is_none_or(|condition| condition.as_bytes() == tag.as_bytes());
-    if parts.method != Method::GET || !applies {
-        return None;
-    }
-    let (unit, range) = line.to_str().ok()?.split_once('=')?;
-    let (first, last) = range.trim().split_once('-')?;
-    if !unit.eq_ignore_ascii_case("bytes") {
-        return None;
-    }
-    match (position(first)?, position(last)?) {
-        (None, None) => None,
-        (Some(first), Some(last)) if last < first => None,
-        (Some(first), _) if first >= size => Some(Selection::Unsatisfiable),
-        (Some(first), last) => {
+    match range {
+        _ if !applies => None,
+        ByteRange::From { first, .. } if first >= size => Some(Selection::Unsatisfiable),
+        ByteRange::From { first, last } => {
             let end = last.map_or(size, |last| last.saturating_add(1).min(size));
             Some(Selection::Partial(first..end))
         }
-        (None, Some(0)) => Some(Selection::Unsatisfiable),
-        (None, Some(_)) if size == 0 => None,
-        (None, Some(length)) => Some(Selection::Partial(size.saturating_sub(length)..size)),
+        ByteRange::Suffix { length: 0 } => Some(Selection::Unsatisfiable),
+        ByteRange::Suffix { .. } if size == 0 => None,
+        ByteRange::Suffix { length } => Some(Selection::Partial(size.saturating_sub(length)..size)),
     }
 }
 
@@ -113,7 +145,7 @@ fn position(text: &str) -> Option<Option<usize>> {
 
 #[cfg(test)]
 mod tests {
-    use axum::http::Request;
+    use axum::http::{Method, Request};
 
     use super::*;
 
@@ -140,20 +172,23 @@ mod tests {
             ("bytes=-0", 10, Unsatisfiable),
             ("bytes=0-", 0, Unsatisfiable),
             ("bytes=-1", 0, Whole),
-            ("bytes=5-4", 10, Whole),
-            ("bytes=0-1,3-4", 10, Whole),
-            ("bytes=-", 10, Whole),
-            ("bytes=", 10, Whole),
-            ("bytes=a-b", 10, Whole),
-            ("bytes=--1", 10, Whole),
-            ("items=0-4", 10, Whole),
-            ("0-4", 10, Whole),
         ] {
             let get = parts(Method::GET, &[(RANGE, range)]);
             let selected = Selection::new(&get, "\"a:1\"", size);
             assert_eq!(selected, Ok(expected), "{range}");
-            let head = parts(Method::HEAD, &[(RANGE, range)]);
-            assert_eq!(Selection::new(&head, "\"a:1\"", size), Ok(Whole));
+        }
+        for range in [
+            "bytes=5-4",
+            "bytes=0-1,3-4",
+            "bytes=-",
+            "bytes=",
+            "bytes=a-b",
+            "bytes=--1",
+            "items=0-4",
+            "0-4",
+        ] {
+            let get = parts(Method::GET, &[(RANGE, range)]);
+            assert!(check(&get.headers).is_err(), "{range}");
         }
     }
 
@@ -172,8 +207,6 @@ mod tests {
                 Some(NotModified("\"a:1;z\"")),
             ),
             (IF_NONE_MATCH, "\"b:1\"", Some(Partial(2..3))),
-            (IF_NONE_MATCH, "a:1", Some(Partial(2..3))),
-            (IF_NONE_MATCH, "", Some(Partial(2..3))),
             (IF_MATCH, "*", Some(Partial(2..3))),
             (IF_MATCH, "\"b:1\", \"a:1\"", Some(Partial(2..3))),
             (IF_MATCH, "\"a:1;z\"", Some(Whole)),

@@ -21,7 +21,7 @@ use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::accept;
 use crate::http::request::headers::{META_PREFIX, encode_context};
 use crate::http::request::params::Operation;
-use crate::http::request::selection::Selection;
+use crate::http::request::selection::{self, Selection};
 use crate::http::tags::CONTEXT;
 
 /// The number of siblings in a response.
@@ -106,6 +106,9 @@ pub(crate) fn respond(
             match <[_; 1]>::try_from(siblings) {
                 Ok([only]) => (one(operation, parts, only)?, context),
                 Err(siblings) => {
+                    if operation == Operation::Get {
+                        selection::check_siblings(&parts.headers)?;
+                    }
                     let (count, format) = (siblings.len(), accept::preferred(&parts.headers));
                     let document = Document::new(format, siblings, &context, explanation);
                     (several(status, count, document), context)

@@ -14,7 +14,7 @@ use serde_json::{Value as Json, json};
 use super::{answers, explain};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::params::Operation;
-use crate::http::request::{headers, selection};
+use crate::http::request::{headers, json_body, selection};
 
 /// The maximum length of an entity tag, which grows with the number of elements. By default, nginx
 /// accepts 4 KiB for all headers of a response together. The body always has the context, and a
@@ -26,11 +26,7 @@ pub(crate) fn parse(
     document: &[u8],
     lifetime: Option<Lifetime>,
 ) -> Result<(Change, Option<Bytes>), Problem> {
-    let json: Json = serde_json::from_slice(document).map_err(|error| {
-        Problem::malformed(format!(
-            "The body is not JSON: {error}. Send an operation such as {{\"increment\": 1}}."
-        ))
-    })?;
+    let json = json_body::object(document, r#"{"increment": 1}"#)?;
     change(&json, lifetime)
 }
 

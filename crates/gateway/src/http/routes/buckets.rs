@@ -1,25 +1,27 @@
 //! Manages buckets over HTTP. Their properties are JSON documents.
 
-use axum::http::header::{HeaderValue, IF_MATCH, IF_NONE_MATCH};
+use axum::body::Body;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method, StatusCode};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use quorate_protocol::{
-    Answer, BUCKET_BYTES_MAX, BucketAction, BucketDocument, BucketRequest, Header, PROPERTIES,
-    PropertyChanges, Request,
+    Answer, BUCKET_BYTES_MAX, BucketAction, BucketDocument, BucketRequest, Condition, Header,
+    PROPERTIES, PropertyChanges, Request,
 };
 use serde::Serialize;
-use serde_json::{Map, Value as Json, json};
+use serde_json::{Value as Json, json};
 
+use crate::http::gateway::Gateway;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::key_path::bounded;
-use crate::http::request::{headers, params, trace};
+use crate::http::request::{body, conditions, headers, json_body, params, trace};
 use crate::http::response::answers::{JSON, empty, ok};
 use crate::shared::access::RestrictedBackend;
+use crate::shared::limits::Limits;
 
 const PREFIX: &str = "/v1/buckets";
 /// The maximum size of a document with properties, in bytes.
-pub(crate) const DOCUMENT_BYTES_MAX: usize = 64 * 1024;
+const DOCUMENT_BYTES_MAX: usize = 64 * 1024;
 
 /// What a path of these routes refers to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,77 +45,87 @@ impl<'a> BucketPath<'a> {
     }
 }
 
-/// Answers a request on buckets. `document` reads the body, if the request needs one.
-pub(crate) async fn serve<R>(
+/// Lists the buckets.
+pub(crate) async fn list(backend: &RestrictedBackend, parts: &Parts) -> Result<Response, Problem> {
+    ask(backend, parts, Request::Buckets).await
+}
+
+/// Returns the properties of the bucket in the path.
+pub(crate) async fn get(
     backend: &RestrictedBackend,
     parts: &Parts,
-    path: BucketPath<'_>,
-    document: impl FnOnce() -> R,
-) -> Result<Response, Problem>
-where
-    R: Future<Output = Result<bytes::Bytes, Problem>>,
-{
-    let (request, success) = match (path, &parts.method) {
-        (BucketPath::All, &Method::GET | &Method::HEAD) => {
-            params::at_most_one(parts.uri.query(), &[])?;
-            (Request::Buckets, StatusCode::OK)
-        }
-        (BucketPath::All, method) => {
-            return Err(Problem::method_not_allowed(method.as_str(), "GET, HEAD"));
-        }
-        (BucketPath::One(name), method) => {
-            let bucket = bounded("bucket name", name, BUCKET_BYTES_MAX)?;
-            let (action, success) = match *method {
-                Method::GET | Method::HEAD => {
-                    params::at_most_one(parts.uri.query(), &[])?;
-                    (BucketAction::Show, StatusCode::OK)
-                }
-                Method::PUT => {
-                    params::at_most_one(parts.uri.query(), &[])?;
-                    let condition = condition(&parts.headers)?;
-                    let document = document().await?;
-                    if !document.is_empty() {
-                        headers::require_json(&parts.headers)?;
-                    }
-                    let changes = changes(&document)?;
-                    (condition(changes), StatusCode::OK)
-                }
-                Method::DELETE => {
-                    if parts.headers.contains_key(IF_MATCH)
-                        || parts.headers.contains_key(IF_NONE_MATCH)
-                    {
-                        return Err(Problem::new(
-                            ProblemKind::NotYet,
-                            "Dropping a bucket does not support conditions. Leave the header out.",
-                        ));
-                    }
-                    let given = params::at_most_one(parts.uri.query(), &["confirm"])?;
-                    if given.as_deref() != Some(bucket.as_str()) {
-                        return Err(Problem::new(
-                            ProblemKind::BadParameter,
-                            "Dropping a bucket removes everything in it. Repeat its name to \
-                             confirm: ?confirm=NAME.",
-                        )
-                        .with("parameter", "confirm"));
-                    }
-                    (BucketAction::Drop, StatusCode::NO_CONTENT)
-                }
-                _ => {
-                    return Err(Problem::method_not_allowed(
-                        method.as_str(),
-                        "GET, HEAD, PUT, DELETE",
-                    ));
-                }
-            };
-            (Request::Bucket(BucketRequest { bucket, action }), success)
-        }
+    name: &str,
+) -> Result<Response, Problem> {
+    let (bucket, action) = (decode(name)?, BucketAction::Show);
+    ask(
+        backend,
+        parts,
+        Request::Bucket(BucketRequest { bucket, action }),
+    )
+    .await
+}
+
+/// Creates the bucket in the path, or changes its properties.
+pub(crate) async fn put(
+    gateway: &Gateway,
+    parts: &Parts,
+    name: &str,
+    mut body: Body,
+) -> Result<Response, Problem> {
+    let (bucket, condition) = (decode(name)?, condition(&parts.headers)?);
+    let limits = Limits {
+        value_bytes_max: DOCUMENT_BYTES_MAX,
+        ..gateway.limits.clone()
     };
+    let (document, _) =
+        body::read(&parts.headers, &mut body, &limits, gateway.share(parts)).await?;
+    if !document.is_empty() {
+        headers::require_json(&parts.headers)?;
+    }
+    let action = condition(changes(&document)?);
+    let request = Request::Bucket(BucketRequest { bucket, action });
+    ask(&gateway.backend, parts, request).await
+}
+
+/// Drops the bucket in the path.
+pub(crate) async fn delete(
+    backend: &RestrictedBackend,
+    parts: &Parts,
+    name: &str,
+) -> Result<Response, Problem> {
+    let (bucket, action) = (decode(name)?, BucketAction::Drop);
+    let given = params::at_most_one(parts.uri.query(), &["confirm"])?;
+    if given.as_ref() != Some(&bucket) {
+        return Err(Problem::new(
+            ProblemKind::BadParameter,
+            "Dropping a bucket removes everything in it. Repeat its name to confirm: \
+             ?confirm=NAME.",
+        )
+        .with("parameter", "confirm"));
+    }
+    ask(
+        backend,
+        parts,
+        Request::Bucket(BucketRequest { bucket, action }),
+    )
+    .await?;
+    Ok(empty(StatusCode::NO_CONTENT))
+}
+
+fn decode(name: &str) -> Result<String, Problem> {
+    bounded("bucket name", name, BUCKET_BYTES_MAX)
+}
+
+async fn ask(
+    backend: &RestrictedBackend,
+    parts: &Parts,
+    request: Request,
+) -> Result<Response, Problem> {
     let header = Header {
         trace: trace::of(parts),
         ..Header::default()
     };
     match backend.call(header, request).await {
-        Answer::Bucket(_) if success == StatusCode::NO_CONTENT => Ok(empty(success)),
         Answer::Bucket(bucket) => Ok(document_of(&BucketDocument::from(&*bucket))),
         Answer::Buckets(buckets) => {
             let all: Vec<BucketDocument<'_>> = buckets.iter().map(BucketDocument::from).collect();
@@ -134,11 +146,10 @@ where
 /// Reads the condition. With `If-None-Match: *` the request only creates a bucket, and with
 /// `If-Match: *` it only changes an existing one. Without a condition it does either.
 fn condition(headers: &HeaderMap) -> Result<fn(PropertyChanges) -> BucketAction, Problem> {
-    let given = |name| headers.get(name).map(HeaderValue::as_bytes);
-    match (given(IF_NONE_MATCH), given(IF_MATCH)) {
-        (None, None) => Ok(BucketAction::Set),
-        (Some(b"*"), None) => Ok(BucketAction::Create),
-        (None, Some(b"*")) => Ok(BucketAction::Update),
+    match conditions::of(headers) {
+        Ok(None) => Ok(BucketAction::Set),
+        Ok(Some(Condition::Absent)) => Ok(BucketAction::Create),
+        Ok(Some(Condition::Present)) => Ok(BucketAction::Update),
         _ => Err(Problem::malformed(
             "A bucket has no entity tags: send If-None-Match: * to create it only if it is new, \
              or If-Match: * to change it only if it exists.",
@@ -152,14 +163,13 @@ fn changes(document: &[u8]) -> Result<PropertyChanges, Problem> {
         Problem::new(ProblemKind::BadProperties, format!("{why}."))
             .with("valid", PROPERTIES.to_vec())
     };
-    let fields: Map<String, Json> = if document.is_empty() {
-        Map::new()
-    } else {
-        serde_json::from_slice(document)
-            .map_err(|e| bad(format!("The body is not a JSON object of properties: {e}")))?
-    };
     let mut changes = PropertyChanges::default();
-    for (name, value) in &fields {
+    if document.is_empty() {
+        return Ok(changes);
+    }
+    let fields = json_body::object(document, r#"{"w": "all"}"#)
+        .map_err(|problem| bad(problem.detail().trim_end_matches('.').to_owned()))?;
+    for (name, value) in fields.as_object().into_iter().flatten() {
         let text = match value {
             Json::String(text) => text.clone(),
             Json::Number(number) => number.to_string(),

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
 
-use axum::http::Method;
 use axum::http::header::{HeaderValue, VARY};
 use axum::http::request::Parts;
 use axum::response::Response;
@@ -14,15 +13,12 @@ use quorate_protocol::{
 };
 use quorate_ring::Layout;
 
-use super::repair;
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::{accept, trace};
-use crate::http::response::answers::{JSON, ok, ok_json};
+use crate::http::response::answers::{ok, ok_json};
 use crate::http::response::exposition;
 use crate::shared::access::RestrictedBackend;
 use crate::shared::backend::parse_layout;
-
-const METHODS: &str = "GET, HEAD";
 
 /// The media types by which scrapers recognise the formats.
 const PROMETHEUS: HeaderValue =
@@ -30,50 +26,8 @@ const PROMETHEUS: HeaderValue =
 const OPEN_METRICS: HeaderValue =
     HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
 
-/// Answers a request about the cluster or the node. Returns `None` for any other path.
-pub(crate) async fn respond(
-    backend: &RestrictedBackend,
-    parts: &Parts,
-) -> Option<Result<Response, Problem>> {
-    let checked = || get(parts, METHODS);
-    Some(match parts.uri.path() {
-        "/metrics" => checked().and_then(|()| metrics(backend, parts)),
-        "/v1/cluster" => run_if_ok(checked(), overview(backend, parts)).await,
-        "/v1/cluster/repair" => repair::on_repair(backend, parts).await,
-        "/v1/cluster/layout" => {
-            let json = run_if_ok(checked(), layout(backend, parts)).await;
-            json.map(|json| ok(JSON, json))
-        }
-        "/v1/cluster/plan" => run_if_ok(checked(), plan(backend, parts)).await,
-        "/v1/cluster/progress" => run_if_ok(checked(), progress(backend, parts)).await,
-        _ => return None,
-    })
-}
-
-/// Runs a route only if its request has passed the check.
-async fn run_if_ok<T>(
-    check: Result<(), Problem>,
-    route: impl Future<Output = Result<T, Problem>>,
-) -> Result<T, Problem> {
-    check?;
-    route.await
-}
-
-/// Checks a request without parameters. `methods` are those of the route.
-pub(crate) fn get(parts: &Parts, methods: &'static str) -> Result<(), Problem> {
-    if parts.method != Method::GET && parts.method != Method::HEAD {
-        return Err(Problem::method_not_allowed(parts.method.as_str(), methods));
-    }
-    match parts.uri.query() {
-        None | Some("") => Ok(()),
-        Some(_) => Err(Problem::new(
-            ProblemKind::BadParameter,
-            "This route has no parameters; leave out everything after the question mark.",
-        )),
-    }
-}
-
-fn metrics(backend: &RestrictedBackend, parts: &Parts) -> Result<Response, Problem> {
+/// The metrics of the node, in the format that the client accepts.
+pub(crate) fn metrics(backend: &RestrictedBackend, parts: &Parts) -> Result<Response, Problem> {
     let text = backend.metrics()?;
     let mut response = match accept::wants_open_metrics(&parts.headers) {
         true => ok(OPEN_METRICS, text),
@@ -84,7 +38,11 @@ fn metrics(backend: &RestrictedBackend, parts: &Parts) -> Result<Response, Probl
     Ok(response)
 }
 
-async fn overview(backend: &RestrictedBackend, parts: &Parts) -> Result<Response, Problem> {
+/// The nodes, their status, and current problems.
+pub(crate) async fn overview(
+    backend: &RestrictedBackend,
+    parts: &Parts,
+) -> Result<Response, Problem> {
     let json = layout(backend, parts).await?;
     let status = status(backend, parts).await?;
     Ok(ok_json(&Overview::new(&status, &parse(&json)?, 0)))
@@ -98,7 +56,10 @@ async fn status(backend: &RestrictedBackend, parts: &Parts) -> Result<ClusterSta
 }
 
 /// The progress of a layout change.
-async fn progress(backend: &RestrictedBackend, parts: &Parts) -> Result<Response, Problem> {
+pub(crate) async fn progress(
+    backend: &RestrictedBackend,
+    parts: &Parts,
+) -> Result<Response, Problem> {
     let known = match backend.call(header(parts), Request::Layouts).await {
         Answer::Layouts(known) => known,
         other => return Err(unexpected_answer(other)),
@@ -108,7 +69,7 @@ async fn progress(backend: &RestrictedBackend, parts: &Parts) -> Result<Response
 }
 
 /// The staged changes, and what they would do.
-async fn plan(backend: &RestrictedBackend, parts: &Parts) -> Result<Response, Problem> {
+pub(crate) async fn plan(backend: &RestrictedBackend, parts: &Parts) -> Result<Response, Problem> {
     let staged = staged_changes(backend, parts).await?;
     let layout = layout_of(backend, parts).await?;
     let plan = match staged.is_empty() {
@@ -204,7 +165,10 @@ pub(crate) async fn layout_of(
 }
 
 /// The layout that the node knows, as JSON.
-async fn layout(backend: &RestrictedBackend, parts: &Parts) -> Result<bytes::Bytes, Problem> {
+pub(crate) async fn layout(
+    backend: &RestrictedBackend,
+    parts: &Parts,
+) -> Result<bytes::Bytes, Problem> {
     match backend.call(header(parts), Request::Describe).await {
         Answer::Described(description) => Ok(description.layout),
         other => Err(unexpected_answer(other)),

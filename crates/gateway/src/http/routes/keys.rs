@@ -1,37 +1,37 @@
 //! Requests on one key.
 
 use axum::body::Body;
-use axum::http::Method;
+use axum::http::header::{IF_MATCH, RANGE};
 use axum::http::request::Parts;
 use axum::response::Response;
 use bytes::Bytes;
 use quorate_protocol::{
-    Action, Condition, Get, KeyAnswer, KeyContent, KeyWrite, NewValue, Refusal, Request, Value,
-    Write,
+    Action, Answer, BucketAction, BucketKind, BucketRequest, Condition, Get, Header, KeyAnswer,
+    KeyContent, KeyWrite, NewValue, Refusal, Request, Value, Write,
 };
 
 use crate::http::gateway::{Gateway, discard};
-use crate::http::problem::Problem;
+use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::key_path::{KeyPath, KeyRoute, Target};
 use crate::http::request::params::{self, Operation, ParamError, Params};
-use crate::http::request::{conditions, headers, json_body};
+use crate::http::request::{conditions, headers, inputs, json_body, selection, trace};
 use crate::http::response::{answers, crdt};
 
 /// Serves the routes for keys.
 pub(crate) async fn on_key(
     gateway: &Gateway,
     parts: &Parts,
+    operation: Operation,
     path: KeyPath<'_>,
     body: Body,
 ) -> Result<Response, Problem> {
     let KeyRequest {
-        operation,
         target: Target { bucket, key },
         params,
         metadata,
         condition,
         mut context,
-    } = match KeyRequest::of(parts, path) {
+    } = match KeyRequest::of(parts, operation, path) {
         Ok(request) => request,
         Err(problem) => {
             discard(&parts.headers, body);
@@ -73,37 +73,70 @@ pub(crate) async fn on_key(
     let options = params.options;
     let request = match action {
         None => Request::Get(Get::new(bucket, key, options)),
-        Some(action) => Request::Write(Write {
-            keys: vec![KeyWrite {
+        Some(action) => {
+            let write = KeyWrite {
                 bucket,
                 key,
                 action,
                 context,
                 condition,
-            }],
-            options,
-        }),
+            };
+            inputs::check_context(&write)?;
+            inputs::check_read_quorums(&options, || inputs::begins_with_read(&write))?;
+            if operation == Operation::Get {
+                check_touch(gateway, parts, &params, path).await?;
+            }
+            let keys = vec![write];
+            Request::Write(Write { keys, options })
+        }
     };
     let (answer, extras) = gateway.ask(parts, &params, request).await?;
     let response = answers::of_key(operation, answer).and_then(|answer| {
-        if operation == Operation::Get {
-            check_route(path, &answer, lifetime.is_some())?;
+        if let (Operation::Get, KeyAnswer::Found(content)) = (operation, &answer) {
+            match content {
+                KeyContent::Crdt(crdt) => check_route(path, Some(crdt.kind))?,
+                KeyContent::Values { .. } => check_route(path, None)?,
+            }
         }
         answers::respond(operation, parts, answer, extras.explanation.as_ref())
     });
     extras.attach(response)
 }
 
-/// Refuses to return a value on the route for values of another kind. If the request was a touch,
-/// the time to live was changed nevertheless.
-fn check_route(path: KeyPath<'_>, answer: &KeyAnswer, is_touch: bool) -> Result<(), Problem> {
-    let kind = match (path.route, answer) {
-        (KeyRoute::Keys, KeyAnswer::Found(KeyContent::Crdt(crdt))) => Some(crdt.kind),
-        (KeyRoute::Crdt, KeyAnswer::Found(KeyContent::Values { .. })) => None,
-        _ => return Ok(()),
+/// Refuses a touch on the route for values of another kind, before it changes the time to live.
+async fn check_touch(
+    gateway: &Gateway,
+    parts: &Parts,
+    params: &Params,
+    path: KeyPath<'_>,
+) -> Result<(), Problem> {
+    let header = Header {
+        timeout_ms: params.timeout_ms,
+        trace: trace::of(parts),
+        ..Header::default()
     };
+    // A node answers this from its own bucket table.
+    let (bucket, action) = (path.decode()?.bucket, BucketAction::Show);
+    let show = Request::Bucket(BucketRequest { bucket, action });
+    match gateway.backend.call(header, show).await {
+        // A bucket that was never used has no values, and no kind yet.
+        Answer::Bucket(shown) if shown.created || shown.version > 0 => {
+            let kind = shown.kind.parse().ok();
+            check_route(path, kind.filter(|kind: &BucketKind| kind.is_crdt()))
+        }
+        Answer::Refused(refusal) => Err(refusal.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses to return a value on the route for values of another kind. `crdt` is the kind of the
+/// bucket, unless it has whole values.
+fn check_route(path: KeyPath<'_>, crdt: Option<BucketKind>) -> Result<(), Problem> {
+    if crdt.is_some() == (path.route == KeyRoute::Crdt) {
+        return Ok(());
+    }
     let bucket = path.decode()?.bucket;
-    let why = match kind {
+    let why = match crdt {
         Some(kind) => format!(
             "bucket '{bucket}' has kind {kind}, whose values cannot be put or got as a whole: \
              use the operations for a {kind} (over HTTP: /v1/buckets/{bucket}/crdt/KEY)"
@@ -113,16 +146,11 @@ fn check_route(path: KeyPath<'_>, answer: &KeyAnswer, is_touch: bool) -> Result<
              /v1/buckets/{bucket}/keys/KEY), or create a bucket for counters, sets or maps"
         ),
     };
-    let touched = match is_touch {
-        true => "; the time to live was changed",
-        false => "",
-    };
-    Err(Refusal::Impossible(why + touched).into())
+    Err(Refusal::Impossible(why).into())
 }
 
 /// Everything in a request on a key except its body.
 struct KeyRequest {
-    operation: Operation,
     target: Target,
     params: Params,
     metadata: headers::ValueMetadata,
@@ -131,33 +159,30 @@ struct KeyRequest {
 }
 
 impl KeyRequest {
-    fn of(parts: &Parts, path: KeyPath<'_>) -> Result<Self, Problem> {
-        let operation = operation(path.route, &parts.method)?;
+    fn of(parts: &Parts, operation: Operation, path: KeyPath<'_>) -> Result<Self, Problem> {
         let target = path.decode()?;
         let params = params::parse(operation, parts.uri.query())?;
-        headers::refuse_unsupported(operation, &parts.headers)?;
         let metadata = match operation {
             Operation::Put => headers::metadata(&parts.headers)?,
             _ => headers::ValueMetadata::default(),
         };
-        let context = match operation {
-            Operation::Put | Operation::Delete => headers::context(&parts.headers)?,
-            _ => None,
-        };
+        let context = headers::context(&parts.headers)?;
         let condition = match operation {
-            Operation::Put | Operation::Delete | Operation::Change => {
-                conditions::of(&parts.headers)?
-            }
-            _ => None,
+            Operation::Get => selection::check(&parts.headers).map(|()| None)?,
+            _ => conditions::of(&parts.headers)?,
         };
-        if operation == Operation::Put && condition.is_none() {
-            params.refuse_reading()?;
+        let may_fail = parts.headers.contains_key(IF_MATCH) || parts.headers.contains_key(RANGE);
+        if operation == Operation::Get && params.lifetime.is_some() && may_fail {
+            return Err(Problem::new(
+                ProblemKind::NotYet,
+                "A get with 'touch' supports neither 'if-match' nor 'range', because they could \
+                 fail after the time to live was changed. Send two requests.",
+            ));
         }
         if operation == Operation::Expire && params.lifetime.is_none() {
             return Err(ParamError::NoTtl.into());
         }
         Ok(KeyRequest {
-            operation,
             target,
             params,
             metadata,
@@ -165,21 +190,4 @@ impl KeyRequest {
             context,
         })
     }
-}
-
-/// What a method does on a route.
-fn operation(route: KeyRoute, method: &Method) -> Result<Operation, Problem> {
-    let methods = match (route, method) {
-        (KeyRoute::Keys | KeyRoute::Crdt, &Method::GET | &Method::HEAD) => {
-            return Ok(Operation::Get);
-        }
-        (KeyRoute::Keys | KeyRoute::Crdt, &Method::DELETE) => return Ok(Operation::Delete),
-        (KeyRoute::Keys, &Method::PUT) => return Ok(Operation::Put),
-        (KeyRoute::Crdt, &Method::POST) => return Ok(Operation::Change),
-        (KeyRoute::Ttl, &Method::PUT) => return Ok(Operation::Expire),
-        (KeyRoute::Keys, _) => "GET, HEAD, PUT, DELETE",
-        (KeyRoute::Crdt, _) => "GET, HEAD, POST, DELETE",
-        (KeyRoute::Ttl, _) => "PUT",
-    };
-    Err(Problem::method_not_allowed(method.as_str(), methods))
 }

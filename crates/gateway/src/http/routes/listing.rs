@@ -32,10 +32,10 @@ use quorate_protocol::{
 use serde::Serialize;
 
 use crate::http::gateway::Gateway;
-use crate::http::problem::{Problem, ProblemKind, only_get};
+use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::key_path::bounded;
 use crate::http::request::params::{self, Operation, ParamError, Params};
-use crate::http::request::{accept, cursor, headers, trace};
+use crate::http::request::{accept, cursor, trace};
 use crate::http::response::answers::{JSON, NDJSON};
 use crate::http::response::crdt;
 use crate::http::response::memory::{Reserved, ResponseMemory};
@@ -68,10 +68,8 @@ pub(crate) async fn on_keys(
     parts: &Parts,
     bucket: &str,
 ) -> Result<Response, Problem> {
-    only_get(&parts.method)?;
     let bucket = bounded("bucket name", bucket, BUCKET_BYTES_MAX)?;
     let params = params::parse(Operation::List, parts.uri.query())?;
-    headers::refuse_unsupported(Operation::List, &parts.headers)?;
     let is_stream = accept::wants_lines(&parts.headers);
     let asked = ListingRequest::new(bucket, params, is_stream, parts)?;
     if is_stream {
@@ -90,6 +88,16 @@ impl ListingRequest {
         is_stream: bool,
         parts: &Parts,
     ) -> Result<Self, Problem> {
+        let no_effect = |name, why| Err(ParamError::NoEffect { name, why }.into());
+        if params.max_bytes > 0 && !params.values {
+            return no_effect(
+                "max_bytes",
+                "it limits the values of a listing with values=true",
+            );
+        }
+        if params.options.sloppy == Some(true) {
+            return no_effect("sloppy", "a listing reads only primaries");
+        }
         let left = match params.limit {
             None if is_stream => u64::MAX,
             None => u64::from(LIST_KEYS_DEFAULT),

@@ -1,4 +1,4 @@
-//! The routes: a module for each group of paths.
+//! The routes: `table` finds them, and each group of paths has a module.
 
 pub(crate) mod batch;
 pub(crate) mod buckets;
@@ -8,5 +8,6 @@ pub(crate) mod experiment;
 pub(crate) mod keys;
 pub(crate) mod listing;
 pub(crate) mod openapi;
-mod repair;
+pub(crate) mod repair;
+pub(crate) mod table;
 pub(crate) mod watch;

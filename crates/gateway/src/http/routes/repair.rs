@@ -9,7 +9,6 @@
 use std::convert::Infallible;
 
 use axum::body::Body;
-use axum::http::Method;
 use axum::http::request::Parts;
 use axum::response::Response;
 use bytes::Bytes;
@@ -22,8 +21,6 @@ use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::trace;
 use crate::http::response::answers::{NDJSON, ok, ok_json};
 use crate::shared::access::RestrictedBackend;
-
-const METHODS: &str = "POST";
 
 /// The result of a partition's exchanges.
 #[derive(Serialize)]
@@ -40,9 +37,6 @@ pub(crate) async fn on_repair(
     backend: &RestrictedBackend,
     parts: &Parts,
 ) -> Result<Response, Problem> {
-    if parts.method != Method::POST {
-        return Err(Problem::method_not_allowed(parts.method.as_str(), METHODS));
-    }
     let header = Header {
         timeout_ms: TIMEOUT_MAX.as_millis() as u32,
         trace: trace::of(parts),

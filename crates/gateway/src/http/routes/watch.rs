@@ -99,10 +99,11 @@ async fn respond(
     bucket: String,
     target: Target,
 ) -> Result<Response, Problem> {
+    let sessions = sessions_of(&parts.headers)?;
     gateway.backend.check_reads(&bucket)?;
     gateway.backend.ready().map_err(not_ready)?;
     let (mut watch, account) = gateway.watch(&bucket, target);
-    if let Some(sessions) = sessions_of(&parts.headers) {
+    if let Some(sessions) = sessions {
         gateway.charge_requests(sessions.len())?;
         watch.resume(sessions).await;
     }
@@ -174,15 +175,23 @@ fn id_of(watcher: &Watcher) -> String {
     parts.join(",")
 }
 
-/// The keys and sessions in `Last-Event-ID`. `None` if the request has no id of this form.
-fn sessions_of(headers: &HeaderMap) -> Option<Vec<(String, Bytes)>> {
-    let id = headers.get("last-event-id")?.to_str().ok()?;
+/// The keys and sessions in `Last-Event-ID`. `None` if the request has no id.
+fn sessions_of(headers: &HeaderMap) -> Result<Option<Vec<(String, Bytes)>>, Problem> {
+    let Some(id) = headers.get("last-event-id").filter(|id| !id.is_empty()) else {
+        return Ok(None);
+    };
     let parse = |part: &str| {
         let (key, session) = part.split_once('.')?;
         let [key, session] = [key, session].map(|text| URL_SAFE_NO_PAD.decode(text).ok());
         Some((String::from_utf8(key?).ok()?, session?.into()))
     };
-    id.split(',').take(ID_SESSIONS_MAX).map(parse).collect()
+    let parts = id.to_str().unwrap_or_default().splitn(ID_SESSIONS_MAX, ',');
+    let sessions: Option<Vec<_>> = parts.map(parse).collect();
+    sessions.map(Some).ok_or_else(|| {
+        Problem::malformed(
+            "The header 'last-event-id' cannot be read. Send the id of an event unchanged.",
+        )
+    })
 }
 
 impl From<WatchError> for Problem {

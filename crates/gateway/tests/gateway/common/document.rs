@@ -1,23 +1,22 @@
 //! Compares answers with the OpenAPI document of the gateway.
 
-use axum::Router;
 use axum::body::Body;
 use axum::http::{Method, Request};
 use serde_json::Value as Json;
 use tokio::sync::OnceCell;
 use tower::ServiceExt as _;
 
-use super::Reply;
+use super::{Http, Reply};
 
 /// The document, as any gateway returns it.
 pub(crate) struct Document(Json);
 
 impl Document {
-    pub(crate) async fn of(router: &Router) -> &'static Document {
+    pub(crate) async fn get() -> &'static Document {
         static DOCUMENT: OnceCell<Document> = OnceCell::const_new();
         let fetch = || async {
             let request = Request::get("/openapi.json").body(Body::empty()).unwrap();
-            let response = router.clone().oneshot(request).await.unwrap();
+            let response = Http::new().router.oneshot(request).await.unwrap();
             let body = axum::body::to_bytes(response.into_body(), usize::MAX).await;
             Document(serde_json::from_slice(&body.unwrap()).unwrap())
         };

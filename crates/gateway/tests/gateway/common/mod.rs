@@ -435,7 +435,7 @@ impl Http {
             headers: parts.headers,
             body,
         };
-        let document = Document::of(&Http::new().router).await;
+        let document = Document::get().await;
         document.check(&method, &path, &reply);
         reply
     }

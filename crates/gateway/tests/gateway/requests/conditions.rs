@@ -48,6 +48,9 @@ async fn a_get_can_require_a_value() {
     }
     let refused = http.get_with(KEY, ("if-match", "\"other\"")).await;
     refused.says(&tag).problem(412, "condition-failed");
+    http.put(KEY, "two").await;
+    http.get_with(KEY, ("if-match", &tag)).await.is(412);
+    http.get_with(KEY, ("if-match", "*")).await.is(300);
 }
 
 #[tokio::test]
@@ -63,7 +66,7 @@ async fn conditions_that_are_not_evaluated_are_refused() {
             "Thu, 01 Jan 1970 00:00:00 GMT",
         ),
     ] {
-        http.ask(method, KEY, &[(name, value)], "x")
+        http.ask(method, KEY, &[(name, value)], "")
             .await
             .problem(422, "not-yet");
     }
@@ -139,7 +142,7 @@ async fn a_conditional_write_accepts_read_quorums() {
         ("if-none-match", "none", 400, "malformed"),
     ] {
         for method in ["PUT", "DELETE"] {
-            let reply = http.ask(method, KEY, &[(name, value)], "x").await;
+            let reply = http.ask(method, KEY, &[(name, value)], "").await;
             reply.problem(status, slug);
         }
     }

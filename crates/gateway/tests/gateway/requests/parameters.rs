@@ -184,7 +184,7 @@ async fn errors_name_the_wrong_parameter() {
         ("GET", "explain=yes", 400, "bad-parameter", "explain"),
         ("PUT", "pr=0", 400, "bad-parameter", "pr"),
     ] {
-        let reply = http.ask(method, &format!("{KEY}?{query}"), &[], "x").await;
+        let reply = http.ask(method, &format!("{KEY}?{query}"), &[], "").await;
         let problem = reply.problem(status, slug);
         assert_eq!(problem["parameter"], parameter, "{query}");
         assert!(

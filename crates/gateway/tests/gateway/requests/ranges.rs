@@ -25,9 +25,9 @@ async fn a_range_returns_a_part_of_a_value() {
     assert_eq!(beyond.header("content-range"), "bytes */10");
 
     let head = http.ask("HEAD", KEY, &[("range", "bytes=2-4")], "").await;
-    assert_eq!(head.is(200).header("content-length"), "10");
+    assert_eq!(head.is(206).header("content-length"), "3");
     let several = http.get_with(KEY, ("range", "bytes=0-1,4-5")).await;
-    assert_eq!(several.is(200).body, "0123456789");
+    several.problem(400, "malformed");
 }
 
 #[tokio::test]

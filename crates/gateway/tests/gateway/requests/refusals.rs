@@ -68,7 +68,7 @@ async fn every_refusal_has_its_status() {
         let is_limit = matches!(status, 409 | 413);
         let methods = ["PUT", "GET", "DELETE"];
         for method in &methods[..if is_limit { 1 } else { 3 }] {
-            let reply = http.ask(method, KEY, &[], "x").await;
+            let reply = http.ask(method, KEY, &[], "").await;
             let problem = reply.problem(status, slug);
             for (name, value) in members.as_object().unwrap() {
                 assert_eq!(&problem[name], value, "{refusal:?}");
@@ -155,7 +155,7 @@ async fn unexpected_answers_are_internal_errors() {
     ] {
         let http = Http::new();
         http.store.script(answer);
-        http.ask(method, KEY, &[], "x")
+        http.ask(method, KEY, &[], "")
             .await
             .problem(500, "internal");
     }

@@ -65,10 +65,8 @@ async fn a_touch_returns_the_value() {
 
     // A counter is at another path.
     let crdt_path = "/v1/buckets/b/crdt/k?touch=30m";
-    let reply = http.get(crdt_path).await;
-    reply
-        .says("the time to live was changed")
-        .problem(422, "impossible");
+    http.get(crdt_path).await.problem(422, "impossible");
+    assert!(!http.store.last_call().1.is_write());
     http.store.script(found(counter(5)));
     http.get(&path).await.problem(422, "impossible");
     assert_eq!(http.get(crdt_path).await.is(200).json()["value"], 5);

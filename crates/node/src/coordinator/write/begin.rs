@@ -57,12 +57,15 @@ impl Coordinator {
                 cx.check_room_of_others(target, &terms.pw, false)?;
                 cx.check_room_of_others(target, &terms.w, terms.sloppy)?;
                 cx.check_room_of_others(target, &terms.dw, terms.sloppy)?;
-                cx.use_bucket(target, &accepted.limited_to)?;
             }
             // Check the wall clock here too, because it may have jumped while a quorum was read.
             if plan.rules.properties().stores_time(&plan.write) {
                 cx.check_clock()?;
             }
+        }
+        // This comes after all checks, because a refused write must not create its bucket.
+        for key in writing.keys.iter().filter(|key| key.plan.write.adds()) {
+            cx.use_bucket(&key.target, &accepted.limited_to)?;
         }
         let mut state = WriteState::new(&writing, terms);
         state.prefers_primaries = accepted.ownership.is_some();

@@ -152,6 +152,11 @@ impl PlannedKey {
             // This happens only right after the start.
             return Err(Refusal::Overloaded);
         }
+        // A kind with commands cannot delete a part of a value. So a delete with a context requires
+        // that the context covers all of it.
+        let deletes_all = kind.has_commands && write.action == quorate_crdt::Action::Delete;
+        let implied = (deletes_all && write.context.is_some()).then_some(Condition::Unchanged);
+        let condition = condition.or(implied);
         let has_commands = kind.runs_commands(&write.action);
         let condition_reads = match &condition {
             None => false,
@@ -184,8 +189,6 @@ impl PlannedKey {
                 overwrites && condition.is_none() && cx.may_be_behind(target.vnode),
             ),
         };
-        // A kind with commands ignores the context of a delete.
-        let deletes_all = kind.has_commands && write.action == quorate_crdt::Action::Delete;
         let needs_value = condition.is_some() || write.needs_value(false) || deletes_all;
         let has_own_copy = cx.is_replica(target.vnode) && cx.replica.is_readable(target.vnode);
         let must_read = condition_reads

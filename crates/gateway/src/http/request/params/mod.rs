@@ -167,11 +167,11 @@ pub(crate) enum ParamError {
         method: &'static str,
         valid: Vec<&'static str>,
     },
-    #[error(
-        "The parameter '{name}' would do nothing: a PUT without a condition reads nothing. Leave \
-         it out, or send the condition ('if-match' or 'if-none-match')."
-    )]
-    ReadsNothing { name: &'static str },
+    #[error("The parameter '{name}' would do nothing: {why}. Leave it out.")]
+    NoEffect {
+        name: &'static str,
+        why: &'static str,
+    },
     #[error("The parameter '{name}' is given more than once; give it once.")]
     Repeated { name: &'static str },
     #[error("Both 'ttl' and 'ttl_if_new' are given; give one of them.")]
@@ -237,7 +237,7 @@ impl From<ParamError> for Problem {
                 problem.with("parameter", name).with("valid", valid)
             }
             ParamError::Repeated { name }
-            | ParamError::ReadsNothing { name }
+            | ParamError::NoEffect { name, .. }
             | ParamError::Malformed { name, .. }
             | ParamError::Impossible { name, .. } => problem.with("parameter", name),
             ParamError::TwoTtls => problem.with("parameter", "ttl_if_new"),
@@ -325,16 +325,6 @@ impl Params {
     fn touch(&mut self, ttl_ms: u64) {
         self.lifetime = Some(Lifetime::MsAtLeast(ttl_ms));
         self.options.return_body = true;
-    }
-
-    /// Refuses read quorums for a put without a condition. Such a put does not read, so they would
-    /// have no effect.
-    pub(crate) fn refuse_reading(&self) -> Result<(), ParamError> {
-        match (self.options.r, self.options.pr) {
-            (Some(_), _) => Err(ParamError::ReadsNothing { name: "r" }),
-            (_, Some(_)) => Err(ParamError::ReadsNothing { name: "pr" }),
-            (None, None) => Ok(()),
-        }
     }
 }
 

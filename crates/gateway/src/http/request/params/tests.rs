@@ -158,17 +158,6 @@ fn repeated_and_inapplicable_parameters_are_refused() {
 }
 
 #[test]
-fn a_put_without_a_condition_refuses_read_quorums() {
-    for (query, named) in [("r=1", "r"), ("pr=0", "pr"), ("pr=1&r=1", "r")] {
-        let params = parse(Operation::Put, Some(query)).expect("valid for a conditional put");
-        let error = params.refuse_reading().unwrap_err();
-        assert_eq!(error, ParamError::ReadsNothing { name: named });
-    }
-    let params = parse(Operation::Put, Some("w=1&explain=true")).unwrap();
-    assert!(params.options.explain && params.refuse_reading().is_ok());
-}
-
-#[test]
 fn invalid_booleans_are_refused() {
     for query in [
         "sloppy",

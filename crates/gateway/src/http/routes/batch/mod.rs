@@ -31,7 +31,6 @@ use std::panic::resume_unwind;
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::http::Method;
 use axum::http::request::Parts;
 use axum::response::Response;
 use bytes::Bytes;
@@ -43,15 +42,12 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::http::gateway::{AnswerExtras, Gateway, ValuesCharged, discard};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::params::{self, Operation, Params};
-use crate::http::request::session::SESSION;
 use crate::http::request::{headers, json_body};
 use crate::http::response::answers;
 use crate::http::response::memory::{Reserved, ResponseMemory, status_without_body};
 use crate::http::response::siblings::Document;
 use crate::shared::shares::Share;
 use result::ResultWriter;
-
-const METHODS: &str = "POST";
 
 /// How many operations of one batch are executed at the same time.
 const CONCURRENT_MAX: usize = 8;
@@ -203,17 +199,6 @@ fn json_response(parts: impl Stream<Item = Bytes> + Send + 'static) -> Response 
 
 /// Reads the options, which apply to all operations.
 fn params_of(parts: &Parts) -> Result<Params, Problem> {
-    if parts.method != Method::POST {
-        return Err(Problem::method_not_allowed(parts.method.as_str(), METHODS));
-    }
-    headers::refuse_unsupported(Operation::Batch, &parts.headers)?;
-    if parts.headers.contains_key(SESSION) {
-        return Err(Problem::new(
-            ProblemKind::NotYet,
-            "Batches do not support sessions. Leave 'quorate-session' out, or send the operations \
-             as single requests.",
-        ));
-    }
     Ok(params::parse(Operation::Batch, parts.uri.query())?)
 }
 
@@ -227,7 +212,8 @@ fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>
         #[serde(default)]
         atomic: bool,
     }
-    let sent: Sent = serde_json::from_slice(document).map_err(|error| {
+    let json = json_body::object(document, r#"{"ops": [...]}"#)?;
+    let sent: Sent = serde_json::from_value(json).map_err(|error| {
         let detail = format!("The body is not a batch: {error}. Send {{\"ops\": [...]}}.");
         Problem::malformed(detail)
     })?;
@@ -257,6 +243,7 @@ fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>
             .with("index", index));
         }
     }
+    operation::check_options(&operations, &options)?;
     Ok((operations, sent.atomic))
 }
 

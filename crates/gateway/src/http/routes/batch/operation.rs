@@ -13,7 +13,7 @@ use serde_json::{Map, Value as Json};
 
 use crate::http::problem::Problem;
 use crate::http::request::params::{self, Operation, ParamError};
-use crate::http::request::{conditions, headers, key_path};
+use crate::http::request::{conditions, headers, inputs, key_path};
 use crate::http::response::crdt;
 
 #[derive(Deserialize)]
@@ -86,11 +86,41 @@ pub(crate) fn read(sent: Json, options: Options) -> Result<(Operation, Request),
         }
     };
     key_path::check(&write.bucket, &write.key)?;
+    inputs::check_context(&write)?;
     let write = Write {
         keys: vec![write],
         options,
     };
     Ok((operation, Request::Write(write)))
+}
+
+/// Refuses a parameter that no operation of a batch uses. An empty batch takes all parameters.
+pub(crate) fn check_options(
+    operations: &[(Operation, Request)],
+    options: &Options,
+) -> Result<(), ParamError> {
+    if operations.is_empty() {
+        return Ok(());
+    }
+    let has = |wanted: &[Operation]| operations.iter().any(|(op, _)| wanted.contains(op));
+    let has_values = has(&[Operation::Put, Operation::Change]);
+    let writes = has_values || has(&[Operation::Delete]);
+    for (name, is_unused) in [
+        ("w", options.w.is_some() && !writes),
+        ("pw", options.pw.is_some() && !writes),
+        ("dw", options.dw.is_some() && !writes),
+        ("return_body", options.return_body && !has_values),
+    ] {
+        if is_unused {
+            let why = "it applies to no operation of this batch";
+            return Err(ParamError::NoEffect { name, why });
+        }
+    }
+    let reads = |(_, request): &(Operation, Request)| match request {
+        Request::Write(write) => write.keys.iter().any(inputs::begins_with_read),
+        _ => true,
+    };
+    inputs::check_read_quorums(options, || operations.iter().any(reads))
 }
 
 fn put(sent: SentPut) -> Result<KeyWrite, Problem> {

@@ -1,6 +1,6 @@
 //! Describes the HTTP API, for the OpenAPI document.
 //!
-//! The router has no table of routes, because keys may contain anything (see `dispatch`). So each
+//! The routing table is not that of axum, because keys may contain anything (`table`). So each
 //! operation is described by an empty function with `#[utoipa::path]`, in the file of its topic:
 //! [`keys`], [`batch`], [`typed`], [`buckets`], [`cluster`] or [`health`]. The function's name
 //! becomes the method's name in generated clients.
@@ -42,6 +42,9 @@ const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/")
 /// The statuses of every operation that checks who its client is.
 const CLIENT_CHECKS: [u16; 5] = [401, 403, 421, 429, 503];
 
+/// The statuses of every operation, for inputs that it does not take.
+const INPUT_CHECKS: [u16; 2] = [400, 422];
+
 /// The headers that any answer may have. The second member names the parameter with which a client
 /// asks for the header.
 const HEADERS: [(&str, Option<&str>, &str); 4] = [
@@ -72,7 +75,8 @@ Any node answers these requests.
 
 - Errors are problem documents (RFC 9457). Their `type` is stable, so programs can rely on it.
 - Status `500` means a defect in Quorate. No operation lists it.
-- Unknown query parameters are refused, because a misspelled one could weaken a write.
+- An input has its effect, or is refused. This holds for parameters, bodies and their members,
+  conditions, ranges, and all headers `Quorate-…`. `null` and repeated inputs are refused, too.
 - A client can choose the `Quorate-Request-Id` of an answer: it sends the same header. Nodes also
   read `traceparent` (W3C Trace Context).
 - The defaults of the quorums, `sloppy` and `ttl` are properties of the bucket.
@@ -216,6 +220,7 @@ fn operations(item: &mut PathItem) -> impl Iterator<Item = &mut Operation> {
 /// Adds the problems that every client may get, and the headers that the client can ask for.
 fn complete(operation: &mut Operation) {
     let responses = &mut operation.responses.responses;
+    responses.extend(problems::references(&INPUT_CHECKS));
     // Only the public operations set `security`. They need no token, so their list is empty.
     if operation.security.is_none() {
         responses.extend(problems::references(&CLIENT_CHECKS));

@@ -7,10 +7,8 @@
 #[cfg(test)]
 mod description;
 
-use axum::http::Method;
 use axum::response::Response;
 
-use crate::http::problem::{Problem, only_get};
 use crate::http::response::answers::{JSON, ok};
 use crate::http::response::memory::SharedBody;
 
@@ -20,9 +18,8 @@ pub(crate) const PATH: &str = "/openapi.json";
 const DOCUMENT: &str = include_str!("../../../../../../docs/reference/openapi.json");
 
 /// Answers a request for the document.
-pub(crate) fn respond(method: &Method) -> Result<Response, Problem> {
-    only_get(method)?;
+pub(crate) fn respond() -> Response {
     let mut response = ok(JSON, DOCUMENT);
     response.extensions_mut().insert(SharedBody);
-    Ok(response)
+    response
 }

@@ -124,7 +124,7 @@ pub(super) fn get_key() {}
 ///
 /// With a context, the value replaces exactly what the context covers. Without one, it replaces the
 /// values that the coordinating replica has. Its content type and all headers `Quorate-Meta-NAME`
-/// are stored with it. `r` and `pr` are accepted only together with a condition.
+/// are stored with it. A context cannot be combined with `If-Match: *`.
 #[utoipa::path(
     put,
     path = "/v1/buckets/{bucket}/keys/{key}",

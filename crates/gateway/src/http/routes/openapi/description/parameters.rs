@@ -159,9 +159,9 @@ fn describe(name: Name) -> (RefOr<Schema>, &'static str) {
     match name {
         Name::R => (
             quorum(),
-            "How many replicas must answer a read. A write begins with a read if it has a \
-             condition, if it removes something without a context, or if it only sets a time to \
-             live.",
+            "How many replicas must answer a read. A write takes it only if it begins with a \
+             read: if it has a condition or a bound, removes something without a context, only \
+             sets a time to live, or is a put with `ttl_if_new`.",
         ),
         Name::W => (quorum(), "How many replicas must have stored the write."),
         Name::Pr => (
@@ -183,7 +183,7 @@ fn describe(name: Name) -> (RefOr<Schema>, &'static str) {
         ),
         Name::Sloppy => (
             boolean(),
-            "Whether other nodes may replace unreachable primaries.",
+            "Whether other nodes may replace unreachable primaries. A listing takes only `false`.",
         ),
         Name::ReturnBody => (
             boolean(),
@@ -206,7 +206,8 @@ fn describe(name: Name) -> (RefOr<Schema>, &'static str) {
         ),
         Name::Touch => (
             ttl(),
-            "Also keep the value for at least this time from now on. This needs the role `write`.",
+            "Also keep the value for at least this time from now on. This needs the role `write`, \
+             and excludes `If-Match` and `Range`.",
         ),
         Name::OnlyLater => (
             boolean(),
@@ -222,7 +223,8 @@ fn describe(name: Name) -> (RefOr<Schema>, &'static str) {
                 .minimum(Some(1))
                 .maximum(Some(4_194_304))
                 .into(),
-            "The size at which a page of values ends, in bytes. A page has at least one key.",
+            "With `values=true`: the size at which a page ends, in bytes. A page has at least one \
+             key.",
         ),
         Name::After => (
             of_type(Type::String).into(),

@@ -24,27 +24,27 @@ macro_rules! problems {
     )*};
 }
 
-// The statuses of `CLIENT_CHECKS` are added to all of them except `GetReadiness`.
+// All of them also get `INPUT_CHECKS`, and all except `GetReadiness` get `CLIENT_CHECKS`.
 problems! {
-    GetKey: 400 404 412 416 422 504 507;
-    PutKey: 400 408 409 412 413 415 422 504 507;
-    DeleteKey: 400 412 422 504;
-    SetTtl: 400 404 422 504 507;
-    ListKeys: 400 422 504;
-    ExecuteBatch: 400 408 409 412 413 415 422 504 507;
-    GetTypedValue: 400 404 412 422 504 507;
-    ChangeTypedValue: 400 408 409 412 413 415 422 504 507;
-    DeleteTypedValue: 400 412 422 504;
-    ListBuckets: 400 504;
-    GetBucket: 400 422 504;
-    PutBucket: 400 404 408 409 412 413 415 422 504;
-    DropBucket: 400 404 422 504;
-    GetStatus: 400 504;
-    GetPlan: 400 422 504;
-    GetMetrics: 400 404;
-    GetExperiment: 400 404;
-    PutExperiment: 400 404 408 413 415 422;
-    Repair: 400 422 504;
+    GetKey: 404 412 416 504 507;
+    PutKey: 408 409 412 413 415 504 507;
+    DeleteKey: 412 504;
+    SetTtl: 404 504 507;
+    ListKeys: 504;
+    ExecuteBatch: 408 409 412 413 415 504 507;
+    GetTypedValue: 404 412 504 507;
+    ChangeTypedValue: 408 409 412 413 415 504 507;
+    DeleteTypedValue: 412 504;
+    ListBuckets: 504;
+    GetBucket: 504;
+    PutBucket: 404 408 409 412 413 415 504;
+    DropBucket: 404 504;
+    GetStatus: 504;
+    GetPlan: 504;
+    GetMetrics: 404;
+    GetExperiment: 404;
+    PutExperiment: 404 408 413 415;
+    Repair: 504;
     GetReadiness: 503;
 }
 

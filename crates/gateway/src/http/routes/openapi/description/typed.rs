@@ -176,7 +176,7 @@ struct MapOperation {
     /// The context of an earlier answer. Only what this answer had is removed.
     #[schema(required = false)]
     context: String,
-    /// An id for retries, such as a UUID of version 7.
+    /// If the update has an increment: an id for retries, such as a UUID of version 7.
     #[schema(required = false, min_length = 1, max_length = 128)]
     op_id: String,
     /// Whether this is a retry. With the same `op_id`, an increment counts once.

@@ -1,0 +1,202 @@
+//! Input validation by an allowlist: an input has its effect, or the request is refused.
+//!
+//! Each route declares its [`Inputs`]. Every other header that has a meaning in the API is refused
+//! before the handler runs, and so are a query and a body that the route does not read. `params`
+//! checks the names in a query, and `json_body` refuses `null` and repeated members.
+//!
+//! Headers without a meaning in the API pass, because browsers and proxies add their own.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::request::Parts;
+use axum::http::{HeaderName, Method};
+use bytes::Bytes;
+use quorate_crdt::Operation;
+use quorate_protocol::{KeyWrite, Options};
+
+use super::headers::META_PREFIX;
+use super::params::{self, ParamError};
+use super::{body, request_id};
+use crate::http::problem::{Problem, ProblemKind};
+
+/// A header that has a meaning in the API.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Header {
+    IfMatch,
+    IfNoneMatch,
+    IfModifiedSince,
+    IfUnmodifiedSince,
+    Range,
+    IfRange,
+    Session,
+    Context,
+    /// Any `Quorate-Meta-NAME`.
+    Meta,
+    LastEventId,
+    ContentEncoding,
+    /// Every route takes it.
+    Common,
+    /// No route takes it. It may be a typo, or a header of responses.
+    Unknown,
+}
+
+impl Header {
+    fn of(name: &HeaderName) -> Option<Header> {
+        Some(match name.as_str() {
+            "if-match" => Header::IfMatch,
+            "if-none-match" => Header::IfNoneMatch,
+            "if-modified-since" => Header::IfModifiedSince,
+            "if-unmodified-since" => Header::IfUnmodifiedSince,
+            "range" => Header::Range,
+            "if-range" => Header::IfRange,
+            "quorate-session" => Header::Session,
+            "quorate-context" => Header::Context,
+            "last-event-id" => Header::LastEventId,
+            "content-encoding" => Header::ContentEncoding,
+            // Many libraries send a content type even without a body.
+            "authorization" | "content-type" | "quorate-request-id" => Header::Common,
+            "content-range" => Header::Unknown,
+            name if name.starts_with(META_PREFIX) => Header::Meta,
+            name if name.starts_with("quorate-") => Header::Unknown,
+            _ => return None,
+        })
+    }
+
+    /// Whether its value is a list. The handler then reads all its lines.
+    fn is_list(self) -> bool {
+        use Header::{ContentEncoding, IfMatch, IfNoneMatch, Session};
+        matches!(self, IfMatch | IfNoneMatch | Session | ContentEncoding)
+    }
+
+    /// The problem for a route that does not take it.
+    fn refusal(self, name: &HeaderName) -> Problem {
+        use ProblemKind::{Malformed, NotYet};
+        let (kind, remedy) = match self {
+            Header::IfMatch | Header::IfNoneMatch => (
+                NotYet,
+                "Gets, puts, deletes and changes of a key have conditions. In a batch, they are \
+                 the members 'if_match' and 'if_none_match'",
+            ),
+            Header::IfModifiedSince | Header::IfUnmodifiedSince => {
+                (NotYet, "Values have no dates: use 'if-match' with an ETag")
+            }
+            Header::Session => (NotYet, "Listings, batches and watches have no sessions"),
+            Header::Context => (
+                Malformed,
+                "Puts and deletes take it. A change of a set or map, and an operation in a batch, \
+                 have the member 'context'",
+            ),
+            Header::Meta => (Malformed, "Only the put of a value takes it"),
+            Header::Range | Header::IfRange => (Malformed, "Only the get of a value has ranges"),
+            Header::LastEventId => (Malformed, "Only a watch takes it"),
+            Header::ContentEncoding => (Malformed, "This request has no body"),
+            Header::Common | Header::Unknown => (Malformed, "No request has this header"),
+        };
+        let name = params::shorten(name.as_str());
+        let detail = format!("The header '{name}' does not apply here: leave it out. {remedy}.");
+        Problem::new(kind, detail)
+    }
+}
+
+/// What a route takes. The default is nothing.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Inputs {
+    headers: &'static [Header],
+    has_query: bool,
+    has_body: bool,
+}
+
+impl Inputs {
+    pub(crate) fn headers(self, headers: &'static [Header]) -> Self {
+        Inputs { headers, ..self }
+    }
+
+    /// The handler reads the query with `params`.
+    pub(crate) fn query(mut self) -> Self {
+        self.has_query = true;
+        self
+    }
+
+    /// The handler reads the body.
+    pub(crate) fn body(mut self) -> Self {
+        self.has_body = true;
+        self
+    }
+
+    /// Refuses a request with any other input, or with a repeated header. `patience` is how long to
+    /// wait for the end of a body that must be empty.
+    pub(crate) async fn check(
+        self,
+        parts: &Parts,
+        body: &mut Body,
+        patience: Duration,
+    ) -> Result<(), Problem> {
+        for name in parts.headers.keys() {
+            let Some(header) = Header::of(name) else {
+                continue;
+            };
+            if !self.takes(header, &parts.method) {
+                return Err(header.refusal(name));
+            }
+            if !header.is_list() && parts.headers.get_all(name).iter().nth(1).is_some() {
+                return Err(Problem::malformed(format!(
+                    "The header '{name}' is given more than once; give it once."
+                )));
+            }
+        }
+        request_id::check(&parts.headers)?;
+        if !self.has_query {
+            params::at_most_one(parts.uri.query(), &[])?;
+        }
+        if !self.has_body && !body::is_empty(body, patience).await {
+            return Err(Problem::malformed(
+                "This request has no body: leave it out. Its options are parameters and headers.",
+            ));
+        }
+        Ok(())
+    }
+
+    fn takes(self, header: Header, method: &Method) -> bool {
+        match header {
+            Header::Common => true,
+            Header::ContentEncoding => self.has_body,
+            // Caches send it by themselves. Without a date, every answer counts as modified.
+            Header::IfModifiedSince => method.is_safe(),
+            _ => self.headers.contains(&header),
+        }
+    }
+}
+
+/// Whether a write has a use for `r` and `pr`.
+pub(crate) fn begins_with_read(write: &KeyWrite) -> bool {
+    write.begins_with_read(|encoded: &Bytes, has_context| {
+        Operation::decode(encoded).is_ok_and(|operation| operation.needs_read(has_context))
+    })
+}
+
+/// Refuses `r` and `pr`, unless the request `reads`.
+pub(crate) fn check_read_quorums(
+    options: &Options,
+    reads: impl FnOnce() -> bool,
+) -> Result<(), ParamError> {
+    let why = "this request reads nothing. A write begins with a read if it has a condition or a \
+               bound, or if it removes something without a context";
+    let given = [("r", options.r), ("pr", options.pr)];
+    match given.into_iter().find(|(_, quorum)| quorum.is_some()) {
+        Some((name, _)) if !reads() => Err(ParamError::NoEffect { name, why }),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses a write whose condition would override its context.
+pub(crate) fn check_context(write: &KeyWrite) -> Result<(), Problem> {
+    if write.overrides_context() {
+        return Err(Problem::new(
+            ProblemKind::Impossible,
+            "With 'if-match: *', a put or delete removes all values. With a context, it removes \
+             only those that were read. Send one of them.",
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,152 @@
+//! The routing table: finds the route of a request, and declares the inputs of each route.
+
+use axum::http::Method;
+use axum::http::request::Parts;
+
+use super::buckets::BucketPath;
+use super::{console, openapi};
+use crate::http::problem::{Problem, ProblemKind};
+use crate::http::request::accept;
+use crate::http::request::inputs::{Header, Inputs};
+use crate::http::request::key_path::{self, KeyPath, KeyRoute};
+use crate::http::request::params::Operation;
+
+/// A method on a path. The names of buckets are not decoded yet.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Route<'a> {
+    Key(Operation, KeyPath<'a>),
+    WatchKey(KeyPath<'a>),
+    List(&'a str),
+    WatchPrefix(&'a str),
+    Batch,
+    ListBuckets,
+    GetBucket(&'a str),
+    PutBucket(&'a str),
+    DropBucket(&'a str),
+    Metrics,
+    Overview,
+    Layout,
+    Plan,
+    Progress,
+    Repair,
+    GetExperiment,
+    PutExperiment,
+    Health,
+    Readiness,
+    OpenApi,
+    Console(console::File),
+}
+
+impl<'a> Route<'a> {
+    /// The route of a request.
+    ///
+    /// # Errors
+    /// A problem, if there is no such path, or if the path has no such method.
+    pub(crate) fn of(parts: &'a Parts) -> Result<Self, Problem> {
+        let (path, method) = (parts.uri.path(), &parts.method);
+        let is_get = matches!(*method, Method::GET | Method::HEAD);
+        let is_watch = method == Method::GET && accept::wants_events(&parts.headers);
+        let allow = |methods| Err(Problem::method_not_allowed(method.as_str(), methods));
+        let only_get = |route| {
+            if is_get {
+                Ok(route)
+            } else {
+                allow("GET, HEAD")
+            }
+        };
+        if let Some(path) = KeyPath::split(path) {
+            return match (path.route, method) {
+                (KeyRoute::Ttl, &Method::PUT) => Ok(Route::Key(Operation::Expire, path)),
+                (KeyRoute::Ttl, _) => allow("PUT"),
+                _ if is_watch => Ok(Route::WatchKey(path)),
+                _ if is_get => Ok(Route::Key(Operation::Get, path)),
+                (_, &Method::DELETE) => Ok(Route::Key(Operation::Delete, path)),
+                (KeyRoute::Keys, &Method::PUT) => Ok(Route::Key(Operation::Put, path)),
+                (KeyRoute::Keys, _) => allow("GET, HEAD, PUT, DELETE"),
+                (KeyRoute::Crdt, &Method::POST) => Ok(Route::Key(Operation::Change, path)),
+                (KeyRoute::Crdt, _) => allow("GET, HEAD, POST, DELETE"),
+            };
+        }
+        if let Some(bucket) = key_path::bucket_of_keys(path) {
+            if is_watch {
+                return Ok(Route::WatchPrefix(bucket));
+            }
+            return only_get(Route::List(bucket));
+        }
+        if let Some(path) = BucketPath::split(path) {
+            return match (path, method) {
+                (BucketPath::All, _) => only_get(Route::ListBuckets),
+                (BucketPath::One(name), _) if is_get => Ok(Route::GetBucket(name)),
+                (BucketPath::One(name), &Method::PUT) => Ok(Route::PutBucket(name)),
+                (BucketPath::One(name), &Method::DELETE) => Ok(Route::DropBucket(name)),
+                (BucketPath::One(_), _) => allow("GET, HEAD, PUT, DELETE"),
+            };
+        }
+        if let Some(file) = console::File::at(path) {
+            return only_get(Route::Console(file));
+        }
+        match (path, method) {
+            ("/v1/batch", &Method::POST) => Ok(Route::Batch),
+            ("/v1/cluster/repair", &Method::POST) => Ok(Route::Repair),
+            ("/v1/batch" | "/v1/cluster/repair", _) => allow("POST"),
+            ("/v1/cluster/experiment", &Method::PUT) => Ok(Route::PutExperiment),
+            ("/v1/cluster/experiment", _) if is_get => Ok(Route::GetExperiment),
+            ("/v1/cluster/experiment", _) => allow("GET, HEAD, PUT"),
+            ("/v1/cluster", _) => only_get(Route::Overview),
+            ("/v1/cluster/layout", _) => only_get(Route::Layout),
+            ("/v1/cluster/plan", _) => only_get(Route::Plan),
+            ("/v1/cluster/progress", _) => only_get(Route::Progress),
+            ("/metrics", _) => only_get(Route::Metrics),
+            ("/healthz", _) => only_get(Route::Health),
+            ("/readyz", _) => only_get(Route::Readiness),
+            (openapi::PATH, _) => only_get(Route::OpenApi),
+            _ => Err(Problem::new(
+                ProblemKind::NoSuchRoute,
+                "There is no such route. Keys are at /v1/buckets/BUCKET/keys/KEY, and listed at \
+                 /v1/buckets/BUCKET/keys; counters, sets and maps are at \
+                 /v1/buckets/BUCKET/crdt/KEY.",
+            )),
+        }
+    }
+
+    /// What the route takes. `None` for the console, which is not a part of the API.
+    pub(crate) fn inputs(self) -> Option<Inputs> {
+        use Header::{Context, IfMatch, IfNoneMatch, IfRange, LastEventId, Meta, Range, Session};
+
+        const GET: &[Header] = &[IfMatch, IfNoneMatch, Session];
+        const GET_BYTES: &[Header] = &[IfMatch, IfNoneMatch, Session, Range, IfRange];
+        const PUT: &[Header] = &[IfMatch, IfNoneMatch, Session, Context, Meta];
+        const DELETE: &[Header] = &[IfMatch, IfNoneMatch, Session, Context];
+        let none = Inputs::default();
+        Some(match self {
+            Route::Key(Operation::Get, path) if path.route == KeyRoute::Keys => {
+                none.query().headers(GET_BYTES)
+            }
+            Route::Key(Operation::Get, _) => none.query().headers(GET),
+            Route::Key(Operation::Put, _) => none.query().headers(PUT).body(),
+            Route::Key(Operation::Delete, _) => none.query().headers(DELETE),
+            Route::Key(Operation::Change, _) => none
+                .query()
+                .headers(&[IfMatch, IfNoneMatch, Session])
+                .body(),
+            Route::Key(..) => none.query().headers(&[Session]),
+            Route::WatchKey(_) | Route::WatchPrefix(_) => none.query().headers(&[LastEventId]),
+            Route::List(_) | Route::DropBucket(_) | Route::Repair => none.query(),
+            Route::Batch => none.query().body(),
+            Route::PutBucket(_) => none.headers(&[IfMatch, IfNoneMatch]).body(),
+            Route::PutExperiment => none.body(),
+            Route::ListBuckets
+            | Route::GetBucket(_)
+            | Route::Metrics
+            | Route::Overview
+            | Route::Layout
+            | Route::Plan
+            | Route::Progress
+            | Route::GetExperiment
+            | Route::Health
+            | Route::Readiness
+            | Route::OpenApi => none,
+            Route::Console(_) => return None,
+        })
+    }
+}
