@@ -238,6 +238,12 @@ impl Entry {
              --bucket",
         )?;
         if let Some(properties) = properties {
+            let texts = [&key, &r#type, &value_base64, &content_type, &expires];
+            let has_content = value.is_some() || siblings.is_some() || !meta.0.is_empty();
+            if has_content || texts.iter().any(|text| text.is_some()) {
+                let why = "a line with \"properties\" has no other member beside \"bucket\"";
+                return Err(why.to_owned());
+            }
             let text = |json: Json| match json {
                 Json::String(text) => text,
                 other => other.to_string(),

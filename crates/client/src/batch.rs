@@ -41,21 +41,38 @@ mod sealed {
     }
 }
 
+/// The write, unless it has an option that only the whole batch can have.
+fn part_of_batch(mut draft: Draft<Write>) -> Result<Write, Error> {
+    let of_batch = ["r", "pr", "w", "pw", "dw", "sloppy", "timeout"];
+    if let Some(option) = of_batch.into_iter().find(|option| draft.is_given(option)) {
+        draft.refuse(format!(
+            "a write in a batch has no {option}: set it for the whole batch"
+        ));
+    }
+    if draft.is_given("return_body") {
+        draft.refuse("a batch returns no values: leave return_body out".to_owned());
+    }
+    if draft.client.is_in_session() {
+        draft.refuse("a write in a session cannot be part of a batch".to_owned());
+    }
+    draft.checked()
+}
+
 impl sealed::Sealed for PutRequest {
     fn into_write(self) -> Result<Write, Error> {
-        self.0.checked()
+        part_of_batch(self.0)
     }
 }
 
 impl sealed::Sealed for DeleteRequest {
     fn into_write(self) -> Result<Write, Error> {
-        self.0.checked()
+        part_of_batch(self.0)
     }
 }
 
 impl<R> sealed::Sealed for ChangeRequest<R> {
     fn into_write(self) -> Result<Write, Error> {
-        self.0.checked()
+        part_of_batch(self.0)
     }
 }
 
@@ -79,7 +96,7 @@ impl Bucket {
 }
 
 impl BatchRequest {
-    /// Adds a write. Its quorums and its timeout are ignored, because those of the batch apply.
+    /// Adds a write. The batch is refused if the write has quorums or a timeout of its own.
     pub fn write(mut self, write: impl BatchedWrite) -> Self {
         match write.into_write() {
             Ok(write) => self.0.request.keys.extend(write.keys),
@@ -101,7 +118,8 @@ impl BatchRequest {
 
     write_options!();
 
-    async fn run(self) -> Explained<Vec<Option<Bytes>>> {
+    async fn run(mut self) -> Explained<Vec<Option<Bytes>>> {
+        self.0.check_options();
         if self.0.request.keys.is_empty() {
             return Explained::unsent(self.0.checked().map(|_| Vec::new()));
         }

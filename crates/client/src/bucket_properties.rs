@@ -9,7 +9,7 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::lifetime::Lifetime;
 use crate::quorum::IntoQuorum;
-use crate::requests::unexpected;
+use crate::requests::{given_twice, unexpected};
 
 /// The kind of the values in a bucket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -127,6 +127,9 @@ macro_rules! properties {
             pub fn $name(mut self, $value: $type) -> Self {
                 let converted: Result<_, String> = $converted;
                 match converted {
+                    Ok(_) if self.properties.$name.is_some() => {
+                        self.invalid.get_or_insert(given_twice(stringify!($name)));
+                    }
                     Ok(converted) => self.properties.$name = Some(converted),
                     Err(why) => {
                         self.invalid.get_or_insert(format!("{}: {why}", stringify!($name)));

@@ -322,6 +322,10 @@ impl Client {
         })
     }
 
+    pub(crate) fn is_in_session(&self) -> bool {
+        self.session.is_some()
+    }
+
     /// The same client, which makes its requests on keys in this session.
     #[must_use]
     pub fn in_session(&self, session: &Session) -> Client {

@@ -11,7 +11,7 @@ use crate::explain::Explained;
 use crate::handles::Counter;
 use crate::listing::Entry;
 use crate::reads::Shown;
-use crate::requests::{Draft, awaited};
+use crate::requests::{CONTEXT, Draft, awaited};
 use crate::writes::{conditions, ttl, write_options};
 
 /// An operation on a counter, set or map under construction: await it to send it.
@@ -51,8 +51,10 @@ impl<R> ChangeRequest<R> {
     }
 
     /// Replaces the generated id by which a counter recognises the operation. If it may have been
-    /// sent before under this id, also call [`again`](ChangeRequest::again).
+    /// sent before under this id, also call [`again`](ChangeRequest::again). An operation without
+    /// an increment refuses both.
     pub fn op_id(mut self, op_id: impl Into<String>) -> Self {
+        self.0.give("op_id");
         self.change().op_id = Some(op_id.into());
         self
     }
@@ -60,12 +62,14 @@ impl<R> ChangeRequest<R> {
     /// Says that the operation may have been carried out before. After an unknown outcome, send a
     /// clone of the same request with this flag, and the operation counts once.
     pub fn again(mut self) -> Self {
+        self.0.give("again");
         self.change().again = true;
         self
     }
 
     /// Returns the value after the operation. Otherwise the answer has no value.
     pub fn return_body(mut self) -> Self {
+        self.0.give("return_body");
         self.0.request.options.return_body = true;
         self
     }
@@ -113,8 +117,10 @@ fn without_value(error: Error) -> Error {
 
 impl ChangeRequest<Changed> {
     /// The same request, which returns the new number of this counter.
-    pub(crate) fn counting(self, counter: Counter, by: i64) -> ChangeRequest<Counted> {
-        ChangeRequest(self.0, Counted { counter, by }).return_body()
+    pub(crate) fn counting(mut self, counter: Counter, by: i64) -> ChangeRequest<Counted> {
+        self.0.request.options.return_body = true;
+        self.0.forbid(CONTEXT, "an addition removes nothing");
+        ChangeRequest(self.0, Counted { counter, by })
     }
 
     async fn run(self) -> Explained<Option<Shown>> {
@@ -134,7 +140,7 @@ impl ChangeRequest<Counted> {
     }
 
     /// Adds only if the result is at most `max`, in the same way as [`min`](ChangeRequest::min). An
-    /// addition has one bound. So this replaces the minimum.
+    /// addition has one bound, and is refused if it has two.
     ///
     /// This allows an address 5 requests a minute:
     ///
@@ -159,6 +165,7 @@ impl ChangeRequest<Counted> {
     }
 
     fn bound(mut self, bound: Bound) -> Self {
+        self.0.give("a bound");
         let by = self.1.by;
         let operation = Operation::BoundedIncrement { by, bound };
         let operation = self.1.counter.within(operation);

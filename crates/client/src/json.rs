@@ -191,6 +191,7 @@ impl<'a, T> GetJsonRequest<'a, T> {
     /// Merges the values with this function if there are several. The function is called at most
     /// once. Its result is returned and not stored, unlike that of [`Bucket::update_json`].
     pub fn resolve(mut self, resolver: impl FnOnce(Vec<T>) -> T + Send + 'a) -> Self {
+        self.get.give("resolve");
         self.resolver = Some(Box::new(resolver));
         self
     }
@@ -268,6 +269,7 @@ impl<T, R> UpdateJsonRequest<'_, T, R> {
 
     /// The timeout of the whole update. The default is 5 seconds.
     pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.get.give("the timeout of an update");
         self.timeout = Some(timeout);
         self
     }

@@ -44,6 +44,9 @@
 //! and [`Error::may_have_happened`] whether a write may have taken effect. The table in [`Error`]
 //! lists both for every error.
 //!
+//! An option has its effect, or the request fails with [`Error::InvalidRequest`] before it is sent.
+//! So a request takes each option once, and has one condition, one bound and one time to live.
+//!
 //! # Cancellation and concurrency
 //!
 //! A program can send any number of requests at the same time, from any thread. It can also drop

@@ -151,7 +151,9 @@ impl Bucket {
     /// # }
     /// ```
     pub fn keys(&self) -> Keys {
-        Range::new(self, String::new(), |key, _| Ok(key))
+        let mut keys = Range::new(self, String::new(), |key, _| Ok(key));
+        keys.0.forbid("page_bytes", "this listing has no values");
+        keys
     }
 
     /// Reads the keys with this prefix, and what they hold. A strict
@@ -171,6 +173,9 @@ impl Bucket {
     pub fn range(&self, prefix: impl Into<String>) -> Range<Entry> {
         let mut range = Range::new(self, prefix.into(), entry);
         range.0.request.values = true;
+        if !range.0.request.prefix.is_empty() {
+            range.0.give("prefix");
+        }
         range
     }
 }
@@ -217,6 +222,7 @@ impl<T> Range<T> {
 
     /// Returns only keys with this prefix.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.0.give("prefix");
         self.0.request.prefix = prefix.into();
         self
     }
@@ -229,12 +235,14 @@ impl<T> Range<T> {
 
     /// Returns only this key and greater ones.
     pub fn start(mut self, start: impl Into<String>) -> Self {
+        self.0.give("start");
         self.0.request.start = Some(start.into());
         self
     }
 
     /// Returns only keys less than this one.
     pub fn end(mut self, end: impl Into<String>) -> Self {
+        self.0.give("end");
         self.0.request.end = Some(end.into());
         self
     }
@@ -242,18 +250,21 @@ impl<T> Range<T> {
     /// Returns only the keys that come after this one, which need not exist. With
     /// [`reverse`](Range::reverse), these are lesser keys.
     pub fn after(mut self, after: impl Into<String>) -> Self {
+        self.0.give("after");
         self.0.request.after = Some(after.into());
         self
     }
 
     /// The maximum number of keys that are returned. The default is no limit.
     pub fn limit(mut self, keys: u64) -> Self {
+        self.0.give("limit");
         self.1.keys_left = keys;
         self
     }
 
     /// The maximum number of keys that one request returns, from 1 to 10,000. The default is 1,000.
     pub fn page_size(mut self, keys: u32) -> Self {
+        self.0.give("page_size");
         self.0.request.limit = keys;
         self
     }
@@ -261,6 +272,7 @@ impl<T> Range<T> {
     /// The size at which a page of values ends, in bytes. The default is 4 MiB. A page has one key
     /// at least.
     pub fn page_bytes(mut self, bytes: u32) -> Self {
+        self.0.give("page_bytes");
         self.0.request.bytes_max = bytes;
         self
     }

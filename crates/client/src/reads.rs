@@ -203,6 +203,7 @@ impl<T> GetRequest<T> {
 
     /// Whether other nodes may replace unreachable primaries. The default is that of the bucket.
     pub fn sloppy(mut self, is_sloppy: bool) -> Self {
+        self.0.give("sloppy");
         self.0.request.options.sloppy = Some(is_sloppy);
         self
     }
@@ -220,8 +221,14 @@ impl<T> GetRequest<T> {
     /// # }
     /// ```
     pub fn touch(mut self, ttl: Duration) -> Self {
+        self.0.give("touch");
         self.1.ttl = Some(ttl);
         self
+    }
+
+    /// Records that the program sets an option of a request that begins with this read.
+    pub(crate) fn give(&mut self, option: &'static str) {
+        self.0.give(option);
     }
 
     /// The key and the quorums.

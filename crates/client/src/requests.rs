@@ -5,6 +5,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_crdt::Operation;
 use quorate_protocol::{Action, Answer, Backoff, KeyAnswer, KeyWrite, Lifetime, Request, Write};
 use tokio::time::Instant;
@@ -18,6 +19,10 @@ use crate::explain::Explained;
 /// twice as long, and doubles each time.
 const BACKOFF: Backoff = Backoff::from_millis(100, 60_000);
 
+/// The names of options that several methods set.
+pub(crate) const CONTEXT: &str = "a context";
+pub(crate) const TTL: &str = "a time to live";
+
 pub(crate) type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// What all requests under construction have in common.
@@ -29,6 +34,10 @@ pub(crate) struct Draft<R> {
     /// The first invalid argument. Builder methods return no errors, so that a program can chain
     /// them. The error is returned when the request is awaited.
     invalid: Option<String>,
+    /// The names of the options that the program has set.
+    given: Vec<&'static str>,
+    /// The options that the operation has no use for, each with the reason.
+    forbidden: Vec<(&'static str, &'static str)>,
 }
 
 impl<R> Draft<R> {
@@ -38,12 +47,37 @@ impl<R> Draft<R> {
             request,
             timeout: None,
             invalid: None,
+            given: Vec::new(),
+            forbidden: Vec::new(),
         }
     }
 
     /// Records an invalid argument.
     pub(crate) fn refuse(&mut self, reason: String) {
         self.invalid.get_or_insert(reason);
+    }
+
+    /// Records that the program sets an option. A second value is refused, because it would replace
+    /// the first one.
+    pub(crate) fn give(&mut self, option: &'static str) {
+        if self.is_given(option) {
+            self.refuse(given_twice(option));
+        }
+        if let Some((_, why)) = self.forbidden.iter().find(|(name, _)| *name == option) {
+            self.refuse(format!(
+                "{option} has no effect, because {why}: leave it out"
+            ));
+        }
+        self.given.push(option);
+    }
+
+    /// Declares that the operation has no use for an option.
+    pub(crate) fn forbid(&mut self, option: &'static str, why: &'static str) {
+        self.forbidden.push((option, why));
+    }
+
+    pub(crate) fn is_given(&self, option: &str) -> bool {
+        self.given.contains(&option)
     }
 
     /// The request, or the error for an invalid argument.
@@ -61,6 +95,8 @@ impl<R> Draft<R> {
             request: convert(self.request),
             timeout: self.timeout,
             invalid: self.invalid,
+            given: self.given,
+            forbidden: self.forbidden,
         }
     }
 
@@ -80,8 +116,17 @@ impl Draft<Write> {
         &mut self.request.keys[0]
     }
 
+    /// Sets the context, for the write or for its condition. `None` says that no value was read.
+    pub(crate) fn set_context(&mut self, context: Option<Bytes>) {
+        let context = context.unwrap_or_default();
+        if self.key().context.replace(context).is_some() {
+            self.refuse(given_twice(CONTEXT));
+        }
+    }
+
     /// Sets how long the value lives.
     pub(crate) fn set_lifetime(&mut self, lifetime: Lifetime) {
+        self.give(TTL);
         match &mut self.key().action {
             Action::Put(new) => new.iter_mut().for_each(|new| new.lifetime = Some(lifetime)),
             Action::Change(change) => change.lifetime = Some(lifetime),
@@ -90,9 +135,28 @@ impl Draft<Write> {
         }
     }
 
+    /// Refuses the options that the write would not use.
+    pub(crate) fn check_options(&mut self) {
+        let Write { keys, options } = &self.request;
+        let needs_read = |encoded: &Bytes, has_context| {
+            Operation::decode(encoded).is_ok_and(|operation| operation.needs_read(has_context))
+        };
+        let reads = || keys.is_empty() || keys.iter().any(|key| key.begins_with_read(needs_read));
+        let why = if keys.iter().any(KeyWrite::overrides_context) {
+            "with the condition that the key is present, a put or delete removes all values, and \
+             not only those of its context: give one of the two"
+        } else if (options.r.is_some() || options.pr.is_some()) && !reads() {
+            "r and pr have no effect, because this write does not begin with a read: leave them out"
+        } else {
+            return;
+        };
+        self.refuse(why.to_owned());
+    }
+
     /// Sends a write of one key. While the outcome is unknown, this sends the retries that
     /// [`Write::retry`] allows, until the timeout or the limit on retries is reached.
     pub(crate) async fn send_write(mut self) -> Explained<KeyAnswer> {
+        self.check_options();
         let Some(retry) = self.request.retry(Operation::tolerates_duplicate) else {
             return self.send_once().await;
         };
@@ -127,10 +191,16 @@ impl Draft<Write> {
     }
 }
 
+/// The error for an option that a program sets twice.
+pub(crate) fn given_twice(option: &str) -> String {
+    format!("{option} is given twice: a request takes only one")
+}
+
 macro_rules! options {
     ($($(#[$doc:meta])* $name:ident),*) => {
         $($(#[$doc])*
         pub fn $name(mut self, quorum: impl crate::IntoQuorum) -> Self {
+            self.0.give(stringify!($name));
             match quorum.into_quorum() {
                 Ok(quorum) => self.0.request.options.$name = Some(quorum),
                 Err(why) => self.0.refuse(format!("{}: {why}", stringify!($name))),
@@ -147,6 +217,7 @@ macro_rules! options {
 
         /// The timeout. The default is 5 seconds.
         pub fn timeout(mut self, timeout: impl Into<Option<std::time::Duration>>) -> Self {
+            self.0.give("timeout");
             self.0.timeout = timeout.into();
             self
         }

@@ -97,8 +97,8 @@ macro_rules! write_options {
     () => {
         crate::requests::options!(
             /// How many replicas must answer the initial read. A write begins with a read if it has
-            /// a condition, if it removes something without a context, or if it only sets a time to
-            /// live.
+            /// a condition or a bound, if it removes something without a context, if it only sets a
+            /// time to live, or if it is a put with `ttl_if_new`. Other writes refuse this option.
             r,
             /// How many of these must be primaries.
             pr,
@@ -114,6 +114,7 @@ macro_rules! write_options {
         /// Whether other nodes may replace unreachable primaries. The default is that of the
         /// bucket.
         pub fn sloppy(mut self, is_sloppy: bool) -> Self {
+            self.0.give("sloppy");
             self.0.request.options.sloppy = Some(is_sloppy);
             self
         }
@@ -131,7 +132,8 @@ macro_rules! conditions {
         /// If this method is not called, a put replaces the values that the coordinating replica
         /// has. All other writes remove what a read quorum sees.
         pub fn context(mut self, context: impl Into<Option<Bytes>>) -> Self {
-            self.0.key().context = Some(context.into().unwrap_or_default());
+            self.0.give(crate::requests::CONTEXT);
+            self.0.set_context(context.into());
             self
         }
 
@@ -141,7 +143,10 @@ macro_rules! conditions {
             mut self,
             condition: impl Into<Option<quorate_protocol::Condition>>,
         ) -> Self {
-            self.0.key().condition = condition.into();
+            if let Some(condition) = condition.into() {
+                self.0.give("a condition");
+                self.0.key().condition = Some(condition);
+            }
             self
         }
 
@@ -156,8 +161,8 @@ macro_rules! conditions {
             self.condition(quorate_protocol::Condition::Absent)
         }
 
-        /// Writes only if the key has a value of any kind. A put replaces all its siblings. Several
-        /// such writes can succeed at the same time.
+        /// Writes only if the key has a value of any kind. A put or delete removes all its
+        /// siblings, and so takes no context. Several such writes can succeed at the same time.
         pub fn if_present(self) -> Self {
             self.condition(quorate_protocol::Condition::Present)
         }
@@ -170,9 +175,9 @@ macro_rules! conditions {
 
         /// Writes only if the key has nothing that an earlier answer did not show. `context` is the
         /// context of that answer, or `None` if the key had no value.
-        pub fn if_unchanged(self, context: impl Into<Option<Bytes>>) -> Self {
-            self.context(context)
-                .condition(quorate_protocol::Condition::Unchanged)
+        pub fn if_unchanged(mut self, context: impl Into<Option<Bytes>>) -> Self {
+            self.0.set_context(context.into());
+            self.condition(quorate_protocol::Condition::Unchanged)
         }
     };
 }
@@ -213,6 +218,7 @@ impl PutRequest {
 
     /// The value's media type.
     pub fn content_type(mut self, content_type: impl Into<String>) -> Self {
+        self.0.give("content_type");
         self.value().content_type = Some(content_type.into());
         self
     }
@@ -231,7 +237,8 @@ impl PutRequest {
                 .0
                 .refuse(format!("the value cannot be written as JSON: {error}")),
         }
-        self.content_type("application/json")
+        self.value().content_type = Some("application/json".to_owned());
+        self
     }
 
     /// Makes the initial read use the quorums of another read.
@@ -275,12 +282,17 @@ awaited!(DeleteRequest => ());
 impl ExpireRequest {
     write_options!();
 
-    /// Changes nothing if the value already expires later, or never.
+    /// Changes nothing if the value already expires later, or never. This cannot be combined with
+    /// [`Lifetime::until_ms`].
     pub fn only_later(mut self) -> Self {
-        if let Action::Expire(lifetime) = &mut self.0.key().action
-            && let quorate_protocol::Lifetime::Ms(ms) = *lifetime
-        {
-            *lifetime = quorate_protocol::Lifetime::MsAtLeast(ms);
+        use quorate_protocol::Lifetime::{Ms, MsAtLeast, Until};
+        match self.0.key().action {
+            Action::Expire(Ms(ms)) => self.0.set_lifetime(MsAtLeast(ms)),
+            Action::Expire(Until(_)) => {
+                let why = "only_later needs a duration, and not a point in time";
+                self.0.refuse(why.to_owned());
+            }
+            _ => {}
         }
         self
     }

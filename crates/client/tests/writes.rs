@@ -114,7 +114,7 @@ async fn a_write_whose_duplicate_could_undo_a_later_one_is_sent_once() {
     assert_eq!(sent, expire(Lifetime::MsAtLeast(60_000), true));
     sent_once(bucket.put("k", "v").await.err());
     sent_once(bucket.delete("k").await.err());
-    sent_once(bucket.set("k").add("a").op_id("id").await.err());
+    sent_once(bucket.set("k").add("a").await.err());
     sent_once(bucket.counter("k").incr().ttl(MINUTE).await.err());
 
     let fields = [

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_client::{Error, Found, Kind, Refusal};
+use quorate_client::{Error, Found, Kind, Lifetime, Refusal, Session};
 use quorate_testing::Cluster;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -440,5 +440,87 @@ async fn every_kind_of_value_can_expire() -> Result {
             "{kind}: it still never expires"
         );
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_option_without_an_effect_is_refused() -> Result {
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let cluster = Cluster::start(3);
+    let client = cluster.client();
+    let b = client.bucket("b").group_by("/").ensure().await?;
+    let counters = client
+        .bucket("counters")
+        .kind(Kind::Counter)
+        .ensure()
+        .await?;
+    let sets = client.bucket("sets").kind(Kind::Set).ensure().await?;
+    let (counter, set) = (counters.counter("k"), sets.set("k"));
+    let seen = b.put("k", "before").await?;
+    let before = b.get("k").await?;
+    let put = || b.put("k", "v");
+    let session = Session::default();
+    let in_session = client.in_session(&session).bucket("b");
+    let later = Lifetime::until_ms(4_000_000_000_000);
+
+    let mut taken = Vec::new();
+    macro_rules! refuses {
+        ($($request:expr;)*) => {$(
+            if !matches!($request.await, Err(Error::InvalidRequest { .. })) {
+                taken.push(stringify!($request));
+            }
+        )*};
+    }
+    refuses! {
+        // An option is given twice.
+        put().w(3).w(1);
+        put().sloppy(false).sloppy(true);
+        put().timeout(HOUR / 60).timeout(None);
+        put().content_type("a/b").content_type("c/d");
+        put().context(seen.clone()).context(None);
+        b.get("k").touch(HOUR).touch(HOUR);
+        b.get_json::<u32>("k").resolve(|_| 1).resolve(|_| 2);
+        b.update_json("n", |_: Vec<u32>| 1).timeout(HOUR / 60).timeout(HOUR / 60);
+        b.keys().limit(1).limit(2);
+        b.keys().start("a").start("b");
+        b.range("a").prefix("b");
+        counter.incr().op_id("a").op_id("b");
+        client.bucket("new").n(1).n(2).ensure();
+        // An option would replace another one.
+        put().if_absent().if_present();
+        put().if_match("a:1").if_unchanged(seen.clone());
+        put().if_unchanged(None).context(seen.clone());
+        put().ttl(HOUR).ttl_if_new(HOUR);
+        b.delete("k").context(None).if_present();
+        counter.decr().min(0).max(5);
+        b.expire("k", later).only_later();
+        // The operation has no use for an option.
+        put().r("all");
+        b.delete("k").context(seen.clone()).pr(1);
+        b.keys().page_bytes(100);
+        counter.incr().r("all");
+        counter.incr().context(None);
+        counter.delete().ttl(HOUR);
+        set.add("a").op_id("17");
+        set.add("a").again();
+        b.batch().write(put()).r("all");
+        b.batch().write(put().w("all"));
+        b.batch().write(put().timeout(HOUR / 60));
+        b.batch().write(in_session.put("k", "v"));
+        b.batch().write(set.add("a").return_body());
+        b.batch().write(set.add("a").op_id("17"));
+    }
+    assert_eq!(taken, [""; 0]);
+    assert_eq!(b.get("k").await?, before);
+    assert_eq!(counters.keys().await?, [""; 0]);
+    assert_eq!(sets.keys().await?, [""; 0]);
+
+    // These begin with a read.
+    put().if_present().r("all").await?;
+    put().ttl_if_new(HOUR).r("all").await?;
+    set.remove("a").r("all").await?;
+    counter.incr().max(1).r("all").await?;
+    let batch = b.batch().write(b.put("g/1", "v"));
+    batch.write(b.delete("g/2")).r("all").await?;
     Ok(())
 }

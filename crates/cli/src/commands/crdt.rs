@@ -282,6 +282,14 @@ impl ChangeOptions {
         operation: &Operation,
         lifetime: Option<Lifetime>,
     ) -> Result<(), Failure> {
+        let is_increment = matches!(
+            operation,
+            Operation::Increment(_) | Operation::BoundedIncrement { .. }
+        );
+        if is_increment && self.context.is_some() {
+            let why = "--context has no effect, because an increment removes nothing: leave it out";
+            return Err(Failure::Usage(why.to_owned()));
+        }
         let is_shown = self.show || format == Format::Json;
         let build = |bucket: Bucket, options, timeout| {
             let mut change = bucket

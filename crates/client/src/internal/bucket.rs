@@ -49,7 +49,15 @@ impl Bucket {
             op_id: operation.counts().then(|| self.client.next_op_id()),
             ..Change::default()
         };
-        ChangeRequest(self.write(key, Action::Change(change)), Changed)
+        let mut draft = self.write(key, Action::Change(change));
+        if !operation.counts() {
+            draft.forbid("op_id", "only increments have an id");
+            draft.forbid("again", "only increments have an id");
+        }
+        if *operation == Operation::Delete {
+            draft.forbid(crate::requests::TTL, "a delete leaves no value");
+        }
+        ChangeRequest(draft, Changed)
     }
 
     /// Stores several siblings in place of the values that the [context](RestoreRequest::context)

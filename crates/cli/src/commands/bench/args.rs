@@ -159,11 +159,14 @@ pub(crate) struct Bench {
 }
 
 impl Bench {
-    /// The options of every request. Reads ignore the options for writes, and writes those for
-    /// reads.
-    pub(super) fn options(&self) -> Options {
-        self.write
-            .into_options(self.read.into_options(Options::default()))
+    /// The options of every get.
+    pub(super) fn read_options(&self) -> Options {
+        self.read.into_options(Options::default())
+    }
+
+    /// The options of every put.
+    pub(super) fn write_options(&self) -> Options {
+        self.write.into_options(Options::default())
     }
 }
 

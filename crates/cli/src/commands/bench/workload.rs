@@ -71,7 +71,7 @@ impl<'a> Workload<'a> {
     }
 
     async fn prepare_key(&self, number: u64) -> Result<(), Error> {
-        let (options, timeout) = (self.args.options(), self.args.timeout.timeout);
+        let (options, timeout) = (self.args.read_options(), self.args.timeout.timeout);
         let get = self.bucket.get(name(number));
         let found = get.options(options).timeout(timeout).await?;
         let is_ready = found.as_ref().is_some_and(|found| {
@@ -128,7 +128,7 @@ impl<'a> Workload<'a> {
 
     /// Reads a key that must have a value, and returns its context.
     async fn get(&self, key: String) -> Result<Bytes, String> {
-        let get = self.bucket.get(key).options(self.args.options());
+        let get = self.bucket.get(key).options(self.args.read_options());
         match get.timeout(self.args.timeout.timeout).await {
             Ok(Some(found)) => Ok(found.context),
             Ok(None) => Err("the key has no value".to_owned()),
@@ -166,7 +166,7 @@ impl<'a> Workload<'a> {
         if let Some(context) = context {
             put = put.context(context);
         }
-        put.options(self.args.options())
+        put.options(self.args.write_options())
             .timeout(self.args.timeout.timeout)
             .await
     }
