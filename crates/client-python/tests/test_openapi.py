@@ -16,7 +16,7 @@ from quorate_client import (
     WriteOptions,
 )
 
-READ: ReadOptions = {"r": "one", "pr": 0, "sloppy": True, "timeout": 10}
+READ: ReadOptions = {"r": "one", "pr": 0, "sloppy": False, "timeout": 10}
 WRITE: WriteOptions = {**READ, "w": 1, "pw": 0, "dw": 0}
 
 
@@ -26,16 +26,17 @@ def use_every_method(client: Client, key: str) -> None:
     bucket.put(key, "x", if_absent=True, ttl="1h", meta={"a": "b"}, **WRITE)
     found = bucket.get(key, touch="1h", **READ)
     bucket.expire(key, "1h", only_later=True, **WRITE)
-    bucket.delete(key, context=found.context, if_present=True, **WRITE)
+    bucket.delete(key, context=found.context, if_match=found.siblings[0].dot, **WRITE)
     bucket.update_json(key, len)
     list(bucket.keys(key, after=key, limit=1, **READ))
     bucket = session.bucket("client-test-counters").ensure(kind="counter")
-    bucket.counter(key).add(1, ttl_if_new="1h", **WRITE)
+    bucket.counter(key).add(1, max=5, ttl_if_new="1h", **WRITE)
     shown = bucket.show(key, touch="1h", **READ)
     assert shown
     bucket.counter(key).add(1, if_match=shown.context)
-    bucket.counter(key).delete(context=shown.context, if_present=True, **WRITE)
-    client.batch([{"op": "get", "bucket": "client-test", "key": key}], **WRITE)
+    bucket.counter(key).delete(context=shown.context)
+    bucket.counter(key).delete(if_present=True, **WRITE)
+    client.batch([{"op": "delete", "bucket": "client-test", "key": key}], **WRITE)
     client.bucket("client-test-dropped").ensure(w="all")
     client.buckets()
     client.bucket("client-test-dropped").drop()
@@ -69,12 +70,11 @@ def test_documents_have_the_members_of_their_schemas(url: str) -> None:
 
     assert BucketProperties.__optional_keys__ == members("BucketProperties")
     operations = members("BatchOperation")
-    # The client encodes values and conditions. `crdt` has no effect.
+    # The client encodes values and conditions.
     own = {"json", "if_absent", "if_present"}
     assert set(BatchOperation.__annotations__) - own == operations - {
         "value_base64",
         "if_none_match",
-        "crdt",
     }
 
 

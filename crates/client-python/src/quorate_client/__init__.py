@@ -22,6 +22,7 @@ from ._errors import (
     SiblingsError,
 )
 from ._requests import (
+    AddOptions,
     BatchOperation,
     BucketProperties,
     ChangeOptions,
@@ -41,6 +42,7 @@ from ._values import Found, Shown, Value
 from ._watch import AsyncWatch
 
 __all__ = [
+    "AddOptions",
     "AsyncBucket",
     "AsyncClient",
     "AsyncCounter",

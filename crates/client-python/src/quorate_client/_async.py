@@ -31,11 +31,11 @@ from ._errors import (
 )
 from ._pool import REQUESTS_MAX, Pool, http_options
 from ._requests import (
+    AddOptions,
     BatchOperation,
     BucketProperties,
     ChangeOptions,
     ConditionalOptions,
-    CountOptions,
     GetOptions,
     PutOptions,
     ReadOptions,
@@ -43,7 +43,8 @@ from ._requests import (
     Timeout,
     Ttl,
     WriteOptions,
-    check_identifiers,
+    check_options,
+    counts,
     duration,
     duration_ms,
     encode_ttls,
@@ -127,12 +128,15 @@ class BaseClient:
 
         The result of a get has the values, and that of a put only the context. Each operation
         succeeds or fails alone. If operations fail, this raises `BatchError` with the results of
-        the others. The session of the client does not apply.
+        the others. A client in a session raises `ValueError`.
 
         With `atomic`, the operations succeed or fail together. They must be writes to one group.
         Its keys may be in several buckets with `group_by`. If they fail, this raises the error that
         a single write raises, such as `ConditionError`.
         """
+        check_options(options, WriteOptions, atomic=atomic)
+        if self._session:
+            raise ValueError("batches do not support sessions: send one request for each key")
         ops = [_in_batch(operation) for operation in operations]
         reads_only = all(op["op"] == "get" for op in ops)
         body = {"ops": ops, "atomic": atomic}
@@ -186,6 +190,7 @@ class AsyncBucket:
 
     async def get(self, key: str, **options: Unpack[GetOptions]) -> Found:
         """The values of a key, with their context."""
+        check_options(options, GetOptions)
         answer = await self._send("GET", "keys", key, options)
         return _values.found(key, answer)
 
@@ -215,8 +220,10 @@ class AsyncBucket:
     ) -> dict[str, Found]:
         """Reads any number of keys, with values of any kind. The result leaves out absent keys.
 
-        Raises `BatchError` if some cannot be read.
+        It sends batches, which do not support sessions. Raises `BatchError` if some keys cannot be
+        read.
         """
+        check_options(options, ReadOptions)
         if isinstance(keys, str):
             raise TypeError(f"'{keys}' is one key: give a list of keys, or use get")
         waiting, found = list(dict.fromkeys(keys)), {}
@@ -236,10 +243,12 @@ class AsyncBucket:
         With `context="none"`, it replaces nothing. Returns a context that covers only this write.
         Raises `ConditionError` if a condition in the options does not hold.
         """
+        check_options(options, PutOptions)
         return await self._put(key, _values.encode(value), options)
 
     async def put_json(self, key: str, value: Any, **options: Unpack[PutOptions]) -> str:
         """Like `put`, for anything that JSON can express."""
+        check_options(options, PutOptions)
         return await self._put(key, _values.encode_json(value), options)
 
     async def _put(
@@ -281,6 +290,7 @@ class AsyncBucket:
         usually none. Its result becomes a sibling. The update fails instead in a bucket of kind
         `lww`, if `pr` is set, or if `merge` gets no value and raises an exception.
         """
+        check_options(options, WriteOptions)
         deadline = self._client._sender.deadline(options)
         given = {**options, "ttl": ttl, "ttl_if_new": ttl_if_new}
         try:
@@ -344,6 +354,7 @@ class AsyncBucket:
 
     async def delete(self, key: str, **options: Unpack[ConditionalOptions]) -> None:
         """Deletes the values that the context covers, or without one, all that a read returns."""
+        check_options(options, ConditionalOptions)
         params: dict[str, Any] = {**options}
         headers = _preconditions(params)
         await self._send("DELETE", "keys", key, params, headers=headers)
@@ -356,6 +367,7 @@ class AsyncBucket:
         With `only_later`, this changes nothing if the value already expires later, or never.
         Returns whether the key has a value.
         """
+        check_options(options, WriteOptions, only_later=only_later)
         params = {**options, "ttl": ttl, "only_later": only_later}
         answer = await self._send("PUT", "ttl", key, params)
         return answer.is_success
@@ -376,7 +388,9 @@ class AsyncBucket:
 
         It returns only keys after the key `after`, and at most `limit` of them.
         """
-        async for key in self._list("keys", {**options, "prefix": prefix, "after": after}, limit):
+        check_options(options, ReadOptions)
+        params = {**options, "prefix": prefix or None, "after": after or None}
+        async for key in self._list("keys", params, limit):
             yield key
 
     async def range(
@@ -399,17 +413,20 @@ class AsyncBucket:
         In a bucket with `group_by`, the range of one group is read from one place. To delete what
         was read, send a batch of deletes with the contexts of these entries.
         """
-        params = {**options, "prefix": prefix, "start": start, "end": end, "after": after}
+        check_options(options, ReadOptions, reverse=reverse)
+        params = {**options, "prefix": prefix or None, "after": after or None}
+        params |= {"start": start, "end": end}
         params |= {"values": "true", "reverse": "true" if reverse else None}
         async for item in self._list("items", params, limit):
             yield _values.found_in(item["key"], item)
 
     async def _list(
-        self, member: str, options: dict[str, Any], limit: int | None
+        self, member: str, params: dict[str, Any], limit: int | None
     ) -> AsyncIterator[Any]:
         """The keys or items of all pages."""
         left = sys.maxsize if limit is None else limit
-        params = {name: value for name, value in options.items() if value not in (None, "")}
+        if left < 0:
+            raise ValueError(f"limit is a number of keys, not {left}")
         while left > 0:
             params["limit"] = min(left, PAGE_KEYS)
             request = Request("GET", path("buckets", self.name, "keys"), params)
@@ -442,6 +459,7 @@ class AsyncBucket:
 
     async def show(self, key: str, **options: Unpack[GetOptions]) -> Shown | None:
         """Reads a counter, set or map with its context. `None` if the key is absent."""
+        check_options(options, GetOptions)
         return _values.shown(await self._send("GET", "crdt", key, options))
 
     def counter(self, key: str) -> AsyncCounter:
@@ -465,6 +483,7 @@ class AsyncBucket:
 
         This needs the role `buckets` only if something has to be changed.
         """
+        check_options(properties, BucketProperties)
         wanted: dict[str, Any] = {**properties}
         if "ttl" in wanted:
             wanted["ttl"] = duration(wanted["ttl"])
@@ -516,6 +535,7 @@ class AsyncTyped:
             *outer, field = self._fields
             await AsyncMap(self._bucket, self._key, tuple(outer)).remove(field, **options)
             return
+        check_options(options, ConditionalOptions)
         params: dict[str, Any] = {**options}
         headers = _preconditions(params)
         await self._bucket._send("DELETE", "crdt", self._key, params, headers=headers)
@@ -534,10 +554,12 @@ class AsyncTyped:
     async def _change(self, options: ChangeOptions, operation: Any) -> Shown | None:
         for field in reversed(self._fields):
             operation = {"update": {field: operation}}
+        check_options(options, ChangeOptions)
+        if options.get("again") and "op_id" not in options:
+            raise ValueError("again=True needs the op_id of the first attempt")
         params: dict[str, Any] = {**options}
-        check_identifiers(params)
         document = {**operation, **_moved(params, "context", "op_id", "again")}
-        if "increment" in document or "update" in document:
+        if counts(document):
             document.setdefault("op_id", new_op_id())
         headers = _preconditions(params)
         answer = await self._bucket._send(
@@ -554,14 +576,7 @@ class AsyncCounter(AsyncTyped):
         # Numbers of more than 64 bits are texts.
         return int(await self._read(options) or 0)
 
-    async def add(
-        self,
-        by: int,
-        *,
-        min: int | None = None,
-        max: int | None = None,
-        **options: Unpack[CountOptions],
-    ) -> int:
+    async def add(self, by: int, **options: Unpack[AddOptions]) -> int:
         """Adds to the counter, and returns the new number. A negative number subtracts.
 
         The number may lack what others have just added. To limit it, use `min` or `max`: if the
@@ -572,9 +587,9 @@ class AsyncCounter(AsyncTyped):
         repeat the call yourself after an error, give it an `op_id`, which is any unique text. Call
         it again with the same `op_id` and `again=True`, within a minute.
         """
-        bounds = {"min": min, "max": max}
-        operation = {"increment": by, **_moved(bounds, "min", "max")}
+        check_options(options, AddOptions)
         changing: Any = {**options, "return_body": True}
+        operation = {"increment": by, **_moved(changing, "min", "max")}
         shown = await self._change(changing, operation)
         if shown:
             return int(self._select(shown) or 0)
@@ -585,13 +600,13 @@ class AsyncCounter(AsyncTyped):
             text = f"the number was added, but the counter cannot be read: {error}"
             raise NoAnswerError(text, may_have_happened=True) from error
 
-    async def incr(self, *, max: int | None = None, **options: Unpack[CountOptions]) -> int:
+    async def incr(self, **options: Unpack[AddOptions]) -> int:
         """Adds 1, and returns the new number. `max` is the same as in `add`."""
-        return await self.add(1, max=max, **options)
+        return await self.add(1, **options)
 
-    async def decr(self, *, min: int | None = None, **options: Unpack[CountOptions]) -> int:
+    async def decr(self, **options: Unpack[AddOptions]) -> int:
         """Subtracts 1, and returns the new number. `min` is the same as in `add`."""
-        return await self.add(-1, min=min, **options)
+        return await self.add(-1, **options)
 
 
 class AsyncSet(AsyncTyped):
@@ -696,7 +711,6 @@ def _moved(params: dict[str, Any], *names: str) -> dict[str, Any]:
 
 def _preconditions(params: dict[str, Any]) -> dict[str, str]:
     """Takes the context and the conditions out of the parameters, and returns their headers."""
-    check_identifiers(params)
     given = _moved(params, "context", "if_absent", "if_present", "if_match")
     headers = {}
     if "context" in given:
@@ -712,7 +726,7 @@ def _preconditions(params: dict[str, Any]) -> dict[str, str]:
 
 def _in_batch(operation: BatchOperation) -> dict[str, Any]:
     """The operation as the nodes read it."""
-    check_identifiers(operation)
+    check_options(operation, BatchOperation)
     document = encode_ttls(operation)
     if "value" in document or "json" in document:
         is_json = "json" in document

@@ -23,6 +23,12 @@ Timeout = Union[float, timedelta]
 # How long a value lives: a number of seconds, or a text such as "30m" or "none".
 Ttl = Union[float, timedelta, str]
 
+# The options that may be `None`. For `json`, this is a value. For the others, it is the default.
+NULLABLE = {"r", "pr", "w", "pw", "dw", "sloppy", "timeout", "ttl", "ttl_if_new", "touch", "json"}
+
+# Pairs of options of which one would replace the other.
+EXCLUSIVE = [("if_present", "if_match"), ("value", "json")]
+
 
 class ReadOptions(TypedDict, total=False):
     """Options of reads. The defaults of all but `timeout` are properties of the bucket."""
@@ -40,7 +46,7 @@ class GetOptions(ReadOptions, total=False):
 
 
 class WriteOptions(ReadOptions, total=False):
-    """Options of writes. `r` and `pr` apply only to writes that begin with a read."""
+    """Options of writes. Only writes that begin with a read take `r` and `pr`."""
 
     w: Quorum  # How many replicas must have stored the write.
     pw: Quorum  # How many of these must be primaries.
@@ -50,7 +56,9 @@ class WriteOptions(ReadOptions, total=False):
 class ConditionalOptions(WriteOptions, total=False):
     """Options of writes that replace or remove something."""
 
-    context: str | None  # Of an earlier answer for the key. The write removes only what it covers.
+    # Of an earlier answer for the key. The write removes only what it covers. A result without a
+    # context has `None`, which is refused.
+    context: str | None
     if_absent: bool  # Writes only if the key has no value.
     if_present: bool  # Writes only if the key has a value.
     # Writes only if the key has exactly the value with this `dot`. For a counter, set or map, it is
@@ -74,6 +82,13 @@ class CountOptions(ConditionalOptions, total=False):
     again: bool  # Whether it may have been carried out before under this id.
     ttl: Ttl | None  # How long the whole value lives from now on. Default: as before.
     ttl_if_new: Ttl | None  # The same, but only if the operation creates the value.
+
+
+class AddOptions(CountOptions, total=False):
+    """Options of additions to counters. An addition has at most one bound."""
+
+    min: int  # Adds only if the result is at least this number.
+    max: int  # Adds only if the result is at most this number.
 
 
 class ChangeOptions(CountOptions, total=False):
@@ -179,6 +194,16 @@ class Request:
         return self
 
 
+def counts(operation: Any) -> bool:
+    """Whether an operation adds to a counter, also in a field of a map."""
+    if not isinstance(operation, Mapping):
+        return False
+    fields = operation.get("update")
+    if isinstance(fields, Mapping):
+        return any(map(counts, fields.values()))
+    return "increment" in operation
+
+
 def _only_increments(operation: Any) -> bool:
     """Whether an operation only adds to counters, also in the fields of a map."""
     if not isinstance(operation, Mapping):
@@ -214,15 +239,33 @@ def seconds(timeout: Timeout) -> float:
     return number
 
 
-def check_identifiers(options: Mapping[str, Any]) -> None:
+def check_options(options: Mapping[str, Any], declared: Any, **flags: bool) -> None:
+    """Checks that the `TypedDict` of a method declares each option, and that none would be lost.
+
+    `flags` are other arguments of the method. Nodes check what depends on the operation.
+    """
+    known = declared.__required_keys__ | declared.__optional_keys__
+    for name in options.keys() - known:
+        raise TypeError(f"'{name}' is not an option here: use {', '.join(sorted(known))}")
+    _check_identifiers(options)
+    for name, value in {**options, **flags}.items():
+        if value is None and name not in NULLABLE:
+            raise TypeError(f"{name} cannot be None: give it a value, or leave it out")
+    for one, other in EXCLUSIVE:
+        if one in options and other in options and options[one] is not False:
+            raise ValueError(f"both {one} and {other} are given: give one of them")
+
+
+def _check_identifiers(options: Mapping[str, Any]) -> None:
     """Checks that `context` and `if_match` are texts, and not the object that has the text."""
-    context = options.get("context")
-    if not isinstance(context, (str, type(None))):
+    context = options.get("context", "")
+    if context is None:
+        raise TypeError('context cannot be None: give "none" if you have read no value')
+    if not isinstance(context, str):
         raise TypeError(
             f"context is the text in the `context` of an earlier answer, not the whole "
             f"{type(context).__name__}"
         )
-    # `None` would write without the condition.
     if_match = options.get("if_match", "")
     if not isinstance(if_match, str):
         raise TypeError(

@@ -1,0 +1,122 @@
+"""An argument has its effect, or is refused. Each method gets every option of every method."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from typing import Any
+
+import httpx
+import pytest
+
+import quorate_client
+from quorate_client import Client, Session
+
+# A valid value of each option that is not its default.
+VALUES: dict[str, Any] = {
+    **dict.fromkeys(["r", "w", "pr", "pw", "dw", "n", "min", "max", "max_siblings", "limit"], 2),
+    **dict.fromkeys(["ttl", "ttl_if_new", "touch", "timeout", "increment"], 60),
+    **dict.fromkeys(["if_absent", "if_present", "again", "only_later", "reverse", "atomic"], True),
+    **dict.fromkeys(["return_body", "local_conditions"], True),
+    **dict.fromkeys(["context", "if_match", "op_id", "content_type", "group_by", "kind"], "text"),
+    **dict.fromkeys(["value", "json", "start", "end", "after"], "text"),
+    **dict.fromkeys(["add", "remove", "regions"], ["text"]),
+    **dict.fromkeys(["meta", "update"], {"by": "ada"}),
+    "sloppy": False,
+}
+# With `None`, these have their default.
+OPTIONAL = {"r", "pr", "w", "pw", "dw", "sloppy", "timeout", "ttl", "ttl_if_new", "touch"}
+OPTIONAL |= {"start", "end", "after", "limit"}
+
+Call = Callable[..., object]
+CALLS: dict[str, Call] = {
+    "get": lambda c, **o: c.bucket("b").get("k", **o),
+    "get_json": lambda c, **o: c.bucket("b").get_json("k", **o),
+    "get_all": lambda c, **o: c.bucket("b").get_all(["k"], **o),
+    "put": lambda c, **o: c.bucket("b").put("k", "v", **o),
+    "put_json": lambda c, **o: c.bucket("b").put_json("k", 1, **o),
+    "update_json": lambda c, **o: c.bucket("b").update_json("k", len, **o),
+    "delete": lambda c, **o: c.bucket("b").delete("k", **o),
+    "expire": lambda c, **o: c.bucket("b").expire("k", 5, **o),
+    "keys": lambda c, **o: list(c.bucket("b").keys(**o)),
+    "range": lambda c, **o: list(c.bucket("b").range(**o)),
+    "show": lambda c, **o: c.bucket("b").show("k", **o),
+    "ensure": lambda c, **o: c.bucket("b").ensure(**o),
+    "batch": lambda c, **o: c.batch([], **o),
+    "operation": lambda c, **o: c.batch([{"op": "put", "bucket": "b", "key": "k", **o}]),
+    "counter.add": lambda c, **o: c.bucket("b").counter("k").add(5, **o),
+    "counter.incr": lambda c, **o: c.bucket("b").counter("k").incr(**o),
+    "counter.decr": lambda c, **o: c.bucket("b").counter("k").decr(**o),
+    "counter.delete": lambda c, **o: c.bucket("b").counter("k").delete(**o),
+    "set.remove": lambda c, **o: c.bucket("b").set("k").remove("a", **o),
+    "flag.set": lambda c, **o: c.bucket("b").map("k").flag("f").set(True, **o),
+}
+
+
+class Recorder:
+    """A client whose requests all succeed. Other tests check what nodes do with them."""
+
+    def __init__(self) -> None:
+        self._sent: list[object] = []
+        self.client = Client("http://a", transport=httpx.MockTransport(self._answer), timeout=5)
+
+    def _answer(self, request: httpx.Request) -> httpx.Response:
+        params, headers = dict(request.url.params), dict(request.headers)
+        is_long = int(params.pop("timeout", "0").removesuffix("ms")) > 5_000
+        del headers["quorate-request-id"]
+        body = json.loads(request.content) if request.content.startswith(b"{") else {}
+        if len(body.get("op_id", "")) == 36:
+            del body["op_id"]
+        self._sent.append((params, headers, body, is_long))
+        document: dict[str, Any] = {"type": "counter", "value": 1, "context": "c", "next": None}
+        document |= {"results": [], "keys": [], "items": [], "created": False}
+        return httpx.Response(200, json=document, headers={"quorate-context": "c", "etag": '"a:1"'})
+
+    def sent(self, call: Call, **options: Any) -> list[object] | None:
+        """The requests of a call. `None` if the client refuses it."""
+        self._sent = []
+        try:
+            call(self.client, **options)
+        except (TypeError, ValueError):
+            assert not self._sent
+            return None
+        return self._sent
+
+
+def test_every_option_has_a_value() -> None:
+    types = [getattr(quorate_client, name) for name in quorate_client.__all__]
+    names = {name for one in types for name in getattr(one, "__optional_keys__", ())}
+    assert len(names) > 30 and names <= set(VALUES)
+
+
+@pytest.mark.parametrize("method", CALLS)
+def test_an_option_has_an_effect_or_is_refused(method: str) -> None:
+    recorder, call = Recorder(), CALLS[method]
+    plain = recorder.sent(call)
+    assert plain
+    alone = {name: recorder.sent(call, **{name: value}) for name, value in VALUES.items()}
+    assert [name for name, sent in alone.items() if sent == plain] == []
+    taken = [name for name, sent in alone.items() if sent]
+    for name in taken:
+        for other in set(taken) - {name}:
+            both = recorder.sent(call, **{name: VALUES[name], other: VALUES[other]})
+            assert both != alone[other], f"{other} overrides {name}"
+
+
+@pytest.mark.parametrize("method", CALLS)
+def test_none_turns_nothing_off(method: str) -> None:
+    recorder = Recorder()
+    # `json=None` stores the value `null`.
+    names = [*(set(VALUES) - OPTIONAL - {"json"}), "if_mach"]
+    assert [name for name in names if recorder.sent(CALLS[method], **{name: None})] == []
+
+
+def test_an_empty_end_is_sent() -> None:
+    recorder = Recorder()
+    assert recorder.sent(CALLS["range"], end="") != recorder.sent(CALLS["range"])
+
+
+@pytest.mark.parametrize("method", ["get_all", "operation"])
+def test_a_batch_in_a_session_is_refused(method: str) -> None:
+    with pytest.raises(ValueError, match="session"):
+        CALLS[method](Recorder().client.in_session(Session()))
