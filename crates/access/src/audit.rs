@@ -26,7 +26,7 @@ fn changes(request: &Request) -> Vec<AuditedChange<'_>> {
         Request::Bucket(request) => {
             let action = match request.action {
                 BucketAction::Show => return Vec::new(),
-                BucketAction::Create(_) => "create the bucket",
+                BucketAction::Create(_) | BucketAction::Restore(_) => "create the bucket",
                 BucketAction::Set(_) | BucketAction::Update(_) => "change the bucket",
                 BucketAction::Drop => "drop the bucket",
                 BucketAction::Clear => "drop all data of the bucket",

@@ -27,6 +27,7 @@ use crate::unsent::Unsent;
 /// | `Refused`: `Invalid`, `TooLarge`, `NotAllowed` | no | no | Correct the program, or its
 /// certificate's roles |
 /// | `Refused`: `DiskFull` | no | no | Free disk space, or add nodes |
+/// | `Refused`: `NoReplicas` | no | no | Add a node in a region of the bucket, or drop it |
 /// | `QuorumTimeout` | yes | if it is a write that a replica may have | See below |
 /// | `Lost`, `TimedOut` | yes | if it is a write | See below |
 /// | `Contended` | yes | no | Try again, or use a counter, set or map |
@@ -328,6 +329,7 @@ mod tests {
             Refusal::SessionNotSatisfied,
             Refusal::ReadFailed(why()),
             Refusal::ClockOff(why()),
+            Refusal::NoReplicas(why()),
         ]
     }
 

@@ -28,6 +28,8 @@ pub enum Refusal {
     SessionNotSatisfied,
     /// The nodes cannot serve the request at the moment.
     Unavailable,
+    /// The cluster has no node in the regions of the bucket, or its last nodes there are leaving.
+    NoReplicas,
 }
 
 impl Refusal {
@@ -46,6 +48,7 @@ impl Refusal {
             }
             // Somebody has to free disk space.
             Reason::DiskFull { .. } => Refusal::DiskFull,
+            Reason::NoReplicas(_) => Refusal::NoReplicas,
             Reason::SessionNotSatisfied => Refusal::SessionNotSatisfied,
             Reason::Unavailable { .. }
             | Reason::Overloaded

@@ -498,8 +498,8 @@ impl AntiEntropy {
         let (now, limits) = (cx.now, &cx.config.limits);
         let is_copy = of.is_some_and(|of| of.copies_within_region(cx));
         let rate = match (cx.layouts.change(), is_copy) {
-            (Some(_), true) => cx.bootstrap_rate(limits.copy_bytes_per_second),
-            (Some(_), false) => cx.bootstrap_rate(limits.bootstrap_bytes_per_second),
+            (Some(_), true) => cx.bootstrap_rates().within_region,
+            (Some(_), false) => cx.bootstrap_rates().between_regions,
             (None, true) => limits.copy_bytes_per_second.max(1),
             (None, false) => limits.anti_entropy_bytes_per_second.max(1),
         };

@@ -28,6 +28,10 @@
 //! Once all nodes are bootstrapped, each node *hands over* the vnodes that it loses (see
 //! `anti_entropy::handover`). The old layouts retire after that.
 //!
+//! A node reports neither step while it knows a bucket whose last region is leaving
+//! ([`Coverage::Leaving`]). The creation of such a bucket has raced with the vote. A node that has
+//! stored a write of it had its entry before it was fenced, so all others learn of it in time.
+//!
 //! Nodes that an operator has declared dead are not sources, and the node does not wait for them.
 //! If another layout is chosen before a change is over, "the previous layout" means all older live
 //! layouts.
@@ -41,7 +45,9 @@ pub(crate) mod paxos;
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::{Answer, BootstrapThrottle, LiveLayouts, Promise, RequestId, VnodeId};
+use quorate_protocol::{
+    Answer, BootstrapThrottle, Coverage, LiveLayouts, Promise, RequestId, VnodeId,
+};
 use quorate_ring::{Layout, NodeId};
 use quorate_storage::{Batch, CommitSeq, Family};
 
@@ -213,6 +219,9 @@ impl Membership {
                 }
                 false => cx.tell_layouts(node),
             }
+        }
+        if cx.buckets.names_with(Coverage::Leaving).is_some() {
+            return;
         }
         let has_just_bootstrapped = self.has_just_bootstrapped(cx);
         let me = cx.config.me;

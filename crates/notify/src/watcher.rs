@@ -293,9 +293,13 @@ impl Watcher {
         ticket: Ticket,
         answer: Answer,
     ) -> Result<(), WatchError> {
-        use Refusal::{Impossible, Malformed, NotAllowed, TooLarge};
+        use Refusal::{Impossible, Malformed, NoReplicas, NotAllowed, TooLarge};
         if let Answer::Refused(
-            refusal @ (Malformed(_) | NotAllowed(_) | Impossible(_) | TooLarge { .. }),
+            refusal @ (Malformed(_)
+            | NotAllowed(_)
+            | Impossible(_)
+            | NoReplicas(_)
+            | TooLarge { .. }),
         ) = answer
         {
             return Err(WatchError::Refused(refusal));

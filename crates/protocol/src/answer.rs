@@ -385,6 +385,9 @@ pub enum Refusal {
     /// The write would store the current time, but this node's clock is wrong or may be wrong. The
     /// text says what is wrong.
     ClockOff(String),
+    /// The cluster has no node in the regions of the bucket, or its last nodes there are leaving.
+    /// An operator has to act. The text says how.
+    NoReplicas(String),
 }
 
 impl Refusal {
@@ -499,7 +502,8 @@ impl fmt::Display for Refusal {
             Refusal::NotAllowed(why)
             | Refusal::ConditionFailed(why)
             | Refusal::Conflict(why)
-            | Refusal::NotFound(why) => f.write_str(why),
+            | Refusal::NotFound(why)
+            | Refusal::NoReplicas(why) => f.write_str(why),
             Refusal::BucketChanged(entry) => write!(
                 f,
                 "bucket '{}' was dropped or created a moment ago, and nothing was done: ask again",

@@ -475,6 +475,9 @@ pub enum BucketAction {
     /// Drop all data of the bucket, and keep its properties. Rejected if the bucket was not
     /// created.
     Clear,
+    /// Like `Create`, for a bucket from a backup or an export. The cluster may lack some of its
+    /// regions, but not all.
+    Restore(PropertyChanges),
 }
 
 impl BucketAction {

@@ -115,6 +115,7 @@ pub(crate) fn concerns(
         }
         concerns.extend(own_problems(&node.name, reported));
     }
+    concerns.extend(crate::coverage::concerns(status));
     concerns.extend(large_partition(nodes));
     concerns.extend(undated_keys(nodes));
     concerns.extend(backups::late(nodes));

@@ -173,6 +173,16 @@ pub struct NodeStatus {
     /// without being in `unreachable`.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub monitored: Option<Vec<u64>>,
+    /// The rate limits of its bootstrap, with the operator's throttle.
+    pub bootstrap_rates: Option<crate::BootstrapRates>,
+    /// The first few buckets that [stall the layout change](crate::Coverage::Leaving). `None` if
+    /// there is none.
+    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
+    pub leaving_buckets: Option<Vec<String>>,
+    /// The first few buckets [without replicas](crate::Coverage::Uncovered). `None` if there is
+    /// none.
+    #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
+    pub uncovered_buckets: Option<Vec<String>>,
 }
 
 /// The disk space that expired Redis values take on a node. Sizes are before compression.

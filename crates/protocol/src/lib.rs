@@ -14,6 +14,7 @@ mod bucket;
 mod certificates;
 mod codec;
 mod concerns;
+mod coverage;
 mod explanation;
 mod flow;
 mod health;
@@ -54,6 +55,7 @@ pub use certificates::{
     CERTIFICATE_BYTES_MAX, CertificateAnswer, CertificateMessage, CertificateRequest,
     CertificateTimes,
 };
+pub use coverage::{Coverage, last_region_text};
 pub use explanation::{
     BackupStatus, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN, ExpiredSpace,
     ExplainedReplica, ExplainedStep, Explanation, LargestGroup, LargestPartition, NodeStatus,
@@ -106,7 +108,9 @@ pub use request::{
     QUORUM_COUNT_MAX, Quorum, Request, SIBLINGS_BYTES_FACTOR, SIBLINGS_MAX, TIMEOUT_DEFAULT,
     TIMEOUT_MAX, VALUE_BYTES_MAX, Value,
 };
-pub use staged::{LayoutPlan, PlannedNode, STAGED_PREFIX, StagedChange, apply_staged};
+pub use staged::{
+    BootstrapRates, LayoutPlan, PlannedNode, STAGED_PREFIX, StagedChange, apply_staged,
+};
 pub use stalls::reserve_floor;
 pub use superseded::Superseded;
 pub use trace::Trace;

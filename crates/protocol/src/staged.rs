@@ -5,14 +5,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_ring::{Layout, Load, NodeId, NodeSpec, Partition};
 use serde::{Deserialize, Serialize};
 
-use crate::{ApplyLayout, ClusterStatus};
+#[cfg(test)]
+use crate::arbitrary::*;
+use crate::{ApplyLayout, ClusterStatus, NodeStatus};
 
 /// The keys of staged changes in the [cluster's own bucket](crate::CLUSTER_BUCKET) begin with this.
 /// The name of the node follows.
 pub const STAGED_PREFIX: &str = "staged/";
 
-/// The default of `anti_entropy_bytes_per_second`: how fast a node is bootstrapped.
-const BOOTSTRAP_BYTES_PER_SECOND: u64 = 20 << 20;
+/// How fast a node copies the data that a layout change gives it, in bytes per second.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct BootstrapRates {
+    /// From the nodes of its own region.
+    pub within_region: u64,
+    /// From the nodes of other regions.
+    pub between_regions: u64,
+}
 
 /// A staged change of one node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -196,8 +205,7 @@ pub struct LayoutPlan {
     pub partitions_moved: u32,
     /// Their approximate size in bytes.
     pub bytes_moved: u64,
-    /// The approximate minimum duration in seconds, from the default bootstrap rate and the node
-    /// that receives most.
+    /// The approximate minimum duration in seconds, from the rate limits of the nodes.
     pub seconds: u64,
 }
 
@@ -246,7 +254,7 @@ impl LayoutPlan {
             .map(|load| u64::from(load.replicas))
             .sum();
         let each = bytes / replicas.max(1);
-        let mut nodes = Vec::new();
+        let (mut nodes, mut seconds) = (Vec::new(), 0);
         let ids: BTreeSet<NodeId> = before.keys().chain(after.keys()).copied().collect();
         for id in ids {
             let holds = |layout: &Layout, partition: Partition| {
@@ -264,6 +272,10 @@ impl LayoutPlan {
             let spec = next.node(id).or(current.node(id)).expect("one has it");
             let replicas =
                 |load: &BTreeMap<NodeId, Load>| load.get(&id).map_or(0, |load| load.replicas);
+            let bytes_gained = u64::from(gains) * each;
+            if let Some(rate) = bootstrap_rate(spec, current, status) {
+                seconds = bytes_gained.div_ceil(rate.max(1)).max(seconds);
+            }
             nodes.push(PlannedNode {
                 name: spec.name.clone(),
                 machine: spec.machine_name().to_owned(),
@@ -274,10 +286,9 @@ impl LayoutPlan {
                 partitions_then: replicas(&after),
                 gains,
                 loses,
-                bytes_gained: u64::from(gains) * each,
+                bytes_gained,
             });
         }
-        let most = nodes.iter().map(|node| node.bytes_gained).max();
         LayoutPlan {
             version: next.version(),
             changes: staged
@@ -286,8 +297,72 @@ impl LayoutPlan {
                 .collect(),
             partitions_moved: nodes.iter().map(|node| node.gains).sum(),
             bytes_moved: nodes.iter().map(|node| node.bytes_gained).sum(),
-            seconds: most.unwrap_or(0).div_ceil(BOOTSTRAP_BYTES_PER_SECOND),
+            seconds,
             nodes,
+        }
+    }
+}
+
+/// The rate at which a node of the next layout copies its data, in bytes per second. A node that
+/// joins has no status yet, so it gets the highest rate of the others. `None` if no node has
+/// reported a rate.
+fn bootstrap_rate(node: &NodeSpec, current: &Layout, status: &ClusterStatus) -> Option<u64> {
+    let is_new_region = current.regions().all(|region| region != node.region);
+    let rate = |told: &NodeStatus| {
+        let rates = told.bootstrap_rates?;
+        Some(if is_new_region {
+            rates.between_regions
+        } else {
+            rates.within_region
+        })
+    };
+    let own = status.nodes.iter().find(|told| told.id == node.id.0);
+    own.and_then(rate)
+        .or_else(|| status.nodes.iter().filter_map(rate).max())
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_ring::{ClusterId, LayoutSpec};
+
+    use super::*;
+
+    fn node(id: u64, region: &str) -> NodeSpec {
+        NodeSpec {
+            id: NodeId(id),
+            name: format!("node-{id}"),
+            region: region.to_owned(),
+            zone: format!("zone-{id}"),
+            weight: 1,
+            quic: format!("node-{id}:1"),
+            http: format!("node-{id}:2"),
+            machine: None,
+        }
+    }
+
+    #[test]
+    fn the_duration_follows_from_the_rates_that_the_nodes_report() {
+        let spec = LayoutSpec::new(vec![node(1, "eu")]);
+        let current = Layout::first(ClusterId(1), spec).expect("a sound layout");
+        let status = ClusterStatus {
+            node: "node-1".to_owned(),
+            nodes: vec![NodeStatus {
+                id: 1,
+                disk_bytes: 600 << 20,
+                bootstrap_rates: Some(BootstrapRates {
+                    within_region: 300 << 20,
+                    between_regions: 6 << 20,
+                }),
+                ..NodeStatus::default()
+            }],
+            silent: Vec::new(),
+            non_members: Vec::new(),
+        };
+        for (region, seconds) in [("eu", 2), ("us", 100)] {
+            let next = current.next(vec![node(1, "eu"), node(2, region)]);
+            let next = next.expect("a sound layout");
+            let plan = LayoutPlan::new(&current, &next, &BTreeMap::new(), &status);
+            assert_eq!((plan.bytes_moved, plan.seconds), (600 << 20, seconds));
         }
     }
 }

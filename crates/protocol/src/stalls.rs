@@ -2,7 +2,7 @@
 
 use quorate_ring::{Layout, NodeId, Partition};
 
-use crate::{ClusterStatus, LayoutChange, LiveLayouts, NodeStatus};
+use crate::{ClusterStatus, LayoutChange, LiveLayouts, NodeStatus, last_region_text};
 
 /// Two compactions of the largest size need about this much free space.
 const FLOOR_BYTES_MAX: u64 = 3 << 30;
@@ -35,6 +35,17 @@ pub(crate) fn stall_of(id: NodeId, live: &LiveLayouts, status: &ClusterStatus) -
             format!("cannot run: {why}")
         }));
     };
+    // All nodes soon know such buckets, so only the first one reports them.
+    let mut members = status
+        .nodes
+        .iter()
+        .filter(|by| !live.is_dead(NodeId(by.id)));
+    let first = members.find(|by| by.leaving_buckets.is_some());
+    if let Some(buckets) = &told.leaving_buckets
+        && first.is_some_and(|first| first.id == told.id)
+    {
+        return Some(format!("has found that {}", last_region_text(buckets)));
+    }
     // A node that does not answer is named itself.
     let answers = |name: &&String| {
         let mut others = status.nodes.iter();

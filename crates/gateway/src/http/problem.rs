@@ -256,6 +256,9 @@ impl From<Refusal> for Problem {
                 .with("needed", needed)
                 .with("answered", answered)
                 .with_regions(&regions),
+            Refusal::NoReplicas(_) => problem(ProblemKind::Unavailable)
+                .with("needed", 1)
+                .with("answered", 0),
             Refusal::Overloaded => problem(ProblemKind::Overloaded),
             Refusal::Draining => problem(ProblemKind::Draining),
             Refusal::DiskFailed(_) => advised(ProblemKind::DiskFailed, "Ask another node."),

@@ -37,7 +37,8 @@ use std::sync::Arc;
 
 use quorate_crdt::{Grouping, KindProperties, Rules};
 use quorate_protocol::{
-    BucketDescription, BucketEntry, BucketId, BucketKind, Properties, RESERVED_PREFIX, Refusal,
+    BucketDescription, BucketEntry, BucketId, BucketKind, Coverage, Properties, RESERVED_PREFIX,
+    Refusal,
 };
 use quorate_ring::{NodeId, ReplicaSet, ReplicaSetId};
 use quorate_storage::{Batch, Family, Storage, StorageError};
@@ -51,6 +52,8 @@ use crate::small_map::SmallMap;
 
 /// The number of rows that are read at a time when the table is loaded.
 const PAGE: usize = 1024;
+/// The maximum number of buckets that a status or a refusal names for one reason.
+const NAMED_MAX: usize = 16;
 
 /// The properties of a bucket, as they apply to a request.
 #[derive(Clone, Debug)]
@@ -274,11 +277,25 @@ impl Buckets {
         sets.into_iter().filter_map(|set| self.placements.get(&set))
     }
 
-    /// The buckets with this replica set, in quotes.
-    pub(crate) fn named(&self, set: ReplicaSetId) -> Vec<String> {
+    /// The names of the first few buckets whose placement is wanted. `None` if there is none.
+    pub(crate) fn names_where(
+        &self,
+        is_wanted: impl Fn(&Placement) -> bool,
+    ) -> Option<Vec<String>> {
+        let sets = self.placements().filter(|placement| is_wanted(placement));
+        let sets = BTreeSet::from_iter(sets.map(|placement| placement.set()));
+        if sets.is_empty() {
+            return None;
+        }
         let known = self.kept();
-        let known = known.filter(|k| k.policy.placement.set() == set);
-        known.map(|k| format!("'{}'", k.entry.name)).collect()
+        let known = known.filter(|known| sets.contains(&known.policy.placement.set()));
+        let names = Vec::from_iter(known.take(NAMED_MAX).map(|known| known.entry.name.clone()));
+        (!names.is_empty()).then_some(names)
+    }
+
+    /// The names of the first few buckets with this coverage. `None` if there is none.
+    pub(crate) fn names_with(&self, coverage: Coverage) -> Option<Vec<String>> {
+        self.names_where(|placement| placement.coverage() == coverage)
     }
 
     /// Computes the replicas of all buckets again, because the layouts have changed.

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
 
-use quorate_protocol::VnodeId;
+use quorate_protocol::{Coverage, Refusal, VnodeId};
 use quorate_ring::{Layout, Losses, NodeId, NodeSpec, Partition, ReplicaSet, ReplicaSetId};
 
 use crate::cluster::layouts::Layouts;
@@ -24,6 +24,7 @@ pub(crate) struct Placement {
     /// Whether this node may store data of the replica set. It may not if the set names only other
     /// regions.
     may_store: bool,
+    coverage: Coverage,
 }
 
 /// The replicas of one partition.
@@ -128,6 +129,7 @@ impl Placement {
             own: Vec::new(),
             region: nodes.replica(me).region,
             may_store: nodes.is_covered(me, set),
+            coverage: layouts.known().coverage(set),
             set: set.clone(),
             nodes,
         };
@@ -168,7 +170,8 @@ impl Placement {
     }
 
     /// The primaries in each live layout separately. A write needs a quorum in each of them. Dead
-    /// nodes are included, because they count for the size of a quorum.
+    /// nodes are included, because they count for the size of a quorum. A layout without a node in
+    /// the regions of the set has an empty list.
     pub(crate) fn writers(&self, partition: Partition) -> impl Iterator<Item = &[ReplicaNode]> {
         let entry = self.of(partition);
         let only = entry.by_layout.is_empty().then_some(&entry.replicas[..]);
@@ -275,6 +278,45 @@ impl Placement {
         self.id
     }
 
+    /// The replica set.
+    pub(crate) fn replica_set(&self) -> &ReplicaSet {
+        &self.set
+    }
+
+    /// Whether the live layouts have nodes in the regions of the replica set.
+    pub(crate) fn coverage(&self) -> Coverage {
+        self.coverage
+    }
+
+    /// Refuses a request for a bucket without replicas. Its quorum would need no answer.
+    pub(crate) fn check_readable(&self, bucket: &str) -> Result<(), Refusal> {
+        if self.coverage == Coverage::Uncovered {
+            return Err(Refusal::NoReplicas(format!(
+                "bucket '{bucket}' has no replicas, because the cluster has no node in its regions \
+                 ({}): add a node there, or drop the bucket",
+                self.regions_text()
+            )));
+        }
+        Ok(())
+    }
+
+    /// Like [`Placement::check_readable`], and also refuses if the last replicas are leaving. They
+    /// may have agreed to the retirement of their layout before they heard of the bucket.
+    pub(crate) fn check_writable(&self, bucket: &str) -> Result<(), Refusal> {
+        if self.coverage == Coverage::Leaving {
+            return Err(Refusal::NoReplicas(format!(
+                "bucket '{bucket}' accepts no writes, because the new layout has no node in its \
+                 regions ({}): see `quorate cluster progress`",
+                self.regions_text()
+            )));
+        }
+        self.check_readable(bucket)
+    }
+
+    fn regions_text(&self) -> String {
+        self.set.regions.as_deref().unwrap_or_default().join(", ")
+    }
+
     /// What this replica set loses if these nodes of a layout are gone for good.
     pub(crate) fn losses(&self, layout: &Layout, dead: &BTreeSet<NodeId>) -> Losses {
         layout.losses(&self.set, dead)
@@ -294,7 +336,7 @@ impl Placement {
         for replicas in partitions.flat_map(|p| self.writers(p)) {
             let mut nodes: Vec<NodeId> = replicas.iter().map(|s| s.node).collect();
             nodes.sort_unstable();
-            if seen.insert(nodes) {
+            if !nodes.is_empty() && seen.insert(nodes) {
                 groups.push(replicas);
             }
         }

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::VnodeId;
+use quorate_protocol::{BootstrapRates, VnodeId};
 use quorate_ring::{NodeId, Partition, ReplicaSetId};
 
 use crate::api::Event;
@@ -193,14 +193,15 @@ impl NodeContext {
         self.layouts.throttle().is_paused() && self.is_bootstrapping(vnode)
     }
 
-    /// The rate at which this node is bootstrapped, in bytes per second. An operator's throttle
-    /// replaces the `configured` rate.
-    pub(crate) fn bootstrap_rate(&self, configured: u64) -> u64 {
+    /// The rates at which this node is bootstrapped. An operator's throttle replaces the configured
+    /// ones.
+    pub(crate) fn bootstrap_rates(&self) -> BootstrapRates {
         let throttle = self.layouts.throttle().bytes_per_second;
-        throttle
-            .filter(|bytes| *bytes > 0)
-            .unwrap_or(configured)
-            .max(1)
+        let rate = |configured| throttle.filter(|b| *b > 0).unwrap_or(configured).max(1);
+        BootstrapRates {
+            within_region: rate(self.config.limits.copy_bytes_per_second),
+            between_regions: rate(self.config.limits.bootstrap_bytes_per_second),
+        }
     }
 
     /// The number of vnodes that this node has bootstrapped for the latest layout, and the number

@@ -119,6 +119,7 @@ impl Coordinator {
             return self.serve(cx, accepted, request);
         };
         let target = cx.target(bucket, key);
+        target.policy.placement.check_readable(bucket)?;
         let (operations, exclusive) = decode(&request, &target)?;
         let session = match &header.session {
             Some(told) => Some(Arc::new(self.session(cx, &target, told)?)),

@@ -116,7 +116,8 @@ impl<'a> Terms<'a> {
         self.one(replicas, name, asked, may_be_zero)
     }
 
-    /// The quorum for a parameter of a write. It consists of one quorum in each live layout.
+    /// The quorum for a parameter of a write. It consists of one quorum in each live layout that
+    /// has replicas.
     fn writing(
         &self,
         name: &str,
@@ -124,7 +125,8 @@ impl<'a> Terms<'a> {
         may_be_zero: bool,
     ) -> Result<QuorumSpec, Refusal> {
         let mut all = QuorumSpec::default();
-        for replicas in self.placement.writers(self.partition) {
+        let layouts = self.placement.writers(self.partition);
+        for replicas in layouts.filter(|replicas| !replicas.is_empty()) {
             all = all.and(self.one(replicas, name, asked, may_be_zero)?);
         }
         Ok(all)
@@ -216,6 +218,7 @@ pub(crate) fn write_terms<'a>(
         if !buckets.insert(target.id) {
             continue;
         }
+        target.policy.placement.check_writable(&target.bucket)?;
         let terms = Terms::new(target, options, session).write()?;
         all = Some(match all {
             None => terms,

@@ -20,13 +20,14 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::{
-    Answer, ApplyLayout, Ballot, LayoutReply, LayoutRequest, Message, Promise, ProposedLayout,
-    QuorumTimeout, Refusal, ReplicaRequest, RequestId,
+    Answer, ApplyLayout, Ballot, Coverage, LayoutReply, LayoutRequest, Message, Promise,
+    ProposedLayout, QuorumTimeout, Refusal, ReplicaRequest, RequestId, last_region_text,
 };
-use quorate_ring::{Layout, Losses, NodeId, Partition};
+use quorate_ring::{Layout, Losses, NodeId};
 use quorate_storage::{Batch, Family, Storage};
 
 use crate::cluster::layouts::{Layouts, follows};
+use crate::cluster::placement::Placement;
 use crate::cluster::quorum::QuorumFailure;
 use crate::context::{Local, NodeContext};
 use crate::keys;
@@ -331,9 +332,11 @@ impl Membership {
                 apply.version
             )));
         }
-        // A change that waits for a dead node can only be ended by another change, so the limit
-        // does not apply if nodes are declared dead.
-        if known.known().changes.len() >= CHANGES_MAX && apply.dead.is_empty() {
+        // The limit does not apply to a change that ends a stall: it declares nodes dead, or it
+        // keeps the last region of a bucket.
+        let ends_stall =
+            !apply.dead.is_empty() || cx.buckets.names_with(Coverage::Leaving).is_some();
+        if known.known().changes.len() >= CHANGES_MAX && !ends_stall {
             return Err(Refusal::Conflict(format!(
                 "{CHANGES_MAX} layout changes are in progress, and each of them replaced the one \
                  before: wait until they are complete"
@@ -430,22 +433,15 @@ impl Membership {
         )))
     }
 
-    /// Checks that a layout has replicas for every partition of every bucket, and that this node
-    /// could use it at once.
+    /// Checks that a layout takes the last region of no bucket, unless the nodes there are dead.
+    /// Also checks that this node could use the layout at once.
     fn check_homes(&self, cx: &NodeContext, wanted: &ProposedLayout) -> Result<(), Refusal> {
-        let then = Layouts::only(wanted.layout.clone());
-        for placement in cx.buckets.placements_in_use() {
-            let under = placement.under(&then, cx.config.me);
-            let homeless = (0..then.partitions()).map(Partition);
-            let mut homeless = homeless.filter(|p| under.primaries(*p).is_empty());
-            if homeless.next().is_some() {
-                let names = cx.buckets.named(placement.set()).join(", ");
-                return Err(Refusal::Impossible(format!(
-                    "this layout has no node in the regions of {names}, so no node may hold their \
-                     data: keep a node in one of these regions, or drop these buckets first"
-                )));
-            }
+        let live = self.latest_layouts(cx).with_next(wanted.clone());
+        let is_leaving = |of: &Placement| live.coverage(of.replica_set()) == Coverage::Leaving;
+        if let Some(buckets) = cx.buckets.names_where(is_leaving) {
+            return Err(Refusal::Impossible(last_region_text(buckets)));
         }
+        let then = Layouts::only(wanted.layout.clone());
         if self.is_cleaning_up_for(cx, &then) {
             return Err(Refusal::Conflict(
                 "this node is still deleting data that an earlier layout change moved to other \

@@ -4,7 +4,7 @@
 //! readiness, the bootstrap throttle or a new layout, because they also need other components.
 
 use quorate_protocol::{
-    Answer, Description, Header, MaintenanceStatus, NodeStatus, Refusal, Request,
+    Answer, Coverage, Description, Header, MaintenanceStatus, NodeStatus, Refusal, Request,
 };
 
 use crate::cluster::clocks::ClockState;
@@ -121,6 +121,9 @@ impl Node {
             superseded: Some(self.cx.buckets.superseded_names()).filter(|all| !all.is_empty()),
             unhealthy: Some(unhealthy).filter(|all| !all.is_empty()),
             monitored,
+            bootstrap_rates: Some(self.cx.bootstrap_rates()),
+            leaving_buckets: self.cx.buckets.names_with(Coverage::Leaving),
+            uncovered_buckets: self.cx.buckets.names_with(Coverage::Uncovered),
         }
     }
 

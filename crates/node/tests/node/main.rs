@@ -60,6 +60,7 @@ mod refusals;
 mod regions;
 mod relay;
 mod restore;
+mod retirement;
 mod rollback;
 mod scale;
 mod scenarios;

@@ -177,14 +177,14 @@ variants! {
     Message: Request Answer Replica Reply Abandon;
     Request: Write Get Describe List Bucket Buckets Status Repair Apply Layouts SetThrottle Notify;
     Action: Put Delete Change Expire;
-    BucketAction: Show Create Update Set Drop Clear;
+    BucketAction: Show Create Update Set Drop Clear Restore;
     Answer: Keys Described QuorumTimeout Refused Listed Bucket Buckets Status Explained Repaired
         Applied Layouts Throttle InSession Notifications Appended;
     KeyAnswer: Written Found Absent Replies;
     Refusal: Malformed BadContext TooLarge Impossible TooManySiblings Unavailable Overloaded
         Draining DiskFailed WrongLayout Corrupt NotAllowed SiblingsTooLarge ConditionFailed Conflict
         NotFound BucketChanged DiskFull HintsFull SessionNotSatisfied ReadFailed ClockOff
-        Recovering;
+        Recovering NoReplicas;
     ReplicaRequest: Merge Read Scan Bucket Buckets Status Maintenance Layout Ownership Stopping;
     LayoutRequest: Tell Prepare Accept Name;
     MaintenanceRequest: CommitReport Root Parts Tombstones Reconcile DotStatuses ConfirmTombstones

@@ -311,7 +311,9 @@ mod tests {
         let rate = default("background_bytes_per_second") as u64;
         assert_eq!(rate, limits.background_bytes_per_second);
         let rate = default("anti_entropy_bytes_per_second") as u64;
+        assert_eq!(rate, limits.anti_entropy_bytes_per_second);
         assert_eq!(rate, limits.bootstrap_bytes_per_second);
+        assert_eq!(default("requests_max"), limits.requests_max);
         let rate = default("copy_bytes_per_second") as u64;
         assert_eq!(rate, limits.copy_bytes_per_second);
         let http = quorate_gateway::Limits::default();

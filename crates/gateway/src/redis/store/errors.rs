@@ -85,6 +85,7 @@ pub(crate) fn error_of_refusal(refusal: &Refusal, is_write: bool) -> Error {
     };
     let kind = match refusal {
         Refusal::Unavailable { .. } if is_write => Error::NoReplicas,
+        Refusal::NoReplicas(_) => Error::NoReplicas,
         Refusal::DiskFull { .. } => Error::NoRoom,
         Refusal::NotAllowed(_) => Error::NoPermission,
         refusal if is_too_large(refusal) => Error::TooLarge,

@@ -57,6 +57,12 @@ async fn every_refusal_has_its_status() {
             "wrong-layout",
             json!({"layout_version": 7}),
         ),
+        (
+            Refusal::NoReplicas(why()),
+            503,
+            "unavailable",
+            json!({"needed": 1, "answered": 0}),
+        ),
         (Refusal::Corrupt(why()), 503, "corrupt", json!({})),
         (Refusal::Recovering(why()), 503, "recovering", json!({})),
         (Refusal::ReadFailed(why()), 503, "read-failed", json!({})),

@@ -32,6 +32,14 @@ impl Buckets {
         let name = name.as_str();
         let is_known = now != BucketEntry::implicit(name);
         let is_created = now.properties.is_some();
+        if is_created
+            && matches!(
+                action,
+                BucketAction::Update(_) | BucketAction::Set(_) | BucketAction::Clear
+            )
+        {
+            self.resolve(name).1.placement.check_writable(name)?;
+        }
         let (mut next, changes) = match action {
             BucketAction::Show => {
                 return Ok(Proposal {
@@ -67,12 +75,13 @@ impl Buckets {
                     must_be_empty: false,
                 });
             }
-            BucketAction::Create(_) if is_created => {
+            BucketAction::Create(_) | BucketAction::Restore(_) if is_created => {
                 return Err(Refusal::ConditionFailed(format!(
                     "bucket '{name}' exists already: update it, or drop it first"
                 )));
             }
             BucketAction::Create(changes)
+            | BucketAction::Restore(changes)
             | BucketAction::Update(changes)
             | BucketAction::Set(changes) => (now.properties.clone().unwrap_or_default(), changes),
         };
@@ -111,8 +120,11 @@ impl Buckets {
         }
         next.sloppy = changes.sloppy.or(next.sloppy);
         next.local_conditions = changes.local_conditions.unwrap_or(next.local_conditions);
-        let placement = self.check(&next, layouts)?;
         let before = now.properties.clone().unwrap_or_default();
+        if next.regions != before.regions {
+            check_regions(name, &next, action, layouts)?;
+        }
+        let placement = self.check(&before, &next, layouts)?;
         let set_before = ReplicaSet::new(before.n.unwrap_or(self.defaults.n), before.regions);
         let is_same = set_before.is_ok_and(|set| set.id() == placement.set())
             && next.kind == before.kind
@@ -186,25 +198,19 @@ impl Buckets {
     }
 
     /// Checks that a bucket with these properties can work with the latest layout. Returns its
-    /// replicas.
-    fn check(&self, given: &Properties, layouts: &Layouts) -> Result<Placement, Refusal> {
+    /// replicas. An `n` or a quorum that the bucket had `before` stays valid, even if nodes or
+    /// regions have left since.
+    fn check(
+        &self,
+        before: &Properties,
+        given: &Properties,
+        layouts: &Layouts,
+    ) -> Result<Placement, Refusal> {
         let impossible = |why: String| Err(Refusal::Impossible(why));
-        if let Some(regions) = &given.regions {
-            if regions.len() > REGIONS_MAX {
-                return impossible(format!("a bucket can have at most {REGIONS_MAX} regions"));
-            }
-            let have: Vec<&str> = layouts.newest().regions().collect();
-            if let Some(unknown) = regions.iter().find(|r| !have.contains(&r.as_str())) {
-                return impossible(format!(
-                    "there is no region '{unknown}': this cluster has {}",
-                    have.join(", ")
-                ));
-            }
-        }
         let defaults = quorums(given, &self.defaults);
         let set = ReplicaSet::new(defaults.n, given.regions.clone());
         let set = set.map_err(|e| Refusal::Impossible(e.to_string()))?;
-        if given.n.is_some() {
+        if given.n != before.n {
             for region in layouts.newest().regions().filter(|r| set.covers(r)) {
                 let count = layouts.newest().machines(region);
                 if usize::from(set.n) > count {
@@ -246,14 +252,14 @@ impl Buckets {
         // there are.
         let placement = Placement::new(layouts, &set, self.me);
         for replicas in placement.replica_groups() {
-            for (name, quorum, may_be_zero) in [
-                ("r", given.r, false),
-                ("w", given.w, false),
-                ("pr", given.pr, true),
-                ("pw", given.pw, true),
-                ("dw", given.dw, true),
+            for (name, quorum, old, may_be_zero) in [
+                ("r", given.r, before.r, false),
+                ("w", given.w, before.w, false),
+                ("pr", given.pr, before.pr, true),
+                ("pw", given.pw, before.pw, true),
+                ("dw", given.dw, before.dw, true),
             ] {
-                if let Some(quorum) = quorum.filter(|q| *q != Quorum::Local) {
+                if let Some(quorum) = quorum.filter(|q| *q != Quorum::Local && Some(*q) != old) {
                     QuorumSpec::new(name, quorum, replicas, placement.region(), may_be_zero)?;
                 }
             }
@@ -329,4 +335,38 @@ impl Buckets {
         }
         all
     }
+}
+
+/// Checks the regions of a new bucket against the latest layout. A missing region is probably a
+/// typing mistake, unless the bucket is restored.
+fn check_regions(
+    bucket: &str,
+    given: &Properties,
+    action: &BucketAction,
+    layouts: &Layouts,
+) -> Result<(), Refusal> {
+    let Some(regions) = &given.regions else {
+        return Ok(());
+    };
+    if regions.len() > REGIONS_MAX {
+        let why = format!("a bucket can have at most {REGIONS_MAX} regions");
+        return Err(Refusal::Impossible(why));
+    }
+    let have: Vec<&str> = layouts.newest().regions().collect();
+    let exists = |region: &String| have.contains(&region.as_str());
+    let Some(missing) = regions.iter().find(|region| !exists(region)) else {
+        return Ok(());
+    };
+    let present = have.join(", ");
+    if !matches!(action, BucketAction::Restore(_)) {
+        let why = format!("there is no region '{missing}': this cluster has {present}");
+        return Err(Refusal::Impossible(why));
+    }
+    if !regions.iter().any(exists) {
+        return Err(Refusal::NoReplicas(format!(
+            "bucket '{bucket}' may be stored only in {}, and this cluster has only {present}",
+            regions.join(", ")
+        )));
+    }
+    Ok(())
 }

@@ -9,15 +9,13 @@ use std::collections::BTreeMap;
 use quorate_protocol::{BucketEntry, BucketId, Properties, Refusal, Superseded};
 use quorate_ring::ReplicaSetId;
 
-use super::{Buckets, KnownBucket};
+use super::{Buckets, KnownBucket, NAMED_MAX};
 use crate::cluster::layouts::Layouts;
 use crate::levels::SUPERSEDED_GENERATIONS;
 
 /// A creation chooses one of this number of generations. With fewer, two different creations would
 /// share one more often. With more, a name could be created less than half a million times.
 const CHOICES: u32 = 8_192;
-/// The maximum number of superseded generations in a node's status.
-const REPORTED_MAX: usize = 16;
 
 /// The entry that creates a bucket in a new generation, and supersedes the generation of `now`.
 ///
@@ -126,7 +124,7 @@ impl Buckets {
     /// The names of the first few superseded generations that were in use.
     pub(crate) fn superseded_names(&self) -> Vec<String> {
         let entries = self.superseded.values().map(|known| &known.entry);
-        let used = entries.filter(|entry| entry.is_in_use()).take(REPORTED_MAX);
+        let used = entries.filter(|entry| entry.is_in_use()).take(NAMED_MAX);
         used.map(|entry| entry.name.clone()).collect()
     }
 

@@ -13,8 +13,9 @@
 use std::sync::Arc;
 
 use quorate_protocol::{
-    Answer, BucketAction, BucketEntry, BucketKind, BucketRequest, Header, List, Listing, Message,
-    Options, PropertyChanges, Quorum, Refusal, ReplicaReply, ReplicaRequest, RequestId, Superseded,
+    Answer, BucketAction, BucketEntry, BucketKind, BucketRequest, Coverage, Header, List, Listing,
+    Message, Options, PropertyChanges, Quorum, Refusal, ReplicaReply, ReplicaRequest, RequestId,
+    Superseded,
 };
 use quorate_ring::NodeId;
 
@@ -52,6 +53,7 @@ impl Coordinator {
             return self.change(cx, accepted, request, proposed);
         }
         if let BucketAction::Create(changes)
+        | BucketAction::Restore(changes)
         | BucketAction::Update(changes)
         | BucketAction::Set(changes) = &request.action
             && let Some(kind) = changes.kind
@@ -207,10 +209,18 @@ impl Coordinator {
 
     /// The layouts have changed, and with them the nodes that must know of the change. Sends the
     /// proposal again.
+    ///
+    /// A creation ends if the bucket has lost its last region meanwhile. Its outcome is unknown,
+    /// because this node has stored the proposal.
     pub(crate) fn retarget_change(&mut self, cx: &mut NodeContext, id: RequestId) {
         let Some(change) = self.change_state_mut(id) else {
             return;
         };
+        let placement = cx.buckets.resolve(&change.bucket).1.placement.clone();
+        if change.proposed.version == 0 && placement.coverage() != Coverage::Covered {
+            let answer = change.without_quorum(QuorumFailure::Unreachable);
+            return self.finish(cx, id, answer);
+        }
         let up = cx.nodes_up();
         let needed =
             cx.buckets

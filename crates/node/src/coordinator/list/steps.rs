@@ -44,6 +44,7 @@ impl Coordinator {
         cx.buckets.check_superseded(&list.bucket)?;
         let now = accepted.began;
         let (bucket, policy) = cx.buckets.resolve(&list.bucket);
+        policy.placement.check_readable(&list.bucket)?;
         let range = range_of(&list);
         if range.is_empty() {
             self.send_answer(cx, accepted, Answer::Listed(Listing::default()));

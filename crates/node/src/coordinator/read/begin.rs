@@ -24,6 +24,7 @@ impl Coordinator {
         let placement = target.policy.placement.clone();
         let partition = target.vnode.partition;
         let replicas = placement.readers(partition);
+        placement.check_readable(&target.bucket)?;
         check_readable(cx, &target, &needed)?;
         // This node comes first, because reading its own record costs no message.
         let mut candidates = vec![cx.config.me];

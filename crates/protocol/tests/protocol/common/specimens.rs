@@ -93,6 +93,9 @@ fn node_status() -> NodeStatus {
     NodeStatus {
         unhealthy: None,
         monitored: None,
+        bootstrap_rates: None,
+        leaving_buckets: None,
+        uncovered_buckets: None,
         superseded: None,
         traffic: Traffic {
             seconds: 10,

@@ -86,6 +86,7 @@ by_variant! {
     ReadFailed => "read_failed";
     ClockOff => "clock_off";
     Recovering => "recovering";
+    NoReplicas => "no_replicas";
 }
 
 /// The name of a reason for refusals, as in the label `reason`.

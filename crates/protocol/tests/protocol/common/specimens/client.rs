@@ -276,6 +276,10 @@ fn other_requests() -> Vec<(&'static str, Request)> {
             "bucket-update",
             of_bucket(BucketAction::Update(changes.clone())),
         ),
+        (
+            "bucket-restore",
+            of_bucket(BucketAction::Restore(changes.clone())),
+        ),
         ("bucket-set", of_bucket(BucketAction::Set(changes))),
         ("bucket-drop", of_bucket(BucketAction::Drop)),
         ("bucket-clear", of_bucket(BucketAction::Clear)),
@@ -356,6 +360,7 @@ pub(crate) fn refusals() -> Vec<(&'static str, Refusal)> {
         ("session-not-satisfied", Refusal::SessionNotSatisfied),
         ("read-failed", Refusal::ReadFailed(text("why"))),
         ("clock-off", Refusal::ClockOff(text("why"))),
+        ("no-replicas", Refusal::NoReplicas(text("why"))),
     ]
 }
 

@@ -1,0 +1,73 @@
+//! Whether the live layouts have nodes in the regions of a bucket, and what operators are told if
+//! they have none.
+
+use std::collections::BTreeSet;
+
+use quorate_ring::{Layout, ReplicaSet};
+
+use crate::{ClusterStatus, LiveLayouts};
+
+/// Whether a replica set has nodes in the live layouts. Only a set that names its regions can lack
+/// them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Coverage {
+    /// The latest layout has a node in one of its regions.
+    Covered,
+    /// Only older layouts have such nodes, and some of these are not dead. The data would be lost
+    /// with these layouts, so they do not retire. The set is read-only.
+    Leaving,
+    /// No such node is left. The set has no replicas.
+    Uncovered,
+}
+
+impl LiveLayouts {
+    /// Whether these layouts have nodes in the regions of a replica set.
+    #[must_use]
+    pub fn coverage(&self, set: &ReplicaSet) -> Coverage {
+        let has_node = |layout: &Layout| {
+            let mut nodes = layout.nodes().iter();
+            nodes.any(|node| set.covers(&node.region) && !self.is_dead(node.id))
+        };
+        if has_node(self.newest()) {
+            Coverage::Covered
+        } else if self.all().any(has_node) {
+            Coverage::Leaving
+        } else {
+            Coverage::Uncovered
+        }
+    }
+}
+
+/// Says that a layout would take the last region of these buckets, and names the remedies. The text
+/// is a part of a sentence.
+#[must_use]
+pub fn last_region_text(buckets: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    let quoted = buckets.into_iter().map(|b| format!("'{}'", b.as_ref()));
+    format!(
+        "the new layout has no node in the regions of {}: apply a layout with a node there, or \
+         export and drop these buckets",
+        Vec::from_iter(quoted).join(", ")
+    )
+}
+
+/// The warnings of `quorate status` about the buckets that are not covered.
+pub(crate) fn concerns(status: &ClusterStatus) -> Vec<String> {
+    let nodes = status.nodes.iter();
+    let leaving = nodes.clone().flat_map(|node| &node.leaving_buckets);
+    let leaving = BTreeSet::from_iter(leaving.flatten());
+    let uncovered = nodes.flat_map(|node| &node.uncovered_buckets);
+    let uncovered = BTreeSet::from_iter(uncovered.flatten());
+    let mut concerns = Vec::from_iter(uncovered.into_iter().map(|name| {
+        format!(
+            "Bucket '{name}' has no replicas, because the cluster has no node in its regions. Drop \
+             it, or add a node in one of its regions. Then restore it from a backup."
+        )
+    }));
+    if !leaving.is_empty() {
+        concerns.push(format!(
+            "The layout change is stalled, because {}. They accept no writes until then.",
+            last_region_text(leaving)
+        ));
+    }
+    concerns
+}
