@@ -332,8 +332,10 @@ impl NewRun<'_> {
         if name == CLUSTER_BUCKET {
             source.client = source.client.for_commands();
         }
+        let is_cut_off =
+            |error: &Error| error.is_unreachable() && source.lacks_region.load(Ordering::Relaxed);
         let found = match source.small_bucket(bucket).await {
-            Err(error) if error.is_unreachable() && source.lacks_region.load(Ordering::Relaxed) => {
+            Err(error) if error.has_no_replicas() || is_cut_off(&error) => {
                 return self.keep_bucket(bucket, after).await;
             }
             found => found?,

@@ -345,6 +345,14 @@ fn is_unreachable(error: &ClientError) -> bool {
 }
 
 impl Error {
+    /// Whether the cluster has no node in the regions of the bucket.
+    pub(crate) fn has_no_replicas(&self) -> bool {
+        let Error::Cluster { source, .. } = self else {
+            return false;
+        };
+        matches!(internal::refusal(source), Some(Refusal::NoReplicas(_)))
+    }
+
     /// Whether the bucket cannot be read, because too few of its nodes can be reached.
     pub(crate) fn is_unreachable(&self) -> bool {
         matches!(self, Error::Cluster { source, .. } if is_unreachable(source))

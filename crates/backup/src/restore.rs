@@ -9,13 +9,13 @@ use tokio::task::{JoinError, JoinSet};
 
 use crate::clock::Clock;
 use crate::error::Error;
-use crate::manifest::Manifest;
+use crate::manifest::{BackedUpBucket, Manifest};
 use crate::progress::Progress;
 use crate::rate_limit::RateLimit;
 use crate::repository::Repository;
 use crate::retries::Retries;
 use crate::verify::Damage;
-use crate::write::{StoredContent, change_crdt, create_bucket, restored};
+use crate::write::{StoredContent, change_crdt, create_bucket, missing_regions_remedy, restored};
 
 /// The maximum number of keys that are written at the same time.
 const IN_FLIGHT_MAX: usize = 1024;
@@ -59,6 +59,9 @@ pub struct Restored {
     pub refused: Vec<String>,
     /// The number of these keys.
     pub refused_count: u64,
+    /// The buckets of the backup that were left out, because the cluster has no node in their
+    /// regions. Each has a text with the reason and the remedy.
+    pub left_out: BTreeMap<String, String>,
     /// The damaged files, with the buckets that they affect.
     pub damage: Vec<Damage>,
     /// What there is to say about the properties of buckets.
@@ -79,7 +82,7 @@ enum Outcome {
 
 /// Writes a backup into a cluster, which may have any number of nodes. The buckets must be empty,
 /// unless an interrupted restore is continued. If a part of the backup is damaged, the rest is
-/// restored.
+/// restored. A bucket is left out if the cluster has none of its regions.
 ///
 /// # Errors
 /// If the cluster or the storage fails, or if a bucket has keys already.
@@ -90,19 +93,19 @@ pub async fn restore(
     options: &RestoreOptions,
     progress: &Progress,
 ) -> Result<Restored, Error> {
-    let names = names(manifest, options)?;
+    let mut names = names(manifest, options)?;
     let mut restored = Restored::default();
     for bucket in &manifest.buckets {
         let Some(name) = names.get(&bucket.name) else {
             continue;
         };
-        if !options.continues {
-            check_empty(client, &bucket.name, name).await?;
-        }
-        if let Some(properties) = &bucket.properties {
-            let created = create_bucket(client, name, properties).await;
-            let remark = created.map_err(Error::cluster(format!("cannot create '{name}'")))?;
-            restored.remarks.extend(remark);
+        match prepare(client, bucket, name, options.continues).await? {
+            Prepared::Ready(remark) => restored.remarks.extend(remark),
+            Prepared::LeftOut(why) => {
+                let why = format!("{why}. Then restore only this bucket, with --bucket");
+                restored.left_out.insert(bucket.name.clone(), why);
+                names.remove(&bucket.name);
+            }
         }
     }
     let wanted = manifest.buckets.iter();
@@ -194,15 +197,45 @@ fn names(manifest: &Manifest, options: &RestoreOptions) -> Result<BTreeMap<Strin
     Ok(names)
 }
 
-async fn check_empty(client: &Client, bucket: &str, name: &str) -> Result<(), Error> {
+/// Whether the keys of a bucket can be restored.
+enum Prepared {
+    /// They can. There may be a remark about the properties of the bucket.
+    Ready(Option<String>),
+    /// The bucket can have no replicas. This is the reason and the remedy.
+    LeftOut(String),
+}
+
+/// Checks that the bucket `name` is empty, unless the restore `continues`. Creates it with the
+/// properties of the backup.
+async fn prepare(
+    client: &Client,
+    bucket: &BackedUpBucket,
+    name: &str,
+    continues: bool,
+) -> Result<Prepared, Error> {
     let first = client.bucket(name).keys().r(Quorum::Majority).limit(1);
     let first = first.await;
-    match &first.map_err(Error::cluster(format!("cannot list '{name}'")))?[..] {
-        [] => Ok(()),
-        _ => Err(Error::Refused(format!(
+    let first = match first.map_err(Error::cluster(format!("cannot list '{name}'"))) {
+        Err(error) if error.has_no_replicas() => return Ok(Prepared::LeftOut(error.to_string())),
+        first => first?,
+    };
+    if !first.is_empty() && !continues {
+        return Err(Error::Refused(format!(
             "bucket '{name}' has keys already: restore it under another name with --bucket \
-             '{bucket}' --as NEW. Only if a restore into '{name}' was interrupted, add --continue"
-        ))),
+             '{}' --as NEW. Only if a restore into '{name}' was interrupted, add --continue",
+            bucket.name
+        )));
+    }
+    let Some(properties) = &bucket.properties else {
+        return Ok(Prepared::Ready(None));
+    };
+    let created = create_bucket(client, name, properties).await;
+    match created.map_err(Error::cluster(format!("cannot create '{name}'"))) {
+        Err(error) if error.has_no_replicas() => {
+            let remedy = missing_regions_remedy(name, properties);
+            Ok(Prepared::LeftOut(format!("{error}. {remedy}")))
+        }
+        created => created.map(Prepared::Ready),
     }
 }
 

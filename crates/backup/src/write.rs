@@ -296,13 +296,37 @@ async fn describe(client: &Client, name: &str) -> Result<BucketDescription, Erro
     client.bucket(name).manage(BucketAction::Show).await
 }
 
+/// The action that creates a bucket of a backup or an export. The bucket keeps its list of regions,
+/// even if the cluster lacks some of them.
+fn creation(changes: PropertyChanges) -> BucketAction {
+    if changes.regions.is_some() {
+        BucketAction::Restore(changes)
+    } else {
+        BucketAction::Create(changes)
+    }
+}
+
+/// What to do about a bucket of a backup or an export that can have no replicas in this cluster.
+/// The text is a part of a sentence, and has the command that creates the bucket.
+#[must_use]
+pub fn missing_regions_remedy(name: &str, properties: &[(String, String)]) -> String {
+    let kept = properties.iter();
+    let kept = kept.filter(|(name, _)| ["kind", "group_by", "ttl"].contains(&&**name));
+    let flags = kept.map(|(name, text)| format!(" --{} '{text}'", name.replace('_', "-")));
+    format!(
+        "Add a node in one of its regions, or allow other regions with `quorate bucket create \
+         {name} --regions REGIONS{}`",
+        String::from_iter(flags)
+    )
+}
+
 /// Creates a bucket with these properties, unless it exists. Properties that equal the cluster's
 /// defaults are left out, because the cluster accepts them only as defaults if it has few nodes. An
 /// existing bucket keeps its properties. Returns a sentence about what was done, if there is
 /// something to say.
 ///
 /// # Errors
-/// Those of the client.
+/// Those of the client. Refused with [`Refusal::NoReplicas`] if the cluster has none of the regions.
 pub async fn create_bucket(
     client: &Client,
     name: &str,
@@ -315,11 +339,7 @@ pub async fn create_bucket(
         let is_default = |given: &(&str, &str)| defaults.iter().any(|(n, t)| (*n, &**t) == *given);
         let differing = wanted().filter(|given| !is_default(given));
         let changes = changes_of(differing).map_err(internal::invalid_request)?;
-        match client
-            .bucket(name)
-            .manage(BucketAction::Create(changes))
-            .await
-        {
+        match client.bucket(name).manage(creation(changes)).await {
             Ok(_) => return Ok(Some(format!("created bucket '{name}'"))),
             Err(error) => {
                 // Another client may have created it in the meantime.
@@ -332,6 +352,15 @@ pub async fn create_bucket(
             }
         }
     }
+    let regions = wanted().find(|(name, _)| *name == "regions");
+    let own = existing.regions.as_ref().map(|regions| regions.join(","));
+    if let Some((_, regions)) = regions.filter(|(_, regions)| Some(*regions) != own.as_deref()) {
+        return Ok(Some(format!(
+            "bucket '{name}' exists, and keeps its properties: it is stored in {}, and not in \
+             {regions}",
+            own.as_deref().unwrap_or("all regions")
+        )));
+    }
     let is_same = existing
         .properties()
         .iter()
@@ -340,9 +369,8 @@ pub async fn create_bucket(
 }
 
 /// Creates a bucket although this cluster refused some of its properties, or refused to create it.
-/// Its keys can be stored as long as the bucket has the right kind. If the properties limit the
-/// bucket to certain regions that this cluster does not have, this fails, because the data must not
-/// leave them.
+/// Its keys can be stored as long as the bucket has the right kind. A bucket that names its
+/// regions must be created with them, because the data must not leave them.
 async fn create_reduced(
     client: &Client,
     missing: &BucketDescription,
@@ -365,11 +393,7 @@ async fn create_reduced(
     let kept = properties.iter().map(|(name, text)| (&**name, &**text));
     let kept = kept.filter(|(name, _)| !placement.contains(name));
     let changes = changes_of(kept).map_err(internal::invalid_request)?;
-    match client
-        .bucket(name)
-        .manage(BucketAction::Create(changes))
-        .await
-    {
+    match client.bucket(name).manage(creation(changes)).await {
         Ok(_) => Ok(format!(
             "created bucket '{name}' with the cluster's defaults for {}, because the given ones \
              were refused: {error}",

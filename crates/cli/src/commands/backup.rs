@@ -89,7 +89,8 @@ struct Create {
 /// Restore a backup into this cluster
 ///
 /// The cluster may have any number of nodes. Buckets that have keys already are not touched:
-/// restore them under another name, with --bucket and --as.
+/// restore them under another name, with --bucket and --as. A bucket is left out if this cluster
+/// has none of its regions, and the exit code is then 1.
 #[derive(Args)]
 struct Restore {
     /// The place of the backups
@@ -512,6 +513,9 @@ impl Restore {
             ));
         }
         print_damage(&restored.damage);
+        for (bucket, why) in &restored.left_out {
+            remark(&format!("left out bucket '{bucket}': {why}"));
+        }
         for refused in &restored.refused {
             remark(&format!("not restored: {refused}"));
         }
@@ -524,6 +528,7 @@ impl Restore {
                 "expired": restored.expired,
                 "lost": restored.lost,
                 "refused": restored.refused_count,
+                "left_out": Vec::from_iter(restored.left_out.keys()),
                 "damage": damage_as_json(&restored.damage),
                 "seconds": seconds,
             }))?,
@@ -537,7 +542,8 @@ impl Restore {
                 restored.lost,
             ))?,
         }
-        Failure::reported_unless(restored.damage.is_empty() && restored.refused_count == 0)
+        let is_whole = restored.damage.is_empty() && restored.left_out.is_empty();
+        Failure::reported_unless(is_whole && restored.refused_count == 0)
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
-use quorate_backup::{Retries, change_crdt, create_bucket, replace_values};
+use quorate_backup::{Retries, change_crdt, create_bucket, missing_regions_remedy, replace_values};
 use quorate_client::internal::refusal;
 use quorate_client::{Client, Error};
 use quorate_protocol::{Options, Quorum, Refusal};
@@ -305,6 +305,17 @@ async fn store(
                     Ok(remark) => {
                         remark.iter().for_each(|remark| output::remark(remark));
                         break LineOutcome::Bucket;
+                    }
+                    Err(error) if matches!(refusal(&error), Some(Refusal::NoReplicas(_))) => {
+                        let remedy = missing_regions_remedy(&entry.bucket, &properties);
+                        break LineOutcome::Failed(format!("{error}. {remedy}."));
+                    }
+                    // This line must not be skipped, because the keys would go to all regions.
+                    Err(error)
+                        if !error.is_retryable()
+                            && properties.iter().any(|(name, _)| name == "regions") =>
+                    {
+                        break LineOutcome::Failed(error.to_string());
                     }
                     Err(error) => Err(error),
                 }

@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use quorate_client::Client;
-use quorate_protocol::{ApplyLayout, BucketDescription, LiveLayouts, Machines};
+use quorate_protocol::{
+    ApplyLayout, BucketDescription, Coverage, LayoutChange, LiveLayouts, Machines, ProposedLayout,
+    last_region_text,
+};
 use quorate_ring::{Layout, Losses, NodeId, ReplicaSet};
 
 use crate::failure::Failure;
@@ -34,6 +37,47 @@ pub(super) async fn losses(
         }
     }
     Ok(most)
+}
+
+/// Returns warnings about the buckets that lose their last region with the next layout.
+pub(super) async fn last_regions(
+    client: &Client,
+    live: &LiveLayouts,
+    next: &Layout,
+    apply: &ApplyLayout,
+) -> Result<Vec<String>, Failure> {
+    let keeps = |region: &str| next.regions().any(|kept| kept == region);
+    if live.all().flat_map(Layout::regions).all(keeps) {
+        return Ok(Vec::new());
+    }
+    let mut then = live.clone();
+    then.changes.push(LayoutChange::new(ProposedLayout {
+        layout: next.clone(),
+        dead: apply.dead.clone(),
+    }));
+    let (mut words, mut leaving) = (Vec::new(), Vec::new());
+    for bucket in client.buckets().await.map_err(Failure::new)? {
+        let BucketDescription {
+            name, n, regions, ..
+        } = bucket.into();
+        let set = ReplicaSet::new(n, regions).map_err(Failure::new)?;
+        match then.coverage(&set) {
+            Coverage::Leaving => leaving.push(name),
+            Coverage::Uncovered if live.coverage(&set) != Coverage::Uncovered => {
+                words.push(format!(
+                    "Bucket '{name}' loses all its data, because all nodes of its regions are dead."
+                ))
+            }
+            Coverage::Covered | Coverage::Uncovered => {}
+        }
+    }
+    if !leaving.is_empty() {
+        words.push(format!(
+            "The change is refused, because {}.",
+            last_region_text(leaving)
+        ));
+    }
+    Ok(words)
 }
 
 /// Returns warnings about lost data, for the operator who is about to apply the layout.

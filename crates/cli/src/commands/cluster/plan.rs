@@ -12,7 +12,7 @@ use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_server::{host_of, is_loopback};
 use serde::Serialize;
 
-use super::losses::{describe_losses, losses};
+use super::losses::{describe_losses, last_regions, losses};
 use super::machines::{describe, silent};
 use super::staged::{DirectChanges, Staged};
 use crate::failure::Failure;
@@ -112,6 +112,7 @@ pub(super) async fn planned(
     })?;
     concerns.extend(find_concerns(&current, &next, &apply));
     concerns.extend(too_few_partitions(&next));
+    concerns.extend(last_regions(client, &known.live, &next, &apply).await?);
     obstacles.extend(missing_nodes(&known.live, &apply, &status));
     let joining = next.nodes().iter().filter(|n| current.node(n.id).is_none());
     for (name, why) in silent(client, joining).await {
@@ -280,8 +281,7 @@ fn find_concerns(current: &Layout, next: &Layout, apply: &ApplyLayout) -> Vec<St
     for region in current.regions() {
         if !next.regions().any(|r| r == region) {
             words.push(format!(
-                "Region {region} will have no nodes. The layout is refused if a bucket is stored \
-                 only in such regions."
+                "Region {region} will have no nodes. Its clients must use another region."
             ));
         }
     }
@@ -355,7 +355,7 @@ impl StagedPlan {
         output::line("")?;
         output::lines(&table(nodes, is_grouped && !each_node))?;
         output::lines(&format!(
-            "\n{} copies of partitions move, about {}: {} or more by the default budget.",
+            "\n{} copies of partitions move, about {}: {} or more at the rate limits of the nodes.",
             self.effect.partitions_moved,
             human_bytes(self.effect.bytes_moved),
             humantime::format_duration(Duration::from_secs(self.effect.seconds.max(1)))
