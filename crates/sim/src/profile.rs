@@ -21,6 +21,8 @@ pub struct Profile {
     pub updates: bool,
     /// Whether operators restart one node after the other.
     pub restarts: bool,
+    /// Whether a region retires and returns, while buckets are created in it.
+    pub retirements: bool,
     /// Whether work has a cost, and a client overloads the cluster.
     pub overload: bool,
     /// Whether nodes have the limits of production, instead of tight ones.
@@ -52,6 +54,7 @@ impl Profile {
         changes: false,
         updates: false,
         restarts: false,
+        retirements: false,
         overload: false,
         default_limits: false,
         regions: 1,
@@ -129,6 +132,14 @@ impl Profile {
         nodes: (4, 6),
         ..Profile::SHORT
     };
+    /// Like [`Profile::REGIONS`], but the only work is a race: an operator retires a region, and a
+    /// client creates a bucket that only this region stores.
+    pub const RETIREMENTS: Profile = Profile {
+        name: "retirements",
+        changes: true,
+        retirements: true,
+        ..Profile::REGIONS
+    };
     /// No faults, only latency. If a seed fails here, the failure has nothing to do with faults.
     pub const CALM: Profile = Profile {
         name: "calm",
@@ -145,7 +156,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 18] = [
+    pub const ALL: [Profile; 19] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -156,6 +167,7 @@ impl Profile {
         Profile::IDLE_PEERS,
         Profile::CROWD,
         Profile::REGIONS,
+        Profile::RETIREMENTS,
         Profile::CALM,
         Profile::OVERLOAD,
         Profile::focused(Focus::LostRecords),

@@ -454,6 +454,9 @@ impl World {
             world.bootstrap_bytes_per_second = 1 << 30;
             world.ttl_skew_us = SKEW_US;
         }
+        if profile.retirements {
+            world.bootstrap_bytes_per_second = 1 << 30;
+        }
         if profile.overload {
             world.disk_backlog_bytes_max = usize::MAX;
             world.background_bytes_per_second = 10 << 20;
@@ -504,6 +507,9 @@ impl World {
         if self.profile.overload {
             return self.run_for(workloads::flood::SECONDS as u64 * 1_000_000);
         }
+        if self.profile.retirements {
+            return self.run_for(workloads::retirements::DURATION_US);
+        }
         while self.history.len() < self.mix.operations as usize && self.step() {}
     }
 
@@ -537,6 +543,9 @@ impl World {
             self.slots[node].reads_fail = 0.0;
             self.slots[node].disk.heal(Family::Hints);
             self.fill_disk(node, false);
+        }
+        if self.profile.retirements {
+            self.bring_region_back();
         }
         if self.profile.changes {
             self.finish_change(has_full_disks);

@@ -180,6 +180,12 @@ fn seeds_with_two_regions_hold() {
     hold((0..60).map(|seed| (seed, Profile::REGIONS)), &sometimes);
 }
 
+#[test]
+fn seeds_with_retirements_hold() {
+    let sometimes = ["region retired", "retirement stalled"];
+    hold((0..20).map(|seed| (seed, Profile::RETIREMENTS)), &sometimes);
+}
+
 /// One test for each mutant, so that all CPUs have work until the end. To run one of them: `cargo
 /// test -p quorate-sim --test seeds OverwriteCorrupt -- --nocapture`.
 macro_rules! test_mutants {

@@ -15,7 +15,7 @@ const FINISHING_THROTTLE: u64 = 1 << 20;
 
 impl World {
     pub(super) fn plan_change(&mut self) {
-        if self.profile.changes {
+        if self.profile.changes && !self.profile.retirements {
             let gap = self.rng.random_range(0..self.change_gap_us * 2);
             self.plan(gap, Happening::Change);
         }

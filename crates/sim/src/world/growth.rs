@@ -8,8 +8,6 @@ use super::*;
 
 /// Maximum duration of each stage, in microseconds.
 const STAGE_US: u64 = 600_000_000;
-/// The bootstrap throttle in bytes per second: the default.
-const THROTTLE: u64 = 20 << 20;
 
 /// One stage of a cluster's growth.
 #[derive(Clone, Debug)]
@@ -85,7 +83,7 @@ impl World {
         self.healing = true;
         // The client of expiring values stops some time after this moment.
         self.clocks_right_from = self.now;
-        self.set_throttle(0, Some(THROTTLE));
+        self.set_throttle(0, Some(Limits::default().bootstrap_bytes_per_second));
         self.run_for(SETTLE_US);
         let version = self.settled_layout.version() + 1;
         let regions = self.profile.regions;

@@ -1,8 +1,8 @@
 //! The workloads of a seed, and what they share. A workload is a group of clients with its own
 //! buckets and checks.
 //!
-//! Every seed has [`Registers`]. Each other workload is in some of the seeds. It has a random
-//! stream of its own, so a seed without it runs as if it did not exist.
+//! Almost every seed has [`Registers`]. Each other workload is in some of the seeds. It has a
+//! random stream of its own, so a seed without it runs as if it did not exist.
 
 mod collections;
 mod combinations;
@@ -12,6 +12,7 @@ pub(super) mod expiring;
 pub(super) mod flood;
 mod redis;
 mod registers;
+pub(super) mod retirements;
 mod sequences;
 mod transfers;
 mod watchers;
@@ -104,6 +105,9 @@ pub(super) fn draw(
     }
     if profile.focus.is_some() {
         return vec![boxed(Registers::new(mix))];
+    }
+    if profile.retirements {
+        return vec![boxed(retirements::Retirements::new(seed))];
     }
     if profile.overload {
         return vec![boxed(Registers::new(mix)), boxed(flood::Flood::default())];

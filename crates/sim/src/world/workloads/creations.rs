@@ -39,7 +39,7 @@ impl Creations {
 }
 
 /// The keys of a bucket or of a superseded generation, as an export reads them.
-fn export(world: &mut World, name: &str) -> Vec<String> {
+pub(super) fn export(world: &mut World, name: &str) -> Vec<String> {
     let (mut keys, mut after) = (Vec::new(), None);
     loop {
         let answer = world.ask_and_wait(Request::List(List {

@@ -1,5 +1,5 @@
-//! The clients of registers, which every seed has: which node each client asks, and how it handles
-//! the answers. The [`oracle`](crate::oracle) checks their history.
+//! The clients of registers, which almost every seed has: which node each client asks, and how it
+//! handles the answers. The [`oracle`](crate::oracle) checks their history.
 
 use super::checks::value_ids;
 use super::*;
