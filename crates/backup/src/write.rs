@@ -326,7 +326,8 @@ pub fn missing_regions_remedy(name: &str, properties: &[(String, String)]) -> St
 /// something to say.
 ///
 /// # Errors
-/// Those of the client. Refused with [`Refusal::NoReplicas`] if the cluster has none of the regions.
+/// Those of the client. The refusal is [`Refusal::NoReplicas`] if the cluster has none of the
+/// regions.
 pub async fn create_bucket(
     client: &Client,
     name: &str,

@@ -45,6 +45,7 @@ mod releases;
 mod reopening;
 mod repair;
 mod restarts;
+mod retirement;
 mod slow_reads;
 mod small_disk;
 mod traffic;
