@@ -155,7 +155,7 @@ pub struct Limits {
     /// The maximum difference between the wall clocks of two nodes, see [`TTL_SKEW_MAX`]. It must
     /// be the same on all nodes.
     pub ttl_skew_max: Duration,
-    /// The maximum difference between this node's wall clock and the median of all nodes' clocks.
+    /// The maximum difference between this node's wall clock and the median of those that are up.
     /// If the difference is larger, this node refuses writes that store a time of day.
     pub clock_off_max: Duration,
     /// The maximum size of the hints that this node keeps for one other node, in bytes of keys and

@@ -95,6 +95,8 @@ pub(crate) struct NodeContext {
     pub(crate) host_stats: HostStats,
     /// The wall clocks of this node and of the others.
     pub(crate) clocks: Clocks,
+    /// The nodes in the row [`OUTVOTED_BY`](crate::keys::OUTVOTED_BY).
+    stored_outvoted_by: BTreeSet<NodeId>,
     regions: Regions,
     /// Replica sets that are new on this node. Their vnodes are compared with other replicas soon.
     new_sets: Vec<ReplicaSetId>,
@@ -246,6 +248,7 @@ impl NodeContext {
             next_id,
             host_stats: HostStats::default(),
             clocks: Clocks::default(),
+            stored_outvoted_by: BTreeSet::new(),
             regions: Regions::default(),
             new_sets: Vec::new(),
             layouts_told_at: SmallMap::new(),

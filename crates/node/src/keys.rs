@@ -156,6 +156,10 @@ pub(crate) fn history(version: u64) -> Vec<u8> {
     [HISTORY, &version.to_be_bytes()].concat()
 }
 
+/// The row that names the majority of nodes that contradicts this node's wall clock. Each id has
+/// eight bytes.
+pub(crate) const OUTVOTED_BY: &[u8] = b"outvoted-by";
+
 /// The row that holds the number of the last commit.
 pub(crate) const COMMITS: &[u8] = b"commits";
 

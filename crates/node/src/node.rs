@@ -139,6 +139,7 @@ impl Node {
             unknown_level: None,
         };
         node.cx.update_peers();
+        node.cx.load_clocks().map_err(|e| e.to_string())?;
         let own = node.cx.own_vnodes();
         node.cx.replica.load_stored_sums(&own);
         node.cx.replica.load_hints().map_err(|e| e.to_string())?;
@@ -237,6 +238,7 @@ impl Node {
                     peer.stopping_until = Time::default();
                     peer.stats.reconnected();
                     self.cx.count_health_votes();
+                    self.cx.compare_clocks();
                     self.handoff.forget(node);
                     self.cx.request_bucket_table(node);
                     self.coordinator.on_reconnect(&mut self.cx, node);
@@ -269,7 +271,7 @@ impl Node {
                 self.cx
                     .clocks
                     .tell(now, self.cx.host_stats.clock_ms, off_max);
-                self.cx.update_wall_clock();
+                self.cx.compare_clocks();
                 self.cx.count_health_votes();
                 if self.cx.health.avoids(self.cx.config.me) && self.cx.host_stats.reads_hang {
                     self.coordinator.pass_on_parked_writes(&mut self.cx);

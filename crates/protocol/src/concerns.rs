@@ -3,12 +3,12 @@
 pub(crate) mod backups;
 pub(crate) mod expired;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
-    ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN, Machines, NodeOverview,
-    NodeState, NonMember, RegionLink, RegionOverview, RegionState, ReportedStatus, regions,
-    span_text,
+    CLOCK_OFF_MAX, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN, Machines,
+    NodeOverview, NodeState, NonMember, RegionLink, RegionOverview, RegionState, ReportedStatus,
+    regions, span_text,
 };
 
 /// Clocks that differ by more than this number of seconds are reported. Values with a ttl expire by
@@ -351,6 +351,9 @@ fn clocks(nodes: &[NodeOverview], now_s: u64) -> Vec<String> {
     let reported: Vec<(&NodeOverview, &ReportedStatus)> = reported
         .filter(|(_, reported)| reported.clock_s > 0)
         .collect();
+    if let Some(tie) = tie_of_regions(&reported) {
+        return vec![tie];
+    }
     let faults = reported.iter().filter_map(|(_, reported)| {
         let fault = reported.clock_fault.as_ref()?;
         Some(format!(
@@ -403,6 +406,30 @@ fn clocks(nodes: &[NodeOverview], now_s: u64) -> Vec<String> {
         )
     }));
     concerns
+}
+
+/// Names the regions on both sides, if the clocks of half of the nodes contradict the other half.
+fn tie_of_regions(reported: &[(&NodeOverview, &ReportedStatus)]) -> Option<String> {
+    let clocks = reported.iter();
+    let mut clocks = Vec::from_iter(clocks.map(|(node, status)| (status.clock_s, &*node.region)));
+    clocks.sort_unstable();
+    let (early, late) = clocks.split_at(clocks.len() / 2);
+    let apart_s = late.first()?.0 - early.last()?.0;
+    let [behind, ahead] =
+        [early, late].map(|half| BTreeSet::from_iter(half.iter().map(|(_, region)| *region)));
+    let is_tie = early.len() == late.len() && apart_s > CLOCK_OFF_MAX.as_secs();
+    let refuses = reported.iter().all(|(_, one)| one.clock_fault.is_some());
+    (is_tie && refuses && behind.is_disjoint(&ahead)).then(|| {
+        format!(
+            "The clocks in region {} are {} ahead of those in region {}, and neither side has a \
+             majority. So all nodes refuse Redis writes, writes to `lww` buckets and to registers \
+             in maps, and values with a ttl. Set the wrong clocks right, for example with NTP, or \
+             stop their nodes.",
+            Vec::from_iter(ahead).join(" and "),
+            span_text(apart_s),
+            Vec::from_iter(behind).join(" and ")
+        )
+    })
 }
 
 #[cfg(test)]

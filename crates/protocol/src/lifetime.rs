@@ -19,7 +19,7 @@ pub const TTL_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
 /// one hour, a clock that jumps by an hour, for example because of daylight saving time, deletes
 /// nothing too early.
 pub const TTL_SKEW_MAX: Duration = Duration::from_secs(3_600);
-/// The largest difference between a node's clock and the median of all clocks of its cluster. A
+/// The largest difference between a node's clock and the median of the nodes that are up. A
 /// node whose clock differs by more refuses writes that store a time of day. Two clocks within this
 /// limit differ by at most [`TTL_SKEW_MAX`].
 pub const CLOCK_OFF_MAX: Duration = Duration::from_secs(TTL_SKEW_MAX.as_secs() / 2);

@@ -1,26 +1,29 @@
 //! Clock skew detection: whether this node's wall clock agrees with those of the other nodes.
 //!
 //! The timestamps of `lww` values and of registers in maps are wall-clock times, and so are the
-//! expiry times of values with a ttl. A node whose clock is off must not store any of these. Other
-//! replicas would refuse a timestamp that is far ahead of their clocks. But the coordinator would
-//! keep its own copy. That copy would spread later, and win over newer writes. So such a node
-//! refuses these writes before anything happens, and clients go on to another node.
+//! expiry times of values with a ttl. A timestamp that is far ahead would win over newer writes. So
+//! a node whose clock is off refuses these writes before anything happens, and clients go on to
+//! another node.
 //!
 //! Nodes tell each other their time in their commit reports
 //! ([`CommitReport`](quorate_protocol::CommitReport)). A clock is right if it is within
-//! [`CLOCK_OFF_MAX`](quorate_protocol::CLOCK_OFF_MAX) of the median of all clocks that the node has
-//! heard of, including its own. So two clocks that are right are at most
+//! [`CLOCK_OFF_MAX`](quorate_protocol::CLOCK_OFF_MAX) of the median of the clocks of all nodes that
+//! are up, including its own. So two clocks that are right are at most
 //! [`TTL_SKEW_MAX`](quorate_protocol::TTL_SKEW_MAX) apart. An even number of clocks has two
-//! medians, and a clock must be near both. If there are only two clocks and they differ by more
-//! than `CLOCK_OFF_MAX`, neither node can know which one is wrong, and both refuse.
+//! medians, and a clock must be near both. If two halves disagree, neither can know which one is
+//! wrong, and both refuse.
 //!
-//! If a node has peers but has not heard from any of them since its start, it does not know whether
-//! its clock is right. So it refuses too.
+//! The loss of nodes must not turn a wrong clock into a right one:
 //!
-//! A node whose clock is off still accepts reads, and writes that store no time. For these, it uses
-//! the median. If there are two medians and its own clock is near one of them, it uses its own
-//! clock.
+//! - A node remembers the last majority. While that majority contradicts its clock, the node is
+//!   *outvoted*, and refuses. This holds also if these nodes are down, and after a restart.
+//! - A node that is alone compares its clock with the time that others have last confirmed. Without
+//!   such a confirmation since its start, it refuses too.
+//!
+//! A node whose clock is off still accepts reads, and writes that store no time. For these, an
+//! outvoted node uses the median, and any other node uses its own clock.
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -45,8 +48,10 @@ pub(crate) enum ClockState {
     /// The driver has not told the time yet.
     #[default]
     Unknown,
-    /// No other node has reported its time since this one started.
+    /// No other node has confirmed it since this one started, and none is up that contradicts it.
     Unchecked,
+    /// A majority contradicted it before this node started, and has not reported its time since.
+    Outvoted,
     /// It agrees with the other clocks, or there are no others.
     Right,
     /// It is ahead of the others by so many milliseconds, or behind them if that is negative.
@@ -59,83 +64,153 @@ pub(crate) enum ClockState {
 #[derive(Debug, Default)]
 pub(crate) struct Clocks {
     own: Option<i64>,
-    pub(crate) others: SmallMap<NodeId, i64>,
+    others: SmallMap<NodeId, i64>,
     /// The nodes that have reported their time since this node's own clock last jumped. An earlier
     /// report may come from a clock that has been corrected since, so it confirms nothing.
     fresh: BTreeSet<NodeId>,
-    /// The clock that this node uses: its own, or the nearest median if its own clock is far from
-    /// it.
+    /// The other nodes of the last majority. It has agreed with this node, unless `is_outvoted`.
+    /// Empty after a tie.
+    majority: BTreeSet<NodeId>,
+    is_outvoted: bool,
+    /// Its own clock when other nodes last confirmed it.
+    confirmed: Option<i64>,
+    /// The nodes whose clocks contradicted its own in the last comparison.
+    opponents: Vec<NodeId>,
+    state: ClockState,
+    /// The clock that this node uses: its own, or the nearest median if it is outvoted.
     believed: i64,
-    /// How far its own clock is ahead of the median, in milliseconds. If there are two medians, the
-    /// one that is further away counts.
-    ahead_ms: i64,
-    /// The number of clocks that agree with its own, including itself.
+    /// The number of clocks that agree with its own, including itself, and those of nodes that are
+    /// down.
     agreeing: usize,
 }
 
 impl Clocks {
+    /// The clocks of a node that starts. `majority` has outvoted it before, or is empty.
+    pub(crate) fn after_start(majority: BTreeSet<NodeId>) -> Self {
+        Clocks {
+            is_outvoted: !majority.is_empty(),
+            majority,
+            ..Clocks::default()
+        }
+    }
+
     /// The driver reported the time: `clock_ms` since the Unix epoch, or 0 if it does not know.
     pub(crate) fn tell(&mut self, now: Time, clock_ms: u64, off_max: Duration) {
         if clock_ms > 0 {
             let own = at_start(now, clock_ms);
-            let moved = self.own.map_or(0, |before| before.abs_diff(own));
-            if u128::from(moved) > off_max.as_millis() {
+            if self.own.is_some_and(|before| is_far(own - before, off_max)) {
                 self.fresh.clear();
             }
             self.own = Some(own);
-            self.compare(off_max);
         }
     }
 
     /// Another node reported the time of its clock, or 0 if it does not know.
-    pub(crate) fn hear(&mut self, from: NodeId, now: Time, clock_ms: u64, off_max: Duration) {
+    pub(crate) fn hear(&mut self, from: NodeId, now: Time, clock_ms: u64) {
         if clock_ms > 0 {
             self.others.insert(from, at_start(now, clock_ms));
             self.fresh.insert(from);
-            self.compare(off_max);
         }
     }
 
     /// A node is in no layout any more.
-    pub(crate) fn forget(&mut self, node: NodeId, off_max: Duration) {
+    pub(crate) fn forget(&mut self, node: NodeId) {
         self.others.remove(&node);
         self.fresh.remove(&node);
-        self.compare(off_max);
+        self.majority.remove(&node);
     }
 
-    fn compare(&mut self, off_max: Duration) {
+    /// Decides whether this node's clock is right. Call this after a clock was reported, and after
+    /// a node came up, went down or was forgotten. `peers` is the number of other nodes, and `up`
+    /// are those that are up.
+    pub(crate) fn compare(&mut self, peers: usize, up: &[NodeId], off_max: Duration) {
         let Some(own) = self.own else {
             return;
         };
-        let mut all: Vec<i64> = self.others.values().copied().chain([own]).collect();
-        all.sort_unstable();
-        let medians = [all[(all.len() - 1) / 2], all[all.len() / 2]];
-        let ahead = medians.map(|median| own.saturating_sub(median));
-        let [near, far] = match ahead[0].unsigned_abs() <= ahead[1].unsigned_abs() {
-            true => ahead,
-            false => [ahead[1], ahead[0]],
+        let mut up = BTreeSet::from_iter(up.iter().copied());
+        up.retain(|node| self.others.contains_key(node));
+        let mut voters = &up | &self.majority;
+        let mut vote = self.vote(own, &voters, off_max);
+        if vote == Ordering::Equal {
+            // Nodes that are down cause no tie.
+            voters = up.clone();
+            vote = self.vote(own, &voters, off_max);
+        }
+        self.is_outvoted = vote == Ordering::Less;
+        let compared = if self.is_outvoted { &voters } else { &up };
+        let [near, far] = self.ahead_of_medians(own, compared);
+        self.believed = own
+            - if is_far(near, off_max) && self.is_outvoted {
+                near
+            } else {
+                0
+            };
+        self.state = match self.confirmed {
+            _ if is_far(far, off_max) => ClockState::Off(far),
+            _ if self.is_outvoted => ClockState::Outvoted,
+            _ if !voters.is_empty() => ClockState::Right,
+            Some(before) if is_far(own - before, off_max) => ClockState::Off(own - before),
+            Some(_) => ClockState::Right,
+            // The only other node has disagreed, and is down now. It was no majority.
+            None if peers == 1 && !self.others.is_empty() => ClockState::Right,
+            None => ClockState::Unchecked,
         };
-        let is_off = u128::from(near.unsigned_abs()) > off_max.as_millis();
-        self.believed = if is_off { own - near } else { own };
-        self.ahead_ms = far;
-        let agrees = |clock: i64| u128::from(own.abs_diff(clock)) <= off_max.as_millis();
-        let others = self.others.iter();
-        let others = others.filter(|(node, clock)| self.fresh.contains(node) && agrees(**clock));
-        self.agreeing = 1 + others.count();
+        if self.state == ClockState::Right && (!voters.is_empty() || self.confirmed.is_none()) {
+            self.confirmed = Some(own);
+        }
+        let agrees = |node: &NodeId| {
+            let clock = self.others.get(node);
+            clock.is_some_and(|clock| !is_far(own - clock, off_max))
+        };
+        self.opponents = Vec::from_iter(compared.iter().copied().filter(|node| !agrees(node)));
+        self.agreeing = 1 + self.fresh.iter().filter(|node| agrees(node)).count();
+        voters.retain(|node| vote != Ordering::Equal && agrees(node) != self.is_outvoted);
+        self.majority = voters;
+    }
+
+    /// `Less` if most clocks are far ahead of `own`, or most are far behind it. `Equal` if half of
+    /// them are. A voter whose clock is unknown has outvoted this node before its start.
+    fn vote(&self, own: i64, voters: &BTreeSet<NodeId>, off_max: Duration) -> Ordering {
+        let (mut ahead, mut behind, mut unknown) = (0, 0, 0);
+        for node in voters {
+            match self.others.get(node) {
+                Some(clock) if !is_far(own - clock, off_max) => {}
+                Some(clock) if *clock > own => ahead += 1,
+                Some(_) => behind += 1,
+                None => unknown += 1,
+            }
+        }
+        (1 + voters.len()).cmp(&(2 * (usize::max(ahead, behind) + unknown)))
+    }
+
+    /// How far `own` is ahead of the two medians of itself and the known clocks of `nodes`, in
+    /// milliseconds. The nearer median comes first.
+    fn ahead_of_medians(&self, own: i64, nodes: &BTreeSet<NodeId>) -> [i64; 2] {
+        let others = nodes.iter().filter_map(|node| self.others.get(node));
+        let mut all: Vec<i64> = others.copied().chain([own]).collect();
+        all.sort_unstable();
+        let mut ahead = [all[(all.len() - 1) / 2], all[all.len() / 2]].map(|median| own - median);
+        ahead.sort_unstable_by_key(|ms| ms.unsigned_abs());
+        ahead
     }
 
     /// Whether this node's clock is right. `has_others` says whether there are other nodes that
     /// report their time.
-    pub(crate) fn state(&self, has_others: bool, off_max: Duration) -> ClockState {
+    pub(crate) fn state(&self, has_others: bool) -> ClockState {
         match self.own {
-            None => ClockState::Unknown,
             Some(_) if !has_others => ClockState::Right,
-            Some(_) if self.others.is_empty() => ClockState::Unchecked,
-            Some(_) if u128::from(self.ahead_ms.unsigned_abs()) > off_max.as_millis() => {
-                ClockState::Off(self.ahead_ms)
-            }
-            Some(_) => ClockState::Right,
+            _ => self.state,
         }
+    }
+
+    /// The majority that contradicts this node's clock, if there is one. Its nodes may be down.
+    pub(crate) fn outvoted_by(&self) -> Option<&BTreeSet<NodeId>> {
+        self.is_outvoted.then_some(&self.majority)
+    }
+
+    /// The nodes whose clocks contradicted this node's clock in the last comparison.
+    pub(crate) fn opponents(&self) -> &[NodeId] {
+        &self.opponents
     }
 
     /// The time of day at `now`. Unless this node's clock agrees with those of most of the `nodes`
@@ -162,6 +237,11 @@ impl Clocks {
         let own = self.own.map(|own| own.saturating_add(ms(now)));
         own.and_then(|own| u64::try_from(own).ok()).unwrap_or(0)
     }
+}
+
+/// Whether two clocks that differ by so many milliseconds disagree.
+fn is_far(difference_ms: i64, off_max: Duration) -> bool {
+    u128::from(difference_ms.unsigned_abs()) > off_max.as_millis()
 }
 
 fn ms(now: Time) -> i64 {
@@ -193,9 +273,11 @@ mod tests {
         clocks.tell(now, NOON_MS.saturating_add_signed(own), OFF_MAX);
         for (id, other) in others.iter().enumerate() {
             let told = NOON_MS.saturating_add_signed(*other);
-            clocks.hear(NodeId(id as u64), now, told, OFF_MAX);
+            clocks.hear(NodeId(id as u64), now, told);
         }
-        let state = clocks.state(true, OFF_MAX);
+        let up = Vec::from_iter((0..others.len() as u64).map(NodeId));
+        clocks.compare(up.len().max(1), &up, OFF_MAX);
+        let state = clocks.state(true);
         // There is another node, even if its clock is unknown.
         let wall_clock = clocks.wall_clock(now, 1 + others.len().max(1), OFF_MAX);
         assert_eq!(wall_clock.expired_up_to_ms > 0, state == ClockState::Right);
@@ -221,19 +303,20 @@ mod tests {
         let mut clocks = Clocks::default();
         let wrong = NOON_MS + YEAR_MS as u64;
         clocks.tell(Time(0), NOON_MS, OFF_MAX);
-        clocks.hear(NodeId(1), Time(0), NOON_MS, OFF_MAX);
-        clocks.hear(NodeId(2), Time(0), wrong, OFF_MAX);
-        let may_delete = |clocks: &Clocks| {
+        clocks.hear(NodeId(1), Time(0), NOON_MS);
+        clocks.hear(NodeId(2), Time(0), wrong);
+        let may_delete = |clocks: &mut Clocks| {
+            clocks.compare(2, &[NodeId(1), NodeId(2)], OFF_MAX);
             let wall_clock = clocks.wall_clock(Time(0), 3, OFF_MAX);
             wall_clock.expired_up_to_ms > 0
         };
-        assert!(may_delete(&clocks));
+        assert!(may_delete(&mut clocks));
         clocks.tell(Time(0), wrong, OFF_MAX);
-        assert!(!may_delete(&clocks));
+        assert!(!may_delete(&mut clocks));
         clocks.tell(Time(0), NOON_MS, OFF_MAX);
-        assert!(!may_delete(&clocks));
-        clocks.hear(NodeId(1), Time(0), NOON_MS, OFF_MAX);
-        assert!(may_delete(&clocks));
+        assert!(!may_delete(&mut clocks));
+        clocks.hear(NodeId(1), Time(0), NOON_MS);
+        assert!(may_delete(&mut clocks));
     }
 
     #[test]
@@ -250,9 +333,9 @@ mod tests {
     fn a_clock_cannot_be_checked_without_other_clocks() {
         assert_eq!(checked(0, &[]), (ClockState::Unchecked, 0));
         let mut clocks = Clocks::default();
-        assert_eq!(clocks.state(false, OFF_MAX), ClockState::Unknown);
+        assert_eq!(clocks.state(false), ClockState::Unknown);
         clocks.tell(Time(0), NOON_MS, OFF_MAX);
-        assert_eq!(clocks.state(false, OFF_MAX), ClockState::Right);
+        assert_eq!(clocks.state(false), ClockState::Right);
         assert_eq!(clocks.own_ms(Time(3_000_000)), NOON_MS + 3_000);
     }
 }

@@ -1,18 +1,53 @@
 //! Monitors clock skew against the other nodes. While the skew is too large or unknown, this node
 //! refuses writes that store a wall-clock time. `cluster::clocks` has the rules and the reasons.
 
+use std::collections::BTreeSet;
+
 use quorate_protocol::{Refusal, span_text};
 use quorate_ring::NodeId;
+use quorate_storage::{Batch, Family, StorageError};
 
-use crate::cluster::clocks::ClockState;
+use crate::cluster::clocks::{ClockState, Clocks};
 use crate::context::NodeContext;
+use crate::keys;
 
 impl NodeContext {
     /// Whether this node's wall clock is right.
     pub(crate) fn clock_state(&self) -> ClockState {
-        let has_others = self.nodes_with_clocks() > 1;
-        self.clocks
-            .state(has_others, self.config.limits.clock_off_max)
+        self.clocks.state(self.nodes_with_clocks() > 1)
+    }
+
+    /// Loads the majority that has outvoted this node's clock before its start, if there was one.
+    pub(crate) fn load_clocks(&mut self) -> Result<(), StorageError> {
+        let row = self
+            .replica
+            .storage()
+            .get(Family::Meta, keys::OUTVOTED_BY)?;
+        let row = row.unwrap_or_default();
+        let nodes = row.as_chunks().0.iter();
+        self.stored_outvoted_by = nodes.map(|id| NodeId(u64::from_be_bytes(*id))).collect();
+        let mut majority = self.stored_outvoted_by.clone();
+        majority.retain(|node| self.peers.contains_key(node));
+        self.clocks = Clocks::after_start(majority);
+        Ok(())
+    }
+
+    /// Compares the clocks again, and stores the majority that outvotes this node.
+    pub(crate) fn compare_clocks(&mut self) {
+        let (up, off_max) = (self.up_peers(), self.config.limits.clock_off_max);
+        self.clocks.compare(self.peers.len(), &up, off_max);
+        self.update_wall_clock();
+        let majority = self.clocks.outvoted_by().cloned().unwrap_or_default();
+        if majority == self.stored_outvoted_by {
+            return;
+        }
+        let row = Vec::from_iter(majority.iter().flat_map(|node| node.0.to_be_bytes()));
+        let mut batch = Batch::new();
+        batch.put(Family::Meta, keys::OUTVOTED_BY.to_vec(), row);
+        // A node whose disk has failed coordinates no writes, so it can do without the row.
+        if self.replica.commit_synced(batch).is_ok() {
+            self.stored_outvoted_by = majority;
+        }
     }
 
     /// The number of nodes that tell each other their time, including this one.
@@ -33,8 +68,8 @@ impl NodeContext {
     /// Another node reported the time of its clock.
     pub(crate) fn hear_clock(&mut self, from: NodeId, clock_ms: u64) {
         if self.peers.contains_key(&from) {
-            let off_max = self.config.limits.clock_off_max;
-            self.clocks.hear(from, self.now, clock_ms, off_max);
+            self.clocks.hear(from, self.now, clock_ms);
+            self.compare_clocks();
         }
     }
 
@@ -48,18 +83,42 @@ impl NodeContext {
                 "{name} has not been able to compare its clock with that of another node since \
                  it started"
             )),
+            ClockState::Outvoted => Some(format!(
+                "{name}'s clock disagreed with those of most nodes before its restart, and it has \
+                 to reach them to compare it again"
+            )),
             ClockState::Off(ahead_ms) => {
                 let way = if ahead_ms > 0 { "ahead of" } else { "behind" };
                 let span = span_text(ahead_ms.unsigned_abs() / 1_000);
-                Some(match self.clocks.others.first() {
-                    Some((other, _)) if self.clocks.others.len() == 1 => format!(
-                        "{name}'s clock is {span} {way} that of {}, the only other that it has \
-                         heard of, so that either may be wrong",
-                        self.name_of(*other)
-                    ),
-                    _ => format!("{name}'s clock is {span} {way} the clocks of the other nodes"),
-                })
+                let others = self.contradicting_clocks();
+                Some(format!("{name}'s clock is {span} {way} {others}"))
             }
+        }
+    }
+
+    /// Describes the clocks from which this node's clock is too far away.
+    fn contradicting_clocks(&self) -> String {
+        let opponents = self.clocks.opponents();
+        if self.clocks.outvoted_by().is_some() {
+            if opponents.iter().all(|node| self.is_up(*node)) {
+                return "the clocks of the other nodes".to_owned();
+            }
+            return "the clocks of the other nodes, including some that are down now".to_owned();
+        }
+        let regions = BTreeSet::from_iter(opponents.iter().map(|node| self.region_of(*node)));
+        match opponents {
+            [] => "the time that the other nodes have last confirmed".to_owned(),
+            [other] => format!(
+                "that of {}, the only other that it can compare, so that either may be wrong",
+                self.name_of(*other)
+            ),
+            _ if regions.contains(self.region_of(self.config.me)) => {
+                "the clocks of at least half of the nodes that are up".to_owned()
+            }
+            _ => format!(
+                "the clocks in region {}, and neither side has a majority",
+                Vec::from_iter(regions).join(" and ")
+            ),
         }
     }
 

@@ -187,8 +187,8 @@ impl Node {
         for node in peers.into_iter().filter(|n| !members.contains(n)) {
             self.lose_peer(node);
             self.cx.peers.remove(&node);
-            let off_max = self.cx.config.limits.clock_off_max;
-            self.cx.clocks.forget(node, off_max);
+            self.cx.clocks.forget(node);
+            self.cx.compare_clocks();
         }
     }
 

@@ -384,6 +384,7 @@ impl Node {
             _ => return,
         }
         self.cx.count_health_votes();
+        self.cx.compare_clocks();
         self.cx.timeouts.forget(node);
         self.cx.forget_jobs_of(node);
         self.handoff.forget(node);
