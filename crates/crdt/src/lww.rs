@@ -84,10 +84,6 @@ impl Rules for Lww {
     fn dispensable(&self, record: &Record, now_ms: u64) -> Record {
         cleanup(record, true, now_ms).unwrap_or_default()
     }
-
-    fn timestamp_ahead(&self, change: &Bytes, now_ms: u64) -> Option<Timestamp> {
-        ahead(&Record::decode(change).ok()?, now_ms).ok()?
-    }
 }
 
 impl Format for Lww {
@@ -248,22 +244,6 @@ pub fn cleanup(record: &Record, agreed: bool, now_ms: u64) -> Result<Record, Dec
         true => Ok(Record::new()),
         false => Ok(Record::from_parts(live, removed)),
     }
-}
-
-/// A timestamp in the record that is further ahead of this clock than a correct clock could be, if
-/// there is one. A replica refuses such a write from its coordinator, because the clock of the
-/// coordinator must have jumped. Records that other replicas already hold are merged anyway.
-///
-/// # Errors
-/// If the record does not belong to such a bucket.
-pub fn ahead(record: &Record, now_ms: u64) -> Result<Option<Timestamp>, DecodeError> {
-    for sibling in record.live() {
-        let (timestamp, _) = decode(&sibling.payload)?;
-        if timestamp.is_ahead(now_ms) {
-            return Ok(Some(timestamp));
-        }
-    }
-    Ok(None)
 }
 
 /// The payload of a write. `value` is `None` for a delete.

@@ -39,7 +39,6 @@ mod writer;
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use quorate_causal::{DecodeError, Dot, DotSet, Record, Sibling};
 use quorate_redis::{Budget, Draft, ValueLimits};
 
@@ -56,7 +55,7 @@ use crate::base::operation::Operation;
 use crate::base::properties::KindProperties;
 use crate::base::room::DEFERRED_KEPT_MS;
 use crate::base::rules::{Rules, Shown, ShownValue};
-use crate::base::timestamp::{DRIFT_MAX_MS, Timestamp};
+use crate::base::timestamp::DRIFT_MAX_MS;
 use crate::base::value::Value;
 use crate::base::write::{Action, Change, NextDot, Refusal, Write, WriteInputs};
 use epoch::began_ms;
@@ -176,12 +175,6 @@ impl Rules for Redis {
     fn dispensable(&self, record: &Record, now_ms: u64) -> Record {
         Record::from_parts(Vec::new(), needless(record, now_ms).unwrap_or_default())
     }
-
-    fn timestamp_ahead(&self, change: &Bytes, now_ms: u64) -> Option<Timestamp> {
-        let change = Record::decode(change).ok()?;
-        let latest = state::start_of(State::of(&change, 0).ok()?.latest);
-        latest.is_ahead(now_ms).then_some(latest)
-    }
 }
 
 impl Format for Redis {
@@ -218,6 +211,14 @@ fn expire(expiry: NewExpiry) -> KeyCommand {
         (None, ExpiryRule::IfNew) => "EXISTS".to_owned(),
     };
     KeyCommand::parse(&line).expect("the table has these commands")
+}
+
+/// When the latest epoch in a record began, in milliseconds since the Unix epoch. 0 if it has none.
+///
+/// # Errors
+/// If the record does not belong to such a bucket.
+pub fn latest_epoch_ms(record: &Record) -> Result<u64, DecodeError> {
+    Ok(began_ms(State::of(record, 0)?.latest))
 }
 
 /// The command that deletes a key.

@@ -381,11 +381,9 @@ impl<W> Replica<W> {
                     .to_owned(),
             ));
         }
-        if incoming.len() > 1 && incoming.iter().any(|record| !record.live().is_empty()) {
+        if incoming.len() > 1 {
             // Otherwise, only some of the changes would be refused.
-            for change in &merge.changes {
-                self.check_room_in(change.bucket)?;
-            }
+            self.check_room_for_all(merge, &incoming)?;
         }
         let source = Source::Write {
             durable: merge.durable,
@@ -621,11 +619,7 @@ impl<W> Replica<W> {
             .iter()
             .any(|dot| !dots.clock().contains(*dot) && !self.found_deleted.contains(dot));
         let changed = !already_removed.is_empty() || !change.is_none();
-        // Accept an expiry time or a removal even if the disk is full, like a delete.
-        let adds = |dot: &Dot| {
-            let added = record.find(*dot);
-            added.is_some_and(|s| !s.is_expiry() && !quorate_crdt::is_removal(&s.payload))
-        };
+        let adds = |dot: &Dot| record.find(*dot).is_some_and(reserve::needs_room);
         if source == Source::DryRun {
             return Ok(Merged {
                 record,

@@ -21,6 +21,8 @@ pub enum Focus {
     StaleHints,
     /// A node that was declared dead does not hear of it, and goes on coordinating (rule R4).
     Zombies,
+    /// The clocks of a whole region jump, and the region is cut off (rule R10).
+    WrongRegion,
 }
 
 impl Focus {
@@ -48,6 +50,7 @@ impl Focus {
                 blocks_handoff: true,
                 ..accidents(&[Accident::Crash, Accident::FailingReads], 4_000)
             },
+            Focus::WrongRegion => Faults::none(),
             Focus::Zombies => Faults {
                 merge_loss: 0.2,
                 has_zombies: true,
@@ -93,6 +96,10 @@ impl Focus {
                 primaries: 0.5,
                 sloppiness: (1.0, 1.0),
                 ..plain(24, 800, 500)
+            },
+            Focus::WrongRegion => Mix {
+                ttls: 0.5,
+                ..plain(8, 200, 800)
             },
             Focus::Zombies => Mix {
                 deletes: 0.4,

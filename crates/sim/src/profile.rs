@@ -176,6 +176,7 @@ impl Profile {
         Profile::focused(Focus::MissedExtensions),
         Profile::focused(Focus::StaleHints),
         Profile::focused(Focus::Zombies),
+        Profile::focused(Focus::WrongRegion),
     ];
 
     /// The smallest cluster that can reach the state of a focus.
@@ -202,6 +203,13 @@ impl Profile {
                 name: "zombies",
                 changes: true,
                 spares: 4,
+                ..small
+            },
+            Focus::WrongRegion => Profile {
+                name: "wrong-region",
+                regions: 2,
+                copies: 2,
+                nodes: (4, 6),
                 ..small
             },
             Focus::Rollbacks => Profile {

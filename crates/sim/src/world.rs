@@ -332,6 +332,7 @@ impl World {
         faults.gray_node = (seed % 5 == 4 && profile.focus.is_none()).then_some(nodes - 1);
         let is_calm =
             faults.is_none() && !profile.changes && !profile.restarts && !profile.overload;
+        let is_calm = is_calm && profile.focus.is_none();
         let cold_reads = cold_reads::ColdReads::draw(seed, profile, faults.is_none());
         let cold_reads = cold_reads.filter(|_| profile.focus.is_none() && !profile.overload);
         faults.parked_us_max = cold_reads.as_ref().map_or(0, |cold| cold.wait_us_max());
@@ -509,6 +510,9 @@ impl World {
         }
         if self.profile.retirements {
             return self.run_for(workloads::retirements::DURATION_US);
+        }
+        if self.profile.focus == Some(Focus::WrongRegion) {
+            (0..3).for_each(|_| self.run_wrong_region());
         }
         while self.history.len() < self.mix.operations as usize && self.step() {}
     }
@@ -746,10 +750,7 @@ impl World {
             Happening::Restart => self.restart_next(),
             Happening::AskStatus => self.ask_status(),
             Happening::HostStats => self.send_host_stats_to_all(),
-            Happening::SetClock(node) => {
-                self.slots[node].jump_ms = 0;
-                self.send_host_stats(node);
-            }
+            Happening::SetClock(node) => self.set_jump(node, 0),
         }
     }
 

@@ -12,7 +12,6 @@ use crate::base::context::CausalContext;
 use crate::base::expiry::NewExpiry;
 use crate::base::op_id::OpId;
 use crate::base::properties::KindProperties;
-use crate::base::timestamp::Timestamp;
 use crate::base::value::Value;
 use crate::base::write::{Action, Change, NextDot, Refusal, Write, WriteInputs};
 
@@ -101,12 +100,6 @@ pub trait Rules: Debug + Sync {
     /// is none, or if the record is malformed.
     fn dispensable(&self, _record: &Record, _now_ms: u64) -> Record {
         Record::new()
-    }
-
-    /// A timestamp in an encoded change that is further ahead of this clock than a correct clock
-    /// could be. The clock of the coordinator must have jumped.
-    fn timestamp_ahead(&self, _change: &Bytes, _now_ms: u64) -> Option<Timestamp> {
-        None
     }
 
     /// The digest of the live dots of an encoded record. `None` if it shows no value.

@@ -113,7 +113,6 @@ fn read_all(record: &Record) {
     }
     let _ = obsolete(record, true, START_MS);
     let _ = lww::cleanup(record, true, START_MS);
-    let _ = lww::ahead(record, START_MS);
     let mut counter = 1 << 40;
     for (kind, operation) in [
         (Kind::Counter, Operation::Increment(1)),

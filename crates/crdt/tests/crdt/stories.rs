@@ -463,12 +463,9 @@ fn the_next_write_corrects_the_timestamp_of_a_clock_that_jumped() {
     let years = 2 * 365 * 86_400_000;
     let mut record = Record::new();
     let ahead = write(&mut record, Some(b"ahead"), START_MS + years);
-    assert_eq!(
-        lww::ahead(&ahead, START_MS).unwrap().unwrap().ms,
-        START_MS + years
-    );
-    let right = write(&mut record, Some(b"right"), START_MS);
-    assert_eq!(lww::ahead(&right, START_MS), Ok(None));
+    let timestamp = lww::latest(&ahead).unwrap().unwrap().timestamp;
+    assert_eq!(timestamp.ms, START_MS + years);
+    write(&mut record, Some(b"right"), START_MS);
     let latest = lww::latest(&record).unwrap().unwrap();
     assert_eq!(
         (latest.value.as_deref(), latest.timestamp.ms),

@@ -12,12 +12,10 @@ use std::collections::BTreeSet;
 
 use quorate_protocol::{
     Answer, Header, Merge, Message, Refusal, ReplicaReply, ReplicaRequest, RequestId, Route,
-    span_text,
 };
 use quorate_ring::NodeId;
 
 use crate::api::Event;
-use crate::cluster::clocks::ClockState;
 use crate::context::{Local, ReplyTo, Waiter};
 use crate::coordinator::accept;
 use crate::node::Node;
@@ -101,11 +99,6 @@ impl Node {
                     .to_owned(),
             ));
             self.cx.send(from, Message::Reply(id, refused));
-            return;
-        }
-        if let Some(refusal) = self.is_ahead(from, &header, &request) {
-            let refused = Message::Reply(id, ReplicaReply::Refused(refusal));
-            self.cx.send(from, refused);
             return;
         }
         if let ReplicaRequest::Scan(scan) = &request {
@@ -392,42 +385,6 @@ impl Node {
         self.membership.on_node_lost(&mut self.cx, node);
         self.answer_ended_proposals();
         self.coordinator.on_replica_lost(&mut self.cx, node);
-    }
-
-    /// Refuses a new write to an `lww` bucket if its timestamp is far ahead of this node's wall
-    /// clock (rule R10). Otherwise the value would win over all later writes until the clocks reach
-    /// that timestamp. Normally, the coordinator notices itself that its clock is off, and does not
-    /// send such a write.
-    ///
-    /// A copy of a value that other replicas already store is accepted, because all replicas must
-    /// become equal.
-    pub(crate) fn is_ahead(
-        &self,
-        from: NodeId,
-        header: &Header,
-        request: &ReplicaRequest,
-    ) -> Option<Refusal> {
-        let ReplicaRequest::Merge(merge) = request else {
-            return None;
-        };
-        // Only a new write has a deadline. No request waits for a copy of something that another
-        // node already stores.
-        let is_new = header.timeout_ms > 0;
-        if !is_new || self.cx.clock_state() != ClockState::Right {
-            return None;
-        }
-        let now_ms = self.cx.replica.wall_clock.now_ms;
-        let mut changes = merge.changes.iter();
-        let timestamp = changes.find_map(|change| {
-            let rules = self.cx.buckets.rules_of(change.bucket);
-            rules.timestamp_ahead(&change.record, now_ms)
-        })?;
-        Some(Refusal::ClockOff(format!(
-            "{}'s clock is {} ahead of that of {}",
-            self.cx.name_of(from),
-            span_text((timestamp.ms - now_ms) / 1000),
-            self.cx.name_of(self.cx.config.me)
-        )))
     }
 
     /// If another node has sent a write that this node must relay, sends it to the other replicas.

@@ -10,8 +10,8 @@
 
 use std::collections::BTreeSet;
 
-use quorate_causal::Record;
-use quorate_protocol::{BucketId, KeyRecord, Refusal, VnodeId, reserve_floor};
+use quorate_causal::{Record, Sibling};
+use quorate_protocol::{BucketId, KeyRecord, Merge, Refusal, VnodeId, reserve_floor};
 
 use crate::host_stats::Full;
 use crate::replica::sums::is_own_bucket;
@@ -28,6 +28,11 @@ pub(crate) struct Reserve {
     full: Option<Full>,
     /// During a layout change: the vnodes that stay on this node.
     staying: Option<BTreeSet<VnodeId>>,
+}
+
+/// Whether a full disk refuses a new sibling. It accepts expiry times and removals, like deletes.
+pub(super) fn needs_room(new: &Sibling) -> bool {
+    !new.is_expiry() && !quorate_crdt::is_removal(&new.payload)
 }
 
 impl<W> Replica<W> {
@@ -61,6 +66,25 @@ impl<W> Replica<W> {
             true => self.check_backlog(),
             false => self.check_room(),
         }
+    }
+
+    /// Refuses a merge if there is no room for one of its changes, which are `incoming`.
+    pub(super) fn check_room_for_all(
+        &mut self,
+        merge: &Merge,
+        incoming: &[Record],
+    ) -> Result<(), Refusal> {
+        for (change, incoming) in merge.changes.iter().zip(incoming) {
+            let Err(refusal) = self.check_room_in(change.bucket) else {
+                continue;
+            };
+            let own = self.load_record(merge.vnode, change.bucket, &change.key)?;
+            let mut values = incoming.live().iter();
+            if values.any(|value| own.find(value.range.dot).is_none() && needs_room(value)) {
+                return Err(refusal);
+            }
+        }
+        Ok(())
     }
 
     /// Refuses if a merge may not store this record, which has a new value.

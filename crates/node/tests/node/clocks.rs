@@ -1,12 +1,17 @@
 //! A node whose clock is wrong stores no timestamps, and does not mislead the others.
 
+use std::ops::Range;
+
+use quorate_crdt::redis::Reply;
 use quorate_crdt::{Operation, Value};
-use quorate_protocol::{BucketKind, Refusal, Request};
+use quorate_protocol::{Answer, BucketKind, Lifetime, Overview, Refusal, Request};
 
 use crate::harness::*;
 
 /// A year and a minute, because some time passes in each test.
 const YEAR_MS: i64 = 365 * 24 * 3_600_000 + 60_000;
+const HOUR_MS: i64 = 3_600_000;
+const THREE_AND_TWO: [&str; 5] = ["eu", "eu", "eu", "us", "us"];
 
 /// A cluster with a bucket of this kind, whose nodes know each other's clocks.
 fn with_compared_clocks(nodes: usize, kind: BucketKind) -> Cluster {
@@ -124,4 +129,241 @@ fn lww_writes_are_refused_until_clocks_were_compared() {
     refused(&mut c, 2, put(KEY, "v").with(w(1)), "365d ahead");
     c.set_clock(2, 0);
     c.store(2, put(KEY, "v"));
+}
+
+// ---- Nodes that are down ----
+
+/// Sets the clocks of these nodes ahead of the right time, and lets them report that.
+fn set_ahead(c: &mut Cluster, nodes: Range<usize>, ahead_ms: i64) {
+    for at in nodes {
+        c.set_clock_to(at, c.now_ms().saturating_add_signed(ahead_ms));
+    }
+    c.quietly(|c| c.run_for(2 * SECOND));
+}
+
+/// Closes all connections between these nodes and the others.
+fn cut_off(c: &mut Cluster, nodes: Range<usize>) {
+    for other in (0..c.nodes.len()).filter(|other| !nodes.contains(other)) {
+        nodes.clone().for_each(|at| c.unlink(at, other));
+    }
+}
+
+/// The nodes that refuse to store a time.
+fn refusing(c: &Cluster) -> Vec<usize> {
+    let nodes = 0..c.nodes.len();
+    Vec::from_iter(nodes.filter(|at| c.nodes[*at].clock_fault().is_some()))
+}
+
+#[test]
+fn a_region_goes_on_once_the_region_with_other_clocks_has_stopped() {
+    let mut c = Cluster::for_redis(&EU_AND_US);
+    set_ahead(&mut c, 3..6, HOUR_MS);
+    let fault = "behind the clocks in region us, and neither side has a majority";
+    assert_eq!(refusing(&c), [0, 1, 2, 3, 4, 5]);
+    (3..6).for_each(|at| c.disconnect(at));
+    assert_eq!(c.redis(0, KEY, "INCR"), Reply::Int(1));
+    c.change(1, touch(HOUR));
+    (3..6).for_each(|at| c.reconnect(at));
+    c.settle();
+    refused(&mut c, 0, run(KEY, "INCR"), fault);
+}
+
+#[test]
+fn the_status_names_both_regions_whose_clocks_disagree() {
+    let mut c = Cluster::for_redis(&EU_AND_US);
+    set_ahead(&mut c, 3..6, HOUR_MS);
+    let status = c.call_and_wait(0, Request::Status).status();
+    let mut concerns = Overview::new(&status, &c.layout, c.now_ms() / 1_000).concerns;
+    concerns.retain(|concern| concern.contains("clock"));
+    assert_eq!(concerns.len(), 1, "{concerns:?}");
+    assert_says(&concerns[0], "The clocks in region us are 1h");
+    assert_says(&concerns[0], "ahead of those in region eu");
+    assert_says(&concerns[0], "neither side has a majority");
+}
+
+/// Each of the other nodes is stopped after its clock has gone wrong.
+#[test]
+fn a_right_clock_stays_right_while_its_node_is_alone() {
+    for nodes in [2, 3] {
+        let mut c = with_compared_clocks(nodes, BucketKind::Lww);
+        for other in 1..nodes {
+            set_ahead(&mut c, other..other + 1, YEAR_MS);
+            c.disconnect(other);
+        }
+        c.store(0, put(KEY, "v").with(alone()));
+        assert_eq!(refusing(&c), Vec::from_iter(1..nodes));
+    }
+}
+
+/// The connections to the nodes that agree close first.
+#[test]
+fn a_right_clock_stays_right_in_whichever_order_its_peers_go() {
+    let mut c = Cluster::for_redis(&THREE_AND_TWO);
+    set_ahead(&mut c, 3..5, HOUR_MS);
+    for other in 1..5 {
+        c.unlink(0, other);
+        c.run_for(SECOND);
+    }
+    assert_eq!(c.nodes[0].clock_fault(), None);
+}
+
+#[test]
+fn a_clock_that_jumps_while_its_node_is_alone_is_wrong() {
+    for nodes in [2, 3] {
+        let mut c = with_compared_clocks(nodes, BucketKind::Lww);
+        c.disconnect(0);
+        c.set_clock(0, YEAR_MS);
+        refused(&mut c, 0, put(KEY, "v").with(alone()), "365d ahead");
+        c.set_clock(0, 0);
+        c.store(0, put(KEY, "v").with(alone()));
+    }
+}
+
+/// In the second case, the majority exists only because a node with a wrong clock is down.
+#[test]
+fn an_outvoted_region_stays_outvoted_while_it_is_cut_off() {
+    for regions in [&THREE_AND_TWO[..], &EU_AND_US] {
+        let mut c = Cluster::for_redis(regions);
+        set_ahead(&mut c, 3..regions.len(), HOUR_MS);
+        (5..regions.len()).for_each(|at| c.disconnect(at));
+        cut_off(&mut c, 3..5);
+        c.run_for(2 * SECOND);
+        refused(&mut c, 3, run(KEY, "INCR"), "ahead of the clocks");
+        assert_eq!(c.redis(0, KEY, "INCR"), Reply::Int(1));
+        set_ahead(&mut c, 3..5, 0);
+        assert_eq!(c.redis(3, KEY, "INCR"), Reply::Int(1));
+    }
+}
+
+#[test]
+fn an_outvoted_region_stays_outvoted_after_a_restart() {
+    let mut c = Cluster::for_redis(&THREE_AND_TWO);
+    let restart_us = |c: &mut Cluster, ahead_ms| {
+        cut_off(c, 3..5);
+        c.unlink(3, 4);
+        (3..5).for_each(|at| c.restart(at, 0));
+        c.link(3, 4);
+        set_ahead(c, 3..5, ahead_ms);
+    };
+    set_ahead(&mut c, 3..5, HOUR_MS);
+    for _ in 0..2 {
+        restart_us(&mut c, HOUR_MS);
+        assert_eq!(refusing(&c), [3, 4]);
+    }
+    refused(&mut c, 3, run(KEY, "INCR"), "before its restart");
+
+    // One node of the majority is enough to confirm the corrected clocks.
+    set_ahead(&mut c, 3..5, 0);
+    (3..5).for_each(|at| c.link(0, at));
+    c.run_for(2 * SECOND);
+    assert_eq!(refusing(&c), [0; 0]);
+    restart_us(&mut c, 0);
+    assert_eq!(refusing(&c), [0; 0]);
+}
+
+/// Most peers are idle, so they send no regular reports. Their clocks count until they are down.
+#[test]
+fn the_clocks_of_idle_peers_count_while_they_are_up() {
+    let mut c = Cluster::for_redis(&[["eu"; 8], ["us"; 8]].concat());
+    set_ahead(&mut c, 8..16, HOUR_MS);
+    assert_eq!(refusing(&c).len(), 16);
+    cut_off(&mut c, 8..16);
+    assert_eq!(refusing(&c), [0; 0]);
+}
+
+/// Half of the nodes have a clock that is far ahead, and are cut off. They delete no data.
+#[test]
+fn half_of_all_clocks_are_too_few_to_delete_expired_data() {
+    let mut c = Cluster::at_rest_in(&EU_AND_US, with_gc());
+    set_ahead(&mut c, 0..6, 0);
+    c.store(0, lasting_ttl(put(KEY, &"v".repeat(1_000))));
+    set_ahead(&mut c, 3..6, YEAR_MS);
+    cut_off(&mut c, 3..6);
+    set_ahead(&mut c, 3..6, YEAR_MS);
+    assert_eq!(refusing(&c), [0; 0]);
+    assert!((3..6).all(|at| !c.record(at, KEY).live()[0].has_no_data()));
+}
+
+// ---- After a corrected jump ----
+
+/// All clocks are two hours ahead during `write`, and right afterwards.
+fn during_a_jump(c: &mut Cluster, write: impl FnOnce(&mut Cluster)) {
+    let nodes = 0..c.nodes.len();
+    set_ahead(c, nodes.clone(), 2 * HOUR_MS);
+    write(c);
+    set_ahead(c, nodes, 0);
+}
+
+#[test]
+fn redis_values_can_be_changed_after_a_corrected_jump() {
+    let bulk = |text: &'static str| Reply::Bulk(text.into());
+    let cases: [(&[&str], &[&str], &str, Reply); 10] = [
+        (&["INCR"], &["INCR", "INCR"], "GET", bulk("3")),
+        (&["SET a"], &["APPEND b", "EXPIRE 60"], "GET", bulk("ab")),
+        (&["SET a"], &["SET b"], "GET", bulk("b")),
+        (&["SET a"], &["DEL", "INCR"], "GET", bulk("1")),
+        (&["SET a", "DEL"], &["DEL", "INCR"], "GET", bulk("1")),
+        (&["HSET a 1"], &["HINCRBY a 1"], "HGET a", bulk("2")),
+        (
+            &["HINCRBY a 1"],
+            &["HSET a 5", "HINCRBY a 1"],
+            "HGET a",
+            bulk("6"),
+        ),
+        (&["SADD a b"], &["SADD c", "SREM a"], "SCARD", Reply::Int(2)),
+        (
+            &["ZINCRBY 1 a"],
+            &["ZADD 5 a", "ZINCRBY 1 a"],
+            "ZSCORE a",
+            Reply::Double(6.0),
+        ),
+        (&["RPUSH a"], &["RPUSH b", "LPOP"], "LINDEX 0", bulk("b")),
+    ];
+    let mut c = Cluster::for_redis(&EU_AND_US);
+    during_a_jump(&mut c, |c| {
+        for (key, (before, ..)) in cases.iter().enumerate() {
+            for line in *before {
+                c.redis(0, &key.to_string(), line);
+            }
+        }
+    });
+    for (key, (_, after, read, reply)) in cases.iter().enumerate() {
+        let key = key.to_string();
+        for line in *after {
+            // The other region gets the write through a relay.
+            reply_in(&c.call(0, run(&key, line).with(w(6))));
+        }
+        assert_eq!(c.redis(3, &key, read), *reply, "{after:?}");
+    }
+}
+
+#[test]
+fn a_fallback_stores_a_hint_after_a_corrected_jump() {
+    let (mut c, primaries, fallbacks) = with_roles(Cluster::for_redis(&["here"; 4]));
+    during_a_jump(&mut c, |c| _ = c.redis(0, KEY, "INCR"));
+    primaries[1..].iter().for_each(|at| c.disconnect(*at));
+    assert_eq!(c.redis(primaries[0], KEY, "INCR"), Reply::Int(2));
+    assert_eq!(c.hints(fallbacks[0]), 1);
+}
+
+#[test]
+fn lww_values_can_be_changed_after_a_corrected_jump() {
+    let mut c = with_compared_clocks(3, BucketKind::Lww);
+    during_a_jump(&mut c, |c| _ = c.store(0, lasting_ttl(put(KEY, "ahead"))));
+    let answer = c.call(1, expire(Lifetime::Ms(ms(TTL))).with(w(3)));
+    assert_matches!(answer, Answer::Keys(_));
+    assert_eq!(c.expiry(2, 3), Some(Some(c.now_ms() + ms(TTL))));
+    c.store(2, put(KEY, "right").with(w(3)));
+    assert_eq!(c.read_all(KEY), ["right"]);
+}
+
+#[test]
+fn registers_in_maps_can_be_assigned_after_a_corrected_jump() {
+    let assign = |text: &str| change(&fields([("a_register", Operation::Assign(text.into()))]));
+    let mut c = with_compared_clocks(3, BucketKind::Map);
+    c.change(0, assign("right"));
+    let expected = c.value(0);
+    during_a_jump(&mut c, |c| c.change(0, assign("ahead")));
+    c.change(1, assign("right").with(w(3)));
+    assert_eq!(c.value(2), expected);
 }

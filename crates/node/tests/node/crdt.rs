@@ -172,15 +172,6 @@ fn the_last_of_concurrent_writes_wins() {
 }
 
 #[test]
-fn replicas_refuse_a_write_with_a_timestamp_in_the_future() {
-    let mut c = Cluster::of_kind(3, BucketKind::Lww);
-    c.set_clock(0, 2 * 3_600_000);
-    assert_matches!(c.call(0, put(KEY, "of tomorrow")), Answer::QuorumTimeout(_));
-    assert!(stored(&c, 1).is_empty());
-    c.store(1, put(KEY, "of today"));
-}
-
-#[test]
 fn a_fallback_increments_a_counter_while_primaries_are_down() {
     let mut c = Cluster::of_kind(4, BucketKind::Counter);
     c.change(0, increment(1));

@@ -300,3 +300,14 @@ fn a_recovery_waits_for_a_full_replica_until_it_has_room_or_leaves() {
         assert_eq!(c.nodes[1].maintenance_status().recovering, 0);
     }
 }
+
+/// The changes have delete markers, but no new data.
+#[test]
+fn full_disks_accept_a_batch_that_adds_no_data() {
+    let mut c = Cluster::for_redis(&["here"; 3]);
+    let both = |line: &str| batch(&[run("{t}a", line), run("{t}b", line)]).with(w(3));
+    c.call(0, both("SET v"));
+    (0..3).for_each(|at| c.free_bytes(at, 0));
+    c.run_for(SECOND);
+    assert_matches!(c.call(0, both("DEL")), Answer::Keys(_));
+}

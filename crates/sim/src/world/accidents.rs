@@ -1,5 +1,6 @@
 //! Fault injection: chooses the faults, and their times.
 
+use super::clocks::JUMPS_MS;
 use super::*;
 use crate::faults::ACCIDENT_US_MAX;
 
@@ -125,16 +126,12 @@ impl World {
                 let victim = jumped
                     .filter(|_| self.needs(Need::OneWrongClock))
                     .unwrap_or(victim);
-                let hour = 3_600_000;
-                let jumps = [hour, -hour, 365 * 24 * hour, -365 * 24 * hour];
-                let jump_ms = jumps[self.rng.random_range(0..jumps.len())];
+                let jump_ms = JUMPS_MS[self.rng.random_range(0..JUMPS_MS.len())];
                 // If most clocks show the same wrong time, the nodes cannot notice it. They would
                 // delete the data of values that have not expired.
                 let same = self.slots.iter().filter(|slot| slot.jump_ms == jump_ms);
                 if 2 * (same.count() + 1) <= nodes {
-                    self.slots[victim].jump_ms = jump_ms;
-                    self.clocks_jumped.insert(victim);
-                    self.send_host_stats(victim);
+                    self.set_jump(victim, jump_ms);
                     // This is usually long enough for every node to notice, and for clients to
                     // write in the meantime.
                     self.plan(while_us * 4, Happening::SetClock(victim));

@@ -4,12 +4,22 @@
 //! year. After any clock has jumped, the expiry times of values are not checked while faults
 //! happen. But all other checks are made, and after convergence expired values must be gone.
 
+use quorate_crdt::{lww, redis};
+use quorate_protocol::CLOCK_OFF_MAX;
+
 use super::requests::plain;
 use super::*;
 use crate::history::Outcome;
 
 /// The time of day when a run begins, in milliseconds since the Unix epoch.
 const EPOCH_MS: u64 = 1_700_000_000_000;
+
+/// How far a clock may jump, in milliseconds: an hour or a year.
+pub(super) const JUMPS_MS: [i64; 4] = [HOUR_MS, -HOUR_MS, 8_760 * HOUR_MS, -8_760 * HOUR_MS];
+const HOUR_MS: i64 = 3_600_000;
+
+/// The time in which all nodes notice a jump, a cut or a restart, in microseconds.
+const NOTICE_US: u64 = 4_000_000;
 
 impl World {
     /// The time of day according to a node's clock, in milliseconds since the Unix epoch.
@@ -49,20 +59,82 @@ impl World {
         !self.clocks_jumped.is_empty() || expires_ms <= now_ms + SKEW_US / 1_000
     }
 
-    /// Checks that no replica refuses a write because of its timestamp. If one did, the write's
-    /// coordinator would still keep the write, which would replace later acknowledged writes. This
-    /// is not checked if several clocks jumped, because their nodes may have considered each
-    /// other's clocks right.
-    pub(super) fn check_timestamps(&mut self, from: usize, to: usize, message: &Message) {
-        let refuses = matches!(
-            message,
-            Message::Reply(_, ReplicaReply::Refused(Refusal::ClockOff(_)))
-        );
-        if refuses && self.clocks_jumped.len() <= 1 {
-            self.violations.push(format!(
-                "node {to} coordinated a write with a wrong clock, and node {from} refused it"
-            ));
+    /// Checks that no node sends a timestamp from the future, which would win over later
+    /// acknowledged writes. This is not checked if several clocks jumped, because their nodes may
+    /// have considered each other's clocks right.
+    pub(super) fn check_timestamps(&mut self, from: usize, message: &Message) {
+        let Message::Replica(_, _, ReplicaRequest::Merge(merge)) = message else {
+            return;
+        };
+        if self.clocks_jumped.len() != 1 {
+            return;
         }
+        let limit_ms = EPOCH_MS + self.now / 1_000 + CLOCK_OFF_MAX.as_millis() as u64;
+        for change in &merge.changes {
+            let record = Record::decode(&change.record).unwrap_or_default();
+            let timestamp_ms = match lww::latest(&record) {
+                Ok(latest) => latest.map_or(0, |latest| latest.timestamp.ms),
+                Err(_) => redis::latest_epoch_ms(&record).unwrap_or(0),
+            };
+            if timestamp_ms > limit_ms {
+                self.violations.push(format!(
+                    "node {from} sent a write whose timestamp is from a wrong clock"
+                ));
+            }
+        }
+    }
+
+    /// One round of [`Focus::WrongRegion`]. The clocks of a region jump together. The region is cut
+    /// off, and some of its nodes crash. Then only an outvoted minority may refuse to store times,
+    /// and it must. After the correction, no node may refuse.
+    pub(super) fn run_wrong_region(&mut self) {
+        self.run_for(NOTICE_US);
+        self.check_clock_faults("all clocks are right", |_| false);
+        let is_wrong = self.one_region();
+        let wrong = Vec::from_iter((0..is_wrong.len()).filter(|i| is_wrong[*i]));
+        let jump_ms = JUMPS_MS[self.rng.random_range(0..JUMPS_MS.len())];
+        for i in &wrong {
+            self.set_jump(*i, jump_ms);
+        }
+        self.run_for(NOTICE_US);
+        self.network.split(&is_wrong);
+        for i in &wrong {
+            if self.rng.random_bool(0.5) {
+                self.crash(*i, true);
+                self.start(*i);
+            }
+        }
+        self.run_for(NOTICE_US);
+        let is_minority = |i: usize| {
+            let side = is_wrong.iter().filter(|other| **other == is_wrong[i]);
+            2 * side.count() < is_wrong.len()
+        };
+        self.check_clock_faults("the regions disagree and are cut apart", is_minority);
+        for i in &wrong {
+            self.set_jump(*i, 0);
+        }
+        self.network.heal();
+    }
+
+    /// Checks that exactly those nodes refuse to store times for which `must_refuse` is true.
+    fn check_clock_faults(&mut self, when: &str, must_refuse: impl Fn(usize) -> bool) {
+        for (i, slot) in self.slots.iter().enumerate() {
+            let fault = slot.node.as_ref().and_then(Node::clock_fault);
+            if fault.is_some() != must_refuse(i) {
+                self.violations.push(format!(
+                    "{when}, but node {i} has the clock fault {fault:?}"
+                ));
+            }
+        }
+    }
+
+    /// Makes a node's clock wrong by so many milliseconds, or right with 0.
+    pub(super) fn set_jump(&mut self, i: usize, jump_ms: i64) {
+        self.slots[i].jump_ms = jump_ms;
+        if jump_ms != 0 {
+            self.clocks_jumped.insert(i);
+        }
+        self.send_host_stats(i);
     }
 
     /// Whether this expiry time had passed according to every clock `late_ms` ago. Also false if a

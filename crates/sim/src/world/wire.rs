@@ -72,7 +72,7 @@ impl World {
             }
             _ => {}
         }
-        self.check_timestamps(from, to, &message);
+        self.check_timestamps(from, &message);
         self.check_residency(to, &message);
         let Some(epoch) = self.running_epoch(to) else {
             return;

@@ -103,6 +103,11 @@ pub(super) fn draw(
     fn boxed(workload: impl Workload + 'static) -> Box<dyn Workload> {
         Box::new(workload)
     }
+    if profile.focus == Some(Focus::WrongRegion) {
+        let mut all = vec![boxed(Registers::new(mix))];
+        all.extend(RedisClients::draw(seed, is_calm, false).map(boxed));
+        return all;
+    }
     if profile.focus.is_some() {
         return vec![boxed(Registers::new(mix))];
     }
