@@ -128,10 +128,13 @@ fn put(
             overwritten.extend(read.live().iter().cloned());
             overwritten.extend(own.live().iter().cloned());
         }
-        // Every put removes the values that have expired here. No client is shown them any more, so
-        // no client could resolve them, and a key with frequent puts would exceed its limits.
+        // Every put removes the values that have expired here, unless the read has found an
+        // extension. No client is shown them any more, so no client could resolve them, and a key
+        // with frequent puts would exceed its limits.
+        let all = inputs.merged();
         for sibling in own.live() {
-            if context.is_none() || sibling.is_expired(now_ms) {
+            let merged = all.find(sibling.range.dot).unwrap_or(sibling);
+            if context.is_none() || merged.is_expired(now_ms) {
                 removed.insert_range(sibling.range);
             }
         }

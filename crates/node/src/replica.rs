@@ -21,6 +21,7 @@ pub(crate) mod durability;
 pub(crate) mod empty_ranges;
 pub(crate) mod expired_data;
 pub(crate) mod expiry;
+pub(crate) mod extensions;
 pub(crate) mod healing;
 pub(crate) mod hints;
 pub(crate) mod lazy_purge;
@@ -66,6 +67,7 @@ use crate::replica::durability::CommitTracker;
 use crate::replica::empty_ranges::EmptyRanges;
 use crate::replica::expired_data::LatelyExpired;
 use crate::replica::expiry::Sweep;
+use crate::replica::extensions::Unwritten;
 use crate::replica::lazy_purge::IndexRow;
 use crate::replica::notifications::Notifications;
 use crate::replica::reserve::Reserve;
@@ -411,8 +413,8 @@ impl<W> Replica<W> {
     /// one commit.
     ///
     /// # Errors
-    /// A refusal. Then nothing is changed.
-    pub(crate) fn write(&mut self, write: &VnodeWrite) -> Result<(Due, Vec<Written>), Refusal> {
+    /// A refusal, or the keys that must be read first. Then nothing is changed.
+    pub(crate) fn write(&mut self, write: &VnodeWrite) -> Result<(Due, Vec<Written>), Unwritten> {
         self.check_backlog()?;
         let records =
             write.load(|write_to| self.load_record(write.vnode, write_to.bucket, &write_to.key))?;

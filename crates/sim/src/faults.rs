@@ -129,6 +129,13 @@ impl Faults {
         self.accidents.is_empty() && chances + self.merge_loss + self.late_merges == 0.0
     }
 
+    /// Whether all replicas answer reads at once. Only merges may be lost or late.
+    pub(crate) fn spares_reads(&self) -> bool {
+        let chances = self.loss + self.straggler + self.sync_failure + self.sync_stall;
+        let is_fast = self.late_ms() <= 25 && self.sync_us_max <= 5_000;
+        self.accidents.is_empty() && chances == 0.0 && is_fast
+    }
+
     /// The least latency towards a node. At a gray node, all messages are stragglers if any are.
     pub(crate) fn delay_us_min(&self, to: usize) -> u64 {
         u64::from(self.gray_node == Some(to) && self.straggler > 0.0) * 600_000

@@ -156,7 +156,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 19] = [
+    pub const ALL: [Profile; 20] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,

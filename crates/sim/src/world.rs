@@ -221,6 +221,8 @@ pub(crate) struct World {
     faults: Faults,
     /// Whether this seed has no faults, so that every message arrives soon.
     is_calm: bool,
+    /// Whether a read before a write may fail, or take so long that the write goes on without it.
+    reads_may_fail: bool,
     /// The accidents that may happen in this seed. After healing, `faults` has none.
     possible_accidents: Vec<Accident>,
     profile: Profile,
@@ -340,6 +342,7 @@ impl World {
             // A request may wait for a stalled node, and then in its queues.
             faults.parked_us_max = 4_000_000;
         }
+        let reads_may_fail = !faults.spares_reads() || profile.restarts || profile.changes;
         let late_us = faults.late_ms() * 1_000;
         let mut mix = match profile.focus {
             Some(focus) => focus.mix(),
@@ -393,6 +396,7 @@ impl World {
                 .collect(),
             network: Network::new(nodes),
             is_calm,
+            reads_may_fail,
             possible_accidents: faults.accidents.clone(),
             faults,
             profile: profile.clone(),

@@ -19,6 +19,7 @@ use crate::cluster::ttl::ttl;
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::keys;
+use crate::replica::extensions::Unwritten;
 use crate::replica::rebuild::RebuildJob;
 use crate::replica::vnode::LoadedDots;
 use crate::replica::{Due, VnodeWrite, Written, decode, prefetch};
@@ -98,15 +99,14 @@ impl NodeContext {
     /// as a fallback.
     pub(crate) fn apply_client_write(
         &mut self,
-        mut write: VnodeWrite,
-    ) -> Result<(Option<Due>, Vec<Written>), Refusal> {
-        let Some(targets) = write.hint_for.take() else {
-            return self.replica.write(&write).map(|(due, w)| (Some(due), w));
+        write: &VnodeWrite,
+    ) -> Result<(Option<Due>, Vec<Written>), Unwritten> {
+        let Some(targets) = &write.hint_for else {
+            return self.replica.write(write).map(|(due, w)| (Some(due), w));
         };
         let limit = self.config.limits.hint_bytes_max;
         let all = self.replica.hint_targets();
-        self.replica
-            .write_as_fallback(&write, &targets, &all, limit)
+        self.replica.write_as_fallback(write, targets, &all, limit)
     }
 
     /// How many keys have tombstones to garbage-collect.

@@ -20,6 +20,7 @@ use crate::context::{Local, ReplyTo, Waiter};
 use crate::coordinator::accept;
 use crate::node::Node;
 use crate::node::prefetch::Arrival;
+use crate::replica::extensions::Unwritten;
 
 impl Node {
     /// Handles a message from another node.
@@ -276,7 +277,7 @@ impl Node {
                     let refused = Answer::Refused(Refusal::Overloaded);
                     self.coordinator.finish(&mut self.cx, id, refused);
                 }
-                Local::Write(id, write) => match self.cx.apply_client_write(write) {
+                Local::Write(id, write) => match self.cx.apply_client_write(&write) {
                     Ok((due, written)) => {
                         self.coordinator.count_replies(id, &written);
                         self.cx.enqueue(Local::Written(id, written));
@@ -287,7 +288,13 @@ impl Node {
                             self.cx.reply(waiter, merged);
                         }
                     }
-                    Err(refusal) => self.cx.enqueue(Local::WriteRefused(id, refusal)),
+                    Err(Unwritten::Refused(refusal)) => {
+                        self.cx.enqueue(Local::WriteRefused(id, refusal));
+                    }
+                    Err(Unwritten::Expired(keys)) => {
+                        self.coordinator
+                            .read_expired(&mut self.cx, id, write, &keys);
+                    }
                 },
                 Local::Resume(id) => self.coordinator.resume(&mut self.cx, id),
                 Local::Reply(id, reply) => self.on_reply(self.cx.config.me, id, reply),

@@ -14,6 +14,7 @@ use rand::Rng as _;
 
 use crate::keys;
 use crate::replica::dot_generator::{DotGenerator, Role};
+use crate::replica::extensions::{ExpiryRead, Unwritten};
 use crate::replica::units::value_bytes;
 use crate::replica::vnode::Vnode;
 use crate::replica::{Replica, VnodeWrite, Written, corrupt};
@@ -29,6 +30,7 @@ pub(crate) struct KeyPlan {
     pub(crate) write: quorate_crdt::Write,
     /// What a read quorum has returned, if it was asked first.
     pub(crate) read: Option<Record>,
+    pub(crate) expiry_read: ExpiryRead,
     /// Whether the write is refused unless a complete primary supplies the present value.
     pub(crate) needs_primary: bool,
     /// What must be true for the key. This replica checks it in the same step in which it makes the
@@ -76,13 +78,14 @@ impl<W> Replica<W> {
     /// in the same order. The vnode must be loaded.
     ///
     /// # Errors
-    /// A refusal. Then nothing is changed, and no dot was created.
+    /// A refusal, or the keys that must be read first. Then nothing is changed, and no dot was
+    /// created.
     pub(crate) fn changes(
         &mut self,
         write: &VnodeWrite,
         records: &[Record],
         role: Role,
-    ) -> Result<Vec<Change>, Refusal> {
+    ) -> Result<Vec<Change>, Unwritten> {
         let before = self.generator(write.vnode).clone();
         let made = self.make_changes(write, records, role).inspect_err(|_| {
             // A dot that is created and never sent would leave a permanent gap in every clock.
@@ -104,8 +107,16 @@ impl<W> Replica<W> {
         write: &VnodeWrite,
         records: &[Record],
         role: Role,
-    ) -> Result<Vec<(Change, Option<Dot>)>, Refusal> {
-        let is_one = write.keys.len() == 1;
+    ) -> Result<Vec<(Change, Option<Dot>)>, Unwritten> {
+        let (is_one, now_ms) = (write.keys.len() == 1, self.wall_clock.now_ms);
+        // A fallback cannot reach the replicas that may know an extension.
+        let unconfirmed = Vec::from_iter((0..records.len()).filter(|at| {
+            role == Role::Replica && write.keys[*at].has_unconfirmed_expiry(&records[*at], now_ms)
+        }));
+        let restarts = |at: &usize| write.keys[*at].restarts(&records[*at], now_ms);
+        if unconfirmed.iter().any(restarts) {
+            return Err(Unwritten::Expired(unconfirmed));
+        }
         let mut changes = Vec::with_capacity(write.keys.len());
         let (mut steps, mut reply_bytes, mut change_bytes) = (0, 0, 0);
         for (key, record) in write.keys.iter().zip(records) {
@@ -131,9 +142,15 @@ impl<W> Replica<W> {
                 steps > Budget::STEPS || reply_bytes.max(change_bytes) > write.siblings_bytes_max;
             if is_too_much && !is_one {
                 let why = "the commands of the batch need too much work or memory: divide it";
-                return Err(Refusal::Impossible(why.to_owned()));
+                return Err(Refusal::Impossible(why.to_owned()).into());
             }
             changes.push((change, last_dot));
+        }
+        let removes = |at: &usize| {
+            write.keys[*at].removes_expired(&records[*at], &changes[*at].0.record, now_ms)
+        };
+        if unconfirmed.iter().any(removes) {
+            return Err(Unwritten::Expired(unconfirmed));
         }
         check_answer_bytes(reply_bytes, write.answer_bytes_max)?;
         Ok(changes)
@@ -183,11 +200,12 @@ impl<W> Replica<W> {
             true => self.rng.random(),
             false => 0,
         };
-        // Commands read only because this replica may be behind. If it is not, they send their
-        // change as usual, and not the whole record. A replica that is being bootstrapped may
-        // refuse values that it is about to copy.
-        let has_commands = kind.runs_commands(&plan.write.action);
-        let was_read = plan.read.is_some() && !(has_commands && read.missing_in(record).is_empty());
+        // Commands and writes to expired values read only because this replica may be behind. If it
+        // is not, they send their change as usual, and not the whole record. A replica that is
+        // being bootstrapped may refuse values that it is about to copy.
+        let is_check =
+            kind.runs_commands(&plan.write.action) || plan.expiry_read == ExpiryRead::Tried;
+        let was_read = plan.read.is_some() && !(is_check && read.missing_in(record).is_empty());
         let inputs = WriteInputs {
             own: record,
             read,

@@ -22,6 +22,7 @@ use crate::keys;
 use crate::replica::corruption;
 use crate::replica::dot_generator::Role;
 use crate::replica::dots::VnodeDots;
+use crate::replica::extensions::Unwritten;
 use crate::replica::prefetch;
 use crate::replica::vnode::LoadedDots;
 use crate::small_map::SmallMap;
@@ -164,7 +165,7 @@ impl<W> Replica<W> {
         targets: &[NodeId],
         all: &[NodeId],
         limit: u64,
-    ) -> Result<(Option<Due>, Vec<Written>), Refusal> {
+    ) -> Result<(Option<Due>, Vec<Written>), Unwritten> {
         self.check_backlog()?;
         let records =
             write.load(|key| self.hinted_record(write.vnode, key.bucket, &key.key, all))?;
@@ -185,7 +186,7 @@ impl<W> Replica<W> {
             }
         }
         if let Some(refusal) = refused.filter(|_| kept == 0) {
-            return Err(refusal);
+            return Err(refusal.into());
         }
         if kept == 0
             && let Some(dots) = self.dots_mut(write.vnode)

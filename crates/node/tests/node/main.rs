@@ -26,6 +26,7 @@ mod exclusive;
 mod expired_data;
 mod expiry;
 mod explain;
+mod extensions;
 mod fairness;
 mod forwarding;
 mod full_disks;

@@ -235,12 +235,19 @@ impl World {
             }
         }
         // If a disk has lost data, it may have lost the last expiry time.
-        let is_kept = self.keeps_all_data();
+        let (is_kept, n) = (self.keeps_all_data(), self.n());
         let puts = self.history.iter().filter(|op| op.kind == Kind::Put);
         let puts: Vec<Operation> = puts.filter(|_| !changes.is_empty()).cloned().collect();
         for put in self.history.iter_mut().filter(|op| op.kind == Kind::Put) {
             let mut ends = ends_after(put, &changes, is_kept);
-            if let Some(at) = first_put_after_expiry(put, &puts).filter(|_| !self.is_calm) {
+            let unaware = puts.iter().filter(|other| {
+                let extensions = changes.iter().filter(|change| change.key == other.key);
+                let mut extensions = extensions.filter(|change| change.outcome == Outcome::Ok);
+                !self.is_calm
+                    && extensions
+                        .any(|one| self.reads_may_fail || other.strict.1 + one.strict.0 <= n)
+            });
+            if let Some(at) = first_put_after_expiry(put, unaware) {
                 let (absent, hidden) = ends.unwrap_or((u64::MAX, u64::MAX));
                 ends = Some((absent.min(at), hidden));
             }
@@ -278,11 +285,15 @@ fn ends_after(put: &Operation, changes: &[Operation], is_kept: bool) -> Option<(
     (absent < u64::MAX || hidden < u64::MAX).then_some((absent, hidden))
 }
 
-/// When another put may first have removed the value of `put` as expired. Its coordinator may have
-/// missed all extensions of the value. The page of guarantees lists this exception.
-fn first_put_after_expiry(put: &Operation, puts: &[Operation]) -> Option<u64> {
+/// When one of the `unaware` puts may first have removed the value of `put` as expired. Their reads
+/// may have missed an extension, because they failed or their quorums were too small. The page of
+/// guarantees lists this exception.
+fn first_put_after_expiry<'a>(
+    put: &Operation,
+    unaware: impl Iterator<Item = &'a Operation>,
+) -> Option<u64> {
     let (expiry, _) = put.ends?;
-    puts.iter()
+    unaware
         .filter(|other| other.key == put.key && other.id != put.id && other.may_have_written())
         .filter(|other| other.outcome != Outcome::Ok || other.end >= expiry)
         .map(|other| other.start.max(expiry))

@@ -17,6 +17,7 @@ use crate::coordinator::read::state::Purpose;
 use crate::coordinator::terms::{Terms, WriteTerms, write_terms};
 use crate::coordinator::{Accepted, Coordinator};
 use crate::replica::change::KeyPlan;
+use crate::replica::extensions::ExpiryRead;
 use crate::replica::session::Session;
 
 /// What a write does to one of its keys.
@@ -36,7 +37,7 @@ pub(crate) enum FirstRead {
     No,
     /// The write goes on without the result if the read fails or takes too long. This is for a put
     /// without a context while this node's replica may be behind. Such a put replaces the values
-    /// that its coordinator has (rule R17).
+    /// that its coordinator has (rule R17). It is also for a write that has met an expired value.
     Optional,
     /// The write depends on the result.
     Needed,
@@ -213,6 +214,10 @@ impl PlannedKey {
                 rules,
                 write,
                 read: None,
+                expiry_read: match first_read {
+                    FirstRead::No => ExpiryRead::NotTried,
+                    FirstRead::Optional | FirstRead::Needed => ExpiryRead::Needless,
+                },
                 needs_primary: needs_value && options.needs_primary(),
                 condition,
                 max_siblings: target.policy.max_siblings,

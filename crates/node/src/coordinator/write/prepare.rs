@@ -4,7 +4,8 @@
 //! These writes need it: deletes without a causal context (rule R17), changes that remove something
 //! without a context, counters with a bound, writes with a condition, and expiry times that depend
 //! on the present one. A put without a context also reads its key if this node's replica may be
-//! behind, but it goes on without the result if the read takes too long.
+//! behind, but it goes on without the result if the read takes too long. So does a write that would
+//! remove or restart an expired value (`replica/extensions.rs`).
 //!
 //! Other clients may write between the read and the write. So this node's own replica checks the
 //! conditions in the same step in which it writes (`replica/condition.rs`).
@@ -21,8 +22,9 @@ use crate::coordinator::read::state::Purpose;
 use crate::coordinator::terms::Terms;
 use crate::coordinator::write::plan::{FirstRead, PlannedKey, Writing};
 use crate::coordinator::{Accepted, Coordinator, RequestKind};
-use crate::replica::corrupt;
+use crate::replica::extensions::ExpiryRead;
 use crate::replica::units::BatchSize;
+use crate::replica::{VnodeWrite, corrupt};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -117,6 +119,44 @@ impl Coordinator {
         let id = self.start(cx, accepted, RequestKind::Prepare(Box::new(state)));
         self.read_keys(cx, id);
         Ok(())
+    }
+
+    /// This node's replica has not made a write, because the keys with the indexes in `expired`
+    /// have expired values. Reads these keys, and then begins the write again.
+    pub(crate) fn read_expired(
+        &mut self,
+        cx: &mut NodeContext,
+        id: RequestId,
+        write: VnodeWrite,
+        expired: &[usize],
+    ) {
+        let Some(state) = self.remove_request(cx, id) else {
+            return;
+        };
+        let (accepted, RequestKind::Write(begun)) = (state.accepted, state.kind) else {
+            unreachable!("only a write is passed to the replica");
+        };
+        let keys = begun.keys.into_iter().zip(write.keys);
+        let mut keys = Vec::from_iter(keys.map(|(key, plan)| PlannedKey {
+            target: key.target,
+            plan,
+            first_read: FirstRead::No,
+            are_equal: false,
+        }));
+        for at in expired {
+            keys[*at].first_read = FirstRead::Optional;
+            keys[*at].plan.expiry_read = ExpiryRead::Tried;
+        }
+        let writing = Writing {
+            keys,
+            options: begun.terms.options,
+            session: write.session,
+            operation: begun.operation,
+            bytes: begun.bytes,
+        };
+        if let Err(refusal) = self.prepare(cx, accepted.clone(), writing) {
+            self.send_answer(cx, accepted, Answer::Refused(refusal));
+        }
     }
 
     /// Begins the reads that a write needs now. Begins the write once all keys are read.

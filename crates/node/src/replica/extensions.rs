@@ -1,0 +1,69 @@
+//! Protects extensions of a TTL that this replica has missed (rule R16).
+//!
+//! A value may have expired in this replica's record, while other replicas know a later expiry
+//! time. A write that would remove or restart the value for that reason is not made. Its
+//! coordinator reads a quorum first, and the write then decides on the merged record.
+
+use quorate_causal::Record;
+use quorate_crdt::{Action, Operation};
+use quorate_protocol::Refusal;
+
+use crate::replica::change::KeyPlan;
+
+/// Why a replica has not made a write. Nothing was changed, and no dot was created.
+#[derive(Debug)]
+pub(crate) enum Unwritten {
+    Refused(Refusal),
+    /// The keys with these indexes have expired values. The coordinator must read them first.
+    Expired(Vec<usize>),
+}
+
+impl From<Refusal> for Unwritten {
+    fn from(refusal: Refusal) -> Self {
+        Unwritten::Refused(refusal)
+    }
+}
+
+/// Whether a write has asked other replicas for the expiry times of a key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ExpiryRead {
+    NotTried,
+    /// The write reads the key for another reason.
+    Needless,
+    /// The write has read the key only for its expiry times. The read may have failed.
+    Tried,
+}
+
+impl KeyPlan {
+    /// Whether `own` has expired values that matter to the write, and that no read has confirmed.
+    pub(super) fn has_unconfirmed_expiry(&self, own: &Record, now_ms: u64) -> bool {
+        let kind = self.rules.properties();
+        // The other writes replace a value whether it has expired or not, or change nothing.
+        let depends_on_expiry = match &self.write.action {
+            Action::Put(_) => kind.has_siblings && self.write.context.is_some(),
+            Action::Change(change) if kind.has_commands => {
+                let is_blind = change.operations.iter().all(Operation::is_blind);
+                !self.write.only_reads() && (!is_blind || self.condition.is_some())
+            }
+            Action::Change(_) => true,
+            Action::Delete | Action::Expire(_) => false,
+        };
+        self.expiry_read == ExpiryRead::NotTried
+            && depends_on_expiry
+            && own.expired(now_ms).next().is_some()
+    }
+
+    /// Whether the write would begin a new value of many items, because `own` shows none.
+    pub(super) fn restarts(&self, own: &Record, now_ms: u64) -> bool {
+        self.rules.properties().has_items && self.rules.has_value(own, now_ms) == Ok(false)
+    }
+
+    /// Whether a change removes expired values of `own` that its client has not replaced.
+    pub(super) fn removes_expired(&self, own: &Record, change: &Record, now_ms: u64) -> bool {
+        let context = self.write.context.as_ref();
+        let mut expired = own.expired(now_ms).map(|range| range.dot);
+        expired.any(|dot| {
+            change.tombstones().contains(dot) && !context.is_some_and(|context| context.has(dot))
+        })
+    }
+}

@@ -1,0 +1,152 @@
+//! A coordinator has missed the extension of a value, which has expired in its own record. Its
+//! write reads a quorum first, and keeps the value (rule R16).
+
+use std::time::Duration;
+
+use quorate_crdt::redis::Reply;
+use quorate_crdt::{Operation, Value};
+use quorate_protocol::{BucketKind, Lifetime, Request};
+
+use crate::harness::*;
+
+const LIFE: Duration = Duration::from_secs(2);
+
+fn short(request: Request) -> Request {
+    lasting(request, Lifetime::MsIfNew(ms(LIFE)))
+}
+
+fn cluster(kind: BucketKind) -> Cluster {
+    Cluster::expiring_with(3, kind, calm()).rested()
+}
+
+/// n0 and n1 extend the value of [`KEY`]. n2 misses that, and the old expiry time passes.
+fn extend_without_n2(c: &mut Cluster) {
+    let caller = c.ask(0, touch(HOUR));
+    c.settle_without(|e| is_merge(e) && e.to == 2);
+    assert!(c.answer_to(caller).is_some());
+    c.lose(0, 2);
+    c.run_for(LIFE);
+    assert!(c.record(2, KEY).expired(c.now_ms()).next().is_some());
+}
+
+#[test]
+fn a_put_keeps_an_extended_sibling() {
+    let mut c = cluster(BucketKind::Register);
+    c.store(0, short(put(KEY, "extended")).with(w(3)));
+    extend_without_n2(&mut c);
+    c.store(2, put(KEY, "new").keeping_all());
+    assert_eq!(c.read_all(KEY), ["extended", "new"]);
+}
+
+#[test]
+fn a_batch_reads_only_its_expired_keys() {
+    let mut c = cluster(BucketKind::Register).grouped();
+    let other = format!("{KEY}/other");
+    c.store(0, short(put(KEY, "extended")).with(w(3)));
+    extend_without_n2(&mut c);
+    let caller = c.ask(2, batch(&[put(&other, "v"), put(KEY, "new")]).keeping_all());
+    assert_eq!(c.in_flight(is_read), 1);
+    c.wait_for(caller);
+    assert_eq!(c.read_all(KEY), ["extended", "new"]);
+    assert_eq!(c.read_all(&other), ["v"]);
+}
+
+#[test]
+fn operations_continue_an_extended_counter_set_or_map() {
+    let count = |by| change(&fields([("n_counter", Operation::Increment(by))]));
+    for (kind, first, second) in [
+        (BucketKind::Counter, increment(1), increment(2)),
+        (
+            BucketKind::Set,
+            elements(&["a"], &[]),
+            elements(&["b"], &[]),
+        ),
+        (BucketKind::Map, count(1), count(2)),
+    ] {
+        let mut c = cluster(kind);
+        c.change(0, short(first).with(w(3)));
+        extend_without_n2(&mut c);
+        c.change(2, short(second));
+        let value = c.value(0);
+        // As the start of a new value, the second write would end here.
+        c.run_for(LIFE);
+        assert_eq!(c.value(0), value, "{kind}");
+        assert!(value.is_some());
+    }
+}
+
+/// The expired elements count for the limit. The write would remove them to make room.
+#[test]
+fn a_full_set_does_not_make_room_by_removing_extended_elements() {
+    let add = |numbers: std::ops::Range<u32>| {
+        let (add, remove) = (numbers.map(|i| i.to_string()).collect(), Vec::new());
+        change(&Operation::Change { add, remove })
+    };
+    let mut c = cluster(BucketKind::Set);
+    c.quietly(|c| {
+        c.change(0, short(add(0..6_000)).with(w(3)));
+        extend_without_n2(c);
+        assert_says(&c.refused(2, add(6_000..12_000)), "the limit is 10000");
+        assert!(matches!(c.value(0), Some(Value::Set(all)) if all.len() == 6_000));
+    });
+}
+
+/// Another region extends the value, and only the owner in this region misses that.
+#[test]
+fn redis_commands_continue_an_extended_value() {
+    for (first, second, reply) in [
+        ("INCR", "INCR", Reply::Int(2)),
+        ("SET a", "APPEND b", Reply::Int(2)),
+        ("SET a", "SET b NX", Reply::Nil),
+        ("HSET a 1", "HINCRBY a 1", Reply::Int(2)),
+        ("SADD a", "SADD a b", Reply::Int(1)),
+        ("ZADD 1 a", "ZADD 1 a 2 b", Reply::Int(1)),
+        ("RPUSH a", "RPUSH b", Reply::Int(2)),
+    ] {
+        let mut c = Cluster::for_redis(&EU_AND_US);
+        let mut in_eu = c.replicas(KEY);
+        in_eu.retain(|at| *at < 3);
+        c.redis(0, KEY, first);
+        // Both owners first compare their data with the other replicas.
+        c.redis(3, KEY, "EXPIRE 60");
+        c.run_for(2 * SECOND);
+        c.redis(0, KEY, "EXPIRE 2");
+        c.ask(3, run(KEY, "EXPIRE 3600"));
+        c.settle_without(|e| is_merge(e) && e.to < 3);
+        c.hold(is_merge);
+        let extended = c.record(3, KEY);
+        for at in &in_eu[1..] {
+            c.store_record(*at, KEY, &extended);
+        }
+        c.run_for(LIFE);
+        assert!(c.record(in_eu[0], KEY).expired(c.now_ms()).next().is_some());
+        assert_eq!(c.redis(0, KEY, second), reply, "{second}");
+    }
+}
+
+#[test]
+fn a_write_that_replaces_an_expired_value_anyway_reads_nothing() {
+    for kind in [BucketKind::Register, BucketKind::Lww, BucketKind::Redis] {
+        let mut c = cluster(kind);
+        let write = match kind {
+            BucketKind::Redis => run(KEY, "SET v EX 2"),
+            _ => lasting(put(KEY, "v"), Lifetime::Ms(ms(LIFE))),
+        };
+        let at = c.replicas(KEY)[0];
+        c.call(at, write.clone());
+        c.run_for(LIFE);
+        c.ask(at, write);
+        assert_eq!((c.in_flight(is_read), c.in_flight(is_merge)), (0, 2));
+    }
+}
+
+#[test]
+fn a_write_goes_on_if_the_other_replicas_do_not_answer_its_read() {
+    let mut c = cluster(BucketKind::Counter);
+    c.change(0, short(increment(5)).with(w(3)));
+    c.run_for(LIFE);
+    let caller = c.ask(2, short(increment(1)));
+    c.run_without(SECOND, is_read);
+    assert_eq!(*c.answer(caller), changed());
+    assert_eq!(c.value(0), Some(Value::Counter(1)));
+}
