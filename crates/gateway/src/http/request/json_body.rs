@@ -58,7 +58,10 @@ pub(crate) fn object(document: &[u8], example: &str) -> Result<Json, Problem> {
     let json = match serde_path_to_error::deserialize(&mut parser) {
         Ok(Strict(json)) => json,
         Err(error) if error.inner().is_data() => {
-            let at = shorten(&error.path().to_string());
+            let at = match error.path().to_string() {
+                path if path == "." => "body".to_owned(),
+                path => shorten(&path),
+            };
             let problem = Problem::malformed(format!("{at}: {}.", error.inner())).with("at", at);
             return Err(match error.path().iter().take(2).collect::<Vec<_>>()[..] {
                 [Segment::Map { key }, Segment::Seq { index }] if key == "ops" => {

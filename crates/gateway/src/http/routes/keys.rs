@@ -93,10 +93,15 @@ pub(crate) async fn on_key(
     let (answer, extras) = gateway.ask(parts, &params, request).await?;
     let response = answers::of_key(operation, answer).and_then(|answer| {
         if let (Operation::Get, KeyAnswer::Found(content)) = (operation, &answer) {
-            match content {
-                KeyContent::Crdt(crdt) => check_route(path, Some(crdt.kind))?,
-                KeyContent::Values { .. } => check_route(path, None)?,
-            }
+            let crdt = match content {
+                KeyContent::Crdt(crdt) => Some(crdt.kind),
+                KeyContent::Values { .. } => None,
+            };
+            // A touch fails here only if it has raced with the creation of its bucket.
+            check_route(path, crdt).map_err(|problem| match lifetime {
+                Some(_) => problem.within("The time to live was changed, but the route is wrong"),
+                None => problem,
+            })?;
         }
         answers::respond(operation, parts, answer, extras.explanation.as_ref())
     });
