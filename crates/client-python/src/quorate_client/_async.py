@@ -128,7 +128,8 @@ class BaseClient:
 
         The result of a get has the values, and that of a put only the context. Each operation
         succeeds or fails alone. If operations fail, this raises `BatchError` with the results of
-        the others. A client in a session raises `ValueError`.
+        the others. A client in a session raises `ValueError`. `timeout` is for the whole batch. An
+        operation that has not begun by then fails with the kind `not-begun`.
 
         With `atomic`, the operations succeed or fail together. They must be writes to one group.
         Its keys may be in several buckets with `group_by`. If they fail, this raises the error that

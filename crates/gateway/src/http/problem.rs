@@ -90,6 +90,7 @@ kinds! {
         "No reachable node has all that the session has seen", retry 1;
     ReadFailed: SERVICE_UNAVAILABLE, "read-failed", "The disk could not be read", retry 1;
     ClockOff: SERVICE_UNAVAILABLE, "clock-off", "The node's clock is wrong", retry 30;
+    NotBegun: SERVICE_UNAVAILABLE, "not-begun", "The batch ran out of time", retry 1;
     QuorumTimeout: GATEWAY_TIMEOUT, "quorum-timeout", "Too few replicas answered in time", retry 1;
 }
 

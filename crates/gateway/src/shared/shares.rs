@@ -97,6 +97,15 @@ impl Shares {
         }
     }
 
+    /// How much a client can take, so that half of its limit is still available to it afterwards.
+    pub(crate) fn spare(&self, client: Option<Client>) -> usize {
+        let taken = self.lock();
+        let payer = client.map_or(Payer::Local, Payer::Address);
+        let own = taken.by_client.get(&payer).copied().unwrap_or(0);
+        let available = (self.max - taken.all).min(self.client_max.saturating_sub(own));
+        available.saturating_sub(self.client_max / 2)
+    }
+
     #[cfg(test)]
     pub(crate) fn taken(&self) -> usize {
         self.lock().all

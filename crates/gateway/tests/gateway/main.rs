@@ -3,6 +3,7 @@
 
 mod access;
 mod batch;
+mod batch_execution;
 mod cluster;
 mod common;
 mod compression;

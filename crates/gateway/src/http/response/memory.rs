@@ -103,14 +103,31 @@ impl ResponseMemory {
                  share of it. Read them, or try again later.",
             ));
         }
+        Ok(self.reserved(share, size))
+    }
+
+    /// The memory that the client may use for results that it will read later, in bytes. See
+    /// [`Shares::spare`].
+    pub(crate) fn spare_bytes(&self) -> usize {
+        self.shares.spare(self.client)
+    }
+
+    /// Reserves [spare memory](Self::spare_bytes), also for a small result. `None` if there is too
+    /// little.
+    pub(crate) fn reserve_spare(&self, size: usize) -> Option<Reserved> {
+        let mut share = self.shares.share(self.client);
+        (size <= self.spare_bytes() && share.grow(size)).then(|| self.reserved(share, size))
+    }
+
+    fn reserved(&self, share: Share, size: usize) -> Reserved {
         if let Some(stats) = &self.stats {
             stats.add_response_bytes(size);
         }
-        Ok(Reserved(Some(Arc::new(Reservation {
+        Reserved(Some(Arc::new(Reservation {
             _share: share,
             size,
             stats: self.stats.clone(),
-        }))))
+        })))
     }
 
     /// Reserves memory for a response until the client has read it. A stream, whose length is

@@ -16,54 +16,37 @@
 //! of the backend, and succeed or fail together. Their keys must be of one group. A failure is then
 //! the answer to the whole request, as for a single write.
 //!
-//! The results are streamed in the order of the operations. Only [`CONCURRENT_MAX`] operations are
-//! in progress or wait for the client to read their results. So memory does not depend on the size
-//! of the results. If the client disconnects, the remaining operations are not executed. The
-//! exception is a batch without any values in its results: it is executed before the response
-//! begins.
+//! The results are streamed in the order of the operations, and all operations share one deadline.
+//! If the client disconnects, the remaining operations are not executed. A batch without any values
+//! in its results is executed before the response begins.
 
+mod deadline;
+mod execution;
 mod operation;
 mod result;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::panic::resume_unwind;
-use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::response::Response;
 use bytes::Bytes;
-use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _, stream};
 use quorate_protocol::{Answer, Options, Request, Write};
-use serde_json::{Value as Json, json};
-use tokio_util::task::AbortOnDropHandle;
+use serde_json::Value as Json;
 
-use crate::http::gateway::{AnswerExtras, Gateway, ValuesCharged, discard};
+use crate::http::gateway::{Gateway, ValuesCharged, discard};
 use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::params::{self, Operation, Params};
 use crate::http::request::{headers, json_body};
 use crate::http::response::answers;
-use crate::http::response::memory::{Reserved, ResponseMemory, status_without_body};
-use crate::http::response::siblings::Document;
-use crate::shared::shares::Share;
+use deadline::Deadline;
+use execution::{Batch, Execution};
 use result::ResultWriter;
-
-/// How many operations of one batch are executed at the same time.
-const CONCURRENT_MAX: usize = 8;
 
 /// The maximum number of operations in a batch.
 const OPERATIONS_MAX: usize = 1000;
-
-/// A batch in progress.
-struct Batch {
-    gateway: Gateway,
-    parts: Parts,
-    params: Params,
-    memory: ResponseMemory,
-    /// The memory of the operations.
-    _share: Share,
-}
 
 /// Executes the batch in a request.
 pub(crate) async fn respond(
@@ -87,26 +70,21 @@ pub(crate) async fn respond(
     if is_atomic {
         return together(gateway, parts, &params, operations).await;
     }
-    let has_values = options.return_body || operations.iter().any(|(op, _)| *op == Operation::Get);
-    let batch = Arc::new(Batch {
+    let batch = Batch {
         gateway: gateway.clone(),
         parts: parts.clone(),
         params,
         memory: gateway.response_memory(parts),
         _share: share,
+    };
+    let execution = Execution::new(batch, operations);
+    let has_values = execution.has_values();
+    let results = stream::unfold(execution, |mut execution| async {
+        Some((execution.next().await?, execution))
     });
-    let results = stream::iter(operations.into_iter().enumerate())
-        .map(move |(index, (operation, request))| {
-            // A task of its own reserves the memory for the result as soon as the answer arrives,
-            // even if the client reads nothing.
-            let run = Arc::clone(&batch).run(index, operation, request);
-            let task = AbortOnDropHandle::new(tokio::spawn(run));
-            task.map(|ended| ended.unwrap_or_else(|error| resume_unwind(error.into_panic())))
-        })
-        .buffered(CONCURRENT_MAX)
-        .flat_map(|(document, memory)| {
-            stream::iter(document.into_bytes().map(move |bytes| memory.keep(bytes)))
-        });
+    let results = results.flat_map(|(document, memory)| {
+        stream::iter(document.into_bytes().map(move |bytes| memory.keep(bytes)))
+    });
     let text = |text: &'static str| stream::iter([Bytes::from_static(text.as_bytes())]);
     let whole = text("{\"results\":[").chain(results).chain(text("\n]}\n"));
     Ok(match has_values {
@@ -138,7 +116,8 @@ async fn together(
     let options = params.options;
     // If the keys are in several groups, the node refuses the write.
     let write = Request::Write(Write { keys, options });
-    let (answer, mut extras) = gateway.ask(parts, params, write).await?;
+    let asked = Deadline::new(params).ask(gateway, parts, params, write);
+    let (answer, mut extras) = asked.await?;
     let answers = match answer {
         Answer::Keys(answers) => answers,
         failure => {
@@ -156,37 +135,14 @@ async fn together(
             index,
             extras: std::mem::take(&mut extras),
         };
-        let (result, held) = result(&writer, operation, Ok(answer.into()), &memory);
+        let result = writer.result(operation, Ok(answer.into()));
+        let (result, held) = writer.within_memory(operation, result, &memory);
         // The explanation is that of the whole batch, and only the first result has it.
         extras.is_degraded = writer.extras.is_degraded;
         body.extend(result.into_bytes().map(|bytes| held.keep(bytes)));
     }
     body.push(Bytes::from_static(b"\n]}\n"));
     Ok(json_response(stream::iter(body)))
-}
-
-/// The result of an operation, and the memory that it takes until the client has read it. Without
-/// enough memory, the result of a write is only its status.
-fn result(
-    writer: &ResultWriter,
-    operation: Operation,
-    answer: Result<Answer, Problem>,
-    memory: &ResponseMemory,
-) -> (Document, Reserved) {
-    let (status, result) = answer
-        .and_then(|answer| writer.answer(operation, answer))
-        .unwrap_or_else(|problem| writer.problem(&problem));
-    let length = usize::try_from(result.length()).unwrap_or(usize::MAX);
-    match memory.reserve(length) {
-        Ok(memory) => (result, memory),
-        Err(problem) => {
-            let (_, result) = match operation {
-                Operation::Get => writer.problem(&problem),
-                _ => writer.members(status_without_body(status), &json!({})),
-            };
-            (result, Reserved::default())
-        }
-    }
 }
 
 /// A response with these parts. They have reserved their memory.
@@ -245,23 +201,4 @@ fn parse(document: &[u8], options: Options) -> Result<(Vec<(Operation, Request)>
     }
     operation::check_options(&operations, &options)?;
     Ok((operations, sent.atomic))
-}
-
-impl Batch {
-    /// Executes an operation. Returns its result, and the memory that this takes until the client
-    /// has read it.
-    async fn run(
-        self: Arc<Self>,
-        index: usize,
-        operation: Operation,
-        request: Request,
-    ) -> (Document, Reserved) {
-        let asked = self.gateway.ask(&self.parts, &self.params, request).await;
-        let (answer, extras) = match asked {
-            Ok((answer, extras)) => (Ok(answer), extras),
-            Err(problem) => (Err(problem), AnswerExtras::default()),
-        };
-        let writer = ResultWriter { index, extras };
-        result(&writer, operation, answer, &self.memory)
-    }
 }

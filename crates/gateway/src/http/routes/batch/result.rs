@@ -8,6 +8,7 @@ use crate::http::gateway::AnswerExtras;
 use crate::http::problem::Problem;
 use crate::http::request::headers;
 use crate::http::request::params::Operation;
+use crate::http::response::memory::{Reserved, ResponseMemory, status_without_body};
 use crate::http::response::siblings::{self, Document};
 use crate::http::response::{answers, crdt, explain};
 use crate::http::tags::NO_VALUE;
@@ -18,9 +19,49 @@ pub(crate) struct ResultWriter {
     pub(crate) extras: AnswerExtras,
 }
 
+/// The result of an operation, before it has memory.
+pub(crate) struct OperationResult {
+    status: StatusCode,
+    pub(crate) document: Document,
+}
+
+impl OperationResult {
+    pub(crate) fn bytes(&self) -> usize {
+        usize::try_from(self.document.length()).unwrap_or(usize::MAX)
+    }
+}
+
 impl ResultWriter {
+    /// The result of an operation, whether it has succeeded or not.
+    pub(crate) fn result(
+        &self,
+        operation: Operation,
+        answer: Result<Answer, Problem>,
+    ) -> OperationResult {
+        let (status, document) = answer
+            .and_then(|answer| self.answer(operation, answer))
+            .unwrap_or_else(|problem| self.problem(&problem));
+        OperationResult { status, document }
+    }
+
+    /// Reserves the memory that a result takes until the client has read it. Without enough memory,
+    /// a get fails, and the result of a write is only its status.
+    pub(crate) fn within_memory(
+        &self,
+        operation: Operation,
+        result: OperationResult,
+        memory: &ResponseMemory,
+    ) -> (Document, Reserved) {
+        let (_, document) = match memory.reserve(result.bytes()) {
+            Ok(memory) => return (result.document, memory),
+            Err(problem) if operation == Operation::Get => self.problem(&problem),
+            Err(_) => self.members(status_without_body(result.status), &json!({})),
+        };
+        (document, Reserved::default())
+    }
+
     /// The result for the backend's answer.
-    pub(crate) fn answer(
+    fn answer(
         &self,
         operation: Operation,
         answer: Answer,
@@ -53,7 +94,7 @@ impl ResultWriter {
     }
 
     /// A result with these members, which are an object.
-    pub(crate) fn members(&self, status: StatusCode, members: &Json) -> (StatusCode, Document) {
+    fn members(&self, status: StatusCode, members: &Json) -> (StatusCode, Document) {
         let (opening, members) = (self.opening(status), members.to_string());
         let separator = if members == "{}" { "" } else { "," };
         let text = format!("{opening}{separator}{}", &members[1..]);

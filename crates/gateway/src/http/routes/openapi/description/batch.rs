@@ -141,7 +141,8 @@ struct BatchResult {
 /// The operations run at the same time, and each of them succeeds or fails alone. With `atomic`,
 /// they succeed or fail together, and a failure is the answer to the whole request. A malformed
 /// batch is refused as a whole. Each parameter applies to all operations that can use it, and is
-/// refused if there is none.
+/// refused if there is none. `timeout` is for the whole batch. An operation that has not begun by
+/// then has the error `not-begun`.
 #[utoipa::path(
     post,
     path = "/v1/batch",

@@ -1,0 +1,67 @@
+//! The one deadline that all operations of a batch share.
+
+use std::time::Duration;
+
+use axum::http::request::Parts;
+use quorate_protocol::{Answer, QuorumTimeout, Request, TIMEOUT_DEFAULT};
+
+use crate::http::gateway::{AnswerExtras, Gateway};
+use crate::http::problem::Problem;
+use crate::http::request::params::Params;
+
+/// How long after the deadline the batch still waits for the backend, whose answer names the cause.
+/// It must be shorter than the half second that the Python client waits.
+const GRACE: Duration = Duration::from_millis(200);
+
+/// No operation begins in the last fiftieth of the timeout. It would hardly finish, and "not begun"
+/// tells the client more than "unknown".
+const LAST_PART: u32 = 50;
+
+/// The time that a batch has left. It passes only through [`Deadline::spend`], so the time that the
+/// client takes to read results does not count.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Deadline {
+    timeout: Duration,
+    left: Duration,
+}
+
+impl Deadline {
+    pub(super) fn new(params: &Params) -> Deadline {
+        let timeout = match params.timeout_ms {
+            0 => TIMEOUT_DEFAULT,
+            ms => Duration::from_millis(ms.into()),
+        };
+        Deadline {
+            timeout,
+            left: timeout,
+        }
+    }
+
+    pub(super) fn spend(&mut self, time: Duration) {
+        self.left = self.left.saturating_sub(time);
+    }
+
+    /// Whether it is too late to begin an operation.
+    pub(super) fn is_near(self) -> bool {
+        self.left <= self.timeout / LAST_PART
+    }
+
+    /// Like [`Gateway::ask`], within the time that is left. If the backend answers too late, the
+    /// outcome is unknown.
+    pub(super) async fn ask(
+        self,
+        gateway: &Gateway,
+        parts: &Parts,
+        params: &Params,
+        request: Request,
+    ) -> Result<(Answer, AnswerExtras), Problem> {
+        // With `degraded=one`, the second attempt needs time, too.
+        let attempts = if params.degraded { 2 } else { 1 };
+        let mut params = params.clone();
+        params.timeout_ms = (self.left / attempts).as_micros().div_ceil(1_000).max(1) as u32;
+        let unknown = QuorumTimeout::unanswered(true, request.is_write());
+        let asked = gateway.ask(parts, &params, request);
+        let answered = tokio::time::timeout(self.left + GRACE, asked).await;
+        answered.unwrap_or_else(|_| Ok((Answer::QuorumTimeout(unknown), AnswerExtras::default())))
+    }
+}

@@ -1,0 +1,233 @@
+//! Runs the operations of a batch concurrently, and returns their results in order.
+//!
+//! Operations begin in order, in a sliding window. A slow operation takes one place in the window,
+//! and the results of later ones wait for it in a reorder buffer.
+//!
+//! The size of a result is unknown until it arrives. So the window for operations that return
+//! values is the client's spare memory, divided by the largest result so far. If the result of a
+//! get still does not fit, the batch drops it, and repeats the get later. The backend
+//! refuses reads whose values do not fit into its own memory, so a refused get is repeated once.
+//!
+//! *Invariant:* gets that run ahead use only spare memory. The rest stays free for the result that
+//! the client reads next, and for its other requests.
+
+use std::collections::BTreeMap;
+use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::http::request::Parts;
+use quorate_protocol::{Answer, Refusal, Request};
+use tokio::task::{JoinError, JoinSet};
+
+use super::deadline::Deadline;
+use super::result::ResultWriter;
+use crate::http::gateway::{AnswerExtras, Gateway};
+use crate::http::problem::{Problem, ProblemKind};
+use crate::http::request::params::{Operation, Params};
+use crate::http::response::memory::{Reserved, ResponseMemory};
+use crate::http::response::siblings::Document;
+use crate::shared::shares::Share;
+
+/// How many operations of one batch run at the same time. With fewer, 1,000 writes to a distant
+/// region would take most of the default timeout.
+const RUNNING_MAX: usize = 64;
+
+/// This many batches of one client fit into its share of the backend's requests.
+const BATCHES_PER_CLIENT: usize = 4;
+
+/// What all operations of a batch share.
+pub(super) struct Batch {
+    pub(super) gateway: Gateway,
+    pub(super) parts: Parts,
+    pub(super) params: Params,
+    pub(super) memory: ResponseMemory,
+    /// The memory of the operations.
+    pub(super) _share: Share,
+}
+
+/// An operation that has no result yet.
+struct Step {
+    index: usize,
+    operation: Operation,
+    request: Request,
+    /// Whether the backend has refused it as overloaded.
+    was_refused: bool,
+}
+
+/// How an operation has ended.
+enum Ended {
+    /// The result has its memory, until the client has read it.
+    Done(Document, Reserved),
+    /// The result of this get did not fit into memory.
+    Deferred(Step),
+}
+
+/// The end of an operation.
+struct Report {
+    index: usize,
+    /// The size of its result, if that may contain values.
+    result_bytes: Option<usize>,
+    ended: Ended,
+}
+
+/// A batch in progress. Dropping it cancels the running operations.
+pub(super) struct Execution {
+    batch: Arc<Batch>,
+    deadline: Deadline,
+    waiting: BTreeMap<usize, Step>,
+    /// Each operation has a task. So its result takes its memory even if the client reads nothing.
+    running: JoinSet<Report>,
+    done: BTreeMap<usize, (Document, Reserved)>,
+    /// The index of the result that the client reads next.
+    next: usize,
+    /// The largest result so far that may contain values, in bytes.
+    largest_bytes: Option<usize>,
+}
+
+impl Execution {
+    pub(super) fn new(batch: Batch, operations: Vec<(Operation, Request)>) -> Execution {
+        let steps = operations.into_iter().enumerate();
+        let steps = steps.map(|(index, (operation, request))| Step {
+            index,
+            operation,
+            request,
+            was_refused: false,
+        });
+        Execution {
+            deadline: Deadline::new(&batch.params),
+            batch: Arc::new(batch),
+            waiting: steps.map(|step| (step.index, step)).collect(),
+            running: JoinSet::new(),
+            done: BTreeMap::new(),
+            next: 0,
+            largest_bytes: None,
+        }
+    }
+
+    /// Whether any result may contain values.
+    pub(super) fn has_values(&self) -> bool {
+        let mut steps = self.waiting.values();
+        steps.any(|step| self.batch.returns_values(step.operation))
+    }
+
+    /// The next result with its memory. `None` after the last one. Operations begin, and the time
+    /// of the batch passes, only during this call.
+    pub(super) async fn next(&mut self) -> Option<(Document, Reserved)> {
+        loop {
+            let began = Instant::now();
+            while let Some(report) = self.running.try_join_next() {
+                self.record(report);
+            }
+            self.begin_operations();
+            if let Some(result) = self.take_next() {
+                self.deadline.spend(began.elapsed());
+                self.next += 1;
+                return Some(result);
+            }
+            let report = self.running.join_next().await?;
+            self.record(report);
+            self.deadline.spend(began.elapsed());
+        }
+    }
+
+    fn record(&mut self, report: Result<Report, JoinError>) {
+        let report = report.unwrap_or_else(|error| resume_unwind(error.into_panic()));
+        self.largest_bytes = self.largest_bytes.max(report.result_bytes);
+        match report.ended {
+            Ended::Done(result, memory) => _ = self.done.insert(report.index, (result, memory)),
+            Ended::Deferred(step) => _ = self.waiting.insert(report.index, step),
+        }
+    }
+
+    /// Fills the window.
+    fn begin_operations(&mut self) {
+        let (batch, limits) = (&self.batch, &self.batch.gateway.limits);
+        let places = (limits.client_requests_max() / BATCHES_PER_CLIENT).clamp(1, RUNNING_MAX);
+        let result_bytes = self.largest_bytes.unwrap_or(limits.value_bytes_max);
+        while !self.deadline.is_near()
+            && self.running.len() < places
+            && let Some(first) = self.waiting.first_entry()
+        {
+            let is_ahead = *first.key() != self.next;
+            // The next result does not wait for memory, unless the running operations may have it.
+            let may_wait = is_ahead || (first.get().was_refused && !self.running.is_empty());
+            if may_wait
+                && batch.returns_values(first.get().operation)
+                && (self.running.len() + 1) * result_bytes > batch.memory.spare_bytes()
+            {
+                return;
+            }
+            let run = Arc::clone(batch).run(first.remove(), self.deadline, is_ahead);
+            self.running.spawn(run);
+        }
+    }
+
+    /// The next result, if it is known.
+    fn take_next(&mut self) -> Option<(Document, Reserved)> {
+        if !self.deadline.is_near() || self.waiting.remove(&self.next).is_none() {
+            return self.done.remove(&self.next);
+        }
+        let problem = Problem::new(
+            ProblemKind::NotBegun,
+            "The timeout of the batch ended before this operation began, so it changed nothing. \
+             Send it again, or allow more time with timeout=.",
+        );
+        let writer = ResultWriter {
+            index: self.next,
+            extras: AnswerExtras::default(),
+        };
+        Some((writer.problem(&problem).1, Reserved::default()))
+    }
+}
+
+impl Batch {
+    fn returns_values(&self, operation: Operation) -> bool {
+        operation == Operation::Get || self.params.options.return_body
+    }
+
+    /// Executes an operation. `is_ahead` says that the client reads other results first.
+    async fn run(self: Arc<Self>, step: Step, deadline: Deadline, is_ahead: bool) -> Report {
+        let (index, operation) = (step.index, step.operation);
+        let repeatable = (operation == Operation::Get).then(|| Step {
+            request: step.request.clone(),
+            ..step
+        });
+        let asked = deadline.ask(&self.gateway, &self.parts, &self.params, step.request);
+        let (answer, extras) = match asked.await {
+            Ok((answer, extras)) => (Ok(answer), extras),
+            Err(problem) => (Err(problem), AnswerExtras::default()),
+        };
+        let is_refused = matches!(answer, Ok(Answer::Refused(Refusal::Overloaded)));
+        let repeatable = match repeatable {
+            Some(step) if is_refused && !step.was_refused => {
+                return Report {
+                    index,
+                    result_bytes: Some(self.gateway.limits.value_bytes_max),
+                    ended: Ended::Deferred(Step {
+                        was_refused: true,
+                        ..step
+                    }),
+                };
+            }
+            other => other.filter(|_| is_ahead),
+        };
+        let writer = ResultWriter { index, extras };
+        let result = writer.result(operation, answer);
+        let bytes = result.bytes();
+        let ended = if let Some(step) = repeatable {
+            match self.memory.reserve_spare(bytes) {
+                Some(memory) => Ended::Done(result.document, memory),
+                None => Ended::Deferred(step),
+            }
+        } else {
+            let (document, memory) = writer.within_memory(operation, result, &self.memory);
+            Ended::Done(document, memory)
+        };
+        Report {
+            index,
+            result_bytes: self.returns_values(operation).then_some(bytes),
+            ended,
+        }
+    }
+}
