@@ -59,6 +59,7 @@
 //! Those in `versions` read what later versions write.
 
 mod clock;
+mod crdt_restore;
 mod create;
 mod error;
 mod file;

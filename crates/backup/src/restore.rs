@@ -8,6 +8,7 @@ use quorate_protocol::{CLUSTER_BUCKET, Options};
 use tokio::task::{JoinError, JoinSet};
 
 use crate::clock::Clock;
+use crate::crdt_restore::CrdtRestore;
 use crate::error::Error;
 use crate::manifest::{BackedUpBucket, Manifest};
 use crate::progress::Progress;
@@ -34,7 +35,7 @@ pub struct RestoreOptions {
     /// The buckets to restore, and their new names. `None` for all, with the same names.
     pub buckets: Option<BTreeMap<String, String>>,
     /// Whether an earlier restore was interrupted. Then the buckets may have keys, and keys that
-    /// have a value stay as they are.
+    /// have a value keep it. Within 23 hours, counters, sets and maps are still merged.
     pub continues: bool,
     /// Whether to restore the credentials of clients, too. They come from the latest backup of the
     /// cluster, and are added to those that exist. If one of both says that a credential was
@@ -108,6 +109,18 @@ pub async fn restore(
             }
         }
     }
+    let (mut crdts, now_ms) = (BTreeMap::new(), repository.shared_clock().now_ms());
+    for name in names.values() {
+        let begun = CrdtRestore::begin(client, name, options.continues, now_ms).await;
+        let begun = begun.map_err(Error::cluster(format!("cannot begin to restore '{name}'")))?;
+        if begun.as_ref().is_some_and(|b| b.merges_until_ms <= now_ms) {
+            restored.remarks.push(format!(
+                "bucket '{name}' has no unfinished restore of the last 23 hours, so its keys that \
+                 have a value get nothing from the backup"
+            ));
+        }
+        crdts.extend(begun.map(|begun| (name.clone(), begun)));
+    }
     let wanted = manifest.buckets.iter();
     let wanted = wanted.filter(|bucket| names.contains_key(&bucket.name));
     let expected: u64 = wanted.map(|bucket| bucket.keys).sum();
@@ -151,9 +164,10 @@ pub async fn restore(
         let name = names[&found.at.bucket].clone();
         let (client, clock) = (client.clone(), repository.shared_clock());
         let (key, continues) = (found.at.key, options.continues);
+        let crdts = crdts.get(&name).cloned();
         // A task of its own starts now, and not only when this function waits for it.
         writing.spawn(async move {
-            let written = write(&client, &*clock, (name, key), content, continues);
+            let written = write(&client, &*clock, (name, key), content, continues, crdts);
             (bytes, written.await)
         });
         while let Some(done) = writing.try_join_next() {
@@ -162,6 +176,10 @@ pub async fn restore(
     }
     while let Some(done) = writing.join_next().await {
         count(done)?;
+    }
+    for (name, crdts) in &crdts {
+        let ended = crdts.end(client).await;
+        ended.map_err(Error::cluster(format!("cannot finish restoring '{name}'")))?;
     }
     let found = restored.keys + restored.present + restored.expired + restored.refused_count;
     restored.lost = match keys.damaged.is_empty() {
@@ -241,25 +259,39 @@ async fn prepare(
 
 /// Writes one key, unless it has a value. The first attempt does not read it, because the bucket
 /// was empty. If a client writes the key at the same time, both values stay, as siblings.
+/// With `crdts`, the value is merged into that of the key.
 async fn write(
     client: &Client,
     clock: &dyn Clock,
     (bucket, key): (String, String),
     content: StoredContent,
     continues: bool,
+    crdts: Option<CrdtRestore>,
 ) -> Result<Outcome, Error> {
     let (mut content, mut retries) = (content, Retries::default());
-    let mut reads_first = continues || matches!(content, StoredContent::Crdt(_));
+    let mut attempt = 0;
     loop {
         if !drop_expired(&mut content, clock.now_ms()) {
             return Ok(Outcome::Expired);
         }
-        let error = match write_once(client, (&bucket, &key), &content, reads_first).await {
+        let written = if let (StoredContent::Crdt(stored), Some(crdts)) = (&content, &crdts) {
+            let target = client.bucket(&bucket);
+            let merged = crdts.write(&target, &key, stored, attempt, clock.now_ms());
+            merged.await.map(|merged| match merged {
+                Ok(true) => Outcome::Written,
+                Ok(false) => Outcome::Present,
+                Err(why) => Outcome::Refused(format!("'{key}' of '{bucket}': {why}")),
+            })
+        } else {
+            // An earlier attempt may have succeeded.
+            let reads_first = continues || attempt > 0 || matches!(content, StoredContent::Crdt(_));
+            write_once(client, (&bucket, &key), &content, reads_first).await
+        };
+        let error = match written {
             Ok(outcome) => return Ok(outcome),
             Err(error) => error,
         };
-        // The attempt may have succeeded.
-        reads_first = true;
+        attempt += 1;
         if retries.wait_to_write(&error, client, &bucket).await {
             continue;
         }

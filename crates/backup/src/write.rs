@@ -139,7 +139,7 @@ pub fn has_exactly(expected: &[StoredValue], stored: impl Iterator<Item = Stored
 
 /// The lifetime of a stored value. A value without an expiry never expires, even if its bucket has
 /// a `ttl`.
-fn lifetime(expires_ms: Option<u64>) -> Lifetime {
+pub(crate) fn lifetime(expires_ms: Option<u64>) -> Lifetime {
     expires_ms.map_or(Lifetime::Unlimited, Lifetime::Until)
 }
 

@@ -210,6 +210,91 @@ async fn a_backup_is_restored_into_a_cluster_of_another_size() {
     assert_eq!(copy["likes-of-monday/page"], "41 until None");
 }
 
+/// Changes a value of each kind. Each name stands for a client, which also adds this amount.
+async fn change_crdts(client: &Client, name: &str, amount: i64) {
+    let ensure = async |bucket, kind| client.bucket(bucket).kind(kind).ensure().await.unwrap();
+    let likes = ensure("likes", Kind::Counter).await;
+    likes.counter("page").add(amount).await.unwrap();
+    let tags = ensure("tags", Kind::Set).await;
+    tags.set("photo").add(name).await.unwrap();
+    let ada = ensure("people", Kind::Map).await.map("ada");
+    ada.counter("visits").add(amount).await.unwrap();
+    ada.register("editor").set(name).await.unwrap();
+    ada.register(name).set("was here").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_merges_with_the_crdts_that_clients_change() {
+    let (old, expected) = (Cluster::start(1), Cluster::start(1));
+    let (old, expected) = (old.client(), expected.client());
+    change_crdts(&old, "backup", 41).await;
+    change_crdts(&expected, "backup", 41).await;
+    change_crdts(&expected, "client", 5).await;
+    let buckets = ["likes", "people", "tags"];
+    let expected = contents(&expected, &buckets).await;
+    // At the limited rate, these values delay the CRDTs by a second or more.
+    for bucket in ["a", "b", "c", "zy", "zz"] {
+        old.bucket(bucket).put("k", vec![0; 1 << 20]).await.unwrap();
+    }
+    let destination = Destination::new();
+    let backup = destination.back_up(&old).await.manifest;
+    let slow = |continues| RestoreOptions {
+        continues,
+        bytes_per_second: Some(1 << 20),
+        ..RestoreOptions::default()
+    };
+    let continued = RestoreOptions {
+        continues: true,
+        ..RestoreOptions::default()
+    };
+    for is_interrupted in [false, true] {
+        let new = Cluster::start(3);
+        let (new, progress) = (new.client(), Progress::default());
+        let start = |options| {
+            Box::pin(restore(
+                &new,
+                &destination.repository,
+                &backup,
+                options,
+                &progress,
+            ))
+        };
+        let has_key = async |bucket: &str| {
+            while !matches!(new.bucket(bucket).keys().await.as_deref(), Ok([_])) {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        let (first, second) = (slow(false), slow(true));
+        let mut running = start(&first);
+        tokio::select! {
+            restored = &mut running => panic!("it was too fast: {restored:?}"),
+            () = has_key("a") => {}
+        }
+        change_crdts(&new, "client", 5).await;
+        if is_interrupted {
+            drop(running);
+            // The second run merges the CRDTs, and is interrupted, too.
+            tokio::select! {
+                restored = start(&second) => drop(restored.unwrap()),
+                () = has_key("zy") => {}
+            }
+            running = start(&continued);
+        }
+        assert_eq!(running.await.unwrap().refused_count, 0);
+        assert_eq!(contents(&new, &buckets).await, expected);
+    }
+
+    // These values contain the backup already, although no restore has written them.
+    let before = contents(&old, &buckets).await;
+    let restored = destination.restore_latest(&old, &continued).await;
+    assert_eq!(contents(&old, &buckets).await, before);
+    let remarks = restored.remarks.join("\n");
+    assert!(
+        remarks.contains("'likes' has no unfinished restore"),
+        "{remarks}"
+    );
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_of_a_set_also_sets_its_expiry() {
     let cluster = Cluster::start(3);

@@ -114,7 +114,7 @@ struct Restore {
     #[arg(long = "as", value_name = "NAME", requires = "buckets")]
     new_name: Option<String>,
 
-    /// Continue an interrupted restore: keys that have a value stay as they are
+    /// Continue an interrupted restore: it replaces no value that a key has
     #[arg(long = "continue")]
     continues: bool,
 
