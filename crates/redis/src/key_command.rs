@@ -72,6 +72,12 @@ impl KeyCommand {
         KeyCommand::of(&RESTORE, vec![encoded.freeze()])
     }
 
+    /// Whether this is a [`KeyCommand::restore`]. It checks the size of its value itself.
+    #[must_use]
+    pub fn is_restore(&self) -> bool {
+        self.command.name == RESTORE.name
+    }
+
     /// Like [`KeyCommand::restore`], and the value gets this expiry time, or none at all.
     pub(crate) fn restore_until(value: &RedisValue, end_ms: Option<u64>) -> KeyCommand {
         let end_ms = end_ms.map_or(-1, |ms| i64::try_from(ms).unwrap_or(i64::MAX));
@@ -89,12 +95,25 @@ impl KeyCommand {
 
     /// Refuses its write if the key may have been written since [`KeyCommand::version`] returned
     /// this version, `age_ms` milliseconds ago. An empty version is that of an empty record.
+    ///
+    /// It also refuses the write if this `generation` of the bucket was dropped, as by `FLUSHDB`. A
+    /// drop leaves no tombstones, so the version cannot show a value that it has removed.
     #[must_use]
-    pub fn if_version(version: Bytes, age_ms: u64) -> KeyCommand {
-        KeyCommand::of(&IF_VERSION, vec![version, age_ms.to_string().into()])
+    pub fn if_version(version: Bytes, age_ms: u64, generation: u32) -> KeyCommand {
+        let [age_ms, generation] = [age_ms, generation.into()].map(|n| n.to_string().into());
+        KeyCommand::of(&IF_VERSION, vec![version, age_ms, generation])
     }
 
-    /// The arguments of [`KeyCommand::if_version`], if this is such a command.
+    /// The generation in [`KeyCommand::if_version`], if this is such a command.
+    #[must_use]
+    pub fn expected_generation(&self) -> Option<u32> {
+        (self.command.name == IF_VERSION.name).then(|| {
+            let generation = number(&self.arguments[2]).and_then(|n| u32::try_from(n).ok());
+            generation.unwrap_or(0)
+        })
+    }
+
+    /// The version and its age in [`KeyCommand::if_version`], if this is such a command.
     #[must_use]
     pub fn expected_version(&self) -> Option<(&Bytes, u64)> {
         (self.command.name == IF_VERSION.name).then(|| {

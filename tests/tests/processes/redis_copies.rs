@@ -89,3 +89,31 @@ fn an_import_says_why_a_value_is_refused() {
     let refused = cluster.cli(&["import", &path]).expect(1);
     assert!(refused.stderr.contains("50000 items"), "{refused:?}");
 }
+
+#[test]
+fn values_of_the_largest_size_are_imported_and_restored() {
+    let (cluster, addresses) = start_redis(1, &["--value-bytes-max", "10000"]);
+    let mut client = RedisClient::connect(&addresses[0]);
+    let half = "x".repeat(4_999);
+    assert_eq!(client.ask(&["SETRANGE", "string", "9999", "x"]), ":10000");
+    for field in ["a", "b"] {
+        assert_eq!(client.ask(&["HSET", "hash", field, &half]), ":1");
+    }
+    let path = |name| cluster.dir().join(name).display().to_string();
+    let (lines, backups) = (path("lines"), path("backups"));
+    cluster.ok(&["export", "redis-0", "--file", &lines]);
+    cluster.ok(&["import", &lines, "--bucket", "redis-1"]);
+    std::fs::create_dir(&backups).unwrap();
+    cluster.ok(&["backup", "create", "--to", &backups]);
+    let restore = ["backup", "restore", "--from", &backups];
+    cluster.ok(&[&restore[..], &["--bucket", "redis-0", "--as", "redis-2"]].concat());
+    let content = |bucket| cluster.ok(&["export", bucket]).text().replace(bucket, "");
+    assert_eq!(content("redis-1"), content("redis-0"));
+    assert_eq!(content("redis-2"), content("redis-0"));
+
+    let value = json!({"string": "x".repeat(10_001)});
+    let line = json!({"bucket": "redis-0", "key": "k", "type": "redis", "value": value});
+    std::fs::write(&lines, line.to_string()).unwrap();
+    let refused = cluster.cli(&["import", &lines]).expect(1);
+    assert!(refused.stderr.contains("10001 bytes"), "{refused:?}");
+}

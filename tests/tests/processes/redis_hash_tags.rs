@@ -139,6 +139,29 @@ fn watch_notices_a_value_that_came_and_went() {
     assert_eq!(ask(&mut client, "GET {k}:claims"), "6");
 }
 
+#[test]
+fn watch_notices_a_new_key_that_a_flush_removes() {
+    let (_cluster, addresses) = start_redis(3, &[]);
+    let [mut client, mut other] = [0, 1].map(|at| RedisClient::connect(&addresses[at]));
+    // The first round has no bucket yet.
+    for flush in ["FLUSHDB", "FLUSHDB", "FLUSHALL"] {
+        for command in ["INCR {k}:claims", "INCR elsewhere", "PING"] {
+            assert_eq!(ask(&mut client, "WATCH k"), "+OK");
+            assert_eq!(ask(&mut other, "SET k 1"), "+OK");
+            assert_eq!(ask(&mut other, flush), "+OK");
+            // A further `WATCH` does not forget the flush.
+            let lines = ["WATCH {k}:more", "MULTI", command, "EXEC"];
+            assert_eq!(pipeline(&mut client, &lines), "*-1", "{flush}, {command}");
+            assert!(pipeline(&mut other, &lines).starts_with("*1 "), "{command}");
+        }
+    }
+    // Neither the creation of the bucket nor the flush of another database is a change.
+    assert_eq!(pipeline(&mut client, &["SELECT 1", "WATCH k"]), "+OK");
+    assert_eq!(ask(&mut other, "FLUSHDB"), "+OK");
+    let lines = ["MULTI", "INCR k", "EXEC"];
+    assert_eq!(pipeline(&mut client, &lines), "*1 :1");
+}
+
 /// Symfony's cache does this, because it expects Redis Cluster.
 #[test]
 fn a_script_can_catch_the_error_for_a_second_hash_tag() {

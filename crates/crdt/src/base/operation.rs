@@ -143,6 +143,22 @@ impl Operation {
         }
     }
 
+    /// The generation of the bucket in which a client has watched the key, if the operation is the
+    /// condition of a `WATCH`.
+    #[must_use]
+    pub fn watched_generation(&self) -> Option<u32> {
+        match self {
+            Operation::Redis(command) => command.expected_generation(),
+            _ => None,
+        }
+    }
+
+    /// Whether an encoded operation replaces a Redis value by one from a backup or an import.
+    #[must_use]
+    pub fn is_restore(encoded: &Bytes) -> bool {
+        matches!(Operation::decode(encoded), Ok(Operation::Redis(command)) if command.is_restore())
+    }
+
     /// Whether a delayed duplicate of an encoded operation leaves all later writes intact. This is
     /// true for commands that only read, and for increments that have an operation id.
     ///

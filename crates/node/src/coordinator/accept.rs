@@ -243,7 +243,14 @@ fn action(action: &Action, limits: &Limits) -> Result<(), Refusal> {
                 false => Ok(()),
             }
         }
-        Action::Change(_) => size(action.bytes(), limits),
+        // The encoding of a restored Redis value is larger than the value. So the replica checks
+        // the value itself, and only the frame of the request limits the encoding.
+        Action::Change(change) => {
+            size(action.bytes(), limits).or_else(|refusal| match &change.operations[..] {
+                [only] if quorate_crdt::Operation::is_restore(only) => Ok(()),
+                _ => Err(refusal),
+            })
+        }
         Action::Delete | Action::Expire(_) => Ok(()),
     }
 }

@@ -93,7 +93,9 @@ fn a_watched_version_fails_after_a_new_tombstone_or_its_possible_purge() {
         panic!("no version");
     };
     let holds = |c: &mut Cluster, age_ms| {
-        let answer = c.call(0, request(KeyCommand::if_version(version.clone(), age_ms)));
+        // The bucket is never flushed, so its generation does not matter.
+        let condition = KeyCommand::if_version(version.clone(), age_ms, u32::MAX);
+        let answer = c.call(0, request(condition));
         !matches!(answer, Answer::Refused(Refusal::ConditionFailed(_)))
     };
     assert!(holds(&mut c, 0));

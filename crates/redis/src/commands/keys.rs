@@ -35,11 +35,11 @@ pub(crate) static RESTORE: Command = row("restore", -3, Replaces(|_| true), OneK
 /// The two internal commands behind `WATCH`. They need the stored record, so the replica evaluates
 /// them. On a value in memory, they do nothing.
 pub(crate) static VERSION: Command = row("version", 2, Reads, OneKey(exists));
-pub(crate) static IF_VERSION: Command = row("ifversion", 4, Reads, OneKey(exists));
+pub(crate) static IF_VERSION: Command = row("ifversion", 5, Reads, OneKey(exists));
 
-/// A restored value may have so many times the items of other values, because several regions may
-/// have filled it.
-const RESTORE_ITEMS_FACTOR: usize = 4;
+/// A restored collection may have so many times the items and bytes of other values, because
+/// several regions may have filled it.
+const RESTORE_FACTOR: usize = 4;
 
 /// How a command writes an expiry time.
 #[derive(Clone, Copy)]
@@ -166,10 +166,15 @@ fn restore(
     let encoded = arguments.bytes()?;
     let unreadable = |_| Error::invalid("the value to restore cannot be read");
     let items = RedisValue::items_in(encoded.clone()).map_err(unreadable)?;
-    let items_max = draft.limits.items_max.saturating_mul(RESTORE_ITEMS_FACTOR);
+    let items_max = draft.limits.items_max.saturating_mul(RESTORE_FACTOR);
     check_limit("items", items, items_max, 0)?;
     budget.spend_steps(items * Budget::STEPS_PER_ITEM)?;
     let value = RedisValue::decode(encoded.clone()).map_err(unreadable)?;
+    let bytes_max = match value {
+        RedisValue::String(_) => draft.limits.bytes_max,
+        _ => draft.limits.bytes_max.saturating_mul(RESTORE_FACTOR),
+    };
+    check_limit("bytes", value.bytes(), bytes_max, 0)?;
     let end_ms = match arguments.rest() {
         [] => draft.default_end(),
         // A negative number stands for no expiry time.

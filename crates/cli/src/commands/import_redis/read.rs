@@ -6,9 +6,9 @@
 use bytes::Bytes;
 use quorate_backup::StoredCrdt;
 use quorate_crdt::redis::to_text;
-use quorate_crdt::{Limits, Operation, Value as TypedValue};
+use quorate_crdt::{Limits, Value as TypedValue};
 use quorate_protocol::KEY_BYTES_MAX;
-use quorate_redis::{KeyCommand, RedisValue, Score};
+use quorate_redis::{RedisValue, Score};
 use redis::{Cmd, Value as Answer, cmd};
 
 use super::source::Source;
@@ -258,13 +258,13 @@ impl Reader<'_> {
         (value, expires_ms): (RedisValue, Option<u64>),
         checks_fields: bool,
     ) -> Result<Work, Failure> {
-        let stored = Operation::Redis(KeyCommand::restore(&value)).encode();
+        let bytes = value.bytes();
         let checked = check("items", value.items(), Limits::default().items_max)
             .and_then(|()| match value {
-                RedisValue::List(_) => check("bytes", value.bytes(), RedisValue::LIST_BYTES_MAX),
+                RedisValue::List(_) => check("bytes", bytes, RedisValue::LIST_BYTES_MAX),
                 _ => Ok(()),
             })
-            .and_then(|()| check("bytes", stored.len(), self.value_bytes_max));
+            .and_then(|()| check("bytes", bytes, self.value_bytes_max));
         if let Err(why) = checked {
             return Ok(Work::LeaveOut(why));
         }
@@ -280,7 +280,7 @@ impl Reader<'_> {
             }
         }
         let value = TypedValue::Redis(value);
-        Ok(Work::Store(StoredCrdt { value, expires_ms }, stored.len()))
+        Ok(Work::Store(StoredCrdt { value, expires_ms }, bytes))
     }
 }
 

@@ -3,7 +3,8 @@
 //! Only the connection knows them, so nodes keep no state for a watch.
 //!
 //! A version has two parts. The context covers what clients see. The version vector also covers
-//! tombstones, so the replica detects a value that came and went.
+//! tombstones, so the replica detects a value that came and went. `FLUSHDB` leaves no tombstones,
+//! so a watch also has the generation of the bucket.
 //!
 //! All commands of the client on the watched hash tag run as optimistic transactions, and compare
 //! the contexts, too.
@@ -114,6 +115,9 @@ pub(crate) async fn watch_keys(
     }
     for _ in 1..keys.len() {
         caller.wait_for_quota().await;
+    }
+    if watch.keys().len() == 0 {
+        watch.generation = caller.enter().await?.generation().await?;
     }
     let distinct = BTreeSet::from_iter(keys);
     let vectors = read_vectors(caller, &distinct, memory).await?;

@@ -34,6 +34,14 @@ impl Store {
         self.call(request(self.caller.database, action)).await
     }
 
+    /// The generation of the bucket, also if it was not created yet.
+    pub(crate) async fn generation(&self) -> Result<u32, Error> {
+        match self.ask(BucketAction::Show).await {
+            Answer::Bucket(bucket) => Ok(bucket.generation),
+            answer => Err(error_of(answer, false)),
+        }
+    }
+
     /// The time to live that the bucket gives to new values, in milliseconds.
     pub(super) async fn ttl_ms(&self) -> Result<Option<u64>, Error> {
         let known = &self.caller.context.databases.ttls[usize::from(self.caller.database)];

@@ -18,6 +18,8 @@ pub(crate) struct Watch {
     contexts: BTreeMap<Bytes, u64>,
     /// For each key, its version vector.
     vectors: BTreeMap<Bytes, Bytes>,
+    /// The generation of the bucket before the first version was read.
+    pub(crate) generation: u32,
     /// When the first `WATCH` began.
     since: Instant,
     /// Whether a transaction has found another version of a key.
@@ -41,6 +43,7 @@ impl Watch {
             hash_tag: Bytes::copy_from_slice(hash_tag_of(key)),
             contexts: BTreeMap::new(),
             vectors: BTreeMap::new(),
+            generation: 0,
             since: Instant::now(),
             has_changed: Arc::default(),
             has_failed: false,
@@ -63,12 +66,14 @@ impl Watch {
                 .sum::<usize>()
     }
 
-    /// For each key, the command that refuses a write if the version vector has grown.
+    /// For each key, the command that refuses a write if the version vector has grown, or if the
+    /// database was emptied.
     pub(crate) fn conditions(&self) -> Vec<(&Bytes, KeyCommand)> {
         let age_ms = self.since.elapsed().as_millis() as u64;
+        let condition = |vector| KeyCommand::if_version(vector, age_ms, self.generation);
         let vectors = self.vectors.iter();
         vectors
-            .map(|(key, vector)| (key, KeyCommand::if_version(vector.clone(), age_ms)))
+            .map(|(key, vector)| (key, condition(vector.clone())))
             .collect()
     }
 

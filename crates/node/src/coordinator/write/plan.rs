@@ -332,6 +332,13 @@ fn action_of(
     operations: Vec<Operation>,
 ) -> Result<quorate_crdt::Action, Refusal> {
     use quorate_crdt::Action as To;
+    let watched = operations.iter().filter_map(Operation::watched_generation);
+    if let Some(generation) = watched.min()
+        && generation < cx.buckets.entry(&target.bucket).dropped_before()
+    {
+        let why = format!("bucket '{}' was emptied since WATCH", target.bucket);
+        return Err(Refusal::ConditionFailed(why));
+    }
     if let Some(kind) = operations.first().and_then(Operation::kind_of_command)
         && !target.policy.values.has_commands
     {
