@@ -11,6 +11,7 @@
 //! request. The state and the decisions of a single mechanism belong in the folder of that
 //! mechanism.
 
+mod backlog;
 pub(crate) mod buckets;
 pub(crate) mod clocks;
 pub(crate) mod commit_reports;

@@ -52,6 +52,10 @@ pub struct PeerLink {
     pub round_trip: Duration,
     /// Bytes sent per second, averaged over the last few seconds.
     pub bytes_per_second: u64,
+    /// The bytes of writes and requests that wait to be sent. Anti-entropy does not count.
+    pub queued_bytes: u64,
+    /// Whether a full queue has dropped the copy of a write since the last measurement.
+    pub has_dropped: bool,
 }
 
 impl PeerLink {

@@ -267,6 +267,7 @@ impl Node {
                     is_nearly_full: full.is_some(),
                 });
                 self.cx.host_stats = *host_stats;
+                self.cx.sample_region_queues();
                 let off_max = self.cx.config.limits.clock_off_max;
                 self.cx
                     .clocks

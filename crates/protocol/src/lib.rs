@@ -98,7 +98,7 @@ pub use overview::{NodeOverview, NodeState, Overview, ReportedStatus};
 pub use progress::{LayoutPart, LayoutProgress, LayoutStage, NodeProgress};
 pub use quorum_timeout::{QuorumCause, QuorumTimeout};
 pub use redis_traffic::{RedisRefusal, RedisTraffic};
-pub use regions::{RegionLink, RegionOverview, RegionReplicas, RegionState};
+pub use regions::{Backlog, RegionLink, RegionOverview, RegionReplicas, RegionState};
 pub use repair::{
     KEYS_WITH_TOMBSTONES_MAX, MaintenanceStatus, OldestExchange, Repair, Repaired, Work,
     WorkProgress,

@@ -159,6 +159,15 @@ impl Overview {
     pub fn new(status: &ClusterStatus, layout: &Layout, now_s: u64) -> Overview {
         let load = layout.load();
         let replicas: u64 = load.values().map(|load| u64::from(load.replicas)).sum();
+        let links = regions::links(status);
+        let here = layout.node_by_name(&status.node);
+        let here = here.map_or("", |spec| spec.region.as_str());
+        // A node behind a congested link may answer too late, although it is connected.
+        let is_late = |node: &NodeSpec| {
+            let mut asked = status.nodes.iter().filter(|by| by.name == status.node);
+            regions::is_congested(&links, here, &node.region)
+                && asked.all(|by| !by.unreachable.contains(&node.name))
+        };
         let mut nodes: Vec<NodeOverview> = layout
             .nodes()
             .iter()
@@ -178,7 +187,7 @@ impl Overview {
                     machine: spec.machine_name().to_owned(),
                     weight: spec.weight,
                     state: match reported {
-                        None if is_cut_off(status, spec) => NodeState::CutOff,
+                        None if is_cut_off(status, spec) || is_late(spec) => NodeState::CutOff,
                         None => NodeState::Down,
                         Some(NodeStatus {
                             not_ready: None, ..
@@ -192,14 +201,15 @@ impl Overview {
             })
             .collect();
         nodes.sort_by_key(|node| node.id);
-        let links = regions::links(status);
-        let here = layout.node_by_name(&status.node);
-        let here = here.map_or("", |spec| spec.region.as_str());
         let regions = regions::overview(&nodes, &links, here);
+        let catching_up = regions::notes(&links);
         let last_backup = concerns::backups::last(&nodes);
         let refusals = crate::redis_traffic::refusals(&nodes);
         let mut concerns = concerns::concerns(&nodes, (&regions, &links), status, now_s);
-        concerns.splice(0..0, regions::concerns(&regions, &links, &status.node));
+        concerns.splice(
+            0..0,
+            regions::concerns(&regions, &links, &status.node, here),
+        );
         Overview {
             cluster: layout.cluster().to_string(),
             layout_version: layout.version(),
@@ -212,6 +222,7 @@ impl Overview {
             notes: non_member_notes(status, layout)
                 .into_iter()
                 .chain(layout_change_note(status, layout))
+                .chain(catching_up)
                 .chain(last_backup)
                 .chain(refusals)
                 .chain(crate::concerns::expired::notes(status))

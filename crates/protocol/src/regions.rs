@@ -67,6 +67,21 @@ pub struct RegionLink {
     pub lag_ms: u64,
     /// Seconds since any node there was reachable. Absent if one is reachable now.
     pub unreachable_s: Option<u64>,
+    /// Absent unless writes have queued for this link for 16 seconds.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub backlog: Option<Backlog>,
+}
+
+/// The trend of the writes that wait for a link between regions.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum Backlog {
+    /// The link is catching up.
+    Draining,
+    /// Clients write more than the link carries.
+    Growing,
 }
 
 impl RegionLink {
@@ -78,6 +93,7 @@ impl RegionLink {
         };
         self.bytes_per_second += other.bytes_per_second;
         self.lag_ms = self.lag_ms.max(other.lag_ms);
+        self.backlog = self.backlog.max(other.backlog);
         // If one node reaches the region, the link works. A restarted node counts only the time
         // since its start, so the longer time is correct.
         let both = self.unreachable_s.zip(other.unreachable_s);
@@ -164,17 +180,28 @@ pub(crate) fn is_cut(links: &[RegionLink], from: &str, to: &str) -> bool {
     links.any(|link| link.to == to && link.unreachable_s.is_some())
 }
 
+/// Whether writes queue between two regions, in either direction. Requests for the status may then
+/// time out, too.
+pub(crate) fn is_congested(links: &[RegionLink], one: &str, other: &str) -> bool {
+    let mut links = links.iter().filter(|link| link.backlog.is_some());
+    links.any(|link| [(one, other), (other, one)].contains(&(&*link.from, &*link.to)))
+}
+
 /// The problems that affect whole regions, one sentence each.
 pub(crate) fn concerns(
     regions: &[RegionOverview],
     links: &[RegionLink],
     asked: &str,
+    here: &str,
 ) -> Vec<String> {
     let away = |name: &str| {
         let mut regions = regions.iter().filter(|region| region.name == name);
         regions.any(|region| region.state == RegionState::Unreachable)
     };
-    let unreachable = regions.iter().filter(|region| away(&region.name));
+    let unreachable = regions.iter().filter(|region| {
+        let is_late = region.unreachable_s.is_none() && is_congested(links, here, &region.name);
+        away(&region.name) && !is_late
+    });
     let unreachable = unreachable.map(|region| {
         let whose = match region.nodes {
             1 => "its node does not answer".to_owned(),
@@ -203,7 +230,28 @@ pub(crate) fn concerns(
             span_text(seconds)
         ))
     });
-    unreachable.chain(between).collect()
+    let saturated = with_backlog(links, Backlog::Growing).map(|link| {
+        let (from, to, lag) = (&link.from, &link.to, span_text(link.lag_ms / 1_000));
+        format!(
+            "The link from region {from} to region {to} cannot keep up: {to} is {lag} behind, and \
+             the backlog grows. Give the link more bandwidth, write less, or limit buckets to one \
+             region."
+        )
+    });
+    unreachable.chain(between).chain(saturated).collect()
+}
+
+/// A note for each link that is catching up.
+pub(crate) fn notes(links: &[RegionLink]) -> Vec<String> {
+    let draining = with_backlog(links, Backlog::Draining).map(|link| {
+        let (from, to, lag) = (&link.from, &link.to, span_text(link.lag_ms / 1_000));
+        format!("The link from region {from} to region {to} is catching up: {to} is {lag} behind.")
+    });
+    draining.collect()
+}
+
+fn with_backlog(links: &[RegionLink], trend: Backlog) -> impl Iterator<Item = &RegionLink> {
+    links.iter().filter(move |link| link.backlog == Some(trend))
 }
 
 #[cfg(test)]
@@ -241,6 +289,10 @@ mod tests {
     /// The overview from node 2, in `eu`. The `silent` nodes do not answer it. For each pair in
     /// `cut`, no node of the first region reaches the second.
     fn overview(silent: &[u64], cut: &[(&str, &str)]) -> Overview {
+        Overview::new(&status(silent, cut), &layout(), 0)
+    }
+
+    fn status(silent: &[u64], cut: &[(&str, &str)]) -> ClusterStatus {
         let reported = (1..=6).filter(|node| !silent.contains(node));
         let reported = reported.map(|id| {
             let others = REGIONS.into_iter().filter(|to| *to != region_of(id));
@@ -256,6 +308,7 @@ mod tests {
                         bytes_per_second: 100,
                         lag_ms: 10 + id,
                         unreachable_s: is_cut(to).then_some(60 + id),
+                        backlog: None,
                     })
                     .collect(),
                 unreachable: (1..=6)
@@ -265,13 +318,34 @@ mod tests {
                 ..NodeStatus::default()
             }
         });
-        let status = ClusterStatus {
+        ClusterStatus {
             node: "node-2".into(),
             nodes: reported.collect(),
             silent: silent.iter().copied().map(name).collect(),
             ..ClusterStatus::default()
+        }
+    }
+
+    #[test]
+    fn a_saturated_link_is_blamed_instead_of_the_nodes_behind_it() {
+        let concerns = |silent: &[u64], lost: &[u64]| {
+            let mut status = status(silent, &[]);
+            for node in &mut status.nodes {
+                node.unreachable = lost.iter().copied().map(name).collect();
+            }
+            let asked = status.nodes.iter_mut().find(|node| node.id == 2).unwrap();
+            let to_us = &mut asked.regions[1];
+            (to_us.backlog, to_us.lag_ms) = (Some(Backlog::Growing), 46_000);
+            Overview::new(&status, &layout(), 0).concerns
         };
-        Overview::new(&status, &layout(), 0)
+        let words = "The link from region eu to region us cannot keep up: us is 46s behind";
+        for late in [&[][..], &[3], &[3, 6]] {
+            let found = concerns(late, &[]);
+            assert!(found.len() == 1 && found[0].starts_with(words), "{found:?}");
+        }
+        // A node that no other node reaches is still named, and so is one behind another link.
+        assert!(concerns(&[3], &[3])[1].starts_with("node-3 does not answer"));
+        assert!(concerns(&[4], &[])[1].starts_with("node-4 does not answer"));
     }
 
     #[test]
@@ -299,6 +373,7 @@ mod tests {
             bytes_per_second: 200,
             lag_ms: 14,
             unreachable_s: None,
+            backlog: None,
         };
         assert_eq!(overview.links[0], expected);
     }

@@ -395,8 +395,13 @@ impl Sender {
     /// Bytes from [`Sender::send_background`] that the peer has not acknowledged yet.
     #[must_use]
     pub fn queued_background(&self) -> usize {
-        let bytes = |priority| self.link.outbox.background(priority).bytes();
-        bytes(Priority::Low) + bytes(Priority::Lowest)
+        self.queued_with(Priority::Low) + self.queued_with(Priority::Lowest)
+    }
+
+    /// The part of [`Sender::queued_background`] that has this priority.
+    #[must_use]
+    pub fn queued_with(&self, priority: Priority) -> usize {
+        self.link.outbox.background(priority).bytes()
     }
 
     /// Sends an empty datagram. The peer's QUIC acknowledges it, and its receiver does not see it.

@@ -1,9 +1,12 @@
 //! Tests what operators see of a cluster in three regions, which are connected by slow links.
 
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
+use quorate_tests::judgement::StopOnDrop;
 use quorate_tests::network::{self, Link, Network};
 use quorate_tests::{Cluster, http, wait_until};
+use rand::{RngCore as _, SeedableRng as _};
 use serde_json::{Value, json};
 
 /// The timeout for each condition, also on a busy machine.
@@ -109,4 +112,54 @@ fn an_unreachable_region_is_one_problem_and_lags_until_it_has_caught_up() {
         assert_eq!(read.status(), 200, "the lag is small, and data is missing");
     }
     let _ = table("ap is back");
+}
+
+/// With `--nocapture`, the test prints the output of `quorate status` for the documentation.
+#[test]
+fn a_link_that_cannot_keep_up_is_named_until_its_backlog_shrinks() {
+    let mut cluster = Cluster::init_as(2, 0, &["--regions", "eu,us"]);
+    let network = network::between(&cluster, 2, 1);
+    let narrow = Link {
+        delay: Duration::from_millis(40),
+        bytes_per_second: Some(250_000),
+        ..Link::default()
+    };
+    network.set_regions("eu", "us", narrow);
+    cluster.start_all();
+    let status = |node: u16| {
+        network.place_clients(node);
+        let table = cluster.ok(&["status", "--endpoint", &cluster.address(node)]);
+        println!("{}", table.text());
+        table.text().to_owned()
+    };
+    let link = "The link from region eu to region us";
+    let is_named = |text: &str| text.contains(&format!("! {link} cannot keep up: us is "));
+    let is_over = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let _stop = StopOnDrop(&is_over);
+        // This client writes up to 600 kB per second, which cannot be compressed.
+        scope.spawn(|| {
+            let mut random = rand_chacha::ChaCha8Rng::seed_from_u64(1);
+            let mut value = vec![0; 60_000];
+            for key in (0..).take_while(|_| !is_over.load(Ordering::Relaxed)) {
+                random.fill_bytes(&mut value);
+                let url = cluster.url(EU, "b", &format!("{key}"));
+                let paced = Instant::now() + Duration::from_millis(100);
+                http().put(&url).send(&value[..]).expect("an answer");
+                std::thread::sleep(paced.saturating_duration_since(Instant::now()));
+            }
+        });
+        for node in [EU, 2] {
+            assert!(wait_until(TIMEOUT, || {
+                std::thread::sleep(Duration::from_secs(2));
+                let text = status(node);
+                is_named(&text) && text.matches("\n! ").count() == 1
+            }));
+        }
+    });
+    assert!(wait_until(TIMEOUT, || {
+        std::thread::sleep(Duration::from_secs(2));
+        let text = status(EU);
+        text.contains(&format!("{link} is catching up")) && text.contains("All is well.")
+    }));
 }

@@ -17,6 +17,7 @@ use quorate_protocol::{Refusal, RegionLink, ReplicaReply, RequestId, VnodeId};
 use quorate_ring::NodeId;
 
 use crate::context::NodeContext;
+use crate::context::backlog::{QueueSample, QueueTrend};
 use crate::host_stats::PeerLink;
 use crate::small_map::SmallMap;
 use crate::time::Time;
@@ -26,6 +27,9 @@ const RECENT: Duration = Duration::from_secs(60);
 /// The maximum number of trials that count. Between regions that are 100 ms apart, there are about
 /// ten trials per second.
 const TRIALS_MAX: usize = 256;
+/// A standing queue is a backlog only if writes take this long. A fast link has many bytes in flight,
+/// too.
+const BACKLOG_LAG_MIN: Duration = Duration::from_secs(2);
 
 /// The other regions of the live layouts.
 #[derive(Debug, Default)]
@@ -52,6 +56,7 @@ struct Region {
     away: SmallMap<NodeId, Time>,
     /// How long recent trials took to reach all replicas there, and when each ended.
     lags: VecDeque<(Time, Duration)>,
+    queues: QueueTrend,
 }
 
 /// The write that is being timed.
@@ -206,6 +211,26 @@ impl NodeContext {
         }
     }
 
+    /// The driver has measured the send queues.
+    pub(crate) fn sample_region_queues(&mut self) {
+        let mut regions = std::mem::take(&mut self.regions);
+        for (name, region) in &mut regions.others {
+            let links = self.links_to(name);
+            region.queues.add(QueueSample {
+                bytes: links.iter().map(|link| link.queued_bytes).sum(),
+                has_dropped: links.iter().any(|link| link.has_dropped),
+            });
+        }
+        self.regions = regions;
+    }
+
+    /// The links to the reachable nodes of a region.
+    fn links_to(&self, name: &str) -> Vec<&PeerLink> {
+        let links = self.host_stats.links.iter();
+        let links = links.filter(|(n, _)| self.is_up(**n) && self.region_of(**n) == name);
+        links.map(|(_, link)| link).collect()
+    }
+
     // ---- Trials ----
 
     /// The write that is about to be sent becomes the trial, if none is under way and the key has
@@ -294,9 +319,7 @@ impl NodeContext {
 
     fn region_link(&self, name: &str, region: &Region) -> RegionLink {
         let now = self.now;
-        let links = self.host_stats.links.iter();
-        let links = links.filter(|(n, _)| self.is_up(**n) && self.region_of(**n) == name);
-        let links: Vec<&PeerLink> = links.map(|(_, link)| link).collect();
+        let links = self.links_to(name);
         let round_trips = links.iter().map(|link| link.round_trip);
         let round_trip = round_trips.filter(|time| !time.is_zero()).min();
         let behind = region.behind.values().copied().chain(region.lost_at).min();
@@ -312,6 +335,8 @@ impl NodeContext {
         // trip.
         let writes = region.recent_lag(now).unwrap_or(one_way);
         let lag = behind.max(waits).unwrap_or_default().max(writes);
+        let latest = region.lags.back().map(|(_, lag)| *lag);
+        let is_late = waits.max(latest) >= Some(BACKLOG_LAG_MIN);
         RegionLink {
             from: self.region_of(self.config.me).to_owned(),
             to: name.to_owned(),
@@ -319,6 +344,7 @@ impl NodeContext {
             bytes_per_second: links.iter().map(|link| link.bytes_per_second).sum(),
             lag_ms: whole_ms(lag).max(1),
             unreachable_s: region.lost_at.map(|at| now.since(at).as_secs()),
+            backlog: region.queues.backlog().filter(|_| is_late),
         }
     }
 

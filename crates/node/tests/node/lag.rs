@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_node::{HostStats, Input, PeerLink};
-use quorate_protocol::RegionLink;
+use quorate_protocol::{Backlog, RegionLink};
 use quorate_ring::NodeId;
 
 use crate::harness::*;
@@ -44,6 +44,7 @@ fn the_lag_grows_until_a_disconnected_region_has_caught_up() {
         let link = PeerLink {
             round_trip: 2 * FAR,
             bytes_per_second: 100,
+            ..PeerLink::default()
         };
         (NodeId(us), link)
     });
@@ -94,4 +95,52 @@ fn the_lag_grows_until_a_disconnected_region_has_caught_up() {
         !is_behind
     });
     assert!(took > Duration::ZERO);
+}
+
+/// What a node reports in each of 40 seconds, if its queue to `us` has so many KiB in that second.
+/// A queue of 16 MiB drops writes. With `is_late`, a write waits in the queue meanwhile.
+fn backlogs(is_late: bool, queued_kib: impl Fn(u64) -> u64) -> Vec<Option<Backlog>> {
+    let mut d = Distant::new();
+    let delay = if is_late { 100 * SECOND } else { FAR };
+    let caller = d.c.ask(0, put("k", "v"));
+    d.drive(SECOND, delay, |c| c.answer_to(caller).is_some());
+    let report = |second| {
+        let until = d.c.now.after(SECOND);
+        d.drive(2 * SECOND, delay, |c| c.now >= until);
+        let queue = PeerLink {
+            queued_bytes: queued_kib(second).min(16 << 10) << 10,
+            has_dropped: queued_kib(second) > 16 << 10,
+            ..PeerLink::default()
+        };
+        let host_stats = HostStats {
+            links: [(NodeId(3), queue)].into(),
+            ..HostStats::default()
+        };
+        d.c.input(0, Input::HostStats(Box::new(host_stats)));
+        link(&mut d.c, 0).backlog
+    };
+    (0..40).map(report).collect()
+}
+
+#[test]
+fn only_a_standing_queue_that_grows_is_a_saturated_link() {
+    let (growing, draining) = (Some(Backlog::Growing), Some(Backlog::Draining));
+    // The link acknowledges 1.5 MiB at once, every six seconds.
+    let sent = |second: u64| second / 6 * 1_536;
+    for written_kib in [280, 600, 5_000] {
+        let found = backlogs(true, |second| written_kib * (second + 1) - sent(second));
+        assert_eq!(found[..15], [None; 15]);
+        assert_eq!(found[15..], [growing; 25], "{written_kib} KiB per second");
+    }
+    // A burst of three seconds drains, also beside further writes.
+    for written_kib in [0, 100] {
+        let queue = |second: u64| 4_000 * second.min(3) + written_kib * second - sent(second);
+        let found = backlogs(true, queue);
+        assert!(!found.contains(&growing), "{found:?}");
+        assert_eq!(found[39], draining);
+    }
+    let short_bursts = backlogs(true, |second| second % 10 * 1_000);
+    assert_eq!(short_bursts, [None; 40]);
+    // A fast link to a distant region has more and more bytes in flight.
+    assert_eq!(backlogs(false, |second| 100 * (second + 1)), [None; 40]);
 }

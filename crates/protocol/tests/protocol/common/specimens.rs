@@ -174,6 +174,7 @@ fn node_status() -> NodeStatus {
             bytes_per_second: 1 << 16,
             lag_ms: 85,
             unreachable_s: Some(60),
+            backlog: None,
         }],
         backup: Some(BackupStatus {
             last_s: 1_800_000_000,

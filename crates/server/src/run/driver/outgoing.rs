@@ -186,6 +186,7 @@ impl Driver {
                 if priority == Priority::Low {
                     return Err(Refusal::Overloaded);
                 }
+                self.traffic.note_overflow(id);
             }
             Some(Err(SendError::Closed | SendError::Empty)) => {}
         }

@@ -1,11 +1,11 @@
 //! Measures round trips and traffic of the connections to other nodes, once a second.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Instant;
 
 use quorate_node::{PeerLink, SmallMap};
 use quorate_ring::NodeId;
-use quorate_transport::Identity;
+use quorate_transport::{Identity, Priority};
 
 use super::Driver;
 use crate::run::event::{ConnectionId, Direction};
@@ -21,6 +21,15 @@ pub(super) struct Traffic {
     /// The number of bytes sent on each connection.
     sent: HashMap<ConnectionId, u64>,
     links: BTreeMap<NodeId, PeerLink>,
+    /// The connections that have dropped the copy of a write since then.
+    overflowed: HashSet<ConnectionId>,
+}
+
+impl Traffic {
+    /// The queue of a connection was too full for the copy of a write.
+    pub(super) fn note_overflow(&mut self, id: ConnectionId) {
+        self.overflowed.insert(id);
+    }
 }
 
 impl Driver {
@@ -43,10 +52,14 @@ impl Driver {
             let round_trip = link.sender.rtt();
             let peer = links.entry(node).or_insert(PeerLink {
                 round_trip,
-                bytes_per_second: 0,
+                ..PeerLink::default()
             });
             peer.round_trip = peer.round_trip.min(round_trip);
+            let queued = link.sender.unsent() + link.sender.queued_with(Priority::Lowest);
+            peer.queued_bytes += queued as u64;
+            peer.has_dropped |= self.traffic.overflowed.contains(id);
         }
+        self.traffic.overflowed.clear();
         // The first measurement covers the unknown time since the start, so it gives no rate.
         let seconds = self.traffic.measured_at.replace(now);
         let seconds = seconds.map(|last| now.duration_since(last).as_secs_f64().max(0.1));

@@ -1,0 +1,59 @@
+//! Detects a saturated link to another region, by the trend of its send queues.
+//!
+//! The age of a queue cannot tell a saturated link from a burst, because it also grows while the
+//! burst drains. So this module watches the size. As in CoDel (RFC 8289), only a *standing queue*
+//! counts: one that has not emptied for a whole window.
+//!
+//! The transport releases bytes in large batches, so the size is a sawtooth. The queue grows if both
+//! its minimum and its maximum are higher in the second half of the window than in the first.
+
+use std::collections::VecDeque;
+
+use quorate_protocol::Backlog;
+
+/// The number of samples in the window. There is one each second. With fewer, each half would be
+/// shorter than a tooth on a link of 2 Mbit/s. With more, operators would be told later.
+const WINDOW: usize = 16;
+
+/// A queue counts as empty below this size, in bytes.
+const STANDING_BYTES_MIN: u64 = 16 << 10;
+
+/// The send queues to one region, at one moment.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct QueueSample {
+    pub(crate) bytes: u64,
+    /// Whether a full queue has dropped writes since the last sample.
+    pub(crate) has_dropped: bool,
+}
+
+/// The latest samples since the queues were last empty.
+#[derive(Debug, Default)]
+pub(crate) struct QueueTrend(VecDeque<QueueSample>);
+
+impl QueueTrend {
+    pub(crate) fn add(&mut self, sample: QueueSample) {
+        if sample.bytes < STANDING_BYTES_MIN {
+            return self.0.clear();
+        }
+        if self.0.len() == WINDOW {
+            self.0.pop_front();
+        }
+        self.0.push_back(sample);
+    }
+
+    /// `None` without a standing queue.
+    pub(crate) fn backlog(&self) -> Option<Backlog> {
+        if self.0.len() < WINDOW {
+            return None;
+        }
+        let earlier = || self.0.range(..WINDOW / 2).map(|sample| sample.bytes);
+        let later = || self.0.range(WINDOW / 2..).map(|sample| sample.bytes);
+        let grows = later().min() > earlier().min() && later().max() > earlier().max();
+        let overflows = self.0.range(WINDOW / 2..).any(|sample| sample.has_dropped);
+        Some(if grows || overflows {
+            Backlog::Growing
+        } else {
+            Backlog::Draining
+        })
+    }
+}
