@@ -4,8 +4,8 @@
 //! burst drains. So this module watches the size. As in CoDel (RFC 8289), only a *standing queue*
 //! counts: one that has not emptied for a whole window.
 //!
-//! The transport releases bytes in large batches, so the size is a sawtooth. The queue grows if both
-//! its minimum and its maximum are higher in the second half of the window than in the first.
+//! The transport releases bytes in large batches, so the size is a sawtooth. The queue grows if
+//! both its minimum and its maximum are higher in the second half of the window than in the first.
 
 use std::collections::VecDeque;
 

@@ -27,8 +27,8 @@ const RECENT: Duration = Duration::from_secs(60);
 /// The maximum number of trials that count. Between regions that are 100 ms apart, there are about
 /// ten trials per second.
 const TRIALS_MAX: usize = 256;
-/// A standing queue is a backlog only if writes take this long. A fast link has many bytes in flight,
-/// too.
+/// A standing queue is a backlog only if writes take this long. A fast link has many bytes in
+/// flight, too.
 const BACKLOG_LAG_MIN: Duration = Duration::from_secs(2);
 
 /// The other regions of the live layouts.
