@@ -57,12 +57,6 @@ async fn every_refusal_has_its_status() {
             "wrong-layout",
             json!({"layout_version": 7}),
         ),
-        (
-            Refusal::NoReplicas(why()),
-            503,
-            "unavailable",
-            json!({"needed": 1, "answered": 0}),
-        ),
         (Refusal::Corrupt(why()), 503, "corrupt", json!({})),
         (Refusal::Recovering(why()), 503, "recovering", json!({})),
         (Refusal::ReadFailed(why()), 503, "read-failed", json!({})),
@@ -170,4 +164,17 @@ async fn unexpected_answers_are_internal_errors() {
     let content = KeyContent::Values { siblings, context };
     http.store.script(KeyAnswer::Found(content).into());
     http.get(KEY).await.problem(404, "absent");
+}
+
+/// Unlike the refusals above with this status, no other node would accept the request.
+#[tokio::test]
+async fn a_bucket_without_replicas_is_unavailable() {
+    let http = Http::new();
+    let refusal = Refusal::NoReplicas("bucket 'b' has no replicas".to_owned());
+    http.store.script(Answer::Refused(refusal));
+    for method in ["PUT", "GET", "DELETE"] {
+        let reply = http.ask(method, KEY, &[], "").await;
+        let problem = reply.problem(503, "unavailable");
+        assert_eq!(problem["detail"], "Bucket 'b' has no replicas.");
+    }
 }
