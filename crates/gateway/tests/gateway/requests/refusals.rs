@@ -175,6 +175,6 @@ async fn a_bucket_without_replicas_is_unavailable() {
     for method in ["PUT", "GET", "DELETE"] {
         let reply = http.ask(method, KEY, &[], "").await;
         let problem = reply.problem(503, "unavailable");
-        assert_eq!(problem["detail"], "Bucket 'b' has no replicas.");
+        assert_eq!(problem["detail"], "bucket 'b' has no replicas.");
     }
 }
