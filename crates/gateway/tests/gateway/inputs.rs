@@ -335,6 +335,11 @@ impl Case {
         false
     }
 
+    /// Whether RFC 9110 demands that the route ignores this input, unless there is a range.
+    fn needs_range(&self, input: &Input) -> bool {
+        input.name == "if-range" && self.declared.contains(&input.name)
+    }
+
     fn name(&self, inputs: &[&Input]) -> String {
         let all = self.needs.iter().chain(inputs.iter().copied());
         let all: Vec<String> = all.map(|i| format!("{}={}", i.name, i.value)).collect();
@@ -355,7 +360,7 @@ async fn each_input_has_an_effect_or_is_refused() {
     for case in &table.cases {
         assert!(!case.send(&[], true).await.is_refused(), "{case:?}");
         for input in table.inputs_for(case) {
-            if !case.has_effect(input, &[]).await {
+            if !case.needs_range(input) && !case.has_effect(input, &[]).await {
                 ignored.push(case.name(&[input]));
             }
         }
@@ -400,7 +405,7 @@ async fn null_and_repeated_inputs_are_refused() {
             let is_null_taken = if is_member {
                 !case.send(&[&null], true).await.is_refused()
             } else {
-                !case.has_effect(&null, &[]).await
+                !case.needs_range(input) && !case.has_effect(&null, &[]).await
             };
             if is_null_taken {
                 taken.push(case.name(&[&null]));
@@ -424,7 +429,7 @@ async fn no_input_overrides_another_one() {
     for case in table.cases.iter().filter(|case| case.method != "HEAD") {
         let is_value = case.method == "PUT" && case.path.contains("/keys/");
         let mut taken = Vec::new();
-        for input in table.inputs_for(case) {
+        for input in table.inputs_for(case).filter(|one| !case.needs_range(one)) {
             let is_data = is_value && input.place == Place::Member;
             let is_declared = input.place <= Place::Query && case.declared.contains(&input.name);
             if is_declared || !(is_data || case.send(&[input], true).await.is_refused()) {
@@ -513,7 +518,7 @@ async fn an_input_that_its_operation_cannot_use_is_refused() {
         ("DELETE", key, "", &[context, ("if-match", "*")], ""),
         ("PUT", key, "", &[context, ("if-match", "*")], ""),
         ("PUT", key, "", &[("if-modified-since", "now")], ""),
-        ("GET", key, "", &[("range", "bytes=0-1,3-4")], ""),
+        ("GET", key, "", &[("range", "bytes=4-3")], ""),
         ("GET", key, "", &[("authorization", "Bearer")], ""),
         ("GET", key, "", &[("quorate-request-id", "two words")], ""),
         ("GET", "/v1/buckets/b/keys", "max_bytes=100", &[], ""),

@@ -99,11 +99,22 @@ impl Header {
     }
 }
 
+/// Which query parameters a route takes.
+#[derive(Clone, Copy, Debug, Default)]
+enum Query {
+    #[default]
+    None,
+    /// Only those that have no meaning in the API.
+    Unknown,
+    /// The handler checks them.
+    Parsed,
+}
+
 /// What a route takes. The default is nothing.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Inputs {
     headers: &'static [Header],
-    has_query: bool,
+    query: Query,
     has_body: bool,
 }
 
@@ -114,7 +125,13 @@ impl Inputs {
 
     /// The handler reads the query with `params`.
     pub(crate) fn query(mut self) -> Self {
-        self.has_query = true;
+        self.query = Query::Parsed;
+        self
+    }
+
+    /// Parameters without a meaning in the API pass, because monitors add cache busters.
+    pub(crate) fn unknown_parameters(mut self) -> Self {
+        self.query = Query::Unknown;
         self
     }
 
@@ -146,8 +163,10 @@ impl Inputs {
             }
         }
         request_id::check(&parts.headers)?;
-        if !self.has_query {
-            params::at_most_one(parts.uri.query(), &[])?;
+        match self.query {
+            Query::None => _ = params::at_most_one(parts.uri.query(), &[])?,
+            Query::Unknown => params::refuse_known(parts.uri.query())?,
+            Query::Parsed => {}
         }
         if !self.has_body && !body::is_empty(body, patience).await {
             return Err(Problem::malformed(

@@ -36,14 +36,20 @@ impl<'a> Selection<'a> {
 /// Checks the conditions and the range of a get, before it is sent.
 pub(crate) fn check(headers: &HeaderMap) -> Result<(), Problem> {
     conditions::check_syntax(headers)?;
-    let why = match headers.get(RANGE) {
-        None if headers.contains_key(IF_RANGE) => "The header 'if-range' needs the header 'range'.",
-        Some(_) if ByteRange::of(headers).is_none() => {
-            "The header 'range' must have one range of bytes, such as bytes=0-99."
-        }
-        _ => return Ok(()),
-    };
-    Err(Problem::malformed(why))
+    let range = headers.get(RANGE).map(|range| range.to_str().unwrap_or(""));
+    if range.is_some_and(|range| !is_unsupported(range)) && ByteRange::of(headers).is_none() {
+        return Err(Problem::malformed(
+            "The header 'range' must have a range of bytes, such as bytes=0-99.",
+        ));
+    }
+    Ok(())
+}
+
+/// Whether a `Range` header has another unit than bytes, or several ranges. The answer is then the
+/// whole value with status 200 (RFC 9110, section 14.2).
+fn is_unsupported(range: &str) -> bool {
+    let parts = range.split_once('=');
+    parts.is_some_and(|(unit, ranges)| !unit.eq_ignore_ascii_case("bytes") || ranges.contains(','))
 }
 
 /// Checks the conditions of a get of siblings. They have no entity tag, so only `*` matches.
@@ -179,12 +185,10 @@ mod tests {
         }
         for range in [
             "bytes=5-4",
-            "bytes=0-1,3-4",
             "bytes=-",
             "bytes=",
             "bytes=a-b",
             "bytes=--1",
-            "items=0-4",
             "0-4",
         ] {
             let get = parts(Method::GET, &[(RANGE, range)]);

@@ -143,9 +143,8 @@ impl<'a> Route<'a> {
             | Route::Plan
             | Route::Progress
             | Route::GetExperiment
-            | Route::Health
-            | Route::Readiness
             | Route::OpenApi => none,
+            Route::Health | Route::Readiness => none.unknown_parameters(),
             Route::Console(_) => return None,
         })
     }

@@ -157,6 +157,11 @@ async fn probes() {
     let http = Http::new();
     http.get("/healthz").await.is(200);
     http.get("/readyz").await.is(200);
+    // Monitors add cache busters.
+    for path in ["/healthz?t=123", "/readyz?x", "/readyz?_=1&_=%ff"] {
+        http.get(path).await.is(200);
+    }
+    http.get("/readyz?t=1&r=all").await.is(400);
     assert!(
         http.ask("HEAD", "/readyz", &[], "")
             .await

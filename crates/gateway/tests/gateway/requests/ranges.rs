@@ -26,8 +26,15 @@ async fn a_range_returns_a_part_of_a_value() {
 
     let head = http.ask("HEAD", KEY, &[("range", "bytes=2-4")], "").await;
     assert_eq!(head.is(206).header("content-length"), "3");
-    let several = http.get_with(KEY, ("range", "bytes=0-1,4-5")).await;
-    several.problem(400, "malformed");
+    for ignored in [
+        ("range", "bytes=0-1,4-5"),
+        ("range", "items=0-1"),
+        ("if-range", whole.header("etag")),
+    ] {
+        assert_eq!(http.get_with(KEY, ignored).await.is(200).body, whole.body);
+    }
+    let reversed = http.get_with(KEY, ("range", "bytes=5-4")).await;
+    reversed.problem(400, "malformed");
 }
 
 #[tokio::test]

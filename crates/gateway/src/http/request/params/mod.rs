@@ -110,6 +110,9 @@ macro_rules! parameters {
     };
 }
 
+/// The parameters that the handlers of drops and repairs read by themselves.
+const OTHER_NAMES: [&str; 2] = ["confirm", "partition"];
+
 const ANY: &[Operation] = &[Get, Put, Delete, List, Change, Expire, Batch];
 const ON_KEYS: &[Operation] = &[Get, Put, Delete, Change, Expire, Batch];
 const WRITING: &[Operation] = &[Put, Delete, Change, Expire, Batch];
@@ -310,6 +313,19 @@ pub(crate) fn at_most_one(
         }
     }
     Ok(found)
+}
+
+/// Refuses the parameters that any route of the API takes. All others pass.
+pub(crate) fn refuse_known(query: Option<&str>) -> Result<(), Problem> {
+    let is_known =
+        |name: &str| OTHER_NAMES.contains(&name) || PARAMETERS.iter().any(|one| one.text == name);
+    for pair in query.unwrap_or_default().split('&') {
+        let name = pair.split_once('=').map_or(pair, |(name, _)| name);
+        if form_decode(name).is_ok_and(|name| is_known(&name)) {
+            at_most_one(Some(name), &[])?;
+        }
+    }
+    Ok(())
 }
 
 impl Params {
