@@ -24,7 +24,7 @@ impl ClusterArgs {
 
     /// Finds the cluster and connects to it.
     pub(crate) async fn connect(&self) -> Result<Client, Failure> {
-        let client = Client::connect_to_first(self.load()?, None).await;
+        let client = Client::connect_for_command(self.load()?).await;
         client.map_err(Failure::new)
     }
 

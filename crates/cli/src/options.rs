@@ -32,8 +32,8 @@ pub(crate) struct ClusterArgs {
     )]
     pub(crate) endpoints: Vec<String>,
 
-    /// The region to send requests to, instead of the one in client.toml; ignored with --endpoint
-    /// [default: the nearest]
+    /// The region to send requests to, instead of the one in client.toml [default: that of the
+    /// first endpoint; for a gateway, the nearest]
     #[arg(long, value_name = "REGION", env = "QUORATE_REGION")]
     pub(crate) client_region: Option<String>,
 }

@@ -116,7 +116,14 @@ def test_an_empty_end_is_sent() -> None:
     assert recorder.sent(CALLS["range"], end="") != recorder.sent(CALLS["range"])
 
 
-@pytest.mark.parametrize("method", ["get_all", "operation"])
-def test_a_batch_in_a_session_is_refused(method: str) -> None:
+@pytest.mark.parametrize("method", ["get_all", "operation", "keys", "range"])
+def test_a_batch_or_listing_in_a_session_is_refused(method: str) -> None:
     with pytest.raises(ValueError, match="session"):
         CALLS[method](Recorder().client.in_session(Session()))
+
+
+def test_a_watch_in_a_session_is_refused() -> None:
+    bucket = Recorder().client.in_session(Session()).bucket("b")
+    for watch in (bucket.watch, bucket.watch_prefix):
+        with pytest.raises(ValueError, match="session"):
+            watch("k")

@@ -28,7 +28,7 @@ def use_every_method(client: Client, key: str) -> None:
     bucket.expire(key, "1h", only_later=True, **WRITE)
     bucket.delete(key, context=found.context, if_match=found.siblings[0].dot, **WRITE)
     bucket.update_json(key, len)
-    list(bucket.keys(key, after=key, limit=1, **READ))
+    list(client.bucket("client-test").keys(key, after=key, limit=1, **READ))
     bucket = session.bucket("client-test-counters").ensure(kind="counter")
     bucket.counter(key).add(1, max=5, ttl_if_new="1h", **WRITE)
     shown = bucket.show(key, touch="1h", **READ)

@@ -26,7 +26,7 @@ use crate::internal::NodeDescription;
 use crate::latency::RpcKind;
 use crate::link::{Link, NodeConnection, Transport};
 use crate::op_id::OpIds;
-use crate::regions::{RegionPolicy, Regions};
+use crate::regions::{DefaultHome, RegionPolicy, Regions};
 use crate::routing::{RequestProgress, Routes};
 use crate::session::Session;
 use crate::unsent::Unsent;
@@ -100,6 +100,8 @@ pub(crate) struct Shared {
     /// The groupings of the buckets whose properties the client was told. With them, it sends
     /// requests directly to a replica. If it does not know a grouping, a node forwards the request.
     groupings: Mutex<BTreeMap<String, Grouping>>,
+    /// Whether each touched bucket had CRDTs when the client last asked.
+    pub(crate) has_crdts: Mutex<BTreeMap<String, bool>>,
     /// The limits on hedged requests and on retries.
     pub(crate) hedges: Budget,
     pub(crate) retries: Budget,
@@ -192,8 +194,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// - [`Error::Config`] if the file cannot be read, if no endpoint is given, or if the cluster
-    ///   has no region of the configured name.
+    /// - [`Error::Config`] if the file cannot be read, if no endpoint is given, if the cluster has
+    ///   no region of the configured name, or if [`ClientConfig::region_failover`] needs a region.
     /// - [`Error::Credentials`] or [`Error::Socket`] if the client cannot dial at all.
     /// - [`Error::Unreachable`], with what happened at each endpoint.
     pub async fn connect<C>(config: C) -> Result<Client, Error>
@@ -216,18 +218,34 @@ impl Client {
         Ok(client)
     }
 
-    /// Like [`Client::connect_within`], without the search for the nearest region. So a command
-    /// sends its first request to the endpoint that has answered.
+    /// Like [`Client::connect`], for a command. Without a configured region, the home region is
+    /// that of the first listed endpoint.
     ///
     /// # Errors
     ///
     /// As [`Client::connect`].
     #[doc(hidden)]
-    pub async fn connect_to_first(
+    pub async fn connect_for_command(config: ClientConfig) -> Result<Client, Error> {
+        Client::open(config, CONNECT_TIMEOUT, DefaultHome::FirstEndpoint).await
+    }
+
+    /// Like [`Client::connect_within`], without the search for the nearest region. So the first
+    /// request goes to the endpoint that has answered.
+    ///
+    /// # Errors
+    ///
+    /// As [`Client::connect`].
+    #[doc(hidden)]
+    pub async fn connect_to_first(config: ClientConfig, within: Duration) -> Result<Client, Error> {
+        Client::open(config, within, DefaultHome::Nearest).await
+    }
+
+    async fn open(
         config: ClientConfig,
-        within: impl Into<Option<Duration>>,
+        within: Duration,
+        default_home: DefaultHome,
     ) -> Result<Client, Error> {
-        let deadline = deadline(Some(within.into().unwrap_or(CONNECT_TIMEOUT)));
+        let deadline = deadline(Some(within));
         if config.endpoints.is_empty() {
             return Err(ConfigError::NoEndpoints.into());
         }
@@ -235,11 +253,6 @@ impl Client {
         let credentials = credentials.map_err(|error| Error::Credentials {
             reason: error.to_string(),
         })?;
-        let endpoints = config.endpoints;
-        let policy = RegionPolicy {
-            region: config.region,
-            allows_failover: config.region_failover,
-        };
         let tuning = Tuning {
             max_frame: FRAME_BYTES_MAX,
             max_queued: QUEUED_BYTES_MAX,
@@ -249,16 +262,17 @@ impl Client {
         let transport = Transport::Quic(endpoint.map_err(|error| Error::Socket {
             reason: error.to_string(),
         })?);
-        let (node, open, described) = find_node(&transport, &endpoints, deadline).await?;
-        if let Some(region) = &policy.region {
-            check_region(region, &described.layout)?;
-        }
+        let (node, open, described) = find_node(&transport, &config.endpoints, deadline).await?;
+        let policy = RegionPolicy {
+            region: default_home.resolve(&config, &described.layout, node)?,
+            allows_failover: config.region_failover,
+        };
         let view = ClusterView::new(described.layout, None);
         let round_trip = open.round_trip();
         if let Some(link) = view.links.get(&node) {
             link.opened(open);
         }
-        let client = Client::new(transport, endpoints, view, policy, node);
+        let client = Client::new(transport, config.endpoints, view, policy, node);
         client.shared.regions().measured(node, round_trip);
         Ok(client)
     }
@@ -281,6 +295,7 @@ impl Client {
             refreshing: tokio::sync::Mutex::default(),
             op_ids: OpIds::default(),
             groupings: Mutex::default(),
+            has_crdts: Mutex::default(),
             hedges: Budget::new(HEDGES_PERCENT, HEDGES_BURST),
             retries: Budget::new(RETRIES_PERCENT, RETRIES_BURST),
             metrics: ClientMetrics::default(),
@@ -326,7 +341,8 @@ impl Client {
         self.session.is_some()
     }
 
-    /// The same client, which makes its requests on keys in this session.
+    /// The same client, which makes its requests on keys in this session. Its listings, watches and
+    /// batches fail with [`Error::InvalidRequest`], because they have no sessions.
     #[must_use]
     pub fn in_session(&self, session: &Session) -> Client {
         Client {
@@ -534,18 +550,6 @@ impl Client {
             });
         }
     }
-}
-
-/// Refuses an unknown region. Otherwise a misspelt name would go unnoticed, and the client would
-/// always use another region.
-fn check_region(region: &str, layout: &Layout) -> Result<(), ConfigError> {
-    if layout.regions().any(|known| known == region) {
-        return Ok(());
-    }
-    Err(ConfigError::UnknownRegion {
-        region: region.to_owned(),
-        regions: layout.regions().map(str::to_owned).collect(),
-    })
 }
 
 /// When a request times out. Timeouts are capped at one year, because a longer one may exceed the

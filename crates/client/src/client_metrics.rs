@@ -39,6 +39,8 @@ pub(crate) struct ClientMetrics {
     pub(crate) failovers: ReadableCounter,
     /// Returns to the client's own region.
     pub(crate) failbacks: ReadableCounter,
+    /// Requests that one region refused, and that were then sent to another one.
+    pub(crate) cross_region_retries: ReadableCounter,
 }
 
 /// A counter that a gateway also exports itself, because it installs no recorder.
@@ -73,6 +75,9 @@ impl Default for ClientMetrics {
             suppressed: counter!("quorate_client_retries_suppressed_total"),
             failovers: ReadableCounter::new(counter!("quorate_client_region_failovers_total")),
             failbacks: ReadableCounter::new(counter!("quorate_client_region_failbacks_total")),
+            cross_region_retries: ReadableCounter::new(counter!(
+                "quorate_client_cross_region_retries_total"
+            )),
         }
     }
 }

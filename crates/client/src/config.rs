@@ -49,7 +49,8 @@ pub struct ClientConfig {
     pub region: Option<String>,
     /// Whether the client moves to the nearest other region while its own is down. The default is
     /// true. With false, requests fail in that time. Set it to false, and set `region`, if a read
-    /// must never miss a write because of a move, or for locks with `local_conditions`.
+    /// must never miss a write because of a move, or for locks with `local_conditions`. False
+    /// without `region` is refused, unless all endpoints are in one region.
     #[serde(default = "enabled", skip_serializing_if = "is_enabled")]
     pub region_failover: bool,
     /// The URLs of some nodes, for clients of the HTTP API. The Rust client does not use them.
@@ -179,6 +180,17 @@ pub enum ConfigError {
         /// The regions that the cluster has.
         regions: Vec<String>,
     },
+    /// Failover is off, no region is configured, and the endpoints may be in several regions.
+    #[error(
+        "region_failover is false, and no region is configured: set region in client.toml, or \
+         QUORATE_REGION, to one of {}",
+        regions.join(", ")
+    )]
+    #[non_exhaustive]
+    NoRegion {
+        /// The regions that the cluster has.
+        regions: Vec<String>,
+    },
 }
 
 impl ClientConfig {
@@ -207,7 +219,7 @@ impl ClientConfig {
     /// - `QUORATE_CONFIG` is the path of `client.toml`. Without it, this uses the cluster that the
     ///   same user runs with `quorate dev`.
     /// - `QUORATE_ENDPOINT` replaces the addresses in that file: one, or several separated by
-    ///   commas. The client then has no configured region, and `QUORATE_REGION` has no effect.
+    ///   commas. The region in that file then does not apply.
     /// - `QUORATE_REGION` replaces the region in that file.
     ///
     /// # Errors
@@ -356,7 +368,12 @@ mod tests {
         let us = Some("us".to_owned());
         assert_eq!(config.clone().with(Vec::new(), None), config);
         assert_eq!(config.clone().with(Vec::new(), us.clone()).region, us);
-        let other = config.with(vec!["h:2".to_owned()], us);
+        let endpoints = vec!["h:2".to_owned()];
+        assert_eq!(
+            config.clone().with(endpoints.clone(), us.clone()).region,
+            us
+        );
+        let other = config.with(endpoints, None);
         assert_eq!(
             (&*other.endpoints, other.region),
             (&["h:2".to_owned()][..], None)

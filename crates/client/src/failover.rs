@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::client::{Client, ClusterView, Shared};
 use crate::error::Error;
-use crate::regions::{AfterRefusal, Move, PROBE_INTERVAL, RegionName, Regions};
+use crate::regions::{AfterRefusal, Event, EventKind, PROBE_INTERVAL, RegionName, Regions};
 use crate::routing::RequestProgress;
 
 /// How long the answer to a probe is awaited. A late answer still shows that the region is up.
@@ -50,28 +50,41 @@ impl Client {
     pub(crate) fn update_regions<T>(&self, event: impl FnOnce(&mut Regions) -> T) -> T {
         let mut regions = self.shared.regions();
         let result = event(&mut regions);
-        let (moves, starts_ticking) = (regions.take_moves(), regions.start_ticking());
+        let (events, starts_ticking) = (regions.take_events(), regions.start_ticking());
         drop(regions);
-        for Move { from, to, reason } in moves {
-            let (from, to) = (&*from, &*to);
-            if let Some(reason) = reason {
-                self.shared.metrics.failovers.increment();
-                tracing::warn!(
-                    from,
-                    to,
-                    reason,
-                    "a region is down: requests go to another region, which may lack the latest \
-                     writes"
-                );
-            } else {
-                self.shared.metrics.failbacks.increment();
-                tracing::info!(from, to, "requests return to the client's own region");
-            }
+        for event in &events {
+            self.report(event);
         }
         if starts_ticking {
             tokio::spawn(tick(Arc::downgrade(&self.shared)));
         }
         result
+    }
+
+    fn report(&self, event: &Event) {
+        let (from, to) = (&*event.from, &*event.to);
+        match event.kind {
+            EventKind::Failover(reason) => {
+                self.shared.metrics.failovers.increment();
+                tracing::warn!(
+                    from,
+                    to,
+                    reason,
+                    "failover: requests go to another region, which may lack the latest writes"
+                );
+            }
+            EventKind::Failback => {
+                self.shared.metrics.failbacks.increment();
+                tracing::info!(from, to, "failback: requests return to the home region");
+            }
+            EventKind::NewHome => tracing::warn!(from, to, "the client has a new home region"),
+            EventKind::CrossRegionRetry(reason) => tracing::warn!(
+                from,
+                to,
+                reason,
+                "a region refuses requests: the client retries them in another region"
+            ),
+        }
     }
 
     /// The region for the next attempt of a request.
@@ -141,6 +154,7 @@ impl Client {
             }
             AfterRefusal::Retry | AfterRefusal::Fail => return Some(Err(error)),
             AfterRefusal::Try(to) => {
+                self.shared.metrics.cross_region_retries.increment();
                 let refuser = region.clone();
                 failover.detour = Some(Detour { refuser, error, to });
             }
@@ -166,6 +180,13 @@ impl Client {
         let round_trip = self.shared.regions().own_round_trip().unwrap_or_default();
         let deadline = deadline.min(Instant::now() + 4 * round_trip + SEARCH_SLACK);
         let _ = timeout_at(deadline, JoinSet::from_iter(probes).join_all()).await;
+        let chosen = self.shared.regions().chosen_home();
+        if let Some(region) = chosen.as_deref() {
+            tracing::info!(
+                region,
+                "no region is configured: the nearest is the home region"
+            );
+        }
     }
 
     /// Surveys the regions, if a survey is due.
@@ -192,8 +213,11 @@ impl Client {
                 client.update_regions(|regions| regions.dial_failed(node));
                 return None;
             };
+            let sent_at = Instant::now();
             let mut sent = open.send(Header::default(), Request::Describe).ok()?;
             let answer = sent.answer().await.ok()?;
+            // The estimate of the connection is smoothed, so it remembers a slow handshake.
+            let round_trip = open.round_trip().min(sent_at.elapsed());
             client.update_regions(|regions| {
                 match answer {
                     Answer::Described(described) if described.not_ready.is_none() => {
@@ -201,7 +225,7 @@ impl Client {
                     }
                     _ => regions.answered(node),
                 }
-                regions.measured(node, open.round_trip());
+                regions.measured(node, round_trip);
             });
             Some(())
         };

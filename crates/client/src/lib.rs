@@ -94,8 +94,8 @@
 //!
 //! - None of its nodes accepts a connection.
 //! - None of its nodes has answered a probe for a second.
-//! - Its nodes have refused requests for a second, because they lack replicas, room or a right
-//!   clock. Overload is no reason.
+//! - Its nodes have refused requests for a second, because they lack replicas, have full disks or
+//!   have clock skew. Overload is no reason.
 //!
 //! Another region may lack the latest writes. [`ClientConfig::region_failover`] forbids the move.
 //! The client logs each move and each return through the crate `tracing`.
@@ -123,6 +123,7 @@
 //! | `quorate_client_retries_suppressed_total` | | Retries not made, at the limit |
 //! | `quorate_client_region_failovers_total` | | Moves away from a region that was down |
 //! | `quorate_client_region_failbacks_total` | | Returns to the client's own region |
+//! | `quorate_client_cross_region_retries_total` | | Refused requests sent to another region |
 //!
 //! The outcome of a request is one of these:
 //!

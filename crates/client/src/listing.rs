@@ -217,7 +217,11 @@ impl<T> Range<T> {
             keys_left: u64::MAX,
             to_item,
         };
-        Range(Draft::new(bucket.client.clone(), request), progress)
+        let mut draft = Draft::new(bucket.client.clone(), request);
+        if bucket.client.is_in_session() {
+            draft.refuse("listings do not support sessions: list without the session".to_owned());
+        }
+        Range(draft, progress)
     }
 
     /// Returns only keys with this prefix.

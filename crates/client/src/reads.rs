@@ -1,11 +1,14 @@
 //! Reading keys.
 
 use std::collections::BTreeMap;
+use std::sync::PoisonError;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_crdt::Value as TypedValue;
-use quorate_protocol::{Get, KeyAnswer, Options, Request};
+use quorate_protocol::{
+    Answer, BucketAction, BucketKind, BucketRequest, Get, KeyAnswer, Options, Request,
+};
 use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 
@@ -13,7 +16,7 @@ use crate::bucket::Bucket;
 use crate::error::Error;
 use crate::explain::Explained;
 use crate::listing::{Content, Entry};
-use crate::requests::{Draft, awaited, of_key, options};
+use crate::requests::{Draft, awaited, of_key, options, unexpected};
 use crate::writes::touch;
 
 /// How many reads [`Bucket::get_all`] sends at a time.
@@ -106,12 +109,7 @@ impl TryFrom<Entry> for Found {
     fn try_from(entry: Entry) -> Result<Self, Error> {
         match entry.content {
             Content::Values(siblings) => Ok(Found::new(&entry.key, siblings, entry.context)),
-            Content::Crdt { .. } => Err(Error::Unreadable {
-                key: entry.key,
-                reason: "it is a counter, a set or a map: read it with `show`, or with `get` of \
-                         the handles `counter`, `set` and `map`"
-                    .to_owned(),
-            }),
+            Content::Crdt { .. } => Err(wrong_kind(entry.key, true)),
         }
     }
 }
@@ -159,12 +157,52 @@ impl TryFrom<Entry> for Shown {
                 context: entry.context,
                 expires_ms,
             }),
-            Content::Values(_) => Err(Error::Unreadable {
-                key: entry.key,
-                reason: "it is not a counter, set or map: read it with `get`".to_owned(),
-            }),
+            Content::Values(_) => Err(wrong_kind(entry.key, false)),
         }
     }
+}
+
+/// The error for a read with the method for another kind of value.
+fn wrong_kind(key: String, is_crdt: bool) -> Error {
+    let reason = if is_crdt {
+        "it is a counter, a set or a map: read it with `show`, or with `get` of the handles \
+         `counter`, `set` and `map`"
+    } else {
+        "it is not a counter, set or map: read it with `get`"
+    };
+    let reason = reason.to_owned();
+    Error::Unreadable { key, reason }
+}
+
+/// Refuses a touch whose result would be of the wrong kind, before it changes the time to live.
+/// Asks for the kind of the bucket, unless the client knows that it fits.
+async fn check_kind(draft: &Draft<Get>, wants_crdt: bool) -> Result<(), Error> {
+    let Get { bucket, key, .. } = draft.clone().checked()?;
+    let known = || {
+        let known = draft.client.shared.has_crdts.lock();
+        known.unwrap_or_else(PoisonError::into_inner)
+    };
+    if known().get(&bucket) == Some(&wants_crdt) {
+        return Ok(());
+    }
+    let action = BucketAction::Show;
+    let show = Request::Bucket(BucketRequest { bucket, action });
+    let shown = match draft.client.call(show, draft.timeout).await? {
+        Answer::Bucket(shown) => shown,
+        other => return Err(unexpected(&other, false)),
+    };
+    // A bucket that was never used has no values, and no kind yet.
+    if shown.created || shown.version > 0 {
+        let is_crdt = shown
+            .kind
+            .parse()
+            .is_ok_and(|kind: BucketKind| kind.is_crdt());
+        known().insert(shown.name, is_crdt);
+        if is_crdt != wants_crdt {
+            return Err(wrong_kind(key, is_crdt));
+        }
+    }
+    Ok(())
 }
 
 /// A read of a key under construction: await it to send it.
@@ -179,6 +217,8 @@ pub struct GetRequest<T = Found>(Draft<Get>, Reading<T>);
 struct Reading<T> {
     /// The new time to live of the value, if the read sets it.
     ttl: Option<Duration>,
+    /// Whether `to_result` takes only CRDTs, or only other values. `None` if it takes both.
+    wants_crdt: Option<bool>,
     to_result: fn(Entry) -> Result<T, Error>,
 }
 
@@ -189,8 +229,17 @@ impl<T> GetRequest<T> {
     fn new(bucket: &Bucket, key: String, to_result: fn(Entry) -> Result<T, Error>) -> Self {
         let request = Get::new(bucket.name.clone(), key, Options::default());
         let draft = Draft::new(bucket.client.clone(), request);
-        let ttl = None;
-        GetRequest(draft, Reading { ttl, to_result })
+        let reading = Reading {
+            ttl: None,
+            wants_crdt: None,
+            to_result,
+        };
+        GetRequest(draft, reading)
+    }
+
+    fn wants_crdt(mut self, wants_crdt: bool) -> Self {
+        self.1.wants_crdt = Some(wants_crdt);
+        self
     }
 
     options!(
@@ -210,7 +259,7 @@ impl<T> GetRequest<T> {
 
     /// Also sets the time to live of the value, from now on. A value that expires later, or never,
     /// keeps its expiry time. This makes the read a write, which needs the permission to write, and
-    /// which costs as much.
+    /// which costs as much. The first touch in a bucket also asks for the kind of the bucket.
     ///
     /// ```no_run
     /// # async fn example(sessions: quorate_client::Bucket) -> Result<(), quorate_client::Error> {
@@ -237,7 +286,15 @@ impl<T> GetRequest<T> {
     }
 
     async fn run(self) -> Explained<Option<T>> {
-        let GetRequest(draft, Reading { ttl, to_result }) = self;
+        let GetRequest(mut draft, reading) = self;
+        let Reading { ttl, to_result, .. } = reading;
+        if let (Some(_), Some(wants_crdt)) = (ttl, reading.wants_crdt) {
+            let began = tokio::time::Instant::now();
+            if let Err(error) = Box::pin(check_kind(&draft, wants_crdt)).await {
+                return Explained::unsent(Err(error));
+            }
+            draft.timeout = draft.timeout.map(|all| all.saturating_sub(began.elapsed()));
+        }
         let key = draft.request.key.clone();
         let explained = match ttl {
             None => draft.send(Request::Get).await.and_then(of_key),
@@ -270,13 +327,13 @@ impl Bucket {
     /// # }
     /// ```
     pub fn get(&self, key: impl Into<String>) -> GetRequest {
-        GetRequest::new(self, key.into(), Found::try_from)
+        GetRequest::new(self, key.into(), Found::try_from).wants_crdt(false)
     }
 
     /// Reads a counter, set or map of any kind. The handles [`counter`](Bucket::counter),
     /// [`set`](Bucket::set) and [`map`](Bucket::map) return the types of their kind.
     pub fn show(&self, key: impl Into<String>) -> ShowRequest {
-        GetRequest::new(self, key.into(), Shown::try_from)
+        GetRequest::new(self, key.into(), Shown::try_from).wants_crdt(true)
     }
 
     /// Reads a key of a bucket of any kind. `None` if it is absent.

@@ -25,7 +25,10 @@ pub enum WatchEvent {
 
 /// Follows a key or a prefix. See [`Bucket::watch`]. Dropping it ends the watch.
 #[derive(Debug)]
-pub struct Watch(quorate_notify::Watch);
+pub struct Watch(
+    /// `None` if the client is in a session.
+    Option<quorate_notify::Watch>,
+);
 
 impl Watch {
     /// Waits for the next event. Failures of nodes and links only delay it. No event is lost if the
@@ -34,9 +37,11 @@ impl Watch {
     /// # Errors
     ///
     /// [`Error::Refused`] if the watch has ended: the client may not read the bucket, a name is not
-    /// valid, or the prefix has more than 10,000 keys.
+    /// valid, or the prefix has more than 10,000 keys. [`Error::InvalidRequest`] if the client is
+    /// in a session.
     pub async fn next(&mut self) -> Result<WatchEvent, Error> {
-        Ok(match self.0.next().await.map_err(ended)? {
+        let watch = self.0.as_mut().ok_or_else(in_session)?;
+        Ok(match watch.next().await.map_err(ended)? {
             Event::Key(key, Some(shown)) => WatchEvent::Value(entry(&key, shown.content.clone())?),
             Event::Key(key, None) => WatchEvent::Absent(key.to_string()),
             Event::Ready => WatchEvent::Ready,
@@ -138,14 +143,15 @@ impl Bucket {
     ///
     /// As [`Watch::next`].
     pub async fn mirror(&self, prefix: impl Into<String>) -> Result<Mirror, Error> {
-        let Watch(mut watch) = self.watch_prefix(prefix);
+        let mut watch = self.watch_prefix(prefix).0.ok_or_else(in_session)?;
         // The first event comes when the watcher has all present values.
         watch.next().await.map_err(ended)?;
         Ok(Mirror(Arc::new(watch)))
     }
 
     fn watch_target(&self, target: Target) -> Watch {
-        Watch(self.client.watches().watch(&self.name, target, || ()))
+        let watch = || self.client.watches().watch(&self.name, target, || ());
+        Watch((!self.client.is_in_session()).then(watch))
     }
 }
 
@@ -168,6 +174,11 @@ impl Client {
 
 fn entry(key: &str, content: KeyContent) -> Result<Entry, Error> {
     Entry::new(key.to_owned(), content)
+}
+
+fn in_session() -> Error {
+    let reason = "watches do not support sessions: watch without the session".to_owned();
+    Error::InvalidRequest { reason }
 }
 
 fn ended(error: WatchError) -> Error {

@@ -223,9 +223,15 @@ impl PutRequest {
         self
     }
 
-    /// Adds one entry to the value's metadata.
+    /// Adds one entry to the value's metadata. A second entry with the same name is refused.
     pub fn meta(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
-        self.value().meta.push((name.into(), value.into()));
+        let name = name.into();
+        let mut given = self.value().meta.iter();
+        if given.any(|(given, _)| given.eq_ignore_ascii_case(&name)) {
+            let option = format!("the metadata entry '{name}'");
+            self.0.refuse(crate::requests::given_twice(&option));
+        }
+        self.value().meta.push((name, value.into()));
         self
     }
 

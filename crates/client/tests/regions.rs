@@ -184,6 +184,14 @@ async fn overload_and_a_lack_elsewhere_are_no_reasons_to_move() {
 }
 
 #[tokio::test]
+async fn a_cross_region_retry_is_counted() {
+    let (nodes, client) = start().await;
+    nodes.set_eu(State::RefusingWrites(lacks_replicas("eu", 1)));
+    put(&client).await.unwrap();
+    assert_eq!(client.region_moves().cross_region_retries, 1);
+}
+
+#[tokio::test]
 async fn a_request_moves_with_its_client_which_returns_when_its_region_is_up() {
     let (nodes, client) = start().await;
     let outages = [

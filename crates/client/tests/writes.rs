@@ -4,11 +4,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_client::internal::InProcess;
-use quorate_client::{Bucket, Client, Error};
+use quorate_client::{Bucket, Client, Error, Session};
 use quorate_crdt::{Operation, Value as TypedValue};
 use quorate_protocol::{
-    Action, Answer, BucketKind, Condition, Header, KeyAnswer, KeyContent, KeyWrite, Lifetime,
-    Options, Refusal, Request, TypedValue as Encoded, Write,
+    Action, Answer, BucketDescription, BucketKind, Condition, Header, KeyAnswer, KeyContent,
+    KeyWrite, Lifetime, Options, Refusal, Request, TypedValue as Encoded, Write,
 };
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 use tokio::sync::oneshot;
@@ -30,6 +30,32 @@ impl Node {
             asked: Mutex::default(),
         });
         (node.clone(), Client::in_process(node).bucket("b"))
+    }
+
+    /// The properties of a bucket of the kind that the answer has.
+    fn properties(&self) -> Answer {
+        let is_set = self.answer != written();
+        let quorum = || "quorum".to_owned();
+        let properties = BucketDescription {
+            name: "b".to_owned(),
+            generation: 0,
+            version: 1,
+            created: true,
+            kind: if is_set { "set" } else { "register" }.to_owned(),
+            n: 1,
+            regions: None,
+            r: quorum(),
+            w: quorum(),
+            pr: quorum(),
+            pw: quorum(),
+            dw: quorum(),
+            max_siblings: 1,
+            ttl_ms: None,
+            sloppy: true,
+            local_conditions: false,
+            group_by: None,
+        };
+        Answer::Bucket(properties.into())
     }
 
     fn asked(&self) -> Vec<Request> {
@@ -63,6 +89,10 @@ impl InProcess for Node {
         request: Request,
         answer: oneshot::Sender<Answer>,
     ) -> Result<(), String> {
+        if let Request::Bucket(_) = request {
+            let _ = answer.send(self.properties());
+            return Ok(());
+        }
         let mut asked = self.asked.lock().unwrap();
         if !asked.is_empty() {
             let _ = answer.send(self.answer.clone());
@@ -211,4 +241,39 @@ async fn a_batch_can_have_writes_to_several_buckets() -> Result<(), Error> {
     let refused = orders.batch().write(invalid).await.unwrap_err();
     assert!(matches!(refused, Error::InvalidRequest { .. }), "{refused}");
     Ok(())
+}
+
+#[tokio::test]
+async fn a_touch_for_another_kind_of_value_is_not_sent() {
+    let value = TypedValue::Set(["a".to_owned()].into());
+    let (node, sets) = Node::bucket(found(BucketKind::Set, &value));
+    let error = sets.get("k").touch(MINUTE).await.unwrap_err().to_string();
+    assert!(error.contains("read it with `show`"), "{error}");
+    assert_eq!(node.asked(), []);
+
+    let (node, registers) = Node::bucket(written());
+    let error = registers.show("k").touch(MINUTE).await.unwrap_err();
+    assert!(error.to_string().contains("read it with `get`"), "{error}");
+    assert_eq!(node.asked(), []);
+}
+
+#[tokio::test]
+async fn a_repeated_name_in_the_metadata_is_refused() {
+    let (node, bucket) = Node::bucket(written());
+    let put = bucket.put("k", "v").meta("a", "1").meta("a", "2").await;
+    assert!(matches!(put, Err(Error::InvalidRequest { .. })), "{put:?}");
+    assert_eq!(node.asked(), []);
+}
+
+#[tokio::test]
+async fn listings_and_watches_in_a_session_are_refused() {
+    let (node, _) = Node::bucket(written());
+    let client = Client::in_process(node.clone()).in_session(&Session::default());
+    let bucket = client.bucket("b");
+    let refused = |error| assert!(matches!(error, Some(Error::InvalidRequest { .. })));
+    refused(bucket.keys().await.err());
+    refused(bucket.range("a").await.err());
+    refused(bucket.watch("k").next().await.err());
+    refused(bucket.mirror("a").await.err());
+    assert_eq!(node.asked(), []);
 }

@@ -106,10 +106,17 @@ class BaseClient:
         return AsyncBucket(self, name)
 
     def in_session(self, session: Session) -> Self:
-        """The same client, which makes its requests on keys in this session."""
+        """The same client, which makes its requests on keys in this session.
+
+        Its batches, listings and watches raise `ValueError`, because they have no sessions.
+        """
         client = copy.copy(self)
         client._session = session
         return client
+
+    def _refuse_session(self, requests: str, remedy: str) -> None:
+        if self._session:
+            raise ValueError(f"{requests} do not support sessions: {remedy}")
 
     async def buckets(self) -> list[dict[str, Any]]:
         """The properties of all buckets that were created or written to, sorted by name."""
@@ -136,8 +143,7 @@ class BaseClient:
         a single write raises, such as `ConditionError`.
         """
         check_options(options, WriteOptions, atomic=atomic)
-        if self._session:
-            raise ValueError("batches do not support sessions: send one request for each key")
+        self._refuse_session("batches", "send one request for each key")
         ops = [_in_batch(operation) for operation in operations]
         reads_only = all(op["op"] == "get" for op in ops)
         body = {"ops": ops, "atomic": atomic}
@@ -425,6 +431,7 @@ class AsyncBucket:
         self, member: str, params: dict[str, Any], limit: int | None
     ) -> AsyncIterator[Any]:
         """The keys or items of all pages."""
+        self._client._refuse_session("listings", "list without the session")
         left = sys.maxsize if limit is None else limit
         if left < 0:
             raise ValueError(f"limit is a number of keys, not {left}")
@@ -446,6 +453,7 @@ class AsyncBucket:
         ends with what a read in its region returns. Once it has returned something, failures of
         nodes only delay it. It raises `ProblemError` if the client may not read the bucket.
         """
+        self._client._refuse_session("watches", "watch without the session")
         request = Request("GET", path("buckets", self.name, "keys", key))
         nothing = _values.absent(key)
         return AsyncWatch(self._client._sender, request, lambda keys: keys.get(key, nothing))
@@ -455,6 +463,7 @@ class AsyncBucket:
 
         The first dictionary has all keys that have a value. Each later one has keys that changed.
         """
+        self._client._refuse_session("watches", "watch without the session")
         request = Request("GET", path("buckets", self.name, "keys"), {"prefix": prefix})
         return AsyncWatch(self._client._sender, request, dict)
 

@@ -181,7 +181,10 @@ class Client:
         return Bucket(self._inner.bucket(name))
 
     def in_session(self, session: Session) -> Client:
-        """The same client, which makes its requests on keys in this session."""
+        """The same client, which makes its requests on keys in this session.
+
+        Its batches, listings and watches raise `ValueError`, because they have no sessions.
+        """
         client = copy.copy(self)
         client._inner = self._inner.in_session(session)
         return client

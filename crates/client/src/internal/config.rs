@@ -6,8 +6,8 @@ use crate::config::ClientConfig;
 
 #[doc(hidden)]
 impl ClientConfig {
-    /// Replaces the endpoints if there are any, and otherwise the region if there is one. With
-    /// other endpoints, the client has no region of its own, because it must ask these nodes.
+    /// Replaces the endpoints if there are any, and the region if there is one. Other endpoints
+    /// also remove the configured region, because the client must ask these nodes.
     #[must_use]
     pub fn with(self, endpoints: Vec<String>, region: Option<String>) -> Self {
         match endpoints.is_empty() {
@@ -17,7 +17,7 @@ impl ClientConfig {
             },
             false => ClientConfig {
                 endpoints,
-                region: None,
+                region,
                 ..self
             },
         }

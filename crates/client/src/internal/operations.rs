@@ -26,6 +26,8 @@ pub struct RegionMoves {
     pub failovers: u64,
     /// How often it has returned to its own region.
     pub failbacks: u64,
+    /// How many refused requests it has sent to another region.
+    pub cross_region_retries: u64,
     /// Whether it uses another region than its own now.
     pub is_failed_over: bool,
 }
@@ -106,6 +108,7 @@ impl Client {
         RegionMoves {
             failovers: self.shared.metrics.failovers.get(),
             failbacks: self.shared.metrics.failbacks.get(),
+            cross_region_retries: self.shared.metrics.cross_region_retries.get(),
             is_failed_over: self.shared.regions().is_failed_over(),
         }
     }

@@ -3,8 +3,8 @@
 //! 1. None of its nodes accepts a connection.
 //! 2. None of its nodes has answered for a second, although the client has probed them. An overdue
 //!    answer only makes the region *suspect*, which starts the probes.
-//! 3. It has refused all requests of one class for a second because of a [`Shortage`], and another
-//!    region serves them.
+//! 3. It has refused requests of one class for a second because of a [`Shortage`], it has served no
+//!    request that needs the same resource, and another region serves them.
 //!
 //! In the first two cases, the region is back when a node says that it is ready. A node without
 //! room says that too. So the third case works like a circuit breaker: the region is back when it
@@ -37,13 +37,19 @@ const STREAKS_MAX: usize = 32;
 /// If the client has had no trial request for this long, a ready node ends the outage.
 const REFUSAL_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// Refusals of one class of requests, without a success in between.
+/// Refusals of one class of requests, without a success in between that disproves the shortage.
 #[derive(Debug)]
 struct Streak {
     class: RequestClass,
     shortage: Shortage,
     first_at: Instant,
     last_at: Instant,
+}
+
+impl Streak {
+    fn is_ended_by(&self, served: &Request) -> bool {
+        RequestClass::of(served).is_some_and(|class| class.disproves(self.shortage, &self.class))
+    }
 }
 
 #[derive(Debug)]
@@ -56,7 +62,7 @@ enum Outage {
 /// What a refusal says about a region.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Refusing {
-    /// The region serves other requests of this class.
+    /// The region serves other requests that need the same resource.
     NotAll,
     /// It has refused the class for less than a second.
     Briefly,
@@ -131,8 +137,8 @@ impl Health {
 
     pub(super) fn served(&mut self, request: &Request) {
         self.answered();
-        self.streaks.retain(|streak| !streak.class.has(request));
-        self.end_outage_unless(|streak| !streak.class.has(request));
+        self.streaks.retain(|streak| !streak.is_ended_by(request));
+        self.end_outage_unless(|streak| !streak.is_ended_by(request));
     }
 
     fn end_outage_unless(&mut self, goes_on: impl Fn(&Streak) -> bool) {
@@ -155,7 +161,10 @@ impl Health {
         }
         self.streaks
             .retain(|one| now < one.last_at + STREAK_GAP_MAX);
-        if let Some(streak) = self.streaks.iter_mut().find(|one| one.class.has(request)) {
+        let Some(class) = RequestClass::of(request) else {
+            return Refusing::NotAll;
+        };
+        if let Some(streak) = self.streaks.iter_mut().find(|one| one.class == class) {
             (streak.shortage, streak.last_at) = (shortage, now);
             if now >= streak.first_at + REFUSING_TIME {
                 return Refusing::Steadily;
@@ -163,9 +172,7 @@ impl Health {
             if streak.first_at <= first_at {
                 return Refusing::Briefly;
             }
-        } else if let Some(class) = RequestClass::of(request)
-            && self.streaks.len() < STREAKS_MAX
-        {
+        } else if self.streaks.len() < STREAKS_MAX {
             self.streaks.push(Streak {
                 class,
                 shortage,
@@ -181,7 +188,9 @@ impl Health {
 
     /// Records that another region has served a request that this one refuses steadily.
     pub(super) fn served_elsewhere(&mut self, request: &Request, now: Instant) {
-        let at = self.streaks.iter().position(|one| one.class.has(request));
+        let class = RequestClass::of(request);
+        let has_class = |streak: &Streak| Some(&streak.class) == class.as_ref();
+        let at = self.streaks.iter().position(has_class);
         if let (Some(at), None) = (at, &self.outage) {
             self.outage = Some(Outage::Refusals {
                 streak: self.streaks.swap_remove(at),
@@ -195,7 +204,7 @@ impl Health {
         let Some(Outage::Refusals { streak, trial_at }) = &mut self.outage else {
             return false;
         };
-        let is_trial = now >= *trial_at && streak.class.has(request);
+        let is_trial = now >= *trial_at && streak.is_ended_by(request);
         if is_trial {
             *trial_at = now + REFUSING_TIME;
         }

@@ -6,10 +6,12 @@
 //! that is up, and stays there until its own region is back. `health` decides whether a region is
 //! down.
 //!
-//! The own region is the configured one, or else the nearest one. Only the first measurement of a
-//! region can make it the nearest, because later ones would let load move a client.
+//! The own region is the configured one, or else the nearest one. Until the first request, every
+//! measurement counts, because a pause may have delayed a handshake. After it, only the first
+//! measurement of a region can make it the nearest, because later ones would let load move a client.
 
 mod health;
+mod home;
 mod shortage;
 #[cfg(test)]
 mod tests;
@@ -22,6 +24,7 @@ use quorate_ring::{Layout, NodeId};
 
 pub(crate) use self::health::PROBE_INTERVAL;
 use self::health::{Health, Refusing};
+pub(crate) use self::home::DefaultHome;
 use self::shortage::Shortage;
 
 /// The time between two surveys. It limits how often a client dials a region that is down.
@@ -37,6 +40,9 @@ const PROBES_PER_ROUND: usize = 4;
 /// A region is nearer than another only if its round trip is shorter by a fifth and by this much.
 const NEARER_BY: Duration = Duration::from_millis(2);
 
+/// The minimum time between two log lines about cross-region retries.
+const RETRY_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The name of a region.
 pub(crate) type RegionName = Arc<str>;
 
@@ -49,13 +55,23 @@ pub(crate) struct RegionPolicy {
     pub(crate) allows_failover: bool,
 }
 
-/// A change of the region that gets the requests.
+/// Requests go to another region than before. The driver logs this.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Move {
+pub(crate) struct Event {
     pub(crate) from: RegionName,
     pub(crate) to: RegionName,
-    /// Why the client has left `from`. `None` if `to` is its own region.
-    pub(crate) reason: Option<&'static str>,
+    pub(crate) kind: EventKind,
+}
+
+/// What has happened. A text says what is wrong with the region `from`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum EventKind {
+    Failover(&'static str),
+    Failback,
+    /// `to` is the own region from now on.
+    NewHome,
+    /// Single requests go to `to`. This is reported at most once in [`RETRY_LOG_INTERVAL`].
+    CrossRegionRetry(&'static str),
 }
 
 /// What to do with a request that the nodes of a region have refused.
@@ -113,14 +129,17 @@ pub(crate) struct Regions {
     own: RegionName,
     /// The region that gets the requests.
     current: RegionName,
+    /// Whether the client chooses its own region, because none is configured.
+    chooses_home: bool,
     allows_failover: bool,
-    /// Whether a request was routed. Before that, a change of the region is no move.
+    /// Whether a request was routed. Before that, a change of the region is no event.
     is_used: bool,
     /// Whether the driver calls [`Regions::tick`].
     is_ticking: bool,
     next_survey: Instant,
     random: usize,
-    moves: Vec<Move>,
+    next_retry_log: Instant,
+    events: Vec<Event>,
 }
 
 impl Regions {
@@ -140,12 +159,14 @@ impl Regions {
             all: Vec::new(),
             current: own.clone(),
             own,
+            chooses_home: policy.region.is_none(),
             allows_failover: policy.allows_failover,
             is_used: false,
             is_ticking: false,
             next_survey: now + FIRST_SURVEY,
             random: random.into(),
-            moves: Vec::new(),
+            next_retry_log: now,
+            events: Vec::new(),
         };
         regions.use_layout(layout);
         for region in &mut regions.all {
@@ -182,7 +203,26 @@ impl Regions {
                 self.all.push(region);
             }
         }
+        if self.chooses_home
+            && self.named(&self.own).is_none()
+            && let Some(best) = self.best(None)
+        {
+            self.set_home(best.name.clone());
+        }
         self.choose();
+    }
+
+    fn set_home(&mut self, to: RegionName) {
+        let from = std::mem::replace(&mut self.own, to.clone());
+        self.current = to.clone();
+        self.report(from, to, EventKind::NewHome);
+        self.choose();
+    }
+
+    fn report(&mut self, from: RegionName, to: RegionName, kind: EventKind) {
+        if self.is_used {
+            self.events.push(Event { from, to, kind });
+        }
     }
 
     fn named(&self, name: &str) -> Option<&Region> {
@@ -230,15 +270,22 @@ impl Regions {
         let to = to.clone();
         let from = std::mem::replace(&mut self.current, to.clone());
         let outage = self.named(&from).and_then(|from| from.health.outage());
-        let reason = (to != self.own).then(|| outage.unwrap_or("it has left the cluster"));
-        if self.is_used {
-            self.moves.push(Move { from, to, reason });
-        }
+        let kind = if to == self.own {
+            EventKind::Failback
+        } else {
+            EventKind::Failover(outage.unwrap_or("it has left the cluster"))
+        };
+        self.report(from, to, kind);
     }
 
-    /// The moves since the last call.
-    pub(crate) fn take_moves(&mut self) -> Vec<Move> {
-        std::mem::take(&mut self.moves)
+    /// The events since the last call.
+    pub(crate) fn take_events(&mut self) -> Vec<Event> {
+        std::mem::take(&mut self.events)
+    }
+
+    /// The own region, if the client has chosen it among several.
+    pub(crate) fn chosen_home(&self) -> Option<RegionName> {
+        (self.chooses_home && self.all.len() > 1).then(|| self.own.clone())
     }
 
     /// Whether requests go to another region than the client's own.
@@ -341,7 +388,15 @@ impl Regions {
         let other = self.best(Some(region));
         match (refusing, other.filter(|r| r.health.outage().is_none())) {
             (Refusing::Briefly, Some(_)) => AfterRefusal::Retry,
-            (Refusing::Steadily, Some(other)) => AfterRefusal::Try(other.name.clone()),
+            (Refusing::Steadily, Some(other)) => {
+                let to = other.name.clone();
+                if to != self.current && now >= self.next_retry_log {
+                    self.next_retry_log = now + RETRY_LOG_INTERVAL;
+                    let kind = EventKind::CrossRegionRetry(shortage.text());
+                    self.report(region.into(), to.clone(), kind);
+                }
+                AfterRefusal::Try(to)
+            }
             (Refusing::NotAll, _) | (_, None) => AfterRefusal::Fail,
         }
     }
@@ -362,25 +417,30 @@ impl Regions {
     /// Records a measured round trip to a node.
     pub(crate) fn measured(&mut self, node: NodeId, round_trip: Duration) {
         let own = self.own_round_trip();
-        let margin = NEARER_BY.max(round_trip / 4);
-        let is_nearer = own.is_some_and(|own| round_trip + margin < own);
-        let may_change = self.allows_failover || !self.is_used;
+        let is_choosing = self.chooses_home && !self.is_used;
         let Some(region) = self.of_node(node) else {
             return;
         };
-        region.round_trip = Some(round_trip.min(region.round_trip.unwrap_or(round_trip)));
-        if std::mem::take(&mut region.may_be_nearest) && is_nearer && may_change {
-            self.own = region.name.clone();
-            self.choose();
+        let shortest = round_trip.min(region.round_trip.unwrap_or(round_trip));
+        region.round_trip = Some(shortest);
+        let is_nearer = own.is_some_and(|own| shortest + NEARER_BY.max(shortest / 4) < own);
+        let (is_first, name) = (
+            std::mem::take(&mut region.may_be_nearest),
+            region.name.clone(),
+        );
+        if is_nearer && name != self.own && (is_choosing || (is_first && self.allows_failover)) {
+            self.set_home(name);
         }
     }
 
     /// The nodes to probe in order to find the nearest region. None if no region can be nearer.
+    /// They include nodes of the own region, whose first measurement may have met a pause.
     pub(crate) fn probes_for_nearest(&mut self) -> Vec<NodeId> {
-        let own = self.own_round_trip();
-        let is_far = own.is_some_and(|own| own > NEARER_BY);
-        let regions = self.all.iter_mut().filter(|r| is_far && r.may_be_nearest);
-        regions.flat_map(Region::next_round).collect()
+        let is_far = self.own_round_trip().is_some_and(|own| own > NEARER_BY);
+        if !is_far || self.chosen_home().is_none() {
+            return Vec::new();
+        }
+        self.all.iter_mut().flat_map(Region::next_round).collect()
     }
 
     /// The regions to survey now. None if no survey is due, or if the client cannot move.

@@ -1,6 +1,7 @@
 //! Which refusals can mean that a region is down, and which requests they concern.
 
-use quorate_protocol::{Options, Refusal, Request};
+use quorate_crdt::Operation;
+use quorate_protocol::{Action, Change, Lifetime, Quorum, Refusal, Request};
 
 /// What the nodes of a region lack.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,58 +43,77 @@ impl Shortage {
     }
 }
 
-/// Requests that need the same from a region. A region without room still serves reads and deletes,
-/// and one with a single replica still serves `r=1`. So only a success in the same class shows that
-/// a shortage has ended.
-#[derive(Debug)]
+/// The requests to one bucket that need the same from a region.
+#[derive(PartialEq, Eq, Debug)]
 pub(super) struct RequestClass {
     bucket: String,
-    needs: Needs,
-}
-
-#[derive(PartialEq, Eq, Debug)]
-struct Needs {
+    /// False if the request asks for a single replica.
+    needs_quorum: bool,
     writes: bool,
     adds_data: bool,
-    quorums: Options,
-}
-
-impl Needs {
-    /// `None` for requests that neither read nor write keys.
-    fn of(request: &Request) -> Option<Needs> {
-        if !matches!(
-            request,
-            Request::Get(_) | Request::Write(_) | Request::List(_)
-        ) {
-            return None;
-        }
-        let options = request.options().copied().unwrap_or_default();
-        Some(Needs {
-            writes: request.is_write(),
-            adds_data: request.is_write() && request.bytes() > 0,
-            quorums: Options {
-                r: options.r,
-                w: options.w,
-                pr: options.pr,
-                pw: options.pw,
-                dw: options.dw,
-                sloppy: options.sloppy,
-                ..Options::default()
-            },
-        })
-    }
+    /// Whether the request itself shows that it stores a time. Other writes store one if their
+    /// bucket has a default TTL or the kind `lww`.
+    stores_time: bool,
 }
 
 impl RequestClass {
+    /// `None` for requests that neither read nor write keys.
     pub(super) fn of(request: &Request) -> Option<RequestClass> {
+        let options = request.options().copied().unwrap_or_default();
+        let (quorum, keys) = match request {
+            Request::Get(_) | Request::List(_) => (options.r, &[][..]),
+            Request::Write(write) => (options.w, &write.keys[..]),
+            _ => return None,
+        };
         Some(RequestClass {
-            needs: Needs::of(request)?,
             bucket: request.buckets().next()?.to_owned(),
+            needs_quorum: quorum != Some(Quorum::Count(1)),
+            writes: request.is_write(),
+            adds_data: keys.iter().any(|key| adds_data(&key.action)),
+            stores_time: keys.iter().any(|key| stores_time(&key.action)),
         })
     }
 
-    pub(super) fn has(&self, request: &Request) -> bool {
-        request.buckets().next() == Some(&self.bucket)
-            && Needs::of(request).as_ref() == Some(&self.needs)
+    /// Whether a success in this class shows that the region has what it lacked for `refused`.
+    ///
+    /// The bucket does not matter, because one unavailable key is no outage of a region. But the
+    /// success must need the resource: a region without a quorum still serves `r=one`, and one with
+    /// full disks still serves deletes.
+    pub(super) fn disproves(&self, shortage: Shortage, refused: &RequestClass) -> bool {
+        let writes_as_much = self.writes >= refused.writes && self.adds_data >= refused.adds_data;
+        let needs_resource = match shortage {
+            Shortage::Replicas => true,
+            Shortage::Room => writes_as_much,
+            Shortage::Clock if self.stores_time => true,
+            Shortage::Clock => {
+                !refused.stores_time && self.bucket == refused.bucket && writes_as_much
+            }
+        };
+        needs_resource && self.needs_quorum >= refused.needs_quorum
     }
+}
+
+fn adds_data(action: &Action) -> bool {
+    match action {
+        Action::Put(_) => true,
+        Action::Change(change) => operations(change).any(|operation| operation.adds()),
+        Action::Delete | Action::Expire(_) => false,
+    }
+}
+
+fn stores_time(action: &Action) -> bool {
+    let expires = |lifetime: Option<Lifetime>| lifetime.is_some_and(|it| it != Lifetime::Unlimited);
+    match action {
+        Action::Put(values) => values.iter().any(|new| expires(new.lifetime)),
+        Action::Change(change) => {
+            change.lifetime.is_some() || operations(change).any(|operation| operation.assigns())
+        }
+        Action::Expire(_) => true,
+        Action::Delete => false,
+    }
+}
+
+fn operations(change: &Change) -> impl Iterator<Item = Operation> {
+    let encoded = change.operations.iter();
+    encoded.filter_map(|operation| Operation::decode(operation).ok())
 }

@@ -1,9 +1,14 @@
 //! Tests the choice of the region in virtual time.
 
-use quorate_protocol::{Action, Get, KeyWrite, Options, RegionReplicas, Value, Write};
+use quorate_crdt::Operation;
+use quorate_protocol::{
+    Action, Change, Get, KeyWrite, Lifetime, NewValue, Options, Quorum, RegionReplicas, Value,
+    Write,
+};
 use quorate_ring::{ClusterId, LayoutSpec, NodeSpec};
 
 use super::*;
+use crate::config::{ClientConfig, ConfigError};
 
 const MS: Duration = Duration::from_millis(1);
 const FULL: Refusal = Refusal::DiskFull { free: 0, needed: 1 };
@@ -31,8 +36,27 @@ fn get() -> Request {
 }
 
 fn put() -> Request {
-    let put = Action::put(Value::new("v"));
-    Request::Write(Write::one(KeyWrite::new("b", "k", put)))
+    write("b", Action::put(Value::new("v")))
+}
+
+fn write(bucket: &str, action: Action) -> Request {
+    Request::Write(Write::one(KeyWrite::new(bucket, "k", action)))
+}
+
+fn change(operation: &Operation) -> Request {
+    let change = Change {
+        operations: vec![operation.encode()],
+        ..Change::default()
+    };
+    write("b", Action::Change(change))
+}
+
+fn get_from_one_replica() -> Request {
+    let options = Options {
+        r: Some(Quorum::Count(1)),
+        ..Options::default()
+    };
+    Request::Get(Get::new("b", "k", options))
 }
 
 fn lacks_replicas(region: &str, answered: u32) -> Refusal {
@@ -79,9 +103,15 @@ impl World {
         self.regions.route(&get(), self.now).to_string()
     }
 
+    /// The reason of each failover, and `None` for each failback.
     fn reasons(&mut self) -> Vec<Option<&'static str>> {
-        let moves = self.regions.take_moves();
-        moves.into_iter().map(|one| one.reason).collect()
+        let reason = |event: Event| match event.kind {
+            EventKind::Failover(reason) => Some(Some(reason)),
+            EventKind::Failback => Some(None),
+            EventKind::NewHome | EventKind::CrossRegionRetry(_) => None,
+        };
+        let events = self.regions.take_events();
+        events.into_iter().filter_map(reason).collect()
     }
 
     /// Lets time pass. All nodes but the `silent` ones answer their probes, and are ready.
@@ -115,9 +145,29 @@ impl World {
                 AfterRefusal::Retry => self.run(200, &[]),
                 other => return (other, self.now - began),
             }
-            // Reads need neither room nor a clock.
-            self.regions.served("eu", &get());
+            // This read needs no quorum, no disk space and no clock.
+            self.regions.served("eu", &get_from_one_replica());
         }
+    }
+
+    /// Lets `eu` refuse one request for two seconds while it serves another one. Returns whether
+    /// the client fails over. If it does, checks that only the refused request ends the outage.
+    fn fails_over(refused: &Request, refusal: Refusal, served: &Request) -> bool {
+        let (mut world, refusals) = (World::in_eu(true), [refusal]);
+        for _ in 0..10 {
+            let now = world.now;
+            let next = world.regions.refused("eu", refused, &refusals, now, now);
+            if next == AfterRefusal::Try("us".into()) {
+                world.regions.served_instead("eu", refused, now);
+                world.run(1_000, &[]);
+                assert_eq!(&*world.regions.route(served, world.now), "us");
+                assert_eq!(&*world.regions.route(refused, world.now), "eu");
+                return true;
+            }
+            world.run(200, &[]);
+            world.regions.served("eu", served);
+        }
+        false
     }
 
     /// A client that has left `eu` because of this refusal.
@@ -296,7 +346,7 @@ fn a_client_leaves_a_region_that_has_retired() {
 fn only_the_first_measurement_makes_a_region_the_nearest() {
     let mut world = World::new(None, true, 13);
     world.regions.measured(NodeId(13), 220 * MS);
-    assert_eq!(world.regions.probes_for_nearest().len(), 8);
+    assert_eq!(world.regions.probes_for_nearest().len(), 12);
     for (node, ms) in [(1, 30), (7, 29)] {
         world.regions.measured(NodeId(node), ms * MS);
     }
@@ -333,4 +383,100 @@ fn regions_are_surveyed_once_a_second_and_only_where_there_are_several() {
     regions.silent(NodeId(1));
     assert_eq!(regions.survey(now + 9 * SURVEY_INTERVAL), []);
     assert!(!regions.start_ticking());
+}
+
+#[test]
+fn one_unavailable_bucket_causes_no_failover_while_the_region_serves_quorums() {
+    let rare = Request::Get(Get::new("rare", "k", Options::default()));
+    let fails_over = |served| World::fails_over(&rare, lacks_replicas("eu", 0), &served);
+    assert!(!fails_over(change(&Operation::Increment(1))));
+    assert!(!fails_over(get()));
+    assert!(fails_over(get_from_one_replica()));
+}
+
+#[test]
+fn only_writes_that_add_data_show_that_disks_have_space() {
+    let add = change(&Operation::Increment(1));
+    let fails_over = |served| World::fails_over(&add, FULL, &served);
+    assert!(fails_over(change(&Operation::Delete)));
+    assert!(fails_over(write("b", Action::Delete)));
+    assert!(fails_over(get()));
+    assert!(!fails_over(write("other", Action::put(Value::new("")))));
+}
+
+#[test]
+fn only_writes_that_store_a_time_show_that_clock_skew_has_ended() {
+    let skew = || Refusal::ClockOff(String::new());
+    let expiring = |bucket| {
+        let (value, lifetime) = (Value::new("v"), Some(Lifetime::Ms(60_000)));
+        write(bucket, Action::Put(vec![NewValue { value, lifetime }]))
+    };
+    assert!(World::fails_over(&expiring("b"), skew(), &put()));
+    assert!(!World::fails_over(&expiring("b"), skew(), &expiring("c")));
+    // A plain put stores a time only because of the properties of its bucket.
+    let elsewhere = write("c", Action::put(Value::new("v")));
+    assert!(World::fails_over(&put(), skew(), &elsewhere));
+    assert!(!World::fails_over(&put(), skew(), &put()));
+}
+
+#[test]
+fn a_slow_handshake_does_not_decide_the_home_region() {
+    for (first, other) in [(1, 7), (7, 1)] {
+        let mut world = World::new(None, true, first);
+        let handshake = |node| if node == 1 { 100 * MS } else { 50 * MS };
+        world.regions.measured(NodeId(first), handshake(first));
+        let probes = world.regions.probes_for_nearest();
+        assert!(probes.iter().any(|node| EU.contains(&node.0)));
+        world.regions.measured(NodeId(other), handshake(other));
+        world.regions.measured(NodeId(2), MS);
+        assert_eq!(world.region(), "eu");
+    }
+}
+
+#[test]
+fn the_nearest_region_replaces_a_retired_home_region_unless_that_is_configured() {
+    for region in [None, Some("eu")] {
+        let mut world = World::new(region, true, 1);
+        for (node, ms) in [(1, 1), (7, 90), (13, 220)] {
+            world.regions.measured(NodeId(node), ms * MS);
+        }
+        assert_eq!(world.region(), "eu");
+        world.regions.use_layout(&layout(&["us", "ap"]));
+        assert_eq!(world.region(), "us");
+        assert_eq!(world.regions.is_failed_over(), region.is_some());
+    }
+}
+
+#[test]
+fn a_cross_region_retry_is_reported_before_its_outcome_is_known() {
+    let mut world = World::in_eu(true);
+    for _ in 0..3 {
+        assert_eq!(world.refuse(&[FULL]).0, AfterRefusal::Try("us".into()));
+    }
+    let [event] = world.regions.take_events().try_into().unwrap();
+    let kind = EventKind::CrossRegionRetry(Shortage::Room.text());
+    assert_eq!((&*event.from, &*event.to, event.kind), ("eu", "us", kind));
+}
+
+#[test]
+fn the_home_region_does_not_depend_on_the_endpoint_that_answers_first() {
+    use DefaultHome::{FirstEndpoint, Nearest};
+    let home = |default: DefaultHome, allows_failover, nodes: &[u64], reached| {
+        let endpoints = nodes.iter().map(|id| format!("10.0.0.{id}:7400"));
+        let mut config = ClientConfig::new(endpoints, "ca.pem", "c.pem", "k.pem");
+        config.region_failover = allows_failover;
+        default.resolve(&config, &layout(&["eu", "us"]), NodeId(reached))
+    };
+    let eu = Some("eu".to_owned());
+    assert_eq!(home(FirstEndpoint, true, &[1, 7], 7).unwrap(), eu);
+    assert_eq!(home(FirstEndpoint, true, &[99, 2], 2).unwrap(), eu);
+    assert_eq!(home(Nearest, true, &[1, 7], 7).unwrap(), None);
+    for default in [FirstEndpoint, Nearest] {
+        assert_eq!(home(default, false, &[1, 2], 2).unwrap(), eu);
+        assert_eq!(home(default, false, &[99], 2).unwrap(), eu);
+        for nodes in [[1, 7], [98, 99]] {
+            let refused = home(default, false, &nodes, 7);
+            assert!(matches!(refused, Err(ConfigError::NoRegion { .. })));
+        }
+    }
 }

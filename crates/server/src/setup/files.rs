@@ -289,9 +289,10 @@ pub(crate) fn client_toml(layout: &Layout, region: Option<&str>, urls: &[String]
         _ => format!(
             "\n# The region of this client: one of {}. Its requests go there, and to the nearest \
              other region\n# while that is down. Without this line, the client uses the region \
-             with the shortest round\n# trip. QUORATE_REGION=REGION has the same effect on the \
-             command line.\n{line}\n\n# With false, the client never moves to another region. Set \
-             this for Redis locks and INCR.\n#region_failover = false\n",
+             with the shortest round\n# trip, and commands use that of the first endpoint. \
+             QUORATE_REGION=REGION replaces this line.\n{line}\n\n# With false, the client never \
+             moves to another region. Set this for Redis locks and INCR.\n# It needs the line \
+             above.\n#region_failover = false\n",
             regions.join(", ")
         ),
     };

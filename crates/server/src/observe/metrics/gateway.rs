@@ -28,6 +28,8 @@ impl GatewayMetrics {
                 "Moves away from a region that was down";
             client_region_failbacks: Counter = moves(&client).failbacks,
                 "Returns to the gateway's own region";
+            client_cross_region_retries: Counter = moves(&client).cross_region_retries,
+                "Requests that one region refused, and that were then sent to another one";
             client_region_failed_over: Gauge = moves(&client).is_failed_over,
                 "1 while requests go to another region than the gateway's own";
         });
