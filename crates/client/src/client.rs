@@ -434,7 +434,7 @@ impl Client {
         let mut failover = Failover::default();
         loop {
             let view = self.view();
-            self.survey(&view);
+            self.probe_rtts(&view);
             let region = self.region_for(&request, &failover);
             let contact = self.shared.regions().contact(&region);
             let grouping = self.shared.grouping(&request);

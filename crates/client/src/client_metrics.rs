@@ -35,9 +35,9 @@ pub(crate) struct ClientMetrics {
     pub(crate) retried: Counter,
     /// Retries that were not made, because the limit was reached.
     pub(crate) suppressed: Counter,
-    /// Moves away from a region that was down.
+    /// Failovers from a region that was down.
     pub(crate) failovers: ReadableCounter,
-    /// Returns to the client's own region.
+    /// Failbacks to the client's home region.
     pub(crate) failbacks: ReadableCounter,
     /// Requests that one region refused, and that were then sent to another one.
     pub(crate) cross_region_retries: ReadableCounter,

@@ -1,9 +1,9 @@
-//! The I/O of region failover: sends probes, reports moves, and restarts requests in another
+//! The I/O of region failover: sends probes, reports failovers, and restarts requests in another
 //! region. `regions` makes the decisions.
 //!
 //! A client keeps a connection to each region. The connection gives the round trip, and requests
-//! can use it at once after a move. An idle client in its own region sends nothing but the pings of
-//! its connections.
+//! can use it at once after a failover. An idle client in its home region sends nothing but the
+//! pings of its connections.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::routing::RequestProgress;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often a request that waits for a suspect region checks whether the client has moved.
-const MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+const FAILOVER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The pause before a request is sent again to a region that may be down because it refuses.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(250);
@@ -30,16 +30,16 @@ const REFUSAL_PAUSE: Duration = Duration::from_millis(250);
 /// The time for the handshakes of the search for the nearest region, apart from their round trips.
 const SEARCH_SLACK: Duration = Duration::from_millis(50);
 
-/// The way of one request through the regions.
+/// The retry state of one request across regions. `Regions` has the state of the client.
 #[derive(Default)]
 pub(crate) struct Failover {
     /// When a region first refused the request.
     refused_at: Option<Instant>,
     /// Set if the next attempt finds out whether another region serves the request.
-    detour: Option<Detour>,
+    cross_region: Option<CrossRegionRetry>,
 }
 
-struct Detour {
+struct CrossRegionRetry {
     refuser: RegionName,
     error: Error,
     to: RegionName,
@@ -89,8 +89,8 @@ impl Client {
 
     /// The region for the next attempt of a request.
     pub(crate) fn region_for(&self, request: &Request, failover: &Failover) -> RegionName {
-        match &failover.detour {
-            Some(detour) => detour.to.clone(),
+        match &failover.cross_region {
+            Some(cross_region) => cross_region.to.clone(),
             None => (self.shared.regions()).route(request, Instant::now().into_std()),
         }
     }
@@ -106,7 +106,7 @@ impl Client {
         deadline: Instant,
     ) -> Option<Result<Answer, Error>> {
         let (region, now) = (&progress.region, Instant::now());
-        let detour = failover.detour.take();
+        let cross_region = failover.cross_region.take();
         let error = match result {
             Ok(_)
             | Err(Error::Refused {
@@ -115,8 +115,8 @@ impl Client {
             }) => {
                 self.update_regions(|regions| {
                     regions.served(region, request);
-                    if let Some(detour) = detour {
-                        regions.served_instead(&detour.refuser, request, now.into_std());
+                    if let Some(cross_region) = cross_region {
+                        regions.served_instead(&cross_region.refuser, request, now.into_std());
                     }
                 });
                 return Some(result);
@@ -124,12 +124,12 @@ impl Client {
             Err(error) if progress.is_exhausted => error,
             Err(_) => return Some(result),
         };
-        if let Some(detour) = detour {
-            return Some(Err(detour.error));
+        if let Some(cross_region) = cross_region {
+            return Some(Err(cross_region.error));
         }
         if progress.refusals.is_empty() {
             while self.shared.regions().is_suspect(region) && Instant::now() < deadline {
-                sleep(MOVE_CHECK_INTERVAL).await;
+                sleep(FAILOVER_CHECK_INTERVAL).await;
             }
         }
         if Instant::now() >= deadline {
@@ -156,7 +156,7 @@ impl Client {
             AfterRefusal::Try(to) => {
                 self.shared.metrics.cross_region_retries.increment();
                 let refuser = region.clone();
-                failover.detour = Some(Detour { refuser, error, to });
+                failover.cross_region = Some(CrossRegionRetry { refuser, error, to });
             }
         }
         None
@@ -164,11 +164,11 @@ impl Client {
 
     /// Waits until the client has left a region because that does not answer.
     pub(crate) async fn left(&self, region: &str) {
-        if !self.shared.regions().may_move() {
+        if !self.shared.regions().may_fail_over() {
             return std::future::pending().await;
         }
         while !self.shared.regions().has_left(region) {
-            sleep(MOVE_CHECK_INTERVAL).await;
+            sleep(FAILOVER_CHECK_INTERVAL).await;
         }
     }
 
@@ -177,7 +177,7 @@ impl Client {
     pub(crate) async fn find_nearest_region(&self, deadline: Instant) {
         let (view, nodes) = (self.view(), self.shared.regions().probes_for_nearest());
         let probes = nodes.into_iter().map(|node| self.probe_node(&view, node));
-        let round_trip = self.shared.regions().own_round_trip().unwrap_or_default();
+        let round_trip = self.shared.regions().home_round_trip().unwrap_or_default();
         let deadline = deadline.min(Instant::now() + 4 * round_trip + SEARCH_SLACK);
         let _ = timeout_at(deadline, JoinSet::from_iter(probes).join_all()).await;
         let chosen = self.shared.regions().chosen_home();
@@ -189,9 +189,9 @@ impl Client {
         }
     }
 
-    /// Surveys the regions, if a survey is due.
-    pub(crate) fn survey(&self, view: &ClusterView) {
-        let due = self.shared.regions().survey(Instant::now().into_std());
+    /// Sends the RTT probes that are due.
+    pub(crate) fn probe_rtts(&self, view: &ClusterView) {
+        let due = self.shared.regions().rtt_probes(Instant::now().into_std());
         for region in due {
             let measure =
                 |node: &NodeId| Some((view.links.get(node)?.healthy()?.round_trip(), *node));
@@ -243,7 +243,7 @@ async fn tick(shared: Weak<Shared>) {
         for node in nodes {
             client.probe_node(&view, node);
         }
-        client.survey(&view);
+        client.probe_rtts(&view);
         drop((client, view));
         sleep(PROBE_INTERVAL).await;
     }

@@ -89,7 +89,7 @@
 //!
 //! # Regions
 //!
-//! Requests go to the client's own region: [`ClientConfig::region`], or the region with the
+//! Requests go to the client's home region: [`ClientConfig::region`], or the region with the
 //! shortest round trip. The client moves to the nearest other region only while its own is down:
 //!
 //! - None of its nodes accepts a connection.
@@ -121,8 +121,8 @@
 //! | `quorate_client_hedges_won_total` | | Of these, reads that the other node answered first |
 //! | `quorate_client_retries_total` | | Retries |
 //! | `quorate_client_retries_suppressed_total` | | Retries not made, at the limit |
-//! | `quorate_client_region_failovers_total` | | Moves away from a region that was down |
-//! | `quorate_client_region_failbacks_total` | | Returns to the client's own region |
+//! | `quorate_client_region_failovers_total` | | Failovers from a region that was down |
+//! | `quorate_client_region_failbacks_total` | | Failbacks to the client's home region |
 //! | `quorate_client_cross_region_retries_total` | | Refused requests sent to another region |
 //!
 //! The outcome of a request is one of these:

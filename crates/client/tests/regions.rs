@@ -188,7 +188,7 @@ async fn a_cross_region_retry_is_counted() {
     let (nodes, client) = start().await;
     nodes.set_eu(State::RefusingWrites(lacks_replicas("eu", 1)));
     put(&client).await.unwrap();
-    assert_eq!(client.region_moves().cross_region_retries, 1);
+    assert_eq!(client.failover_stats().cross_region_retries, 1);
 }
 
 #[tokio::test]

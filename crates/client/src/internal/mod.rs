@@ -15,7 +15,7 @@ use quorate_protocol::Refusal;
 pub use crate::link::InProcess;
 pub use crate::listing::Content;
 pub use bucket::RestoreRequest;
-pub use operations::{NodeDescription, RegionMoves};
+pub use operations::{FailoverStats, NodeDescription};
 
 use crate::error::Error;
 

@@ -19,12 +19,12 @@ use crate::requests::unexpected;
 /// How long [`Client::ready`] waits for further nodes. A node that is up answers much sooner.
 const READY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The moves of a client between regions.
+/// The failovers and failbacks of a client.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct RegionMoves {
+pub struct FailoverStats {
     /// How often it has left a region that was down.
     pub failovers: u64,
-    /// How often it has returned to its own region.
+    /// How often it has returned to its home region.
     pub failbacks: u64,
     /// How many refused requests it has sent to another region.
     pub cross_region_retries: u64,
@@ -102,10 +102,10 @@ impl Client {
         self.view().layout.clone()
     }
 
-    /// The moves of this client and its clones so far.
+    /// The failovers of this client and its clones so far.
     #[must_use]
-    pub fn region_moves(&self) -> RegionMoves {
-        RegionMoves {
+    pub fn failover_stats(&self) -> FailoverStats {
+        FailoverStats {
             failovers: self.shared.metrics.failovers.get(),
             failbacks: self.shared.metrics.failbacks.get(),
             cross_region_retries: self.shared.metrics.cross_region_retries.get(),

@@ -8,7 +8,7 @@
 //!
 //! In the first two cases, the region is back when a node says that it is ready. A node without
 //! room says that too. So the third case works like a circuit breaker: the region is back when it
-//! serves a trial request.
+//! serves a half-open request.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -25,7 +25,7 @@ pub(crate) const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// client does not blame a region for a stall of its own process.
 const PROBE_ROUNDS: u32 = 10;
 
-/// For how long a region must refuse, and the time between two trial requests.
+/// For how long a region must refuse, and the time between two half-open requests.
 const REFUSING_TIME: Duration = Duration::from_secs(1);
 
 /// Refusals that are further apart do not belong to the same streak.
@@ -34,7 +34,7 @@ const STREAK_GAP_MAX: Duration = Duration::from_secs(2);
 /// The number of classes whose refusals are tracked at a time.
 const STREAKS_MAX: usize = 32;
 
-/// If the client has had no trial request for this long, a ready node ends the outage.
+/// If the client has had no half-open request for this long, a ready node ends the outage.
 const REFUSAL_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// Refusals of one class of requests, without a success in between that disproves the shortage.
@@ -56,17 +56,20 @@ impl Streak {
 enum Outage {
     NoConnection,
     NoAnswer,
-    Refusals { streak: Streak, trial_at: Instant },
+    Refusals {
+        streak: Streak,
+        half_open_at: Instant,
+    },
 }
 
 /// What a refusal says about a region.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Refusing {
     /// The region serves other requests that need the same resource.
-    NotAll,
+    Intermittent,
     /// It has refused the class for less than a second.
-    Briefly,
-    Steadily,
+    BelowThreshold,
+    Sustained,
 }
 
 #[derive(Debug, Default)]
@@ -157,20 +160,20 @@ impl Health {
     ) -> Refusing {
         if let Some(Outage::Refusals { streak, .. }) = &mut self.outage {
             streak.last_at = now;
-            return Refusing::Steadily;
+            return Refusing::Sustained;
         }
         self.streaks
             .retain(|one| now < one.last_at + STREAK_GAP_MAX);
         let Some(class) = RequestClass::of(request) else {
-            return Refusing::NotAll;
+            return Refusing::Intermittent;
         };
         if let Some(streak) = self.streaks.iter_mut().find(|one| one.class == class) {
             (streak.shortage, streak.last_at) = (shortage, now);
             if now >= streak.first_at + REFUSING_TIME {
-                return Refusing::Steadily;
+                return Refusing::Sustained;
             }
             if streak.first_at <= first_at {
-                return Refusing::Briefly;
+                return Refusing::BelowThreshold;
             }
         } else if self.streaks.len() < STREAKS_MAX {
             self.streaks.push(Streak {
@@ -180,10 +183,10 @@ impl Health {
                 last_at: now,
             });
             if now <= first_at {
-                return Refusing::Briefly;
+                return Refusing::BelowThreshold;
             }
         }
-        Refusing::NotAll
+        Refusing::Intermittent
     }
 
     /// Records that another region has served a request that this one refuses steadily.
@@ -194,20 +197,24 @@ impl Health {
         if let (Some(at), None) = (at, &self.outage) {
             self.outage = Some(Outage::Refusals {
                 streak: self.streaks.swap_remove(at),
-                trial_at: now + REFUSING_TIME,
+                half_open_at: now + REFUSING_TIME,
             });
         }
     }
 
     /// Whether this request shall find out if the region still refuses.
-    pub(super) fn take_trial(&mut self, request: &Request, now: Instant) -> bool {
-        let Some(Outage::Refusals { streak, trial_at }) = &mut self.outage else {
+    pub(super) fn take_half_open(&mut self, request: &Request, now: Instant) -> bool {
+        let Some(Outage::Refusals {
+            streak,
+            half_open_at,
+        }) = &mut self.outage
+        else {
             return false;
         };
-        let is_trial = now >= *trial_at && streak.is_ended_by(request);
-        if is_trial {
-            *trial_at = now + REFUSING_TIME;
+        let is_half_open = now >= *half_open_at && streak.is_ended_by(request);
+        if is_half_open {
+            *half_open_at = now + REFUSING_TIME;
         }
-        is_trial
+        is_half_open
     }
 }

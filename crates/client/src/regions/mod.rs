@@ -2,13 +2,14 @@
 //! the driver reports what it has seen, and sends the probes.
 //!
 //! Another region may lack the latest writes, and has its own owners of Redis keys. So a client
-//! sends all requests to its *own* region until that is down. Then it moves to the nearest region
-//! that is up, and stays there until its own region is back. `health` decides whether a region is
+//! sends all requests to its *home* region until that is down. Then it moves to the nearest region
+//! that is up, and stays there until its home region is back. `health` decides whether a region is
 //! down.
 //!
-//! The own region is the configured one, or else the nearest one. Until the first request, every
+//! The home region is the configured one, or else the nearest one. Until the first request, every
 //! measurement counts, because a pause may have delayed a handshake. After it, only the first
-//! measurement of a region can make it the nearest, because later ones would let load move a client.
+//! measurement of a region can make it the nearest, because later ones would let load move a
+//! client.
 
 mod health;
 mod home;
@@ -27,12 +28,13 @@ use self::health::{Health, Refusing};
 pub(crate) use self::home::DefaultHome;
 use self::shortage::Shortage;
 
-/// The time between two surveys. It limits how often a client dials a region that is down.
-const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two RTT probes of a region. It limits how often a client dials a region that is
+/// down.
+const RTT_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// When a client first surveys the regions. Commands that make one request end before that, so they
-/// do not connect to nodes that they do not need.
-const FIRST_SURVEY: Duration = Duration::from_millis(100);
+/// When a client sends its first RTT probes. Commands that make one request end before that, so
+/// they do not connect to nodes that they do not need.
+const FIRST_RTT_PROBE: Duration = Duration::from_millis(100);
 
 /// How many nodes of a suspect region get a probe in one round. Ten rounds reach 40 nodes.
 const PROBES_PER_ROUND: usize = 4;
@@ -49,9 +51,9 @@ pub(crate) type RegionName = Arc<str>;
 /// What the configuration says about regions.
 #[derive(Clone, Debug)]
 pub(crate) struct RegionPolicy {
-    /// The client's own region. `None` for the nearest.
+    /// The client's home region. `None` for the nearest.
     pub(crate) region: Option<String>,
-    /// Whether the client may leave its own region.
+    /// Whether the client may leave its home region.
     pub(crate) allows_failover: bool,
 }
 
@@ -68,7 +70,7 @@ pub(crate) struct Event {
 pub(crate) enum EventKind {
     Failover(&'static str),
     Failback,
-    /// `to` is the own region from now on.
+    /// `to` is the home region from now on.
     NewHome,
     /// Single requests go to `to`. This is reported at most once in [`RETRY_LOG_INTERVAL`].
     CrossRegionRetry(&'static str),
@@ -85,9 +87,9 @@ pub(crate) enum AfterRefusal {
     Try(RegionName),
 }
 
-/// One region in a survey.
+/// The RTT probe of one region.
 #[derive(PartialEq, Eq, Debug)]
-pub(crate) struct SurveyedRegion {
+pub(crate) struct RttProbe {
     pub(crate) nodes: Vec<NodeId>,
     pub(crate) is_down: bool,
     /// The node to probe if the region is down, or if none of its nodes is connected.
@@ -103,7 +105,7 @@ struct Region {
     contact: Option<NodeId>,
     /// The shortest measurement, because load can only make one longer.
     round_trip: Option<Duration>,
-    /// Whether the next measurement may make this the client's own region.
+    /// Whether the next measurement may make this the client's home region.
     may_be_nearest: bool,
     /// Counts probes, so that each goes to another node.
     probes: usize,
@@ -126,17 +128,17 @@ impl Region {
 #[derive(Debug)]
 pub(crate) struct Regions {
     all: Vec<Region>,
-    own: RegionName,
+    home: RegionName,
     /// The region that gets the requests.
     current: RegionName,
-    /// Whether the client chooses its own region, because none is configured.
+    /// Whether the client chooses its home region, because none is configured.
     chooses_home: bool,
     allows_failover: bool,
     /// Whether a request was routed. Before that, a change of the region is no event.
     is_used: bool,
     /// Whether the driver calls [`Regions::tick`].
     is_ticking: bool,
-    next_survey: Instant,
+    next_rtt_probe: Instant,
     random: usize,
     next_retry_log: Instant,
     events: Vec<Event>,
@@ -154,23 +156,23 @@ impl Regions {
     ) -> Self {
         // A node that has not joined yet is in no layout.
         let reached = layout.node(first).unwrap_or(&layout.nodes()[0]);
-        let own = RegionName::from(policy.region.as_deref().unwrap_or(&reached.region));
+        let home = RegionName::from(policy.region.as_deref().unwrap_or(&reached.region));
         let mut regions = Regions {
             all: Vec::new(),
-            current: own.clone(),
-            own,
+            current: home.clone(),
+            home,
             chooses_home: policy.region.is_none(),
             allows_failover: policy.allows_failover,
             is_used: false,
             is_ticking: false,
-            next_survey: now + FIRST_SURVEY,
+            next_rtt_probe: now + FIRST_RTT_PROBE,
             random: random.into(),
             next_retry_log: now,
             events: Vec::new(),
         };
         regions.use_layout(layout);
         for region in &mut regions.all {
-            region.may_be_nearest = policy.region.is_none() && region.name != regions.own;
+            region.may_be_nearest = policy.region.is_none() && region.name != regions.home;
         }
         regions.answered(first);
         regions
@@ -204,7 +206,7 @@ impl Regions {
             }
         }
         if self.chooses_home
-            && self.named(&self.own).is_none()
+            && self.named(&self.home).is_none()
             && let Some(best) = self.best(None)
         {
             self.set_home(best.name.clone());
@@ -213,7 +215,7 @@ impl Regions {
     }
 
     fn set_home(&mut self, to: RegionName) {
-        let from = std::mem::replace(&mut self.own, to.clone());
+        let from = std::mem::replace(&mut self.home, to.clone());
         self.current = to.clone();
         self.report(from, to, EventKind::NewHome);
         self.choose();
@@ -238,8 +240,8 @@ impl Regions {
         self.all.iter_mut().find(holds)
     }
 
-    /// Whether there is a region to move to. If not, the health of regions is not tracked.
-    pub(crate) fn may_move(&self) -> bool {
+    /// Whether there is a region to fail over to. If not, the health of regions is not tracked.
+    pub(crate) fn may_fail_over(&self) -> bool {
         self.allows_failover && self.all.len() > 1
     }
 
@@ -251,7 +253,7 @@ impl Regions {
             (
                 region.health.is_unreachable(),
                 is_down,
-                is_down || region.name != self.own,
+                is_down || region.name != self.home,
                 region.name != self.current,
                 region.round_trip.unwrap_or(Duration::MAX),
             )
@@ -262,7 +264,7 @@ impl Regions {
     fn choose(&mut self) {
         let to = match self.best(None) {
             Some(best) if self.allows_failover => &best.name,
-            _ => &self.own,
+            _ => &self.home,
         };
         if *to == self.current {
             return;
@@ -270,7 +272,7 @@ impl Regions {
         let to = to.clone();
         let from = std::mem::replace(&mut self.current, to.clone());
         let outage = self.named(&from).and_then(|from| from.health.outage());
-        let kind = if to == self.own {
+        let kind = if to == self.home {
             EventKind::Failback
         } else {
             EventKind::Failover(outage.unwrap_or("it has left the cluster"))
@@ -283,28 +285,28 @@ impl Regions {
         std::mem::take(&mut self.events)
     }
 
-    /// The own region, if the client has chosen it among several.
+    /// The home region, if the client has chosen it among several.
     pub(crate) fn chosen_home(&self) -> Option<RegionName> {
-        (self.chooses_home && self.all.len() > 1).then(|| self.own.clone())
+        (self.chooses_home && self.all.len() > 1).then(|| self.home.clone())
     }
 
     /// Whether requests go to another region than the client's own.
     pub(crate) fn is_failed_over(&self) -> bool {
-        self.current != self.own
+        self.current != self.home
     }
 
     /// Whether requests may ever go to this region.
     pub(crate) fn allows(&self, region: &str) -> bool {
-        self.allows_failover || *self.own == *region
+        self.allows_failover || *self.home == *region
     }
 
-    /// The region for a request. If the own region is down because it refuses such requests, it
+    /// The region for a request. If the home region is down because it refuses such requests, it
     /// gets one of them each second.
     pub(crate) fn route(&mut self, request: &Request, now: Instant) -> RegionName {
         self.is_used = true;
-        let own = self.all.iter_mut().find(|region| region.name == self.own);
-        if own.is_some_and(|own| own.health.take_trial(request, now)) {
-            return self.own.clone();
+        let home = self.all.iter_mut().find(|region| region.name == self.home);
+        if home.is_some_and(|home| home.health.take_half_open(request, now)) {
+            return self.home.clone();
         }
         self.current.clone()
     }
@@ -353,7 +355,7 @@ impl Regions {
 
     /// Records that a request has waited for a node for too long, or could not reach it.
     pub(crate) fn silent(&mut self, node: NodeId) {
-        if self.may_move()
+        if self.may_fail_over()
             && let Some(region) = self.of_node(node)
         {
             region.health.suspect();
@@ -362,7 +364,7 @@ impl Regions {
 
     /// Records that a dial has failed.
     pub(crate) fn dial_failed(&mut self, node: NodeId) {
-        if self.may_move()
+        if self.may_fail_over()
             && let Some(region) = self.of_node(node)
         {
             region.health.dial_failed(node, &region.nodes);
@@ -380,15 +382,15 @@ impl Regions {
         first_at: Instant,
         now: Instant,
     ) -> AfterRefusal {
-        let shortage = Shortage::of(refusals, region).filter(|_| self.may_move());
+        let shortage = Shortage::of(refusals, region).filter(|_| self.may_fail_over());
         let (Some(shortage), Some(refuser)) = (shortage, self.named_mut(region)) else {
             return AfterRefusal::Fail;
         };
         let refusing = refuser.health.refused(request, shortage, first_at, now);
         let other = self.best(Some(region));
         match (refusing, other.filter(|r| r.health.outage().is_none())) {
-            (Refusing::Briefly, Some(_)) => AfterRefusal::Retry,
-            (Refusing::Steadily, Some(other)) => {
+            (Refusing::BelowThreshold, Some(_)) => AfterRefusal::Retry,
+            (Refusing::Sustained, Some(other)) => {
                 let to = other.name.clone();
                 if to != self.current && now >= self.next_retry_log {
                     self.next_retry_log = now + RETRY_LOG_INTERVAL;
@@ -397,7 +399,7 @@ impl Regions {
                 }
                 AfterRefusal::Try(to)
             }
-            (Refusing::NotAll, _) | (_, None) => AfterRefusal::Fail,
+            (Refusing::Intermittent, _) | (_, None) => AfterRefusal::Fail,
         }
     }
 
@@ -410,57 +412,57 @@ impl Regions {
         }
     }
 
-    pub(crate) fn own_round_trip(&self) -> Option<Duration> {
-        self.named(&self.own)?.round_trip
+    pub(crate) fn home_round_trip(&self) -> Option<Duration> {
+        self.named(&self.home)?.round_trip
     }
 
     /// Records a measured round trip to a node.
     pub(crate) fn measured(&mut self, node: NodeId, round_trip: Duration) {
-        let own = self.own_round_trip();
+        let home = self.home_round_trip();
         let is_choosing = self.chooses_home && !self.is_used;
         let Some(region) = self.of_node(node) else {
             return;
         };
         let shortest = round_trip.min(region.round_trip.unwrap_or(round_trip));
         region.round_trip = Some(shortest);
-        let is_nearer = own.is_some_and(|own| shortest + NEARER_BY.max(shortest / 4) < own);
+        let is_nearer = home.is_some_and(|home| shortest + NEARER_BY.max(shortest / 4) < home);
         let (is_first, name) = (
             std::mem::take(&mut region.may_be_nearest),
             region.name.clone(),
         );
-        if is_nearer && name != self.own && (is_choosing || (is_first && self.allows_failover)) {
+        if is_nearer && name != self.home && (is_choosing || (is_first && self.allows_failover)) {
             self.set_home(name);
         }
     }
 
     /// The nodes to probe in order to find the nearest region. None if no region can be nearer.
-    /// They include nodes of the own region, whose first measurement may have met a pause.
+    /// They include nodes of the home region, whose first measurement may have met a pause.
     pub(crate) fn probes_for_nearest(&mut self) -> Vec<NodeId> {
-        let is_far = self.own_round_trip().is_some_and(|own| own > NEARER_BY);
+        let is_far = self.home_round_trip().is_some_and(|home| home > NEARER_BY);
         if !is_far || self.chosen_home().is_none() {
             return Vec::new();
         }
         self.all.iter_mut().flat_map(Region::next_round).collect()
     }
 
-    /// The regions to survey now. None if no survey is due, or if the client cannot move.
-    pub(crate) fn survey(&mut self, now: Instant) -> Vec<SurveyedRegion> {
-        if !self.may_move() || now < self.next_survey {
+    /// The RTT probes that are due. None if the client cannot fail over.
+    pub(crate) fn rtt_probes(&mut self, now: Instant) -> Vec<RttProbe> {
+        if !self.may_fail_over() || now < self.next_rtt_probe {
             return Vec::new();
         }
-        self.next_survey = now + SURVEY_INTERVAL;
-        let surveyed = self.all.iter_mut().map(|region| SurveyedRegion {
+        self.next_rtt_probe = now + RTT_PROBE_INTERVAL;
+        let probes = self.all.iter_mut().map(|region| RttProbe {
             nodes: region.nodes.clone(),
             is_down: region.health.outage().is_some(),
             probe: region.next_probe(),
         });
-        surveyed.collect()
+        probes.collect()
     }
 
-    /// Whether a region is suspect, or the client waits for its own region to return.
+    /// Whether a region is suspect, or the client waits for its home region to return.
     fn needs_ticks(&self) -> bool {
         let is_awaited = |region: &Region| {
-            region.health.is_suspect() || (region.name == self.own && self.is_failed_over())
+            region.health.is_suspect() || (region.name == self.home && self.is_failed_over())
         };
         self.all.iter().any(is_awaited)
     }

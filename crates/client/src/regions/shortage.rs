@@ -7,7 +7,7 @@ use quorate_protocol::{Action, Change, Lifetime, Quorum, Refusal, Request};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Shortage {
     Replicas,
-    Room,
+    DiskSpace,
     Clock,
 }
 
@@ -23,7 +23,7 @@ impl Shortage {
                 .then_some(Shortage::Replicas),
             Refusal::Recovering(_) | Refusal::Draining => Some(Shortage::Replicas),
             Refusal::DiskFull { .. } | Refusal::HintsFull { .. } | Refusal::DiskFailed(_) => {
-                Some(Shortage::Room)
+                Some(Shortage::DiskSpace)
             }
             Refusal::ClockOff(_) => Some(Shortage::Clock),
             _ => None,
@@ -33,12 +33,12 @@ impl Shortage {
         all.all(|shortage| shortage.is_some()).then_some(first)
     }
 
-    /// The reason for a move, for the log.
+    /// The reason for a failover, for the log.
     pub(super) fn text(self) -> &'static str {
         match self {
             Shortage::Replicas => "its nodes lack replicas",
-            Shortage::Room => "its nodes lack room on their disks",
-            Shortage::Clock => "its nodes lack a right clock",
+            Shortage::DiskSpace => "the disks of its nodes are full",
+            Shortage::Clock => "its nodes have clock skew",
         }
     }
 }
@@ -83,7 +83,7 @@ impl RequestClass {
         let writes_as_much = self.writes >= refused.writes && self.adds_data >= refused.adds_data;
         let needs_resource = match shortage {
             Shortage::Replicas => true,
-            Shortage::Room => writes_as_much,
+            Shortage::DiskSpace => writes_as_much,
             Shortage::Clock if self.stores_time => true,
             Shortage::Clock => {
                 !refused.stores_time && self.bucket == refused.bucket && writes_as_much

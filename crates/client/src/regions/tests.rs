@@ -119,7 +119,12 @@ impl World {
         let until = self.now + ms * MS;
         while self.now < until {
             let mut probes = self.regions.tick().unwrap_or_default();
-            probes.extend(self.regions.survey(self.now).iter().map(|one| one.probe));
+            probes.extend(
+                self.regions
+                    .rtt_probes(self.now)
+                    .iter()
+                    .map(|one| one.probe),
+            );
             for node in probes.into_iter().filter(|node| !silent.contains(&node.0)) {
                 self.regions.ready(node, self.now);
             }
@@ -250,7 +255,7 @@ fn a_client_moves_at_once_if_no_node_accepts_a_connection() {
         }
         assert_eq!(world.region(), next);
     }
-    // Only its own region makes the client leave a region that is up.
+    // Only its home region makes the client leave a region that is up.
     world.run(3_000, &EU);
     assert_eq!(world.region(), "ap");
     world.run(1_000, &[]);
@@ -258,27 +263,27 @@ fn a_client_moves_at_once_if_no_node_accepts_a_connection() {
 }
 
 #[test]
-fn a_region_that_refuses_for_a_second_is_left_until_it_serves_a_trial() {
+fn a_region_that_refuses_for_a_second_is_left_until_it_serves_a_half_open_request() {
     let clock = Refusal::ClockOff(String::new());
     for refusal in [lacks_replicas("eu", 1), FULL, clock] {
         let mut world = World::refused_with(refusal.clone());
-        let mut trials = 0;
+        let mut half_open = 0;
         for _ in 0..300 {
             world.run(100, &[]);
             if &*world.regions.route(&put(), world.now) == "eu" {
-                trials += 1;
+                half_open += 1;
                 let at_once = (AfterRefusal::Try("us".into()), Duration::ZERO);
                 assert_eq!(world.refuse(std::slice::from_ref(&refusal)), at_once);
             }
         }
-        assert_eq!((trials, world.reasons().len()), (30, 1));
+        assert_eq!((half_open, world.reasons().len()), (30, 1));
         world.regions.served("eu", &put());
         assert_eq!(world.reasons(), [None]);
     }
 }
 
 #[test]
-fn a_client_without_trial_requests_returns_after_ten_seconds() {
+fn a_client_without_half_open_requests_returns_after_ten_seconds() {
     let mut world = World::refused_with(FULL);
     world.run(9_900, &[]);
     assert_eq!(world.region(), "us");
@@ -372,16 +377,16 @@ fn the_configured_region_is_used_however_far_it_is() {
 }
 
 #[test]
-fn regions_are_surveyed_once_a_second_and_only_where_there_are_several() {
+fn rtts_are_probed_once_a_second_and_only_where_there_are_several() {
     let World { mut regions, now } = World::in_eu(true);
-    assert_eq!(regions.survey(now), []);
-    assert_eq!(regions.survey(now + FIRST_SURVEY).len(), 3);
-    assert_eq!(regions.survey(now + SURVEY_INTERVAL), []);
-    assert_eq!(regions.survey(now + 2 * SURVEY_INTERVAL).len(), 3);
+    assert_eq!(regions.rtt_probes(now), []);
+    assert_eq!(regions.rtt_probes(now + FIRST_RTT_PROBE).len(), 3);
+    assert_eq!(regions.rtt_probes(now + RTT_PROBE_INTERVAL), []);
+    assert_eq!(regions.rtt_probes(now + 2 * RTT_PROBE_INTERVAL).len(), 3);
 
     regions.use_layout(&layout(&["eu"]));
     regions.silent(NodeId(1));
-    assert_eq!(regions.survey(now + 9 * SURVEY_INTERVAL), []);
+    assert_eq!(regions.rtt_probes(now + 9 * RTT_PROBE_INTERVAL), []);
     assert!(!regions.start_ticking());
 }
 
@@ -454,7 +459,7 @@ fn a_cross_region_retry_is_reported_before_its_outcome_is_known() {
         assert_eq!(world.refuse(&[FULL]).0, AfterRefusal::Try("us".into()));
     }
     let [event] = world.regions.take_events().try_into().unwrap();
-    let kind = EventKind::CrossRegionRetry(Shortage::Room.text());
+    let kind = EventKind::CrossRegionRetry(Shortage::DiskSpace.text());
     assert_eq!((&*event.from, &*event.to, event.kind), ("eu", "us", kind));
 }
 

@@ -21,16 +21,17 @@ impl GatewayMetrics {
         let mut registry = new_registry();
         let http = Http::register(&mut registry, &frontends.http);
         redis::register(&mut registry, &frontends.redis);
-        let moves =
-            |client: &OnceLock<Client>| client.get().map(Client::region_moves).unwrap_or_default();
+        let stats = |client: &OnceLock<Client>| {
+            client.get().map(Client::failover_stats).unwrap_or_default()
+        };
         scraped!(registry, client, {
-            client_region_failovers: Counter = moves(&client).failovers,
-                "Moves away from a region that was down";
-            client_region_failbacks: Counter = moves(&client).failbacks,
-                "Returns to the gateway's own region";
-            client_cross_region_retries: Counter = moves(&client).cross_region_retries,
+            client_region_failovers: Counter = stats(&client).failovers,
+                "Failovers from a region that was down";
+            client_region_failbacks: Counter = stats(&client).failbacks,
+                "Failbacks to the gateway's home region";
+            client_cross_region_retries: Counter = stats(&client).cross_region_retries,
                 "Requests that one region refused, and that were then sent to another one";
-            client_region_failed_over: Gauge = moves(&client).is_failed_over,
+            client_region_failed_over: Gauge = stats(&client).is_failed_over,
                 "1 while requests go to another region than the gateway's own";
         });
         process::register(&mut registry);
