@@ -74,7 +74,7 @@ step_rare_mutants() { cargo_test --test seeds rare_mutants -- --ignored; }
 step_fresh_seeds() {
     local profile first=$((EPOCHSECONDS * 100000))
     lower_priority
-    for profile in short losses changes handovers updates regions retirements idle-peers; do
+    for profile in short losses changes handovers updates regions retirements hiccups idle-peers; do
         "${binary:-$target/debug/quorate}" sim --profile $profile \
             --seeds "$first..$((first + ${FRESH_SEEDS:-50}))"
     done

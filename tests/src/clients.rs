@@ -415,6 +415,7 @@ impl<'a> Client<'a> {
             outcome: Outcome::Unknown,
             fragile: false,
             copy_lost: None,
+            region: None,
             node,
         }
     }

@@ -64,6 +64,8 @@ pub(crate) struct Mix {
     /// Whether all other operations use `w` = 1 and `r` = `n` instead of majorities. Consistency is
     /// the same, but replicas differ more and for longer, so reads have more to merge.
     pub(crate) lopsided: bool,
+    /// Whether all operations use `local_quorum`. The fields about other quorums do not apply then.
+    pub(crate) is_local: bool,
     /// Chance that an operation needs answers from some primaries (`pw` and `pr`).
     pub(crate) primaries: f64,
     /// Chance that an operation specifies whether fallbacks may take part, and chance that it then
@@ -136,6 +138,7 @@ impl Mix {
             exclusive,
             keeps,
             expires,
+            is_local: false,
             has_groups: seed % 3 == 1,
             batches: 0.2,
         };
@@ -148,6 +151,12 @@ impl Mix {
     /// Lets clients write and list groups so often that a listing meets several batches.
     pub(crate) fn meet_batches(&mut self) {
         (self.think_us, self.lists, self.batches) = (5_000, 0.3, 0.7);
+    }
+
+    /// Lets clients use `local_quorum`. They are so many that some go on while others wait for
+    /// paused nodes.
+    pub(crate) fn use_local_quorums(&mut self) {
+        (self.is_local, self.clients, self.think_us) = (true, 16, 150_000);
     }
 
     /// Replaces the keys with keys of one group. Only keys in the same partition as their group are
@@ -276,15 +285,17 @@ impl Client {
     ) -> (Header, Request) {
         let mut key = mix.keys.choose(rng).expect("a seed has keys").clone();
         let majority = n / 2 + 1;
-        let quorum = if rng.random_bool(mix.odd_quorums) {
+        let quorum = if mix.is_local {
+            (majority, majority)
+        } else if rng.random_bool(mix.odd_quorums) {
             (rng.random_range(1..=n), rng.random_range(1..=n))
         } else if mix.lopsided {
             (1, n)
         } else {
             (majority, majority)
         };
-        let count = |count: usize| Some(Quorum::Count(count as u8));
-        let primaries = match rng.random_bool(mix.primaries) {
+        let count = |count: usize| Some(Quorum::Count(count as u8)).filter(|_| !mix.is_local);
+        let primaries = match !mix.is_local && rng.random_bool(mix.primaries) {
             true => (rng.random_range(0..=n), rng.random_range(0..=n)),
             false => (0, 0),
         };
@@ -504,6 +515,7 @@ impl Client {
                 .map(|ms| ((now + ms * 1_000).saturating_sub(SKEW_US), u64::MAX)),
             quorum,
             strict,
+            region: None,
             start: now,
             end: now,
             outcome: Outcome::Unknown,

@@ -30,6 +30,9 @@ pub(crate) struct Faults {
     /// Additional time that messages with a replica's records take between two regions, in
     /// microseconds. This simulates a link with little bandwidth.
     pub(crate) slow_link_delay_us: u64,
+    /// Maximum time for which a merge to another region waits behind the requests of clients, in
+    /// microseconds.
+    pub(crate) copy_queue_us_max: u64,
     /// Chance that a message takes up to two seconds.
     pub(crate) straggler: f64,
     /// Maximum duration of an ordinary sync, in microseconds.
@@ -61,6 +64,9 @@ pub(crate) const LATE_MERGE_US_MAX: u64 = 20_000_000;
 /// Maximum duration of an accident, in microseconds.
 pub(crate) const ACCIDENT_US_MAX: u64 = 4_000_000;
 
+/// Maximum duration of a hiccup, in microseconds. A node that stalls for half a second is slow.
+pub(crate) const HICCUP_US_MAX: u64 = 450_000;
+
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Accident {
     /// All nodes of a machine stop at once and start again later. They lose all unsynced data
@@ -72,6 +78,8 @@ pub(crate) enum Accident {
     PowerLoss,
     /// A node does nothing for a while.
     Pause,
+    /// Most nodes of a region do nothing for a moment.
+    Hiccup,
     /// The network splits into two parts that cannot reach each other.
     Partition,
     /// Messages from one node to one other node are lost.
@@ -111,6 +119,7 @@ impl Faults {
             delay_us_max: 1_000,
             region_delay_us: 0,
             slow_link_delay_us: 0,
+            copy_queue_us_max: 0,
             straggler: 0.0,
             sync_us_max: 3_000,
             sync_stall: 0.0,
@@ -152,10 +161,12 @@ impl Faults {
         let straggler = if self.straggler > 0.0 { 2_000 } else { 0 };
         let pause = if self.accidents.contains(&Accident::Pause) {
             ACCIDENT_US_MAX / 1_000
+        } else if self.accidents.contains(&Accident::Hiccup) {
+            HICCUP_US_MAX / 1_000
         } else {
             0
         };
-        let waits = pause + self.parked_us_max.div_ceil(1_000);
+        let waits = pause + (self.parked_us_max + self.copy_queue_us_max).div_ceil(1_000);
         straggler.max(self.delay_us_max / 1_000 + 1) + self.region_delay_us / 1_000 + waits
     }
 
@@ -163,6 +174,15 @@ impl Faults {
     pub(crate) fn draw(profile: &Profile, rng: &mut ChaCha12Rng) -> Self {
         if let Some(focus) = profile.focus {
             return focus.faults();
+        }
+        if profile.hiccups {
+            return Faults {
+                region_delay_us: [5_000, 20_000, 75_000][rng.random_range(0..3)],
+                copy_queue_us_max: 300_000,
+                accidents: vec![Accident::Hiccup],
+                accident_gap_us: rng.random_range(100_000..1_000_000),
+                ..Faults::none()
+            };
         }
         if !profile.faults || (!profile.losses && rng.random_bool(0.1)) {
             return Faults {

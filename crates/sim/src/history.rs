@@ -107,6 +107,8 @@ pub struct Operation {
     /// The number of primaries that certainly acknowledged the write, and the number that certainly
     /// answered the read, if the operation succeeded.
     pub strict: (usize, usize),
+    /// The region in whose replicas the quorums count. `None` if they count in all regions.
+    pub region: Option<usize>,
     /// Whether disks may have lost this write, because a copy was lost that may have been the only
     /// one.
     pub fragile: bool,
@@ -142,12 +144,15 @@ impl Operation {
         self.kind.is_write() && self.outcome != Outcome::Fail
     }
 
-    /// Whether a read that ended at `end` and was answered by `r` primaries certainly included this
-    /// write. This assumes that the write was acknowledged before the read began. `n` is the number
-    /// of replicas.
+    /// Whether the read of `reader`, which ended at `end`, certainly included this write. This
+    /// assumes that the write was acknowledged before the read began. `n` is the number of replicas
+    /// among which the quorums count.
     #[must_use]
-    pub fn is_met_by(&self, r: usize, end: u64, n: usize) -> bool {
-        self.strict.0 + r > n && self.copy_lost.is_none_or(|lost| end < lost)
+    pub fn is_met_by(&self, reader: &Operation, end: u64, n: usize) -> bool {
+        let is_in_region = self.region.is_none() || self.region == reader.region;
+        is_in_region
+            && self.strict.0 + reader.strict.1 > n
+            && self.copy_lost.is_none_or(|lost| end < lost)
     }
 
     /// Whether this is an acknowledged write.
@@ -185,6 +190,9 @@ impl Operation {
         );
         if let Some(session) = self.session {
             let _ = write!(line, ",\"session\":{session}");
+        }
+        if let Some(region) = self.region {
+            let _ = write!(line, ",\"region\":{region}");
         }
         if let Some(together) = self.together {
             let _ = write!(line, ",\"together\":{together}");

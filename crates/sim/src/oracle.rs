@@ -95,6 +95,11 @@
 //!   the number that was needed because there were not enough fallbacks. When these rules say that
 //!   quorums overlap, they mean these numbers.
 //!
+//! **Regions**
+//!
+//! - Two local quorums overlap only if they are in the same region. A request counts for the region
+//!   of the node that got it. A conditional write counts for the region of its owner.
+//!
 //! The oracle does not use dots. `world` checks all messages to ensure that no dot ever names two
 //! values.
 
@@ -159,7 +164,7 @@ pub fn judge_listings(key: &str, n: usize, history: &[Operation]) -> Vec<String>
                 }
                 let mut removers = judge.removers(put);
                 removers.any(|op| {
-                    op.acknowledged() && op.end < list.start && op.is_met_by(r, list.end, n)
+                    op.acknowledged() && op.end < list.start && op.is_met_by(list, list.end, n)
                 })
             };
             if begun.all(|put| gone(put)) {
@@ -175,7 +180,7 @@ pub fn judge_listings(key: &str, n: usize, history: &[Operation]) -> Vec<String>
             let must_be_seen = !put.fragile
                 && put.acknowledged()
                 && put.end < list.start
-                && put.is_met_by(r, list.end, n);
+                && put.is_met_by(list, list.end, n);
             if must_be_seen && !judge.accounted_for(put.id, &[], list.end) {
                 found.push(format!(
                     "key {key}: listing {} (r={r}) lacks it, but put {} (w={}) was acknowledged \
@@ -375,7 +380,7 @@ impl<'a> Judge<'a> {
             && !put.fragile
             && put.acknowledged()
             && put.end < op.start
-            && put.is_met_by(op.strict.1, latest(op), self.n)
+            && put.is_met_by(op, latest(op), self.n)
             && put.ends.is_none_or(|(absent, _)| latest(op) < absent)
     }
 
@@ -451,7 +456,7 @@ impl<'a> Judge<'a> {
                     removers.filter(move |op| !self.may_be_of_another_generation(op, put))
                 });
                 for op in removers {
-                    let overlaps = op.is_met_by(get.strict.1, get.end, self.n);
+                    let overlaps = op.is_met_by(get, get.end, self.n);
                     if overlaps && op.acknowledged() && op.end < get.start {
                         found.push(format!(
                             "key {}: strict get {} (r={}) showed value {value}, but operation {} \
@@ -462,7 +467,7 @@ impl<'a> Judge<'a> {
                 }
             }
             for put in self.puts.values() {
-                let overlaps = put.is_met_by(get.strict.1, get.end, self.n) && !put.fragile;
+                let overlaps = put.is_met_by(get, get.end, self.n) && !put.fragile;
                 if !overlaps || !put.acknowledged() || put.end >= get.start {
                     continue;
                 }

@@ -23,6 +23,9 @@ pub struct Profile {
     pub restarts: bool,
     /// Whether a region retires and returns, while buckets are created in it.
     pub retirements: bool,
+    /// Whether nodes pause for less than half a second. They stay healthy, so the clients of
+    /// registers use `local_quorum`, and expect regular reads in each region.
+    pub hiccups: bool,
     /// Whether work has a cost, and a client overloads the cluster.
     pub overload: bool,
     /// Whether nodes have the limits of production, instead of tight ones.
@@ -55,6 +58,7 @@ impl Profile {
         updates: false,
         restarts: false,
         retirements: false,
+        hiccups: false,
         overload: false,
         default_limits: false,
         regions: 1,
@@ -146,6 +150,16 @@ impl Profile {
         faults: false,
         ..Profile::SHORT
     };
+    /// Two healthy regions, each with more nodes than copies. Nodes often pause for less than half
+    /// a second. Each region must keep all promises of a healthy cluster.
+    pub const HICCUPS: Profile = Profile {
+        name: "hiccups",
+        hiccups: true,
+        regions: 2,
+        nodes: (8, 9),
+        operations: (300, 500),
+        ..Profile::CALM
+    };
     /// CPUs, disks and links are limited. A client sends five times the capacity of the cluster,
     /// and later one node stalls.
     pub const OVERLOAD: Profile = Profile {
@@ -156,7 +170,7 @@ impl Profile {
     };
 
     /// Every profile that can be selected.
-    pub const ALL: [Profile; 20] = [
+    pub const ALL: [Profile; 21] = [
         Profile::SHORT,
         Profile::LONG,
         Profile::LOSSES,
@@ -169,6 +183,7 @@ impl Profile {
         Profile::REGIONS,
         Profile::RETIREMENTS,
         Profile::CALM,
+        Profile::HICCUPS,
         Profile::OVERLOAD,
         Profile::focused(Focus::LostRecords),
         Profile::focused(Focus::Rollbacks),

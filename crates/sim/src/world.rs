@@ -46,7 +46,7 @@ use rand_chacha::ChaCha12Rng;
 
 use self::workloads::{Need, NodeAnswer, Workload, crdt, expiring, of_kind, reading, set_bucket};
 use crate::clients::{BUCKET, Client, Mix, SKEW_US, TIMEOUT_MS_MAX, TTL_MS_MAX};
-use crate::faults::{Accident, Faults, LATE_MERGE_US_MAX};
+use crate::faults::{Accident, Faults, HICCUP_US_MAX, LATE_MERGE_US_MAX};
 use crate::focus::Focus;
 use crate::history::{Kind, Operation};
 use crate::losses::Loss;
@@ -223,6 +223,8 @@ pub(crate) struct World {
     is_calm: bool,
     /// Whether a read before a write may fail, or take so long that the write goes on without it.
     reads_may_fail: bool,
+    /// The node that the last hiccup has spared, and when the others have recovered from it.
+    hiccup: Option<(usize, u64)>,
     /// The accidents that may happen in this seed. After healing, `faults` has none.
     possible_accidents: Vec<Accident>,
     profile: Profile,
@@ -348,6 +350,9 @@ impl World {
             Some(focus) => focus.mix(),
             None => Mix::draw(profile.operations, seed, &layout, &mut rng),
         };
+        if profile.hiccups {
+            mix.use_local_quorums();
+        }
         if is_calm && mix.has_groups {
             mix.meet_batches();
         }
@@ -397,6 +402,7 @@ impl World {
             network: Network::new(nodes),
             is_calm,
             reads_may_fail,
+            hiccup: None,
             possible_accidents: faults.accidents.clone(),
             faults,
             profile: profile.clone(),
@@ -584,8 +590,13 @@ impl World {
         all.filter(|op| op.kind == Kind::Drop).count() as u32
     }
 
+    /// The number of replicas among which the clients of registers count their quorums.
     pub(crate) fn n(&self) -> usize {
-        self.n
+        if self.mix.is_local {
+            self.profile.copies.into()
+        } else {
+            self.n
+        }
     }
 
     pub(crate) fn elapsed(&self) -> Duration {

@@ -66,6 +66,7 @@ fn seeds_with_faults_hold() {
         "HandedOff",
         "HedgeWon",
         "LossFound",
+        "empty disk",
         "ReadForSession",
         "Recovered",
         "PageStreamed",
@@ -184,6 +185,12 @@ fn seeds_with_two_regions_hold() {
 fn seeds_with_retirements_hold() {
     let sometimes = ["region retired", "retirement stalled"];
     hold((0..20).map(|seed| (seed, Profile::RETIREMENTS)), &sometimes);
+}
+
+#[test]
+fn seeds_with_hiccups_hold() {
+    let sometimes = ["hiccup", "Forwarded", "HedgeWon"];
+    hold((0..10).map(|seed| (seed, Profile::HICCUPS)), &sometimes);
 }
 
 /// One test for each mutant, so that all CPUs have work until the end. To run one of them: `cargo

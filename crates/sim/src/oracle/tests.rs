@@ -17,6 +17,7 @@ fn op(id: u64, kind: Kind, seen: Option<&[u64]>, times: (u64, u64)) -> Operation
         quorum: (2, 2),
         fragile: false,
         copy_lost: None,
+        region: None,
         strict: (2, 2),
         start: times.0,
         end: times.1,

@@ -30,6 +30,34 @@ impl World {
         self.note(b"crash", i, keep);
     }
 
+    fn pause(&mut self, i: usize, duration_us: u64) {
+        if self.slots[i].node.is_some() && !self.slots[i].paused {
+            self.slots[i].paused = true;
+            self.plan(duration_us, Happening::Resume(i));
+        }
+    }
+
+    /// The node that goes on during the present hiccup of its region.
+    pub(super) fn spared_by_hiccup(&self) -> Option<usize> {
+        let (spared, until) = self.hiccup?;
+        (self.now < until).then_some(spared)
+    }
+
+    /// Pauses most other nodes in the region of this node. A hiccup begins only after the last one
+    /// has ended, and while all nodes are connected. So hiccups never add up to a stall.
+    fn hiccup(&mut self, spared: usize) {
+        if self.spared_by_hiccup().is_some() || !self.network.is_whole() {
+            return;
+        }
+        let duration_us = self.rng.random_range(10_000..HICCUP_US_MAX);
+        self.hiccup = Some((spared, self.now + duration_us + 2 * CONNECTION_CHECK_US));
+        for i in 0..self.slots.len() {
+            if i != spared && !self.is_far(spared, i) && self.rng.random_bool(0.9) {
+                self.pause(i, duration_us);
+            }
+        }
+    }
+
     pub(super) fn resume(&mut self, i: usize) {
         self.slots[i].paused = false;
         for happening in std::mem::take(&mut self.slots[i].missed) {
@@ -80,11 +108,12 @@ impl World {
                 "power loss"
             }
             Accident::Pause => {
-                if self.slots[victim].node.is_some() && !self.slots[victim].paused {
-                    self.slots[victim].paused = true;
-                    self.plan(while_us, Happening::Resume(victim));
-                }
+                self.pause(victim, while_us);
                 "pause"
+            }
+            Accident::Hiccup => {
+                self.hiccup(victim);
+                "hiccup"
             }
             Accident::Partition => {
                 let side: Vec<bool> = match self.profile.regions {
@@ -137,6 +166,10 @@ impl World {
                     self.plan(while_us * 4, Happening::SetClock(victim));
                 }
                 "clock jump"
+            }
+            Accident::Rollback if self.rng.random_bool(0.2) && self.empty_disk(victim) => {
+                self.plan(while_us, Happening::Start(victim));
+                "empty disk"
             }
             Accident::Rollback => match self.roll_back(victim) {
                 true => "rollback",
@@ -219,6 +252,20 @@ impl World {
         self.lost_disks.insert(victim);
         let at = self.now;
         self.losses.push(Loss { at, key: None });
+    }
+
+    /// Replaces a node's disk by an empty one, so that the node also loses its bucket table. An
+    /// operator reports the loss. Returns whether the disk was replaced.
+    fn empty_disk(&mut self, victim: usize) -> bool {
+        let is_fixed = !self.profile.changes && self.profile.focus.is_none();
+        if !is_fixed || self.running_epoch(victim).is_none() || !self.may_lose(victim) {
+            return false;
+        }
+        self.crash(victim, true);
+        let slot = &mut self.slots[victim];
+        (slot.disk, slot.copy, slot.unclean) = (MemoryDisk::new(), None, true);
+        self.record_loss(victim);
+        true
     }
 
     /// Replaces a node's directory by an earlier copy, if there is one and the other nodes would

@@ -268,7 +268,7 @@ impl World {
         // by this write or by an earlier one.
         if op.reads_first() {
             let puts = self.history.iter().filter(|put| {
-                let must_be_found = put.strict.0 + op.strict.1 > self.n;
+                let must_be_found = put.is_met_by(op, op.end, self.n());
                 put.kind == Kind::Put
                     && put.key == op.key
                     && put.acknowledged()

@@ -80,6 +80,21 @@ impl World {
         }
     }
 
+    /// How long a message waits for the link to another region. Only copies that no client waits
+    /// for do, because they have a lower priority.
+    pub(super) fn queueing_us(&mut self, from: usize, to: usize, message: &Message) -> u64 {
+        let is_copy = matches!(
+            message,
+            Message::Replica(_, _, ReplicaRequest::Merge(merge)) if merge.route.quiet
+        );
+        let most = self.faults.copy_queue_us_max;
+        if most > 0 && is_copy && self.is_far(from, to) {
+            self.rng.random_range(0..most)
+        } else {
+            0
+        }
+    }
+
     /// Whether two nodes are in different regions.
     pub(super) fn is_far(&self, one: usize, other: usize) -> bool {
         let regions = self.profile.regions;

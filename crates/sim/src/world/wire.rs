@@ -108,6 +108,7 @@ impl World {
                 + self.delay().max(self.faults.delay_us_min(to))
                 + merge_delay
                 + self.distance_us(from, to)
+                + self.queueing_us(from, to, &message)
                 + self.delay_of_records(from, to, &message);
             let message = message.clone();
             self.plan(

@@ -204,6 +204,12 @@ impl Cluster {
 pub(crate) struct Session(Vec<Bytes>);
 
 impl Session {
+    /// The session of a client that has made the requests of both at the same time.
+    pub(crate) fn joined_with(mut self, other: Session) -> Session {
+        self.0.extend(other.0);
+        self
+    }
+
     pub(crate) fn ask(&self, c: &mut Cluster, at: usize, request: Request) -> Caller {
         let header = Header {
             session: Some(self.0.clone()),

@@ -110,7 +110,7 @@ impl Cluster {
         self.nodes.insert(at, node);
     }
 
-    /// A node starts on an empty disk, without connections.
+    /// A node starts on a disk without data, and without connections. It knows the bucket.
     pub(crate) fn replace_disk(&mut self, at: usize) {
         self.note(format!("n{at} starts on an empty disk"));
         self.disks[at] = new_disk();

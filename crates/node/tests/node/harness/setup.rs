@@ -314,7 +314,8 @@ impl Cluster {
     }
 }
 
-/// A disk on which the bucket is in use already. So the first write of a test is like all others.
+/// A disk with a compared bucket table, in which the bucket is in use already. So the first write
+/// of a test is like all others.
 pub(super) fn new_disk() -> MemoryDisk {
     let entry = BucketEntry {
         version: 1,
@@ -326,6 +327,7 @@ pub(super) fn new_disk() -> MemoryDisk {
         format!("bucket/{BUCKET}").into_bytes(),
         entry.encode(),
     );
+    batch.put(Family::Meta, &b"table-compared"[..], vec![0; 8]);
     let disk = MemoryDisk::new();
     let mut storage = disk.open();
     storage.commit(batch, DurabilityLevel::Synced);

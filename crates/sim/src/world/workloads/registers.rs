@@ -1,6 +1,8 @@
 //! The clients of registers, which almost every seed has: which node each client asks, and how it
 //! handles the answers. The [`oracle`](crate::oracle) checks their history.
 
+use quorate_protocol::Condition;
+
 use super::checks::value_ids;
 use super::*;
 use crate::losses::excuse;
@@ -31,6 +33,19 @@ impl Registers {
     }
 }
 
+/// The region in which the local quorums of a request to this node count. `None` for a change of
+/// the bucket, which needs a majority in each region.
+fn region_of_quorums(request: &Request, node: usize, regions: usize) -> Option<usize> {
+    // Preference lists begin with the first region, so it has the owners of all keys.
+    const OWNERS_REGION: usize = 0;
+    let needs_owner = |key: &KeyWrite| !matches!(key.condition, None | Some(Condition::Present));
+    match request {
+        Request::Bucket(_) => None,
+        Request::Write(write) if write.keys.iter().any(needs_owner) => Some(OWNERS_REGION),
+        _ => Some(node % regions),
+    }
+}
+
 impl Workload for Registers {
     fn callers(&self) -> u64 {
         0
@@ -46,11 +61,26 @@ impl Workload for Registers {
         }
         let id = u64::from(self.begun);
         let caller = id * self.mix.clients as u64 + client as u64;
-        let node = world.rng.random_range(0..world.slots.len());
-        let replicas = (world.n, world.slots.len() - world.n);
+        let mut node = world.rng.random_range(0..world.slots.len());
+        if let Some(spared) = world.spared_by_hiccup() {
+            node = spared;
+        }
+        // In a healthy region, no fallback takes part.
+        let fallbacks = if self.mix.is_local {
+            0
+        } else {
+            world.slots.len() - world.n
+        };
+        let replicas = (world.n(), fallbacks);
         let client = &mut world.clients[client];
         let (header, request) =
             client.begin(id, world.now, node, replicas, &self.mix, &mut world.rng);
+        if self.mix.is_local {
+            let region = region_of_quorums(&request, node, world.profile.regions);
+            for op in client.busy.iter_mut().chain(&mut client.batch) {
+                op.region = region;
+            }
+        }
         // A restore can write several values. Each of them takes an operation number.
         self.begun += 1 + client.extra_values as u32;
         // Every eighth operation has a client that leaves early. Its node then ends the request.
@@ -88,7 +118,10 @@ impl Workload for Registers {
             world.plan(0, Happening::Leave(asked, epoch, Caller(caller)));
         }
         if let Some(request) = world.clients[client].turn_page(answer.as_ref()) {
-            let node = world.rng.random_range(0..world.slots.len());
+            let mut node = world.rng.random_range(0..world.slots.len());
+            if self.mix.is_local && world.is_far(asked, node) {
+                node = asked;
+            }
             if world.running_epoch(node).is_none() {
                 // This client does not try another node.
                 return self.on_return(world, caller, None);

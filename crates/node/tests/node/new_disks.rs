@@ -1,0 +1,135 @@
+//! A node with an empty or restored directory compares bucket tables before it coordinates a write.
+
+use quorate_protocol::{BucketAction, BucketKind, Message, Refusal, ReplicaReply};
+use quorate_storage::memory::MemoryDisk;
+
+use crate::harness::*;
+
+/// A node starts on an empty disk, without connections. It knows the time.
+fn start_empty(c: &mut Cluster, at: usize) {
+    c.roll_back(at, MemoryDisk::new());
+    c.disconnected.remove(&at);
+    c.set_clock_to(at, c.now_ms());
+}
+
+fn with_lww_bucket(regions: &[&str]) -> Cluster {
+    let mut c = Cluster::at_rest_in(regions, calm());
+    c.create_with_kind(BucketKind::Lww);
+    c.pass_on_clocks(SECOND);
+    c.rested()
+}
+
+#[track_caller]
+fn assert_refuses_writes(c: &mut Cluster, at: usize) {
+    let refused = c.refused(at, put(KEY, "v").with(w(1)));
+    assert_matches!(refused, Refusal::Recovering(_));
+    assert_says(&refused, "bucket table");
+}
+
+fn is_table(e: &Envelope) -> bool {
+    matches!(e.message, Message::Reply(_, ReplicaReply::Buckets(_)))
+}
+
+/// The put would go into generation 0 of the bucket, which no get reads.
+#[test]
+fn a_cut_off_node_with_an_empty_disk_coordinates_no_write() {
+    let mut c = with_lww_bucket(&["here"; 3]);
+    start_empty(&mut c, 2);
+    assert_refuses_writes(&mut c, 2);
+    // The directory is not empty at the next start, but the node still knows no bucket.
+    c.run_for(5 * SECOND);
+    c.stop_and_start(2);
+    assert_refuses_writes(&mut c, 2);
+
+    c.reconnect(2);
+    c.pass_on_clocks(SECOND);
+    c.run_for(2 * SECOND);
+    c.disconnect(2);
+    c.stop_and_start(2);
+    c.store(2, put("plain", "v").in_bucket("plain").with(w(1)));
+}
+
+#[test]
+fn other_nodes_serve_the_clients_of_a_node_with_an_empty_disk() {
+    let mut c = with_lww_bucket(&["here"; 3]);
+    start_empty(&mut c, 2);
+    c.open_links(2);
+    let caller = c.ask(2, put(KEY, "v").with(w(1)));
+    c.settle();
+    assert!(c.is_written(caller));
+    c.run_for(5 * SECOND);
+    assert_eq!(c.read_all(KEY), ["v"]);
+}
+
+/// The directory is from before the creation of the bucket, and has the file `RESTORED`.
+#[test]
+fn a_cut_off_node_with_a_restored_directory_coordinates_no_write() {
+    let mut c = Cluster::at_rest_in(&["here"; 3], calm());
+    let copy = c.disks[2].copy();
+    c.create_with_kind(BucketKind::Lww);
+    c.roll_back(2, copy);
+    c.restart_unclean(2);
+    assert_refuses_writes(&mut c, 2);
+}
+
+/// The only node that it reaches has missed the creation.
+#[test]
+fn one_of_four_other_nodes_is_not_enough() {
+    let mut c = Cluster::at_rest_in(&["here"; 5], calm());
+    let [new, stale, _] = c.primaries(KEY);
+    c.disconnect(stale);
+    c.call_and_wait(
+        new,
+        bucket(BUCKET, BucketAction::Create(with_kind(BucketKind::Lww))),
+    );
+    start_empty(&mut c, new);
+    c.disconnected.remove(&stale);
+    c.link(new, stale);
+    c.run_for(5 * SECOND);
+    // The node can only forward the put.
+    c.ask(new, put(KEY, "v").with(w(1)));
+    assert_eq!(c.recipients(is_forwarded), [stale]);
+}
+
+/// The first write to a bucket announces only that bucket.
+#[test]
+fn an_announced_bucket_is_no_comparison_and_a_lost_table_is_requested_again() {
+    let mut c = with_lww_bucket(&["here"; 3]);
+    start_empty(&mut c, 2);
+    c.link(0, 2);
+    c.deliver_all(|e| !is_table(e));
+    c.lose_bucket_tables();
+    c.store(0, put(KEY, "v").in_bucket("new"));
+    let caller = c.ask(2, put(KEY, "v").with(w(1)));
+    assert_eq!(c.recipients(is_forwarded), [0]);
+    c.settle();
+    assert!(c.is_written(caller));
+    c.run_for(2 * SECOND);
+    assert_eq!(c.nodes[2].ready(), Ok(()));
+}
+
+#[test]
+fn in_a_cut_off_region_half_of_its_other_nodes_are_enough() {
+    let mut c = Cluster::at_rest_in(&EU_AND_US, calm());
+    c.call(
+        0,
+        bucket("limited", BucketAction::Create(properties(|_| {}))),
+    );
+    start_empty(&mut c, 0);
+    c.link(0, 1);
+    c.run_for(3 * SECOND);
+    c.down(0, 1);
+    c.store(0, put(KEY, "v").with(w(1)));
+}
+
+#[test]
+fn a_new_cluster_accepts_its_first_write_with_one_node_down() {
+    let mut c = Cluster::at_rest_in(&["here"; 3], calm());
+    for at in 0..3 {
+        start_empty(&mut c, at);
+    }
+    c.link(0, 1);
+    c.settle();
+    assert_eq!(c.nodes[0].ready(), Ok(()));
+    c.store(0, put(KEY, "v"));
+}

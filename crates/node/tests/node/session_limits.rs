@@ -1,0 +1,155 @@
+//! A session is exact or its read is refused, also if its token cannot hold all that it has seen.
+
+use quorate_crdt::Value;
+use quorate_protocol::{Answer, BucketKind, Lifetime, Options, Refusal, Request};
+
+use crate::harness::*;
+
+const ELEMENTS: usize = 400;
+
+fn two_regions(kind: BucketKind) -> Cluster {
+    let mut c = Cluster::at_rest_in(&EU_AND_US, calm());
+    c.create_with_kind(kind);
+    c.pass_on_clocks(SECOND);
+    c.rested()
+}
+
+fn connect_regions(c: &mut Cluster, are_connected: bool) {
+    for eu in 0..3 {
+        for us in 3..6 {
+            if are_connected {
+                c.link(eu, us);
+            } else {
+                c.unlink(eu, us);
+            }
+        }
+    }
+}
+
+fn name(number: usize) -> String {
+    format!("e{number:03}")
+}
+
+/// Adds the elements one by one, so that each has a dot of its own.
+fn fill(c: &mut Cluster, at: usize) {
+    for number in 0..ELEMENTS {
+        c.quietly(|c| c.change(at, elements(&[&name(number)], &[])));
+    }
+}
+
+fn remove_every_second(c: &mut Cluster, session: &mut Session, at: usize, options: Options) {
+    for number in (0..ELEMENTS).step_by(2) {
+        c.quietly(|c| session.call(c, at, elements(&[], &[&name(number)]).with(options)));
+    }
+}
+
+#[track_caller]
+fn assert_shows_the_rest(answer: &Answer) {
+    let rest = Vec::from_iter((1..ELEMENTS).step_by(2).map(name));
+    let rest: Option<Value> = set(&Vec::from_iter(rest.iter().map(String::as_str)));
+    let shown = Value::decode(&answer.crdt().value).ok();
+    assert!(shown == rest, "the set has other elements");
+}
+
+#[track_caller]
+fn assert_not_satisfied(c: &mut Cluster, session: &Session, at: usize, request: Request) {
+    let read = session.ask(c, at, request);
+    c.settle();
+    assert_eq!(c.refusal(read), Refusal::SessionNotSatisfied);
+}
+
+#[test]
+fn a_session_never_reads_what_it_has_removed() {
+    let mut c = two_regions(BucketKind::Set);
+    fill(&mut c, 0);
+    connect_regions(&mut c, false);
+    let mut session = Session::default();
+    session.call(&mut c, 0, get(KEY));
+    remove_every_second(&mut c, &mut session, 0, Options::default());
+    assert_not_satisfied(&mut c, &session, 3, get(KEY));
+    // Its own region needs no other one, because the session knows all remaining elements.
+    assert_shows_the_rest(&session.call(&mut c, 0, get(KEY)));
+    assert_not_satisfied(&mut c, &session, 3, get(KEY));
+    // The answer to a write shows no removed elements either.
+    let add = elements(&[&name(1)], &[]).with(with_body());
+    assert_eq!(session.clone().call(&mut c, 3, add), changed());
+
+    connect_regions(&mut c, true);
+    assert_shows_the_rest(&session.call(&mut c, 3, get(KEY)));
+}
+
+/// One request has seen the set before the removals, and the client sends both tokens.
+#[test]
+fn an_older_token_does_not_undo_removals() {
+    let mut c = two_regions(BucketKind::Set);
+    fill(&mut c, 0);
+    connect_regions(&mut c, false);
+    let mut session = Session::default();
+    session.call(&mut c, 0, get(KEY));
+    let older = session.clone();
+    remove_every_second(&mut c, &mut session, 0, Options::default());
+    assert_not_satisfied(&mut c, &session.joined_with(older), 3, get(KEY));
+}
+
+/// Only the hints of two fallbacks have the removals.
+#[test]
+fn a_session_finds_its_removals_in_hints() {
+    let mut c = Cluster::of_kind(5, BucketKind::Set);
+    let (primaries, fallbacks) = (c.primaries(KEY), c.fallbacks(KEY));
+    fill(&mut c, primaries[0]);
+    let mut session = Session::default();
+    let context = session.call(&mut c, primaries[0], get(KEY)).context();
+    primaries.iter().for_each(|at| c.close_links(*at));
+    for number in (0..ELEMENTS).step_by(2) {
+        let remove = elements(&[], &[&name(number)]).having_seen(&context);
+        c.quietly(|c| session.call(c, fallbacks[0], remove));
+    }
+    primaries.iter().for_each(|at| c.open_links(*at));
+    let read = session.clone().call(&mut c, primaries[0], get(KEY));
+    assert_shows_the_rest(&read);
+    fallbacks.iter().for_each(|at| c.close_links(*at));
+    assert_not_satisfied(&mut c, &session, primaries[0], get(KEY));
+}
+
+#[test]
+fn a_session_keeps_the_expiry_times_that_it_has_set() {
+    let kinds = [BucketKind::Register, BucketKind::Lww, BucketKind::Set];
+    let changes = [
+        Lifetime::Ms(ms(HOUR)),
+        Lifetime::Unlimited,
+        Lifetime::Ms(1_000),
+    ];
+    for (kind, lifetime) in kinds.into_iter().flat_map(|k| changes.map(|to| (k, to))) {
+        let mut c = two_regions(kind);
+        let write = match kind {
+            BucketKind::Set => elements(&["v"], &[]),
+            _ => put(KEY, "v"),
+        };
+        c.call(0, lasting_ttl(write));
+        connect_regions(&mut c, false);
+        let mut session = Session::default();
+        session.call(&mut c, 0, expire(lifetime));
+        assert_not_satisfied(&mut c, &session, 3, get(KEY));
+
+        // The shortest time has passed. The value must not return in the other region.
+        c.pass_on_clocks(2 * SECOND);
+        let in_eu = expiry_in(&session.call(&mut c, 0, get(KEY)));
+        assert_not_satisfied(&mut c, &session, 3, get(KEY));
+        connect_regions(&mut c, true);
+        assert_eq!(expiry_in(&session.call(&mut c, 3, get(KEY))), in_eu);
+    }
+}
+
+/// The delete is later than a put that its region has not received.
+#[test]
+fn a_session_keeps_a_delete_that_wins_by_its_timestamp() {
+    let mut c = two_regions(BucketKind::Lww);
+    c.store(0, put(KEY, "first"));
+    connect_regions(&mut c, false);
+    c.store(3, put(KEY, "second"));
+    c.pass_on_clocks(SECOND);
+    let mut session = Session::default();
+    session.call(&mut c, 0, delete(KEY));
+    assert_eq!(session.call(&mut c, 0, get(KEY)), absent());
+    assert_not_satisfied(&mut c, &session, 3, get(KEY));
+}
