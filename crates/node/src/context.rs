@@ -340,6 +340,7 @@ impl NodeContext {
             id,
             vnode: policy.placement.vnode(partition),
             policy,
+            origin: None,
         }
     }
 

@@ -6,6 +6,7 @@
 //! node to ask, or the result. The other files serve all requests:
 //!
 //! - `accept` is admission control, `routing` picks the coordinator, and `terms` resolves R and W.
+//! - `locality` keeps a request with a local quorum in its region.
 //! - `waiting` queues requests, also for `ownership` and `reservations`, two mutual exclusions.
 //! - `steps` and `replies` continue and end requests. `answers` builds the answers about keys.
 //! - `layout_change` adapts the requests under way to topology changes.
@@ -24,6 +25,7 @@ pub(crate) mod explain;
 pub(crate) mod forward;
 pub(crate) mod layout_change;
 pub(crate) mod list;
+pub(crate) mod locality;
 pub(crate) mod ownership;
 pub(crate) mod read;
 pub(crate) mod replies;

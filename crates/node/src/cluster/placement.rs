@@ -273,6 +273,11 @@ impl Placement {
         vnode.set == self.id && entry.is_some_and(|a| a.replicas.iter().any(|s| s.node == node))
     }
 
+    /// The region of a node, as a number. A node in no live layout is in no replica's region.
+    pub(crate) fn region_of(&self, node: NodeId) -> u16 {
+        self.nodes.replica(node).region
+    }
+
     /// The id of the replica set.
     pub(crate) fn set(&self) -> ReplicaSetId {
         self.id
@@ -407,6 +412,7 @@ mod tests {
             defaults: &defaults,
             options: &options,
             session: None,
+            origin: None,
         };
         let state = |needed: &crate::cluster::quorum::QuorumSpec, yes: &[u64]| {
             needed.quorum_state(|n| yes.contains(&n.0), |_| false)

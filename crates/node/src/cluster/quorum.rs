@@ -111,7 +111,7 @@ impl Group {
 
 impl QuorumSpec {
     /// The quorum that a parameter such as `w=each_quorum` asks of these replicas. `region` is the
-    /// coordinator's region. `name` is the name of the parameter, for the refusal.
+    /// local region. `name` is the name of the parameter, for the refusal.
     ///
     /// # Errors
     /// A refusal, if the quorum can never be met, or if it is zero where at least one node is

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_protocol::{BucketId, VnodeId};
+use quorate_ring::NodeId;
 
 use crate::cluster::buckets::Policy;
 
@@ -16,6 +17,17 @@ pub(crate) struct Target {
     pub(crate) id: BucketId,
     pub(crate) vnode: VnodeId,
     pub(crate) policy: Arc<Policy>,
+    /// Set if the local quorums of the request do not refer to this node's region.
+    pub(crate) origin: Option<Origin>,
+}
+
+/// The node that got a client's request, in a region without copies of the key.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Origin {
+    pub(crate) node: NodeId,
+    /// Whether the request also needs the local quorum of its owner, which is this node. The next
+    /// owner reads only that quorum.
+    pub(crate) has_owner: bool,
 }
 
 impl Target {

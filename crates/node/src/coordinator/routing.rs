@@ -12,8 +12,9 @@ use crate::api::Event;
 use crate::cluster::target::Target;
 use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::explain::ExplainLog;
-use crate::coordinator::forward::candidates::candidates;
+use crate::coordinator::forward::candidates::{Routing, candidates};
 use crate::coordinator::forward::state::ForwardState;
+use crate::coordinator::locality::{Locality, origin_of};
 use crate::coordinator::ownership::ownership_of;
 use crate::coordinator::reservations::Access;
 use crate::coordinator::terms::Terms;
@@ -118,20 +119,25 @@ impl Coordinator {
         let Some((bucket, key)) = request.target() else {
             return self.serve(cx, accepted, request);
         };
-        let target = cx.target(bucket, key);
+        let mut target = cx.target(bucket, key);
         target.policy.placement.check_readable(bucket)?;
         let (operations, exclusive) = decode(&request, &target)?;
+        target.origin = origin_of(accepted.reply_to, exclusive, &target);
+        let routing = Routing {
+            exclusive,
+            locality: Locality::of(cx, &request, &operations, exclusive, &target),
+        };
         let session = match &header.session {
             Some(told) => Some(Arc::new(self.session(cx, &target, told)?)),
             None => None,
         };
 
         let sender = (accepted.reply_to, &header);
-        let is_replica = match destination(cx, sender, &request, exclusive, &target)? {
+        let is_replica = match destination(cx, sender, &request, routing, &target)? {
             Destination::Replica => true,
             Destination::Fallback => false,
             Destination::Forward(candidates) => {
-                let forward = ForwardState::new(header, request, exclusive, candidates);
+                let forward = ForwardState::new(header, request, routing, candidates);
                 return self.forward(cx, accepted, forward);
             }
         };
@@ -252,14 +258,12 @@ fn destination(
     cx: &NodeContext,
     (reply_to, header): (ReplyTo, &Header),
     request: &Request,
-    exclusive: Option<Exclusive>,
+    routing: Routing,
     target: &Target,
 ) -> Result<Destination, Refusal> {
     let (me, policy) = (cx.config.me, &target.policy);
-    // Only replicas that answer reads coordinate. During a layout change, the others may lack
-    // values, or may soon delete values that only they have.
-    let replicas = policy.placement.readers(target.vnode.partition);
-    let nodes = || replicas.iter().map(|replica| replica.node);
+    let replicas = routing.locality.replicas(cx, target);
+    let nodes = || replicas.clone().map(|replica| replica.node);
     if header.forwarded {
         // The sender has chosen this node. Further forwarding could cause a routing loop.
         if nodes().any(|node| node == me) {
@@ -272,12 +276,12 @@ fn destination(
             return Err(Refusal::WrongLayout { version });
         }
     }
-    let candidates = candidates(cx, request, exclusive, target);
+    let candidates = candidates(cx, request, routing, target);
     match candidates.first() {
         Some(first) if *first == me => Ok(Destination::Replica),
         Some(_) => Ok(Destination::Forward(candidates)),
         // This node has just started. A replica that it does not reach yet may be the owner.
-        None if exclusive.is_some() && nodes().any(|node| cx.may_connect_soon(node)) => {
+        None if routing.exclusive.is_some() && nodes().any(|node| cx.may_connect_soon(node)) => {
             Err(cx.no_replica_in_reach(nodes()))
         }
         None if Coordinator::is_sloppy(request, policy) && policy.placement.may_store() => {

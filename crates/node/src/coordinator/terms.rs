@@ -8,7 +8,7 @@ use quorate_ring::{NodeId, Partition};
 
 use crate::cluster::placement::Placement;
 use crate::cluster::quorum::{QuorumSpec, ReplicaNode};
-use crate::cluster::target::Target;
+use crate::cluster::target::{Origin, Target};
 use crate::config::BucketDefaults;
 use crate::replica::session::Session;
 
@@ -75,6 +75,8 @@ pub(crate) struct Terms<'a> {
     pub(crate) options: &'a Options,
     /// What the client's session has seen of the key, if the request belongs to a session.
     pub(crate) session: Option<&'a Arc<Session>>,
+    /// See [`Target::origin`].
+    pub(crate) origin: Option<Origin>,
 }
 
 impl<'a> Terms<'a> {
@@ -90,6 +92,7 @@ impl<'a> Terms<'a> {
             defaults: &target.policy.defaults,
             options,
             session,
+            origin: target.origin,
         }
     }
 
@@ -102,7 +105,17 @@ impl<'a> Terms<'a> {
         may_be_zero: bool,
     ) -> Result<QuorumSpec, Refusal> {
         let quorum = quorum(replicas, asked, default);
-        QuorumSpec::new(name, quorum, replicas, self.placement.region(), may_be_zero)
+        let in_region = |region| QuorumSpec::new(name, quorum, replicas, region, may_be_zero);
+        let own = in_region(self.placement.region());
+        let Some(origin) = self.origin.filter(|_| quorum == Quorum::Local) else {
+            return own;
+        };
+        let needed = in_region(self.placement.region_of(origin.node))?;
+        Ok(if origin.has_owner {
+            needed.and(own?)
+        } else {
+            needed
+        })
     }
 
     /// The quorum for a parameter of a read, among the replicas that answer reads.

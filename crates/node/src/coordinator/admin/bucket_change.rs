@@ -21,6 +21,7 @@ use quorate_ring::NodeId;
 
 use crate::api::Event;
 use crate::cluster::quorum::{QuorumFailure, QuorumState};
+use crate::cluster::target::Target;
 use crate::context::{Local, NodeContext};
 use crate::coordinator::admin::bucket_proposal::ChangeState;
 use crate::coordinator::layout_change::ATTEMPTS_MAX;
@@ -364,7 +365,11 @@ impl Coordinator {
         let Some(name) = &read.dropped_bucket else {
             return false;
         };
-        let (old, target) = (&read.target, cx.target(name, &read.target.key));
+        let old = &read.target;
+        let target = Target {
+            origin: old.origin,
+            ..cx.target(name, &old.key)
+        };
         // A write may depend on what its client has seen in the old generation. A get was checked
         // for the old kind and replica set. The client can repeat both.
         let is_different =

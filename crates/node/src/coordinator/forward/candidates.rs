@@ -5,14 +5,21 @@ use quorate_ring::NodeId;
 
 use crate::cluster::clocks::ClockState;
 use crate::cluster::latency::RpcKind;
-use crate::cluster::quorum::ReplicaNode;
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::coordinator::forward::state::ForwardState;
+use crate::coordinator::locality::Locality;
 use crate::coordinator::write::plan::Exclusive;
 
+/// The properties of a request that restrict the choice of its coordinator.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Routing {
+    pub(crate) exclusive: Option<Exclusive>,
+    pub(crate) locality: Locality,
+}
+
 /// The reachable nodes that may coordinate a request for this key, the best first. They are
-/// replicas that answer reads.
+/// replicas that answer reads, in the regions that its [`Locality`] allows.
 ///
 /// - Usually, this node coordinates the request itself if it is one of the replicas. Otherwise, the
 ///   replica that answers fastest does.
@@ -30,27 +37,23 @@ use crate::coordinator::write::plan::Exclusive;
 pub(crate) fn candidates(
     cx: &NodeContext,
     request: &Request,
-    exclusive: Option<Exclusive>,
+    routing: Routing,
     target: &Target,
 ) -> Vec<NodeId> {
     let me = cx.config.me;
-    let placement = &target.policy.placement;
-    let replicas = placement.readers(target.vnode.partition);
-    let is_replica = replicas.iter().any(|replica| replica.node == me);
-    if let Some(exclusive) = exclusive {
+    let replicas = routing
+        .locality
+        .replicas(cx, target)
+        .map(|replica| replica.node);
+    let is_replica = replicas.clone().any(|node| node == me);
+    if let Some(exclusive) = routing.exclusive {
         // With a slow disk, a node refuses only some writes. With a nearly full one, it refuses all
         // that add data. With a wrong clock, it refuses all writes that store the time.
         let has_no_time =
             target.policy.values.needs_clock_to_own() && cx.clock_state() != ClockState::Right;
         let always_refuses = (cx.replica.is_full() && exclusive.adds) || has_no_time;
         let comes_last = always_refuses || !cx.replica.is_complete(target.vnode);
-        let is_up = |replica: &&ReplicaNode| replica.node == me || cx.is_up(replica.node);
-        let mut up: Vec<&ReplicaNode> = replicas.iter().filter(is_up).collect();
-        let is_here = |replica: &ReplicaNode| replica.region == placement.region();
-        if target.policy.local_conditions && up.iter().any(|replica| is_here(replica)) {
-            up.retain(|replica| is_here(replica));
-        }
-        let mut nodes: Vec<NodeId> = up.iter().map(|replica| replica.node).collect();
+        let mut nodes = Vec::from_iter(replicas.filter(|node| *node == me || cx.is_up(*node)));
         nodes.sort_by_key(|node| {
             let is_avoided = cx.health.avoids(*node);
             (cx.is_stopping(*node), is_avoided, *node == me && comes_last)
@@ -64,7 +67,7 @@ pub(crate) fn candidates(
         let lags = request.is_write() && cx.lags_behind(node);
         (lags || cx.health.avoids(me)) && cx.is_up(node) && !cx.health.avoids(node)
     };
-    let has_better = replicas.iter().any(|replica| is_better(replica.node));
+    let has_better = replicas.clone().any(is_better);
     if is_replica && !lacks_room && !lacks_values && !has_better {
         return vec![me];
     }
@@ -72,7 +75,8 @@ pub(crate) fn candidates(
         true => RpcKind::ForwardedWrite,
         false => RpcKind::ForwardedRead,
     };
-    let mut nodes = cx.ranked(replicas, kind);
+    let ranked = cx.ranked_nodes(replicas, kind).into_iter();
+    let mut nodes = Vec::from_iter(ranked.map(|(_, node)| node));
     nodes.extend(is_replica.then_some(me));
     nodes
 }
@@ -83,5 +87,5 @@ pub(crate) fn current_candidates(cx: &NodeContext, forward: &ForwardState) -> Ve
         return Vec::new();
     };
     let target = cx.target(bucket, key);
-    candidates(cx, &forward.request, forward.exclusive, &target)
+    candidates(cx, &forward.request, forward.routing, &target)
 }

@@ -6,7 +6,7 @@ use quorate_ring::NodeId;
 use crate::cluster::latency::RpcKind;
 use crate::cluster::quorum::QuorumFailure;
 use crate::coordinator::Timer;
-use crate::coordinator::write::plan::Exclusive;
+use crate::coordinator::forward::candidates::Routing;
 use crate::time::Time;
 
 /// The state of a request that another node coordinates.
@@ -14,7 +14,7 @@ use crate::time::Time;
 pub(crate) struct ForwardState {
     pub(crate) header: Header,
     pub(crate) request: Request,
-    pub(crate) exclusive: Option<Exclusive>,
+    pub(crate) routing: Routing,
     /// The nodes that can coordinate the request and were not asked yet, the best first.
     candidates: Vec<NodeId>,
     /// The nodes that have refused the request, and have not reconnected since.
@@ -65,13 +65,13 @@ impl ForwardState {
     pub(crate) fn new(
         header: Header,
         request: Request,
-        exclusive: Option<Exclusive>,
+        routing: Routing,
         candidates: Vec<NodeId>,
     ) -> Self {
         ForwardState {
             header,
             request,
-            exclusive,
+            routing,
             candidates,
             refused: Vec::new(),
             refusal: None,
@@ -141,7 +141,7 @@ impl ForwardState {
     /// The nodes that may become the second coordinator. Empty if the request must not be hedged:
     /// it is a write or precedes one, was hedged before, or has no coordinator now.
     pub(crate) fn unasked(&self) -> &[NodeId] {
-        let is_fixed = self.request.is_write() || self.exclusive.is_some();
+        let is_fixed = self.request.is_write() || self.routing.exclusive.is_some();
         match self.hedged || is_fixed || self.at.is_none() {
             true => &[],
             false => &self.candidates,
@@ -177,7 +177,7 @@ impl ForwardState {
         let is_double = self.at.is_some() && self.hedge.is_some();
         // If a node is overloaded, it refuses only some of the exclusive writes. So another node
         // must not coordinate the others, because both could succeed.
-        let is_final = is_overloaded(&answer) && self.exclusive.is_some();
+        let is_final = is_overloaded(&answer) && self.routing.exclusive.is_some();
         let may_continue =
             !is_final && (answer.may_succeed_elsewhere() || (is_double && is_cut_off(&answer)));
         if !may_continue {

@@ -104,11 +104,14 @@ impl Coordinator {
             }
             return;
         }
-        let key = forward.request.target();
-        let key = key.map(|(bucket, key)| (bucket.to_owned(), key.to_owned()));
-        let target = key.map(|(bucket, key)| cx.target(&bucket, &key));
-        let replicas = target.map_or_else(Vec::new, |target| cx.primaries(target.vnode));
-        let refusal = cx.no_replica_in_reach(replicas.into_iter());
+        let target = forward
+            .request
+            .target()
+            .map(|(bucket, key)| cx.target(bucket, key));
+        let replicas = target
+            .iter()
+            .flat_map(|target| forward.routing.locality.replicas(cx, target));
+        let refusal = cx.no_replica_in_reach(replicas.map(|replica| replica.node));
         self.finish(cx, id, Answer::Refused(refusal));
     }
 

@@ -72,6 +72,7 @@ impl Coordinator {
                 defaults: &policy.defaults,
                 options: &list.options,
                 session: None,
+                origin: None,
             };
             let needed = terms.strict_read()?;
             if needed.quorum_state(|n| cx.is_up(n) || n == cx.config.me, |_| false)

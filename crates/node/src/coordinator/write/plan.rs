@@ -284,7 +284,10 @@ impl Coordinator {
         for (asked, operations) in write.keys.into_iter().zip(operations) {
             let target = match is_one {
                 true => target.clone(),
-                false => cx.target(&asked.bucket, &asked.key),
+                false => Target {
+                    origin: target.origin,
+                    ..cx.target(&asked.bucket, &asked.key)
+                },
             };
             let (bucket, key) = (target.bucket.clone(), asked.key.clone());
             let (options, session) = (&write.options, session.as_deref());
