@@ -166,6 +166,10 @@ pub(crate) const COMMITS: &[u8] = b"commits";
 /// The row that stores how often this node has found that it had lost state.
 pub(crate) const LOSSES: &[u8] = b"losses";
 
+/// The row that says that this node has compared its bucket table with those of other nodes. It
+/// holds the number of [`LOSSES`] at that time.
+pub(crate) const TABLE_COMPARED: &[u8] = b"table-compared";
+
 /// The prefix of the rows that name the vnodes that may lack data.
 pub(crate) const INCOMPLETE: &[u8] = b"incomplete/";
 

@@ -124,6 +124,10 @@ impl Node {
             let why = "it answers no reads until other nodes have confirmed that it lost no data";
             return Err(why.to_owned());
         }
+        if !self.cx.has_compared_tables() {
+            let why = "it has not compared its bucket table with half of the other nodes yet";
+            return Err(why.to_owned());
+        }
         self.awaited.clone().map_or(Ok(()), Err)
     }
 

@@ -324,6 +324,7 @@ impl Node {
     pub(crate) fn on_reply(&mut self, from: NodeId, id: RequestId, mut reply: ReplicaReply) {
         if let ReplicaReply::Buckets(entries) = reply {
             self.cx.on_table(entries.unwrap_or_default());
+            self.cx.on_table_compared(from, id);
             self.membership.on_table_compared(from, id);
             return self.handle_parked();
         }

@@ -32,8 +32,9 @@ pub(crate) struct Routing {
 /// - While its disk lags behind that of another replica, this node passes on writes that are not
 ///   exclusive.
 /// - This node is the last choice for writes that it would refuse, because its disk is nearly full
-///   or too slow, or because its clock is wrong. But it passes on only the exclusive writes that it
-///   would refuse from any sender. Otherwise, the owner would change all the time.
+///   or too slow, its clock is wrong, or it has not compared its bucket table. But it passes on
+///   only the exclusive writes that it would refuse from any sender. Otherwise, the owner would
+///   change all the time.
 pub(crate) fn candidates(
     cx: &NodeContext,
     request: &Request,
@@ -46,12 +47,13 @@ pub(crate) fn candidates(
         .replicas(cx, target)
         .map(|replica| replica.node);
     let is_replica = replicas.clone().any(|node| node == me);
+    let lacks_table = cx.check_table_for(target.id).is_err();
     if let Some(exclusive) = routing.exclusive {
         // With a slow disk, a node refuses only some writes. With a nearly full one, it refuses all
         // that add data. With a wrong clock, it refuses all writes that store the time.
         let has_no_time =
             target.policy.values.needs_clock_to_own() && cx.clock_state() != ClockState::Right;
-        let always_refuses = (cx.replica.is_full() && exclusive.adds) || has_no_time;
+        let always_refuses = (cx.replica.is_full() && exclusive.adds) || has_no_time || lacks_table;
         let comes_last = always_refuses || !cx.replica.is_complete(target.vnode);
         let mut nodes = Vec::from_iter(replicas.filter(|node| *node == me || cx.is_up(*node)));
         nodes.sort_by_key(|node| {
@@ -60,7 +62,8 @@ pub(crate) fn candidates(
         });
         return nodes;
     }
-    let lacks_room = request.is_write() && cx.replica.check_room_in(target.id).is_err();
+    let refuses =
+        request.is_write() && (lacks_table || cx.replica.check_room_in(target.id).is_err());
     let returns_body = request.options().is_some_and(|options| options.return_body);
     let lacks_values = returns_body && !cx.replica.is_readable(target.vnode);
     let is_better = |node: NodeId| {
@@ -68,7 +71,7 @@ pub(crate) fn candidates(
         (lags || cx.health.avoids(me)) && cx.is_up(node) && !cx.health.avoids(node)
     };
     let has_better = replicas.clone().any(is_better);
-    if is_replica && !lacks_room && !lacks_values && !has_better {
+    if is_replica && !refuses && !lacks_values && !has_better {
         return vec![me];
     }
     let kind = match request.is_write() {

@@ -1,0 +1,136 @@
+//! Schema agreement after a loss of state: a node with an empty or restored directory coordinates
+//! no write until it has compared its bucket table with those of half of the other nodes.
+//!
+//! Its table may lack buckets. It would resolve their names to an earlier generation with the
+//! default properties. So it would store writes that no read finds, possibly in the wrong region.
+//!
+//! The other nodes count whatever their state is, because all nodes of a new cluster are empty. In
+//! a region that is cut off, half of the other nodes of that region are enough.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::{BucketId, Refusal, RequestId};
+use quorate_ring::NodeId;
+use quorate_storage::{Batch, Family, Storage, StorageError};
+
+use crate::context::NodeContext;
+use crate::keys;
+use crate::replica::sums::is_own_bucket;
+
+/// The progress of the comparison.
+#[derive(Debug)]
+pub(crate) struct TableCheck {
+    /// How often this node had lost state when it last completed the comparison. `None` if it never
+    /// has. So each further loss of state calls for a new comparison, also after a restart.
+    completed_after_losses: Option<u64>,
+    /// The requests for tables that have no reply. A node that announces a new bucket sends a part
+    /// of its table unasked, which must not count.
+    asked: BTreeMap<RequestId, NodeId>,
+    /// The nodes whose tables this node has merged since its start.
+    compared: BTreeSet<NodeId>,
+}
+
+impl TableCheck {
+    pub(crate) fn load(storage: &dyn Storage) -> Result<Self, StorageError> {
+        let row = storage.get(Family::Meta, keys::TABLE_COMPARED)?;
+        // A malformed row only calls for a new comparison.
+        let losses = row.and_then(|row| row[..].try_into().ok());
+        Ok(TableCheck {
+            completed_after_losses: losses.map(u64::from_be_bytes),
+            asked: BTreeMap::new(),
+            compared: BTreeSet::new(),
+        })
+    }
+}
+
+impl NodeContext {
+    /// Whether this node's bucket table is as current as that of a node that has lost no state.
+    pub(crate) fn has_compared_tables(&self) -> bool {
+        let losses = self.replica.rollback.losses();
+        !self.config.maintenance || self.table_check.completed_after_losses == Some(losses)
+    }
+
+    /// Refuses to coordinate a write to a bucket whose generation this node may not know. The
+    /// cluster's own bucket has only one, and operators need it to replace lost nodes.
+    pub(crate) fn check_table_for(&self, bucket: BucketId) -> Result<(), Refusal> {
+        if self.has_compared_tables() || is_own_bucket(bucket) {
+            return Ok(());
+        }
+        Err(Refusal::Recovering(format!(
+            "{} has a new or restored directory, and coordinates no writes until it has compared \
+             its bucket table with half of the other nodes",
+            self.name_of(self.config.me)
+        )))
+    }
+
+    /// Asks a node for its bucket table. The reply counts for the comparison.
+    pub(crate) fn compare_table_with(&mut self, node: NodeId) {
+        let id = self.request_bucket_table(node);
+        if !self.has_compared_tables() {
+            self.table_check.asked.insert(id, node);
+        }
+    }
+
+    /// Asks the reachable nodes whose tables are missing, because messages may have been lost.
+    pub(crate) fn continue_table_check(&mut self) {
+        self.complete_table_check();
+        if self.has_compared_tables() {
+            return;
+        }
+        let up = self.up_peers();
+        self.table_check.asked.retain(|_, node| up.contains(node));
+        for node in up {
+            if !self.table_check.compared.contains(&node) {
+                self.compare_table_with(node);
+            }
+        }
+    }
+
+    /// This node has merged the bucket table of another node, or both tables are equal.
+    pub(crate) fn on_table_compared(&mut self, from: NodeId, id: RequestId) {
+        let check = &mut self.table_check;
+        if check.asked.get(&id) == Some(&from) {
+            check.asked.retain(|_, node| *node != from);
+            check.compared.insert(from);
+            self.complete_table_check();
+        }
+    }
+
+    /// Records on disk that the comparison is complete, if it is. The merged entries were committed
+    /// before, so a crash cannot leave this row without them.
+    fn complete_table_check(&mut self) {
+        if self.has_compared_tables() || !self.has_enough_tables() {
+            return;
+        }
+        let losses = self.replica.rollback.losses();
+        let mut batch = Batch::new();
+        batch.put(
+            Family::Meta,
+            keys::TABLE_COMPARED,
+            losses.to_be_bytes().to_vec(),
+        );
+        if self.replica.commit(batch).is_ok() {
+            self.table_check.completed_after_losses = Some(losses);
+            self.table_check.asked.clear();
+        }
+    }
+
+    fn has_enough_tables(&self) -> bool {
+        let compared = &self.table_check.compared;
+        let is_half = |nodes: &BTreeSet<NodeId>| {
+            nodes.intersection(compared).count() >= nodes.len().div_ceil(2)
+        };
+        let others = self.layouts.current().nodes().iter().map(|node| node.id);
+        let mut others = BTreeSet::from_iter(others);
+        others.retain(|node| *node != self.config.me && !self.layouts.is_dead(*node));
+        if is_half(&others) {
+            return true;
+        }
+        // Other regions may still be connecting.
+        if self.is_starting() || !(&others & &self.reachable).is_subset(compared) {
+            return false;
+        }
+        others.retain(|node| self.is_in_own_region(*node));
+        !others.is_empty() && is_half(&others)
+    }
+}
