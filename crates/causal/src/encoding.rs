@@ -263,7 +263,8 @@ fn put_range(out: &mut BytesMut, range: &DotRange) {
     put_varint(out, range.dot.counter - range.after - 1);
 }
 
-fn put_expiry_time(out: &mut BytesMut, time: ExpiryTime) {
+/// Appends an expiry time. [`Reader::expiry_time`] reads it.
+pub fn put_expiry_time(out: &mut BytesMut, time: ExpiryTime) {
     put_varint(out, time.shortened);
     // The end of a value that does not expire becomes 0.
     put_varint(out, time.end_ms.wrapping_add(1));
@@ -445,7 +446,11 @@ impl<'a> Reader<'a> {
         Ok(heads)
     }
 
-    fn expiry_time(&mut self) -> Result<ExpiryTime, DecodeError> {
+    /// Reads what [`put_expiry_time`] has written.
+    ///
+    /// # Errors
+    /// If the bytes end early, or a number is malformed.
+    pub fn expiry_time(&mut self) -> Result<ExpiryTime, DecodeError> {
         Ok(ExpiryTime {
             shortened: self.varint()?,
             end_ms: self.varint()?.wrapping_sub(1),

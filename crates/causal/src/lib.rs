@@ -50,7 +50,7 @@ pub use context::{Context, ContextError, ContextKey};
 pub use dot::{Actor, Dot, DotRange};
 pub use dot_cache::DotCache;
 pub use dots::{DotSet, IntervalSet};
-pub use encoding::{DecodeError, Reader, put_varint};
+pub use encoding::{DecodeError, Reader, put_expiry_time, put_varint};
 pub use expiry::{Expiry, ExpiryTime};
 pub use pages::{PAGE_BYTES_MAX, PageId, PagedDots};
 pub use record::{Change, Digest, NO_DATA, Record, Sibling};

@@ -209,6 +209,9 @@ pub struct Options {
     /// answer needs more, the request is refused with [`TooLarge`](crate::Refusal::TooLarge), which
     /// says how much. `None` for no limit.
     pub answer_bytes_max: Option<u32>,
+    /// The size of the largest session token that the client can take, in bytes. Instead of a
+    /// larger one, it gets a token with which its next read needs all replicas. `None` for no limit.
+    pub session_bytes_max: Option<u32>,
 }
 
 impl Options {
@@ -388,6 +391,15 @@ impl Request {
         match self {
             Request::Write(write) => Some(&write.options),
             Request::Get(get) => Some(&get.options),
+            _ => None,
+        }
+    }
+
+    /// Like [`Request::options`], to change them.
+    pub fn options_mut(&mut self) -> Option<&mut Options> {
+        match self {
+            Request::Write(write) => Some(&mut write.options),
+            Request::Get(get) => Some(&mut get.options),
             _ => None,
         }
     }

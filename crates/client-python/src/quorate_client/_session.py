@@ -22,7 +22,7 @@ class SeenKey:
 
     def store(self, sent: list[str], token: str | None) -> None:
         """Stores the token of an answer. It replaces the tokens that the request sent."""
-        # A token that is too long for a header is left out. The earlier ones stay valid.
+        # A refusal has no token. The earlier ones stay valid.
         if token is None:
             return
         self._tokens[token] = None

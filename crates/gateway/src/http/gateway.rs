@@ -158,7 +158,7 @@ impl Gateway {
         &self,
         parts: &Parts,
         params: &Params,
-        request: Request,
+        mut request: Request,
     ) -> Result<(Answer, AnswerExtras), Problem> {
         let header = Header {
             timeout_ms: params.timeout_ms,
@@ -166,6 +166,9 @@ impl Gateway {
             session: session::of(&parts.headers)?,
             ..Header::default()
         };
+        if let Some(options) = request.options_mut().filter(|_| header.session.is_some()) {
+            options.session_bytes_max = Some(session::TOKEN_BYTES_MAX);
+        }
         let for_one = match params.degraded {
             true => degraded::for_one_replica(&request),
             false => None,

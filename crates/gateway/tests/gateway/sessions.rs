@@ -67,3 +67,19 @@ async fn invalid_sessions_are_refused_before_the_backend() {
     assert!(text(&refused).contains("urn:quorate:problem:session-not-satisfied"));
     assert_eq!(refused.header("retry-after"), "1");
 }
+
+/// Otherwise the response would lack the token, and the client would go on with an older one.
+#[tokio::test]
+async fn the_node_is_told_how_large_a_token_fits_into_the_header() {
+    let http = Http::new();
+    http.get_with(KEY, ("quorate-session", "new")).await;
+    let (_, request) = http.store.last_call();
+    let bytes_max = request
+        .options()
+        .and_then(|options| options.session_bytes_max);
+    let largest = Bytes::from(vec![0; bytes_max.expect("it has a limit") as usize]);
+    let absent = InSession::new(&KeyAnswer::Absent.into(), largest);
+    http.store.script(Answer::InSession(absent));
+    let reply = http.get_with(KEY, ("quorate-session", "new")).await;
+    assert_eq!(reply.header("quorate-session").len(), 16 * 1024);
+}

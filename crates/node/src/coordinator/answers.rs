@@ -16,6 +16,7 @@ use crate::coordinator::read::state::{Purpose, ReadState};
 use crate::coordinator::write::state::{KeyState, WriteState};
 use crate::replica::change::check_answer_bytes;
 use crate::replica::corrupt;
+use crate::replica::session::{Session, live_dots};
 
 impl Coordinator {
     /// What a client sees of a key at the time `now_ms`, with a context that names exactly that
@@ -96,6 +97,15 @@ impl Coordinator {
         write: &WriteState,
         shows_values: bool,
     ) -> Answer {
+        // The record of this node may have values that the session has seen removed.
+        let is_doubtful = |session: &Session| {
+            let mut records = write
+                .keys
+                .iter()
+                .flat_map(|key| key.made.as_ref()?.record.as_ref());
+            records.any(|record| session.cannot_vouch_for(|| live_dots(record)))
+        };
+        let shows_values = shows_values && !write.terms.session.as_deref().is_some_and(is_doubtful);
         let keys = write.keys.iter();
         let answers = keys.map(|key| self.answer_to_key(cx, write, key, shows_values));
         let answer = Answer::Keys(answers.collect());
@@ -108,7 +118,20 @@ impl Coordinator {
         let made = key.made.as_ref().expect("the write was made");
         let change = Record::decode(&made.delta).expect("a change that was just encoded");
         let rules = key.target.policy.rules();
-        let mut session_after = session.learnt(rules, &change);
+        let mut session_after = Session::clone(session);
+        let primaries = key
+            .target
+            .policy
+            .placement
+            .readers(key.target.vnode.partition);
+        if !primaries
+            .iter()
+            .any(|replica| write.has_acknowledged(replica.node))
+        {
+            let fallbacks = write.fallbacks.nodes();
+            session_after.note_hints_on(fallbacks.filter(|node| write.has_acknowledged(*node)));
+        }
+        session_after = session_after.learnt(rules, &change);
         if let Some(record) = made
             .record
             .as_ref()
@@ -116,7 +139,13 @@ impl Coordinator {
         {
             session_after = session_after.learnt(rules, &session.without_removed(record));
         }
-        self.wrap_in_session(cx, &key.target, &session_after, &answer)
+        self.wrap_in_session(
+            cx,
+            &key.target,
+            &write.terms.options,
+            &session_after,
+            &answer,
+        )
     }
 
     fn answer_to_key(

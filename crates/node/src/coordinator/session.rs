@@ -7,8 +7,8 @@
 //!
 //! - *Read your writes* and *monotonic reads*: a read is complete only when every value that the
 //!   session has seen is in the result, or was removed since (`read/session_guarantees.rs`). The
-//!   result contains no value that the session has seen removed. Values that expire are an
-//!   exception: if a node has missed an extension, it may hide the value for a moment.
+//!   result contains no value that the session has seen removed. Its expiry times are those
+//!   that the session has seen, or newer ones.
 //! - *Monotonic writes* and *writes follow reads*: a write without a context replaces the values
 //!   that the session has seen. In an `lww` bucket, its timestamp is later than theirs.
 
@@ -16,7 +16,7 @@ use std::cmp::Ordering;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_causal::{Reader, put_varint};
-use quorate_protocol::{Answer, InSession, Refusal};
+use quorate_protocol::{Answer, InSession, Options, Refusal};
 use quorate_ring::NodeId;
 
 use crate::cluster::target::Target;
@@ -63,19 +63,31 @@ impl Coordinator {
         Ok(session)
     }
 
-    /// Adds to an answer what the session has now seen of the key.
+    /// Adds to an answer what the session has now seen of the key. `options` are those of the
+    /// request.
     pub(crate) fn wrap_in_session(
         &self,
         cx: &NodeContext,
         target: &Target,
+        options: &Options,
         session: &Session,
         given: &Answer,
     ) -> Answer {
-        let secret = &cx.config.secret;
-        let sealed = secret.seal(target.id.0, target.key.as_bytes(), &session.encode());
-        let mut seen = BytesMut::with_capacity(5 + sealed.len());
-        put_varint(&mut seen, target.id.generation().into());
-        seen.put_slice(&sealed);
-        Answer::InSession(InSession::new(given, seen.freeze()))
+        let token_of = |session: &Session| {
+            let secret = &cx.config.secret;
+            let sealed = secret.seal(target.id.0, target.key.as_bytes(), &session.encode());
+            let mut token = BytesMut::with_capacity(5 + sealed.len());
+            put_varint(&mut token, target.id.generation().into());
+            token.put_slice(&sealed);
+            token.freeze()
+        };
+        let mut token = token_of(session);
+        if options
+            .session_bytes_max
+            .is_some_and(|max| token.len() > max as usize)
+        {
+            token = token_of(&session.truncated());
+        }
+        Answer::InSession(InSession::new(given, token))
     }
 }

@@ -215,6 +215,7 @@ impl Coordinator {
                     record,
                     are_equal,
                     has_primary: read.has_primary(),
+                    hint_holders: read.hint_holders().collect(),
                 }),
                 log: accepted.explain_log,
             };
@@ -227,8 +228,9 @@ impl Coordinator {
         let mut answer = shown.map_or_else(Answer::Refused, Answer::from);
         closing_log.report(&answer, cx);
         if let Some(session) = session.filter(|_| !matches!(answer, Answer::Refused(_))) {
-            let session = session.read(rules, &outcome.record, now_ms);
-            answer = self.wrap_in_session(cx, &read.target, &session, &answer);
+            let session = read.session_after(session, &outcome.record, now_ms);
+            let options = &read.needed.options;
+            answer = self.wrap_in_session(cx, &read.target, options, &session, &answer);
         }
         self.send_answer(cx, accepted, answer);
     }

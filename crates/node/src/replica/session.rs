@@ -1,9 +1,25 @@
 //! The causal history of a client's session, for session guarantees.
+//!
+//! A session token must stay small, although its client may remove any number of values. So the
+//! history is exact only for the latest removals, and has a bound for all others:
+//!
+//! - For each actor, one interval contains all older removals. A value in this interval that the
+//!   session was not shown is *ambiguous*: it may be removed, or be new to the session.
+//! - If that is not enough, the session is *truncated*. It then says nothing about any value.
+//!
+//! A read needs all replicas if it finds an ambiguous value, or if its session is truncated. One of
+//! them has each write that the session has seen.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_causal::{Context, DecodeError, Dot, DotRange, DotSet, Reader, Record, put_varint};
+use quorate_causal::{
+    Context, DecodeError, Dot, DotRange, DotSet, ExpiryTime, Reader, Record, put_expiry_time,
+    put_varint,
+};
 use quorate_crdt::{CausalContext, Rules, Timestamp};
 use quorate_protocol::Refusal;
+use quorate_ring::NodeId;
 
 /// The first byte of an encoded session. Contexts are authenticated in the same way, but none
 /// begins with this byte.
@@ -18,32 +34,29 @@ pub(crate) fn live_dots(record: &Record) -> DotSet {
     dots
 }
 
-/// How many intervals of removed dots a session remembers for each actor. No replica has shown a
-/// value with an older dot for a long time.
-pub(crate) const INTERVALS_KEPT: usize = 64;
+/// How many intervals of removed dots a session remembers exactly for each actor.
+const INTERVALS_MAX: usize = 64;
 
-/// The last [`INTERVALS_KEPT`] intervals of each actor.
-pub(crate) fn latest_intervals(dots: &DotSet) -> DotSet {
-    let mut latest = DotSet::new();
-    for (actor, intervals) in dots.iter() {
-        for (first, last) in intervals
-            .iter()
-            .skip(intervals.len().saturating_sub(INTERVALS_KEPT))
-        {
-            latest.insert_interval(actor, first, last);
-        }
-    }
-    latest
-}
+/// Of how many actors a session remembers removed dots. Each start of a node adds an actor.
+const ACTORS_MAX: usize = 64;
 
 /// What a session has seen of one key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Session {
-    /// The dots of the values that the session was shown or wrote, and has not seen removed.
+    /// The dots of the values that the session has read or written, and has not seen removed. This
+    /// includes expired values, and the markers of deletes that win by their timestamps.
     pub(crate) shown: DotSet,
+    /// Those of them that ever had an expiry time, by the greatest one that the session has seen.
+    expiry_times: BTreeMap<ExpiryTime, DotSet>,
     /// The dots of values that the session must not see any more. They are never sent to a replica,
     /// because the session only assumes that some of them were removed.
     removed: DotSet,
+    /// For each actor, one interval that contains all dots for which `removed` had no room.
+    removed_within: DotSet,
+    /// Whether the session has seen more than the other fields say.
+    is_truncated: bool,
+    /// The fallbacks whose hints may be the only copies of writes that the session has seen.
+    hint_holders: BTreeSet<NodeId>,
     /// For a register: the values that the session's next put replaces, each with its dot range.
     replaces: Vec<DotRange>,
     /// The latest timestamp that the session has seen, in milliseconds since the Unix epoch. 0 if
@@ -58,29 +71,48 @@ pub(crate) fn bad(error: DecodeError) -> Refusal {
 }
 
 impl Session {
-    /// The session of a client that has seen this record and nothing else.
-    fn of(rules: &'static dyn Rules, record: &Record) -> Self {
-        let (replaces, latest) = match rules.properties().has_siblings {
-            true => (record.context().ranges().to_vec(), Timestamp::default()),
+    /// The session of a client that has seen this record at the time `now_ms`, and nothing else.
+    fn of(rules: &'static dyn Rules, record: &Record, now_ms: u64) -> Self {
+        let (replaces, latest) = if rules.properties().has_siblings {
+            // A put must not replace an expired value, because another region may have extended it.
+            let mut visible = record.clone();
+            rules.hide_expired(&mut visible, now_ms);
+            (visible.context().ranges().to_vec(), Timestamp::default())
+        } else {
             // If the record is malformed, the client is not shown anything from it either.
-            false => (
-                Vec::new(),
-                rules.context(record).unwrap_or_default().latest(),
-            ),
+            let context = rules.context(record).unwrap_or_default();
+            (Vec::new(), context.latest())
         };
+        let mut expiry_times: BTreeMap<ExpiryTime, DotSet> = BTreeMap::new();
+        for value in record.live() {
+            let time = value.expiry.time();
+            if time != ExpiryTime::default() {
+                expiry_times
+                    .entry(time)
+                    .or_default()
+                    .insert(value.range.dot);
+            }
+        }
         Session {
             shown: live_dots(record),
+            expiry_times,
             removed: record.tombstones().clone(),
             replaces,
             latest_ms: latest.ms,
             knows_key: true,
+            ..Session::default()
         }
     }
 
+    /// Encodes the session. Most sessions end after the values that their next put replaces.
     pub(crate) fn encode(&self) -> Bytes {
+        let mut undated = self.shown.clone();
+        for dots in self.expiry_times.values() {
+            undated.subtract(dots);
+        }
         let mut out = BytesMut::new();
         out.put_u8(FORMAT);
-        out.put_slice(&self.shown.encode());
+        out.put_slice(&undated.encode());
         out.put_slice(&self.removed.encode());
         put_varint(&mut out, self.latest_ms);
         put_varint(&mut out, self.replaces.len() as u64);
@@ -88,6 +120,22 @@ impl Session {
             out.put_u128(range.dot.actor.0);
             put_varint(&mut out, range.dot.counter);
             put_varint(&mut out, range.after);
+        }
+        let is_exact = !self.is_truncated && self.removed_within.is_empty();
+        if is_exact && self.expiry_times.is_empty() && self.hint_holders.is_empty() {
+            return out.freeze();
+        }
+        out.put_u8(self.is_truncated.into());
+        out.put_u8(self.knows_key.into());
+        out.put_slice(&self.removed_within.encode());
+        put_varint(&mut out, self.expiry_times.len() as u64);
+        for (time, dots) in &self.expiry_times {
+            put_expiry_time(&mut out, *time);
+            out.put_slice(&dots.encode());
+        }
+        put_varint(&mut out, self.hint_holders.len() as u64);
+        for node in &self.hint_holders {
+            put_varint(&mut out, node.0);
         }
         out.freeze()
     }
@@ -100,29 +148,54 @@ impl Session {
             FORMAT => {}
             format => return Err(DecodeError::Format(format)),
         }
-        let (shown, removed, latest_ms) = (reader.dots()?, reader.dots()?, reader.varint()?);
-        let mut replaces = Vec::new();
+        let mut session = Session {
+            shown: reader.dots()?,
+            removed: reader.dots()?,
+            latest_ms: reader.varint()?,
+            knows_key: true,
+            ..Session::default()
+        };
         for _ in 0..reader.count(18)? {
             let (actor, counter) = (reader.actor()?, reader.varint()?);
             let dot = Dot { actor, counter };
             let after = reader.varint()?;
-            replaces.push(DotRange { dot, after });
+            session.replaces.push(DotRange { dot, after });
         }
-        Ok(Session {
-            shown,
-            removed,
-            replaces,
-            latest_ms,
-            knows_key: true,
-        })
+        if reader.is_empty() {
+            return Ok(session);
+        }
+        session.is_truncated = reader.byte()? != 0;
+        session.knows_key = reader.byte()? != 0;
+        session.removed_within = reader.dots()?;
+        for _ in 0..reader.count(3)? {
+            let (time, dots) = (reader.expiry_time()?, reader.dots()?);
+            session.shown.join(&dots);
+            session.expiry_times.insert(time, dots);
+        }
+        for _ in 0..reader.count(1)? {
+            session.hint_holders.insert(NodeId(reader.varint()?));
+        }
+        Ok(session)
     }
 
-    /// Adds what the same session has seen in another request. Of the removed dots, this keeps only
-    /// the latest ones, so that a session that only writes stays small.
+    /// Adds what the same session has seen in another request.
     pub(crate) fn join(&mut self, other: Session) {
+        // One request may have seen a value whose removal the other one does not remember exactly.
+        self.is_truncated |= other.is_truncated
+            || !self.ambiguous(&other.shown).is_empty()
+            || !other.ambiguous(&self.shown).is_empty();
         self.removed.join(&other.removed);
         self.shown.join(&other.shown);
         self.shown.subtract(&self.removed);
+        for (time, dots) in other.expiry_times {
+            self.expiry_times.entry(time).or_default().join(&dots);
+        }
+        let mut left = self.shown.clone();
+        for dots in self.expiry_times.values_mut().rev() {
+            *dots = dots.intersection(&left);
+            left.subtract(dots);
+        }
+        self.expiry_times.retain(|_, dots| !dots.is_empty());
         self.replaces.extend(other.replaces);
         // Keep each dot once, with its longest known range. Two requests of a session have mostly
         // seen the same values.
@@ -134,8 +207,83 @@ impl Session {
         self.replaces
             .retain(|range| !self.removed.contains(range.dot));
         self.latest_ms = self.latest_ms.max(other.latest_ms);
-        self.removed = latest_intervals(&self.removed);
         self.knows_key |= other.knows_key;
+        self.hint_holders.extend(other.hint_holders);
+        self.removed_within.join(&other.removed_within);
+        self.bound_removals();
+    }
+
+    /// Keeps only the latest removals exactly, so that a session that only writes stays small.
+    fn bound_removals(&mut self) {
+        let mut older = DotSet::new();
+        for (actor, intervals) in self.removed.iter() {
+            let excess = intervals.len().saturating_sub(INTERVALS_MAX);
+            for (first, last) in intervals.iter().take(excess) {
+                older.insert_interval(actor, first, last);
+            }
+        }
+        // A read that finds an ambiguous value asks only primaries.
+        self.is_truncated |= !older.is_empty() && !self.hint_holders.is_empty();
+        self.removed.subtract(&older);
+        older.join(&self.removed_within);
+        for (actor, intervals) in older.iter() {
+            if let (Some((first, _)), Some(last)) = (intervals.iter().next(), intervals.max()) {
+                self.removed_within.insert_interval(actor, first, last);
+            }
+        }
+        if self.removed.actors() > ACTORS_MAX {
+            (self.removed, self.removed_within) = Default::default();
+            self.is_truncated = true;
+        }
+    }
+
+    /// The same session without any dots, for a client that has no room for them.
+    pub(crate) fn truncated(&self) -> Session {
+        Session {
+            is_truncated: true,
+            hint_holders: self.hint_holders.clone(),
+            latest_ms: self.latest_ms,
+            ..Session::default()
+        }
+    }
+
+    /// Whether each read of the session needs all replicas.
+    pub(crate) fn is_truncated(&self) -> bool {
+        self.is_truncated
+    }
+
+    /// The fallbacks whose hints may be the only copies of writes that the session has seen.
+    pub(crate) fn hint_holders(&self) -> &BTreeSet<NodeId> {
+        &self.hint_holders
+    }
+
+    /// Those of these dots that the session may have seen removed, without remembering it.
+    fn ambiguous(&self, dots: &DotSet) -> DotSet {
+        let mut ambiguous = self.removed_within.intersection(dots);
+        ambiguous.subtract(&self.shown);
+        ambiguous.subtract(&self.removed);
+        ambiguous
+    }
+
+    /// Whether the session cannot tell if it has seen a later state than these live values.
+    pub(crate) fn cannot_vouch_for(&self, live: impl FnOnce() -> DotSet) -> bool {
+        self.is_truncated
+            || (!self.removed_within.is_empty() && !self.ambiguous(&live()).is_empty())
+    }
+
+    /// The live values of a record whose expiry times are older than the session has seen them.
+    pub(crate) fn outdated_in(&self, record: &Record) -> DotSet {
+        let is_outdated = |dot: Dot, time: ExpiryTime| {
+            let mut seen = self.expiry_times.iter();
+            match seen.find(|(_, dots)| dots.contains(dot)) {
+                Some((seen, _)) => time < *seen,
+                // The session has seen the value without an expiry time.
+                None => time < ExpiryTime::default() && self.shown.contains(dot),
+            }
+        };
+        let live = record.live().iter();
+        let outdated = live.filter(|value| is_outdated(value.range.dot, value.expiry.time()));
+        outdated.map(|value| value.range.dot).collect()
     }
 
     /// The context of a write in this session that has none itself. `None` if the session has had
@@ -170,25 +318,48 @@ impl Session {
     /// The session after a read that returned `record` at the time `now_ms`. Everything else that
     /// the session had seen counts as removed.
     pub(crate) fn read(&self, rules: &'static dyn Rules, record: &Record, now_ms: u64) -> Session {
-        let mut record = record.clone();
-        // An expired value does not count as removed, because another region may have extended it.
+        let mut session = Session {
+            removed_within: self.removed_within.clone(),
+            is_truncated: self.is_truncated,
+            hint_holders: self.hint_holders.clone(),
+            ..Session::of(rules, record, now_ms)
+        };
         let mut gone = self.shown.clone();
-        gone.subtract(&live_dots(&record));
-        rules.hide_expired(&mut record, now_ms);
-        let mut session = Session::of(rules, &record);
+        gone.subtract(&session.shown);
         session.removed.join(&gone);
         session.removed.join(&self.removed);
-        session.removed = latest_intervals(&session.removed);
         session.latest_ms = session.latest_ms.max(self.latest_ms);
+        session.bound_removals();
         session
+    }
+
+    /// Like [`Session::read`], if all replicas have exactly this record. None of them can show a
+    /// removed value any more, so the session needs no removals.
+    pub(crate) fn converged(
+        &self,
+        rules: &'static dyn Rules,
+        record: &Record,
+        now_ms: u64,
+    ) -> Session {
+        let session = Session::of(rules, record, now_ms);
+        Session {
+            removed: DotSet::new(),
+            latest_ms: session.latest_ms.max(self.latest_ms),
+            ..session
+        }
     }
 
     /// The session after a write that made the change `record`, or after an answer that showed
     /// `record`. The record may be incomplete, so nothing that it lacks counts as removed.
     pub(crate) fn learnt(&self, rules: &'static dyn Rules, record: &Record) -> Session {
         let mut session = self.clone();
-        session.join(Session::of(rules, record));
+        session.join(Session::of(rules, record, 0));
         session
+    }
+
+    /// Call this before the session sees writes that only these fallbacks may have.
+    pub(crate) fn note_hints_on(&mut self, fallbacks: impl IntoIterator<Item = NodeId>) {
+        self.hint_holders.extend(fallbacks);
     }
 }
 
@@ -257,5 +428,27 @@ mod tests {
             sizes.push(session.encode().len());
         }
         assert!(sizes[1_998] <= sizes[200] + 8, "{} bytes", sizes[1_998]);
+    }
+
+    /// Each start of a node adds an actor.
+    #[test]
+    fn a_session_does_not_grow_with_the_number_of_actors() {
+        let register = quorate_crdt::ValueKind::Register.rules();
+        let of_actor = |actor| {
+            DotRange::single(Dot {
+                actor: Actor(actor),
+                counter: 1,
+            })
+        };
+        let mut session = Session::default();
+        for actor in 1..1_000 {
+            session = session.learnt(
+                register,
+                &record(&[of_actor(actor + 1)], &[of_actor(actor)]),
+            );
+            assert!(session.encode().len() < 32 * ACTORS_MAX);
+            assert_eq!(session.is_truncated(), actor > ACTORS_MAX as u128);
+        }
+        assert_eq!(Session::decode(&session.encode()), Ok(session));
     }
 }

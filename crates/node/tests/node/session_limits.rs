@@ -153,3 +153,26 @@ fn a_session_keeps_a_delete_that_wins_by_its_timestamp() {
     assert_eq!(session.call(&mut c, 0, get(KEY)), absent());
     assert_not_satisfied(&mut c, &session, 3, get(KEY));
 }
+
+/// The client has room for a token of 100 bytes, as if a header limited it.
+#[test]
+fn a_truncated_session_needs_all_replicas() {
+    let small = Options::default().and(|options| options.session_bytes_max = Some(100));
+    let mut c = two_regions(BucketKind::Set);
+    fill(&mut c, 0);
+    connect_regions(&mut c, false);
+    let mut session = Session::default();
+    remove_every_second(&mut c, &mut session, 0, Options::default());
+    session.call(&mut c, 0, elements(&[&name(1)], &[]).with(small));
+    for at in [0, 3] {
+        assert_not_satisfied(&mut c, &session, at, get(KEY));
+    }
+    connect_regions(&mut c, true);
+    assert_shows_the_rest(&session.call(&mut c, 3, get(KEY).with(small)));
+
+    // The read has repaired all replicas. So a client with more room gets an exact token again.
+    c.run_for(5 * SECOND);
+    session.call(&mut c, 3, get(KEY));
+    connect_regions(&mut c, false);
+    assert_shows_the_rest(&session.call(&mut c, 3, get(KEY)));
+}

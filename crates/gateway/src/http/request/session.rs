@@ -15,6 +15,9 @@ pub(crate) const SESSION: HeaderName = HeaderName::from_static("quorate-session"
 /// response together.
 const HEADER_BYTES_MAX: usize = 16 * 1024;
 
+/// The size of the largest token that fits into the header.
+pub(crate) const TOKEN_BYTES_MAX: u32 = HEADER_BYTES_MAX as u32 / 4 * 3;
+
 /// The value in a request whose session has not seen the key yet.
 const NEW: &str = "new";
 
@@ -47,14 +50,12 @@ pub(crate) fn of(headers: &HeaderMap) -> Result<Option<Vec<Bytes>>, Problem> {
     Ok(Some(tokens))
 }
 
-/// Adds the session's new token to the response, even if the key has no value. The token is left
-/// out if it is too long for a header, which happens for sets of thousands of elements.
+/// Adds the session's new token to the response, even if the key has no value.
 pub(crate) fn attach(
     response: Result<Response, Problem>,
     seen: Option<&Bytes>,
 ) -> Result<Response, Problem> {
-    let seen = seen.map(|seen| encode_context(seen));
-    let Some(seen) = seen.filter(|seen| seen.len() <= HEADER_BYTES_MAX) else {
+    let Some(seen) = seen.map(|seen| encode_context(seen)) else {
         return response;
     };
     let mut response = response.unwrap_or_else(IntoResponse::into_response);

@@ -147,7 +147,8 @@ impl ReadState {
         let (candidates, elsewhere): (Vec<_>, Vec<_>) = candidates
             .into_iter()
             .partition(|node| needed.r.counts(*node) || needed.pr.counts(*node));
-        let guarantees = session_guarantees::Guarantees::new(needed.session.as_deref(), elsewhere);
+        let session = needed.session.as_deref();
+        let guarantees = session_guarantees::Guarantees::new(&target, session, elsewhere);
         ReadState {
             target,
             purpose,
@@ -263,6 +264,9 @@ impl ReadState {
 
     /// Asks all other replicas for their records, because some replicas are slow to answer.
     pub(crate) fn escalate(&mut self, now: Time) -> Vec<Ask> {
+        if self.awaits_hint_holders() {
+            return Vec::new();
+        }
         let rest = std::mem::take(&mut self.candidates);
         let asks = rest.into_iter().map(|node| self.ask(now, node, false));
         asks.collect()
@@ -271,6 +275,9 @@ impl ReadState {
     /// Returns which replicas to ask now. Call this after every change, before
     /// [`ReadState::quorum_state`].
     pub(crate) fn next(&mut self, now: Time) -> Vec<Ask> {
+        if self.awaits_hint_holders() {
+            return self.ask_hint_holders(now);
+        }
         let mut asks = Vec::new();
         if !self.agreed() && self.needs_records() {
             // If digests differ, *every* replica that sent only a digest must send its record, even
@@ -303,7 +310,8 @@ impl ReadState {
             let first = self.asked.is_empty();
             let in_doubt =
                 self.heard.values().any(|h| matches!(h, Heard::Lost)) || self.needs_records();
-            let digest_will_do = self.purpose.belongs_to().is_none();
+            let digest_will_do =
+                self.purpose.belongs_to().is_none() && !self.has_truncated_session();
             asks.push(self.ask(now, node, digest_will_do && !first && !in_doubt));
         }
         if asks.is_empty() {
@@ -374,11 +382,16 @@ impl ReadState {
             fallback.filter(|_| is_open).map(|f| (f, *primary))
         });
         let (fallback, primary) = place?;
+        Some(self.ask_in_place_of(now, fallback, primary))
+    }
+
+    /// Like [`ReadState::ask`], for the hints of a fallback.
+    fn ask_in_place_of(&mut self, now: Time, fallback: ReplicaNode, primary: ReplicaNode) -> Ask {
         self.fallbacks.add(fallback, primary);
-        Some(Ask {
+        Ask {
             in_place_of: Some(primary.node),
             ..self.ask(now, fallback.node, false)
-        })
+        }
     }
 
     /// Whether enough replicas have replied.
@@ -396,6 +409,9 @@ impl ReadState {
 
     /// Whether enough replicas have replied, and the client can get an answer from their replies.
     pub(crate) fn quorum_state(&self) -> QuorumState {
+        if self.awaits_hint_holders() {
+            return self.session_state();
+        }
         match self.reply_state() {
             QuorumState::Reached => self.session_state(),
             QuorumState::Pending

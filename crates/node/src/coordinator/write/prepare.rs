@@ -10,11 +10,13 @@
 //! Other clients may write between the read and the write. So this node's own replica checks the
 //! conditions in the same step in which it writes (`replica/condition.rs`).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_protocol::{Answer, KeyAnswer, Refusal, RequestId};
+use quorate_ring::NodeId;
 
 use crate::context::NodeContext;
 use crate::coordinator::explain::ExplainLog;
@@ -68,6 +70,8 @@ pub(crate) struct Found {
     pub(crate) are_equal: bool,
     /// Whether a primary has answered, and not only fallbacks.
     pub(crate) has_primary: bool,
+    /// The fallbacks that have returned hints.
+    pub(crate) hint_holders: Vec<NodeId>,
 }
 
 impl PrepareState {
@@ -249,13 +253,19 @@ impl Coordinator {
                 return self.finish(cx, id, Answer::Refused(refusal));
             }
             Ok(Found {
-                record, are_equal, ..
+                record,
+                are_equal,
+                hint_holders,
+                ..
             }) => {
                 let limit = cx.config.limits.siblings_bytes_max;
                 if let Err(refusal) = state.found.add(&record, limit) {
                     return self.finish(cx, id, Answer::Refused(refusal));
                 }
                 (key.plan.read, key.are_equal) = (Some(record), are_equal);
+                if let Some(session) = &mut state.writing.session {
+                    Arc::make_mut(session).note_hints_on(hint_holders);
+                }
             }
             Err(answer) if key.first_read == FirstRead::Needed => {
                 return self.finish(cx, id, answer);
@@ -310,8 +320,14 @@ impl Coordinator {
         };
         let PlannedKey { target, plan, .. } = &writing.keys[0];
         let read = plan.read.as_ref().expect("the key was read");
-        let session = session.read(plan.rules, read, now_ms);
-        Ok(Some(self.wrap_in_session(cx, target, &session, &answer)))
+        let session = session.read(plan.rules, &session.without_removed(read), now_ms);
+        Ok(Some(self.wrap_in_session(
+            cx,
+            target,
+            &writing.options,
+            &session,
+            &answer,
+        )))
     }
 
     /// The answer to a write that has nothing to do for this key.

@@ -24,7 +24,11 @@ impl ReadState {
 
     /// The primaries that were not asked.
     pub(crate) fn unasked(&self) -> &[NodeId] {
-        &self.candidates
+        if self.awaits_hint_holders() {
+            &[]
+        } else {
+            &self.candidates
+        }
     }
 
     /// Whether the read was hedged, or must not be hedged any more.

@@ -3,32 +3,42 @@
 //!
 //! The read tells the replicas which values the session has seen. Each replica reports which of
 //! these values it once had and lacks now. If the replies of the quorum do not account for all
-//! values, the read asks the other replicas, and then the fallbacks.
+//! values, the read asks the other replicas, and then the fallbacks. It does the same if they have
+//! an older expiry time than the session has seen.
+//!
+//! If the session cannot tell whether it has seen a later state (`replica::session`), the read needs
+//! the replies of all primaries.
 
 use super::{Ask, Heard, ReadState};
-use quorate_causal::DotSet;
+use quorate_causal::{DotSet, Record};
 use quorate_ring::NodeId;
 
-use crate::cluster::quorum::QuorumState;
+use crate::cluster::quorum::{QuorumState, ReplicaNode};
+use crate::cluster::target::Target;
 use crate::replica::session::{Session, live_dots};
 use crate::time::Time;
 
 /// What the session has seen, and what the replicas have reported about it.
 #[derive(Debug, Default)]
 pub(super) struct Guarantees {
-    /// The dots that the session has read or written.
-    seen: DotSet,
     /// Replicas that do not count for the quorum of the read, such as those in other regions if the
     /// quorum is local.
     elsewhere: Vec<NodeId>,
+    /// The fallbacks whose hints a truncated session needs.
+    hint_holders: Vec<ReplicaNode>,
     /// Whether further replicas were asked because of the session.
     asked: bool,
 }
 
 impl Guarantees {
-    pub(super) fn new(session: Option<&Session>, elsewhere: Vec<NodeId>) -> Self {
+    pub(super) fn new(target: &Target, session: Option<&Session>, elsewhere: Vec<NodeId>) -> Self {
+        let truncated = session.filter(|session| session.is_truncated());
+        let holders = truncated.iter().flat_map(|session| session.hint_holders());
+        let placement = &target.policy.placement;
         Guarantees {
-            seen: session.map_or_else(DotSet::new, |session| session.shown.clone()),
+            hint_holders: holders
+                .filter_map(|node| placement.as_fallback(target.vnode, *node))
+                .collect(),
             elsewhere,
             asked: false,
         }
@@ -36,24 +46,55 @@ impl Guarantees {
 }
 
 impl ReadState {
+    /// Whether the replies so far may show an older state than the session has seen.
+    fn is_behind_session(&self) -> bool {
+        let Some(session) = &self.needed.session else {
+            return false;
+        };
+        self.awaits_hint_holders()
+            || !self.unaccounted(session).is_empty()
+            || (session.cannot_vouch_for(|| self.live_dots()) && !self.have_all_primaries_replied())
+    }
+
+    /// The dots of the values that the replies show together.
+    fn live_dots(&self) -> DotSet {
+        live_dots(&self.outcome().record)
+    }
+
+    fn have_all_primaries_replied(&self) -> bool {
+        let has_replied = |node: NodeId| match self.heard.get(&node) {
+            Some(Heard::Record(_)) => true,
+            Some(Heard::Digest(_)) => self.agreed(),
+            Some(Heard::Lost) | None => false,
+        };
+        let placement = &self.target.policy.placement;
+        let mut primaries = placement.readers(self.target.vnode.partition).iter();
+        primaries.all(|replica| has_replied(replica.node))
+    }
+
     /// The dots that the session has seen and that no reply accounts for. A reply accounts for a
-    /// dot if it shows the value or has its tombstone.
-    fn unaccounted(&self) -> DotSet {
-        if self.guarantees.seen.is_empty() {
+    /// dot if it has its tombstone, or shows the value with an expiry time that is not outdated.
+    fn unaccounted(&self, session: &Session) -> DotSet {
+        if session.shown.is_empty() {
             return DotSet::new();
         }
         // A replica that lacks one of the values sends its record, even if it was asked for a
-        // digest. So if all replies agree and one of them is a digest, nothing is missing. If they
+        // digest. So if all replies agree and one of them is a digest, no value is missing. If they
         // differ, a digest proves nothing.
-        let digests = || self.heard.values().any(|h| matches!(h, Heard::Digest(_)));
-        if digests() && self.agreed() {
-            return DotSet::new();
+        let has_digest = self.heard.values().any(|h| matches!(h, Heard::Digest(_)));
+        if has_digest && self.agreed() {
+            let outdated = self
+                .primary_records()
+                .map(|(_, record)| session.outdated_in(record));
+            return outdated.last().unwrap_or_default();
         }
-        let mut unaccounted = self.guarantees.seen.clone();
+        let mut unaccounted = session.shown.clone();
         for (node, record) in self.records() {
             let shown = self.used_part(node, record);
+            let mut current = live_dots(&shown);
+            current.subtract(&session.outdated_in(&shown));
             unaccounted.subtract(shown.tombstones());
-            unaccounted.subtract(&live_dots(&shown));
+            unaccounted.subtract(&current);
         }
         // If a primary once had a value and lacks it now, there are two possible reasons. The value
         // was deleted and its tombstone purged, or this primary has lost it. So the value counts as
@@ -79,7 +120,12 @@ impl ReadState {
                     one
                 }),
             };
-            unaccounted.subtract(&deleted.unwrap_or_default());
+            // The read shows a value that any reply has, even with an outdated expiry time.
+            let mut deleted = deleted.unwrap_or_default();
+            for (_, record) in self.primary_records() {
+                deleted.subtract(&live_dots(record));
+            }
+            unaccounted.subtract(&deleted);
         }
         unaccounted
     }
@@ -87,7 +133,7 @@ impl ReadState {
     /// Returns which further replicas to ask for the missing values. Asks none until the quorum has
     /// replied.
     pub(super) fn ask_for_session(&mut self, now: Time) -> Vec<Ask> {
-        if self.reply_state() != QuorumState::Reached || self.unaccounted().is_empty() {
+        if self.reply_state() != QuorumState::Reached || !self.is_behind_session() {
             return Vec::new();
         }
         self.guarantees.asked = true;
@@ -95,23 +141,83 @@ impl ReadState {
         for node in std::mem::take(&mut self.guarantees.elsewhere) {
             asks.push(self.ask(now, node, false));
         }
+        let is_missing = |session: &Session| !self.unaccounted(session).is_empty();
         // Fallbacks come last, because their hints contain only writes that some replica has
         // missed.
         if asks.is_empty()
             && !self.is_waiting()
+            && self.needed.session.as_deref().is_some_and(is_missing)
             && let Some(place) = self.primaries.first().copied()
         {
             let rest = self.reachable_fallbacks.iter().copied();
             let rest: Vec<_> = rest.filter(|f| !self.fallbacks.has(f.node)).collect();
             for fallback in rest {
-                self.fallbacks.add(fallback, place);
-                asks.push(Ask {
-                    in_place_of: Some(place.node),
-                    ..self.ask(now, fallback.node, false)
-                });
+                asks.push(self.ask_in_place_of(now, fallback, place));
             }
         }
         asks
+    }
+
+    /// Whether a fallback whose hints the session needs has not returned them. No primary is asked
+    /// before, because a hint could be handed off between the two replies.
+    pub(super) fn awaits_hint_holders(&self) -> bool {
+        let has_replied = |node| matches!(self.heard.get(&node), Some(Heard::Record(_)));
+        !self
+            .guarantees
+            .hint_holders
+            .iter()
+            .all(|holder| has_replied(holder.node))
+    }
+
+    /// Asks these fallbacks, unless that was done before.
+    pub(super) fn ask_hint_holders(&mut self, now: Time) -> Vec<Ask> {
+        let placement = &self.target.policy.placement;
+        let Some(place) = placement
+            .readers(self.target.vnode.partition)
+            .first()
+            .copied()
+        else {
+            return Vec::new();
+        };
+        let mut holders = self.guarantees.hint_holders.clone();
+        holders.retain(|holder| !self.asked.contains_key(&holder.node));
+        holders
+            .into_iter()
+            .map(|holder| self.ask_in_place_of(now, holder, place))
+            .collect()
+    }
+
+    /// The fallbacks that have returned hints.
+    pub(crate) fn hint_holders(&self) -> impl Iterator<Item = NodeId> {
+        let hints = self.records().filter(|(node, _)| self.fallbacks.has(*node));
+        hints
+            .filter(|(_, hint)| !hint.is_empty())
+            .map(|(node, _)| node)
+    }
+
+    pub(super) fn has_truncated_session(&self) -> bool {
+        self.needed
+            .session
+            .as_deref()
+            .is_some_and(Session::is_truncated)
+    }
+
+    /// The session after this read has returned `record` at the time `now_ms`.
+    pub(crate) fn session_after(&self, session: &Session, record: &Record, now_ms: u64) -> Session {
+        let rules = self.target.policy.rules();
+        let mut primaries = self.primary_records();
+        if session.is_truncated()
+            && !self
+                .heard
+                .values()
+                .any(|heard| matches!(heard, Heard::Digest(_)))
+            && primaries.all(|(_, theirs)| theirs == record)
+        {
+            return session.converged(rules, record, now_ms);
+        }
+        let mut session = session.clone();
+        session.note_hints_on(self.hint_holders());
+        session.read(rules, record, now_ms)
     }
 
     /// Whether the read asked more replicas than it needed, because of its client's session.
@@ -125,7 +231,7 @@ impl ReadState {
 
     /// Whether the session guarantees are met, for a read whose quorum has replied.
     pub(super) fn session_state(&self) -> QuorumState {
-        match (self.unaccounted().is_empty(), self.is_waiting()) {
+        match (!self.is_behind_session(), self.is_waiting()) {
             (true, _) => QuorumState::Reached,
             (false, true) => QuorumState::Pending,
             (false, false) => QuorumState::Unreachable,
@@ -134,6 +240,7 @@ impl ReadState {
 
     /// Whether the read fails only because it lacks values that its client's session has seen.
     pub(super) fn fails_session(&self) -> bool {
-        self.reply_state() == QuorumState::Reached && !self.unaccounted().is_empty()
+        self.awaits_hint_holders()
+            || (self.reply_state() == QuorumState::Reached && self.is_behind_session())
     }
 }

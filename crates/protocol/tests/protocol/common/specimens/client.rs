@@ -80,6 +80,7 @@ fn options() -> Options {
         before_write: None,
         reservation: None,
         answer_bytes_max: None,
+        session_bytes_max: None,
     }
 }
 

@@ -54,16 +54,18 @@ impl Writes {
     }
 }
 
-/// Whether it is certain that no client has changed an expiry time of this key. A session does not
-/// remember expiry times. So replicas that have missed an extension may hide a value for a moment.
-fn has_fixed_expiries(world: &World, bucket: &str, key: &str) -> bool {
+/// Whether it is certain that no client has shortened an expiry time of this key. Otherwise a value
+/// may expire earlier than the watch knows, and return at a node whose clock is behind.
+fn has_no_shortening(world: &World, bucket: &str, key: &str) -> bool {
     let busy = world
         .clients
         .iter()
         .filter_map(|client| client.busy.as_ref());
     let mut operations = world.history.iter().chain(busy);
     match bucket {
-        BUCKET => !operations.any(|op| op.expire.is_some() && op.key == key),
+        BUCKET => {
+            !operations.any(|op| op.expire.is_some_and(|new| !new.only_later) && op.key == key)
+        }
         _ => KINDS.iter().any(|kind| crdt::bucket_of(*kind) == bucket),
     }
 }
@@ -106,7 +108,7 @@ impl Client {
         let may_have_expired = before
             .expires_ms
             .is_some_and(|ms| world.may_have_expired(ms));
-        if !may_have_expired && has_fixed_expiries(world, bucket, key) {
+        if !may_have_expired && has_no_shortening(world, bucket, key) {
             let removed = before
                 .dots()
                 .filter(|dot| !heard.shown.ranges.contains(*dot));
