@@ -27,7 +27,7 @@ pub(crate) mod records;
 pub(crate) mod regions;
 pub(crate) mod replicas;
 pub(crate) mod scheduler;
-pub(crate) mod table_check;
+pub(crate) mod schema_agreement;
 pub(crate) mod timeouts;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -56,7 +56,7 @@ use crate::context::parked::Parked;
 use crate::context::pending_requests::PendingRequest;
 use crate::context::regions::Regions;
 use crate::context::scheduler::Scheduler;
-use crate::context::table_check::TableCheck;
+use crate::context::schema_agreement::SchemaAgreement;
 use crate::context::timeouts::Timeouts;
 use crate::host_stats::{Full, HostStats};
 use crate::replica::{Replica, VnodeWrite, Written};
@@ -79,7 +79,7 @@ pub(crate) struct NodeContext {
     /// All connected nodes, including nodes in no live layout.
     pub(crate) reachable: BTreeSet<NodeId>,
     pub(crate) buckets: Buckets,
-    table_check: TableCheck,
+    schema_agreement: SchemaAgreement,
     pub(crate) replica: Replica<Waiter>,
     pub(crate) peers: SmallMap<NodeId, Peer>,
     pub(crate) monitoring: Monitoring,
@@ -225,7 +225,7 @@ impl NodeContext {
         config: Config,
         layouts: Layouts,
         buckets: Buckets,
-        table_check: TableCheck,
+        schema_agreement: SchemaAgreement,
         replica: Replica<Waiter>,
         next_id: u64,
         rng: ChaCha12Rng,
@@ -242,7 +242,7 @@ impl NodeContext {
             layout_learned_at: None,
             reachable: BTreeSet::new(),
             buckets,
-            table_check,
+            schema_agreement,
             replica,
             local: VecDeque::new(),
             out: Vec::new(),

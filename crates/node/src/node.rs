@@ -38,7 +38,7 @@ use crate::api::{Input, Output};
 use crate::cluster::buckets::Buckets;
 use crate::config::Config;
 use crate::context::scheduler::Worker as _;
-use crate::context::table_check::TableCheck;
+use crate::context::schema_agreement::SchemaAgreement;
 use crate::context::{NodeContext, ReplyTo};
 use crate::coordinator::Coordinator;
 use crate::coordinator::read::hedging::Hedging;
@@ -103,7 +103,7 @@ impl Node {
         let level = levels::find(config.levels, layouts.newest().level())?;
         storage.mark_level(level).map_err(|e| e.to_string())?;
         let buckets = Buckets::load(&config, &layouts, &*storage)?;
-        let table_check = TableCheck::load(&*storage).map_err(|e| e.to_string())?;
+        let schema_agreement = SchemaAgreement::load(&*storage).map_err(|e| e.to_string())?;
         let promised = paxos::load(&*storage)?;
         let mut rng = ChaCha12Rng::from_seed(seed);
         // Request ids begin at a random number. So a late answer to a request from before a restart
@@ -120,7 +120,15 @@ impl Node {
         .map_err(|e| e.to_string())?;
         let hedging = Hedging::new(&config.limits);
         let is_unclean = config.unclean;
-        let cx = NodeContext::new(config, layouts, buckets, table_check, replica, next_id, rng);
+        let cx = NodeContext::new(
+            config,
+            layouts,
+            buckets,
+            schema_agreement,
+            replica,
+            next_id,
+            rng,
+        );
         let mut node = Node {
             cx,
             coordinator: Coordinator::new(hedging),
@@ -159,7 +167,7 @@ impl Node {
             node.cx.record_loss(0);
         }
         // The only node of a cluster has nothing to compare.
-        node.cx.continue_table_check();
+        node.cx.continue_schema_agreement();
         node.membership.begin_bootstrap(&mut node.cx);
         node.anti_entropy.begin_handovers(&node.cx);
         node.cx.begin_regions();

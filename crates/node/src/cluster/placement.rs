@@ -260,11 +260,12 @@ impl Placement {
         })
     }
 
-    /// A node that may still hold hints of a vnode. `None` if it has become a replica, was declared
-    /// dead, or has left.
+    /// A node that may still hold hints of a vnode. `None` if it answers reads as a replica by now,
+    /// was declared dead, or has left.
     pub(crate) fn as_fallback(&self, vnode: VnodeId, node: NodeId) -> Option<ReplicaNode> {
         let is_member = self.nodes.layouts.node(node).is_some() && self.nodes.stays(node);
-        (is_member && !self.is_replica(vnode, node)).then(|| self.nodes.replica(node))
+        let mut readers = self.readers(vnode.partition).iter();
+        (is_member && readers.all(|reader| reader.node != node)).then(|| self.nodes.replica(node))
     }
 
     pub(crate) fn vnode(&self, partition: Partition) -> VnodeId {

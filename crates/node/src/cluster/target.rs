@@ -27,7 +27,7 @@ pub(crate) struct Origin {
     pub(crate) node: NodeId,
     /// Whether the request also needs the local quorum of its owner, which is this node. The next
     /// owner reads only that quorum.
-    pub(crate) has_owner: bool,
+    pub(crate) needs_owner_quorum: bool,
 }
 
 impl Target {

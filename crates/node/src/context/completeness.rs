@@ -33,6 +33,7 @@ impl NodeContext {
         let own = self.own_vnodes();
         self.mark_incomplete(&own);
         self.replica.record_loss(before);
+        self.continue_schema_agreement();
     }
 
     /// Records a complete exchange of a vnode with another replica. Both had the latest layout on

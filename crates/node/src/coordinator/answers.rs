@@ -98,14 +98,15 @@ impl Coordinator {
         shows_values: bool,
     ) -> Answer {
         // The record of this node may have values that the session has seen removed.
-        let is_doubtful = |session: &Session| {
+        let is_ambiguous = |session: &Session| {
             let mut records = write
                 .keys
                 .iter()
                 .flat_map(|key| key.made.as_ref()?.record.as_ref());
-            records.any(|record| session.cannot_vouch_for(|| live_dots(record)))
+            records.any(|record| session.is_ambiguous_about(|| live_dots(record)))
         };
-        let shows_values = shows_values && !write.terms.session.as_deref().is_some_and(is_doubtful);
+        let shows_values =
+            shows_values && !write.terms.session.as_deref().is_some_and(is_ambiguous);
         let keys = write.keys.iter();
         let answers = keys.map(|key| self.answer_to_key(cx, write, key, shows_values));
         let answer = Answer::Keys(answers.collect());

@@ -21,9 +21,9 @@ pub(crate) enum Locality {
     /// It may at any time.
     Any,
     /// It may only while no replica of the key in its own region is connected.
-    Sloppy,
+    PreferLocal,
     /// It may only if its own region has no copies of the key.
-    Strict,
+    LocalOnly,
 }
 
 impl Locality {
@@ -35,9 +35,9 @@ impl Locality {
         exclusive: Option<Exclusive>,
         target: &Target,
     ) -> Locality {
-        let least = match exclusive {
+        let minimum = match exclusive {
             None => Locality::Any,
-            Some(_) if target.policy.local_conditions => Locality::Sloppy,
+            Some(_) if target.policy.local_conditions => Locality::PreferLocal,
             Some(_) => return Locality::Any,
         };
         let of_key = |defaults: &BucketDefaults, reads: bool| {
@@ -50,11 +50,11 @@ impl Locality {
                 || is_local(options.pw, defaults.pw)
                 || is_local(options.dw, defaults.dw);
             if !(reads && reads_locally || request.is_write() && writes_locally) {
-                least
+                minimum
             } else if options.sloppy.unwrap_or(defaults.sloppy) {
-                Locality::Sloppy
+                Locality::PreferLocal
             } else {
-                Locality::Strict
+                Locality::LocalOnly
             }
         };
         let Request::Write(write) = request else {
@@ -68,7 +68,7 @@ impl Locality {
                 of_key(&cx.buckets.resolve(&key.bucket).1.defaults, reads)
             }
         });
-        keys.max().unwrap_or(least)
+        keys.max().unwrap_or(minimum)
     }
 
     /// The replicas of a key among which this node chooses the coordinator, in the order of the
@@ -88,8 +88,8 @@ impl Locality {
         };
         let stays = match self {
             Locality::Any => false,
-            Locality::Sloppy => all.clone().filter(is_here).any(is_connected),
-            Locality::Strict => all.clone().any(|replica| is_here(&replica)),
+            Locality::PreferLocal => all.clone().filter(is_here).any(is_connected),
+            Locality::LocalOnly => all.clone().any(|replica| is_here(&replica)),
         };
         all.filter(move |replica| !stays || is_here(replica))
     }
@@ -125,6 +125,6 @@ pub(crate) fn origin_of(
     let is_conditional = exclusive.is_some() && !target.policy.values.is_exclusive;
     (!has_copies && !is_conditional).then_some(Origin {
         node,
-        has_owner: exclusive.is_some(),
+        needs_owner_quorum: exclusive.is_some(),
     })
 }

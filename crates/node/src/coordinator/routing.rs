@@ -143,7 +143,7 @@ impl Coordinator {
         };
 
         if request.is_write() {
-            cx.check_table_for(target.id)?;
+            cx.check_schema_for(target.id)?;
         }
         if matches!(passed, Stage::Admission | Stage::Forwarding)
             && let Some(wait) = wait_for_disk(cx, &target, &request)

@@ -111,7 +111,7 @@ impl<'a> Terms<'a> {
             return own;
         };
         let needed = in_region(self.placement.region_of(origin.node))?;
-        Ok(if origin.has_owner {
+        Ok(if origin.needs_owner_quorum {
             needed.and(own?)
         } else {
             needed

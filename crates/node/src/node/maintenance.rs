@@ -65,7 +65,7 @@ impl Node {
             self.commit_report_at = now.after(COMMIT_REPORT_EVERY);
             self.cx.check_health();
             self.cx.send_commit_reports();
-            self.cx.continue_table_check();
+            self.cx.continue_schema_agreement();
             // Do this only some time after the start. Nodes of other regions take longer to
             // connect, and may remember a higher commit number of this node.
             if self
@@ -188,7 +188,6 @@ impl Node {
         if self.cx.replica.rollback.check_for_loss(by, before) {
             self.cx.emit(Event::LossFound);
             self.cx.record_loss(before);
-            self.cx.continue_table_check();
             self.anti_entropy.restart_exchanges(&mut self.cx);
             self.anti_entropy.compare_soon(&mut self.cx, |_, _| true);
         }

@@ -52,9 +52,11 @@ pub(crate) struct Session {
     /// because the session only assumes that some of them were removed.
     removed: DotSet,
     /// For each actor, one interval that contains all dots for which `removed` had no room.
-    removed_within: DotSet,
+    removed_summary: DotSet,
     /// Whether the session has seen more than the other fields say.
     is_truncated: bool,
+    /// Whether the session has dropped removals that all primaries have. A hint may lack them.
+    needs_primary: bool,
     /// The fallbacks whose hints may be the only copies of writes that the session has seen.
     hint_holders: BTreeSet<NodeId>,
     /// For a register: the values that the session's next put replaces, each with its dot range.
@@ -106,13 +108,13 @@ impl Session {
 
     /// Encodes the session. Most sessions end after the values that their next put replaces.
     pub(crate) fn encode(&self) -> Bytes {
-        let mut undated = self.shown.clone();
+        let mut without_expiry = self.shown.clone();
         for dots in self.expiry_times.values() {
-            undated.subtract(dots);
+            without_expiry.subtract(dots);
         }
         let mut out = BytesMut::new();
         out.put_u8(FORMAT);
-        out.put_slice(&undated.encode());
+        out.put_slice(&without_expiry.encode());
         out.put_slice(&self.removed.encode());
         put_varint(&mut out, self.latest_ms);
         put_varint(&mut out, self.replaces.len() as u64);
@@ -121,13 +123,14 @@ impl Session {
             put_varint(&mut out, range.dot.counter);
             put_varint(&mut out, range.after);
         }
-        let is_exact = !self.is_truncated && self.removed_within.is_empty();
+        let is_exact = !self.is_truncated && !self.needs_primary && self.removed_summary.is_empty();
         if is_exact && self.expiry_times.is_empty() && self.hint_holders.is_empty() {
             return out.freeze();
         }
         out.put_u8(self.is_truncated.into());
+        out.put_u8(self.needs_primary.into());
         out.put_u8(self.knows_key.into());
-        out.put_slice(&self.removed_within.encode());
+        out.put_slice(&self.removed_summary.encode());
         put_varint(&mut out, self.expiry_times.len() as u64);
         for (time, dots) in &self.expiry_times {
             put_expiry_time(&mut out, *time);
@@ -165,8 +168,9 @@ impl Session {
             return Ok(session);
         }
         session.is_truncated = reader.byte()? != 0;
+        session.needs_primary = reader.byte()? != 0;
         session.knows_key = reader.byte()? != 0;
-        session.removed_within = reader.dots()?;
+        session.removed_summary = reader.dots()?;
         for _ in 0..reader.count(3)? {
             let (time, dots) = (reader.expiry_time()?, reader.dots()?);
             session.shown.join(&dots);
@@ -207,9 +211,10 @@ impl Session {
         self.replaces
             .retain(|range| !self.removed.contains(range.dot));
         self.latest_ms = self.latest_ms.max(other.latest_ms);
+        self.needs_primary |= other.needs_primary;
         self.knows_key |= other.knows_key;
         self.hint_holders.extend(other.hint_holders);
-        self.removed_within.join(&other.removed_within);
+        self.removed_summary.join(&other.removed_summary);
         self.bound_removals();
     }
 
@@ -225,14 +230,14 @@ impl Session {
         // A read that finds an ambiguous value asks only primaries.
         self.is_truncated |= !older.is_empty() && !self.hint_holders.is_empty();
         self.removed.subtract(&older);
-        older.join(&self.removed_within);
+        older.join(&self.removed_summary);
         for (actor, intervals) in older.iter() {
             if let (Some((first, _)), Some(last)) = (intervals.iter().next(), intervals.max()) {
-                self.removed_within.insert_interval(actor, first, last);
+                self.removed_summary.insert_interval(actor, first, last);
             }
         }
         if self.removed.actors() > ACTORS_MAX {
-            (self.removed, self.removed_within) = Default::default();
+            (self.removed, self.removed_summary) = Default::default();
             self.is_truncated = true;
         }
     }
@@ -252,6 +257,11 @@ impl Session {
         self.is_truncated
     }
 
+    /// Whether fallbacks alone must not answer a read of the session.
+    pub(crate) fn needs_primary(&self) -> bool {
+        self.needs_primary
+    }
+
     /// The fallbacks whose hints may be the only copies of writes that the session has seen.
     pub(crate) fn hint_holders(&self) -> &BTreeSet<NodeId> {
         &self.hint_holders
@@ -259,16 +269,16 @@ impl Session {
 
     /// Those of these dots that the session may have seen removed, without remembering it.
     fn ambiguous(&self, dots: &DotSet) -> DotSet {
-        let mut ambiguous = self.removed_within.intersection(dots);
+        let mut ambiguous = self.removed_summary.intersection(dots);
         ambiguous.subtract(&self.shown);
         ambiguous.subtract(&self.removed);
         ambiguous
     }
 
     /// Whether the session cannot tell if it has seen a later state than these live values.
-    pub(crate) fn cannot_vouch_for(&self, live: impl FnOnce() -> DotSet) -> bool {
+    pub(crate) fn is_ambiguous_about(&self, live: impl FnOnce() -> DotSet) -> bool {
         self.is_truncated
-            || (!self.removed_within.is_empty() && !self.ambiguous(&live()).is_empty())
+            || (!self.removed_summary.is_empty() && !self.ambiguous(&live()).is_empty())
     }
 
     /// The live values of a record whose expiry times are older than the session has seen them.
@@ -319,8 +329,9 @@ impl Session {
     /// the session had seen counts as removed.
     pub(crate) fn read(&self, rules: &'static dyn Rules, record: &Record, now_ms: u64) -> Session {
         let mut session = Session {
-            removed_within: self.removed_within.clone(),
+            removed_summary: self.removed_summary.clone(),
             is_truncated: self.is_truncated,
+            needs_primary: self.needs_primary,
             hint_holders: self.hint_holders.clone(),
             ..Session::of(rules, record, now_ms)
         };
@@ -333,7 +344,7 @@ impl Session {
         session
     }
 
-    /// Like [`Session::read`], if all replicas have exactly this record. None of them can show a
+    /// Like [`Session::read`], if all primaries have exactly this record. None of them can show a
     /// removed value any more, so the session needs no removals.
     pub(crate) fn converged(
         &self,
@@ -344,6 +355,7 @@ impl Session {
         let session = Session::of(rules, record, now_ms);
         Session {
             removed: DotSet::new(),
+            needs_primary: true,
             latest_ms: session.latest_ms.max(self.latest_ms),
             ..session
         }

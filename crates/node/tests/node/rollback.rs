@@ -70,7 +70,7 @@ fn a_rolled_back_replica_answers_no_reads_until_recovered() {
 
 #[test]
 fn a_new_expiry_shows_no_deleted_value_of_a_rolled_back_coordinator() {
-    let mut c = Cluster::collecting(3);
+    let mut c = Cluster::collecting(3).comparing_tables();
     c.store(0, put(KEY, "deleted").with(w(3)));
     let copy = c.disks[2].copy();
     c.store(0, delete(KEY).with(w(3)));

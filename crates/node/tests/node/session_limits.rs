@@ -37,9 +37,9 @@ fn fill(c: &mut Cluster, at: usize) {
     }
 }
 
-fn remove_every_second(c: &mut Cluster, session: &mut Session, at: usize, options: Options) {
+fn remove_every_second(c: &mut Cluster, session: &mut Session, at: usize) {
     for number in (0..ELEMENTS).step_by(2) {
-        c.quietly(|c| session.call(c, at, elements(&[], &[&name(number)]).with(options)));
+        c.quietly(|c| session.call(c, at, elements(&[], &[&name(number)])));
     }
 }
 
@@ -65,7 +65,7 @@ fn a_session_never_reads_what_it_has_removed() {
     connect_regions(&mut c, false);
     let mut session = Session::default();
     session.call(&mut c, 0, get(KEY));
-    remove_every_second(&mut c, &mut session, 0, Options::default());
+    remove_every_second(&mut c, &mut session, 0);
     assert_not_satisfied(&mut c, &session, 3, get(KEY));
     // Its own region needs no other one, because the session knows all remaining elements.
     assert_shows_the_rest(&session.call(&mut c, 0, get(KEY)));
@@ -87,28 +87,8 @@ fn an_older_token_does_not_undo_removals() {
     let mut session = Session::default();
     session.call(&mut c, 0, get(KEY));
     let older = session.clone();
-    remove_every_second(&mut c, &mut session, 0, Options::default());
+    remove_every_second(&mut c, &mut session, 0);
     assert_not_satisfied(&mut c, &session.joined_with(older), 3, get(KEY));
-}
-
-/// Only the hints of two fallbacks have the removals.
-#[test]
-fn a_session_finds_its_removals_in_hints() {
-    let mut c = Cluster::of_kind(5, BucketKind::Set);
-    let (primaries, fallbacks) = (c.primaries(KEY), c.fallbacks(KEY));
-    fill(&mut c, primaries[0]);
-    let mut session = Session::default();
-    let context = session.call(&mut c, primaries[0], get(KEY)).context();
-    primaries.iter().for_each(|at| c.close_links(*at));
-    for number in (0..ELEMENTS).step_by(2) {
-        let remove = elements(&[], &[&name(number)]).having_seen(&context);
-        c.quietly(|c| session.call(c, fallbacks[0], remove));
-    }
-    primaries.iter().for_each(|at| c.open_links(*at));
-    let read = session.clone().call(&mut c, primaries[0], get(KEY));
-    assert_shows_the_rest(&read);
-    fallbacks.iter().for_each(|at| c.close_links(*at));
-    assert_not_satisfied(&mut c, &session, primaries[0], get(KEY));
 }
 
 #[test]
@@ -154,15 +134,19 @@ fn a_session_keeps_a_delete_that_wins_by_its_timestamp() {
     assert_not_satisfied(&mut c, &session, 3, get(KEY));
 }
 
-/// The client has room for a token of 100 bytes, as if a header limited it.
+/// The options of a client that has room for a token of this size, as if a header limited it.
+fn with_room_for(bytes: u32) -> Options {
+    Options::default().and(|options| options.session_bytes_max = Some(bytes))
+}
+
 #[test]
 fn a_truncated_session_needs_all_replicas() {
-    let small = Options::default().and(|options| options.session_bytes_max = Some(100));
+    let small = with_room_for(100);
     let mut c = two_regions(BucketKind::Set);
     fill(&mut c, 0);
     connect_regions(&mut c, false);
     let mut session = Session::default();
-    remove_every_second(&mut c, &mut session, 0, Options::default());
+    remove_every_second(&mut c, &mut session, 0);
     session.call(&mut c, 0, elements(&[&name(1)], &[]).with(small));
     for at in [0, 3] {
         assert_not_satisfied(&mut c, &session, at, get(KEY));
@@ -175,4 +159,34 @@ fn a_truncated_session_needs_all_replicas() {
     session.call(&mut c, 3, get(KEY));
     connect_regions(&mut c, false);
     assert_shows_the_rest(&session.call(&mut c, 3, get(KEY)));
+}
+
+/// Only the hints of two fallbacks have the put.
+#[test]
+fn a_truncated_session_finds_its_writes_in_hints() {
+    let (mut c, primaries, fallbacks) = with_roles(Cluster::of(5));
+    let mut session = Session::default();
+    primaries.iter().for_each(|at| c.close_links(*at));
+    session.call(&mut c, fallbacks[0], put(KEY, "v").with(with_room_for(1)));
+    c.link(primaries[0], primaries[1]);
+    c.link(primaries[0], primaries[2]);
+    assert_not_satisfied(&mut c, &session, primaries[0], get(KEY));
+    c.open_links(primaries[0]);
+    assert_eq!(session.call(&mut c, primaries[0], get(KEY)).values(), ["v"]);
+}
+
+/// The session has dropped its removals, because all primaries have them. A fallback has not.
+#[test]
+fn a_converged_session_does_not_trust_hints_alone() {
+    let (mut c, primaries, fallbacks) = with_roles(Cluster::of(5));
+    let mut session = Session::default();
+    c.close_links(primaries[2]);
+    c.store(primaries[0], put(KEY, "v").with(w(3)));
+    fallbacks.iter().for_each(|at| c.close_links(*at));
+    c.link(primaries[0], primaries[2]);
+    session.call(&mut c, primaries[0], delete(KEY).with(with_room_for(1)));
+    assert_eq!(session.call(&mut c, primaries[0], get(KEY)), absent());
+    c.link(fallbacks[0], fallbacks[1]);
+    assert_eq!(c.read(fallbacks[0], get(KEY)), ["v"]);
+    assert_not_satisfied(&mut c, &session, fallbacks[0], get(KEY));
 }

@@ -47,13 +47,14 @@ pub(crate) fn candidates(
         .replicas(cx, target)
         .map(|replica| replica.node);
     let is_replica = replicas.clone().any(|node| node == me);
-    let lacks_table = cx.check_table_for(target.id).is_err();
+    let awaits_schema = cx.check_schema_for(target.id).is_err();
     if let Some(exclusive) = routing.exclusive {
         // With a slow disk, a node refuses only some writes. With a nearly full one, it refuses all
         // that add data. With a wrong clock, it refuses all writes that store the time.
         let has_no_time =
             target.policy.values.needs_clock_to_own() && cx.clock_state() != ClockState::Right;
-        let always_refuses = (cx.replica.is_full() && exclusive.adds) || has_no_time || lacks_table;
+        let always_refuses =
+            (cx.replica.is_full() && exclusive.adds) || has_no_time || awaits_schema;
         let comes_last = always_refuses || !cx.replica.is_complete(target.vnode);
         let mut nodes = Vec::from_iter(replicas.filter(|node| *node == me || cx.is_up(*node)));
         nodes.sort_by_key(|node| {
@@ -63,7 +64,7 @@ pub(crate) fn candidates(
         return nodes;
     }
     let refuses =
-        request.is_write() && (lacks_table || cx.replica.check_room_in(target.id).is_err());
+        request.is_write() && (awaits_schema || cx.replica.check_room_in(target.id).is_err());
     let returns_body = request.options().is_some_and(|options| options.return_body);
     let lacks_values = returns_body && !cx.replica.is_readable(target.vnode);
     let is_better = |node: NodeId| {

@@ -52,8 +52,10 @@ impl ReadState {
             return false;
         };
         self.awaits_hint_holders()
+            || (session.needs_primary() && !self.has_primary())
             || !self.unaccounted(session).is_empty()
-            || (session.cannot_vouch_for(|| self.live_dots()) && !self.have_all_primaries_replied())
+            || (session.is_ambiguous_about(|| self.live_dots())
+                && !self.have_all_primaries_replied())
     }
 
     /// The dots of the values that the replies show together.
@@ -83,10 +85,8 @@ impl ReadState {
         // differ, a digest proves nothing.
         let has_digest = self.heard.values().any(|h| matches!(h, Heard::Digest(_)));
         if has_digest && self.agreed() {
-            let outdated = self
-                .primary_records()
-                .map(|(_, record)| session.outdated_in(record));
-            return outdated.last().unwrap_or_default();
+            let record = self.records().find(|(_, record)| !record.is_empty());
+            return record.map_or_else(DotSet::new, |(_, record)| session.outdated_in(record));
         }
         let mut unaccounted = session.shown.clone();
         for (node, record) in self.records() {
@@ -169,7 +169,7 @@ impl ReadState {
             .all(|holder| has_replied(holder.node))
     }
 
-    /// Asks these fallbacks, unless that was done before.
+    /// Asks the fallbacks whose hints the session needs, unless that was done before.
     pub(super) fn ask_hint_holders(&mut self, now: Time) -> Vec<Ask> {
         let placement = &self.target.policy.placement;
         let Some(place) = placement

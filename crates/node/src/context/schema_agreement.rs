@@ -19,7 +19,7 @@ use crate::replica::sums::is_own_bucket;
 
 /// The progress of the comparison.
 #[derive(Debug)]
-pub(crate) struct TableCheck {
+pub(crate) struct SchemaAgreement {
     /// How often this node had lost state when it last completed the comparison. `None` if it never
     /// has. So each further loss of state calls for a new comparison, also after a restart.
     completed_after_losses: Option<u64>,
@@ -30,12 +30,12 @@ pub(crate) struct TableCheck {
     compared: BTreeSet<NodeId>,
 }
 
-impl TableCheck {
+impl SchemaAgreement {
     pub(crate) fn load(storage: &dyn Storage) -> Result<Self, StorageError> {
         let row = storage.get(Family::Meta, keys::TABLE_COMPARED)?;
         // A malformed row only calls for a new comparison.
         let losses = row.and_then(|row| row[..].try_into().ok());
-        Ok(TableCheck {
+        Ok(SchemaAgreement {
             completed_after_losses: losses.map(u64::from_be_bytes),
             asked: BTreeMap::new(),
             compared: BTreeSet::new(),
@@ -47,12 +47,12 @@ impl NodeContext {
     /// Whether this node's bucket table is as current as that of a node that has lost no state.
     pub(crate) fn has_compared_tables(&self) -> bool {
         let losses = self.replica.rollback.losses();
-        !self.config.maintenance || self.table_check.completed_after_losses == Some(losses)
+        !self.config.maintenance || self.schema_agreement.completed_after_losses == Some(losses)
     }
 
     /// Refuses to coordinate a write to a bucket whose generation this node may not know. The
     /// cluster's own bucket has only one, and operators need it to replace lost nodes.
-    pub(crate) fn check_table_for(&self, bucket: BucketId) -> Result<(), Refusal> {
+    pub(crate) fn check_schema_for(&self, bucket: BucketId) -> Result<(), Refusal> {
         if self.has_compared_tables() || is_own_bucket(bucket) {
             return Ok(());
         }
@@ -67,20 +67,22 @@ impl NodeContext {
     pub(crate) fn compare_table_with(&mut self, node: NodeId) {
         let id = self.request_bucket_table(node);
         if !self.has_compared_tables() {
-            self.table_check.asked.insert(id, node);
+            self.schema_agreement.asked.insert(id, node);
         }
     }
 
     /// Asks the reachable nodes whose tables are missing, because messages may have been lost.
-    pub(crate) fn continue_table_check(&mut self) {
-        self.complete_table_check();
+    pub(crate) fn continue_schema_agreement(&mut self) {
+        self.complete_schema_agreement();
         if self.has_compared_tables() {
             return;
         }
         let up = self.up_peers();
-        self.table_check.asked.retain(|_, node| up.contains(node));
+        self.schema_agreement
+            .asked
+            .retain(|_, node| up.contains(node));
         for node in up {
-            if !self.table_check.compared.contains(&node) {
+            if !self.schema_agreement.compared.contains(&node) {
                 self.compare_table_with(node);
             }
         }
@@ -88,17 +90,17 @@ impl NodeContext {
 
     /// This node has merged the bucket table of another node, or both tables are equal.
     pub(crate) fn on_table_compared(&mut self, from: NodeId, id: RequestId) {
-        let check = &mut self.table_check;
+        let check = &mut self.schema_agreement;
         if check.asked.get(&id) == Some(&from) {
             check.asked.retain(|_, node| *node != from);
             check.compared.insert(from);
-            self.complete_table_check();
+            self.complete_schema_agreement();
         }
     }
 
     /// Records on disk that the comparison is complete, if it is. The merged entries were committed
     /// before, so a crash cannot leave this row without them.
-    fn complete_table_check(&mut self) {
+    fn complete_schema_agreement(&mut self) {
         if self.has_compared_tables() || !self.has_enough_tables() {
             return;
         }
@@ -110,13 +112,13 @@ impl NodeContext {
             losses.to_be_bytes().to_vec(),
         );
         if self.replica.commit(batch).is_ok() {
-            self.table_check.completed_after_losses = Some(losses);
-            self.table_check.asked.clear();
+            self.schema_agreement.completed_after_losses = Some(losses);
+            self.schema_agreement.asked.clear();
         }
     }
 
     fn has_enough_tables(&self) -> bool {
-        let compared = &self.table_check.compared;
+        let compared = &self.schema_agreement.compared;
         let is_half = |nodes: &BTreeSet<NodeId>| {
             nodes.intersection(compared).count() >= nodes.len().div_ceil(2)
         };
