@@ -3,34 +3,37 @@
 //! The result is as if the backup had been there first: counters add up, sets and maps get the
 //! missing parts, and whatever a client has assigned stays.
 //!
-//! *Invariant:* a counter gets its total at most once. All increments of a restore have one
-//! operation id, which a counter remembers for a day. The cluster's own bucket holds this id until
-//! the restore ends, so that an interrupted restore continues with it. Without the id, a restore
+//! *Invariant:* a counter gets the total of a backup at most once. All restores of one backup into
+//! one bucket use the same operation id, which a counter remembers for a day. So a restore merges
+//! only within 23 hours of a moment at which the bucket was empty. A *marker* in the cluster's own
+//! bucket holds this moment until the restore is complete. Without the marker, a continued restore
 //! cannot know whether a value contains the backup, and leaves it alone.
 
 use std::time::Duration;
 
-use quorate_client::{Bucket, Client, Error, Quorum, Refusal, Shown};
+use quorate_client::{Client, Error, Quorum, Refusal, Shown};
 use quorate_crdt::Value;
 use quorate_protocol::{BucketAction, BucketKind, CLUSTER_BUCKET};
 
+use crate::manifest::Manifest;
+use crate::restore::Outcome;
 use crate::write::{StoredCrdt, lifetime};
 
-/// How long a restore can be continued with its id. It leaves an hour for the skew of clocks.
-const ID_LIFETIME: Duration = Duration::from_secs(23 * 3_600);
+/// How long a restore merges. It leaves an hour of the counters' day for the skew of clocks.
+const MARKER_LIFETIME: Duration = Duration::from_secs(23 * 3_600);
 
-/// How often a change that assigns registers has a condition. Without a limit, a map with a busy
-/// counter would never be restored.
-const CONDITIONAL_ATTEMPTS: u32 = 3;
+/// After this many failed conditions, a change that assigns registers has no condition. Without a
+/// limit, a map with a busy counter would never be restored.
+const FAILED_CONDITIONS_MAX: u32 = 3;
 
 /// The restore of one bucket of counters, sets or maps.
 #[derive(Clone, Debug)]
 pub(crate) struct CrdtRestore {
-    /// Its key in the cluster's own bucket.
+    /// The key of its marker in the cluster's own bucket.
     marker: String,
-    /// When its first run began, in milliseconds since the Unix epoch. This is its id.
-    began_ms: u64,
-    /// Until when it merges into keys that have a value.
+    /// The operation id of its increments.
+    op_id: String,
+    /// Until when it merges into keys that have a value, in milliseconds since the Unix epoch.
     pub(crate) merges_until_ms: u64,
 }
 
@@ -38,6 +41,7 @@ impl CrdtRestore {
     /// Begins or continues the restore of a bucket. `None` if the bucket has another kind.
     pub(crate) async fn begin(
         client: &Client,
+        manifest: &Manifest,
         name: &str,
         continues: bool,
         now_ms: u64,
@@ -48,9 +52,12 @@ impl CrdtRestore {
             return Ok(None);
         }
         let own = client.for_commands().bucket(CLUSTER_BUCKET);
+        let backup = format!("{}-{}", manifest.number, manifest.started_ms);
+        let op_id = format!("restore/{backup}/{}", bucket.generation);
+        let lifetime_ms = MARKER_LIFETIME.as_millis() as u64;
         let mut restore = CrdtRestore {
-            marker: format!("restore/{}/{name}", bucket.generation),
-            began_ms: now_ms,
+            marker: format!("{op_id}/{name}"),
+            op_id,
             merges_until_ms: 0,
         };
         if continues {
@@ -58,8 +65,7 @@ impl CrdtRestore {
             let siblings = found.into_iter().flat_map(|found| found.siblings);
             let times = siblings.filter_map(|s| str::from_utf8(&s.value.data).ok()?.parse().ok());
             if let Some(began_ms) = times.max() {
-                restore.began_ms = began_ms;
-                restore.merges_until_ms = began_ms + ID_LIFETIME.as_millis() as u64;
+                restore.merges_until_ms = u64::saturating_add(began_ms, lifetime_ms);
                 return Ok(Some(restore));
             }
             let first = client.bucket(name).keys().r(Quorum::Majority).limit(1);
@@ -68,38 +74,39 @@ impl CrdtRestore {
             }
         }
         let put = own.put(&restore.marker, now_ms.to_string());
-        if_allowed(put.ttl(ID_LIFETIME).await)?;
-        restore.merges_until_ms = u64::MAX;
+        if_allowed(put.ttl(MARKER_LIFETIME).await)?;
+        restore.merges_until_ms = now_ms + lifetime_ms;
         Ok(Some(restore))
     }
 
-    /// Deletes the id, so that a later restore with `--continue` changes no value.
+    /// Deletes the marker, so that a later restore with `--continue` changes no value.
     pub(crate) async fn end(&self, client: &Client) -> Result<(), Error> {
         let own = client.for_commands().bucket(CLUSTER_BUCKET);
         if_allowed(own.delete(&self.marker).await).map(drop)
     }
 
-    /// Merges a value into its key. Returns whether the key has changed. `attempt` counts from 0.
-    ///
-    /// # Errors
-    /// The outer error is that of the client. The inner one says why the value cannot be stored.
+    /// Merges a value into its key. `failed_conditions` counts the earlier attempts that failed
+    /// because a client had changed the key.
     pub(crate) async fn write(
         &self,
-        bucket: &Bucket,
+        client: &Client,
+        name: &str,
         key: &str,
         stored: &StoredCrdt,
-        attempt: u32,
+        failed_conditions: u32,
         now_ms: u64,
-    ) -> Result<Result<bool, String>, Error> {
+    ) -> Result<Outcome, Error> {
+        let bucket = client.bucket(name);
+        let refused = |why: &str| Outcome::Refused(format!("'{key}' of '{name}': {why}"));
         let shown = bucket.show(key).r(Quorum::Majority).await?;
         let present = shown.as_ref().map(Shown::typed);
         if present.is_some() && now_ms >= self.merges_until_ms {
-            return Ok(Ok(false));
+            return Ok(Outcome::Present);
         }
         let operation = match missing_part(&stored.value, present).map(|v| v.change_from(None)) {
             Some(Ok(Some(operation))) => operation,
-            Some(Err(too_far)) => return Ok(Err(too_far.to_string())),
-            None | Some(Ok(None)) => return Ok(Ok(false)),
+            Some(Err(too_far)) => return Ok(refused(&too_far.to_string())),
+            None | Some(Ok(None)) => return Ok(Outcome::Present),
         };
         let mut change = bucket.change(key, &operation).w(Quorum::Majority);
         // A value that a client has created keeps its expiry time.
@@ -107,17 +114,23 @@ impl CrdtRestore {
             change = change.ttl(lifetime(stored.expires_ms));
         }
         if operation.counts() {
-            change = change.op_id(format!("restore {}", self.began_ms)).again();
+            change = change.op_id(self.op_id.as_str()).again();
         }
-        if operation.assigns() && attempt < CONDITIONAL_ATTEMPTS {
+        if operation.assigns() && failed_conditions < FAILED_CONDITIONS_MAX {
             change = change.if_unchanged(shown.as_ref().map(|shown| shown.context.clone()));
         }
         let after = change.return_body().await?;
-        Ok(Ok(after.as_ref().map(Shown::typed) != present))
+        Ok(if after.as_ref().map(Shown::typed) != present {
+            Outcome::Written
+        } else if present.is_some() {
+            Outcome::Present
+        } else {
+            refused("it was deleted after a restore of this backup. Restore into a new bucket")
+        })
     }
 }
 
-/// `None` if the client may not use the cluster's own bucket. It can restore without an id there.
+/// `None` if the client may not use the cluster's own bucket. It can restore without a marker.
 fn if_allowed<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     match result {
         Err(error) if error.refusal() == Some(Refusal::NotAllowed) => Ok(None),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_access::{ACCESS_KEY, AccessTable};
-use quorate_client::{Client, Error as ClientError, Quorum};
+use quorate_client::{Client, Error as ClientError, Quorum, Refusal};
 use quorate_protocol::{CLUSTER_BUCKET, Options};
 use tokio::task::{JoinError, JoinSet};
 
@@ -73,7 +73,7 @@ pub struct Restored {
 }
 
 /// What happened to one key.
-enum Outcome {
+pub(crate) enum Outcome {
     Written,
     Present,
     Expired,
@@ -111,12 +111,12 @@ pub async fn restore(
     }
     let (mut crdts, now_ms) = (BTreeMap::new(), repository.shared_clock().now_ms());
     for name in names.values() {
-        let begun = CrdtRestore::begin(client, name, options.continues, now_ms).await;
+        let begun = CrdtRestore::begin(client, manifest, name, options.continues, now_ms).await;
         let begun = begun.map_err(Error::cluster(format!("cannot begin to restore '{name}'")))?;
         if begun.as_ref().is_some_and(|b| b.merges_until_ms <= now_ms) {
             restored.remarks.push(format!(
-                "bucket '{name}' has no unfinished restore of the last 23 hours, so its keys that \
-                 have a value get nothing from the backup"
+                "bucket '{name}' has no unfinished restore of this backup from the last 23 hours, \
+                 so its keys that have a value get nothing from the backup"
             ));
         }
         crdts.extend(begun.map(|begun| (name.clone(), begun)));
@@ -177,9 +177,21 @@ pub async fn restore(
     while let Some(done) = writing.join_next().await {
         count(done)?;
     }
+    // An incomplete restore keeps its markers, so that it can be continued after a repair.
+    let is_complete =
+        keys.damaged.is_empty() && restored.refused_count == 0 && restored.left_out.is_empty();
+    let ended_ms = repository.shared_clock().now_ms();
     for (name, crdts) in &crdts {
-        let ended = crdts.end(client).await;
-        ended.map_err(Error::cluster(format!("cannot finish restoring '{name}'")))?;
+        if now_ms < crdts.merges_until_ms && crdts.merges_until_ms <= ended_ms {
+            restored.remarks.push(format!(
+                "the restore of bucket '{name}' took more than 23 hours, and after that its keys \
+                 that had a value got nothing from the backup"
+            ));
+        }
+        if is_complete {
+            let ended = crdts.end(client).await;
+            ended.map_err(Error::cluster(format!("cannot finish restoring '{name}'")))?;
+        }
     }
     let found = restored.keys + restored.present + restored.expired + restored.refused_count;
     restored.lost = match keys.damaged.is_empty() {
@@ -269,19 +281,15 @@ async fn write(
     crdts: Option<CrdtRestore>,
 ) -> Result<Outcome, Error> {
     let (mut content, mut retries) = (content, Retries::default());
-    let mut attempt = 0;
+    let (mut attempt, mut failed_conditions) = (0, 0);
     loop {
         if !drop_expired(&mut content, clock.now_ms()) {
             return Ok(Outcome::Expired);
         }
         let written = if let (StoredContent::Crdt(stored), Some(crdts)) = (&content, &crdts) {
-            let target = client.bucket(&bucket);
-            let merged = crdts.write(&target, &key, stored, attempt, clock.now_ms());
-            merged.await.map(|merged| match merged {
-                Ok(true) => Outcome::Written,
-                Ok(false) => Outcome::Present,
-                Err(why) => Outcome::Refused(format!("'{key}' of '{bucket}': {why}")),
-            })
+            let now_ms = clock.now_ms();
+            let merged = crdts.write(client, &bucket, &key, stored, failed_conditions, now_ms);
+            merged.await
         } else {
             // An earlier attempt may have succeeded.
             let reads_first = continues || attempt > 0 || matches!(content, StoredContent::Crdt(_));
@@ -292,6 +300,9 @@ async fn write(
             Err(error) => error,
         };
         attempt += 1;
+        if error.refusal() == Some(Refusal::ConditionFailed) {
+            failed_conditions += 1;
+        }
         if retries.wait_to_write(&error, client, &bucket).await {
             continue;
         }

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_access::{ACCESS_KEY, AccessTable, Grant, Role};
 use quorate_backup::{
-    Backups, CreateOptions, Created, Error, Key, Manifest, Progress, PruneOptions, Pruned,
+    Backups, Clock, CreateOptions, Created, Error, Key, Manifest, Progress, PruneOptions, Pruned,
     Repository, RestoreOptions, Restored, StoredCrdt, change_crdt, create, prune, restore, verify,
 };
 use quorate_client::{Client, Kind, Quorum};
@@ -293,6 +295,76 @@ async fn a_restore_merges_with_the_crdts_that_clients_change() {
         remarks.contains("'likes' has no unfinished restore"),
         "{remarks}"
     );
+}
+
+/// The clock of this machine, plus this many milliseconds.
+#[derive(Debug, Default)]
+struct Shifted(AtomicU64);
+
+impl Clock for Shifted {
+    fn now_ms(&self) -> u64 {
+        self.elapsed().as_millis() as u64 + self.0.load(Ordering::Relaxed)
+    }
+
+    fn elapsed(&self) -> Duration {
+        UNIX_EPOCH.elapsed().unwrap()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn overlapping_restores_count_a_total_once() {
+    let (old, new) = (Cluster::start(1), Cluster::start(1));
+    let (old, new) = (old.client(), new.client());
+    change_crdts(&old, "backup", 41).await;
+    for bucket in ["a", "b", "c"] {
+        old.bucket(bucket).put("k", vec![0; 1 << 20]).await.unwrap();
+    }
+    let (mut to, clock) = (Destination::new(), Arc::<Shifted>::default());
+    to.repository = to.repository.with_clock(clock.clone());
+    let (backup, progress) = (to.back_up(&old).await.manifest, Progress::default());
+    let (mut slow, mut likes) = (RestoreOptions::default(), RestoreOptions::default());
+    slow.bytes_per_second.replace(1 << 20);
+    let only = BTreeMap::from([("likes".to_owned(), "likes".to_owned())]);
+    likes.buckets.replace(only);
+    let late = Cluster::start(1);
+    for (new, is_late) in [(new, false), (late.client(), true)] {
+        let mut running = pin!(restore(&new, &to.repository, &backup, &slow, &progress));
+        tokio::select! {
+            restored = &mut running => panic!("it was too fast: {restored:?}"),
+            () = async {
+                while !matches!(new.bucket("a").keys().await.as_deref(), Ok([_])) {
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                }
+            } => {}
+        }
+        assert_eq!(to.restore_latest(&new, &likes).await.keys, 1);
+        if is_late {
+            clock.0.store(23 * 3_600_000, Ordering::Relaxed);
+        }
+        let remarks = running.await.unwrap().remarks.join("\n");
+        assert_eq!(remarks.contains("more than 23 hours"), is_late, "{remarks}");
+        let found = contents(&new, &["likes"]).await;
+        assert_eq!(found["likes/page"], "41 until None");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_that_is_continued_after_a_repair_merges_counters() {
+    let (old, new) = (Cluster::start(1), Cluster::start(1));
+    let (old, new) = (old.client(), new.client());
+    change_crdts(&old, "backup", 41).await;
+    let (destination, mut options) = (Destination::new(), RestoreOptions::default());
+    destination.back_up(&old).await;
+    let file = destination.files().into_keys().next().unwrap();
+    let intact = std::fs::read(&file).unwrap();
+    std::fs::write(&file, vec![0; intact.len()]).unwrap();
+    assert_eq!(destination.restore_latest(&new, &options).await.keys, 0);
+    change_crdts(&new, "client", 5).await;
+    std::fs::write(&file, intact).unwrap();
+    options.continues = true;
+    destination.restore_latest(&new, &options).await;
+    let found = contents(&new, &["likes"]).await;
+    assert_eq!(found["likes/page"], "46 until None");
 }
 
 #[tokio::test(flavor = "multi_thread")]
