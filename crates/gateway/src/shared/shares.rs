@@ -98,7 +98,7 @@ impl Shares {
     }
 
     /// How much a client can take, so that half of its limit is still available to it afterwards.
-    pub(crate) fn spare(&self, client: Option<Client>) -> usize {
+    pub(crate) fn headroom(&self, client: Option<Client>) -> usize {
         let taken = self.lock();
         let payer = client.map_or(Payer::Local, Payer::Address);
         let own = taken.by_client.get(&payer).copied().unwrap_or(0);

@@ -192,3 +192,33 @@ async fn a_get_that_finds_no_memory_in_the_backend_is_repeated_once() {
     assert_eq!(statuses(&response), [(503, 100)]);
     assert_eq!(http.store.calls().len(), 200);
 }
+
+#[tokio::test]
+async fn the_window_recovers_after_a_large_result() {
+    let (held, router) = HeldStore::with_router();
+    let mut large = puts(1);
+    large["ops"][0]["value"] = "x".repeat(Limits::default().value_bytes_max / 2).into();
+    let stored = tokio::spawn(execute(router.clone(), "timeout=5m", large));
+    while !stored.is_finished() {
+        held.round_trip().await;
+    }
+    assert_eq!(statuses(&stored.await.unwrap()), [(204, 1)]);
+
+    let response = tokio::spawn(execute(router, "timeout=5m", gets(1_000)));
+    let mut windows = Vec::new();
+    while !response.is_finished() {
+        windows.push(held.round_trip().await.len());
+    }
+    assert_eq!(windows.iter().max(), Some(&64), "{windows:?}");
+    assert_eq!(statuses(&response.await.unwrap()), [(200, 1), (404, 999)]);
+}
+
+#[tokio::test]
+async fn only_a_degraded_get_keeps_time_for_a_second_attempt() {
+    let http = Http::with(Limits::default());
+    for (batch, is_halved) in [(puts(1), false), (gets(1), true)] {
+        execute(http.router.clone(), "timeout=5m&degraded=one", batch).await;
+        let timeout_ms = http.store.last_call().0.timeout_ms;
+        assert_eq!(timeout_ms <= 150_000, is_halved, "{timeout_ms}");
+    }
+}

@@ -107,16 +107,16 @@ impl ResponseMemory {
     }
 
     /// The memory that the client may use for results that it will read later, in bytes. See
-    /// [`Shares::spare`].
-    pub(crate) fn spare_bytes(&self) -> usize {
-        self.shares.spare(self.client)
+    /// [`Shares::headroom`].
+    pub(crate) fn headroom_bytes(&self) -> usize {
+        self.shares.headroom(self.client)
     }
 
-    /// Reserves [spare memory](Self::spare_bytes), also for a small result. `None` if there is too
+    /// Reserves [headroom](Self::headroom_bytes), also for a small result. `None` if there is too
     /// little.
-    pub(crate) fn reserve_spare(&self, size: usize) -> Option<Reserved> {
+    pub(crate) fn reserve_headroom(&self, size: usize) -> Option<Reserved> {
         let mut share = self.shares.share(self.client);
-        (size <= self.spare_bytes() && share.grow(size)).then(|| self.reserved(share, size))
+        (size <= self.headroom_bytes() && share.grow(size)).then(|| self.reserved(share, size))
     }
 
     fn reserved(&self, share: Share, size: usize) -> Reserved {

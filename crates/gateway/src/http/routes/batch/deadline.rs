@@ -55,8 +55,10 @@ impl Deadline {
         params: &Params,
         request: Request,
     ) -> Result<(Answer, AnswerExtras), Problem> {
-        // With `degraded=one`, the second attempt needs time, too.
-        let attempts = if params.degraded { 2 } else { 1 };
+        // With `degraded=one`, a get that times out needs time for a second attempt. A write
+        // that may have happened has none.
+        let is_repeatable = params.degraded && !request.is_write();
+        let attempts = if is_repeatable { 2 } else { 1 };
         let mut params = params.clone();
         params.timeout_ms = (self.left / attempts).as_micros().div_ceil(1_000).max(1) as u32;
         let unknown = QuorumTimeout::unanswered(true, request.is_write());

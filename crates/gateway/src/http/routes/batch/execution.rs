@@ -1,15 +1,15 @@
 //! Runs the operations of a batch concurrently, and returns their results in order.
 //!
-//! Operations begin in order, in a sliding window. A slow operation takes one place in the window,
+//! Operations begin in order, in a sliding window. A slow operation takes one slot in the window,
 //! and the results of later ones wait for it in a reorder buffer.
 //!
 //! The size of a result is unknown until it arrives. So the window for operations that return
-//! values is the client's spare memory, divided by the largest result so far. If the result of a
-//! get still does not fit, the batch drops it, and repeats the get later. The backend
+//! values is the client's headroom, divided by a decaying maximum of the results' sizes. If the
+//! result of a get still does not fit, the batch drops it, and repeats the get later. The backend
 //! refuses reads whose values do not fit into its own memory, so a refused get is repeated once.
 //!
-//! *Invariant:* gets that run ahead use only spare memory. The rest stays free for the result that
-//! the client reads next, and for its other requests.
+//! *Invariant:* read-ahead uses only the headroom. The rest of the memory stays free for the result
+//! that the client reads next, and for its other requests.
 
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
@@ -35,6 +35,10 @@ const RUNNING_MAX: usize = 64;
 
 /// This many batches of one client fit into its share of the backend's requests.
 const BATCHES_PER_CLIENT: usize = 4;
+
+/// Each smaller result lowers the expected size by itself divided by this number. So the window
+/// doubles within 11 small results after a large one, or after a refusal.
+const DECAY_DIVISOR: usize = 16;
 
 /// What all operations of a batch share.
 pub(super) struct Batch {
@@ -81,8 +85,8 @@ pub(super) struct Execution {
     done: BTreeMap<usize, (Document, Reserved)>,
     /// The index of the result that the client reads next.
     next: usize,
-    /// The largest result so far that may contain values, in bytes.
-    largest_bytes: Option<usize>,
+    /// The decaying maximum of the sizes of results that may contain values, in bytes.
+    peak_bytes: Option<usize>,
 }
 
 impl Execution {
@@ -101,7 +105,7 @@ impl Execution {
             running: JoinSet::new(),
             done: BTreeMap::new(),
             next: 0,
-            largest_bytes: None,
+            peak_bytes: None,
         }
     }
 
@@ -133,7 +137,10 @@ impl Execution {
 
     fn record(&mut self, report: Result<Report, JoinError>) {
         let report = report.unwrap_or_else(|error| resume_unwind(error.into_panic()));
-        self.largest_bytes = self.largest_bytes.max(report.result_bytes);
+        if let Some(bytes) = report.result_bytes {
+            let peak = self.peak_bytes.unwrap_or(0);
+            self.peak_bytes = Some(bytes.max(peak - peak / DECAY_DIVISOR));
+        }
         match report.ended {
             Ended::Done(result, memory) => _ = self.done.insert(report.index, (result, memory)),
             Ended::Deferred(step) => _ = self.waiting.insert(report.index, step),
@@ -143,22 +150,23 @@ impl Execution {
     /// Fills the window.
     fn begin_operations(&mut self) {
         let (batch, limits) = (&self.batch, &self.batch.gateway.limits);
-        let places = (limits.client_requests_max() / BATCHES_PER_CLIENT).clamp(1, RUNNING_MAX);
-        let result_bytes = self.largest_bytes.unwrap_or(limits.value_bytes_max);
+        let concurrency_max =
+            (limits.client_requests_max() / BATCHES_PER_CLIENT).clamp(1, RUNNING_MAX);
+        let result_bytes = self.peak_bytes.unwrap_or(limits.value_bytes_max);
         while !self.deadline.is_near()
-            && self.running.len() < places
+            && self.running.len() < concurrency_max
             && let Some(first) = self.waiting.first_entry()
         {
-            let is_ahead = *first.key() != self.next;
+            let is_read_ahead = *first.key() != self.next;
             // The next result does not wait for memory, unless the running operations may have it.
-            let may_wait = is_ahead || (first.get().was_refused && !self.running.is_empty());
+            let may_wait = is_read_ahead || (first.get().was_refused && !self.running.is_empty());
             if may_wait
                 && batch.returns_values(first.get().operation)
-                && (self.running.len() + 1) * result_bytes > batch.memory.spare_bytes()
+                && (self.running.len() + 1) * result_bytes > batch.memory.headroom_bytes()
             {
                 return;
             }
-            let run = Arc::clone(batch).run(first.remove(), self.deadline, is_ahead);
+            let run = Arc::clone(batch).run(first.remove(), self.deadline, is_read_ahead);
             self.running.spawn(run);
         }
     }
@@ -186,8 +194,8 @@ impl Batch {
         operation == Operation::Get || self.params.options.return_body
     }
 
-    /// Executes an operation. `is_ahead` says that the client reads other results first.
-    async fn run(self: Arc<Self>, step: Step, deadline: Deadline, is_ahead: bool) -> Report {
+    /// Executes an operation. `is_read_ahead` says that the client reads other results first.
+    async fn run(self: Arc<Self>, step: Step, deadline: Deadline, is_read_ahead: bool) -> Report {
         let (index, operation) = (step.index, step.operation);
         let repeatable = (operation == Operation::Get).then(|| Step {
             request: step.request.clone(),
@@ -210,13 +218,13 @@ impl Batch {
                     }),
                 };
             }
-            other => other.filter(|_| is_ahead),
+            other => other.filter(|_| is_read_ahead),
         };
         let writer = ResultWriter { index, extras };
         let result = writer.result(operation, answer);
         let bytes = result.bytes();
         let ended = if let Some(step) = repeatable {
-            match self.memory.reserve_spare(bytes) {
+            match self.memory.reserve_headroom(bytes) {
                 Some(memory) => Ended::Done(result.document, memory),
                 None => Ended::Deferred(step),
             }
