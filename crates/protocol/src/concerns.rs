@@ -55,11 +55,11 @@ pub(crate) fn concerns(
     };
     // If a whole region is unreachable, its nodes are not reported one by one.
     let others = nodes.iter().filter(|node| !is_unreachable(node));
-    // Neither are running nodes behind a congested link.
+    // Neither are running nodes behind a saturated link.
     let asked = nodes.iter().find(|node| node.name == status.node);
     let here = asked.map_or("", |node| &node.region);
     let others = others.filter(|node| {
-        node.state != NodeState::CutOff || !regions::is_congested(links, here, &node.region)
+        node.state != NodeState::CutOff || !regions::is_saturated(links, here, &node.region)
     });
     concerns.extend(others.filter_map(|node| unavailable(node, nodes, status)));
     // A node that joins is not in the layout of the overview yet.
@@ -75,13 +75,13 @@ pub(crate) fn concerns(
         ));
     }
     // An unreachable node needs no further concern if it is down, or if its whole region is
-    // unreachable from the region of the node that reports it, or behind a congested link.
+    // unreachable from the region of the node that reports it, or behind a saturated link.
     let is_told = |name: &str, by: &NodeOverview| {
         let mut nodes = nodes.iter();
         nodes.find(|node| node.name == name).is_some_and(|node| {
             matches!(node.state, NodeState::Down | NodeState::CutOff)
                 || regions::is_cut(links, &by.region, &node.region)
-                || regions::is_congested(links, &by.region, &node.region)
+                || regions::is_saturated(links, &by.region, &node.region)
         })
     };
     // Nodes do not all learn of a new layout at the same time.

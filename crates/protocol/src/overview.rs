@@ -162,10 +162,10 @@ impl Overview {
         let links = regions::links(status);
         let here = layout.node_by_name(&status.node);
         let here = here.map_or("", |spec| spec.region.as_str());
-        // A node behind a congested link may answer too late, although it is connected.
+        // A node behind a saturated link may answer too late, although it is connected.
         let is_late = |node: &NodeSpec| {
             let mut asked = status.nodes.iter().filter(|by| by.name == status.node);
-            regions::is_congested(&links, here, &node.region)
+            regions::is_saturated(&links, here, &node.region)
                 && asked.all(|by| !by.unreachable.contains(&node.name))
         };
         let mut nodes: Vec<NodeOverview> = layout

@@ -80,7 +80,7 @@ pub struct RegionLink {
 pub enum Backlog {
     /// The link is catching up.
     Draining,
-    /// Clients write more than the link carries.
+    /// The link is saturated: the backlog grows, or stays as it is.
     Growing,
 }
 
@@ -180,10 +180,10 @@ pub(crate) fn is_cut(links: &[RegionLink], from: &str, to: &str) -> bool {
     links.any(|link| link.to == to && link.unreachable_s.is_some())
 }
 
-/// Whether writes queue between two regions, in either direction. Requests for the status may then
-/// time out, too.
-pub(crate) fn is_congested(links: &[RegionLink], one: &str, other: &str) -> bool {
-    let mut links = links.iter().filter(|link| link.backlog.is_some());
+/// Whether the link between two regions is saturated, in either direction. Requests for the status
+/// may then time out, too. Such a link is always reported as a problem.
+pub(crate) fn is_saturated(links: &[RegionLink], one: &str, other: &str) -> bool {
+    let mut links = with_backlog(links, Backlog::Growing);
     links.any(|link| [(one, other), (other, one)].contains(&(&*link.from, &*link.to)))
 }
 
@@ -199,7 +199,7 @@ pub(crate) fn concerns(
         regions.any(|region| region.state == RegionState::Unreachable)
     };
     let unreachable = regions.iter().filter(|region| {
-        let is_late = region.unreachable_s.is_none() && is_congested(links, here, &region.name);
+        let is_late = region.unreachable_s.is_none() && is_saturated(links, here, &region.name);
         away(&region.name) && !is_late
     });
     let unreachable = unreachable.map(|region| {
@@ -234,8 +234,8 @@ pub(crate) fn concerns(
         let (from, to, lag) = (&link.from, &link.to, span_text(link.lag_ms / 1_000));
         format!(
             "The link from region {from} to region {to} cannot keep up: {to} is {lag} behind, and \
-             the backlog grows. Give the link more bandwidth, write less, or limit buckets to one \
-             region."
+             the backlog does not shrink. Give the link more bandwidth, write less, or limit \
+             buckets to one region."
         )
     });
     unreachable.chain(between).chain(saturated).collect()
@@ -346,6 +346,21 @@ mod tests {
         // A node that no other node reaches is still named, and so is one behind another link.
         assert!(concerns(&[3], &[3])[1].starts_with("node-3 does not answer"));
         assert!(concerns(&[4], &[])[1].starts_with("node-4 does not answer"));
+    }
+
+    #[test]
+    fn a_link_that_catches_up_hides_no_silent_node() {
+        let cases: [(&[u64], &str); 2] = [
+            (&[3], "node-3 does not answer"),
+            (&[3, 6], "Region us is unreachable"),
+        ];
+        for (silent, words) in cases {
+            let mut status = status(silent, &[]);
+            let asked = status.nodes.iter_mut().find(|node| node.id == 2).unwrap();
+            asked.regions[1].backlog = Some(Backlog::Draining);
+            let found = Overview::new(&status, &layout(), 0).concerns;
+            assert!(found.iter().any(|c| c.starts_with(words)), "{found:?}");
+        }
     }
 
     #[test]

@@ -160,6 +160,9 @@ fn a_link_that_cannot_keep_up_is_named_until_its_backlog_shrinks() {
     assert!(wait_until(TIMEOUT, || {
         std::thread::sleep(Duration::from_secs(2));
         let text = status(EU);
-        text.contains(&format!("{link} is catching up")) && text.contains("All is well.")
+        text.contains(&format!("{link} is catching up")) && !is_named(&text)
     }));
+    // The node behind the link may answer too late until the queue is empty.
+    network.set_regions("eu", "us", Link::default());
+    assert!(wait_until(TIMEOUT, || status(EU).contains("All is well.")));
 }

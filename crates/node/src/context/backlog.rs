@@ -4,16 +4,21 @@
 //! burst drains. So this module watches the size. As in CoDel (RFC 8289), only a *standing queue*
 //! counts: one that has not emptied for a whole window.
 //!
-//! The transport releases bytes in large batches, so the size is a sawtooth. The queue grows if
-//! both its minimum and its maximum are higher in the second half of the window than in the first.
+//! The transport releases bytes in large batches, so the size oscillates. The queue drains if its
+//! peak is clearly lower in the second half of the window than in the first. Any other standing
+//! queue means that the link is saturated.
 
 use std::collections::VecDeque;
 
 use quorate_protocol::Backlog;
 
 /// The number of samples in the window. There is one each second. With fewer, each half would be
-/// shorter than a tooth on a link of 2 Mbit/s. With more, operators would be told later.
+/// shorter than the time between two batches at 2 Mbit/s. With more, operators would be told later.
 const WINDOW: usize = 16;
+
+/// The peak must fall by its size divided by this number. A smaller change is noise, or the queue
+/// would need more than four minutes to drain.
+const SHRINK_DIVISOR: u64 = 32;
 
 /// A queue counts as empty below this size, in bytes.
 const STANDING_BYTES_MIN: u64 = 16 << 10;
@@ -46,14 +51,14 @@ impl QueueTrend {
         if self.0.len() < WINDOW {
             return None;
         }
-        let earlier = || self.0.range(..WINDOW / 2).map(|sample| sample.bytes);
-        let later = || self.0.range(WINDOW / 2..).map(|sample| sample.bytes);
-        let grows = later().min() > earlier().min() && later().max() > earlier().max();
+        let earlier = self.0.range(..WINDOW / 2).map(|s| s.bytes).max()?;
+        let later = self.0.range(WINDOW / 2..).map(|s| s.bytes).max()?;
+        let shrinks = later < earlier - earlier / SHRINK_DIVISOR;
         let overflows = self.0.range(WINDOW / 2..).any(|sample| sample.has_dropped);
-        Some(if grows || overflows {
-            Backlog::Growing
-        } else {
+        Some(if shrinks && !overflows {
             Backlog::Draining
+        } else {
+            Backlog::Growing
         })
     }
 }

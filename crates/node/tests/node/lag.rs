@@ -123,7 +123,7 @@ fn backlogs(is_late: bool, queued_kib: impl Fn(u64) -> u64) -> Vec<Option<Backlo
 }
 
 #[test]
-fn only_a_standing_queue_that_grows_is_a_saturated_link() {
+fn only_a_standing_queue_that_does_not_shrink_is_a_saturated_link() {
     let (growing, draining) = (Some(Backlog::Growing), Some(Backlog::Draining));
     // The link acknowledges 1.5 MiB at once, every six seconds.
     let sent = |second: u64| second / 6 * 1_536;
@@ -132,6 +132,9 @@ fn only_a_standing_queue_that_grows_is_a_saturated_link() {
         assert_eq!(found[..15], [None; 15]);
         assert_eq!(found[15..], [growing; 25], "{written_kib} KiB per second");
     }
+    // Clients write as much as the link carries, so the other region stays behind.
+    let constant = backlogs(true, |second| 10_000 + 256 * second - sent(second));
+    assert_eq!(constant[15..], [growing; 25]);
     // A burst of three seconds drains, also beside further writes.
     for written_kib in [0, 100] {
         let queue = |second: u64| 4_000 * second.min(3) + written_kib * second - sent(second);
