@@ -29,8 +29,9 @@
 //! `anti_entropy::handover`). The old layouts retire after that.
 //!
 //! A node reports neither step while it knows a bucket whose last region is leaving
-//! ([`Coverage::Leaving`]). The creation of such a bucket has raced with the vote. A node that has
-//! stored a write of it had its entry before it was fenced, so all others learn of it in time.
+//! ([`Coverage::LastRegionRetiring`]). The creation of such a bucket has raced with the vote. A
+//! node that has stored a write of it had its entry before it was fenced, so all others learn of it
+//! in time.
 //!
 //! Nodes that an operator has declared dead are not sources, and the node does not wait for them.
 //! If another layout is chosen before a change is over, "the previous layout" means all older live
@@ -220,7 +221,11 @@ impl Membership {
                 false => cx.tell_layouts(node),
             }
         }
-        if cx.buckets.names_with(Coverage::Leaving).is_some() {
+        if cx
+            .buckets
+            .names_with(Coverage::LastRegionRetiring)
+            .is_some()
+        {
             return;
         }
         let has_just_bootstrapped = self.has_just_bootstrapped(cx);

@@ -15,9 +15,9 @@ pub enum Coverage {
     Covered,
     /// Only older layouts have such nodes, and some of these are not dead. The data would be lost
     /// with these layouts, so they do not retire. The set is read-only.
-    Leaving,
+    LastRegionRetiring,
     /// No such node is left. The set has no replicas.
-    Uncovered,
+    NoReplicas,
 }
 
 impl LiveLayouts {
@@ -31,9 +31,9 @@ impl LiveLayouts {
         if has_node(self.newest()) {
             Coverage::Covered
         } else if self.all().any(has_node) {
-            Coverage::Leaving
+            Coverage::LastRegionRetiring
         } else {
-            Coverage::Uncovered
+            Coverage::NoReplicas
         }
     }
 }

@@ -175,11 +175,11 @@ pub struct NodeStatus {
     pub monitored: Option<Vec<u64>>,
     /// The rate limits of its bootstrap, with the operator's throttle.
     pub bootstrap_rates: Option<crate::BootstrapRates>,
-    /// The first few buckets that [stall the layout change](crate::Coverage::Leaving). `None` if
-    /// there is none.
+    /// The first few buckets that [stall the layout change](crate::Coverage::LastRegionRetiring).
+    /// `None` if there is none.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub leaving_buckets: Option<Vec<String>>,
-    /// The first few buckets [without replicas](crate::Coverage::Uncovered). `None` if there is
+    /// The first few buckets [without replicas](crate::Coverage::NoReplicas). `None` if there is
     /// none.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub uncovered_buckets: Option<Vec<String>>,

@@ -303,7 +303,7 @@ impl Placement {
 
     /// Refuses a request for a bucket without replicas. Its quorum would need no answer.
     pub(crate) fn check_readable(&self, bucket: &str) -> Result<(), Refusal> {
-        if self.coverage == Coverage::Uncovered {
+        if self.coverage == Coverage::NoReplicas {
             return Err(Refusal::NoReplicas(format!(
                 "bucket '{bucket}' has no replicas, because the cluster has no node in its regions \
                  ({}): add a node there, or drop the bucket",
@@ -316,7 +316,7 @@ impl Placement {
     /// Like [`Placement::check_readable`], and also refuses if the last replicas are leaving. They
     /// may have agreed to the retirement of their layout before they heard of the bucket.
     pub(crate) fn check_writable(&self, bucket: &str) -> Result<(), Refusal> {
-        if self.coverage == Coverage::Leaving {
+        if self.coverage == Coverage::LastRegionRetiring {
             return Err(Refusal::NoReplicas(format!(
                 "bucket '{bucket}' accepts no writes, because the new layout has no node in its \
                  regions ({}): see `quorate cluster progress`",

@@ -334,8 +334,11 @@ impl Membership {
         }
         // The limit does not apply to a change that ends a stall: it declares nodes dead, or it
         // keeps the last region of a bucket.
-        let ends_stall =
-            !apply.dead.is_empty() || cx.buckets.names_with(Coverage::Leaving).is_some();
+        let ends_stall = !apply.dead.is_empty()
+            || cx
+                .buckets
+                .names_with(Coverage::LastRegionRetiring)
+                .is_some();
         if known.known().changes.len() >= CHANGES_MAX && !ends_stall {
             return Err(Refusal::Conflict(format!(
                 "{CHANGES_MAX} layout changes are in progress, and each of them replaced the one \
@@ -369,7 +372,7 @@ impl Membership {
             losses?;
         }
         let wanted = ProposedLayout { layout, dead };
-        self.check_homes(cx, &wanted)?;
+        self.check_last_regions(cx, &wanted)?;
         let proposer = Proposer::new(wanted, known, attempt);
         let (acceptors, all) = (proposer.acceptors.len(), proposer.previous_nodes.len());
         if acceptors == 0 {
@@ -435,9 +438,10 @@ impl Membership {
 
     /// Checks that a layout takes the last region of no bucket, unless the nodes there are dead.
     /// Also checks that this node could use the layout at once.
-    fn check_homes(&self, cx: &NodeContext, wanted: &ProposedLayout) -> Result<(), Refusal> {
+    fn check_last_regions(&self, cx: &NodeContext, wanted: &ProposedLayout) -> Result<(), Refusal> {
         let live = self.latest_layouts(cx).with_next(wanted.clone());
-        let is_leaving = |of: &Placement| live.coverage(of.replica_set()) == Coverage::Leaving;
+        let is_leaving =
+            |of: &Placement| live.coverage(of.replica_set()) == Coverage::LastRegionRetiring;
         if let Some(buckets) = cx.buckets.names_where(is_leaving) {
             return Err(Refusal::Impossible(last_region_text(buckets)));
         }

@@ -122,8 +122,8 @@ impl Node {
             unhealthy: Some(unhealthy).filter(|all| !all.is_empty()),
             monitored,
             bootstrap_rates: Some(self.cx.bootstrap_rates()),
-            leaving_buckets: self.cx.buckets.names_with(Coverage::Leaving),
-            uncovered_buckets: self.cx.buckets.names_with(Coverage::Uncovered),
+            leaving_buckets: self.cx.buckets.names_with(Coverage::LastRegionRetiring),
+            uncovered_buckets: self.cx.buckets.names_with(Coverage::NoReplicas),
         }
     }
 

@@ -62,13 +62,13 @@ pub(super) async fn last_regions(
         } = bucket.into();
         let set = ReplicaSet::new(n, regions).map_err(Failure::new)?;
         match then.coverage(&set) {
-            Coverage::Leaving => leaving.push(name),
-            Coverage::Uncovered if live.coverage(&set) != Coverage::Uncovered => {
+            Coverage::LastRegionRetiring => leaving.push(name),
+            Coverage::NoReplicas if live.coverage(&set) != Coverage::NoReplicas => {
                 words.push(format!(
                     "Bucket '{name}' loses all its data, because all nodes of its regions are dead."
                 ))
             }
-            Coverage::Covered | Coverage::Uncovered => {}
+            Coverage::Covered | Coverage::NoReplicas => {}
         }
     }
     if !leaving.is_empty() {
