@@ -51,11 +51,22 @@ pub(crate) enum ClockState {
     /// No other node has confirmed it since this one started, and none is up that contradicts it.
     Unchecked,
     /// A majority contradicted it before this node started, and has not reported its time since.
-    Outvoted,
+    OutvotedBeforeRestart,
     /// It agrees with the other clocks, or there are no others.
     Right,
     /// It is ahead of the others by so many milliseconds, or behind them if that is negative.
     Off(i64),
+}
+
+/// The result of comparing this node's clock with a set of clocks that includes it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Vote {
+    /// Fewer than half of the clocks are far ahead of it, and fewer than half are far behind it.
+    Accepted,
+    /// Half of the clocks are far ahead of it, or half are far behind it.
+    Tied,
+    /// Most clocks are far ahead of it, or most are far behind it.
+    Outvoted,
 }
 
 /// The wall clocks of all nodes. For each of them, this stores the time of day that it showed at
@@ -75,10 +86,10 @@ pub(crate) struct Clocks {
     /// Its own clock when other nodes last confirmed it.
     confirmed: Option<i64>,
     /// The nodes whose clocks contradicted its own in the last comparison.
-    opponents: Vec<NodeId>,
+    disagreeing_peers: Vec<NodeId>,
     state: ClockState,
     /// The clock that this node uses: its own, or the nearest median if it is outvoted.
-    believed: i64,
+    effective_clock: i64,
     /// The number of clocks that agree with its own, including itself, and those of nodes that are
     /// down.
     agreeing: usize,
@@ -98,7 +109,10 @@ impl Clocks {
     pub(crate) fn tell(&mut self, now: Time, clock_ms: u64, off_max: Duration) {
         if clock_ms > 0 {
             let own = at_start(now, clock_ms);
-            if self.own.is_some_and(|before| is_far(own - before, off_max)) {
+            if self
+                .own
+                .is_some_and(|before| exceeds_max_skew(own - before, off_max))
+            {
                 self.fresh.clear();
             }
             self.own = Some(own);
@@ -131,25 +145,27 @@ impl Clocks {
         up.retain(|node| self.others.contains_key(node));
         let mut voters = &up | &self.majority;
         let mut vote = self.vote(own, &voters, off_max);
-        if vote == Ordering::Equal {
+        if vote == Vote::Tied {
             // Nodes that are down cause no tie.
             voters = up.clone();
             vote = self.vote(own, &voters, off_max);
         }
-        self.is_outvoted = vote == Ordering::Less;
+        self.is_outvoted = vote == Vote::Outvoted;
         let compared = if self.is_outvoted { &voters } else { &up };
         let [near, far] = self.ahead_of_medians(own, compared);
-        self.believed = own
-            - if is_far(near, off_max) && self.is_outvoted {
+        self.effective_clock = own
+            - if exceeds_max_skew(near, off_max) && self.is_outvoted {
                 near
             } else {
                 0
             };
         self.state = match self.confirmed {
-            _ if is_far(far, off_max) => ClockState::Off(far),
-            _ if self.is_outvoted => ClockState::Outvoted,
+            _ if exceeds_max_skew(far, off_max) => ClockState::Off(far),
+            _ if self.is_outvoted => ClockState::OutvotedBeforeRestart,
             _ if !voters.is_empty() => ClockState::Right,
-            Some(before) if is_far(own - before, off_max) => ClockState::Off(own - before),
+            Some(before) if exceeds_max_skew(own - before, off_max) => {
+                ClockState::Off(own - before)
+            }
             Some(_) => ClockState::Right,
             // The only other node has disagreed, and is down now. It was no majority.
             None if peers == 1 && !self.others.is_empty() => ClockState::Right,
@@ -160,27 +176,33 @@ impl Clocks {
         }
         let agrees = |node: &NodeId| {
             let clock = self.others.get(node);
-            clock.is_some_and(|clock| !is_far(own - clock, off_max))
+            clock.is_some_and(|clock| !exceeds_max_skew(own - clock, off_max))
         };
-        self.opponents = Vec::from_iter(compared.iter().copied().filter(|node| !agrees(node)));
+        self.disagreeing_peers =
+            Vec::from_iter(compared.iter().copied().filter(|node| !agrees(node)));
         self.agreeing = 1 + self.fresh.iter().filter(|node| agrees(node)).count();
-        voters.retain(|node| vote != Ordering::Equal && agrees(node) != self.is_outvoted);
+        voters.retain(|node| vote != Vote::Tied && agrees(node) != self.is_outvoted);
         self.majority = voters;
     }
 
-    /// `Less` if most clocks are far ahead of `own`, or most are far behind it. `Equal` if half of
-    /// them are. A voter whose clock is unknown has outvoted this node before its start.
-    fn vote(&self, own: i64, voters: &BTreeSet<NodeId>, off_max: Duration) -> Ordering {
+    /// Compares `own` with the clocks of `voters`. A voter whose clock is unknown has outvoted this
+    /// node before its start.
+    fn vote(&self, own: i64, voters: &BTreeSet<NodeId>, off_max: Duration) -> Vote {
         let (mut ahead, mut behind, mut unknown) = (0, 0, 0);
         for node in voters {
             match self.others.get(node) {
-                Some(clock) if !is_far(own - clock, off_max) => {}
+                Some(clock) if !exceeds_max_skew(own - clock, off_max) => {}
                 Some(clock) if *clock > own => ahead += 1,
                 Some(_) => behind += 1,
                 None => unknown += 1,
             }
         }
-        (1 + voters.len()).cmp(&(2 * (usize::max(ahead, behind) + unknown)))
+        let against = usize::max(ahead, behind) + unknown;
+        match (2 * against).cmp(&(1 + voters.len())) {
+            Ordering::Less => Vote::Accepted,
+            Ordering::Equal => Vote::Tied,
+            Ordering::Greater => Vote::Outvoted,
+        }
     }
 
     /// How far `own` is ahead of the two medians of itself and the known clocks of `nodes`, in
@@ -209,8 +231,8 @@ impl Clocks {
     }
 
     /// The nodes whose clocks contradicted this node's clock in the last comparison.
-    pub(crate) fn opponents(&self) -> &[NodeId] {
-        &self.opponents
+    pub(crate) fn disagreeing_peers(&self) -> &[NodeId] {
+        &self.disagreeing_peers
     }
 
     /// The time of day at `now`. Unless this node's clock agrees with those of most of the `nodes`
@@ -221,7 +243,7 @@ impl Clocks {
         if self.own.is_none() {
             return WallClock::default();
         }
-        let now_ms = u64::try_from(self.believed.saturating_add(ms(now))).unwrap_or(0);
+        let now_ms = u64::try_from(self.effective_clock.saturating_add(ms(now))).unwrap_or(0);
         let expired_up_to_ms = now_ms.saturating_sub(skew_max.as_millis() as u64);
         WallClock {
             now_ms,
@@ -240,7 +262,7 @@ impl Clocks {
 }
 
 /// Whether two clocks that differ by so many milliseconds disagree.
-fn is_far(difference_ms: i64, off_max: Duration) -> bool {
+fn exceeds_max_skew(difference_ms: i64, off_max: Duration) -> bool {
     u128::from(difference_ms.unsigned_abs()) > off_max.as_millis()
 }
 

@@ -83,7 +83,7 @@ impl NodeContext {
                 "{name} has not been able to compare its clock with that of another node since \
                  it started"
             )),
-            ClockState::Outvoted => Some(format!(
+            ClockState::OutvotedBeforeRestart => Some(format!(
                 "{name}'s clock disagreed with those of most nodes before its restart, and it has \
                  to reach them to compare it again"
             )),
@@ -98,15 +98,16 @@ impl NodeContext {
 
     /// Describes the clocks from which this node's clock is too far away.
     fn contradicting_clocks(&self) -> String {
-        let opponents = self.clocks.opponents();
+        let disagreeing_peers = self.clocks.disagreeing_peers();
         if self.clocks.outvoted_by().is_some() {
-            if opponents.iter().all(|node| self.is_up(*node)) {
+            if disagreeing_peers.iter().all(|node| self.is_up(*node)) {
                 return "the clocks of the other nodes".to_owned();
             }
             return "the clocks of the other nodes, including some that are down now".to_owned();
         }
-        let regions = BTreeSet::from_iter(opponents.iter().map(|node| self.region_of(*node)));
-        match opponents {
+        let regions =
+            BTreeSet::from_iter(disagreeing_peers.iter().map(|node| self.region_of(*node)));
+        match disagreeing_peers {
             [] => "the time that the other nodes have last confirmed".to_owned(),
             [other] => format!(
                 "that of {}, the only other that it can compare, so that either may be wrong",

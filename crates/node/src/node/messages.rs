@@ -291,7 +291,7 @@ impl Node {
                     Err(Unwritten::Refused(refusal)) => {
                         self.cx.enqueue(Local::WriteRefused(id, refusal));
                     }
-                    Err(Unwritten::Expired(keys)) => {
+                    Err(Unwritten::NeedsQuorumRead(keys)) => {
                         self.coordinator
                             .read_expired(&mut self.cx, id, write, &keys);
                     }

@@ -104,7 +104,7 @@ impl Node {
             clock_s: self.cx.host_stats.clock_ms / 1_000,
             // Report no fault if the node has just not heard of any other clock yet.
             clock_fault: match self.cx.clock_state() {
-                ClockState::Off(_) | ClockState::Outvoted => self.cx.clock_fault(),
+                ClockState::Off(_) | ClockState::OutvotedBeforeRestart => self.cx.clock_fault(),
                 _ => None,
             },
             secret: self.cx.config.secret.id(),

@@ -115,7 +115,7 @@ impl<W> Replica<W> {
         }));
         let restarts = |at: &usize| write.keys[*at].restarts(&records[*at], now_ms);
         if unconfirmed.iter().any(restarts) {
-            return Err(Unwritten::Expired(unconfirmed));
+            return Err(Unwritten::NeedsQuorumRead(unconfirmed));
         }
         let mut changes = Vec::with_capacity(write.keys.len());
         let (mut steps, mut reply_bytes, mut change_bytes) = (0, 0, 0);
@@ -150,7 +150,7 @@ impl<W> Replica<W> {
             write.keys[*at].removes_expired(&records[*at], &changes[*at].0.record, now_ms)
         };
         if unconfirmed.iter().any(removes) {
-            return Err(Unwritten::Expired(unconfirmed));
+            return Err(Unwritten::NeedsQuorumRead(unconfirmed));
         }
         check_answer_bytes(reply_bytes, write.answer_bytes_max)?;
         Ok(changes)

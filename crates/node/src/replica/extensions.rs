@@ -15,7 +15,7 @@ use crate::replica::change::KeyPlan;
 pub(crate) enum Unwritten {
     Refused(Refusal),
     /// The keys with these indexes have expired values. The coordinator must read them first.
-    Expired(Vec<usize>),
+    NeedsQuorumRead(Vec<usize>),
 }
 
 impl From<Refusal> for Unwritten {
@@ -29,7 +29,7 @@ impl From<Refusal> for Unwritten {
 pub(crate) enum ExpiryRead {
     NotTried,
     /// The write reads the key for another reason.
-    Needless,
+    AlreadyPlanned,
     /// The write has read the key only for its expiry times. The read may have failed.
     Tried,
 }

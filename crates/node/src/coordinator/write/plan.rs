@@ -216,7 +216,7 @@ impl PlannedKey {
                 read: None,
                 expiry_read: match first_read {
                     FirstRead::No => ExpiryRead::NotTried,
-                    FirstRead::Optional | FirstRead::Needed => ExpiryRead::Needless,
+                    FirstRead::Optional | FirstRead::Needed => ExpiryRead::AlreadyPlanned,
                 },
                 needs_primary: needs_value && options.needs_primary(),
                 condition,
