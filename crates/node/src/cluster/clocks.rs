@@ -42,6 +42,13 @@ pub(crate) struct WallClock {
     pub(crate) expired_up_to_ms: u64,
 }
 
+impl WallClock {
+    /// Whether the clocks of most nodes in the cluster agree with this node's clock.
+    pub(crate) fn has_majority(self) -> bool {
+        self.expired_up_to_ms > 0
+    }
+}
+
 /// What this node knows about its own clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum ClockState {

@@ -206,6 +206,12 @@ impl<W> Replica<W> {
         let is_check =
             kind.runs_commands(&plan.write.action) || plan.expiry_read == ExpiryRead::Tried;
         let was_read = plan.read.is_some() && !(is_check && read.missing_in(record).is_empty());
+        // A put removes expired siblings that its client has not seen. By a wrong clock, these may
+        // be live values. At the time 0, no value counts as expired.
+        let keeps_expired = kind.has_siblings
+            && matches!(plan.write.action, Action::Put(_))
+            && plan.write.context.is_some()
+            && !self.wall_clock.has_majority();
         let inputs = WriteInputs {
             own: record,
             read,
@@ -217,7 +223,7 @@ impl<W> Replica<W> {
             },
             is_fallback: role == Role::Fallback,
             marks_absent,
-            now_ms,
+            now_ms: if keeps_expired { 0 } else { now_ms },
             random,
             not_before_ms: write.not_before_ms,
             limits: Limits {

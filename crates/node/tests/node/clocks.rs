@@ -284,6 +284,22 @@ fn half_of_all_clocks_are_too_few_to_delete_expired_data() {
     assert!((3..6).all(|at| !c.record(at, KEY).live()[0].has_no_data()));
 }
 
+/// By the clocks in us, the first value has expired.
+#[test]
+fn a_put_removes_no_unseen_sibling_unless_most_clocks_agree() {
+    for is_cut_off in [false, true] {
+        let mut c = Cluster::at_rest_in(&EU_AND_US, calm());
+        set_ahead(&mut c, 0..6, 0);
+        c.store(0, lasting_ttl(put(KEY, "a minute")));
+        set_ahead(&mut c, 3..6, HOUR_MS);
+        if is_cut_off {
+            cut_off(&mut c, 3..6);
+        }
+        c.store(3, put(KEY, "new").keeping_all());
+        assert_eq!(c.record(3, KEY).live().len(), 2);
+    }
+}
+
 // ---- After a corrected jump ----
 
 /// All clocks are two hours ahead during `write`, and right afterwards.
