@@ -16,7 +16,8 @@
 //! The loss of nodes must not turn a wrong clock into a right one:
 //!
 //! - A node remembers the last majority. While that majority contradicts its clock, the node is
-//!   *outvoted*, and refuses. This holds also if these nodes are down, and after a restart.
+//!   *outvoted*, and refuses. This holds also if these nodes are down, and after a restart. A tie
+//!   does not end it while the nodes that contradict the clock are down.
 //! - A node that is alone compares its clock with the time that others have last confirmed. Without
 //!   such a confirmation since its start, it refuses too.
 //!
@@ -152,7 +153,9 @@ impl Clocks {
         up.retain(|node| self.others.contains_key(node));
         let mut voters = &up | &self.majority;
         let mut vote = self.vote(own, &voters, off_max);
-        if vote == Vote::Tied {
+        if vote == Vote::Tied && self.awaits_majority(own, &up, off_max) {
+            vote = Vote::Outvoted;
+        } else if vote == Vote::Tied {
             // Nodes that are down cause no tie.
             voters = up.clone();
             vote = self.vote(own, &voters, off_max);
@@ -190,6 +193,16 @@ impl Clocks {
         self.agreeing = 1 + self.fresh.iter().filter(|node| agrees(node)).count();
         voters.retain(|node| vote != Vote::Tied && agrees(node) != self.is_outvoted);
         self.majority = voters;
+    }
+
+    /// Whether a majority has outvoted this node, and none of its nodes that still contradict `own`
+    /// is up. All clocks in `up` must be known.
+    fn awaits_majority(&self, own: i64, up: &BTreeSet<NodeId>, off_max: Duration) -> bool {
+        let reachable = self.majority.intersection(up);
+        let mut clocks = reachable.filter_map(|node| self.others.get(node));
+        self.is_outvoted
+            && !self.majority.is_subset(up)
+            && !clocks.any(|clock| exceeds_max_skew(own - clock, off_max))
     }
 
     /// Compares `own` with the clocks of `voters`. A voter whose clock is unknown has outvoted this
