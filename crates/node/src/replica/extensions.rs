@@ -43,7 +43,11 @@ impl KeyPlan {
             Action::Put(_) => kind.has_siblings && self.write.context.is_some(),
             Action::Change(change) if kind.has_commands => {
                 let is_blind = change.operations.iter().all(Operation::is_blind);
-                !self.write.only_reads() && (!is_blind || self.condition.is_some())
+                // In a single region, the owner has every extension. If it may be behind, the write
+                // has planned a read already.
+                self.has_several_regions
+                    && !self.write.only_reads()
+                    && (!is_blind || self.condition.is_some())
             }
             Action::Change(_) => true,
             Action::Delete | Action::Expire(_) => false,

@@ -141,6 +141,19 @@ fn a_write_that_replaces_an_expired_value_anyway_reads_nothing() {
 }
 
 #[test]
+fn the_owner_in_a_single_region_reads_nothing_for_an_expired_redis_value() {
+    for line in ["INCR", "SET b NX", "LPOP", "EXPIRE 60"] {
+        let mut c = cluster(BucketKind::Redis);
+        let owner = c.replicas(KEY)[0];
+        c.call(owner, run(KEY, "SET 1 EX 2"));
+        c.run_for(LIFE);
+        assert!(c.record(owner, KEY).expired(c.now_ms()).next().is_some());
+        c.ask(owner, run(KEY, line));
+        assert_eq!(c.in_flight(is_read), 0, "{line}");
+    }
+}
+
+#[test]
 fn a_write_goes_on_if_the_other_replicas_do_not_answer_its_read() {
     let mut c = cluster(BucketKind::Counter);
     c.change(0, short(increment(5)).with(w(3)));
