@@ -207,10 +207,12 @@ impl<W> Replica<W> {
             kind.runs_commands(&plan.write.action) || plan.expiry_read == ExpiryRead::Tried;
         let was_read = plan.read.is_some() && !(is_check && read.missing_in(record).is_empty());
         // A put removes expired siblings that its client has not seen. By a wrong clock, these may
-        // be live values. At the time 0, no value counts as expired.
+        // be live values. At the time 0, no value counts as expired. A put with a TTL has passed
+        // the check of the clock, and needs the time so that it inherits no past expiry time.
         let keeps_expired = kind.has_siblings
             && matches!(plan.write.action, Action::Put(_))
             && plan.write.context.is_some()
+            && !kind.stores_time(&plan.write)
             && !self.wall_clock.has_majority();
         let inputs = WriteInputs {
             own: record,
