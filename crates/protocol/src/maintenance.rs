@@ -108,6 +108,8 @@ pub struct CommitReport {
     pub health: Option<HealthReport>,
     /// How often the sender has lost its connection to the receiver since its start. `None` for 0.
     pub disconnects: Option<u64>,
+    /// Whether a majority of clocks contradicts that of the sender. `None` means no.
+    pub is_outvoted: Option<bool>,
 }
 
 /// Asks for the root hash of a vnode's Merkle tree.

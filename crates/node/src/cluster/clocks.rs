@@ -18,6 +18,7 @@
 //! - A node remembers the last majority. While that majority contradicts its clock, the node is
 //!   *outvoted*, and refuses. This holds also if these nodes are down, and after a restart. A tie
 //!   does not end it while the nodes that contradict the clock are down.
+//! - An outvoted node does not confirm the clock of a node that has just started.
 //! - A node that is alone compares its clock with the time that others have last confirmed. Without
 //!   such a confirmation since its start, it refuses too.
 //!
@@ -91,6 +92,8 @@ pub(crate) struct Clocks {
     /// Empty after a tie.
     majority: BTreeSet<NodeId>,
     is_outvoted: bool,
+    /// The other nodes that report that they are outvoted.
+    outvoted_peers: BTreeSet<NodeId>,
     /// Its own clock when other nodes last confirmed it.
     confirmed: Option<i64>,
     /// The nodes whose clocks contradicted its own in the last comparison.
@@ -135,11 +138,26 @@ impl Clocks {
         }
     }
 
+    /// Another node reported whether a majority contradicts its clock.
+    pub(crate) fn note_outvoted(&mut self, node: NodeId, is_outvoted: bool) {
+        if is_outvoted {
+            self.outvoted_peers.insert(node);
+        } else {
+            self.outvoted_peers.remove(&node);
+        }
+    }
+
+    /// Whether any other node has reported its time.
+    pub(crate) fn has_heard_any(&self) -> bool {
+        !self.others.is_empty()
+    }
+
     /// A node is in no layout any more.
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.others.remove(&node);
         self.fresh.remove(&node);
         self.majority.remove(&node);
+        self.outvoted_peers.remove(&node);
     }
 
     /// Decides whether this node's clock is right. Call this after a clock was reported, and after
@@ -151,6 +169,9 @@ impl Clocks {
         };
         let mut up = BTreeSet::from_iter(up.iter().copied());
         up.retain(|node| self.others.contains_key(node));
+        if self.confirmed.is_none() && !self.is_outvoted {
+            up = &up - &self.outvoted_peers;
+        }
         let mut voters = &up | &self.majority;
         let mut vote = self.vote(own, &voters, off_max);
         if vote == Vote::Tied && self.awaits_majority(own, &up, off_max) {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::{Refusal, span_text};
+use quorate_protocol::{CommitReport, Refusal, span_text};
 use quorate_ring::NodeId;
 use quorate_storage::{Batch, Family, StorageError};
 
@@ -66,9 +66,11 @@ impl NodeContext {
     }
 
     /// Another node reported the time of its clock.
-    pub(crate) fn hear_clock(&mut self, from: NodeId, clock_ms: u64) {
+    pub(crate) fn hear_clock(&mut self, from: NodeId, report: &CommitReport) {
         if self.peers.contains_key(&from) {
-            self.clocks.hear(from, self.now, clock_ms);
+            self.clocks.hear(from, self.now, report.clock_ms);
+            self.clocks
+                .note_outvoted(from, report.is_outvoted == Some(true));
             self.compare_clocks();
         }
     }

@@ -24,6 +24,7 @@ const CLOCK_STEP_DIVISOR: u32 = 100;
 pub(crate) struct CommitReports {
     /// The wall clock at `Time(0)`, in milliseconds.
     clock_ms: u64,
+    is_outvoted: bool,
     is_full: bool,
     suspects: Vec<(u64, Suspicion)>,
     last_idle_peer: Option<NodeId>,
@@ -53,12 +54,14 @@ impl NodeContext {
         let last = &self.commit_reports;
         let now = CommitReports {
             clock_ms: self.clocks.own_ms(Time(0)),
+            is_outvoted: self.clocks.outvoted_by().is_some(),
             is_full: self.host_stats.full().is_some(),
             suspects: self.health_report().suspects,
             last_idle_peer: last.last_idle_peer,
         };
         let step_max = self.config.limits.clock_off_max / CLOCK_STEP_DIVISOR;
         let has_changed = u128::from(now.clock_ms.abs_diff(last.clock_ms)) > step_max.as_millis()
+            || now.is_outvoted != last.is_outvoted
             || (now.is_full, &now.suspects) != (last.is_full, &last.suspects);
         if has_changed {
             self.commit_reports = now;
@@ -71,6 +74,7 @@ impl NodeContext {
         let report = CommitReport {
             layouts: self.layouts.digest(),
             clock_ms: self.clocks.own_ms(self.now),
+            is_outvoted: self.clocks.outvoted_by().map(|_| true),
             secret: self.config.secret.id(),
             full: self.host_stats.full().map(|full| (full.free, full.needed)),
             health: Some(self.health_report()).filter(|own| *own != HealthReport::default()),

@@ -115,7 +115,8 @@ impl Node {
         // The other nodes send the time of their clocks as soon as they are connected. A node that
         // is in no layout does not get it, and does not need it to forward requests.
         let has_peer_up = self.cx.peers.values().any(|peer| peer.up);
-        if region.is_some() && has_peer_up && self.cx.clock_state() == ClockState::Unchecked {
+        let is_unchecked = self.cx.clock_state() == ClockState::Unchecked;
+        if region.is_some() && has_peer_up && is_unchecked && !self.cx.clocks.has_heard_any() {
             return Err(
                 "its clock has not been compared with those of the other nodes yet".to_owned(),
             );

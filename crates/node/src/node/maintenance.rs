@@ -195,7 +195,7 @@ impl Node {
 
     /// Returns the highest commit number that this node remembers from the sender's earlier starts.
     fn on_commit_report(&mut self, from: NodeId, mut report: CommitReport) -> u64 {
-        self.cx.hear_clock(from, report.clock_ms);
+        self.cx.hear_clock(from, &report);
         if let Some(peer) = self.cx.peers.get_mut(&from) {
             let is_first = peer.secret.replace(report.secret).is_none();
             // The sender has ignored all reports while this node was not in its layouts.

@@ -202,6 +202,7 @@ impl RollbackDetector {
             full: None,
             health: None,
             disconnects: None,
+            is_outvoted: None,
         }
     }
 

@@ -275,6 +275,21 @@ fn a_tie_does_not_confirm_outvoted_clocks_while_the_majority_is_away() {
     assert_eq!(refusing(&c), [0; 0]);
 }
 
+/// n5 is down while n3 and n4 are outvoted. It starts with the same wrong time.
+#[test]
+fn outvoted_nodes_do_not_confirm_the_clock_of_a_node_that_starts() {
+    let mut c = Cluster::for_redis(&EU_AND_US);
+    cut_off(&mut c, 5..6);
+    set_ahead(&mut c, 3..5, HOUR_MS);
+    cut_off(&mut c, 3..5);
+    c.stop_and_start(5);
+    (3..5).for_each(|at| c.link(at, 5));
+    set_ahead(&mut c, 5..6, HOUR_MS);
+    assert_eq!(refusing(&c), [3, 4, 5]);
+    set_ahead(&mut c, 3..6, 0);
+    assert_eq!(refusing(&c), [0; 0]);
+}
+
 /// Most peers are idle, so they send no regular reports. Their clocks count until they are down.
 #[test]
 fn the_clocks_of_idle_peers_count_while_they_are_up() {

@@ -56,6 +56,7 @@ pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 13] {
                 full: None,
                 health: None,
                 disconnects: None,
+                is_outvoted: None,
             }),
         ),
         (
