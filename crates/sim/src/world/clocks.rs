@@ -89,7 +89,7 @@ impl World {
     /// and it must. After the correction, no node may refuse.
     pub(super) fn run_wrong_region(&mut self) {
         self.run_for(NOTICE_US);
-        self.check_clock_faults("all clocks are right", |_| false);
+        self.check_clock_faults("all clocks are right", |_| Some(false));
         let is_wrong = self.one_region();
         let wrong = Vec::from_iter((0..is_wrong.len()).filter(|i| is_wrong[*i]));
         let jump_ms = JUMPS_MS[self.rng.random_range(0..JUMPS_MS.len())];
@@ -98,16 +98,23 @@ impl World {
         }
         self.run_for(NOTICE_US);
         self.network.split(&is_wrong);
+        let mut has_crashed = false;
         for i in &wrong {
             if self.rng.random_bool(0.5) {
+                has_crashed = true;
                 self.crash(*i, true);
                 self.start(*i);
             }
         }
         self.run_for(NOTICE_US);
         let is_minority = |i: usize| {
-            let side = is_wrong.iter().filter(|other| **other == is_wrong[i]);
-            2 * side.count() < is_wrong.len()
+            let side = is_wrong
+                .iter()
+                .filter(|other| **other == is_wrong[i])
+                .count();
+            // A half was a minority if one of its nodes went down before the cut was noticed.
+            let is_open = is_wrong[i] && has_crashed && 2 * side == is_wrong.len();
+            (!is_open).then_some(2 * side < is_wrong.len())
         };
         self.check_clock_faults("the regions disagree and are cut apart", is_minority);
         for i in &wrong {
@@ -116,11 +123,11 @@ impl World {
         self.network.heal();
     }
 
-    /// Checks that exactly those nodes refuse to store times for which `must_refuse` is true.
-    fn check_clock_faults(&mut self, when: &str, must_refuse: impl Fn(usize) -> bool) {
+    /// Checks which nodes refuse to store times. `must_refuse` returns `None` if both are right.
+    fn check_clock_faults(&mut self, when: &str, must_refuse: impl Fn(usize) -> Option<bool>) {
         for (i, slot) in self.slots.iter().enumerate() {
             let fault = slot.node.as_ref().and_then(Node::clock_fault);
-            if fault.is_some() != must_refuse(i) {
+            if must_refuse(i).is_some_and(|must| must != fault.is_some()) {
                 self.violations.push(format!(
                     "{when}, but node {i} has the clock fault {fault:?}"
                 ));
