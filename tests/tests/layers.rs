@@ -31,6 +31,7 @@ fn coordinator() {
         "ownership read",
         "explain reservations",
         "list write",
+        "locality",
         "answers forward",
         "layout_change",
         "admin",

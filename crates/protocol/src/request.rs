@@ -210,7 +210,7 @@ pub struct Options {
     /// says how much. `None` for no limit.
     pub answer_bytes_max: Option<u32>,
     /// The size of the largest session token that the client can take, in bytes. Instead of a
-    /// larger one, it gets a token with which its next read needs all replicas. `None` for no limit.
+    /// larger one, it gets a token with which its next read needs all replicas. `None`: no limit.
     pub session_bytes_max: Option<u32>,
 }
 

@@ -6,8 +6,8 @@
 //! values, the read asks the other replicas, and then the fallbacks. It does the same if they have
 //! an older expiry time than the session has seen.
 //!
-//! If the session cannot tell whether it has seen a later state (`replica::session`), the read needs
-//! the replies of all primaries.
+//! If the session cannot tell whether it has seen a later state (`replica::session`), the read
+//! needs the replies of all primaries.
 
 use super::{Ask, Heard, ReadState};
 use quorate_causal::{DotSet, Record};
