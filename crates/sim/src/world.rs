@@ -338,7 +338,9 @@ impl World {
             faults.is_none() && !profile.changes && !profile.restarts && !profile.overload;
         let is_calm = is_calm && profile.focus.is_none();
         let cold_reads = cold_reads::ColdReads::draw(seed, profile, faults.is_none());
-        let cold_reads = cold_reads.filter(|_| profile.focus.is_none() && !profile.overload);
+        // A slow disk is a fault: its replica refuses reads, and fallbacks take its place.
+        let has_fixed_faults = profile.focus.is_some() || profile.overload || profile.hiccups;
+        let cold_reads = cold_reads.filter(|_| !has_fixed_faults);
         faults.parked_us_max = cold_reads.as_ref().map_or(0, |cold| cold.wait_us_max());
         if profile.overload {
             // A request may wait for a stalled node, and then in its queues.
@@ -366,10 +368,11 @@ impl World {
         let repairs_max = [1, 64][rng.random_range(0..2)];
         // In some seeds, a few writes are already too many for a disk that is busy.
         let disk_backlog_bytes_max = [4_000, 20_000, usize::MAX][rng.random_range(0..3)];
-        // Handovers are exact only while the other replicas accept all writes.
-        let disk_backlog_bytes_max = match profile.restarts {
-            true => usize::MAX,
-            false => disk_backlog_bytes_max,
+        // Handovers and sloppy quorums are exact only while the replicas accept all writes.
+        let disk_backlog_bytes_max = if profile.restarts || profile.hiccups {
+            usize::MAX
+        } else {
+            disk_backlog_bytes_max
         };
         let nodes = nodes + profile.spares;
         // This is slow in most seeds, so that much happens while a layout changes.
