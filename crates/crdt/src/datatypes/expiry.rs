@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use quorate_causal::{DotSet, Expiry, ExpiryTime, Record, Sibling};
 
 use crate::base::context::CausalContext;
-use crate::base::expiry::{NewExpiry, is_over};
+use crate::base::expiry::{ExpiryRule, NewExpiry, is_over};
 use crate::base::field::Kind;
 use crate::base::shared_expiry::{SharedExpiry, forget_oldest};
 use crate::base::write::{Change, Limits, NextDot, Operations, Refusal, WriteInputs};
@@ -74,9 +74,15 @@ pub(crate) fn change_dated(
         removed = outdated(&all, inputs.limits, now_ms, now_ms).0;
         change = change_items(kind, operations, own, context, inputs.limits, next_dot);
     }
-    let change = change?;
+    let mut change = change?;
     let adds = |item: &&Sibling| !is_removal(&item.payload);
     if !change.live().iter().any(|item| adds(&item)) {
+        // A removal sets the expiry time of what it leaves. The retry of an increment does not.
+        if new_expiry.is_some_and(|new| new.rule != ExpiryRule::IfNew) && operations.id.is_none() {
+            let mut left: Vec<&Sibling> = items.iter().map(|(item, _)| *item).collect();
+            left.retain(|item| !change.tombstones().contains(item.range.dot));
+            change.merge(&expiries_of(&left, &all, new_expiry, inputs, next_dot));
+        }
         return Ok(change);
     }
     let mut live = change.live().to_vec();

@@ -242,3 +242,16 @@ fn a_write_that_is_confirmed_after_the_expiry_shows_the_value_that_it_has_made()
     assert!(shown.read_ms < shown.expires_ms && shown.expires_ms < Some(c.now_ms()));
     assert_eq!(c.value(0), None);
 }
+
+#[test]
+fn a_removal_with_a_ttl_sets_the_expiry_time_of_the_rest() {
+    let mut c = Cluster::of_kind(3, BucketKind::Set);
+    c.change(0, elements(&["a", "b", "c"], &[]));
+    c.change(0, lasting_ttl(elements(&[], &["a"])));
+    assert_eq!(c.expiry(1, 3), Some(Some(NOON + ms(TTL))));
+    assert_eq!(c.value(1), set(&["b", "c"]));
+    c.change(1, lasting(elements(&[], &["absent"]), Lifetime::Unlimited));
+    assert_eq!(c.expiry(2, 3), Some(None));
+    c.change(2, lasting_ttl(elements(&[], &["b", "c"])));
+    assert_eq!(c.expiry(0, 3), None);
+}
