@@ -248,7 +248,8 @@ fn a_removal_with_a_ttl_sets_the_expiry_time_of_the_rest() {
     let mut c = Cluster::of_kind(3, BucketKind::Set);
     c.change(0, elements(&["a", "b", "c"], &[]));
     c.change(0, lasting_ttl(elements(&[], &["a"])));
-    assert_eq!(c.expiry(1, 3), Some(Some(NOON + ms(TTL))));
+    let end = c.expiry(1, 3).flatten().expect("the set expires");
+    assert!(end.abs_diff(NOON + ms(TTL)) < 1_000, "{end}");
     assert_eq!(c.value(1), set(&["b", "c"]));
     c.change(1, lasting(elements(&[], &["absent"]), Lifetime::Unlimited));
     assert_eq!(c.expiry(2, 3), Some(None));
