@@ -2,10 +2,13 @@
 //!
 //! RocksDB cannot tell whether a block is in the page cache of the operating system. Such a block
 //! takes some microseconds, which is less than a change of threads. So the core prefetches its rows
-//! only while the mean time of these reads is long.
+//! only while reads wait long for the disk on average.
+//!
+//! A read has waited for the disk if its thread made a voluntary context switch. Any other read
+//! counts as zero, however long its thread was preempted. The rare wait for a lock counts, too.
 //!
 //! *Invariant:* the mean includes all reads that miss RocksDB's cache, on any thread. Prefetch
-//! only moves them to other threads. So it does not change the mean that has turned it on.
+//! only moves them to other threads, and takes CPU time. Neither changes the mean.
 
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -26,7 +29,7 @@ const FAST_BELOW: Duration = Duration::from_micros(32);
 /// Each read counts for one part in this many of the mean.
 const MEAN_READS: u64 = 256;
 
-/// No read counts for more than this, because its thread may only have waited for a core.
+/// No read counts for more than this, because its thread may also have waited for a core.
 const SAMPLE_MAX: Duration = Duration::from_millis(4);
 
 /// A read that takes this long makes the disk slow at once.
@@ -49,10 +52,23 @@ fn blocks_read() -> u64 {
     PERF.with(|perf| perf.metric(PerfMetric::BlockReadCount))
 }
 
+/// How often this thread has blocked. `None` if the system does not tell.
+fn voluntary_switches() -> Option<std::ffi::c_long> {
+    #[cfg(target_os = "linux")]
+    {
+        use nix::sys::resource::{UsageWho, getrusage};
+        let usage = getrusage(UsageWho::RUSAGE_THREAD).ok()?;
+        Some(usage.voluntary_context_switches())
+    }
+    #[cfg(not(target_os = "linux"))]
+    None
+}
+
 /// The beginning of a lookup or a seek.
 pub(super) struct ReadStart {
     at: Instant,
     blocks_before: u64,
+    switches_before: Option<std::ffi::c_long>,
 }
 
 impl ReadStart {
@@ -60,7 +76,17 @@ impl ReadStart {
         ReadStart {
             at: stopwatch(),
             blocks_before: blocks_read(),
+            switches_before: voluntary_switches(),
         }
+    }
+
+    /// The time since the start, or zero if this thread has not blocked since.
+    fn blocked_time(&self) -> Duration {
+        let took = self.at.elapsed();
+        // A short read is not worth a second system call.
+        let has_only_run = took < FAST_BELOW
+            || (self.switches_before.is_some() && self.switches_before == voluntary_switches());
+        if has_only_run { Duration::ZERO } else { took }
     }
 }
 
@@ -97,7 +123,7 @@ impl ReadTimes {
             self.counters
                 .block_reads
                 .fetch_add(reads, Ordering::Relaxed);
-            self.count(start.at.elapsed() / u32::try_from(reads).unwrap_or(u32::MAX));
+            self.count(start.blocked_time() / u32::try_from(reads).unwrap_or(u32::MAX));
         }
     }
 
@@ -209,11 +235,28 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_that_sometimes_waits_for_a_core_does_not_make_the_disk_slow() {
+    fn a_rare_long_read_does_not_make_the_disk_slow() {
         assert_eq!(
             changes(&ReadTimes::new(Arc::default()), &one_in(200, 30_000)),
             0
         );
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn only_a_thread_that_blocks_has_waited_for_the_disk() {
+        let time = Duration::from_millis(2);
+        let spin = || {
+            let start = ReadStart::now();
+            while start.at.elapsed() < time {}
+            start.blocked_time()
+        };
+        // A page fault may block, too.
+        assert!((0..10).any(|_| spin().is_zero()));
+
+        let (start, (_sender, never)) = (ReadStart::now(), std::sync::mpsc::channel::<()>());
+        assert!(never.recv_timeout(50 * time).is_err());
+        assert!(start.blocked_time() >= time);
     }
 
     #[test]

@@ -325,10 +325,16 @@ impl Readers {
     /// Whether RocksDB can look up a row without reading a file.
     pub(super) fn is_cached(&self, (family, key): &Row) -> bool {
         let db = &self.shared.db;
-        let probed = db.get_pinned_cf_opt(column(db, *family), key, &self.cache_only);
-        // RocksDB may return an empty value for a row that it would have to read. So the value of a
-        // probe must never be used.
-        probed.is_ok_and(|value| value.is_none_or(|value| !value.is_empty()))
+        let (column, options) = (column(db, *family), &self.cache_only);
+        match db.get_pinned_cf_opt(column, key, options) {
+            // RocksDB may also return an empty value for a row that it would have to read. Only
+            // the second probe tells them apart, but it copies the value.
+            Ok(Some(value)) if value.is_empty() => {
+                let (_, found) = db.key_may_exist_cf_opt_value(column, key, options);
+                found.is_some()
+            }
+            probed => probed.is_ok(),
+        }
     }
 
     /// Queues reads. Returns `None` if there are none, or if no reader can be started.

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use quorate_storage::rocks::{Durability, OpenError, Rocks, RocksOptions};
 use quorate_storage::{
-    Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, Family, Storage, StorageError,
+    Batch, CommitEvent, CommitSeq, DiskSpace, DurabilityLevel, Family, Priority, Storage,
+    StorageError, Wanted,
 };
 use tempfile::tempdir;
 
@@ -293,6 +294,36 @@ fn one_file(dir: &Path) -> PathBuf {
     let mut found = files(dir, "sst");
     assert_eq!(found.len(), 1);
     found.remove(0)
+}
+
+/// RocksDB's probe of its cache also returns an empty value for a row that it would have to read.
+#[test]
+fn an_empty_row_needs_a_prefetch_only_while_it_is_cold() {
+    let prefetch = |rocks: &Rocks, key: &str| {
+        let row = Wanted::Row((Family::Records, key.into()));
+        rocks.prefetch(vec![row], Priority::Request)
+    };
+    let dir = tempdir().unwrap();
+    let (mut rocks, events) = open(dir.path(), Durability::Os);
+    rocks.enable_prefetch(Box::new(|| ()));
+    put(&mut rocks, "a", "", DurabilityLevel::Written);
+    // This value puts the empty rows into different blocks.
+    put(&mut rocks, "b", noise(8_000), DurabilityLevel::Written);
+    let last = put(&mut rocks, "c", "", DurabilityLevel::Synced);
+    synced(&mut rocks, &events, last).unwrap();
+    assert!(prefetch(&rocks, "a").is_none(), "it is in the memtable");
+    rocks.close().unwrap();
+
+    // Recovery moves the log into a file. The first prefetch also loads the index of that file.
+    let (mut rocks, _events) = open(dir.path(), Durability::Os);
+    let (tell, prefetched) = channel();
+    rocks.enable_prefetch(Box::new(move || _ = tell.send(())));
+    for key in ["a", "c"] {
+        let ticket = prefetch(&rocks, key);
+        assert!(ticket.is_some(), "{key} is cold");
+        prefetched.recv_timeout(TIMEOUT).unwrap();
+        assert!(prefetch(&rocks, key).is_none(), "{key} is cached");
+    }
 }
 
 /// RocksDB opens a file when it is first read. Here that fails because the file is renamed for a
