@@ -98,6 +98,31 @@ const BACKGROUND_BYTES_PER_SECOND_MAX: i64 = 1 << 30;
 /// leaves too few steps in between.
 const LEVEL0_SLOWDOWN_FILES: i32 = 12;
 
+/// Compactions run at this much lower a priority than requests. On busy cores, each then gets about
+/// a quarter of the time of another thread. RocksDB's own choice, 19, leaves them 1.5 %, and
+/// level 0 grows for as long as the load lasts.
+const COMPACTION_NICENESS: i32 = 6;
+
+/// Gives the process this many threads for compactions.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "new threads inherit the priority of this thread, which ends at once"
+)]
+fn start_compaction_threads(count: i32) {
+    let start = move || {
+        // On other systems, this would change the whole process.
+        #[cfg(target_os = "linux")]
+        let _ = rustix::process::nice(COMPACTION_NICENESS);
+        if let Ok(mut env) = Env::new() {
+            env.set_low_priority_background_threads(count);
+        }
+    };
+    // Otherwise RocksDB starts the threads of one database, with the normal priority.
+    if let Ok(thread) = std::thread::Builder::new().spawn(start) {
+        let _ = thread.join();
+    }
+}
+
 /// Settings of the database as a whole.
 pub(super) fn database(options: &RocksOptions, create: bool) -> Options {
     // From `LEVEL0_SLOWDOWN_FILES` on, writes get this rate. RocksDB lowers it by a fifth whenever
@@ -129,13 +154,9 @@ pub(super) fn database(options: &RocksOptions, create: bool) -> Options {
     if let Ok(mut env) = Env::new() {
         // RocksDB would start only as many threads as one database needs.
         let databases = options.databases_in_process;
-        env.set_low_priority_background_threads(count(databases * options.compactions_max));
+        start_compaction_threads(count(databases * options.compactions_max));
+        // Flushes keep the normal priority, because writes stop when the write buffers are full.
         env.set_high_priority_background_threads(count(databases));
-        // Compactions run at the lowest priority (nice 19), because requests would otherwise wait
-        // for a CPU. If they fall behind, RocksDB slows down writes, and they get the CPU that this
-        // frees. Flushes keep the normal priority. On a busy core, they would get 1.5 % of the
-        // time, and all writes would stop as soon as the write buffers are full.
-        env.lower_thread_pool_cpu_priority();
         db.set_env(&env);
     }
     // Write files back while they are created. Otherwise a sync of the log waits behind a whole
