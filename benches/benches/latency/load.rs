@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use quorate_tests::RedisClient;
 use rand::{Rng, RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use rustix::time::{
@@ -22,8 +23,8 @@ use rustix::time::{
 use tokio::io::unix::AsyncFd;
 use tokio::task::{LocalSet, spawn_local};
 
-use crate::http::Pool;
-use crate::nodes::{BUCKET, VALUE_BYTES, key, runtime};
+use crate::nodes::{BUCKET, LARGE_SET, SETS, VALUE_BYTES, key, runtime};
+use crate::pool::Pool;
 use crate::samples::{Sample, Samples, Summary};
 
 /// Values are slices of this many random bytes. So the values in one block rarely overlap, and do
@@ -38,6 +39,12 @@ pub(crate) enum Mix {
     HalfGets,
     /// Puts of 4 KiB to new keys. Half of them are conditional.
     HalfConditional,
+    /// Gets of the large set.
+    LargeSet,
+    /// `SMEMBERS` of the large set.
+    RedisLargeSet,
+    /// `SET` and `GET` in equal shares.
+    RedisHalfGets,
 }
 
 #[derive(Clone, Copy)]
@@ -207,7 +214,9 @@ impl Generator {
     fn next_pool(&self) -> Rc<Pool> {
         let nodes = &lock(&self.plan).nodes;
         let node = nodes[self.rng.borrow_mut().random_range(0..nodes.len())];
-        let new = || Rc::new(Pool::new(self.tenant.source, node));
+        let is_redis = matches!(self.mix, Mix::RedisLargeSet | Mix::RedisHalfGets);
+        let auth = || RedisClient::encoded(&["AUTH", &self.tenant.token]);
+        let new = || Rc::new(Pool::new(self.tenant.source, node, is_redis.then(auth)));
         self.pools
             .borrow_mut()
             .entry(node)
@@ -219,18 +228,24 @@ impl Generator {
     fn next_request(&self) -> (Vec<u8>, bool) {
         let mut rng = self.rng.borrow_mut();
         let (old, new) = (rng.random_range(0..self.keys), rng.next_u64());
-        let (method, number, condition, bytes) = match (self.mix, rng.random()) {
-            (Mix::HalfGets, true) => ("GET", old, "", 0),
-            (Mix::HalfGets | Mix::Overwrites, _) => ("PUT", old, "", VALUE_BYTES),
-            (Mix::HalfConditional, true) => ("PUT", new, "if-none-match: *\r\n", 4096),
-            (Mix::HalfConditional, false) => ("PUT", new, "", 4096),
+        let path = |number| format!("{BUCKET}/keys/{}", key(number));
+        let redis = |words: &[&str]| (RedisClient::encoded(words), words[0] == "SET");
+        let (method, path, condition, bytes) = match (self.mix, rng.random()) {
+            (Mix::HalfGets, true) => ("GET", path(old), "", 0),
+            (Mix::HalfGets | Mix::Overwrites, _) => ("PUT", path(old), "", VALUE_BYTES),
+            (Mix::HalfConditional, true) => ("PUT", path(new), "if-none-match: *\r\n", 4096),
+            (Mix::HalfConditional, false) => ("PUT", path(new), "", 4096),
+            (Mix::LargeSet, _) => ("GET", format!("{SETS}/crdt/{LARGE_SET}"), "", 0),
+            (Mix::RedisLargeSet, _) => return redis(&["SMEMBERS", LARGE_SET]),
+            (Mix::RedisHalfGets, true) => return redis(&["GET", &key(old)]),
+            (Mix::RedisHalfGets, false) => return redis(&["SET", &key(old), "value"]),
         };
-        let (key, token) = (key(number), &self.tenant.token);
+        let token = &self.tenant.token;
         // The buffer also takes the response.
         let mut request = Vec::with_capacity(2 * VALUE_BYTES);
         write!(
             request,
-            "{method} /v1/buckets/{BUCKET}/keys/{key} HTTP/1.1\r\nhost: localhost\r\n\
+            "{method} /v1/buckets/{path} HTTP/1.1\r\nhost: localhost\r\n\
              authorization: Bearer {token}\r\n{condition}content-length: {bytes}\r\n\r\n"
         )
         .expect("memory");

@@ -15,10 +15,15 @@
 //! - `return`: the calm load while a node catches up after 40 s.
 //! - `drop`: the calm load while the nodes purge a second bucket of the same size.
 //! - `replacement`: the calm load while a new node replaces a dead one.
-//! - `overload`: twice the peak for 60 s, and half of the peak before and afterwards. A second
-//!   credential sends 50 requests a second.
 //! - `sustained`: overwrites at half of the peak, in `BENCH_MINUTES` intervals of 60 s. It runs
 //!   once.
+//! - `later-peak`: the peak again, against the first one.
+//! - `overload`: twice the first peak for 60 s, and half of it before and afterwards. A second
+//!   credential sends 50 requests a second.
+//! - `large-set`, `redis-large-set`: 300 connections read one set of 8,000 members for 30 s. The
+//!   figures are those of the second credential.
+//! - `slow-machine`: beside a busy loop, overwrites at half of the peak that is left, for up to ten
+//!   intervals. It runs once.
 //! - `scrub`: the calm load while the nodes scrub all partitions. The scrub interval is 30 s, and
 //!   so is the interval of garbage collection.
 //! - `killed`, `slow-link`, `flapping`, `hanging-sync`: one of five nodes has this fault. The
@@ -42,10 +47,10 @@
 //!
 //! The nodes get all settings that begin with `QUORATE_`.
 
-mod http;
 mod load;
 mod nodes;
 mod plot;
+mod pool;
 mod report;
 mod rows;
 mod samples;
@@ -67,7 +72,7 @@ type Row = (
     fn(&mut Nodes, f64) -> Run,
 );
 
-const ROWS: [Row; 14] = [
+const ROWS: [Row; 18] = [
     ("peak", Setup::Usual, None, rows::peak),
     ("calm", Setup::Usual, None, rows::calm),
     ("export", Setup::Usual, Some("calm"), rows::export),
@@ -75,8 +80,12 @@ const ROWS: [Row; 14] = [
     ("return", Setup::Usual, Some("calm"), rows::node_returns),
     ("drop", Setup::Usual, Some("calm"), rows::drop_bucket),
     ("replacement", Setup::Usual, Some("calm"), rows::replacement),
-    ("overload", Setup::Usual, Some("peak"), rows::overload),
     ("sustained", Setup::Usual, Some("peak"), rows::sustained),
+    ("later-peak", Setup::Usual, Some("peak"), rows::later_peak),
+    ("overload", Setup::Usual, Some("peak"), rows::overload),
+    ("large-set", Setup::Usual, None, rows::large_set),
+    ("redis-large-set", Setup::Usual, None, rows::redis_large_set),
+    ("slow-machine", Setup::Usual, None, rows::slow_machine),
     ("scrub", Setup::Scrubbing, Some("calm"), rows::scrub),
     ("killed", Setup::Faulty, None, rows::killed),
     ("slow-link", Setup::Faulty, Some("killed"), rows::slow_link),
@@ -118,7 +127,11 @@ fn main() {
             continue;
         }
         let reference = reference.and_then(|row| given(row).or(report.first_figure(row)));
-        let count = if name == "sustained" { 1 } else { runs() };
+        let count = if matches!(name, "sustained" | "slow-machine") {
+            1
+        } else {
+            runs()
+        };
         let runs = (1..=count).map(|number| {
             eprintln!("{name}, run {number} of {count}");
             cluster.take_if(|nodes| !nodes.is_reusable_for(setup));

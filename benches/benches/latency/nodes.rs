@@ -1,5 +1,6 @@
 //! The server processes and their data.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::process::Command;
@@ -7,9 +8,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use quorate_benches::cpu_of;
-use quorate_client::{Bucket, Client, ClientConfig, Quorum};
+use quorate_client::{Bucket, Client, ClientConfig, Kind, Quorum};
 use quorate_tests::network::{self, Network};
-use quorate_tests::{Cluster, Done, disk, run, wait_until};
+use quorate_tests::{Cluster, Done, RedisClient, disk, free_address, run, wait_until};
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::runtime::{Builder, Runtime};
@@ -19,6 +20,10 @@ use crate::load::Tenant;
 use crate::{keys, runs, seconds};
 
 pub(crate) const BUCKET: &str = "b";
+/// The bucket and the key of the large set. Redis clients have a set with the same key.
+pub(crate) const SETS: &str = "sets";
+pub(crate) const LARGE_SET: &str = "large";
+const LARGE_SET_MEMBERS: usize = 8_000;
 pub(crate) const VALUE_BYTES: usize = 1024;
 /// The keys of a group, which one batch stores. Larger groups would fill the partitions unevenly.
 const GROUP: u64 = 100;
@@ -46,6 +51,7 @@ pub(crate) struct Nodes {
     setup: Setup,
     members: Vec<u16>,
     tenants: Vec<Tenant>,
+    redis_addresses: BTreeMap<u16, String>,
 }
 
 pub(crate) fn real_disk() -> Option<PathBuf> {
@@ -77,6 +83,7 @@ impl Nodes {
             setup,
             members,
             tenants: Vec::new(),
+            redis_addresses: BTreeMap::new(),
         };
         (1..=count).for_each(|node| nodes.start_node(node));
         nodes.cluster.await_all();
@@ -90,6 +97,7 @@ impl Nodes {
                 source,
             });
         }
+        nodes.run("bucket create redis-0 --kind redis");
         nodes.fill(BUCKET, if is_faulty { 0 } else { keys() });
         nodes
     }
@@ -102,6 +110,11 @@ impl Nodes {
         let mut server = self.cluster.server(node);
         disk::control(&mut server, self.cluster.dir());
         server.env("QUORATE_HTTP_AUTHENTICATION", "token");
+        let redis = self
+            .redis_addresses
+            .entry(node)
+            .or_insert_with(free_address);
+        server.args(["--redis-listen", redis]);
         if real_disk().is_none() {
             server.env("SYNC_DELAY_US", "500");
         }
@@ -146,6 +159,11 @@ impl Nodes {
         self.members.iter().map(address).collect()
     }
 
+    pub(crate) fn redis_addresses(&self) -> Vec<SocketAddr> {
+        let address = |node| self.redis_addresses[node].parse().expect("an address");
+        self.members.iter().map(address).collect()
+    }
+
     pub(crate) fn addresses_without_subject(&self) -> Vec<SocketAddr> {
         let mut addresses = self.addresses();
         addresses.remove(SUBJECT);
@@ -187,6 +205,12 @@ impl Nodes {
         values.collect::<Option<_>>().expect("the nodes answer")
     }
 
+    /// The most files that a member has in level 0. They show whether compaction keeps up.
+    pub(crate) fn most_level0_files(&self) -> i64 {
+        let files = self.metric("quorate_storage_level0_files");
+        files.into_iter().max().unwrap_or(0)
+    }
+
     /// The CPU time of all members so far.
     pub(crate) fn cpu(&mut self) -> Duration {
         let pids = self
@@ -208,12 +232,38 @@ impl Nodes {
         }
     }
 
+    /// Stores the large set, for HTTP and for Redis clients.
+    pub(crate) fn store_large_sets(&self) {
+        let members = Vec::from_iter((0..LARGE_SET_MEMBERS).map(|n| format!("member-{n:05}")));
+        runtime().block_on(async {
+            let sets = self
+                .connect()
+                .await
+                .bucket(SETS)
+                .kind(Kind::Set)
+                .ensure()
+                .await;
+            let set = sets.expect("the bucket can be created").set(LARGE_SET);
+            set.add_all(&members).await.expect("the set is stored");
+        });
+        let mut redis = RedisClient::connect(&self.redis_addresses[&1]);
+        assert_eq!(redis.ask(&["AUTH", &self.tenants[0].token]), "+OK");
+        for some in members.chunks(1_000) {
+            let added = redis.ask(&[&["SADD".to_owned(), LARGE_SET.to_owned()], some].concat());
+            assert!(added.starts_with(':'), "{added}");
+        }
+    }
+
+    async fn connect(&self) -> Client {
+        let config = ClientConfig::load(self.cluster.client_config()).expect("init wrote it");
+        Client::connect(config).await.expect("the nodes are ready")
+    }
+
     /// Creates a bucket, and stores random values on all replicas.
     pub(crate) fn fill(&self, bucket: &str, keys: u64) {
         let began = Instant::now();
         runtime().block_on(async {
-            let config = ClientConfig::load(self.cluster.client_config()).expect("init wrote it");
-            let client = Client::connect(config).await.expect("the nodes are ready");
+            let client = self.connect().await;
             let bucket = client.bucket(bucket).group_by("/").ensure().await;
             let bucket = bucket.expect("the bucket can be created");
             let mut in_flight = JoinSet::new();

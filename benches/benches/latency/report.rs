@@ -38,6 +38,10 @@ impl Run {
         &self.timeline.samples
     }
 
+    pub(crate) fn first_figure(&self) -> f64 {
+        self.figures[0].value
+    }
+
     pub(crate) fn add(&mut self, name: &'static str, value: f64) {
         let aim = None;
         self.figures.push(Figure { name, value, aim });

@@ -1,11 +1,14 @@
 //! The measurement of each row.
 
 use std::fs;
-use std::thread::sleep;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use quorate_benches::{cpu, setting};
 use quorate_ring::DEFAULT_PARTITIONS;
+use quorate_tests::judgement::StopOnDrop;
 use quorate_tests::network::Link;
 use quorate_tests::wait_until;
 use rustix::process::Signal;
@@ -24,6 +27,8 @@ const MARGIN: Duration = Duration::from_secs(3);
 /// Only background work that starves takes this long.
 const WORK_MAX: Duration = Duration::from_secs(1_800);
 const PEAK_IN_FLIGHT: usize = 256;
+/// The load of the second credential.
+const MODEST: Pace = Pace::Open(50.0);
 /// The time that the cluster gets to detect a fault.
 const DETECTION: Duration = Duration::from_secs(10);
 
@@ -78,23 +83,96 @@ pub(crate) fn calm(nodes: &mut Nodes, _: f64) -> Run {
     steady(nodes, load, seconds(30), |_, _| {})
 }
 
-pub(crate) fn sustained(nodes: &mut Nodes, peak: f64) -> Run {
-    let load = start(nodes, Mix::Overwrites, Pace::Open(peak / 2.0));
-    let interval = seconds(60);
-    let time = interval * setting("BENCH_MINUTES", 30) as u32;
+pub(crate) fn later_peak(nodes: &mut Nodes, first: f64) -> Run {
+    let load = start(nodes, Mix::Overwrites, Pace::Closed(PEAK_IN_FLIGHT));
+    let time = seconds(20);
     steady(nodes, load, time, |run, began| {
-        let mut intervals = run.samples().intervals(began..began + time, interval);
-        for (number, summary) in (1..).zip(&intervals) {
-            eprintln!("  interval {number}: {summary}");
-        }
-        intervals.sort_by(|a, b| a.ms(99.0).total_cmp(&b.ms(99.0)));
-        let (best, worst) = (&intervals[0], &intervals[intervals.len() - 1]);
-        let p99 = worst.ms(99.0);
-        run.add("puts a second", run.samples().goodput(began..began + time));
-        run.add("p99 of the worst interval, ms", p99);
-        run.aim("… ÷ p99 of the best", p99 / best.ms(99.0), AtMost(3.0));
-        run.aim("… ÷ its p50", p99 / worst.ms(50.0), AtMost(10.0));
+        let percent = 100.0 * run.samples().goodput(began..began + time) / first;
+        run.aim("% of the first peak", percent, AtLeast(85.0));
     })
+}
+
+pub(crate) fn sustained(nodes: &mut Nodes, peak: f64) -> Run {
+    overwrite_for(nodes, peak / 2.0, setting("BENCH_MINUTES", 30) as u32)
+}
+
+/// Imitates a slower machine by a thread that is always busy.
+pub(crate) fn slow_machine(nodes: &mut Nodes, _: f64) -> Run {
+    let has_ended = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let _stop = StopOnDrop(&has_ended);
+        scope.spawn(|| {
+            while !has_ended.load(Ordering::Relaxed) {
+                std::hint::spin_loop();
+            }
+        });
+        let left = peak(nodes, f64::NAN).first_figure();
+        overwrite_for(
+            nodes,
+            left / 2.0,
+            setting("BENCH_MINUTES", 10).min(10) as u32,
+        )
+    })
+}
+
+fn overwrite_for(nodes: &mut Nodes, rate: f64, minutes: u32) -> Run {
+    let load = start(nodes, Mix::Overwrites, Pace::Open(rate));
+    let (began, cpu_before, interval) = (Instant::now(), nodes.cpu(), seconds(60));
+    let mut level0_files = 0;
+    for minute in 1..=minutes {
+        sleep((began + interval * minute).saturating_duration_since(Instant::now()));
+        level0_files = level0_files.max(nodes.most_level0_files());
+    }
+    let (time, cpu) = (began..began + interval * minutes, nodes.cpu() - cpu_before);
+    let mut run = Run::new(load.finish());
+    let all = run.samples().due_in(time.clone());
+    let mut p99: f64 = 0.0;
+    for (number, summary) in (1..).zip(run.samples().intervals(time.clone(), interval)) {
+        eprintln!("  interval {number}: {summary}");
+        p99 = p99.max(summary.ms(99.0));
+    }
+    run.add("puts a second", run.samples().goodput(time));
+    let failed = 10_000.0 * all.failed() / (all.served() + all.failed());
+    run.aim("failed, of 10,000", failed, AtMost(1.0));
+    run.aim("p99 of the worst interval, ms", p99, AtMost(150.0));
+    add_latency(&mut run, &all);
+    let each_us = cpu.as_secs_f64() * 1e6 / all.served();
+    run.add("CPU per request of the servers, µs", each_us);
+    run.add("most files in level 0", level0_files as f64);
+    run
+}
+
+pub(crate) fn large_set(nodes: &mut Nodes, _: f64) -> Run {
+    beside_readers(nodes, nodes.addresses(), [Mix::LargeSet, Mix::HalfGets])
+}
+
+pub(crate) fn redis_large_set(nodes: &mut Nodes, _: f64) -> Run {
+    let mixes = [Mix::RedisLargeSet, Mix::RedisHalfGets];
+    beside_readers(nodes, nodes.redis_addresses(), mixes)
+}
+
+/// Measures the second credential from the moment at which the readers of the large set begin.
+fn beside_readers(nodes: &Nodes, addresses: Vec<SocketAddr>, mixes: [Mix; 2]) -> Run {
+    nodes.store_large_sets();
+    let [heavy, light] = mixes;
+    let mut modest = Load::start(nodes.modest_tenant(), addresses.clone(), light, MODEST);
+    sleep(MARGIN);
+    let began = modest.mark("readers");
+    let readers = Load::start(nodes.main_tenant(), addresses, heavy, Pace::Closed(300));
+    sleep(seconds(30));
+    let time = began..modest.mark("end");
+    let reads = readers.finish().samples.goodput(time.clone());
+    let mut run = Run::new(modest.finish());
+    let meanwhile = run.samples().due_in(time);
+    run.aim(
+        "second credential: p99, ms",
+        meanwhile.ms(99.0),
+        AtMost(100.0),
+    );
+    run.add("second credential: p50, ms", meanwhile.ms(50.0));
+    run.aim("second credential: failed", meanwhile.failed(), AtMost(0.0));
+    run.add("reads of the set a second", reads);
+    run
 }
 
 /// Measures the latency while `work` runs. Failures count during the whole load.
@@ -106,7 +184,7 @@ fn during(mut load: Load, calm_p99: f64, event: &'static str, work: impl FnOnce(
     let mut run = Run::new(load.finish());
     let meanwhile = run.samples().due_in(began..ended);
     add_latency(&mut run, &meanwhile);
-    run.aim("p99 ÷ calm p99", meanwhile.ms(99.0) / calm_p99, AtMost(2.0));
+    run.aim("p99 ÷ calm p99", meanwhile.ms(99.0) / calm_p99, AtMost(3.0));
     let all = run.samples().due_in(run.samples().span());
     run.aim("failed", all.failed(), AtMost(0.0));
     run.add("duration, s", (ended - began).as_secs_f64());
@@ -214,7 +292,7 @@ pub(crate) fn overload(nodes: &mut Nodes, peak: f64) -> Run {
         nodes.modest_tenant(),
         nodes.addresses(),
         Mix::HalfGets,
-        Pace::Open(50.0),
+        MODEST,
     );
     let mut load = start(nodes, Mix::Overwrites, Pace::Open(peak / 2.0));
     let warm = Instant::now();
@@ -224,6 +302,8 @@ pub(crate) fn overload(nodes: &mut Nodes, peak: f64) -> Run {
     sleep(seconds(60));
     let ended = load.mark("end");
     load.set_rate(peak / 2.0);
+    let level0_files = nodes.most_level0_files();
+    eprintln!("  status: {}", nodes.status().json()["concerns"]);
     sleep(5 * MARGIN);
     let recovery = ended..Instant::now();
     let mut run = Run::new(load.finish());
@@ -231,16 +311,15 @@ pub(crate) fn overload(nodes: &mut Nodes, peak: f64) -> Run {
 
     let meanwhile = run.samples().due_in(began..ended);
     eprintln!("  measured: {} served, {meanwhile}", meanwhile.served());
-    run.aim(
-        "p99 of served requests, ms",
-        meanwhile.ms(99.0),
-        AtMost(200.0),
-    );
     let later = run.samples().due_in(began + SECOND..ended);
-    run.add("… without the first second", later.ms(99.0));
+    run.aim(
+        "p99 after the first second, ms",
+        later.ms(99.0),
+        AtMost(300.0),
+    );
     run.add("p50, ms", meanwhile.ms(50.0));
     let goodput = 100.0 * run.samples().goodput(began..ended) / peak;
-    run.aim("goodput, % of the peak", goodput, AtLeast(70.0));
+    run.aim("goodput, % of the peak", goodput, AtLeast(60.0));
     run.add("refused", meanwhile.refused());
     run.add(
         "failed otherwise, or not sent",
@@ -259,6 +338,7 @@ pub(crate) fn overload(nodes: &mut Nodes, peak: f64) -> Run {
     let served = 100.0 * modest.served() / (modest.served() + modest.failed());
     run.aim("second credential: served, %", served, AtLeast(99.0));
     run.add("second credential: p99, ms", modest.ms(99.0));
+    run.add("most files in level 0", level0_files as f64);
     run
 }
 

@@ -1,5 +1,5 @@
-//! A minimal HTTP/1.1 client with a keep-alive pool. It shares the cores with the servers, so a
-//! request costs only one write and one read.
+//! A minimal client for HTTP/1.1 and Redis, with a keep-alive pool. It shares the cores with the
+//! servers, so a request costs only one write and one read.
 
 use std::cell::RefCell;
 use std::io::{self, ErrorKind};
@@ -24,15 +24,18 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 pub(crate) struct Pool {
     source: Ipv4Addr,
     node: SocketAddr,
+    /// The `AUTH` command of a Redis client. `None` for HTTP.
+    redis_auth: Option<Vec<u8>>,
     idle: RefCell<Vec<(TcpStream, Instant)>>,
     permits: Semaphore,
 }
 
 impl Pool {
-    pub(crate) fn new(source: Ipv4Addr, node: SocketAddr) -> Pool {
+    pub(crate) fn new(source: Ipv4Addr, node: SocketAddr, redis_auth: Option<Vec<u8>>) -> Pool {
         Pool {
             source,
             node,
+            redis_auth,
             idle: RefCell::default(),
             permits: Semaphore::new(CONNECTIONS_MAX),
         }
@@ -50,10 +53,27 @@ impl Pool {
         }
     }
 
-    async fn exchange(&self, mut buffer: Vec<u8>) -> io::Result<u16> {
+    async fn exchange(&self, request: Vec<u8>) -> io::Result<u16> {
         let mut stream = match self.take_idle() {
             Some(stream) => stream,
             None => self.connect().await?,
+        };
+        let (status, keep_alive) = self.round_trip(&mut stream, request).await?;
+        if keep_alive {
+            self.idle.borrow_mut().push((stream, Instant::now()));
+        }
+        Ok(status)
+    }
+
+    async fn round_trip(
+        &self,
+        stream: &mut TcpStream,
+        mut buffer: Vec<u8>,
+    ) -> io::Result<(u16, bool)> {
+        let parse = if self.redis_auth.is_some() {
+            parse_redis
+        } else {
+            parse_http
         };
         stream.write_all(&buffer).await?;
         buffer.clear();
@@ -61,11 +81,8 @@ impl Pool {
             if stream.read_buf(&mut buffer).await? == 0 {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
-            if let Some((status, keep_alive)) = parse(&buffer) {
-                if keep_alive {
-                    self.idle.borrow_mut().push((stream, Instant::now()));
-                }
-                return Ok(status);
+            if let Some(parsed) = parse(&buffer) {
+                return Ok(parsed);
             }
         }
     }
@@ -88,12 +105,16 @@ impl Pool {
             socket.bind((self.source, 0).into())?;
         }
         socket.set_nodelay(true)?;
-        socket.connect(self.node).await
+        let mut stream = socket.connect(self.node).await?;
+        if let Some(auth) = &self.redis_auth {
+            self.round_trip(&mut stream, auth.clone()).await?;
+        }
+        Ok(stream)
     }
 }
 
 /// The status of a response, and whether its connection stays open. `None` if it is incomplete.
-fn parse(response: &[u8]) -> Option<(u16, bool)> {
+fn parse_http(response: &[u8]) -> Option<(u16, bool)> {
     let end = response.windows(4).position(|bytes| bytes == b"\r\n\r\n")?;
     let head = str::from_utf8(&response[..end]).expect("headers are text");
     let (mut length, mut keep_alive) = (0, true);
@@ -106,4 +127,20 @@ fn parse(response: &[u8]) -> Option<(u16, bool)> {
     }
     let status = head["HTTP/1.1 ".len()..][..3].parse().expect("a status");
     (response.len() >= end + 4 + length).then_some((status, keep_alive))
+}
+
+/// The same for a Redis reply whose strings have no line breaks. An error counts as 503.
+fn parse_redis(reply: &[u8]) -> Option<(u16, bool)> {
+    let first = reply
+        .strip_suffix(b"\r\n")?
+        .split(|byte| *byte == b'\r')
+        .next()?;
+    let number = || str::from_utf8(&first[1..]).ok()?.parse::<usize>().ok();
+    let lines = match first[0] {
+        b'*' => 1 + 2 * number()?,
+        b'$' => 1 + usize::from(number().is_some()),
+        _ => 1,
+    };
+    let is_complete = reply.split(|byte| *byte == b'\n').count() > lines;
+    is_complete.then_some((if first[0] == b'-' { 503 } else { 200 }, true))
 }
