@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_crdt::Grouping;
 use quorate_protocol::{
-    Answer, BucketRequest, Header, KeyAnswer, LIST_VALUE_BYTES_MAX, List, Listing, Merge, Message,
-    Refusal, ReplicaReply, ReplicaRequest, RequestId, Scan, Superseded, VnodeId,
+    Answer, BucketRequest, Header, KeyAnswer, LIST_KEYS_DEFAULT, LIST_VALUE_BYTES_MAX, List,
+    Listing, Merge, Message, Refusal, ReplicaReply, ReplicaRequest, RequestId, Scan, Superseded,
+    VnodeId,
 };
 use quorate_ring::Partition;
 
@@ -26,6 +27,10 @@ use crate::replica::scan;
 use crate::replica::scan::{KeyRange, ScanJob};
 use crate::replica::units::refused;
 use crate::time::Time;
+
+/// While other requests arrive, a large page ends after this many bytes of values. The nodes merge
+/// and encode a page in one step, and those requests wait meanwhile.
+const BUSY_PAGE_BYTES_MAX: usize = 512 << 10;
 
 impl Coordinator {
     // ---- The coordinator ----
@@ -84,14 +89,20 @@ impl Coordinator {
             candidates.extend(cx.ranked(replicas, RpcKind::Read));
             parts.push((partition, needed, candidates));
         }
+        let is_large = list.limit > LIST_KEYS_DEFAULT && list.partition.is_none();
+        let page_bytes_max = if is_large && cx.scheduler.is_busy(now) {
+            BUSY_PAGE_BYTES_MAX
+        } else {
+            LIST_VALUE_BYTES_MAX
+        };
         let asked = ListQuery {
             id: bucket,
             kind: policy.kind,
             set: policy.placement.set(),
             grouping: policy.grouping.clone(),
             bytes_max: match list.bytes_max {
-                0 => LIST_VALUE_BYTES_MAX,
-                bytes => (bytes as usize).min(LIST_VALUE_BYTES_MAX),
+                0 => page_bytes_max,
+                bytes => (bytes as usize).min(page_bytes_max),
             },
             range,
             list,
