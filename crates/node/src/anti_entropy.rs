@@ -8,7 +8,8 @@
 //! that lacks most data.
 //!
 //! The roots of the Merkle trees show which vnodes differ (`roots`). A node compares them with each
-//! other replica in turn, once per anti-entropy interval, and whenever a node comes back.
+//! other replica in turn, once per anti-entropy interval (`routine`), and whenever a node comes
+//! back.
 //!
 //! A node runs many exchanges at the same time, because each needs several round trips. Between
 //! regions, an exchange mostly waits for messages. All exchanges share one budget of bytes.
@@ -19,6 +20,7 @@ pub(crate) mod exchange;
 pub(crate) mod handover;
 pub(crate) mod reconcile;
 pub(crate) mod roots;
+pub(crate) mod routine;
 pub(crate) mod stream;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -34,6 +36,7 @@ use crate::anti_entropy::catch_up::CatchUp;
 use crate::anti_entropy::demand::Demand;
 use crate::anti_entropy::exchange::{Exchange, Step};
 use crate::anti_entropy::roots::Roots;
+use crate::anti_entropy::routine::Routine;
 use crate::context::NodeContext;
 use crate::context::jobs::round_robin;
 use crate::context::pending_requests::Purpose;
@@ -74,6 +77,7 @@ const PAGES_AWAITED_MAX: u32 = 2;
 pub(crate) struct AntiEntropy {
     under_way: SmallMap<VnodeId, Exchange>,
     roots: Roots,
+    routine: Routine,
     /// Exchanges to begin as soon as possible. The flag says whether the roots are known to differ.
     urgent: SmallMap<(VnodeId, NodeId), bool>,
     /// When to look again for an urgent or requested exchange that can begin. `None` while none of
@@ -118,6 +122,7 @@ impl Worker for AntiEntropy {
             let retry = (!self.retries.is_empty()).then_some(self.retry_at);
             let retries = retry.into_iter().chain(self.roots.retry_at());
             let soon = self.next_check_at.into_iter().chain(retries);
+            let soon = soon.chain(self.routine.next_at());
             let soon = soon.chain(self.catch_up.as_ref().map(CatchUp::next_at));
             let next = soon.fold(self.next_peer_at, Time::min);
             next.max(self.paid_until.before(BEGIN_EARLIER))
@@ -227,8 +232,11 @@ impl AntiEntropy {
     }
 
     /// Schedules an exchange as soon as possible. `differs` says whether the roots are known to
-    /// differ.
+    /// differ. If not, the exchange has another reason, and is not routine.
     pub(crate) fn queue_exchange(&mut self, pair: (VnodeId, NodeId), differs: bool) {
+        if !differs {
+            self.routine.remove(pair);
+        }
         self.urgent.insert(pair, differs);
     }
 
@@ -298,6 +306,7 @@ impl AntiEntropy {
         self.restart_comparisons(cx, &pairs);
         self.urgent.retain(|pair, _| pairs.contains(pair));
         self.retries.retain(|pair| pairs.contains(pair));
+        self.routine.retain(|pair| pairs.contains(&pair));
         cx.last_equal_at.retain(|pair, _| pairs.contains(pair));
         let own = cx.own_vnodes();
         cx.missed_writes_at
@@ -327,12 +336,41 @@ impl AntiEntropy {
         cx: &mut NodeContext,
         which: impl Fn(VnodeId, NodeId) -> bool,
     ) {
+        self.routine.retain(|(vnode, peer)| !which(vnode, peer));
+        self.queue_comparisons(cx, which);
+    }
+
+    /// Schedules the comparison of one pair as soon as possible.
+    pub(crate) fn compare_pair_soon(&mut self, now: Time, pair: (VnodeId, NodeId)) {
+        self.routine.remove(pair);
+        self.roots.queue(pair);
+        self.check_soon(now);
+    }
+
+    /// Schedules the periodic comparison of everything that this node shares with another one.
+    fn compare_routinely(&mut self, cx: &mut NodeContext, peer: NodeId) {
+        for pair @ (vnode, _) in cx.pairs().into_iter().filter(|(_, of)| *of == peer) {
+            let is_scheduled = self.roots.contains(pair)
+                || self.urgent.contains_key(&pair)
+                || self.retries.contains(&pair)
+                || self.under_way.get(&vnode).is_some_and(|of| of.peer == peer);
+            if cx.may_be_behind(vnode) || cx.has_region_missed_writes(vnode, peer) {
+                self.routine.remove(pair);
+            } else if !is_scheduled {
+                self.routine.insert(pair);
+            }
+        }
+        self.queue_comparisons(cx, |_, of| of == peer);
+    }
+
+    fn queue_comparisons(&mut self, cx: &mut NodeContext, which: impl Fn(VnodeId, NodeId) -> bool) {
         let mut all = BTreeSet::new();
         for vnode in cx.own_vnodes() {
             let peers = self.peers_to_exchange(cx, vnode).into_iter();
             all.extend(peers.map(|peer| (vnode, peer)));
         }
         self.urgent.retain(|pair, _| all.contains(pair));
+        self.routine.retain(|pair| all.contains(&pair));
         self.roots.queue_all(all, which);
         self.check_soon(cx.now);
     }
@@ -341,8 +379,7 @@ impl AntiEntropy {
     pub(crate) fn compare_with_neighbours(&mut self, cx: &mut NodeContext, vnode: VnodeId) {
         for peer in self.peers_to_exchange(cx, vnode) {
             if cx.is_in_own_region(peer) && cx.is_up(peer) {
-                self.roots.queue((vnode, peer));
-                self.check_soon(cx.now);
+                self.compare_pair_soon(cx.now, (vnode, peer));
             }
         }
     }
@@ -357,6 +394,7 @@ impl AntiEntropy {
         self.retries.remove(&(vnode, peer));
         let mut exchange = Exchange::new(vnode, peer, cx.now);
         exchange.demanded = demanded;
+        exchange.is_routine = !demanded && self.routine.contains((vnode, peer));
         exchange.is_handover = self.handovers.contains(&(vnode, peer));
         exchange.unsent_tombstones = exchange.is_handover.then(|| keys::vnode_prefix(vnode));
         if cx.replica.vnode(vnode).is_err() {
@@ -401,8 +439,13 @@ impl AntiEntropy {
         for exchange in under_way.values() {
             *with_peer.entry(exchange.peer).or_default() += 1;
         }
+        // The steps of many deferred exchanges would end after their timeouts.
+        let routine_waits =
+            cx.scheduler.defers(cx.now) && under_way.values().any(|exchange| exchange.is_routine);
         let can_begin = move |(vnode, peer): &(VnodeId, NodeId)| {
+            let is_deferred = routine_waits && self.routine.contains((*vnode, *peer));
             cx.is_up(*peer)
+                && !is_deferred
                 && !cx.is_paused(*vnode)
                 && !under_way.contains_key(vnode)
                 && with_peer.get(peer).is_none_or(|n| *n < WITH_ONE_PEER_MAX)
@@ -439,7 +482,7 @@ impl AntiEntropy {
         let behind = up.iter().find(|node| last.is_none_or(|last| **node > last));
         if let Some(next) = behind.or(up.first()).copied() {
             self.last_peer = Some(next);
-            self.compare_soon(cx, |_, peer| peer == next);
+            self.compare_routinely(cx, next);
         }
     }
 

@@ -91,7 +91,10 @@ pub enum WorkClass {
     BulkScan,
     /// Hinted handoff.
     Handoff,
-    /// Exchanges, streams, and the repair of lost or corrupt data.
+    /// Work that restores redundancy: the exchanges and streams of replicas that are known to lack
+    /// data, and the repair of lost or corrupt data. Also the comparison of roots.
+    Repair,
+    /// Routine exchanges: the periodic comparison has found a difference without a known cause.
     AntiEntropy,
     /// Garbage collection of tombstones.
     TombstoneGc,
@@ -105,16 +108,34 @@ pub enum WorkClass {
 
 impl WorkClass {
     /// All classes, with their names in metrics.
-    pub const ALL: [(WorkClass, &str); 8] = [
+    pub const ALL: [(WorkClass, &str); 9] = [
         (WorkClass::Listing, "listing"),
         (WorkClass::BulkScan, "bulk_scan"),
         (WorkClass::Handoff, "handoff"),
+        (WorkClass::Repair, "repair"),
         (WorkClass::AntiEntropy, "anti_entropy"),
         (WorkClass::TombstoneGc, "tombstone_gc"),
         (WorkClass::Expiry, "expiry"),
         (WorkClass::Deletion, "deletion"),
         (WorkClass::Scrub, "scrub"),
     ];
+
+    /// Whether an overloaded node defers this work. It does not defer deletions, because exchanges
+    /// and layout changes wait for them.
+    #[must_use]
+    pub fn is_deferrable(self) -> bool {
+        use WorkClass::{AntiEntropy, Expiry, Scrub, TombstoneGc};
+        matches!(self, AntiEntropy | TombstoneGc | Expiry | Scrub)
+    }
+
+    /// The class of the steps of an exchange.
+    pub(crate) fn of_exchange(is_routine: bool) -> WorkClass {
+        if is_routine {
+            WorkClass::AntiEntropy
+        } else {
+            WorkClass::Repair
+        }
+    }
 }
 
 /// Events for metrics. The simulator also uses them to check that rare code paths ran.

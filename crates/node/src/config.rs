@@ -186,6 +186,8 @@ pub struct Limits {
     /// The time between two passes of tombstone garbage collection. Confirmed tombstones are kept
     /// at least as long. If it is shorter than `timeout_max`, reads may return deleted values.
     pub tombstone_gc_interval: Duration,
+    /// How long an overloaded node defers the background work that can wait.
+    pub deferral_max: Duration,
 }
 
 impl Default for Limits {
@@ -227,6 +229,7 @@ impl Default for Limits {
             copy_bytes_per_second: 100 * 1024 * 1024,
             scrub_interval: Duration::from_secs(6 * 3600),
             tombstone_gc_interval: TIMEOUT_MAX,
+            deferral_max: Duration::from_secs(3600),
         }
     }
 }

@@ -73,6 +73,12 @@ pub(crate) struct Full {
 }
 
 impl HostStats {
+    /// Whether less than twice the reserve is free, so that the disk may soon be full.
+    pub(crate) fn is_short_of_room(&self) -> bool {
+        let free = self.disk_free_bytes;
+        free.is_some_and(|free| free / 2 < self.disk_reserve_bytes)
+    }
+
     /// Whether the disk is too full to accept values.
     pub(crate) fn full(&self) -> Option<Full> {
         let free = self.disk_free_bytes?;

@@ -274,6 +274,14 @@ impl Node {
                     self.commit_report_at = now;
                 }
                 self.cx.replica.set_full(full);
+                // A full peer frees its space only with the confirmations of this node.
+                let is_short = host_stats.is_short_of_room()
+                    || self
+                        .cx
+                        .peers
+                        .values()
+                        .any(|peer| peer.up && peer.full.is_some());
+                self.cx.scheduler.set_short_of_room(is_short);
                 self.cx.replica.storage().free_space(DiskSpace {
                     free_bytes: host_stats.disk_free_bytes.unwrap_or(u64::MAX),
                     is_nearly_full: full.is_some(),

@@ -133,6 +133,8 @@ pub struct PartsRequest {
     /// share. At most [`RANGES_MAX`].
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub ranges: Vec<(u64, u8)>,
+    /// `Some(true)` if the exchange is routine, so that an overloaded node may defer it.
+    pub is_routine: Option<bool>,
 }
 
 /// Asks for tombstones that are not garbage-collected yet.
@@ -182,6 +184,8 @@ pub struct Reconcile {
     /// At most [`MAINTENANCE_KEYS_MAX`].
     #[cfg_attr(test, proptest(strategy = "few()"))]
     pub records: Vec<KeyRecord>,
+    /// `Some(true)` if the exchange is routine, so that an overloaded node may defer it.
+    pub is_routine: Option<bool>,
 }
 
 /// A key and its record.

@@ -128,7 +128,7 @@ impl AntiEntropy {
         let others = others.filter(|node| !cx.is_new_on(vnode, *node));
         let others: Vec<NodeId> = others.collect();
         for node in others {
-            self.roots.queue((vnode, node));
+            self.compare_pair_soon(cx.now, (vnode, node));
         }
         self.check_soon(cx.now);
     }

@@ -200,5 +200,6 @@ impl AntiEntropy {
             cx.compared_with(vnode, peer);
         }
         cx.last_equal_at.insert((vnode, peer), began);
+        self.routine.remove((vnode, peer));
     }
 }

@@ -93,6 +93,8 @@ pub(crate) struct Exchange {
     pub(crate) must_repeat: bool,
     /// Whether a repair on demand waits for this exchange.
     pub(crate) demanded: bool,
+    /// Whether an overloaded node may defer it. See `routine`.
+    pub(crate) is_routine: bool,
     /// What the exchange has cost so far.
     pub(crate) cost: Repaired,
     /// The part of the byte budget that is reserved for the awaited answer, as the time in which
@@ -158,6 +160,7 @@ impl Exchange {
             unsent_tombstones: None,
             must_repeat: false,
             demanded: false,
+            is_routine: false,
             cost: Repaired::default(),
             reserved: Duration::ZERO,
             awaited: Duration::ZERO,
@@ -305,6 +308,8 @@ impl AntiEntropy {
         if cx.is_paused(vnode) {
             return self.interrupt(cx, &exchange);
         }
+        exchange.is_routine =
+            exchange.is_routine && self.routine.contains((vnode, peer)) && !cx.may_be_behind(vnode);
         if let Some(stream) = exchange.stream.take() {
             return self.continue_stream(cx, exchange, stream);
         }
@@ -314,6 +319,7 @@ impl AntiEntropy {
             let asked = PartsRequest {
                 vnode,
                 ranges: ranges.iter().map(|r| (r.first(), r.depth())).collect(),
+                is_routine: exchange.is_routine.then_some(true),
             };
             exchange.step = Step::Parts(ranges);
             self.keep(exchange);
@@ -381,6 +387,7 @@ impl AntiEntropy {
             let asked = MaintenanceRequest::Reconcile(Reconcile {
                 vnode,
                 records: records.clone(),
+                is_routine: exchange.is_routine.then_some(true),
             });
             // Reserve budget for the answer, too.
             let returned = self.expected_bytes(&records);

@@ -11,7 +11,7 @@ use quorate_storage::Wanted;
 
 use crate::anti_entropy::AntiEntropy;
 use crate::anti_entropy::exchange::{Exchange, Step};
-use crate::api::Event;
+use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::context::reconcile::KEY_UNITS;
@@ -24,7 +24,7 @@ impl AntiEntropy {
     pub(crate) fn merge_soon(&mut self, cx: &mut NodeContext, mut exchange: Exchange, step: Step) {
         exchange.step = step;
         // If there are too many jobs, interrupt the exchange. It is repeated later.
-        let job = Job::Merge(exchange.vnode);
+        let job = Job::Merge(WorkClass::of_exchange(exchange.is_routine), exchange.vnode);
         if cx.add_job(None, Time(u64::MAX), job).is_err() {
             return self.interrupt(cx, &exchange);
         }

@@ -65,6 +65,12 @@ impl Roots {
             || under_way.any(|(node, c)| with(*node) && c.vnodes.contains(&vnode))
     }
 
+    /// Whether a pair is being compared, or will be as soon as possible.
+    pub(crate) fn contains(&self, pair @ (vnode, node): (VnodeId, NodeId)) -> bool {
+        let under_way = self.under_way.get(&node);
+        self.due.contains(&pair) || under_way.is_some_and(|of| of.vnodes.contains(&vnode))
+    }
+
     pub(crate) fn retry_at(&self) -> Option<Time> {
         self.retry_at.filter(|_| !self.due.is_empty())
     }
@@ -75,6 +81,7 @@ impl AntiEntropy {
     pub(crate) fn compare_roots(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
         let roots = &mut self.roots;
+        roots.due.extend(self.routine.take_due(now));
         if roots.due.is_empty() || roots.retry_at.is_some_and(|at| at > now) {
             return;
         }
@@ -168,8 +175,11 @@ impl AntiEntropy {
                 cx.emit(Event::Exchanged);
             } else {
                 // If one side could not send its root, the exchange asks for it again.
-                let differs = mine.is_some() && theirs.is_some();
-                self.queue_exchange((*vnode, peer), differs);
+                let pair = (*vnode, peer);
+                let difference = mine.zip(*theirs).map(|(a, b)| a.wrapping_sub(b));
+                if !difference.is_some_and(|by| self.routine.compares_again(now, pair, by)) {
+                    self.queue_exchange(pair, difference.is_some());
+                }
             }
         }
         self.check_soon(now);

@@ -25,7 +25,7 @@ use quorate_protocol::{
 
 use crate::anti_entropy::AntiEntropy;
 use crate::anti_entropy::exchange::{Exchange, Step};
-use crate::api::Event;
+use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::levels::LARGE_NODES;
@@ -260,7 +260,9 @@ impl AntiEntropy {
         let from = exchange.stream.as_ref().and_then(|s| s.next.as_ref());
         if !records.is_sorted_by(|a, b| (a.bucket, &a.key) < (b.bucket, &b.key))
             || page.next.as_ref().is_some_and(|next| Some(next) <= from)
-            || cx.add_job(None, Time(u64::MAX), Job::Merge(vnode)).is_err()
+            || cx
+                .add_job(None, Time(u64::MAX), Job::Merge(WorkClass::Repair, vnode))
+                .is_err()
         {
             return self.interrupt(cx, &exchange);
         }

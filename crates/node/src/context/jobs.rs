@@ -40,6 +40,9 @@ const JOBS_MAX: usize = 32;
 /// each of its exchange partners at once.
 const MAINTENANCE_JOBS_MAX: usize = 1024;
 
+/// While work is deferred, a node accepts this many jobs of it. More would miss their deadlines.
+const DEFERRED_JOBS_MAX: usize = 8;
+
 /// A kind of work, and its progress.
 #[derive(Debug)]
 pub(crate) enum Job {
@@ -52,14 +55,14 @@ pub(crate) enum Job {
     /// Returns the root hashes of the Merkle trees of several vnodes, after loading the trees.
     Roots(RootsJob),
     /// Returns parts of a vnode's Merkle tree.
-    Parts(PartsJob),
+    Parts(WorkClass, PartsJob),
     /// Merges records that another replica has sent.
-    Reconcile(ReconcileJob),
+    Reconcile(WorkClass, ReconcileJob),
     /// Returns the next records of a stream.
     Stream(StreamRequest),
     /// Merges the records or tombstones that came back in the exchange of a vnode, or in its
     /// stream.
-    Merge(VnodeId),
+    Merge(WorkClass, VnodeId),
     /// Lists, confirms or purges tombstones. The request is checked again when it runs.
     Tombstones(WorkClass, Box<(Header, ReplicaRequest)>),
     /// Does one slice of the scrub.
@@ -82,15 +85,13 @@ impl Job {
             Job::Scan(scan) if scan.is_bulk() => WorkClass::BulkScan,
             Job::Scan(_) => WorkClass::Listing,
             Job::PurgeBucket(_) | Job::Cleanup(_) => WorkClass::Deletion,
-            Job::Root(_)
-            | Job::Roots(_)
-            | Job::Parts(_)
-            | Job::Reconcile(_)
-            | Job::Stream(_)
-            | Job::Merge(_)
-            | Job::LoadSums(_)
-            | Job::Rebuild(_) => WorkClass::AntiEntropy,
-            Job::Tombstones(class, _) => *class,
+            Job::Root(_) | Job::Roots(_) | Job::Stream(_) | Job::LoadSums(_) | Job::Rebuild(_) => {
+                WorkClass::Repair
+            }
+            Job::Parts(class, _)
+            | Job::Reconcile(class, _)
+            | Job::Merge(class, _)
+            | Job::Tombstones(class, _) => *class,
             Job::TrimResidual | Job::CountTombstones(_) => WorkClass::TombstoneGc,
             Job::Scrub => WorkClass::Scrub,
         }
@@ -185,14 +186,14 @@ impl Jobs {
             Job::Root(asked) => is_held(asked.vnode),
             Job::Roots(roots) => roots.vnodes().all(&is_held),
             Job::Stream(asked) => is_held(asked.vnode),
-            Job::Parts(parts) => is_held(parts.vnode()),
-            Job::Reconcile(reconcile) => is_held(reconcile.vnode()),
+            Job::Parts(_, parts) => is_held(parts.vnode()),
+            Job::Reconcile(_, reconcile) => is_held(reconcile.vnode()),
             // A new job continues, with the vnodes that this node holds now.
             Job::LoadSums(_) => false,
             // A `Merge` ends when its exchange is broken off.
             Job::Scan(_)
             | Job::PurgeBucket(_)
-            | Job::Merge(_)
+            | Job::Merge(..)
             | Job::Tombstones(..)
             | Job::Scrub
             | Job::TrimResidual
@@ -279,7 +280,15 @@ impl NodeContext {
         };
         let asked = self.jobs.queue.iter().filter(|t| t.waiter.is_some());
         let alike = asked.filter(|t| t.job.is_maintenance() == is_maintenance);
-        if waiter.is_some() && alike.count() >= jobs_max {
+        let deferred = self
+            .jobs
+            .queue
+            .iter()
+            .filter(|t| t.job.class().is_deferrable());
+        let is_deferred = job.class().is_deferrable() && self.scheduler.defers(self.now);
+        let is_full =
+            alike.count() >= jobs_max || (is_deferred && deferred.count() >= DEFERRED_JOBS_MAX);
+        if waiter.is_some() && is_full {
             return Err(Refusal::Overloaded);
         }
         self.jobs

@@ -57,6 +57,8 @@ struct Region {
     /// How long recent trials took to reach all replicas there, and when each ended.
     lags: VecDeque<(Time, Duration)>,
     queues: QueueTrend,
+    /// When a full queue has last dropped the copy of a write for the region.
+    dropped_at: Option<Time>,
 }
 
 /// The write that is being timed.
@@ -174,6 +176,14 @@ impl NodeContext {
         }
     }
 
+    /// Whether the region of another node is known to have missed writes to a vnode, since this
+    /// node has last compared the vnode with that node.
+    pub(crate) fn has_region_missed_writes(&self, vnode: VnodeId, node: NodeId) -> bool {
+        let compared_at = self.last_equal_at.get(&(vnode, node)).copied();
+        let region = self.regions.others.get(self.region_of(node));
+        region.is_some_and(|of| of.behind.contains_key(&vnode) || of.dropped_at > compared_at)
+    }
+
     /// A node became unreachable.
     pub(crate) fn on_region_node_down(&mut self, node: NodeId) {
         let now = self.now;
@@ -216,6 +226,9 @@ impl NodeContext {
         let mut regions = std::mem::take(&mut self.regions);
         for (name, region) in &mut regions.others {
             let links = self.links_to(name);
+            if links.iter().any(|link| link.has_dropped) {
+                region.dropped_at = Some(self.now);
+            }
             region.queues.add(QueueSample {
                 bytes: links.iter().map(|link| link.queued_bytes).sum(),
                 has_dropped: links.iter().any(|link| link.has_dropped),

@@ -8,6 +8,9 @@
 //!   increase and multiplicative decrease (AIMD).
 //! - Each class also has a guaranteed *floor*, which rises with the age of its backlog. So no class
 //!   starves.
+//!
+//! An overloaded node *defers* the classes for which neither clients nor redundancy wait. They then
+//! share one percent of the thread, until they are overdue.
 
 use std::time::Duration;
 
@@ -39,6 +42,15 @@ const FLOOR_CREDIT: Duration = Duration::from_millis(30);
 /// The longest pause after a step. A step that seems to need more was probably suspended with its
 /// process.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// A node is also overloaded if its late samples cover half of an interval, for example by the
+/// requests of other nodes. A sample counts for at most this, because one stall is no overload.
+const LATE_SAMPLE_MAX: Duration = Duration::from_millis(10);
+/// The share of all deferred classes together.
+const DEFERRED_PERCENT: u32 = 1;
+/// A node is overloaded this long after the last sign of it. Some signs arrive only once a second.
+const OVERLOAD_HOLD: Duration = Duration::from_secs(2);
+/// Overdue work is deferred again when one part in this many of its deferral is made up for.
+const OVERDUE_HYSTERESIS: u32 = 12;
 /// The cost of a step, unless the driver measures it.
 const STEP_TIME: Duration = Duration::from_micros(500);
 
@@ -56,11 +68,13 @@ pub(crate) trait Worker {
 fn floors(class: WorkClass) -> (u32, u32) {
     match class {
         WorkClass::Listing => (100, 100),
-        WorkClass::AntiEntropy => (5, 25),
+        WorkClass::Repair => (5, 25),
         WorkClass::TombstoneGc => (3, 15),
         // A page must be read within the timeout of its client.
         WorkClass::BulkScan => (8, 25),
-        WorkClass::Handoff | WorkClass::Expiry | WorkClass::Deletion => (2, 10),
+        WorkClass::Handoff | WorkClass::AntiEntropy | WorkClass::Expiry | WorkClass::Deletion => {
+            (2, 10)
+        }
         WorkClass::Scrub => (1, 5),
     }
 }
@@ -101,6 +115,40 @@ struct ClassState {
     spent: Duration,
 }
 
+/// The deferral of background work on an overloaded node.
+#[derive(Debug, Default)]
+struct Deferral {
+    overloaded_until: Time,
+    /// Every step of a deferrable class is charged here.
+    budget: TimeBudget,
+    /// Grows while the node is overloaded and this budget is used up, and shrinks otherwise.
+    age: Duration,
+    age_max: Duration,
+    is_overdue: bool,
+    is_short_of_room: bool,
+}
+
+impl Deferral {
+    fn is_suspended(&self) -> bool {
+        self.is_overdue || self.is_short_of_room
+    }
+
+    /// Whether an overloaded node has more deferrable work than the budget allows.
+    fn has_backlog(&self, now: Time) -> bool {
+        now < self.overloaded_until && now.since(self.budget.ready_at) <= INTERVAL
+    }
+
+    fn advance(&mut self, now: Time, elapsed: Duration) {
+        self.age = if self.has_backlog(now) && elapsed <= OVERLOAD_HOLD {
+            self.age_max.min(self.age + elapsed)
+        } else {
+            self.age.saturating_sub(elapsed)
+        };
+        let margin = self.age_max / OVERDUE_HYSTERESIS * u32::from(self.is_overdue);
+        self.is_overdue = self.age + margin >= self.age_max;
+    }
+}
+
 /// Decides when each class may take its next step.
 #[derive(Debug)]
 pub(crate) struct Scheduler {
@@ -113,11 +161,15 @@ pub(crate) struct Scheduler {
     running: Option<WorkClass>,
     /// The samples of the queueing delay in the current interval, and how many were late.
     samples: (u32, u32),
-    interval_ends: Time,
+    /// The sum of the late samples.
+    late_time: Duration,
+    interval_began: Time,
+    deferral: Deferral,
 }
 
 impl Scheduler {
-    pub(crate) fn new() -> Self {
+    /// `deferral_max` is [`Limits::deferral_max`](crate::Limits::deferral_max).
+    pub(crate) fn new(deferral_max: Duration) -> Self {
         Scheduler {
             classes: Default::default(),
             shared: TimeBudget::default(),
@@ -126,7 +178,12 @@ impl Scheduler {
             steps: 0,
             running: None,
             samples: (0, 0),
-            interval_ends: Time::default(),
+            late_time: Duration::ZERO,
+            interval_began: Time::default(),
+            deferral: Deferral {
+                age_max: deferral_max,
+                ..Deferral::default()
+            },
         }
     }
 
@@ -140,12 +197,40 @@ impl Scheduler {
         now < self.idle_at
     }
 
+    /// Notes that requests wait in a queue, or are shed.
+    pub(crate) fn note_overload(&mut self, now: Time) {
+        self.deferral.overloaded_until = now.after(OVERLOAD_HOLD);
+    }
+
+    /// A disk that is short of room needs the deferrable work, which frees space.
+    pub(crate) fn set_short_of_room(&mut self, is_short: bool) {
+        self.deferral.is_short_of_room = is_short;
+    }
+
+    /// Whether the deferrable classes are deferred.
+    pub(crate) fn defers(&self, now: Time) -> bool {
+        now < self.deferral.overloaded_until && !self.deferral.is_suspended()
+    }
+
+    /// Whether a backlog of deferrable work runs although the node is overloaded.
+    pub(crate) fn runs_deferred_work(&self, now: Time) -> bool {
+        self.deferral.is_suspended() && self.deferral.has_backlog(now)
+    }
+
     /// Takes a sample of the queueing delay, and adapts the share at the end of an interval.
     pub(crate) fn note_delay(&mut self, now: Time, delay: Duration) {
         self.samples.0 += 1;
-        self.samples.1 += u32::from(delay > DELAY_TARGET && self.is_busy(now));
-        if now >= self.interval_ends {
-            self.interval_ends = now.after(INTERVAL);
+        if delay > DELAY_TARGET && self.is_busy(now) {
+            self.samples.1 += 1;
+            self.late_time += delay.min(LATE_SAMPLE_MAX);
+        }
+        let elapsed = now.since(self.interval_began);
+        if elapsed >= INTERVAL {
+            self.interval_began = now;
+            if std::mem::take(&mut self.late_time) > elapsed / 2 {
+                self.note_overload(now);
+            }
+            self.deferral.advance(now, elapsed);
             let (all, late) = std::mem::take(&mut self.samples);
             let is_unused = now.since(self.shared.ready_at) > INTERVAL;
             self.share_percent = match late * LATE_RATIO > all {
@@ -158,9 +243,13 @@ impl Scheduler {
 
     /// When a class may take its next step.
     pub(crate) fn ready_at(&self, class: WorkClass) -> Time {
-        let state = &self.classes[class as usize];
-        let budget = state.floor.ready_at.min(self.shared.ready_at);
-        budget.min(self.idle_at).max(state.paused_until)
+        let (state, deferral) = (&self.classes[class as usize], &self.deferral);
+        let mut at = state.floor.ready_at.min(self.shared.ready_at);
+        at = at.min(self.idle_at).max(state.paused_until);
+        if class.is_deferrable() && !deferral.is_suspended() {
+            at = at.max(deferral.budget.ready_at.min(deferral.overloaded_until));
+        }
+        at
     }
 
     /// Begins a step of the `due` class that has waited longest. That class then pauses for at
@@ -188,6 +277,9 @@ impl Scheduler {
         (state.last_step, state.paused_until) = (self.steps, now.after(pause));
         state.floor.begin(now, FLOOR_CREDIT);
         self.shared.begin(now, SHARE_CREDIT);
+        if class.is_deferrable() {
+            self.deferral.budget.begin(now, FLOOR_CREDIT);
+        }
         self.charge(class, STEP_TIME);
         Some(class)
     }
@@ -210,6 +302,9 @@ impl Scheduler {
         state.floor.charge(took, state.floor_percent);
         if class != WorkClass::Listing {
             self.shared.charge(took, self.share_percent);
+        }
+        if class.is_deferrable() {
+            self.deferral.budget.charge(took, DEFERRED_PERCENT);
         }
     }
 
@@ -241,10 +336,14 @@ impl NodeContext {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use WorkClass::{AntiEntropy, Scrub};
+    use WorkClass::{Repair, TombstoneGc};
 
+    const HOUR: Duration = Duration::from_secs(3_600);
     const LOW: Option<Duration> = Some(Duration::ZERO);
-    const HIGH: Option<Duration> = Some(Duration::from_millis(10));
+    /// One sample in twenty has this delay.
+    const HIGH: Option<Duration> = Some(Duration::from_millis(3));
+    /// The same, and so the late samples take most of the time.
+    const OVERLOAD: Option<Duration> = Some(Duration::from_millis(10));
 
     /// Runs two classes with endless work. Requests arrive if they have a `delay`. Returns the
     /// percent of the thread that each class gets in the last second.
@@ -260,12 +359,12 @@ mod tests {
             }
             if let Some(delay) = delay {
                 scheduler.note_request(now);
-                scheduler.note_delay(now, delay);
+                scheduler.note_delay(now, delay * u32::from(now.0.is_multiple_of(10_000)));
             }
-            let mut due = vec![AntiEntropy, Scrub];
+            let mut due = vec![Repair, TombstoneGc];
             due.retain(|class| scheduler.ready_at(*class) <= now);
             if let Some(class) = scheduler.begin_step(now, due, Duration::ZERO) {
-                steps[usize::from(class == Scrub)] += 1;
+                steps[usize::from(class == TombstoneGc)] += 1;
             }
         }
         steps.map(|steps| (steps + 10) / 20)
@@ -273,12 +372,12 @@ mod tests {
 
     #[test]
     fn a_floor_holds_if_wakes_are_rare() {
-        let (mut scheduler, mut spent) = (Scheduler::new(), Duration::ZERO);
+        let (mut scheduler, mut spent) = (Scheduler::new(HOUR), Duration::ZERO);
         for now in (0..3_000).map(|tick| Time(tick * 20_000)) {
             scheduler.note_request(now);
             scheduler.note_delay(now, Duration::from_millis(20));
-            while scheduler.ready_at(AntiEntropy) <= now {
-                scheduler.begin_step(now, vec![AntiEntropy], Duration::ZERO);
+            while scheduler.ready_at(Repair) <= now {
+                scheduler.begin_step(now, vec![Repair], Duration::ZERO);
                 spent += STEP_TIME * u32::from(now.0 >= 50_000_000);
             }
         }
@@ -287,12 +386,31 @@ mod tests {
 
     #[test]
     fn the_share_follows_the_delay_and_the_floors_rise_with_the_backlog() {
-        let scheduler = &mut Scheduler::new();
-        assert_eq!(run(scheduler, 1..3, HIGH), [6, 1]);
-        assert_eq!(run(scheduler, 3..40, HIGH), [25, 5]);
-        assert_eq!(run(scheduler, 80..81, HIGH), [5, 1], "a new backlog");
+        let scheduler = &mut Scheduler::new(HOUR);
+        assert_eq!(run(scheduler, 1..3, HIGH), [6, 3]);
+        assert_eq!(run(scheduler, 3..40, HIGH), [25, 15]);
+        assert_eq!(run(scheduler, 80..81, HIGH), [5, 3], "a new backlog");
         assert_eq!(run(scheduler, 81..90, LOW), [25, 25]);
         assert_eq!(run(scheduler, 90..92, None), [50, 50]);
         assert_eq!(run(scheduler, 99..100, LOW), [7, 7], "after a pause");
+    }
+
+    #[test]
+    fn overload_defers_only_the_work_that_can_wait_until_it_is_overdue() {
+        let scheduler = &mut Scheduler::new(Duration::from_secs(60));
+        assert_eq!(run(scheduler, 1..50, OVERLOAD), [25, 1]);
+        assert!(!scheduler.runs_deferred_work(Time(50_000_000)));
+        assert_eq!(run(scheduler, 50..100, OVERLOAD), [25, 15]);
+        assert!(scheduler.runs_deferred_work(Time(100_000_000)));
+        assert_eq!(run(scheduler, 100..120, LOW), [25, 25]);
+        assert_eq!(run(scheduler, 120..125, OVERLOAD), [25, 1]);
+    }
+
+    #[test]
+    fn a_disk_that_is_short_of_room_defers_nothing() {
+        let scheduler = &mut Scheduler::new(HOUR);
+        scheduler.set_short_of_room(true);
+        assert_eq!(run(scheduler, 1..40, OVERLOAD), [25, 15]);
+        assert!(scheduler.runs_deferred_work(Time(40_000_000)));
     }
 }

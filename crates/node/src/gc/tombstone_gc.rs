@@ -36,6 +36,7 @@ use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
 use crate::context::scheduler::Worker;
+use crate::replica::lazy_purge::IndexScan;
 use crate::replica::prefetch::{self, Prefetch};
 use crate::replica::tombstones::IndexPage;
 use crate::replica::units::rate_limit_bytes;
@@ -53,12 +54,18 @@ const EXPIRED_SYNC_PERIOD: Duration = Duration::from_millis(20);
 /// How many times longer the other primaries wait than the first one. The first one purges a
 /// tombstone in its second pass, so the others do not have to ask about it.
 const OTHER_PRIMARIES_FACTOR: u32 = 3;
+/// Busy keys cannot be purged, but one pass in this many has their tombstones confirmed. That
+/// spreads the tombstones to replicas that have missed them (rule R14).
+const BUSY_KEYS_EVERY: u32 = 12;
 /// How long a vnode waits after a replica has refused a round.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The garbage collection of one vnode.
 #[derive(Debug)]
 struct Pass {
+    /// Counts the successful passes. It begins at random, so that the vnodes take turns with their
+    /// busy keys, also after restarts.
+    number: u32,
     /// When this pass was due, or will be. Failures postpone it.
     due: Time,
     /// When the first pass was due that has not succeeded yet.
@@ -116,7 +123,13 @@ impl Worker for TombstoneGc {
             true => next.max(self.due),
             false => next,
         };
-        let has_room = self.rounds.len() < ROUNDS_MAX && cx.replica.check_backlog().is_ok();
+        // The steps of many deferred rounds would end after their timeouts.
+        let rounds_max = if cx.scheduler.defers(cx.now) {
+            1
+        } else {
+            ROUNDS_MAX
+        };
+        let has_room = self.rounds.len() < rounds_max && cx.replica.check_backlog().is_ok();
         (has_room && !self.prefetch.is_waiting()).then_some(at)
     }
 
@@ -133,10 +146,11 @@ impl Worker for TombstoneGc {
             rest.next_if_eq(&vnode).is_some()
         });
         self.rounds.retain(|_, round| vnodes.contains(&round.vnode));
-        for vnode in new.into_iter().chain(rest) {
-            self.passes.entry(*vnode).or_insert_with(|| {
-                let due = now.after(TombstoneGc::first_wait(cx, *vnode));
+        for vnode in Vec::from_iter(new.into_iter().chain(rest).copied()) {
+            self.passes.entry(vnode).or_insert_with(|| {
+                let due = now.after(TombstoneGc::first_wait(cx, vnode));
                 Pass {
+                    number: cx.rng.random_range(0..BUSY_KEYS_EVERY),
                     due,
                     first_due: due,
                     from: None,
@@ -201,12 +215,14 @@ impl TombstoneGc {
             self.prefetch = Prefetch::default();
             return;
         }
+        let mut scan = IndexScan {
+            expired_first: false,
+            skips_busy: !pass.number.is_multiple_of(BUSY_KEYS_EVERY),
+        };
+        let from = pass.from.clone();
         let wanted = || {
-            vec![prefetch::tombstones(
-                vnode,
-                pass.from.as_deref(),
-                KEYS_AT_ONCE,
-            )]
+            let from = from.as_deref();
+            vec![prefetch::marked_tombstones(vnode, from, KEYS_AT_ONCE, scan)]
         };
         if !self.prefetch.may_run(cx.replica.storage(), vnode, wanted) {
             return;
@@ -218,16 +234,22 @@ impl TombstoneGc {
             pass.starts = starts;
             pass.epoch = cx.rng.random();
         }
-        let (epoch, from) = (pass.epoch, pass.from.clone());
-        let expired_first = cx.rng.random();
-        let found =
-            cx.replica
-                .marked_tombstones_of(vnode, from.clone(), KEYS_AT_ONCE, expired_first);
-        let Ok(IndexPage { keys, next, bytes }) = found else {
+        let epoch = pass.epoch;
+        scan.expired_first = cx.rng.random();
+        let found = cx
+            .replica
+            .marked_tombstones_of(vnode, from.clone(), KEYS_AT_ONCE, scan);
+        let Ok(IndexPage {
+            keys,
+            has_skipped,
+            next,
+            bytes,
+        }) = found
+        else {
             pass.due = now.after(RETRY_AFTER);
             return;
         };
-        if keys.is_empty() && next.is_none() && from.is_none() {
+        if keys.is_empty() && !has_skipped && next.is_none() && from.is_none() {
             cx.replica.vnodes_with_tombstones.remove(&vnode);
             self.passes.remove(&vnode);
             return;
@@ -394,6 +416,7 @@ impl TombstoneGc {
             if 2 * std::mem::take(&mut pass.keys_confirmed) >= std::mem::take(&mut pass.keys_asked)
             {
                 pass.first_due = pass.due;
+                pass.number += 1;
             }
         }
         self.due = self.due.min(pass.due);

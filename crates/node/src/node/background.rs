@@ -18,9 +18,9 @@ macro_rules! workers {
         let maintains = $node.cx.is_maintaining();
         let all: [(WorkClass, bool, &$($mut)? dyn Worker); 9] = [
             (WorkClass::Handoff, true, &$($mut)? $node.handoff),
-            (WorkClass::AntiEntropy, maintains, &$($mut)? $node.checks),
-            (WorkClass::AntiEntropy, maintains, &$($mut)? $node.record_repairs),
-            (WorkClass::AntiEntropy, maintains, &$($mut)? $node.anti_entropy),
+            (WorkClass::Repair, maintains, &$($mut)? $node.checks),
+            (WorkClass::Repair, maintains, &$($mut)? $node.record_repairs),
+            (WorkClass::Repair, maintains, &$($mut)? $node.anti_entropy),
             (WorkClass::TombstoneGc, maintains, &$($mut)? $node.gc),
             (WorkClass::TombstoneGc, maintains, &$($mut)? $node.pruner),
             (WorkClass::Expiry, maintains, &$($mut)? $node.expired_data),
@@ -83,13 +83,32 @@ impl Node {
         self.cx.scheduler.note_delay(self.cx.now, delay);
     }
 
+    /// Tells the node that requests wait in a queue, or are shed. For the next seconds, it defers
+    /// the background work that [can wait](WorkClass::is_deferrable).
+    pub fn note_overload(&mut self) {
+        self.cx.scheduler.note_overload(self.cx.now);
+    }
+
+    /// Whether the node defers background work, because it is overloaded.
+    #[must_use]
+    pub fn defers_work(&self) -> bool {
+        self.cx.scheduler.defers(self.cx.now)
+    }
+
+    /// Whether the node runs a backlog of such work although it is overloaded. That work has waited
+    /// too long, or the disk is short of room.
+    #[must_use]
+    pub fn runs_deferred_work(&self) -> bool {
+        self.cx.scheduler.runs_deferred_work(self.cx.now)
+    }
+
     /// Whether a step that handles tombstones has prefetched its rows, and waits for the scheduler.
     /// For tests.
     #[must_use]
     pub fn has_prefetched_tombstones(&self) -> bool {
         let has_tombstones = |job: &Job| match job {
             Job::Tombstones(..) => true,
-            Job::Merge(vnode) => self.anti_entropy.compares_tombstones(*vnode),
+            Job::Merge(_, vnode) => self.anti_entropy.compares_tombstones(*vnode),
             other => other.class() == WorkClass::TombstoneGc,
         };
         let mut jobs = self.cx.jobs.queue.iter();

@@ -18,7 +18,7 @@ use quorate_protocol::{
 use quorate_ring::NodeId;
 
 use crate::anti_entropy::exchange::TOMBSTONES_PER_PAGE;
-use crate::api::Event;
+use crate::api::{Event, WorkClass};
 use crate::context::Waiter;
 use crate::context::jobs::Job;
 use crate::context::pending_requests::{ANSWER_WITHIN, PendingRequest, Purpose};
@@ -277,7 +277,10 @@ impl Node {
                 return self.cx.add_maintenance_job(waiter, Job::Stream(asked));
             }
             MaintenanceRequest::Parts(asked) => match PartsJob::new(&asked) {
-                Ok(job) => return self.cx.add_maintenance_job(waiter, Job::Parts(job)),
+                Ok(job) => {
+                    let class = WorkClass::of_exchange(asked.is_routine == Some(true));
+                    return self.cx.add_maintenance_job(waiter, Job::Parts(class, job));
+                }
                 Err(refusal) => Err(refusal),
             },
             MaintenanceRequest::Tombstones(asked) => {
@@ -291,7 +294,8 @@ impl Node {
             MaintenanceRequest::Reconcile(asked) => {
                 let bootstraps = |node| self.cx.bootstraps(node, asked.vnode);
                 let is_for_bootstrap = matches!(waiter, Waiter::Peer(from, _) if bootstraps(from));
-                let job = Job::Reconcile(ReconcileJob::new(asked, is_for_bootstrap));
+                let class = WorkClass::of_exchange(asked.is_routine == Some(true));
+                let job = Job::Reconcile(class, ReconcileJob::new(asked, is_for_bootstrap));
                 return self.cx.add_maintenance_job(waiter, job);
             }
             MaintenanceRequest::DotStatuses(asked) => {

@@ -13,6 +13,7 @@ use quorate_storage::Wanted;
 
 use crate::anti_entropy::exchange::TOMBSTONES_PER_PAGE;
 use crate::api::{Event, WorkClass};
+use crate::context::NodeContext;
 use crate::context::Waiter;
 use crate::context::jobs::Job;
 use crate::context::parked::{Resumed, Wait, Work};
@@ -38,7 +39,7 @@ impl Node {
         arrival: Arrival,
     ) {
         if arrival == Arrival::New
-            && let Some(class) = class_of(&request)
+            && let Some(class) = class_of(&self.cx, &request)
         {
             let job = Job::Tombstones(class, Box::new((header, request)));
             return self.cx.add_maintenance_job(waiter, job);
@@ -137,10 +138,10 @@ impl Node {
             }
             Job::Root(asked) => Vec::from_iter(replica.wanted_for_root(asked.vnode, units)),
             Job::Roots(roots) => roots.wanted(cx.now, replica, units),
-            Job::Parts(parts) => parts.wanted(replica, units),
-            Job::Reconcile(reconcile) => reconcile.wanted(cx, units),
+            Job::Parts(_, parts) => parts.wanted(replica, units),
+            Job::Reconcile(_, reconcile) => reconcile.wanted(cx, units),
             Job::Stream(asked) => vec![prefetch::page(asked.vnode, &asked.from, units)],
-            Job::Merge(vnode) => self.anti_entropy.wanted_to_merge(cx, *vnode, units),
+            Job::Merge(_, vnode) => self.anti_entropy.wanted_to_merge(cx, *vnode, units),
             Job::Tombstones(_, request) => match &request.1 {
                 ReplicaRequest::Maintenance(asked) => self.wanted_by_request(asked),
                 _ => Vec::new(),
@@ -219,12 +220,16 @@ impl Node {
 }
 
 /// The class of a request that lists, confirms or purges tombstones. `None` for other requests.
-fn class_of(request: &ReplicaRequest) -> Option<WorkClass> {
+fn class_of(cx: &NodeContext, request: &ReplicaRequest) -> Option<WorkClass> {
     let ReplicaRequest::Maintenance(asked) = request else {
         return None;
     };
     match &**asked {
-        MaintenanceRequest::Tombstones(_) => Some(WorkClass::AntiEntropy),
+        MaintenanceRequest::Tombstones(_) => Some(WorkClass::Repair),
+        // A handover sends its tombstones by this request.
+        MaintenanceRequest::ConfirmTombstones(_) if cx.layouts.change().is_some() => {
+            Some(WorkClass::Repair)
+        }
         MaintenanceRequest::ConfirmTombstones(_) | MaintenanceRequest::PurgeTombstones(_) => {
             Some(WorkClass::TombstoneGc)
         }

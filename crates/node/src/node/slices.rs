@@ -53,7 +53,7 @@ impl Node {
         let copies = class == WorkClass::BulkScan
             || matches!(
                 queued.job,
-                Job::Stream(_) | Job::Reconcile(_) | Job::Merge(_)
+                Job::Stream(_) | Job::Reconcile(..) | Job::Merge(..)
             );
         // A slice that has waited for the disk uses all its prefetched rows.
         if copies && self.cx.scheduler.is_busy(now) && !self.cx.replica.storage().is_slow() {
@@ -64,8 +64,8 @@ impl Node {
             Job::Root(asked) => self.cx.replica.root(asked, units),
             Job::Roots(roots) => roots.slice(now, &mut self.cx.replica, units),
             Job::Stream(asked) => Some(self.anti_entropy.send_page(&self.cx, asked, units)),
-            Job::Parts(parts) => parts.slice(&mut self.cx.replica, units),
-            Job::Reconcile(reconcile) => {
+            Job::Parts(_, parts) => parts.slice(&mut self.cx.replica, units),
+            Job::Reconcile(_, reconcile) => {
                 let is_late = queued.deadline <= now.after(ANSWER_WITHIN / 2);
                 let reply = self.cx.reconcile_slice(reconcile, units, is_late);
                 if let Some(Waiter::Peer(from, _)) = &queued.waiter
@@ -77,7 +77,7 @@ impl Node {
                 }
                 reply
             }
-            Job::Merge(vnode) => {
+            Job::Merge(_, vnode) => {
                 if self.anti_entropy.merge_slice(&mut self.cx, *vnode, units) {
                     self.cx.jobs.queue.push_back(queued);
                 }

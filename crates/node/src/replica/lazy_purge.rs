@@ -6,11 +6,14 @@
 //! index row, and its marker matches them. So no lost row purges a tombstone. The replica strips
 //! purged tombstones before it merges or sends the record, and the next write removes them from the
 //! disk.
+//!
+//! A lazy purge needs a key at rest. So an overwrite marks the index row as [`BUSY`]. Garbage
+//! collection clears this mark and skips the key, as the second-chance algorithm of caches does.
 
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_protocol::{BucketId, Refusal, VnodeId};
-use quorate_storage::{Family, Storage, StorageError};
+use quorate_storage::{Batch, Family, Storage, StorageError};
 
 use crate::keys;
 use crate::levels::LAZY_PURGES;
@@ -19,6 +22,25 @@ use crate::replica::{Replica, decode, encoded, expiry, unreadable};
 
 /// Tombstones are also small if the values are this many times larger.
 const VALUE_RATIO_MIN: usize = 16;
+
+/// The mark of a key that was overwritten since garbage collection has last visited it.
+pub(super) const BUSY: &[u8] = &[0];
+
+/// What a scan of the tombstone index returns.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct IndexScan {
+    /// Whether it returns the expired values of a key that also has tombstones. Alternate this,
+    /// because a key in constant use always has both.
+    pub(crate) expired_first: bool,
+    /// Whether it skips [`BUSY`] keys, and clears their marks.
+    pub(crate) skips_busy: bool,
+}
+
+impl IndexScan {
+    pub(super) fn skips(self, mark: &[u8]) -> bool {
+        self.skips_busy && mark == BUSY
+    }
+}
 
 /// What [`strip`] has found in the tombstone index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -85,6 +107,21 @@ pub(crate) fn strip_encoded(
 }
 
 impl<W> Replica<W> {
+    /// Updates the [`BUSY`] mark in the index row of a record whose values have changed. Only a
+    /// single value with small tombstones gets it, so no record grows while it is skipped.
+    pub(super) fn put_busy_mark(&self, row: Vec<u8>, record: &Record, batch: &mut Batch) {
+        let is_busy = record.live().len() == 1 && self.is_purged_lazily(record);
+        let (before, after) = if is_busy {
+            (&[][..], BUSY)
+        } else {
+            (BUSY, &[][..])
+        };
+        let mark = self.storage.get(Family::Tombstones, &row);
+        if mark.is_ok_and(|mark| mark.as_deref() == Some(before)) {
+            batch.put(Family::Tombstones, row, Bytes::from_static(after));
+        }
+    }
+
     /// Whether the tombstones of this record are too small to justify a rewrite. A record with
     /// expired values needs its index row, and is rewritten anyway.
     pub(super) fn is_purged_lazily(&self, record: &Record) -> bool {

@@ -14,6 +14,7 @@ use quorate_storage::{Family, Priority, Row, Storage, Ticket, Wanted, WantedRang
 use crate::keys;
 use crate::replica::Replica;
 use crate::replica::disk_order::PAGE_BYTES_MAX;
+use crate::replica::lazy_purge::IndexScan;
 use crate::replica::units::cost;
 
 /// Lets work that runs in steps wait until the rows of its next step are cached. `K` tells the
@@ -134,10 +135,20 @@ pub(crate) fn page(vnode: VnodeId, from: &[u8], units: usize) -> Wanted {
 
 /// The next `count` rows of a vnode's tombstone index, their records and their purge markers.
 pub(crate) fn tombstones(vnode: VnodeId, from: Option<&[u8]>, count: usize) -> Wanted {
+    marked_tombstones(vnode, from, count, IndexScan::default())
+}
+
+/// Like [`tombstones`], without the records that the scan skips.
+pub(crate) fn marked_tombstones(
+    vnode: VnodeId,
+    from: Option<&[u8]>,
+    count: usize,
+    scan: IndexScan,
+) -> Wanted {
     let prefix = keys::vnode_prefix(vnode);
     let bounds = (from.unwrap_or(&prefix).to_vec(), keys::end_of(&prefix));
-    range(Family::Tombstones, bounds, count, move |row, _, more| {
-        let key = keys::of_tombstones(row);
+    range(Family::Tombstones, bounds, count, move |row, mark, more| {
+        let key = keys::of_tombstones(row).filter(|_| !scan.skips(mark));
         more.extend(
             key.into_iter()
                 .flat_map(|(bucket, key)| record(vnode, bucket, key)),

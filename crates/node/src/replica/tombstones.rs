@@ -14,6 +14,7 @@ use quorate_protocol::{BucketId, KeyTombstones, Refusal, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel, Family, StorageError};
 
 use crate::keys;
+use crate::replica::lazy_purge::IndexScan;
 use crate::replica::session::live_dots;
 use crate::replica::trees::Shape;
 use crate::replica::units::{cost_of, rate_limit_bytes};
@@ -35,6 +36,8 @@ const USUAL_MARK_BYTES: usize = 80;
 pub(crate) struct IndexPage {
     /// The tombstones of each key, and its mark of garbage collection, which may be empty.
     pub(crate) keys: Vec<(KeyTombstones, Bytes)>,
+    /// Whether the scan has skipped busy keys.
+    pub(crate) has_skipped: bool,
     /// The row at which to continue. `None` at the end of the vnode.
     pub(crate) next: Option<Vec<u8>>,
     /// What was read, see [`rate_limit_bytes`].
@@ -304,20 +307,20 @@ impl<W> Replica<W> {
         from: Option<Vec<u8>>,
         count: usize,
     ) -> Result<(Vec<KeyTombstones>, Option<Vec<u8>>), Refusal> {
-        let IndexPage { keys, next, .. } = self.marked_tombstones_of(vnode, from, count, false)?;
+        let IndexPage { keys, next, .. } =
+            self.marked_tombstones_of(vnode, from, count, IndexScan::default())?;
         let tombstones = keys.into_iter().map(|(entry, _)| entry);
         Ok((tombstones.filter(|entry| !entry.expired).collect(), next))
     }
 
     /// Like [`Replica::tombstones_of`], with the marks of garbage collection. For a key without
-    /// tombstones, returns its expired values. `expired_first` says what to return for a key with
-    /// both. Alternate between the two, because a key in constant use always has both.
+    /// tombstones, returns its expired values.
     pub(crate) fn marked_tombstones_of(
         &mut self,
         vnode: VnodeId,
         from: Option<Vec<u8>>,
         count: usize,
-        expired_first: bool,
+        scan: IndexScan,
     ) -> Result<IndexPage, Refusal> {
         let prefix = keys::vnode_prefix(vnode);
         let end = keys::end_of(&prefix);
@@ -345,11 +348,16 @@ impl<W> Replica<W> {
         }
         scanned.map_err(|e| unreadable(&e))?;
         let mut tombstones = Vec::with_capacity(rows.len());
-        let (mut units, mut bytes) = (2 * count, 0);
+        let (mut units, mut bytes, mut cleared) = (2 * count, 0, Batch::new());
         for (row, mark) in &rows {
             if units == 0 {
                 next = Some(row.to_vec());
                 break;
+            }
+            if scan.skips(mark) {
+                cleared.put(Family::Tombstones, row.clone(), Bytes::new());
+                bytes += row.len() as u64;
+                continue;
             }
             let Some((bucket, key)) = keys::of_tombstones(row) else {
                 continue;
@@ -361,7 +369,7 @@ impl<W> Replica<W> {
             units = units.saturating_sub(cost_of(&record));
             bytes += rate_limit_bytes(row, &record);
             let mut dots = DotSet::new();
-            if expired_first || record.tombstones().is_empty() {
+            if scan.expired_first || record.tombstones().is_empty() {
                 dots = expiry::expired(&record, self.wall_clock.expired_up_to_ms);
             }
             let expired = !dots.is_empty();
@@ -382,8 +390,13 @@ impl<W> Replica<W> {
             };
             tombstones.push((entry, mark.clone()));
         }
+        let has_skipped = !cleared.is_empty();
+        if has_skipped {
+            self.commit_numbered(cleared, DurabilityLevel::Written);
+        }
         Ok(IndexPage {
             keys: tombstones,
+            has_skipped,
             next,
             bytes,
         })

@@ -112,6 +112,8 @@ impl<W> Replica<W> {
             } else {
                 batch.delete(Family::Tombstones, row);
             }
+        } else if after.has_tombstones && before.digest != after.digest {
+            self.put_busy_mark(keys::tombstones(id, bucket, key), record, batch);
         }
     }
 

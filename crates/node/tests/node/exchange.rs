@@ -80,8 +80,9 @@ fn every_pair_of_replicas_is_compared_in_turn() {
     let mut c = Cluster::at_rest(3, limits);
     let record = record_with(&[(foreign(1), "v")], &[]);
     c.store_record(2, "k", &record);
-    // The wait before each pair's turn is random, up to half as long again.
-    c.run_for(6 * SECOND);
+    // The wait before each pair's turn is random, up to half as long again. The pair then compares
+    // a second time before it exchanges.
+    c.run_for(7 * SECOND);
     assert!(c.all_have(&[0, 1, 2], "k", &record));
 }
 

@@ -50,6 +50,7 @@ mod missing_values;
 mod new_disks;
 mod operations;
 mod orders;
+mod overload;
 mod overwrite_costs;
 mod overwrites;
 mod ownership;

@@ -1,5 +1,7 @@
 //! The write amplification of overwrites, and the cost of their garbage collection, at two sizes.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate_causal::{Dot, DotCache, Record};
 use quorate_node::{LEVELS, Limits};
@@ -449,4 +451,101 @@ fn a_drop_deletes_the_purge_markers() {
         c.run_for(5 * SECOND);
         assert_eq!(purge_markers(&c), 0);
     }
+}
+
+// ---- Busy keys ----
+
+/// Keys of one partition whose passes begin a quarter of an interval late. So if a test overwrites
+/// them in interval 0 and in each later one, pass `n` lies well inside of interval `n`.
+fn busy_keys(c: &Cluster, count: usize) -> Vec<String> {
+    keys_where(count, |key| c.vnode(key).partition.0 == 2)
+}
+
+fn gc_interval() -> Duration {
+    with_gc().tombstone_gc_interval
+}
+
+#[test]
+fn busy_keys_are_skipped_in_most_passes_and_purged_once_at_rest() {
+    let mut c = Cluster::at_rest(3, with_gc());
+    let (keys, value) = (busy_keys(&c, 10), "v".repeat(1_000));
+    let read_bytes = |c: &Cluster| c.disks.iter().map(|disk| disk.read_bytes()).sum::<u64>();
+    write_all(&mut c, 0, &keys, |key| put(key, &value));
+    let (mut with_requests, mut with_reads) = (Vec::new(), Vec::new());
+    for pass in 0..=26 {
+        write_all(&mut c, 0, &keys, |key| put(key, &value));
+        let (before, mut has_asked) = (read_bytes(&c), false);
+        c.run_without(gc_interval(), |e| {
+            let asked = e.as_maintenance();
+            has_asked |= matches!(asked, Some(MaintenanceRequest::ConfirmTombstones(_)));
+            has_asked |= is_purge(e);
+            false
+        });
+        with_requests.extend(has_asked.then_some(pass));
+        with_reads.extend((read_bytes(&c) - before >= value.len() as u64).then_some(pass));
+    }
+    // The first primary confirms the keys twice, and tries to purge them. Another one may ask, too.
+    assert!((3..=8).contains(&with_requests.len()), "{with_requests:?}");
+    assert_eq!(with_reads, with_requests);
+    assert!(collect(&mut c) <= 2, "the keys are still skipped");
+}
+
+#[test]
+fn a_busy_key_is_purged_as_soon_after_its_delete_as_any_other() {
+    let [at_rest, busy] = [1, 3].map(|puts| {
+        let mut c = Cluster::at_rest(3, with_gc());
+        for _ in 0..puts {
+            c.store(0, put(KEY, "v"));
+        }
+        c.store(0, delete(KEY));
+        let steps = (1..50).find(|_| {
+            c.run_for(100 * MS);
+            c.is_gone(KEY)
+        });
+        steps.expect("the key is purged")
+    });
+    assert_eq!(busy, at_rest);
+}
+
+/// Tombstones are not in the Merkle trees, so no exchange would bring it.
+#[test]
+fn a_missed_tombstone_of_a_busy_key_arrives_within_twelve_passes() {
+    let mut c = Cluster::at_rest(3, with_gc());
+    let (key, missed) = (busy_keys(&c, 1).remove(0), foreign(1_000));
+    let [first, second, third] = c.primaries(&key);
+    c.store_record_on([first, second], &key, &record_with(&[], &[missed]));
+    let arrived = (0..20).find(|pass: &u64| {
+        let overwrite = record_with(&[(foreign(pass + 2), "v")], &[foreign(pass + 1)]);
+        c.store_record_on(0..3, &key, &overwrite);
+        c.run_for(gc_interval());
+        c.record(third, &key).tombstones().contains(missed)
+    });
+    assert!(arrived.is_some_and(|pass| pass <= 12), "{arrived:?}");
+}
+
+/// Without the dot cache, each overwrite adds a tombstone interval. A record that waited for the
+/// twelfth pass would have those of 13 passes.
+#[test]
+fn the_record_of_a_busy_key_stays_bounded() {
+    const OVERWRITES: usize = 30;
+    let limits = Limits {
+        dot_cache_bytes: 0,
+        ..with_gc()
+    };
+    let mut c = Cluster::at_rest(3, limits);
+    let keys = busy_keys(&c, 2);
+    let [young, old] = [(); 2].map(|()| {
+        let mut intervals_max = 0;
+        for _ in 0..15 {
+            for _ in 0..OVERWRITES {
+                write_all(&mut c, 0, &keys, |key| put(key, "v"));
+            }
+            let intervals = raw(&c, 0, &keys[0]).tombstones().interval_count();
+            intervals_max = intervals.max(intervals_max);
+            c.run_for(gc_interval());
+        }
+        intervals_max
+    });
+    assert!((OVERWRITES..8 * OVERWRITES).contains(&young), "{young}");
+    assert!(old <= young + OVERWRITES, "{young} and {old} intervals");
 }

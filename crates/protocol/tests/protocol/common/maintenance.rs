@@ -71,6 +71,7 @@ pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 13] {
             MaintenanceRequest::Parts(PartsRequest {
                 vnode: VNODE,
                 ranges: vec![(0, 0), (0xab << 56, 1)],
+                is_routine: None,
             }),
         ),
         (
@@ -92,6 +93,7 @@ pub(crate) fn requests() -> [(&'static str, MaintenanceRequest); 13] {
             MaintenanceRequest::Reconcile(Reconcile {
                 vnode: VNODE,
                 records: vec![record(&[1, 0, 0]), record(&[])],
+                is_routine: None,
             }),
         ),
         (
