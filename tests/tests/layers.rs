@@ -96,7 +96,7 @@ fn crdt() {
 fn gateway() {
     assert_layers("gateway", &[], &["shared", "http redis"]);
     let shared = &[
-        "backend listener min_rate shares tls",
+        "backend listener min_rate run_queue shares tls",
         "access limits",
         "connections quotas",
         "notify",
@@ -159,7 +159,7 @@ fn server() {
     let layers = &["host levels", "config", "observe setup", "run", "dev"];
     assert_layers("server", &[], layers);
     let run = &[
-        "access event start_error",
+        "access event full_flows start_error",
         "backend data_dir frontends host_sample peers",
         "backups supervision",
         "driver",

@@ -79,7 +79,7 @@ pub use http::request::request_id::REQUEST_ID;
 pub use http::serve::serve;
 pub use redis::{CommandCount, Outcome, RedisStats, serve_redis};
 pub use shared::access::{AccessRules, Routes};
-pub use shared::backend::{Backend, BoxFuture, Experiment, no_experiments};
+pub use shared::backend::{Backend, BoxFuture, Experiment, Origin, no_experiments};
 pub use shared::connections::{ConnectionStats, DRAIN_TIME_MAX};
 pub use shared::limits::Limits;
 pub use shared::listener::Listener;

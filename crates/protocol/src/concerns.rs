@@ -221,6 +221,8 @@ fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<String> {
             maintenance.corrupt_keys
         ));
     }
+    let overload = reported.traffic.overload.iter();
+    concerns.extend(overload.flat_map(|overload| overload.concerns(name)));
     let certificate = &reported.certificate;
     if certificate.is_due(reported.clock_s) {
         concerns.push(format!(

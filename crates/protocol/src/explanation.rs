@@ -289,6 +289,9 @@ pub struct Traffic {
     /// also count in the other numbers.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub redis: Option<crate::RedisTraffic>,
+    /// Absent unless the node is overloaded.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub overload: Option<crate::Overload>,
 }
 
 /// A slow request of a client.

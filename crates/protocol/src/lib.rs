@@ -16,6 +16,7 @@ mod codec;
 mod concerns;
 mod coverage;
 mod explanation;
+mod fair_queue;
 mod flow;
 mod health;
 mod ids;
@@ -29,6 +30,7 @@ mod node_set;
 mod notify;
 #[cfg(feature = "openapi")]
 mod openapi;
+mod overload;
 mod overview;
 mod progress;
 mod quorum_timeout;
@@ -61,6 +63,7 @@ pub use explanation::{
     ExplainedReplica, ExplainedStep, Explanation, LargestGroup, LargestPartition, NodeStatus,
     NonMember, PendingHints, SlowReport, Traffic, UndatedKeys,
 };
+pub use fair_queue::FairQueue;
 pub use flow::Flow;
 pub use health::{HealthReport, Suspicion, Symptom};
 pub use ids::{BucketId, RequestId, VnodeId};
@@ -94,6 +97,7 @@ pub use notify::{
 };
 #[cfg(feature = "openapi")]
 pub use openapi::OptionalQuorum;
+pub use overload::Overload;
 pub use overview::{NodeOverview, NodeState, Overview, ReportedStatus};
 pub use progress::{LayoutPart, LayoutProgress, LayoutStage, NodeProgress};
 pub use quorum_timeout::{QuorumCause, QuorumTimeout};

@@ -384,6 +384,8 @@ pub enum Mutant {
     PurgeUnconfirmed,
     /// Nodes have no admission control.
     AdmitAll,
+    /// An overloaded node defers no background work.
+    DeferNothing,
     /// A node starts with stored sums of its Merkle trees, although commits have followed them.
     TrustOldSums,
     /// A range delete of records covers their whole partition (against rule R6).
@@ -404,7 +406,7 @@ impl Mutant {
     #[must_use]
     pub fn profile(self) -> Profile {
         match self {
-            Mutant::AdmitAll => Profile::OVERLOAD,
+            Mutant::AdmitAll | Mutant::DeferNothing => Profile::OVERLOAD,
             Mutant::LetAllVote => Profile::focused(Focus::LostRecords),
             Mutant::ForgetCommits | Mutant::RestoreAll => Profile::focused(Focus::Rollbacks),
             Mutant::AdoptWithoutTombstones => Profile::focused(Focus::LateMerges),

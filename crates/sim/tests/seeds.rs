@@ -280,6 +280,7 @@ test_mutants! {
         AdoptWithoutTombstones
         HideRemovals
         AdmitAll
+        DeferNothing
 }
 
 fn is_caught(mutant: Mutant, seeds: u64) {

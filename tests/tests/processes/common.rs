@@ -1,11 +1,11 @@
-//! What several modules need: a gateway, and nodes for Redis clients.
+//! What several modules need: a gateway, nodes for Redis clients, and clients with tokens.
 
 use std::io::Write as _;
 use std::net::TcpStream;
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_tests::{Cluster, Process, START_MAX, free_address, is_ok, wait_until};
+use quorate_tests::{Cluster, Process, START_MAX, free_address, http, is_ok, wait_until};
 
 /// How long a gateway may take to become ready.
 const READY_MAX: Duration = Duration::from_secs(20);
@@ -44,4 +44,47 @@ pub(crate) fn ask_redis(address: &str, commands: &str) -> String {
     let commands = format!("{commands}QUIT\r\n");
     client.write_all(commands.as_bytes()).unwrap();
     std::io::read_to_string(client).unwrap()
+}
+
+/// Creates a credential that may read and write all buckets. Returns its token.
+pub(crate) fn create_token(cluster: &Cluster, name: &str) -> String {
+    let created = cluster.ok(&["access", "create", name, "--role", "write"]);
+    created.text().trim().to_owned()
+}
+
+/// An HTTP client of one node, with a token and a keep-alive connection. Paths begin with the
+/// bucket. A request returns its status, or the error as text.
+pub(crate) struct TokenClient {
+    agent: ureq::Agent,
+    buckets_url: String,
+    authorization: String,
+}
+
+impl TokenClient {
+    pub(crate) fn new(cluster: &Cluster, node: u16, token: &str) -> TokenClient {
+        TokenClient {
+            agent: http(),
+            buckets_url: format!("{}/v1/buckets", cluster.origin(node)),
+            authorization: format!("Bearer {token}"),
+        }
+    }
+
+    pub(crate) fn get(&self, path: &str) -> Result<u16, String> {
+        let request = self.agent.get(format!("{}/{path}", self.buckets_url));
+        status_of(request.header("authorization", &self.authorization).call())
+    }
+
+    pub(crate) fn put(&self, path: &str) -> Result<u16, String> {
+        let request = self.agent.put(format!("{}/{path}", self.buckets_url));
+        let request = request.header("authorization", &self.authorization);
+        status_of(request.send("v"))
+    }
+}
+
+/// Reads the whole body, because the agent would otherwise close the connection.
+fn status_of(answer: Result<ureq::http::Response<ureq::Body>, ureq::Error>) -> Result<u16, String> {
+    let mut answer = answer.map_err(|error| error.to_string())?;
+    let body = answer.body_mut().read_to_vec();
+    body.map_err(|error| error.to_string())?;
+    Ok(answer.status().as_u16())
 }

@@ -11,6 +11,7 @@ use axum::http::header::{
 };
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
+use quorate_protocol::Refusal;
 use tracing::Instrument as _;
 
 use super::gateway::{Gateway, ValuesCharged, discard};
@@ -24,6 +25,7 @@ use super::routes::{batch, buckets, cluster, experiment, keys, listing, openapi,
 use crate::shared::access::{AccessRules, Sender};
 use crate::shared::backend::Backend;
 use crate::shared::limits::Limits;
+use crate::shared::run_queue::Begun;
 use crate::shared::shares::Client;
 
 /// Values are untrusted bytes, but they have the same origin as the console. With this policy, a
@@ -147,8 +149,8 @@ async fn serve(
 }
 
 async fn handle(gateway: &Gateway, parts: &Parts, mut body: Body) -> Result<Response, Problem> {
-    let route = match checked_route(gateway, parts, &mut body).await {
-        Ok(route) => route,
+    let (route, _begun) = match admit(gateway, parts, &mut body).await {
+        Ok(admitted) => admitted,
         Err(problem) => {
             discard(&parts.headers, body);
             return Err(problem);
@@ -184,17 +186,22 @@ async fn handle(gateway: &Gateway, parts: &Parts, mut body: Body) -> Result<Resp
     }
 }
 
-/// The route of a request, if it takes all inputs of the request.
-async fn checked_route<'a>(
+/// The route of a request, if the request is not shed, and if the route takes all its inputs.
+async fn admit<'a>(
     gateway: &Gateway,
     parts: &'a Parts,
     body: &mut Body,
-) -> Result<Route<'a>, Problem> {
+) -> Result<(Route<'a>, Option<Begun>), Problem> {
     let route = Route::of(parts)?;
+    let mut begun = None;
+    if matches!(route, Route::Key(..) | Route::List(_) | Route::Batch) {
+        let admitted = gateway.backend.begin_or_shed().await;
+        begun = Some(admitted.ok_or(Refusal::Overloaded)?);
+    }
     if let Some(inputs) = route.inputs() {
         inputs
             .check(parts, body, gateway.limits.rate_window)
             .await?;
     }
-    Ok(route)
+    Ok((route, begun))
 }

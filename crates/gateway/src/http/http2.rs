@@ -18,9 +18,11 @@ use bytes::Bytes;
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::Watcher;
 use tokio::io::{AsyncRead, AsyncWrite};
+
+use crate::shared::run_queue;
 
 /// The maximum size of the headers of one request.
 const HEADER_BYTES_MAX: u32 = 64 << 10;
@@ -31,6 +33,16 @@ const STREAMS_MAX: u32 = 32;
 /// The size of the pieces in which responses are sent. A client that takes a piece in each
 /// `idle_max` makes progress.
 const PIECE_BYTES: usize = 64 << 10;
+
+/// Runs the task of each request under the run queue of its connection.
+#[derive(Clone)]
+struct StreamExecutor;
+
+impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for StreamExecutor {
+    fn execute(&self, future: F) {
+        tokio::spawn(run_queue::inherit(future));
+    }
+}
 
 /// The requests on a connection.
 #[derive(Default)]
@@ -162,7 +174,7 @@ where
             }
         })
     };
-    let connection = http2::Builder::new(TokioExecutor::new())
+    let connection = http2::Builder::new(StreamExecutor)
         .timer(TokioTimer::new())
         .max_header_list_size(HEADER_BYTES_MAX)
         .max_concurrent_streams(STREAMS_MAX)

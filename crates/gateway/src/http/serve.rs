@@ -69,7 +69,7 @@ pub async fn serve<F>(
     let (closes, closing) = watch::channel(false);
     let connect = |stream, client, place| {
         let server = (&router, &limits, &tls, &closing);
-        connect(stream, client, place, server, open.watcher());
+        connect(stream, client, place, server, open.watcher())
     };
     let too_many = tls.is_none().then_some(TOO_MANY);
     accept(listener, &limits, &stats, too_many, shutdown, connect).await;
@@ -84,18 +84,18 @@ pub async fn serve<F>(
     }
 }
 
-/// Serves a connection in its own task.
+/// Serves a connection.
 fn connect(
     stream: TcpStream,
     client: Client,
     place: OpenConnection,
     (router, limits, tls, closing): (&Router, &Limits, &Option<Arc<Tls>>, &watch::Receiver<bool>),
     watcher: Watcher,
-) {
+) -> impl Future<Output = ()> + use<> {
     let stream = MinRateStream::new(stream, limits.rate_window, limits.bytes_per_second_min);
     let (router, idle_max, tls) = (router.clone(), limits.idle_max, tls.clone());
     let (stats, closing) = (Arc::clone(&place.stats), closing.clone());
-    tokio::spawn(async move {
+    async move {
         let respond = move |request: hyper::Request<Incoming>| {
             let mut request = request.map(Body::new);
             request.extensions_mut().insert(client);
@@ -144,7 +144,7 @@ fn connect(
         if is_timeout {
             place.stats.count_timeout();
         }
-    });
+    }
 }
 
 async fn serve_http1<I, R, F>(

@@ -1,12 +1,18 @@
 //! Role-based access control: checks each store request against the token of its client.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_access::{Credential, Denied, audit};
 use quorate_protocol::{Answer, Flow, Get, Header, Options, Refusal, Request};
 
-use super::backend::{Backend, Experiment};
+use super::backend::{Backend, Experiment, Origin};
+use super::run_queue::{self, Begun};
 use super::shares::{Client, Payer, Shares};
+
+/// A shed request that has not waited in a queue is answered after this time. Otherwise clients
+/// that retry at once would keep the thread busy with refusals.
+const REFUSAL_DELAY: Duration = Duration::from_millis(20);
 
 /// Who may use a gateway.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -172,13 +178,40 @@ impl RestrictedBackend {
         // If the client leaves, this future is dropped, and the place is free again.
         let mut place = self.requests.share(self.client);
         if !is_status && !place.grow(1) {
+            self.backend.count_shed();
             return Answer::Refused(Refusal::Overloaded);
         }
-        let flow = match &self.sender {
+        let origin = Origin {
+            flow: self.flow(),
+            frontend_time: run_queue::take_time(),
+        };
+        let _begun = run_queue::begin(origin.flow);
+        self.backend.call_for(origin, header, request).await
+    }
+
+    fn flow(&self) -> Flow {
+        match &self.sender {
             Some(sender) => Flow::of(&*sender.name, self.prefers_backpressure),
             None => Flow::of(&self.client, self.prefers_backpressure),
-        };
-        self.backend.call_for(flow, header, request).await
+        }
+    }
+
+    /// Marks the current task as working on a request, until the result is dropped.
+    pub(crate) fn begin(&self) -> Begun {
+        run_queue::begin(self.flow())
+    }
+
+    /// Begins a read or a write of which only the head was read. Returns `None` if it is shed.
+    pub(crate) async fn begin_or_shed(&self) -> Option<Begun> {
+        let flow = self.flow();
+        if !run_queue::sheds(flow) {
+            if !self.backend.sheds(flow) {
+                return Some(self.begin());
+            }
+            tokio::time::sleep(REFUSAL_DELAY).await;
+        }
+        self.backend.count_shed();
+        None
     }
 
     /// Begins an experiment, or returns the one under way. A token needs the role `metrics`, as for

@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_access::{Credential, Denied};
 use quorate_protocol::{Answer, Flow, Header, Refusal, Request};
@@ -11,6 +12,16 @@ use serde::{Deserialize, Serialize};
 
 /// A result that is still to come.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// The client of a request, for fair queueing.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Origin {
+    /// The client's flow.
+    pub flow: Flow,
+    /// The time that the frontend has spent on the client's connection since its previous request,
+    /// for example to encode the answer.
+    pub frontend_time: Duration,
+}
 
 /// Carries out requests: a node in this process, or a client of a remote cluster.
 ///
@@ -25,9 +36,18 @@ pub trait Backend: Send + Sync + 'static {
     fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Answer>;
 
     /// Like [`Backend::call`], for a backend with fair queueing among its clients.
-    fn call_for(&self, _flow: Flow, header: Header, request: Request) -> BoxFuture<'_, Answer> {
+    fn call_for(&self, _origin: Origin, header: Header, request: Request) -> BoxFuture<'_, Answer> {
         self.call(header, request)
     }
+
+    /// Whether the backend would shed a read or a write of this flow. The gateway then sheds it
+    /// before it reads the body.
+    fn sheds(&self, _flow: Flow) -> bool {
+        false
+    }
+
+    /// The gateway has shed a request that the backend has not seen. This is for metrics.
+    fn count_shed(&self) {}
 
     /// Whether requests can be served now.
     ///

@@ -8,10 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use quorate_protocol::Flow;
 use tokio::net::TcpStream;
 
 use super::limits::Limits;
 use super::listener::Listener;
+use super::run_queue::RunQueue;
 use super::shares::{Client, Share};
 
 /// How long current requests may continue after a shutdown begins. This is longer than the default
@@ -131,20 +133,21 @@ impl Drop for OpenConnection {
     }
 }
 
-/// Accepts connections until `shutdown` completes. `connect` serves each of them in a task of its
-/// own.
+/// Accepts connections until `shutdown` completes. The future that `connect` returns serves a
+/// connection. It runs in a task of its own, under the frontend's [`RunQueue`].
 ///
 /// A client gets the text `too_many` if the frontend, or the client, has too many connections. It
 /// is `None` if clients expect TLS, because they could not read it. After an error of `accept` (too
 /// many open files), it pauses and tries again.
-pub(crate) async fn accept(
+pub(crate) async fn accept<F: Future<Output = ()> + Send + 'static>(
     listener: impl Into<Listener>,
     limits: &Limits,
     stats: &Arc<ConnectionStats>,
     too_many: Option<&str>,
     shutdown: impl Future<Output = ()>,
-    mut connect: impl FnMut(TcpStream, Client, OpenConnection),
+    mut connect: impl FnMut(TcpStream, Client, OpenConnection) -> F,
 ) {
+    let run_queue = Arc::new(RunQueue::default());
     let mut listener = listener.into();
     let slots = limits.connections();
     let mut logged_at: Option<Instant> = None;
@@ -183,7 +186,8 @@ pub(crate) async fn accept(
         stats.open.fetch_add(1, Ordering::Relaxed);
         stats.accepted.fetch_add(1, Ordering::Relaxed);
         let stats = Arc::clone(stats);
-        connect(stream, client, OpenConnection { _slot: slot, stats });
+        let serve = connect(stream, client, OpenConnection { _slot: slot, stats });
+        tokio::spawn(run_queue.schedule(Flow::of(&Some(client), false), serve));
     }
 }
 

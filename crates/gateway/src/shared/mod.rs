@@ -4,6 +4,7 @@
 //! - `listener`, `connections`, `tls` and `min_rate` accept connections and watch them.
 //! - `limits` has the limits of a frontend. `shares` divides them between addresses, and `quotas`
 //!   between credentials.
+//! - `run_queue` divides the time of the thread.
 
 pub(crate) mod access;
 pub(crate) mod backend;
@@ -13,5 +14,6 @@ pub(crate) mod listener;
 pub(crate) mod min_rate;
 pub(crate) mod notify;
 pub(crate) mod quotas;
+pub(crate) mod run_queue;
 pub(crate) mod shares;
 pub(crate) mod tls;

@@ -17,4 +17,5 @@ mod redis_info;
 mod requests;
 mod response_memory;
 mod sessions;
+mod shedding;
 mod watches;

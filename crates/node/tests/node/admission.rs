@@ -19,6 +19,15 @@ struct Model {
     stall_ms: Range<u64>,
     prefers_backpressure: bool,
     value_bytes: usize,
+    /// How long one request of each client blocks the thread.
+    costs_ms: [u64; 2],
+    blocked_until_ms: u64,
+    /// After the driver has begun a request, it has no time for another one for so long.
+    begin_pause_ms: u64,
+    next_begin_ms: u64,
+    /// In a closed loop: the most requests that a client has outstanding.
+    outstanding_max: Option<u64>,
+    outstanding: [u64; 2],
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -29,6 +38,15 @@ struct Outcome {
 }
 
 impl Model {
+    fn flow(&self, client: usize) -> Flow {
+        Flow::of(&client, self.prefers_backpressure)
+    }
+
+    fn full_flows(&self) -> Vec<Flow> {
+        let now = Time(self.now_ms * 1_000);
+        self.admission.full_flows(now).collect()
+    }
+
     /// Lets two clients send so many requests a second.
     fn run(&mut self, ms: u64, rates: [u64; 2]) -> [Outcome; 2] {
         let mut outcomes = [Outcome::default(); 2];
@@ -37,15 +55,22 @@ impl Model {
             self.now_ms += 1;
             let (ms, now) = (self.now_ms, Time(self.now_ms * 1_000));
             for (client, rate) in rates.into_iter().enumerate() {
-                let flow = Flow::of(&client, self.prefers_backpressure);
-                let demand = Demand::of(flow, &Header::default(), &request).unwrap();
-                for _ in (ms - 1) * rate / 1_000..ms * rate / 1_000 {
+                let demand = Demand::of(self.flow(client), &Header::default(), &request).unwrap();
+                let room = self.outstanding_max.unwrap_or(u64::MAX) - self.outstanding[client];
+                for _ in 0..room.min(ms * rate / 1_000 - (ms - 1) * rate / 1_000) {
                     self.admission.push(now, demand, (client, ms));
+                    self.outstanding[client] += 1;
                 }
             }
             for _ in (0..2).filter(|_| !self.stall_ms.contains(&ms)) {
-                if self.admitted.front().is_some_and(|(_, due, _)| *due <= ms) {
+                let is_due = self.admitted.front().is_some_and(|(_, due, _)| *due <= ms);
+                if is_due && self.blocked_until_ms <= ms {
                     let ((client, since), _, permit) = self.admitted.pop_front().unwrap();
+                    let cost_ms = self.costs_ms[client];
+                    self.blocked_until_ms = ms + cost_ms;
+                    self.outstanding[client] -= 1;
+                    self.admission
+                        .charge(&permit, Duration::from_millis(cost_ms));
                     self.admission
                         .finish(now, permit, &Answer::Keys(Vec::new()));
                     let outcome = &mut outcomes[client];
@@ -53,13 +78,17 @@ impl Model {
                     outcome.latency_ms_max = outcome.latency_ms_max.max(ms - since);
                 }
             }
-            while let Some(verdict) = self.admission.poll(now) {
+            while let Some(verdict) = self.admission.poll(now, self.next_begin_ms <= ms) {
                 match verdict {
                     Verdict::Admitted(request, permit) => {
+                        self.next_begin_ms = ms + self.begin_pause_ms;
                         self.admitted
                             .push_back((request, ms + self.base_latency_ms, permit));
                     }
-                    Verdict::Shed((client, _)) => outcomes[client].shed += 1,
+                    Verdict::Shed((client, _)) => {
+                        self.outstanding[client] -= 1;
+                        outcomes[client].shed += 1;
+                    }
                 }
             }
         }
@@ -82,6 +111,87 @@ fn overload_sheds_only_the_greedy_client_and_keeps_the_latency_low() {
     );
     model.run(2_000, [1_000, 50]);
     assert_eq!(model.admission.limit(), None);
+}
+
+/// If the limit counted requests, 64 heavy ones would be in flight, and take half a second.
+#[test]
+fn a_few_heavy_requests_fill_the_limit() {
+    let mut model = Model {
+        costs_ms: [8, 0],
+        outstanding_max: Some(300),
+        ..Model::default()
+    };
+    model.run(8_000, [2_000, 50]);
+    let [heavy, cheap] = model.run(5_000, [2_000, 50]);
+    assert!(model.admitted.len() <= 16, "{}", model.admitted.len());
+    assert!(
+        (300..330).contains(&heavy.served),
+        "half of the time: {heavy:?}"
+    );
+    assert!(cheap.shed == 0 && cheap.latency_ms_max < 100, "{cheap:?}");
+}
+
+#[test]
+fn the_busiest_flow_takes_the_most_time_and_need_not_send_the_most_requests() {
+    for (heavy, costs_ms, rates) in [(0, [8, 1], [50, 100]), (1, [1, 8], [100, 50])] {
+        let mut model = Model {
+            costs_ms,
+            ..Model::default()
+        };
+        model.run(2_500, rates);
+        let (flow, percent) = model.admission.busiest_flow().unwrap();
+        assert_eq!(flow, model.flow(heavy));
+        assert!((75..=85).contains(&percent), "{percent} %");
+    }
+}
+
+/// In both cases, the queue is never empty, and requests wait longer than its target.
+#[test]
+fn a_busy_driver_sheds_a_flood_but_not_a_client_with_64_requests() {
+    for (outstanding, is_shed) in [(64, false), (300, true)] {
+        let mut model = Model {
+            begin_pause_ms: 2,
+            outstanding_max: Some(outstanding),
+            ..Model::default()
+        };
+        let [client, _] = model.run(3_000, [10_000, 0]);
+        assert!(client.latency_ms_max > 100, "{client:?}");
+        assert_eq!(client.shed > 0, is_shed, "{client:?}");
+    }
+}
+
+#[test]
+fn only_a_greedy_flow_without_backpressure_is_full() {
+    for prefers_backpressure in [false, true] {
+        let mut model = Model {
+            begin_pause_ms: 2,
+            prefers_backpressure,
+            ..Model::default()
+        };
+        model.run(300, [2_000, 50]);
+        assert!(model.full_flows().is_empty(), "a burst");
+        assert!(model.run(3_700, [2_000, 50])[0].shed > 0);
+        let greedy = (!prefers_backpressure).then_some(model.flow(0));
+        assert_eq!(model.full_flows(), Vec::from_iter(greedy));
+    }
+}
+
+/// All small requests together take less time than one batch.
+#[test]
+fn small_requests_do_not_wait_behind_the_large_batches_of_their_flow() {
+    let (mut admission, now) = (Admission::default(), Time::default());
+    let (large, small) = (8 * MS, MS / 100);
+    for (writes, cost, count) in [(33, large, 10), (1, small, 100)] {
+        let request = batch(&vec![put(KEY, "v"); writes]);
+        let demand = Demand::of(Flow::default(), &Header::default(), &request).unwrap();
+        (0..count).for_each(|_| admission.push(now, demand, cost));
+    }
+    let mut costs: Vec<Duration> = Vec::new();
+    while let Some(Verdict::Admitted(cost, permit)) = admission.poll(now, true) {
+        admission.charge(&permit, cost);
+        costs.push(cost);
+    }
+    assert_eq!(costs[101..], [large; 9]);
 }
 
 #[test]

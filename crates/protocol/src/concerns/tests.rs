@@ -2,7 +2,7 @@ use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 
 use super::*;
 use crate::{
-    BackupStatus, CertificateTimes, LargestGroup, LargestPartition, NodeStatus, Overview,
+    BackupStatus, CertificateTimes, LargestGroup, LargestPartition, NodeStatus, Overload, Overview,
     UndatedKeys,
 };
 
@@ -400,4 +400,41 @@ fn a_clock_an_hour_off_is_named_with_the_remedy() {
         &Overview::new(&single, &layout(1), NOW).concerns,
         &["node-1 and this machine", "1h"],
     );
+}
+
+#[test]
+fn a_node_that_sheds_is_named_with_its_busiest_client() {
+    let sheds = |credential: Option<&str>| {
+        concerns_of(|status| {
+            status.nodes[1].traffic.overload = Some(Overload {
+                refused: 1_234,
+                busiest_percent: 87,
+                busiest_credential: credential.map(str::to_owned),
+                ..Overload::default()
+            });
+        })
+    };
+    one(
+        &sheds(Some("shop")),
+        &["node-2 is overloaded", "1234 requests", "'shop' takes 87 %"],
+    );
+    one(&sheds(None), &["without a credential takes 87 %"]);
+}
+
+#[test]
+fn deferred_work_that_runs_despite_an_overload_is_a_concern_of_its_own() {
+    let runs_deferred_work = |refused| {
+        concerns_of(|status| {
+            status.nodes[2].traffic.overload = Some(Overload {
+                refused,
+                runs_deferred_work: true,
+                ..Overload::default()
+            });
+        })
+    };
+    one(
+        &runs_deferred_work(0),
+        &["node-3 is overloaded", "deferred work", "add nodes"],
+    );
+    assert_eq!(runs_deferred_work(5).len(), 2);
 }

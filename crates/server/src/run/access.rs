@@ -16,7 +16,8 @@ use std::{fs, io};
 use bytes::Bytes;
 use quorate_access::{ACCESS_KEY, AccessTable, Credential, Denied, has_all_roles};
 use quorate_protocol::{
-    Answer, CLUSTER_BUCKET, Get, Header, KeyAnswer, KeyContent, Options, Quorum, Refusal, Request,
+    Answer, CLUSTER_BUCKET, Flow, Get, Header, KeyAnswer, KeyContent, Options, Quorum, Refusal,
+    Request,
 };
 use quorate_trust::replace_file;
 use tokio::sync::{Notify, watch};
@@ -126,6 +127,15 @@ impl Access {
     pub(crate) fn of_token(&self, token: &str) -> Result<Arc<Credential>, Denied> {
         self.find(|table| table.holder_of_token(token, now_s()))
             .map(Arc::new)
+    }
+
+    /// The name of the credential that a flow belongs to.
+    pub(crate) fn name_of(&self, flow: Flow) -> Option<String> {
+        let known = self.known.borrow();
+        let all = known.as_ref()?.table.all();
+        let mut names = all.into_iter().map(|credential| &credential.name);
+        let name = names.find(|name| Flow::of(name, flow.prefers_backpressure) == flow);
+        name.cloned()
     }
 
     fn find(

@@ -4,12 +4,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use quorate_access::{Credential, Denied};
-use quorate_gateway::{Backend, BoxFuture, Experiment, no_experiments};
+use quorate_gateway::{Backend, BoxFuture, Experiment, Origin, no_experiments};
 use quorate_protocol::{Answer, Flow, Header, QuorumTimeout, Refusal, Request};
 use tokio::sync::oneshot;
 
 use super::access::Access;
 use super::event::{Event, Events, HttpRequest};
+use super::full_flows::FullFlows;
 use crate::host::experiments::ExperimentClient;
 use crate::observe::metrics::Metrics;
 
@@ -40,6 +41,7 @@ impl Readiness {
 pub(crate) struct LocalNode {
     pub(crate) events: Events,
     pub(crate) readiness: Readiness,
+    pub(crate) full_flows: FullFlows,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) access: Access,
     /// Sends experiments to the [`DevCluster`](crate::DevCluster). `None` in all other clusters.
@@ -47,10 +49,16 @@ pub(crate) struct LocalNode {
 }
 
 impl LocalNode {
-    /// Asks the node. `flow` is `None` if the node itself asks.
-    pub(crate) async fn ask(&self, header: Header, request: Request, flow: Option<Flow>) -> Answer {
-        let is_exempt = flow.is_none() || matches!(request, Request::Status);
+    /// Asks the node. `origin` is `None` if the node itself asks.
+    pub(crate) async fn ask(
+        &self,
+        header: Header,
+        request: Request,
+        origin: Option<Origin>,
+    ) -> Answer {
+        let is_exempt = origin.is_none() || matches!(request, Request::Status);
         let Some(slot) = self.events.reserve_http_slot(is_exempt) else {
+            self.metrics.shed_early();
             return Answer::Refused(Refusal::Overloaded);
         };
         let read_only = !request.is_write();
@@ -60,7 +68,7 @@ impl LocalNode {
             header,
             request,
             answer_to,
-            flow,
+            origin,
             _slot: slot,
         };
         if !self.events.push(Event::Http(Box::new(http))) {
@@ -74,11 +82,19 @@ impl LocalNode {
 
 impl Backend for LocalNode {
     fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Answer> {
-        self.call_for(Flow::default(), header, request)
+        self.call_for(Origin::default(), header, request)
     }
 
-    fn call_for(&self, flow: Flow, header: Header, request: Request) -> BoxFuture<'_, Answer> {
-        Box::pin(self.ask(header, request, Some(flow)))
+    fn call_for(&self, origin: Origin, header: Header, request: Request) -> BoxFuture<'_, Answer> {
+        Box::pin(self.ask(header, request, Some(origin)))
+    }
+
+    fn sheds(&self, flow: Flow) -> bool {
+        self.full_flows.contains(flow)
+    }
+
+    fn count_shed(&self) {
+        self.metrics.shed_early();
     }
 
     fn ready(&self) -> Result<(), String> {

@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
+use quorate_gateway::Origin;
 use quorate_gossip::Member;
-use quorate_protocol::{Answer, Flow, Header, Request};
+use quorate_protocol::{Answer, Header, Request};
 use quorate_ring::NodeId;
 use quorate_storage::CommitEvent;
 use quorate_transport::{CloseReason, Identity, Sender};
@@ -104,7 +105,7 @@ pub(crate) struct HttpRequest {
     /// `None` if the node itself sends the request, to read the credentials. The metrics do not
     /// count such requests. They are accepted even if the queue is full, because an overloaded node
     /// must still learn which credentials were revoked.
-    pub(crate) flow: Option<Flow>,
+    pub(crate) origin: Option<Origin>,
     /// Dropping it decrements the number of waiting requests.
     pub(crate) _slot: HttpSlot,
 }

@@ -12,6 +12,7 @@ mod data_dir;
 mod driver;
 mod event;
 mod frontends;
+mod full_flows;
 mod host_sample;
 pub(crate) mod node;
 pub(crate) mod nodes;

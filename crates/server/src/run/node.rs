@@ -29,6 +29,7 @@ use super::data_dir::shutdown_marker::{LossCause, ShutdownMarker};
 use super::driver::{Driver, DriverConfig};
 use super::event::{Event, Events};
 use super::frontends::{self, Listeners};
+use super::full_flows::FullFlows;
 use super::host_sample;
 use super::peers::gossip::{self, GossipTransport, LocalInfo};
 use super::peers::links::{self, Redials};
@@ -41,6 +42,11 @@ use crate::host::open_files::{self, OpenFiles};
 use crate::levels::levels;
 use crate::observe::metrics::{FrontendStats, Metrics};
 use crate::observe::telemetry;
+
+/// Tokio polls the driver and the sockets after at most this many tasks. The frontends yield
+/// earlier, at the end of their time slices. With the default of 61, batches are small, and an
+/// overloaded node has too little time for refusals.
+const TASKS_PER_TICK: u32 = 1024;
 
 /// How long this node waits for its peers to receive the last answers, after all requests are done.
 const CLOSE_TIME_MAX: Duration = Duration::from_millis(500);
@@ -317,6 +323,7 @@ fn run_once(
 ) -> Result<bool, StartError> {
     let internal = |error: &dyn std::fmt::Display| StartError::Internal(error.to_string());
     let runtime = tokio::runtime::Builder::new_current_thread()
+        .event_interval(TASKS_PER_TICK)
         .enable_all()
         .build()
         .map_err(|error| internal(&error))?;
@@ -394,6 +401,7 @@ fn core_config(checked: &Checked, unclean: bool) -> Config {
             anti_entropy_interval: interval(usual.anti_entropy_interval),
             scrub_interval: interval(usual.scrub_interval),
             tombstone_gc_interval: interval(usual.tombstone_gc_interval),
+            deferral_max: interval(usual.deferral_max),
             anti_entropy_bytes_per_second: config.anti_entropy_bytes_per_second as u64,
             copy_bytes_per_second: config.copy_bytes_per_second as u64,
             bootstrap_bytes_per_second: config.anti_entropy_bytes_per_second as u64,
@@ -612,7 +620,9 @@ async fn serve(
     ));
     let save_changes = access::save_changes(access.clone(), config.data_dir.clone());
     tasks.spawn(save_changes);
+    let full_flows = FullFlows::default();
     let backend = LocalNode {
+        full_flows: full_flows.clone(),
         metrics: metrics.clone(),
         events,
         readiness: readiness.clone(),
@@ -657,6 +667,7 @@ async fn serve(
         failed: Some(failed),
         certificates,
         check_https,
+        full_flows,
         access,
         tracer,
         backups,

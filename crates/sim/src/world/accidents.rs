@@ -227,7 +227,8 @@ impl World {
     pub(super) fn disk_free_bytes(&self, i: usize) -> u64 {
         match self.slots[i].full {
             true if !self.healing && i.is_multiple_of(2) => 0,
-            is_full => DISK_RESERVE_BYTES - u64::from(is_full),
+            true => DISK_RESERVE_BYTES - 1,
+            false => 2 * DISK_RESERVE_BYTES,
         }
     }
 

@@ -100,6 +100,9 @@ impl World {
         let cost_us = EVENT_US + std::mem::take(&mut self.capacities[i].cost_us);
         if let Some(node) = &mut self.slots[i].node {
             node.note_queueing_delay(Duration::from_micros(self.now + cost_us - arrived));
+            if self.capacities[i].admission.is_overloaded(Time(self.now)) {
+                node.note_overload();
+            }
         }
         self.plan(cost_us, Happening::CpuFree(i));
     }
@@ -121,7 +124,7 @@ impl World {
     }
 
     fn poll_admission(&mut self, i: usize) {
-        while let Some(verdict) = self.capacities[i].admission.poll(Time(self.now)) {
+        while let Some(verdict) = self.capacities[i].admission.poll(Time(self.now), true) {
             let capacity = &mut self.capacities[i];
             match verdict {
                 Verdict::Admitted((caller, header, request), permit) => {
@@ -129,6 +132,9 @@ impl World {
                         capacity.admission.cancel(permit);
                         continue;
                     };
+                    capacity
+                        .admission
+                        .charge(&permit, Duration::from_micros(WORK_US));
                     *open = Some(permit);
                     self.input(i, Input::Request(caller, header, request));
                 }

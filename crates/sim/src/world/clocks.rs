@@ -41,6 +41,16 @@ impl World {
             ..HostStats::default()
         };
         self.input(i, Input::HostStats(Box::new(host_stats)));
+        // Deferred background work must be safe under all other faults.
+        let is_overloaded =
+            self.slots[i].seed[1].is_multiple_of(8) && !self.is_calm && !self.healing;
+        if let Some(node) = self.slots[i]
+            .node
+            .as_mut()
+            .filter(|_| is_overloaded && !self.profile.overload)
+        {
+            node.note_overload();
+        }
         if let Some(symptom) = self.slots[i].node.as_ref().and_then(Node::symptom) {
             *self.accidents.entry(symptom.text()).or_default() += 1;
         }

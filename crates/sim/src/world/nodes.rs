@@ -125,6 +125,10 @@ impl World {
                     true => 2,
                     false => 10,
                 }),
+                deferral_max: match self.profile.mutant {
+                    Some(Mutant::DeferNothing) => Duration::ZERO,
+                    _ => Limits::default().deferral_max,
+                },
                 copy_bytes_per_second: self.bootstrap_bytes_per_second,
                 bootstrap_bytes_per_second: self.bootstrap_bytes_per_second,
                 ..Limits::default()

@@ -1,6 +1,8 @@
 //! Admission control on all three interfaces. Slow syncs raise the latency of a single node.
 
 use std::collections::BTreeSet;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -10,6 +12,7 @@ use quorate_client::Refusal;
 use quorate_tests::judgement::StopOnDrop;
 use quorate_tests::{Cluster, RedisClient, disk, free_address, http, wait_until};
 
+use crate::common::{TokenClient, create_token};
 use crate::followers::connect;
 
 /// The writes in flight over HTTP, and over QUIC. The lowest concurrency limit is 64.
@@ -89,4 +92,66 @@ fn an_overloaded_node_sheds_http_and_quic_and_lets_redis_clients_wait() {
     let listed = cluster.ok(&["list", "b"]);
     let stored = BTreeSet::from_iter(listed.text().lines().map(str::to_owned));
     assert_eq!(stored, &keys("http", true) | &keys("quic", true));
+}
+
+/// Sends the head of a put, but not its body. Returns whether the node answers 503.
+fn is_shed_before_its_body(cluster: &Cluster, token: &str) -> bool {
+    let head = format!(
+        "PUT /v1/buckets/b/keys/unsent HTTP/1.1\r\nhost: localhost\r\n\
+         authorization: Bearer {token}\r\ncontent-length: 1\r\n\r\n"
+    );
+    let mut stream = TcpStream::connect(cluster.address(1)).unwrap();
+    // The node does not answer a request that it has admitted, because it waits for the body.
+    let timeout = Duration::from_millis(300);
+    stream.set_read_timeout(Some(timeout)).unwrap();
+    stream.write_all(head.as_bytes()).unwrap();
+    let mut status = [0; 12];
+    stream.read_exact(&mut status).is_ok() && &status == b"HTTP/1.1 503"
+}
+
+#[test]
+fn a_greedy_credential_is_shed_early_and_named_in_the_status() {
+    let _alone = super::ALONE.blocking_lock();
+    let mut cluster = Cluster::init(1);
+    let dir = cluster.dir().to_owned();
+    cluster.start_all_with(|_, server| {
+        disk::control(server, &dir);
+        server.env("SYNC_DELAY_US", "460000");
+    });
+    let [greedy, modest] = ["greedy", "modest"].map(|name| create_token(&cluster, name));
+    let modest = TokenClient::new(&cluster, 1, &modest);
+    let mut modest_puts = 0;
+    let mut serves_modest = || {
+        modest_puts += 1;
+        modest.put(&format!("b/keys/modest-{modest_puts}")) == Ok(204)
+    };
+    assert!(wait_until(BOUND, &mut serves_modest));
+
+    let ended = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let _stop = StopOnDrop(&ended);
+        for id in 0..2 * GREEDY_CLIENTS {
+            let (client, ended) = (TokenClient::new(&cluster, 1, &greedy), &ended);
+            scope.spawn(move || {
+                for number in (0_u64..).take_while(|_| !ended.load(Ordering::Relaxed)) {
+                    let _ = client.put(&format!("b/keys/{id}-{number}"));
+                }
+            });
+        }
+        let mut status = cluster.cli(&["status", "--check"]);
+        let is_named = wait_until(BOUND, || {
+            status = cluster.cli(&["status", "--check"]);
+            let text = status.text();
+            text.contains("node-1 is overloaded") && text.contains("credential 'greedy'")
+        });
+        assert!(is_named, "{}{}", status.text(), status.stderr);
+        assert!(!status.expect(1).text().contains("All is well"));
+
+        let is_shed_early = || is_shed_before_its_body(&cluster, &greedy);
+        assert!(wait_until(BOUND, is_shed_early));
+        // The node sheds almost all greedy puts, so these would not succeed by chance.
+        assert!(wait_until(BOUND, || (0..3).all(|_| serves_modest())));
+    });
+    let has_recovered = || !cluster.ok(&["status"]).text().contains("overloaded");
+    assert!(wait_until(BOUND, has_recovered));
 }

@@ -4,8 +4,10 @@
 mod admission;
 mod availability;
 mod greedy_clients;
+mod large_set;
 mod overload;
 mod slow_disk;
+mod warm_reads;
 
 /// Each test holds this lock, so that plain `cargo test` never runs two of them at once.
 static ALONE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());

@@ -104,7 +104,7 @@ impl Header {
 enum Query {
     #[default]
     None,
-    /// Only those that have no meaning in the API.
+    /// Only the inputs that have no meaning in the API.
     Unknown,
     /// The handler checks them.
     Parsed,

@@ -49,7 +49,7 @@ pub async fn serve_redis<F>(
     let (closes, closing) = tokio::sync::watch::channel(false);
     let connect = |stream, client, place| {
         let (frontend, tls, closing) = (Arc::clone(&frontend), tls.clone(), closing.clone());
-        tokio::spawn(serve_one(frontend, stream, tls, client, place, closing));
+        serve_one(frontend, stream, tls, client, place, closing)
     };
     let too_many = tls.is_none().then_some(TOO_MANY);
     accept(

@@ -21,6 +21,7 @@ use super::read_set::{AHEAD_MAX, Commit, ReadSet};
 use super::scripts::{Scripts, owner_of, too_late};
 use super::transaction::{OptimisticTransaction, Replies, SLICE_MAX, TransactionError};
 use super::watch::check_versions;
+use crate::shared::run_queue;
 
 /// A batch takes at most so many transactions.
 const TRANSACTIONS_MAX: usize = 1_000;
@@ -98,7 +99,8 @@ impl Executor {
             match queues.entry((owner_of(&caller), hash_tag)) {
                 Entry::Occupied(mut queue) => queue.get_mut().append(&mut transactions),
                 Entry::Vacant(place) => {
-                    tokio::spawn(Arc::clone(self).serve_hash_tag(place.key().clone()));
+                    let serve = Arc::clone(self).serve_hash_tag(place.key().clone());
+                    tokio::spawn(run_queue::inherit(serve));
                     place.insert(transactions);
                 }
             }
@@ -158,6 +160,8 @@ impl Batcher {
             return;
         };
         let caller = Arc::clone(&first.caller);
+        // Other clients may wait for the reservation of this batch.
+        let _begun = caller.backend.begin();
         let mut read_set = ReadSet::new(
             &caller,
             &first.memory,

@@ -114,6 +114,7 @@ fn node_status() -> NodeStatus {
                 reason: text("why"),
             }],
             redis: None,
+            overload: None,
         },
         id: 1,
         name: text("n1"),

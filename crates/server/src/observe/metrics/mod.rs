@@ -33,7 +33,9 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use quorate_gateway::RedisStats;
 use quorate_node::{Node, WorkClass};
-use quorate_protocol::{Answer, KeyAnswer, KeyContent, PendingHints, ReplicaRequest, Request};
+use quorate_protocol::{
+    Answer, KeyAnswer, KeyContent, PendingHints, Refusal, ReplicaRequest, Request,
+};
 use quorate_ring::NodeSpec;
 use quorate_storage::rocks::Counters;
 
@@ -164,6 +166,17 @@ impl Metrics {
             }
             _ => {}
         }
+    }
+
+    /// Counts a request that was shed before it reached admission control.
+    pub(crate) fn shed_early(&self) {
+        self.delays.requests_shed.inc();
+        self.refused[labels::reason(&Refusal::Overloaded)].inc();
+    }
+
+    /// How many requests of clients were refused because of overload, since the start.
+    pub(crate) fn refused_as_overloaded(&self) -> u64 {
+        self.refused[labels::reason(&Refusal::Overloaded)].get()
     }
 
     /// Counts a request from another node to this node as a replica.

@@ -26,7 +26,7 @@ metrics! {
              message of each iteration counts";
         admission_delay_seconds: Seconds, "Time that admitted requests waited in admission control";
         concurrency_limit: Gauge,
-            "Requests that admission control allows in flight; 0 unless the node is overloaded";
+            "Light requests that admission control allows in flight; 0 unless latency is high";
         background_seconds: Labelled<Counter<f64, AtomicU64>>,
             "Time of the event loop that background work took, by class";
         background_share_percent: Gauge,

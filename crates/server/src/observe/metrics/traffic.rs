@@ -87,6 +87,7 @@ impl Samples {
             p99_us_by_minute: self.minutes.iter().map(|minute| minute.1).collect(),
             slow: Vec::new(),
             redis: None,
+            overload: None,
         }
     }
 }

@@ -163,6 +163,7 @@ impl Driver {
             links,
             traffic: Traffic {
                 slow: self.slow_log.latest(),
+                overload: self.measure_overload(),
                 redis: serves_redis.then(|| self.metrics.recent_redis_traffic()),
                 ..self.metrics.recent_traffic()
             },

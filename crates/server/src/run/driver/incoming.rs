@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use quorate_gateway::Origin;
 use quorate_node::Input;
 use quorate_protocol::{
     Answer, CertificateAnswer, CertificateMessage, Flow, Header, Message, Refusal, ReplicaRequest,
@@ -129,6 +130,9 @@ impl Driver {
                     false => Err(Refusal::Overloaded),
                 };
                 if let Err(refusal) = admitted {
+                    if refusal == Refusal::Overloaded {
+                        self.metrics.shed_early();
+                    }
                     let refused = Message::Answer(request, Answer::Refused(refusal));
                     let _ = self.send_frame(id, refused.encode());
                     return;
@@ -139,7 +143,11 @@ impl Driver {
                     request,
                     writes: body.is_write(),
                 };
-                self.ask(answer_to, Flow::of(name, false), header, body, since);
+                let origin = Origin {
+                    flow: Flow::of(name, false),
+                    frontend_time: Duration::ZERO,
+                };
+                self.ask(answer_to, origin, header, body, since);
             }
             (Direction::Accepted(Identity::Node(node)), message @ Message::Abandon(_)) => {
                 let node = NodeId(*node);

@@ -3,7 +3,8 @@
 //!
 //! *Invariant:* the loop handles all waiting events, up to `EVENTS_PER_ITERATION_MAX`, before it
 //! sends anything. The frames of many requests therefore leave in one write, and no request needs a
-//! task of its own. Only large batches wait for an iteration of their own ([`LargeBatches`]).
+//! task of its own. New requests get only [`NEW_WORK_TIME_MAX`] of an iteration, and the others
+//! wait in admission control.
 //!
 //! *Invariant:* the core learns of a lost connection after all messages that arrived on it, and
 //! before all messages that arrive on the next connection to the same node. The only exception is a
@@ -30,6 +31,7 @@ use super::backend::Readiness;
 use super::backups::BackupReport;
 use super::data_dir::shutdown_marker::ShutdownMarker;
 use super::event::{Event, HttpRequest};
+use super::full_flows::FullFlows;
 use super::peers::gossip::LocalInfo;
 use crate::config::HttpConfig;
 use crate::host::neighbours::Neighbours;
@@ -45,6 +47,7 @@ mod liveness;
 mod new_layouts;
 mod notify;
 mod outgoing;
+mod overload;
 mod processes;
 mod requests;
 mod roster;
@@ -58,8 +61,9 @@ use connections::Connections;
 use health::HealthLog;
 use liveness::Liveness;
 use notify::{Poller, Relayed};
+use overload::OverloadLog;
 use processes::Processes;
-use requests::{AnswerTo, LargeBatches, PendingRequests};
+use requests::{AnswerTo, PendingRequests};
 use send_queues::SendQueues;
 use traffic::Traffic;
 use warnings::PeerWarnings;
@@ -71,7 +75,11 @@ const EVENTS_PER_ITERATION_MAX: usize = 1024;
 
 /// An iteration begins no further event after this time. Each request has a budget, but those of
 /// many requests add up, and the connections of the node need the thread, too.
-const ITERATION_TIME_MAX: Duration = Duration::from_millis(20);
+const ITERATION_TIME_MAX: Duration = Duration::from_millis(5);
+
+/// An iteration begins no further request after new requests have taken this time. So admitted
+/// requests wait for a bounded amount of new work.
+const NEW_WORK_TIME_MAX: Duration = Duration::from_millis(2);
 
 /// How long pending requests may take after the node was asked to stop.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(5);
@@ -121,6 +129,8 @@ pub(crate) struct DriverConfig {
     pub(crate) certificates: CertificateHandle,
     /// Notified to check the files of the HTTPS certificate.
     pub(crate) check_https: Arc<Notify>,
+    /// The flows whose requests the gateway sheds.
+    pub(crate) full_flows: FullFlows,
     /// Which clients may do what.
     pub(crate) access: Access,
     /// Records traces, if they are exported or logged.
@@ -163,7 +173,11 @@ pub(crate) struct Driver {
     /// connections have changed.
     is_roster_stale: bool,
     pending: PendingRequests,
-    large_batches: LargeBatches,
+    /// The time that is left for new requests in this iteration.
+    new_work_time: Duration,
+    overload: OverloadLog,
+    /// The events that the last iteration had no time for.
+    unhandled: VecDeque<Event>,
     /// The notifications of this node.
     backlogs: Backlogs<(Caller, Option<Poller>)>,
     /// How many long polls of each QUIC client the backlogs hold, including abandoned ones.
@@ -222,7 +236,9 @@ impl Driver {
             deferred: Vec::new(),
             is_roster_stale: false,
             pending: PendingRequests::default(),
-            large_batches: LargeBatches::default(),
+            new_work_time: NEW_WORK_TIME_MAX,
+            overload: OverloadLog::default(),
+            unhandled: VecDeque::new(),
             outputs: Vec::new(),
             follow_ups: Vec::new(),
             warnings: PeerWarnings::default(),
@@ -250,16 +266,14 @@ impl Driver {
     ) {
         let mut on_stop = Some(on_stop);
         let mut batch = Vec::with_capacity(EVENTS_PER_ITERATION_MAX);
-        // The events that the last iteration had no time for.
-        let mut unhandled = VecDeque::new();
         let mut timer = std::pin::pin!(sleep_until(tokio::time::Instant::now() + HEARTBEAT));
         let mut last_iteration = Instant::now();
         self.update_readiness();
         while !self.is_done() {
             self.set_timer(timer.as_mut());
             let is_due = self.is_due();
-            let needs_events = unhandled.is_empty();
-            let has_work = !self.large_batches.is_empty() || !needs_events;
+            let needs_events = self.unhandled.is_empty();
+            let has_work = self.has_requests_to_begin() || !needs_events;
             tokio::select! {
                 biased;
                 count = events.recv_many(&mut batch, EVENTS_PER_ITERATION_MAX), if needs_events => {
@@ -277,18 +291,25 @@ impl Driver {
             if stopped > self.config.silence_max() + HEARTBEAT {
                 self.on_process_stall(stopped);
             }
-            unhandled.extend(batch.drain(..));
-            let arrived = unhandled.iter().find_map(Event::arrived);
-            while let Some(event) = unhandled.pop_front() {
-                self.on_event(event);
+            self.unhandled.extend(batch.drain(..));
+            let arrived = self.unhandled.iter().find_map(Event::arrived);
+            while let Some(event) = self.unhandled.pop_front() {
+                self.on_event(event, began);
                 if began.elapsed() > ITERATION_TIME_MAX {
                     break;
                 }
             }
+            // Admitted work goes first. While some of it is left, only one new request begins.
+            self.new_work_time = if self.unhandled.is_empty() {
+                NEW_WORK_TIME_MAX
+            } else {
+                Duration::from_micros(1)
+            };
             self.check_liveness();
             if std::mem::take(&mut self.has_prefetched) {
                 self.input(Input::Prefetched);
             }
+            self.admit();
             let background_time = BACKGROUND_TIME_MIN.max(began.elapsed() / 2);
             let mut yielded = Duration::ZERO;
             if arrived.is_some() && self.is_due() {
@@ -300,9 +321,7 @@ impl Driver {
             }
             self.wake(background_time);
             self.carry_out();
-            if self.begin_large_batch() {
-                self.carry_out();
-            }
+            self.publish_overload();
             // Any message may have changed the readiness.
             if !self.readiness.is_ready() {
                 self.update_readiness();
@@ -322,6 +341,7 @@ impl Driver {
                 on_stop();
             }
         }
+        self.unhandled.clear();
         if !self.pending.is_empty() {
             tracing::warn!(
                 requests = self.pending.len(),
@@ -390,10 +410,9 @@ impl Driver {
     /// moved to a later time, because firing too early is harmless. Otherwise nearly every request
     /// would move the timer, because most requests end long before their deadline.
     fn set_timer(&self, timer: std::pin::Pin<&mut Sleep>) {
-        let next_wake = self
-            .node
-            .wake_at()
-            .map(|at| self.origin + Duration::from_micros(at.0));
+        let admission = self.pending.admission.wake_at();
+        let next_wake = self.node.wake_at().into_iter().chain(admission).min();
+        let next_wake = next_wake.map(|at| self.origin + Duration::from_micros(at.0));
         let heartbeat = self.liveness.check_at().min(Instant::now() + HEARTBEAT);
         let deferred = self.deferred.iter().map(|(_, until, _)| *until).min();
         let wake_times = [next_wake, self.stop_deadline, deferred]
@@ -409,8 +428,16 @@ impl Driver {
         if let Some(tracer) = &mut self.config.tracer {
             tracer.on_input(&mut input);
         }
-        let now = self.now();
+        let (now, first_output) = (self.now(), self.outputs.len());
+        let caller = match &input {
+            Input::Request(caller, ..) => Some(*caller),
+            _ => None,
+        };
+        let is_wake = matches!(input, Input::Wake);
         self.node.handle(now, input, &mut self.outputs);
+        if !is_wake {
+            self.charge_input(now, caller, first_output);
+        }
     }
 
     /// Whether the time has come at which the core wants to be woken.
@@ -431,12 +458,18 @@ impl Driver {
         }
     }
 
-    fn on_event(&mut self, event: Event) {
+    /// Handles an event of the iteration that `began` then.
+    fn on_event(&mut self, event: Event, began: Instant) {
         match event {
-            Event::Frames(id, frames, since, _room) => {
+            Event::Frames(id, frames, since, room) => {
                 self.note_frames(id);
-                for frame in &frames {
-                    self.on_frame(id, frame, since);
+                let mut frames = frames.into_iter();
+                while let Some(frame) = frames.next() {
+                    self.on_frame(id, &frame, since);
+                    if frames.len() > 0 && began.elapsed() > ITERATION_TIME_MAX {
+                        let rest = Event::Frames(id, frames.collect(), since, room);
+                        return self.unhandled.push_front(rest);
+                    }
                 }
             }
             Event::Http(http) => {
@@ -445,14 +478,20 @@ impl Driver {
                     header,
                     request,
                     answer_to,
-                    flow,
+                    origin,
                     _slot,
                 } = *http;
                 let answer_to = AnswerTo::Http {
                     answer_to,
-                    is_own: flow.is_none(),
+                    is_own: origin.is_none(),
                 };
-                self.ask(answer_to, flow.unwrap_or_default(), header, request, since);
+                self.ask(
+                    answer_to,
+                    origin.unwrap_or_default(),
+                    header,
+                    request,
+                    since,
+                );
             }
             Event::Commit(CommitEvent::Durable(durable_up_to)) => {
                 self.on_commit(Input::Durable(durable_up_to));

@@ -1,10 +1,11 @@
 //! Requests of this node's clients: the driver passes them to the core, and returns the answers.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
+use quorate_gateway::Origin;
 use quorate_node::{Admission, Caller, Demand, Input, Output, Permit, Time, Verdict};
-use quorate_protocol::{Answer, Flow, Header, Message, Refusal, Request, RequestId};
+use quorate_protocol::{Answer, Header, Message, Refusal, Request, RequestId};
 use tokio::sync::oneshot;
 
 use super::Driver;
@@ -22,9 +23,6 @@ const QUEUE_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// A longer sync is a write stall, which counts as overload.
 const SYNC_TIME_MAX: Duration = Duration::from_millis(200);
-
-/// A batch with more writes is large. The core needs about as long for it as for ten gets.
-const SMALL_BATCH_WRITES: usize = 32;
 
 /// If at least half of `requests_max` are pending, the requests of clients that are gone are ended
 /// this often. Otherwise a client that reconnects again and again could take all places. Each time
@@ -63,7 +61,7 @@ struct PendingRequest {
 }
 
 /// A request that the core does not know yet.
-struct NewRequest {
+pub(super) struct NewRequest {
     caller: Caller,
     header: Header,
     request: Request,
@@ -74,18 +72,6 @@ struct NewRequest {
     is_http: bool,
 }
 
-/// Large batches that are queued. The driver begins one after each iteration of its event loop. If
-/// it began all of them in one iteration, the answers to all other clients would wait for all of
-/// them.
-#[derive(Default)]
-pub(super) struct LargeBatches(VecDeque<NewRequest>);
-
-impl LargeBatches {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-}
-
 /// All requests of clients of this node that have no answer yet.
 #[derive(Default)]
 pub(super) struct PendingRequests {
@@ -94,7 +80,7 @@ pub(super) struct PendingRequests {
     by_connection: HashMap<ConnectionId, usize>,
     last_caller: u64,
     /// Each request has the time at which it was queued there.
-    admission: Admission<(Time, NewRequest)>,
+    pub(super) admission: Admission<(Time, NewRequest)>,
 }
 
 impl PendingRequests {
@@ -193,7 +179,7 @@ impl Driver {
     pub(super) fn ask(
         &mut self,
         answer_to: AnswerTo,
-        flow: Flow,
+        origin: Origin,
         header: Header,
         request: Request,
         since: Instant,
@@ -216,7 +202,7 @@ impl Driver {
             since,
             permit: None,
         });
-        let demand = Demand::of(flow, &header, &request).filter(|_| !is_own);
+        let demand = Demand::of(origin.flow, &header, &request).filter(|_| !is_own);
         let new = NewRequest {
             caller,
             header,
@@ -226,17 +212,20 @@ impl Driver {
             is_http,
         };
         let Some(demand) = demand else {
-            return self.begin_or_queue(new);
+            return self.begin(new);
         };
         let now = self.now();
+        let demand = demand.with_frontend_time(origin.frontend_time);
         self.pending.admission.push(now, demand, (now, new));
-        self.admit();
     }
 
     /// Carries out the decisions of admission control.
     pub(super) fn admit(&mut self) {
-        let now = self.now();
-        while let Some(verdict) = self.pending.admission.poll(now) {
+        loop {
+            let (now, may_begin) = (self.now(), !self.new_work_time.is_zero());
+            let Some(verdict) = self.pending.admission.poll(now, may_begin) else {
+                return;
+            };
             match verdict {
                 Verdict::Admitted((queued_at, mut new), permit) => {
                     let pending = self.pending.requests.get_mut(&new.caller);
@@ -249,7 +238,8 @@ impl Driver {
                     let waited = now.since(queued_at);
                     self.metrics.work.admission_delay_seconds.0.count_us(waited);
                     new.wait_max = Some(waited + QUEUE_TIME_MAX);
-                    self.begin_or_queue(new);
+                    self.begin(new);
+                    self.new_work_time = self.new_work_time.saturating_sub(self.now().since(now));
                 }
                 Verdict::Shed((_, new)) => {
                     self.metrics.delays.requests_shed.inc();
@@ -259,9 +249,37 @@ impl Driver {
         }
     }
 
+    /// Whether queued requests have only lacked time in this iteration.
+    pub(super) fn has_requests_to_begin(&self) -> bool {
+        self.new_work_time.is_zero() && self.pending.admission.has_queued()
+    }
+
+    /// Charges the time of an input to the request that it has begun, or else to the requests that
+    /// it has answered. The input `began` then, and its outputs begin at `first_output`.
+    pub(super) fn charge_input(&mut self, began: Time, begun: Option<Caller>, first_output: usize) {
+        let outputs = self.outputs[first_output..].iter();
+        let answered = outputs.filter_map(|output| match output {
+            Output::Answer(caller, _) if begun.is_none() => Some(*caller),
+            _ => None,
+        });
+        let callers = answered.chain(begun);
+        let count = callers.clone().count() as u32;
+        if count == 0 {
+            return;
+        }
+        let each = self.now().since(began) / count;
+        for caller in callers {
+            let request = self.pending.requests.get(&caller);
+            if let Some(permit) = request.and_then(|request| request.permit.as_ref()) {
+                self.pending.admission.charge(permit, each);
+            }
+        }
+    }
+
     /// Begins all queued requests, because the core will accept no more.
     pub(super) fn admit_all(&mut self) {
         self.pending.admission.lift_limit();
+        self.new_work_time = Duration::MAX;
         self.admit();
     }
 
@@ -274,15 +292,6 @@ impl Driver {
         self.metrics.work.concurrency_limit.report(limit);
     }
 
-    fn begin_or_queue(&mut self, new: NewRequest) {
-        let is_large =
-            matches!(&new.request, Request::Write(write) if write.keys.len() > SMALL_BATCH_WRITES);
-        match is_large {
-            true => self.large_batches.0.push_back(new),
-            false => self.begin(new),
-        }
-    }
-
     /// Adds a pending request that the metrics do not count.
     pub(super) fn add_uncounted(&mut self, answer_to: AnswerTo) -> Caller {
         self.pending.insert(PendingRequest {
@@ -291,18 +300,6 @@ impl Driver {
             since: Instant::now(),
             permit: None,
         })
-    }
-
-    /// Begins the large batch that has waited longest. Returns whether there was one.
-    pub(super) fn begin_large_batch(&mut self) -> bool {
-        while let Some(new) = self.large_batches.0.pop_front() {
-            // Its client may be gone.
-            if self.pending.requests.contains_key(&new.caller) {
-                self.begin(new);
-                return true;
-            }
-        }
-        false
     }
 
     /// Passes a request to the core, unless it has waited too long.

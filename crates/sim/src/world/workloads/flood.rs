@@ -1,8 +1,9 @@
 //! An open-loop client that overloads the cluster, in the profile `overload`.
 //!
 //! - At five times the capacity, goodput stays up, and served requests stay fast.
-//! - Background work goes on meanwhile.
-//! - The cluster recovers by itself after the overload, and after a stall of one node.
+//! - Background work that can wait gets about one percent of the time meanwhile.
+//! - The cluster recovers by itself after the overload, and after a stall of one node. As in
+//!   every profile, no background work is left at the end.
 
 use std::ops::Range;
 
@@ -24,20 +25,16 @@ const STALL: Range<usize> = 16..18;
 pub(crate) const SECONDS: usize = 23;
 /// A put counts as goodput if it succeeds within this time.
 const LATENCY_US_MAX: u64 = 200_000;
-/// The classes of background work that this load needs.
-const CLASSES: [WorkClass; 3] = [
-    WorkClass::AntiEntropy,
-    WorkClass::TombstoneGc,
-    WorkClass::Scrub,
-];
+/// The time of deferred background work, in thousandths of the time of the nodes.
+const DEFERRED_PERMILLE: Range<u64> = 5..15;
 
 #[derive(Default)]
 pub(super) struct Flood {
     sent_at: Vec<u64>,
     /// For each second: the puts that were sent, and how many of them were goodput.
     puts: [(u64, u64); SECONDS],
-    /// The time that each class had got on all nodes, at the start of each second.
-    background: Vec<[Duration; CLASSES.len()]>,
+    /// The time that deferrable work had got on all nodes, at the start of each second.
+    background: Vec<Duration>,
 }
 
 fn second_of(time_us: u64) -> usize {
@@ -57,8 +54,10 @@ impl Workload for Flood {
         let node = world.rng.random_range(0..world.slots.len());
         if second == self.background.len() {
             let nodes = || world.slots.iter().filter_map(|slot| slot.node.as_ref());
-            let time_of = |class| nodes().map(|node| node.background_time(class)).sum();
-            self.background.push(CLASSES.map(time_of));
+            let time_of = |class| nodes().map(move |node| node.background_time(class));
+            let classes = WorkClass::ALL.into_iter().map(|(class, _)| class);
+            let deferrable = classes.filter(|class| class.is_deferrable());
+            self.background.push(deferrable.flat_map(time_of).sum());
             if second == STALL.start {
                 world.slots[node].paused = true;
                 world.plan(STALL.len() as u64 * 1_000_000, Happening::Resume(node));
@@ -120,12 +119,11 @@ impl Workload for Flood {
             calm.all(|at| self.puts[at].0 == self.puts[at].1),
             "the cluster has not recovered",
         );
-        for (at, class) in CLASSES.iter().enumerate() {
-            let time = self.background[steady.end][at] - self.background[steady.start][at];
-            require(
-                time > Duration::from_millis(50),
-                &format!("{class:?} has starved"),
-            );
-        }
+        let time = self.background[steady.end] - self.background[steady.start];
+        let permille = time.as_millis() as u64 / (3 * steady.len() as u64);
+        require(
+            DEFERRED_PERMILLE.contains(&permille),
+            &format!("deferred work has got {permille} thousandths of the time"),
+        );
     }
 }

@@ -27,6 +27,7 @@ use crate::http::problem::{Problem, ProblemKind};
 use crate::http::request::params::{Operation, Params};
 use crate::http::response::memory::{Reserved, ResponseMemory};
 use crate::http::response::siblings::Document;
+use crate::shared::run_queue;
 use crate::shared::shares::Share;
 
 /// How many operations of one batch run at the same time. With fewer, 1,000 writes to a distant
@@ -167,7 +168,7 @@ impl Execution {
                 return;
             }
             let run = Arc::clone(batch).run(first.remove(), self.deadline, is_read_ahead);
-            self.running.spawn(run);
+            self.running.spawn(run_queue::inherit(run));
         }
     }
 

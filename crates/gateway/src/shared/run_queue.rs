@@ -1,0 +1,458 @@
+//! The run queue of a frontend: fair, time-sliced scheduling of its connections' tasks, with CoDel.
+//!
+//! A frontend shares its thread with the node. Tokio runs ready tasks in FIFO order, so each step
+//! of an admitted request would wait behind thousands of ready connections. Here, the tasks of a
+//! frontend run for one time slice, and then all other tasks of the thread run. Tasks that do not
+//! fit into a slice wait in a [`FairQueue`], which gives each flow an equal share of the time.
+//!
+//! If that queue stays non-empty, the frontend sheds the late requests of the busiest flows. It
+//! then serves the newest requests, as the adaptive LIFO in Maurer's "Fail at Scale" (2015) does.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use quorate_protocol::{FairQueue, Flow};
+use tokio::task::yield_now;
+
+/// No task begins after the tasks have run for this time in a slice.
+const TIME_SLICE: Duration = Duration::from_millis(2);
+/// A request is late if its task has waited this long.
+const WAIT_TARGET: Duration = Duration::from_millis(20);
+/// The queue begins to shed if it has not been empty for this long. A shorter burst only waits.
+const BURST_TIME_MAX: Duration = Duration::from_millis(500);
+/// The queue stops shedding if this was not needed for so long.
+const RECOVERY: Duration = Duration::from_secs(1);
+/// The queue sheds only while it has more tasks than this. A few tasks only wait.
+const TASKS_WITHOUT_SHEDDING: usize = 64;
+/// A queue that sheds takes its newest tasks while fewer [`Begun`] guards exist. Most requests have
+/// two. So refusals get only the time that is left, and served requests have hardly waited.
+const BEGUN_MIN: usize = 128;
+/// One turn in this many goes to the oldest task in any case, so that each request gets an answer.
+const OLDEST_EVERY: u64 = 4;
+/// A flow is shed only after this many late requests, so that its share is known.
+const LATE_REQUESTS_MIN: usize = 8;
+
+thread_local! {
+    /// The task that this thread is polling.
+    static CURRENT: RefCell<Option<Arc<Task>>> = const { RefCell::new(None) };
+}
+
+/// The tasks that share a queue. Each flow has a second queue for the requests that have begun, so
+/// that these do not wait behind its new requests.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Class {
+    flow: Flow,
+    has_begun: bool,
+}
+
+/// The run queue of one frontend.
+#[derive(Default)]
+pub(crate) struct RunQueue(Mutex<QueueState>);
+
+#[derive(Default)]
+struct QueueState {
+    waiting: FairQueue<Class, Waiting>,
+    /// The time that tasks have run in this slice.
+    used: Duration,
+    /// Since when tasks wait. [`RunQueue::dispatch`] runs while this is set.
+    waiting_since: Option<Instant>,
+    /// The number of [`Begun`] guards.
+    begun: usize,
+    /// The queue sheds until this time.
+    sheds_until: Option<Instant>,
+    late: LateRequests,
+    /// Counts the turns in which the newest task is preferred.
+    turns: u64,
+}
+
+struct Waiting {
+    task: Arc<Task>,
+    waker: Waker,
+    since: Instant,
+}
+
+/// The recent late requests of each flow. The counts have a half-life of [`RECOVERY`].
+#[derive(Default)]
+struct LateRequests {
+    by_flow: BTreeMap<Flow, usize>,
+    total: usize,
+    halved_at: Option<Instant>,
+}
+
+impl LateRequests {
+    /// Counts a request. Returns whether its flow has at least the mean number. The connections of
+    /// a proxy carry several flows, so a modest flow may be late, too.
+    fn count(&mut self, now: Instant, flow: Flow) -> bool {
+        if self.halved_at.is_none_or(|at| now - at > RECOVERY) {
+            self.halved_at = Some(now);
+            self.by_flow.values_mut().for_each(|count| *count /= 2);
+            self.by_flow.retain(|_, count| *count > 0);
+            self.total = self.by_flow.values().sum();
+        }
+        let count = self.by_flow.entry(flow).or_default();
+        (*count, self.total) = (*count + 1, self.total + 1);
+        *count >= LATE_REQUESTS_MIN && *count * self.by_flow.len() >= self.total
+    }
+}
+
+struct Task {
+    connection: Arc<Connection>,
+    turn: Mutex<Turn>,
+}
+
+#[derive(Clone, Copy)]
+enum Turn {
+    /// The task has waited this long for its latest turn.
+    Taken(Duration),
+    Awaited,
+    /// The task may run, after it has waited this long.
+    Granted(Duration),
+}
+
+/// What the tasks of one connection share.
+struct Connection {
+    queue: Arc<RunQueue>,
+    state: Mutex<ConnectionState>,
+}
+
+#[derive(Default)]
+struct ConnectionState {
+    /// The flow of its latest request.
+    flow: Flow,
+    /// The number of its [`Begun`] guards.
+    begun: usize,
+    /// The time that its tasks have run for begun requests since [`take_time`].
+    ran: Duration,
+}
+
+impl Connection {
+    fn class(&self) -> Class {
+        let state = lock(&self.state);
+        Class {
+            flow: state.flow,
+            has_begun: state.begun > 0,
+        }
+    }
+
+    fn schedule<F>(self: Arc<Self>, future: F) -> Scheduled<F> {
+        let task = Task {
+            connection: self,
+            turn: Mutex::new(Turn::Taken(Duration::ZERO)),
+        };
+        Scheduled {
+            task: Some(Arc::new(task)),
+            future: Box::pin(future),
+        }
+    }
+}
+
+/// Nothing panics under these locks. The queue is always locked last.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl RunQueue {
+    /// Puts the future of a connection under this queue. It belongs to `flow` until its first
+    /// request.
+    pub(crate) fn schedule<F>(self: &Arc<Self>, flow: Flow, future: F) -> Scheduled<F> {
+        let connection = Connection {
+            queue: Arc::clone(self),
+            state: Mutex::new(ConnectionState {
+                flow,
+                ..ConnectionState::default()
+            }),
+        };
+        Arc::new(connection).schedule(future)
+    }
+
+    /// Grants turns until no task waits.
+    async fn dispatch(self: Arc<Self>) {
+        loop {
+            // The first yield lets the node receive, and the second one lets it send.
+            yield_now().await;
+            yield_now().await;
+            lock(&self.0).used = Duration::ZERO;
+            loop {
+                let next = {
+                    let mut queue = lock(&self.0);
+                    let Some(class) = queue.waiting.next_key() else {
+                        queue.waiting_since = None;
+                        return;
+                    };
+                    let has_time = queue.used < TIME_SLICE;
+                    has_time.then(|| queue.pop(Instant::now(), class)).flatten()
+                };
+                let Some(Waiting { task, waker, since }) = next else {
+                    break;
+                };
+                *lock(&task.turn) = Turn::Granted(since.elapsed());
+                waker.wake();
+                run_after_ready_tasks().await;
+            }
+        }
+    }
+}
+
+/// Goes to the end of tokio's queue. Unlike `yield_now`, it does not wait for a poll of sockets.
+async fn run_after_ready_tasks() {
+    let mut has_waited = false;
+    poll_fn(|cx| {
+        if std::mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+impl QueueState {
+    fn is_shedding(&self, now: Instant) -> bool {
+        self.sheds_until.is_some_and(|until| now < until)
+    }
+
+    /// Takes the task of a class that runs next.
+    fn pop(&mut self, now: Instant, class: Class) -> Option<Waiting> {
+        if !class.has_begun && self.is_shedding(now) && self.begun < BEGUN_MIN {
+            self.turns += 1;
+            if !self.turns.is_multiple_of(OLDEST_EVERY) {
+                return self.waiting.pop_newest(class);
+            }
+        }
+        self.waiting.pop(class)
+    }
+
+    /// Counts a late request, and decides whether it is shed.
+    fn sheds_late(&mut self, now: Instant, flow: Flow) -> bool {
+        let is_busiest = self.late.count(now, flow);
+        let is_standing = self
+            .waiting_since
+            .is_some_and(|at| now - at > BURST_TIME_MAX);
+        let has_many = self.waiting.len() > TASKS_WITHOUT_SHEDDING;
+        let sheds = is_busiest && has_many && (is_standing || self.is_shedding(now));
+        if sheds {
+            self.sheds_until = Some(now + RECOVERY);
+        }
+        sheds
+    }
+}
+
+impl Task {
+    /// Whether the task may run now. If not, it is woken when it may.
+    fn takes_turn(self: &Arc<Self>, class: Class, waker: &Waker) -> bool {
+        let mut turn = lock(&self.turn);
+        match *turn {
+            Turn::Awaited => return false,
+            Turn::Granted(waited) => {
+                *turn = Turn::Taken(waited);
+                return true;
+            }
+            Turn::Taken(_) => *turn = Turn::Taken(Duration::ZERO),
+        }
+        let mut queue = lock(&self.connection.queue.0);
+        if queue.used < TIME_SLICE && queue.waiting.is_empty() {
+            return true;
+        }
+        let (task, waker, since) = (Arc::clone(self), waker.clone(), Instant::now());
+        queue.waiting.push(class, Waiting { task, waker, since });
+        *turn = Turn::Awaited;
+        let needs_dispatch = queue.waiting_since.is_none();
+        queue.waiting_since.get_or_insert(since);
+        drop((turn, queue));
+        if needs_dispatch {
+            tokio::spawn(Arc::clone(&self.connection.queue).dispatch());
+        }
+        false
+    }
+}
+
+/// A future that runs only in its turns. It must be the whole future of a task.
+pub(crate) struct Scheduled<F> {
+    /// `None` outside of a frontend.
+    task: Option<Arc<Task>>,
+    future: Pin<Box<F>>,
+}
+
+impl<F: Future> Future for Scheduled<F> {
+    type Output = F::Output;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        let Scheduled { task, future } = &mut *self;
+        let Some(task) = task else {
+            return future.as_mut().poll(cx);
+        };
+        let class = task.connection.class();
+        if !task.takes_turn(class, cx.waker()) {
+            return Poll::Pending;
+        }
+        let began = Instant::now();
+        let polled = {
+            let _current = Current::enter(task);
+            future.as_mut().poll(cx)
+        };
+        let took = began.elapsed();
+        if class.has_begun {
+            lock(&task.connection.state).ran += took;
+        }
+        let mut queue = lock(&task.connection.queue.0);
+        queue.used += took;
+        queue.waiting.charge(class, took);
+        polled
+    }
+}
+
+/// Sets [`CURRENT`] until it is dropped, also by a panic.
+struct Current;
+
+impl Current {
+    fn enter(task: &Arc<Task>) -> Current {
+        CURRENT.set(Some(Arc::clone(task)));
+        Current
+    }
+}
+
+impl Drop for Current {
+    fn drop(&mut self) {
+        CURRENT.set(None);
+    }
+}
+
+fn current() -> Option<Arc<Task>> {
+    CURRENT.with_borrow(Clone::clone)
+}
+
+/// Makes the future of a new task belong to the connection of the current task.
+pub(crate) fn inherit<F>(future: F) -> Scheduled<F> {
+    match current() {
+        Some(parent) => Arc::clone(&parent.connection).schedule(future),
+        None => Scheduled {
+            task: None,
+            future: Box::pin(future),
+        },
+    }
+}
+
+/// Whether the request that the current task has just read must be shed.
+pub(crate) fn sheds(flow: Flow) -> bool {
+    current().is_some_and(|task| {
+        lock(&task.connection.state).flow = flow;
+        let is_late = matches!(*lock(&task.turn), Turn::Taken(waited) if waited > WAIT_TARGET);
+        is_late && lock(&task.connection.queue.0).sheds_late(Instant::now(), flow)
+    })
+}
+
+/// Marks the current connection as working on a request of this flow, until the result is dropped.
+pub(crate) fn begin(flow: Flow) -> Begun {
+    let connection = current().map(|task| Arc::clone(&task.connection));
+    Begun(connection.inspect(|connection| {
+        let mut state = lock(&connection.state);
+        (state.flow, state.begun) = (flow, state.begun + 1);
+        lock(&connection.queue.0).begun += 1;
+    }))
+}
+
+/// See [`begin`].
+pub(crate) struct Begun(Option<Arc<Connection>>);
+
+impl Drop for Begun {
+    fn drop(&mut self) {
+        if let Some(connection) = &self.0 {
+            lock(&connection.state).begun -= 1;
+            lock(&connection.queue.0).begun -= 1;
+        }
+    }
+}
+
+/// The time that the current connection has spent on answers since the last call. Refusals do not
+/// count, because shedding would otherwise make the client's other requests look expensive.
+pub(crate) fn take_time() -> Duration {
+    let take = |task: Arc<Task>| std::mem::take(&mut lock(&task.connection.state).ran);
+    current().map_or(Duration::ZERO, take)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+    use super::*;
+
+    /// Starts 300 tasks of one flow. Each takes more than a slice, and then counts itself.
+    fn start_heavy_tasks(queue: &Arc<RunQueue>) -> Arc<AtomicUsize> {
+        let done = Arc::new(AtomicUsize::new(0));
+        for _ in 0..300 {
+            let done = Arc::clone(&done);
+            tokio::spawn(queue.schedule(Flow::of("heavy", false), async move {
+                let began = Instant::now();
+                while began.elapsed() < TIME_SLICE {}
+                done.fetch_add(1, Relaxed);
+            }));
+        }
+        done
+    }
+
+    #[tokio::test]
+    async fn other_tasks_and_other_flows_do_not_wait_for_a_backlog() {
+        let queue = Arc::default();
+        let done = start_heavy_tasks(&queue);
+        let count = || {
+            let done = Arc::clone(&done);
+            async move { done.load(Relaxed) }
+        };
+        let light = tokio::spawn(queue.schedule(Flow::of("light", false), count()));
+        let of_node = tokio::spawn(count());
+        let behind = tokio::spawn(queue.schedule(Flow::of("heavy", false), count()));
+        assert!(of_node.await.unwrap() < 10);
+        assert!(light.await.unwrap() < 10);
+        assert_eq!(behind.await.unwrap(), 300);
+    }
+
+    #[tokio::test]
+    async fn an_aborted_task_does_not_block_the_queue() {
+        let queue = Arc::<RunQueue>::default();
+        lock(&queue.0).used = TIME_SLICE;
+        let spawn = || tokio::spawn(queue.schedule(Flow::default(), async {}));
+        let (aborted, next) = (spawn(), spawn());
+        while lock(&queue.0).waiting.is_empty() {
+            run_after_ready_tasks().await;
+        }
+        aborted.abort();
+        next.await.unwrap();
+    }
+
+    #[test]
+    fn a_standing_queue_sheds_only_its_busiest_flows() {
+        let (queue, since) = (Arc::<RunQueue>::default(), Instant::now());
+        let [greedy, modest] = ["greedy", "modest"].map(|name| Flow::of(name, false));
+        let task = queue.schedule(greedy, ()).task.unwrap();
+        let class = task.connection.class();
+        let mut state = QueueState {
+            waiting_since: Some(since),
+            ..QueueState::default()
+        };
+        let add_task = |state: &mut QueueState| {
+            let (task, waker) = (Arc::clone(&task), Waker::noop().clone());
+            state.waiting.push(class, Waiting { task, waker, since });
+        };
+        (0..TASKS_WITHOUT_SHEDDING).for_each(|_| add_task(&mut state));
+        let later = since + 2 * BURST_TIME_MAX;
+        assert!(
+            (0..20).all(|_| !state.sheds_late(later, greedy)),
+            "a few clients"
+        );
+        add_task(&mut state);
+        assert!(!state.sheds_late(since + BURST_TIME_MAX, greedy), "a burst");
+        assert!((0..10).all(|_| state.sheds_late(later, greedy)));
+        assert!((0..10).all(|_| !state.sheds_late(later, modest)));
+        let (task, waker) = (Arc::clone(&task), Waker::noop().clone());
+        let since = later;
+        state.waiting.push(class, Waiting { task, waker, since });
+        assert_eq!(state.pop(later, class).unwrap().since, later, "the newest");
+        state.waiting_since = Some(later + RECOVERY);
+        assert!(!state.sheds_late(later + RECOVERY, greedy), "a new burst");
+    }
+}

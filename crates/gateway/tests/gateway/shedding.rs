@@ -1,0 +1,90 @@
+//! The gateway sheds the reads and writes of a flow whose queue in the backend is full.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use quorate_access::{Credential, Denied};
+use quorate_gateway::{AccessRules, Backend, BoxFuture, Limits, router};
+use quorate_protocol::{Answer, Flow, Header, Refusal, Request};
+
+use crate::common::{Http, Store, quorum_timeout};
+
+const KEY: &str = "/v1/buckets/b/keys/k";
+
+/// A store that sheds all flows.
+#[derive(Default)]
+struct Overloaded {
+    store: Store,
+    shed: AtomicUsize,
+}
+
+impl Backend for Overloaded {
+    fn call(&self, header: Header, request: Request) -> BoxFuture<'_, Answer> {
+        self.store.call(header, request)
+    }
+
+    fn sheds(&self, _flow: Flow) -> bool {
+        true
+    }
+
+    fn count_shed(&self) {
+        self.shed.fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn ready(&self) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn metrics(&self) -> Result<String, Refusal> {
+        Ok("quorate_ready 1\n# EOF\n".to_owned())
+    }
+
+    fn credential(&self, token: &str) -> Result<Arc<Credential>, Denied> {
+        self.store.credential(token)
+    }
+}
+
+fn overloaded() -> (Http, Arc<Overloaded>) {
+    let backend = Arc::new(Overloaded::default());
+    let http = Http {
+        store: backend.store.clone(),
+        router: router(backend.clone(), Limits::default(), AccessRules::default()),
+    };
+    (http, backend)
+}
+
+#[tokio::test]
+async fn reads_and_writes_are_shed_without_a_call_of_the_backend() {
+    let (http, backend) = overloaded();
+    let requests = [
+        ("GET", KEY, ""),
+        ("PUT", KEY, "v"),
+        ("DELETE", KEY, ""),
+        ("GET", "/v1/buckets/b/keys", ""),
+        // The gateway does not parse these bodies.
+        ("POST", "/v1/buckets/b/crdt/k", "no JSON"),
+        ("POST", "/v1/batch", "no JSON"),
+    ];
+    for (method, path, body) in requests {
+        let reply = http.ask(method, path, &[], body).await;
+        reply.problem(503, "overloaded");
+        assert_eq!(reply.header("retry-after"), "1", "{method} {path}");
+    }
+    assert!(http.store.calls().is_empty());
+    assert_eq!(backend.shed.load(Ordering::Relaxed), requests.len());
+}
+
+#[tokio::test]
+async fn operators_and_bad_tokens_are_not_shed() {
+    let (http, backend) = overloaded();
+    http.get("/healthz").await.is(200);
+    http.get("/metrics").await.is(200);
+    // Only the backend gives this answer.
+    let timeout = Answer::QuorumTimeout(quorum_timeout(false));
+    http.store.script(timeout);
+    http.get("/v1/cluster").await.problem(504, "quorum-timeout");
+
+    let reply = http.get_with(KEY, ("authorization", "Bearer x")).await;
+    reply.problem(401, "unauthenticated");
+    assert_eq!(backend.shed.load(Ordering::Relaxed), 0);
+}

@@ -1,0 +1,69 @@
+//! Reports overload: to the gateway, which sheds; to the core, which defers background work; and to
+//! operators, in the status.
+
+use std::collections::VecDeque;
+
+use quorate_protocol::{Flow, Overload};
+
+use super::Driver;
+
+/// The status covers this many seconds.
+const SECONDS: usize = 10;
+
+/// The recent overload of this node.
+#[derive(Default)]
+pub(super) struct OverloadLog {
+    seconds: VecDeque<Second>,
+    refused_total: u64,
+    /// The busiest flow in the latest second of overload, and its share in percent.
+    busiest: Option<(Flow, u8)>,
+}
+
+struct Second {
+    refused: u64,
+    /// Whether requests waited in admission control at its end.
+    has_queue: bool,
+}
+
+impl Driver {
+    /// Passes on the state of admission control at the end of an iteration.
+    pub(super) fn publish_overload(&mut self) {
+        let (now, admission) = (self.now(), &self.pending.admission);
+        self.config.full_flows.set(admission.full_flows(now));
+        if admission.is_overloaded(now) {
+            self.node.note_overload();
+        }
+    }
+
+    /// Call this once a second. Returns `None` unless operators have to know of an overload.
+    pub(super) fn measure_overload(&mut self) -> Option<Overload> {
+        let (now, total) = (self.now(), self.metrics.refused_as_overloaded());
+        let (log, admission) = (&mut self.overload, &self.pending.admission);
+        let second = Second {
+            refused: total - std::mem::replace(&mut log.refused_total, total),
+            has_queue: admission.is_overloaded(now),
+        };
+        let runs_deferred_work = self.node.runs_deferred_work();
+        if second.refused > 0 || second.has_queue {
+            log.busiest = admission.busiest_flow().or(log.busiest);
+            // The driver has not seen the requests that the gateway has shed.
+            self.node.note_overload();
+        }
+        if log.seconds.len() == SECONDS {
+            log.seconds.pop_front();
+        }
+        log.seconds.push_back(second);
+        let refused = log.seconds.iter().map(|second| second.refused).sum();
+        let queueing = log.seconds.iter().filter(|second| second.has_queue);
+        let has_standing_queue = 2 * queueing.count() > SECONDS;
+        (refused > 0 || has_standing_queue || runs_deferred_work).then(|| Overload {
+            refused,
+            has_standing_queue,
+            runs_deferred_work,
+            busiest_percent: log.busiest.map_or(0, |(_, percent)| percent),
+            busiest_credential: log
+                .busiest
+                .and_then(|(flow, _)| self.config.access.name_of(flow)),
+        })
+    }
+}
