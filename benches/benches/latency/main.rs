@@ -24,6 +24,8 @@
 //!   figures are those of the second credential.
 //! - `slow-machine`: beside a busy loop, overwrites at half of the peak that is left, for up to ten
 //!   intervals. It runs once.
+//! - `new-peak`: the peak of another new cluster, against the first one. It shows how much the
+//!   speed of the machine has changed since then.
 //! - `scrub`: the calm load while the nodes scrub all partitions. The scrub interval is 30 s, and
 //!   so is the interval of garbage collection.
 //! - `killed`, `slow-link`, `flapping`, `hanging-sync`: one of five nodes has this fault. The
@@ -72,7 +74,7 @@ type Row = (
     fn(&mut Nodes, f64) -> Run,
 );
 
-const ROWS: [Row; 18] = [
+const ROWS: [Row; 19] = [
     ("peak", Setup::Usual, None, rows::peak),
     ("calm", Setup::Usual, None, rows::calm),
     ("export", Setup::Usual, Some("calm"), rows::export),
@@ -86,6 +88,7 @@ const ROWS: [Row; 18] = [
     ("large-set", Setup::Usual, None, rows::large_set),
     ("redis-large-set", Setup::Usual, None, rows::redis_large_set),
     ("slow-machine", Setup::Usual, None, rows::slow_machine),
+    ("new-peak", Setup::New, Some("peak"), rows::new_peak),
     ("scrub", Setup::Scrubbing, Some("calm"), rows::scrub),
     ("killed", Setup::Faulty, None, rows::killed),
     ("slow-link", Setup::Faulty, Some("killed"), rows::slow_link),

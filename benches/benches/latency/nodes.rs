@@ -39,6 +39,8 @@ const SETTLE_MAX: Duration = Duration::from_secs(20);
 pub(crate) enum Setup {
     /// Three nodes with all keys.
     Usual,
+    /// The same, for one run.
+    New,
     /// The same, and the nodes scrub all the time.
     Scrubbing,
     /// Five empty nodes behind the traffic shaper, for one run.
@@ -103,7 +105,7 @@ impl Nodes {
     }
 
     pub(crate) fn is_reusable_for(&self, setup: Setup) -> bool {
-        self.setup == setup && setup != Setup::Faulty
+        self.setup == setup && !matches!(setup, Setup::New | Setup::Faulty)
     }
 
     pub(crate) fn start_node(&mut self, node: u16) {

@@ -92,6 +92,12 @@ pub(crate) fn later_peak(nodes: &mut Nodes, first: f64) -> Run {
     })
 }
 
+pub(crate) fn new_peak(nodes: &mut Nodes, first: f64) -> Run {
+    let mut run = peak(nodes, f64::NAN);
+    run.add("% of the first peak", 100.0 * run.first_figure() / first);
+    run
+}
+
 pub(crate) fn sustained(nodes: &mut Nodes, peak: f64) -> Run {
     overwrite_for(nodes, peak / 2.0, setting("BENCH_MINUTES", 30) as u32)
 }
