@@ -40,7 +40,7 @@ fn byte_fields_of_messages_are_not_encoded_as_numbers() {
         }
         files += 1;
         // These contain no messages.
-        if path.ends_with("codec.rs") || path.ends_with("codec/encode.rs") {
+        if path.ends_with("codec/mod.rs") || path.ends_with("codec/encode.rs") {
             continue;
         }
         // An attribute is on the line before its field.
