@@ -20,7 +20,7 @@ use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::scheduler::Worker;
 use crate::replica::hints::{Hint, HintKey, wanted_hints};
-use crate::replica::prefetch::Prefetch;
+use crate::replica::rows::prefetch::Prefetch;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 

@@ -222,7 +222,7 @@ pub(crate) fn residual_tombstones(vnode: VnodeId, bucket: BucketId, key: &[u8]) 
     [RESIDUAL_TOMBSTONES, &tombstones(vnode, bucket, key)].concat()
 }
 
-/// The prefix of the purge markers of one bucket in one partition (see `replica::lazy_purge`). Each
+/// The prefix of the purge markers of one bucket in one partition (see `replica::rows::lazy_purge`). Each
 /// overwritten key has a marker, so these keys consist of short hashes. A collision replaces or
 /// deletes a marker, and its tombstones are then collected once more.
 pub(crate) fn purge_markers(partition: Partition, bucket: BucketId) -> Vec<u8> {

@@ -35,8 +35,8 @@ use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
 use crate::replica::encoded;
-use crate::replica::prefetch::{self, Prefetch};
-use crate::replica::trees::Differing;
+use crate::replica::merkle::trees::Differing;
+use crate::replica::rows::prefetch::{self, Prefetch};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 

@@ -21,7 +21,7 @@ use quorate_ring::Partition;
 use crate::anti_entropy::AntiEntropy;
 use crate::anti_entropy::exchange::{Exchange, Step};
 use crate::context::NodeContext;
-use crate::replica::prefetch;
+use crate::replica::rows::prefetch;
 use crate::small_map::SmallMap;
 
 /// The maximum number of keys whose tombstones are sent in one message. The other replica merges

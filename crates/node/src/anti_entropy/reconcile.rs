@@ -15,8 +15,9 @@ use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::context::reconcile::KEY_UNITS;
+use crate::replica::rows::prefetch;
 use crate::replica::units::cost;
-use crate::replica::{Source, decode, prefetch};
+use crate::replica::{Source, decode};
 use crate::time::Time;
 
 impl AntiEntropy {

@@ -2,8 +2,8 @@
 //! the roots of all Merkle trees that they share.
 //!
 //! Only vnodes whose roots differ are exchanged. A vnode that recovers, is being bootstrapped or
-//! handed over, or has remains of purged tombstones (`replica::residual_tombstones`), is exchanged
-//! in any case, because it needs more than the values that differ.
+//! handed over, or has remains of purged tombstones (`replica::deletion::residual_tombstones`), is
+//! exchanged in any case, because it needs more than the values that differ.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -13,7 +13,7 @@ use quorate_storage::{Batch, Family, StorageError};
 use crate::api::Event;
 use crate::cluster::target::Target;
 use crate::context::{NodeContext, Waiter};
-use crate::replica::bucket_purge::BucketPurgeJob;
+use crate::replica::deletion::bucket_purge::BucketPurgeJob;
 
 impl NodeContext {
     /// Merges an entry that a coordinator proposes. The reply confirms that the entry is on disk,

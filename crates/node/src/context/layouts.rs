@@ -22,7 +22,7 @@ use crate::cluster::monitoring::Monitoring;
 use crate::context::{NodeContext, Peer, Waiter};
 use crate::keys;
 use crate::levels;
-use crate::replica::rollback::Verifiers;
+use crate::replica::recovery::rollback::Verifiers;
 
 impl NodeContext {
     /// Marks the data of this node with the level of a layout, before the layout is stored.

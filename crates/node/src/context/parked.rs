@@ -14,7 +14,7 @@ use quorate_protocol::{Header, Refusal, ReplicaRequest, RequestId};
 use quorate_storage::{Priority, Row, Ticket, Wanted};
 
 use crate::context::{NodeContext, Waiter};
-use crate::replica::prefetch;
+use crate::replica::rows::prefetch;
 use crate::time::Time;
 
 /// A request with more keys is prefetched even if the disk does not count as slow. If its keys were

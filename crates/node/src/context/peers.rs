@@ -15,7 +15,7 @@ use crate::cluster::quorum::{QuorumSpec, ReplicaNode, Shortage};
 use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::host_stats::Full;
-use crate::replica::sums::is_own_bucket;
+use crate::replica::merkle::sums::is_own_bucket;
 use crate::small_map::SmallMap;
 
 /// How long an exclusive write waits for the connection to a replica that probably runs. Running

@@ -6,8 +6,9 @@ use quorate_protocol::{KeyRecord, MaintenanceReply, Reconcile, Refusal, ReplicaR
 use quorate_storage::Wanted;
 
 use crate::context::NodeContext;
+use crate::replica::rows::prefetch;
 use crate::replica::units::{cost, refused};
-use crate::replica::{Source, encoded, prefetch};
+use crate::replica::{Source, encoded};
 
 /// The cost of reading, merging and writing a key, in units. The bytes of its records cost extra.
 pub(crate) const KEY_UNITS: usize = 30;

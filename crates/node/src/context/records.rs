@@ -19,10 +19,11 @@ use crate::cluster::ttl::ttl;
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::keys;
-use crate::replica::extensions::Unwritten;
-use crate::replica::rebuild::RebuildJob;
+use crate::replica::recovery::rebuild::RebuildJob;
+use crate::replica::rows::prefetch;
 use crate::replica::vnode::LoadedDots;
-use crate::replica::{Due, VnodeWrite, Written, decode, prefetch};
+use crate::replica::write::extensions::Unwritten;
+use crate::replica::{Due, VnodeWrite, Written, decode};
 use crate::time::Time;
 
 /// How often a node with a slow disk counts its keys with tombstones.

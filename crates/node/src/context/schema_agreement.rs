@@ -15,7 +15,7 @@ use quorate_storage::{Batch, Family, Storage, StorageError};
 
 use crate::context::NodeContext;
 use crate::keys;
-use crate::replica::sums::is_own_bucket;
+use crate::replica::merkle::sums::is_own_bucket;
 
 /// The progress of the comparison.
 #[derive(Debug)]

@@ -14,9 +14,9 @@ use crate::context::NodeContext;
 use crate::coordinator::Coordinator;
 use crate::coordinator::read::state::{Purpose, ReadState};
 use crate::coordinator::write::state::{KeyState, WriteState};
-use crate::replica::change::check_answer_bytes;
 use crate::replica::corrupt;
 use crate::replica::session::{Session, live_dots};
+use crate::replica::write::change::check_answer_bytes;
 
 impl Coordinator {
     /// What a client sees of a key at the time `now_ms`, with a context that names exactly that

@@ -12,7 +12,7 @@ use crate::cluster::target::Target;
 use crate::context::NodeContext;
 use crate::context::parked::{Wait, Work};
 use crate::coordinator::{Accepted, Coordinator, RequestKind};
-use crate::replica::prefetch::hint_rows;
+use crate::replica::rows::prefetch::hint_rows;
 use crate::time::Time;
 
 /// The stages in the order in which a request passes them. Most requests wait in none. A request

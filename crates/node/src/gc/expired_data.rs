@@ -24,8 +24,8 @@ use crate::cluster::quorum::ReplicaNode;
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
 use crate::context::scheduler::Worker;
-use crate::replica::expired_data::{KEYS_AT_ONCE, Waiting};
-use crate::replica::prefetch::{self, Prefetch};
+use crate::replica::deletion::expired_data::{KEYS_AT_ONCE, Waiting};
+use crate::replica::rows::prefetch::{self, Prefetch};
 use crate::time::Time;
 
 /// The share of the disk that a visit of one key counts for, in bytes, besides its value. It is

@@ -5,8 +5,8 @@
 //! - `prune` removes obsolete items from `lww` values and CRDTs.
 //!
 //! Only deletions on which several primaries of a key must agree belong here. A node deletes other
-//! data by itself: the data of dropped buckets (`replica::bucket_purge`), and vnodes that it no
-//! longer holds (`membership::cleanup`).
+//! data by itself: the data of dropped buckets (`replica::deletion::bucket_purge`), and vnodes that
+//! it no longer holds (`membership::cleanup`).
 
 pub(crate) mod expired_data;
 pub(crate) mod prune;

@@ -36,9 +36,9 @@ use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
 use crate::context::scheduler::Worker;
-use crate::replica::lazy_purge::IndexScan;
-use crate::replica::prefetch::{self, Prefetch};
-use crate::replica::tombstones::IndexPage;
+use crate::replica::deletion::tombstones::IndexPage;
+use crate::replica::rows::lazy_purge::IndexScan;
+use crate::replica::rows::prefetch::{self, Prefetch};
 use crate::replica::units::rate_limit_bytes;
 use crate::time::Time;
 

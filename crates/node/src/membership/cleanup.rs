@@ -19,9 +19,9 @@ use crate::cluster::placement::Placement;
 use crate::context::NodeContext;
 use crate::keys;
 use crate::membership::Membership;
-use crate::replica::bucket_purge::{CleanupJob, Rows};
-use crate::replica::bulk_delete::IndexDeletion;
-use crate::replica::corruption;
+use crate::replica::deletion::bucket_purge::{CleanupJob, Rows};
+use crate::replica::recovery::corruption;
+use crate::replica::rows::bulk_delete::IndexDeletion;
 use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS};
 
 impl Membership {

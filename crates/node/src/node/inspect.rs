@@ -22,9 +22,9 @@ use crate::cluster::layouts::follows;
 use crate::context::scheduler::Worker as _;
 use crate::keys;
 use crate::node::Node;
-use crate::replica::lazy_purge;
-use crate::replica::sizes;
-use crate::replica::sums::is_own_bucket;
+use crate::replica::merkle::sizes;
+use crate::replica::merkle::sums::is_own_bucket;
+use crate::replica::rows::lazy_purge;
 
 impl Node {
     /// The table of buckets. For tests and for the simulator's checks.

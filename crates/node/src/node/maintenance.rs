@@ -26,8 +26,8 @@ use crate::context::reconcile::ReconcileJob;
 use crate::gc::tombstone_gc::{send_unexpired, sync_period};
 use crate::host_stats::Full;
 use crate::node::Node;
-use crate::replica::roots::RootsJob;
-use crate::replica::trees::PartsJob;
+use crate::replica::merkle::roots::RootsJob;
+use crate::replica::merkle::trees::PartsJob;
 use crate::time::Time;
 
 impl Node {

@@ -20,7 +20,7 @@ use crate::context::{Local, ReplyTo, Waiter};
 use crate::coordinator::accept;
 use crate::node::Node;
 use crate::node::prefetch::Arrival;
-use crate::replica::extensions::Unwritten;
+use crate::replica::write::extensions::Unwritten;
 
 impl Node {
     /// Handles a message from another node.

@@ -4,7 +4,7 @@
 //! - Requests to the replica are parked here, and writes of clients in
 //!   `coordinator::waiting`. `context::parked` keeps both, and their order.
 //! - Background work and listings run in steps. Before each step, they ask their
-//!   [`Prefetch`](crate::replica::prefetch::Prefetch).
+//!   [`Prefetch`](crate::replica::rows::prefetch::Prefetch).
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::context::parked::{Resumed, Wait, Work};
 use crate::context::replicas::about;
 use crate::coordinator::accept;
 use crate::node::Node;
-use crate::replica::prefetch::{self, hint_rows};
+use crate::replica::rows::prefetch::{self, hint_rows};
 use crate::time::Time;
 
 /// Whether a request has already been parked. It is parked only once.

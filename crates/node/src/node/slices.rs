@@ -13,8 +13,8 @@ use crate::context::Waiter;
 use crate::context::jobs::{DISK_PAUSE, Job};
 use crate::context::pending_requests::ANSWER_WITHIN;
 use crate::node::Node;
-use crate::replica::bucket_purge::BucketPurgeJob;
-use crate::replica::rebuild::RebuildJob;
+use crate::replica::deletion::bucket_purge::BucketPurgeJob;
+use crate::replica::recovery::rebuild::RebuildJob;
 use crate::replica::vnode::LoadedDots;
 
 /// Jobs that delete data may fill one part in this many of the queue of the disk. They are faster

@@ -4,9 +4,9 @@
 //! - `corrupt_records` repairs records that are corrupt or lost.
 //! - `scrub` searches for such records.
 //!
-//! The replica itself also notices that a key needs a repair (`replica::healing` and
-//! `replica::corruption`). Differences between whole vnodes are found and merged in `anti_entropy`.
-//! Read repair, and repairs that a client requests, begin in `coordinator`.
+//! The replica itself also notices that a key needs a repair (`replica::recovery::healing` and
+//! `replica::recovery::corruption`). Differences between whole vnodes are found and merged in
+//! `anti_entropy`. Read repair, and repairs that a client requests, begin in `coordinator`.
 
 pub(crate) mod corrupt_records;
 pub(crate) mod missing;

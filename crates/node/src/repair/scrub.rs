@@ -25,11 +25,11 @@ use crate::context::jobs::Job;
 use crate::context::scheduler::Worker;
 use crate::keys;
 use crate::keys::KeyAt;
-use crate::replica::disk_order::read_page;
-use crate::replica::prefetch;
-use crate::replica::sizes::PartitionSize;
-use crate::replica::sums::{LeafChange, RunningSums, Sums};
-use crate::replica::trees::Shape;
+use crate::replica::merkle::sizes::PartitionSize;
+use crate::replica::merkle::sums::{LeafChange, RunningSums, Sums};
+use crate::replica::merkle::trees::Shape;
+use crate::replica::rows::disk_order::read_page;
+use crate::replica::rows::prefetch;
 use crate::replica::units::{SEEK_UNITS, cost_of, value_bytes};
 use crate::time::Time;
 

@@ -19,12 +19,12 @@ use quorate_ring::{NodeId, Partition, ReplicaSetId};
 use quorate_storage::{Batch, DurabilityLevel, Family, StorageError, Wanted};
 
 use crate::keys;
-use crate::replica::corruption;
-use crate::replica::dot_generator::Role;
 use crate::replica::dots::VnodeDots;
-use crate::replica::extensions::Unwritten;
-use crate::replica::prefetch;
+use crate::replica::dots::generator::Role;
+use crate::replica::recovery::corruption;
+use crate::replica::rows::prefetch;
 use crate::replica::vnode::LoadedDots;
+use crate::replica::write::extensions::Unwritten;
 use crate::small_map::SmallMap;
 
 /// The hints for all targets together may take this many times the limit for one target.

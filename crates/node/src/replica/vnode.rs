@@ -2,10 +2,10 @@
 
 use quorate_causal::DotSet;
 
+use crate::replica::deletion::residual_tombstones::ResidualTombstones;
 use crate::replica::dots::VnodeDots;
-use crate::replica::residual_tombstones::ResidualTombstones;
-use crate::replica::sizes::PartitionSize;
-use crate::replica::sums::{RunningSums, VnodeSums};
+use crate::replica::merkle::sizes::PartitionSize;
+use crate::replica::merkle::sums::{RunningSums, VnodeSums};
 
 /// Everything that a replica has in memory about one vnode. Two lists of work are in [`Replica`],
 /// because background jobs look at them after every input: the vnodes with tombstones, and the

@@ -12,7 +12,7 @@ use quorate_ring::NodeId;
 
 use crate::coordinator::list::state::ListQuery;
 use crate::kinds::rules_of;
-use crate::replica::scan::{KeyRange, NO_VALUE, first_half};
+use crate::replica::read::scan::{KeyRange, NO_VALUE, first_half};
 use crate::replica::units::STEP_ITEMS_MAX;
 use crate::replica::{corrupt, decode};
 

@@ -30,7 +30,7 @@ use quorate_ring::{NodeId, Partition, ReplicaSetId};
 
 use crate::cluster::quorum::{QuorumFailure, QuorumSpec, QuorumState};
 use crate::coordinator::list::merged_pages::{MergedPages, ReplicaPage};
-use crate::replica::scan::{KeyRange, NO_VALUE};
+use crate::replica::read::scan::{KeyRange, NO_VALUE};
 use crate::replica::units::page_bytes;
 use crate::small_map::SmallMap;
 

@@ -23,8 +23,8 @@ use crate::coordinator::terms::Terms;
 use crate::coordinator::{Accepted, Coordinator, RequestKind, Timer, accept};
 use crate::keys;
 use crate::replica::decode;
-use crate::replica::scan;
-use crate::replica::scan::{KeyRange, ScanJob};
+use crate::replica::read::scan;
+use crate::replica::read::scan::{KeyRange, ScanJob};
 use crate::replica::units::refused;
 use crate::time::Time;
 

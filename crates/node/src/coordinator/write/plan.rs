@@ -16,9 +16,9 @@ use crate::context::NodeContext;
 use crate::coordinator::read::state::Purpose;
 use crate::coordinator::terms::{Terms, WriteTerms, write_terms};
 use crate::coordinator::{Accepted, Coordinator};
-use crate::replica::change::KeyPlan;
-use crate::replica::extensions::ExpiryRead;
 use crate::replica::session::Session;
+use crate::replica::write::change::KeyPlan;
+use crate::replica::write::extensions::ExpiryRead;
 
 /// What a write does to one of its keys.
 #[derive(Debug)]

@@ -5,10 +5,10 @@
 //! without a context, counters with a bound, writes with a condition, and expiry times that depend
 //! on the present one. A put without a context also reads its key if this node's replica may be
 //! behind, but it goes on without the result if the read takes too long. So does a write that would
-//! remove or restart an expired value (`replica/extensions.rs`).
+//! remove or restart an expired value (`replica/write/extensions.rs`).
 //!
 //! Other clients may write between the read and the write. So this node's own replica checks the
-//! conditions in the same step in which it writes (`replica/condition.rs`).
+//! conditions in the same step in which it writes (`replica/write/condition.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +24,8 @@ use crate::coordinator::read::state::Purpose;
 use crate::coordinator::terms::Terms;
 use crate::coordinator::write::plan::{FirstRead, PlannedKey, Writing};
 use crate::coordinator::{Accepted, Coordinator, RequestKind};
-use crate::replica::extensions::ExpiryRead;
 use crate::replica::units::BatchSize;
+use crate::replica::write::extensions::ExpiryRead;
 use crate::replica::{VnodeWrite, corrupt};
 use crate::small_map::SmallMap;
 use crate::time::Time;

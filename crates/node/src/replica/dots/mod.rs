@@ -6,6 +6,8 @@
 //! before the copy. Both sets of dots are therefore divided into pages, and no code on the path of
 //! a write copies a whole set. See decision 41.
 
+pub(crate) mod generator;
+
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
@@ -17,8 +19,8 @@ use quorate_storage::{Batch, Family, Storage, StorageError};
 use crate::keys;
 use crate::keys::DotKind;
 use crate::levels::LARGE_NODES;
-use crate::replica::corruption;
-use crate::replica::dot_generator::DotGenerator;
+use crate::replica::dots::generator::DotGenerator;
+use crate::replica::recovery::corruption;
 
 /// The dots whose values a vnode rejects if they arrive again: its clock, and the adopted dots.
 pub(crate) type SeenDots<'a> = Union<&'a PagedDots, &'a PagedDots>;

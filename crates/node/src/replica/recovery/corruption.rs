@@ -168,7 +168,7 @@ impl<W> Replica<W> {
             Err(Refusal::Corrupt(_)) => Record::new(),
             stored => stored?.unwrap_or_default(),
         };
-        super::lazy_purge::strip(self.storage(), (vnode, bucket, key), &mut known)?;
+        crate::replica::rows::lazy_purge::strip(self.storage(), (vnode, bucket, key), &mut known)?;
         let mut record = known.clone();
         let removed = self.already_removed((vnode, bucket, key), theirs)?;
         record.merge(&Record::from_parts(Vec::new(), removed));

@@ -33,9 +33,11 @@ use quorate_storage::{Family, RowRange, Storage, StorageError, Wanted, WantedRan
 
 use crate::keys;
 use crate::kinds::rules_of;
-use crate::replica::empty_ranges::RECORDS_MIN;
+use crate::replica::read::empty_ranges::RECORDS_MIN;
+use crate::replica::rows::lazy_purge;
+use crate::replica::rows::prefetch;
 use crate::replica::units::{SEEK_UNITS, cost, page_bytes, refused};
-use crate::replica::{Replica, lazy_purge, prefetch, unreadable};
+use crate::replica::{Replica, unreadable};
 
 /// The maximum size of a scan's entries, in bytes. A scan of several partitions that exceeds it
 /// drops the second half of its entries, and moves its horizon down to the last entry that is left.

@@ -13,8 +13,8 @@ use quorate_storage::{Family, Priority, Row, Storage, Ticket, Wanted, WantedRang
 
 use crate::keys;
 use crate::replica::Replica;
-use crate::replica::disk_order::PAGE_BYTES_MAX;
-use crate::replica::lazy_purge::IndexScan;
+use crate::replica::rows::disk_order::PAGE_BYTES_MAX;
+use crate::replica::rows::lazy_purge::IndexScan;
 use crate::replica::units::cost;
 
 /// Lets work that runs in steps wait until the rows of its next step are cached. `K` tells the
@@ -116,7 +116,7 @@ pub(crate) fn records(partition: Partition, from: &[u8], units: usize) -> Wanted
     range(Family::Records, bounds, units, |_, record, _| cost(record))
 }
 
-/// The records that [`read_page`](crate::replica::disk_order::read_page) reads, with their index
+/// The records that [`read_page`](crate::replica::rows::disk_order::read_page) reads, with their index
 /// rows.
 pub(crate) fn page(vnode: VnodeId, from: &[u8], units: usize) -> Wanted {
     let prefix = keys::records_in(vnode.partition);

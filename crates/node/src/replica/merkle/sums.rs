@@ -21,7 +21,8 @@ use rand::Rng as _;
 
 use crate::keys;
 use crate::levels::LARGE_NODES;
-use crate::replica::{Replica, prefetch};
+use crate::replica::Replica;
+use crate::replica::rows::prefetch;
 
 /// A part of a tree gets detailed sums if its leaves fill this many slices. By default these are
 /// 2,048 keys, so the sums take at most 16 bits for each key.

@@ -9,7 +9,7 @@ use quorate_ring::Partition;
 use quorate_storage::{Family, Storage, StorageError};
 
 use crate::keys;
-use crate::replica::corruption;
+use crate::replica::recovery::corruption;
 use crate::replica::units::{SEEK_UNITS, cost};
 
 /// A page ends when its records have this many bytes. A single record may be larger.

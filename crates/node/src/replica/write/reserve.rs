@@ -14,7 +14,7 @@ use quorate_causal::{Record, Sibling};
 use quorate_protocol::{BucketId, KeyRecord, Merge, Refusal, VnodeId, reserve_floor};
 
 use crate::host_stats::Full;
-use crate::replica::sums::is_own_bucket;
+use crate::replica::merkle::sums::is_own_bucket;
 use crate::replica::{Replica, Source, Uncommitted, decode};
 
 /// An estimate of the other rows that are written with a record, in bytes.
@@ -31,7 +31,7 @@ pub(crate) struct Reserve {
 }
 
 /// Whether a full disk refuses a new sibling. It accepts expiry times and removals, like deletes.
-pub(super) fn needs_room(new: &Sibling) -> bool {
+pub(in crate::replica) fn needs_room(new: &Sibling) -> bool {
     !new.is_expiry() && !quorate_crdt::is_removal(&new.payload)
 }
 
@@ -69,7 +69,7 @@ impl<W> Replica<W> {
     }
 
     /// Refuses a merge if there is no room for one of its changes, which are `incoming`.
-    pub(super) fn check_room_for_all(
+    pub(in crate::replica) fn check_room_for_all(
         &mut self,
         merge: &Merge,
         incoming: &[Record],
@@ -88,7 +88,7 @@ impl<W> Replica<W> {
     }
 
     /// Refuses if a merge may not store this record, which has a new value.
-    pub(super) fn take_room(
+    pub(in crate::replica) fn take_room(
         &mut self,
         (vnode, bucket, key): (VnodeId, BucketId, &[u8]),
         record: &Record,
@@ -103,7 +103,7 @@ impl<W> Replica<W> {
     }
 
     /// Like [`Replica::check_room_in`], but uses the reserve during a layout change.
-    pub(super) fn take_room_to_repair(
+    pub(in crate::replica) fn take_room_to_repair(
         &mut self,
         bucket: BucketId,
         key: &[u8],

@@ -16,8 +16,8 @@ use quorate_storage::{Batch, DurabilityLevel, Family, Storage, StorageError};
 
 use crate::keys;
 use crate::keys::KeyAt;
+use crate::replica::merkle::trees::Shape;
 use crate::replica::session::live_dots;
-use crate::replica::trees::Shape;
 use crate::replica::vnode::Vnode;
 use crate::replica::{Replica, Source, unreadable};
 

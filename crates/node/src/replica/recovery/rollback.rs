@@ -28,8 +28,8 @@ use quorate_ring::NodeId;
 use quorate_storage::{Batch, CommitSeq, Family, Storage, StorageError};
 use rand::RngCore;
 
-use super::Replica;
 use crate::keys;
+use crate::replica::Replica;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 

@@ -17,8 +17,9 @@ use quorate_storage::{Batch, Family, Storage, StorageError};
 
 use crate::keys;
 use crate::levels::LAZY_PURGES;
+use crate::replica::deletion::expiry;
 use crate::replica::units::value_bytes;
-use crate::replica::{Replica, decode, encoded, expiry, unreadable};
+use crate::replica::{Replica, decode, encoded, unreadable};
 
 /// Tombstones are also small if the values are this many times larger.
 const VALUE_RATIO_MIN: usize = 16;
@@ -37,7 +38,7 @@ pub(crate) struct IndexScan {
 }
 
 impl IndexScan {
-    pub(super) fn skips(self, mark: &[u8]) -> bool {
+    pub(in crate::replica) fn skips(self, mark: &[u8]) -> bool {
         self.skips_busy && mark == BUSY
     }
 }
@@ -86,7 +87,7 @@ pub(crate) fn strip(
 }
 
 /// The value of the purge marker for all tombstones of a record.
-pub(super) fn marker_of(record: &Record) -> Vec<u8> {
+pub(in crate::replica) fn marker_of(record: &Record) -> Vec<u8> {
     blake3::hash(&record.tombstones().encode()).as_bytes()[..8].to_vec()
 }
 
@@ -109,7 +110,12 @@ pub(crate) fn strip_encoded(
 impl<W> Replica<W> {
     /// Updates the [`BUSY`] mark in the index row of a record whose values have changed. Only a
     /// single value with small tombstones gets it, so no record grows while it is skipped.
-    pub(super) fn put_busy_mark(&self, row: Vec<u8>, record: &Record, batch: &mut Batch) {
+    pub(in crate::replica) fn put_busy_mark(
+        &self,
+        row: Vec<u8>,
+        record: &Record,
+        batch: &mut Batch,
+    ) {
         let is_busy = record.live().len() == 1 && self.is_purged_lazily(record);
         let (before, after) = if is_busy {
             (&[][..], BUSY)
@@ -124,7 +130,7 @@ impl<W> Replica<W> {
 
     /// Whether the tombstones of this record are too small to justify a rewrite. A record with
     /// expired values needs its index row, and is rewritten anyway.
-    pub(super) fn is_purged_lazily(&self, record: &Record) -> bool {
+    pub(in crate::replica) fn is_purged_lazily(&self, record: &Record) -> bool {
         let bytes_max = self
             .lazy_purge_bytes
             .max(value_bytes(record) / VALUE_RATIO_MIN);

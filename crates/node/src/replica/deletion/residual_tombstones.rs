@@ -35,9 +35,10 @@ use quorate_storage::{Batch, DurabilityLevel, Family, Storage, StorageError, Wan
 
 use crate::keys;
 use crate::keys::KeyAt;
-use crate::replica::corruption::parse_key_at;
+use crate::replica::recovery::corruption::parse_key_at;
+use crate::replica::rows::prefetch;
 use crate::replica::vnode::Vnode;
-use crate::replica::{Replica, prefetch, unreadable};
+use crate::replica::{Replica, unreadable};
 
 /// The maximum number of keys that are trimmed at a time.
 const TRIM_AT_ONCE: usize = 128;

@@ -8,7 +8,7 @@ use quorate_causal::Record;
 use quorate_crdt::{Action, Operation};
 use quorate_protocol::Refusal;
 
-use crate::replica::change::KeyPlan;
+use crate::replica::write::change::KeyPlan;
 
 /// Why a replica has not made a write. Nothing was changed, and no dot was created.
 #[derive(Debug)]

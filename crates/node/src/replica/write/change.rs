@@ -13,10 +13,10 @@ use quorate_protocol::{BucketId, Condition, Refusal, SIBLINGS_BYTES_FACTOR, Vnod
 use rand::Rng as _;
 
 use crate::keys;
-use crate::replica::dot_generator::{DotGenerator, Role};
-use crate::replica::extensions::{ExpiryRead, Unwritten};
+use crate::replica::dots::generator::{DotGenerator, Role};
 use crate::replica::units::value_bytes;
 use crate::replica::vnode::Vnode;
+use crate::replica::write::extensions::{ExpiryRead, Unwritten};
 use crate::replica::{Replica, VnodeWrite, Written, corrupt};
 
 /// What a client's write does to one key.
@@ -54,7 +54,7 @@ impl KeyPlan {
 
 impl Written {
     /// The result of this change, after which the key has this record.
-    pub(super) fn new(plan: &KeyPlan, change: Change, record: Record) -> Self {
+    pub(in crate::replica) fn new(plan: &KeyPlan, change: Change, record: Record) -> Self {
         let stored = match plan.write.action {
             Action::Put(_) => plan.rules.context(&change.record).unwrap_or_default(),
             _ => CausalContext::default(),

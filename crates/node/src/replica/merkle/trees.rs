@@ -18,10 +18,11 @@ use quorate_protocol::{
 use quorate_storage::{Batch, Family, StorageError, Wanted};
 
 use crate::keys;
-use crate::replica::expiry::expiries;
-use crate::replica::sums::{LeafChange, Sums};
+use crate::replica::deletion::expiry::expiries;
+use crate::replica::merkle::sums::{LeafChange, Sums};
+use crate::replica::rows::prefetch;
 use crate::replica::units::{SEEK_UNITS, refused};
-use crate::replica::{Replica, prefetch, unreadable};
+use crate::replica::{Replica, unreadable};
 
 /// The properties of a record that determine its entries in the other families.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -14,11 +14,14 @@ use quorate_protocol::{BucketId, KeyTombstones, Refusal, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel, Family, StorageError};
 
 use crate::keys;
-use crate::replica::lazy_purge::IndexScan;
+use crate::replica::deletion::expiry;
+use crate::replica::merkle::trees::Shape;
+use crate::replica::recovery::corruption;
+use crate::replica::rows::lazy_purge;
+use crate::replica::rows::lazy_purge::IndexScan;
 use crate::replica::session::live_dots;
-use crate::replica::trees::Shape;
 use crate::replica::units::{cost_of, rate_limit_bytes};
-use crate::replica::{Replica, Source, corruption, expiry, lazy_purge, unreadable};
+use crate::replica::{Replica, Source, unreadable};
 
 /// A request to confirm or purge skips its remaining keys after this many units of work. A later
 /// pass finds them again. The sender bounds the request too, but only by its own records.
@@ -403,7 +406,7 @@ impl<W> Replica<W> {
     }
 
     /// Writes a corrupt or lost row of the tombstone index again, without its mark.
-    pub(super) fn rewrite_tombstone_row(&mut self, row: &Bytes) {
+    pub(in crate::replica) fn rewrite_tombstone_row(&mut self, row: &Bytes) {
         let mut batch = Batch::new();
         batch.put(Family::Tombstones, row.clone(), Bytes::new());
         self.vnodes_with_tombstones.extend(keys::vnode_of(row));

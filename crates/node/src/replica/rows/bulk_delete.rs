@@ -12,8 +12,8 @@ use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
 
 use crate::config::Limits;
 use crate::keys;
-use crate::replica::corruption;
-use crate::replica::prefetch::{self, Bounds};
+use crate::replica::recovery::corruption;
+use crate::replica::rows::prefetch::{self, Bounds};
 use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS, cost};
 
 /// A scan of an index reads this many rows for one unit, because they are small.

@@ -20,12 +20,14 @@ use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
 use crate::config::Limits;
 use crate::keys;
 use crate::levels::LARGE_NODES;
-use crate::replica::bulk_delete::{IndexDeletion, RecordDeletion, delete_prefix};
+use crate::replica::Replica;
 use crate::replica::hints::HintKey;
-use crate::replica::sums::LeafChange;
-use crate::replica::trees::Shape;
+use crate::replica::merkle::sums::LeafChange;
+use crate::replica::merkle::trees::Shape;
+use crate::replica::recovery::corruption;
+use crate::replica::rows::bulk_delete::{IndexDeletion, RecordDeletion, delete_prefix};
+use crate::replica::rows::prefetch;
 use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS, cost};
-use crate::replica::{Replica, corruption, prefetch};
 
 /// A scan passes about this many leaves in the time that the point deletes of one key take.
 const LEAVES_PER_KEY: usize = 64;

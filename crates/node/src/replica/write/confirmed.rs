@@ -11,7 +11,7 @@ use quorate_causal::{DotSet, Record, Sibling};
 use quorate_crdt::{Action, Change, Operation};
 use quorate_protocol::{Refusal, VnodeId};
 
-use crate::replica::change::KeyPlan;
+use crate::replica::write::change::KeyPlan;
 use crate::replica::{Replica, Written};
 
 impl KeyPlan {
@@ -59,7 +59,7 @@ impl<W> Replica<W> {
     }
 
     /// The result of a write, with what its answer may show. `own` is the record after the write.
-    pub(super) fn written(
+    pub(in crate::replica) fn written(
         &mut self,
         vnode: VnodeId,
         plan: &KeyPlan,

@@ -11,10 +11,11 @@ use quorate_protocol::{BucketId, KeyTombstones, Refusal, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel, Family, Wanted};
 
 use crate::keys;
-use crate::replica::expiry::{DATA_BYTES_MIN, expired};
-use crate::replica::trees::Shape;
+use crate::replica::deletion::expiry::{DATA_BYTES_MIN, expired};
+use crate::replica::merkle::trees::Shape;
+use crate::replica::rows::prefetch;
 use crate::replica::units::cost_of;
-use crate::replica::{Replica, prefetch, unreadable};
+use crate::replica::{Replica, unreadable};
 
 /// The maximum number of keys in one round, and the most units of work for their records.
 pub(crate) const KEYS_AT_ONCE: usize = 64;

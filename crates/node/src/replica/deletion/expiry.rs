@@ -21,10 +21,12 @@ use quorate_ring::ReplicaSetId;
 use quorate_storage::{Batch, DurabilityLevel, Family, StorageError, Wanted};
 
 use crate::keys;
-use crate::replica::lazy_purge::{self, IndexRow};
-use crate::replica::trees::Shape;
+use crate::replica::Replica;
+use crate::replica::merkle::trees::Shape;
+use crate::replica::recovery::corruption;
+use crate::replica::rows::lazy_purge::{self, IndexRow};
+use crate::replica::rows::prefetch;
 use crate::replica::units::{SEEK_UNITS, cost_of};
-use crate::replica::{Replica, corruption, prefetch};
 
 /// The minimum time between two slices of the sweep, in microseconds. With 64 records in a slice,
 /// the sweep handles about ten thousand records a second. It then takes about a tenth of the

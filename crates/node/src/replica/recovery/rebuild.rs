@@ -18,10 +18,12 @@ use quorate_protocol::VnodeId;
 use quorate_storage::{Batch, DurabilityLevel, Family, Storage, StorageError, Wanted};
 
 use crate::keys;
+use crate::replica::Replica;
 use crate::replica::dots::VnodeDots;
+use crate::replica::recovery::corruption;
+use crate::replica::rows::prefetch;
 use crate::replica::units::cost;
 use crate::replica::vnode::LoadedDots;
-use crate::replica::{Replica, corruption, prefetch};
 
 /// How far the rebuild of one vnode's clock has come.
 #[derive(Debug)]

@@ -4,7 +4,8 @@ use quorate_protocol::{MaintenanceReply, ReplicaReply, VnodeId};
 use quorate_storage::{Family, Wanted};
 
 use crate::keys;
-use crate::replica::{Replica, prefetch};
+use crate::replica::Replica;
+use crate::replica::rows::prefetch;
 use crate::time::Time;
 
 /// Loads the Merkle trees of some vnodes, and returns their root hashes.

@@ -9,9 +9,9 @@ use quorate_causal::{Dot, Record};
 use quorate_crdt::{CausalContext, Rules};
 use quorate_protocol::{Condition, Refusal};
 
-use crate::replica::change::KeyPlan;
 use crate::replica::corrupt;
 use crate::replica::session::Session;
+use crate::replica::write::change::KeyPlan;
 
 impl KeyPlan {
     /// Checks the condition of the write, if it has one. `own` is the record of the replica that

@@ -1,0 +1,8 @@
+//! Everything that removes data: tombstone garbage collection, TTL expiry, and the deletion of
+//! dropped buckets and of vnodes that have moved away.
+
+pub(crate) mod bucket_purge;
+pub(crate) mod expired_data;
+pub(crate) mod expiry;
+pub(crate) mod residual_tombstones;
+pub(crate) mod tombstones;

@@ -1,0 +1,6 @@
+//! The Merkle trees of the vnodes, and the sizes that their scrub measures.
+
+pub(crate) mod roots;
+pub(crate) mod sizes;
+pub(crate) mod sums;
+pub(crate) mod trees;
