@@ -234,7 +234,7 @@ impl AntiEntropy {
                     exchange.seen = seen.and_then(Result::ok);
                     let seen = exchange.seen.clone();
                     if let Some(seen) = seen.filter(|_| exchange.adopts) {
-                        cx.replica.vnode_state(vnode).peer_seen = Some(seen);
+                        cx.replica.set_peer_seen(vnode, Some(seen));
                     }
                     if mine != theirs {
                         exchange.ranges.push(Range::ALL);
@@ -242,7 +242,9 @@ impl AntiEntropy {
                     if mine != theirs && exchange.adopts {
                         exchange.try_stream(cx);
                     }
-                    cx.replica.vnode_state(vnode).is_filled |= exchange.stream.is_none();
+                    if exchange.stream.is_none() {
+                        cx.replica.mark_filled(vnode);
+                    }
                     true
                 }
             },
@@ -484,7 +486,7 @@ impl AntiEntropy {
     /// Ends the exchange after everything that differed was merged.
     pub(crate) fn complete(&mut self, cx: &mut NodeContext, exchange: Exchange) {
         let Exchange { vnode, peer, .. } = exchange;
-        cx.replica.vnode_state(vnode).peer_seen = None;
+        cx.replica.set_peer_seen(vnode, None);
         if exchange.must_repeat {
             return self.interrupt(cx, &exchange);
         }
@@ -530,7 +532,7 @@ impl AntiEntropy {
         let now = cx.now;
         let Exchange { vnode, peer, .. } = *exchange;
         cx.forget_requests(&Purpose::Exchange(vnode));
-        cx.replica.vnode_state(vnode).peer_seen = None;
+        cx.replica.set_peer_seen(vnode, None);
         cx.emit(Event::ExchangeBroken);
         self.queue_retry(now, (vnode, peer));
         let cost = Repaired {

@@ -397,7 +397,7 @@ impl AntiEntropy {
         exchange.is_routine = !demanded && self.routine.contains((vnode, peer));
         exchange.is_handover = self.handovers.contains(&(vnode, peer));
         exchange.unsent_tombstones = exchange.is_handover.then(|| keys::vnode_prefix(vnode));
-        if cx.replica.vnode(vnode).is_err() {
+        if cx.replica.load_vnode(vnode).is_err() {
             let broken = Repaired {
                 broken: 1,
                 ..Repaired::default()
@@ -414,7 +414,7 @@ impl AntiEntropy {
         exchange.adopts = !cx.replica.is_complete(vnode) && !exchange.is_handover;
         let needs_seen = exchange.adopts || cx.replica.is_to_compare_residual(vnode, peer);
         if !needs_seen && differs {
-            cx.replica.vnode_state(vnode).is_filled = true;
+            cx.replica.mark_filled(vnode);
             exchange.ranges.push(Range::ALL);
             return self.take_next_step(cx, exchange);
         }

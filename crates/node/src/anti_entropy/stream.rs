@@ -89,11 +89,11 @@ impl Exchange {
 
     /// Makes the next step a request for a stream, unless the exchange has already asked for one.
     pub(crate) fn try_stream(&mut self, cx: &mut NodeContext) {
-        if self.has_tried_stream || self.is_handover || cx.replica.level < LARGE_NODES {
+        if self.has_tried_stream || self.is_handover || cx.replica.level() < LARGE_NODES {
             return;
         }
         self.has_tried_stream = true;
-        cx.replica.vnode_state(self.vnode).peer_seen = None;
+        cx.replica.set_peer_seen(self.vnode, None);
         let position = cx.replica.stream_position(self.vnode);
         // An interrupted stream may already have brought more than half of the keys.
         let factor = if position.is_some() { 1 } else { 2 };
@@ -130,9 +130,8 @@ impl AntiEntropy {
 
     /// Whether a vnode of this node gets a stream, or is about to ask for one.
     fn awaits_stream(&self, cx: &NodeContext, vnode: VnodeId) -> bool {
-        let state = cx.replica.vnodes.get(&vnode);
-        let will_ask = state.is_some_and(|state| state.is_incomplete && !state.is_filled);
-        cx.replica.level >= LARGE_NODES && (will_ask || self.is_streaming(vnode))
+        let will_ask = cx.replica.needs_stream(vnode);
+        cx.replica.level() >= LARGE_NODES && (will_ask || self.is_streaming(vnode))
     }
 
     /// Whether another replica has agreed to a stream to this vnode.
@@ -233,7 +232,7 @@ impl AntiEntropy {
 
     /// Forgets all that the exchange has found, and compares the roots again.
     fn begin_anew(&mut self, cx: &mut NodeContext, old: Exchange) {
-        cx.replica.vnode_state(old.vnode).is_filled = true;
+        cx.replica.mark_filled(old.vnode);
         let mut exchange = Exchange::new(old.vnode, old.peer, cx.now);
         exchange.has_tried_stream = true;
         (exchange.demanded, exchange.cost, exchange.learnt) = (old.demanded, old.cost, old.learnt);

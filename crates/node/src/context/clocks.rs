@@ -62,7 +62,8 @@ impl NodeContext {
     pub(crate) fn update_wall_clock(&mut self) {
         let now = self.now;
         let (nodes, skew_max) = (self.nodes_with_clocks(), self.config.limits.ttl_skew_max);
-        self.replica.wall_clock = self.clocks.wall_clock(now, nodes, skew_max);
+        let wall_clock = self.clocks.wall_clock(now, nodes, skew_max);
+        self.replica.set_wall_clock(wall_clock);
     }
 
     /// Another node reported the time of its clock.

@@ -78,7 +78,7 @@ impl NodeContext {
             secret: self.config.secret.id(),
             full: self.host_stats.full().map(|full| (full.free, full.needed)),
             health: Some(self.health_report()).filter(|own| *own != HealthReport::default()),
-            ..self.replica.rollback.commit_report()
+            ..self.replica.commit_report()
         };
         for node in nodes {
             let Some(peer) = self.peers.get_mut(&node) else {

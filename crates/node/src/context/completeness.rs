@@ -178,7 +178,7 @@ impl NodeContext {
     pub(crate) fn on_new_set(&mut self, set: ReplicaSetId) {
         self.update_staying_vnodes();
         let me = self.config.me;
-        let has_lost_state = self.replica.rollback.losses() > 0;
+        let has_lost_state = self.replica.losses() > 0;
         let change = self.layouts.change();
         if has_lost_state || change.is_some_and(|c| !c.bootstrapped.contains(&me)) {
             let mut own = self.own_vnodes();

@@ -163,7 +163,7 @@ impl NodeContext {
         self.monitoring = Monitoring::new(&self.layouts, me);
         if self.config.maintenance {
             let verifiers = self.verifiers();
-            self.replica.rollback.set_verifiers(verifiers);
+            self.replica.set_verifiers(verifiers);
         }
     }
 

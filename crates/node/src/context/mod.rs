@@ -283,7 +283,7 @@ impl NodeContext {
     /// Ends the input. Puts the vector of [`NodeContext::begin_input`] back into `out`.
     pub(crate) fn end_input(&mut self, out: &mut Vec<Output>) {
         self.replica.stamp_commits(self.now);
-        self.replica.notifications.report(&mut self.out);
+        self.replica.report_changes(&mut self.out);
         std::mem::swap(&mut self.out, out);
     }
 

@@ -7,7 +7,6 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use quorate_causal::DotView as _;
 use quorate_crdt::{ExpiryRule, NewExpiry};
 use quorate_protocol::{
     KEYS_WITH_TOMBSTONES_MAX, KeyChange, Lifetime, Merge, Refusal, TTL_MAX, VnodeId,
@@ -21,7 +20,6 @@ use crate::context::jobs::Job;
 use crate::keys;
 use crate::replica::recovery::rebuild::RebuildJob;
 use crate::replica::rows::prefetch;
-use crate::replica::vnode::LoadedDots;
 use crate::replica::write::extensions::Unwritten;
 use crate::replica::{Due, VnodeWrite, Written, decode};
 use crate::time::Time;
@@ -41,7 +39,12 @@ impl TombstoneCount {
     fn new(cx: &NodeContext) -> Self {
         TombstoneCount {
             // The index of other vnodes is empty, but a scan would have to pass its delete markers.
-            rest: cx.replica.vnodes_with_tombstones.iter().copied().collect(),
+            rest: cx
+                .replica
+                .vnodes_with_tombstones()
+                .iter()
+                .copied()
+                .collect(),
             keys: 0,
         }
     }
@@ -145,15 +148,9 @@ impl NodeContext {
         let Ok(own) = self.replica.load_record(vnode, *bucket, key) else {
             return true;
         };
-        let Ok(state) = self.replica.vnode_unchecked(vnode) else {
-            return false;
-        };
-        let mut put = change.live().iter().map(|sibling| sibling.range.dot);
-        put.any(|dot| {
-            state.clock().contains(dot)
-                && own.find(dot).is_none()
-                && !own.tombstones().contains(dot)
-        })
+        let put = change.live().iter().map(|sibling| sibling.range.dot);
+        let absent = put.filter(|dot| own.find(*dot).is_none() && !own.tombstones().contains(*dot));
+        self.replica.has_stored_any(vnode, absent)
     }
 
     /// The expiry time that a write sets. This follows from the lifetime in the request, or else
@@ -197,7 +194,7 @@ impl NodeContext {
             return Ok(None);
         }
         self.check_clock()?;
-        let now_ms = self.replica.wall_clock.now_ms;
+        let now_ms = self.replica.wall_clock().now_ms;
         let most = now_ms.saturating_add(TTL_MAX.as_millis() as u64);
         let expires_ms = match lifetime {
             Lifetime::Unlimited => return Ok(None),
@@ -277,19 +274,10 @@ impl NodeContext {
 
     /// Begins to rebuild the dot clocks that were found to be corrupt.
     pub(crate) fn rebuild_clocks(&mut self) {
-        let is_waiting = |dots: &LoadedDots| match dots {
-            LoadedDots::Unreadable { is_rebuilding } => !is_rebuilding,
-            LoadedDots::Unused | LoadedDots::Loaded(_) => false,
-        };
-        let vnodes = self.replica.vnodes.iter();
-        let waiting = vnodes.filter(|(_, vnode)| is_waiting(&vnode.dots));
-        let waiting: Vec<VnodeId> = waiting.map(|(id, _)| *id).collect();
-        for vnode in waiting {
+        for vnode in self.replica.clocks_to_rebuild() {
             let job = Job::Rebuild(RebuildJob::new(vnode));
             if self.is_replica(vnode) && self.add_job(None, Time(u64::MAX), job).is_ok() {
-                self.replica.vnode_state(vnode).dots = LoadedDots::Unreadable {
-                    is_rebuilding: true,
-                };
+                self.replica.begin_rebuild(vnode);
             }
         }
     }

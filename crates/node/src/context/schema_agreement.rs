@@ -46,7 +46,7 @@ impl SchemaAgreement {
 impl NodeContext {
     /// Whether this node's bucket table is as current as that of a node that has lost no state.
     pub(crate) fn has_compared_tables(&self) -> bool {
-        let losses = self.replica.rollback.losses();
+        let losses = self.replica.losses();
         !self.config.maintenance || self.schema_agreement.completed_after_losses == Some(losses)
     }
 
@@ -104,7 +104,7 @@ impl NodeContext {
         if self.has_compared_tables() || !self.has_enough_tables() {
             return;
         }
-        let losses = self.replica.rollback.losses();
+        let losses = self.replica.losses();
         let mut batch = Batch::new();
         batch.put(
             Family::Meta,

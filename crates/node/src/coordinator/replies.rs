@@ -86,7 +86,7 @@ impl Coordinator {
                 }));
             }
         }
-        write.mark_written(written, cx.replica.wall_clock.now_ms);
+        write.mark_written(written, cx.replica.wall_clock().now_ms);
         if write.is_local_read {
             write.mark_asked(cx.config.me);
             return self.advance_write(cx, id);

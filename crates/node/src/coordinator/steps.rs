@@ -181,7 +181,7 @@ impl Coordinator {
         if !outcome.repairs.is_empty() {
             cx.emit(Event::DigestMismatch);
         }
-        let now_ms = cx.replica.wall_clock.now_ms;
+        let now_ms = cx.replica.wall_clock().now_ms;
         let are_equal = outcome.repairs.is_empty();
         for (node, missing) in std::mem::take(&mut outcome.repairs) {
             let target = &read.target;

@@ -61,7 +61,7 @@ struct Round {
 
 impl Worker for ExpiredData {
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
-        let may_have_work = !cx.replica.vnodes_with_tombstones.is_empty();
+        let may_have_work = !cx.replica.vnodes_with_tombstones().is_empty();
         (self.round.is_none() && may_have_work && !self.prefetch.is_waiting()).then_some(self.due)
     }
 
@@ -174,7 +174,7 @@ impl ExpiredData {
     /// pass is over.
     fn next_vnode(&mut self, cx: &NodeContext, after: Option<VnodeId>) {
         let waits = |vnode: &VnodeId| cx.is_replica(*vnode) && !absent(cx, *vnode).is_empty();
-        let vnodes = cx.replica.vnodes_with_tombstones.iter().copied();
+        let vnodes = cx.replica.vnodes_with_tombstones().iter().copied();
         let is_needed = cx.buckets.confirming_expiry().next().is_some();
         let mut rest = vnodes.filter(|vnode| Some(*vnode) > after && is_needed);
         self.position = rest.find(waits).map(|vnode| (vnode, None));

@@ -100,7 +100,7 @@ impl Pruner {
         record: &Record,
     ) {
         let rules = cx.buckets.rules_of(bucket);
-        let now_ms = cx.replica.wall_clock.now_ms;
+        let now_ms = cx.replica.wall_clock().now_ms;
         let is_skipped = !rules.properties().is_pruned()
             || now_ms == 0
             || self.found.len() >= FOUND_MAX
@@ -146,7 +146,7 @@ impl Pruner {
         let Ok(record) = cx.replica.load_record(*vnode, *bucket, key) else {
             return;
         };
-        let removal = rules.dispensable(&record, cx.replica.wall_clock.now_ms);
+        let removal = rules.dispensable(&record, cx.replica.wall_clock().now_ms);
         if record.digest() != digest || removal.is_empty() || !cx.is_replica(*vnode) {
             return;
         }

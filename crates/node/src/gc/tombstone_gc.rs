@@ -119,7 +119,7 @@ pub(crate) struct TombstoneGc {
 impl Worker for TombstoneGc {
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
         let next = cx.scheduler.rate_limited_until(WorkClass::TombstoneGc);
-        let at = match cx.replica.vnodes_with_tombstones.len() == self.passes.len() {
+        let at = match cx.replica.vnodes_with_tombstones().len() == self.passes.len() {
             true => next.max(self.due),
             false => next,
         };
@@ -136,7 +136,7 @@ impl Worker for TombstoneGc {
     /// Begins the next round.
     fn step(&mut self, cx: &mut NodeContext) {
         let now = cx.now;
-        let vnodes = &cx.replica.vnodes_with_tombstones;
+        let vnodes = cx.replica.vnodes_with_tombstones();
         // A merge join, because a lookup for each of thousands of vnodes costs more than a round.
         let (mut rest, mut new) = (vnodes.iter().peekable(), Vec::new());
         self.passes.retain(|vnode, _| {
@@ -228,7 +228,7 @@ impl TombstoneGc {
             return;
         }
         let starts = primaries.iter();
-        let starts = starts.map(|node| (*node, cx.replica.rollback.start_of(*node)));
+        let starts = starts.map(|node| (*node, cx.replica.start_of(*node)));
         let starts: Vec<(NodeId, u128)> = starts.collect();
         if pass.starts != starts {
             pass.starts = starts;
@@ -236,24 +236,20 @@ impl TombstoneGc {
         }
         let epoch = pass.epoch;
         scan.expired_first = cx.rng.random();
-        let found = cx
-            .replica
-            .marked_tombstones_of(vnode, from.clone(), KEYS_AT_ONCE, scan);
-        let Ok(IndexPage {
-            keys,
-            has_skipped,
-            next,
-            bytes,
-        }) = found
-        else {
-            pass.due = now.after(RETRY_AFTER);
-            return;
+        let page = match cx.replica.next_to_collect(vnode, from, KEYS_AT_ONCE, scan) {
+            Ok(Some(page)) => page,
+            Ok(None) => {
+                self.passes.remove(&vnode);
+                return;
+            }
+            Err(_) => {
+                pass.due = now.after(RETRY_AFTER);
+                return;
+            }
         };
-        if keys.is_empty() && !has_skipped && next.is_none() && from.is_none() {
-            cx.replica.vnodes_with_tombstones.remove(&vnode);
-            self.passes.remove(&vnode);
-            return;
-        }
+        let IndexPage {
+            keys, next, bytes, ..
+        } = page;
         (pass.is_ending, pass.from) = (next.is_none(), next);
         let is_first = primaries.first() == Some(&cx.config.me);
         let (mut confirmed, mut asked, mut new) = (Vec::new(), Vec::new(), Vec::new());
@@ -462,7 +458,7 @@ pub(crate) fn send_unexpired(
         let (Ok(mut record), Ok(dots)) = (record, DotSet::decode(&entry.dots)) else {
             continue;
         };
-        record.hide_expired(cx.replica.wall_clock.now_ms);
+        record.hide_expired(cx.replica.wall_clock().now_ms);
         if record.live().iter().any(|s| dots.contains(s.range.dot)) {
             send_record(cx, asked.vnode, entry, to);
         }

@@ -33,12 +33,7 @@ impl Membership {
             None => Membership::find_vnodes_on_disk(cx)?,
         };
         let mut all = self.found_on_disk.insert(found).clone();
-        let in_memory = cx
-            .replica
-            .vnodes
-            .iter()
-            .filter(|(_, vnode)| vnode.may_have_rows());
-        all.extend(in_memory.map(|(id, _)| *id));
+        all.extend(cx.replica.vnodes_with_new_rows());
         Ok(all)
     }
 
@@ -80,10 +75,7 @@ impl Membership {
                 return;
             }
         };
-        let mut expiries = Some(IndexDeletion::new(
-            Family::Expiries,
-            cx.replica.sweep.rest(),
-        ));
+        let mut expiries = Some(cx.replica.expiry_deletion());
         for vnode in stored {
             // Keep the data if other nodes may not have it. This is so if no bucket uses the
             // replica set any more, so that its replicas are unknown, or if the live layouts have

@@ -262,13 +262,7 @@ impl Membership {
         cx.mark_gained_vnodes(&merged);
         let mut batch = Batch::new();
         batch.put(Family::Meta, keys::LAYOUTS, merged.known().encode());
-        // The witnesses of a retired layout get no more reports. The number of this commit tells
-        // them that each disk with that layout is outdated (rule R2).
-        if retires {
-            cx.replica.rollback.number_commit(&mut batch);
-        }
-        if let Ok(seq) = cx.replica.commit_synced(batch) {
-            cx.replica.rollback.committed(seq);
+        if let Ok(seq) = cx.replica.commit_layouts(batch, retires) {
             self.awaiting_disk = Some((seq, merged));
         }
     }

@@ -22,7 +22,6 @@ use crate::cluster::layouts::follows;
 use crate::context::scheduler::Worker as _;
 use crate::keys;
 use crate::node::Node;
-use crate::replica::merkle::sizes;
 use crate::replica::merkle::sums::is_own_bucket;
 use crate::replica::rows::lazy_purge;
 
@@ -179,7 +178,7 @@ impl Node {
         let own = self.cx.own_vnodes();
         self.cx.replica.store_commit_reports();
         self.cx.replica.store_sums(&own);
-        self.cx.replica.storage
+        self.cx.replica.into_storage()
     }
 
     /// The size of the writes that wait for this node's disk, in bytes.
@@ -207,14 +206,14 @@ impl Node {
     /// checks.
     #[must_use]
     pub fn commits(&self) -> u64 {
-        self.cx.replica.rollback.commit_report().number
+        self.cx.replica.commit_report().number
     }
 
     /// The highest commit number that this node remembers of another node. For the simulator's
     /// checks.
     #[must_use]
     pub fn commits_known_of(&self, node: NodeId) -> u64 {
-        self.cx.replica.rollback.known_of(node)
+        self.cx.replica.commits_known_of(node)
     }
 
     /// The dots that this node has seen for a key, in one generation of its bucket. If a copy of
@@ -289,8 +288,8 @@ impl Node {
             exchange_rounds: totals.rounds,
             exchange_bytes: totals.bytes,
             keys_with_tombstones: 0,
-            missing_value_checks_active: self.cx.replica.awaiting_check.len() as u64,
-            corrupt_keys: self.cx.replica.corrupt_keys,
+            missing_value_checks_active: self.cx.replica.keys_to_check() as u64,
+            corrupt_keys: self.cx.replica.corrupt_key_count(),
             recovering: self.recovering_vnodes() as u64,
             bootstrap_partitions: partitions as u64,
             bootstrap_partitions_done: done as u64,
@@ -305,7 +304,7 @@ impl Node {
     /// The number of vnodes with tombstones that wait for garbage collection.
     #[must_use]
     pub fn vnodes_with_tombstones(&self) -> usize {
-        self.cx.replica.vnodes_with_tombstones.len()
+        self.cx.replica.vnodes_with_tombstones().len()
     }
 
     /// The number of vnodes of this node that may lack data. They recover after a loss of state,
@@ -341,9 +340,7 @@ impl Node {
     /// This node's largest partition, as the scrubs since its start found it.
     #[must_use]
     pub fn largest_partition(&self) -> Option<LargestPartition> {
-        let vnodes = self.cx.replica.vnodes.iter();
-        let sizes = vnodes.filter_map(|(id, vnode)| Some((id, vnode.size.as_ref()?)));
-        let (largest, average_bytes) = sizes::largest(sizes)?;
+        let (largest, average_bytes) = self.cx.replica.largest_partition()?;
         let group = largest.largest_group().and_then(|group| {
             Some(LargestGroup {
                 bucket: self.cx.buckets.name_of(group.bucket)?.to_owned(),
@@ -364,7 +361,7 @@ impl Node {
         self.cx.buckets.confirming_expiry().next()?;
         let (blocked_bytes, nodes) = self.expired_data.waiting(&self.cx);
         let space = ExpiredSpace {
-            lately_bytes: self.cx.replica.lately_expired.bytes(),
+            lately_bytes: self.cx.replica.lately_expired_bytes(),
             blocked_bytes,
             waits_for: nodes.into_iter().map(|n| self.cx.name_of(n)).collect(),
         };
@@ -374,7 +371,7 @@ impl Node {
     /// The bucket that has grown most by keys without an expiry time, if its clients expect
     /// eviction.
     pub(crate) fn undated_keys(&self) -> Option<UndatedKeys> {
-        let grown = self.cx.replica.undated.iter();
+        let grown = self.cx.replica.undated_growth();
         let kind = |bucket: &BucketId| self.cx.buckets.rules_of(*bucket).properties();
         let grown = grown.filter(|(bucket, keys)| **keys > 0 && kind(bucket).expects_eviction);
         let (bucket, keys) = grown.max_by_key(|(_, keys)| **keys)?;
@@ -480,14 +477,17 @@ impl Node {
                 self.membership.cleanups()
             ));
         }
-        if !self.cx.replica.awaiting_check.is_empty() {
+        if self.cx.replica.keys_to_check() > 0 {
             left.push(format!(
                 "has {} keys with missing values to check",
-                self.cx.replica.awaiting_check.len()
+                self.cx.replica.keys_to_check()
             ));
         }
-        if self.cx.replica.corrupt_keys > 0 {
-            left.push(format!("has {} corrupt keys", self.cx.replica.corrupt_keys));
+        if self.cx.replica.corrupt_key_count() > 0 {
+            left.push(format!(
+                "has {} corrupt keys",
+                self.cx.replica.corrupt_key_count()
+            ));
         }
         let incomplete = self.incomplete_vnodes();
         if incomplete > 0 {

@@ -38,7 +38,7 @@ impl Node {
         }
         let expiry = self.cx.pending_requests_until();
         expiry
-            .chain(self.cx.replica.rollback.store_at())
+            .chain(self.cx.replica.store_commit_reports_at())
             .chain([self.commit_report_at])
             .min()
     }
@@ -55,8 +55,7 @@ impl Node {
         if self
             .cx
             .replica
-            .rollback
-            .store_at()
+            .store_commit_reports_at()
             .is_some_and(|at| at <= now)
         {
             self.cx.replica.store_commit_reports();
@@ -73,10 +72,7 @@ impl Node {
                 .layout_learned_at
                 .is_some_and(|at| now.since(at) >= COMMIT_REPORT_EVERY)
             {
-                self.cx
-                    .replica
-                    .rollback
-                    .verify_without_the_rest(&self.cx.reachable);
+                self.cx.replica.verify_without_the_rest(&self.cx.reachable);
             }
             let has_handed_over = self.anti_entropy.has_handed_over(&self.cx);
             self.membership
@@ -185,7 +181,7 @@ impl Node {
     /// Another node reports the highest commit number that it remembers of this node. If it is
     /// higher than this node's own, this node has lost state.
     fn on_remembered(&mut self, by: NodeId, before: u64) {
-        if self.cx.replica.rollback.check_for_loss(by, before) {
+        if self.cx.replica.check_for_loss(by, before) {
             self.cx.emit(Event::LossFound);
             self.cx.record_loss(before);
             self.anti_entropy.restart_exchanges(&mut self.cx);
@@ -200,7 +196,7 @@ impl Node {
             let is_first = peer.secret.replace(report.secret).is_none();
             // The sender has ignored all reports while this node was not in its layouts.
             peer.is_report_due |= is_first && self.cx.layouts.change().is_some();
-            let has_restarted = !is_first && self.cx.replica.rollback.start_of(from) != report.open;
+            let has_restarted = !is_first && self.cx.replica.start_of(from) != report.open;
             peer.full = report.full.map(|(free, needed)| Full { free, needed });
             let before = std::mem::replace(&mut peer.reported_disconnects, report.disconnects);
             let health = report.health.take().unwrap_or_default();
@@ -215,7 +211,7 @@ impl Node {
         if report.layouts != self.cx.layouts.digest() {
             self.cx.tell_layouts(from);
         }
-        self.cx.replica.rollback.witness(self.cx.now, from, &report)
+        self.cx.replica.witness(self.cx.now, from, &report)
     }
 
     /// This node has lost a monitored peer. So it may be cut off from its idle peers too. The next
@@ -371,17 +367,17 @@ impl Node {
     /// Reports the corrupt records that were found, and the tree entries that were repaired without
     /// the other replicas.
     pub(crate) fn report_corruption(&mut self) {
-        for _ in 0..std::mem::take(&mut self.cx.replica.corruption_found) {
+        for _ in 0..self.cx.replica.take_corruption_found() {
             self.cx.emit(Event::CorruptionFound);
         }
-        for _ in 0..std::mem::take(&mut self.cx.replica.leaves_repaired) {
+        for _ in 0..self.cx.replica.take_leaves_repaired() {
             self.cx.emit(Event::CorruptionRepaired);
         }
     }
 
     /// Reports how many expired values were deleted.
     pub(crate) fn report_expired(&mut self) {
-        for _ in 0..std::mem::take(&mut self.cx.replica.sweep.dropped) {
+        for _ in 0..self.cx.replica.take_expired_dropped() {
             self.cx.emit(Event::ExpiredDropped);
         }
     }

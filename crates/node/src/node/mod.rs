@@ -157,7 +157,7 @@ impl Node {
         for vnode in &own {
             // A clock with many holes has many rows. If it were read at its first use, requests
             // would wait for it. After a failure, it is read again then.
-            let _ = node.cx.replica.vnode(*vnode);
+            let _ = node.cx.replica.load_vnode(*vnode);
         }
         node.cx
             .replica
@@ -322,7 +322,7 @@ impl Node {
 
     /// Reports each change in these buckets from now on, as [`Output::Changed`], and in no others.
     pub fn listen_to<'a>(&mut self, buckets: impl Iterator<Item = &'a str>) {
-        self.cx.replica.notifications.listen_to(buckets);
+        self.cx.replica.listen_to(buckets);
     }
 
     /// Hands the disk thread all batches that were committed since the last call. The driver calls

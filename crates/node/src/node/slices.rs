@@ -15,7 +15,6 @@ use crate::context::pending_requests::ANSWER_WITHIN;
 use crate::node::Node;
 use crate::replica::deletion::bucket_purge::BucketPurgeJob;
 use crate::replica::recovery::rebuild::RebuildJob;
-use crate::replica::vnode::LoadedDots;
 
 /// Jobs that delete data may fill one part in this many of the queue of the disk. They are faster
 /// than compactions, and with the whole queue, the node would refuse the writes of clients.
@@ -175,8 +174,7 @@ impl Node {
     pub(crate) fn rebuild_slice(&mut self, job: &mut RebuildJob, units: usize) -> bool {
         let vnode = job.vnode;
         if !self.cx.is_replica(vnode) {
-            // If this node ever holds the vnode again, it finds the corrupt clock again.
-            self.cx.replica.vnode_state(vnode).dots = LoadedDots::Unused;
+            self.cx.replica.cancel_rebuild(vnode);
             return false;
         }
         match job.read(self.cx.replica.storage(), units) {

@@ -107,7 +107,7 @@ impl Repair {
 impl Worker for RecordRepairs {
     /// When the next repair may begin.
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
-        let is_left = cx.replica.corrupt_keys > self.under_way.len() as u64;
+        let is_left = cx.replica.corrupt_key_count() > self.under_way.len() as u64;
         is_left.then_some(self.next_at)
     }
 

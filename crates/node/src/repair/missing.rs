@@ -98,7 +98,7 @@ impl Worker for MissingValueChecks {
     /// When the next check can begin. `Time::default()` is past, so it means at once. `None` if no
     /// value waits for a check, or if too many checks are under way.
     fn due_at(&self, cx: &NodeContext) -> Option<Time> {
-        let can_begin = !cx.replica.awaiting_check.is_empty() && self.under_way.len() < AT_ONCE;
+        let can_begin = cx.replica.keys_to_check() > 0 && self.under_way.len() < AT_ONCE;
         can_begin.then_some(Time::default())
     }
 

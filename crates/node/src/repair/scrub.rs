@@ -26,7 +26,7 @@ use crate::context::scheduler::Worker;
 use crate::keys;
 use crate::keys::KeyAt;
 use crate::replica::merkle::sizes::PartitionSize;
-use crate::replica::merkle::sums::{LeafChange, RunningSums, Sums};
+use crate::replica::merkle::sums::LeafChange;
 use crate::replica::merkle::trees::Shape;
 use crate::replica::rows::disk_order::read_page;
 use crate::replica::rows::prefetch;
@@ -135,10 +135,7 @@ impl Scrub {
         };
         self.last = Some(vnode);
         self.round_left = self.round_left.checked_sub(1).unwrap_or(own.len() - 1);
-        cx.replica.vnode_state(vnode).record_sums = Some(RunningSums {
-            sums: Sums::default(),
-            next: Some(keys::records_in(vnode.partition)),
-        });
+        cx.replica.begin_scrub(vnode);
         self.under_way = Some(Pass {
             vnode,
             step: Step::Records,
@@ -153,10 +150,11 @@ impl Scrub {
         let Pass { vnode, step, .. } = self.under_way.as_ref().filter(|_| !cx.jobs.is_purging())?;
         let (vnode, units) = (*vnode, cx.config.limits.slice_units);
         Some(match step {
-            Step::Records => {
-                let running = cx.replica.vnodes.get(&vnode)?.record_sums.as_ref()?;
-                prefetch::page(vnode, running.next.as_deref()?, units / RECORD_FACTOR)
-            }
+            Step::Records => prefetch::page(
+                vnode,
+                cx.replica.scrub_position(vnode)?,
+                units / RECORD_FACTOR,
+            ),
             Step::Leaves => cx.replica.wanted_for_sums(vnode, units),
             Step::Lookups { ranges, from } => {
                 let (first, end) = keys::leaves_in(vnode, *ranges.last()?);
@@ -182,14 +180,12 @@ impl Scrub {
         };
         let vnode = pass.vnode;
         // The node may have given up the vnode since, and may even have got it back.
-        let Some(state) = cx.replica.vnodes.get(&vnode) else {
+        if !cx.replica.is_scrubbing(vnode) {
             return;
-        };
-        let goes_on = state.record_sums.is_some() && cx.is_replica(vnode);
+        }
         // A corrupt dot clock must be rebuilt first.
-        if !goes_on || cx.replica.vnode(vnode).is_err() {
-            cx.replica.vnode_state(vnode).record_sums = None;
-            return;
+        if !cx.is_replica(vnode) || cx.replica.load_vnode(vnode).is_err() {
+            return cx.replica.cancel_scrub(vnode);
         }
         let sliced = match &pass.step {
             // The leaves of a dropped bucket stay until they are purged, and the sums would differ.
@@ -202,9 +198,7 @@ impl Scrub {
             Sliced::Read(bytes) => cx.charge_bytes(WorkClass::Scrub, bytes as u64),
             Sliced::Blocked => cx.now.after(RETRY_AFTER),
             Sliced::Finished => {
-                let state = cx.replica.vnode_state(vnode);
-                state.record_sums = None;
-                state.size = Some(pass.size.summary());
+                cx.replica.finish_scrub(vnode, &pass.size);
                 return cx.emit(Event::VnodeScrubbed);
             }
         };
@@ -220,11 +214,10 @@ impl Pass {
         mut visit: impl FnMut(&mut NodeContext, &KeyAt, &Record),
     ) -> Sliced {
         let vnode = self.vnode;
-        let running = cx.replica.vnode_state(vnode).record_sums.as_ref();
-        let from = running.and_then(|running| running.next.clone());
+        let from = cx.replica.scrub_position(vnode).unwrap_or_default();
         let page = read_page(
             cx.replica.storage(),
-            (vnode.partition, &from.unwrap_or_default()),
+            (vnode.partition, from),
             cx.config.limits.slice_units / RECORD_FACTOR,
             |bucket| cx.buckets.set_of(bucket) == Some(vnode.set),
         );
@@ -254,15 +247,10 @@ impl Pass {
             }
         }
         self.has_gap |= page.has_gap;
-        let state = cx.replica.vnode_state(vnode);
         if page.next.is_none() {
-            state.sums.reload(vnode);
             self.step = Step::Leaves;
         }
-        if let Some(running) = &mut state.record_sums {
-            leaves.iter().for_each(|leaf| running.sums.apply(leaf));
-            running.next = page.next;
-        }
+        cx.replica.add_scrubbed(vnode, &leaves, page.next);
         Sliced::Read(page.bytes)
     }
 
@@ -274,11 +262,8 @@ impl Pass {
             Err(error) if error.is_transient() => return Sliced::Blocked,
             Err(_) => self.has_gap = true,
         }
-        let state = cx.replica.vnode_state(self.vnode);
-        let ranges = match (state.sums.current(), &state.record_sums) {
-            (Some(leaves), Some(records)) if !self.has_gap => {
-                Range::ALL.differing(&leaves.tree.children(), &records.sums.tree.children())
-            }
+        let ranges = match cx.replica.scrub_differences(self.vnode) {
+            Some(ranges) if !self.has_gap => ranges,
             _ => vec![Range::ALL],
         };
         if ranges.is_empty() {

@@ -459,6 +459,13 @@ impl<W> Replica<W> {
     }
 }
 
+pub(crate) fn level_of(durable: bool) -> DurabilityLevel {
+    match durable {
+        true => DurabilityLevel::Synced,
+        false => DurabilityLevel::Written,
+    }
+}
+
 /// Adds an entry to a queue. [`pop_up_to`] needs the queue in ascending order of the commits.
 fn push<T>(queue: &mut VecDeque<(CommitSeq, T)>, seq: CommitSeq, entry: T) {
     assert!(queue.back().is_none_or(|(last, _)| *last <= seq));

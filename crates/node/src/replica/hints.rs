@@ -11,7 +11,6 @@
 
 use std::ops::ControlFlow;
 
-use super::{Due, Replica, VnodeWrite, Written, decode, decode_changes, level_of, unreadable};
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_protocol::{BucketId, Merge, Read, Refusal, ReplicaReply, VnodeId};
@@ -21,10 +20,13 @@ use quorate_storage::{Batch, DurabilityLevel, Family, StorageError, Wanted};
 use crate::keys;
 use crate::replica::dots::VnodeDots;
 use crate::replica::dots::generator::Role;
+use crate::replica::durability::{Due, level_of};
 use crate::replica::recovery::corruption;
 use crate::replica::rows::prefetch;
 use crate::replica::vnode::LoadedDots;
 use crate::replica::write::extensions::Unwritten;
+use crate::replica::write::merge::decode_changes;
+use crate::replica::{Replica, VnodeWrite, Written, decode, unreadable};
 use crate::small_map::SmallMap;
 
 /// The hints for all targets together may take this many times the limit for one target.

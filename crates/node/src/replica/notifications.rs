@@ -11,6 +11,7 @@ use std::sync::Arc;
 use quorate_protocol::BucketId;
 
 use crate::api::Output;
+use crate::replica::Replica;
 
 #[derive(Debug, Default)]
 pub(crate) struct Notifications {
@@ -21,21 +22,23 @@ pub(crate) struct Notifications {
 }
 
 impl Notifications {
-    /// Replaces the list of buckets that have listeners.
-    pub(crate) fn listen_to<'a>(&mut self, buckets: impl Iterator<Item = &'a str>) {
-        let entries = buckets.map(|name| (BucketId::new(name, 0), name.into()));
-        self.listened = entries.collect();
-    }
-
     pub(crate) fn note(&mut self, bucket: BucketId, key: &[u8]) {
         if let Some(name) = self.listened.get(&bucket.with_generation(0)) {
             let key = String::from_utf8_lossy(key).into_owned();
             self.outputs.push(Output::Changed(Arc::clone(name), key));
         }
     }
+}
 
-    /// Moves the notes to the outputs of the node.
-    pub(crate) fn report(&mut self, out: &mut Vec<Output>) {
-        out.append(&mut self.outputs);
+impl<W> Replica<W> {
+    /// Replaces the list of buckets that have listeners.
+    pub(crate) fn listen_to<'a>(&mut self, buckets: impl Iterator<Item = &'a str>) {
+        let entries = buckets.map(|name| (BucketId::new(name, 0), name.into()));
+        self.notifications.listened = entries.collect();
+    }
+
+    /// Moves the notifications of the current input to the outputs of the node.
+    pub(crate) fn report_changes(&mut self, out: &mut Vec<Output>) {
+        out.append(&mut self.notifications.outputs);
     }
 }

@@ -13,29 +13,29 @@ use crate::replica::merkle::sums::{RunningSums, VnodeSums};
 ///
 /// [`Replica`]: crate::replica::Replica
 #[derive(Debug, Default)]
-pub(crate) struct Vnode {
-    pub(crate) dots: LoadedDots,
+pub(super) struct Vnode {
+    pub(super) dots: LoadedDots,
     /// Whether the vnode may lack data (see `context::completeness`).
-    pub(crate) is_incomplete: bool,
+    pub(super) is_incomplete: bool,
     /// Whether the vnode needs no stream, or has finished one. A loss of state resets this.
-    pub(crate) is_filled: bool,
+    pub(super) is_filled: bool,
     /// The sums of the Merkle tree.
-    pub(crate) sums: VnodeSums,
+    pub(super) sums: VnodeSums,
     /// While the vnode is scrubbed: the sums that the leaves should have, from the records.
-    pub(crate) record_sums: Option<RunningSums>,
+    pub(super) record_sums: Option<RunningSums>,
     /// The size of the vnode, if it was scrubbed since the start.
-    pub(crate) size: Option<PartitionSize>,
-    pub(crate) residual: ResidualTombstones,
+    pub(super) size: Option<PartitionSize>,
+    pub(super) residual: ResidualTombstones,
     /// The dots that the other replica of an exchange had seen when the exchange began. Only for a
     /// vnode that recovers or is bootstrapped. See [`Replica::peer_seen`].
     ///
     /// [`Replica::peer_seen`]: crate::replica::Replica::peer_seen
-    pub(crate) peer_seen: Option<DotSet>,
+    pub(super) peer_seen: Option<DotSet>,
 }
 
 /// The dots of a vnode, if it was used since the start.
 #[derive(Debug, Default)]
-pub(crate) enum LoadedDots {
+pub(super) enum LoadedDots {
     #[default]
     Unused,
     Loaded(Box<VnodeDots>),
@@ -49,7 +49,7 @@ pub(crate) enum LoadedDots {
 impl Vnode {
     /// The dots of the vnode. `None` if it was not used since the start, or if its clock is
     /// corrupt.
-    pub(crate) fn dots(&self) -> Option<&VnodeDots> {
+    pub(super) fn dots(&self) -> Option<&VnodeDots> {
         match &self.dots {
             LoadedDots::Loaded(dots) => Some(dots),
             _ => None,
@@ -57,7 +57,7 @@ impl Vnode {
     }
 
     /// Like [`Vnode::dots`].
-    pub(crate) fn dots_mut(&mut self) -> Option<&mut VnodeDots> {
+    pub(super) fn dots_mut(&mut self) -> Option<&mut VnodeDots> {
         match &mut self.dots {
             LoadedDots::Loaded(dots) => Some(dots),
             _ => None,
@@ -65,12 +65,12 @@ impl Vnode {
     }
 
     /// Whether the vnode may have got rows since the start. Each row comes with a dot.
-    pub(crate) fn may_have_rows(&self) -> bool {
+    pub(super) fn may_have_rows(&self) -> bool {
         self.dots().is_some_and(|dots| !dots.is_empty())
     }
 
     /// Whether the vnode has all the data that it should have, and its clock can be read.
-    pub(crate) fn is_complete(&self) -> bool {
+    pub(super) fn is_complete(&self) -> bool {
         !self.is_incomplete && !matches!(self.dots, LoadedDots::Unreadable { .. })
     }
 }

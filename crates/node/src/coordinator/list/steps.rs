@@ -148,7 +148,7 @@ impl Coordinator {
     /// Enough replicas have answered. Repairs stale replicas, and answers the client. If replicas
     /// disagree, this scans the partitions in question again instead.
     fn build_page(&mut self, cx: &mut NodeContext, id: RequestId) {
-        let now_ms = cx.replica.wall_clock.now_ms;
+        let now_ms = cx.replica.wall_clock().now_ms;
         let Some(state) = self.requests.get_mut(&id) else {
             return;
         };
@@ -311,7 +311,7 @@ impl Coordinator {
         next: Option<String>,
         values: bool,
     ) -> Answer {
-        let now_ms = cx.replica.wall_clock.now_ms;
+        let now_ms = cx.replica.wall_clock().now_ms;
         let mut listing = Listing {
             next,
             ..Listing::default()

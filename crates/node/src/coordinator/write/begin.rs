@@ -80,7 +80,7 @@ impl Coordinator {
             session: terms.session.clone(),
             durable: terms.durable,
             not_before_ms: terms.session.as_ref().map_or(0, |session| {
-                session.not_before_ms(cx.replica.wall_clock.now_ms)
+                session.not_before_ms(cx.replica.wall_clock().now_ms)
             }),
             siblings_bytes_max: cx.config.limits.siblings_bytes_max,
             answer_bytes_max: terms.options.answer_bytes_max,

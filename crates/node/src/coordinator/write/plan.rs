@@ -149,7 +149,7 @@ impl PlannedKey {
             given => given,
         };
         let write = quorate_crdt::Write { action, context };
-        if kind.needs_time() && cx.replica.wall_clock.now_ms == 0 {
+        if kind.needs_time() && cx.replica.wall_clock().now_ms == 0 {
             // This happens only right after the start.
             return Err(Refusal::Overloaded);
         }

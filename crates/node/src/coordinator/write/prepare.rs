@@ -246,7 +246,7 @@ impl Coordinator {
         let Some(at) = state.reads.remove(&read) else {
             return;
         };
-        let (key, now_ms) = (&mut state.writing.keys[at], cx.replica.wall_clock.now_ms);
+        let (key, now_ms) = (&mut state.writing.keys[at], cx.replica.wall_clock().now_ms);
         match found {
             Ok(found) if !found.has_primary && !key.plan.accepts_hints(&found.record, now_ms) => {
                 let refusal = cx.no_primary(&key.target);
@@ -285,7 +285,7 @@ impl Coordinator {
         cx: &NodeContext,
         writing: &Writing,
     ) -> Result<Option<Answer>, Refusal> {
-        let now_ms = cx.replica.wall_clock.now_ms;
+        let now_ms = cx.replica.wall_clock().now_ms;
         let session = writing.session.as_deref();
         let mut is_done = true;
         for PlannedKey {
@@ -349,7 +349,7 @@ impl Coordinator {
         if is_delete {
             return Ok(written);
         }
-        let shown = self.show(cx, &key.target, read, cx.replica.wall_clock.now_ms)?;
+        let shown = self.show(cx, &key.target, read, cx.replica.wall_clock().now_ms)?;
         Ok(match shown {
             KeyAnswer::Found(_) if !writing.options.return_body => written,
             shown => shown,

@@ -204,8 +204,7 @@ impl BucketPurgeJob {
         }
         if std::mem::take(&mut self.has_deleted_range) || (self.is_resumed && allows_ranges) {
             if self.indexes.is_empty() {
-                self.indexes
-                    .push(IndexDeletion::new(Family::Expiries, replica.sweep.rest()));
+                self.indexes.push(replica.expiry_deletion());
             }
             // The leaves of all replica sets begin with the partition, as its records do.
             let from = keys::records_in(partition);

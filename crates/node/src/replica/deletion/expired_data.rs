@@ -50,13 +50,6 @@ pub(crate) struct LatelyExpired {
     bytes: BTreeMap<u64, u64>,
 }
 
-impl LatelyExpired {
-    /// The size of all these values, in bytes.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.bytes.values().sum()
-    }
-}
-
 /// The storage key of the record that a row of the expiry index names, if it is in one of these
 /// buckets.
 fn record_in<'a>(row: &'a [u8], buckets: &BTreeSet<BucketId>) -> Option<&'a [u8]> {
@@ -133,6 +126,12 @@ impl<W> Replica<W> {
         self.put_record(vnode, *bucket, key, &before, &smaller, &mut batch);
         self.commit_numbered(batch, DurabilityLevel::Written);
         Some(size(&smaller, &dots))
+    }
+
+    /// The estimated size of the values that have expired too lately for the garbage collection, in
+    /// bytes.
+    pub(crate) fn lately_expired_bytes(&self) -> u64 {
+        self.lately_expired.bytes.values().sum()
     }
 
     /// What the next [`Replica::measure_expired`] reads, if it runs within `within_ms`.

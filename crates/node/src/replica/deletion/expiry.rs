@@ -16,7 +16,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{DotSet, Record};
-use quorate_protocol::{Refusal, VnodeId};
+use quorate_protocol::{BucketId, Refusal, VnodeId};
 use quorate_ring::ReplicaSetId;
 use quorate_storage::{Batch, DurabilityLevel, Family, StorageError, Wanted};
 
@@ -24,6 +24,7 @@ use crate::keys;
 use crate::replica::Replica;
 use crate::replica::merkle::trees::Shape;
 use crate::replica::recovery::corruption;
+use crate::replica::rows::bulk_delete::IndexDeletion;
 use crate::replica::rows::lazy_purge::{self, IndexRow};
 use crate::replica::rows::prefetch;
 use crate::replica::units::{SEEK_UNITS, cost_of};
@@ -91,15 +92,10 @@ pub(crate) struct Sweep {
     /// continues here, because it is slow to skip deleted rows from the start each time.
     from: Vec<u8>,
     /// The number of keys whose expired values were deleted since it was last reported.
-    pub(crate) dropped: u64,
+    pub(super) dropped: u64,
 }
 
 impl Sweep {
-    /// The rows of the index that the sweep has not deleted yet.
-    pub(crate) fn rest(&self) -> prefetch::Bounds {
-        (self.from.clone(), None)
-    }
-
     /// Notes that a record with these expiry times was stored. If the clock was set back, they may
     /// lie before the position of the sweep. The sweep then goes back to them.
     pub(crate) fn noticed(&mut self, expiries: &[u64]) {
@@ -112,6 +108,21 @@ impl Sweep {
 }
 
 impl<W> Replica<W> {
+    /// The number of keys whose expired values were deleted since the last call.
+    pub(crate) fn take_expired_dropped(&mut self) -> u64 {
+        std::mem::take(&mut self.sweep.dropped)
+    }
+
+    /// How many more keys without an expiry time each bucket has since the start of the node.
+    pub(crate) fn undated_growth(&self) -> impl Iterator<Item = (&BucketId, &i64)> {
+        self.undated.iter()
+    }
+
+    /// A bulk delete in the part of the expiry index that the sweep has not deleted yet.
+    pub(crate) fn expiry_deletion(&self) -> IndexDeletion {
+        IndexDeletion::new(Family::Expiries, (self.sweep.from.clone(), None))
+    }
+
     /// What the next [`Replica::sweep`] reads, if it runs within `within_ms`.
     pub(crate) fn wanted_to_sweep(&self, units: usize, within_ms: u64) -> Wanted {
         let to = self.wall_clock.expired_up_to_ms.saturating_add(within_ms);

@@ -316,9 +316,32 @@ impl<W> Replica<W> {
         Ok((tombstones.filter(|entry| !entry.expired).collect(), next))
     }
 
+    /// The vnodes that may have tombstones to garbage-collect.
+    pub(crate) fn vnodes_with_tombstones(&self) -> &BTreeSet<VnodeId> {
+        &self.vnodes_with_tombstones
+    }
+
+    /// The next keys for the garbage collection, see [`Replica::marked_tombstones_of`]. `None` if
+    /// the vnode has nothing to collect. It then leaves [`Replica::vnodes_with_tombstones`].
+    pub(crate) fn next_to_collect(
+        &mut self,
+        vnode: VnodeId,
+        from: Option<Vec<u8>>,
+        count: usize,
+        scan: IndexScan,
+    ) -> Result<Option<IndexPage>, Refusal> {
+        let is_first = from.is_none();
+        let page = self.marked_tombstones_of(vnode, from, count, scan)?;
+        if is_first && page.keys.is_empty() && !page.has_skipped && page.next.is_none() {
+            self.vnodes_with_tombstones.remove(&vnode);
+            return Ok(None);
+        }
+        Ok(Some(page))
+    }
+
     /// Like [`Replica::tombstones_of`], with the marks of garbage collection. For a key without
     /// tombstones, returns its expired values.
-    pub(crate) fn marked_tombstones_of(
+    fn marked_tombstones_of(
         &mut self,
         vnode: VnodeId,
         from: Option<Vec<u8>>,

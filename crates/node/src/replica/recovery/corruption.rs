@@ -68,6 +68,21 @@ pub(crate) fn skip_corrupt(
 }
 
 impl<W> Replica<W> {
+    /// How many keys are marked as corrupt or lost. The number may be too high, but never too low.
+    pub(crate) fn corrupt_key_count(&self) -> u64 {
+        self.corrupt_keys
+    }
+
+    /// How many corrupt records and leaves were found since the last call.
+    pub(crate) fn take_corruption_found(&mut self) -> usize {
+        std::mem::take(&mut self.corruption_found)
+    }
+
+    /// How many corrupt leaves were written again since the last call.
+    pub(crate) fn take_leaves_repaired(&mut self) -> usize {
+        std::mem::take(&mut self.leaves_repaired)
+    }
+
     /// Whether a key's record is corrupt or lost.
     ///
     /// # Errors

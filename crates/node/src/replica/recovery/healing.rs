@@ -416,6 +416,11 @@ impl<W> Replica<W> {
         self.awaiting_check.entry(at).or_default().extend(dots);
     }
 
+    /// How many keys wait for a missing-value check.
+    pub(crate) fn keys_to_check(&self) -> usize {
+        self.awaiting_check.len()
+    }
+
     /// Takes the next key whose missing values are to be checked.
     pub(crate) fn next_to_check(&mut self) -> Option<(KeyAt, BTreeSet<Dot>)> {
         self.awaiting_check.pop_first()

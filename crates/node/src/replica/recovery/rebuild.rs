@@ -101,6 +101,29 @@ fn add_dots(record: &Record, found: &mut PagedDots) {
 }
 
 impl<W> Replica<W> {
+    /// The vnodes whose clocks are corrupt, and are not being rebuilt yet.
+    pub(crate) fn clocks_to_rebuild(&self) -> Vec<VnodeId> {
+        let is_waiting = |dots: &LoadedDots| match dots {
+            LoadedDots::Unreadable { is_rebuilding } => !is_rebuilding,
+            LoadedDots::Unused | LoadedDots::Loaded(_) => false,
+        };
+        let vnodes = self.vnodes.iter();
+        let waiting = vnodes.filter(|(_, vnode)| is_waiting(&vnode.dots));
+        waiting.map(|(id, _)| *id).collect()
+    }
+
+    /// Notes that a job rebuilds the clock of a vnode.
+    pub(crate) fn begin_rebuild(&mut self, id: VnodeId) {
+        self.vnode_state(id).dots = LoadedDots::Unreadable {
+            is_rebuilding: true,
+        };
+    }
+
+    /// Ends a rebuild without a result. The next use of the vnode finds the corrupt clock again.
+    pub(crate) fn cancel_rebuild(&mut self, id: VnodeId) {
+        self.vnode_state(id).dots = LoadedDots::Unused;
+    }
+
     /// Gives a vnode a new clock, made of the readable rows of the old one and the dots that were
     /// found in its records. Mark the vnode as incomplete before.
     pub(crate) fn rebuild(&mut self, id: VnodeId, found: &PagedDots) -> Result<(), StorageError> {

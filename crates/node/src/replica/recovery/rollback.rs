@@ -23,7 +23,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use quorate_protocol::CommitReport;
+use quorate_protocol::{CommitReport, Refusal};
 use quorate_ring::NodeId;
 use quorate_storage::{Batch, CommitSeq, Family, Storage, StorageError};
 use rand::RngCore;
@@ -170,11 +170,6 @@ impl RollbackDetector {
         }
     }
 
-    /// When to call [`Replica::store_commit_reports`].
-    pub(crate) fn store_at(&self) -> Option<Time> {
-        self.store_at
-    }
-
     /// Notes the sequence number of the last commit, to learn when it is durable.
     pub(crate) fn committed(&mut self, seq: CommitSeq) {
         self.not_durable.push_back((seq, self.last));
@@ -315,6 +310,67 @@ impl RollbackDetector {
 }
 
 impl<W> Replica<W> {
+    /// See [`RollbackDetector::commit_report`].
+    pub(crate) fn commit_report(&self) -> CommitReport {
+        self.rollback.commit_report()
+    }
+
+    /// See [`RollbackDetector::known_of`].
+    pub(crate) fn commits_known_of(&self, node: NodeId) -> u64 {
+        self.rollback.known_of(node)
+    }
+
+    /// See [`RollbackDetector::start_of`].
+    pub(crate) fn start_of(&self, node: NodeId) -> u128 {
+        self.rollback.start_of(node)
+    }
+
+    /// How often this node has lost state.
+    pub(crate) fn losses(&self) -> u64 {
+        self.rollback.losses()
+    }
+
+    /// See [`RollbackDetector::witness`].
+    pub(crate) fn witness(&mut self, now: Time, node: NodeId, report: &CommitReport) -> u64 {
+        self.rollback.witness(now, node, report)
+    }
+
+    /// See [`RollbackDetector::check_for_loss`].
+    pub(crate) fn check_for_loss(&mut self, by: NodeId, before: u64) -> bool {
+        self.rollback.check_for_loss(by, before)
+    }
+
+    /// See [`RollbackDetector::set_verifiers`].
+    pub(crate) fn set_verifiers(&mut self, verifiers: Verifiers) {
+        self.rollback.set_verifiers(verifiers);
+    }
+
+    /// See [`RollbackDetector::verify_without_the_rest`].
+    pub(crate) fn verify_without_the_rest(&mut self, reachable: &BTreeSet<NodeId>) {
+        self.rollback.verify_without_the_rest(reachable);
+    }
+
+    /// Commits new layouts, and has them synced. `retires` says whether they retire a layout.
+    pub(crate) fn commit_layouts(
+        &mut self,
+        mut batch: Batch,
+        retires: bool,
+    ) -> Result<CommitSeq, Refusal> {
+        // The witnesses of a retired layout get no more reports. The number of this commit tells
+        // them that each disk with that layout is outdated (rule R2).
+        if retires {
+            self.rollback.number_commit(&mut batch);
+        }
+        let seq = self.commit_synced(batch)?;
+        self.rollback.committed(seq);
+        Ok(seq)
+    }
+
+    /// When to call [`Replica::store_commit_reports`].
+    pub(crate) fn store_commit_reports_at(&self) -> Option<Time> {
+        self.rollback.store_at
+    }
+
     /// Commits the reports that no other commit has taken along.
     pub(crate) fn store_commit_reports(&mut self) {
         let mut batch = Batch::new();

@@ -7,9 +7,21 @@ use quorate_protocol::{KeyRecord, Refusal, VnodeId};
 use quorate_storage::{Batch, Family};
 
 use crate::keys;
-use crate::replica::{Replica, Source, Uncommitted};
+use crate::replica::Replica;
+use crate::replica::write::merge::{Source, Uncommitted};
 
 impl<W> Replica<W> {
+    /// Whether the vnode may lack data, and has neither finished a stream nor found it needless.
+    pub(crate) fn needs_stream(&self, id: VnodeId) -> bool {
+        let vnode = self.vnodes.get(&id);
+        vnode.is_some_and(|vnode| vnode.is_incomplete && !vnode.is_filled)
+    }
+
+    /// Notes that the vnode needs no stream, or has finished one.
+    pub(crate) fn mark_filled(&mut self, id: VnodeId) {
+        self.vnode_state(id).is_filled = true;
+    }
+
     /// The storage key at which an interrupted stream to this vnode continues. `None` if there is
     /// none, or if it cannot be read.
     pub(crate) fn stream_position(&self, id: VnodeId) -> Option<Bytes> {

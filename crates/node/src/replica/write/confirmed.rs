@@ -59,7 +59,7 @@ impl<W> Replica<W> {
     }
 
     /// The result of a write, with what its answer may show. `own` is the record after the write.
-    pub(in crate::replica) fn written(
+    pub(super) fn written(
         &mut self,
         vnode: VnodeId,
         plan: &KeyPlan,

@@ -4,4 +4,115 @@ pub(crate) mod change;
 pub(crate) mod condition;
 mod confirmed;
 pub(crate) mod extensions;
+pub(crate) mod merge;
 pub(crate) mod reserve;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_causal::{Record, Sibling};
+use quorate_crdt::CausalContext;
+use quorate_protocol::{Refusal, VnodeId};
+use quorate_ring::NodeId;
+
+use crate::replica::Replica;
+use crate::replica::dots::generator::Role;
+use crate::replica::durability::Due;
+use crate::replica::session::Session;
+use crate::replica::units::BatchSize;
+use crate::replica::write::change::KeyPlan;
+use crate::replica::write::extensions::Unwritten;
+use crate::replica::write::merge::{Source, Uncommitted};
+
+/// A write as the coordinator hands it to its own vnode. Only that vnode can create the dots.
+#[derive(Debug)]
+pub(crate) struct VnodeWrite {
+    /// The unreachable replicas for which this node stores the write as hints. `None` if this node
+    /// is itself a replica of the key.
+    pub(crate) hint_for: Option<Vec<NodeId>>,
+    pub(crate) vnode: VnodeId,
+    pub(crate) keys: Vec<KeyPlan>,
+    /// What the client's session has seen of the key, if the request belongs to a session.
+    pub(crate) session: Option<Arc<Session>>,
+    /// Whether the acknowledgement must wait for a sync.
+    pub(crate) durable: bool,
+    /// The minimum timestamp of the write, in milliseconds since the Unix epoch. It only matters
+    /// where the latest write wins.
+    pub(crate) not_before_ms: u64,
+    /// The maximum total size of the siblings of a key after the write, in bytes.
+    pub(crate) siblings_bytes_max: usize,
+    /// The memory that the client has for the replies to its commands, in bytes.
+    pub(crate) answer_bytes_max: Option<u32>,
+    /// The minimum time until a tombstone is purged, in milliseconds.
+    pub(crate) tombstones_kept_ms: u64,
+}
+
+/// The result of a write to one key.
+#[derive(Debug)]
+pub(crate) struct Written {
+    /// The change, encoded, for the other replicas.
+    pub(crate) delta: Bytes,
+    /// The context that names exactly the values that a put has stored (rule R8). Empty for all
+    /// other writes.
+    pub(crate) stored: CausalContext,
+    /// The values that the write has replaced although its client did not name them.
+    pub(crate) overwritten: Vec<Sibling>,
+    /// The record afterwards.
+    pub(crate) record: Record,
+    /// Whether the answer may show the record. The copy of an incomplete vnode alone is not enough.
+    pub(crate) may_show: bool,
+    /// The encoded replies to the Redis commands of the write. Empty if it has none.
+    pub(crate) replies: Bytes,
+}
+
+impl VnodeWrite {
+    /// Loads the records of all keys.
+    ///
+    /// # Errors
+    /// A refusal, if `load` fails, or if the values of several keys are too large together. See
+    /// [`BatchSize`].
+    pub(in crate::replica) fn load(
+        &self,
+        mut load: impl FnMut(&KeyPlan) -> Result<Record, Refusal>,
+    ) -> Result<Vec<Record>, Refusal> {
+        let mut size = BatchSize::default();
+        let mut records = Vec::with_capacity(self.keys.len());
+        for write in &self.keys {
+            let record = load(write)?;
+            size.add(&record, self.siblings_bytes_max)?;
+            records.push(record);
+        }
+        Ok(records)
+    }
+}
+
+impl<W> Replica<W> {
+    /// Turns a client's write into changes with new dots, and merges them like any other record, in
+    /// one commit.
+    ///
+    /// # Errors
+    /// A refusal, or the keys that must be read first. Then nothing is changed.
+    pub(crate) fn write(&mut self, write: &VnodeWrite) -> Result<(Due, Vec<Written>), Unwritten> {
+        self.check_backlog()?;
+        let records =
+            write.load(|write_to| self.load_record(write.vnode, write_to.bucket, &write_to.key))?;
+        let made = self.changes(write, &records, Role::Replica)?;
+        let source = Source::Write {
+            durable: write.durable,
+        };
+        // Read everything before the first key is changed, because a read may fail.
+        let mut known = Vec::with_capacity(made.len());
+        for ((key, change), record) in write.keys.iter().zip(&made).zip(records) {
+            let at = (write.vnode, key.bucket, &key.key[..]);
+            known.push((record, self.already_removed(at, &change.record)?));
+        }
+        let mut changes = Uncommitted::default();
+        let mut written = Vec::with_capacity(made.len());
+        for ((key, change), known) in write.keys.iter().zip(made).zip(known) {
+            let at = (write.vnode, key.bucket, &key.key[..]);
+            let merged = self.merge_record(at, known, &change.record, source, &mut changes)?;
+            written.push(self.written(write.vnode, key, change, merged.record));
+        }
+        Ok((self.commit_merged(write.vnode, changes, source), written))
+    }
+}

@@ -15,7 +15,8 @@ use quorate_protocol::{BucketId, KeyRecord, Merge, Refusal, VnodeId, reserve_flo
 
 use crate::host_stats::Full;
 use crate::replica::merkle::sums::is_own_bucket;
-use crate::replica::{Replica, Source, Uncommitted, decode};
+use crate::replica::write::merge::{Source, Uncommitted};
+use crate::replica::{Replica, decode};
 
 /// An estimate of the other rows that are written with a record, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 128;
@@ -31,7 +32,7 @@ pub(crate) struct Reserve {
 }
 
 /// Whether a full disk refuses a new sibling. It accepts expiry times and removals, like deletes.
-pub(in crate::replica) fn needs_room(new: &Sibling) -> bool {
+pub(super) fn needs_room(new: &Sibling) -> bool {
     !new.is_expiry() && !quorate_crdt::is_removal(&new.payload)
 }
 
@@ -69,7 +70,7 @@ impl<W> Replica<W> {
     }
 
     /// Refuses a merge if there is no room for one of its changes, which are `incoming`.
-    pub(in crate::replica) fn check_room_for_all(
+    pub(super) fn check_room_for_all(
         &mut self,
         merge: &Merge,
         incoming: &[Record],
@@ -88,7 +89,7 @@ impl<W> Replica<W> {
     }
 
     /// Refuses if a merge may not store this record, which has a new value.
-    pub(in crate::replica) fn take_room(
+    pub(super) fn take_room(
         &mut self,
         (vnode, bucket, key): (VnodeId, BucketId, &[u8]),
         record: &Record,

@@ -1,0 +1,276 @@
+//! Merges incoming records into the stored ones. Every write and every repair takes this path.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_causal::{Dot, DotSet, DotView, Record, Sibling, Union};
+use quorate_protocol::{BucketId, Merge, Refusal, VnodeId};
+use quorate_storage::{Batch, DurabilityLevel};
+
+use crate::keys;
+use crate::replica::Replica;
+use crate::replica::durability::{Due, level_of};
+use crate::replica::merkle::trees::Shape;
+use crate::replica::session::live_dots;
+use crate::replica::write::reserve;
+
+/// Where a record comes from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Source {
+    /// A client's write, a delayed copy of one, or a read repair. The replica stores all its
+    /// tombstones, even if the removed value was here and is gone. `durable` says whether the
+    /// acknowledgement must wait for a sync.
+    Write { durable: bool },
+    /// An exchange, or tombstone garbage collection. The replica does not store a tombstone if the
+    /// removed value was here and is gone. Otherwise, the tombstone would go back and forth between
+    /// replicas that have purged it and replicas that have not. If the record also has a value that
+    /// is new here, the replica stores all its tombstones.
+    Replica,
+    /// Like [`Source::Replica`], from the other replica of an exchange that this node began. Its
+    /// values are not deleted there, so [`Replica::peer_seen`] does not reject them.
+    OwnExchange,
+    /// Like [`Source::Replica`], but the replica stores nothing, and its clock gets no dots.
+    DryRun,
+}
+
+/// Merged records that are not committed yet.
+#[derive(Default)]
+pub(in crate::replica) struct Uncommitted {
+    pub(in crate::replica) batch: Batch,
+    /// The rows of the records that have changed.
+    rows: Vec<Bytes>,
+}
+
+/// The result of merging something into a record.
+#[derive(Debug)]
+pub(in crate::replica) struct Merged {
+    /// The record afterwards.
+    pub(super) record: Record,
+    /// Whether the merge must not be acknowledged, because a missing-value check has to decide
+    /// first. This is so for values that this replica never had, and for records that wait for the
+    /// check as a whole.
+    awaits_check: bool,
+}
+
+impl<W> Replica<W> {
+    /// Merges the changes that a coordinator has sent, in one commit. Pass the result to
+    /// [`Replica::wait_for`] before acknowledging the merge.
+    ///
+    /// # Errors
+    /// A refusal. Some of the changes may be stored then. The others will arrive through
+    /// anti-entropy.
+    pub(crate) fn merge(&mut self, merge: &Merge) -> Result<Due, Refusal> {
+        self.check_disk()?;
+        self.check_backlog()?;
+        let incoming = decode_changes(merge)?;
+        let dots = self.dots(merge.vnode);
+        if dots.is_some_and(|d| incoming.iter().any(|record| d.has_uncreated_dot(record))) {
+            return Err(Refusal::Malformed(
+                "the record to merge contains a write with this replica's own actor id that this \
+                 replica never made"
+                    .to_owned(),
+            ));
+        }
+        if incoming.len() > 1 {
+            // Otherwise, only some of the changes would be refused.
+            self.check_room_for_all(merge, &incoming)?;
+        }
+        let source = Source::Write {
+            durable: merge.durable,
+        };
+        let (mut changes, mut refused) = (Uncommitted::default(), None);
+        for (change, incoming) in merge.changes.iter().zip(&incoming) {
+            let at = (merge.vnode, change.bucket, &change.key[..]);
+            match self.load_and_merge(at, incoming, source, &mut changes) {
+                Ok(merged) if merged.awaits_check => {
+                    refused = Some(Refusal::Recovering(
+                        "the value may have been deleted before, and the replicas are checking that"
+                            .to_owned(),
+                    ));
+                }
+                Ok(_) => {}
+                Err(refusal) => refused = Some(refusal),
+            }
+        }
+        let due = self.commit_merged(merge.vnode, changes, source);
+        // Do not acknowledge the merge if this replica has not stored all of it.
+        refused.map_or(Ok(due), Err)
+    }
+
+    /// Merges an incoming record into one that was just loaded, and commits the result. Returns the
+    /// record afterwards.
+    pub(in crate::replica) fn apply(
+        &mut self,
+        id: VnodeId,
+        bucket: BucketId,
+        key: &[u8],
+        record: Record,
+        incoming: &Record,
+        source: Source,
+    ) -> Result<Record, Refusal> {
+        let mut changes = Uncommitted::default();
+        let at = (id, bucket, key);
+        let known = (record, self.already_removed(at, incoming)?);
+        let merged = self.merge_record(at, known, incoming, source, &mut changes)?;
+        self.commit_merged(id, changes, source);
+        Ok(merged.record)
+    }
+
+    /// Commits merged records together. Returns when the merge may be acknowledged.
+    pub(in crate::replica) fn commit_merged(
+        &mut self,
+        id: VnodeId,
+        mut changes: Uncommitted,
+        source: Source,
+    ) -> Due {
+        self.put_dots(id, &mut changes.batch);
+        // Even if nothing changed, the acknowledgement waits for the last commit, because the
+        // record that was already here may not be on disk yet. If the acknowledgement needs a sync,
+        // request one.
+        let level = level_of(matches!(source, Source::Write { durable: true }));
+        if !changes.batch.is_empty() {
+            self.commit_numbered(changes.batch, level);
+            for row in changes.rows {
+                self.note_unwritten(row);
+            }
+        } else if level == DurabilityLevel::Synced {
+            self.request_sync();
+        }
+        self.last_due(level)
+    }
+
+    /// Merges an incoming record into the stored one, and adds the result to `changes`.
+    pub(in crate::replica) fn load_and_merge(
+        &mut self,
+        at @ (id, bucket, key): (VnodeId, BucketId, &[u8]),
+        incoming: &Record,
+        source: Source,
+        changes: &mut Uncommitted,
+    ) -> Result<Merged, Refusal> {
+        let record = self.load_record(id, bucket, key)?;
+        let known = (record, self.already_removed(at, incoming)?);
+        self.merge_record(at, known, incoming, source, changes)
+    }
+
+    /// Merges an incoming record into one that was just loaded, and adds the result to `changes`.
+    /// `already_removed` is the result of [`Replica::already_removed`].
+    pub(super) fn merge_record(
+        &mut self,
+        (id, bucket, key): (VnodeId, BucketId, &[u8]),
+        (mut record, already_removed): (Record, DotSet),
+        incoming: &Record,
+        source: Source,
+        changes: &mut Uncommitted,
+    ) -> Result<Merged, Refusal> {
+        let at = Bytes::from(keys::record(id, bucket, key));
+        if !incoming.tombstones().is_empty() {
+            self.removal_arrived(&at);
+        }
+        let before = Shape::of(&record);
+        if !already_removed.is_empty() {
+            let mut tombstones = record.tombstones().clone();
+            tombstones.join(&already_removed);
+            record = Record::from_parts(record.live().to_vec(), tombstones);
+        }
+        let dots = self.dots(id).expect("they were just loaded");
+        let of_peer = self.peer_seen(id).filter(|_| source != Source::OwnExchange);
+        let seen = &Union(dots.seen(), of_peer);
+        let mut alive = Cow::Borrowed(incoming);
+        let mut to_check = values_to_check(&record, &alive, seen);
+        to_check.retain(|value| !self.found_deleted.contains(&value.range.dot));
+        let must_wait = !to_check.is_empty();
+        if must_wait {
+            // Merge nothing now. `admit` rejects these values, and they are queued for a check. The
+            // rest of the record waits as well.
+            alive = Cow::Owned(Record::from_parts(to_check, DotSet::new()));
+        }
+        // `admit` does not store a tombstone if all its dots are in `known`. Two kinds of records
+        // need all their tombstones, so `known` is empty for them:
+        // - A client's write. The value that it removes may be missing here because it was lost.
+        // - A record with a value that is new here. This replica may send that value to a replica
+        //   that still has the value that it replaced. Then it must send the tombstone too.
+        let nothing = DotSet::new();
+        let brings_value = || {
+            let mut values = alive.live().iter().map(|s| s.range.dot);
+            values.any(|dot| !seen.contains(dot) && !record.tombstones().contains(dot))
+        };
+        let known: &dyn DotView = if matches!(source, Source::Write { .. }) || brings_value() {
+            &nothing
+        } else {
+            dots.clock()
+        };
+        let change = record.admit(&alive, known, seen);
+        let has_unknown = change
+            .already_seen
+            .iter()
+            .any(|dot| !dots.clock().contains(*dot) && !self.found_deleted.contains(dot));
+        let changed = !already_removed.is_empty() || !change.is_none();
+        let adds = |dot: &Dot| record.find(*dot).is_some_and(reserve::needs_room);
+        if source == Source::DryRun {
+            return Ok(Merged {
+                record,
+                awaits_check: must_wait || has_unknown,
+            });
+        }
+        if change.added.iter().any(adds) {
+            // Refuse the whole record. If this replica stored the tombstones without the value, it
+            // would show neither the old value nor the new one.
+            self.take_room((id, bucket, key), &record, source)?;
+        }
+        let batch = &mut changes.batch;
+        if changed {
+            self.put_record(id, bucket, key, &before, &record, batch);
+            changes.rows.push(at);
+        }
+        let dots = self.dots_mut(id).expect("they were just loaded");
+        let merged: &Record = if must_wait { &alive } else { incoming };
+        dots.add_merged(merged, &change);
+        debug_assert!(
+            dots.clock().uncovered(&live_dots(&record)).is_empty(),
+            "the clock contains all live dots"
+        );
+        self.queue_check(id, bucket, key, &change.already_seen);
+        Ok(Merged {
+            record,
+            awaits_check: must_wait || has_unknown,
+        })
+    }
+}
+
+/// Returns incoming values that this replica has seen and no longer has, but only if the same
+/// record also removes a value that is live here. Then the whole record has to wait for a
+/// missing-value check. If this replica merged only the tombstones, it would show neither the old
+/// value nor the new one.
+fn values_to_check(record: &Record, incoming: &Record, seen: &dyn DotView) -> Vec<Sibling> {
+    let is_live = |dot: Dot| record.find(dot).is_some();
+    let removes = |s: &Sibling| incoming.tombstones().contains(s.range.dot);
+    if !record.live().iter().any(removes) {
+        return Vec::new();
+    }
+    let is_late =
+        |dot: Dot| seen.contains(dot) && !record.tombstones().contains(dot) && !is_live(dot);
+    let brings = incoming.live().iter();
+    brings.filter(|s| is_late(s.range.dot)).cloned().collect()
+}
+
+/// The changes of a merge, decoded.
+///
+/// # Errors
+/// A refusal, if a record is malformed or a key comes twice. The second change of a key would
+/// replace the first.
+pub(crate) fn decode_changes(merge: &Merge) -> Result<Vec<Record>, Refusal> {
+    let mut keys = BTreeSet::new();
+    if merge.changes.len() > 1
+        && !merge
+            .changes
+            .iter()
+            .all(|c| keys.insert((c.bucket, &c.key)))
+    {
+        return Err(Refusal::Malformed("a merge has a key twice".to_owned()));
+    }
+    let records = merge.changes.iter().map(|c| Record::decode(&c.record));
+    records
+        .collect::<Result<_, _>>()
+        .map_err(|e| Refusal::Malformed(format!("cannot decode the record to merge: {e}")))
+}
