@@ -10,7 +10,7 @@ type Layers = &'static [&'static str];
 #[test]
 fn node() {
     let layers = &[
-        "admission api config host_stats keys kinds levels small_map time",
+        "admission api config host_stats kinds levels small_map time",
         "cluster",
         "replica",
         "context",
@@ -19,6 +19,42 @@ fn node() {
         "node",
     ];
     assert_layers("node", &[], layers);
+}
+
+/// These modules share the state of one `Replica`. The test sees imports, but not calls of the
+/// replica's methods.
+#[test]
+fn replica() {
+    let layers = &[
+        "Replica notifications session units",
+        "rows",
+        "dots durability merkle read",
+        "write",
+        "deletion",
+        "vnode",
+        "hints recovery",
+    ];
+    assert_layers("node", &["replica"], layers);
+}
+
+/// Each access to a row needs its `Family`, and the module `keys` builds the keys of all rows.
+#[test]
+fn node_names_column_families_and_builds_keys_only_in_the_rows_of_its_replica() {
+    let rows = ["replica", "rows"].map(str::to_owned);
+    let keys = ["replica", "rows", "keys"].map(str::to_owned);
+    let mut wrong = Vec::new();
+    for (file, path) in modules(&sources_of("node"), &[]) {
+        let source = fs::read_to_string(file).expect("the file is readable");
+        let code = code_in(&source);
+        let mut words = code.split(|c: char| !c.is_alphanumeric() && c != '_');
+        let names_family = words.any(|word| word == "Family");
+        let imported = imports(&source, &path);
+        let builds_key = imported.iter().any(|import| import.starts_with(&keys));
+        if (names_family || builds_key) && !path.starts_with(&rows) {
+            wrong.push(path.join("::"));
+        }
+    }
+    assert!(wrong.is_empty(), "move this to `replica::rows`: {wrong:#?}");
 }
 
 /// These modules share the request table of one `Coordinator`, whose types are the lowest layer.

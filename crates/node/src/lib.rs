@@ -20,11 +20,12 @@
 //! Each mechanism has a folder, and the comment at its top says what belongs there. From bottom to
 //! top:
 //!
-//! - `api`, `config`, `levels`, `time`, `keys`, `host_stats`, `small_map`: inputs, outputs,
-//!   settings, what each version can read, keys of rows, and a data structure.
+//! - `api`, `config`, `levels`, `time`, `host_stats`, `small_map`: inputs, outputs,
+//!   settings, what each version can read, and a data structure.
 //! - `cluster`: what a node knows of its cluster: layouts, buckets, latencies and clocks. Also the
 //!   rules for quorums.
-//! - `replica`: the data of this node: records, vnodes, Merkle trees and hints.
+//! - `replica`: the data of this node: records, vnodes, Merkle trees and hints. Only its folder
+//!   `rows` knows the column families and the keys of rows.
 //! - `context`: the state that the following folders share, and helpers for it.
 //! - `handoff`: sends hints to their targets.
 //! - `gc`: garbage-collects tombstones, and prunes CRDTs.
@@ -48,7 +49,6 @@ mod coordinator;
 mod gc;
 mod handoff;
 mod host_stats;
-mod keys;
 mod kinds;
 mod levels;
 mod membership;

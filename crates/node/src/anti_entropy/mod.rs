@@ -42,7 +42,7 @@ use crate::context::jobs::round_robin;
 use crate::context::pending_requests::Purpose;
 use crate::context::reconcile::RETURNED_AT_ONCE;
 use crate::context::scheduler::Worker;
-use crate::keys;
+use crate::replica::rows::tombstone_index;
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
@@ -396,7 +396,9 @@ impl AntiEntropy {
         exchange.demanded = demanded;
         exchange.is_routine = !demanded && self.routine.contains((vnode, peer));
         exchange.is_handover = self.handovers.contains(&(vnode, peer));
-        exchange.unsent_tombstones = exchange.is_handover.then(|| keys::vnode_prefix(vnode));
+        exchange.unsent_tombstones = exchange
+            .is_handover
+            .then(|| tombstone_index::start_of(vnode));
         if cx.replica.load_vnode(vnode).is_err() {
             let broken = Repaired {
                 broken: 1,

@@ -20,7 +20,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use quorate_protocol::{
     KeyRecord, MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, PartsRequest, Reconcile,
-    Refusal, ReplicaReply, RootRequest, StreamPage, StreamRequest, VnodeId,
+    ReplicaReply, RootRequest, StreamPage, StreamRequest, VnodeId,
 };
 
 use crate::anti_entropy::AntiEntropy;
@@ -30,7 +30,6 @@ use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::levels::LARGE_NODES;
 use crate::replica::rows::disk_order::{PAGE_BYTES_MAX, read_page};
-use crate::replica::rows::lazy_purge::strip_encoded;
 use crate::replica::rows::prefetch::Keys;
 use crate::replica::units::{cost, refused};
 use crate::replica::unreadable;
@@ -173,23 +172,17 @@ impl AntiEntropy {
             return reply(None);
         }
         let is_wanted = |bucket| cx.buckets.set_of(bucket) == Some(vnode.set);
-        let from = (vnode.partition, &asked.from[..]);
         let storage = cx.replica.storage();
-        let mut page = match read_page(storage, from, units, is_wanted) {
+        let page = match read_page(storage, vnode.partition, &asked.from, units, is_wanted) {
             Ok(page) => page,
             Err(error) => return refused(unreadable(&error)),
         };
-        for entry in &mut page.records {
-            let at = (vnode, entry.bucket, &entry.key[..]);
-            match strip_encoded(storage, at, entry.record.clone()) {
-                Ok(record) => entry.record = record,
-                // The receiver skips this record.
-                Err(Refusal::Corrupt(_)) => {}
-                Err(refusal) => return refused(refusal),
-            }
-        }
+        let records = match page.stripped(storage, vnode) {
+            Ok(records) => records,
+            Err(refusal) => return refused(refusal),
+        };
         reply(Some(StreamPage {
-            records: page.records,
+            records,
             next: page.next.map(Bytes::from),
             keys,
         }))

@@ -30,9 +30,6 @@ use quorate_protocol::{
     ProposedLayout,
 };
 use quorate_ring::{Layout, NodeId, NodeSpec, Partition};
-use quorate_storage::{Family, Storage};
-
-use crate::keys;
 
 /// What this node knows about layouts. See the [module](self).
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -320,19 +317,22 @@ impl Layouts {
     }
 }
 
-/// Loads the layouts from disk. At the first start, the disk has none, and the layout that the
+/// Checks the `stored` layouts. At the first start, the disk has none, and the layout that the
 /// driver gave is used. That must be the first layout of the cluster, or a later one that does not
 /// contain this node. With a later one that contains it, this node would believe that it already
 /// has its data.
 ///
 /// # Errors
-/// A sentence, if the stored layouts cannot be read or belong to another cluster, or if the given
+/// A sentence, if the stored layouts are invalid or belong to another cluster, or if the given
 /// layout must not be used.
-pub(crate) fn load(storage: &dyn Storage, given: Layout, me: NodeId) -> Result<Layouts, String> {
+pub(crate) fn load(
+    stored: Option<LiveLayouts>,
+    given: Layout,
+    me: NodeId,
+) -> Result<Layouts, String> {
     let is_later = given.version() > 1 && given.node(me).is_some();
     let (version, given) = (given.version(), Layouts::only(given));
-    let row = storage.get(Family::Meta, keys::LAYOUTS);
-    let Some(row) = row.map_err(|e| e.to_string())? else {
+    let Some(stored) = stored else {
         if is_later {
             return Err(format!(
                 "the data directory is empty, but by layout version {version} this node holds \
@@ -343,7 +343,7 @@ pub(crate) fn load(storage: &dyn Storage, given: Layout, me: NodeId) -> Result<L
         return Ok(given);
     };
     let unsound = |why: InvalidLayouts| format!("the stored layouts make no sense: {why:?}");
-    let stored = Layouts::new(LiveLayouts::decode(&row)?).map_err(unsound)?;
+    let stored = Layouts::new(stored).map_err(unsound)?;
     let (ours, theirs) = (stored.current(), given.current());
     if ours.cluster() != theirs.cluster() || ours.partitions() != theirs.partitions() {
         return Err(unsound(InvalidLayouts::Foreign));

@@ -4,16 +4,16 @@
 //! An entry that drops a bucket also starts the deletion of its data. `cluster::buckets` has the
 //! table itself and its invariants.
 
-use bytes::Bytes;
 use quorate_protocol::{
     BucketEntry, BucketId, BucketsRequest, Message, RESERVED_PREFIX, Refusal, ReplicaReply,
 };
-use quorate_storage::{Batch, Family, StorageError};
+use quorate_storage::{Batch, StorageError};
 
 use crate::api::Event;
 use crate::cluster::target::Target;
 use crate::context::{NodeContext, Waiter};
 use crate::replica::deletion::bucket_purge::BucketPurgeJob;
+use crate::replica::rows::meta;
 
 impl NodeContext {
     /// Merges an entry that a coordinator proposes. The reply confirms that the entry is on disk,
@@ -79,10 +79,9 @@ impl NodeContext {
 
     /// Merges an entry into the bucket table and stores it.
     pub(crate) fn merge_entry(&mut self, entry: BucketEntry) -> Result<(), Refusal> {
-        let mut batch = Batch::new();
         let sets = |cx: &Self| Vec::from_iter(cx.buckets.placements().map(|p| p.set()));
         let sets_before = sets(self);
-        let merged = self.buckets.merge(entry, &self.layouts, &mut batch);
+        let merged = self.buckets.merge(entry, &self.layouts);
         let Some(merged) = merged.map_err(Refusal::Impossible)? else {
             return Ok(());
         };
@@ -91,8 +90,10 @@ impl NodeContext {
                 self.on_new_set(set);
             }
         }
+        let mut batch = Batch::new();
+        meta::put_bucket(&merged.entry, &mut batch);
         if let Some(id) = merged.dropped_before {
-            batch.put(Family::Meta, crate::keys::bucket_purge(id), Bytes::new());
+            meta::put_bucket_purge(id, &mut batch);
             self.purge_before(id, false);
         }
         let committed = self.replica.commit(batch);
@@ -110,15 +111,7 @@ impl NodeContext {
 
     /// Continues to delete the data of dropped buckets where the node stopped before its restart.
     pub(crate) fn resume_bucket_purges(&mut self) -> Result<(), StorageError> {
-        let mut found = Vec::new();
-        crate::cluster::buckets::rows(
-            self.replica.storage(),
-            crate::keys::BUCKET_PURGE,
-            |key, _| {
-                found.extend(<[u8; 16]>::try_from(key).map(BucketId));
-            },
-        )?;
-        for id in found {
+        for id in meta::bucket_purges(self.replica.storage())? {
             self.purge_before(id, true);
         }
         Ok(())

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use quorate_protocol::{CommitReport, Refusal, span_text};
 use quorate_ring::NodeId;
-use quorate_storage::{Batch, Family, StorageError};
+use quorate_storage::{Batch, StorageError};
 
 use crate::cluster::clocks::{ClockState, Clocks};
 use crate::context::NodeContext;
-use crate::keys;
+use crate::replica::rows::meta;
 
 impl NodeContext {
     /// Whether this node's wall clock is right.
@@ -19,13 +19,7 @@ impl NodeContext {
 
     /// Loads the majority that has outvoted this node's clock before its start, if there was one.
     pub(crate) fn load_clocks(&mut self) -> Result<(), StorageError> {
-        let row = self
-            .replica
-            .storage()
-            .get(Family::Meta, keys::OUTVOTED_BY)?;
-        let row = row.unwrap_or_default();
-        let nodes = row.as_chunks().0.iter();
-        self.stored_outvoted_by = nodes.map(|id| NodeId(u64::from_be_bytes(*id))).collect();
+        self.stored_outvoted_by = meta::outvoted_by(self.replica.storage())?;
         let mut majority = self.stored_outvoted_by.clone();
         majority.retain(|node| self.peers.contains_key(node));
         self.clocks = Clocks::after_start(majority);
@@ -41,9 +35,8 @@ impl NodeContext {
         if majority == self.stored_outvoted_by {
             return;
         }
-        let row = Vec::from_iter(majority.iter().flat_map(|node| node.0.to_be_bytes()));
         let mut batch = Batch::new();
-        batch.put(Family::Meta, keys::OUTVOTED_BY.to_vec(), row);
+        meta::put_outvoted_by(&majority, &mut batch);
         // A node whose disk has failed coordinates no writes, so it can do without the row.
         if self.replica.commit_synced(batch).is_ok() {
             self.stored_outvoted_by = majority;

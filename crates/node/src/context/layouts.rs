@@ -13,16 +13,16 @@ use quorate_protocol::{
     ReplicaRequest,
 };
 use quorate_ring::{Layout, NodeId, NodeSpec};
-use quorate_storage::{Batch, Family};
+use quorate_storage::Batch;
 
 use crate::api::Event;
 use crate::cluster::latency::Distance;
 use crate::cluster::layouts::Layouts;
 use crate::cluster::monitoring::Monitoring;
 use crate::context::{NodeContext, Peer, Waiter};
-use crate::keys;
 use crate::levels;
 use crate::replica::recovery::rollback::Verifiers;
+use crate::replica::rows::meta;
 
 impl NodeContext {
     /// Marks the data of this node with the level of a layout, before the layout is stored.
@@ -89,14 +89,11 @@ impl NodeContext {
                 dead,
                 level: layout.level(),
             };
-            batch.put(Family::Meta, keys::history(past.version), past.encode());
+            meta::put_past_layout(&past, batch);
         };
         let first = before.newest();
-        let row = self
-            .replica
-            .storage()
-            .get(Family::Meta, &keys::history(first.version()));
-        if matches!(row, Ok(None)) {
+        let is_stored = meta::has_past_layout(self.replica.storage(), first.version());
+        if matches!(is_stored, Ok(false)) {
             put(first, 0, BTreeSet::new());
         }
         let since_s = self.host_stats.clock_ms / 1_000;
@@ -112,18 +109,14 @@ impl NodeContext {
         }
         let newest = self.layouts.version();
         if let Some(old) = newest.checked_sub(HISTORY_MAX) {
-            batch.delete(Family::Meta, keys::history(old));
+            meta::delete_past_layout(old, batch);
         }
     }
 
     /// What this node knows of layouts, for operators.
     pub(crate) fn known_layouts(&self) -> Result<KnownLayouts, Refusal> {
-        let mut history = Vec::new();
-        let storage = self.replica.storage();
-        crate::cluster::buckets::rows(storage, keys::HISTORY, |_, row| {
-            history.extend(PastLayout::decode(row));
-        })
-        .map_err(|e| crate::replica::unreadable(&e))?;
+        let history = meta::past_layouts(self.replica.storage());
+        let mut history = history.map_err(|e| crate::replica::unreadable(&e))?;
         if history.is_empty() {
             let first = self.layouts.newest();
             history.push(PastLayout {

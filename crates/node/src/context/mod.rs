@@ -99,7 +99,7 @@ pub(crate) struct NodeContext {
     pub(crate) host_stats: HostStats,
     /// The wall clocks of this node and of the others.
     pub(crate) clocks: Clocks,
-    /// The nodes in the row [`OUTVOTED_BY`](crate::keys::OUTVOTED_BY).
+    /// The majority that outvotes the wall clock of this node, as the disk has it.
     stored_outvoted_by: BTreeSet<NodeId>,
     regions: Regions,
     /// Replica sets that are new on this node. Their vnodes are compared with other replicas soon.

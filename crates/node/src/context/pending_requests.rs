@@ -12,7 +12,7 @@ use quorate_ring::NodeId;
 
 use crate::context::jobs::Job;
 use crate::context::{NodeContext, Waiter};
-use crate::keys::KeyAt;
+use crate::replica::KeyAt;
 use crate::time::Time;
 
 /// A maintenance request without a reply.

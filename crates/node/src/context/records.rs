@@ -4,22 +4,20 @@
 //! This module also begins the jobs that load the sums of Merkle trees, trim residual tombstones,
 //! count tombstones, and rebuild corrupt dot clocks.
 
-use std::ops::ControlFlow;
 use std::time::Duration;
 
 use quorate_crdt::{ExpiryRule, NewExpiry};
 use quorate_protocol::{
     KEYS_WITH_TOMBSTONES_MAX, KeyChange, Lifetime, Merge, Refusal, TTL_MAX, VnodeId,
 };
-use quorate_storage::{Family, StorageError, Wanted};
+use quorate_storage::{StorageError, Wanted};
 
 use crate::cluster::target::Target;
 use crate::cluster::ttl::ttl;
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
-use crate::keys;
 use crate::replica::recovery::rebuild::RebuildJob;
-use crate::replica::rows::prefetch;
+use crate::replica::rows::tombstone_index;
 use crate::replica::write::extensions::Unwritten;
 use crate::replica::{Due, VnodeWrite, Written, decode};
 use crate::time::Time;
@@ -39,39 +37,29 @@ impl TombstoneCount {
     fn new(cx: &NodeContext) -> Self {
         TombstoneCount {
             // The index of other vnodes is empty, but a scan would have to pass its delete markers.
-            rest: cx
-                .replica
-                .vnodes_with_tombstones()
-                .iter()
-                .copied()
-                .collect(),
+            rest: Vec::from_iter(cx.replica.vnodes_with_tombstones().iter().copied()),
             keys: 0,
         }
     }
 
-    /// The rows of the next vnode, and how many of them to count. `None` at the end.
-    fn next_rows(&self) -> Option<(prefetch::Bounds, usize)> {
+    /// The next vnode, and how many of its rows to count. `None` at the end.
+    fn next_vnode(&self) -> Option<(VnodeId, usize)> {
         let left = (KEYS_WITH_TOMBSTONES_MAX - self.keys) as usize;
-        let from = keys::vnode_prefix(*self.rest.last().filter(|_| left > 0)?);
-        let to = keys::end_of(&from);
-        Some(((from, to), left))
+        Some((*self.rest.last().filter(|_| left > 0)?, left))
     }
 
     /// What the next [`TombstoneCount::count_next`] reads.
     pub(crate) fn wanted(&self) -> Option<Wanted> {
-        let (bounds, count) = self.next_rows()?;
-        Some(prefetch::first_rows(Family::Tombstones, bounds, count))
+        let (vnode, count) = self.next_vnode()?;
+        Some(tombstone_index::wanted(vnode, count))
     }
 
     /// Counts the keys of the next vnode. Returns the result at the end.
     pub(crate) fn count_next(&mut self, cx: &NodeContext) -> Option<u64> {
-        let Some(((from, to), count)) = self.next_rows() else {
+        let Some((vnode, count)) = self.next_vnode() else {
             return Some(self.keys);
         };
-        let rows = cx
-            .replica
-            .storage()
-            .scan(Family::Tombstones, &from, to.as_deref(), count);
+        let rows = tombstone_index::scan(cx.replica.storage(), vnode, None, count);
         self.keys += rows.map_or(0, |rows| rows.len() as u64);
         self.rest.pop();
         None
@@ -115,15 +103,7 @@ impl NodeContext {
 
     /// How many keys have tombstones to garbage-collect.
     pub(crate) fn all_keys_with_tombstones(&self) -> usize {
-        let mut keys = 0;
-        let rows = self
-            .replica
-            .storage()
-            .visit(Family::Tombstones, &[], None, &mut |_, _| {
-                keys += 1;
-                ControlFlow::Continue(())
-            });
-        rows.map_or(usize::MAX, |()| keys)
+        tombstone_index::count(self.replica.storage()).unwrap_or(usize::MAX)
     }
 
     /// Whether this node once had a value of this write, and has neither the value nor a tombstone

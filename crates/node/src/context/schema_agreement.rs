@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{BucketId, Refusal, RequestId};
 use quorate_ring::NodeId;
-use quorate_storage::{Batch, Family, Storage, StorageError};
+use quorate_storage::{Batch, Storage, StorageError};
 
 use crate::context::NodeContext;
-use crate::keys;
 use crate::replica::merkle::sums::is_own_bucket;
+use crate::replica::rows::meta;
 
 /// The progress of the comparison.
 #[derive(Debug)]
@@ -32,11 +32,8 @@ pub(crate) struct SchemaAgreement {
 
 impl SchemaAgreement {
     pub(crate) fn load(storage: &dyn Storage) -> Result<Self, StorageError> {
-        let row = storage.get(Family::Meta, keys::TABLE_COMPARED)?;
-        // A malformed row only calls for a new comparison.
-        let losses = row.and_then(|row| row[..].try_into().ok());
         Ok(SchemaAgreement {
-            completed_after_losses: losses.map(u64::from_be_bytes),
+            completed_after_losses: meta::table_compared(storage)?,
             asked: BTreeMap::new(),
             compared: BTreeSet::new(),
         })
@@ -106,11 +103,7 @@ impl NodeContext {
         }
         let losses = self.replica.losses();
         let mut batch = Batch::new();
-        batch.put(
-            Family::Meta,
-            keys::TABLE_COMPARED,
-            losses.to_be_bytes().to_vec(),
-        );
+        meta::put_table_compared(losses, &mut batch);
         if self.replica.commit(batch).is_ok() {
             self.schema_agreement.completed_after_losses = Some(losses);
             self.schema_agreement.asked.clear();

@@ -21,8 +21,7 @@ use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
 use crate::context::scheduler::Worker;
-use crate::keys::KeyAt;
-use crate::replica::decode;
+use crate::replica::{KeyAt, decode};
 use crate::time::Time;
 
 /// The maximum number of keys that wait for pruning. Keys beyond it are found again later.

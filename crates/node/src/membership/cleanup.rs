@@ -6,23 +6,20 @@
 //! would cover values that other nodes hold now, and this node would reject these values.
 
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
 
-use bytes::Bytes;
 use quorate_protocol::VnodeId;
 use quorate_ring::ReplicaSetId;
-use quorate_storage::{Batch, Family, Storage, StorageError};
+use quorate_storage::{Batch, StorageError};
 
 use crate::api::Event;
 use crate::cluster::layouts::Layouts;
 use crate::cluster::placement::Placement;
 use crate::context::NodeContext;
-use crate::keys;
 use crate::membership::Membership;
-use crate::replica::deletion::bucket_purge::{CleanupJob, Rows};
-use crate::replica::recovery::corruption;
+use crate::replica::deletion::bucket_purge::CleanupJob;
 use crate::replica::rows::bulk_delete::IndexDeletion;
-use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS};
+use crate::replica::rows::{expiry_index, vnode_rows};
+use crate::replica::units::SEEK_UNITS;
 
 impl Membership {
     /// All vnodes that may have rows on disk. This searches the disk only once after a start,
@@ -30,33 +27,10 @@ impl Membership {
     fn stored_vnodes(&mut self, cx: &NodeContext) -> Result<BTreeSet<VnodeId>, StorageError> {
         let found = match self.found_on_disk.take() {
             Some(found) => found,
-            None => Membership::find_vnodes_on_disk(cx)?,
+            None => vnode_rows::stored_vnodes(cx.replica.storage())?,
         };
         let mut all = self.found_on_disk.insert(found).clone();
         all.extend(cx.replica.vnodes_with_new_rows());
-        Ok(all)
-    }
-
-    fn find_vnodes_on_disk(cx: &NodeContext) -> Result<BTreeSet<VnodeId>, StorageError> {
-        let mut all = BTreeSet::new();
-        for family in [Family::Vnodes, Family::Trees, Family::Tombstones] {
-            let mut from = Some(Vec::new());
-            while let Some(at) = from.take() {
-                let mut found = None;
-                let storage = cx.replica.storage();
-                let visited = storage.visit(family, &at, None, &mut |row, _| {
-                    found = keys::vnode_of(row);
-                    ControlFlow::Break(())
-                });
-                if let Some((row, _)) = corruption::skip_corrupt(visited, &at)? {
-                    found = keys::vnode_of(&row);
-                }
-                if let Some(vnode) = found {
-                    all.insert(vnode);
-                    from = keys::end_of(&keys::vnode_prefix(vnode));
-                }
-            }
-        }
         Ok(all)
     }
 
@@ -111,9 +85,9 @@ impl Membership {
         let vnode = job.vnode;
         assert!(!cx.is_replica(vnode), "this node holds the vnode again");
         let mut batch = Batch::new();
-        let mut units = units.max(SEEK_UNITS + 1);
+        let units = units.max(SEEK_UNITS + 1);
         let storage = cx.replica.storage();
-        let more = if job.records.rest.is_some() {
+        let more = if job.records.position().is_some() {
             // Records of other replica sets in the same partition stay.
             let is_of_vnode = |bucket| cx.buckets.set_of(bucket) == Some(vnode.set);
             let points_max = cx.config.limits.range_delete_rows_min;
@@ -132,7 +106,7 @@ impl Membership {
                 }
             }
         } else {
-            delete_rows(storage, &mut job.rows, &mut units, &mut batch)
+            job.rows.slice(storage, units, &mut batch)
         };
         cx.replica.forget_vnode(vnode);
         let more = match more {
@@ -170,51 +144,10 @@ impl Membership {
     ) -> Result<(), StorageError> {
         let kept = &self.stored_vnodes(cx)? - &self.cleanups;
         let is_gone = |row: &[u8], set: &[u8]| {
-            let vnode = keys::vnode_of_expiry(row, set);
+            let vnode = expiry_index::key_of(row, set).map(|at| at.vnode);
             vnode.is_some_and(|vnode| !kept.contains(&vnode) && !cx.is_replica(vnode))
         };
         index.slice(cx.replica.storage(), &cx.config.limits, is_gone, batch)?;
         Ok(())
     }
-}
-
-/// Deletes the next rows of a vnode besides its records. If a prefix has more rows than a slice
-/// deletes, a range delete removes them. Returns whether there are more.
-fn delete_rows(
-    storage: &dyn Storage,
-    left: &mut Vec<Rows>,
-    units: &mut usize,
-    batch: &mut Batch,
-) -> Result<bool, StorageError> {
-    // Change `left` only when no error can follow, because the caller then discards the batch.
-    for (index, Rows { family, from, to }) in left.iter().enumerate().rev() {
-        let (mut next, has_whole_slice) = (None, batch.is_empty());
-        let visited = storage.visit(*family, from, to.as_deref(), &mut |row, _| {
-            if *units == 0 {
-                next = Some(row.to_vec());
-                return ControlFlow::Break(());
-            }
-            *units = units.saturating_sub(REMOVAL_UNITS);
-            batch.delete(*family, Bytes::copy_from_slice(row));
-            ControlFlow::Continue(())
-        });
-        if let Some((row, _)) = corruption::skip_corrupt(visited, from)? {
-            batch.delete(*family, row);
-            next = Some(from.clone());
-        }
-        if let Some(next) = next {
-            if let Some(to) = to
-                .clone()
-                .filter(|_| has_whole_slice && *family != Family::Vnodes)
-            {
-                batch.delete_range(*family, next, to);
-                left.truncate(index);
-            } else {
-                left.truncate(index + 1);
-                left[index].from = next;
-            }
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }

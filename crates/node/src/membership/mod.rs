@@ -50,13 +50,13 @@ use quorate_protocol::{
     Answer, BootstrapThrottle, Coverage, LiveLayouts, Promise, RequestId, VnodeId,
 };
 use quorate_ring::{Layout, NodeId};
-use quorate_storage::{Batch, CommitSeq, Family};
+use quorate_storage::{Batch, CommitSeq};
 
 use crate::api::Event;
 use crate::cluster::layouts::Layouts;
 use crate::context::NodeContext;
-use crate::keys;
 use crate::membership::paxos::Proposer;
+use crate::replica::rows::meta;
 use crate::small_map::SmallMap;
 
 /// What this node stores and does for layout changes. See the [module](self).
@@ -261,7 +261,7 @@ impl Membership {
         }
         cx.mark_gained_vnodes(&merged);
         let mut batch = Batch::new();
-        batch.put(Family::Meta, keys::LAYOUTS, merged.known().encode());
+        meta::put_layouts(merged.known(), &mut batch);
         if let Ok(seq) = cx.replica.commit_layouts(batch, retires) {
             self.awaiting_disk = Some((seq, merged));
         }

@@ -24,15 +24,15 @@ use quorate_protocol::{
     ProposedLayout, QuorumTimeout, Refusal, ReplicaRequest, RequestId, last_region_text,
 };
 use quorate_ring::{Layout, Losses, NodeId};
-use quorate_storage::{Batch, Family, Storage};
+use quorate_storage::Batch;
 
 use crate::cluster::layouts::{Layouts, follows};
 use crate::cluster::placement::Placement;
 use crate::cluster::quorum::QuorumFailure;
 use crate::context::{Local, NodeContext};
-use crate::keys;
 use crate::levels::newest;
 use crate::membership::Membership;
+use crate::replica::rows::meta;
 use crate::time::Time;
 
 /// The maximum number of rounds of one proposer.
@@ -274,7 +274,7 @@ impl Membership {
     /// Writes a promise to disk. The proposer gets the reply only when the disk has it.
     fn keep_promise(&mut self, cx: &mut NodeContext, promise: Promise) -> Result<(), ()> {
         let mut batch = Batch::new();
-        batch.put(Family::Meta, keys::PROMISE, promise.encode());
+        meta::put_promise(&promise, &mut batch);
         cx.replica.commit_synced(batch).map_err(|_| ())?;
         self.promised = Some(promise);
         Ok(())
@@ -708,13 +708,6 @@ fn overtaken(version: u64) -> Answer {
         "another layout of version {version} was applied meanwhile: look at it, and apply again on \
          top of it"
     )))
-}
-
-/// Loads the stored promise.
-pub(crate) fn load(storage: &dyn Storage) -> Result<Option<Promise>, String> {
-    let row = storage.get(Family::Meta, keys::PROMISE);
-    let row = row.map_err(|e| e.to_string())?;
-    row.map(|row| Promise::decode(&row)).transpose()
 }
 
 #[cfg(test)]

@@ -14,16 +14,15 @@ use quorate_protocol::{
     ReplicaRequest, Request, Symptom, UndatedKeys, VnodeId,
 };
 use quorate_ring::{NodeId, NodeSpec};
-use quorate_storage::{Family, Storage, StorageError};
+use quorate_storage::{Storage, StorageError};
 
 use crate::api::{Input, RequestLogConfig};
 use crate::cluster::clocks::ClockState;
 use crate::cluster::layouts::follows;
 use crate::context::scheduler::Worker as _;
-use crate::keys;
 use crate::node::Node;
 use crate::replica::merkle::sums::is_own_bucket;
-use crate::replica::rows::lazy_purge;
+use crate::replica::rows::leaves::{self, Leaf};
 
 impl Node {
     /// The table of buckets. For tests and for the simulator's checks.
@@ -248,10 +247,8 @@ impl Node {
     pub fn stored_in(&self, bucket: &str, generation: u32, key: &str) -> Option<Bytes> {
         let target = self.cx.target(bucket, key);
         let id = BucketId::new(bucket, generation);
-        let at = keys::record(target.vnode, id, key.as_bytes());
-        let mut stored = self.cx.replica.stored_record(&at).ok()??;
-        let at = (target.vnode, id, key.as_bytes());
-        lazy_purge::strip(self.storage(), at, &mut stored).ok()?;
+        let replica = &self.cx.replica;
+        let stored = replica.stored_record(target.vnode, id, key.as_bytes())?;
         Some(stored.encode())
     }
 
@@ -387,16 +384,13 @@ impl Node {
     pub fn keys_stored(&self) -> Option<u64> {
         let mut keys = 0;
         for vnode in self.cx.own_vnodes() {
-            let from = keys::vnode_prefix(vnode);
-            let to = keys::end_of(&from);
-            let mut count = |row: &[u8], _: &[u8]| {
-                let bucket = keys::of_leaf(row).map(|(_, bucket, _)| bucket);
+            let count = |row: &[u8], _: &[u8]| {
+                let bucket = Leaf::parse(row).map(|leaf| leaf.at.bucket);
                 keys += bucket.map_or(0, |bucket| u64::from(!is_own_bucket(bucket)));
                 ControlFlow::Continue(())
             };
             let storage = self.cx.replica.storage();
-            let visited = storage.visit(Family::Trees, &from, to.as_deref(), &mut count);
-            visited.ok()?;
+            leaves::visit(storage, &leaves::of_vnode(vnode), count).ok()?;
         }
         Some(keys)
     }

@@ -12,16 +12,16 @@ use quorate_protocol::{
     ReplicaRequest, Request, RequestId,
 };
 use quorate_ring::NodeId;
-use quorate_storage::{Batch, Family};
+use quorate_storage::Batch;
 use rand::RngCore;
 
 use crate::api::Event;
 use crate::cluster::layouts::Layouts;
 use crate::context::{ReplyTo, Waiter};
 use crate::coordinator::RequestKind;
-use crate::keys;
 use crate::levels::newest;
 use crate::node::Node;
+use crate::replica::rows::meta;
 
 impl Node {
     /// Whether the driver may send this message to a process that knows the levels up to `level`.
@@ -140,7 +140,7 @@ impl Node {
                 self.cx.emit(Event::LayoutOvertaken);
             }
             let mut batch = Batch::new();
-            batch.delete(Family::Meta, keys::PROMISE);
+            meta::delete_promise(&mut batch);
             self.cx.record_history(&before, &mut batch);
             let _ = self.cx.replica.commit(batch);
             self.membership.forget_promise();

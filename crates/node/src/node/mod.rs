@@ -48,12 +48,13 @@ use crate::gc::sweep::Sweeper;
 use crate::gc::tombstone_gc::TombstoneGc;
 use crate::handoff::Handoff;
 use crate::levels;
-use crate::membership::{Membership, paxos};
+use crate::membership::Membership;
 use crate::node::progress::Progress;
 use crate::repair::corrupt_records::RecordRepairs;
 use crate::repair::missing::MissingValueChecks;
 use crate::repair::scrub::Scrub;
 use crate::replica::Replica;
+use crate::replica::rows::meta;
 use crate::schema::Schema;
 use crate::time::Time;
 
@@ -99,12 +100,12 @@ impl Node {
         mut storage: Box<dyn Storage>,
         seed: [u8; 32],
     ) -> Result<Self, String> {
-        let layouts = crate::cluster::layouts::load(&*storage, layout, config.me)?;
+        let layouts = crate::cluster::layouts::load(meta::layouts(&*storage)?, layout, config.me)?;
         let level = levels::find(config.levels, layouts.newest().level())?;
         storage.mark_level(level).map_err(|e| e.to_string())?;
-        let buckets = Buckets::load(&config, &layouts, &*storage)?;
+        let buckets = Buckets::load(&config, &layouts, meta::buckets(&*storage)?)?;
         let schema_agreement = SchemaAgreement::load(&*storage).map_err(|e| e.to_string())?;
-        let promised = paxos::load(&*storage)?;
+        let promised = meta::promise(&*storage)?;
         let mut rng = ChaCha12Rng::from_seed(seed);
         // Request ids begin at a random number. So a late answer to a request from before a restart
         // matches no request of this run.

@@ -28,9 +28,8 @@ use crate::api::Event;
 use crate::context::NodeContext;
 use crate::context::pending_requests::Purpose;
 use crate::context::scheduler::Worker;
-use crate::keys::KeyAt;
 use crate::repair::missing::{CheckOutcome, check_outcome};
-use crate::replica::decode;
+use crate::replica::{KeyAt, decode};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 

@@ -15,21 +15,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_merkle::Range;
-use quorate_protocol::{KeyRecord, Refusal, VnodeId};
-use quorate_storage::{Family, Wanted};
+use quorate_protocol::{Refusal, VnodeId};
+use quorate_storage::Wanted;
 use rand::Rng as _;
 
 use crate::api::{Event, WorkClass};
 use crate::context::NodeContext;
 use crate::context::jobs::Job;
 use crate::context::scheduler::Worker;
-use crate::keys;
-use crate::keys::KeyAt;
+use crate::replica::KeyAt;
 use crate::replica::merkle::sizes::PartitionSize;
 use crate::replica::merkle::sums::LeafChange;
-use crate::replica::merkle::trees::Shape;
-use crate::replica::rows::disk_order::read_page;
-use crate::replica::rows::prefetch;
+use crate::replica::rows::disk_order::{RawKeyRecord, read_page};
+use crate::replica::rows::leaves::{self, Leaf};
+use crate::replica::rows::records::Shape;
+use crate::replica::rows::{KeyRef, prefetch};
 use crate::replica::units::{SEEK_UNITS, cost_of, value_bytes};
 use crate::time::Time;
 
@@ -157,19 +157,14 @@ impl Scrub {
             ),
             Step::Leaves => cx.replica.wanted_for_sums(vnode, units),
             Step::Lookups { ranges, from } => {
-                let (first, end) = keys::leaves_in(vnode, *ranges.last()?);
-                let bounds = (from.clone().unwrap_or(first), end);
-                prefetch::range(Family::Trees, bounds, units, move |row, _, more| {
-                    if let Some((_, bucket, key)) = keys::of_leaf(row) {
-                        more.extend(prefetch::record(vnode, bucket, key));
-                    }
-                    SEEK_UNITS
-                })
+                let bounds = leaves::in_range(vnode, *ranges.last()?);
+                leaves::wanted_with_records(bounds.resumed_at(from.as_deref()), units)
             }
         })
     }
 
-    /// Does one slice. Calls `visit` for each record that it reads in the order of the disk.
+    /// Does one slice. Calls `visit` for each record that it reads in the order of the disk. The
+    /// record may have purged tombstones.
     pub(crate) fn slice(
         &mut self,
         cx: &mut NodeContext,
@@ -217,7 +212,8 @@ impl Pass {
         let from = cx.replica.scrub_position(vnode).unwrap_or_default();
         let page = read_page(
             cx.replica.storage(),
-            (vnode.partition, from),
+            vnode.partition,
+            from,
             cx.config.limits.slice_units / RECORD_FACTOR,
             |bucket| cx.buckets.set_of(bucket) == Some(vnode.set),
         );
@@ -225,25 +221,26 @@ impl Pass {
             return Sliced::Blocked;
         };
         let mut leaves = Vec::with_capacity(page.records.len());
-        for KeyRecord {
+        for RawKeyRecord {
             bucket,
             key,
             record,
         } in page.records
         {
-            let Ok(record) = Record::decode(&record) else {
+            let Ok(raw) = record.decode() else {
                 cx.replica.mark_corrupt(vnode, bucket, &key);
                 continue;
             };
-            let digest = Shape::of(&record).digest();
+            let record = raw.unstripped();
+            let digest = Shape::of(record).digest();
             if digest.is_some() {
                 leaves.push(LeafChange::new(bucket, &key, None, digest));
-                let bytes = (key.len() + value_bytes(&record)) as u64;
+                let bytes = (key.len() + value_bytes(record)) as u64;
                 let named = cx.buckets.grouping(bucket).zip(str::from_utf8(&key).ok());
                 let group = named.map(|(grouping, key)| grouping.group_of(key));
                 let group = group.as_deref().map(String::from_utf8_lossy);
                 self.size.add(bucket, group.as_deref(), bytes);
-                visit(cx, &(vnode, bucket, key), &record);
+                visit(cx, &(vnode, bucket, key), record);
             }
         }
         self.has_gap |= page.has_gap;
@@ -281,12 +278,10 @@ impl Pass {
         let Some(range) = ranges.last().copied() else {
             return Sliced::Finished;
         };
-        let (first, end) = keys::leaves_in(vnode, range);
-        let first = from.clone().unwrap_or(first);
+        let bounds = leaves::in_range(vnode, range).resumed_at(from.as_deref());
         let mut units = cx.config.limits.slice_units.max(1);
         let (mut rows, rows_max) = (Vec::new(), units.div_ceil(SEEK_UNITS));
-        let storage = cx.replica.storage();
-        let visited = storage.visit(Family::Trees, &first, end.as_deref(), &mut |row, _| {
+        let visited = leaves::visit(cx.replica.storage(), &bounds, |row, _| {
             rows.push(Bytes::copy_from_slice(row));
             match rows.len() < rows_max {
                 true => ControlFlow::Continue(()),
@@ -322,7 +317,7 @@ impl Pass {
 /// # Errors
 /// A refusal, if the disk cannot be read at the moment.
 fn check_leaf(cx: &mut NodeContext, vnode: VnodeId, row: &Bytes) -> Result<usize, Refusal> {
-    let Some((_, bucket, key)) = keys::of_leaf(row) else {
+    let Some(KeyRef { bucket, key, .. }) = Leaf::parse(row).map(|leaf| leaf.at) else {
         return Ok(1);
     };
     if cx.replica.is_corrupt(vnode, bucket, key)? {

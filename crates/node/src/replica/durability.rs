@@ -13,12 +13,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::Replica;
-use crate::small_map::SmallMap;
-use crate::time::Time;
 use bytes::Bytes;
 use quorate_protocol::{BucketId, Refusal, ReplicaReply};
 use quorate_storage::{Batch, CommitSeq, DurabilityLevel, DurableUpTo};
+
+use crate::replica::Replica;
+use crate::small_map::SmallMap;
+use crate::time::Time;
 
 /// When a request may be acknowledged: as soon as this commit is written or synced, depending on
 /// `level`.

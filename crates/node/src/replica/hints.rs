@@ -9,117 +9,32 @@
 //! incarnation (generation) of the bucket is discarded. If the target is no longer a replica of the
 //! key, another replica takes its place.
 
-use std::ops::ControlFlow;
-
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_protocol::{BucketId, Merge, Read, Refusal, ReplicaReply, VnodeId};
-use quorate_ring::{NodeId, Partition, ReplicaSetId};
-use quorate_storage::{Batch, DurabilityLevel, Family, StorageError, Wanted};
+use quorate_ring::NodeId;
+use quorate_storage::{Batch, DurabilityLevel, StorageError};
 
-use crate::keys;
+use crate::replica::Replica;
 use crate::replica::dots::VnodeDots;
 use crate::replica::dots::generator::Role;
 use crate::replica::durability::{Due, level_of};
-use crate::replica::recovery::corruption;
-use crate::replica::rows::prefetch;
+use crate::replica::rows::hints::{self, Held, Hint, HintKey};
+use crate::replica::rows::{KeyRef, decode, unreadable};
 use crate::replica::vnode::LoadedDots;
 use crate::replica::write::extensions::Unwritten;
 use crate::replica::write::merge::decode_changes;
-use crate::replica::{Replica, VnodeWrite, Written, decode, unreadable};
+use crate::replica::write::{VnodeWrite, Written};
 use crate::small_map::SmallMap;
 
 /// The hints for all targets together may take this many times the limit for one target.
 const FULL_TARGETS_MAX: u64 = 4;
 
-/// The number and size of the hints for one target.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Held {
-    /// The number of hints, one for each key.
-    pub(crate) count: u64,
-    /// Their size in bytes, keys and records together.
-    pub(crate) bytes: u64,
-}
-
-/// One hint as it is stored.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Hint {
-    /// The key of its row.
-    pub(crate) row: Bytes,
-    /// The record to be handed over, encoded.
-    pub(crate) record: Bytes,
-}
-
-/// The parts of the key of a hint's row.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct HintKey {
-    pub(crate) target: NodeId,
-    pub(crate) vnode: VnodeId,
-    pub(crate) bucket: BucketId,
-    pub(crate) key: Bytes,
-}
-
-impl HintKey {
-    /// Parses the key of a row. Returns `None` if it is not the key of a hint.
-    pub(crate) fn parse(row: &[u8]) -> Option<Self> {
-        let (target, rest) = row.split_first_chunk::<8>()?;
-        let (partition, rest) = rest.split_first_chunk::<2>()?;
-        let (set, rest) = rest.split_first_chunk::<8>()?;
-        let (bucket, key) = rest.split_first_chunk::<16>()?;
-        Some(HintKey {
-            target: NodeId(u64::from_be_bytes(*target)),
-            vnode: VnodeId {
-                partition: Partition(u16::from_be_bytes(*partition)),
-                set: ReplicaSetId(u64::from_be_bytes(*set)),
-            },
-            bucket: BucketId(*bucket),
-            key: Bytes::copy_from_slice(key),
-        })
-    }
-}
-
-/// What [`Replica::hints_for`] reads.
-pub(crate) fn wanted_hints(
-    target: NodeId,
-    from: Option<&[u8]>,
-    count: usize,
-    bytes: usize,
-) -> Wanted {
-    let prefix = keys::hints_of(target);
-    let bounds = (from.unwrap_or(&prefix).to_vec(), keys::end_of(&prefix));
-    let mut size = 0;
-    prefetch::range(Family::Hints, bounds, count, move |row, record, _| {
-        size += row.len() + record.len();
-        if size < bytes { 1 } else { count }
-    })
-}
-
 impl<W> Replica<W> {
     /// Loads the number and size of the hints for each target.
     pub(crate) fn load_hints(&mut self) -> Result<(), StorageError> {
-        let (mut held, mut corrupt) = (SmallMap::new(), None);
-        crate::cluster::buckets::rows(&*self.storage, keys::HINTS_HELD, |target, row| {
-            let number: Result<[u8; 16], _> = row.try_into();
-            match (<[u8; 8]>::try_from(target), number.map(u128::from_be_bytes)) {
-                (Ok(target), Ok(number)) => {
-                    let held_for = Held {
-                        count: (number >> 64) as u64,
-                        bytes: number as u64,
-                    };
-                    held.insert(NodeId(u64::from_be_bytes(target)), held_for);
-                }
-                _ => corrupt = Some([keys::HINTS_HELD, target].concat()),
-            }
-        })?;
-        self.hints = held;
-        match corrupt {
-            None => Ok(()),
-            Some(key) => Err(StorageError::Corrupt {
-                family: Family::Meta,
-                key: key.into(),
-                reason: "not a count of hints".to_owned(),
-            }),
-        }
+        self.hints = hints::load_held(self.storage())?;
+        Ok(())
     }
 
     /// The nodes for which hints are stored, including nodes that are no longer replicas of
@@ -147,8 +62,8 @@ impl<W> Replica<W> {
         let incoming = decode_changes(merge)?;
         let keys = merge.changes.iter().map(|c| (c.bucket, &c.key));
         let (mut batch, mut rows) = (Batch::new(), Vec::new());
-        let at = (target, merge.vnode);
-        self.merge_into_hints(at, keys.zip(&incoming), limit, &mut batch, &mut rows)?;
+        let changes = keys.zip(&incoming);
+        self.merge_into_hints(target, merge.vnode, changes, limit, &mut batch, &mut rows)?;
         Ok(self.commit_hints(batch, rows, merge.durable))
     }
 
@@ -179,10 +94,10 @@ impl<W> Replica<W> {
         let (mut batch, mut rows) = (Batch::new(), Vec::new());
         let (mut kept, mut refused) = (0, None);
         for target in targets {
-            let at = (*target, write.vnode);
             let keys = write.keys.iter().map(|key| (key.bucket, &key.key));
             let changes = keys.zip(made.iter().map(|change| &change.record));
-            match self.merge_into_hints(at, changes, limit, &mut batch, &mut rows) {
+            match self.merge_into_hints(*target, write.vnode, changes, limit, &mut batch, &mut rows)
+            {
                 Ok(()) => kept += 1,
                 Err(refusal) => refused = Some(refusal),
             }
@@ -219,10 +134,10 @@ impl<W> Replica<W> {
             Ok(record) => ReplicaReply::Record(record.encode()),
             Err(refusal) => ReplicaReply::Refused(refusal),
         };
-        let row = |target: &NodeId| keys::hint(*target, read.vnode, read.bucket, &read.key);
+        let at = KeyRef::new(read.vnode, read.bucket, &read.key);
         let unwritten = targets
             .iter()
-            .filter_map(|target| self.commits.unwritten(&row(target)));
+            .filter_map(|target| self.commits.unwritten(&hints::row_of(*target, at)));
         let seq = unwritten
             .max()
             .max(self.commits.generation_due(read.bucket));
@@ -239,21 +154,15 @@ impl<W> Replica<W> {
     ) -> Result<Record, Refusal> {
         let mut all = Record::new();
         for target in targets {
-            let row = keys::hint(*target, vnode, bucket, key);
-            let stored = self.storage.get(Family::Hints, &row);
-            if let Some(stored) = stored.map_err(|e| unreadable(&e))? {
+            let row = hints::row_of(*target, KeyRef::new(vnode, bucket, key));
+            if let Some(stored) = hints::get(self.storage(), &row)? {
                 all.merge(&decode(&stored)?);
             }
         }
         Ok(all)
     }
 
-    /// The next hints for `target`, beginning at the row `from`. Returns at most `count` hints, and
-    /// stops after the hint that exceeds `bytes` bytes. Also returns where to continue, if there
-    /// are more.
-    ///
-    /// A corrupt hint is skipped and kept, because its data may become readable again. If a whole
-    /// block of the disk is corrupt, this also skips the later hints of the same partition.
+    /// The next hints for `target`, and where to continue. See [`hints::page`].
     pub(crate) fn hints_for(
         &self,
         target: NodeId,
@@ -261,33 +170,7 @@ impl<W> Replica<W> {
         count: usize,
         bytes: usize,
     ) -> Result<(Vec<Hint>, Option<Vec<u8>>), StorageError> {
-        let prefix = keys::hints_of(target);
-        let to = keys::end_of(&prefix);
-        let (mut found, mut size) = (Vec::new(), 0);
-        let from = from.unwrap_or(&prefix);
-        let mut next = None;
-        let mut visitor = |row: &[u8], record: &[u8]| {
-            size += row.len() + record.len();
-            found.push(Hint {
-                row: Bytes::copy_from_slice(row),
-                record: Bytes::copy_from_slice(record),
-            });
-            if found.len() < count && size < bytes {
-                return ControlFlow::Continue(());
-            }
-            next = Some([row, &[0]].concat());
-            ControlFlow::Break(())
-        };
-        let visited = self
-            .storage
-            .visit(Family::Hints, from, to.as_deref(), &mut visitor);
-        match corruption::skip_corrupt(visited, from) {
-            Ok(None) => {}
-            Ok(Some((_, after))) => next = Some(after),
-            Err(error) if error.is_transient() => return Err(error),
-            Err(_) => next = keys::next_partition_of_hints(from),
-        }
-        Ok((found, next))
+        hints::page(self.storage(), target, from, count, bytes)
     }
 
     /// Deletes a hint. `only` is the record that was handed over: if the hint has changed since, it
@@ -297,8 +180,7 @@ impl<W> Replica<W> {
     /// A refusal, if the disk has failed or cannot be read. The hint stays.
     pub(crate) fn drop_hint(&mut self, row: &Bytes, only: Option<&Bytes>) -> Result<bool, Refusal> {
         self.check_disk()?;
-        let stored = self.storage.get(Family::Hints, row);
-        let Some(stored) = stored.map_err(|e| unreadable(&e))? else {
+        let Some(stored) = hints::get(self.storage(), row)? else {
             return Ok(false);
         };
         if only.is_some_and(|only| *only != stored) {
@@ -312,7 +194,7 @@ impl<W> Replica<W> {
 
     /// Adds the deletion of a hint to `batch`. `record` is the size of the hint's record in bytes.
     pub(crate) fn put_hint_deletion(&mut self, row: &Bytes, record: usize, batch: &mut Batch) {
-        batch.delete(Family::Hints, row.clone());
+        hints::delete(row.clone(), batch);
         let Some(HintKey { target, vnode, .. }) = HintKey::parse(row) else {
             return;
         };
@@ -323,7 +205,10 @@ impl<W> Replica<W> {
         let size = (row.len() + record) as u64;
         held.count = held.count.checked_sub(1).expect("every hint is counted");
         held.bytes = held.bytes.checked_sub(size).expect("every hint is counted");
-        self.put_held(target, batch);
+        hints::put_held(target, *held, batch);
+        if held.count == 0 {
+            self.hints.remove(&target);
+        }
     }
 
     /// Merges changes into the hints for a target. Adds the rows that have changed to `rows`.
@@ -332,7 +217,8 @@ impl<W> Replica<W> {
     /// A refusal. Then none of the changes is in `batch`.
     fn merge_into_hints<'a>(
         &mut self,
-        (target, vnode): (NodeId, VnodeId),
+        target: NodeId,
+        vnode: VnodeId,
         changes: impl Iterator<Item = ((BucketId, &'a Bytes), &'a Record)>,
         limit: u64,
         batch: &mut Batch,
@@ -341,7 +227,7 @@ impl<W> Replica<W> {
         let held = self.hints.get(&target).copied();
         let (mut merged, mut changed) = (Batch::new(), Vec::new());
         for ((bucket, key), incoming) in changes {
-            let row = Bytes::from(keys::hint(target, vnode, bucket, key));
+            let row = hints::row_of(target, KeyRef::new(vnode, bucket, key));
             match self.merge_into_hint(target, row, incoming, limit, &mut merged) {
                 Ok(None) => {}
                 Ok(Some(row)) => {
@@ -372,8 +258,7 @@ impl<W> Replica<W> {
         batch: &mut Batch,
     ) -> Result<Option<Bytes>, Refusal> {
         self.check_disk()?;
-        let stored = self.storage.get(Family::Hints, &row);
-        let stored = stored.map_err(|e| unreadable(&e))?;
+        let stored = hints::get(self.storage(), &row)?;
         let mut record = decode(&stored.clone().unwrap_or_default())?;
         if record.merge(incoming).is_none() {
             return Ok(None);
@@ -397,24 +282,14 @@ impl<W> Replica<W> {
             });
         }
         let count = held.count + u64::from(before == 0);
-        self.hints.insert(target, Held { count, bytes });
-        batch.put(Family::Hints, row.clone(), encoded);
-        self.put_held(target, batch);
+        let held = Held { count, bytes };
+        self.hints.insert(target, held);
+        let hint = Hint {
+            row: row.clone(),
+            record: encoded,
+        };
+        hints::put(target, hint, held, batch);
         Ok(Some(row))
-    }
-
-    fn put_held(&mut self, target: NodeId, batch: &mut Batch) {
-        let at = keys::hints_held(target);
-        match self.hints.get(&target) {
-            Some(held) if held.count > 0 => {
-                let number = (u128::from(held.count) << 64) | u128::from(held.bytes);
-                batch.put(Family::Meta, at, number.to_be_bytes().to_vec());
-            }
-            _ => {
-                self.hints.remove(&target);
-                batch.delete(Family::Meta, at);
-            }
-        }
     }
 
     fn commit_hints(&mut self, batch: Batch, rows: Vec<Bytes>, durable: bool) -> Due {

@@ -11,7 +11,7 @@
 pub(crate) mod deletion;
 pub(crate) mod dots;
 pub(crate) mod durability;
-pub(crate) mod hints;
+mod hints;
 pub(crate) mod merkle;
 pub(crate) mod notifications;
 pub(crate) mod read;
@@ -25,32 +25,30 @@ pub(crate) mod write;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_causal::{DecodeError, Dot, DotCache, DotSet, DotView as _, Record};
+use quorate_causal::{Dot, DotCache, DotSet, DotView as _, Record};
 use quorate_protocol::{BucketId, Refusal, VnodeId};
 use quorate_ring::NodeId;
-use quorate_storage::{Batch, CommitEvent, CommitSeq, Family, Level, Storage, StorageError};
+use quorate_storage::{Batch, CommitEvent, CommitSeq, Level, Storage, StorageError};
 use rand_chacha::ChaCha12Rng;
 
 use crate::cluster::clocks::WallClock;
 use crate::config::Limits;
-use crate::keys;
-use crate::keys::KeyAt;
 use crate::replica::deletion::expired_data::LatelyExpired;
 use crate::replica::deletion::expiry::Sweep;
-use crate::replica::deletion::residual_tombstones;
 use crate::replica::dots::VnodeDots;
 use crate::replica::durability::CommitTracker;
 use crate::replica::notifications::Notifications;
 use crate::replica::read::empty_ranges::EmptyRanges;
 use crate::replica::recovery::rollback::RollbackDetector;
-use crate::replica::recovery::{corruption, healing};
-use crate::replica::rows::lazy_purge::{self, IndexRow};
+use crate::replica::rows::hints::Held;
+use crate::replica::rows::lazy_purge::IndexRow;
+use crate::replica::rows::{KeyRef, corrupt_marks, meta, records};
 use crate::replica::vnode::{LoadedDots, Vnode};
 use crate::replica::write::reserve::Reserve;
 use crate::small_map::SmallMap;
 
 pub(crate) use durability::Due;
-pub(crate) use hints::Held;
+pub(crate) use rows::{KeyAt, corrupt, decode, encoded, unreadable};
 pub(crate) use write::merge::Source;
 pub(crate) use write::{VnodeWrite, Written};
 
@@ -119,13 +117,12 @@ impl<W> Replica<W> {
         limits: &Limits,
     ) -> Result<Self, StorageError> {
         let rollback = RollbackDetector::load(&*storage, &mut rng)?;
-        let corrupt_keys = corruption::count(&*storage)?;
+        let corrupt_keys = corrupt_marks::count(&*storage)?;
         let mut vnodes: BTreeMap<VnodeId, Vnode> = BTreeMap::new();
-        for id in healing::load_incomplete(&*storage)? {
+        for id in meta::incomplete_vnodes(&*storage)? {
             vnodes.entry(id).or_default().is_incomplete = true;
         }
-        residual_tombstones::load(&*storage, &mut vnodes)?;
-        Ok(Replica {
+        let mut replica = Replica {
             storage,
             level,
             vnodes,
@@ -152,7 +149,9 @@ impl<W> Replica<W> {
             hints: SmallMap::new(),
             empty_ranges: EmptyRanges::default(),
             notifications: Notifications::default(),
-        })
+        };
+        replica.load_residual_tombstones()?;
+        Ok(replica)
     }
 
     /// Gives the disk everything that was committed since the last call.
@@ -228,11 +227,16 @@ impl<W> Replica<W> {
         self.rollback.is_verified()
     }
 
-    /// The record with the storage key `at`, including its lazily purged tombstones.
-    pub(crate) fn stored_record(&self, at: &[u8]) -> Result<Option<Record>, Refusal> {
-        let stored = self.storage.get(Family::Records, at);
-        let stored = stored.map_err(|e| unreadable(&e))?;
-        stored.map(|stored| decode(&stored)).transpose()
+    /// The record of a key. `None` if there is none, or if it cannot be read. Unlike
+    /// [`Replica::load_record`], this changes nothing.
+    pub(crate) fn stored_record(
+        &self,
+        vnode: VnodeId,
+        bucket: BucketId,
+        key: &[u8],
+    ) -> Option<Record> {
+        let stored = records::get(self.storage(), KeyRef::new(vnode, bucket, key));
+        stored.ok()?.map(|(record, _)| record)
     }
 
     /// Removes everything about a vnode from memory, because this node no longer holds it.
@@ -290,18 +294,15 @@ impl<W> Replica<W> {
         key: &[u8],
     ) -> Result<Record, Refusal> {
         self.vnode(id)?;
-        let stored = self
-            .storage
-            .get(Family::Records, &keys::record(id, bucket, key))
-            .map_err(|e| unreadable(&e));
-        let record = stored.and_then(|stored| decode(&stored.unwrap_or_default()));
-        if let Err(Refusal::Corrupt(_)) = record {
+        let at = KeyRef::new(id, bucket, key);
+        let stored = records::get(self.storage(), at);
+        if let Err(Refusal::Corrupt(_)) = stored {
             self.mark_corrupt(id, bucket, &Bytes::copy_from_slice(key));
         }
-        let mut record = record?;
-        if lazy_purge::strip(self.storage(), (id, bucket, key), &mut record)? == IndexRow::Damaged {
+        let (record, index_row) = stored?.unwrap_or_default();
+        if index_row == IndexRow::Damaged {
             // Garbage collection finds the tombstones only by this row.
-            self.rewrite_tombstone_row(&keys::tombstones(id, bucket, key).into());
+            self.rewrite_tombstone_row(at);
         }
         Ok(record)
     }
@@ -354,40 +355,5 @@ impl<W> Replica<W> {
     /// Sets the result of [`Replica::peer_seen`].
     pub(crate) fn set_peer_seen(&mut self, id: VnodeId, seen: Option<DotSet>) {
         self.vnode_state(id).peer_seen = seen;
-    }
-}
-
-/// The refusal for a stored value that does not belong to its bucket.
-pub(crate) fn corrupt(error: DecodeError) -> Refusal {
-    Refusal::Corrupt(format!("cannot decode a stored value: {error}"))
-}
-
-/// Decodes a stored record. No bytes stand for an empty record.
-pub(crate) fn decode(stored: &Bytes) -> Result<Record, Refusal> {
-    if stored.is_empty() {
-        return Ok(Record::new());
-    }
-    Record::decode(stored).map_err(undecodable)
-}
-
-fn undecodable(error: DecodeError) -> Refusal {
-    Refusal::Corrupt(format!("cannot decode a stored record: {error}"))
-}
-
-/// The refusal for a failed read of the disk. Return [`Refusal::Corrupt`] only for corruption,
-/// because callers then mark the key as corrupt, and it is repaired from other replicas.
-pub(crate) fn unreadable(error: &StorageError) -> Refusal {
-    match error {
-        StorageError::Corrupt { .. } => Refusal::Corrupt(error.to_string()),
-        StorageError::Io { .. } => Refusal::ReadFailed(error.to_string()),
-        StorageError::DiskFailed { reason } => Refusal::DiskFailed(reason.clone()),
-    }
-}
-
-/// Encodes a record for another node. An empty record becomes no bytes.
-pub(crate) fn encoded(record: &Record) -> Bytes {
-    match record.is_empty() {
-        true => Bytes::new(),
-        false => record.encode(),
     }
 }

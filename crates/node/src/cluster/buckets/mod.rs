@@ -41,17 +41,13 @@ use quorate_protocol::{
     Refusal,
 };
 use quorate_ring::{NodeId, ReplicaSet, ReplicaSetId};
-use quorate_storage::{Batch, Family, Storage, StorageError};
 
 use crate::cluster::layouts::Layouts;
 use crate::cluster::placement::Placement;
 use crate::config::{BucketDefaults, Config};
-use crate::keys;
 use crate::kinds::rules_of;
 use crate::small_map::SmallMap;
 
-/// The number of rows that are read at a time when the table is loaded.
-const PAGE: usize = 1024;
 /// The maximum number of buckets that a status or a refusal names for one reason.
 const NAMED_MAX: usize = 16;
 
@@ -130,14 +126,14 @@ pub(crate) struct Buckets {
 }
 
 impl Buckets {
-    /// Loads the stored table.
+    /// Creates the table with the `stored` entries.
     ///
     /// # Errors
-    /// A message, if the default replica set is invalid or the stored table cannot be read.
+    /// A message, if the default replica set or an entry is invalid.
     pub(crate) fn load(
         config: &Config,
         layouts: &Layouts,
-        storage: &dyn Storage,
+        stored: Vec<BucketEntry>,
     ) -> Result<Self, String> {
         let set = ReplicaSet::new(config.defaults.n, None).map_err(|e| e.to_string())?;
         let placement = Arc::new(Placement::new(layouts, &set, config.me));
@@ -162,14 +158,8 @@ impl Buckets {
             placements: SmallMap::from_iter([(set.id(), placement)]),
             digest: 0,
         };
-        let mut failed = None;
-        rows(storage, keys::BUCKETS, |_, row| {
-            let set = BucketEntry::decode(row).and_then(|entry| buckets.set(entry, layouts));
-            failed = failed.take().or(set.err());
-        })
-        .map_err(|e| e.to_string())?;
-        if let Some(reason) = failed {
-            return Err(reason);
+        for entry in stored {
+            buckets.set(entry, layouts)?;
         }
         let entries = buckets.known.values();
         buckets.digest = entries.fold(0, |all, known| all ^ part(&known.entry));
@@ -399,8 +389,7 @@ impl Buckets {
         }
     }
 
-    /// Merges an entry into the table, and adds the change to `batch`. Returns `None` if the entry
-    /// is not new.
+    /// Merges an entry into the table. Returns `None` if the entry is not new.
     ///
     /// # Errors
     /// A message, if the entry is invalid under this layout.
@@ -408,7 +397,6 @@ impl Buckets {
         &mut self,
         entry: BucketEntry,
         layouts: &Layouts,
-        batch: &mut Batch,
     ) -> Result<Option<Merged>, String> {
         let before = self.entry(&entry.name);
         let entry = before.join(&entry);
@@ -418,14 +406,12 @@ impl Buckets {
         let began = (entry.generation > before.generation).then(|| entry.id());
         let drops = entry.dropped_before() > before.dropped_before();
         let dropped_before = drops.then(|| entry.id().with_generation(entry.dropped_before()));
-        let row = entry.encode();
-        let at = keys::bucket(&entry.name);
         let was = self.known.get(&entry.name).map_or(0, |k| part(&k.entry));
         let is = part(&entry);
-        self.set(entry, layouts)?;
-        batch.put(Family::Meta, at, row);
+        self.set(entry.clone(), layouts)?;
         self.digest ^= was ^ is;
         Ok(Some(Merged {
+            entry,
             began,
             dropped_before,
         }))
@@ -493,6 +479,8 @@ fn part(entry: &BucketEntry) -> u128 {
 /// What a new entry has changed.
 #[derive(Debug)]
 pub(crate) struct Merged {
+    /// The entry of the table afterwards. The caller stores it.
+    pub(crate) entry: BucketEntry,
     /// The generation that it begins.
     pub(crate) began: Option<BucketId>,
     /// If it drops generations: the first one that stays.
@@ -519,29 +507,5 @@ fn quorums(given: &Properties, defaults: &BucketDefaults) -> BucketDefaults {
         pw: given.pw.unwrap_or(defaults.pw),
         dw: given.dw.unwrap_or(defaults.dw),
         sloppy: given.sloppy.unwrap_or(defaults.sloppy),
-    }
-}
-
-/// Calls `visit` for every row of the metadata whose key begins with `prefix`. The key is passed
-/// without the prefix.
-pub(crate) fn rows(
-    storage: &dyn Storage,
-    prefix: &[u8],
-    mut visit: impl FnMut(&[u8], &[u8]),
-) -> Result<(), StorageError> {
-    let end = keys::end_of(prefix);
-    let mut from = prefix.to_vec();
-    loop {
-        let page = storage.scan(Family::Meta, &from, end.as_deref(), PAGE)?;
-        for (key, row) in &page {
-            visit(&key[prefix.len()..], row);
-        }
-        match page.last() {
-            Some((last, _)) if page.len() == PAGE => {
-                from = last.to_vec();
-                from.push(0);
-            }
-            _ => return Ok(()),
-        }
     }
 }

@@ -21,10 +21,10 @@ use crate::coordinator::list::state::{
 };
 use crate::coordinator::terms::Terms;
 use crate::coordinator::{Accepted, Coordinator, RequestKind, Timer, accept};
-use crate::keys;
 use crate::replica::decode;
 use crate::replica::read::scan;
 use crate::replica::read::scan::{KeyRange, ScanJob};
+use crate::replica::rows::end_of;
 use crate::replica::units::refused;
 use crate::time::Time;
 
@@ -417,7 +417,7 @@ fn range_of(list: &List) -> KeyRange {
     let end = list.end.as_ref().map(|end| end.as_bytes().to_vec());
     let range = KeyRange {
         from: Bytes::copy_from_slice(prefix.max(start)),
-        to: [keys::end_of(prefix), end]
+        to: [end_of(prefix), end]
             .into_iter()
             .flatten()
             .min()
@@ -433,7 +433,7 @@ fn range_of(list: &List) -> KeyRange {
 /// The start of a range whose keys all belong to one group. `None` if they may belong to several.
 fn first_key_in_one_group<'a>(range: &'a KeyRange, grouping: &Grouping) -> Option<&'a str> {
     let from = str::from_utf8(&range.from).ok()?;
-    let end = keys::end_of(grouping.deciding_start(from)?.as_bytes())?;
+    let end = end_of(grouping.deciding_start(from)?.as_bytes())?;
     let is_within = range.to.as_ref().is_some_and(|to| **to <= *end);
     is_within.then_some(from)
 }

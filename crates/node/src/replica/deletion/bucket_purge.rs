@@ -11,23 +11,21 @@
 use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
-use quorate_causal::{Digest, Record};
-use quorate_merkle::position;
+use quorate_causal::Digest;
 use quorate_protocol::{BucketId, VnodeId};
 use quorate_ring::{Partition, ReplicaSetId};
-use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
+use quorate_storage::{Batch, Storage, StorageError, Wanted};
 
 use crate::config::Limits;
-use crate::keys;
 use crate::levels::LARGE_NODES;
 use crate::replica::Replica;
-use crate::replica::hints::HintKey;
-use crate::replica::merkle::sums::LeafChange;
-use crate::replica::merkle::trees::Shape;
-use crate::replica::recovery::corruption;
-use crate::replica::rows::bulk_delete::{IndexDeletion, RecordDeletion, delete_prefix};
-use crate::replica::rows::prefetch;
-use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS, cost};
+use crate::replica::rows::bulk_delete::{DeletedRecord, IndexDeletion, RecordDeletion};
+use crate::replica::rows::hints::{self, HintKey};
+use crate::replica::rows::leaves::{self, Leaf};
+use crate::replica::rows::records::Shape;
+use crate::replica::rows::vnode_rows::VnodeDeletion;
+use crate::replica::rows::{KeyRef, expiry_index, meta, prefetch, skip_corrupt, tombstone_index};
+use crate::replica::units::{SEEK_UNITS, cost};
 
 /// A scan passes about this many leaves in the time that the point deletes of one key take.
 const LEAVES_PER_KEY: usize = 64;
@@ -61,17 +59,12 @@ pub(crate) struct Slice {
     pub(crate) is_last: bool,
 }
 
-fn records_of(partition: Partition, dropped: &Range<BucketId>) -> RecordDeletion {
-    let [from, to] = [dropped.start, dropped.end].map(|id| keys::records_of(partition, id));
-    RecordDeletion::new((from, Some(to)))
-}
-
 impl BucketPurgeJob {
     pub(crate) fn new(before: BucketId, partitions: u16, is_resumed: bool) -> Self {
         let dropped = before.with_generation(0)..before;
         BucketPurgeJob {
             partitions: (0..partitions).rev().map(Partition).collect(),
-            records: records_of(Partition(0), &dropped),
+            records: RecordDeletion::of_buckets(Partition(0), &dropped),
             dropped,
             is_resumed,
             has_deleted_range: false,
@@ -83,10 +76,7 @@ impl BucketPurgeJob {
 
     /// How many partitions are left to purge.
     pub(crate) fn partitions_left(&self) -> usize {
-        let leaves = self
-            .indexes
-            .iter()
-            .filter(|index| index.family == Family::Trees);
+        let leaves = self.indexes.iter().filter(|index| index.has_leaves());
         self.partitions.len() + leaves.count()
     }
 
@@ -102,37 +92,14 @@ impl BucketPurgeJob {
             if let Some(index) = self.indexes.last() {
                 return index.wanted(units);
             }
-            let bounds = (self.from_hint.clone(), None);
-            return Some(prefetch::range(
-                Family::Hints,
-                bounds,
-                units,
-                |_, record, _| cost(record),
-            ));
+            return Some(hints::wanted_of_all(self.from_hint.clone(), units));
         };
         let vnodes = sets.iter().map(|&set| VnodeId { partition, set });
         let mut with_tombstones: Vec<VnodeId> = vnodes.clone().collect();
         with_tombstones.retain(|vnode| replica.vnodes_with_tombstones.contains(vnode));
         let with_leaves = vnodes.filter(|vnode| sets.len() > 1 && replica.may_have_leaves(*vnode));
-        let with_leaves: Vec<VnodeId> = with_leaves.collect();
-        Some(prefetch::range(
-            Family::Records,
-            self.records.rest.clone()?,
-            units,
-            move |at, record, more| {
-                if let Some((_, bucket, key)) = keys::of_record(at) {
-                    let index_row =
-                        |id: &VnodeId| (Family::Tombstones, keys::tombstones(*id, bucket, key));
-                    more.extend(with_tombstones.iter().map(index_row));
-                    more.extend(
-                        with_leaves
-                            .iter()
-                            .map(|id| prefetch::leaf(*id, bucket, key)),
-                    );
-                }
-                REMOVAL_UNITS + cost(record)
-            },
-        ))
+        self.records
+            .wanted(with_tombstones, with_leaves.collect(), units)
     }
 
     /// What to delete next. The sums of the Merkle trees assume that the caller commits it at once.
@@ -154,9 +121,7 @@ impl BucketPurgeJob {
             // After corruption, the row of the purge stays for the next start.
             self.corruption.take().map_or(Ok(()), Err)?;
             replica.undated.retain(|id, _| !self.dropped.contains(id));
-            slice
-                .batch
-                .delete(Family::Meta, keys::bucket_purge(self.dropped.end));
+            meta::delete_bucket_purge(self.dropped.end, &mut slice.batch);
             slice.is_last = true;
         }
         Ok(slice)
@@ -185,32 +150,28 @@ impl BucketPurgeJob {
         let deleted = self
             .records
             .slice(storage, units, points_max, |_| true, batch)?;
-        for (at, record) in &deleted.records {
-            replica.delete_index_rows(sets, at, batch);
-            replica.delete_leaves(sets, at, record, batch);
+        for record in &deleted.records {
+            replica.delete_index_rows(partition, sets, record, batch);
+            replica.delete_leaves(partition, sets, record, batch);
         }
         if let Some(bucket) = deleted.range {
             self.has_deleted_range = true;
-            for prefix in vnodes.map(|vnode| keys::tombstones(vnode, bucket, &[])) {
-                delete_prefix(Family::Tombstones, prefix, batch);
+            for vnode in vnodes {
+                tombstone_index::delete_bucket(vnode, bucket, batch);
             }
         }
-        if self.records.rest.is_some() {
+        if self.records.position().is_some() {
             return Ok(());
         }
         self.partitions.pop();
         if let Some(next) = self.partitions.last() {
-            self.records = records_of(*next, &self.dropped);
+            self.records = RecordDeletion::of_buckets(*next, &self.dropped);
         }
         if std::mem::take(&mut self.has_deleted_range) || (self.is_resumed && allows_ranges) {
             if self.indexes.is_empty() {
                 self.indexes.push(replica.expiry_deletion());
             }
-            // The leaves of all replica sets begin with the partition, as its records do.
-            let from = keys::records_in(partition);
-            let to = keys::end_of(&from);
-            self.indexes
-                .push(IndexDeletion::new(Family::Trees, (from, to)));
+            self.indexes.push(IndexDeletion::of_leaves(partition));
         }
         Ok(())
     }
@@ -222,17 +183,22 @@ impl BucketPurgeJob {
         batch: &mut Batch,
     ) -> Result<(), StorageError> {
         let index = self.indexes.last_mut().expect("the caller has checked it");
-        let has_leaves = index.family == Family::Trees;
-        let bucket_of = |row: &[u8]| match has_leaves {
-            true => Some(keys::of_leaf(row)?.1),
-            false => Some(keys::of_record(keys::record_of_expiry(row)?)?.1),
+        let has_leaves = index.has_leaves();
+        let bucket_of = |row: &[u8]| {
+            if has_leaves {
+                Leaf::parse(row).map(|leaf| leaf.at.bucket)
+            } else {
+                expiry_index::bucket_of(row)
+            }
         };
         let is_dropped =
             |row: &[u8], _: &[u8]| bucket_of(row).is_some_and(|id| self.dropped.contains(&id));
         match index.slice(replica.storage(), limits, is_dropped, batch) {
             Ok(rows) => {
                 for (row, digest) in rows.iter().filter(|_| has_leaves) {
-                    replica.note_deleted_leaf(row, digest[..].try_into().ok().map(Digest));
+                    if let Some(leaf) = Leaf::parse(row) {
+                        replica.note_deleted_leaf(leaf, digest[..].try_into().ok().map(Digest));
+                    }
                 }
                 self.indexes.pop_if(|index| index.is_done());
             }
@@ -254,12 +220,12 @@ impl BucketPurgeJob {
         &mut self,
         storage: &dyn Storage,
         units: usize,
-        hints: &mut Vec<(Bytes, usize)>,
+        found: &mut Vec<(Bytes, usize)>,
     ) -> Result<bool, StorageError> {
         let (mut units, mut next) = (units.saturating_sub(SEEK_UNITS), None);
-        let visited = storage.visit(Family::Hints, &self.from_hint, None, &mut |row, record| {
+        let visited = hints::visit_all(storage, &self.from_hint, |row, record| {
             if HintKey::parse(row).is_some_and(|key| self.dropped.contains(&key.bucket)) {
-                hints.push((Bytes::copy_from_slice(row), record.len()));
+                found.push((Bytes::copy_from_slice(row), record.len()));
             }
             units = units.saturating_sub(cost(record));
             if units > 0 {
@@ -269,7 +235,7 @@ impl BucketPurgeJob {
             ControlFlow::Break(())
         });
         // Skip a corrupt hint. Handoff deletes it if it becomes readable again.
-        if let Some((_, after)) = corruption::skip_corrupt(visited, &self.from_hint)? {
+        if let Some((_, after)) = skip_corrupt(visited, &self.from_hint)? {
             next = Some(after);
         }
         let has_more = next.is_some();
@@ -280,21 +246,17 @@ impl BucketPurgeJob {
 
 impl<W> Replica<W> {
     /// Deletes the rows of a purged record in the tombstone indexes of these replica sets.
-    ///
-    /// Most records have no such row, so this checks whether it exists. RocksDB stores a marker for
-    /// each delete, also of an absent row. A scan blocks the node while it passes these markers.
-    fn delete_index_rows(&self, sets: &[ReplicaSetId], at: &[u8], batch: &mut Batch) {
-        let Some((partition, bucket, key)) = keys::of_record(at) else {
-            return;
-        };
-        for set in sets.iter().copied() {
-            let vnode = VnodeId { partition, set };
-            if !self.vnodes_with_tombstones.contains(&vnode) {
-                continue;
-            }
-            let row = keys::tombstones(vnode, bucket, key);
-            if !matches!(self.storage.get(Family::Tombstones, &row), Ok(None)) {
-                batch.delete(Family::Tombstones, row);
+    fn delete_index_rows(
+        &self,
+        partition: Partition,
+        sets: &[ReplicaSetId],
+        deleted: &DeletedRecord,
+        batch: &mut Batch,
+    ) {
+        for vnode in sets.iter().map(|&set| VnodeId { partition, set }) {
+            if self.vnodes_with_tombstones.contains(&vnode) {
+                let at = KeyRef::new(vnode, deleted.bucket, &deleted.key);
+                tombstone_index::delete_dropped(self.storage(), at, batch);
             }
         }
     }
@@ -307,48 +269,39 @@ impl<W> Replica<W> {
     /// belonged.
     fn delete_leaves(
         &mut self,
+        partition: Partition,
         sets: &[ReplicaSetId],
-        at: &[u8],
-        record: &Bytes,
+        deleted: &DeletedRecord,
         batch: &mut Batch,
     ) {
-        let Some((partition, bucket, key)) = keys::of_record(at) else {
-            return;
-        };
         // Reading a leaf is slow, because leaves are in the order of hashes. It is needed if the
         // record may have belonged to another replica set.
-        let record = Record::decode(record).ok().filter(|_| sets.len() == 1);
+        let record = deleted.record.decode().ok().filter(|_| sets.len() == 1);
         for id in sets.iter().map(|&set| VnodeId { partition, set }) {
-            let row = keys::leaf(id, position(&bucket.0, key), bucket, key);
+            let leaf = Leaf::of(KeyRef::new(id, deleted.bucket, &deleted.key));
             let digest = match &record {
                 _ if !self.may_have_leaves(id) => Ok(None),
-                Some(record) => Ok(Shape::of(record).digest()),
-                None => self.leaf_of(id, bucket, key),
+                Some(record) => Ok(Shape::of(record.unstripped()).digest()),
+                None => self.leaf_of(id, deleted.bucket, &deleted.key),
             };
             if let Some(digest) = digest.transpose() {
-                self.note_deleted_leaf(&row, digest.ok());
+                self.note_deleted_leaf(leaf, digest.ok());
             }
-            batch.delete(Family::Trees, row);
+            leaves::put(leaf, None, batch);
         }
     }
 
     /// Removes a leaf from the sums in memory. `digest` is `None` if the leaf cannot be read.
-    fn note_deleted_leaf(&mut self, row: &[u8], digest: Option<Digest>) {
-        let id = keys::vnode_of(row).filter(|id| self.vnodes.contains_key(id));
-        let Some((id, (position, bucket, key))) = id.zip(keys::of_leaf(row)) else {
+    fn note_deleted_leaf(&mut self, leaf: Leaf<'_>, digest: Option<Digest>) {
+        let id = leaf.at.vnode;
+        if !self.vnodes.contains_key(&id) {
             return;
-        };
+        }
         if digest.is_none() {
             return self.vnode_state(id).sums.reload(id);
         }
-        let change = LeafChange {
-            bucket,
-            position,
-            before: digest,
-            after: None,
-        };
-        self.vnode_state(id).sums.follow(row, &change);
-        self.note_for_scrub((id, bucket, key), digest, None);
+        self.follow_leaf(leaf, digest, None);
+        self.note_for_scrub(leaf.at, digest, None);
     }
 }
 
@@ -359,64 +312,28 @@ pub(crate) struct CleanupJob {
     pub(crate) records: RecordDeletion,
     /// The scan of the expiry index. Of the jobs that begin together, one scans it for all.
     pub(crate) expiries: Option<IndexDeletion>,
-    /// The ranges of the vnode's other rows that are left, the next one last.
-    pub(crate) rows: Vec<Rows>,
-}
-
-/// The rows with one prefix that are still to be deleted.
-#[derive(Debug)]
-pub(crate) struct Rows {
-    pub(crate) family: Family,
-    /// The first row that is left. A scan from an earlier row would have to pass the delete markers
-    /// of all rows in between.
-    pub(crate) from: Vec<u8>,
-    pub(crate) to: Option<Vec<u8>>,
+    /// The other rows of the vnode.
+    pub(crate) rows: VnodeDeletion,
 }
 
 impl CleanupJob {
     /// What the next slice reads.
     pub(crate) fn wanted(&self, units: usize) -> Vec<Wanted> {
-        if let Some((from, _)) = &self.records.rest {
+        if let Some(from) = self.records.position() {
             return vec![prefetch::records(self.vnode.partition, from, units)];
         }
         if let Some(index) = &self.expiries {
             return Vec::from_iter(index.wanted(units));
         }
-        let wanted = |Rows { family, from, to }: &Rows| {
-            prefetch::first_rows(
-                *family,
-                (from.clone(), to.clone()),
-                units.div_ceil(REMOVAL_UNITS),
-            )
-        };
-        self.rows.iter().map(wanted).collect()
+        self.rows.wanted(units)
     }
 
     pub(crate) fn new(vnode: VnodeId, expiries: Option<IndexDeletion>) -> Self {
-        let prefix = keys::vnode_prefix(vnode);
-        let in_meta = |name: &[u8]| (Family::Meta, [name, &prefix].concat());
-        let prefixes = [
-            (Family::Tombstones, prefix.clone()),
-            (Family::Trees, prefix.clone()),
-            in_meta(keys::INCOMPLETE),
-            in_meta(keys::STREAM),
-            in_meta(keys::SUMS),
-            in_meta(keys::CORRUPT),
-            in_meta(keys::RESIDUAL_TOMBSTONES),
-            // These come last, because a restarted node finds the vnode by them.
-            (Family::Vnodes, prefix.clone()),
-        ];
-        let rows = prefixes.into_iter().rev().map(|(family, from)| Rows {
-            family,
-            to: keys::end_of(&from),
-            from,
-        });
-        let records = keys::records_in(vnode.partition);
         CleanupJob {
             vnode,
-            rows: rows.collect(),
-            records: RecordDeletion::new((records.clone(), keys::end_of(&records))),
+            records: RecordDeletion::of_partition(vnode.partition),
             expiries,
+            rows: VnodeDeletion::new(vnode),
         }
     }
 }

@@ -8,14 +8,14 @@ use bytes::Bytes;
 use quorate_causal::{DotSet, Record};
 use quorate_crdt::without_confirmed_data;
 use quorate_protocol::{BucketId, KeyTombstones, Refusal, VnodeId};
-use quorate_storage::{Batch, DurabilityLevel, Family, Wanted};
+use quorate_storage::{Batch, DurabilityLevel, Wanted};
 
-use crate::keys;
+use crate::replica::Replica;
 use crate::replica::deletion::expiry::{DATA_BYTES_MIN, expired};
-use crate::replica::merkle::trees::Shape;
-use crate::replica::rows::prefetch;
+use crate::replica::rows::expiry_index::{self, position_at};
+use crate::replica::rows::records::Shape;
+use crate::replica::rows::{KeyRef, tombstone_index, unreadable};
 use crate::replica::units::cost_of;
-use crate::replica::{Replica, unreadable};
 
 /// The maximum number of keys in one round, and the most units of work for their records.
 pub(crate) const KEYS_AT_ONCE: usize = 64;
@@ -50,14 +50,6 @@ pub(crate) struct LatelyExpired {
     bytes: BTreeMap<u64, u64>,
 }
 
-/// The storage key of the record that a row of the expiry index names, if it is in one of these
-/// buckets.
-fn record_in<'a>(row: &'a [u8], buckets: &BTreeSet<BucketId>) -> Option<&'a [u8]> {
-    let at = keys::record_of_expiry(row)?;
-    let (_, bucket, _) = keys::of_record(at)?;
-    buckets.contains(&bucket).then_some(at)
-}
-
 /// The size of the live values with these dots, in bytes.
 fn size(record: &Record, dots: &DotSet) -> u64 {
     let live = record.live().iter().filter(|s| dots.contains(s.range.dot));
@@ -73,16 +65,13 @@ impl<W> Replica<W> {
         from: Option<Vec<u8>>,
         confirms_expiry: impl Fn(BucketId) -> bool,
     ) -> Result<Waiting, Refusal> {
-        let prefix = keys::vnode_prefix(vnode);
-        let (end, from) = (keys::end_of(&prefix), from.unwrap_or(prefix));
-        let storage = self.storage();
-        let rows = storage.scan(Family::Tombstones, &from, end.as_deref(), KEYS_AT_ONCE);
+        let rows = tombstone_index::scan(self.storage(), vnode, from.as_deref(), KEYS_AT_ONCE);
         let rows = rows.map_err(|e| unreadable(&e))?;
         let (mut waiting, mut units) = (Waiting::default(), 0);
         for (row, _) in &rows {
             waiting.visited += 1;
-            if let Some((bucket, key)) =
-                keys::of_tombstones(row).filter(|(of, _)| confirms_expiry(*of))
+            if let Some(KeyRef { bucket, key, .. }) =
+                tombstone_index::key_of(row).filter(|at| confirms_expiry(at.bucket))
                 && let Ok(record) = self.load_record(vnode, bucket, key)
             {
                 units += cost_of(&record);
@@ -142,18 +131,13 @@ impl<W> Replica<W> {
         buckets: BTreeSet<BucketId>,
     ) -> Wanted {
         let now_ms = self.wall_clock.now_ms;
-        let first = now_ms.saturating_sub(kept_ms).to_be_bytes();
+        let first = position_at(now_ms.saturating_sub(kept_ms));
         let from = self.lately_expired.from.clone().max(first.to_vec());
-        let bounds = (from, Some((now_ms + within_ms).to_be_bytes().to_vec()));
-        prefetch::range(
-            Family::Expiries,
-            bounds,
+        expiry_index::wanted_with_samples(
+            expiry_index::bounds(from, now_ms + within_ms),
             MEASURED_ROWS_MAX,
-            move |row, _, more| {
-                let at = record_in(row, &buckets).filter(|_| more.len() < MEASURED_RECORDS_MAX);
-                more.extend(at.map(|at| (Family::Records, at.to_vec())));
-                1
-            },
+            MEASURED_RECORDS_MAX,
+            move |bucket| buckets.contains(&bucket),
         )
     }
 
@@ -166,8 +150,8 @@ impl<W> Replica<W> {
         let minutes = first_ms / MINUTE_MS..=now_ms / MINUTE_MS;
         let lately = &mut self.lately_expired;
         lately.bytes.retain(|minute, _| minutes.contains(minute));
-        let (first, to) = (first_ms.to_be_bytes(), (now_ms + 1).to_be_bytes());
-        let last = (now_ms + MINUTE_MS).to_be_bytes();
+        let (first, to) = (position_at(first_ms), position_at(now_ms + 1));
+        let last = position_at(now_ms + MINUTE_MS);
         if lately.from[..] < first[..] || lately.from[..] > last[..] {
             // The node has just started, or its clock has jumped.
             lately.bytes.clear();
@@ -177,37 +161,35 @@ impl<W> Replica<W> {
             return false;
         }
         let (mut rows, mut passed, mut next) = (Vec::new(), 0, None);
-        let mut visitor = |row: &[u8], _: &[u8]| {
+        let visitor = |row: &[u8], _: &[u8]| {
             if passed == MEASURED_ROWS_MAX {
                 next = Some(row.to_vec());
                 return ControlFlow::Break(());
             }
             passed += 1;
-            if record_in(row, buckets).is_some() {
+            if expiry_index::bucket_of(row).is_some_and(|bucket| buckets.contains(&bucket)) {
                 rows.push(Bytes::copy_from_slice(row));
             }
             ControlFlow::Continue(())
         };
         // This is only an estimate, so it skips what cannot be read.
-        let (storage, from) = (&self.storage, &lately.from);
-        let _ = storage.visit(Family::Expiries, from, Some(&to), &mut visitor);
+        let _ = expiry_index::visit(&*self.storage, &lately.from, &to, visitor);
         let has_more = next.is_some();
         lately.from = next.unwrap_or(to.to_vec());
         let (mut sampled, mut bytes, mut units) = (0, 0, 0);
         for row in rows.iter().take(MEASURED_RECORDS_MAX) {
-            let Some((expiry, at)) = row.split_first_chunk().filter(|_| units < UNITS_AT_ONCE)
-            else {
+            if units >= UNITS_AT_ONCE {
                 break;
-            };
-            let record = self.stored_record(at).ok().flatten().unwrap_or_default();
-            let expiry = Some(u64::from_be_bytes(*expiry));
+            }
+            let raw = expiry_index::record_of(self.storage(), row).unwrap_or_default();
+            let (record, expiry) = (raw.unstripped(), expiry_index::time_of(row));
             let ended = record.ends().filter(|(_, end_ms)| *end_ms == expiry);
             bytes += ended.map(|(s, _)| s.payload.len() as u64).sum::<u64>();
-            units += cost_of(&record);
+            units += cost_of(record);
             sampled += 1;
         }
-        for expiry in rows.iter().filter_map(|row| row.first_chunk()) {
-            let minute = u64::from_be_bytes(*expiry) / MINUTE_MS;
+        for expiry in rows.iter().filter_map(|row| expiry_index::time_of(row)) {
+            let minute = expiry / MINUTE_MS;
             *self.lately_expired.bytes.entry(minute).or_default() += bytes / sampled.max(1);
         }
         has_more

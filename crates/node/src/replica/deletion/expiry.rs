@@ -16,17 +16,15 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{DotSet, Record};
-use quorate_protocol::{BucketId, Refusal, VnodeId};
-use quorate_ring::ReplicaSetId;
-use quorate_storage::{Batch, DurabilityLevel, Family, StorageError, Wanted};
+use quorate_protocol::{BucketId, Refusal};
+use quorate_storage::{Batch, DurabilityLevel, StorageError, Wanted};
 
-use crate::keys;
 use crate::replica::Replica;
-use crate::replica::merkle::trees::Shape;
-use crate::replica::recovery::corruption;
 use crate::replica::rows::bulk_delete::IndexDeletion;
-use crate::replica::rows::lazy_purge::{self, IndexRow};
-use crate::replica::rows::prefetch;
+use crate::replica::rows::expiry_index::{self, position_at};
+use crate::replica::rows::lazy_purge::IndexRow;
+use crate::replica::rows::records::Shape;
+use crate::replica::rows::{skip_corrupt, tombstone_index};
 use crate::replica::units::{SEEK_UNITS, cost_of};
 
 /// The minimum time between two slices of the sweep, in microseconds. With 64 records in a slice,
@@ -37,16 +35,6 @@ pub(crate) const SLICE_EVERY_US: u64 = 5_000;
 /// The data of an expired value is deleted early if it has this size or more, in bytes. Deleting
 /// less would not justify another write.
 pub(crate) const DATA_BYTES_MIN: usize = 256;
-
-/// The expiry times of a record's values, in ascending order without duplicates. Most records have
-/// none, and then this costs nothing.
-pub(crate) fn expiries(record: &Record) -> Vec<u64> {
-    let live = record.live().iter();
-    let mut expiries: Vec<u64> = live.filter_map(|s| s.expiry.at_ms()).collect();
-    expiries.sort_unstable();
-    expiries.dedup();
-    expiries
-}
 
 /// The dots of the values that have expired at time `at_ms` and can be garbage-collected. There are
 /// none as long as an expired value hides others. The [pruner](crate::gc::prune) deletes these
@@ -100,9 +88,9 @@ impl Sweep {
     /// lie before the position of the sweep. The sweep then goes back to them.
     pub(crate) fn noticed(&mut self, expiries: &[u64]) {
         if let Some(first) = expiries.iter().min()
-            && first.to_be_bytes()[..] < self.from[..]
+            && position_at(*first)[..] < self.from[..]
         {
-            self.from = first.to_be_bytes().to_vec();
+            self.from = position_at(*first).to_vec();
         }
     }
 }
@@ -120,28 +108,21 @@ impl<W> Replica<W> {
 
     /// A bulk delete in the part of the expiry index that the sweep has not deleted yet.
     pub(crate) fn expiry_deletion(&self) -> IndexDeletion {
-        IndexDeletion::new(Family::Expiries, (self.sweep.from.clone(), None))
+        IndexDeletion::of_expiries(self.sweep.from.clone())
     }
 
     /// What the next [`Replica::sweep`] reads, if it runs within `within_ms`.
     pub(crate) fn wanted_to_sweep(&self, units: usize, within_ms: u64) -> Wanted {
         let to = self.wall_clock.expired_up_to_ms.saturating_add(within_ms);
-        let bounds = (self.sweep.from.clone(), Some(to.to_be_bytes().to_vec()));
-        prefetch::range(Family::Expiries, bounds, units, |row, set, more| {
-            let at = keys::record_of_expiry(row).and_then(keys::of_record);
-            if let (Some((partition, bucket, key)), Ok(set)) = (at, set.try_into()) {
-                let set = ReplicaSetId(u64::from_be_bytes(set));
-                more.extend(prefetch::record(VnodeId { partition, set }, bucket, key));
-            }
-            SEEK_UNITS
-        })
+        let bounds = expiry_index::bounds(self.sweep.from.clone(), to);
+        expiry_index::wanted_with_records(bounds, units)
     }
 
     /// Passes expired values on to the garbage collection, for about `units` units of work and at
     /// least one row of the index. Returns whether there may be more.
     pub(crate) fn sweep(&mut self, units: usize) -> bool {
         let expired_up_to_ms = self.wall_clock.expired_up_to_ms;
-        let to = expired_up_to_ms.saturating_add(1).to_be_bytes();
+        let to = position_at(expired_up_to_ms.saturating_add(1));
         let is_disk_ready = self
             .check_disk()
             .and_then(|()| self.check_backlog())
@@ -152,17 +133,15 @@ impl<W> Replica<W> {
         let rows_max = (units / SEEK_UNITS).max(1);
         let from = &self.sweep.from;
         let mut rows = Vec::new();
-        let mut visitor = |row: &[u8], set: &[u8]| {
+        let visitor = |row: &[u8], set: &[u8]| {
             rows.push((Bytes::copy_from_slice(row), Bytes::copy_from_slice(set)));
             match rows.len() < rows_max {
                 true => ControlFlow::Continue(()),
                 false => ControlFlow::Break(()),
             }
         };
-        let visited = self
-            .storage()
-            .visit(Family::Expiries, from, Some(&to), &mut visitor);
-        let corrupt = match corruption::skip_corrupt(visited, from) {
+        let visited = expiry_index::visit(self.storage(), from, &to, visitor);
+        let corrupt = match skip_corrupt(visited, from) {
             Ok(corrupt) => corrupt,
             // The first row is corrupt, and storage does not know its key.
             Err(StorageError::Corrupt { .. }) => {
@@ -170,14 +149,14 @@ impl<W> Replica<W> {
                 let Some(next) = self.first_readable_expiry(to) else {
                     return false;
                 };
-                self.sweep.from = next.to_be_bytes().to_vec();
+                self.sweep.from = position_at(next).to_vec();
                 return true;
             }
             // If the index cannot be read now, the next sweep tries again.
             Err(_) => return false,
         };
         let mut batch = Batch::new();
-        let mut seen: BTreeSet<Bytes> = BTreeSet::new();
+        let mut seen: BTreeSet<Vec<u8>> = BTreeSet::new();
         let mut units = units.max(1);
         let mut more = rows.len() >= rows_max;
         let mut next = match (corrupt, rows.last()) {
@@ -194,13 +173,13 @@ impl<W> Replica<W> {
                 (next, more) = (row.to_vec(), true);
                 break;
             }
-            let (Some(at), Ok(set)) = (keys::record_of_expiry(row), set[..].try_into()) else {
+            let Some(at) = expiry_index::key_of(row, set) else {
                 continue;
             };
-            let at = row.slice_ref(at);
-            if !seen.contains(&at) {
-                let mut record = match self.stored_record(&at) {
-                    Ok(record) => record.unwrap_or_default(),
+            let record_row = at.row();
+            if !seen.contains(&record_row) {
+                let raw = match expiry_index::record_of(self.storage(), row) {
+                    Ok(raw) => raw,
                     // The next sweep tries this row again.
                     Err(Refusal::ReadFailed(_)) => {
                         (next, more) = (row.to_vec(), false);
@@ -209,33 +188,26 @@ impl<W> Replica<W> {
                     // Keep the row, because it is not known what became of a corrupt record.
                     Err(_) => continue,
                 };
-                units = units.saturating_sub(SEEK_UNITS + cost_of(&record));
-                if let Some((partition, bucket, key)) = keys::of_record(&at) {
-                    let set = ReplicaSetId(u64::from_be_bytes(set));
-                    let vnode = VnodeId { partition, set };
-                    let stripped =
-                        lazy_purge::strip(self.storage(), (vnode, bucket, key), &mut record);
-                    let Ok(index_row) = stripped else {
-                        (next, more) = (row.to_vec(), false);
-                        break;
-                    };
-                    let has_expired = !expired(&record, expired_up_to_ms).is_empty();
-                    let smaller = without_data(&record, expired_up_to_ms);
-                    // With a new index row, lazily purged tombstones would count again.
-                    if smaller.is_some() || (has_expired && index_row == IndexRow::Absent) {
-                        let (before, after) = (Shape::of(&record), smaller.unwrap_or(record));
-                        self.put_record(vnode, bucket, key, &before, &after, &mut batch);
-                    }
-                    if has_expired {
-                        self.vnodes_with_tombstones.insert(vnode);
-                        let row = keys::tombstones(vnode, bucket, key);
-                        batch.put(Family::Tombstones, row, Bytes::new());
-                    }
+                units = units.saturating_sub(SEEK_UNITS + cost_of(raw.unstripped()));
+                let Ok((record, index_row)) = raw.strip(self.storage(), at) else {
+                    (next, more) = (row.to_vec(), false);
+                    break;
+                };
+                let has_expired = !expired(&record, expired_up_to_ms).is_empty();
+                let smaller = without_data(&record, expired_up_to_ms);
+                // With a new index row, lazily purged tombstones would count again.
+                if smaller.is_some() || (has_expired && index_row == IndexRow::Absent) {
+                    let (before, after) = (Shape::of(&record), smaller.unwrap_or(record));
+                    self.put_record(at.vnode, at.bucket, at.key, &before, &after, &mut batch);
                 }
-                seen.insert(at);
+                if has_expired {
+                    self.vnodes_with_tombstones.insert(at.vnode);
+                    tombstone_index::put_unmarked(at, &mut batch);
+                }
+                seen.insert(record_row);
             }
             // Delete the row even if its value was removed in another way.
-            batch.delete(Family::Expiries, row.clone());
+            expiry_index::delete(row.clone(), &mut batch);
         }
         self.sweep.from = next;
         if !batch.is_empty() {
@@ -248,16 +220,13 @@ impl<W> Replica<W> {
     /// the first time in milliseconds from which rows can be read, and at most `to`. `None` if the
     /// index cannot be read now.
     fn first_readable_expiry(&self, to: u64) -> Option<u64> {
-        let from = self.sweep.from.first_chunk();
-        let (mut corrupt, mut readable) = (from.map_or(0, |ms| u64::from_be_bytes(*ms)), to);
+        let from = expiry_index::time_of(&self.sweep.from);
+        let (mut corrupt, mut readable) = (from.unwrap_or(0), to);
         while readable - corrupt > 1 {
             let middle = corrupt.midpoint(readable);
-            let (from, to) = (middle.to_be_bytes(), to.to_be_bytes());
-            let mut first = |_: &[u8], _: &[u8]| ControlFlow::Break(());
-            match self
-                .storage()
-                .visit(Family::Expiries, &from, Some(&to), &mut first)
-            {
+            let (from, to) = (position_at(middle), position_at(to));
+            let first = |_: &[u8], _: &[u8]| ControlFlow::Break(());
+            match expiry_index::visit(self.storage(), &from, &to, first) {
                 Ok(()) => readable = middle,
                 Err(StorageError::Corrupt { .. }) => corrupt = middle,
                 Err(_) => return None,

@@ -24,21 +24,16 @@
 //! A replica that was away for long may have residual tombstones for most of its keys. So they stay
 //! on disk. Memory has only the union of their counters.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
-use bytes::Bytes;
 use quorate_causal::{DotSet, DotView as _, PagedDots, Record};
 use quorate_protocol::{BucketId, KeyTombstones, Refusal, VnodeId};
 use quorate_ring::NodeId;
-use quorate_storage::{Batch, DurabilityLevel, Family, Storage, StorageError, Wanted};
+use quorate_storage::{Batch, DurabilityLevel, StorageError, Wanted};
 
-use crate::keys;
-use crate::keys::KeyAt;
-use crate::replica::recovery::corruption::parse_key_at;
-use crate::replica::rows::prefetch;
-use crate::replica::vnode::Vnode;
-use crate::replica::{Replica, unreadable};
+use crate::replica::Replica;
+use crate::replica::rows::{KeyAt, KeyRef, prefetch, residual, unreadable};
 
 /// The maximum number of keys that are trimmed at a time.
 const TRIM_AT_ONCE: usize = 128;
@@ -89,71 +84,17 @@ struct Comparison {
     seen_twice: DotSet,
 }
 
-/// Reads the rows of residual tombstones with `prefix`, from `from` on, until `visit` says to stop.
-/// Returns the row from which to continue then.
-fn visit_rows(
-    storage: &dyn Storage,
-    (prefix, from): (&[u8], &[u8]),
-    mut visit: impl FnMut(KeyAt, DotSet) -> ControlFlow<()>,
-) -> Result<Option<Vec<u8>>, StorageError> {
-    let (end, mut next) = (keys::end_of(prefix), Ok(None));
-    storage.visit(Family::Meta, from, end.as_deref(), &mut |row, dots| {
-        let at = parse_key_at(&row[keys::RESIDUAL_TOMBSTONES.len()..]);
-        let (Some(at), Ok(dots)) = (at, DotSet::decode(dots)) else {
-            next = Err(not_a_row(row));
-            return ControlFlow::Break(());
-        };
-        let flow = visit(at, dots);
-        if flow.is_break() {
-            next = Ok(Some([row, &[0]].concat()));
-        }
-        flow
-    })?;
-    next
-}
-
-/// Some rows, and the row from which to continue if there may be more.
-type Rows = (Vec<(KeyAt, DotSet)>, Option<Vec<u8>>);
-
-/// Like [`visit_rows`], but returns at most `count` rows.
-fn scan_rows(
-    storage: &dyn Storage,
-    range: (&[u8], &[u8]),
-    count: usize,
-) -> Result<Rows, StorageError> {
-    let mut rows = Vec::new();
-    let next = visit_rows(storage, range, |at, dots| {
-        rows.push((at, dots));
-        match rows.len() < count {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
-        }
-    })?;
-    Ok((rows, next))
-}
-
-fn not_a_row(row: &[u8]) -> StorageError {
-    StorageError::Corrupt {
-        family: Family::Meta,
-        key: Bytes::copy_from_slice(row),
-        reason: "not a row of residual tombstones".to_owned(),
-    }
-}
-
-/// Counts the residual tombstones on the disk, and collects their counters.
-pub(crate) fn load(
-    storage: &dyn Storage,
-    vnodes: &mut BTreeMap<VnodeId, Vnode>,
-) -> Result<(), StorageError> {
-    let all = (keys::RESIDUAL_TOMBSTONES, keys::RESIDUAL_TOMBSTONES);
-    let visited = visit_rows(storage, all, |(id, ..), dots| {
-        vnodes.entry(id).or_default().residual.add(&dots, true);
-        ControlFlow::Continue(())
-    });
-    visited.map(drop)
-}
-
 impl<W> Replica<W> {
+    /// Counts the residual tombstones on the disk, and collects their counters.
+    pub(in crate::replica) fn load_residual_tombstones(&mut self) -> Result<(), StorageError> {
+        let vnodes = &mut self.vnodes;
+        let visited = residual::visit(&*self.storage, &residual::all(), |(id, ..), dots| {
+            vnodes.entry(id).or_default().residual.add(&dots, true);
+            ControlFlow::Continue(())
+        });
+        visited.map(drop)
+    }
+
     /// `None` if the vnode has no residual tombstones, as usual.
     pub(crate) fn residual(&self, vnode: VnodeId) -> Option<&ResidualTombstones> {
         let residual = &self.vnodes.get(&vnode)?.residual;
@@ -175,18 +116,14 @@ impl<W> Replica<W> {
         if self.residual(vnode).is_none() {
             return Ok(DotSet::new());
         }
-        let row = keys::residual_tombstones(vnode, bucket, key);
-        match self.storage.get(Family::Meta, &row)? {
-            Some(dots) => DotSet::decode(&dots).map_err(|_| not_a_row(&row)),
-            None => Ok(DotSet::new()),
-        }
+        residual::get(self.storage(), KeyRef::new(vnode, bucket, key))
     }
 
     /// The dots of values in `incoming` that this replica has as residual tombstones. Merge them
     /// before `incoming`. Otherwise, it would bring back deleted values.
     pub(crate) fn already_removed(
         &self,
-        (vnode, bucket, key): (VnodeId, BucketId, &[u8]),
+        KeyRef { vnode, bucket, key }: KeyRef<'_>,
         incoming: &Record,
     ) -> Result<DotSet, Refusal> {
         let mut live = incoming.live().iter().map(|s| s.range.dot);
@@ -203,19 +140,18 @@ impl<W> Replica<W> {
     /// Stores the unseen `rest` of tombstones that are being purged.
     pub(crate) fn keep_residual_tombstones(
         &mut self,
-        (vnode, bucket, key): (VnodeId, BucketId, &[u8]),
+        at: KeyRef<'_>,
         rest: &DotSet,
         batch: &mut Batch,
     ) -> Result<(), StorageError> {
         if rest.is_empty() {
             return Ok(());
         }
-        let mut dots = self.residual_tombstones_of(vnode, bucket, key)?;
+        let mut dots = self.residual_tombstones_of(at.vnode, at.bucket, at.key)?;
         let is_new_key = dots.is_empty();
         if dots.join(rest) {
-            let row = keys::residual_tombstones(vnode, bucket, key);
-            batch.put(Family::Meta, row, dots.encode());
-            self.vnode_state(vnode).residual.add(rest, is_new_key);
+            residual::put(at, &dots, batch);
+            self.vnode_state(at.vnode).residual.add(rest, is_new_key);
         }
         Ok(())
     }
@@ -262,22 +198,20 @@ impl<W> Replica<W> {
 
     /// What the next [`Replica::trim_residual_tombstones`] reads.
     pub(crate) fn wanted_to_trim(&self) -> Wanted {
-        let all = keys::RESIDUAL_TOMBSTONES;
-        let from = self.trimmed.clone().unwrap_or_else(|| all.to_vec());
-        prefetch::first_rows(Family::Meta, (from, keys::end_of(all)), TRIM_AT_ONCE)
+        let bounds = residual::all().resumed_at(self.trimmed.as_deref());
+        residual::wanted(bounds, TRIM_AT_ONCE)
     }
 
     /// Deletes the residual tombstones whose counters this replica has seen since, and those of
     /// keys for which `is_over` is true. Checks a limited number of keys, and continues after them
     /// in the next call. Returns whether it has deleted some, and more keys follow.
     pub(crate) fn trim_residual_tombstones(&mut self, is_over: impl Fn(&KeyAt) -> bool) -> bool {
-        let all = keys::RESIDUAL_TOMBSTONES;
-        let from = self.trimmed.take().unwrap_or_else(|| all.to_vec());
-        let Ok((rows, next)) = scan_rows(&*self.storage, (all, &from), TRIM_AT_ONCE) else {
+        let bounds = residual::all().resumed_at(self.trimmed.take().as_deref());
+        let Ok(page) = residual::page(self.storage(), &bounds, TRIM_AT_ONCE) else {
             return false;
         };
         let mut batch = Batch::new();
-        for (at, dots) in rows {
+        for (at, dots) in page.rows {
             // Skip a vnode whose data is being deleted, or whose dot clock cannot be read now.
             if self.residual(at.0).is_none() {
                 continue;
@@ -286,15 +220,15 @@ impl<W> Replica<W> {
                 continue;
             };
             let rest = vnode.seen().uncovered(&dots);
-            let row = keys::residual_tombstones(at.0, at.1, &at.2);
+            let key = KeyRef::new(at.0, at.1, &at.2);
             if rest.is_empty() || is_over(&at) {
                 self.vnode_state(at.0).residual.remove_key();
-                batch.delete(Family::Meta, row);
+                residual::delete(key, &mut batch);
             } else if rest != dots {
-                batch.put(Family::Meta, row, rest.encode());
+                residual::put(key, &rest, &mut batch);
             }
         }
-        self.trimmed = next;
+        self.trimmed = page.next;
         if batch.is_empty() {
             return false;
         }
@@ -309,20 +243,15 @@ impl<W> Replica<W> {
         from: Option<&[u8]>,
         count: usize,
     ) -> Vec<Wanted> {
-        let prefix = [keys::RESIDUAL_TOMBSTONES, &keys::vnode_prefix(vnode)].concat();
-        let residual = |from: &[u8]| {
-            prefetch::first_rows(Family::Meta, (from.to_vec(), keys::end_of(&prefix)), count)
-        };
-        match from {
-            Some(from) if from.starts_with(&prefix) => vec![residual(from)],
-            from => {
-                let residual = self.residual(vnode).map(|_| residual(&prefix));
-                residual
-                    .into_iter()
-                    .chain([prefetch::tombstones(vnode, from, count)])
-                    .collect()
-            }
+        let bounds = residual::of_vnode(vnode);
+        if from.is_some_and(|from| residual::has_position(vnode, from)) {
+            return vec![residual::wanted(bounds.resumed_at(from), count)];
         }
+        let first = self
+            .residual(vnode)
+            .map(|_| residual::wanted(bounds, count));
+        let indexed = prefetch::tombstones(vnode, from, count);
+        first.into_iter().chain([indexed]).collect()
     }
 
     /// The tombstones of at most `count` keys of a vnode, for a replica that adopts this one's
@@ -334,22 +263,22 @@ impl<W> Replica<W> {
         from: Option<Vec<u8>>,
         count: usize,
     ) -> Result<(Vec<KeyTombstones>, Option<Vec<u8>>), Refusal> {
-        let prefix = [keys::RESIDUAL_TOMBSTONES, &keys::vnode_prefix(vnode)].concat();
         let (mut found, from) = match from {
-            Some(from) if from.starts_with(&prefix) => (Vec::new(), from),
+            Some(from) if residual::has_position(vnode, &from) => (Vec::new(), Some(from)),
             from => match self.tombstones_of(vnode, from, count)? {
-                (found, None) if self.residual(vnode).is_some() => (found, prefix.clone()),
+                (found, None) if self.residual(vnode).is_some() => (found, None),
                 page => return Ok(page),
             },
         };
-        let rows = scan_rows(&*self.storage, (&prefix, &from), count - found.len());
-        let (rows, next) = rows.map_err(|e| unreadable(&e))?;
-        found.extend(rows.into_iter().map(|(at, dots)| KeyTombstones {
+        let bounds = residual::of_vnode(vnode).resumed_at(from.as_deref());
+        let page = residual::page(self.storage(), &bounds, count - found.len());
+        let page = page.map_err(|e| unreadable(&e))?;
+        found.extend(page.rows.into_iter().map(|(at, dots)| KeyTombstones {
             bucket: at.1,
             key: at.2,
             dots: dots.encode(),
             expired: false,
         }));
-        Ok((found, next))
+        Ok((found, page.next))
     }
 }

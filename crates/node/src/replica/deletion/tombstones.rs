@@ -10,18 +10,18 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use quorate_causal::{DotSet, DotView as _, ExpiryTime, Record, Sibling, Union};
-use quorate_protocol::{BucketId, KeyTombstones, Refusal, VnodeId};
-use quorate_storage::{Batch, DurabilityLevel, Family, StorageError};
+use quorate_protocol::{KeyTombstones, Refusal, VnodeId};
+use quorate_storage::{Batch, DurabilityLevel, StorageError};
 
-use crate::keys;
+use crate::levels::LAZY_PURGES;
+use crate::replica::Replica;
 use crate::replica::deletion::expiry;
-use crate::replica::merkle::trees::Shape;
-use crate::replica::recovery::corruption;
-use crate::replica::rows::lazy_purge;
-use crate::replica::rows::lazy_purge::IndexScan;
+use crate::replica::rows::lazy_purge::{self, IndexScan, Marker};
+use crate::replica::rows::records::Shape;
+use crate::replica::rows::{KeyRef, tombstone_index, unreadable};
 use crate::replica::session::live_dots;
-use crate::replica::units::{cost_of, rate_limit_bytes};
-use crate::replica::{Replica, Source, unreadable};
+use crate::replica::units::{cost_of, rate_limit_bytes, value_bytes};
+use crate::replica::write::merge::Source;
 
 /// A request to confirm or purge skips its remaining keys after this many units of work. A later
 /// pass finds them again. The sender bounds the request too, but only by its own records.
@@ -33,6 +33,9 @@ const MARK_HEADER_BYTES: usize = 8 + 1;
 /// A mark with the tombstones of three actors has about this size. With larger marks, a scan of the
 /// index returns fewer keys.
 const USUAL_MARK_BYTES: usize = 80;
+
+/// For a lazy purge, tombstones are also small if the values are this many times larger.
+const VALUE_RATIO_MIN: usize = 16;
 
 /// Consecutive keys of the tombstone index.
 #[derive(Debug)]
@@ -146,7 +149,7 @@ impl<W> Replica<W> {
                 .and_then(|mut record| {
                     units += cost_of(&record);
                     if self.purge_key(vnode, entry, &mut record, &mut batch)? {
-                        touched.push(keys::record(vnode, entry.bucket, &entry.key).into());
+                        touched.push(KeyRef::new(vnode, entry.bucket, &entry.key).row().into());
                     }
                     visited.push((entry, record));
                     Ok(())
@@ -177,10 +180,10 @@ impl<W> Replica<W> {
         batch: &mut Batch,
     ) -> Result<bool, Refusal> {
         let (bucket, key, removed) = (entry.bucket, &entry.key[..], removed(entry)?);
-        let row = keys::tombstones(vnode, bucket, key);
+        let at = KeyRef::new(vnode, bucket, key);
         let (before, is_lazy) = (Shape::of(record), self.is_purged_lazily(record));
         let expired_up_to_ms = self.wall_clock.expired_up_to_ms;
-        let marker = lazy_purge::marker_of(record);
+        let marker = Marker::of(record);
         let had_any = if entry.expired {
             let expired = expiry::expired(record, expired_up_to_ms).intersection(&removed);
             record.drop_values(&expired);
@@ -193,21 +196,17 @@ impl<W> Replica<W> {
             // Keep the intervals with unseen dots as residual tombstones. Otherwise their values
             // could come back.
             let rest = Union(self.vnode(vnode)?.seen(), record.tombstones()).uncovered(&removed);
-            let kept = self.keep_residual_tombstones((vnode, bucket, key), &rest, batch);
+            let kept = self.keep_residual_tombstones(at, &rest, batch);
             kept.map_err(|e| unreadable(&e))?;
             had_any
         };
         // A record from which values were dropped had expired values, so it is not lazy.
         if had_any && is_lazy {
-            batch.put(
-                Family::Meta,
-                keys::purge_marker(vnode.partition, bucket, key),
-                marker,
-            );
-            self.delete_index_row((vnode, bucket, key), record, batch);
+            let expiries = lazy_purge::purge(at, marker, record, batch);
+            self.sweep.noticed(&expiries);
         } else if had_any {
             self.put_record(vnode, bucket, key, &before, record, batch);
-        } else if is_lazy && self.has_other_confirmation(&row, entry) {
+        } else if is_lazy && self.has_other_confirmation(at, entry) {
             // Keep the mark. Otherwise a second collector with fewer tombstones could clear it in
             // every pass, and starve the purge.
             return Ok(false);
@@ -216,30 +215,28 @@ impl<W> Replica<W> {
         {
             // Remove the mark of garbage collection, so that the rest is confirmed next. The rest
             // may be expired values, which the sweep has already passed on.
-            batch.put(Family::Tombstones, row, Bytes::new());
+            tombstone_index::put_unmarked(at, batch);
         }
         Ok(had_any)
     }
 
-    /// Whether the mark in this index row says that other dots are confirmed than those of `entry`.
-    fn has_other_confirmation(&self, row: &[u8], entry: &KeyTombstones) -> bool {
-        let mark = self.storage.get(Family::Tombstones, row).ok().flatten();
-        let dots = mark.as_ref().and_then(|mark| mark.get(MARK_HEADER_BYTES..));
-        dots.is_some_and(|dots| !dots.is_empty() && dots != entry.dots)
+    /// Whether the tombstones of this record are too small to justify a rewrite. A record with
+    /// expired values needs its index row, and is rewritten anyway.
+    pub(in crate::replica) fn is_purged_lazily(&self, record: &Record) -> bool {
+        let bytes_max = self
+            .lazy_purge_bytes
+            .max(value_bytes(record) / VALUE_RATIO_MIN);
+        self.level >= LAZY_PURGES
+            && !record.live().is_empty()
+            && record.tombstones().encode().len() <= bytes_max
+            && expiry::expired(record, self.wall_clock.expired_up_to_ms).is_empty()
     }
 
-    /// Deletes the index row of a record that has nothing to collect any more.
-    fn delete_index_row(
-        &mut self,
-        (vnode, bucket, key): (VnodeId, BucketId, &[u8]),
-        record: &Record,
-        batch: &mut Batch,
-    ) {
-        debug_assert!(record.tombstones().is_empty());
-        batch.delete(Family::Tombstones, keys::tombstones(vnode, bucket, key));
-        // The clock may have been set back since the sweep has passed a value on. So the sweep
-        // must visit it again.
-        self.put_expiries(vnode, bucket, key, &expiry::expiries(record), batch);
+    /// Whether the mark of this key says that other dots are confirmed than those of `entry`.
+    fn has_other_confirmation(&self, at: KeyRef<'_>, entry: &KeyTombstones) -> bool {
+        let mark = tombstone_index::mark_of(self.storage(), at).ok().flatten();
+        let dots = mark.as_ref().and_then(|mark| mark.get(MARK_HEADER_BYTES..));
+        dots.is_some_and(|dots| !dots.is_empty() && dots != entry.dots)
     }
 
     /// Finds the vnodes that have tombstones to garbage-collect, with one seek for each. `own` are
@@ -248,36 +245,9 @@ impl<W> Replica<W> {
         &mut self,
         own: Vec<VnodeId>,
     ) -> Result<(), StorageError> {
-        let mut from = Some(Vec::new());
-        while let Some(at) = from.take() {
-            let mut found = None;
-            let visited = self
-                .storage
-                .visit(Family::Tombstones, &at, None, &mut |row, _| {
-                    found = Some(Bytes::copy_from_slice(row));
-                    ControlFlow::Break(())
-                });
-            // The key of a corrupt row is enough. If storage does not know it, any vnode may have
-            // tombstones. The garbage collection forgets vnodes that have none.
-            let corrupt = match corruption::skip_corrupt(visited, &at) {
-                Err(StorageError::Corrupt { .. }) => {
-                    self.vnodes_with_tombstones.extend(own);
-                    return Ok(());
-                }
-                corrupt => corrupt?,
-            };
-            let Some(row) = found.or(corrupt.map(|(row, _)| row)) else {
-                break;
-            };
-            let Some(vnode) = keys::vnode_of(&row) else {
-                return Err(StorageError::Corrupt {
-                    family: Family::Tombstones,
-                    key: row,
-                    reason: "not a row of the tombstone index".to_owned(),
-                });
-            };
-            self.vnodes_with_tombstones.insert(vnode);
-            from = keys::end_of(&keys::vnode_prefix(vnode));
+        if !tombstone_index::find_vnodes(&*self.storage, &mut self.vnodes_with_tombstones)? {
+            // Any vnode may have tombstones. The garbage collection forgets vnodes that have none.
+            self.vnodes_with_tombstones.extend(own);
         }
         Ok(())
     }
@@ -292,9 +262,9 @@ impl<W> Replica<W> {
     ) {
         let mut batch = Batch::new();
         for entry in keys {
-            let row = keys::tombstones(vnode, entry.bucket, &entry.key);
+            let at = KeyRef::new(vnode, entry.bucket, &entry.key);
             let mark = [&epoch, &[u8::from(entry.expired)][..], &entry.dots].concat();
-            batch.put(Family::Tombstones, row, mark);
+            tombstone_index::put_marked(at, mark.into(), &mut batch);
         }
         if !batch.is_empty() {
             self.commit_numbered(batch, DurabilityLevel::Written);
@@ -348,11 +318,8 @@ impl<W> Replica<W> {
         count: usize,
         scan: IndexScan,
     ) -> Result<IndexPage, Refusal> {
-        let prefix = keys::vnode_prefix(vnode);
-        let end = keys::end_of(&prefix);
-        let from = from.unwrap_or(prefix);
         let (mut rows, mut mark_bytes, mut next) = (Vec::new(), 0, None);
-        let mut visitor = |row: &[u8], mark: &[u8]| {
+        let visitor = |row: &[u8], mark: &[u8]| {
             rows.push((Bytes::copy_from_slice(row), Bytes::copy_from_slice(mark)));
             mark_bytes += mark.len();
             if rows.len() < count && mark_bytes < count * USUAL_MARK_BYTES {
@@ -361,16 +328,15 @@ impl<W> Replica<W> {
             next = Some([row, &[0]].concat());
             ControlFlow::Break(())
         };
-        let scanned = self
-            .storage
-            .visit(Family::Tombstones, &from, end.as_deref(), &mut visitor);
+        let scanned = tombstone_index::visit(self.storage(), vnode, from.as_deref(), visitor);
         // Storage may name the last readable row instead of the corrupt one.
         if let Err(StorageError::Corrupt { key, .. }) = &scanned
-            && let Err(StorageError::Corrupt { .. }) = self.storage.get(Family::Tombstones, key)
+            && tombstone_index::is_corrupt(self.storage(), key)
+            && let Some(at) = tombstone_index::key_of(key)
         {
             // The prefetch has ended at this row, so a second scan would block the node on cold
             // rows. The call fails, and its pass or exchange is repeated.
-            self.rewrite_tombstone_row(key);
+            self.rewrite_tombstone_row(at);
         }
         scanned.map_err(|e| unreadable(&e))?;
         let mut tombstones = Vec::with_capacity(rows.len());
@@ -381,13 +347,14 @@ impl<W> Replica<W> {
                 break;
             }
             if scan.skips(mark) {
-                cleared.put(Family::Tombstones, row.clone(), Bytes::new());
+                tombstone_index::clear_mark(row.clone(), &mut cleared);
                 bytes += row.len() as u64;
                 continue;
             }
-            let Some((bucket, key)) = keys::of_tombstones(row) else {
+            let Some(at) = tombstone_index::key_of(row) else {
                 continue;
             };
+            let KeyRef { bucket, key, .. } = at;
             if self.is_corrupt(vnode, bucket, key)? {
                 continue;
             }
@@ -404,7 +371,8 @@ impl<W> Replica<W> {
             }
             if dots.is_empty() {
                 let mut batch = Batch::new();
-                self.delete_index_row((vnode, bucket, key), &record, &mut batch);
+                let expiries = tombstone_index::delete(at, &record, &mut batch);
+                self.sweep.noticed(&expiries);
                 self.commit_numbered(batch, DurabilityLevel::Written);
                 continue;
             }
@@ -429,10 +397,10 @@ impl<W> Replica<W> {
     }
 
     /// Writes a corrupt or lost row of the tombstone index again, without its mark.
-    pub(in crate::replica) fn rewrite_tombstone_row(&mut self, row: &Bytes) {
+    pub(in crate::replica) fn rewrite_tombstone_row(&mut self, at: KeyRef<'_>) {
         let mut batch = Batch::new();
-        batch.put(Family::Tombstones, row.clone(), Bytes::new());
-        self.vnodes_with_tombstones.extend(keys::vnode_of(row));
+        tombstone_index::put_unmarked(at, &mut batch);
+        self.vnodes_with_tombstones.insert(at.vnode);
         self.commit_numbered(batch, DurabilityLevel::Written);
     }
 }

@@ -9,18 +9,15 @@
 pub(crate) mod generator;
 
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
 
-use bytes::Bytes;
 use quorate_causal::{Actor, Change, Dot, DotSet, DotView, PagedDots, Record, Union};
 use quorate_protocol::VnodeId;
-use quorate_storage::{Batch, Family, Storage, StorageError};
+use quorate_storage::{Batch, Storage, StorageError};
 
-use crate::keys;
-use crate::keys::DotKind;
 use crate::levels::LARGE_NODES;
 use crate::replica::dots::generator::DotGenerator;
-use crate::replica::recovery::corruption;
+use crate::replica::rows::DotKind;
+use crate::replica::rows::dot_pages::{self, CorruptPage};
 
 /// The dots whose values a vnode rejects if they arrive again: its clock, and the adopted dots.
 pub(crate) type SeenDots<'a> = Union<&'a PagedDots, &'a PagedDots>;
@@ -46,23 +43,15 @@ pub(crate) struct VnodeDots {
 impl VnodeDots {
     /// Loads the state of a vnode.
     pub(crate) fn load(storage: &dyn Storage, id: VnodeId) -> Result<Self, StorageError> {
-        let (vnode, corrupt_rows) = VnodeDots::salvage(storage, id)?;
-        match corrupt_rows.into_iter().next() {
-            None => Ok(vnode),
-            Some((key, reason)) => Err(StorageError::Corrupt {
-                family: Family::Vnodes,
-                key,
-                reason,
-            }),
-        }
+        let (vnode, corrupt) = VnodeDots::salvage(storage, id)?;
+        corrupt.first().map_or(Ok(vnode), |page| Err(page.error()))
     }
 
-    /// Loads the readable part of a vnode's state. Also returns the keys of the corrupt rows, each
-    /// with the reason.
+    /// Loads the readable part of a vnode's state. Also returns the corrupt rows.
     pub(crate) fn salvage(
         storage: &dyn Storage,
         id: VnodeId,
-    ) -> Result<(Self, Vec<(Bytes, String)>), StorageError> {
+    ) -> Result<(Self, Vec<CorruptPage>), StorageError> {
         let mut vnode = VnodeDots {
             id,
             clock: PagedDots::default(),
@@ -71,27 +60,11 @@ impl VnodeDots {
             generator: DotGenerator::default(),
             changes: 0,
         };
-        let prefix = keys::vnode_prefix(id);
-        let end = keys::end_of(&prefix);
-        let mut corrupt_rows = Vec::new();
-        let mut rest = Some(prefix);
-        while let Some(from) = rest.take() {
-            let visited = storage.visit(Family::Vnodes, &from, end.as_deref(), &mut |key, row| {
-                if !vnode.load_row(key, row) {
-                    let reason = "not a row of a vnode".to_owned();
-                    corrupt_rows.push((Bytes::copy_from_slice(key), reason));
-                }
-                ControlFlow::Continue(())
-            });
-            match visited {
-                Err(StorageError::Corrupt { key, reason, .. }) => {
-                    rest = corruption::after_corrupt(&from, &key);
-                    corrupt_rows.push((key, reason));
-                }
-                visited => visited?,
-            }
-        }
-        Ok((vnode, corrupt_rows))
+        let corrupt = dot_pages::load(storage, id, |kind, page_id, page| match kind {
+            DotKind::Clock => vnode.clock.load_page(page_id, page).is_ok(),
+            DotKind::Adopted => vnode.adopted.load_page(page_id, page).is_ok(),
+        })?;
+        Ok((vnode, corrupt))
     }
 
     /// See [`PagedDots::split_above`].
@@ -109,14 +82,6 @@ impl VnodeDots {
         self.adopted.change_all();
     }
 
-    fn load_row(&mut self, key: &[u8], value: &[u8]) -> bool {
-        match keys::of_dots_page(key) {
-            Some((DotKind::Clock, id)) => self.clock.load_page(id, value).is_ok(),
-            Some((DotKind::Adopted, id)) => self.adopted.load_page(id, value).is_ok(),
-            None => false,
-        }
-    }
-
     /// Adds the rows that have changed to `batch`, in the form that a cluster of this level allows.
     pub(crate) fn put_rows(&mut self, level: u32, batch: &mut Batch) {
         let is_paged = level >= LARGE_NODES;
@@ -132,17 +97,13 @@ impl VnodeDots {
             if !is_paged {
                 let actors: BTreeSet<Actor> = changed.iter().map(|(actor, _)| *actor).collect();
                 for actor in actors {
-                    let row = keys::dots_page(self.id, kind, (actor, 0));
-                    batch.put(Family::Vnodes, row, dots.intervals(actor).encode());
+                    let all = dots.intervals(actor).encode();
+                    dot_pages::put(self.id, kind, (actor, 0), Some(&all[..]), batch);
                 }
                 continue;
             }
             for id in changed {
-                let row = keys::dots_page(self.id, kind, id);
-                match dots.page(id) {
-                    Some(page) => batch.put(Family::Vnodes, row, Bytes::copy_from_slice(page)),
-                    None => batch.delete(Family::Vnodes, row),
-                }
+                dot_pages::put(self.id, kind, id, dots.page(id), batch);
             }
         }
     }
@@ -264,8 +225,8 @@ impl VnodeDots {
 #[cfg(test)]
 mod tests {
     use quorate_ring::{Partition, ReplicaSetId};
-    use quorate_storage::DurabilityLevel;
     use quorate_storage::memory::MemoryDisk;
+    use quorate_storage::{DurabilityLevel, Family};
 
     use super::*;
 

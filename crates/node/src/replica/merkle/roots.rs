@@ -1,11 +1,10 @@
 //! Reads the root hashes of several Merkle trees.
 
 use quorate_protocol::{MaintenanceReply, ReplicaReply, VnodeId};
-use quorate_storage::{Family, Wanted};
+use quorate_storage::Wanted;
 
-use crate::keys;
 use crate::replica::Replica;
-use crate::replica::rows::prefetch;
+use crate::replica::rows::dot_pages;
 use crate::time::Time;
 
 /// Loads the Merkle trees of some vnodes, and returns their root hashes.
@@ -40,11 +39,7 @@ impl RootsJob {
             .find_map(|vnode| replica.wanted_for_root(*vnode, units));
         let clocks = rest
             .filter(|vnode| replica.dots(**vnode).is_none())
-            .map(|vnode| {
-                let prefix = keys::vnode_prefix(*vnode);
-                let end = keys::end_of(&prefix);
-                prefetch::first_rows(Family::Vnodes, (prefix, end), units)
-            });
+            .map(|vnode| dot_pages::wanted(*vnode, units));
         clocks
             .chain(leaves.filter(|_| now < self.load_until))
             .collect()

@@ -1,20 +1,21 @@
 //! The replica's side of the scrub (`repair::scrub`): the sums that the leaves of a vnode should
 //! have, computed from its records. They follow the writes that happen during the scrub.
 
+use quorate_causal::Digest;
 use quorate_merkle::Range;
 use quorate_protocol::VnodeId;
 
-use crate::keys;
 use crate::replica::Replica;
 use crate::replica::merkle::sizes::{self, PartitionSize};
 use crate::replica::merkle::sums::{LeafChange, RunningSums, Sums};
+use crate::replica::rows::{KeyRef, records};
 
 impl<W> Replica<W> {
     /// Begins to add up the records of a vnode.
     pub(crate) fn begin_scrub(&mut self, id: VnodeId) {
         self.vnode_state(id).record_sums = Some(RunningSums {
             sums: Sums::default(),
-            next: Some(keys::records_in(id.partition)),
+            next: Some(records::of_partition(id.partition).from),
         });
     }
 
@@ -44,6 +45,19 @@ impl<W> Replica<W> {
         if let Some(running) = &mut vnode.record_sums {
             leaves.iter().for_each(|leaf| running.sums.apply(leaf));
             running.next = next;
+        }
+    }
+
+    /// Tells a scrub of the vnode that the live values of a record have changed.
+    pub(in crate::replica) fn note_for_scrub(
+        &mut self,
+        at: KeyRef<'_>,
+        before: Option<Digest>,
+        after: Option<Digest>,
+    ) {
+        if let Some(sums) = &mut self.vnode_state(at.vnode).record_sums {
+            let change = LeafChange::new(at.bucket, at.key, before, after);
+            sums.follow(&at.row(), &change);
         }
     }
 

@@ -16,13 +16,13 @@ use std::sync::LazyLock;
 use quorate_causal::Digest;
 use quorate_merkle::{Sum, Tree, leaf, position};
 use quorate_protocol::{BucketId, CLUSTER_BUCKET, VnodeId};
-use quorate_storage::{Batch, DurabilityLevel, Family, StorageError, Wanted};
+use quorate_storage::{Batch, DurabilityLevel, StorageError, Wanted};
 use rand::Rng as _;
 
-use crate::keys;
 use crate::levels::LARGE_NODES;
 use crate::replica::Replica;
-use crate::replica::rows::prefetch;
+use crate::replica::rows::leaves::{self, Leaf};
+use crate::replica::rows::meta;
 
 /// A part of a tree gets detailed sums if its leaves fill this many slices. By default these are
 /// 2,048 keys, so the sums take at most 16 bits for each key.
@@ -117,16 +117,6 @@ impl VnodeSums {
         self.current.as_ref()
     }
 
-    /// Follows a change of the leaf in this row.
-    pub(crate) fn follow(&mut self, row: &[u8], change: &LeafChange) {
-        if let Some(sums) = &mut self.current {
-            sums.apply(change);
-        }
-        if let Some(loading) = &mut self.loading {
-            loading.follow(row, change);
-        }
-    }
-
     /// Computes the sums again, because a leaf may be lost or wrong.
     pub(crate) fn reload(&mut self, id: VnodeId) {
         self.loading = Some(RunningSums::of_leaves(id));
@@ -148,7 +138,7 @@ impl RunningSums {
                 tree: Tree::detailed(),
                 own_keys: 0,
             },
-            next: Some(keys::vnode_prefix(id)),
+            next: Some(leaves::of_vnode(id).from),
         }
     }
 }
@@ -157,6 +147,28 @@ impl<W> Replica<W> {
     /// The sums of a vnode, once they are loaded.
     pub(crate) fn sums(&self, id: VnodeId) -> Option<&Sums> {
         self.vnodes.get(&id)?.sums.current()
+    }
+
+    /// Lets the sums of a vnode follow a change of one of its leaves.
+    pub(in crate::replica) fn follow_leaf(
+        &mut self,
+        changed: Leaf<'_>,
+        before: Option<Digest>,
+        after: Option<Digest>,
+    ) {
+        let change = LeafChange {
+            bucket: changed.at.bucket,
+            position: changed.position,
+            before,
+            after,
+        };
+        let sums = &mut self.vnode_state(changed.at.vnode).sums;
+        if let Some(current) = &mut sums.current {
+            current.apply(&change);
+        }
+        if let Some(loading) = &mut sums.loading {
+            loading.follow(&changed.row(), &change);
+        }
     }
 
     /// Whether [`Replica::load_sums`] has something to do. It leaves a vnode that is being scrubbed
@@ -184,14 +196,12 @@ impl<W> Replica<W> {
 
     /// What the next [`Replica::load_sums`] reads.
     pub(crate) fn wanted_for_sums(&self, id: VnodeId, units: usize) -> Wanted {
-        let prefix = keys::vnode_prefix(id);
         let loading = self
             .vnodes
             .get(&id)
             .and_then(|vnode| vnode.sums.loading.as_ref());
-        let end = keys::end_of(&prefix);
-        let from = loading.and_then(|loading| loading.next.clone());
-        prefetch::first_rows(Family::Trees, (from.unwrap_or(prefix), end), units)
+        let from = loading.and_then(|loading| loading.next.as_deref());
+        leaves::wanted(leaves::of_vnode(id).resumed_at(from), units)
     }
 
     /// What the next [`Replica::load_root`] reads, if anything.
@@ -209,18 +219,17 @@ impl<W> Replica<W> {
         }
         let loading = state.loading.take();
         let mut loading = loading.unwrap_or_else(|| RunningSums::of_leaves(id));
-        let from = loading.next.take().unwrap_or_default();
-        let end = keys::end_of(&keys::vnode_prefix(id));
+        let bounds = leaves::of_vnode(id).resumed_at(loading.next.take().as_deref());
         let mut left = units.max(1);
-        let mut add = |row: &[u8], digest: &[u8]| {
+        let add = |row: &[u8], digest: &[u8]| {
             if left == 0 {
                 loading.next = Some(row.to_vec());
                 return ControlFlow::Break(());
             }
             left -= 1;
-            if let Some((position, bucket, _)) = keys::of_leaf(row) {
+            if let Some(Leaf { at, position }) = Leaf::parse(row) {
                 loading.sums.apply(&LeafChange {
-                    bucket,
+                    bucket: at.bucket,
                     position,
                     before: None,
                     after: digest.try_into().ok().map(Digest),
@@ -228,8 +237,7 @@ impl<W> Replica<W> {
             }
             ControlFlow::Continue(())
         };
-        let storage = &self.storage;
-        if let Err(error) = storage.visit(Family::Trees, &from, end.as_deref(), &mut add) {
+        if let Err(error) = leaves::visit(&*self.storage, &bounds, add) {
             // It is unknown which leaves were added. So start again with the next call.
             state.reload(id);
             return match self.repair_leaf(id, &error) {
@@ -263,36 +271,30 @@ impl<W> Replica<W> {
             else {
                 continue;
             };
-            let row = [
-                &nonce,
-                &sums.own_keys.to_be_bytes()[..],
-                &sums.tree.encode(),
-            ]
-            .concat();
+            let encoded = [&sums.own_keys.to_be_bytes()[..], &sums.tree.encode()].concat();
             let mut batch = Batch::new();
-            batch.put(Family::Meta, keys::sums(*id), row);
+            meta::put_sums(*id, &nonce, &encoded, &mut batch);
             self.commit_unchecked(batch, DurabilityLevel::Written);
         }
         let mut batch = Batch::new();
-        batch.put(Family::Meta, keys::SUMS_NONCE, nonce.to_vec());
+        meta::put_sums_nonce(&nonce, &mut batch);
         self.commit_unchecked(batch, DurabilityLevel::Written);
     }
 
     /// Loads the sums that were stored for these vnodes, if they are valid. Call this before any
     /// other commit. Sums that cannot be read are computed from the leaves later.
     pub(crate) fn load_stored_sums(&mut self, vnodes: &[VnodeId]) {
-        let nonce = self.storage.get(Family::Meta, keys::SUMS_NONCE);
+        let nonce = meta::sums_nonce(self.storage());
         if self.level < LARGE_NODES || matches!(nonce, Ok(None)) {
             return;
         }
         let mut batch = Batch::new();
-        batch.delete(Family::Meta, keys::SUMS_NONCE);
+        meta::delete_sums_nonce(&mut batch);
         self.commit_unchecked(batch, DurabilityLevel::Written);
         let Ok(Some(nonce)) = nonce else { return };
         for id in vnodes {
-            let row = self.storage.get(Family::Meta, &keys::sums(*id));
-            let sums = row.ok().flatten().and_then(|row| {
-                let (own_keys, tree) = row.strip_prefix(&nonce[..])?.split_first_chunk()?;
+            let sums = meta::sums(self.storage(), *id, &nonce).and_then(|encoded| {
+                let (own_keys, tree) = encoded.split_first_chunk()?;
                 Some(Sums {
                     tree: Tree::decode(tree)?,
                     own_keys: u64::from_be_bytes(*own_keys),

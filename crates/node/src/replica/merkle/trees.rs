@@ -9,177 +9,37 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_causal::{Digest, Record, Sibling};
+use quorate_causal::Digest;
 use quorate_merkle::{Adder, Range, Sum, leaf, position};
 use quorate_protocol::{
     BucketId, KeyDigest, MaintenanceReply, PartsRequest, RANGE_KEYS_MAX, RANGES_MAX, RangeSummary,
     Refusal, ReplicaReply, RootRequest, VnodeId,
 };
-use quorate_storage::{Batch, Family, StorageError, Wanted};
+use quorate_storage::{Batch, StorageError, Wanted};
 
-use crate::keys;
-use crate::replica::deletion::expiry::expiries;
-use crate::replica::merkle::sums::{LeafChange, Sums};
-use crate::replica::rows::prefetch;
+use crate::replica::Replica;
+use crate::replica::merkle::sums::Sums;
+use crate::replica::rows::leaves::{self, Leaf};
+use crate::replica::rows::records::Shape;
+use crate::replica::rows::{KeyRef, unreadable};
 use crate::replica::units::{SEEK_UNITS, refused};
-use crate::replica::{Replica, unreadable};
-
-/// The properties of a record that determine its entries in the other families.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Shape {
-    /// The digest of the record's live dots. `None` if it has no live dots.
-    digest: Option<Digest>,
-    has_tombstones: bool,
-    /// The expiry times of its values, in ascending order.
-    expiries: Vec<u64>,
-    /// Whether it has a value that never expires.
-    is_undated: bool,
-}
-
-impl Shape {
-    pub(crate) fn of(record: &Record) -> Shape {
-        let expiries = expiries(record);
-        let mut live = record.live().iter();
-        let is_value = |s: &Sibling| !quorate_crdt::is_removal(&s.payload);
-        Shape {
-            digest: (!record.live().is_empty()).then(|| quorate_crdt::compared_digest(record)),
-            has_tombstones: !record.tombstones().is_empty(),
-            is_undated: expiries.is_empty() && live.any(is_value),
-            expiries,
-        }
-    }
-
-    pub(crate) fn digest(&self) -> Option<Digest> {
-        self.digest
-    }
-}
 
 impl<W> Replica<W> {
-    /// Adds a record to a batch, or deletes it if it is empty. Also updates the record's entries in
-    /// the other column families. `before` describes the previous record.
-    /// `bucket_purge` deletes the same entries.
-    pub(crate) fn put_record(
-        &mut self,
-        id: VnodeId,
-        bucket: BucketId,
-        key: &[u8],
-        before: &Shape,
-        record: &Record,
-        batch: &mut Batch,
-    ) {
-        let at = keys::record(id, bucket, key);
-        let after = Shape::of(record);
-        let is_in = |all: &[u64], expiry: &u64| all.binary_search(expiry).is_ok();
-        let gone = before.expiries.iter();
-        for gone in gone.filter(|d| !is_in(&after.expiries, d)) {
-            batch.delete(Family::Expiries, keys::expiry(*gone, &at));
-        }
-        let new = after.expiries.iter().copied();
-        let new: Vec<u64> = new.filter(|d| !is_in(&before.expiries, d)).collect();
-        self.put_expiries(id, bucket, key, &new, batch);
-        let more = i64::from(after.is_undated) - i64::from(before.is_undated);
-        if more != 0 {
-            *self.undated.entry(bucket).or_default() += more;
-        }
-        if after.digest.is_some() {
-            self.empty_ranges.remove(&at);
-        }
-        if record.is_empty() {
-            batch.delete(Family::Records, at);
-            batch.delete(Family::Meta, keys::purge_marker(id.partition, bucket, key));
-        } else {
-            batch.put(Family::Records, at, record.encode());
-        }
-        // A tombstone changes what reads return, even if its value has never been here.
-        if before.digest != after.digest || (after.has_tombstones && !before.has_tombstones) {
-            self.notifications.note(bucket, key);
-        }
-        if before.digest != after.digest {
-            self.put_leaf(id, bucket, key, before.digest, after.digest, batch);
-            self.note_for_scrub((id, bucket, key), before.digest, after.digest);
-            if let Some(dots) = self.dots_mut(id) {
-                dots.note_change();
-            }
-        }
-        if after.has_tombstones {
-            self.vnodes_with_tombstones.insert(id);
-        }
-        if before.has_tombstones != after.has_tombstones {
-            let row = keys::tombstones(id, bucket, key);
-            // The garbage collection may also need the row for a value that has expired.
-            if after.has_tombstones || !after.expiries.is_empty() {
-                self.vnodes_with_tombstones.insert(id);
-                batch.put(Family::Tombstones, row, Bytes::new());
-            } else {
-                batch.delete(Family::Tombstones, row);
-            }
-        } else if after.has_tombstones && before.digest != after.digest {
-            self.put_busy_mark(keys::tombstones(id, bucket, key), record, batch);
-        }
-    }
-
-    /// Adds expiry times of a record to the index.
-    pub(crate) fn put_expiries(
-        &mut self,
-        id: VnodeId,
-        bucket: BucketId,
-        key: &[u8],
-        expiries: &[u64],
-        batch: &mut Batch,
-    ) {
-        for expiry in expiries {
-            let row = keys::expiry(*expiry, &keys::record(id, bucket, key));
-            batch.put(Family::Expiries, row, id.set.0.to_be_bytes().to_vec());
-        }
-        self.sweep.noticed(expiries);
-    }
-
-    /// Like [`Replica::put_record`], for a record whose entries in the Merkle tree and the
-    /// tombstone index may be lost or wrong. This writes both again. `known` is the readable part
-    /// of the previous record. The sweep deletes the index rows of unreadable values when the
-    /// expiry times have passed.
-    ///
-    /// # Errors
-    /// A refusal, if the entry in the tree cannot be read at the moment. Then nothing has changed.
-    pub(crate) fn rewrite_record(
-        &mut self,
-        id: VnodeId,
-        bucket: BucketId,
-        key: &[u8],
-        known: &Record,
-        record: &Record,
-        batch: &mut Batch,
-    ) -> Result<(), Refusal> {
-        let stored = self.leaf_of(id, bucket, key)?;
-        let after = Shape::of(record);
-        let before = Shape {
-            digest: after.digest,
-            has_tombstones: !after.has_tombstones,
-            expiries: expiries(known),
-            is_undated: after.is_undated,
-        };
-        self.put_record(id, bucket, key, &before, record, batch);
-        self.put_leaf(id, bucket, key, stored, after.digest, batch);
-        Ok(())
-    }
-
     /// The entry of a key in the tree, if there is one. A corrupt entry counts as missing. Then the
     /// sums in memory are computed again, because they may be wrong.
-    pub(crate) fn leaf_of(
+    pub(in crate::replica) fn leaf_of(
         &mut self,
         id: VnodeId,
         bucket: BucketId,
         key: &[u8],
     ) -> Result<Option<Digest>, Refusal> {
-        let row = keys::leaf(id, position(&bucket.0, key), bucket, key);
-        let stored = match self.storage.get(Family::Trees, &row) {
+        match leaves::get(self.storage(), Leaf::of(KeyRef::new(id, bucket, key))) {
             Err(StorageError::Corrupt { .. }) => {
                 self.vnode_state(id).sums.reload(id);
-                None
+                Ok(None)
             }
-            stored => stored.map_err(|e| unreadable(&e))?,
-        };
-        Ok(stored.and_then(|digest| Some(Digest(digest[..].try_into().ok()?))))
+            stored => stored.map_err(|e| unreadable(&e)),
+        }
     }
 
     /// Handles an error from reading the entries of a vnode. If an entry is corrupt, this writes it
@@ -190,14 +50,11 @@ impl<W> Replica<W> {
         let StorageError::Corrupt { key: row, .. } = error else {
             return false;
         };
-        let Some((_, bucket, key)) = keys::of_leaf(row) else {
+        let Some(KeyRef { bucket, key, .. }) = Leaf::parse(row).map(|found| found.at) else {
             return false;
         };
         // Storage may name the last readable entry instead of the corrupt one.
-        let is_entry_corrupt = matches!(
-            self.storage.get(Family::Trees, row),
-            Err(StorageError::Corrupt { .. })
-        );
+        let is_entry_corrupt = leaves::is_corrupt(self.storage(), row);
         if !is_entry_corrupt || self.is_corrupt(id, bucket, key) != Ok(false) {
             return false;
         }
@@ -216,7 +73,7 @@ impl<W> Replica<W> {
     }
 
     /// Replaces the entry of a key.
-    pub(crate) fn put_leaf(
+    pub(in crate::replica) fn put_leaf(
         &mut self,
         id: VnodeId,
         bucket: BucketId,
@@ -225,26 +82,9 @@ impl<W> Replica<W> {
         after: Option<Digest>,
         batch: &mut Batch,
     ) {
-        let change = LeafChange::new(bucket, key, before, after);
-        let row = keys::leaf(id, change.position, bucket, key);
-        self.vnode_state(id).sums.follow(&row, &change);
-        match after {
-            Some(Digest(digest)) => batch.put(Family::Trees, row, digest.to_vec()),
-            None => batch.delete(Family::Trees, row),
-        }
-    }
-
-    /// Tells a scrub of the vnode that the live values of a record have changed.
-    pub(crate) fn note_for_scrub(
-        &mut self,
-        (id, bucket, key): (VnodeId, BucketId, &[u8]),
-        before: Option<Digest>,
-        after: Option<Digest>,
-    ) {
-        if let Some(sums) = &mut self.vnode_state(id).record_sums {
-            let change = LeafChange::new(bucket, key, before, after);
-            sums.follow(&keys::record(id, bucket, key), &change);
-        }
+        let changed = Leaf::of(KeyRef::new(id, bucket, key));
+        self.follow_leaf(changed, before, after);
+        leaves::put(changed, after, batch);
     }
 
     /// Returns the root sum of a vnode once its tree is loaded. If the sender asked for the dots
@@ -332,13 +172,12 @@ impl PartsJob {
 
     /// What the next slice reads.
     pub(crate) fn wanted<W>(&self, replica: &Replica<W>, units: usize) -> Vec<Wanted> {
-        let mut from = self.from.clone();
+        let mut from = self.from.as_deref();
         let ranges = self.rest.iter().rev().take(units.div_ceil(SEEK_UNITS));
         let wanted = ranges.filter_map(|range| {
-            let (first, to) = keys::leaves_in(self.vnode, *range);
-            let bounds = (from.take().unwrap_or(first), to);
+            let bounds = leaves::in_range(self.vnode, *range).resumed_at(from.take());
             let is_read = replica.sums_in_memory(self.vnode, *range).is_none();
-            is_read.then(|| prefetch::first_rows(Family::Trees, bounds, units))
+            is_read.then(|| leaves::wanted(bounds, units))
         });
         wanted.collect()
     }
@@ -361,21 +200,18 @@ impl PartsJob {
                 self.finish(RangeSummary::Sums(sums));
                 continue;
             }
-            let (first, to) = keys::leaves_in(self.vnode, range);
-            let from = self.from.take().unwrap_or(first);
+            let from = self.from.take();
+            let bounds = leaves::in_range(self.vnode, range).resumed_at(from.as_deref());
             let (found, mut rest) = (&mut self.found, None);
-            let visited =
-                replica
-                    .storage
-                    .visit(Family::Trees, &from, to.as_deref(), &mut |row, digest| {
-                        if units == 0 {
-                            rest = Some(row.to_vec());
-                            return ControlFlow::Break(());
-                        }
-                        units -= 1;
-                        found.take(range, row, digest);
-                        ControlFlow::Continue(())
-                    });
+            let visited = leaves::visit(replica.storage(), &bounds, |row, digest| {
+                if units == 0 {
+                    rest = Some(row.to_vec());
+                    return ControlFlow::Break(());
+                }
+                units -= 1;
+                found.take(range, row, digest);
+                ControlFlow::Continue(())
+            });
             if let Err(error) = visited {
                 if !replica.repair_leaf(self.vnode, &error) {
                     return Some(refused(unreadable(&error)));
@@ -405,9 +241,10 @@ impl PartsJob {
 
 impl Found {
     pub(crate) fn take(&mut self, range: Range, row: &[u8], digest: &[u8]) {
-        let (Some((at, bucket, key)), Ok(digest)) = (keys::of_leaf(row), digest.try_into()) else {
+        let (Some(found), Ok(digest)) = (Leaf::parse(row), digest.try_into()) else {
             return;
         };
+        let (at, KeyRef { bucket, key, .. }) = (found.position, found.at);
         match self {
             Found::Sums(adder) => adder.add(at, leaf(at, &digest)),
             Found::Keys(keys) => {

@@ -11,6 +11,8 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
+use crate::replica::rows::Bounds;
+
 /// The minimum number of records without values in a row that are worth remembering.
 pub(crate) const RECORDS_MIN: usize = 64;
 
@@ -25,6 +27,10 @@ pub(crate) struct EmptyRanges {
 }
 
 impl EmptyRanges {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.ranges.is_empty()
+    }
+
     /// Remembers that no record has a value from the row `from` up to `to`, which is not part of
     /// the range.
     pub(crate) fn insert(&mut self, mut from: Vec<u8>, mut to: Vec<u8>) {
@@ -59,12 +65,8 @@ impl EmptyRanges {
 
     /// Leaves out the beginning of these rows if it is in a range, or the end for a scan in
     /// reverse.
-    pub(crate) fn skip(
-        &self,
-        (from, to): (Vec<u8>, Option<Vec<u8>>),
-        reverse: bool,
-    ) -> (Vec<u8>, Option<Vec<u8>>) {
-        match to {
+    pub(crate) fn skip(&self, Bounds { from, to }: Bounds, reverse: bool) -> Bounds {
+        let (from, to) = match to {
             Some(to) if reverse => {
                 let start = self.start_before(&to).map(<[u8]>::to_vec);
                 (from, Some(start.unwrap_or(to)))
@@ -74,12 +76,13 @@ impl EmptyRanges {
                 let end = self.end_of(&from).map(<[u8]>::to_vec);
                 (end.unwrap_or(from), to)
             }
-        }
+        };
+        Bounds { from, to }
     }
 
     /// Whether a range begins right after this row, in the order of the scan.
     pub(crate) fn continues_after(&self, row: &[u8], reverse: bool) -> bool {
-        !self.ranges.is_empty()
+        !self.is_empty()
             && match reverse {
                 true => self.start_before(row).is_some(),
                 false => self.end_of(&[row, &[0]].concat()).is_some(),

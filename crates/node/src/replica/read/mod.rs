@@ -1,15 +1,16 @@
-//! Reads of clients: single keys, and range scans for listings.
+//! Reads of clients: single keys, and range scans for listings. Also the rows to prefetch for a
+//! key.
 
 pub(crate) mod empty_ranges;
 pub(crate) mod scan;
 
-use quorate_causal::{Digest, Record};
-use quorate_protocol::{Read, Refusal, ReplicaReply};
-use quorate_storage::Family;
+use quorate_causal::Digest;
+use quorate_protocol::{Read, Refusal, ReplicaReply, VnodeId};
+use quorate_storage::Row;
 
-use crate::keys;
-use crate::replica::rows::lazy_purge;
-use crate::replica::{Replica, unreadable};
+use crate::replica::Replica;
+use crate::replica::rows::prefetch::{self, Keys};
+use crate::replica::rows::{KeyRef, records, residual};
 
 impl<W> Replica<W> {
     /// Replies to a read. Returns the reply if the record's last commit is on disk. Otherwise,
@@ -21,7 +22,7 @@ impl<W> Replica<W> {
     /// See decision 7.
     pub(crate) fn reply_to_read(&mut self, read: &Read, waiter: W) -> Option<(W, ReplicaReply)> {
         let reply = self.read_reply(read);
-        let at = keys::record(read.vnode, read.bucket, &read.key);
+        let at = KeyRef::new(read.vnode, read.bucket, &read.key).row();
         self.reply_when_record_written(read.bucket, &at, reply, waiter)
     }
 
@@ -47,24 +48,35 @@ impl<W> Replica<W> {
 
     /// The stored record, or only its digest.
     fn stored_reply(&self, read: &Read, digest_only: bool) -> ReplicaReply {
-        let at = keys::record(read.vnode, read.bucket, &read.key);
-        let stored = match self.storage.get(Family::Records, &at) {
-            Ok(stored) => stored.unwrap_or_default(),
-            Err(error) => return ReplicaReply::Refused(unreadable(&error)),
+        let at = KeyRef::new(read.vnode, read.bucket, &read.key);
+        let reply = if digest_only {
+            records::digest(self.storage(), at).map(|Digest(digest)| ReplicaReply::Digest(digest))
+        } else {
+            records::get_encoded(self.storage(), at).map(ReplicaReply::Record)
         };
-        if !digest_only {
-            // Check the record here. Otherwise, only the coordinator would notice that it is
-            // corrupt.
-            let at = (read.vnode, read.bucket, &read.key[..]);
-            let record = lazy_purge::strip_encoded(self.storage(), at, stored);
-            return record.map_or_else(ReplicaReply::Refused, ReplicaReply::Record);
+        reply.unwrap_or_else(ReplicaReply::Refused)
+    }
+
+    /// The rows that a read or a merge of these keys looks up.
+    pub(crate) fn rows_of<'a>(&self, vnode: VnodeId, keys: impl Keys<'a>) -> Vec<Row> {
+        let mut rows = Vec::new();
+        for (bucket, key) in keys {
+            let at = KeyRef::new(vnode, bucket, key);
+            rows.extend(prefetch::record(at));
+            if self.residual(vnode).is_some() {
+                rows.push(residual::row_of(at));
+            }
         }
-        if stored.is_empty() {
-            return ReplicaReply::Digest(Record::new().digest().0);
+        rows
+    }
+
+    /// The rows that an exchange looks up to merge these keys. It also checks their leaves.
+    pub(crate) fn rows_to_reconcile<'a>(&self, vnode: VnodeId, keys: impl Keys<'a>) -> Vec<Row> {
+        let keys: Vec<_> = keys.into_iter().collect();
+        let mut rows = self.rows_of(vnode, keys.iter().copied());
+        for (bucket, key) in keys {
+            rows.push(prefetch::leaf(KeyRef::new(vnode, bucket, key)));
         }
-        match Record::digest_of(&stored, 0) {
-            Ok(Digest(digest)) => ReplicaReply::Digest(digest),
-            Err(error) => ReplicaReply::Refused(Refusal::Corrupt(error.to_string())),
-        }
+        rows
     }
 }

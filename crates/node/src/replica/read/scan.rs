@@ -29,15 +29,14 @@ use quorate_protocol::{
     ReplicaReply, Scan, ScanEntry, Scanned, VnodeId,
 };
 use quorate_ring::{Partition, ReplicaSetId};
-use quorate_storage::{Family, RowRange, Storage, StorageError, Wanted, WantedRange};
+use quorate_storage::{RowRange, Storage, Wanted};
 
-use crate::keys;
 use crate::kinds::rules_of;
+use crate::replica::Replica;
 use crate::replica::read::empty_ranges::RECORDS_MIN;
-use crate::replica::rows::lazy_purge;
-use crate::replica::rows::prefetch;
+use crate::replica::rows::records::{self, BucketRecords, Raw};
+use crate::replica::rows::{Bounds, KeyRef, prefetch, unreadable};
 use crate::replica::units::{SEEK_UNITS, cost, page_bytes, refused};
-use crate::replica::{Replica, unreadable};
 
 /// The maximum size of a scan's entries, in bytes. A scan of several partitions that exceeds it
 /// drops the second half of its entries, and moves its horizon down to the last entry that is left.
@@ -137,14 +136,9 @@ impl KeyRange {
         }
     }
 
-    /// The rows of these keys: the first one, and the first one after them. `prefix` is that of all
-    /// records of the bucket in a partition.
-    fn rows(&self, prefix: &[u8]) -> (Vec<u8>, Option<Vec<u8>>) {
-        let to = match &self.to {
-            Some(to) => Some([prefix, to].concat()),
-            None => keys::end_of(prefix),
-        };
-        ([prefix, &self.from].concat(), to)
+    /// The rows of these keys among the records of a bucket.
+    fn rows(&self, bucket: &BucketRecords) -> Bounds {
+        bucket.bounds(&self.from, self.to.as_deref())
     }
 
     /// The part that ends with this key, in the order of the listing.
@@ -248,6 +242,13 @@ struct Cursor {
     /// The last key that was read, and the number of changes of the vnode then. `None` before the
     /// first pause.
     paused: Option<(Bytes, Option<u64>)>,
+}
+
+/// An entry of the reply whose record is not stripped yet.
+struct RawEntry {
+    key: Bytes,
+    digest: u64,
+    record: Raw<Bytes>,
 }
 
 /// Why the scan of a partition stops after a record.
@@ -397,11 +398,11 @@ impl ScanJob {
         let next: Vec<Cursor> = next.map(|partition| self.cursor_of(*partition)).collect();
         let (rules, now_ms, mut wanted) = (self.rules, replica.wall_clock.now_ms, Vec::new());
         for cursor in self.reading.iter().chain(&next) {
-            let prefix = keys::records_of(cursor.partition, self.bucket);
+            let bucket = BucketRecords::new(cursor.partition, self.bucket);
             let range = self.range_of(cursor);
-            let (from, to) = replica
+            let rows = replica
                 .empty_ranges
-                .skip(range.rows(&prefix), range.reverse);
+                .skip(range.rows(&bucket), range.reverse);
             let (mut left, mut units) = (cursor.left.clone(), units.max(1));
             let (vnode, sends_records) = (self.vnode(cursor.partition), self.records);
             let guide = move |at: &[u8], record: &[u8], more: &mut Vec<_>| {
@@ -413,23 +414,18 @@ impl ScanJob {
                         .digest(record, now_ms)
                         .is_ok_and(|digest| digest.is_some());
                 units = units.saturating_sub(cost(record));
-                match left.take(&at[prefix.len()..], is_listed, 1) || units == 0 {
+                match left.take(bucket.key_of(at), is_listed, 1) || units == 0 {
                     true => ControlFlow::Break(()),
                     false => ControlFlow::Continue(()),
                 }
             };
-            wanted.push(Wanted::Range(WantedRange {
-                family: Family::Records,
-                from,
-                to,
-                reverse: range.reverse,
-                guide: Box::new(guide),
-            }));
+            wanted.push(records::wanted(rows, range.reverse, guide));
             let listed = self
                 .listed
                 .iter()
                 .filter(|key| self.is_single && range.contains(key));
-            let rows = listed.flat_map(|key| prefetch::record(vnode, self.bucket, key));
+            let rows =
+                listed.flat_map(|key| prefetch::record(KeyRef::new(vnode, self.bucket, key)));
             wanted.extend(rows.map(Wanted::Row));
         }
         wanted
@@ -485,7 +481,7 @@ impl ScanJob {
         cursor: &mut Cursor,
         units: &mut usize,
     ) -> Result<bool, Refusal> {
-        let (vnode, found_before) = (self.vnode(cursor.partition), self.found.len());
+        let vnode = self.vnode(cursor.partition);
         let changes = replica.changes_of(vnode);
         let Replica {
             storage,
@@ -493,15 +489,15 @@ impl ScanJob {
             wall_clock,
             ..
         } = replica;
-        let prefix = keys::records_of(cursor.partition, self.bucket);
+        let bucket = BucketRecords::new(cursor.partition, self.bucket);
         let range = self.range_of(cursor);
-        let rows = empty_ranges.skip(range.rows(&prefix), range.reverse);
+        let rows = empty_ranges.skip(range.rows(&bucket), range.reverse);
         let is_hot = self.is_single && self.limit <= HOT_KEYS_MAX;
         let mut run = EmptyRun::default();
-        let mut found_empty = Vec::new();
+        let (mut entries, mut found_empty) = (Vec::new(), Vec::new());
         let (mut corrupt, mut stop) = (None, None);
-        let mut visitor = |row: &[u8], record: &[u8]| {
-            let key = &row[prefix.len()..];
+        let visitor = |row: &[u8], raw: Raw<&[u8]>| {
+            let (key, record) = (bucket.key_of(row), *raw.unstripped());
             let weight = match self.is_single {
                 true => 1 + Record::count_of(record) / PASSED_ITEMS,
                 false => 1,
@@ -514,15 +510,10 @@ impl ScanJob {
                     Ok(None) => {}
                     Ok(Some(digest)) => {
                         is_listed = true;
-                        self.add(key, digest, record);
+                        entries.push(self.add(key, digest, raw));
                     }
                     Err(error) => {
-                        let reason = format!("cannot decode the record: {error}");
-                        corrupt = Some(StorageError::Corrupt {
-                            family: Family::Records,
-                            key: Bytes::copy_from_slice(row),
-                            reason,
-                        });
+                        corrupt = Some(records::decode_error(row, error));
                         return ControlFlow::Break(());
                     }
                 }
@@ -545,12 +536,11 @@ impl ScanJob {
             ControlFlow::Break(())
         };
         let row_range = RowRange {
-            from: &rows.0,
-            to: rows.1.as_deref(),
             reverse: range.reverse,
             is_hot,
+            ..rows.as_range()
         };
-        let visited = storage.visit_range(Family::Records, row_range, &mut visitor);
+        let visited = records::visit(&**storage, row_range, visitor);
         if let Err(error) = corrupt.map_or(visited, Err) {
             return Err(unreadable(&error));
         }
@@ -559,14 +549,23 @@ impl ScanJob {
             Some(last) => range.clone().up_to(last),
             None => range.clone(),
         };
-        self.add_listed(&**storage, &prefix, &passed)?;
-        for entry in &mut self.found[found_before..] {
-            let (at, stored) = ((vnode, self.bucket, &entry.key[..]), entry.record.clone());
-            entry.record = lazy_purge::strip_encoded(&**storage, at, stored)?;
+        self.add_listed(&**storage, &bucket, &passed, &mut entries)?;
+        for RawEntry {
+            key,
+            digest,
+            record,
+        } in entries
+        {
+            let record = record.strip_encoded(&**storage, KeyRef::new(vnode, self.bucket, &key))?;
+            self.found.push(ScanEntry {
+                key,
+                digest,
+                record,
+            });
         }
         found_empty.extend(run.end(&passed, None));
         for found in found_empty {
-            if let (from, Some(to)) = found.rows(&prefix) {
+            if let Bounds { from, to: Some(to) } = found.rows(&bucket) {
                 empty_ranges.insert(from, to);
             }
         }
@@ -594,43 +593,43 @@ impl ScanJob {
         Ok(is_paused)
     }
 
-    /// Adds a key to the reply.
-    fn add(&mut self, key: &[u8], digest: Digest, record: &[u8]) {
-        let entry = ScanEntry {
-            key: Bytes::copy_from_slice(key),
-            digest: first_half(digest),
-            record: match self.records {
-                true => Bytes::copy_from_slice(record),
-                false => Bytes::new(),
-            },
+    /// Counts a key for the reply, and returns its entry.
+    fn add(&mut self, key: &[u8], digest: Digest, record: Raw<&[u8]>) -> RawEntry {
+        let record = if self.records {
+            record.copied()
+        } else {
+            Raw::default()
         };
         self.listed.remove(key);
-        self.bytes += size(&entry);
-        self.found.push(entry);
+        self.bytes += size(key, record.unstripped());
         self.keys_read += 1;
         if self.keys_read > EXTENDED_PAGES_MAX * self.limit {
             self.share.extension = 0;
         }
+        RawEntry {
+            key: Bytes::copy_from_slice(key),
+            digest: first_half(digest),
+            record,
+        }
     }
 
-    /// Adds the records of the listed keys that show no value. `passed` is the range that was just
-    /// read, and `prefix` the beginning of its rows.
+    /// Adds the records of the listed keys that show no value to `entries`. `passed` is the range
+    /// that was just read.
     fn add_listed(
         &mut self,
         storage: &dyn Storage,
-        prefix: &[u8],
+        bucket: &BucketRecords,
         passed: &KeyRange,
+        entries: &mut Vec<RawEntry>,
     ) -> Result<(), Refusal> {
         for key in self.listed.iter().filter(|key| passed.contains(key)) {
-            let stored = storage.get(Family::Records, &[prefix, key].concat());
-            if let Some(record) = stored.map_err(|e| unreadable(&e))? {
-                let entry = ScanEntry {
+            if let Some(record) = bucket.get(storage, key)? {
+                self.bytes += size(key, record.unstripped());
+                entries.push(RawEntry {
                     key: key.clone(),
                     digest: NO_VALUE,
                     record,
-                };
-                self.bytes += size(&entry);
-                self.found.push(entry);
+                });
             }
         }
         Ok(())
@@ -652,7 +651,7 @@ impl ScanJob {
             self.found.truncate(most);
             self.horizon = self.found.last().map(|e| e.key.clone());
         }
-        self.bytes = self.found.iter().map(size).sum();
+        self.bytes = self.found.iter().map(|e| size(&e.key, &e.record)).sum();
     }
 
     fn finish(&mut self) -> Scanned {
@@ -693,8 +692,8 @@ impl EmptyRun {
 }
 
 /// How much of a reply an entry fills, in bytes.
-fn size(entry: &ScanEntry) -> usize {
-    entry.key.len() + page_bytes(&entry.record) + ENTRY_BYTES
+fn size(key: &[u8], record: &[u8]) -> usize {
+    key.len() + page_bytes(record) + ENTRY_BYTES
 }
 
 /// The part of a digest that a scan returns: its first 8 bytes.

@@ -12,14 +12,14 @@ use quorate_protocol::{
     BucketId, DotStatus, DotStatusRequest, DotStatuses, KeyRecord, Read, Refusal, ReplicaReply,
     VnodeId,
 };
-use quorate_storage::{Batch, DurabilityLevel, Family, Storage, StorageError};
+use quorate_storage::{Batch, DurabilityLevel};
 
-use crate::keys;
-use crate::keys::KeyAt;
-use crate::replica::merkle::trees::Shape;
+use crate::replica::Replica;
+use crate::replica::rows::records::Shape;
+use crate::replica::rows::{KeyAt, KeyRef, encoded, meta, unreadable};
 use crate::replica::session::live_dots;
 use crate::replica::vnode::Vnode;
-use crate::replica::{Replica, Source, unreadable};
+use crate::replica::write::merge::Source;
 
 /// The maximum number of keys that wait for a missing-value check.
 const AWAITING_CHECK_MAX: usize = 1024;
@@ -27,21 +27,6 @@ const AWAITING_CHECK_MAX: usize = 1024;
 /// The maximum number of deleted values that are remembered after their checks. If there are more,
 /// the replica forgets all, and checks values again if copies of them arrive.
 const FOUND_DELETED_MAX: usize = 16 * 1024;
-
-/// Loads the vnodes that may lack data.
-pub(crate) fn load_incomplete(storage: &dyn Storage) -> Result<Vec<VnodeId>, StorageError> {
-    let end = keys::end_of(keys::INCOMPLETE);
-    let rows = storage.scan(Family::Meta, keys::INCOMPLETE, end.as_deref(), usize::MAX)?;
-    let vnodes = rows.into_iter().map(|(key, _)| {
-        let vnode = keys::vnode_of(&key[keys::INCOMPLETE.len()..]);
-        vnode.ok_or_else(|| StorageError::Corrupt {
-            family: Family::Meta,
-            key,
-            reason: "not the mark of an incomplete vnode".to_owned(),
-        })
-    });
-    vnodes.collect()
-}
 
 impl<W> Replica<W> {
     /// Refuses if this replica may lack a value of the key that it has acknowledged. For `strict`,
@@ -98,7 +83,7 @@ impl<W> Replica<W> {
             vnode.is_incomplete = true;
             vnode.is_filled = false;
             vnode.residual.compare_again();
-            batch.put(Family::Meta, keys::incomplete(*id), Bytes::new());
+            meta::put_incomplete(*id, &mut batch);
         }
         if !batch.is_empty() {
             // Commit even if the disk has failed. The commit that records the reason follows, and
@@ -110,7 +95,7 @@ impl<W> Replica<W> {
     /// Stores that a vnode has all its data.
     pub(crate) fn mark_complete(&mut self, vnode: VnodeId) -> Result<(), Refusal> {
         let mut batch = Batch::new();
-        batch.delete(Family::Meta, keys::incomplete(vnode));
+        meta::delete_incomplete(vnode, &mut batch);
         self.commit(batch)?;
         self.vnode_state(vnode).is_incomplete = false;
         Ok(())
@@ -218,7 +203,7 @@ impl<W> Replica<W> {
         let statuses: Vec<DotStatus> = asked.dots.iter().map(status).collect();
         Ok(DotStatuses {
             statuses,
-            record: crate::replica::encoded(&record),
+            record: encoded(&record),
         })
     }
 
@@ -317,7 +302,7 @@ impl<W> Replica<W> {
     /// replies (rule R3).
     pub(crate) fn watch_removals(&mut self, vnode: VnodeId, bucket: BucketId, key: &[u8]) {
         self.removal_watches
-            .insert(keys::record(vnode, bucket, key).into(), false);
+            .insert(KeyRef::new(vnode, bucket, key).row().into(), false);
     }
 
     /// Notes that a removal has arrived for the record with this storage key.
@@ -335,7 +320,7 @@ impl<W> Replica<W> {
         bucket: BucketId,
         key: &[u8],
     ) -> bool {
-        let at = keys::record(vnode, bucket, key);
+        let at = KeyRef::new(vnode, bucket, key).row();
         self.removal_watches.remove(at.as_slice()) != Some(false)
     }
 
@@ -394,7 +379,7 @@ impl<W> Replica<W> {
         self.vnode(vnode)?.add_to_clock(dots.into_iter());
         self.put_dots(vnode, &mut batch);
         self.commit_numbered(batch, DurabilityLevel::Written);
-        self.note_unwritten(keys::record(vnode, bucket, key).into());
+        self.note_unwritten(KeyRef::new(vnode, bucket, key).row().into());
         Ok(true)
     }
 

@@ -12,16 +12,13 @@
 
 use std::ops::ControlFlow;
 
-use bytes::Bytes;
 use quorate_causal::{Dot, PagedDots, Record};
 use quorate_protocol::VnodeId;
-use quorate_storage::{Batch, DurabilityLevel, Family, Storage, StorageError, Wanted};
+use quorate_storage::{Batch, DurabilityLevel, Storage, StorageError, Wanted};
 
-use crate::keys;
 use crate::replica::Replica;
 use crate::replica::dots::VnodeDots;
-use crate::replica::recovery::corruption;
-use crate::replica::rows::prefetch;
+use crate::replica::rows::{prefetch, records, skip_corrupt};
 use crate::replica::units::cost;
 use crate::replica::vnode::LoadedDots;
 
@@ -39,7 +36,7 @@ impl RebuildJob {
     pub(crate) fn new(vnode: VnodeId) -> Self {
         RebuildJob {
             vnode,
-            from: keys::records_in(vnode.partition),
+            from: records::of_partition(vnode.partition).from,
             found: PagedDots::default(),
         }
     }
@@ -58,27 +55,22 @@ impl RebuildJob {
         storage: &dyn Storage,
         mut units: usize,
     ) -> Result<bool, StorageError> {
-        let end = keys::end_of(&keys::records_in(self.vnode.partition));
+        let bounds = records::of_partition(self.vnode.partition).resumed_at(Some(&self.from));
         let (found, mut last) = (&mut self.found, None);
-        let visited = storage.visit(
-            Family::Records,
-            &self.from,
-            end.as_deref(),
-            &mut |key, row| {
-                // A record that cannot be decoded is noticed when its key is read. Its repair adds
-                // its dots.
-                if let Ok(record) = Record::decode(&Bytes::copy_from_slice(row)) {
-                    add_dots(&record, found);
-                }
-                units = units.saturating_sub(cost(row));
-                if units > 0 {
-                    return ControlFlow::Continue(());
-                }
-                last = Some([key, &[0]].concat());
-                ControlFlow::Break(())
-            },
-        );
-        if let Some((_, next)) = corruption::skip_corrupt(visited, &self.from)? {
+        let visited = records::visit(storage, bounds.as_range(), |key, raw| {
+            // A record that cannot be decoded is noticed when its key is read. Its repair adds its
+            // dots. The dots of purged tombstones belong to the key too.
+            if let Ok(record) = raw.copied().decode() {
+                add_dots(record.unstripped(), found);
+            }
+            units = units.saturating_sub(cost(raw.unstripped()));
+            if units > 0 {
+                return ControlFlow::Continue(());
+            }
+            last = Some([key, &[0]].concat());
+            ControlFlow::Break(())
+        });
+        if let Some((_, next)) = skip_corrupt(visited, &self.from)? {
             last = Some(next);
         }
         let has_more = last.is_some();
@@ -127,10 +119,10 @@ impl<W> Replica<W> {
     /// Gives a vnode a new clock, made of the readable rows of the old one and the dots that were
     /// found in its records. Mark the vnode as incomplete before.
     pub(crate) fn rebuild(&mut self, id: VnodeId, found: &PagedDots) -> Result<(), StorageError> {
-        let (mut dots, corrupt_rows) = VnodeDots::salvage(&*self.storage, id)?;
+        let (mut dots, corrupt) = VnodeDots::salvage(&*self.storage, id)?;
         let mut batch = Batch::new();
-        for (row, _) in corrupt_rows {
-            batch.delete(Family::Vnodes, row);
+        for page in corrupt {
+            page.delete(&mut batch);
         }
         dots.rebuild(found);
         dots.put_rows(self.level, &mut batch);

@@ -25,47 +25,17 @@ use std::time::Duration;
 
 use quorate_protocol::{CommitReport, Refusal};
 use quorate_ring::NodeId;
-use quorate_storage::{Batch, CommitSeq, Family, Storage, StorageError};
+use quorate_storage::{Batch, CommitSeq, Storage, StorageError};
 use rand::RngCore;
 
-use crate::keys;
 use crate::replica::Replica;
+use crate::replica::rows::meta::{self, PeerCommits};
 use crate::small_map::SmallMap;
 use crate::time::Time;
 
 /// How long a report waits for a commit. With the second between two reports and the sync, this
 /// must stay below the two seconds from which a rollback is detected.
 const STORE_WITHIN: Duration = Duration::from_millis(500);
-
-/// What this node remembers of another node's commits.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-struct PeerCommits {
-    /// Identifies the latest known start of the other node.
-    open: u128,
-    /// The highest commit number from any earlier start.
-    before: u64,
-    /// The highest commit number since the start that `open` identifies.
-    number: u64,
-}
-
-impl PeerCommits {
-    pub(crate) fn encode(self) -> Vec<u8> {
-        let mut out = self.open.to_be_bytes().to_vec();
-        out.extend_from_slice(&self.before.to_be_bytes());
-        out.extend_from_slice(&self.number.to_be_bytes());
-        out
-    }
-
-    fn decode(bytes: &[u8]) -> Option<PeerCommits> {
-        let (open, rest) = bytes.split_first_chunk()?;
-        let (before, rest) = rest.split_first_chunk()?;
-        Some(PeerCommits {
-            open: u128::from_be_bytes(*open),
-            before: u64::from_be_bytes(*before),
-            number: u64::from_be_bytes(rest.try_into().ok()?),
-        })
-    }
-}
 
 /// The other nodes that may remember this one.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -115,24 +85,8 @@ impl RollbackDetector {
         storage: &dyn Storage,
         rng: &mut impl RngCore,
     ) -> Result<RollbackDetector, StorageError> {
-        let number = |key: &[u8]| -> Result<u64, StorageError> {
-            let Some(row) = storage.get(Family::Meta, key)? else {
-                return Ok(0);
-            };
-            let bytes = row[..].try_into().map_err(|_| not_a_row(key))?;
-            Ok(u64::from_be_bytes(bytes))
-        };
-        let (commits, losses) = (number(keys::COMMITS)?, number(keys::LOSSES)?);
-        let mut peer_commits = SmallMap::new();
-        let end = keys::end_of(keys::WITNESS);
-        let rows = storage.scan(Family::Meta, keys::WITNESS, end.as_deref(), usize::MAX)?;
-        for (key, row) in rows {
-            let node = key[keys::WITNESS.len()..].try_into().ok();
-            let (Some(node), Some(told)) = (node, PeerCommits::decode(&row)) else {
-                return Err(not_a_row(&key));
-            };
-            peer_commits.insert(NodeId(u64::from_be_bytes(node)), told);
-        }
+        let (commits, losses) = (meta::last_commit(storage)?, meta::losses(storage)?);
+        let peer_commits = meta::peer_commits(storage)?;
         Ok(RollbackDetector {
             open: (u128::from(rng.next_u64()) << 64) | u128::from(rng.next_u64()),
             base: commits,
@@ -153,8 +107,7 @@ impl RollbackDetector {
     /// Gives the next commit its number.
     pub(crate) fn number_commit(&mut self, batch: &mut Batch) {
         self.last += 1;
-        let row = self.last.to_be_bytes().to_vec();
-        batch.put(Family::Meta, keys::COMMITS, row);
+        meta::put_last_commit(self.last, batch);
         self.add_reports(batch);
     }
 
@@ -162,11 +115,7 @@ impl RollbackDetector {
     fn add_reports(&mut self, batch: &mut Batch) {
         self.store_at = None;
         while let Some(node) = self.unstored.pop_first() {
-            batch.put(
-                Family::Meta,
-                keys::witness(node),
-                self.peer_commits[&node].encode(),
-            );
+            meta::put_peer_commits(node, self.peer_commits[&node], batch);
         }
     }
 
@@ -248,13 +197,11 @@ impl RollbackDetector {
     /// Notes a loss of state. Commit numbers continue above `before`.
     pub(crate) fn record_loss(&mut self, before: u64, batch: &mut Batch) {
         self.losses += 1;
-        let losses = self.losses.to_be_bytes().to_vec();
-        batch.put(Family::Meta, keys::LOSSES, losses);
+        meta::put_losses(self.losses, batch);
         self.last = self.last.max(before);
         self.base = self.last;
         // Without this row, the same loss would be found again after a restart.
-        let row = self.last.to_be_bytes().to_vec();
-        batch.put(Family::Meta, keys::COMMITS, row);
+        meta::put_last_commit(self.last, batch);
     }
 
     /// Sets the nodes that are asked what they remember of this node.
@@ -379,14 +326,6 @@ impl<W> Replica<W> {
             // After a failure of the disk, this node still answers from its memory.
             let _ = self.commit(batch);
         }
-    }
-}
-
-fn not_a_row(key: &[u8]) -> StorageError {
-    StorageError::Corrupt {
-        family: Family::Meta,
-        key: bytes::Bytes::copy_from_slice(key),
-        reason: "not a valid row about commits or losses".to_owned(),
     }
 }
 

@@ -4,10 +4,10 @@
 use bytes::Bytes;
 use quorate_causal::Record;
 use quorate_protocol::{KeyRecord, Refusal, VnodeId};
-use quorate_storage::{Batch, Family};
+use quorate_storage::Batch;
 
-use crate::keys;
 use crate::replica::Replica;
+use crate::replica::rows::{KeyRef, meta};
 use crate::replica::write::merge::{Source, Uncommitted};
 
 impl<W> Replica<W> {
@@ -25,13 +25,13 @@ impl<W> Replica<W> {
     /// The storage key at which an interrupted stream to this vnode continues. `None` if there is
     /// none, or if it cannot be read.
     pub(crate) fn stream_position(&self, id: VnodeId) -> Option<Bytes> {
-        self.storage.get(Family::Meta, &keys::stream(id)).ok()?
+        meta::stream_position(self.storage(), id).ok()?
     }
 
     /// Forgets the position, because the stream has ended.
     pub(crate) fn end_stream(&mut self, id: VnodeId) -> Result<(), Refusal> {
         let mut batch = Batch::new();
-        batch.delete(Family::Meta, keys::stream(id));
+        meta::delete_stream_position(id, &mut batch);
         self.commit(batch)
     }
 
@@ -47,7 +47,7 @@ impl<W> Replica<W> {
     ) -> Result<(), Refusal> {
         let (mut changes, mut merged) = (Uncommitted::default(), 0);
         let result = records.iter().try_for_each(|theirs| {
-            let at = (id, theirs.bucket, &theirs.key[..]);
+            let at = KeyRef::new(id, theirs.bucket, &theirs.key);
             // A record that cannot be decoded is corrupt at the sender.
             if let Ok(incoming) = Record::decode(&theirs.record) {
                 match self.load_and_merge(at, &incoming, Source::Replica, &mut changes) {
@@ -59,8 +59,7 @@ impl<W> Replica<W> {
             Ok(())
         });
         if let Some(last) = records[..merged].last() {
-            let next = [keys::record(id, last.bucket, &last.key), vec![0]].concat();
-            changes.batch.put(Family::Meta, keys::stream(id), next);
+            meta::put_stream_position(KeyRef::new(id, last.bucket, &last.key), &mut changes.batch);
             self.commit_merged(id, changes, Source::Replica);
         }
         result

@@ -3,17 +3,17 @@
 //! Each range tombstone slows down reads, and causes a compaction. So few rows get point deletes,
 //! and only many rows get a range delete (decision 41).
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_protocol::BucketId;
+use quorate_protocol::{BucketId, VnodeId};
+use quorate_ring::Partition;
 use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
 
 use crate::config::Limits;
-use crate::keys;
-use crate::replica::recovery::corruption;
-use crate::replica::rows::prefetch::{self, Bounds};
+use crate::replica::rows::records::{self, Raw};
+use crate::replica::rows::{Bounds, KeyRef, end_of, keys, lazy_purge, prefetch, skip_corrupt};
 use crate::replica::units::{REMOVAL_UNITS, SEEK_UNITS, cost};
 
 /// A scan of an index reads this many rows for one unit, because they are small.
@@ -22,8 +22,8 @@ const INDEX_ROWS_PER_UNIT: usize = 4;
 const DELETED_PER_REWRITTEN: usize = 4;
 
 /// Deletes all rows with this prefix by one range delete.
-pub(crate) fn delete_prefix(family: Family, prefix: Vec<u8>, batch: &mut Batch) {
-    let end = keys::end_of(&prefix).expect("a prefix begins with a partition or a name");
+pub(super) fn delete_prefix(family: Family, prefix: Vec<u8>, batch: &mut Batch) {
+    let end = end_of(&prefix).expect("a prefix begins with a partition or a name");
     batch.delete_range(family, prefix, end);
 }
 
@@ -34,7 +34,7 @@ pub(crate) fn delete_prefix(family: Family, prefix: Vec<u8>, batch: &mut Batch) 
 #[derive(Debug)]
 pub(crate) struct RecordDeletion {
     /// The records that are left. `None` at the end.
-    pub(crate) rest: Option<Bounds>,
+    rest: Option<Bounds>,
     /// The bucket of the last point delete, and the number of its point deletes.
     deleted: Option<(BucketId, usize)>,
 }
@@ -42,18 +42,70 @@ pub(crate) struct RecordDeletion {
 /// What a slice of a [`RecordDeletion`] has deleted.
 #[derive(Debug, Default)]
 pub(crate) struct DeletedRecords {
-    /// The storage key and the record of each point delete. A corrupt record is empty.
-    pub(crate) records: Vec<(Bytes, Bytes)>,
+    /// The records of the point deletes.
+    pub(crate) records: Vec<DeletedRecord>,
     /// The bucket of a range delete. The expiry index still has the rows of these records.
     pub(crate) range: Option<BucketId>,
 }
 
+/// A record that a point delete has removed.
+#[derive(Debug)]
+pub(crate) struct DeletedRecord {
+    pub(crate) bucket: BucketId,
+    pub(crate) key: Bytes,
+    /// Empty if the record is corrupt.
+    pub(crate) record: Raw<Bytes>,
+}
+
 impl RecordDeletion {
-    pub(crate) fn new(bounds: Bounds) -> Self {
+    /// Covers all buckets of a partition.
+    pub(crate) fn of_partition(partition: Partition) -> Self {
         RecordDeletion {
-            rest: Some(bounds),
+            rest: Some(records::of_partition(partition)),
             deleted: None,
         }
+    }
+
+    /// Covers these bucket generations in a partition.
+    pub(crate) fn of_buckets(partition: Partition, buckets: &Range<BucketId>) -> Self {
+        let [from, to] = [buckets.start, buckets.end].map(|id| keys::records_of(partition, id));
+        RecordDeletion {
+            rest: Some(Bounds { from, to: Some(to) }),
+            deleted: None,
+        }
+    }
+
+    /// The storage key from which the next slice continues. `None` at the end.
+    pub(crate) fn position(&self) -> Option<&[u8]> {
+        self.rest.as_ref().map(|rest| &rest.from[..])
+    }
+
+    /// What the next slice reads, with the rows of its records in the tombstone indexes of the
+    /// vnodes `with_tombstones`, and their leaves in the vnodes `with_leaves`.
+    pub(crate) fn wanted(
+        &self,
+        with_tombstones: Vec<VnodeId>,
+        with_leaves: Vec<VnodeId>,
+        units: usize,
+    ) -> Option<Wanted> {
+        let bounds = self.rest.clone()?;
+        Some(prefetch::range(
+            Family::Records,
+            bounds,
+            units,
+            move |row, record, more| {
+                if let Some((_, bucket, key)) = keys::of_record(row) {
+                    for vnode in &with_tombstones {
+                        let at = KeyRef::new(*vnode, bucket, key);
+                        more.push((Family::Tombstones, keys::tombstones(at)));
+                    }
+                    for vnode in &with_leaves {
+                        more.push(prefetch::leaf(KeyRef::new(*vnode, bucket, key)));
+                    }
+                }
+                REMOVAL_UNITS + cost(record)
+            },
+        ))
     }
 
     /// Deletes the next records of the selected buckets. After `points_max` point deletes in a
@@ -70,11 +122,13 @@ impl RecordDeletion {
         batch: &mut Batch,
     ) -> Result<DeletedRecords, StorageError> {
         let mut found = DeletedRecords::default();
-        let Some((from, to)) = &self.rest else {
+        let Some(Bounds { from, to }) = &self.rest else {
             return Ok(found);
         };
         let mut units = units.saturating_sub(SEEK_UNITS);
         let (mut deleted, mut next) = (self.deleted, None);
+        // The storage key and the record of each point delete.
+        let mut points: Vec<(Bytes, Bytes)> = Vec::new();
         let visited = storage.visit(Family::Records, from, to.as_deref(), &mut |at, record| {
             let Some((partition, bucket, _)) = keys::of_record(at) else {
                 return ControlFlow::Continue(());
@@ -86,13 +140,11 @@ impl RecordDeletion {
             units = units.saturating_sub(cost(record));
             if is_point {
                 deleted = Some((bucket, count + 1));
-                found
-                    .records
-                    .push((Bytes::copy_from_slice(at), Bytes::copy_from_slice(record)));
+                points.push((Bytes::copy_from_slice(at), Bytes::copy_from_slice(record)));
                 units = units.saturating_sub(REMOVAL_UNITS);
             } else if is_selected(bucket) {
                 delete_prefix(Family::Records, keys::records_of(partition, bucket), batch);
-                delete_prefix(Family::Meta, keys::purge_markers(partition, bucket), batch);
+                lazy_purge::delete_markers(partition, bucket, batch);
                 (found.range, units) = (Some(bucket), 0);
             }
             if units > 0 {
@@ -100,30 +152,37 @@ impl RecordDeletion {
             }
             next = match is_point {
                 true => Some([at, &[0]].concat()),
-                false => keys::end_of(&keys::records_of(partition, bucket)),
+                false => end_of(&keys::records_of(partition, bucket)),
             };
             ControlFlow::Break(())
         });
-        if let Some((at, after)) = corruption::skip_corrupt(visited, from)? {
+        if let Some((at, after)) = skip_corrupt(visited, from)? {
             // Storage may name the last readable record instead of the corrupt one.
-            let is_new = found.records.last().is_none_or(|(last, _)| *last != at);
+            let is_new = points.last().is_none_or(|(last, _)| *last != at);
             if is_new && keys::of_record(&at).is_some_and(|(_, bucket, _)| is_selected(bucket)) {
-                found.records.push((at, Bytes::new()));
+                points.push((at, Bytes::new()));
             }
             next = Some(after);
         }
-        for (at, record) in &found.records {
+        for (at, record) in points {
+            let (partition, bucket, key) = keys::of_record(&at).expect("the scan has parsed it");
             batch.delete(Family::Records, at.clone());
-            if let Some((partition, bucket, key)) = keys::of_record(at) {
-                batch.delete(Family::Meta, keys::purge_marker(partition, bucket, key));
-            }
+            lazy_purge::delete_marker(partition, bucket, key, batch);
             // The sweep deletes the rows of a corrupt record when their expiry times have passed.
-            for expiry in Record::expiries_of(record).unwrap_or_default() {
-                batch.delete(Family::Expiries, keys::expiry(expiry, at));
+            for expiry in Record::expiries_of(&record).unwrap_or_default() {
+                batch.delete(Family::Expiries, keys::expiry(expiry, &at));
             }
+            found.records.push(DeletedRecord {
+                bucket,
+                key: at.slice_ref(key),
+                record: Raw(record),
+            });
         }
         let next = next.filter(|next| to.as_ref().is_none_or(|to| next < to));
-        self.rest = next.map(|next| (next, to.clone()));
+        self.rest = next.map(|from| Bounds {
+            from,
+            to: to.clone(),
+        });
         self.deleted = deleted;
         Ok(found)
     }
@@ -133,17 +192,32 @@ impl RecordDeletion {
 /// of hashes, and the expiry index is in the order of time.
 #[derive(Debug)]
 pub(crate) struct IndexDeletion {
-    pub(crate) family: Family,
+    family: Family,
     /// The rows that are left. `None` at the end.
     rest: Option<Bounds>,
 }
 
 impl IndexDeletion {
-    pub(crate) fn new(family: Family, bounds: Bounds) -> Self {
+    /// Covers the expiry index from a position on.
+    pub(crate) fn of_expiries(from: Vec<u8>) -> Self {
         IndexDeletion {
-            family,
-            rest: Some(bounds),
+            family: Family::Expiries,
+            rest: Some(Bounds { from, to: None }),
         }
+    }
+
+    /// Covers the leaves of all replica sets in a partition.
+    pub(crate) fn of_leaves(partition: Partition) -> Self {
+        IndexDeletion {
+            family: Family::Trees,
+            // The leaves begin with the partition, as its records do.
+            rest: Some(records::of_partition(partition)),
+        }
+    }
+
+    /// Whether it covers leaves, and not the expiry index.
+    pub(crate) fn has_leaves(&self) -> bool {
+        self.family == Family::Trees
     }
 
     pub(crate) fn is_done(&self) -> bool {
@@ -170,7 +244,7 @@ impl IndexDeletion {
         batch: &mut Batch,
     ) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
         let (mut selected, mut kept, mut next) = (Vec::new(), Vec::new(), None);
-        let Some((from, to)) = &self.rest else {
+        let Some(Bounds { from, to }) = &self.rest else {
             return Ok(selected);
         };
         let rows_max = limits.slice_units * INDEX_ROWS_PER_UNIT;
@@ -191,7 +265,7 @@ impl IndexDeletion {
             next = Some([row, &[0]].concat());
             ControlFlow::Break(())
         });
-        if let Some((row, after)) = corruption::skip_corrupt(visited, from)? {
+        if let Some((row, after)) = skip_corrupt(visited, from)? {
             // Storage may name the last readable row instead of the corrupt one.
             let is_new = selected.last().is_none_or(|(last, _)| *last < row);
             if is_new && is_selected(&row, &[]) {
@@ -210,7 +284,10 @@ impl IndexDeletion {
                 .iter()
                 .for_each(|(row, _)| batch.delete(self.family, row.clone())),
         }
-        self.rest = next.map(|next| (next, to.clone()));
+        self.rest = next.map(|from| Bounds {
+            from,
+            to: to.clone(),
+        });
         Ok(selected)
     }
 }

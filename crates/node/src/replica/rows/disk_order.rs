@@ -4,21 +4,29 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_protocol::{BucketId, KeyRecord};
+use quorate_protocol::{BucketId, KeyRecord, Refusal, VnodeId};
 use quorate_ring::Partition;
 use quorate_storage::{Family, Storage, StorageError};
 
-use crate::keys;
-use crate::replica::recovery::corruption;
+use crate::replica::rows::records::{self, Raw};
+use crate::replica::rows::{Bounds, KeyRef, after_corrupt, end_of, keys};
 use crate::replica::units::{SEEK_UNITS, cost};
 
 /// A page ends when its records have this many bytes. A single record may be larger.
 pub(crate) const PAGE_BYTES_MAX: usize = 256 << 10;
 
+/// A record with its key.
+#[derive(Debug)]
+pub(crate) struct RawKeyRecord {
+    pub(crate) bucket: BucketId,
+    pub(crate) key: Bytes,
+    pub(crate) record: Raw<Bytes>,
+}
+
 /// Records that follow each other on the disk.
 #[derive(Debug, Default)]
 pub(crate) struct RecordPage {
-    pub(crate) records: Vec<KeyRecord>,
+    pub(crate) records: Vec<RawKeyRecord>,
     /// The size of their rows, in bytes.
     pub(crate) bytes: usize,
     /// The storage key from which to continue. `None` at the end of the partition, and at corrupt
@@ -28,6 +36,39 @@ pub(crate) struct RecordPage {
     pub(crate) has_gap: bool,
 }
 
+impl RecordPage {
+    /// The records of this vnode for another replica, without their purged tombstones. A record
+    /// that cannot be decoded stays as it is, and the receiver skips it.
+    ///
+    /// # Errors
+    /// A refusal, if the tombstone index cannot be read at the moment.
+    pub(crate) fn stripped(
+        &self,
+        storage: &dyn Storage,
+        vnode: VnodeId,
+    ) -> Result<Vec<KeyRecord>, Refusal> {
+        let mut all = Vec::with_capacity(self.records.len());
+        for RawKeyRecord {
+            bucket,
+            key,
+            record,
+        } in &self.records
+        {
+            let at = KeyRef::new(vnode, *bucket, key);
+            let record = match record.clone().strip_encoded(storage, at) {
+                Err(Refusal::Corrupt(_)) => record.0.clone(),
+                stripped => stripped?,
+            };
+            all.push(KeyRecord {
+                bucket: *bucket,
+                key: key.clone(),
+                record,
+            });
+        }
+        Ok(all)
+    }
+}
+
 /// Reads records for about `units` units, from the storage key `from` on. A partition also has the
 /// records of other replica sets, and of dropped buckets. `is_wanted` selects the buckets.
 ///
@@ -35,14 +76,14 @@ pub(crate) struct RecordPage {
 /// If the disk cannot be read at the moment.
 pub(crate) fn read_page(
     storage: &dyn Storage,
-    (partition, from): (Partition, &[u8]),
+    partition: Partition,
+    from: &[u8],
     mut units: usize,
     is_wanted: impl Fn(BucketId) -> bool,
 ) -> Result<RecordPage, StorageError> {
-    let prefix = keys::records_in(partition);
-    let end = keys::end_of(&prefix);
+    let Bounds { from, to: end } = records::of_partition_from(partition, from);
     let mut page = RecordPage {
-        next: Some(from.max(&prefix).to_vec()),
+        next: Some(from),
         ..RecordPage::default()
     };
     while let Some(from) = page.next.take() {
@@ -54,14 +95,14 @@ pub(crate) fn read_page(
             };
             units = units.saturating_sub(cost(record));
             if !is_wanted(bucket) {
-                page.next = keys::end_of(&keys::records_of(partition, bucket));
+                page.next = end_of(&keys::records_of(partition, bucket));
                 return ControlFlow::Break(());
             }
             page.bytes += at.len() + record.len();
-            page.records.push(KeyRecord {
+            page.records.push(RawKeyRecord {
                 bucket,
                 key: Bytes::copy_from_slice(key),
-                record: Bytes::copy_from_slice(record),
+                record: Raw(record).copied(),
             });
             if !is_full(units, &page) {
                 return ControlFlow::Continue(());
@@ -71,7 +112,7 @@ pub(crate) fn read_page(
         });
         if let Err(StorageError::Corrupt { key, .. }) = &visited {
             page.has_gap = true;
-            page.next = corruption::after_corrupt(&from, key);
+            page.next = after_corrupt(&from, key);
             break;
         }
         visited?;

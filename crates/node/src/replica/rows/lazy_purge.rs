@@ -12,20 +12,15 @@
 
 use bytes::Bytes;
 use quorate_causal::Record;
-use quorate_protocol::{BucketId, Refusal, VnodeId};
-use quorate_storage::{Batch, Family, Storage, StorageError};
+use quorate_protocol::{BucketId, Refusal};
+use quorate_ring::Partition;
+use quorate_storage::{Batch, Family, Row, Storage, StorageError};
 
-use crate::keys;
-use crate::levels::LAZY_PURGES;
-use crate::replica::deletion::expiry;
-use crate::replica::units::value_bytes;
-use crate::replica::{Replica, decode, encoded, unreadable};
-
-/// Tombstones are also small if the values are this many times larger.
-const VALUE_RATIO_MIN: usize = 16;
+use crate::replica::rows::bulk_delete::delete_prefix;
+use crate::replica::rows::{KeyRef, keys, tombstone_index, unreadable};
 
 /// The mark of a key that was overwritten since garbage collection has last visited it.
-pub(super) const BUSY: &[u8] = &[0];
+const BUSY: &[u8] = &[0];
 
 /// What a scan of the tombstone index returns.
 #[derive(Clone, Copy, Debug, Default)]
@@ -38,15 +33,16 @@ pub(crate) struct IndexScan {
 }
 
 impl IndexScan {
-    pub(in crate::replica) fn skips(self, mark: &[u8]) -> bool {
+    pub(crate) fn skips(self, mark: &[u8]) -> bool {
         self.skips_busy && mark == BUSY
     }
 }
 
 /// What [`strip`] has found in the tombstone index.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum IndexRow {
     /// The record has no tombstones.
+    #[default]
     NotRead,
     Present,
     /// The tombstones were purged, and are stripped now.
@@ -60,24 +56,24 @@ pub(crate) enum IndexRow {
 ///
 /// # Errors
 /// A refusal, if the index cannot be read at the moment.
-pub(crate) fn strip(
+pub(super) fn strip(
     storage: &dyn Storage,
-    (vnode, bucket, key): (VnodeId, BucketId, &[u8]),
+    at: KeyRef<'_>,
     record: &mut Record,
 ) -> Result<IndexRow, Refusal> {
     if record.tombstones().is_empty() {
         return Ok(IndexRow::NotRead);
     }
-    let marker = match storage.get(Family::Tombstones, &keys::tombstones(vnode, bucket, key)) {
+    let marker = match tombstone_index::mark_of(storage, at) {
         Ok(Some(_)) => return Ok(IndexRow::Present),
-        Ok(None) => storage.get(
-            Family::Meta,
-            &keys::purge_marker(vnode.partition, bucket, key),
-        ),
+        Ok(None) => {
+            let (family, row) = marker_row(at);
+            storage.get(family, &row)
+        }
         error => error,
     };
     match marker {
-        Ok(Some(marker)) if marker == marker_of(record) => {
+        Ok(Some(marker)) if marker == Marker::of(record).0 => {
             record.purge_all();
             Ok(IndexRow::Absent)
         }
@@ -86,57 +82,61 @@ pub(crate) fn strip(
     }
 }
 
-/// The value of the purge marker for all tombstones of a record.
-pub(in crate::replica) fn marker_of(record: &Record) -> Vec<u8> {
-    blake3::hash(&record.tombstones().encode()).as_bytes()[..8].to_vec()
-}
+/// The value of a purge marker.
+#[derive(Debug)]
+pub(crate) struct Marker(Vec<u8>);
 
-/// Like [`strip`], for an encoded record.
-///
-/// # Errors
-/// Also [`Refusal::Corrupt`], if the record cannot be decoded.
-pub(crate) fn strip_encoded(
-    storage: &dyn Storage,
-    at: (VnodeId, BucketId, &[u8]),
-    stored: Bytes,
-) -> Result<Bytes, Refusal> {
-    let mut record = decode(&stored)?;
-    Ok(match strip(storage, at, &mut record)? {
-        IndexRow::Absent => storage.count_as_read(encoded(&record)),
-        _ => stored,
-    })
-}
-
-impl<W> Replica<W> {
-    /// Updates the [`BUSY`] mark in the index row of a record whose values have changed. Only a
-    /// single value with small tombstones gets it, so no record grows while it is skipped.
-    pub(in crate::replica) fn put_busy_mark(
-        &self,
-        row: Vec<u8>,
-        record: &Record,
-        batch: &mut Batch,
-    ) {
-        let is_busy = record.live().len() == 1 && self.is_purged_lazily(record);
-        let (before, after) = if is_busy {
-            (&[][..], BUSY)
-        } else {
-            (BUSY, &[][..])
-        };
-        let mark = self.storage.get(Family::Tombstones, &row);
-        if mark.is_ok_and(|mark| mark.as_deref() == Some(before)) {
-            batch.put(Family::Tombstones, row, Bytes::from_static(after));
-        }
+impl Marker {
+    /// The marker for all tombstones of a record.
+    pub(crate) fn of(record: &Record) -> Self {
+        Marker(blake3::hash(&record.tombstones().encode()).as_bytes()[..8].to_vec())
     }
+}
 
-    /// Whether the tombstones of this record are too small to justify a rewrite. A record with
-    /// expired values needs its index row, and is rewritten anyway.
-    pub(in crate::replica) fn is_purged_lazily(&self, record: &Record) -> bool {
-        let bytes_max = self
-            .lazy_purge_bytes
-            .max(value_bytes(record) / VALUE_RATIO_MIN);
-        self.level >= LAZY_PURGES
-            && !record.live().is_empty()
-            && record.tombstones().encode().len() <= bytes_max
-            && expiry::expired(record, self.wall_clock.expired_up_to_ms).is_empty()
+/// The row of the purge marker of a key.
+pub(super) fn marker_row(at: KeyRef<'_>) -> Row {
+    let row = keys::purge_marker(at.vnode.partition, at.bucket, at.key);
+    (Family::Meta, row)
+}
+
+/// Purges all tombstones of a stored record: replaces its index row by the `marker` for them.
+/// `purged` is the record without them. Returns the same as [`tombstone_index::delete`].
+#[must_use]
+pub(crate) fn purge(
+    at: KeyRef<'_>,
+    marker: Marker,
+    purged: &Record,
+    batch: &mut Batch,
+) -> Vec<u64> {
+    let (family, row) = marker_row(at);
+    batch.put(family, row, marker.0);
+    tombstone_index::delete(at, purged, batch)
+}
+
+/// Deletes the purge marker of a key whose record is deleted.
+pub(super) fn delete_marker(partition: Partition, bucket: BucketId, key: &[u8], batch: &mut Batch) {
+    batch.delete(Family::Meta, keys::purge_marker(partition, bucket, key));
+}
+
+/// Deletes the purge markers of one bucket generation in one partition, by a range delete.
+pub(super) fn delete_markers(partition: Partition, bucket: BucketId, batch: &mut Batch) {
+    delete_prefix(Family::Meta, keys::purge_markers(partition, bucket), batch);
+}
+
+/// Sets or clears the [`BUSY`] mark in the index row of a record whose values have changed.
+pub(super) fn put_busy_mark(
+    storage: &dyn Storage,
+    at: KeyRef<'_>,
+    is_busy: bool,
+    batch: &mut Batch,
+) {
+    let (before, after) = if is_busy {
+        (&[][..], BUSY)
+    } else {
+        (BUSY, &[][..])
+    };
+    let mark = tombstone_index::mark_of(storage, at);
+    if mark.is_ok_and(|mark| mark.as_deref() == Some(before)) {
+        tombstone_index::put_marked(at, Bytes::from_static(after), batch);
     }
 }

@@ -6,15 +6,15 @@
 use std::ops::ControlFlow;
 
 use quorate_causal::Record;
-use quorate_merkle::position;
 use quorate_protocol::{BucketId, VnodeId};
 use quorate_ring::{NodeId, Partition};
 use quorate_storage::{Family, Priority, Row, Storage, Ticket, Wanted, WantedRange};
 
-use crate::keys;
-use crate::replica::Replica;
 use crate::replica::rows::disk_order::PAGE_BYTES_MAX;
-use crate::replica::rows::lazy_purge::IndexScan;
+use crate::replica::rows::lazy_purge::{self, IndexScan};
+use crate::replica::rows::leaves::Leaf;
+use crate::replica::rows::records::of_partition_from;
+use crate::replica::rows::{Bounds, KeyRef, keys, tombstone_index};
 use crate::replica::units::cost;
 
 /// Lets work that runs in steps wait until the rows of its next step are cached. `K` tells the
@@ -77,13 +77,10 @@ impl<K: PartialEq> Prefetch<K> {
     }
 }
 
-/// The lower and the upper bound of a range of rows.
-pub(crate) type Bounds = (Vec<u8>, Option<Vec<u8>>);
-
 /// The rows of a range, until their `cost` adds up to `units`. `cost` may name further rows.
-pub(crate) fn range(
+pub(super) fn range(
     family: Family,
-    (from, to): Bounds,
+    Bounds { from, to }: Bounds,
     mut units: usize,
     mut cost: impl FnMut(&[u8], &[u8], &mut Vec<Row>) -> usize + Send + 'static,
 ) -> Wanted {
@@ -105,22 +102,20 @@ pub(crate) fn range(
 }
 
 /// The first `count` rows of a range.
-pub(crate) fn first_rows(family: Family, bounds: Bounds, count: usize) -> Wanted {
+pub(super) fn first_rows(family: Family, bounds: Bounds, count: usize) -> Wanted {
     range(family, bounds, count, |_, _, _| 1)
 }
 
 /// The records of a partition from the storage key `from` on, for `units` units.
 pub(crate) fn records(partition: Partition, from: &[u8], units: usize) -> Wanted {
-    let prefix = keys::records_in(partition);
-    let bounds = (from.max(&prefix).to_vec(), keys::end_of(&prefix));
+    let bounds = of_partition_from(partition, from);
     range(Family::Records, bounds, units, |_, record, _| cost(record))
 }
 
-/// The records that [`read_page`](crate::replica::rows::disk_order::read_page) reads, with their index
-/// rows.
+/// The records that [`read_page`](crate::replica::rows::disk_order::read_page) reads, with their
+/// index rows.
 pub(crate) fn page(vnode: VnodeId, from: &[u8], units: usize) -> Wanted {
-    let prefix = keys::records_in(vnode.partition);
-    let bounds = (from.max(&prefix).to_vec(), keys::end_of(&prefix));
+    let bounds = of_partition_from(vnode.partition, from);
     let mut bytes = 0;
     range(Family::Records, bounds, units, move |key, record, more| {
         more.extend(rows_to_strip(vnode, key, record));
@@ -145,27 +140,21 @@ pub(crate) fn marked_tombstones(
     count: usize,
     scan: IndexScan,
 ) -> Wanted {
-    let prefix = keys::vnode_prefix(vnode);
-    let bounds = (from.unwrap_or(&prefix).to_vec(), keys::end_of(&prefix));
+    let bounds = tombstone_index::bounds(vnode, from);
     range(Family::Tombstones, bounds, count, move |row, mark, more| {
-        let key = keys::of_tombstones(row).filter(|_| !scan.skips(mark));
-        more.extend(
-            key.into_iter()
-                .flat_map(|(bucket, key)| record(vnode, bucket, key)),
-        );
+        if let Some(at) = keys::of_tombstones(row).filter(|_| !scan.skips(mark)) {
+            more.extend(record(at));
+        }
         1
     })
 }
 
 /// The record of a key, its row in the tombstone index and its purge marker (see `lazy_purge`).
-pub(crate) fn record(vnode: VnodeId, bucket: BucketId, key: &[u8]) -> [Row; 3] {
+pub(crate) fn record(at: KeyRef<'_>) -> [Row; 3] {
     [
-        (Family::Records, keys::record(vnode, bucket, key)),
-        (Family::Tombstones, keys::tombstones(vnode, bucket, key)),
-        (
-            Family::Meta,
-            keys::purge_marker(vnode.partition, bucket, key),
-        ),
+        (Family::Records, keys::record(at)),
+        (Family::Tombstones, keys::tombstones(at)),
+        lazy_purge::marker_row(at),
     ]
 }
 
@@ -173,16 +162,13 @@ pub(crate) fn record(vnode: VnodeId, bucket: BucketId, key: &[u8]) -> [Row; 3] {
 /// tombstones.
 pub(crate) fn rows_to_strip(vnode: VnodeId, at: &[u8], stored: &[u8]) -> impl Iterator<Item = Row> {
     let key = keys::of_record(at).filter(|_| Record::interval_count_of(stored) > 0);
-    let rows = key.map(|(_, bucket, key)| record(vnode, bucket, key));
+    let rows = key.map(|(_, bucket, key)| record(KeyRef::new(vnode, bucket, key)));
     rows.into_iter().flatten().skip(1)
 }
 
 /// The row of a key's leaf.
-pub(crate) fn leaf(vnode: VnodeId, bucket: BucketId, key: &[u8]) -> Row {
-    (
-        Family::Trees,
-        keys::leaf(vnode, position(&bucket.0, key), bucket, key),
-    )
+pub(crate) fn leaf(at: KeyRef<'_>) -> Row {
+    (Family::Trees, Leaf::of(at).row())
 }
 
 /// Keys, each with its bucket.
@@ -195,35 +181,11 @@ pub(crate) fn wanted(rows: impl IntoIterator<Item = Row>) -> Vec<Wanted> {
     rows.into_iter().map(Wanted::Row).collect()
 }
 
-impl<W> Replica<W> {
-    /// The rows that a read or a merge of these keys looks up.
-    pub(crate) fn rows_of<'a>(&self, vnode: VnodeId, keys: impl Keys<'a>) -> Vec<Row> {
-        let mut rows = Vec::new();
-        for (bucket, key) in keys {
-            rows.extend(record(vnode, bucket, key));
-            if self.residual(vnode).is_some() {
-                rows.push((Family::Meta, keys::residual_tombstones(vnode, bucket, key)));
-            }
-        }
-        rows
-    }
-
-    /// The rows that an exchange looks up to merge these keys. It also checks their leaves.
-    pub(crate) fn rows_to_reconcile<'a>(&self, vnode: VnodeId, keys: impl Keys<'a>) -> Vec<Row> {
-        let keys: Vec<_> = keys.into_iter().collect();
-        let mut rows = self.rows_of(vnode, keys.iter().copied());
-        rows.extend(
-            keys.into_iter()
-                .map(|(bucket, key)| leaf(vnode, bucket, key)),
-        );
-        rows
-    }
-}
-
 /// The rows of the hints of these keys for these targets.
 pub(crate) fn hint_rows<'a>(targets: &[NodeId], vnode: VnodeId, keys: impl Keys<'a>) -> Vec<Row> {
     let of_key = |(bucket, key): (BucketId, &'a [u8])| {
-        let row = move |target: &NodeId| (Family::Hints, keys::hint(*target, vnode, bucket, key));
+        let at = KeyRef::new(vnode, bucket, key);
+        let row = move |target: &NodeId| (Family::Hints, keys::hint(*target, at));
         targets.iter().map(row)
     };
     keys.into_iter().flat_map(of_key).collect()

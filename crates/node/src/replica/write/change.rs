@@ -12,12 +12,12 @@ use quorate_crdt::{Action, Budget, CausalContext, Change, Limits, Reply, Rules, 
 use quorate_protocol::{BucketId, Condition, Refusal, SIBLINGS_BYTES_FACTOR, VnodeId};
 use rand::Rng as _;
 
-use crate::keys;
+use crate::replica::Replica;
 use crate::replica::dots::generator::{DotGenerator, Role};
+use crate::replica::rows::{KeyRef, corrupt};
 use crate::replica::units::value_bytes;
-use crate::replica::vnode::Vnode;
 use crate::replica::write::extensions::{ExpiryRead, Unwritten};
-use crate::replica::{Replica, VnodeWrite, Written, corrupt};
+use crate::replica::write::{VnodeWrite, Written};
 
 /// What a client's write does to one key.
 #[derive(Clone, Debug)]
@@ -93,7 +93,7 @@ impl<W> Replica<W> {
         })?;
         for ((plan, record), (_, last_dot)) in write.keys.iter().zip(records).zip(&made) {
             let Some(dot) = *last_dot else { continue };
-            let at = keys::record(write.vnode, plan.bucket, &plan.key);
+            let at = KeyRef::new(write.vnode, plan.bucket, &plan.key).row();
             match needs_dot_ranges(record, role) {
                 true => self.dot_cache.insert(&at, dot),
                 false => self.dot_cache.update(&at, dot),
@@ -180,7 +180,7 @@ impl<W> Replica<W> {
         plan.check_condition(&confirmed, write.session.as_deref(), now_ms)?;
         let kind = plan.rules.properties();
         if kind.builds_on_read(&plan.write.action) {
-            self.refuse_late(write.vnode, plan, role, (record, read))?;
+            self.refuse_late(write.vnode, plan, role, record, read)?;
         }
         let record = match plan.builds_on_confirmed() {
             true => &*confirmed,
@@ -188,9 +188,9 @@ impl<W> Replica<W> {
         };
         // A full disk accepts marks, so clients could fill its reserve with those of absent keys.
         let marks_absent = plan.has_several_regions && !self.is_full();
-        let at = keys::record(write.vnode, plan.bucket, &plan.key);
+        let at = KeyRef::new(write.vnode, plan.bucket, &plan.key).row();
         let vnode = self.vnodes.get_mut(&write.vnode);
-        let dots = vnode.and_then(Vnode::dots_mut);
+        let dots = vnode.and_then(|vnode| vnode.dots_mut());
         let dots = dots.expect("the vnode was just loaded");
         let (seen, generator) = dots.seen_and_generator();
         if plan.write.counts() {
@@ -256,7 +256,8 @@ impl<W> Replica<W> {
         vnode: VnodeId,
         plan: &KeyPlan,
         role: Role,
-        (record, read): (&Record, &Record),
+        record: &Record,
+        read: &Record,
     ) -> Result<(), Refusal> {
         // A fallback may have been a replica before. What it had seen then says nothing about the
         // hints that it keeps now.

@@ -9,7 +9,7 @@ use quorate_causal::{Dot, Record};
 use quorate_crdt::{CausalContext, Rules};
 use quorate_protocol::{Condition, Refusal};
 
-use crate::replica::corrupt;
+use crate::replica::rows::corrupt;
 use crate::replica::session::Session;
 use crate::replica::write::change::KeyPlan;
 

@@ -11,8 +11,9 @@ use quorate_causal::{DotSet, Record, Sibling};
 use quorate_crdt::{Action, Change, Operation};
 use quorate_protocol::{Refusal, VnodeId};
 
+use crate::replica::Replica;
+use crate::replica::write::Written;
 use crate::replica::write::change::KeyPlan;
-use crate::replica::{Replica, Written};
 
 impl KeyPlan {
     /// Whether the change is computed from confirmed values, because its result reaches the client.

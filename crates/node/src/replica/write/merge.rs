@@ -8,10 +8,10 @@ use quorate_causal::{Dot, DotSet, DotView, Record, Sibling, Union};
 use quorate_protocol::{BucketId, Merge, Refusal, VnodeId};
 use quorate_storage::{Batch, DurabilityLevel};
 
-use crate::keys;
 use crate::replica::Replica;
 use crate::replica::durability::{Due, level_of};
-use crate::replica::merkle::trees::Shape;
+use crate::replica::rows::KeyRef;
+use crate::replica::rows::records::Shape;
 use crate::replica::session::live_dots;
 use crate::replica::write::reserve;
 
@@ -81,7 +81,7 @@ impl<W> Replica<W> {
         };
         let (mut changes, mut refused) = (Uncommitted::default(), None);
         for (change, incoming) in merge.changes.iter().zip(&incoming) {
-            let at = (merge.vnode, change.bucket, &change.key[..]);
+            let at = KeyRef::new(merge.vnode, change.bucket, &change.key);
             match self.load_and_merge(at, incoming, source, &mut changes) {
                 Ok(merged) if merged.awaits_check => {
                     refused = Some(Refusal::Recovering(
@@ -110,9 +110,9 @@ impl<W> Replica<W> {
         source: Source,
     ) -> Result<Record, Refusal> {
         let mut changes = Uncommitted::default();
-        let at = (id, bucket, key);
-        let known = (record, self.already_removed(at, incoming)?);
-        let merged = self.merge_record(at, known, incoming, source, &mut changes)?;
+        let at = KeyRef::new(id, bucket, key);
+        let removed = self.already_removed(at, incoming)?;
+        let merged = self.merge_record(at, record, &removed, incoming, source, &mut changes)?;
         self.commit_merged(id, changes, source);
         Ok(merged.record)
     }
@@ -143,34 +143,36 @@ impl<W> Replica<W> {
     /// Merges an incoming record into the stored one, and adds the result to `changes`.
     pub(in crate::replica) fn load_and_merge(
         &mut self,
-        at @ (id, bucket, key): (VnodeId, BucketId, &[u8]),
+        at: KeyRef<'_>,
         incoming: &Record,
         source: Source,
         changes: &mut Uncommitted,
     ) -> Result<Merged, Refusal> {
-        let record = self.load_record(id, bucket, key)?;
-        let known = (record, self.already_removed(at, incoming)?);
-        self.merge_record(at, known, incoming, source, changes)
+        let record = self.load_record(at.vnode, at.bucket, at.key)?;
+        let removed = self.already_removed(at, incoming)?;
+        self.merge_record(at, record, &removed, incoming, source, changes)
     }
 
     /// Merges an incoming record into one that was just loaded, and adds the result to `changes`.
     /// `already_removed` is the result of [`Replica::already_removed`].
     pub(super) fn merge_record(
         &mut self,
-        (id, bucket, key): (VnodeId, BucketId, &[u8]),
-        (mut record, already_removed): (Record, DotSet),
+        at: KeyRef<'_>,
+        mut record: Record,
+        already_removed: &DotSet,
         incoming: &Record,
         source: Source,
         changes: &mut Uncommitted,
     ) -> Result<Merged, Refusal> {
-        let at = Bytes::from(keys::record(id, bucket, key));
+        let (id, bucket, key) = (at.vnode, at.bucket, at.key);
+        let row = Bytes::from(at.row());
         if !incoming.tombstones().is_empty() {
-            self.removal_arrived(&at);
+            self.removal_arrived(&row);
         }
         let before = Shape::of(&record);
         if !already_removed.is_empty() {
             let mut tombstones = record.tombstones().clone();
-            tombstones.join(&already_removed);
+            tombstones.join(already_removed);
             record = Record::from_parts(record.live().to_vec(), tombstones);
         }
         let dots = self.dots(id).expect("they were just loaded");
@@ -216,12 +218,12 @@ impl<W> Replica<W> {
         if change.added.iter().any(adds) {
             // Refuse the whole record. If this replica stored the tombstones without the value, it
             // would show neither the old value nor the new one.
-            self.take_room((id, bucket, key), &record, source)?;
+            self.take_room(at, &record, source)?;
         }
         let batch = &mut changes.batch;
         if changed {
             self.put_record(id, bucket, key, &before, &record, batch);
-            changes.rows.push(at);
+            changes.rows.push(row);
         }
         let dots = self.dots_mut(id).expect("they were just loaded");
         let merged: &Record = if must_wait { &alive } else { incoming };

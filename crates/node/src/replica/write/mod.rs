@@ -6,6 +6,7 @@ mod confirmed;
 pub(crate) mod extensions;
 pub(crate) mod merge;
 pub(crate) mod reserve;
+mod store;
 
 use std::sync::Arc;
 
@@ -18,6 +19,7 @@ use quorate_ring::NodeId;
 use crate::replica::Replica;
 use crate::replica::dots::generator::Role;
 use crate::replica::durability::Due;
+use crate::replica::rows::KeyRef;
 use crate::replica::session::Session;
 use crate::replica::units::BatchSize;
 use crate::replica::write::change::KeyPlan;
@@ -103,14 +105,15 @@ impl<W> Replica<W> {
         // Read everything before the first key is changed, because a read may fail.
         let mut known = Vec::with_capacity(made.len());
         for ((key, change), record) in write.keys.iter().zip(&made).zip(records) {
-            let at = (write.vnode, key.bucket, &key.key[..]);
+            let at = KeyRef::new(write.vnode, key.bucket, &key.key);
             known.push((record, self.already_removed(at, &change.record)?));
         }
         let mut changes = Uncommitted::default();
         let mut written = Vec::with_capacity(made.len());
-        for ((key, change), known) in write.keys.iter().zip(made).zip(known) {
-            let at = (write.vnode, key.bucket, &key.key[..]);
-            let merged = self.merge_record(at, known, &change.record, source, &mut changes)?;
+        for ((key, change), (record, removed)) in write.keys.iter().zip(made).zip(known) {
+            let at = KeyRef::new(write.vnode, key.bucket, &key.key);
+            let merged =
+                self.merge_record(at, record, &removed, &change.record, source, &mut changes)?;
             written.push(self.written(write.vnode, key, change, merged.record));
         }
         Ok((self.commit_merged(write.vnode, changes, source), written))

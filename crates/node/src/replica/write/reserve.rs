@@ -14,9 +14,10 @@ use quorate_causal::{Record, Sibling};
 use quorate_protocol::{BucketId, KeyRecord, Merge, Refusal, VnodeId, reserve_floor};
 
 use crate::host_stats::Full;
+use crate::replica::Replica;
 use crate::replica::merkle::sums::is_own_bucket;
+use crate::replica::rows::{KeyRef, decode};
 use crate::replica::write::merge::{Source, Uncommitted};
-use crate::replica::{Replica, decode};
 
 /// An estimate of the other rows that are written with a record, in bytes.
 const RECORD_OVERHEAD_BYTES: usize = 128;
@@ -91,7 +92,7 @@ impl<W> Replica<W> {
     /// Refuses if a merge may not store this record, which has a new value.
     pub(super) fn take_room(
         &mut self,
-        (vnode, bucket, key): (VnodeId, BucketId, &[u8]),
+        KeyRef { vnode, bucket, key }: KeyRef<'_>,
         record: &Record,
         source: Source,
     ) -> Result<(), Refusal> {
@@ -132,7 +133,7 @@ impl<W> Replica<W> {
         vnode: VnodeId,
         theirs: &KeyRecord,
     ) -> Result<Record, Refusal> {
-        let at = (vnode, theirs.bucket, &theirs.key[..]);
+        let at = KeyRef::new(vnode, theirs.bucket, &theirs.key);
         let (incoming, mut nothing) = (decode(&theirs.record)?, Uncommitted::default());
         let merged = self.load_and_merge(at, &incoming, Source::DryRun, &mut nothing)?;
         Ok(merged.record)

@@ -5,14 +5,15 @@
 //! and page. So a write rewrites only one small row. The leaves of Merkle trees and the rows of the
 //! tombstone index also begin with partition and replica set.
 
-use bytes::Bytes;
 use quorate_causal::{Actor, PageId};
 use quorate_merkle::{Range, position};
 use quorate_protocol::{BucketId, VnodeId};
 use quorate_ring::{NodeId, Partition, ReplicaSetId};
 
+use crate::replica::rows::{Bounds, DotKind, KeyRef, end_of};
+
 /// The storage key of a record.
-pub(crate) fn record(vnode: VnodeId, bucket: BucketId, key: &[u8]) -> Vec<u8> {
+pub(super) fn record(KeyRef { vnode, bucket, key }: KeyRef<'_>) -> Vec<u8> {
     let mut out = Vec::with_capacity(2 + 16 + key.len());
     out.extend_from_slice(&vnode.partition.0.to_be_bytes());
     out.extend_from_slice(&bucket.0);
@@ -21,7 +22,7 @@ pub(crate) fn record(vnode: VnodeId, bucket: BucketId, key: &[u8]) -> Vec<u8> {
 }
 
 /// Splits the storage key of a record into partition, bucket and key.
-pub(crate) fn of_record(record: &[u8]) -> Option<(Partition, BucketId, &[u8])> {
+pub(super) fn of_record(record: &[u8]) -> Option<(Partition, BucketId, &[u8])> {
     let (partition, rest) = record.split_first_chunk()?;
     let (bucket, key) = rest.split_first_chunk()?;
     Some((
@@ -31,19 +32,13 @@ pub(crate) fn of_record(record: &[u8]) -> Option<(Partition, BucketId, &[u8])> {
     ))
 }
 
-/// The two sets of dots that a vnode stores.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum DotKind {
-    Clock,
-    Adopted,
-}
-
 const CLOCK: u8 = b'c';
 const ADOPTED: u8 = b'a';
 
 /// The key of the row for a page of dots. Level 1 has only the first page of each actor, which then
 /// contains all its counters.
-pub(crate) fn dots_page(vnode: VnodeId, kind: DotKind, (actor, start): PageId) -> Vec<u8> {
+pub(super) fn dots_page(vnode: VnodeId, kind: DotKind, page: PageId) -> Vec<u8> {
+    let (actor, start) = page;
     let mut out = vnode_prefix(vnode);
     out.extend_from_slice(&actor.0.to_be_bytes());
     match kind {
@@ -59,7 +54,7 @@ pub(crate) fn dots_page(vnode: VnodeId, kind: DotKind, (actor, start): PageId) -
 
 /// The prefix of the rows of a vnode: its dot clock, its Merkle tree and its tombstone index. Its
 /// records have other keys, without the replica set (see `record`).
-pub(crate) fn vnode_prefix(vnode: VnodeId) -> Vec<u8> {
+pub(super) fn vnode_prefix(vnode: VnodeId) -> Vec<u8> {
     let mut out = Vec::with_capacity(2 + 8 + 16);
     out.extend_from_slice(&vnode.partition.0.to_be_bytes());
     out.extend_from_slice(&vnode.set.0.to_be_bytes());
@@ -67,7 +62,7 @@ pub(crate) fn vnode_prefix(vnode: VnodeId) -> Vec<u8> {
 }
 
 /// Parses the key of a page of dots. Returns `None` if it is not one.
-pub(crate) fn of_dots_page(key: &[u8]) -> Option<(DotKind, PageId)> {
+pub(super) fn of_dots_page(key: &[u8]) -> Option<(DotKind, PageId)> {
     let (actor, rest) = key.get(VNODE_BYTES..)?.split_first_chunk()?;
     let start = |bytes: &[u8]| Some(u64::from_be_bytes(bytes.try_into().ok()?));
     let (kind, start) = match rest {
@@ -82,7 +77,7 @@ pub(crate) fn of_dots_page(key: &[u8]) -> Option<(DotKind, PageId)> {
 
 /// The key of a record's leaf in the Merkle tree. It begins with the leaf's position, so that a
 /// range of positions is one range to read.
-pub(crate) fn leaf(vnode: VnodeId, position: u64, bucket: BucketId, key: &[u8]) -> Vec<u8> {
+pub(super) fn leaf(KeyRef { vnode, bucket, key }: KeyRef<'_>, position: u64) -> Vec<u8> {
     let mut out = leaves_from(vnode, position);
     out.extend_from_slice(&bucket.0);
     out.extend_from_slice(key);
@@ -98,41 +93,43 @@ fn leaves_from(vnode: VnodeId, position: u64) -> Vec<u8> {
 }
 
 /// The lower and the upper bound for the keys of the leaves in a range of positions.
-pub(crate) fn leaves_in(vnode: VnodeId, range: Range) -> (Vec<u8>, Option<Vec<u8>>) {
-    let end = match range.last().checked_add(1) {
+pub(super) fn leaves_in(vnode: VnodeId, range: Range) -> Bounds {
+    let to = match range.last().checked_add(1) {
         Some(next) => Some(leaves_from(vnode, next)),
         None => end_of(&vnode_prefix(vnode)),
     };
-    (leaves_from(vnode, range.first()), end)
+    let from = leaves_from(vnode, range.first());
+    Bounds { from, to }
 }
 
-/// Splits a leaf's key into position, bucket and key.
-pub(crate) fn of_leaf(leaf: &[u8]) -> Option<(u64, BucketId, &[u8])> {
+/// Splits a leaf's key into the key of its record and its position.
+pub(super) fn of_leaf(leaf: &[u8]) -> Option<(KeyRef<'_>, u64)> {
     let (position, rest) = leaf.get(VNODE_BYTES..)?.split_first_chunk()?;
     let (bucket, key) = rest.split_first_chunk()?;
-    Some((u64::from_be_bytes(*position), BucketId(*bucket), key))
+    let at = KeyRef::new(vnode_of(leaf)?, BucketId(*bucket), key);
+    Some((at, u64::from_be_bytes(*position)))
 }
 
 /// The key of the row in the tombstone index for a record with tombstones to garbage-collect. The
 /// row contains a mark of garbage collection (see `gc::tombstone_gc`), or nothing.
-pub(crate) fn tombstones(vnode: VnodeId, bucket: BucketId, key: &[u8]) -> Vec<u8> {
+pub(super) fn tombstones(KeyRef { vnode, bucket, key }: KeyRef<'_>) -> Vec<u8> {
     let mut out = vnode_prefix(vnode);
     out.extend_from_slice(&bucket.0);
     out.extend_from_slice(key);
     out
 }
 
-/// Splits the key of such a row into bucket and key.
-pub(crate) fn of_tombstones(row: &[u8]) -> Option<(BucketId, &[u8])> {
+/// Parses the key of such a row.
+pub(super) fn of_tombstones(row: &[u8]) -> Option<KeyRef<'_>> {
     let (bucket, key) = row.get(VNODE_BYTES..)?.split_first_chunk()?;
-    Some((BucketId(*bucket), key))
+    Some(KeyRef::new(vnode_of(row)?, BucketId(*bucket), key))
 }
 
 /// The length of the prefix that names a vnode, in bytes.
 const VNODE_BYTES: usize = 2 + 8;
 
 /// The vnode of a row whose key begins with one.
-pub(crate) fn vnode_of(row: &[u8]) -> Option<VnodeId> {
+pub(super) fn vnode_of(row: &[u8]) -> Option<VnodeId> {
     let (partition, rest) = row.split_first_chunk()?;
     let (set, _) = rest.split_first_chunk()?;
     Some(VnodeId {
@@ -142,96 +139,101 @@ pub(crate) fn vnode_of(row: &[u8]) -> Option<VnodeId> {
 }
 
 /// The row that stores what this node knows about layouts.
-pub(crate) const LAYOUTS: &[u8] = b"layouts";
+pub(super) const LAYOUTS: &[u8] = b"layouts";
 
 /// The row that stores what this node has promised and accepted in the Paxos vote on the next
 /// layout.
-pub(crate) const PROMISE: &[u8] = b"promise";
+pub(super) const PROMISE: &[u8] = b"promise";
 
 /// The prefix of the rows that store the layouts that this node has used.
-pub(crate) const HISTORY: &[u8] = b"past-layout/";
+pub(super) const HISTORY: &[u8] = b"past-layout/";
 
 /// The key of the row for one of these layouts. The rows are in the order of versions.
-pub(crate) fn history(version: u64) -> Vec<u8> {
+pub(super) fn history(version: u64) -> Vec<u8> {
     [HISTORY, &version.to_be_bytes()].concat()
 }
 
 /// The row that names the majority of nodes that contradicts this node's wall clock. Each id has
 /// eight bytes.
-pub(crate) const OUTVOTED_BY: &[u8] = b"outvoted-by";
+pub(super) const OUTVOTED_BY: &[u8] = b"outvoted-by";
 
 /// The row that holds the number of the last commit.
-pub(crate) const COMMITS: &[u8] = b"commits";
+pub(super) const COMMITS: &[u8] = b"commits";
 
 /// The row that stores how often this node has found that it had lost state.
-pub(crate) const LOSSES: &[u8] = b"losses";
+pub(super) const LOSSES: &[u8] = b"losses";
 
 /// The row that says that this node has compared its bucket table with those of other nodes. It
 /// holds the number of [`LOSSES`] at that time.
-pub(crate) const TABLE_COMPARED: &[u8] = b"table-compared";
+pub(super) const TABLE_COMPARED: &[u8] = b"table-compared";
 
 /// The prefix of the rows that name the vnodes that may lack data.
-pub(crate) const INCOMPLETE: &[u8] = b"incomplete/";
+pub(super) const INCOMPLETE: &[u8] = b"incomplete/";
 
 /// The key of the row for one vnode.
-pub(crate) fn incomplete(vnode: VnodeId) -> Vec<u8> {
+pub(super) fn incomplete(vnode: VnodeId) -> Vec<u8> {
     [INCOMPLETE, &vnode_prefix(vnode)].concat()
 }
 
 /// The prefix of the rows that store how far the streams to vnodes have come.
-pub(crate) const STREAM: &[u8] = b"stream/";
+pub(super) const STREAM: &[u8] = b"stream/";
 
 /// The key of the row for one vnode.
-pub(crate) fn stream(vnode: VnodeId) -> Vec<u8> {
+pub(super) fn stream(vnode: VnodeId) -> Vec<u8> {
     [STREAM, &vnode_prefix(vnode)].concat()
 }
 
 /// The row that says that the stored sums of Merkle trees are valid. It exists only between a
 /// planned stop and the next start.
-pub(crate) const SUMS_NONCE: &[u8] = b"sums-stamp";
+pub(super) const SUMS_NONCE: &[u8] = b"sums-stamp";
 
 /// The prefix of the rows that store the sums of Merkle trees.
-pub(crate) const SUMS: &[u8] = b"sums/";
+pub(super) const SUMS: &[u8] = b"sums/";
 
 /// The key of the row for one vnode.
-pub(crate) fn sums(vnode: VnodeId) -> Vec<u8> {
+pub(super) fn sums(vnode: VnodeId) -> Vec<u8> {
     [SUMS, &vnode_prefix(vnode)].concat()
 }
 
 /// The prefix of the rows that store the last known commit numbers of other nodes.
-pub(crate) const WITNESS: &[u8] = b"witness/";
+pub(super) const WITNESS: &[u8] = b"witness/";
 
 /// The key of the row for one node.
-pub(crate) fn witness(node: NodeId) -> Vec<u8> {
+pub(super) fn witness(node: NodeId) -> Vec<u8> {
     [WITNESS, &node.0.to_be_bytes()].concat()
 }
 
 /// The prefix of the rows that name keys whose record is corrupt or lost.
-pub(crate) const CORRUPT: &[u8] = b"corrupt/";
+pub(super) const CORRUPT: &[u8] = b"corrupt/";
 
 /// The key of the row for one such key.
-pub(crate) fn corrupt(vnode: VnodeId, bucket: BucketId, key: &[u8]) -> Vec<u8> {
-    [CORRUPT, &tombstones(vnode, bucket, key)].concat()
+pub(super) fn corrupt(at: KeyRef<'_>) -> Vec<u8> {
+    [CORRUPT, &tombstones(at)].concat()
 }
 
 /// The prefix of the rows that store residual tombstones.
-pub(crate) const RESIDUAL_TOMBSTONES: &[u8] = b"residual-tombstones/";
+pub(super) const RESIDUAL_TOMBSTONES: &[u8] = b"residual-tombstones/";
 
-/// The key of the row for one key.
-pub(crate) fn residual_tombstones(vnode: VnodeId, bucket: BucketId, key: &[u8]) -> Vec<u8> {
-    [RESIDUAL_TOMBSTONES, &tombstones(vnode, bucket, key)].concat()
+/// The prefix of these rows for one vnode.
+pub(super) fn residual_tombstones_in(vnode: VnodeId) -> Vec<u8> {
+    [RESIDUAL_TOMBSTONES, &vnode_prefix(vnode)].concat()
 }
 
-/// The prefix of the purge markers of one bucket in one partition (see `replica::rows::lazy_purge`). Each
+/// The key of the row for one key.
+pub(super) fn residual_tombstones(at: KeyRef<'_>) -> Vec<u8> {
+    [RESIDUAL_TOMBSTONES, &tombstones(at)].concat()
+}
+
+/// The prefix of the purge markers of one bucket in one partition (see `lazy_purge`). Each
 /// overwritten key has a marker, so these keys consist of short hashes. A collision replaces or
 /// deletes a marker, and its tombstones are then collected once more.
-pub(crate) fn purge_markers(partition: Partition, bucket: BucketId) -> Vec<u8> {
+pub(super) fn purge_markers(partition: Partition, bucket: BucketId) -> Vec<u8> {
     let hash = blake3::hash(&bucket.0);
     [b"~", &partition.0.to_be_bytes()[..], &hash.as_bytes()[..4]].concat()
 }
 
 /// The key of the marker for one key.
-pub(crate) fn purge_marker(partition: Partition, bucket: BucketId, key: &[u8]) -> Vec<u8> {
+pub(super) fn purge_marker(partition: Partition, bucket: BucketId, key: &[u8]) -> Vec<u8> {
     let mut out = purge_markers(partition, bucket);
     out.extend_from_slice(&position(&bucket.0, key).to_be_bytes());
     out
@@ -239,59 +241,40 @@ pub(crate) fn purge_marker(partition: Partition, bucket: BucketId, key: &[u8]) -
 
 /// The key of a row in the expiry index. It consists of the expiry time, and the storage key of
 /// the record that has a value with this expiry time.
-pub(crate) fn expiry(expires_ms: u64, record: &[u8]) -> Vec<u8> {
+pub(super) fn expiry(expires_ms: u64, record: &[u8]) -> Vec<u8> {
     [&expires_ms.to_be_bytes()[..], record].concat()
 }
 
 /// The storage key of the record that such a row names.
-pub(crate) fn record_of_expiry(row: &[u8]) -> Option<&[u8]> {
+pub(super) fn record_of_expiry(row: &[u8]) -> Option<&[u8]> {
     row.get(8..)
 }
 
-/// The vnode of such a row. The value of the row is the replica set.
-pub(crate) fn vnode_of_expiry(row: &[u8], value: &[u8]) -> Option<VnodeId> {
-    let (partition, ..) = of_record(record_of_expiry(row)?)?;
-    let set = ReplicaSetId(u64::from_be_bytes(value.try_into().ok()?));
-    Some(VnodeId { partition, set })
-}
-
-/// The smallest key that is greater than all keys with this prefix. `None` if there is no such key.
-pub(crate) fn end_of(prefix: &[u8]) -> Option<Vec<u8>> {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if last < u8::MAX {
-            end.push(last + 1);
-            return Some(end);
-        }
-    }
-    None
-}
-
 /// The prefix of the rows of the bucket table, among this node's metadata.
-pub(crate) const BUCKETS: &[u8] = b"bucket/";
+pub(super) const BUCKETS: &[u8] = b"bucket/";
 
 /// The key of a bucket's row in the table.
-pub(crate) fn bucket(name: &str) -> Vec<u8> {
+pub(super) fn bucket(name: &str) -> Vec<u8> {
     [BUCKETS, name.as_bytes()].concat()
 }
 
 /// The prefix of the rows that name bucket generations. The records of earlier generations of these
 /// buckets are still to be deleted.
-pub(crate) const BUCKET_PURGE: &[u8] = b"purge/";
+pub(super) const BUCKET_PURGE: &[u8] = b"purge/";
 
 /// The key of the row for one such generation.
-pub(crate) fn bucket_purge(before: BucketId) -> Vec<u8> {
+pub(super) fn bucket_purge(before: BucketId) -> Vec<u8> {
     [BUCKET_PURGE, &before.0].concat()
 }
 
 /// The prefix of all hints for a target.
-pub(crate) fn hints_of(target: NodeId) -> Vec<u8> {
+pub(super) fn hints_of(target: NodeId) -> Vec<u8> {
     target.0.to_be_bytes().to_vec()
 }
 
 /// The key of a hint. It begins with the target, so the hints for one target are one range, in the
 /// order of partitions.
-pub(crate) fn hint(target: NodeId, vnode: VnodeId, bucket: BucketId, key: &[u8]) -> Vec<u8> {
+pub(super) fn hint(target: NodeId, KeyRef { vnode, bucket, key }: KeyRef<'_>) -> Vec<u8> {
     let mut out = Vec::with_capacity(8 + 2 + 8 + 16 + key.len());
     out.extend_from_slice(&target.0.to_be_bytes());
     out.extend_from_slice(&vnode.partition.0.to_be_bytes());
@@ -301,9 +284,15 @@ pub(crate) fn hint(target: NodeId, vnode: VnodeId, bucket: BucketId, key: &[u8])
     out
 }
 
+/// Splits the key of a hint into its target and the key of its record.
+pub(super) fn of_hint(row: &[u8]) -> Option<(NodeId, KeyRef<'_>)> {
+    let (target, rest) = row.split_first_chunk()?;
+    Some((NodeId(u64::from_be_bytes(*target)), of_tombstones(rest)?))
+}
+
 /// A lower bound for the keys of the hints of the next partition, for the same target. `hint` is
 /// the key of a hint, or any part of it that begins with the target.
-pub(crate) fn next_partition_of_hints(hint: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn next_partition_of_hints(hint: &[u8]) -> Option<Vec<u8>> {
     let mut partition = hint.to_vec();
     partition.resize(8 + 2, 0);
     end_of(&partition)
@@ -311,25 +300,22 @@ pub(crate) fn next_partition_of_hints(hint: &[u8]) -> Option<Vec<u8>> {
 
 /// The prefix of the rows that store how many hints there are for each target, and how many bytes
 /// they have.
-pub(crate) const HINTS_HELD: &[u8] = b"hints/";
+pub(super) const HINTS_HELD: &[u8] = b"hints/";
 
 /// The key of the row for one target.
-pub(crate) fn hints_held(target: NodeId) -> Vec<u8> {
+pub(super) fn hints_held(target: NodeId) -> Vec<u8> {
     [HINTS_HELD, &target.0.to_be_bytes()].concat()
 }
 
 /// The prefix of all records of a partition.
-pub(crate) fn records_in(partition: Partition) -> Vec<u8> {
+pub(super) fn records_in(partition: Partition) -> Vec<u8> {
     partition.0.to_be_bytes().to_vec()
 }
 
 /// The prefix of all records of one bucket generation in one partition.
-pub(crate) fn records_of(partition: Partition, bucket: BucketId) -> Vec<u8> {
+pub(super) fn records_of(partition: Partition, bucket: BucketId) -> Vec<u8> {
     let mut out = Vec::with_capacity(2 + 16);
     out.extend_from_slice(&partition.0.to_be_bytes());
     out.extend_from_slice(&bucket.0);
     out
 }
-
-/// One key of one vnode.
-pub(crate) type KeyAt = (VnodeId, BucketId, Bytes);

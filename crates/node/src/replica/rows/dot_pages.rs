@@ -1,0 +1,78 @@
+//! The rows of the dots of a vnode. Each has one page of its clock, or of its adopted dots.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use quorate_causal::PageId;
+use quorate_protocol::VnodeId;
+use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
+
+use crate::replica::rows::{Bounds, DotKind, after_corrupt, keys, malformed, prefetch};
+
+/// A row that cannot be read or decoded.
+#[derive(Debug)]
+pub(crate) struct CorruptPage {
+    row: Bytes,
+    reason: String,
+}
+
+impl CorruptPage {
+    pub(crate) fn error(&self) -> StorageError {
+        malformed(Family::Vnodes, &self.row, &self.reason)
+    }
+
+    pub(crate) fn delete(self, batch: &mut Batch) {
+        batch.delete(Family::Vnodes, self.row);
+    }
+}
+
+/// Passes each readable page of a vnode to `load_page`, which returns whether the page is valid.
+/// Returns the other rows.
+pub(crate) fn load(
+    storage: &dyn Storage,
+    vnode: VnodeId,
+    mut load_page: impl FnMut(DotKind, PageId, &[u8]) -> bool,
+) -> Result<Vec<CorruptPage>, StorageError> {
+    let Bounds { from, to } = Bounds::of_prefix(keys::vnode_prefix(vnode));
+    let (mut corrupt, mut rest) = (Vec::new(), Some(from));
+    while let Some(from) = rest.take() {
+        let visited = storage.visit(Family::Vnodes, &from, to.as_deref(), &mut |row, page| {
+            if !keys::of_dots_page(row).is_some_and(|(kind, id)| load_page(kind, id, page)) {
+                corrupt.push(CorruptPage {
+                    row: Bytes::copy_from_slice(row),
+                    reason: "not a row of a vnode".to_owned(),
+                });
+            }
+            ControlFlow::Continue(())
+        });
+        match visited {
+            Err(StorageError::Corrupt { key, reason, .. }) => {
+                rest = after_corrupt(&from, &key);
+                corrupt.push(CorruptPage { row: key, reason });
+            }
+            visited => visited?,
+        }
+    }
+    Ok(corrupt)
+}
+
+/// Stores a page, or deletes it if it is `None`.
+pub(crate) fn put(
+    vnode: VnodeId,
+    kind: DotKind,
+    id: PageId,
+    page: Option<&[u8]>,
+    batch: &mut Batch,
+) {
+    let row = keys::dots_page(vnode, kind, id);
+    match page {
+        Some(page) => batch.put(Family::Vnodes, row, Bytes::copy_from_slice(page)),
+        None => batch.delete(Family::Vnodes, row),
+    }
+}
+
+/// The first `count` pages of a vnode.
+pub(crate) fn wanted(vnode: VnodeId, count: usize) -> Wanted {
+    let bounds = Bounds::of_prefix(keys::vnode_prefix(vnode));
+    prefetch::first_rows(Family::Vnodes, bounds, count)
+}

@@ -1,0 +1,175 @@
+//! The rows of hints, and the rows with their number and size for each target.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use quorate_protocol::{BucketId, Refusal, VnodeId};
+use quorate_ring::NodeId;
+use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
+
+use crate::replica::rows::{
+    Bounds, KeyRef, keys, malformed, meta, prefetch, skip_corrupt, unreadable,
+};
+use crate::replica::units::cost;
+use crate::small_map::SmallMap;
+
+/// The number and size of the hints for one target.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Held {
+    /// The number of hints, one for each key.
+    pub(crate) count: u64,
+    /// Their size in bytes, keys and records together.
+    pub(crate) bytes: u64,
+}
+
+/// One hint as it is stored.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Hint {
+    /// The key of its row.
+    pub(crate) row: Bytes,
+    /// The record to be handed over, encoded.
+    pub(crate) record: Bytes,
+}
+
+/// The parts of the key of a hint's row.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct HintKey {
+    pub(crate) target: NodeId,
+    pub(crate) vnode: VnodeId,
+    pub(crate) bucket: BucketId,
+    pub(crate) key: Bytes,
+}
+
+impl HintKey {
+    /// Parses the key of a row. Returns `None` if it is not the key of a hint.
+    pub(crate) fn parse(row: &[u8]) -> Option<Self> {
+        let (target, at) = keys::of_hint(row)?;
+        let (vnode, bucket, key) = at.owned();
+        Some(HintKey {
+            target,
+            vnode,
+            bucket,
+            key,
+        })
+    }
+}
+
+/// The key of the row with the hint of a key for a target.
+pub(crate) fn row_of(target: NodeId, at: KeyRef<'_>) -> Bytes {
+    keys::hint(target, at).into()
+}
+
+/// The encoded record in a row.
+pub(crate) fn get(storage: &dyn Storage, row: &[u8]) -> Result<Option<Bytes>, Refusal> {
+    storage.get(Family::Hints, row).map_err(|e| unreadable(&e))
+}
+
+/// Stores a hint. `held` are the hints for its target afterwards.
+pub(crate) fn put(target: NodeId, hint: Hint, held: Held, batch: &mut Batch) {
+    batch.put(Family::Hints, hint.row, hint.record);
+    put_held(target, held, batch);
+}
+
+/// Deletes a hint. Call [`put_held`] for its target next.
+pub(crate) fn delete(row: Bytes, batch: &mut Batch) {
+    batch.delete(Family::Hints, row);
+}
+
+/// Stores the number and size of the hints for a target.
+pub(crate) fn put_held(target: NodeId, held: Held, batch: &mut Batch) {
+    let row = keys::hints_held(target);
+    if held.count > 0 {
+        let number = (u128::from(held.count) << 64) | u128::from(held.bytes);
+        batch.put(Family::Meta, row, number.to_be_bytes().to_vec());
+    } else {
+        batch.delete(Family::Meta, row);
+    }
+}
+
+/// Loads the number and size of the hints for each target.
+pub(crate) fn load_held(storage: &dyn Storage) -> Result<SmallMap<NodeId, Held>, StorageError> {
+    let (mut held, mut corrupt) = (SmallMap::new(), None);
+    meta::visit_prefix(storage, keys::HINTS_HELD, |target, row| {
+        let number: Result<[u8; 16], _> = row.try_into();
+        match (<[u8; 8]>::try_from(target), number.map(u128::from_be_bytes)) {
+            (Ok(target), Ok(number)) => {
+                let held_for = Held {
+                    count: (number >> 64) as u64,
+                    bytes: number as u64,
+                };
+                held.insert(NodeId(u64::from_be_bytes(target)), held_for);
+            }
+            _ => corrupt = Some([keys::HINTS_HELD, target].concat()),
+        }
+    })?;
+    match corrupt {
+        None => Ok(held),
+        Some(row) => Err(malformed(Family::Meta, &row, "not a count of hints")),
+    }
+}
+
+/// The next hints for `target`, beginning at the row `from`. Returns at most `count` hints, and
+/// stops after the hint that exceeds `bytes` bytes. Also returns where to continue, if there are
+/// more.
+///
+/// A corrupt hint is skipped and kept, because its data may become readable again. If a whole block
+/// of the disk is corrupt, this also skips the later hints of the same partition.
+pub(crate) fn page(
+    storage: &dyn Storage,
+    target: NodeId,
+    from: Option<&[u8]>,
+    count: usize,
+    bytes: usize,
+) -> Result<(Vec<Hint>, Option<Vec<u8>>), StorageError> {
+    let Bounds { from, to } = Bounds::of_prefix(keys::hints_of(target)).resumed_at(from);
+    let (mut found, mut size, mut next) = (Vec::new(), 0, None);
+    let visited = storage.visit(Family::Hints, &from, to.as_deref(), &mut |row, record| {
+        size += row.len() + record.len();
+        found.push(Hint {
+            row: Bytes::copy_from_slice(row),
+            record: Bytes::copy_from_slice(record),
+        });
+        if found.len() < count && size < bytes {
+            return ControlFlow::Continue(());
+        }
+        next = Some([row, &[0]].concat());
+        ControlFlow::Break(())
+    });
+    match skip_corrupt(visited, &from) {
+        Ok(None) => {}
+        Ok(Some((_, after))) => next = Some(after),
+        Err(error) if error.is_transient() => return Err(error),
+        Err(_) => next = keys::next_partition_of_hints(&from),
+    }
+    Ok((found, next))
+}
+
+/// What [`page`] reads.
+pub(crate) fn wanted_hints(
+    target: NodeId,
+    from: Option<&[u8]>,
+    count: usize,
+    bytes: usize,
+) -> Wanted {
+    let bounds = Bounds::of_prefix(keys::hints_of(target)).resumed_at(from);
+    let mut size = 0;
+    prefetch::range(Family::Hints, bounds, count, move |row, record, _| {
+        size += row.len() + record.len();
+        if size < bytes { 1 } else { count }
+    })
+}
+
+/// Visits the rows and records of the hints for all targets, from a position on.
+pub(crate) fn visit_all(
+    storage: &dyn Storage,
+    from: &[u8],
+    mut visitor: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+) -> Result<(), StorageError> {
+    storage.visit(Family::Hints, from, None, &mut visitor)
+}
+
+/// What [`visit_all`] reads in `units` units.
+pub(crate) fn wanted_of_all(from: Vec<u8>, units: usize) -> Wanted {
+    let bounds = Bounds { from, to: None };
+    prefetch::range(Family::Hints, bounds, units, |_, record, _| cost(record))
+}

@@ -1,0 +1,306 @@
+//! The rows with the state of the node itself: its layouts, its bucket table, its commit numbers,
+//! and a few facts about each vnode.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_protocol::{BucketEntry, BucketId, LiveLayouts, PastLayout, Promise, VnodeId};
+use quorate_ring::NodeId;
+use quorate_storage::{Batch, Family, Storage, StorageError};
+
+use crate::replica::rows::{KeyRef, end_of, keys, malformed};
+use crate::small_map::SmallMap;
+
+/// The number of rows that [`visit_prefix`] reads at a time.
+const PAGE: usize = 1024;
+
+// ---- Layouts ----
+
+/// What this node knows about layouts. `None` at its first start.
+///
+/// # Errors
+/// A sentence, if the row cannot be read or decoded.
+pub(crate) fn layouts(storage: &dyn Storage) -> Result<Option<LiveLayouts>, String> {
+    let row = storage.get(Family::Meta, keys::LAYOUTS);
+    let row = row.map_err(|e| e.to_string())?;
+    row.map(|row| LiveLayouts::decode(&row)).transpose()
+}
+
+pub(crate) fn put_layouts(layouts: &LiveLayouts, batch: &mut Batch) {
+    batch.put(Family::Meta, keys::LAYOUTS, layouts.encode());
+}
+
+/// What this node has promised and accepted in the Paxos vote on the next layout.
+///
+/// # Errors
+/// A sentence, if the row cannot be read or decoded.
+pub(crate) fn promise(storage: &dyn Storage) -> Result<Option<Promise>, String> {
+    let row = storage.get(Family::Meta, keys::PROMISE);
+    let row = row.map_err(|e| e.to_string())?;
+    row.map(|row| Promise::decode(&row)).transpose()
+}
+
+pub(crate) fn put_promise(promise: &Promise, batch: &mut Batch) {
+    batch.put(Family::Meta, keys::PROMISE, promise.encode());
+}
+
+pub(crate) fn delete_promise(batch: &mut Batch) {
+    batch.delete(Family::Meta, keys::PROMISE);
+}
+
+/// The layouts that this node has used, in the order of their versions. Malformed rows are skipped.
+pub(crate) fn past_layouts(storage: &dyn Storage) -> Result<Vec<PastLayout>, StorageError> {
+    let mut history = Vec::new();
+    visit_prefix(storage, keys::HISTORY, |_, row| {
+        history.extend(PastLayout::decode(row));
+    })?;
+    Ok(history)
+}
+
+pub(crate) fn has_past_layout(storage: &dyn Storage, version: u64) -> Result<bool, StorageError> {
+    let row = storage.get(Family::Meta, &keys::history(version))?;
+    Ok(row.is_some())
+}
+
+pub(crate) fn put_past_layout(past: &PastLayout, batch: &mut Batch) {
+    batch.put(Family::Meta, keys::history(past.version), past.encode());
+}
+
+pub(crate) fn delete_past_layout(version: u64, batch: &mut Batch) {
+    batch.delete(Family::Meta, keys::history(version));
+}
+
+// ---- Buckets ----
+
+/// The entries of the bucket table.
+///
+/// # Errors
+/// A sentence, if a row cannot be read or decoded.
+pub(crate) fn buckets(storage: &dyn Storage) -> Result<Vec<BucketEntry>, String> {
+    let mut entries = Vec::new();
+    let visited = visit_prefix(storage, keys::BUCKETS, |_, row| {
+        entries.push(BucketEntry::decode(row));
+    });
+    visited.map_err(|e| e.to_string())?;
+    entries.into_iter().collect()
+}
+
+pub(crate) fn put_bucket(entry: &BucketEntry, batch: &mut Batch) {
+    batch.put(Family::Meta, keys::bucket(&entry.name), entry.encode());
+}
+
+/// The bucket generations whose earlier generations are still to be deleted.
+pub(crate) fn bucket_purges(storage: &dyn Storage) -> Result<Vec<BucketId>, StorageError> {
+    let mut found = Vec::new();
+    visit_prefix(storage, keys::BUCKET_PURGE, |key, _| {
+        found.extend(<[u8; 16]>::try_from(key).map(BucketId));
+    })?;
+    Ok(found)
+}
+
+pub(crate) fn put_bucket_purge(before: BucketId, batch: &mut Batch) {
+    batch.put(Family::Meta, keys::bucket_purge(before), Bytes::new());
+}
+
+pub(crate) fn delete_bucket_purge(before: BucketId, batch: &mut Batch) {
+    batch.delete(Family::Meta, keys::bucket_purge(before));
+}
+
+/// How often this node had lost state when it last compared its bucket table with those of other
+/// nodes. `None` if it never has. A malformed row only calls for a new comparison.
+pub(crate) fn table_compared(storage: &dyn Storage) -> Result<Option<u64>, StorageError> {
+    let row = storage.get(Family::Meta, keys::TABLE_COMPARED)?;
+    let losses = row.and_then(|row| row[..].try_into().ok());
+    Ok(losses.map(u64::from_be_bytes))
+}
+
+pub(crate) fn put_table_compared(losses: u64, batch: &mut Batch) {
+    put_number(keys::TABLE_COMPARED, losses, batch);
+}
+
+// ---- Wall clocks ----
+
+/// The majority of nodes that contradicts this node's wall clock. Empty if there is none.
+pub(crate) fn outvoted_by(storage: &dyn Storage) -> Result<BTreeSet<NodeId>, StorageError> {
+    let row = storage.get(Family::Meta, keys::OUTVOTED_BY)?;
+    let row = row.unwrap_or_default();
+    let nodes = row.as_chunks().0.iter();
+    Ok(nodes.map(|id| NodeId(u64::from_be_bytes(*id))).collect())
+}
+
+pub(crate) fn put_outvoted_by(majority: &BTreeSet<NodeId>, batch: &mut Batch) {
+    let row = Vec::from_iter(majority.iter().flat_map(|node| node.0.to_be_bytes()));
+    batch.put(Family::Meta, keys::OUTVOTED_BY, row);
+}
+
+// ---- Commit numbers ----
+
+/// What this node remembers of another node's commits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct PeerCommits {
+    /// Identifies the latest known start of the other node.
+    pub(crate) open: u128,
+    /// The highest commit number from any earlier start.
+    pub(crate) before: u64,
+    /// The highest commit number since the start that `open` identifies.
+    pub(crate) number: u64,
+}
+
+impl PeerCommits {
+    fn encode(self) -> Vec<u8> {
+        let mut out = self.open.to_be_bytes().to_vec();
+        out.extend_from_slice(&self.before.to_be_bytes());
+        out.extend_from_slice(&self.number.to_be_bytes());
+        out
+    }
+
+    fn decode(bytes: &[u8]) -> Option<PeerCommits> {
+        let (open, rest) = bytes.split_first_chunk()?;
+        let (before, rest) = rest.split_first_chunk()?;
+        Some(PeerCommits {
+            open: u128::from_be_bytes(*open),
+            before: u64::from_be_bytes(*before),
+            number: u64::from_be_bytes(rest.try_into().ok()?),
+        })
+    }
+}
+
+/// The number of the last commit.
+pub(crate) fn last_commit(storage: &dyn Storage) -> Result<u64, StorageError> {
+    number(storage, keys::COMMITS)
+}
+
+pub(crate) fn put_last_commit(number: u64, batch: &mut Batch) {
+    put_number(keys::COMMITS, number, batch);
+}
+
+/// How often this node has found that it had lost state.
+pub(crate) fn losses(storage: &dyn Storage) -> Result<u64, StorageError> {
+    number(storage, keys::LOSSES)
+}
+
+pub(crate) fn put_losses(losses: u64, batch: &mut Batch) {
+    put_number(keys::LOSSES, losses, batch);
+}
+
+/// What this node remembers of the commits of each other node.
+pub(crate) fn peer_commits(
+    storage: &dyn Storage,
+) -> Result<SmallMap<NodeId, PeerCommits>, StorageError> {
+    let (mut all, end) = (SmallMap::new(), end_of(keys::WITNESS));
+    for (key, row) in storage.scan(Family::Meta, keys::WITNESS, end.as_deref(), usize::MAX)? {
+        let node = key[keys::WITNESS.len()..].try_into().ok();
+        let (Some(node), Some(told)) = (node, PeerCommits::decode(&row)) else {
+            return Err(malformed(Family::Meta, &key, NOT_ABOUT_COMMITS));
+        };
+        all.insert(NodeId(u64::from_be_bytes(node)), told);
+    }
+    Ok(all)
+}
+
+pub(crate) fn put_peer_commits(node: NodeId, commits: PeerCommits, batch: &mut Batch) {
+    batch.put(Family::Meta, keys::witness(node), commits.encode());
+}
+
+const NOT_ABOUT_COMMITS: &str = "not a valid row about commits or losses";
+
+/// The number in a row, or 0 if there is no row.
+fn number(storage: &dyn Storage, key: &[u8]) -> Result<u64, StorageError> {
+    let Some(row) = storage.get(Family::Meta, key)? else {
+        return Ok(0);
+    };
+    let bytes = <[u8; 8]>::try_from(&row[..]);
+    let bytes = bytes.map_err(|_| malformed(Family::Meta, key, NOT_ABOUT_COMMITS))?;
+    Ok(u64::from_be_bytes(bytes))
+}
+
+fn put_number(key: &'static [u8], number: u64, batch: &mut Batch) {
+    batch.put(Family::Meta, key, number.to_be_bytes().to_vec());
+}
+
+// ---- Vnodes ----
+
+/// The vnodes that may lack data.
+pub(crate) fn incomplete_vnodes(storage: &dyn Storage) -> Result<Vec<VnodeId>, StorageError> {
+    let end = end_of(keys::INCOMPLETE);
+    let rows = storage.scan(Family::Meta, keys::INCOMPLETE, end.as_deref(), usize::MAX)?;
+    let vnodes = rows.into_iter().map(|(key, _)| {
+        let vnode = keys::vnode_of(&key[keys::INCOMPLETE.len()..]);
+        vnode.ok_or_else(|| malformed(Family::Meta, &key, "not the mark of an incomplete vnode"))
+    });
+    vnodes.collect()
+}
+
+pub(crate) fn put_incomplete(vnode: VnodeId, batch: &mut Batch) {
+    batch.put(Family::Meta, keys::incomplete(vnode), Bytes::new());
+}
+
+pub(crate) fn delete_incomplete(vnode: VnodeId, batch: &mut Batch) {
+    batch.delete(Family::Meta, keys::incomplete(vnode));
+}
+
+/// The storage key at which an interrupted stream to a vnode continues.
+pub(crate) fn stream_position(
+    storage: &dyn Storage,
+    vnode: VnodeId,
+) -> Result<Option<Bytes>, StorageError> {
+    storage.get(Family::Meta, &keys::stream(vnode))
+}
+
+/// Stores that the stream to a vnode continues after the record of the key `last`.
+pub(crate) fn put_stream_position(last: KeyRef<'_>, batch: &mut Batch) {
+    let next = [keys::record(last), vec![0]].concat();
+    batch.put(Family::Meta, keys::stream(last.vnode), next);
+}
+
+pub(crate) fn delete_stream_position(vnode: VnodeId, batch: &mut Batch) {
+    batch.delete(Family::Meta, keys::stream(vnode));
+}
+
+/// The nonce of the stored sums of Merkle trees. It exists only between a planned stop and the next
+/// start.
+pub(crate) fn sums_nonce(storage: &dyn Storage) -> Result<Option<Bytes>, StorageError> {
+    storage.get(Family::Meta, keys::SUMS_NONCE)
+}
+
+pub(crate) fn put_sums_nonce(nonce: &[u8], batch: &mut Batch) {
+    batch.put(Family::Meta, keys::SUMS_NONCE, nonce.to_vec());
+}
+
+pub(crate) fn delete_sums_nonce(batch: &mut Batch) {
+    batch.delete(Family::Meta, keys::SUMS_NONCE);
+}
+
+/// The encoded sums of a vnode. `None` if they cannot be read, or were stored with another nonce.
+pub(crate) fn sums(storage: &dyn Storage, vnode: VnodeId, nonce: &[u8]) -> Option<Bytes> {
+    let row = storage.get(Family::Meta, &keys::sums(vnode)).ok()??;
+    row.starts_with(nonce).then(|| row.slice(nonce.len()..))
+}
+
+pub(crate) fn put_sums(vnode: VnodeId, nonce: &[u8], sums: &[u8], batch: &mut Batch) {
+    batch.put(Family::Meta, keys::sums(vnode), [nonce, sums].concat());
+}
+
+/// Calls `visit` for every row whose key begins with `prefix`. The key is passed without the
+/// prefix.
+pub(super) fn visit_prefix(
+    storage: &dyn Storage,
+    prefix: &[u8],
+    mut visit: impl FnMut(&[u8], &[u8]),
+) -> Result<(), StorageError> {
+    let end = end_of(prefix);
+    let mut from = prefix.to_vec();
+    loop {
+        let page = storage.scan(Family::Meta, &from, end.as_deref(), PAGE)?;
+        for (key, row) in &page {
+            visit(&key[prefix.len()..], row);
+        }
+        match page.last() {
+            Some((last, _)) if page.len() == PAGE => {
+                from = last.to_vec();
+                from.push(0);
+            }
+            _ => return Ok(()),
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The rows that belong to a vnode besides its records: finds and deletes them after a rebalance.
+
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use quorate_protocol::VnodeId;
+use quorate_storage::{Batch, Family, Storage, StorageError, Wanted};
+
+use crate::replica::rows::{Bounds, end_of, keys, prefetch, skip_corrupt};
+use crate::replica::units::REMOVAL_UNITS;
+
+/// The vnodes that have rows. This takes three seeks for each vnode.
+pub(crate) fn stored_vnodes(storage: &dyn Storage) -> Result<BTreeSet<VnodeId>, StorageError> {
+    let mut all = BTreeSet::new();
+    for family in [Family::Vnodes, Family::Trees, Family::Tombstones] {
+        let mut from = Some(Vec::new());
+        while let Some(at) = from.take() {
+            let mut found = None;
+            let visited = storage.visit(family, &at, None, &mut |row, _| {
+                found = keys::vnode_of(row);
+                ControlFlow::Break(())
+            });
+            if let Some((row, _)) = skip_corrupt(visited, &at)? {
+                found = keys::vnode_of(&row);
+            }
+            if let Some(vnode) = found {
+                all.insert(vnode);
+                from = end_of(&keys::vnode_prefix(vnode));
+            }
+        }
+    }
+    Ok(all)
+}
+
+/// Deletes the rows of one vnode, in slices.
+#[derive(Debug)]
+pub(crate) struct VnodeDeletion {
+    /// The ranges that are left, the next one last. Each begins at its first remaining row. A scan
+    /// from an earlier row would have to pass the delete markers of all rows in between.
+    left: Vec<(Family, Bounds)>,
+}
+
+impl VnodeDeletion {
+    pub(crate) fn new(vnode: VnodeId) -> Self {
+        let prefix = keys::vnode_prefix(vnode);
+        let in_meta = |name: &[u8]| (Family::Meta, [name, &prefix].concat());
+        let prefixes = [
+            (Family::Tombstones, prefix.clone()),
+            (Family::Trees, prefix.clone()),
+            in_meta(keys::INCOMPLETE),
+            in_meta(keys::STREAM),
+            in_meta(keys::SUMS),
+            in_meta(keys::CORRUPT),
+            (Family::Meta, keys::residual_tombstones_in(vnode)),
+            // These come last, because a restarted node finds the vnode by them.
+            (Family::Vnodes, prefix.clone()),
+        ];
+        let prefixes = prefixes.into_iter().rev();
+        let left = prefixes.map(|(family, prefix)| (family, Bounds::of_prefix(prefix)));
+        VnodeDeletion {
+            left: left.collect(),
+        }
+    }
+
+    /// What the next slice reads.
+    pub(crate) fn wanted(&self, units: usize) -> Vec<Wanted> {
+        let (left, count) = (self.left.iter(), units.div_ceil(REMOVAL_UNITS));
+        left.map(|(family, bounds)| prefetch::first_rows(*family, bounds.clone(), count))
+            .collect()
+    }
+
+    /// Deletes the next rows. If a range has more rows than a slice deletes, a range delete removes
+    /// them. Returns whether there are more.
+    ///
+    /// # Errors
+    /// If the disk cannot be read now, or corrupt data cannot be skipped. Discard the batch then.
+    pub(crate) fn slice(
+        &mut self,
+        storage: &dyn Storage,
+        mut units: usize,
+        batch: &mut Batch,
+    ) -> Result<bool, StorageError> {
+        // Change `left` only when no error can follow.
+        let left = &mut self.left;
+        for (index, (family, Bounds { from, to })) in left.iter().enumerate().rev() {
+            let (mut next, has_whole_slice) = (None, batch.is_empty());
+            let visited = storage.visit(*family, from, to.as_deref(), &mut |row, _| {
+                if units == 0 {
+                    next = Some(row.to_vec());
+                    return ControlFlow::Break(());
+                }
+                units = units.saturating_sub(REMOVAL_UNITS);
+                batch.delete(*family, Bytes::copy_from_slice(row));
+                ControlFlow::Continue(())
+            });
+            if let Some((row, _)) = skip_corrupt(visited, from)? {
+                batch.delete(*family, row);
+                next = Some(from.clone());
+            }
+            if let Some(next) = next {
+                let allows_range = has_whole_slice && *family != Family::Vnodes;
+                if let Some(to) = to.clone().filter(|_| allows_range) {
+                    batch.delete_range(*family, next, to);
+                    left.truncate(index);
+                } else {
+                    left.truncate(index + 1);
+                    left[index].1.from = next;
+                }
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}

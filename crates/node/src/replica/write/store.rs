@@ -1,0 +1,75 @@
+//! Stores a record, and lets the state in memory follow it.
+
+use quorate_causal::Record;
+use quorate_protocol::{BucketId, Refusal, VnodeId};
+use quorate_storage::Batch;
+
+use crate::replica::Replica;
+use crate::replica::rows::KeyRef;
+use crate::replica::rows::records::{self, Shape};
+
+impl<W> Replica<W> {
+    /// Adds a record and its other rows to a batch, see [`records::put`]. `before` describes the
+    /// previous record.
+    pub(in crate::replica) fn put_record(
+        &mut self,
+        id: VnodeId,
+        bucket: BucketId,
+        key: &[u8],
+        before: &Shape,
+        record: &Record,
+        batch: &mut Batch,
+    ) {
+        let at = KeyRef::new(id, bucket, key);
+        // Only a single value with small tombstones is busy, so no record grows while the garbage
+        // collection skips it.
+        let is_busy = || record.live().len() == 1 && self.is_purged_lazily(record);
+        let stored = records::put(self.storage(), at, before, record, is_busy, batch);
+        let after = &stored.shape;
+        self.sweep.noticed(&stored.new_expiries);
+        let more = i64::from(after.is_undated()) - i64::from(before.is_undated());
+        if more != 0 {
+            *self.undated.entry(bucket).or_default() += more;
+        }
+        if after.digest().is_some() && !self.empty_ranges.is_empty() {
+            self.empty_ranges.remove(&at.row());
+        }
+        // A tombstone changes what reads return, even if its value has never been here.
+        if stored.leaf.is_some() || (after.has_tombstones() && !before.has_tombstones()) {
+            self.notifications.note(bucket, key);
+        }
+        if let Some(leaf) = stored.leaf {
+            self.follow_leaf(leaf, before.digest(), after.digest());
+            self.note_for_scrub(at, before.digest(), after.digest());
+            if let Some(dots) = self.dots_mut(id) {
+                dots.note_change();
+            }
+        }
+        if stored.is_indexed {
+            self.vnodes_with_tombstones.insert(id);
+        }
+    }
+
+    /// Like [`Replica::put_record`], for a record whose entries in the Merkle tree and the
+    /// tombstone index may be lost or wrong. This writes both again. `known` is the readable part
+    /// of the previous record. The sweep deletes the index rows of unreadable values when the
+    /// expiry times have passed.
+    ///
+    /// # Errors
+    /// A refusal, if the entry in the tree cannot be read at the moment. Then nothing has changed.
+    pub(crate) fn rewrite_record(
+        &mut self,
+        id: VnodeId,
+        bucket: BucketId,
+        key: &[u8],
+        known: &Record,
+        record: &Record,
+        batch: &mut Batch,
+    ) -> Result<(), Refusal> {
+        let stored = self.leaf_of(id, bucket, key)?;
+        let before = Shape::of_damaged(known, record);
+        self.put_record(id, bucket, key, &before, record, batch);
+        self.put_leaf(id, bucket, key, stored, Shape::of(record).digest(), batch);
+        Ok(())
+    }
+}
