@@ -1,11 +1,9 @@
 //! Whether the live layouts have nodes in the regions of a bucket, and what operators are told if
 //! they have none.
 
-use std::collections::BTreeSet;
-
 use quorate_ring::{Layout, ReplicaSet};
 
-use crate::{ClusterStatus, LiveLayouts};
+use crate::LiveLayouts;
 
 /// Whether a replica set has nodes in the live layouts. Only a set that names its regions can lack
 /// them.
@@ -48,26 +46,4 @@ pub fn last_region_text(buckets: impl IntoIterator<Item = impl AsRef<str>>) -> S
          export and drop these buckets",
         Vec::from_iter(quoted).join(", ")
     )
-}
-
-/// The warnings of `quorate status` about the buckets that are not covered.
-pub(crate) fn concerns(status: &ClusterStatus) -> Vec<String> {
-    let nodes = status.nodes.iter();
-    let leaving = nodes.clone().flat_map(|node| &node.leaving_buckets);
-    let leaving = BTreeSet::from_iter(leaving.flatten());
-    let uncovered = nodes.flat_map(|node| &node.uncovered_buckets);
-    let uncovered = BTreeSet::from_iter(uncovered.flatten());
-    let mut concerns = Vec::from_iter(uncovered.into_iter().map(|name| {
-        format!(
-            "Bucket '{name}' has no replicas, because the cluster has no node in its regions. Drop \
-             it, or add a node in one of its regions. Then restore it from a backup."
-        )
-    }));
-    if !leaving.is_empty() {
-        concerns.push(format!(
-            "The layout change is stalled, because {}. They accept no writes until then.",
-            last_region_text(leaving)
-        ));
-    }
-    concerns
 }

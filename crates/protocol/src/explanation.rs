@@ -17,6 +17,15 @@ pub const DISK_BACKLOG_BYTES_MAX: usize = 128 << 20;
 /// The same limit on a node with little memory.
 pub const DISK_BACKLOG_BYTES_MIN: usize = 64 << 20;
 
+/// Two compactions of the largest size need about this much free space.
+const FLOOR_BYTES_MAX: u64 = 3 << 30;
+
+/// The part of a disk reserve that a layout change leaves free, in bytes. Compactions need it.
+#[must_use]
+pub fn reserve_floor(reserve_bytes: u64) -> u64 {
+    (reserve_bytes - reserve_bytes / 4).min(FLOOR_BYTES_MAX)
+}
+
 /// What the coordinator did for one request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Arbitrary))]
@@ -174,7 +183,7 @@ pub struct NodeStatus {
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub monitored: Option<Vec<u64>>,
     /// The rate limits of its bootstrap, with the operator's throttle.
-    pub bootstrap_rates: Option<crate::BootstrapRates>,
+    pub bootstrap_rates: Option<BootstrapRates>,
     /// The first few buckets that [stall the layout change](crate::Coverage::LastRegionRetiring).
     /// `None` if there is none.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
@@ -183,6 +192,16 @@ pub struct NodeStatus {
     /// none.
     #[cfg_attr(test, proptest(strategy = "maybe(few())"))]
     pub uncovered_buckets: Option<Vec<String>>,
+}
+
+/// How fast a node copies the data that a layout change gives it, in bytes per second.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct BootstrapRates {
+    /// From the nodes of its own region.
+    pub within_region: u64,
+    /// From the nodes of other regions.
+    pub between_regions: u64,
 }
 
 /// The disk space that expired Redis values take on a node. Sizes are before compression.

@@ -13,7 +13,6 @@ mod bounded;
 mod bucket;
 mod certificates;
 mod codec;
-mod concerns;
 mod coverage;
 mod explanation;
 mod fair_queue;
@@ -23,7 +22,6 @@ mod ids;
 mod layouts;
 mod lifetime;
 mod listing;
-mod machines;
 mod maintenance;
 mod message;
 mod node_set;
@@ -31,16 +29,12 @@ mod notify;
 #[cfg(feature = "openapi")]
 mod openapi;
 mod overload;
-mod overview;
-mod progress;
 mod quorum_timeout;
 mod redis_traffic;
 mod regions;
 mod repair;
 mod request;
 mod retry;
-mod staged;
-mod stalls;
 mod superseded;
 mod trace;
 mod write;
@@ -59,9 +53,9 @@ pub use certificates::{
 };
 pub use coverage::{Coverage, last_region_text};
 pub use explanation::{
-    BackupStatus, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN, ExpiredSpace,
-    ExplainedReplica, ExplainedStep, Explanation, LargestGroup, LargestPartition, NodeStatus,
-    NonMember, PendingHints, SlowReport, Traffic, UndatedKeys,
+    BackupStatus, BootstrapRates, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN,
+    ExpiredSpace, ExplainedReplica, ExplainedStep, Explanation, LargestGroup, LargestPartition,
+    NodeStatus, NonMember, PendingHints, SlowReport, Traffic, UndatedKeys, reserve_floor,
 };
 pub use fair_queue::FairQueue;
 pub use flow::Flow;
@@ -79,7 +73,6 @@ pub use listing::{
     KeyContent, LIST_KEYS_DEFAULT, LIST_KEYS_MAX, LIST_VALUE_BYTES_MAX, List, Listing, Scan,
     ScanEntry, Scanned, TypedValue,
 };
-pub use machines::{Machines, group_in_order};
 pub use maintenance::{
     CommitReport, DotStatus, DotStatusRequest, DotStatuses, KeyDigest, KeyRecord, KeyTombstones,
     MAINTENANCE_KEYS_MAX, MaintenanceReply, MaintenanceRequest, PartsRequest, RANGE_KEYS_MAX,
@@ -98,11 +91,9 @@ pub use notify::{
 #[cfg(feature = "openapi")]
 pub use openapi::OptionalQuorum;
 pub use overload::Overload;
-pub use overview::{NodeOverview, NodeState, Overview, ReportedStatus};
-pub use progress::{LayoutPart, LayoutProgress, LayoutStage, NodeProgress};
 pub use quorum_timeout::{QuorumCause, QuorumTimeout};
 pub use redis_traffic::{RedisRefusal, RedisTraffic};
-pub use regions::{Backlog, RegionLink, RegionOverview, RegionReplicas, RegionState};
+pub use regions::{Backlog, RegionLink, RegionReplicas};
 pub use repair::{
     KEYS_WITH_TOMBSTONES_MAX, MaintenanceStatus, OldestExchange, Repair, Repaired, Work,
     WorkProgress,
@@ -112,10 +103,6 @@ pub use request::{
     QUORUM_COUNT_MAX, Quorum, Request, SIBLINGS_BYTES_FACTOR, SIBLINGS_MAX, TIMEOUT_DEFAULT,
     TIMEOUT_MAX, VALUE_BYTES_MAX, Value,
 };
-pub use staged::{
-    BootstrapRates, LayoutPlan, PlannedNode, STAGED_PREFIX, StagedChange, apply_staged,
-};
-pub use stalls::reserve_floor;
 pub use superseded::Superseded;
 pub use trace::Trace;
 pub use write::{Action, Change, KeyWrite, NewValue, PUT_VALUES_MAX, WRITE_KEYS_MAX, Write};

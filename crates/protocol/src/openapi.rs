@@ -4,7 +4,6 @@ use utoipa::openapi::RefOr;
 use utoipa::openapi::schema::{ObjectBuilder, OneOfBuilder, Schema, Type};
 use utoipa::{PartialSchema, ToSchema};
 
-use crate::overview::ReportedStatus;
 use crate::{QUORUM_COUNT_MAX, Quorum};
 
 impl PartialSchema for Quorum {
@@ -41,14 +40,4 @@ fn quorum(least: u8, description: &str) -> RefOr<Schema> {
         .item(count)
         .item(word)
         .into()
-}
-
-/// The status that a node reports about itself. No field is required, because a node that does not
-/// answer has none of them.
-pub(crate) fn reported() -> RefOr<Schema> {
-    let mut schema = ReportedStatus::schema();
-    if let RefOr::T(Schema::Object(object)) = &mut schema {
-        object.required.clear();
-    }
-    schema
 }

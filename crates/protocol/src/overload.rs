@@ -21,34 +21,3 @@ pub struct Overload {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub busiest_credential: Option<String>,
 }
-
-impl Overload {
-    /// The concerns about the node with this name.
-    pub(crate) fn concerns(&self, node: &str) -> impl Iterator<Item = String> {
-        let client = match &self.busiest_credential {
-            Some(name) => format!("The credential '{name}'"),
-            None => "A client without a credential".to_owned(),
-        };
-        let symptom = match self.refused {
-            0 => self
-                .has_standing_queue
-                .then(|| "its requests queue".to_owned()),
-            count => Some(format!("it has refused {count} requests in the last 10 s")),
-        };
-        let sheds = symptom.map(|symptom| {
-            format!(
-                "{node} is overloaded: {symptom}. {client} takes {} % of its time for clients. \
-                 Slow this client down, or add nodes.",
-                self.busiest_percent
-            )
-        });
-        let is_overdue = self.runs_deferred_work.then(|| {
-            format!(
-                "{node} is overloaded, but runs garbage collection and other deferred work, \
-                 because this work has waited too long or a disk is short of room. Requests get \
-                 less time: add nodes."
-            )
-        });
-        sheds.into_iter().chain(is_overdue)
-    }
-}

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
-use crate::{BucketEntry, ClusterStatus, Properties};
+use crate::{BucketEntry, Properties};
 
 /// The prefix of the names of superseded generations. It is reserved, like all with `quorate.`.
 const PREFIX: &str = "quorate.superseded.";
@@ -106,18 +106,4 @@ impl Properties {
             ..Properties::default()
         }
     }
-}
-
-/// A note for `quorate status` about each superseded generation that a node reports.
-pub(crate) fn notes(status: &ClusterStatus) -> impl Iterator<Item = String> {
-    let nodes = status.nodes.iter();
-    let names = nodes.flat_map(|node| node.superseded.iter().flatten());
-    BTreeSet::from_iter(names).into_iter().map(|name| {
-        format!(
-            "Bucket '{}' was in use when it was created. Writes that raced with the creation, if \
-             any, are in '{name}'. When all nodes are up, save them with `quorate export --r \
-             all`. Then remove that name with `quorate bucket delete`.",
-            Superseded::bucket_of(name)
-        )
-    })
 }

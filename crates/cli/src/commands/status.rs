@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate_protocol::{
-    Machines, NodeOverview, NodeState, NonMember, Overview, RegionLink, RegionOverview,
-    RegionState, ReportedStatus, Work, WorkProgress, group_in_order, span_text,
+use quorate_protocol::{NonMember, RegionLink, Work, WorkProgress, span_text};
+use quorate_report::{
+    Machines, NodeOverview, NodeState, Overview, RegionOverview, RegionState, ReportedStatus,
+    group_in_order,
 };
 use quorate_server::host_of;
 

@@ -4,7 +4,8 @@ use std::ops::Range;
 
 use quorate_crdt::redis::Reply;
 use quorate_crdt::{Operation, Value};
-use quorate_protocol::{Answer, BucketKind, Lifetime, Overview, Refusal, Request};
+use quorate_protocol::{Answer, BucketKind, Lifetime, Refusal, Request};
+use quorate_report::Overview;
 
 use crate::harness::*;
 

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use quorate_node::{HostStats, Input};
 use quorate_protocol::{
-    Answer, CLUSTER_BUCKET, ClusterStatus, KnownLayouts, LayoutProgress, NodeStatus, QuorumCause,
-    Refusal, Repair, Request,
+    Answer, CLUSTER_BUCKET, ClusterStatus, KnownLayouts, NodeStatus, QuorumCause, Refusal, Repair,
+    Request,
 };
+use quorate_report::LayoutProgress;
 
 use crate::harness::*;
 

@@ -2,7 +2,8 @@
 //! on, and rollbacks and partitions are still noticed.
 
 use quorate_crdt::redis::Reply;
-use quorate_protocol::{Answer, MaintenanceRequest, NodeState, Overview, Refusal, Request};
+use quorate_protocol::{Answer, MaintenanceRequest, Refusal, Request};
+use quorate_report::{NodeState, Overview};
 use quorate_ring::NodeId;
 
 use crate::harness::*;

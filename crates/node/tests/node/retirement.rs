@@ -2,9 +2,10 @@
 //! nothing.
 
 use quorate_protocol::{
-    Answer, ApplyLayout, BucketAction, BucketKind, LayoutProgress, LayoutStage, Lifetime, List,
-    Message, Overview, PropertyChanges, Quorum, ReplicaRequest, Request,
+    Answer, ApplyLayout, BucketAction, BucketKind, Lifetime, List, Message, PropertyChanges,
+    Quorum, ReplicaRequest, Request,
 };
+use quorate_report::{LayoutProgress, LayoutStage, Overview};
 
 use crate::harness::*;
 

@@ -22,7 +22,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_protocol::group_in_order;
+use quorate_report::group_in_order;
 use quorate_ring::{Layout, LayoutError, NodeSpec};
 use quorate_transport::{Authority, AuthorityError, Identity};
 use serde::Serialize;

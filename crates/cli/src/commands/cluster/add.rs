@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::{StagedChange, apply_staged};
+use quorate_report::{StagedChange, apply_staged};
 use quorate_ring::NodeSpec;
 
 use super::plan::missing_nodes;

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
 
-use quorate_protocol::{Machines, PastLayout};
+use quorate_protocol::PastLayout;
+use quorate_report::Machines;
 use quorate_ring::{NodeId, NodeSpec};
 use serde_json::json;
 

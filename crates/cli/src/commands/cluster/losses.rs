@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use quorate_client::Client;
 use quorate_protocol::{
-    ApplyLayout, BucketDescription, Coverage, LayoutChange, LiveLayouts, Machines, ProposedLayout,
+    ApplyLayout, BucketDescription, Coverage, LayoutChange, LiveLayouts, ProposedLayout,
     last_region_text,
 };
+use quorate_report::Machines;
 use quorate_ring::{Layout, Losses, NodeId, ReplicaSet};
 
 use crate::failure::Failure;

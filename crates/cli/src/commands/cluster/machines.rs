@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use quorate_client::Client;
-use quorate_protocol::{KnownLayouts, LiveLayouts, Machines, StagedChange, group_in_order};
+use quorate_protocol::{KnownLayouts, LiveLayouts};
+use quorate_report::{Machines, StagedChange, group_in_order};
 use quorate_ring::NodeSpec;
 
 /// How long a node that is to join may take to answer.

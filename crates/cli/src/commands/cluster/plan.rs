@@ -4,10 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_protocol::{
-    ApplyLayout, ClusterStatus, LayoutPlan, LiveLayouts, Machines, PlannedNode, apply_staged,
-    group_in_order,
-};
+use quorate_protocol::{ApplyLayout, ClusterStatus, LiveLayouts};
+use quorate_report::{LayoutPlan, Machines, PlannedNode, apply_staged, group_in_order};
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use quorate_server::{host_of, is_loopback};
 use serde::Serialize;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use quorate_client::Client;
-use quorate_protocol::{LayoutProgress, LayoutStage, Machines, NodeProgress, group_in_order};
+use quorate_report::{LayoutProgress, LayoutStage, Machines, NodeProgress, group_in_order};
 use tokio::time::Instant;
 
 use crate::failure::Failure;

@@ -4,7 +4,8 @@
 use std::path::PathBuf;
 
 use quorate_client::Client;
-use quorate_protocol::{KnownLayouts, Machines, StagedChange};
+use quorate_protocol::KnownLayouts;
+use quorate_report::{Machines, StagedChange};
 use quorate_ring::NodeSpec;
 use serde_json::json;
 

@@ -9,9 +9,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use quorate_client::{Client, Found};
-use quorate_protocol::{
-    CLUSTER_BUCKET as BUCKET, KnownLayouts, Quorum, STAGED_PREFIX, StagedChange, apply_staged,
-};
+use quorate_protocol::{CLUSTER_BUCKET as BUCKET, KnownLayouts, Quorum};
+use quorate_report::{STAGED_PREFIX, StagedChange, apply_staged};
 use quorate_ring::{Layout, NodeSpec};
 use quorate_server::check_reachable;
 

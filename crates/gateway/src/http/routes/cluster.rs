@@ -7,9 +7,11 @@ use axum::http::header::{HeaderValue, VARY};
 use axum::http::request::Parts;
 use axum::response::Response;
 use quorate_protocol::{
-    Answer, CLUSTER_BUCKET, ClusterStatus, Get, Header, KeyAnswer, KeyContent, LIST_KEYS_MAX,
-    LayoutPlan, LayoutProgress, List, Options, Overview, Request, STAGED_PREFIX, StagedChange,
-    apply_staged,
+    Answer, CLUSTER_BUCKET, ClusterStatus, Get, Header, KeyAnswer, KeyContent, LIST_KEYS_MAX, List,
+    Options, Request,
+};
+use quorate_report::{
+    LayoutPlan, LayoutProgress, Overview, STAGED_PREFIX, StagedChange, apply_staged,
 };
 use quorate_ring::Layout;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::{LayoutPlan, LayoutProgress, Overview};
+use quorate_report::{LayoutPlan, LayoutProgress, Overview};
 use utoipa::ToSchema;
 
 use super::problems;

@@ -1,6 +1,6 @@
 //! Health checks of the disk space that expired Redis values still take.
 
-use crate::{ClusterStatus, ExpiredSpace};
+use quorate_protocol::{ClusterStatus, ExpiredSpace};
 
 /// Less space than this is not worth a note, in bytes.
 const BYTES_MIN: u64 = 1 << 20;
@@ -33,8 +33,9 @@ pub(crate) fn notes(status: &ClusterStatus) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_protocol::NodeStatus;
+
     use super::*;
-    use crate::NodeStatus;
 
     #[test]
     fn the_notes_say_how_much_space_waits_and_for_what() {

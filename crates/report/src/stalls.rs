@@ -1,17 +1,9 @@
 //! Finds out from the status of the nodes why a layout change stalls.
 
+use quorate_protocol::{
+    ClusterStatus, LayoutChange, LiveLayouts, NodeStatus, last_region_text, reserve_floor,
+};
 use quorate_ring::{Layout, NodeId, Partition};
-
-use crate::{ClusterStatus, LayoutChange, LiveLayouts, NodeStatus, last_region_text};
-
-/// Two compactions of the largest size need about this much free space.
-const FLOOR_BYTES_MAX: u64 = 3 << 30;
-
-/// The part of a disk reserve that a layout change leaves free, in bytes. Compactions need it.
-#[must_use]
-pub fn reserve_floor(reserve_bytes: u64) -> u64 {
-    (reserve_bytes - reserve_bytes / 4).min(FLOOR_BYTES_MAX)
-}
 
 /// Why a node holds up the layout change, as words that follow its name.
 pub(crate) fn stall_of(id: NodeId, live: &LiveLayouts, status: &ClusterStatus) -> Option<String> {

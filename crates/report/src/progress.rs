@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_protocol::{ClusterStatus, KnownLayouts, LayoutChange};
 use quorate_ring::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::stalls::stall_of;
-use crate::{ClusterStatus, KnownLayouts, LayoutChange};
 
 /// A description names at most this many nodes.
 const NAMED_MAX: usize = 3;
@@ -158,9 +158,7 @@ impl LayoutProgress {
         );
         let is_complete = next.is_some_and(LayoutChange::is_complete);
         let is_bootstrapping = next.is_some() && !is_complete && !live.throttle.is_paused();
-        let seconds_left = known
-            .since_latest(status)
-            .filter(|_| is_bootstrapping && done > 0);
+        let seconds_left = since_latest(known, status).filter(|_| is_bootstrapping && done > 0);
         LayoutProgress {
             version: newest.version(),
             stage: match (next, is_complete, to_drop) {
@@ -265,15 +263,13 @@ fn first_few(mut items: Vec<String>, separator: &str) -> Option<String> {
     (!items.is_empty()).then(|| items.join(separator))
 }
 
-impl KnownLayouts {
-    /// How many seconds ago the answering node learned of the latest layout, by its own clock.
-    fn since_latest(&self, status: &ClusterStatus) -> Option<u64> {
-        let since = self
-            .history
-            .last()
-            .map(|past| past.since_s)
-            .filter(|s| *s > 0)?;
-        let told = status.nodes.iter().find(|told| told.name == self.node)?;
-        told.clock_s.checked_sub(since)
-    }
+/// How many seconds ago the answering node learned of the latest layout, by its own clock.
+fn since_latest(known: &KnownLayouts, status: &ClusterStatus) -> Option<u64> {
+    let since = known
+        .history
+        .last()
+        .map(|past| past.since_s)
+        .filter(|s| *s > 0)?;
+    let told = status.nodes.iter().find(|told| told.name == known.node)?;
+    told.clock_s.checked_sub(since)
 }

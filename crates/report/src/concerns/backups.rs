@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::{BackupStatus, NodeOverview, span_text};
+use quorate_protocol::{BackupStatus, span_text};
+
+use crate::nodes::NodeOverview;
 
 /// A backup is late if it began this number of seconds more than two intervals ago.
 const BACKUP_S_MAX: u64 = 600;

@@ -2,26 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_protocol::{ApplyLayout, ClusterStatus, NodeStatus};
 use quorate_ring::{Layout, Load, NodeId, NodeSpec, Partition};
 use serde::{Deserialize, Serialize};
 
-#[cfg(test)]
-use crate::arbitrary::*;
-use crate::{ApplyLayout, ClusterStatus, NodeStatus};
-
-/// The keys of staged changes in the [cluster's own bucket](crate::CLUSTER_BUCKET) begin with this.
-/// The name of the node follows.
+/// The keys of staged changes in the [cluster's own bucket](quorate_protocol::CLUSTER_BUCKET) begin
+/// with this. The name of the node follows.
 pub const STAGED_PREFIX: &str = "staged/";
-
-/// How fast a node copies the data that a layout change gives it, in bytes per second.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(test, derive(Arbitrary))]
-pub struct BootstrapRates {
-    /// From the nodes of its own region.
-    pub within_region: u64,
-    /// From the nodes of other regions.
-    pub between_regions: u64,
-}
 
 /// A staged change of one node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -323,6 +310,7 @@ fn bootstrap_rate(node: &NodeSpec, current: &Layout, status: &ClusterStatus) -> 
 
 #[cfg(test)]
 mod tests {
+    use quorate_protocol::BootstrapRates;
     use quorate_ring::{ClusterId, LayoutSpec};
 
     use super::*;

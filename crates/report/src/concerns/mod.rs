@@ -1,15 +1,21 @@
 //! Health checks: derives warnings for operators from the status of the nodes.
 
 pub(crate) mod backups;
+pub(crate) mod buckets;
 pub(crate) mod expired;
+mod overload;
+pub(crate) mod redis;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{
-    CLOCK_OFF_MAX, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN, Machines,
-    NodeOverview, NodeState, NonMember, RegionLink, RegionOverview, RegionState, ReportedStatus,
-    regions, span_text,
+use quorate_protocol::{
+    CLOCK_OFF_MAX, ClusterStatus, DISK_BACKLOG_BYTES_MAX, DISK_BACKLOG_BYTES_MIN, NonMember,
+    RegionLink, span_text,
 };
+
+use crate::machines::Machines;
+use crate::nodes::{NodeOverview, NodeState, ReportedStatus};
+use crate::regions::{self, RegionOverview, RegionState};
 
 /// Clocks that differ by more than this number of seconds are reported. Values with a ttl expire by
 /// these clocks, writes to `lww` buckets are ordered by them, and operators compare the times in
@@ -43,7 +49,8 @@ const UNVERIFIED_S_MAX: u64 = 10;
 /// The problems of the nodes, except those between regions, each as a text that says what to do.
 pub(crate) fn concerns(
     nodes: &[NodeOverview],
-    (regions, links): (&[RegionOverview], &[RegionLink]),
+    regions: &[RegionOverview],
+    links: &[RegionLink],
     status: &ClusterStatus,
     now_s: u64,
 ) -> Vec<String> {
@@ -122,7 +129,7 @@ pub(crate) fn concerns(
         }
         concerns.extend(own_problems(&node.name, reported));
     }
-    concerns.extend(crate::coverage::concerns(status));
+    concerns.extend(buckets::uncovered(status));
     concerns.extend(large_partition(nodes));
     concerns.extend(undated_keys(nodes));
     concerns.extend(backups::late(nodes));
@@ -222,7 +229,7 @@ fn own_problems(name: &str, reported: &ReportedStatus) -> Vec<String> {
         ));
     }
     let overload = reported.traffic.overload.iter();
-    concerns.extend(overload.flat_map(|overload| overload.concerns(name)));
+    concerns.extend(overload.flat_map(|overload| overload::concerns(overload, name)));
     let certificate = &reported.certificate;
     if certificate.is_due(reported.clock_s) {
         concerns.push(format!(

@@ -1,10 +1,11 @@
+use quorate_protocol::{
+    BackupStatus, CertificateTimes, LargestGroup, LargestPartition, NodeStatus, Overload,
+    UndatedKeys,
+};
 use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
 
 use super::*;
-use crate::{
-    BackupStatus, CertificateTimes, LargestGroup, LargestPartition, NodeStatus, Overload, Overview,
-    UndatedKeys,
-};
+use crate::overview::Overview;
 
 const NOW: u64 = 1_800_000_000;
 

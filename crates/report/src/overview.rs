@@ -1,14 +1,14 @@
 //! Cluster status, like `nodetool status`: the topology, the state of each node, and health
 //! warnings. `quorate status` prints it, and `GET /v1/cluster` returns it.
 
+use quorate_protocol::{ClusterStatus, NodeStatus, NonMember, RegionLink};
 use quorate_ring::{Layout, NodeId, NodeSpec};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    BackupStatus, CertificateTimes, ClusterStatus, LargestPartition, Machines, MaintenanceStatus,
-    NodeStatus, NonMember, PendingHints, RegionLink, RegionOverview, Traffic, UndatedKeys,
-    concerns, regions,
-};
+use crate::concerns;
+use crate::machines::Machines;
+use crate::nodes::{NodeOverview, NodeState, ReportedStatus};
+use crate::regions::{self, RegionOverview};
 
 /// The overview of a cluster, from one of its nodes.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -34,122 +34,6 @@ pub struct Overview {
     pub notes: Vec<String>,
     /// The problems, each with what to do about it. Empty if there are none.
     pub concerns: Vec<String>,
-}
-
-/// Whether a node can serve requests.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum NodeState {
-    /// It answers and can serve all requests.
-    Up,
-    /// It answers, but cannot serve all requests.
-    NotReady,
-    /// The answering node cannot reach it, but other nodes can.
-    CutOff,
-    /// It does not answer the answering node.
-    Down,
-}
-
-impl NodeState {
-    /// The state as text.
-    #[must_use]
-    pub fn word(self) -> &'static str {
-        match self {
-            NodeState::Up => "up",
-            NodeState::NotReady => "not ready",
-            NodeState::CutOff => "cut off",
-            NodeState::Down => "down",
-        }
-    }
-}
-
-/// One node: its entry in the layout, and its own status if it answered.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct NodeOverview {
-    /// Its id in the layout, in 16 hexadecimal digits.
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
-    pub id: NodeId,
-    /// Its name.
-    pub name: String,
-    /// The address at which nodes and clients reach it, `host:port`.
-    pub quic: String,
-    /// Its HTTP address, `host:port`.
-    pub http: String,
-    /// Its region.
-    pub region: String,
-    /// Its zone.
-    pub zone: String,
-    /// The machine on which it runs. A machine with only one node has the name of this node.
-    pub machine: String,
-    /// Its weight.
-    pub weight: u32,
-    /// Whether it can serve requests.
-    pub state: NodeState,
-    /// Why it cannot, if the node reports a reason.
-    pub reason: Option<String>,
-    /// The fraction of all replicas in the cluster that the layout assigns to it, from 0 to 1.
-    pub share: f64,
-    /// Its own status. Absent if it did not answer.
-    #[serde(flatten)]
-    #[cfg_attr(feature = "openapi", schema(schema_with = crate::openapi::reported))]
-    pub reported: Option<ReportedStatus>,
-}
-
-/// The status that a node reports about itself.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct ReportedStatus {
-    /// The number of keys that have a value on this node, in all buckets except the cluster's own.
-    /// Each replica of a key counts on its own node.
-    pub keys: u64,
-    /// Whether `keys` is exact and not an estimate.
-    pub keys_counted: bool,
-    /// Bytes that its data takes on the disk.
-    pub disk_bytes: u64,
-    /// Free bytes on that file system. 0 if unknown.
-    pub disk_free_bytes: u64,
-    /// The number of free bytes below which the node stores no new values.
-    pub disk_reserve_bytes: u64,
-    /// Bytes of writes that wait for its disk. With too many, it refuses writes as overloaded.
-    pub disk_backlog_bytes: u64,
-    /// The number of requests in progress.
-    pub in_flight: u64,
-    /// The names of the nodes that it cannot reach.
-    pub unreachable: Vec<String>,
-    /// The release it runs.
-    pub version: String,
-    /// Seconds since it started.
-    pub uptime_s: u64,
-    /// The version of the latest layout that it knows.
-    pub layout_version: u64,
-    /// Seconds since it learned of that layout, or since it started.
-    pub layout_s: u64,
-    /// Its clock, in seconds since the Unix epoch. 0 if unknown.
-    pub clock_s: u64,
-    /// What is wrong with its clock, if it refuses writes because of that. A sentence without the
-    /// final full stop.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub clock_fault: Option<String>,
-    /// The hints that it holds, for each node that they are for.
-    pub hints: Vec<PendingHints>,
-    /// Its background maintenance: anti-entropy, repair, bootstrap and garbage collection.
-    pub maintenance: MaintenanceStatus,
-    /// The validity of its TLS certificate.
-    pub certificate: CertificateTimes,
-    /// The requests that it has answered in the last seconds.
-    pub traffic: Traffic,
-    /// The backups that it makes on schedule. Absent if it makes none.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub backup: Option<BackupStatus>,
-    /// Its largest partition. Absent until its first scrub after a start.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub largest_partition: Option<LargestPartition>,
-    /// The bucket of Redis clients that has grown most by keys without a TTL, since the node
-    /// started. Absent if there is none.
-    #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub undated_keys: Option<UndatedKeys>,
 }
 
 impl Overview {
@@ -204,8 +88,8 @@ impl Overview {
         let regions = regions::overview(&nodes, &links, here);
         let catching_up = regions::notes(&links);
         let last_backup = concerns::backups::last(&nodes);
-        let refusals = crate::redis_traffic::refusals(&nodes);
-        let mut concerns = concerns::concerns(&nodes, (&regions, &links), status, now_s);
+        let refusals = concerns::redis::refusals(&nodes);
+        let mut concerns = concerns::concerns(&nodes, &regions, &links, status, now_s);
         concerns.splice(
             0..0,
             regions::concerns(&regions, &links, &status.node, here),
@@ -225,8 +109,8 @@ impl Overview {
                 .chain(catching_up)
                 .chain(last_backup)
                 .chain(refusals)
-                .chain(crate::concerns::expired::notes(status))
-                .chain(crate::superseded::notes(status))
+                .chain(concerns::expired::notes(status))
+                .chain(concerns::buckets::superseded(status))
                 .chain(missing_upgrade(status, layout))
                 .collect(),
             non_members: status.non_members.clone(),
@@ -316,33 +200,5 @@ fn note(non_member: &NonMember) -> String {
              whether it is staged to join. If not, run `quorate cluster join` with the JSON file \
              that `quorate admit` wrote."
         ),
-    }
-}
-
-impl ReportedStatus {
-    fn of(status: &NodeStatus) -> ReportedStatus {
-        ReportedStatus {
-            keys: status.keys,
-            keys_counted: status.keys_counted,
-            disk_bytes: status.disk_bytes,
-            disk_free_bytes: status.disk_free_bytes,
-            disk_reserve_bytes: status.disk_reserve_bytes,
-            disk_backlog_bytes: status.disk_backlog_bytes,
-            in_flight: status.in_flight,
-            unreachable: status.unreachable.clone(),
-            version: status.release.clone(),
-            uptime_s: status.uptime_s,
-            layout_version: status.layout_version,
-            layout_s: status.layout_s,
-            clock_s: status.clock_s,
-            clock_fault: status.clock_fault.clone(),
-            hints: status.hints.clone(),
-            maintenance: status.maintenance.clone(),
-            certificate: status.certificate,
-            traffic: status.traffic.clone(),
-            backup: status.backup.clone(),
-            largest_partition: status.largest_partition.clone(),
-            undated_keys: status.undated_keys.clone(),
-        }
     }
 }

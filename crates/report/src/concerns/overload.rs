@@ -1,0 +1,32 @@
+//! Health checks of overloaded nodes.
+
+use quorate_protocol::Overload;
+
+/// The concerns about the node with this name.
+pub(super) fn concerns(overload: &Overload, node: &str) -> impl Iterator<Item = String> {
+    let client = match &overload.busiest_credential {
+        Some(name) => format!("The credential '{name}'"),
+        None => "A client without a credential".to_owned(),
+    };
+    let symptom = match overload.refused {
+        0 => overload
+            .has_standing_queue
+            .then(|| "its requests queue".to_owned()),
+        count => Some(format!("it has refused {count} requests in the last 10 s")),
+    };
+    let sheds = symptom.map(|symptom| {
+        format!(
+            "{node} is overloaded: {symptom}. {client} takes {} % of its time for clients. \
+             Slow this client down, or add nodes.",
+            overload.busiest_percent
+        )
+    });
+    let is_overdue = overload.runs_deferred_work.then(|| {
+        format!(
+            "{node} is overloaded, but runs garbage collection and other deferred work, \
+             because this work has waited too long or a disk is short of room. Requests get \
+             less time: add nodes."
+        )
+    });
+    sheds.into_iter().chain(is_overdue)
+}

@@ -1,0 +1,41 @@
+//! Health checks of the Redis frontend.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use quorate_protocol::{RedisRefusal, span_text};
+
+use crate::nodes::NodeOverview;
+
+/// A note names at most so many kinds of refusals, the most frequent ones.
+const NAMED_MAX: usize = 8;
+
+/// Names the commands that the nodes have refused in the last hour. This is a note and no concern,
+/// because any client can cause it, and an update waits until there are no concerns.
+pub(crate) fn refusals(nodes: &[NodeOverview]) -> Option<String> {
+    let reported = nodes.iter().filter_map(|node| node.reported.as_ref());
+    let frontends = reported.filter_map(|reported| reported.traffic.redis.as_ref());
+    let refusals: Vec<&RedisRefusal> = frontends.flat_map(|frontend| &frontend.refusals).collect();
+    let ago_s = refusals.iter().map(|refusal| refusal.ago_s).min()?;
+    let mut counts: BTreeMap<(&str, &str), u64> = BTreeMap::new();
+    for refusal in refusals {
+        let kind = (&*refusal.command, &*refusal.outcome);
+        let count = counts.entry(kind).or_default();
+        *count = count.saturating_add(refusal.count);
+    }
+    let mut counts: Vec<_> = counts.into_iter().collect();
+    counts.sort_by_key(|(_, count)| Reverse(*count));
+    let named = counts.iter().take(NAMED_MAX);
+    let named = named.map(|((command, outcome), count)| {
+        let (command, outcome) = (command.to_uppercase(), outcome.replace('_', " "));
+        format!("{count} {command} ({outcome})")
+    });
+    let mut named: Vec<String> = named.collect();
+    named.extend((counts.len() > NAMED_MAX).then(|| "and others".to_owned()));
+    Some(format!(
+        "Commands of Redis clients were refused, the last one {} ago: {}. Libraries often hide \
+         this. The log of each node has the first error of each kind.",
+        span_text(ago_s),
+        named.join(", ")
+    ))
+}

@@ -1,0 +1,24 @@
+//! Reports for operators, like those of `nodetool` and `riak-admin`. The command line prints them,
+//! and the HTTP gateway returns them as JSON.
+//!
+//! Each report is a function of what the nodes send: their status and their layouts.
+//!
+//! - [`Overview`] has the state of all nodes and regions, with health warnings.
+//! - [`LayoutPlan`] says how much data the [staged changes](StagedChange) would move.
+//! - [`LayoutProgress`] says how far a rebalance has come, and which nodes stall it.
+
+mod concerns;
+mod machines;
+mod nodes;
+mod overview;
+mod progress;
+mod regions;
+mod staged;
+mod stalls;
+
+pub use machines::{Machines, group_in_order};
+pub use nodes::{NodeOverview, NodeState, ReportedStatus};
+pub use overview::Overview;
+pub use progress::{LayoutPart, LayoutProgress, LayoutStage, NodeProgress};
+pub use regions::{RegionOverview, RegionState};
+pub use staged::{LayoutPlan, PlannedNode, STAGED_PREFIX, StagedChange, apply_staged};

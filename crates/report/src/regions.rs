@@ -1,0 +1,356 @@
+//! Multi-region status: the state of each region (a data centre in Cassandra), and the replication
+//! lag between each pair of them.
+
+use std::collections::BTreeMap;
+
+use quorate_protocol::{Backlog, ClusterStatus, RegionLink, span_text};
+use serde::{Deserialize, Serialize};
+
+use crate::nodes::{NodeOverview, NodeState};
+
+/// The state of a region.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum RegionState {
+    /// All of its nodes are up.
+    Ok,
+    /// Some of its nodes are down or not ready.
+    Degraded,
+    /// None of its nodes answers the node that was asked.
+    Unreachable,
+}
+
+/// One region, seen from the node that was asked.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RegionOverview {
+    /// Its name.
+    pub name: String,
+    /// Its state.
+    pub state: RegionState,
+    /// How many nodes it has.
+    pub nodes: usize,
+    /// The names of the nodes that are not up.
+    pub not_up: Vec<String>,
+    /// Seconds since any of its nodes was reachable. Absent if one is reachable now.
+    pub unreachable_s: Option<u64>,
+}
+
+/// The regions of these nodes, sorted by name, as seen from region `here`.
+pub(crate) fn overview(
+    nodes: &[NodeOverview],
+    links: &[RegionLink],
+    here: &str,
+) -> Vec<RegionOverview> {
+    let mut regions: BTreeMap<&str, Vec<&NodeOverview>> = BTreeMap::new();
+    for node in nodes {
+        regions.entry(&node.region).or_default().push(node);
+    }
+    let overview = |(name, nodes): (&str, Vec<&NodeOverview>)| {
+        let not_up = nodes.iter().filter(|node| node.state != NodeState::Up);
+        let not_up: Vec<String> = not_up.map(|node| node.name.clone()).collect();
+        let state = match not_up.len() {
+            0 => RegionState::Ok,
+            _ if nodes.iter().all(|node| node.reported.is_none()) => RegionState::Unreachable,
+            _ => RegionState::Degraded,
+        };
+        let mut links = links.iter();
+        let link = links.find(|link| link.from == here && link.to == name);
+        let since = link.and_then(|link| link.unreachable_s);
+        RegionOverview {
+            name: name.to_owned(),
+            nodes: nodes.len(),
+            not_up,
+            unreachable_s: since.filter(|_| state == RegionState::Unreachable),
+            state,
+        }
+    };
+    regions.into_iter().map(overview).collect()
+}
+
+/// The link between each pair of regions, combined from the reports of all nodes.
+pub(crate) fn links(status: &ClusterStatus) -> Vec<RegionLink> {
+    let mut links: BTreeMap<(&str, &str), RegionLink> = BTreeMap::new();
+    for reported in status.nodes.iter().flat_map(|node| &node.regions) {
+        let known = links.entry((&reported.from, &reported.to));
+        known
+            .and_modify(|link| join(link, reported))
+            .or_insert_with(|| reported.clone());
+    }
+    links.into_values().collect()
+}
+
+/// Adds the report of another node in the same region.
+fn join(link: &mut RegionLink, other: &RegionLink) {
+    link.round_trip_us = match (link.round_trip_us, other.round_trip_us) {
+        (0, known) | (known, 0) => known,
+        (one, other) => one.min(other),
+    };
+    link.bytes_per_second += other.bytes_per_second;
+    link.lag_ms = link.lag_ms.max(other.lag_ms);
+    link.backlog = link.backlog.max(other.backlog);
+    // If one node reaches the region, the link works. A restarted node counts only the time
+    // since its start, so the longer time is correct.
+    let both = link.unreachable_s.zip(other.unreachable_s);
+    link.unreachable_s = both.map(|(one, other)| one.max(other));
+}
+
+/// Whether no node of region `from` can reach region `to`.
+pub(crate) fn is_cut(links: &[RegionLink], from: &str, to: &str) -> bool {
+    let mut links = links.iter().filter(|link| link.from == from);
+    links.any(|link| link.to == to && link.unreachable_s.is_some())
+}
+
+/// Whether the link between two regions is saturated, in either direction. Requests for the status
+/// may then time out, too. Such a link is always reported as a problem.
+pub(crate) fn is_saturated(links: &[RegionLink], one: &str, other: &str) -> bool {
+    let mut links = with_backlog(links, Backlog::Growing);
+    links.any(|link| [(one, other), (other, one)].contains(&(&*link.from, &*link.to)))
+}
+
+/// The problems that affect whole regions, one sentence each.
+pub(crate) fn concerns(
+    regions: &[RegionOverview],
+    links: &[RegionLink],
+    asked: &str,
+    here: &str,
+) -> Vec<String> {
+    let away = |name: &str| {
+        let mut regions = regions.iter().filter(|region| region.name == name);
+        regions.any(|region| region.state == RegionState::Unreachable)
+    };
+    let unreachable = regions.iter().filter(|region| {
+        let is_late = region.unreachable_s.is_none() && is_saturated(links, here, &region.name);
+        away(&region.name) && !is_late
+    });
+    let unreachable = unreachable.map(|region| {
+        let whose = match region.nodes {
+            1 => "its node does not answer".to_owned(),
+            nodes => format!("none of its {nodes} nodes answers"),
+        };
+        let how = match region.unreachable_s {
+            Some(seconds) => format!("has been unreachable for {}", span_text(seconds)),
+            None => "is unreachable".to_owned(),
+        };
+        format!(
+            "Region {} {how}: {whose} {asked}. Look at the network between the regions, and see \
+             whether the nodes run.",
+            region.name
+        )
+    });
+    // A region that is unreachable from here is already reported above.
+    let between = links.iter().filter_map(|link| {
+        let is_known = away(&link.from) || away(&link.to);
+        let is_told = link.from > link.to && is_cut(links, &link.to, &link.from);
+        let seconds = link.unreachable_s.filter(|_| !is_known && !is_told)?;
+        Some(format!(
+            "Region {} has not reached region {} for {}, but other regions have: look at the \
+             network between the two.",
+            link.from,
+            link.to,
+            span_text(seconds)
+        ))
+    });
+    let saturated = with_backlog(links, Backlog::Growing).map(|link| {
+        let (from, to, lag) = (&link.from, &link.to, span_text(link.lag_ms / 1_000));
+        format!(
+            "The link from region {from} to region {to} cannot keep up: {to} is {lag} behind, and \
+             the backlog does not shrink. Give the link more bandwidth, write less, or limit \
+             buckets to one region."
+        )
+    });
+    unreachable.chain(between).chain(saturated).collect()
+}
+
+/// A note for each link that is catching up.
+pub(crate) fn notes(links: &[RegionLink]) -> Vec<String> {
+    let draining = with_backlog(links, Backlog::Draining).map(|link| {
+        let (from, to, lag) = (&link.from, &link.to, span_text(link.lag_ms / 1_000));
+        format!("The link from region {from} to region {to} is catching up: {to} is {lag} behind.")
+    });
+    draining.collect()
+}
+
+fn with_backlog(links: &[RegionLink], trend: Backlog) -> impl Iterator<Item = &RegionLink> {
+    links.iter().filter(move |link| link.backlog == Some(trend))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::NodeStatus;
+    use quorate_ring::{ClusterId, Layout, LayoutSpec, NodeId, NodeSpec};
+
+    use super::*;
+    use crate::overview::Overview;
+
+    const REGIONS: [&str; 3] = ["ap", "eu", "us"];
+
+    /// Two nodes in each region: node 1 is in `ap`, node 2 in `eu`, and so on.
+    fn region_of(node: u64) -> &'static str {
+        REGIONS[(node as usize - 1) % 3]
+    }
+
+    fn name(node: u64) -> String {
+        format!("node-{node}")
+    }
+
+    fn layout() -> Layout {
+        let node = |id: u64| NodeSpec {
+            id: NodeId(id),
+            name: name(id),
+            region: region_of(id).into(),
+            zone: format!("z{id}"),
+            weight: 1,
+            quic: format!("10.0.0.{id}:7400"),
+            http: format!("10.0.0.{id}:8080"),
+            machine: None,
+        };
+        Layout::first(ClusterId(7), LayoutSpec::new((1..=6).map(node).collect())).unwrap()
+    }
+
+    /// The overview from node 2, in `eu`. The `silent` nodes do not answer it. For each pair in
+    /// `cut`, no node of the first region reaches the second.
+    fn overview(silent: &[u64], cut: &[(&str, &str)]) -> Overview {
+        Overview::new(&status(silent, cut), &layout(), 0)
+    }
+
+    fn status(silent: &[u64], cut: &[(&str, &str)]) -> ClusterStatus {
+        let reported = (1..=6).filter(|node| !silent.contains(node));
+        let reported = reported.map(|id| {
+            let others = REGIONS.into_iter().filter(|to| *to != region_of(id));
+            let is_cut = |to: &str| cut.contains(&(region_of(id), to));
+            NodeStatus {
+                id,
+                name: name(id),
+                regions: others
+                    .map(|to| RegionLink {
+                        from: region_of(id).into(),
+                        to: to.into(),
+                        round_trip_us: 20_000 + id,
+                        bytes_per_second: 100,
+                        lag_ms: 10 + id,
+                        unreachable_s: is_cut(to).then_some(60 + id),
+                        backlog: None,
+                    })
+                    .collect(),
+                unreachable: (1..=6)
+                    .filter(|other| is_cut(region_of(*other)))
+                    .map(name)
+                    .collect(),
+                ..NodeStatus::default()
+            }
+        });
+        ClusterStatus {
+            node: "node-2".into(),
+            nodes: reported.collect(),
+            silent: silent.iter().copied().map(name).collect(),
+            ..ClusterStatus::default()
+        }
+    }
+
+    #[test]
+    fn a_saturated_link_is_blamed_instead_of_the_nodes_behind_it() {
+        let concerns = |silent: &[u64], lost: &[u64]| {
+            let mut status = status(silent, &[]);
+            for node in &mut status.nodes {
+                node.unreachable = lost.iter().copied().map(name).collect();
+            }
+            let asked = status.nodes.iter_mut().find(|node| node.id == 2).unwrap();
+            let to_us = &mut asked.regions[1];
+            (to_us.backlog, to_us.lag_ms) = (Some(Backlog::Growing), 46_000);
+            Overview::new(&status, &layout(), 0).concerns
+        };
+        let words = "The link from region eu to region us cannot keep up: us is 46s behind";
+        for late in [&[][..], &[3], &[3, 6]] {
+            let found = concerns(late, &[]);
+            assert!(found.len() == 1 && found[0].starts_with(words), "{found:?}");
+        }
+        // A node that no other node reaches is still named, and so is one behind another link.
+        assert!(concerns(&[3], &[3])[1].starts_with("node-3 does not answer"));
+        assert!(concerns(&[4], &[])[1].starts_with("node-4 does not answer"));
+    }
+
+    #[test]
+    fn a_link_that_catches_up_hides_no_silent_node() {
+        let cases: [(&[u64], &str); 2] = [
+            (&[3], "node-3 does not answer"),
+            (&[3, 6], "Region us is unreachable"),
+        ];
+        for (silent, words) in cases {
+            let mut status = status(silent, &[]);
+            let asked = status.nodes.iter_mut().find(|node| node.id == 2).unwrap();
+            asked.regions[1].backlog = Some(Backlog::Draining);
+            let found = Overview::new(&status, &layout(), 0).concerns;
+            assert!(found.iter().any(|c| c.starts_with(words)), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn the_reports_of_a_regions_nodes_are_combined() {
+        let overview = overview(&[], &[]);
+        assert_eq!(overview.concerns, Vec::<String>::new());
+        let states = overview.regions.iter().map(|region| region.state);
+        assert_eq!(states.collect::<Vec<_>>(), [RegionState::Ok; 3]);
+        let pairs = overview.links.iter().map(|link| (&*link.from, &*link.to));
+        let pairs: Vec<_> = pairs.collect();
+        let all = [
+            ("ap", "eu"),
+            ("ap", "us"),
+            ("eu", "ap"),
+            ("eu", "us"),
+            ("us", "ap"),
+            ("us", "eu"),
+        ];
+        assert_eq!(pairs, all);
+        // Combined from the reports of nodes 1 and 4.
+        let expected = RegionLink {
+            from: "ap".into(),
+            to: "eu".into(),
+            round_trip_us: 20_001,
+            bytes_per_second: 200,
+            lag_ms: 14,
+            unreachable_s: None,
+            backlog: None,
+        };
+        assert_eq!(overview.links[0], expected);
+    }
+
+    #[test]
+    fn an_unreachable_region_is_one_concern() {
+        let cut = [("eu", "ap"), ("us", "ap")];
+        let overview = overview(&[1, 4], &cut);
+        let ap = &overview.regions[0];
+        assert_eq!(ap.state, RegionState::Unreachable);
+        assert_eq!((ap.nodes, ap.unreachable_s), (2, Some(65)));
+        let [concern] = &overview.concerns[..] else {
+            panic!("{:?}", overview.concerns);
+        };
+        let words = "Region ap has been unreachable for 1m5s: none of its 2 nodes answers node-2.";
+        assert!(concern.starts_with(words), "{concern}");
+    }
+
+    #[test]
+    fn a_region_with_one_unresponsive_node_is_degraded() {
+        let overview = overview(&[4], &[]);
+        let ap = &overview.regions[0];
+        assert_eq!(ap.state, RegionState::Degraded);
+        assert_eq!(ap.not_up, ["node-4"]);
+        assert_eq!(ap.unreachable_s, None);
+        let [concern] = &overview.concerns[..] else {
+            panic!("{:?}", overview.concerns);
+        };
+        assert!(concern.starts_with("node-4 does not answer"), "{concern}");
+    }
+
+    /// The answering node reaches both regions, but these do not reach each other.
+    #[test]
+    fn two_regions_that_cannot_reach_each_other_are_one_concern() {
+        let overview = overview(&[], &[("ap", "us"), ("us", "ap")]);
+        let [concern] = &overview.concerns[..] else {
+            panic!("{:?}", overview.concerns);
+        };
+        let words = "Region ap has not reached region us for 1m4s";
+        assert!(concern.starts_with(words), "{concern}");
+    }
+}
