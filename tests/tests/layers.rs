@@ -92,6 +92,34 @@ fn node_names_kinds_only_where_it_maps_them_and_in_its_levels() {
 }
 
 #[test]
+fn protocol() {
+    let layers = &[
+        "backoff codec fair_queue flow node_set",
+        "certificate_times health ids layouts lifetime notify overload quorum redis_traffic \
+         regions repair trace value",
+        "coverage explanation maintenance openapi options quorum_timeout",
+        "bucket write",
+        "listing retry",
+        "answer request",
+        "bounded",
+        "message",
+        "certificates",
+    ];
+    assert_layers("protocol", &[], layers);
+}
+
+#[test]
+fn report() {
+    let layers = &[
+        "machines nodes",
+        "regions staged stalls",
+        "concerns progress",
+        "overview",
+    ];
+    assert_layers("report", &[], layers);
+}
+
+#[test]
 fn crdt() {
     assert_layers(
         "crdt",
@@ -260,7 +288,7 @@ fn modules(dir: &Path, parent: &[String]) -> Vec<(PathBuf, Vec<String>)> {
         let file = entry.expect("the entry is readable").path();
         let name = file.file_stem().expect("it has a name").to_string_lossy();
         let path = match &*name {
-            "tests" => continue,
+            "arbitrary" | "tests" => continue,
             "lib" | "mod" => parent.to_vec(),
             name => [parent, &[name.to_owned()]].concat(),
         };
@@ -278,7 +306,8 @@ fn code_in(source: &str) -> String {
     let code = source.split("#[cfg(test)]\nmod tests {").next();
     let lines = code.unwrap_or_default().lines();
     let lines = lines.filter(|line| !line.trim_start().starts_with("//"));
-    lines.collect::<Vec<_>>().join("\n")
+    let code = lines.collect::<Vec<_>>().join("\n");
+    code.replace("#[cfg(test)]\nuse crate::arbitrary::*;", "")
 }
 
 /// The paths within the crate that the code of a module names.

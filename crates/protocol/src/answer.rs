@@ -7,24 +7,15 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
+use crate::bucket::{BucketDescription, BucketEntry};
 use crate::codec;
-use crate::regions::Named;
-use crate::{
-    BootstrapThrottle, BucketDescription, BucketEntry, ClusterStatus, Explanation, KeyContent,
-    KnownLayouts, Listing, Notifications, QuorumTimeout, RegionReplicas, Repaired, Value,
-};
-
-/// One live value in an answer.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(test, derive(Arbitrary))]
-pub struct FoundValue {
-    /// The dot of the write that stored it, as text.
-    pub dot: String,
-    /// The value.
-    pub value: Value,
-    /// Its expiry time in milliseconds since the Unix epoch. `None` if it never expires.
-    pub expires_ms: Option<u64>,
-}
+use crate::explanation::{ClusterStatus, Explanation};
+use crate::layouts::{BootstrapThrottle, KnownLayouts};
+use crate::listing::{KeyContent, Listing};
+use crate::notify::Notifications;
+use crate::quorum_timeout::{QuorumCause, QuorumTimeout};
+use crate::regions::{Named, RegionReplicas};
+use crate::repair::Repaired;
 
 /// The answer about one key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -437,6 +428,18 @@ impl Refusal {
                 | Refusal::ReadFailed(_)
                 | Refusal::ClockOff(_)
         )
+    }
+}
+
+impl QuorumCause {
+    /// The cause that the refusal of a replica stands for.
+    #[must_use]
+    pub fn of(refusal: &Refusal) -> Self {
+        match refusal {
+            Refusal::DiskFull { .. } => QuorumCause::DisksFull,
+            Refusal::BucketChanged(_) => QuorumCause::BucketDropped,
+            _ => QuorumCause::Refused,
+        }
     }
 }
 

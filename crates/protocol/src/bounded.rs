@@ -6,7 +6,7 @@
 //! memory of a node. The count includes every list at every depth, so a new field needs no limit of
 //! its own.
 
-use crate::SIBLINGS_BYTES_FACTOR;
+use crate::request::SIBLINGS_BYTES_FACTOR;
 
 /// The maximum number of MessagePack values in a client's request. Each number, string, list and
 /// list element counts once. A [`Write`](crate::Write) of a thousand keys takes half of this

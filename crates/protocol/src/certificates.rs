@@ -14,51 +14,16 @@
 //! Private keys are never sent. These messages are not variants of [`Message`](crate::Message),
 //! because the core has no access to files and never handles them.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-#[cfg(test)]
-use crate::arbitrary::*;
-use crate::message::{body, kind, parse};
-use crate::{DecodeError, RequestId};
+use crate::certificate_times::CertificateTimes;
+use crate::ids::RequestId;
+use crate::message::{DecodeError, body, kind, parse};
 
 /// The maximum size of a message about certificates, in bytes. The largest one carries a
 /// certificate chain in PEM, in which each certificate has less than 2 KiB.
 pub const CERTIFICATE_BYTES_MAX: usize = 32 * 1024;
-
-/// The last second of the year 9999, which is the latest time that RFC 3339 can express.
-const YEAR_9999_S: u64 = 253_402_300_799;
-
-/// The validity of a certificate, in seconds since the Unix epoch. All fields are 0 if it is
-/// unknown.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(test, derive(Arbitrary))]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct CertificateTimes {
-    /// When it was issued.
-    pub since_s: u64,
-    /// The last second in which it is valid.
-    pub until_s: u64,
-    /// The time from which it should be renewed.
-    pub renew_s: u64,
-}
-
-impl CertificateTimes {
-    /// Whether it should be renewed at time `now_s`.
-    #[must_use]
-    pub fn is_due(&self, now_s: u64) -> bool {
-        self.until_s > 0 && now_s >= self.renew_s
-    }
-
-    /// The last second in which it is valid, as text: in UTC and RFC 3339 format.
-    #[must_use]
-    pub fn until_text(&self) -> String {
-        let until = Duration::from_secs(self.until_s.min(YEAR_9999_S));
-        humantime::format_rfc3339_seconds(UNIX_EPOCH + until).to_string()
-    }
-}
 
 /// A request to a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 
 use quorate_ring::{Layout, ReplicaSet};
 
-use crate::LiveLayouts;
+use crate::layouts::LiveLayouts;
 
 /// Whether a replica set has nodes in the live layouts. Only a set that names its regions can lack
 /// them.

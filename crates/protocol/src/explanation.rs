@@ -3,11 +3,16 @@
 
 use std::collections::BTreeMap;
 
-#[cfg(test)]
-use crate::arbitrary::*;
-use crate::{CertificateTimes, MaintenanceStatus, RegionLink};
 use quorate_ring::NodeId;
 use serde::{Deserialize, Serialize};
+
+#[cfg(test)]
+use crate::arbitrary::*;
+use crate::certificate_times::CertificateTimes;
+use crate::overload::Overload;
+use crate::redis_traffic::RedisTraffic;
+use crate::regions::RegionLink;
+use crate::repair::MaintenanceStatus;
 
 /// The size of the writes that may wait for a node's disk, in bytes. Beyond it, the node refuses
 /// writes as overloaded. With much less, a burst of the largest values would be refused on healthy
@@ -307,10 +312,10 @@ pub struct Traffic {
     /// What Redis clients do. Absent if the node has no Redis frontend. Their requests to the store
     /// also count in the other numbers.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub redis: Option<crate::RedisTraffic>,
+    pub redis: Option<RedisTraffic>,
     /// Absent unless the node is overloaded.
     #[serde(skip_serializing_if = "Option::is_none", default)]
-    pub overload: Option<crate::Overload>,
+    pub overload: Option<Overload>,
 }
 
 /// A slow request of a client.

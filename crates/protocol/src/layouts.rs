@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
-use crate::{NodeSet, codec};
+use crate::codec;
+use crate::node_set::NodeSet;
 
 /// The live layouts that a node knows. A fact in here never becomes false later, so nodes merge two
 /// of these by taking the union.

@@ -11,6 +11,7 @@ mod arbitrary;
 mod backoff;
 mod bounded;
 mod bucket;
+mod certificate_times;
 mod certificates;
 mod codec;
 mod coverage;
@@ -28,28 +29,31 @@ mod node_set;
 mod notify;
 #[cfg(feature = "openapi")]
 mod openapi;
+mod options;
 mod overload;
+mod quorum;
 mod quorum_timeout;
 mod redis_traffic;
 mod regions;
 mod repair;
 mod request;
 mod retry;
-mod superseded;
 mod trace;
+mod value;
 mod write;
 
-pub use answer::{Answer, Description, Explained, FoundValue, InSession, KeyAnswer, Refusal};
+pub use answer::{Answer, Description, Explained, InSession, KeyAnswer, Refusal};
 pub use backoff::Backoff;
 pub use bounded::{REQUEST_VALUES_MAX, request_bytes_max, value_bytes_max};
 pub use bucket::{
     BUCKETS_MAX, BucketAction, BucketDescription, BucketDocument, BucketEntry, BucketKind,
     BucketRequest, CLUSTER_BUCKET, GROUP_BY_BYTES_MAX, LIMITED_BUCKETS_MAX, PROPERTIES, Properties,
-    PropertyChanges, REGIONS_MAX, RESERVED_PREFIX, SIBLINGS_SETTING_MAX, matches_bucket_pattern,
+    PropertyChanges, REGIONS_MAX, RESERVED_PREFIX, SIBLINGS_SETTING_MAX, Superseded,
+    matches_bucket_pattern,
 };
+pub use certificate_times::CertificateTimes;
 pub use certificates::{
     CERTIFICATE_BYTES_MAX, CertificateAnswer, CertificateMessage, CertificateRequest,
-    CertificateTimes,
 };
 pub use coverage::{Coverage, last_region_text};
 pub use explanation::{
@@ -90,7 +94,9 @@ pub use notify::{
 };
 #[cfg(feature = "openapi")]
 pub use openapi::OptionalQuorum;
+pub use options::Options;
 pub use overload::Overload;
+pub use quorum::{QUORUM_COUNT_MAX, Quorum};
 pub use quorum_timeout::{QuorumCause, QuorumTimeout};
 pub use redis_traffic::{RedisRefusal, RedisTraffic};
 pub use regions::{Backlog, RegionLink, RegionReplicas};
@@ -99,10 +105,11 @@ pub use repair::{
     WorkProgress,
 };
 pub use request::{
-    BUCKET_BYTES_MAX, Condition, Get, KEY_BYTES_MAX, META_BYTES_MAX, META_PAIRS_MAX, Options,
-    QUORUM_COUNT_MAX, Quorum, Request, SIBLINGS_BYTES_FACTOR, SIBLINGS_MAX, TIMEOUT_DEFAULT,
-    TIMEOUT_MAX, VALUE_BYTES_MAX, Value,
+    BUCKET_BYTES_MAX, Get, KEY_BYTES_MAX, META_BYTES_MAX, META_PAIRS_MAX, Request,
+    SIBLINGS_BYTES_FACTOR, SIBLINGS_MAX, TIMEOUT_DEFAULT, TIMEOUT_MAX, VALUE_BYTES_MAX,
 };
-pub use superseded::Superseded;
 pub use trace::Trace;
-pub use write::{Action, Change, KeyWrite, NewValue, PUT_VALUES_MAX, WRITE_KEYS_MAX, Write};
+pub use value::{FoundValue, Value};
+pub use write::{
+    Action, Change, Condition, KeyWrite, NewValue, PUT_VALUES_MAX, WRITE_KEYS_MAX, Write,
+};

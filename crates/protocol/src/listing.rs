@@ -7,7 +7,10 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
-use crate::{BucketId, BucketKind, FoundValue, Options};
+use crate::bucket::BucketKind;
+use crate::ids::BucketId;
+use crate::options::Options;
+use crate::value::FoundValue;
 
 /// The maximum number of keys in one answer. A client that wants more sends another request with
 /// `after`.

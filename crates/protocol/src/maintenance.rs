@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::codec;
-use crate::{BucketId, HealthReport, Repaired, VnodeId};
+use crate::health::HealthReport;
+use crate::ids::{BucketId, VnodeId};
+use crate::repair::Repaired;
 
 /// The maximum number of ranges in one message. The reply for each may contain 256 hashes or a few
 /// dozen keys.

@@ -9,14 +9,21 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::answer::{Answer, Refusal};
 #[cfg(test)]
 use crate::arbitrary::*;
+use crate::bounded::{self, REQUEST_VALUES_MAX};
+use crate::bucket::BucketEntry;
 use crate::codec;
-use crate::{
-    Answer, BucketEntry, BucketId, LayoutReply, LayoutRequest, MaintenanceReply,
-    MaintenanceRequest, NodeStatus, QuorumTimeout, REQUEST_VALUES_MAX, Refusal, Request, RequestId,
-    Scan, Scanned, Trace, Value, VnodeId, bounded,
-};
+use crate::explanation::NodeStatus;
+use crate::ids::{BucketId, RequestId, VnodeId};
+use crate::layouts::{LayoutReply, LayoutRequest};
+use crate::listing::{Scan, Scanned};
+use crate::maintenance::{MaintenanceReply, MaintenanceRequest};
+use crate::quorum_timeout::QuorumTimeout;
+use crate::request::Request;
+use crate::trace::Trace;
+use crate::value::Value;
 
 /// The version of these messages, which the handshake negotiates.
 pub const PROTOCOL_VERSION: u16 = 1;

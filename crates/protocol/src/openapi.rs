@@ -4,7 +4,7 @@ use utoipa::openapi::RefOr;
 use utoipa::openapi::schema::{ObjectBuilder, OneOfBuilder, Schema, Type};
 use utoipa::{PartialSchema, ToSchema};
 
-use crate::{QUORUM_COUNT_MAX, Quorum};
+use crate::quorum::{QUORUM_COUNT_MAX, Quorum};
 
 impl PartialSchema for Quorum {
     fn schema() -> RefOr<Schema> {

@@ -6,8 +6,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
-use crate::regions::Named;
-use crate::{Refusal, RegionReplicas};
+use crate::regions::{Named, RegionReplicas};
 
 /// The quorum was not reached: too few replicas answered before the deadline, or too many of them
 /// refused or became unreachable. [`QuorumTimeout::cause`] says which.
@@ -48,16 +47,6 @@ pub enum QuorumCause {
 }
 
 impl QuorumCause {
-    /// The cause that the refusal of a replica stands for.
-    #[must_use]
-    pub fn of(refusal: &Refusal) -> Self {
-        match refusal {
-            Refusal::DiskFull { .. } => QuorumCause::DisksFull,
-            Refusal::BucketChanged(_) => QuorumCause::BucketDropped,
-            _ => QuorumCause::Refused,
-        }
-    }
-
     /// The name of the cause, for programs.
     #[must_use]
     pub fn name(self) -> &'static str {

@@ -1,6 +1,5 @@
 //! The requests of the client protocol, with tunable consistency. Any node accepts them.
 
-use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,7 +7,13 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
-use crate::{ApplyLayout, BucketAction, BucketRequest, List, NotifyRequest, Repair, Write};
+use crate::bucket::{BucketAction, BucketRequest};
+use crate::layouts::ApplyLayout;
+use crate::listing::List;
+use crate::notify::NotifyRequest;
+use crate::options::Options;
+use crate::repair::Repair;
+use crate::write::Write;
 
 /// The longest bucket name, in bytes.
 pub const BUCKET_BYTES_MAX: usize = 128;
@@ -31,220 +36,6 @@ pub const META_PAIRS_MAX: usize = 64;
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 /// The longest timeout that a request may set.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(300);
-
-/// A value with its content type and metadata. It is also the payload of a sibling in a register's
-/// record.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(test, derive(Arbitrary))]
-pub struct Value {
-    /// The bytes, exactly as the client sent them.
-    #[cfg_attr(test, proptest(strategy = "bytes()"))]
-    pub data: Bytes,
-    /// The media type that the client sent, if any.
-    pub content_type: Option<String>,
-    /// The client's own metadata (`Quorate-Meta-*` over HTTP): names and values, in the order that
-    /// the client sent.
-    #[cfg_attr(test, proptest(strategy = "few()"))]
-    pub meta: Vec<(String, String)>,
-}
-
-impl Value {
-    /// A value without content type and metadata.
-    #[must_use]
-    pub fn new(data: impl Into<Bytes>) -> Self {
-        Value {
-            data: data.into(),
-            content_type: None,
-            meta: Vec::new(),
-        }
-    }
-
-    /// The value as text. `None` if JSON documents show it in base64.
-    ///
-    /// This is so if it is not UTF-8, and also if it has control characters other than line breaks
-    /// and tabs. In JSON, each of these would take six bytes, and most tools display them badly.
-    #[must_use]
-    pub fn text(&self) -> Option<&str> {
-        let is_shown = |byte: &u8| !byte.is_ascii_control() || b"\n\r\t".contains(byte);
-        let text = std::str::from_utf8(&self.data).ok();
-        text.filter(|text| text.as_bytes().iter().all(is_shown))
-    }
-}
-
-/// How many replicas must take part in a request.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-#[cfg_attr(test, derive(Arbitrary))]
-pub enum Quorum {
-    /// This number of replicas, in any region.
-    Count(#[cfg_attr(test, proptest(strategy = "0..=QUORUM_COUNT_MAX"))] u8),
-    /// More than half of all replicas.
-    Majority,
-    /// Every replica.
-    All,
-    /// More than half of the replicas in the coordinator's region.
-    Local,
-    /// More than half of the replicas in each region.
-    Each,
-}
-
-/// The highest number in a [`Quorum::Count`].
-pub const QUORUM_COUNT_MAX: u8 = 200;
-
-impl Quorum {
-    const MAJORITY: u8 = 250;
-    const ALL: u8 = 251;
-    const LOCAL: u8 = 252;
-    const EACH: u8 = 253;
-}
-
-impl From<Quorum> for u8 {
-    fn from(quorum: Quorum) -> u8 {
-        match quorum {
-            Quorum::Count(count) => count.min(QUORUM_COUNT_MAX),
-            Quorum::Majority => Quorum::MAJORITY,
-            Quorum::All => Quorum::ALL,
-            Quorum::Local => Quorum::LOCAL,
-            Quorum::Each => Quorum::EACH,
-        }
-    }
-}
-
-impl TryFrom<u8> for Quorum {
-    type Error = String;
-
-    fn try_from(code: u8) -> Result<Self, String> {
-        Ok(match code {
-            0..=QUORUM_COUNT_MAX => Quorum::Count(code),
-            Quorum::MAJORITY => Quorum::Majority,
-            Quorum::ALL => Quorum::All,
-            Quorum::LOCAL => Quorum::Local,
-            Quorum::EACH => Quorum::Each,
-            _ => return Err(format!("{code} is not the code of a quorum")),
-        })
-    }
-}
-
-impl std::str::FromStr for Quorum {
-    type Err = String;
-
-    /// Parses what users write: a number, `one`, `quorum`, `all`, `local_quorum` or `each_quorum`.
-    fn from_str(text: &str) -> Result<Self, String> {
-        Ok(match text {
-            "one" => Quorum::Count(1),
-            "quorum" => Quorum::Majority,
-            "all" => Quorum::All,
-            "local_quorum" => Quorum::Local,
-            "each_quorum" => Quorum::Each,
-            _ => match text.parse::<u8>() {
-                Ok(count) if count <= QUORUM_COUNT_MAX => Quorum::Count(count),
-                _ => {
-                    return Err(format!(
-                        "'{text}' is not a quorum: give a number up to {QUORUM_COUNT_MAX}, or one \
-                         of one, quorum, all, local_quorum, each_quorum"
-                    ));
-                }
-            },
-        })
-    }
-}
-
-impl fmt::Display for Quorum {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Quorum::Count(count) => write!(f, "{count}"),
-            Quorum::Majority => f.write_str("quorum"),
-            Quorum::All => f.write_str("all"),
-            Quorum::Local => f.write_str("local_quorum"),
-            Quorum::Each => f.write_str("each_quorum"),
-        }
-    }
-}
-
-impl Serialize for Quorum {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_u8((*self).into())
-    }
-}
-
-impl<'de> Deserialize<'de> for Quorum {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Quorum::try_from(u8::deserialize(deserializer)?).map_err(serde::de::Error::custom)
-    }
-}
-
-/// The options of a request. `None` means the default of the bucket or the cluster.
-///
-/// A get uses `r` and `pr`. A put or delete uses `w`, `pw` and `dw`. A write that reads first, such
-/// as a delete without a context, uses all of these.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(test, derive(Arbitrary))]
-pub struct Options {
-    /// The number of replicas that must answer a read.
-    pub r: Option<Quorum>,
-    /// The number of replicas that must accept a write.
-    pub w: Option<Quorum>,
-    /// The number of primaries that must be among the replicas that answer a read. See also
-    /// [`Options::needs_primary`].
-    pub pr: Option<Quorum>,
-    /// The number of primaries that must be among the replicas that accept a write.
-    pub pw: Option<Quorum>,
-    /// The number of replicas that must have synced a write to disk.
-    pub dw: Option<Quorum>,
-    /// Whether fallbacks may replace unreachable primaries (sloppy quorum). `None` for the bucket's
-    /// setting.
-    pub sloppy: Option<bool>,
-    /// Whether the answer to a put contains the values that the key has afterwards.
-    pub return_body: bool,
-    /// Whether the answer contains an explanation of how the request was handled.
-    pub explain: bool,
-    /// Whether a write will follow on condition that the value is unchanged. Then the node that
-    /// will check the condition also coordinates the read, so that one clock decides whether the
-    /// value has expired. `None` means no.
-    pub before_write: Option<bool>,
-    /// A random number that joins a read with `before_write` and the write after it. Between the
-    /// two, the coordinator holds back other exclusive requests for the key, for a short time. A
-    /// client asks for this after its condition has failed, so that it succeeds on a busy key.
-    pub reservation: Option<u32>,
-    /// In a bucket of kind `redis`: the memory that the client has for the answer, in bytes. If the
-    /// answer needs more, the request is refused with [`TooLarge`](crate::Refusal::TooLarge), which
-    /// says how much. `None` for no limit.
-    pub answer_bytes_max: Option<u32>,
-    /// The size of the largest session token that the client can take, in bytes. Instead of a
-    /// larger one, it gets a token with which its next read needs all replicas. `None`: no limit.
-    pub session_bytes_max: Option<u32>,
-}
-
-impl Options {
-    /// Whether a primary must answer before a key counts as absent, and before a write that depends
-    /// on the value. Only an explicit `pr=0` accepts the hints of fallbacks alone (decision 50).
-    #[must_use]
-    pub fn needs_primary(&self) -> bool {
-        self.pr != Some(Quorum::Count(0))
-    }
-}
-
-/// The condition of a conditional write.
-///
-/// First the coordinator checks the condition with a read quorum. Then it checks its own replica
-/// again, in the same step as it writes. So if two concurrent conditional writes have the same
-/// coordinator, only one succeeds. Nodes therefore send all of them to one coordinator, except
-/// those with [`Present`](Condition::Present), which can all succeed. If nodes disagree about which
-/// one that is, two writes may succeed and leave siblings.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(test, derive(Arbitrary))]
-pub enum Condition {
-    /// The key has no value.
-    Absent,
-    /// The key has exactly one value, and its dot is in this list. Dots are written as answers show
-    /// them. The write replaces the value.
-    Dots(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<String>),
-    /// The key has at least one value. The write replaces the values that the read found.
-    Present,
-    /// The key has no value besides those in the request's context. A counter, set or map must also
-    /// still have everything in it. In a bucket of kind register, the coordinator asks only its own
-    /// replica, because a value that it lacks stays as a sibling.
-    Unchanged,
-}
 
 /// A request of a client.
 #[derive(Clone, PartialEq, Eq, Debug)]

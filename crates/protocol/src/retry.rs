@@ -9,7 +9,8 @@
 
 use bytes::Bytes;
 
-use crate::{Action, KeyWrite, Lifetime, Write};
+use crate::lifetime::Lifetime;
+use crate::write::{Action, KeyWrite, Write};
 
 impl Write {
     /// The request to send after an attempt with an unknown outcome. `None` if the sender must

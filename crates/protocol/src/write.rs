@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
-use crate::{Condition, Lifetime, Options, Value};
+use crate::lifetime::Lifetime;
+use crate::options::Options;
+use crate::value::Value;
 
 /// The maximum number of keys in one write.
 pub const WRITE_KEYS_MAX: usize = 1_000;
@@ -94,6 +96,29 @@ pub struct Change {
     /// The time to live of the whole value from now on. `None` for the setting of its bucket, which
     /// applies only if the change creates the value.
     pub lifetime: Option<Lifetime>,
+}
+
+/// The condition of a conditional write.
+///
+/// First the coordinator checks the condition with a read quorum. Then it checks its own replica
+/// again, in the same step as it writes. So if two concurrent conditional writes have the same
+/// coordinator, only one succeeds. Nodes therefore send all of them to one coordinator, except
+/// those with [`Present`](Condition::Present), which can all succeed. If nodes disagree about which
+/// one that is, two writes may succeed and leave siblings.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub enum Condition {
+    /// The key has no value.
+    Absent,
+    /// The key has exactly one value, and its dot is in this list. Dots are written as answers show
+    /// them. The write replaces the value.
+    Dots(#[cfg_attr(test, proptest(strategy = "few()"))] Vec<String>),
+    /// The key has at least one value. The write replaces the values that the read found.
+    Present,
+    /// The key has no value besides those in the request's context. A counter, set or map must also
+    /// still have everything in it. In a bucket of kind register, the coordinator asks only its own
+    /// replica, because a value that it lacks stays as a sibling.
+    Unchanged,
 }
 
 impl Write {

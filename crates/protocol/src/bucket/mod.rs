@@ -6,6 +6,8 @@
 //! version, then the greater properties. Nodes that receive changes in different orders therefore
 //! converge on the same table, and a node that was unreachable cannot bring back a dropped bucket.
 
+mod superseded;
+
 use bytes::Bytes;
 use quorate_ring::MAX_COPIES;
 use serde::{Deserialize, Serialize};
@@ -13,7 +15,11 @@ use serde::{Deserialize, Serialize};
 #[cfg(test)]
 use crate::arbitrary::*;
 use crate::codec;
-use crate::{BucketId, Lifetime, Quorum, Superseded, TtlError, ttl_text};
+use crate::ids::BucketId;
+use crate::lifetime::{Lifetime, TtlError, ttl_text};
+use crate::quorum::Quorum;
+
+pub use superseded::Superseded;
 
 /// The maximum number of entries in the bucket table. Every node holds the table in memory and
 /// sends it to nodes that reconnect. Ten thousand entries take about two megabytes.
@@ -400,13 +406,13 @@ pub struct BucketDocument<'a> {
     #[cfg_attr(feature = "openapi", schema(value_type = Quorum))]
     w: QuorumAsJson<'a>,
     /// The number of primaries that must be among the replicas that answer a read.
-    #[cfg_attr(feature = "openapi", schema(value_type = crate::OptionalQuorum))]
+    #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::OptionalQuorum))]
     pr: QuorumAsJson<'a>,
     /// The number of primaries that must be among the replicas that accept a write.
-    #[cfg_attr(feature = "openapi", schema(value_type = crate::OptionalQuorum))]
+    #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::OptionalQuorum))]
     pw: QuorumAsJson<'a>,
     /// The number of replicas that must have synced a write to disk.
-    #[cfg_attr(feature = "openapi", schema(value_type = crate::OptionalQuorum))]
+    #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::OptionalQuorum))]
     dw: QuorumAsJson<'a>,
     /// The time to live of values whose put does not set one. Absent if they never expire.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
 use crate::arbitrary::*;
-use crate::{BucketEntry, Properties};
+use crate::bucket::{BucketEntry, Properties};
 
 /// The prefix of the names of superseded generations. It is reserved, like all with `quorate.`.
 const PREFIX: &str = "quorate.superseded.";

@@ -1,0 +1,58 @@
+//! The options that reads, writes and listings share.
+
+use serde::{Deserialize, Serialize};
+
+#[cfg(test)]
+use crate::arbitrary::*;
+use crate::quorum::Quorum;
+
+/// The options of a request. `None` means the default of the bucket or the cluster.
+///
+/// A get uses `r` and `pr`. A put or delete uses `w`, `pw` and `dw`. A write that reads first, such
+/// as a delete without a context, uses all of these.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct Options {
+    /// The number of replicas that must answer a read.
+    pub r: Option<Quorum>,
+    /// The number of replicas that must accept a write.
+    pub w: Option<Quorum>,
+    /// The number of primaries that must be among the replicas that answer a read. See also
+    /// [`Options::needs_primary`].
+    pub pr: Option<Quorum>,
+    /// The number of primaries that must be among the replicas that accept a write.
+    pub pw: Option<Quorum>,
+    /// The number of replicas that must have synced a write to disk.
+    pub dw: Option<Quorum>,
+    /// Whether fallbacks may replace unreachable primaries (sloppy quorum). `None` for the bucket's
+    /// setting.
+    pub sloppy: Option<bool>,
+    /// Whether the answer to a put contains the values that the key has afterwards.
+    pub return_body: bool,
+    /// Whether the answer contains an explanation of how the request was handled.
+    pub explain: bool,
+    /// Whether a write will follow on condition that the value is unchanged. Then the node that
+    /// will check the condition also coordinates the read, so that one clock decides whether the
+    /// value has expired. `None` means no.
+    pub before_write: Option<bool>,
+    /// A random number that joins a read with `before_write` and the write after it. Between the
+    /// two, the coordinator holds back other exclusive requests for the key, for a short time. A
+    /// client asks for this after its condition has failed, so that it succeeds on a busy key.
+    pub reservation: Option<u32>,
+    /// In a bucket of kind `redis`: the memory that the client has for the answer, in bytes. If the
+    /// answer needs more, the request is refused with [`TooLarge`](crate::Refusal::TooLarge), which
+    /// says how much. `None` for no limit.
+    pub answer_bytes_max: Option<u32>,
+    /// The size of the largest session token that the client can take, in bytes. Instead of a
+    /// larger one, it gets a token with which its next read needs all replicas. `None`: no limit.
+    pub session_bytes_max: Option<u32>,
+}
+
+impl Options {
+    /// Whether a primary must answer before a key counts as absent, and before a write that depends
+    /// on the value. Only an explicit `pr=0` accepts the hints of fallbacks alone (decision 50).
+    #[must_use]
+    pub fn needs_primary(&self) -> bool {
+        self.pr != Some(Quorum::Count(0))
+    }
+}

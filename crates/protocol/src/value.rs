@@ -1,0 +1,58 @@
+//! Whole values, as clients write and read them.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+#[cfg(test)]
+use crate::arbitrary::*;
+
+/// A value with its content type and metadata. It is also the payload of a sibling in a register's
+/// record.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct Value {
+    /// The bytes, exactly as the client sent them.
+    #[cfg_attr(test, proptest(strategy = "bytes()"))]
+    pub data: Bytes,
+    /// The media type that the client sent, if any.
+    pub content_type: Option<String>,
+    /// The client's own metadata (`Quorate-Meta-*` over HTTP): names and values, in the order that
+    /// the client sent.
+    #[cfg_attr(test, proptest(strategy = "few()"))]
+    pub meta: Vec<(String, String)>,
+}
+
+impl Value {
+    /// A value without content type and metadata.
+    #[must_use]
+    pub fn new(data: impl Into<Bytes>) -> Self {
+        Value {
+            data: data.into(),
+            content_type: None,
+            meta: Vec::new(),
+        }
+    }
+
+    /// The value as text. `None` if JSON documents show it in base64.
+    ///
+    /// This is so if it is not UTF-8, and also if it has control characters other than line breaks
+    /// and tabs. In JSON, each of these would take six bytes, and most tools display them badly.
+    #[must_use]
+    pub fn text(&self) -> Option<&str> {
+        let is_shown = |byte: &u8| !byte.is_ascii_control() || b"\n\r\t".contains(byte);
+        let text = std::str::from_utf8(&self.data).ok();
+        text.filter(|text| text.as_bytes().iter().all(is_shown))
+    }
+}
+
+/// One live value in an answer.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Arbitrary))]
+pub struct FoundValue {
+    /// The dot of the write that stored it, as text.
+    pub dot: String,
+    /// The value.
+    pub value: Value,
+    /// Its expiry time in milliseconds since the Unix epoch. `None` if it never expires.
+    pub expires_ms: Option<u64>,
+}
